@@ -27,12 +27,12 @@ pytestmark = pytest.mark.django_db(transaction=True)
 HOUR = timedelta(hours=1)
 
 
-def test_the_room_is_found_from_the_package() -> None:
+def test_operations_is_exported_by_package() -> None:
     assert django_pgqueue.operations is operations
     assert "operations" in dir(django_pgqueue)
 
 
-def test_a_job_is_named_by_id_digits_result_or_row() -> None:
+def test_job_can_be_passed_as_id_string_result_or_instance() -> None:
     result = succeed.enqueue()
     for name in (int(result.id), result.id, result, row(int(result.id))):
         reply = operations.cancel(name, by="anna")
@@ -43,13 +43,13 @@ def test_a_job_is_named_by_id_digits_result_or_row() -> None:
     assert Event.objects.get().actor == "anna"
 
 
-def test_a_row_that_was_read_from_a_replica_is_changed_where_the_queue_is() -> None:
+def test_job_read_from_replica_is_updated_in_queue_database() -> None:
     job = row(new_job())
     job._state.db = "replica"
     assert str(operations.cancel(job)) == "cancelled"
 
 
-def test_what_names_no_job_is_refused_and_what_can_name_none_is_an_error() -> None:
+def test_unknown_job_id_is_not_accepted_and_none_raises() -> None:
     for name in (987654321, "987654321", "5b1f-no-number", 2**70):
         reply = operations.retry(name)
         assert (bool(reply), str(reply), reply.state) == (False, "the job no longer exists", "")
@@ -57,7 +57,7 @@ def test_what_names_no_job_is_refused_and_what_can_name_none_is_an_error() -> No
         operations.retry(None)  # type: ignore[arg-type]
 
 
-def test_who_did_it_is_cut_to_what_an_event_holds() -> None:
+def test_long_actor_name_is_truncated() -> None:
     operations.cancel(new_job(), by="x" * (MAX_ACTOR + 5))
     assert Event.objects.get().actor == "x" * MAX_ACTOR
 
@@ -86,7 +86,7 @@ def test_reschedule_moves_waiting_jobs_and_a_past_time_means_now() -> None:
         (5, TypeError),
     ],
 )
-def test_a_time_that_is_none_is_named(time: object, error: type[Exception] | None) -> None:
+def test_reschedule_validates_run_after(time: object, error: type[Exception] | None) -> None:
     job_id = new_job()
     if error is None:
         assert operations.reschedule(job_id, time)  # type: ignore[arg-type]
@@ -110,7 +110,7 @@ def test_revoked_job_is_ready_and_stale_completion_is_rejected() -> None:
     assert consumer.complete(lease) == Verdict.SUPERSEDED
 
 
-def test_only_the_claim_that_was_seen_is_revoked() -> None:
+def test_revoke_lease_requires_current_generation() -> None:
     job_id = new_job()
     claim_one("A")
     expire(job_id)
@@ -121,7 +121,7 @@ def test_only_the_claim_that_was_seen_is_revoked() -> None:
     assert operations.revoke_lease(job_id, generation=2).message == "the job has already ended as done"
 
 
-def test_a_job_in_its_last_attempt_is_not_revoked_but_one_to_be_cancelled_is() -> None:
+def test_revoke_lease_on_last_attempt_requires_cancel_request() -> None:
     """It may not be run again, so there is nobody to give it to."""
     job_id = new_job(max_attempts=1)
     claim_one()
@@ -133,7 +133,7 @@ def test_a_job_in_its_last_attempt_is_not_revoked_but_one_to_be_cancelled_is() -
     assert job.finished_at >= job.cancel_requested_at
 
 
-def test_a_waiting_job_is_moved_to_another_queue_and_priority_and_its_event_says_so() -> None:
+def test_move_changes_queue_and_priority_and_records_event() -> None:
     job_id = new_job(priority=1)
     assert operations.move(job_id, queue="receipts", priority=5, by="anna").message == "ready"
     assert operations.move(job_id, priority=-100).accepted
@@ -150,7 +150,7 @@ def test_a_waiting_job_is_moved_to_another_queue_and_priority_and_its_event_says
     assert operations.move(job_id, priority=0).message == "the job is running"
 
 
-def test_a_moved_job_keeps_its_state_its_limit_and_its_unique_key() -> None:
+def test_move_preserves_state_limit_and_unique_key() -> None:
     blocked = new_job(state="blocked", limit_key="tenant-42", limit_concurrency=1)
     later = new_job(state="scheduled", run_after=timezone.now() + HOUR, unique_key="k")
     changes = operations.move_many(Job.objects.all(), queue="receipts", priority=7)
@@ -159,18 +159,18 @@ def test_a_moved_job_keeps_its_state_its_limit_and_its_unique_key() -> None:
     assert set(Job.objects.values_list("queue", "priority")) == {("receipts", 7)}
 
 
-def test_listening_workers_hear_that_a_job_waits_in_another_queue() -> None:
+def test_move_notifies_workers() -> None:
     job_id = new_job()
     with connection.cursor() as cursor:
         cursor.execute("LISTEN django_pgqueue_ready")
         operations.move(job_id, queue="receipts")
-        (heard,) = connection.connection.notifies(timeout=60, stop_after=1)
+        (notification,) = connection.connection.notifies(timeout=60, stop_after=1)
         cursor.execute("UNLISTEN *")
-    assert heard.channel == "django_pgqueue_ready"
+    assert notification.channel == "django_pgqueue_ready"
 
 
 @pytest.mark.parametrize(
-    ("given", "error", "said"),
+    ("params", "error", "message"),
     [
         ({}, TypeError, "Specify a queue, a priority, or both"),
         ({"priority": 101}, ValueError, "priority must be between -100 and 100, not 101"),
@@ -181,14 +181,14 @@ def test_listening_workers_hear_that_a_job_waits_in_another_queue() -> None:
         ({"queue": "mail*"}, ValueError, "no wildcards"),
     ],
 )
-def test_a_job_is_moved_to_no_queue_and_no_priority_that_enqueue_would_refuse(
-    given: dict[str, object], error: type[Exception], said: str
+def test_move_validates_queue_and_priority(
+    params: dict[str, object], error: type[Exception], message: str
 ) -> None:
-    with pytest.raises(error, match=said):
-        operations.move(new_job(), **given)  # type: ignore[arg-type]
+    with pytest.raises(error, match=message):
+        operations.move(new_job(), **params)  # type: ignore[arg-type]
 
 
-def test_a_queue_that_no_backend_lists_is_refused_by_its_name(settings: Any) -> None:
+def test_move_to_unconfigured_queue_raises(settings: Any) -> None:
     tasks = {alias: {**params, "QUEUES": ["default", "emails"]} for alias, params in settings.TASKS.items()}
     settings.TASKS = tasks
     job_id = new_job()
@@ -199,7 +199,7 @@ def test_a_queue_that_no_backend_lists_is_refused_by_its_name(settings: Any) -> 
     assert operations.move(job_id, queue="emails").accepted
 
 
-def test_force_is_kept_for_a_running_job_alone_and_a_retry_forgets_it() -> None:
+def test_forced_cancel_flag_is_set_only_on_running_job_and_cleared_by_retry() -> None:
     waiting, running = new_job(), new_job(priority=5)
     lease = claim_one()
     assert lease.job_id == running
@@ -217,7 +217,7 @@ def test_force_is_kept_for_a_running_job_alone_and_a_retry_forgets_it() -> None:
     assert row(running).cancel_forced is None
 
 
-def test_a_row_that_somebody_holds_for_long_is_said_to_be_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lock_timeout_is_reported_without_breaking_caller_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("django_pgqueue.operations.jobs.LOCK_WAIT", timedelta(milliseconds=50))
     job_id = new_job()
     with session() as other, transaction.atomic():
@@ -233,7 +233,7 @@ def test_a_row_that_somebody_holds_for_long_is_said_to_be_in_use(monkeypatch: py
     assert operations.cancel(job_id).accepted
 
 
-def test_many_are_changed_in_batches_and_the_refused_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bulk_operation_counts_changed_and_skipped_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transitions, "BATCH_SIZE", 4)
     monkeypatch.setattr(transitions, "FETCH_SIZE", 7)
     new_jobs(3, queue="held")
@@ -252,7 +252,7 @@ def test_many_are_changed_in_batches_and_the_refused_are_counted(monkeypatch: py
     assert str(operations.run_now_many(Job.objects.none())) == "0 jobs changed"
 
 
-def test_each_operation_has_a_form_for_many() -> None:
+def test_every_operation_has_bulk_variant() -> None:
     new_jobs(2, max_attempts=2)
     jobs = Job.objects.all()
     assert operations.reschedule_many(jobs, run_after=HOUR).outcomes == {"scheduled": 2}
@@ -266,7 +266,7 @@ def test_each_operation_has_a_form_for_many() -> None:
     assert operations.delete_many(jobs).outcomes == {"deleted": 2}
 
 
-def test_a_slice_is_the_jobs_that_it_was_when_the_operation_began(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bulk_operation_evaluates_sliced_queryset_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each cancelled job leaves the queryset, so that its first four are others then."""
     monkeypatch.setattr(transitions, "BATCH_SIZE", 2)
     ids = new_jobs(6)
@@ -284,7 +284,7 @@ def test_a_slice_is_the_jobs_that_it_was_when_the_operation_began(monkeypatch: p
     ],
     ids=["slice-inside", "window", "subquery", "reversed"],
 )
-def test_what_is_done_to_some_jobs_does_not_change_which_the_others_are(
+def test_earlier_batches_do_not_change_which_jobs_are_selected(
     jobs: Callable[[], QuerySet[Job]], count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transitions, "BATCH_SIZE", 2)
@@ -294,13 +294,13 @@ def test_what_is_done_to_some_jobs_does_not_change_which_the_others_are(
     assert set(Job.objects.ready().values_list("pk", flat=True)) == set(ids[count:])
 
 
-def test_only_a_queryset_of_jobs_is_many() -> None:
+def test_bulk_operation_requires_job_queryset() -> None:
     for wrong in ([1, 2], Event.objects.all()):
         with pytest.raises(TypeError, match="Expected a queryset of jobs"):
             operations.cancel_many(wrong)  # type: ignore[arg-type]
 
 
-def test_a_job_is_deleted_unless_it_runs_is_held_or_is_referred_to(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_delete_skips_running_locked_and_referenced_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(operations_jobs, "LOCK_RETRY_DELAYS", (0.0, 0.01))
     ready, running, held = new_job(), new_job(priority=9), new_job()
     claim_one(limit=1)

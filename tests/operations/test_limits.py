@@ -14,29 +14,29 @@ from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-HERE = f"{__name__}.hold"
+TASK_PATH = f"{__name__}.hold"
 
 
 @task(limit="{name}", concurrency=2)
 def hold(name: str) -> None: ...
 
 
-def test_what_is_set_holds_at_the_next_admission_and_clearing_brings_the_jobs_rule_back() -> None:
-    operations.set_limit(f"{HERE}:a", concurrency=0, by="anna")
+def test_limit_override_applies_until_cleared() -> None:
+    operations.set_limit(f"{TASK_PATH}:a", concurrency=0, by="anna")
     hold.enqueue("a")
     run_worker()
     assert Job.objects.get().state == "blocked"
-    (status,) = operations.limit_status([f"{HERE}:a"])
+    (status,) = operations.limit_status([f"{TASK_PATH}:a"])
     assert (status.rule, status.active, status.blocked) == ("concurrency 0", 0, 1)
-    assert operations.clear_limit(f"{HERE}:a", by="ben")
+    assert operations.clear_limit(f"{TASK_PATH}:a", by="ben")
     assert LimitState.objects.get().set_by == "ben"
-    assert not operations.clear_limit(f"{HERE}:a")
+    assert not operations.clear_limit(f"{TASK_PATH}:a")
     run_worker()
     assert Job.objects.get().state == "done"
-    assert operations.limit_status([f"{HERE}:a"])[0].rule == "concurrency 2"
+    assert operations.limit_status([f"{TASK_PATH}:a"])[0].rule == "concurrency 2"
 
 
-def test_a_number_that_is_not_given_stays_as_it_is() -> None:
+def test_set_limit_keeps_omitted_overrides() -> None:
     operations.set_limit("a", concurrency=5)
     operations.set_limit("a", rate=Rate(20, per=timedelta(minutes=1), burst=3))
     (status,) = operations.limit_status(["a"])
@@ -44,14 +44,14 @@ def test_a_number_that_is_not_given_stays_as_it_is() -> None:
     assert status.next_token_in is None  # as one that has been idle for long
 
 
-def test_a_key_that_no_worker_has_met_is_told_with_its_jobs() -> None:
+def test_limit_status_counts_jobs_for_key_without_state_row() -> None:
     hold.enqueue("a")
-    (status, other) = operations.limit_status([f"{HERE}:a", "nobody's"])
+    (status, other) = operations.limit_status([f"{TASK_PATH}:a", "nobody's"])
     assert (status.is_known, status.blocked, other.blocked) == (False, 1, 0)
 
 
 @pytest.mark.parametrize(
-    ("key", "given", "message"),
+    ("key", "params", "message"),
     [
         ("a", {}, "Specify concurrency, rate, or both"),
         ("", {"concurrency": 1}, "The limit key must be a non-empty string"),
@@ -61,9 +61,9 @@ def test_a_key_that_no_worker_has_met_is_told_with_its_jobs() -> None:
         ("a", {"rate": 5}, "rate must be a Rate, not 5"),
     ],
 )
-def test_what_can_be_no_limit_is_refused_by_name(key: str, given: dict[str, Any], message: str) -> None:
+def test_set_limit_validates_arguments(key: str, params: dict[str, Any], message: str) -> None:
     with pytest.raises((TypeError, ValueError), match=message):
-        operations.set_limit(key, **given)
+        operations.set_limit(key, **params)
     assert not LimitState.objects.exists()
 
 
@@ -72,5 +72,5 @@ def test_what_can_be_no_limit_is_refused_by_name(key: str, given: dict[str, Any]
     [(5.0, "5/s"), (100 / 60, "100/m"), (1 / 60, "1/m"), (10 / 3600, "10/h"), (1 / 86400, "1/d"), (0.7123, "42.7/m"),
      (1 / 864000, "0.1/d")],
 )  # fmt: skip
-def test_a_rate_is_told_in_the_unit_that_people_would_choose(rate: float, text: str) -> None:
+def test_format_rate_chooses_readable_unit(rate: float, text: str) -> None:
     assert format_rate(rate) == text

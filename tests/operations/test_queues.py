@@ -16,7 +16,7 @@ from tests.support.tools import new_job, new_jobs
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def test_a_queue_is_paused_for_a_time_or_until_it_is_resumed() -> None:
+def test_queue_is_paused_until_deadline_or_resume() -> None:
     new_jobs(3, queue="emails")
     new_job(queue="emails", state="scheduled")
     status = operations.pause_queue("emails", until=timedelta(hours=1), by="anna" * 100)
@@ -29,7 +29,7 @@ def test_a_queue_is_paused_for_a_time_or_until_it_is_resumed() -> None:
     assert not operations.resume_queue("emails").is_paused
 
 
-def test_the_pause_of_every_queue_and_of_one_are_two() -> None:
+def test_global_pause_and_queue_pause_are_independent() -> None:
     operations.pause_queue("emails")
     operations.pause_queue("*")
     assert operations.resume_queue("emails").is_paused  # with every queue
@@ -39,19 +39,19 @@ def test_the_pause_of_every_queue_and_of_one_are_two() -> None:
     assert paused["emails"] and not paused["default"]
 
 
-def test_the_list_has_queues_with_jobs_in_tasks_or_told_something() -> None:
+def test_status_lists_configured_nonempty_and_paused_queues() -> None:
     new_job(queue="with a job")
     operations.pause_queue("paused, 100%")
     operations.pause_queue("resumed")
     operations.resume_queue("resumed")
-    found = {status.name: status.is_known for status in operations.queue_status()}
-    assert found["with a job"] and found["default"]
-    assert found["paused, 100%"] is False  # its name may be a mistake
-    assert "resumed" not in found
+    known_by_name = {status.name: status.is_known for status in operations.queue_status()}
+    assert known_by_name["with a job"] and known_by_name["default"]
+    assert known_by_name["paused, 100%"] is False  # its name may be a mistake
+    assert "resumed" not in known_by_name
     assert Queue.objects.filter(pk="resumed").exists()  # for its history in the admin
 
 
-def test_jobs_count_as_blocked_whether_they_wait_for_a_limit_or_for_other_jobs() -> None:
+def test_blocked_count_includes_limits_and_prerequisites() -> None:
     new_job(queue="emails", state="blocked", limit_key="key")
     new_job(queue="emails", state="blocked", awaits_prerequisites=True)
     new_job(queue="emails", state="blocked", awaits_prerequisites=True, limit_key="key")
@@ -61,7 +61,7 @@ def test_jobs_count_as_blocked_whether_they_wait_for_a_limit_or_for_other_jobs()
 
 
 @pytest.mark.parametrize(
-    ("name", "error", "said"),
+    ("name", "error", "message"),
     [
         ("", TypeError, "non-empty str"),
         (None, TypeError, "got None"),
@@ -70,21 +70,21 @@ def test_jobs_count_as_blocked_whether_they_wait_for_a_limit_or_for_other_jobs()
         ("nul\x00", ValueError, "no NUL"),
     ],
 )
-def test_what_can_be_no_name_is_refused(name: str, error: type[Exception], said: str) -> None:
+def test_invalid_queue_name_raises(name: str, error: type[Exception], message: str) -> None:
     """Report 124."""
-    for tell in (
+    for operation in (
         operations.pause_queue,
         operations.resume_queue,
         lambda queue: operations.set_queue_concurrency(queue, 1),
     ):
-        with pytest.raises(error, match=said):
-            tell(name)
+        with pytest.raises(error, match=message):
+            operation(name)
     assert not Queue.objects.exists()
 
 
-def test_what_can_be_no_number_or_no_time_is_refused() -> None:
-    for number, said in ((0, "pause the queue"), (-1, "between 1 and"), (2**31, "between 1 and")):
-        with pytest.raises(ValueError, match=said):
+def test_invalid_concurrency_or_resume_time_raises() -> None:
+    for number, message in ((0, "pause the queue"), (-1, "between 1 and"), (2**31, "between 1 and")):
+        with pytest.raises(ValueError, match=message):
             operations.set_queue_concurrency("reports", number)
     for wrong in (True, "2"):
         with pytest.raises(TypeError, match="an integer"):
@@ -95,7 +95,7 @@ def test_what_can_be_no_number_or_no_time_is_refused() -> None:
         operations.pause_queue("reports", until=3600)  # type: ignore[arg-type]
 
 
-def test_listening_workers_are_told_after_the_commit() -> None:
+def test_pause_notifies_workers() -> None:
     with connection.cursor() as cursor:
         cursor.execute("LISTEN django_pgqueue_queue_changed")
         operations.pause_queue("emails")

@@ -38,69 +38,69 @@ def nightly(rule: str = "0 3 * * *", **options: Any) -> Cron:
     return Cron(rule, **{"name": "nightly", **options})
 
 
-def row() -> Schedule:
+def get_schedule() -> Schedule:
     return Schedule.objects.get(name="nightly")
 
 
-def test_a_schedule_of_the_code_gets_a_row_once(declare: Declare) -> None:
+def test_sync_creates_each_schedule_once(declare: Declare) -> None:
     declare(nightly(tz="Europe/Berlin", kwargs={"what": "half"}), Every(timedelta(minutes=5)))
     assert sync_schedules() == SyncResult(added=("nightly", f"{__name__}.clean"))
     assert not sync_schedules()
-    found = row()
-    assert (found.task, found.rule, found.time_zone) == (f"{__name__}.clean", "0 3 * * *", "Europe/Berlin")
-    assert found.arguments == {"args": [], "kwargs": {"what": "half"}}
-    assert found.enabled and found.next_run_at is None
+    schedule = get_schedule()
+    assert (schedule.task, schedule.rule, schedule.time_zone) == (f"{__name__}.clean", "0 3 * * *", "Europe/Berlin")
+    assert schedule.arguments == {"args": [], "kwargs": {"what": "half"}}
+    assert schedule.enabled and schedule.next_run_at is None
     assert Schedule.objects.get(name=f"{__name__}.clean").rule == "every 5 minutes"
 
 
-def test_what_an_operator_has_set_stays_until_the_code_says_something_new_of_it(declare: Declare) -> None:
+def test_sync_keeps_manual_change_until_code_changes_same_field(declare: Declare) -> None:
     declare(nightly())
     sync_schedules()
     Schedule.objects.update(catch_up="all", overlap="skip", next_run_at="2100-01-01T03:00Z")
     operations.disable_schedule("nightly")
     declare(nightly(kwargs={"what": "half"}))
     assert sync_schedules() == SyncResult(changed=("nightly",))
-    found = row()
-    assert (found.enabled, found.catch_up, found.overlap) == (False, "all", "skip")
-    assert found.next_run_at is not None
+    schedule = get_schedule()
+    assert (schedule.enabled, schedule.catch_up, schedule.overlap) == (False, "all", "skip")
+    assert schedule.next_run_at is not None
     declare(nightly("0 4 * * *", catch_up="none"))
     sync_schedules()
-    found = row()
-    assert (found.enabled, found.catch_up, found.overlap) == (False, "none", "skip")
-    assert found.next_run_at is None
+    schedule = get_schedule()
+    assert (schedule.enabled, schedule.catch_up, schedule.overlap) == (False, "none", "skip")
+    assert schedule.next_run_at is None
 
 
-def test_a_schedule_that_leaves_the_code_is_disabled_and_enabled_once_it_is_back(declare: Declare) -> None:
+def test_removed_schedule_is_disabled_until_declared_again(declare: Declare) -> None:
     declare(nightly())
     sync_schedules()
     declare()
     assert sync_schedules() == SyncResult(disabled=("nightly",))
-    assert (row().enabled, row().error, row().declared) == (False, REMOVED_FROM_CODE_ERROR, {})
+    assert (get_schedule().enabled, get_schedule().error, get_schedule().declared) == (False, REMOVED_FROM_CODE_ERROR, {})
     assert not sync_schedules()
     declare(nightly())
     assert sync_schedules() == SyncResult(enabled=("nightly",))
-    assert (row().enabled, row().error) == (True, "")
+    assert (get_schedule().enabled, get_schedule().error) == (True, "")
 
 
-def test_what_an_operator_has_disabled_stays_so_through_a_rollback_of_the_code(declare: Declare) -> None:
+def test_manually_disabled_schedule_stays_disabled_when_redeclared(declare: Declare) -> None:
     declare(nightly())
     sync_schedules()
     operations.disable_schedule("nightly")
     for schedules in ((), (nightly(),)):
         declare(*schedules)
         sync_schedules()
-        assert not row().enabled
+        assert not get_schedule().enabled
 
 
-def test_a_schedule_that_had_disabled_itself_is_tried_again_with_new_code(declare: Declare) -> None:
+def test_sync_reenables_schedule_disabled_by_error(declare: Declare) -> None:
     declare(nightly())
     sync_schedules()
     Schedule.objects.update(enabled=False, error="the schedule's task could not be imported")
     assert sync_schedules() == SyncResult(enabled=("nightly",))
-    assert (row().enabled, row().error) == (True, "")
+    assert (get_schedule().enabled, get_schedule().error) == (True, "")
 
 
-def test_a_schedule_made_by_people_is_never_touched_and_a_second_of_its_name_refused(
+def test_name_conflict_with_manual_schedule_raises_and_keeps_row(
     declare: Declare,
 ) -> None:
     Schedule.objects.create(name="nightly", task="shop.tasks.other", rule="0 5 * * *")
@@ -112,15 +112,15 @@ def test_a_schedule_made_by_people_is_never_touched_and_a_second_of_its_name_ref
     assert Schedule.objects.filter(name="other").exists()
 
 
-def test_the_schedules_of_another_project_on_the_same_database_are_left_alone(declare: Declare) -> None:
-    said = {"task": "billing.tasks.invoice", "rule": "0 3 * * *"}
-    Schedule.objects.create(name="invoices", declared=said, **said)
+def test_sync_ignores_schedules_of_other_projects(declare: Declare) -> None:
+    declaration = {"task": "billing.tasks.invoice", "rule": "0 3 * * *"}
+    Schedule.objects.create(name="invoices", declared=declaration, **declaration)
     declare(nightly())
     assert sync_schedules() == SyncResult(added=("nightly",))
     assert Schedule.objects.get(name="invoices").enabled
 
 
-def test_nothing_is_disabled_while_a_module_of_tasks_cannot_be_imported(
+def test_sync_disables_nothing_after_import_error(
     declare: Declare, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     declare(nightly())
@@ -130,10 +130,10 @@ def test_nothing_is_disabled_while_a_module_of_tasks_cannot_be_imported(
     synced = sync_schedules()
     assert synced == SyncResult(kept=("nightly",))
     assert "a task module cannot be imported: nightly" in str(synced)
-    assert row().enabled
+    assert get_schedule().enabled
 
 
-def test_syncs_at_one_time_make_one_row_each(declare: Declare) -> None:
+def test_concurrent_syncs_create_no_duplicates(declare: Declare) -> None:
     declare(*(nightly(name=f"s{number}") for number in range(50)))
 
     def sync(_: int) -> SyncResult:
@@ -147,7 +147,7 @@ def test_syncs_at_one_time_make_one_row_each(declare: Declare) -> None:
     assert Schedule.objects.count() == 50
 
 
-def test_a_schedule_stands_where_its_tasks_jobs_do(declare: Declare, settings: Any) -> None:
+def test_sync_skips_tasks_that_use_another_database(declare: Declare, settings: Any) -> None:
     declare(nightly())
     settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"DATABASE": "other"}}}
     assert not sync_schedules(using="default")

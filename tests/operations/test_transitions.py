@@ -33,7 +33,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 OPERATIONS = {"cancel": transitions.cancel, "retry": transitions.retry, "run_now": transitions.run_now}
 
 
-def job_in(state):
+def create_job_in_state(state):
     """Bring a job to `state` the way jobs come there, and return its id."""
     if state == State.SCHEDULED:
         return new_job(state=state, run_after=timezone.now() + timedelta(days=1))
@@ -54,7 +54,7 @@ def job_in(state):
     return job_id
 
 
-ANSWERS = {
+EXPECTED_RESULTS = {
     "cancel": {
         "scheduled": (True, "cancelled", "cancelled"),
         "blocked": (True, "cancelled", "cancelled"),
@@ -87,22 +87,22 @@ ANSWERS = {
 
 @pytest.mark.parametrize("operation", OPERATIONS)
 @pytest.mark.parametrize("state", State.values)
-def test_each_operation_changes_the_states_it_may_and_says_so(operation, state):
+def test_operation_changes_job_only_in_allowed_states(operation, state):
     """A running row is not revived, a finished one not overwritten, and the reply says which it was.
 
     Reports 145 and 157.
     """
-    job_id = job_in(state)
+    job_id = create_job_in_state(state)
     before = Job.objects.filter(pk=job_id).values().get()
     reply = OPERATIONS[operation](job_id)
-    accepted, message, after = ANSWERS[operation][state]
+    accepted, message, after = EXPECTED_RESULTS[operation][state]
     assert (reply.accepted, reply.message, row(job_id).state) == (accepted, message, after)
     if not accepted:
         assert Job.objects.filter(pk=job_id).values().get() == before
 
 
 @pytest.mark.parametrize("operation", OPERATIONS)
-def test_an_operation_on_a_deleted_job_says_so(operation):
+def test_operation_on_deleted_job_is_not_accepted(operation):
     reply = OPERATIONS[operation](987654321)
     assert (reply.accepted, reply.message) == (False, "the job no longer exists")
 
@@ -122,8 +122,8 @@ EVENTS = {
 
 @pytest.mark.parametrize("operation", OPERATIONS)
 @pytest.mark.parametrize("state", State.values)
-def test_an_accepted_operation_leaves_one_event_and_a_refused_one_none(operation, state):
-    job_id = job_in(state)
+def test_only_accepted_operation_records_event(operation, state):
+    job_id = create_job_in_state(state)
     Event.objects.all().delete()
     reply = OPERATIONS[operation](job_id, by="anna")
     job = row(job_id)
@@ -133,35 +133,35 @@ def test_an_accepted_operation_leaves_one_event_and_a_refused_one_none(operation
 
 
 @pytest.mark.parametrize("operation", OPERATIONS)
-def test_an_operation_and_its_event_are_one_statement(operation):
+def test_operation_and_event_are_atomic(operation):
     """Either both or none, in autocommit too; and no order of theirs can be seen."""
-    job_id = job_in({"cancel": "ready", "retry": "failed", "run_now": "scheduled"}[operation])
-    before, told = row(job_id).state, Event.objects.count()
+    job_id = create_job_in_state({"cancel": "ready", "retry": "failed", "run_now": "scheduled"}[operation])
+    before, event_count = row(job_id).state, Event.objects.count()
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE django_pgqueue_event ADD CONSTRAINT shut CHECK (actor <> 'anna')")
     try:
         with pytest.raises(DatabaseError, match="shut"):
             OPERATIONS[operation](job_id, by="anna")
-        assert (row(job_id).state, Event.objects.count()) == (before, told)
+        assert (row(job_id).state, Event.objects.count()) == (before, event_count)
     finally:
         with connection.cursor() as cursor:
             cursor.execute("ALTER TABLE django_pgqueue_event DROP CONSTRAINT shut")
     with transaction.atomic():
         assert OPERATIONS[operation](job_id).accepted
         transaction.set_rollback(True)
-    assert (row(job_id).state, Event.objects.count()) == (before, told)
+    assert (row(job_id).state, Event.objects.count()) == (before, event_count)
 
 
-def test_each_request_to_cancel_a_running_job_is_told():
-    job_id = job_in("running")
+def test_cancel_running_job_records_event_per_request():
+    job_id = create_job_in_state("running")
     transitions.cancel(job_id, by="anna")
     transitions.cancel(job_id, by="ben")
     assert list(Event.objects.order_by("pk").values_list("actor", flat=True)) == ["anna", "ben"]
 
 
-def test_an_event_stands_after_what_the_operation_waited_for():
+def test_event_timestamp_is_taken_after_lock_wait():
     """Its time is that of the change, not of the statement's start, which stood behind the job's own end."""
-    job_id = job_in("running")
+    job_id = create_job_in_state("running")
     with session() as owner:
         owner.execute(
             "UPDATE django_pgqueue_job SET state = 'done', lease_until = NULL, finished_at = clock_timestamp()"
@@ -187,14 +187,14 @@ def test_an_event_stands_after_what_the_operation_waited_for():
 @pytest.mark.parametrize(
     "name", ["", "anna", "a" * 1000, "nul \x00 and \ud800", "'; DROP TABLE x; --", "%s {}"]
 )
-def test_any_text_may_say_who_did_it(name):
-    job_id = job_in("ready")
+def test_actor_name_is_sanitized_and_truncated(name):
+    job_id = create_job_in_state("ready")
     assert transitions.cancel(job_id, by=name).accepted
-    kept = Event.objects.get().actor
-    assert kept == name[:MAX_ACTOR].replace("\x00", "\u2400").replace("\ud800", "\ufffd")
+    actor = Event.objects.get().actor
+    assert actor == name[:MAX_ACTOR].replace("\x00", "\u2400").replace("\ud800", "\ufffd")
 
 
-def test_a_retry_grants_all_attempts_again_and_keeps_generation_and_history():
+def test_retry_resets_attempts_and_keeps_generation_and_history():
     """Not "attempt 4/3", and no number that an old worker could still present. Report 45."""
     job_id = new_job(max_attempts=2)
     old = claim_one("A")
@@ -214,7 +214,7 @@ def test_a_retry_grants_all_attempts_again_and_keeps_generation_and_history():
     assert consumer.complete(newer) == Verdict.ACCEPTED
 
 
-def test_between_a_retry_and_the_next_claim_the_old_owner_is_refused():
+def test_stale_writes_are_rejected_between_retry_and_next_claim():
     job_id = new_job(max_attempts=1)
     lease = claim_one()
     expire(job_id)
@@ -226,8 +226,8 @@ def test_between_a_retry_and_the_next_claim_the_old_owner_is_refused():
     assert row(job_id).state == "ready"
 
 
-def test_a_retry_of_a_cancelled_job_forgets_the_request():
-    job_id = job_in("cancelled")
+def test_retry_clears_cancel_request():
+    job_id = create_job_in_state("cancelled")
     transitions.retry(job_id)
     lease = claim_one()
     assert jobs_claim.renew([lease]).cancel_requested == frozenset()
@@ -235,15 +235,15 @@ def test_a_retry_of_a_cancelled_job_forgets_the_request():
     assert row(job_id).state == "ready"
 
 
-def test_a_second_cancel_request_keeps_the_time_of_the_first():
-    job_id = job_in("running")
+def test_second_cancel_request_keeps_the_time_of_the_first():
+    job_id = create_job_in_state("running")
     transitions.cancel(job_id)
     first = row(job_id).cancel_requested_at
     assert transitions.cancel(job_id).message == "cancellation requested"
     assert row(job_id).cancel_requested_at == first
 
 
-def test_a_running_job_hears_of_its_cancellation_at_the_next_heartbeat():
+def test_heartbeat_reports_cancel_request():
     """Cooperative first. Report 146."""
     job_id = new_job()
     lease = claim_one()
@@ -253,16 +253,16 @@ def test_a_running_job_hears_of_its_cancellation_at_the_next_heartbeat():
     assert reply.renewed == reply.cancel_requested == {lease.key}
 
 
-def test_a_job_to_be_cancelled_whose_worker_died_is_not_started_again():
+def test_expired_lease_with_cancel_request_is_not_reclaimed():
     job_id = new_job()
     claim_one()
     transitions.cancel(job_id)
     expire(job_id)
     assert jobs_claim.reclaim(worker="B") == []
-    assert [spent.state for spent in maintenance_expire.finalize_exhausted_jobs()] == ["cancelled"]
+    assert [job.state for job in maintenance_expire.finalize_exhausted_jobs()] == ["cancelled"]
 
 
-def test_run_now_ends_a_wait_for_a_retry_too_and_keeps_the_used_attempts():
+def test_run_now_skips_backoff_and_keeps_attempt_count():
     """Also for a job that waits in backoff. Report 115."""
     job_id = new_job()
     consumer.fail(claim_one(), ValueError(), delay=timedelta(hours=1))
@@ -272,7 +272,7 @@ def test_run_now_ends_a_wait_for_a_retry_too_and_keeps_the_used_attempts():
     assert (lease.generation, lease.attempt) == (2, 2)
 
 
-KEYED = EnqueueRequest(
+UNIQUE_REQUEST = EnqueueRequest(
     task="shop.tasks.nothing",
     payload='{"args": [], "kwargs": {}}',
     queue="default",
@@ -283,7 +283,7 @@ KEYED = EnqueueRequest(
 )
 
 
-def end_as(state, job_id):
+def finish_job(state, job_id):
     if state == "exhausted":
         claim_one()
         expire(job_id)
@@ -297,15 +297,15 @@ def end_as(state, job_id):
 
 
 @pytest.mark.parametrize("state", ["done", "failed", "cancelled", "exhausted"])
-def test_the_end_of_a_job_frees_its_unique_key_and_a_retry_finds_it_taken(state):
+def test_finished_job_frees_unique_key_and_retry_reports_conflict(state):
     """The key frees with the lease's recovery; a retry that wants it back is refused, not an error.
 
     Reports 12 and 36.
     """
-    first = enqueue(KEYED)
-    assert enqueue(KEYED).job_id == first.job_id
-    end_as(state, first.job_id)
-    second = enqueue(KEYED)
+    first = enqueue(UNIQUE_REQUEST)
+    assert enqueue(UNIQUE_REQUEST).job_id == first.job_id
+    finish_job(state, first.job_id)
+    second = enqueue(UNIQUE_REQUEST)
     assert (second.existing, second.job_id == first.job_id) == (False, False)
 
     reply = transitions.retry(first.job_id)
@@ -314,16 +314,16 @@ def test_the_end_of_a_job_frees_its_unique_key_and_a_retry_finds_it_taken(state)
 
     transitions.cancel(second.job_id)
     assert transitions.retry(first.job_id).accepted
-    assert enqueue(KEYED).job_id == first.job_id
+    assert enqueue(UNIQUE_REQUEST).job_id == first.job_id
 
 
 @pytest.mark.parametrize("state", UNFINISHED_STATES)
-def test_a_live_job_holds_its_key_in_every_live_state(state):
+def test_job_holds_unique_key_in_every_unfinished_state(state):
     """It covers waiting, scheduled and running alike, so no transition between them can collide.
 
     Reports 36 and 37.
     """
-    keyed = KEYED._replace(limit_key="k") if state == "blocked" else KEYED
+    keyed = UNIQUE_REQUEST._replace(limit_key="k") if state == "blocked" else UNIQUE_REQUEST
     first = enqueue(keyed)
     if state != "blocked":
         lease = claim_one()
@@ -332,14 +332,14 @@ def test_a_live_job_holds_its_key_in_every_live_state(state):
     elif state == "scheduled":
         consumer.release(lease, delay=timedelta(hours=1))
     assert row(first.job_id).state == state
-    again = enqueue(KEYED)
+    again = enqueue(UNIQUE_REQUEST)
     assert (again.job_id, again.state, again.existing) == (first.job_id, state, True)
 
 
-def test_a_retry_refused_for_its_key_leaves_the_caller_s_transaction_usable():
-    first = enqueue(KEYED)
-    end_as("done", first.job_id)
-    enqueue(KEYED)
+def test_retry_key_conflict_leaves_caller_transaction_usable():
+    first = enqueue(UNIQUE_REQUEST)
+    finish_job("done", first.job_id)
+    enqueue(UNIQUE_REQUEST)
     with transaction.atomic():
         assert not transitions.retry(first.job_id).accepted
         other = new_job()
@@ -347,10 +347,10 @@ def test_a_retry_refused_for_its_key_leaves_the_caller_s_transaction_usable():
 
 
 WORKER = "somebody-1"
-AT_ONCE = Backoff(base=timedelta(0), cap=timedelta(0))
+NO_BACKOFF = Backoff(base=timedelta(0), cap=timedelta(0))
 
 
-@task(max_attempts=2, backoff=AT_ONCE, takes_context=True)
+@task(max_attempts=2, backoff=NO_BACKOFF, takes_context=True)
 def enqueue_a_sibling_and_fail(context: JobContext) -> str:
     sibling = enqueue_a_sibling_and_fail.using(unique_key="k").enqueue()
     assert sibling.id == str(context.job_id)
@@ -360,7 +360,7 @@ def enqueue_a_sibling_and_fail(context: JobContext) -> str:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_running_job_keeps_its_key_so_that_its_retry_cannot_collide() -> None:
+def test_running_job_keeps_unique_key_across_attempts() -> None:
     """Report 36."""
     result = enqueue_a_sibling_and_fail.using(unique_key="k").enqueue()
     run_until_all_finished()
@@ -370,7 +370,7 @@ def test_a_running_job_keeps_its_key_so_that_its_retry_cannot_collide() -> None:
 
 
 @pytest.mark.django_db
-def test_two_waiting_jobs_with_one_key_cannot_be_so_no_promotion_can_collide() -> None:
+def test_scheduled_job_deduplicates_jobs_with_same_unique_key() -> None:
     """Report 37."""
     first = succeed.using(unique_key="k", run_after=timedelta(hours=1)).enqueue()
     assert succeed.using(unique_key="k", run_after=timedelta(hours=2)).enqueue().id == first.id
@@ -378,7 +378,7 @@ def test_two_waiting_jobs_with_one_key_cannot_be_so_no_promotion_can_collide() -
 
 
 @pytest.mark.django_db
-def test_an_operators_retry_that_would_take_a_held_key_is_refused() -> None:
+def test_manual_retry_fails_when_unique_key_is_taken() -> None:
     """Report 36."""
     unique = succeed.using(unique_key="k", max_attempts=1)
     old = unique.enqueue()

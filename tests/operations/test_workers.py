@@ -33,7 +33,7 @@ def new_worker(name: str, **columns: Any) -> Worker:
     return Worker.objects.create(**{"id": name, "host": "box", "pid": 1, "concurrency": 4, **columns})
 
 
-def test_a_queue_is_served_by_a_worker_that_names_it_or_takes_every_queue_and_is_there() -> None:
+def test_queue_has_worker_ignores_dead_and_draining_workers() -> None:
     new_worker("dead", queues=["emails"], seen_at=timezone.now() - timedelta(hours=1))
     new_worker("leaving", queues=["*"], draining=True)
     assert not operations.queue_has_worker("emails")
@@ -43,7 +43,7 @@ def test_a_queue_is_served_by_a_worker_that_names_it_or_takes_every_queue_and_is
     assert operations.queue_has_worker("default")
 
 
-def test_a_worker_is_there_by_the_databases_word_not_by_the_times_that_python_has(
+def test_worker_health_is_computed_by_database(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Without USE_TZ they are an hour off after a change of the clocks."""
@@ -54,7 +54,7 @@ def test_a_worker_is_there_by_the_databases_word_not_by_the_times_that_python_ha
     assert timezone.now() - status.seen_at > timedelta(minutes=59) and status.health == WorkerHealth.ALIVE
 
 
-def test_a_worker_that_is_asked_to_drain_takes_no_new_job_lets_the_running_one_end_and_exits_with_0(
+def test_drained_worker_finishes_running_job_and_exits_without_claiming(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     GATE.clear()
@@ -81,7 +81,7 @@ def test_a_worker_that_is_asked_to_drain_takes_no_new_job_lets_the_running_one_e
     assert "Stopping at the request of anna" in caplog.text
 
 
-def test_a_dead_worker_and_an_unknown_one_are_told_apart() -> None:
+def test_drain_accepts_dead_worker_and_raises_for_unknown_worker() -> None:
     new_worker("dead", seen_at=timezone.now() - timedelta(hours=1))
     status = operations.drain_worker("dead", by="anna")
     assert (status.health, status.is_drain_pending) == (WorkerHealth.DEAD, True)

@@ -61,7 +61,7 @@ def states() -> dict[str, int]:
     return dict(Counter(Job.objects.values_list("state", flat=True)))
 
 
-def block(
+def create_blocked_jobs(
     number: int = 1,
     key: str = "key",
     *,
@@ -75,7 +75,7 @@ def block(
     return [new_job(state="blocked", limit_key=key, **rule, **columns) for _ in range(number)]
 
 
-def ask(*keys: str, rules: bool = True) -> UnblockResult:
+def run_unblock(*keys: str, rules: bool = True) -> UnblockResult:
     """Write the rules and admit, as a worker does."""
     if rules:
         sync_limit_rules(keys, using="default")
@@ -83,11 +83,11 @@ def ask(*keys: str, rules: bool = True) -> UnblockResult:
         return unblock_jobs(keys, using="default")
 
 
-def ready() -> list[int]:
+def get_ready_ids() -> list[int]:
     return list(Job.objects.filter(state=State.READY).order_by("pk").values_list("pk", flat=True))
 
 
-def later(by: timedelta) -> None:
+def advance_time(by: timedelta) -> None:
     """Let so much time pass for the tokens."""
     LimitState.objects.update(refilled_at=F("refilled_at") - by)
 
@@ -95,20 +95,20 @@ def later(by: timedelta) -> None:
 # Concurrency
 
 
-def test_as_many_become_ready_as_there_are_places_the_best_first():
+def test_jobs_are_unblocked_by_priority_up_to_concurrency():
     """Report 97."""
     low, first, second, high = (
-        *block(concurrency=2, priority=-1),
-        *block(2, concurrency=2),
-        *block(concurrency=2, priority=1),
+        *create_blocked_jobs(concurrency=2, priority=-1),
+        *create_blocked_jobs(2, concurrency=2),
+        *create_blocked_jobs(concurrency=2, priority=1),
     )
-    admission = ask("key")
-    assert ready() == [first, high]
-    assert sorted(job_id for _, (_, job_id) in admission.jobs) == [first, high]
+    result = run_unblock("key")
+    assert get_ready_ids() == [first, high]
+    assert sorted(job_id for _, (_, job_id) in result.jobs) == [first, high]
     assert (low, second) == tuple(
         Job.objects.filter(state="blocked").order_by("pk").values_list("pk", flat=True)
     )
-    assert ask("key").jobs == []
+    assert run_unblock("key").jobs == []
 
 
 @pytest.mark.parametrize(
@@ -127,23 +127,23 @@ def test_as_many_become_ready_as_there_are_places_the_best_first():
         (lambda lease: consumer.release(lease, delay=HOUR), True),
     ],
 )
-def test_a_place_is_free_once_its_job_is_not_in_hand_any_more(end, frees: bool):
-    block(2, concurrency=1)
-    ask("key")
+def test_limit_capacity_is_freed_when_job_is_no_longer_active(end, frees: bool):
+    create_blocked_jobs(2, concurrency=1)
+    run_unblock("key")
     lease = claim_one()
-    assert ask("key").jobs == []
+    assert run_unblock("key").jobs == []
     end(lease)
-    assert len(ask("key").jobs) == frees
+    assert len(run_unblock("key").jobs) == frees
 
 
-def test_keys_do_not_share_places_and_a_limit_of_several_tasks_does():
+def test_concurrency_is_counted_per_key_across_tasks():
     for number in range(6):
         by_tenant.enqueue(number % 2)
     for shared in (first_of_two, second_of_two):
         shared.enqueue()
     keys = sorted({key for key in Job.objects.values_list("limit_key", flat=True) if key})
     assert len(keys) == 3
-    ask(*keys)
+    run_unblock(*keys)
     assert Counter(Job.objects.filter(state="ready").values_list("limit_key", flat=True)) == {
         keys[0]: 1 if keys[0] == "shared" else 2,
         keys[1]: 1 if keys[1] == "shared" else 2,
@@ -151,21 +151,21 @@ def test_keys_do_not_share_places_and_a_limit_of_several_tasks_does():
     }
 
 
-def test_an_operators_number_wins_and_zero_holds_everything_back():
-    block(9, concurrency=2)
+def test_concurrency_override_takes_precedence_and_zero_blocks_all_jobs():
+    create_blocked_jobs(9, concurrency=2)
     sync_limit_rules(["key"], using="default")
     LimitState.objects.update(concurrency_override=0)
-    assert ask("key").jobs == []
+    assert run_unblock("key").jobs == []
     LimitState.objects.update(concurrency_override=5)
-    assert len(ask("key").jobs) == 5
+    assert len(run_unblock("key").jobs) == 5
     LimitState.objects.update(concurrency_override=None)
-    assert ask("key").jobs == []
+    assert run_unblock("key").jobs == []
 
 
-def test_the_newest_rule_wins_whatever_its_priority_and_a_retried_old_job_does_not_bring_its_own_back():
-    (old,) = block(concurrency=9, priority=-100)
-    block(concurrency=1)
-    (newest,) = block(concurrency=3, priority=50)
+def test_limit_rule_comes_from_newest_job():
+    (old,) = create_blocked_jobs(concurrency=9, priority=-100)
+    create_blocked_jobs(concurrency=1)
+    (newest,) = create_blocked_jobs(concurrency=3, priority=50)
     sync_limit_rules(["key"], using="default")
     assert LimitState.objects.get().concurrency == 3
     Job.objects.exclude(pk=old).update(state="cancelled")
@@ -173,32 +173,32 @@ def test_the_newest_rule_wins_whatever_its_priority_and_a_retried_old_job_does_n
     assert (LimitState.objects.get().concurrency, LimitState.objects.get().job_id) == (3, newest)
 
 
-def test_the_newest_rule_wins_also_where_ids_have_begun_anew():
+def test_limit_rule_is_updated_after_job_id_sequence_reset():
     """After a TRUNCATE … RESTART IDENTITY of the jobs, say."""
     LimitState.objects.create(key="key", concurrency=9, job_id=10**12)
-    block(5, concurrency=1)
-    assert len(ask("key").jobs) == 1
+    create_blocked_jobs(5, concurrency=1)
+    assert len(run_unblock("key").jobs) == 1
 
 
-def test_a_key_that_somebody_has_is_said_to_be_locked_and_one_without_a_rule_unknown():
-    block(concurrency=1)
-    assert ask("key", "nobody's", rules=False) == UnblockResult([], {}, [], ["key", "nobody's"])
+def test_unblock_reports_locked_and_unknown_keys():
+    create_blocked_jobs(concurrency=1)
+    assert run_unblock("key", "nobody's", rules=False) == UnblockResult([], {}, [], ["key", "nobody's"])
     sync_limit_rules(["key"], using="default")
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_limitstate FOR NO KEY UPDATE")
-        assert ask("key") == UnblockResult([], {}, ["key"], [])
-    assert len(ask("key").jobs) == 1
+        assert run_unblock("key") == UnblockResult([], {}, ["key"], [])
+    assert len(run_unblock("key").jobs) == 1
 
 
-def test_what_an_operator_has_set_before_the_first_job_is_no_rule():
+def test_override_set_before_first_job_does_not_bypass_task_limit():
     """Else its jobs would come all at once where they are the first ones, or nobody has seen their rule yet."""
     operations.set_limit("key", rate=Rate(1000, burst=1000))
-    block(9, concurrency=2)
-    assert ask("key", rules=False).unknown == ["key"]
-    assert len(ask("key").jobs) == 2
+    create_blocked_jobs(9, concurrency=2)
+    assert run_unblock("key", rules=False).unknown == ["key"]
+    assert len(run_unblock("key").jobs) == 2
 
 
-def test_enqueuing_into_a_new_key_waits_for_nobody():
+def test_enqueue_does_not_lock_new_limit_key():
     """Workers write the rule: a row written at the enqueue would lock the key until that transaction's end."""
     with transaction.atomic():
         one_at_a_time.enqueue()
@@ -216,23 +216,23 @@ def test_enqueuing_into_a_new_key_waits_for_nobody():
 # Rates
 
 
-def test_the_burst_comes_at_once_and_then_one_for_each_token():
-    block(20, rate=1 / 3600, burst=3)
-    admission = ask("key")
-    assert len(admission.jobs) == 3
-    assert 3000 < admission.recheck_in["key"] <= 3600
+def test_rate_limit_allows_burst_then_one_job_per_token():
+    create_blocked_jobs(20, rate=1 / 3600, burst=3)
+    result = run_unblock("key")
+    assert len(result.jobs) == 3
+    assert 3000 < result.recheck_in["key"] <= 3600
     for _ in range(4):
         Job.objects.filter(state="ready").update(state="done")
-        assert ask("key").jobs == []
-        later(HOUR)
-        assert len(ask("key").jobs) == 1
+        assert run_unblock("key").jobs == []
+        advance_time(HOUR)
+        assert len(run_unblock("key").jobs) == 1
     Job.objects.filter(state="ready").update(state="done")
-    later(1000 * HOUR)
-    assert len(ask("key").jobs) == 3  # the burst, however long nobody came
+    advance_time(1000 * HOUR)
+    assert len(run_unblock("key").jobs) == 3  # the burst, however long nobody came
 
 
-def test_a_hundred_a_minute_are_six_thousand_in_an_hour():
-    block(1, rate=100 / 60, burst=100)
+def test_rate_limit_does_not_drift_over_an_hour():
+    create_blocked_jobs(1, rate=100 / 60, burst=100)
     with connection.cursor() as cursor:
         cursor.execute(
             "WITH one AS MATERIALIZED (SELECT task, state, limit_key, limit_rate, limit_burst FROM django_pgqueue_job)"
@@ -240,60 +240,60 @@ def test_a_hundred_a_minute_are_six_thousand_in_an_hour():
             " SELECT one.* FROM one, generate_series(1, 6200)"
         )
         cursor.execute("ANALYZE django_pgqueue_job")
-    started = len(ask("key").jobs)
+    started = len(run_unblock("key").jobs)
     assert started == 100
     for _ in range(60):
         claim.claim(worker="A", limit=100)  # or the burst waits as ready
-        later(MINUTE)
-        started += len(ask("key", rules=False).jobs)
+        advance_time(MINUTE)
+        started += len(run_unblock("key", rules=False).jobs)
     assert started == 100 + 6000
 
 
-def test_with_nobody_working_at_most_the_burst_is_ready():
-    block(20, rate=1000.0, burst=4)
+def test_unclaimed_ready_jobs_never_exceed_burst():
+    create_blocked_jobs(20, rate=1000.0, burst=4)
     for _ in range(5):
-        ask("key")
-        later(HOUR)
-    assert len(ready()) == 4
+        run_unblock("key")
+        advance_time(HOUR)
+    assert len(get_ready_ids()) == 4
 
 
-def test_both_kinds_hold_together():
-    block(20, concurrency=2, rate=1 / 3600, burst=5)
-    ended = 0
+def test_concurrency_and_rate_limits_apply_together():
+    create_blocked_jobs(20, concurrency=2, rate=1 / 3600, burst=5)
+    done_count = 0
     for _ in range(10):
-        ask("key")
-        assert len(ready()) <= 2
-        ended += Job.objects.filter(state="ready").update(state="done")
-    assert ended == 5
+        run_unblock("key")
+        assert len(get_ready_ids()) <= 2
+        done_count += Job.objects.filter(state="ready").update(state="done")
+    assert done_count == 5
 
 
 # The sweep
 
 
-def test_a_sweep_finds_every_key_with_room_page_by_page_and_no_other():
+def test_paged_scan_finds_only_limit_keys_with_capacity():
     for number in range(7):
-        block(2, f"key {number}", concurrency=1)
-    found: list[str] = []
-    sweep = BlockedJobScanner(using="default", on_capacity=found.extend, page_size=3)
-    while sweep.run_once() and sweep.after:
+        create_blocked_jobs(2, f"key {number}", concurrency=1)
+    keys: list[str] = []
+    scanner = BlockedJobScanner(using="default", on_capacity=keys.extend, page_size=3)
+    while scanner.run_once() and scanner.after:
         pass
-    assert sorted(set(found)) == [f"key {number}" for number in range(7)]
+    assert sorted(set(keys)) == [f"key {number}" for number in range(7)]
     for number in range(7):
-        ask(f"key {number}")
-    found.clear()
+        run_unblock(f"key {number}")
+    keys.clear()
     for _ in range(4):
-        sweep.run_once()
-    assert found == []
+        scanner.run_once()
+    assert keys == []
 
 
-def test_rules_that_nobody_needs_are_deleted_and_others_stay():
+def test_only_unused_limit_states_are_pruned():
     for key in ("idle", "young", "blocked", "in hand", "set", "without tokens"):
         LimitState.objects.create(key=key, concurrency=1)
     LimitState.objects.filter(key="set").update(concurrency_override=3)
     LimitState.objects.filter(key="without tokens").update(rate=1 / 86400, burst=1, tokens=0)
-    block(1, "blocked", concurrency=1)
+    create_blocked_jobs(1, "blocked", concurrency=1)
     new_job(state="ready", limit_key="in hand")
-    later(2 * HOUR)
+    advance_time(2 * HOUR)
     LimitState.objects.filter(key="young").update(refilled_at=F("refilled_at") + 2 * HOUR)
     prune = LimitStatePruner(using="default", page_size=2)
     while prune.run_once() or prune.after:
@@ -307,20 +307,20 @@ def test_rules_that_nobody_needs_are_deleted_and_others_stay():
     ]
 
 
-def test_a_clock_that_was_set_back_holds_no_rate_up_until_it_is_where_it_was():
-    block(2, rate=1 / 60, burst=1)
-    assert len(ask("key").jobs) == 1
+def test_rate_limit_recovers_after_clock_is_set_back():
+    create_blocked_jobs(2, rate=1 / 60, burst=1)
+    assert len(run_unblock("key").jobs) == 1
     claim.claim(worker="A")
-    later(-2 * HOUR)
+    advance_time(-2 * HOUR)
     LimitStatePruner(using="default").run_once()
-    later(MINUTE)
-    assert len(ask("key").jobs) == 1
+    advance_time(MINUTE)
+    assert len(run_unblock("key").jobs) == 1
 
 
 # Workers
 
 
-def test_a_batch_does_not_end_before_the_blocked_jobs_that_can_be_admitted():
+def test_batch_worker_runs_blocked_jobs_before_exiting():
     for number in range(20):
         by_tenant.enqueue(number % 3)
         one_at_a_time.enqueue()
@@ -330,7 +330,7 @@ def test_a_batch_does_not_end_before_the_blocked_jobs_that_can_be_admitted():
     assert states() == {"done": 60}
 
 
-def test_a_scheduled_job_brings_its_newer_rule_although_it_never_has_to_wait():
+def test_promoted_job_updates_limit_rule():
     by_tenant.enqueue(1)
     run_worker()
     by_tenant.using(run_after=HOUR).enqueue(1)
@@ -340,7 +340,7 @@ def test_a_scheduled_job_brings_its_newer_rule_although_it_never_has_to_wait():
     assert LimitState.objects.get().concurrency == 1
 
 
-def test_a_batch_does_not_wait_for_a_key_that_is_held_back():
+def test_batch_worker_does_not_wait_for_zero_concurrency_limit():
     by_tenant.enqueue(1)
     by_tenant.enqueue(2)
     sync_limit_rules([Job.objects.earliest("pk").limit_key or ""], using="default")
@@ -350,7 +350,7 @@ def test_a_batch_does_not_wait_for_a_key_that_is_held_back():
 
 
 @pytest.mark.parametrize("flags", [(), ("--queue-name", "another")])
-def test_a_batch_ends_although_a_burst_is_ready_that_it_may_not_claim(flags: tuple[str, ...]):
+def test_batch_worker_exits_when_rate_limited_jobs_are_unclaimable(flags: tuple[str, ...]):
     if not flags:
         operations.pause_queue("default")
     for _ in range(9):
@@ -359,14 +359,14 @@ def test_a_batch_ends_although_a_burst_is_ready_that_it_may_not_claim(flags: tup
     assert "done" not in states()
 
 
-def test_max_tasks_counts_jobs_that_had_to_wait_for_each_other():
+def test_max_tasks_counts_jobs_under_concurrency_limit():
     for _ in range(5):
         one_at_a_time.enqueue()
     run_worker("--max-tasks", "3")
     assert Counter(states())["done"] == 3
 
 
-def test_one_refused_admission_stops_no_other_job():
+def test_database_error_on_one_limit_key_does_not_block_others():
     """A trigger of the project refuses to make the jobs of one key ready."""
     with connection.cursor() as cursor:
         cursor.execute(
@@ -376,7 +376,7 @@ def test_one_refused_admission_stops_no_other_job():
             " WHEN (OLD.limit_key = 'bad' AND NEW.state = 'ready') EXECUTE FUNCTION refuse_admission()"
         )
     try:
-        block(2, "bad", concurrency=1, task=by_tenant.module_path, payload={"args": [1], "kwargs": {}})
+        create_blocked_jobs(2, "bad", concurrency=1, task=by_tenant.module_path, payload={"args": [1], "kwargs": {}})
         for _ in range(3):
             one_at_a_time.enqueue()
             by_tenant.enqueue(5)
@@ -387,32 +387,32 @@ def test_one_refused_admission_stops_no_other_job():
             cursor.execute("DROP FUNCTION refuse_admission CASCADE")
 
 
-def test_a_lease_knows_its_limit():
-    block(concurrency=1)
-    ask("key")
+def test_lease_includes_limit_key():
+    create_blocked_jobs(concurrency=1)
+    run_unblock("key")
     lease: Lease
     (lease,) = claim.claim(worker="A", limit=5)
     assert lease.limit_key == "key"
 
 
-def test_an_operation_that_frees_a_place_says_whose_it_was(monkeypatch):
+def test_freeing_limit_capacity_sends_notification_with_key(monkeypatch):
     """Workers ask that key then, and need not wait for their sweep."""
     sent: list[str] = []
     monkeypatch.setattr(notify, "_send", lambda channel, connection: sent.append(channel))
     monkeypatch.setattr(notify, "THROTTLE_SECONDS", 0.0)
-    (job, _) = block(2, "it's", concurrency=1)
-    ask("it's")
+    (job, _) = create_blocked_jobs(2, "it's", concurrency=1)
+    run_unblock("it's")
     transitions.cancel(job)
     assert sent == ["django_pgqueue_blocked, 'it''s'"]
-    ask("it's")
+    run_unblock("it's")
     sent.clear()
     consumer.complete(claim_one())  # by a consumer of one's own: no exchange of a worker follows
     assert sent == ["django_pgqueue_blocked, 'it''s'"]
 
 
-def test_the_last_attempt_of_a_lost_worker_frees_its_place():
-    (job, _) = block(2, concurrency=1, max_attempts=1)
-    ask("key")
+def test_lease_expiry_on_last_attempt_frees_limit_capacity():
+    (job, _) = create_blocked_jobs(2, concurrency=1, max_attempts=1)
+    run_unblock("key")
     claim_one()
     expire(job)
     freed: list[str] = []
@@ -421,4 +421,4 @@ def test_the_last_attempt_of_a_lost_worker_frees_its_place():
         == 1
     )
     assert freed == ["key"]
-    assert len(ask("key").jobs) == 1
+    assert len(run_unblock("key").jobs) == 1

@@ -17,92 +17,92 @@ from tests.support.tools import claim_one, new_job, session
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def block(*keys: str) -> None:
+def create_blocked_jobs(*keys: str) -> None:
     for key in keys:
         new_job(state="blocked", limit_key=key, limit_concurrency=1)
 
 
-def exchange(keeper: LimitUnblocker, *endings: AttemptOutcome) -> UnblockResult | None:
+def dispatch(unblocker: LimitUnblocker, *outcomes: AttemptOutcome) -> UnblockResult | None:
     """Do what an exchange does with the keys; None if there are none."""
-    keys = keeper.get_due_keys(endings)
+    keys = unblocker.get_due_keys(outcomes)
     if not keys:
         return None
     with transaction.atomic():
-        admission = unblock_jobs(keys, using="default")
-    keeper.record_result(keys, admission)
-    return admission
+        result = unblock_jobs(keys, using="default")
+    unblocker.record_result(keys, result)
+    return result
 
 
-def test_jobs_without_a_limit_cost_no_statement(lease: Lease, django_assert_num_queries) -> None:
-    keeper = LimitUnblocker(using="default")
+def test_jobs_without_limit_need_no_extra_query(lease: Lease, django_assert_num_queries) -> None:
+    unblocker = LimitUnblocker(using="default")
     with django_assert_num_queries(0):
-        assert keeper.get_due_keys([]) == keeper.get_due_keys([AttemptOutcome.done(lease)]) == []
-    assert keeper.recheck_in is None
-    assert not keeper.should_delay_shutdown()
+        assert unblocker.get_due_keys([]) == unblocker.get_due_keys([AttemptOutcome.done(lease)]) == []
+    assert unblocker.recheck_in is None
+    assert not unblocker.should_delay_shutdown()
 
 
-def test_the_end_of_a_job_asks_its_key_once() -> None:
-    block("key", "key")
-    keeper = LimitUnblocker(using="default")
-    keeper.request_unblock(["key"], is_new=True)
-    assert len(exchange(keeper).jobs) == 1
-    assert exchange(keeper) is None
+def test_finished_job_triggers_one_check_of_its_limit_key() -> None:
+    create_blocked_jobs("key", "key")
+    unblocker = LimitUnblocker(using="default")
+    unblocker.request_unblock(["key"], is_new=True)
+    assert len(dispatch(unblocker).jobs) == 1
+    assert dispatch(unblocker) is None
     lease = claim_one()
     Job.objects.filter(pk=lease.job_id).update(state="done", lease_until=None)
-    assert len(exchange(keeper, AttemptOutcome.done(lease)).jobs) == 1
-    assert exchange(keeper) is None
+    assert len(dispatch(unblocker, AttemptOutcome.done(lease)).jobs) == 1
+    assert dispatch(unblocker) is None
 
 
-def test_a_locked_key_is_asked_again_until_it_was_not_and_the_worker_stays_for_it(monkeypatch) -> None:
+def test_locked_limit_key_is_retried_until_unlocked(monkeypatch) -> None:
     """Whoever has it may have counted before the place was free, and would never look again."""
     monkeypatch.setattr(limits, "MIN_LOCK_RETRY_SECONDS", 0.0)
     monkeypatch.setattr(limits, "MAX_LOCK_RETRY_SECONDS", 0.0)
-    block("key")
+    create_blocked_jobs("key")
     LimitState.objects.create(key="key", concurrency=1)
-    keeper = LimitUnblocker(using="default")
-    keeper.request_unblock(["key"])
+    unblocker = LimitUnblocker(using="default")
+    unblocker.request_unblock(["key"])
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_limitstate FOR NO KEY UPDATE")
         for _ in range(3):
-            assert exchange(keeper).locked == ["key"]
-            assert keeper.should_delay_shutdown()
-    assert len(exchange(keeper).jobs) == 1
-    assert not keeper.should_delay_shutdown()
-    assert exchange(keeper) is None
+            assert dispatch(unblocker).locked == ["key"]
+            assert unblocker.should_delay_shutdown()
+    assert len(dispatch(unblocker).jobs) == 1
+    assert not unblocker.should_delay_shutdown()
+    assert dispatch(unblocker) is None
 
 
-def test_a_key_without_a_rule_gets_one_and_one_without_jobs_is_dropped() -> None:
-    block("key")
-    keeper = LimitUnblocker(using="default")
-    keeper.request_unblock(["key", "nobody's"])
-    assert exchange(keeper).unknown == ["key", "nobody's"]
-    admission = exchange(keeper)
-    assert (len(admission.jobs), admission.unknown) == (1, ["nobody's"])
-    assert exchange(keeper) is None
+def test_unknown_limit_key_gets_rule_or_is_dropped_if_it_has_no_jobs() -> None:
+    create_blocked_jobs("key")
+    unblocker = LimitUnblocker(using="default")
+    unblocker.request_unblock(["key", "nobody's"])
+    assert dispatch(unblocker).unknown == ["key", "nobody's"]
+    result = dispatch(unblocker)
+    assert (len(result.jobs), result.unknown) == (1, ["nobody's"])
+    assert dispatch(unblocker) is None
 
 
-def test_a_key_without_tokens_waits_for_its_next_one_only_once() -> None:
+def test_limit_key_without_tokens_schedules_one_recheck() -> None:
     for _ in range(5):
         new_job(state="blocked", limit_key="key", limit_rate=1 / 3600, limit_burst=1)
-    keeper = LimitUnblocker(using="default")
+    unblocker = LimitUnblocker(using="default")
     for _ in range(4):
-        keeper.request_unblock(["key"], is_new=True)
-        exchange(keeper)
-    assert 3000 < keeper.recheck_in <= 3600
+        unblocker.request_unblock(["key"], is_new=True)
+        dispatch(unblocker)
+    assert 3000 < unblocker.recheck_in <= 3600
     LimitState.objects.update(tokens=1)
     Job.objects.filter(state="ready").update(state="done")
     Job.objects.filter(state="blocked").update(state="cancelled")
-    keeper.request_unblock(["key"])
-    exchange(keeper)
-    assert keeper.recheck_in is None
+    unblocker.request_unblock(["key"])
+    dispatch(unblocker)
+    assert unblocker.recheck_in is None
 
 
-def test_a_hundred_keys_are_asked_at_a_time_and_none_is_forgotten() -> None:
-    block(*(f"key {number}" for number in range(130)))
-    keeper = LimitUnblocker(using="default")
-    keeper.request_unblock([f"key {number}" for number in range(130)], is_new=True)
-    assert [len(exchange(keeper).jobs) for _ in range(2)] == [100, 30]
-    assert exchange(keeper) is None
+def test_limit_keys_are_checked_in_batches_of_100() -> None:
+    create_blocked_jobs(*(f"key {number}" for number in range(130)))
+    unblocker = LimitUnblocker(using="default")
+    unblocker.request_unblock([f"key {number}" for number in range(130)], is_new=True)
+    assert [len(dispatch(unblocker).jobs) for _ in range(2)] == [100, 30]
+    assert dispatch(unblocker) is None
 
 
 @pytest.fixture
@@ -113,51 +113,51 @@ def clock(monkeypatch) -> SimpleNamespace:
     return clock
 
 
-def ask_until_left(keeper: LimitUnblocker, clock: SimpleNamespace, most: int) -> list[float]:
+def collect_retry_delays(unblocker: LimitUnblocker, clock: SimpleNamespace, max_checks: int) -> list[float]:
     """Ask whenever it is time; return the pauses."""
     pauses: list[float] = []
-    while (pause := keeper.recheck_in) is not None and len(pauses) < most:
+    while (pause := unblocker.recheck_in) is not None and len(pauses) < max_checks:
         pauses.append(pause)
         clock.now += pause
-        assert exchange(keeper).jobs == []
+        assert dispatch(unblocker).jobs == []
     return pauses
 
 
-def test_a_key_that_an_outsider_keeps_is_asked_ever_less(clock: SimpleNamespace) -> None:
-    block("key")
+def test_locked_limit_key_is_retried_with_backoff(clock: SimpleNamespace) -> None:
+    create_blocked_jobs("key")
     LimitState.objects.create(key="key", concurrency=1)
-    keeper = LimitUnblocker(using="default")
-    keeper.request_unblock(["key"])
+    unblocker = LimitUnblocker(using="default")
+    unblocker.request_unblock(["key"])
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_limitstate FOR NO KEY UPDATE")
-        pauses = ask_until_left(keeper, clock, 50)
+        pauses = collect_retry_delays(unblocker, clock, 50)
     assert pauses[1] == pytest.approx(limits.MIN_LOCK_RETRY_SECONDS)
     assert pauses[-1] == pytest.approx(limits.MAX_LOCK_RETRY_SECONDS)
-    keeper.request_unblock(["key"])
-    assert len(exchange(keeper).jobs) == 1
-    assert keeper.recheck_in is None
+    unblocker.request_unblock(["key"])
+    assert len(dispatch(unblocker).jobs) == 1
+    assert unblocker.recheck_in is None
 
 
-def test_a_key_whose_burst_nobody_claims_is_asked_ever_less_and_then_left_to_the_sweep(
+def test_rechecks_back_off_and_stop_while_ready_jobs_stay_unclaimed(
     clock: SimpleNamespace,
 ) -> None:
     """Its tokens are back, but the queue may be paused: such a key kept workers busy with nothing."""
     for _ in range(3):
         new_job(state="blocked", limit_key="key", limit_rate=1000, limit_burst=1)
-    keeper = LimitUnblocker(using="default")
-    keeper.request_unblock(["key"], is_new=True)
-    assert len(exchange(keeper).jobs) == 1
+    unblocker = LimitUnblocker(using="default")
+    unblocker.request_unblock(["key"], is_new=True)
+    assert len(dispatch(unblocker).jobs) == 1
     LimitState.objects.update(tokens=1)
-    pauses = ask_until_left(keeper, clock, 50)
+    pauses = collect_retry_delays(unblocker, clock, 50)
     assert len(pauses) < 50
     assert sum(pauses) > limits.UNCLAIMED_SECONDS
     claim_one()
-    keeper.request_unblock(["key"])
-    assert len(exchange(keeper).jobs) == 1
+    unblocker.request_unblock(["key"])
+    assert len(dispatch(unblocker).jobs) == 1
 
 
 @pytest.mark.parametrize(
-    ("seconds", "queues", "excluded", "has_left"),
+    ("seconds", "queues", "excluded", "should_wait"),
     [
         (30, None, [], True),
         (30, ["default"], [], True),
@@ -166,26 +166,26 @@ def test_a_key_whose_burst_nobody_claims_is_asked_ever_less_and_then_left_to_the
         (3600, None, [], False),
     ],
 )
-def test_a_batch_waits_for_the_next_start_of_a_rate_whoever_had_the_last(
-    seconds: int, queues: list[str] | None, excluded: list[str], has_left: bool
+def test_batch_worker_waits_only_for_imminent_rate_token_in_its_queues(
+    seconds: int, queues: list[str] | None, excluded: list[str], should_wait: bool
 ) -> None:
     new_job(state="blocked", limit_key="key", limit_rate=1 / seconds, limit_burst=1)
     LimitState.objects.create(key="key", rate=1 / seconds, burst=1, tokens=0)
-    keeper = LimitUnblocker(using="default")
-    assert bool(keeper.get_unblock_delays({"queues": queues, "excluded": excluded})) is has_left
-    if has_left:
-        assert seconds - 10 < keeper.recheck_in <= seconds
+    unblocker = LimitUnblocker(using="default")
+    assert bool(unblocker.get_unblock_delays({"queues": queues, "excluded": excluded})) is should_wait
+    if should_wait:
+        assert seconds - 10 < unblocker.recheck_in <= seconds
 
 
-def test_a_rule_that_somebody_is_making_holds_up_no_exchange_and_no_other_rule(monkeypatch) -> None:
+def test_uncommitted_limit_row_does_not_block_other_keys(monkeypatch) -> None:
     monkeypatch.setattr(limits, "RULE_RETRY_SECONDS", 0.0)
-    block("key", "another")
-    keeper = LimitUnblocker(using="default")
-    keeper.request_unblock(["key"], is_new=True)
+    create_blocked_jobs("key", "another")
+    unblocker = LimitUnblocker(using="default")
+    unblocker.request_unblock(["key"], is_new=True)
     with session() as other:
         other.execute("INSERT INTO django_pgqueue_limitstate (key) VALUES ('key')")
-        assert exchange(keeper) is None
+        assert dispatch(unblocker) is None
         assert not connection.in_atomic_block
-        keeper.request_unblock(["key", "another"], is_new=True)
-        assert len(exchange(keeper).jobs) == 1
-    assert len(exchange(keeper).jobs) == 1
+        unblocker.request_unblock(["key", "another"], is_new=True)
+        assert len(dispatch(unblocker).jobs) == 1
+    assert len(dispatch(unblocker).jobs) == 1

@@ -22,8 +22,8 @@ TASK = "tests.worker.batches.succeed"
 HOUR = timedelta(hours=1)
 
 
-def claimed(**given: object) -> list[int]:
-    return [lease.job_id for lease in consumer.claim(worker="w", limit=10, **given)]
+def claim_ids(**params: object) -> list[int]:
+    return [lease.job_id for lease in consumer.claim(worker="w", limit=10, **params)]
 
 
 def states(queue: str) -> list[str]:
@@ -31,79 +31,79 @@ def states(queue: str) -> list[str]:
 
 
 @pytest.mark.parametrize("paused", ["emails", "*"])
-def test_nothing_is_claimed_from_a_paused_queue_and_no_expired_job_of_it_reclaimed(paused: str) -> None:
-    lost = new_job(queue="emails")
+def test_paused_queue_is_not_claimed_or_reclaimed(paused: str) -> None:
+    expired_id = new_job(queue="emails")
     claim_one("gone")
-    expire(lost)
+    expire(expired_id)
     waiting, other = new_job(queue="emails"), new_job(queue="other")
     operations.pause_queue(paused)
-    assert claimed() == ([] if paused == "*" else [other])
-    assert claimed(queues=["emails"]) == []
+    assert claim_ids() == ([] if paused == "*" else [other])
+    assert claim_ids(queues=["emails"]) == []
     assert consumer.reclaim(worker="w", limit=10) == []
     operations.resume_queue(paused)
-    assert waiting in claimed()
-    assert [lease.job_id for lease in consumer.reclaim(worker="w", limit=10)] == [lost]
+    assert waiting in claim_ids()
+    assert [lease.job_id for lease in consumer.reclaim(worker="w", limit=10)] == [expired_id]
 
 
-def test_a_pause_ends_at_its_time_by_the_databases_clock() -> None:
+def test_pause_expires_by_database_clock() -> None:
     job = new_job(queue="emails")
     assert operations.pause_queue("emails", until=HOUR).is_paused
-    assert claimed() == []
+    assert claim_ids() == []
     Queue.objects.update(resume_at="2000-01-01T00:00Z")
     assert load_queue_settings(ready=True, using="default") == QueueSettings(ready=frozenset({"emails"}))
-    assert claimed() == [job]
+    assert claim_ids() == [job]
 
 
-def test_a_queue_with_a_concurrency_is_claimed_up_to_it_beside_others() -> None:
+def test_claim_respects_queue_concurrency() -> None:
     few, many = new_jobs(5, queue="few"), new_jobs(3, queue="many")
     operations.set_queue_concurrency("few", 2)
-    assert sorted(claimed()) == [*few[:2], *many]
-    assert claimed() == []
+    assert sorted(claim_ids()) == [*few[:2], *many]
+    assert claim_ids() == []
     Job.objects.filter(pk=few[0]).update(state="done", lease_until=None)
-    assert claimed(queues=["few"]) == [few[2]]
+    assert claim_ids(queues=["few"]) == [few[2]]
     operations.set_queue_concurrency("few", 1)  # those that run are left alone
-    assert claimed() == []
+    assert claim_ids() == []
     operations.set_queue_concurrency("few", None)
-    assert claimed() == few[3:]
+    assert claim_ids() == few[3:]
 
 
-def test_expired_jobs_of_a_queue_with_a_concurrency_hold_their_places_until_they_are_reclaimed() -> None:
-    lost, waiting = new_jobs(2, queue="few")
+def test_expired_lease_counts_toward_queue_concurrency() -> None:
+    expired_id, waiting = new_jobs(2, queue="few")
     operations.set_queue_concurrency("few", 1)
-    assert claimed() == [lost]
-    expire(lost)
-    assert claimed() == []
-    assert [lease.job_id for lease in consumer.reclaim(worker="w", limit=10)] == [lost]
-    assert claimed() == []
+    assert claim_ids() == [expired_id]
+    expire(expired_id)
+    assert claim_ids() == []
+    assert [lease.job_id for lease in consumer.reclaim(worker="w", limit=10)] == [expired_id]
+    assert claim_ids() == []
 
 
-def test_a_queue_that_another_claim_has_in_hand_is_left_to_it_and_asked_again_soon() -> None:
+def test_claim_skips_locked_queue_and_reports_contention() -> None:
     new_job(queue="few")
     other = new_job(queue="many")
     operations.set_queue_concurrency("few", 1)
-    told = load_queue_settings(ready=True, using="default")
-    given = {"limit": 5, "free_slots": 5, "worker": "w", "using": "default"}
+    queue_settings = load_queue_settings(ready=True, using="default")
+    params = {"limit": 5, "free_slots": 5, "worker": "w", "using": "default"}
     with psycopg.connect(address_of(connection.settings_dict["NAME"])) as session:
         session.execute("SELECT FROM django_pgqueue_queue FOR NO KEY UPDATE")
-        leases, is_contended = claim_within_limits(["few", "many"], told, **given)
+        leases, is_contended = claim_within_limits(["few", "many"], queue_settings, **params)
     assert ([lease.job_id for lease in leases], is_contended) == ([other], True)
-    leases, is_contended = claim_within_limits(["few"], told, **given)
+    leases, is_contended = claim_within_limits(["few"], queue_settings, **params)
     assert (len(leases), is_contended) == (1, False)
 
 
-def test_a_claim_of_plain_queues_is_one_statement_also_beside_one_with_a_concurrency() -> None:
+def test_claim_from_unlimited_queues_uses_one_query() -> None:
     new_jobs(3, queue="a")
     new_jobs(3, queue="b")
-    given = {"limit": 5, "free_slots": 5, "worker": "w", "using": "default"}
+    params = {"limit": 5, "free_slots": 5, "worker": "w", "using": "default"}
     with transaction.atomic():
         for limited, count in ((frozenset(), 1), (frozenset({"c"}), 1), (frozenset({"b"}), 2)):
             with CaptureQueriesContext(connection) as queries:
-                claim_within_limits(["a", "b"], QueueSettings(limited=limited), **given)
+                claim_within_limits(["a", "b"], QueueSettings(limited=limited), **params)
             assert len(queries) == count, queries.captured_queries
 
 
 @pytest.mark.parametrize("waiting", [{}, {"state": "blocked", "limit_key": "key", "limit_concurrency": 1}])
-def test_a_batch_does_not_wait_for_a_place_that_another_worker_holds(waiting: dict[str, object]) -> None:
+def test_batch_worker_exits_when_other_worker_fills_queue_concurrency(waiting: dict[str, object]) -> None:
     """Else those that are started every minute would pile up behind one long job."""
     new_job(queue="few", task=TASK)
     operations.set_queue_concurrency("few", 1)
@@ -116,14 +116,14 @@ def test_a_batch_does_not_wait_for_a_place_that_another_worker_holds(waiting: di
     assert states("few") == ["done", "done"]
 
 
-def test_a_batch_ends_although_a_paused_queue_holds_jobs_and_says_so(
+def test_batch_worker_logs_paused_queue_and_exits(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO, "django_pgqueue")
     new_jobs(2, task=TASK, queue="emails")
     new_jobs(2, task=TASK, queue="other")
     new_job(task=TASK, queue="emails", state="scheduled", run_after="2000-01-01T00:00Z")
-    lost = new_job(task=TASK, queue="emails", state="running", lease_until="2000-01-01T00:00Z", attempts=1)
+    expired_id = new_job(task=TASK, queue="emails", state="running", lease_until="2000-01-01T00:00Z", attempts=1)
     operations.pause_queue("emails")
     for flags in ([], ["--queue-name", "other,emails"], ["--max-tasks", "1"]):
         run_worker(*flags)
@@ -134,14 +134,14 @@ def test_a_batch_ends_although_a_paused_queue_holds_jobs_and_says_so(
     operations.resume_queue("emails")
     run_worker("--queue-name", "emails")
     assert states("emails") == ["done"] * 4
-    assert Job.objects.get(pk=lost).attempts == 2
+    assert Job.objects.get(pk=expired_id).attempts == 2
 
 
 def test_limited_queue_stops_a_prefetch_only_if_it_has_ready_jobs() -> None:
     new_jobs(10, queue="many")
     operations.set_queue_concurrency("few", 1)
-    told = load_queue_settings(ready=False, using="default")
+    queue_settings = load_queue_settings(ready=False, using="default")
     options = {"limit": 5, "free_slots": 0, "worker": "w", "using": "default"}
-    assert len(claim_within_limits(["few", "many"], told, **options).leases) == 5
+    assert len(claim_within_limits(["few", "many"], queue_settings, **options).leases) == 5
     new_job(queue="few")
-    assert claim_within_limits(["few", "many"], told, **options).leases == []
+    assert claim_within_limits(["few", "many"], queue_settings, **options).leases == []

@@ -11,117 +11,117 @@ from tests.support.tools import new_job, new_jobs
 from tests.worker.factories import make_lease_for_queue
 
 
-def claimed_ids(**given):
-    return [lease.job_id for lease in jobs_claim.claim(worker="A", **given)]
+def claimed_ids(**params):
+    return [lease.job_id for lease in jobs_claim.claim(worker="A", **params)]
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_rare_queue_is_served_within_a_few_claims_beside_a_full_one():
+def test_small_queue_is_not_starved_by_large_queues():
     """Starvation: with the names rotated from claim to claim, each queue is first in turn."""
     new_jobs(500, queue="full")
     new_jobs(500, queue="fuller")
     rare = new_job(queue="rare", priority=-100)
-    selection = QueueSelector(["full", "fuller", "rare"], frozenset(), using="default")
-    claims = [claimed_ids(queues=selection.get_next_queues(), limit=10) for _ in range(3)]
+    selector = QueueSelector(["full", "fuller", "rare"], frozenset(), using="default")
+    claims = [claimed_ids(queues=selector.get_next_queues(), limit=10) for _ in range(3)]
     assert sum(rare in claim for claim in claims) == 1
     assert [len(claim) for claim in claims] == [10, 10, 10]
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_rare_queue_is_served_too_when_the_worker_takes_every_queue():
+def test_small_queue_is_not_starved_when_serving_all_queues():
     new_jobs(300, queue="full")
     rare = new_job(queue="rare")
-    selection = QueueSelector(None, frozenset(), using="default")
-    assert any(rare in claimed_ids(queues=selection.get_next_queues(), limit=5) for _ in range(2))
+    selector = QueueSelector(None, frozenset(), using="default")
+    assert any(rare in claimed_ids(queues=selector.get_next_queues(), limit=5) for _ in range(2))
 
 
 @pytest.mark.parametrize("looks_up_each_time", [True, False])
-def test_no_queue_is_first_more_often_than_another(monkeypatch, looks_up_each_time: bool) -> None:
+def test_queue_rotation_is_fair(monkeypatch, looks_up_each_time: bool) -> None:
     """Also where each claim looks the names up anew. Report 124."""
     seconds = -1.0 if looks_up_each_time else 60.0
     monkeypatch.setattr("django_pgqueue.policies.queues.CACHE_SECONDS", seconds)
-    told = QueueSettings(ready=frozenset("abc"))
-    monkeypatch.setattr("django_pgqueue.policies.queues.load_queue_settings", lambda ready, using: told)
-    selection = QueueSelector(None, frozenset(), using="default")
-    first = [selection.get_next_queues()[0] for _ in range(30)]
+    queue_settings = QueueSettings(ready=frozenset("abc"))
+    monkeypatch.setattr("django_pgqueue.policies.queues.load_queue_settings", lambda ready, using: queue_settings)
+    selector = QueueSelector(None, frozenset(), using="default")
+    first = [selector.get_next_queues()[0] for _ in range(30)]
     assert {name: first.count(name) for name in "abc"} == {"a": 10, "b": 10, "c": 10}
 
 
-def test_the_claim_after_a_hint_does_not_wait_for_the_names_of_the_queues_and_the_next_one_does(
+def test_queue_lookup_is_deferred_by_one_claim_after_notification(
     monkeypatch,
 ) -> None:
-    look_ups = []
+    lookups = []
 
     def look_up(ready: bool, using: str) -> QueueSettings:
-        look_ups.append(using)
+        lookups.append(using)
         return QueueSettings(ready=frozenset("ab"))
 
     monkeypatch.setattr("django_pgqueue.policies.queues.load_queue_settings", look_up)
-    selection = QueueSelector(None, frozenset(), using="default")
-    selection.handle_notification()
-    assert (selection.get_next_queues(), len(look_ups)) == (["a", "b"], 1)  # nothing is known yet
-    selection.record_claim([make_lease_for_queue("b")], requested=2)
+    selector = QueueSelector(None, frozenset(), using="default")
+    selector.handle_notification()
+    assert (selector.get_next_queues(), len(lookups)) == (["a", "b"], 1)  # nothing is known yet
+    selector.record_claim([make_lease_for_queue("b")], requested=2)
 
     for rounds in (1, 2, 3):  # however many hints there are
-        selection.handle_notification()
-        assert (selection.get_next_queues(), len(look_ups)) == (["b"], rounds)
-        selection.record_claim([make_lease_for_queue("b")], requested=2)
-        selection.handle_notification()
-        assert (sorted(selection.get_next_queues()), len(look_ups)) == (["a", "b"], rounds + 1)
-        selection.record_claim([], requested=2)
+        selector.handle_notification()
+        assert (selector.get_next_queues(), len(lookups)) == (["b"], rounds)
+        selector.record_claim([make_lease_for_queue("b")], requested=2)
+        selector.handle_notification()
+        assert (sorted(selector.get_next_queues()), len(lookups)) == (["a", "b"], rounds + 1)
+        selector.record_claim([], requested=2)
 
 
-def a_selection(monkeypatch: pytest.MonkeyPatch, names: list[str] | None, told: list[QueueSettings]) -> QueueSelector:
+def make_selector(monkeypatch: pytest.MonkeyPatch, names: list[str] | None, queue_settings: list[QueueSettings]) -> QueueSelector:
     """Return a selection whose look-ups come back with the last of `told`."""
-    monkeypatch.setattr("django_pgqueue.policies.queues.load_queue_settings", lambda ready, using: told[-1])
+    monkeypatch.setattr("django_pgqueue.policies.queues.load_queue_settings", lambda ready, using: queue_settings[-1])
     return QueueSelector(names, frozenset(), using="default")
 
 
 @pytest.mark.parametrize("names", [None, ["a", "b"]])
-def test_a_paused_queue_is_neither_claimed_from_nor_reclaimed_for(monkeypatch, names) -> None:
-    told = [QueueSettings(ready=frozenset("ab"), paused=frozenset("a"))]
-    selection = a_selection(monkeypatch, names, told)
-    assert selection.get_next_queues() == ["b"]
-    assert selection.get_queue_filter() == {"queues": names, "excluded": ["a"]}
-    assert selection.consume_pause_flag() and not selection.consume_pause_flag()
-    told.append(QueueSettings(ready=frozenset("ab"), paused=frozenset("*")))
-    selection.handle_notification(settings_changed=True)
-    assert selection.get_next_queues() == []
-    assert selection.get_queue_filter()["queues"] == []
+def test_paused_queue_is_excluded_from_claim_and_reclaim(monkeypatch, names) -> None:
+    queue_settings = [QueueSettings(ready=frozenset("ab"), paused=frozenset("a"))]
+    selector = make_selector(monkeypatch, names, queue_settings)
+    assert selector.get_next_queues() == ["b"]
+    assert selector.get_queue_filter() == {"queues": names, "excluded": ["a"]}
+    assert selector.consume_pause_flag() and not selector.consume_pause_flag()
+    queue_settings.append(QueueSettings(ready=frozenset("ab"), paused=frozenset("*")))
+    selector.handle_notification(settings_changed=True)
+    assert selector.get_next_queues() == []
+    assert selector.get_queue_filter()["queues"] == []
 
 
-def test_a_worker_with_a_list_looks_up_what_its_queues_are_told_once_a_second(monkeypatch) -> None:
-    look_ups = []
+def test_queue_settings_are_cached_for_explicit_queue_list(monkeypatch) -> None:
+    lookups = []
     monkeypatch.setattr(
-        "django_pgqueue.policies.queues.load_queue_settings", lambda ready, using: look_ups.append(ready) or QueueSettings()
+        "django_pgqueue.policies.queues.load_queue_settings", lambda ready, using: lookups.append(ready) or QueueSettings()
     )
-    selection = QueueSelector(["a", "b"], frozenset(), using="default")
+    selector = QueueSelector(["a", "b"], frozenset(), using="default")
     for _ in range(20):
-        assert sorted(selection.get_next_queues()) == ["a", "b"]
-        selection.record_claim([], requested=5)
-        selection.handle_notification()
-    assert look_ups == [False]
+        assert sorted(selector.get_next_queues()) == ["a", "b"]
+        selector.record_claim([], requested=5)
+        selector.handle_notification()
+    assert lookups == [False]
 
 
-def test_a_queue_that_was_paused_is_not_asked_ahead_of_the_look_up_after_a_hint(monkeypatch) -> None:
-    told = [QueueSettings(ready=frozenset("a"))]
-    selection = a_selection(monkeypatch, None, told)
-    selection.get_next_queues()
-    selection.record_claim([make_lease_for_queue("a")], requested=2)
-    told.append(QueueSettings(ready=frozenset("a"), paused=frozenset("a")))
-    assert selection.get_next_queues() == []
-    selection.record_claim([], requested=2)
-    selection.handle_notification()
-    assert selection.get_next_queues() == []
+def test_paused_queue_stays_excluded_after_notification(monkeypatch) -> None:
+    queue_settings = [QueueSettings(ready=frozenset("a"))]
+    selector = make_selector(monkeypatch, None, queue_settings)
+    selector.get_next_queues()
+    selector.record_claim([make_lease_for_queue("a")], requested=2)
+    queue_settings.append(QueueSettings(ready=frozenset("a"), paused=frozenset("a")))
+    assert selector.get_next_queues() == []
+    selector.record_claim([], requested=2)
+    selector.handle_notification()
+    assert selector.get_next_queues() == []
 
 
-def test_scan_for_expired_jobs_does_not_use_up_a_turn(monkeypatch) -> None:
-    selection = a_selection(monkeypatch, ["a", "b"], [QueueSettings()])
+def test_scan_for_expired_jobs_does_not_advance_queue_rotation(monkeypatch) -> None:
+    selector = make_selector(monkeypatch, ["a", "b"], [QueueSettings()])
     first_queues = []
     for _ in range(4):
-        selection.handle_notification(settings_changed=True)
-        selection.get_queue_filter()
-        first_queues.append(selection.get_next_queues()[0])
+        selector.handle_notification(settings_changed=True)
+        selector.get_queue_filter()
+        first_queues.append(selector.get_next_queues()[0])
     assert first_queues == ["a", "b", "a", "b"]
 
 

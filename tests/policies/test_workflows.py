@@ -76,11 +76,11 @@ def states() -> list[str]:
     return list(Job.objects.order_by("pk").values_list("state", flat=True))
 
 
-def sweep() -> int:
+def run_workflow_scan() -> int:
     return workflows.WorkflowScanner(using="default").run_once()
 
 
-def test_a_chain_runs_in_order_and_each_step_has_the_result_before() -> None:
+def test_chain_runs_in_order_and_passes_results() -> None:
     results = chain(add.s(1), add.s(2), add.s(3)).enqueue()
     assert states() == ["ready", "blocked", "blocked"]
     run_worker()
@@ -89,15 +89,15 @@ def test_a_chain_runs_in_order_and_each_step_has_the_result_before() -> None:
     assert not Job.objects.filter(awaits_prerequisites__isnull=False).exists()
 
 
-def test_groups_in_a_chain_have_all_results_in_order() -> None:
-    flow = chain(add.s(1), group(add.s(n) for n in range(20)), acollect.s(), group(collect.s(), collect.s()))
-    results = flow.enqueue()
+def test_group_results_are_passed_in_order() -> None:
+    workflow = chain(add.s(1), group(add.s(n) for n in range(20)), acollect.s(), group(collect.s(), collect.s()))
+    results = workflow.enqueue()
     run_worker("--concurrency", "8")
     assert results[21].return_value == list(range(1, 21))
     assert results.last.return_value == [list(range(1, 21))]
 
 
-def test_an_empty_group_gives_no_results_and_what_follows_waits_for_the_step_before_it() -> None:
+def test_step_after_empty_group_waits_for_earlier_step_and_gets_no_results() -> None:
     (alone,) = group([]).then(collect.s()).enqueue()
     first, last = chain(add.s(1), group([]), collect.s()).enqueue()
     assert states() == ["ready", "ready", "blocked"]
@@ -107,7 +107,7 @@ def test_an_empty_group_gives_no_results_and_what_follows_waits_for_the_step_bef
     assert (alone.return_value, first.return_value, last.return_value) == ([], 1, [])
 
 
-def test_a_failed_step_cancels_all_that_follows_and_its_retry_revives_them() -> None:
+def test_failed_step_cancels_dependents_and_retry_restores_them() -> None:
     results = chain(add.s(1), fail.s(), add.s(2), add.s(3)).enqueue()
     run_worker()
     assert states() == ["done", "failed", "cancelled", "cancelled"]
@@ -127,7 +127,7 @@ def test_a_failed_step_cancels_all_that_follows_and_its_retry_revives_them() -> 
     assert results.last.return_value == 16
 
 
-def test_what_a_person_has_cancelled_is_not_revived_with_what_it_needs() -> None:
+def test_retry_does_not_restore_manually_cancelled_dependent() -> None:
     first, second, third = chain(fail.s(), add.s(1), add.s(2)).enqueue()
     run_worker()
     operations.retry(first)
@@ -141,15 +141,15 @@ def test_what_a_person_has_cancelled_is_not_revived_with_what_it_needs() -> None
     assert third.id
 
 
-def test_a_step_retried_by_itself_waits_for_what_is_not_done_and_is_cancelled_again() -> None:
+def test_retried_step_with_failed_prerequisite_is_cancelled_again() -> None:
     _, second = chain(fail.s(), add.s(1)).enqueue()
     run_worker()
     assert str(operations.retry(second)) == "blocked"
-    assert sweep() == 1
+    assert run_workflow_scan() == 1
     assert states() == ["failed", "cancelled"]
 
 
-def test_a_batch_leaves_no_step_waiting_that_somebody_had_locked_when_it_was_to_be_cancelled(
+def test_batch_worker_cancels_previously_locked_dependents_before_exiting(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("django_pgqueue.policies.workflows.resolve_dependents", lambda lost, using: [])
@@ -158,9 +158,9 @@ def test_a_batch_leaves_no_step_waiting_that_somebody_had_locked_when_it_was_to_
     assert states() == ["failed", "cancelled", "cancelled"]
 
 
-def test_on_failure_run_waits_for_every_end_and_has_none_for_what_is_not_done() -> None:
-    flow = group(add.s(1), fail.s(), add.s(3)).then(collect.s(), on_failure="run")
-    results = flow.then(collect.s()).enqueue()
+def test_on_failure_run_passes_none_for_unsuccessful_prerequisites() -> None:
+    workflow = group(add.s(1), fail.s(), add.s(3)).then(collect.s(), on_failure="run")
+    results = workflow.then(collect.s()).enqueue()
     operations.cancel(results[0])
     assert states() == ["cancelled", "ready", "ready", "blocked", "blocked"]
     run_worker()
@@ -169,10 +169,10 @@ def test_on_failure_run_waits_for_every_end_and_has_none_for_what_is_not_done() 
 
 
 @pytest.mark.parametrize("how", ["cancel", "delete", "expire", "exhaust", "consumer", "revoke lease"])
-def test_whatever_ends_a_step_decides_on_those_that_wait(how: str) -> None:
+def test_every_unsuccessful_outcome_cancels_dependents(how: str) -> None:
     """No path forgets them: there is no sweep here."""
-    given = {"expires": timedelta(seconds=0.1)} if how == "expire" else {}
-    first, _, _ = chain(add.using(**given).s(1), add.s(2), add.s(3)).enqueue()
+    params = {"expires": timedelta(seconds=0.1)} if how == "expire" else {}
+    first, _, _ = chain(add.using(**params).s(1), add.s(2), add.s(3)).enqueue()
     job_id = int(first.id)
     match how:
         case "cancel":
@@ -195,13 +195,13 @@ def test_whatever_ends_a_step_decides_on_those_that_wait(how: str) -> None:
     assert states()[-2:] == ["cancelled", "cancelled"]
 
 
-def test_a_consumer_of_ones_own_releases_what_waits() -> None:
+def test_consumer_complete_unblocks_dependents() -> None:
     chain(add.s(1), add.s(2)).enqueue()
     assert consumer.complete(claim_one(), 1) == Verdict.ACCEPTED
     assert states() == ["done", "ready"]
 
 
-def test_a_job_that_completes_itself_or_runs_again_releases_what_waits_when_it_is_done() -> None:
+def test_self_completed_and_snoozed_jobs_unblock_dependents_when_done() -> None:
     results = chain(complete_itself.s(), snooze_once.s(), collect.s()).enqueue()
     run_worker()
     run_worker()
@@ -215,12 +215,12 @@ def complete_itself(context: JobContext) -> None:
         pass
 
 
-def test_a_released_step_with_a_limit_waits_for_that_and_one_with_a_time_for_that() -> None:
+def test_unblocked_step_still_respects_limit_and_run_after() -> None:
     start, with_limit, with_delay, with_time = (
         add.s(1),
         limited.s(),
         add.using(run_after=HOUR).s(1),
-        add.using(run_after=row_time() + HOUR).s(1),
+        add.using(run_after=get_database_time() + HOUR).s(1),
     )
     chain(start, group(with_limit, with_delay, with_time)).enqueue()
     assert states() == ["ready", "blocked", "blocked", "scheduled"]
@@ -236,26 +236,26 @@ def test_a_released_step_with_a_limit_waits_for_that_and_one_with_a_time_for_tha
     assert states() == ["done", "done", "scheduled", "scheduled"]
 
 
-def row_time() -> Any:
+def get_database_time() -> Any:
     with connection.cursor() as cursor:
         cursor.execute("SELECT statement_timestamp()")
         return cursor.fetchone()[0]
 
 
-def test_a_step_whose_time_comes_before_what_it_needs_waits_on() -> None:
-    chain(add.s(1), add.using(run_after=row_time() + HOUR).s(2)).enqueue()
-    Job.objects.filter(state="scheduled").update(run_after=row_time())
+def test_due_step_stays_blocked_until_prerequisite_is_done() -> None:
+    chain(add.s(1), add.using(run_after=get_database_time() + HOUR).s(2)).enqueue()
+    Job.objects.filter(state="scheduled").update(run_after=get_database_time())
     assert promote.promote() == 1
     assert states() == ["ready", "blocked"]
     run_worker()
     assert states() == ["done", "done"]
 
 
-def test_a_live_job_with_the_same_unique_key_stands_for_a_step() -> None:
+def test_existing_job_with_same_unique_key_is_reused_as_step() -> None:
     """What follows waits for it; it waits for nobody new."""
-    there = unique.enqueue("k")
+    existing = unique.enqueue("k")
     first, second, third, fourth = chain(add.s(1), unique.s("k", 7), collect.s(), unique.s("k", 8)).enqueue()
-    assert (second.id, fourth.id) == (there.id, there.id)
+    assert (second.id, fourth.id) == (existing.id, existing.id)
     assert second.existing
     assert not first.existing
     assert Prerequisite.objects.count() == 1
@@ -264,22 +264,22 @@ def test_a_live_job_with_the_same_unique_key_stands_for_a_step() -> None:
     assert third.return_value == ["k0"]
 
 
-def test_a_step_that_stands_in_may_have_ended_before_the_flow_is_committed() -> None:
-    there = unique.enqueue("k")
+def test_scan_unblocks_dependents_of_job_claimed_before_workflow_commit() -> None:
+    existing = unique.enqueue("k")
     with transaction.atomic():
         _, last = chain(unique.s("k"), collect.s()).enqueue()
         assert last.id
         with session() as other:  # a worker that has read the row before the flow marked it
             other.execute("SELECT 1")
     lease = claim_one()
-    assert lease.job_id == int(there.id)
+    assert lease.job_id == int(existing.id)
     assert consumer.complete(lease._replace(has_dependents=None)) == Verdict.ACCEPTED
     assert states() == ["done", "blocked"]
-    assert sweep() == 1
+    assert run_workflow_scan() == 1
     assert states() == ["done", "ready"]
 
 
-def test_an_expired_holder_of_a_key_is_no_step() -> None:
+def test_expired_unique_job_is_not_reused_as_step() -> None:
     late = unique.using(expires=HOUR).enqueue("k")
     Job.objects.filter(pk=int(late.id)).update(expires_at="2020-01-01T00:00Z")
     _, second = chain(unique.s("k", 1), collect.s()).enqueue()
@@ -289,7 +289,7 @@ def test_an_expired_holder_of_a_key_is_no_step() -> None:
     assert second.return_value == ["k1"]
 
 
-def test_a_plain_duplicate_that_replaces_a_step_leaves_it_where_it_is_in_the_flow() -> None:
+def test_replacing_unique_step_keeps_its_dependencies() -> None:
     _, second, third = chain(add.s(1), unique.s("k", 1), collect.s()).enqueue()
     replaced = unique.using(on_duplicate="replace").enqueue("k", 2)
     assert replaced.id == second.id
@@ -299,19 +299,19 @@ def test_a_plain_duplicate_that_replaces_a_step_leaves_it_where_it_is_in_the_flo
     assert third.return_value == ["k2"]
 
 
-def test_the_sweep_finds_what_a_crash_has_left() -> None:
+def test_scan_resolves_dependents_after_worker_crash() -> None:
     """Of whoever had ended the prerequisites, right after its commit."""
     group(add.s(1), add.s(2)).then(add.s(3)).then(add.s(4)).enqueue()
     chain(fail.s(), add.s(1), add.s(2)).enqueue()
-    assert sweep() == 0
+    assert run_workflow_scan() == 0
     Job.objects.filter(state="ready", task=fail.module_path).update(state="failed")
     Job.objects.filter(state="ready").update(state="done", result=1)
-    assert sweep() == 2
+    assert run_workflow_scan() == 2
     assert states() == ["done", "done", "ready", "blocked", "failed", "cancelled", "cancelled"]
-    assert sweep() == 0
+    assert run_workflow_scan() == 0
 
 
-def test_a_step_that_the_database_refuses_to_release_holds_up_no_other(
+def test_database_error_unblocking_one_step_does_not_affect_others(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     first = [chain(add.s(1), add.s(number)).enqueue()[1] for number in range(3)]
@@ -323,19 +323,19 @@ def test_a_step_that_the_database_refuses_to_release_holds_up_no_other(
         )
     try:
         run_worker()
-        sweep()
+        run_workflow_scan()
         run_worker()
         assert states() == ["done", "done", "done", "blocked", "done", "done"]
     finally:
         with connection.cursor() as cursor:
             cursor.execute("DROP FUNCTION refuse CASCADE")
     assert f"Job {first[1].id} could not be updated after its prerequisites finished" in caplog.text
-    assert sweep() == 1
+    assert run_workflow_scan() == 1
     run_worker()
     assert states() == ["done"] * 6
 
 
-def test_an_open_block_of_one_member_holds_up_no_sibling() -> None:
+def test_locked_group_member_does_not_block_siblings() -> None:
     results = group(add.s(1), add.s(2), add.s(3)).then(collect.s()).enqueue()
     first = claim_one()
     with session() as other:
@@ -347,9 +347,9 @@ def test_an_open_block_of_one_member_holds_up_no_sibling() -> None:
     assert results.last.return_value == [1, 2, 3]
 
 
-def test_prune_spares_what_a_live_job_still_needs_and_deletes_it_with_the_rest() -> None:
+def test_prune_keeps_prerequisites_of_unfinished_jobs() -> None:
     results = chain(add.s(1), add.s(2)).enqueue()
-    new_job(state="done", finished_at=row_time())
+    new_job(state="done", finished_at=get_database_time())
     assert consumer.complete(claim_one(), 1) == Verdict.ACCEPTED
     prune()
     assert sorted(Job.objects.values_list("pk", flat=True)) == sorted(results.ids)
@@ -360,7 +360,7 @@ def test_prune_spares_what_a_live_job_still_needs_and_deletes_it_with_the_rest()
     assert not Prerequisite.objects.exists()
 
 
-def test_prune_spares_the_results_that_a_retry_would_need_and_nothing_of_what_is_only_cancelled() -> None:
+def test_prune_keeps_results_needed_to_retry_failed_step() -> None:
     group(add.s(1), fail.s()).then(collect.s()).then(collect.s()).enqueue()
     run_worker()
     assert states() == ["done", "failed", "cancelled", "cancelled"]
@@ -384,7 +384,7 @@ def prune(keep_failed: timedelta = timedelta(days=1)) -> None:
     maintenance_prune.JobPruner(using="default", rules=rules).run_once()
 
 
-def test_results_that_are_gone_are_an_error_and_not_a_none() -> None:
+def test_reading_result_of_deleted_prerequisite_raises() -> None:
     first, last = chain(add.s(1), collect.s()).enqueue()
     run_worker()
     operations.delete(first)
@@ -396,20 +396,20 @@ def test_results_that_are_gone_are_an_error_and_not_a_none() -> None:
     assert f"job {first.id}, because it was deleted" in last.errors[-1].traceback
 
 
-def test_of_many_children_so_many_are_released_in_one_look_and_the_others_in_the_next() -> None:
+def test_dependents_are_unblocked_in_batches() -> None:
     chain(add.s(1), group(add.s(n) for n in range(12))).enqueue()
     lease = claim_one()
     with transaction.atomic():
         finish.save_outcomes([outcomes.AttemptOutcome.done(lease)], using="default")
-        look = unblock_dependents([lease.job_id], limit=5, using="default")
-        assert (len(look.ready), len(look.recheck_ids)) == (5, 7)
-    look = unblock_dependents(children=look.recheck_ids, limit=5, using="default")
-    assert (len(look.ready), len(look.recheck_ids)) == (5, 2)
+        result = unblock_dependents([lease.job_id], limit=5, using="default")
+        assert (len(result.ready), len(result.recheck_ids)) == (5, 7)
+    result = unblock_dependents(children=result.recheck_ids, limit=5, using="default")
+    assert (len(result.ready), len(result.recheck_ids)) == (5, 2)
     assert resolve_dependents([lease.job_id], using="default") == []
     assert states() == ["done"] + ["ready"] * 12
 
 
-def test_nothing_waits_for_a_job_of_a_plain_task(django_assert_num_queries: Callable[..., Any]) -> None:
+def test_job_without_dependents_needs_no_extra_query(django_assert_num_queries: Callable[..., Any]) -> None:
     add.enqueue(1)
     lease = claim_one()
     assert lease.has_dependents is None

@@ -23,7 +23,7 @@ def limited() -> None:
     """Do nothing."""
 
 
-def end(*ids: int, state: str = "done") -> None:
+def finish_jobs(*ids: int, state: str = "done") -> None:
     Job.objects.filter(pk__in=ids).update(state=state)
 
 
@@ -31,43 +31,43 @@ def states() -> list[str]:
     return list(Job.objects.order_by("pk").values_list("state", flat=True))
 
 
-def test_a_look_says_what_can_be_claimed_what_waits_for_a_limit_and_what_for_its_time() -> None:
+def test_unblock_result_reports_ready_limited_and_scheduled_jobs() -> None:
     later = plain.using(run_after=timedelta(hours=1))
     steps = group(plain.using(priority=5).s(), limited.s(), later.s())
     first, ready, *_ = chain(plain.s(), steps).enqueue().ids
-    end(first)
-    look = unblock_dependents([first], using="default")
-    assert (look.ready, look.keys, look.recheck_ids) == (
+    finish_jobs(first)
+    result = unblock_dependents([first], using="default")
+    assert (result.ready, result.keys, result.recheck_ids) == (
         [("default", (-5, ready))],
         [f"{limited.module_path}:bank"],
         [],
     )
-    assert look.is_scheduled
+    assert result.is_scheduled
     assert states() == ["done", "ready", "blocked", "scheduled"]
 
 
-def test_what_still_needs_something_is_to_be_looked_at_again_once() -> None:
+def test_dependent_with_unfinished_prerequisite_is_rechecked_once() -> None:
     """Whatever it needs may just be ending in another transaction."""
     first, _, child = group(plain.s(), plain.s()).then(plain.s()).enqueue().ids
-    end(first)
+    finish_jobs(first)
     assert unblock_dependents([first], using="default").recheck_ids == [child]
     assert unblock_dependents(children=[child], using="default").recheck_ids == []
     assert states()[-1] == "blocked"
 
 
-def test_a_lost_job_takes_all_with_it_that_needs_it_done() -> None:
+def test_failed_job_cancels_dependents_transitively() -> None:
     first, second, third, _ = (
         chain(plain.s(), plain.s(), plain.s()).then(plain.s(), on_failure="run").enqueue().ids
     )
     assert cancel_dependents([first], using="default") == []  # it may still be done
-    end(first, state="failed")
+    finish_jobs(first, state="failed")
     assert [job.job_id for job in cancel_dependents([first], using="default")] == [second, third]
     assert states() == ["failed", "cancelled", "cancelled", "blocked"]
     assert list(Failure.objects.order_by("job_id").values_list("kind", flat=True)) == ["prerequisite"] * 2
 
 
-def test_following_a_lost_job_releases_what_may_follow_any_end() -> None:
+def test_cancelled_job_unblocks_dependents_that_allow_failure() -> None:
     first, second, _ = chain(plain.s(), plain.s()).then(plain.s(), on_failure="run").enqueue().ids
-    end(first, state="cancelled")
+    finish_jobs(first, state="cancelled")
     assert [job.job_id for job in resolve_dependents([first], using="default")] == [second]
     assert states() == ["cancelled", "cancelled", "ready"]

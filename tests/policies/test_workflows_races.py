@@ -21,7 +21,7 @@ from .test_workflows import add, fail, states, unique
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def test_what_was_cancelled_behind_a_locked_step_is_revived_too() -> None:
+def test_retry_restores_cancelled_dependents_of_locked_step() -> None:
     first, second, _ = chain(fail.s(), add.s(1), add.s(2)).enqueue()
     lease = claim_one()
     with session() as other:
@@ -33,11 +33,11 @@ def test_what_was_cancelled_behind_a_locked_step_is_revived_too() -> None:
     assert states() == ["ready", "blocked", "blocked"]
 
 
-def test_nothing_is_cancelled_for_a_job_that_somebody_is_just_retrying() -> None:
+def test_dependents_are_not_cancelled_during_concurrent_retry() -> None:
     first, _ = chain(fail.s(), add.s(1)).enqueue()
     Job.objects.filter(pk=int(first.id)).update(state="failed")
 
-    def look() -> None:
+    def resolve_in_thread() -> None:
         try:
             resolve_dependents([int(first.id)], using="default")
         finally:
@@ -45,14 +45,14 @@ def test_nothing_is_cancelled_for_a_job_that_somebody_is_just_retrying() -> None
 
     with transaction.atomic():
         assert operations.retry(first)
-        other = threading.Thread(target=look)
+        other = threading.Thread(target=resolve_in_thread)
         other.start()
         other.join(20)
         assert not other.is_alive()
     assert states() == ["ready", "blocked"]
 
 
-def test_flows_take_unique_keys_in_one_order_whatever_the_order_of_their_steps() -> None:
+def test_workflows_with_unique_keys_in_opposite_order_do_not_deadlock() -> None:
     """A second flow waits for the first at its first key, and so holds none that the first still needs."""
     errors: list[Exception] = []
     barrier = threading.Barrier(2)
@@ -77,7 +77,7 @@ def test_flows_take_unique_keys_in_one_order_whatever_the_order_of_their_steps()
     assert Job.objects.count() == 90
 
 
-def test_who_cancels_a_step_tells_of_those_that_are_cancelled_with_it(
+def test_cancelling_step_logs_cancelled_dependents(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     first, second = chain(add.s(1), add.s(2)).enqueue()
@@ -85,7 +85,7 @@ def test_who_cancels_a_step_tells_of_those_that_are_cancelled_with_it(
     assert f"Job {second.id} ({add.module_path}): cancelled because a prerequisite job" in caplog.text
 
 
-def test_the_result_of_a_job_that_is_run_again_is_an_error_and_not_a_none() -> None:
+def test_reading_result_of_retried_prerequisite_raises() -> None:
     first, last = chain(add.s(1), add.s(2)).enqueue()
     assert consumer.complete(claim_one(), 1) == Verdict.ACCEPTED
     operations.retry(first)
@@ -97,17 +97,17 @@ def test_the_result_of_a_job_that_is_run_again_is_an_error_and_not_a_none() -> N
     assert f"job {first.id}, because it was retried" in last.errors[-1].traceback
 
 
-def test_many_that_are_cancelled_are_not_compared_with_each_other() -> None:
+def test_cancelling_dependents_scales_linearly() -> None:
     """Whatever the planner believes of a table that was just filled: buffers grow as the flow does."""
 
-    def buffers(count: int) -> int:
+    def count_buffer_hits(count: int) -> int:
         first = chain(fail.s(), group(add.s(number) for number in range(count))).enqueue()[0]
         Job.objects.filter(pk=int(first.id)).update(state="failed")
         with connection.cursor() as cursor:
-            given = {"ids": [int(first.id)], "limit": 5000}
-            cursor.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {workflows.CANCEL_DEPENDENTS}", given)
+            params = {"ids": [int(first.id)], "limit": 5000}
+            cursor.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {workflows.CANCEL_DEPENDENTS}", params)
             plan = cursor.fetchone()[0][0]["Plan"]
         assert cancel_dependents([int(first.id)], using="default") == []
         return int(plan["Shared Hit Blocks"])
 
-    assert buffers(1000) < 1000 * 60
+    assert count_buffer_hits(1000) < 1000 * 60

@@ -14,24 +14,24 @@ from tests.worker.batches import run_until_all_finished, run_worker, succeed
 
 pytestmark = pytest.mark.django_db(transaction=True)
 HOUR = timedelta(hours=1)
-BROKEN: set[str] = set()
+FAILING_STEPS: set[str] = set()
 
 
 @pytest.fixture(autouse=True)
-def nothing_is_broken() -> None:
-    BROKEN.clear()
+def reset_failing_steps() -> None:
+    FAILING_STEPS.clear()
 
 
 @task(takes_context=True, max_attempts=1)
-def tell(context: JobContext, name: str = "") -> list[Any]:
+def echo_results(context: JobContext, name: str = "") -> list[Any]:
     """Return the name and the results before, unless it is broken."""
-    if name in BROKEN:
+    if name in FAILING_STEPS:
         raise ValueError(name)
     return [name, *context.results]
 
 
 @task(takes_context=True)
-async def tell_async(context: JobContext) -> list[Any]:
+async def echo_results_async(context: JobContext) -> list[Any]:
     """Return the results before."""
     return await context.aresults()
 
@@ -40,7 +40,7 @@ def states() -> list[str]:
     return list(Job.objects.order_by("pk").values_list("state", flat=True))
 
 
-def why(job_id: str) -> str:
+def get_cancel_reason(job_id: str) -> str:
     """Return why a job was cancelled for another's sake."""
     return Failure.objects.get(job_id=job_id, kind="prerequisite").message
 
@@ -48,31 +48,31 @@ def why(job_id: str) -> str:
 # Results
 
 
-def test_an_async_step_awaits_the_results_before_it() -> None:
-    results = group(succeed.s("a"), succeed.s("b")).then(tell_async.s()).enqueue()
+def test_async_step_can_await_prerequisite_results() -> None:
+    results = group(succeed.s("a"), succeed.s("b")).then(echo_results_async.s()).enqueue()
     run_worker()
     assert results.last.return_value == ["a", "b"]
 
 
-def test_an_empty_group_is_over_as_soon_as_it_may_begin() -> None:
+def test_empty_group_is_skipped() -> None:
     """It has no results, and what follows it waits for what is before it."""
-    first = group().then(tell.s("first")).enqueue()
-    after = chain(tell.s("a"), group(), tell.s("after")).enqueue()
-    BROKEN.add("broken")
-    anyway = chain(tell.s("broken")).then(group(), on_failure="run").then(tell.s("anyway")).enqueue()
-    never = chain(tell.s("broken"), group(), tell.s("never")).enqueue()
+    first = group().then(echo_results.s("first")).enqueue()
+    after = chain(echo_results.s("a"), group(), echo_results.s("after")).enqueue()
+    FAILING_STEPS.add("broken")
+    anyway = chain(echo_results.s("broken")).then(group(), on_failure="run").then(echo_results.s("anyway")).enqueue()
+    never = chain(echo_results.s("broken"), group(), echo_results.s("never")).enqueue()
     assert states() == ["ready", *["ready", "blocked"] * 3]
     run_worker()
     assert [each.last.return_value for each in (first, after, anyway)] == [["first"], ["after"], ["anyway"]]
     assert never.last.is_finished
-    assert why(never.last.id).endswith("has failed.")
+    assert get_cancel_reason(never.last.id).endswith("has failed.")
 
 
 # Times
 
 
-def test_a_delay_counts_from_the_end_of_what_the_step_needs() -> None:
-    results = chain(succeed.s(), tell.using(run_after=HOUR).s("later"), tell.s("last")).enqueue()
+def test_step_delay_starts_when_prerequisite_finishes() -> None:
+    results = chain(succeed.s(), echo_results.using(run_after=HOUR).s("later"), echo_results.s("last")).enqueue()
     assert states() == ["ready", "blocked", "blocked"]
     Job.objects.update(run_after=timezone.now() - 3 * HOUR, enqueued_at=timezone.now() - 3 * HOUR)
     run_worker()
@@ -83,10 +83,10 @@ def test_a_delay_counts_from_the_end_of_what_the_step_needs() -> None:
     assert results.last.return_value == ["last", ["later", None]]
 
 
-def test_a_datetime_is_a_datetime_whenever_the_step_before_ends() -> None:
+def test_absolute_run_after_is_not_shifted_by_prerequisite() -> None:
     at = timezone.now() + HOUR
-    chain(tell.s("a"), tell.using(run_after=at).s("b")).enqueue()
-    chain(tell.using(run_after=at).s("c"), tell.using(run_after=at - 2 * HOUR).s("d")).enqueue()
+    chain(echo_results.s("a"), echo_results.using(run_after=at).s("b")).enqueue()
+    chain(echo_results.using(run_after=at).s("c"), echo_results.using(run_after=at - 2 * HOUR).s("d")).enqueue()
     run_worker()
     assert states() == ["done", "scheduled", "scheduled", "blocked"]
     assert Job.objects.order_by("pk")[1].run_after == at
@@ -97,11 +97,11 @@ def test_a_datetime_is_a_datetime_whenever_the_step_before_ends() -> None:
 # Failures
 
 
-def test_whoever_waits_is_told_which_job_is_to_blame() -> None:
-    BROKEN.add("b")
-    results = chain(tell.s("a"), tell.s("b"), tell.s("c"), tell.s("d")).enqueue()
+def test_cancellation_message_names_prerequisite() -> None:
+    FAILING_STEPS.add("b")
+    results = chain(echo_results.s("a"), echo_results.s("b"), echo_results.s("c"), echo_results.s("d")).enqueue()
     run_worker()
     assert states() == ["done", "failed", "cancelled", "cancelled"]
-    assert why(results[2].id) == f"Job {results[1].id} ({tell.module_path}), a prerequisite of this job, has failed."
-    assert why(results[3].id) == f"Job {results[2].id} ({tell.module_path}), a prerequisite of this job, was cancelled."
+    assert get_cancel_reason(results[2].id) == f"Job {results[1].id} ({echo_results.module_path}), a prerequisite of this job, has failed."
+    assert get_cancel_reason(results[3].id) == f"Job {results[2].id} ({echo_results.module_path}), a prerequisite of this job, was cancelled."
     assert results.last.errors[0].exception_class.__name__ == "PrerequisiteFailed"

@@ -24,65 +24,65 @@ def plain() -> None:
 
 
 @pytest.fixture
-def following() -> DependencyResolver:
+def resolver() -> DependencyResolver:
     return DependencyResolver(using="default", send=Reporter(name="test").send)
 
 
-def exchange(following: DependencyResolver, *endings: AttemptOutcome) -> UnblockedJobs | None:
+def dispatch(resolver: DependencyResolver, *outcomes: AttemptOutcome) -> UnblockedJobs | None:
     """End these jobs and look at what waits for them, as an exchange does; None if there was nothing to look at."""
-    asked = following.get_due_check(endings)
+    pending = resolver.get_due_check(outcomes)
     with transaction.atomic():
-        finish.save_outcomes(endings, using="default")
-        released = asked and unblock_dependents(asked.finished, children=asked.children, using="default")
-    if asked and released:
-        following.record_result(asked, released)
-    return released or None
+        finish.save_outcomes(outcomes, using="default")
+        unblocked = pending and unblock_dependents(pending.finished, children=pending.children, using="default")
+    if pending and unblocked:
+        resolver.record_result(pending, unblocked)
+    return unblocked or None
 
 
 def states() -> list[str]:
     return list(Job.objects.order_by("pk").values_list("state", flat=True))
 
 
-def test_the_ends_of_plain_jobs_cost_nothing(following: DependencyResolver, lease: Lease) -> None:
-    assert following.get_due_check([]) is following.get_due_check([AttemptOutcome.done(lease)]) is None
-    assert not following.has_pending_checks
+def test_jobs_without_dependents_need_no_check(resolver: DependencyResolver, lease: Lease) -> None:
+    assert resolver.get_due_check([]) is resolver.get_due_check([AttemptOutcome.done(lease)]) is None
+    assert not resolver.has_pending_checks
 
 
-def test_a_child_that_still_needs_something_is_looked_at_once_more_after_the_commit(
-    following: DependencyResolver,
+def test_blocked_dependent_is_rechecked_after_commit(
+    resolver: DependencyResolver,
 ) -> None:
     """Another worker may have ended the rest in the meantime: neither has seen the other's end."""
     *_, child = group(plain.s(), plain.s()).then(plain.s()).enqueue().ids
     first, second = claim_one(), claim_one()
-    exchange(following, AttemptOutcome.done(first))
-    assert (following.has_pending_checks, states()) == (True, ["done", "running", "blocked"])
+    dispatch(resolver, AttemptOutcome.done(first))
+    assert (resolver.has_pending_checks, states()) == (True, ["done", "running", "blocked"])
     with transaction.atomic():
         finish.save_outcomes(
             [AttemptOutcome.done(second)], using="default"
         )  # the other worker's, which looks at nothing yet
-    assert following.get_due_check([]) == DependencyCheck([], [child])
-    exchange(following)
-    assert (following.has_pending_checks, states()) == (False, ["done", "done", "ready"])
+    assert resolver.get_due_check([]) == DependencyCheck([], [child])
+    dispatch(resolver)
+    assert (resolver.has_pending_checks, states()) == (False, ["done", "done", "ready"])
 
 
-def test_an_end_whose_reply_was_lost_is_made_up_for(following: DependencyResolver) -> None:
+def test_dependents_are_unblocked_after_lost_commit_acknowledgement(resolver: DependencyResolver) -> None:
     chain(plain.s(), plain.s()).enqueue()
-    ending = AttemptOutcome.done(claim_one())
+    outcome = AttemptOutcome.done(claim_one())
     with transaction.atomic():
-        finish.save_outcomes([ending], using="default")
-    following.record_finished_jobs([WriteResult(ending, Verdict.ALREADY_ACCEPTED, "done")])
-    assert following.has_pending_checks
-    exchange(following)
-    assert (following.has_pending_checks, states()) == (False, ["done", "ready"])
+        finish.save_outcomes([outcome], using="default")
+    resolver.record_finished_jobs([WriteResult(outcome, Verdict.ALREADY_ACCEPTED, "done")])
+    assert resolver.has_pending_checks
+    dispatch(resolver)
+    assert (resolver.has_pending_checks, states()) == (False, ["done", "ready"])
 
 
-def test_what_needs_a_lost_job_is_cancelled_apart_from_the_exchange(following: DependencyResolver) -> None:
+def test_dependents_of_failed_job_are_cancelled_outside_dispatch(resolver: DependencyResolver) -> None:
     chain(plain.s(), plain.s(), plain.s()).enqueue()
     lease = claim_one()
     assert consumer.fail(lease, ValueError("no")) == Verdict.ACCEPTED
-    ending = AttemptOutcome.done(lease)._replace(state="failed")
-    assert following.get_due_check([ending]) is None
-    following.record_finished_jobs([WriteResult(ending, Verdict.ACCEPTED, "failed")])
-    assert following.has_pending_checks
-    following.resolve_unsuccessful_jobs()
-    assert (following.has_pending_checks, states()) == (False, ["failed", "cancelled", "cancelled"])
+    outcome = AttemptOutcome.done(lease)._replace(state="failed")
+    assert resolver.get_due_check([outcome]) is None
+    resolver.record_finished_jobs([WriteResult(outcome, Verdict.ACCEPTED, "failed")])
+    assert resolver.has_pending_checks
+    resolver.resolve_unsuccessful_jobs()
+    assert (resolver.has_pending_checks, states()) == (False, ["failed", "cancelled", "cancelled"])

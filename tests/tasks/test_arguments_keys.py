@@ -31,18 +31,18 @@ def wrapped(*args: Any, **kwargs: Any) -> None: ...
         ((1, "{order}{copy}"), {}, "1-{order}{copy}-False"),
     ],
 )
-def test_names_in_braces_stand_for_the_arguments(args: tuple[Any, ...], kwargs: Any, key: str) -> None:
+def test_key_template_substitutes_arguments(args: tuple[Any, ...], kwargs: Any, key: str) -> None:
     assert build_key("{order}-{tenant}-{copy}", send, args, kwargs) == key
 
 
-def test_only_the_tasks_own_parameters_are_replaced() -> None:
+def test_key_template_substitutes_only_named_parameters() -> None:
     """What `using` is given may hold anybody's text."""
     for text in ("{ {} {0} {nobody} {order.real} {order!r} {order:>9} %s }", "{rest}{extra}{args}"):
         assert build_key(text, send, (1,), {}) == text
     assert build_key("{first}{rest}{extra}{more}", gather, (1, 2, 3), {"more": 4}) == "1{rest}{extra}{more}"
 
 
-def test_a_function_gets_the_arguments_and_may_say_that_there_is_no_key() -> None:
+def test_key_function_receives_arguments_and_may_return_none() -> None:
     assert build_key(lambda order, tenant: f"{order}/{tenant}", send, (1,), {"tenant": "acme"}) == "1/acme"
     assert build_key(lambda order: None, send, (1,), {}) is None
 
@@ -60,14 +60,14 @@ def test_a_function_gets_the_arguments_and_may_say_that_there_is_no_key() -> Non
         (lambda order: "a\x00b", "without NUL or surrogates"),
     ],
 )
-def test_what_can_be_no_key_is_refused_with_the_option_and_the_cure(rule: Any, message: str) -> None:
+def test_invalid_key_error_names_option_and_fix(rule: Any, message: str) -> None:
     with pytest.raises(InvalidTask, match=message):
         build_key(rule, send, (1,), {}, option="limit")
 
 
 @pytest.mark.parametrize("option", ["unique_key", "limit"])
 @pytest.mark.parametrize("name", ["tennant", "tenant.id", "tenant!r", "tenant[0]", "0", ""])
-def test_a_template_names_parameters_only(option: str, name: str) -> None:
+def test_key_template_placeholder_must_be_parameter_name(option: str, name: str) -> None:
     """No attribute is looked up: a template could reach anything from there."""
     with pytest.raises(InvalidTask) as caught:
         task(concurrency=1, **{option: f"a-{{{name}}}"})(send.func)
@@ -75,6 +75,6 @@ def test_a_template_names_parameters_only(option: str, name: str) -> None:
     assert f"{option}=lambda order_id:" in str(caught.value)
 
 
-def test_a_function_that_a_decorator_wraps_needs_a_function_for_its_key() -> None:
+def test_key_template_requires_named_parameters() -> None:
     with pytest.raises(InvalidTask, match=r"no named parameters were found"):
         task(unique_key="{order}")(wrapped)

@@ -20,11 +20,11 @@ from django_pgqueue.models import Job
 if django.VERSION >= (6, 0):
     from django.tasks import task as djangos_task
 
-    DJANGOS = "django.tasks.backends"
+    DJANGO_BACKENDS = "django.tasks.backends"
 else:
     from django_tasks import task as djangos_task
 
-    DJANGOS = "django_tasks.backends"
+    DJANGO_BACKENDS = "django_tasks.backends"
 
 ROOT = Path(__file__).resolve().parents[2]
 TOKYO = timezone(timedelta(hours=9))
@@ -50,15 +50,15 @@ def bare() -> None:
 
 
 @task()
-async def in_future() -> str:
+async def async_task() -> str:
     return "async"
 
 
-def test_the_decorator_works_bare_and_called() -> None:
-    assert isinstance(bare, PgTask) and isinstance(add, PgTask) and isinstance(in_future, PgTask)
+def test_decorator_works_with_and_without_parentheses() -> None:
+    assert isinstance(bare, PgTask) and isinstance(add, PgTask) and isinstance(async_task, PgTask)
     assert (bare.max_attempts, add.max_attempts) == (None, 7)
     assert add.call(1, 2) == 3
-    assert in_future.call() == "async"
+    assert async_task.call() == "async"
 
 
 @pytest.mark.parametrize(
@@ -78,9 +78,9 @@ def test_the_decorator_works_bare_and_called() -> None:
         {"no_retry_on": (ValueError, OSError)},
     ],
 )
-def test_every_option_in_its_domain_is_taken(options: dict[str, object]) -> None:
-    made = task(**options)(nothing)
-    assert {name: getattr(made, name) for name in options} == options
+def test_valid_task_option_is_accepted(options: dict[str, object]) -> None:
+    new_task = task(**options)(nothing)
+    assert {name: getattr(new_task, name) for name in options} == options
 
 
 @pytest.mark.parametrize(
@@ -117,20 +117,20 @@ def test_every_option_in_its_domain_is_taken(options: dict[str, object]) -> None
         ({"unique_key": ""}, "unique_key must be a non-empty string"),
     ],
 )
-def test_an_option_out_of_its_domain_is_refused_and_named(options: dict[str, object], message: str) -> None:
+def test_invalid_task_option_raises(options: dict[str, object], message: str) -> None:
     """Reports 43, 131 and 159."""
     with pytest.raises(InvalidTask, match=message):
         task(**options)(nothing)
 
 
-def test_an_unknown_option_is_a_type_error() -> None:
+def test_unknown_option_is_a_type_error() -> None:
     with pytest.raises(TypeError, match="@task has no option colour, retries"):
         task(retries=3, colour="red")
     with pytest.raises(TypeError, match="run_after"):
         task(run_after=datetime.now(UTC))
 
 
-def test_a_function_that_a_worker_could_not_find_is_refused() -> None:
+def test_task_requires_module_level_function_with_matching_context_parameter() -> None:
     with pytest.raises(InvalidTask, match="module level"):
         task(lambda: None)
     with pytest.raises(InvalidTask, match="context"):
@@ -138,7 +138,7 @@ def test_a_function_that_a_worker_could_not_find_is_refused() -> None:
     assert task(takes_context=True)(with_context).takes_context
 
 
-def test_a_task_path_that_the_column_cannot_hold_is_refused() -> None:
+def test_too_long_task_path_raises() -> None:
     """Report 131."""
 
     def long_name() -> None:
@@ -149,7 +149,7 @@ def test_a_task_path_that_the_column_cannot_hold_is_refused() -> None:
         task(long_name)
 
 
-def test_a_task_of_the_program_itself_is_refused_with_the_cure(tmp_path: Path) -> None:
+def test_task_defined_in_main_script_raises(tmp_path: Path) -> None:
     """A worker would look for it in a program of its own. Report 211."""
     script = tmp_path / "script.py"
     script.write_text(
@@ -160,12 +160,12 @@ def test_a_task_of_the_program_itself_is_refused_with_the_cure(tmp_path: Path) -
         "try: task(mail)\n"
         "except InvalidTask as error: print(error)\n"
     )
-    said = run_python(f"import runpy; runpy.run_path({str(script)!r}, run_name='__main__')", tmp_path)
-    assert said.startswith("The task mail is defined in the main script or in a shell (__main__)")
-    assert "Move it to a module, such as the tasks.py of an app" in said
+    output = run_python(f"import runpy; runpy.run_path({str(script)!r}, run_name='__main__')", tmp_path)
+    assert output.startswith("The task mail is defined in the main script or in a shell (__main__)")
+    assert "Move it to a module, such as the tasks.py of an app" in output
 
 
-def test_a_task_that_is_typed_into_a_shell_is_refused() -> None:
+def test_task_defined_in_shell_raises() -> None:
     """As `manage.py shell` runs code, and as Python's own console does."""
     for names in ({"__name__": "django.core.management.commands.shell"}, {"__name__": "__console__"}, {}):
         exec("def mail(): ...", names)
@@ -174,7 +174,7 @@ def test_a_task_that_is_typed_into_a_shell_is_refused() -> None:
 
 
 @pytest.mark.django_db
-def test_a_priority_that_is_a_whole_float_is_stored_as_a_number() -> None:
+def test_integral_float_priority_is_stored_as_integer() -> None:
     """As Django takes it, one by one and by COPY."""
     add.using(priority=3.0).enqueue(1, 2)
     add.using(priority=3.0).enqueue_many([(1, 2)])
@@ -198,7 +198,7 @@ def test_using_keeps_every_other_option() -> None:
     assert add.priority == 0 and add.unique_key is None
 
 
-def test_using_takes_an_instant_or_a_timedelta_and_the_last_one_holds() -> None:
+def test_latest_run_after_replaces_earlier_datetime_or_timedelta() -> None:
     at = datetime(2030, 1, 1, tzinfo=TOKYO)
     assert (add.using(run_after=at).run_after, add.using(run_after=at).run_in) == (at, None)
     later = add.using(run_after=at).using(run_after=timedelta(minutes=5))
@@ -216,7 +216,7 @@ def test_using_takes_an_instant_or_a_timedelta_and_the_last_one_holds() -> None:
         (timedelta.max, "run_after must be a timedelta of at most 36500 days"),
     ],
 )
-def test_a_run_after_that_is_no_instant_is_refused(run_after: object, message: str) -> None:
+def test_invalid_run_after_raises(run_after: object, message: str) -> None:
     with pytest.raises(InvalidTask, match=message):
         add.using(run_after=run_after)
 
@@ -226,45 +226,45 @@ def test_a_run_after_that_is_no_instant_is_refused(run_after: object, message: s
     [datetime.max.replace(tzinfo=ANCHORAGE), datetime.min.replace(tzinfo=TOKYO)],
     ids=["after 9999 in UTC", "before 1 in UTC"],
 )
-def test_an_instant_that_no_worker_could_read_back_is_refused(run_after: datetime) -> None:
+def test_run_after_outside_datetime_range_raises(run_after: datetime) -> None:
     with pytest.raises(InvalidTask, match="years 1 to 9999"):
         add.using(run_after=run_after).enqueue(1, 2)
 
 
 @pytest.mark.parametrize(
-    ("habit", "cure"),
+    ("attribute", "message"),
     [
         ("delay", r"Use add\.enqueue\(…\)"),
         ("apply_async", r"Use add\.using\(.*\)\.enqueue\(…\)"),
         ("color", "'color'"),
     ],
 )
-def test_the_habits_of_another_queue_are_answered_with_what_does_it_here(habit: str, cure: str) -> None:
-    with pytest.raises(AttributeError, match=cure):
-        getattr(add, habit)
-    assert not hasattr(add.using(run_after=timedelta(hours=1)), habit)
+def test_celery_method_error_suggests_equivalent(attribute: str, message: str) -> None:
+    with pytest.raises(AttributeError, match=message):
+        getattr(add, attribute)
+    assert not hasattr(add.using(run_after=timedelta(hours=1)), attribute)
 
 
 # Other ways to a task
 
 
 @pytest.mark.skipif((6, 0) <= django.VERSION < (6, 1), reason="Django 6.0's @task takes no further options")
-def test_djangos_own_decorator_takes_the_options_too() -> None:
-    made = djangos_task(max_attempts=3, fencing="strict")(nothing)
-    assert isinstance(made, PgTask)
-    assert (made.max_attempts, made.fencing) == (3, "strict")
+def test_django_decorator_accepts_pgqueue_options() -> None:
+    new_task = djangos_task(max_attempts=3, fencing="strict")(nothing)
+    assert isinstance(new_task, PgTask)
+    assert (new_task.max_attempts, new_task.fencing) == (3, "strict")
     with pytest.raises(InvalidTask, match="max_attempts"):
         djangos_task(max_attempts=0)(nothing)
 
 
-def test_djangos_own_decorator_makes_a_task_of_this_queue() -> None:
-    made = djangos_task(nothing)
-    assert isinstance(made, PgTask)
-    assert made.using(unique_key="k", run_after=timedelta(hours=1)).unique_key == "k"
+def test_django_decorator_creates_pgtask() -> None:
+    new_task = djangos_task(nothing)
+    assert isinstance(new_task, PgTask)
+    assert new_task.using(unique_key="k", run_after=timedelta(hours=1)).unique_key == "k"
 
 
 @pytest.mark.skipif(django.VERSION < (6, 1), reason="tasks can be pickled since Django 6.1")
-def test_a_task_survives_pickling_with_its_options() -> None:
+def test_task_survives_pickling_with_its_options() -> None:
     changed = add.using(priority=3, run_after=timedelta(hours=1), unique_key="k")
     assert pickle.loads(pickle.dumps(changed)) == changed
     assert copy.deepcopy(changed) == changed
@@ -272,7 +272,7 @@ def test_a_task_survives_pickling_with_its_options() -> None:
 
 @pytest.mark.skipif(django.VERSION < (6, 1), reason="tasks can be pickled since Django 6.1")
 @pytest.mark.django_db
-def test_a_result_survives_pickling() -> None:
+def test_result_survives_pickling() -> None:
     result = add.enqueue(1, 2)
     again = pickle.loads(pickle.dumps(result))
     assert (again.id, again.task, again.args) == (result.id, add, [1, 2])
@@ -286,35 +286,35 @@ def double(number: int) -> int:
     return number * 2
 
 
-def test_a_task_runs_under_the_immediate_backend_with_every_option(settings) -> None:
-    settings.TASKS = {"default": {"BACKEND": f"{DJANGOS}.immediate.ImmediateBackend"}}
-    made = task(max_attempts=2, fencing="strict", lease=timedelta(minutes=1), no_retry_on=(KeyError,))(
+def test_task_runs_under_the_immediate_backend_with_every_option(settings) -> None:
+    settings.TASKS = {"default": {"BACKEND": f"{DJANGO_BACKENDS}.immediate.ImmediateBackend"}}
+    new_task = task(max_attempts=2, fencing="strict", lease=timedelta(minutes=1), no_retry_on=(KeyError,))(
         double.func
     )
-    for one in (made, double):
+    for one in (new_task, double):
         result = one.using(unique_key="receipt-42", max_attempts=3, priority=5).enqueue(21)
         assert (result.status, result.return_value) == (TaskResultStatus.SUCCESSFUL, 42)
 
 
-def test_a_task_waits_under_the_dummy_backend_with_every_option(settings) -> None:
-    settings.TASKS = {"default": {"BACKEND": f"{DJANGOS}.dummy.DummyBackend"}}
+def test_task_waits_under_the_dummy_backend_with_every_option(settings) -> None:
+    settings.TASKS = {"default": {"BACKEND": f"{DJANGO_BACKENDS}.dummy.DummyBackend"}}
     task(max_attempts=2)(double.func).using(unique_key="k", run_after=timedelta(hours=1)).enqueue(1)
     double.using(run_after=datetime(2030, 1, 1, tzinfo=UTC)).enqueue(2)
     assert [result.args for result in task_backends["default"].results] == [[1], [2]]
 
 
-def test_a_delay_is_refused_where_run_after_is(settings) -> None:
-    settings.TASKS = {"default": {"BACKEND": f"{DJANGOS}.immediate.ImmediateBackend"}}
+def test_delay_raises_if_backend_does_not_support_run_after(settings) -> None:
+    settings.TASKS = {"default": {"BACKEND": f"{DJANGO_BACKENDS}.immediate.ImmediateBackend"}}
     for run_after in (timedelta(hours=1), datetime(2030, 1, 1, tzinfo=UTC)):
         with pytest.raises(InvalidTask, match="does not support run_after"):
             double.using(run_after=run_after)
 
 
 @pytest.mark.django_db
-def test_a_task_may_name_another_backend_than_the_default(settings) -> None:
+def test_task_can_use_non_default_backend(settings) -> None:
     """Report 139."""
     settings.TASKS = {
-        "default": {"BACKEND": f"{DJANGOS}.immediate.ImmediateBackend"},
+        "default": {"BACKEND": f"{DJANGO_BACKENDS}.immediate.ImmediateBackend"},
         "pg": {"BACKEND": "django_pgqueue.backend.PgQueueBackend", "QUEUES": ["default", "emails"]},
     }
     elsewhere = task(backend="pg", queue_name="emails", max_attempts=2)(double.func)
@@ -329,7 +329,7 @@ def test_a_task_may_name_another_backend_than_the_default(settings) -> None:
 # Start-up
 
 
-STORE = '''
+MODELS_SOURCE = '''
 from django.db import models
 from django_pgqueue import JobContext, task
 {more}
@@ -347,7 +347,7 @@ def run_python(code: str, folder: Path, **settings: object) -> str:
     lines = ["from testproject.settings import *"]
     lines += [f"{name} = {value}" for name, value in settings.items()]
     (folder / "other_settings.py").write_text("\n".join(lines))
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-c", code],
         env={
             **os.environ,
@@ -358,8 +358,8 @@ def run_python(code: str, folder: Path, **settings: object) -> str:
         text=True,
         timeout=60,
     )
-    assert done.returncode == 0, done.stderr
-    return done.stdout.strip()
+    assert process.returncode == 0, process.stderr
+    return process.stdout.strip()
 
 
 @pytest.mark.parametrize(
@@ -367,12 +367,12 @@ def run_python(code: str, folder: Path, **settings: object) -> str:
     ["", "from django_pgqueue.backend import PgQueueBackend"],
     ids=["by the package", "with the backend imported"],
 )
-def test_a_models_module_of_an_app_listed_before_may_have_tasks(tmp_path: Path, more: str) -> None:
+def test_task_can_be_defined_in_models_of_earlier_installed_app(tmp_path: Path, more: str) -> None:
     """Report 143."""
     store = tmp_path / "store"
     store.mkdir()
     (store / "__init__.py").touch()
-    (store / "models.py").write_text(STORE.format(more=more))
+    (store / "models.py").write_text(MODELS_SOURCE.format(more=more))
     code = (
         "import django; django.setup(); from store.models import touch; print(touch.max_attempts, touch.name)"
     )
@@ -380,7 +380,7 @@ def test_a_models_module_of_an_app_listed_before_may_have_tasks(tmp_path: Path, 
 
 
 @pytest.mark.skipif(django.VERSION < (6, 0), reason="needs django.tasks")
-def test_django_code_in_an_earlier_app_needs_no_import_of_this_package(tmp_path: Path) -> None:
+def test_django_decorator_works_in_earlier_installed_app(tmp_path: Path) -> None:
     store = tmp_path / "store"
     store.mkdir()
     (store / "__init__.py").touch()
@@ -392,8 +392,8 @@ def test_django_code_in_an_earlier_app_needs_no_import_of_this_package(tmp_path:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_task_of_this_package_runs_in_a_real_worker() -> None:
-    sums, futures = add.enqueue(20, right=22), in_future.enqueue()
+def test_sync_and_async_tasks_run_in_real_worker() -> None:
+    sums, futures = add.enqueue(20, right=22), async_task.enqueue()
     call_command("runworker", batch=True, verbosity=0)
     for result in (sums, futures):
         result.refresh()

@@ -20,7 +20,7 @@ from tests.support.tools import claim_one
 from tests.worker.factories import make_claimed_job
 
 HOUR = timedelta(hours=1)
-SLOWLY = Backoff(base=timedelta(minutes=7), cap=timedelta(days=1), factor=3, jitter=0)
+SLOW_BACKOFF = Backoff(base=timedelta(minutes=7), cap=timedelta(days=1), factor=3, jitter=0)
 
 
 @task(timeout=timedelta(seconds=5), lease=timedelta(seconds=40))
@@ -29,12 +29,12 @@ def fail(text: str = "") -> None:
 
 
 def payload() -> dict[str, Any]:
-    found: dict[str, Any] = Job.objects.get().payload
-    return found
+    stored: dict[str, Any] = Job.objects.get().payload
+    return stored
 
 
 @pytest.mark.django_db
-def test_a_job_carries_only_what_using_gave() -> None:
+def test_payload_stores_only_overridden_options() -> None:
     fail.using(priority=3).enqueue()
     assert payload() == {"args": [], "kwargs": {}}
     Job.objects.all().delete()
@@ -44,12 +44,12 @@ def test_a_job_carries_only_what_using_gave() -> None:
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("many", [False, True])
-def test_a_result_names_the_task_as_it_was_enqueued(many: bool) -> None:
-    changed = fail.using(timeout=HOUR, lease=timedelta(minutes=2), backoff=SLOWLY)
+def test_result_task_includes_overridden_options(many: bool) -> None:
+    changed = fail.using(timeout=HOUR, lease=timedelta(minutes=2), backoff=SLOW_BACKOFF)
     result = changed.enqueue_many(["text"])[0] if many else changed.enqueue("text")
-    read = fail.get_result(result.id).task
-    assert read == result.task == changed
-    assert (read.timeout, read.lease, read.backoff) == (HOUR, timedelta(minutes=2), SLOWLY)
+    loaded_task = fail.get_result(result.id).task
+    assert loaded_task == result.task == changed
+    assert (loaded_task.timeout, loaded_task.lease, loaded_task.backoff) == (HOUR, timedelta(minutes=2), SLOW_BACKOFF)
 
 
 @task(unique_key="order-{order_id}", on_duplicate="replace", concurrency=2, expires=HOUR)
@@ -70,7 +70,7 @@ def bill(order_id: int) -> None:
     ],
     ids=str,
 )
-def test_it_also_names_what_held_the_job_back(changes: dict[str, Any]) -> None:
+def test_result_task_includes_unique_key_limit_and_expiry(changes: dict[str, Any]) -> None:
     """As it was given, not as it came out for these arguments: the result's task can be enqueued with others."""
     changed = bill.using(**changes)
     result = changed.enqueue(42)
@@ -80,29 +80,29 @@ def test_it_also_names_what_held_the_job_back(changes: dict[str, Any]) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_worker_heeds_them_also_after_an_operators_retry() -> None:
-    result = fail.using(timeout=HOUR, lease=timedelta(minutes=2), backoff=SLOWLY).enqueue()
-    execution = JobExecutor(Options(), on_options=lambda holding: None)
+def test_job_overrides_still_apply_after_manual_retry() -> None:
+    result = fail.using(timeout=HOUR, lease=timedelta(minutes=2), backoff=SLOW_BACKOFF).enqueue()
+    executor = JobExecutor(Options(), on_options=lambda claimed_job: None)
     for _ in range(2):
-        holding = make_claimed_job(claim_one())
-        ending = execution.run(holding)
-        assert (holding.run.timeout, holding.lease.duration) == (3600, timedelta(minutes=2))
-        assert ending is not None and ending.delay == timedelta(minutes=7)
+        claimed_job = make_claimed_job(claim_one())
+        outcome = executor.run(claimed_job)
+        assert (claimed_job.run.timeout, claimed_job.lease.duration) == (3600, timedelta(minutes=2))
+        assert outcome is not None and outcome.delay == timedelta(minutes=7)
         Job.objects.update(state="failed", finished_at="2030-01-01T00:00Z", lease_until=None)
         assert transitions.retry(int(result.id)).accepted
 
 
 @pytest.mark.django_db(transaction=True)
-def test_another_job_of_the_task_has_the_tasks_own() -> None:
+def test_job_without_overrides_uses_task_options() -> None:
     fail.enqueue('"using"')
-    holding = make_claimed_job(claim_one())
-    JobExecutor(Options(), on_options=lambda holding: None).run(holding)
-    assert (holding.run.timeout, holding.lease.duration) == (5, timedelta(seconds=40))
-    assert holding.run.backoff is None
+    claimed_job = make_claimed_job(claim_one())
+    JobExecutor(Options(), on_options=lambda claimed_job: None).run(claimed_job)
+    assert (claimed_job.run.timeout, claimed_job.lease.duration) == (5, timedelta(seconds=40))
+    assert claimed_job.run.backoff is None
 
 
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "message"),
     [
         ({"timeout": 5}, "timeout must be a timedelta"),
         ({"timeout": timedelta(0)}, "timeout must be at least 0.1 seconds"),
@@ -112,8 +112,8 @@ def test_another_job_of_the_task_has_the_tasks_own() -> None:
     ],
     ids=str,
 )
-def test_what_a_job_cannot_carry_is_refused(changes: dict[str, Any], said: str) -> None:
-    with pytest.raises(InvalidTask, match=said):
+def test_invalid_job_override_raises(changes: dict[str, Any], message: str) -> None:
+    with pytest.raises(InvalidTask, match=message):
         fail.using(**changes)
 
 
@@ -138,16 +138,16 @@ def test_what_a_job_cannot_carry_is_refused(changes: dict[str, Any], said: str) 
     ],
     ids=str,
 )
-def test_what_cannot_be_read_is_left_out(using: object) -> None:
+def test_malformed_stored_override_is_ignored(using: object) -> None:
     """A newer version, or plain SQL, may have written it."""
     text = json.dumps({"args": [], "kwargs": {}, "using": using})
     assert decode_worker_overrides(text) == {}
 
 
 @pytest.mark.django_db
-def test_the_text_that_a_claim_returns_tells_of_them() -> None:
-    fail.using(backoff=SLOWLY).enqueue()
+def test_overrides_are_decoded_from_postgresql_json_text() -> None:
+    fail.using(backoff=SLOW_BACKOFF).enqueue()
     with connection.cursor() as cursor:
         cursor.execute("SELECT payload::text FROM django_pgqueue_job")
         (text,) = cursor.fetchone()
-    assert decode_worker_overrides(text) == {"backoff": SLOWLY, "overridden": ("backoff",)}
+    assert decode_worker_overrides(text) == {"backoff": SLOW_BACKOFF, "overridden": ("backoff",)}

@@ -17,7 +17,7 @@ from django_pgqueue.tasks import limits
 from django_pgqueue.tasks.limits import LimitRule, get_limit_rule
 
 MINUTE = timedelta(minutes=1)
-HERE = "tests.tasks.test_limits"
+MODULE = "tests.tasks.test_limits"
 BANK = Limit("bank-{tenant_id}", concurrency=2, rate=Rate(30, per=MINUTE, burst=3))
 
 
@@ -34,7 +34,7 @@ def alone(tenant_id: int) -> None: ...
 
 
 @task(backoff={OSError: Backoff()})
-def patient(tenant_id: int) -> None: ...
+def with_backoff_mapping(tenant_id: int) -> None: ...
 
 
 @task(limit=BANK)
@@ -52,30 +52,30 @@ def plain(tenant_id: int) -> None: ...
 @pytest.mark.parametrize(
     ("declared", "rule"),
     [
-        (send, LimitRule(f"{HERE}.send:tenant-42", 2, pytest.approx(100 / 60), 1)),
+        (send, LimitRule(f"{MODULE}.send:tenant-42", 2, pytest.approx(100 / 60), 1)),
         (
             send.using(limit="anna {x} {tenant_id}"),
-            (f"{HERE}.send:anna {{x}} 42", 2, pytest.approx(100 / 60), 1),
+            (f"{MODULE}.send:anna {{x}} 42", 2, pytest.approx(100 / 60), 1),
         ),
         (send.using(limit=Limit("one", concurrency=9)), LimitRule("one", 9)),
         (plain.using(limit=Limit("one", concurrency=9)), LimitRule("one", 9)),
-        (spread, LimitRule(f"{HERE}.spread:t2", 1)),
-        (alone, LimitRule(f"{HERE}.alone", 3)),
+        (spread, LimitRule(f"{MODULE}.spread:t2", 1)),
+        (alone, LimitRule(f"{MODULE}.alone", 3)),
         (pay, LimitRule("bank-42", 2, 0.5, 3)),
         (refund, LimitRule("bank-42", 2, 0.5, 3)),
         (plain, None),
     ],
 )
-def test_a_job_carries_its_key_and_its_rule(declared: Any, rule: LimitRule | None) -> None:
+def test_limit_rule_is_built_from_task_options_and_arguments(declared: Any, rule: LimitRule | None) -> None:
     assert get_limit_rule(declared, (42,), {}) == rule
 
 
-def test_a_job_whose_function_gives_no_key_has_no_limit() -> None:
+def test_limit_function_returning_none_disables_limit() -> None:
     assert get_limit_rule(spread, (0,), {}) is None
 
 
 @pytest.mark.django_db
-def test_a_job_with_a_limit_enters_as_blocked_with_its_rule() -> None:
+def test_limited_job_is_enqueued_as_blocked() -> None:
     pay.enqueue(42)
     job = Job.objects.get()
     assert (job.state, job.limit_key, job.limit_concurrency) == ("blocked", "bank-42", 2)
@@ -105,7 +105,7 @@ def test_a_job_with_a_limit_enters_as_blocked_with_its_rule() -> None:
         ({"limit": BANK, "concurrency": 1}, "uses a shared Limit[.] Set concurrency and rate on the Limit"),
     ],
 )
-def test_a_limit_out_of_its_domain_is_refused_where_the_task_is_defined(options: Any, message: str) -> None:
+def test_invalid_limit_raises_at_task_definition(options: Any, message: str) -> None:
     with pytest.raises(InvalidTask, match=message):
         task(**options)(plain.func)
 
@@ -123,47 +123,47 @@ def test_a_limit_out_of_its_domain_is_refused_where_the_task_is_defined(options:
         (lambda: Limit("a", concurrency=0), "^concurrency must be between 1"),
     ],
 )
-def test_a_rate_or_limit_that_lets_nothing_start_cannot_be_made(make: Any, message: str) -> None:
+def test_rate_and_limit_validate_arguments(make: Any, message: str) -> None:
     with pytest.raises((TypeError, ValueError), match=message):
         make()
 
 
-def test_using_cannot_give_a_key_where_there_is_no_rule() -> None:
+def test_using_limit_key_requires_concurrency_or_rate() -> None:
     with pytest.raises(InvalidTask, match="has no effect on its own"):
         plain.using(limit="tenant-42")
 
 
-def test_a_key_that_does_not_fit_beside_the_tasks_path_is_refused() -> None:
+def test_limit_key_length_check_includes_task_path() -> None:
     with pytest.raises(
         InvalidTask, match=r"has 279 characters including the task's path[.] The maximum is 255"
     ):
         get_limit_rule(send.using(limit="x" * 250), (1,), {})
 
 
-def test_a_task_with_any_option_can_be_hashed_and_pickled() -> None:
+def test_task_with_any_option_can_be_hashed_and_pickled() -> None:
     """Frozen dataclasses hash and pickle all their fields, of which some are functions or dicts."""
     headers = {"tenant": [1]}
-    for declared in (send, spread, pay, patient, plain.using(headers=headers)):
+    for declared in (send, spread, pay, with_backoff_mapping, plain.using(headers=headers)):
         assert hash(declared) == hash(copy.copy(declared))
         assert pickle.loads(pickle.dumps(declared)) == declared
         assert pickle.loads(pickle.dumps(declared.using(priority=3))).priority == 3
 
 
-def test_what_becomes_of_a_dict_that_was_given_is_nothing_to_the_task() -> None:
+def test_using_copies_headers_dict() -> None:
     headers = {"tenant": 1}
     changed = plain.using(headers=headers)
     headers["tenant"] = 2
     assert changed.headers == {"tenant": 1}
 
 
-def test_one_shared_key_with_two_rules_is_an_error_of_the_system_check(monkeypatch: Any) -> None:
+def test_conflicting_shared_limits_fail_system_check(monkeypatch: Any) -> None:
     monkeypatch.setattr(limits, "_SHARED_LIMITS", dict(limits._SHARED_LIMITS))
     assert [message.id for message in check_queue()] == []
     task(limit=Limit("bank-{tenant_id}", concurrency=5))(plain.func)
     (message,) = check_queue()
     assert message.id == "django_pgqueue.E013"
     assert (
-        f"{HERE}.pay and {HERE}.plain share the limit 'bank-{{tenant_id}}' but configure it differently"
+        f"{MODULE}.pay and {MODULE}.plain share the limit 'bank-{{tenant_id}}' but configure it differently"
         in message.msg
     )
     task(plain.func)

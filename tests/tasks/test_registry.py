@@ -17,34 +17,34 @@ from django_pgqueue.worker.executor import TaskLoader
 from tests.worker.batches import succeed
 from tests.worker.factories import make_lease_for_queue, make_claimed_job
 
-TOUCH = "from pathlib import Path\nPath(__file__).with_suffix('.imported').touch()\n"
+MARK_IMPORTED_SOURCE = "from pathlib import Path\nPath(__file__).with_suffix('.imported').touch()\n"
 
 
 @pytest.fixture
-def foreign(tmp_path: Path, monkeypatch) -> Path:
+def import_marker(tmp_path: Path, monkeypatch) -> Path:
     """Make a module outside the project, which leaves a file if it is imported; return that file's path."""
-    text = f"{TOUCH}from tests.worker.batches import succeed as send\nclass Broken(Exception): ...\n"
+    text = f"{MARK_IMPORTED_SOURCE}from tests.worker.batches import succeed as send\nclass Broken(Exception): ...\n"
     (tmp_path / "foreign_jobs.py").write_text(text)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.delitem(sys.modules, "foreign_jobs", raising=False)
     return tmp_path / "foreign_jobs.imported"
 
 
-def allow(settings, *modules: str) -> None:
+def allow_task_modules(settings, *modules: str) -> None:
     options = {"TASK_MODULES": modules}
     settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": options}}
 
 
-def test_a_row_cannot_have_a_module_imported_that_is_not_the_projects(foreign: Path, settings) -> None:
+def test_external_module_is_imported_only_if_in_task_modules(import_marker: Path, settings) -> None:
     with pytest.raises(ImportError, match="foreign_jobs is outside the installed apps.*TASK_MODULES"):
         registry.find_task("foreign_jobs.send")
     assert registry.find_task_or_none("foreign_jobs.send") is None
     with pytest.raises(ImportError, match="TASK_MODULES"):
         JobError(exception_class_path="foreign_jobs.Broken", traceback="").exception_class  # noqa: B018
-    assert not foreign.exists()
-    allow(settings, "foreign_jobs")
+    assert not import_marker.exists()
+    allow_task_modules(settings, "foreign_jobs")
     assert registry.find_task("foreign_jobs.send") is succeed
-    assert foreign.exists()
+    assert import_marker.exists()
     assert (
         JobError(exception_class_path="foreign_jobs.Broken", traceback="").exception_class.__name__
         == "Broken"
@@ -52,7 +52,7 @@ def test_a_row_cannot_have_a_module_imported_that_is_not_the_projects(foreign: P
 
 
 @pytest.mark.django_db
-def test_the_result_of_a_job_imports_nothing_foreign(foreign: Path) -> None:
+def test_job_result_does_not_import_external_module(import_marker: Path) -> None:
     job = Job.objects.create(task="foreign_jobs.send")
     failure = Failure(job=job, generation=1, kind="error", exception_class="foreign_jobs.Broken")
     result = result_from_job(job, [failure])
@@ -60,17 +60,17 @@ def test_the_result_of_a_job_imports_nothing_foreign(foreign: Path) -> None:
         result.errors[0].exception_class  # noqa: B018
     with pytest.raises((ImportError, TaskResultDoesNotExist)):
         result.task.func()
-    assert not foreign.exists()
+    assert not import_marker.exists()
 
 
 @pytest.mark.parametrize("path", ["os.system", "builtins.eval", "django.core.management.call_command"])
-def test_what_is_imported_and_no_task_is_none(path: str) -> None:
+def test_path_to_non_task_raises_type_error(path: str) -> None:
     with pytest.raises(TypeError, match="not a task"):
         registry.find_task(path)
 
 
 @pytest.mark.parametrize("path", ["", "nodots", "a..b", ".a", "a.", "a b.c", "a.b\n", "a.<locals>.b"])
-def test_what_is_no_path_is_said_to_be_none(path: str) -> None:
+def test_malformed_task_path_raises_import_error(path: str) -> None:
     with pytest.raises(ImportError, match="not a valid task path"):
         registry.find_task(path)
 
@@ -78,13 +78,13 @@ def test_what_is_no_path_is_said_to_be_none(path: str) -> None:
 @pytest.mark.parametrize(
     "module", ["testproject.shop.unheard", "testproject.other", "django.contrib.auth.unheard"]
 )
-def test_modules_of_installed_apps_and_of_the_settings_package_may_be_looked_for(module: str) -> None:
+def test_installed_apps_and_settings_package_are_allowed_imports(module: str) -> None:
     with pytest.raises(ModuleNotFoundError, match="No module named"):
         registry.find_task(f"{module}.send")
 
 
 @pytest.mark.parametrize("interruption", ["JobCancelled", "JobTimeout"])
-def test_an_import_that_is_interrupted_makes_no_task_unknown(
+def test_interrupted_import_is_not_cached_as_unknown_task(
     interruption: str, tmp_path: Path, monkeypatch, settings
 ) -> None:
     """Its job was given up in the middle of it; the next one imports the module anew."""
@@ -100,16 +100,16 @@ if not once.exists():
     module = f"slow_to_import_{interruption.lower()}"
     (tmp_path / f"{module}.py").write_text(text)
     monkeypatch.syspath_prepend(tmp_path)
-    allow(settings, module)
-    finder = TaskLoader(Options(), on_options=lambda holding: None)
-    holding = make_claimed_job(make_lease_for_queue("default")._replace(task=f"{module}.send"))
+    allow_task_modules(settings, module)
+    loader = TaskLoader(Options(), on_options=lambda claimed_job: None)
+    claimed_job = make_claimed_job(make_lease_for_queue("default")._replace(task=f"{module}.send"))
     with pytest.raises(INTERRUPTIONS):
-        finder.load_task(holding)
-    assert finder.load_task(holding) is succeed
+        loader.load_task(claimed_job)
+    assert loader.load_task(claimed_job) is succeed
 
 
-def test_a_broken_tasks_module_is_one_line_of_the_log(tmp_path: Path, monkeypatch, caplog) -> None:
-    for name, text in {"broken_app": "import not_installed", "sound_app": TOUCH}.items():
+def test_tasks_module_import_error_is_logged_once(tmp_path: Path, monkeypatch, caplog) -> None:
+    for name, text in {"broken_app": "import not_installed", "sound_app": MARK_IMPORTED_SOURCE}.items():
         (tmp_path / name).mkdir()
         (tmp_path / name / "__init__.py").touch()
         (tmp_path / name / "tasks.py").write_text(text)

@@ -15,10 +15,10 @@ from django_pgqueue.models import Job
 from django_pgqueue.tasks import registry
 from tests.worker.batches import run_worker
 
-OLD = "tests.old_home.send"
+OLD_PATH = "tests.old_home.send"
 
 
-@task(aliases=[OLD, f"{__name__}.former"])
+@task(aliases=[OLD_PATH, f"{__name__}.former"])
 def renamed(value: int) -> int:
     return value + 1
 
@@ -36,7 +36,7 @@ def no_aliases(monkeypatch) -> None:
 
 @pytest.mark.django_db(transaction=True)
 def test_jobs_under_a_former_path_run_the_renamed_task() -> None:
-    jobs = [Job.objects.create(task=path, payload={"args": [1]}) for path in (OLD, f"{__name__}.former")]
+    jobs = [Job.objects.create(task=path, payload={"args": [1]}) for path in (OLD_PATH, f"{__name__}.former")]
     jobs.append(Job.objects.get(pk=renamed.enqueue(1).id))
     assert jobs[-1].task == f"{__name__}.renamed"  # enqueued under its new path
     run_worker()
@@ -45,7 +45,7 @@ def test_jobs_under_a_former_path_run_the_renamed_task() -> None:
         assert (result.return_value, result.attempts) == (2, 1)
 
 
-def test_two_tasks_cannot_have_one_alias(no_aliases: None) -> None:
+def test_duplicate_alias_raises(no_aliases: None) -> None:
     task(aliases=["shop.old"])(first)
     task(aliases=["shop.old"])(first)  # imported again
     with pytest.raises(
@@ -54,18 +54,18 @@ def test_two_tasks_cannot_have_one_alias(no_aliases: None) -> None:
         task(aliases=["shop.old"])(second)
 
 
-@pytest.mark.parametrize("given", ["shop.tasks.old", ["old"], [5], [""], 5])
-def test_what_can_be_no_path_is_no_alias(given: object) -> None:
+@pytest.mark.parametrize("aliases", ["shop.tasks.old", ["old"], [5], [""], 5])
+def test_invalid_aliases_raise(aliases: object) -> None:
     with pytest.raises(InvalidTask, match="list of the task's former paths"):
-        task(aliases=given)(first)
+        task(aliases=aliases)(first)
 
 
-def test_a_task_is_no_alias_of_itself(no_aliases: None) -> None:
+def test_alias_equal_to_task_path_raises(no_aliases: None) -> None:
     with pytest.raises(InvalidTask, match="Remove it from aliases"):
         task(aliases=[f"{__name__}.first"])(first)
 
 
-def test_an_alias_where_another_task_still_stands_is_an_error(no_aliases: None, monkeypatch) -> None:
+def test_alias_shadowing_another_task_fails_system_check(no_aliases: None, monkeypatch) -> None:
     module = ModuleType("old_home_of_tasks")
     monkeypatch.setitem(sys.modules, module.__name__, module)
     task(aliases=["old_home_of_tasks.send"])(first)
@@ -81,7 +81,7 @@ def test_an_alias_where_another_task_still_stands_is_an_error(no_aliases: None, 
     assert f"{__name__}.first" in error.msg and "old_home_of_tasks.send" in error.msg
 
 
-def test_a_backend_without_options_of_its_own_ignores_aliases() -> None:
+def test_aliases_default_to_empty() -> None:
     assert (
         PgQueueBackend.task_class(func=first, priority=0, queue_name="default", backend="default").aliases
         == ()

@@ -16,7 +16,7 @@ from django_pgqueue.tasks import schedules
 from django_pgqueue.tasks.schedules import ScheduleDeclaration, get_declared_schedules, parse_schedule
 from tests.test_checks import IMMEDIATE
 
-HERE = "tests.tasks.test_schedules"
+MODULE = "tests.tasks.test_schedules"
 MINUTES = timedelta(minutes=15)
 NIGHTLY = Cron("0 3 * * *", tz="Europe/Berlin")
 
@@ -41,7 +41,7 @@ class ForeignBackend(import_string(IMMEDIATE)):  # type: ignore[misc]
 
 
 @pytest.fixture(autouse=True)
-def nothing_declared(monkeypatch: pytest.MonkeyPatch) -> None:
+def reset_declared_schedules(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(schedules, "_DECLARED", {})
 
 
@@ -49,16 +49,16 @@ def nothing_declared(monkeypatch: pytest.MonkeyPatch) -> None:
 def plain() -> None: ...
 
 
-def test_a_schedule_has_the_name_of_its_task_unless_it_is_given_one() -> None:
+def test_schedule_name_defaults_to_task_path() -> None:
     task(schedule=NIGHTLY)(clean)
     often = Every(MINUTES, name="often", catch_up="none", overlap="skip", kwargs={"day": "today"})
     task(schedule=[often], takes_context=True)(report)
     assert get_declared_schedules() == {
-        f"{HERE}.clean": ScheduleDeclaration(
-            f"{HERE}.clean", f"{HERE}.clean", "0 3 * * *", "Europe/Berlin", {}, "one", "allow"
+        f"{MODULE}.clean": ScheduleDeclaration(
+            f"{MODULE}.clean", f"{MODULE}.clean", "0 3 * * *", "Europe/Berlin", {}, "one", "allow"
         ),
         "often": ScheduleDeclaration(
-            "often", f"{HERE}.report", "every 15 minutes", "", {"day": "today"}, "none", "skip"
+            "often", f"{MODULE}.report", "every 15 minutes", "", {"day": "today"}, "none", "skip"
         ),
     }
 
@@ -73,7 +73,7 @@ def test_a_schedule_has_the_name_of_its_task_unless_it_is_given_one() -> None:
         (timedelta(days=3650), "every 3650 days"),
     ],
 )
-def test_the_text_of_an_interval_means_that_interval(interval: timedelta, rule: str) -> None:
+def test_interval_round_trips_through_rule_text(interval: timedelta, rule: str) -> None:
     task(schedule=Every(interval))(clean)
     (declaration,) = get_declared_schedules().values()
     assert declaration.rule == rule
@@ -81,14 +81,14 @@ def test_the_text_of_an_interval_means_that_interval(interval: timedelta, rule: 
     assert parse_schedule(rule).after(start) == start + interval
 
 
-def test_arguments_are_kept_as_the_job_will_get_them() -> None:
-    given = {"days": 30, "folder": ("a", "b")}
-    task(schedule=Cron("0 3 * * *", kwargs=given))(clean)
-    given["days"] = 1
+def test_schedule_kwargs_are_copied_and_normalized_to_json() -> None:
+    params = {"days": 30, "folder": ("a", "b")}
+    task(schedule=Cron("0 3 * * *", kwargs=params))(clean)
+    params["days"] = 1
     assert [each.kwargs for each in get_declared_schedules().values()] == [{"days": 30, "folder": ["a", "b"]}]
 
 
-def test_a_task_that_is_declared_again_has_only_its_new_schedules() -> None:
+def test_redeclaring_task_replaces_its_schedules() -> None:
     task(schedule=[NIGHTLY, Every(MINUTES, name="often")])(clean)
     task(schedule=Every(MINUTES, name="seldom"))(clean)
     assert list(get_declared_schedules()) == ["seldom"]
@@ -106,7 +106,7 @@ def test_a_task_that_is_declared_again_has_only_its_new_schedules() -> None:
         ([NIGHTLY, 5], "^schedule must be a Cron or an Every, or a list of them, not 5"),
         (
             [NIGHTLY, NIGHTLY],
-            f"^clean has two schedules with the name '{HERE}.clean'. Give each a unique name",
+            f"^clean has two schedules with the name '{MODULE}.clean'. Give each a unique name",
         ),
         (
             Cron("0 0 31 2 *"),
@@ -133,44 +133,44 @@ def test_a_task_that_is_declared_again_has_only_its_new_schedules() -> None:
         (Every(timedelta(days=3651)), "an interval must be 1 second to 3650 days"),
     ],
 )
-def test_a_schedule_that_cannot_be_is_refused_where_the_task_is_defined(schedule: Any, message: str) -> None:
+def test_invalid_schedule_raises_at_task_definition(schedule: Any, message: str) -> None:
     """Report 88."""
     with pytest.raises(InvalidTask, match=message):
         task(schedule=schedule)(clean)
     assert get_declared_schedules() == {}
 
 
-def test_a_task_that_needs_arguments_is_refused_without_them() -> None:
+def test_schedule_missing_required_argument_raises() -> None:
     with pytest.raises(InvalidTask, match=r"is invalid: report\(\) missing a required argument: 'day'\.$"):
         task(schedule=NIGHTLY, takes_context=True)(report)
 
 
-def test_a_schedule_is_nothing_to_the_jobs_that_are_enqueued() -> None:
-    declaring = task(schedule=Cron("0 3 * * *", kwargs={"folder": "kept-quiet"}))(clean)
-    assert declaring.has_no_policies_or_headers
-    assert isinstance(hash(declaring), int)
-    assert "kept-quiet" not in repr(declaring)
+def test_schedule_is_not_a_per_job_option() -> None:
+    periodic_task = task(schedule=Cron("0 3 * * *", kwargs={"folder": "kept-quiet"}))(clean)
+    assert periodic_task.has_no_policies_or_headers
+    assert isinstance(hash(periodic_task), int)
+    assert "kept-quiet" not in repr(periodic_task)
     with pytest.raises(TypeError, match="schedule"):
         plain.using(schedule=NIGHTLY)  # type: ignore[call-arg]
 
 
-def test_a_task_with_a_schedule_can_be_pickled(monkeypatch: pytest.MonkeyPatch) -> None:
-    declaring = task(schedule=Cron("0 3 * * *", kwargs={"days": 30}))(clean)
-    monkeypatch.setattr(f"{HERE}.clean", declaring)
-    assert pickle.loads(pickle.dumps(declaring.using(priority=3))).schedule == declaring.schedule
+def test_task_with_a_schedule_can_be_pickled(monkeypatch: pytest.MonkeyPatch) -> None:
+    periodic_task = task(schedule=Cron("0 3 * * *", kwargs={"days": 30}))(clean)
+    monkeypatch.setattr(f"{MODULE}.clean", periodic_task)
+    assert pickle.loads(pickle.dumps(periodic_task.using(priority=3))).schedule == periodic_task.schedule
 
 
-def test_one_name_for_schedules_of_two_tasks_is_an_error_of_the_system_check() -> None:
+def test_duplicate_schedule_name_fails_system_check() -> None:
     task(schedule=Every(MINUTES, name="often"))(clean)
     assert check_queue() == []
     task(schedule=[NIGHTLY, Every(MINUTES, name="often")])(other)
     (message,) = check_queue()
     assert message.id == "django_pgqueue.E014"
-    assert f"{HERE}.clean and {HERE}.other both have a schedule with the name 'often'" in message.msg
-    assert get_declared_schedules()["often"].task == f"{HERE}.clean"
+    assert f"{MODULE}.clean and {MODULE}.other both have a schedule with the name 'often'" in message.msg
+    assert get_declared_schedules()["often"].task == f"{MODULE}.clean"
 
 
-def test_under_a_backend_with_another_task_class_nothing_is_scheduled(settings: Any) -> None:
-    settings.TASKS = {"default": {"BACKEND": f"{HERE}.ForeignBackend"}}
+def test_schedule_is_ignored_under_third_party_backend(settings: Any) -> None:
+    settings.TASKS = {"default": {"BACKEND": f"{MODULE}.ForeignBackend"}}
     assert type(task(schedule=NIGHTLY)(other)) is ForeignTask
     assert get_declared_schedules() == {}

@@ -27,30 +27,30 @@ def plain(a: int) -> int:
     return a
 
 
-def sizes(flow: Any) -> list[int]:
-    return [len(stage.steps) for stage in flow.stages]
+def get_stage_sizes(workflow: Any) -> list[int]:
+    return [len(stage.steps) for stage in workflow.stages]
 
 
-def test_parts_are_put_one_after_the_other() -> None:
+def test_chains_and_groups_flatten_into_stages() -> None:
     one = add.s(1)
-    assert sizes(chain(one)) == [1]
-    assert sizes(chain(one, group(one, one), one)) == [1, 2, 1]
-    assert sizes(group(one, one).then(chain(one, one), group(add.s(number) for number in range(3)))) == [
+    assert get_stage_sizes(chain(one)) == [1]
+    assert get_stage_sizes(chain(one, group(one, one), one)) == [1, 2, 1]
+    assert get_stage_sizes(group(one, one).then(chain(one, one), group(add.s(number) for number in range(3)))) == [
         2,
         1,
         1,
         3,
     ]
-    assert sizes(one.then(one)) == [1, 1]
-    assert sizes(group([])) == [0]
+    assert get_stage_sizes(one.then(one)) == [1, 1]
+    assert get_stage_sizes(group([])) == [0]
 
 
-def test_on_failure_is_of_the_joint_where_it_was_given() -> None:
-    flow = chain(add.s(1)).then(chain(add.s(2), add.s(3)), on_failure="run")
-    assert [stage.allow_failure for stage in flow.stages] == [False, True, False]
+def test_on_failure_applies_only_to_first_appended_stage() -> None:
+    workflow = chain(add.s(1)).then(chain(add.s(2), add.s(3)), on_failure="run")
+    assert [stage.allow_failure for stage in workflow.stages] == [False, True, False]
 
 
-def test_a_step_of_djangos_own_task_is_made_with_step() -> None:
+def test_step_accepts_plain_django_task() -> None:
     assert step(plain, 1).task is plain
     assert step(add, 1, b=2) == add.s(1, b=2)
 
@@ -74,13 +74,13 @@ def test_a_step_of_djangos_own_task_is_made_with_step() -> None:
         (lambda: group().enqueue(), ValueError, "has no steps"),
     ],
 )
-def test_what_makes_no_flow_is_refused(make: Any, error: type[Exception], message: str) -> None:
+def test_invalid_workflow_raises(make: Any, error: type[Exception], message: str) -> None:
     with pytest.raises(error, match=message):
         make()
 
 
 @pytest.mark.parametrize("name", ["ImmediateBackend", "DummyBackend"])
-def test_a_backend_that_knows_no_flows_is_refused_with_the_cure(name: str, settings: Any) -> None:
+def test_backend_without_workflow_support_raises(name: str, settings: Any) -> None:
     path = f"{TASKS_PACKAGE}.backends.{name.removesuffix('Backend').lower()}.{name}"
     settings.TASKS = {**copy.deepcopy(settings.TASKS), "default": {"BACKEND": path}}
     with pytest.raises(
@@ -90,7 +90,7 @@ def test_a_backend_that_knows_no_flows_is_refused_with_the_cure(name: str, setti
         chain(step(plain, 1), step(plain, 2)).enqueue()
 
 
-def test_the_tasks_of_a_flow_are_of_one_kind_of_backend(settings: Any) -> None:
+def test_mixing_backend_types_in_workflow_raises(settings: Any) -> None:
     immediate = {
         **copy.deepcopy(settings.TASKS["default"]),
         "BACKEND": "django_pgqueue.testing.ImmediateBackend",

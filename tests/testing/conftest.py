@@ -8,8 +8,8 @@ import pytest
 
 
 @pytest.fixture(autouse=True)
-def nothing_said() -> Iterator[None]:
+def clear_task_log() -> Iterator[None]:
     yield
     from . import tasks  # imports models
 
-    tasks.said.clear()
+    tasks.log.clear()

@@ -11,14 +11,14 @@ from django.utils import timezone
 
 from django_pgqueue import Limit, chain
 from django_pgqueue.testing import assert_enqueued, assert_not_enqueued, enqueued, run_jobs
-from tests.testing.tasks import follow, later, nothing, order, snooze
+from tests.testing.tasks import enqueue_order, order_later, nothing, order, snooze
 
 pytestmark = pytest.mark.django_db
 HOUR = timedelta(hours=1)
 SHOP = Limit("shop", concurrency=1)
 
 
-def test_jobs_that_wait_are_found_by_task_queue_and_filters() -> None:
+def test_enqueued_filters_by_task_queue_and_lookups() -> None:
     nothing.enqueue()
     first = order.using(queue_name="receipts", priority=5).enqueue("a")
     order.using(run_after=HOUR).enqueue("b")
@@ -30,18 +30,18 @@ def test_jobs_that_wait_are_found_by_task_queue_and_filters() -> None:
     assert [result.args for result in enqueued()] == [["b"]]
 
 
-def test_arguments_are_compared_as_json_has_them_however_they_were_given() -> None:
-    later.enqueue(("a", 1), hours=2)
-    assert assert_enqueued(later, ["a", 1], 2).args == [["a", 1]]
-    assert_enqueued(later, number=("a", 1), hours=ANY)
-    assert_enqueued(later)
-    assert_not_enqueued(later, ["a", 1], 3)
+def test_positional_and_keyword_arguments_match_after_json_normalization() -> None:
+    order_later.enqueue(("a", 1), hours=2)
+    assert assert_enqueued(order_later, ["a", 1], 2).args == [["a", 1]]
+    assert_enqueued(order_later, number=("a", 1), hours=ANY)
+    assert_enqueued(order_later)
+    assert_not_enqueued(order_later, ["a", 1], 3)
     assert_not_enqueued(nothing)
     snooze.enqueue(5)
     assert_enqueued(snooze, hours=5)
 
 
-def test_what_using_sets_must_hold() -> None:
+def test_assert_enqueued_matches_using_options() -> None:
     order.using(run_after=HOUR).enqueue("in an hour")
     order.using(run_after=timezone.now() + HOUR, queue_name="receipts").enqueue("at a time")
     for at in (HOUR, timezone.now() + HOUR):
@@ -54,7 +54,7 @@ def test_what_using_sets_must_hold() -> None:
     assert [result.args for result in enqueued(order.using(timeout=HOUR))] == [["long"]]
 
 
-def test_the_steps_of_a_flow_are_found_as_other_jobs_are_whatever_they_wait_for() -> None:
+def test_enqueued_includes_blocked_workflow_steps() -> None:
     chain(order.s("a"), order.using(run_after=HOUR).s("b"), nothing.s()).enqueue()
     assert [result.args for result in enqueued(order)] == [["a"], ["b"]]
     assert_enqueued(order.using(run_after=HOUR), "b")
@@ -63,11 +63,11 @@ def test_the_steps_of_a_flow_are_found_as_other_jobs_are_whatever_they_wait_for(
         assert_enqueued(nothing, "b")
 
 
-def test_a_failure_shows_what_there_is_instead() -> None:
+def test_assertion_message_lists_existing_jobs() -> None:
     transaction.on_commit(lambda: order.enqueue("never"))
     with pytest.raises(AssertionError, match=r"There are no jobs. Pending on_commit\(\) callbacks"):
         assert_enqueued(order, "a")
-    follow.enqueue("x")
+    enqueue_order.enqueue("x")
     order.using(priority=3).enqueue("b")
     with pytest.raises(AssertionError) as caught:
         assert_enqueued(order.using(queue_name="receipts"), "a")
@@ -75,7 +75,7 @@ def test_a_failure_shows_what_there_is_instead() -> None:
         "No waiting job matches tests.testing.tasks.order('a'), queue_name='receipts'",
         "Existing jobs:",
         "  ready     tests.testing.tasks.order('b'), queue 'default', priority 3",
-        "  ready     tests.testing.tasks.follow('x'), queue 'default', priority 0",
+        "  ready     tests.testing.tasks.enqueue_order('x'), queue 'default', priority 0",
     ]
     with pytest.raises(
         AssertionError, match=r"1 unexpected job\(s\) matching tests.testing.tasks.order\n  ready .*'b'"
@@ -85,7 +85,7 @@ def test_a_failure_shows_what_there_is_instead() -> None:
         assert_enqueued("order")  # type: ignore[arg-type]
 
 
-def test_keys_headers_and_expiry_are_asked_for_by_using() -> None:
+def test_assert_enqueued_matches_keys_headers_and_expiry() -> None:
     by_number = order.using(unique_key="order-{number}", limit=SHOP)
     by_number.enqueue("a")
     order.using(headers={"tenant": 42, "trace": "x"}, expires=HOUR).enqueue("b")
@@ -99,12 +99,12 @@ def test_keys_headers_and_expiry_are_asked_for_by_using() -> None:
     assert [result.args for result in enqueued(unique_key="order-a")] == [["a"]]
 
 
-def test_a_failure_shows_keys_and_headers() -> None:
+def test_assertion_message_shows_keys_and_headers() -> None:
     order.using(unique_key="order-{number}", limit=SHOP, headers={"tenant": 42}, expires=HOUR).enqueue("a")
     with pytest.raises(AssertionError) as caught:
         assert_enqueued(order.using(headers={"tenant": 43}))
-    asked, _, line = str(caught.value).splitlines()
-    assert asked == "No waiting job matches tests.testing.tasks.order, headers={'tenant': 43}"
+    heading, _, line = str(caught.value).splitlines()
+    assert heading == "No waiting job matches tests.testing.tasks.order, headers={'tenant': 43}"
     assert line.startswith(
         "  blocked   tests.testing.tasks.order('a'), queue 'default', priority 0, unique key 'order-a', "
         "limit 'shop', headers {'tenant': 42}, expires at "

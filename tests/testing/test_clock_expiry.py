@@ -9,7 +9,7 @@ from django.utils import timezone
 
 from django_pgqueue.models import Event, Job
 from django_pgqueue.testing import run_jobs
-from tests.testing.tasks import nothing, stumble
+from tests.testing.tasks import nothing, fail_n_times
 from tests.testing.test_clock_limits import twice_a_minute
 
 pytestmark = pytest.mark.django_db
@@ -20,7 +20,7 @@ def states() -> list[str]:
     return list(Job.objects.order_by("pk").values_list("state", flat=True))
 
 
-def test_a_job_that_has_not_begun_by_then_is_cancelled() -> None:
+def test_job_not_started_before_expiry_is_cancelled() -> None:
     nothing.using(expires=HOUR, run_after=timezone.now() + 2 * HOUR).enqueue()
     nothing.using(expires=3 * HOUR, run_after=2 * HOUR).enqueue()
     assert len(run_jobs(at=HOUR / 2)) == 0
@@ -31,12 +31,12 @@ def test_a_job_that_has_not_begun_by_then_is_cancelled() -> None:
     assert len(run_jobs(at=2 * HOUR)) == 1
 
 
-def test_a_job_that_has_begun_expires_no_more() -> None:
-    stumble.using(expires=timedelta(minutes=5)).enqueue(1)
+def test_started_job_does_not_expire() -> None:
+    fail_n_times.using(expires=timedelta(minutes=5)).enqueue(1)
     assert [attempt.outcome for attempt in run_jobs(until_idle=True, at=HOUR)] == ["retried", "done"]
 
 
-def test_a_job_that_its_limit_holds_back_expires() -> None:
+def test_job_blocked_by_limit_expires() -> None:
     for _ in range(4):
         twice_a_minute.using(expires=timedelta(seconds=45)).enqueue()
     assert len(run_jobs(until_idle=True)) == 2

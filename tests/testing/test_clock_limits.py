@@ -13,16 +13,16 @@ from django_pgqueue.testing import run_jobs
 
 pytestmark = pytest.mark.django_db
 MINUTE = timedelta(minutes=1)
-AT_ONCE = Backoff(base=timedelta(0), cap=timedelta(0))
+NO_BACKOFF = Backoff(base=timedelta(0), cap=timedelta(0))
 
 
 @task(limit="two", concurrency=2)
-def count_in_hand() -> int:
+def count_active_jobs() -> int:
     return Job.objects.filter(state__in=(State.READY, State.RUNNING)).count()
 
 
-@task(limit="one", concurrency=1, max_attempts=2, backoff=AT_ONCE)
-def stumble(number: int) -> int:
+@task(limit="one", concurrency=1, max_attempts=2, backoff=NO_BACKOFF)
+def flaky(number: int) -> int:
     if number == 1 and not Job.objects.filter(attempts=2).exists():
         raise ValueError
     return number
@@ -37,32 +37,32 @@ def fast() -> None: ...
 
 
 @task(concurrency=1, rate=Rate(1, per=MINUTE, burst=5))
-def with_both() -> None: ...
+def with_concurrency_and_rate() -> None: ...
 
 
-def enqueue(wanted: object, count: int) -> None:
+def enqueue(task_to_enqueue: object, count: int) -> None:
     for _ in range(count):
-        wanted.enqueue()  # type: ignore[attr-defined]
+        task_to_enqueue.enqueue()  # type: ignore[attr-defined]
 
 
-def test_no_more_jobs_are_in_hand_than_the_limit_allows() -> None:
-    enqueue(count_in_hand, 5)
-    in_hand = [attempt.value for attempt in run_jobs().done]
-    assert (len(in_hand), max(in_hand)) == (5, 2)
+def test_active_jobs_never_exceed_concurrency_limit() -> None:
+    enqueue(count_active_jobs, 5)
+    active_counts = [attempt.value for attempt in run_jobs().done]
+    assert (len(active_counts), max(active_counts)) == (5, 2)
 
 
-def test_a_job_that_fails_keeps_its_place_before_later_ones() -> None:
-    stumble.enqueue(1)
-    stumble.enqueue(2)
-    ran = run_jobs(until_idle=True)
-    assert [(attempt.args, attempt.outcome) for attempt in ran] == [
+def test_retried_job_runs_before_later_blocked_jobs() -> None:
+    flaky.enqueue(1)
+    flaky.enqueue(2)
+    attempts = run_jobs(until_idle=True)
+    assert [(attempt.args, attempt.outcome) for attempt in attempts] == [
         ([1], "retried"),
         ([1], "done"),
         ([2], "done"),
     ]
 
 
-def test_a_rate_lets_jobs_through_as_time_is_moved() -> None:
+def test_rate_limit_unblocks_jobs_as_simulated_time_advances() -> None:
     enqueue(twice_a_minute, 6)
     assert len(run_jobs()) == 1
     assert (
@@ -73,7 +73,7 @@ def test_a_rate_lets_jobs_through_as_time_is_moved() -> None:
     assert len(run_jobs(until_idle=True)) == 3
 
 
-def test_a_rate_counts_from_the_time_that_was_moved_to() -> None:
+def test_rate_limit_refills_from_simulated_time() -> None:
     twice_a_minute.using(run_after=timedelta(hours=1)).enqueue(1)
     enqueue(twice_a_minute, 2)
     assert len(run_jobs(at=timedelta(hours=1) - timedelta(seconds=1))) == 2
@@ -81,7 +81,7 @@ def test_a_rate_counts_from_the_time_that_was_moved_to() -> None:
     assert [attempt.args for attempt in run_jobs(at=timedelta(hours=1))] == [[], [], [1]]
 
 
-def test_the_speed_of_the_machine_lets_no_more_through() -> None:
+def test_real_elapsed_time_does_not_refill_rate_limit() -> None:
     enqueue(fast, 8)
     assert len(run_jobs()) == 3
     assert not LimitState.objects.filter(
@@ -90,18 +90,18 @@ def test_the_speed_of_the_machine_lets_no_more_through() -> None:
     assert len(run_jobs(at=timedelta(milliseconds=2))) == 5
 
 
-def test_both_kinds_hold_at_once() -> None:
-    enqueue(with_both, 7)
+def test_concurrency_and_rate_limits_apply_together() -> None:
+    enqueue(with_concurrency_and_rate, 7)
     assert len(run_jobs()) == 5
     assert len(run_jobs(until_idle=True, at=MINUTE)) == 1
 
 
-def test_a_job_in_hand_elsewhere_holds_others_back() -> None:
-    held = Job.objects.get(pk=stumble.enqueue(0).id)
-    stumble.enqueue(3)
+def test_active_job_in_other_queue_counts_toward_limit() -> None:
+    held = Job.objects.get(pk=flaky.enqueue(0).id)
+    flaky.enqueue(3)
     Job.objects.filter(pk=held.pk).update(state=State.READY, queue="receipts")
     assert (
-        "1 job(s) waiting. The next is blocked by the limit 'tests.testing.test_clock_limits.stumble:one'"
+        "1 job(s) waiting. The next is blocked by the limit 'tests.testing.test_clock_limits.flaky:one'"
         in str(run_jobs(queue="default", until_idle=True, at=MINUTE))
     )
     assert [attempt.args for attempt in run_jobs()] == [[0], [3]]

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.django_db
 HOUR = timedelta(hours=1)
 
 
-def test_a_paused_queue_is_left_alone_and_named() -> None:
+def test_paused_queue_is_skipped_and_reported() -> None:
     Queue.objects.create(name="receipts", paused_at=timezone.now())
     nothing.using(queue_name="receipts").enqueue()
     assert (
@@ -28,7 +28,7 @@ def test_a_paused_queue_is_left_alone_and_named() -> None:
     assert len(run_jobs().done) == 1
 
 
-def test_all_queues_may_be_paused_until_a_time() -> None:
+def test_global_pause_expires_in_simulated_time() -> None:
     Queue.objects.create(name="*", paused_at=timezone.now(), resume_at=timezone.now() + HOUR)
     nothing.enqueue()
     nothing.using(run_after=2 * HOUR).enqueue()

@@ -24,7 +24,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.parametrize("kind", ["db", "transactional_db"])
-def test_they_are_the_functions(
+def test_fixtures_provide_testing_helpers(
     request: pytest.FixtureRequest,
     kind: str,
     run_jobs: Callable[..., Any],
@@ -41,7 +41,7 @@ def test_they_are_the_functions(
     assert orders() == ["fixture"]
 
 
-def test_a_project_without_django_settings_does_not_notice_them() -> None:
+def test_plugin_does_not_import_django() -> None:
     """pytest loads the module in every project of an environment."""
     code = "import sys, django_pgqueue.testing.plugin; sys.exit('django' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], cwd=ROOT, timeout=100).returncode == 0

@@ -15,7 +15,7 @@ _SETTINGS = "SELECT current_setting('shop.tenant', true), current_setting('lock_
 
 
 @task
-def leave_settings() -> Any:
+def change_connection_settings() -> Any:
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT set_config('shop.tenant', '7', false), set_config(%s, '7s', false)", ["lock_timeout"]
@@ -26,7 +26,7 @@ def leave_settings() -> Any:
 
 
 @task
-def set_for_a_block() -> Any:
+def change_local_settings() -> Any:
     """As SET LOCAL does: nothing of it is left after the commit."""
     with connection.cursor() as cursor:
         with transaction.atomic():
@@ -40,7 +40,7 @@ def set_for_a_block() -> Any:
 
 
 @task
-def load() -> Any:
+def create_temporary_tables() -> Any:
     """Do it as imports do, through a temporary table; and one that stays for the session."""
     with connection.cursor() as cursor:
         for _ in range(2):
@@ -52,13 +52,13 @@ def load() -> Any:
         return cursor.fetchone()
 
 
-class Common:
+class ConnectionCleanupTestsMixin:
     """What holds with a test's transaction and without one."""
 
-    def test_settings_end_with_their_block_or_job(self) -> None:
+    def test_connection_settings_are_reset_after_transaction_or_job(self) -> None:
         for _ in range(2):
-            leave_settings.enqueue()
-            set_for_a_block.enqueue()
+            change_connection_settings.enqueue()
+            change_local_settings.enqueue()
         values = [attempt.value for attempt in run_jobs(raise_errors=True)]
         user = connection.settings_dict["USER"]
         for left, (inside, after) in zip(values[::2], values[1::2], strict=True):
@@ -66,24 +66,24 @@ class Common:
             assert inside == ["7", "7s", user]
             assert (after[0] or "", after[1]) == ("", "0")
 
-    def test_temporary_tables_end_with_their_block_or_job(self) -> None:
-        load.enqueue()
-        load.enqueue()
+    def test_temporary_tables_are_dropped_after_transaction_or_job(self) -> None:
+        create_temporary_tables.enqueue()
+        create_temporary_tables.enqueue()
         assert [attempt.value for attempt in run_jobs(raise_errors=True)] == [[0], [0]]
 
 
-class InATestCase(Common, TestCase):
+class CleanupInTransactionTests(ConnectionCleanupTestsMixin, TestCase):
     """On savepoints."""
 
-    def test_what_the_test_has_set_itself_stays(self) -> None:
+    def test_connection_settings_set_by_test_are_preserved(self) -> None:
         with connection.cursor() as cursor:
             cursor.execute("SET LOCAL lock_timeout = '9s'")
-            set_for_a_block.enqueue()
-            leave_settings.enqueue()
+            change_local_settings.enqueue()
+            change_connection_settings.enqueue()
             run_jobs(raise_errors=True)
             cursor.execute("SHOW lock_timeout")
             assert cursor.fetchone() == ("9s",)
 
 
-class OnItsOwn(Common, TransactionTestCase):
+class CleanupInAutocommitTests(ConnectionCleanupTestsMixin, TransactionTestCase):
     """Committed."""

@@ -16,40 +16,40 @@ from tests.testing.test_transactions import orders
 
 
 @pytest.fixture(autouse=True)
-def nothing_said() -> Iterator[None]:
+def clear_task_log() -> Iterator[None]:
     yield
-    tasks.said.clear()
+    tasks.log.clear()
 
 
-class InATestCase(TestCase):
+class InlineWorkerTests(TestCase):
     """Claimed, run and ended by hand."""
 
     def setUp(self) -> None:
-        self.turns = InlineWorker(using="default")
+        self.worker = InlineWorker(using="default")
 
-    def test_a_job_ends_as_by_a_worker(self) -> None:
-        for task in (tasks.order, tasks.order_async, tasks.in_one, tasks.by_itself):
+    def test_process_job_completes_job(self) -> None:
+        for task in (tasks.order, tasks.order_async, tasks.atomic_order, tasks.fenced_order):
             job = int(task.enqueue(task.name).id)
-            settled = self.turns.process_job(job)
-            assert settled is not None
-            assert (settled.verdict, settled.state) == (Verdict.ACCEPTED, State.DONE)
-            assert Job.objects.get(pk=job).worker_ids == [self.turns.id]
-            assert self.turns.process_job(job) is None  # it is not ready any more
+            result = self.worker.process_job(job)
+            assert result is not None
+            assert (result.verdict, result.state) == (Verdict.ACCEPTED, State.DONE)
+            assert Job.objects.get(pk=job).worker_ids == [self.worker.id]
+            assert self.worker.process_job(job) is None  # it is not ready any more
         assert orders() == ["order", "order_async", "in_one", "by_itself-1 kept", "by_itself-1 done"]
-        assert tasks.said == ["order"]
+        assert tasks.log == ["order"]
 
-    def test_a_job_that_moves_on_in_the_middle_is_refused_its_writes(self) -> None:
+    def test_writes_are_rejected_after_lease_is_released(self) -> None:
         """The steps one by one, as whoever stages a fault takes them."""
-        job = int(tasks.in_one.enqueue("late").id)
-        holding = self.turns.claim(job)
-        assert holding is not None
-        assert consumer.release(holding.lease) == Verdict.ACCEPTED
-        assert self.turns.run(holding) is None
+        job = int(tasks.atomic_order.enqueue("late").id)
+        claimed_job = self.worker.claim(job)
+        assert claimed_job is not None
+        assert consumer.release(claimed_job.lease) == Verdict.ACCEPTED
+        assert self.worker.run(claimed_job) is None
         assert (orders(), Rejection.objects.get().verdict) == ([], Verdict.NOT_RUNNING)
-        assert self.turns.process_job(job) is not None
+        assert self.worker.process_job(job) is not None
         assert orders() == ["late"]
 
-    def test_what_is_no_end_of_a_job_comes_out(self) -> None:
+    def test_keyboard_interrupt_propagates(self) -> None:
         job = int(tasks.interrupt.enqueue().id)
         with pytest.raises(KeyboardInterrupt):
-            self.turns.process_job(job)
+            self.worker.process_job(job)

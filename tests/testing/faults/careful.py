@@ -13,17 +13,17 @@ from django.utils import timezone
 from django_pgqueue import JobContext, Rate, task
 from testproject.shop.models import Order, Receipt, Rendering
 
-from .careless import does_nothing, note, receive
+from .careless import does_nothing, create_rendering, create_receipt
 
 
 @task(takes_context=True)
 def completes(context: JobContext, order_id: int) -> None:
     with context.complete():
-        note(order_id)
+        create_rendering(order_id)
 
 
 @task(takes_context=True)
-def notes_its_own_claim(context: JobContext, order_id: int) -> None:
+def records_job_id_and_generation(context: JobContext, order_id: int) -> None:
     with context.complete():
         Rendering.objects.create(
             order_id=order_id, job_id=context.job_id, generation=context.generation, started_at=timezone.now()
@@ -32,16 +32,16 @@ def notes_its_own_claim(context: JobContext, order_id: int) -> None:
 
 @task(transactional=True)
 def is_transactional(order_id: int) -> None:
-    note(order_id)
+    create_rendering(order_id)
     Order.objects.filter(pk=order_id).update(amount=F("amount") + 1)
 
 
 @task(takes_context=True)
-def fences_with_a_mark(context: JobContext, order_id: int) -> None:
+def checks_marker_inside_fence(context: JobContext, order_id: int) -> None:
     with context.fence():
         if not Receipt.objects.filter(order_id=order_id).exists():
-            receive(order_id)
-            note(order_id)
+            create_receipt(order_id)
+            create_rendering(order_id)
 
 
 @task(takes_context=True)
@@ -49,16 +49,16 @@ def fences_in_steps(context: JobContext, order_id: int) -> None:
     for number in range(2):
         with context.fence():
             if Rendering.objects.filter(order_id=order_id).count() == number:
-                note(order_id, number)
+                create_rendering(order_id, number)
     with context.complete():
-        receive(order_id)
+        create_receipt(order_id)
 
 
 @task(takes_context=True)
-def keeps_a_number_by_once(context: JobContext, order_id: int) -> None:
+def stores_random_number_with_once(context: JobContext, order_id: int) -> None:
     number = context.once("number", lambda: str(uuid.uuid4().int % 10**9))
     with context.complete():
-        note(order_id, int(number))
+        create_rendering(order_id, int(number))
 
 
 @task()
@@ -82,9 +82,9 @@ def gets_or_creates(order_id: int) -> None:
 
 
 @task()
-def catches_the_second(order_id: int) -> None:
+def suppresses_integrity_error(order_id: int) -> None:
     with contextlib.suppress(IntegrityError), transaction.atomic():
-        receive(order_id)
+        create_receipt(order_id)
 
 
 @task()
@@ -105,36 +105,36 @@ def deletes(order_id: int) -> None:
 
 
 @task()
-def locks_and_looks(order_id: int) -> None:
+def checks_under_row_lock(order_id: int) -> None:
     with transaction.atomic():
         order = Order.objects.select_for_update().get(pk=order_id)
         if order.customer != "Paid":
             order.customer = "Paid"
             order.amount += 1
             order.save()
-            note(order_id)
+            create_rendering(order_id)
 
 
 @task()
-def locks_by_name_and_looks(order_id: int) -> None:
+def checks_under_advisory_lock(order_id: int) -> None:
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_advisory_lock(%s)", [order_id])
         try:
             if not Rendering.objects.filter(order_id=order_id).exists():
-                note(order_id)
+                create_rendering(order_id)
         finally:
             cursor.execute("SELECT pg_advisory_unlock(%s)", [order_id])
 
 
 @task()
-def counts_under_a_condition(order_id: int) -> None:
+def increments_conditionally(order_id: int) -> None:
     with transaction.atomic():
         if (
             Order.objects.filter(pk=order_id)
             .exclude(customer="Paid")
             .update(customer="Paid", amount=F("amount") + 1)
         ):
-            note(order_id)
+            create_rendering(order_id)
 
 
 @task(takes_context=True)
@@ -144,12 +144,12 @@ async def completes_in_async(context: JobContext, order_id: int) -> None:
 
 
 @task(transactional=True)
-def enqueues_the_next_with_its_end(order_id: int) -> None:
+def enqueues_transactionally(order_id: int) -> None:
     does_nothing.enqueue(order_id)
 
 
 @task()
-def enqueues_the_next_under_a_key(order_id: int) -> None:
+def enqueues_with_unique_key(order_id: int) -> None:
     does_nothing.using(unique_key=f"next-{order_id}").enqueue(order_id)
 
 
@@ -158,12 +158,12 @@ def checks_between_steps(context: JobContext, order_id: int) -> None:
     for _ in range(2):
         context.check()
     with context.complete() as completion:
-        note(order_id)
+        create_rendering(order_id)
         completion.result = 1
 
 
 @task()
-def writes_the_same_many_times(order_id: int) -> None:
+def updates_row_repeatedly(order_id: int) -> None:
     for number in range(5):
         Order.objects.filter(pk=order_id).update(customer=f"Step {number}")
 
@@ -173,7 +173,7 @@ def fails_at_first(context: JobContext, order_id: int) -> None:
     if context.attempt == 1:
         raise ConnectionError("the service is away")
     with context.complete():
-        note(order_id)
+        create_rendering(order_id)
 
 
 @task()
@@ -195,17 +195,17 @@ def imports_through_a_temporary_table(order_id: int) -> None:
     unique_until="start",
     takes_context=True,
 )
-def is_limited_and_enqueues_its_next(context: JobContext, order_id: int) -> None:
-    is_limited_and_enqueues_its_next.enqueue(order_id)  # of two there would be one
+def reenqueues_itself_with_limit(context: JobContext, order_id: int) -> None:
+    reenqueues_itself_with_limit.enqueue(order_id)  # of two there would be one
     with context.complete():
-        note(order_id)
+        create_rendering(order_id)
 
 
 @task(unique_key="{order_id}", on_duplicate="replace")
-def notes_once(order_id: int, text: str) -> None: ...
+def unique_follow_up(order_id: int, text: str) -> None: ...
 
 
 @task(takes_context=True, rate=Rate(1, per=timedelta(minutes=1)))
 def enqueues_unique_work(context: JobContext, order_id: int) -> None:
     tenant = context.headers.get("tenant", "none")
-    notes_once.using(headers={"tenant": tenant}).enqueue(order_id, text=f"of {tenant}")
+    unique_follow_up.using(headers={"tenant": tenant}).enqueue(order_id, text=f"of {tenant}")

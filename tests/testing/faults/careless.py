@@ -16,19 +16,19 @@ from testproject.shop.models import Order, Receipt, Rendering
 LOCK = threading.Lock()
 
 
-def note(order_id: int, number: int = 1) -> Rendering:
+def create_rendering(order_id: int, number: int = 1) -> Rendering:
     """Insert a row of which no constraint allows only one."""
     return Rendering.objects.create(order_id=order_id, job_id=number, generation=1)
 
 
-def receive(order_id: int) -> Receipt:
+def create_receipt(order_id: int) -> Receipt:
     """Insert a row of which a constraint allows only one for each order."""
     return Receipt.objects.create(order_id=order_id, job_id=1, generation=1, pdf="a.pdf")
 
 
 @task()
 def creates(order_id: int) -> None:
-    note(order_id)
+    create_rendering(order_id)
 
 
 @task()
@@ -37,7 +37,7 @@ def counts(order_id: int) -> None:
 
 
 @task()
-def counts_in_python(order_id: int) -> None:
+def increments_in_python(order_id: int) -> None:
     order = Order.objects.get(pk=order_id)
     order.amount += 1
     order.save()
@@ -49,34 +49,34 @@ def gets_or_creates_without_constraint(order_id: int) -> None:
 
 
 @task()
-def looks_before_it_creates(order_id: int) -> None:
+def checks_existence_then_creates(order_id: int) -> None:
     if not Rendering.objects.filter(order_id=order_id).exists():
-        note(order_id)
+        create_rendering(order_id)
 
 
 @task()
-def looks_and_creates_in_a_block(order_id: int) -> None:
+def checks_then_creates_in_atomic(order_id: int) -> None:
     with transaction.atomic():
         if not Rendering.objects.filter(order_id=order_id).exists():
-            note(order_id)
+            create_rendering(order_id)
 
 
 @task(takes_context=True)
 def writes_after_the_commit(context: JobContext, order_id: int) -> None:
     with context.complete():
-        receive(order_id)
-        transaction.on_commit(lambda: note(order_id) and None)
+        create_receipt(order_id)
+        transaction.on_commit(lambda: create_rendering(order_id) and None)
 
 
 @task()
-def marks_in_a_first_block(order_id: int) -> None:
+def commits_marker_before_write(order_id: int) -> None:
     with transaction.atomic():
         _, is_new = Receipt.objects.get_or_create(
             order_id=order_id, defaults={"job_id": 1, "generation": 1, "pdf": "a.pdf"}
         )
     if is_new:
         with transaction.atomic():
-            note(order_id)
+            create_rendering(order_id)
 
 
 @task()
@@ -117,16 +117,16 @@ def enqueues_many(order_id: int) -> None:
 
 @task(takes_context=True)
 def creates_before_it_completes(context: JobContext, order_id: int) -> None:
-    note(order_id)
+    create_rendering(order_id)
     with context.complete():
-        receive(order_id)
+        create_receipt(order_id)
 
 
 @task(takes_context=True)
 def creates_after_it_completes(context: JobContext, order_id: int) -> None:
     with context.complete():
-        receive(order_id)
-    note(order_id)
+        create_receipt(order_id)
+    create_rendering(order_id)
 
 
 @task(takes_context=True)
@@ -137,35 +137,35 @@ def deletes_after_it_completes(context: JobContext, order_id: int) -> None:
 
 
 @task(takes_context=True)
-def fences_without_a_mark(context: JobContext, order_id: int) -> None:
+def fences_without_marker(context: JobContext, order_id: int) -> None:
     with context.fence():
-        note(order_id)
+        create_rendering(order_id)
 
 
 @task(takes_context=True)
 def creates_in_once(context: JobContext, order_id: int) -> None:
-    context.once("note", lambda: note(order_id).order_id)
+    context.once("note", lambda: create_rendering(order_id).order_id)
 
 
 @task(takes_context=True)
 def checks_before_it_creates(context: JobContext, order_id: int) -> None:
     context.check()
-    note(order_id)
+    create_rendering(order_id)
 
 
 @task()
 def deletes_and_creates(order_id: int) -> None:
     Rendering.objects.filter(order_id=order_id).delete()
-    note(order_id)
+    create_rendering(order_id)
 
 
 @task()
-def stumbles_over_its_own_row(order_id: int) -> None:
-    receive(order_id)
+def violates_unique_constraint_on_retry(order_id: int) -> None:
+    create_receipt(order_id)
 
 
 @task(takes_context=True)
-def tidies_up_after_a_lost_lease(context: JobContext, order_id: int) -> None:
+def deletes_after_lost_lease(context: JobContext, order_id: int) -> None:
     Receipt.objects.get_or_create(order_id=order_id, defaults={"job_id": 1, "generation": 1, "pdf": "a.pdf"})
     try:
         context.check()
@@ -183,11 +183,11 @@ def creates_under_a_new_key(order_id: int) -> None:
 @task()
 def creates_under_a_lock(order_id: int) -> None:
     with LOCK:
-        note(order_id)
+        create_rendering(order_id)
 
 
 @task()
-def prolongs(order_id: int) -> None:
+def extends_date(order_id: int) -> None:
     order = Order.objects.get(pk=order_id)
     until = date.fromisoformat(order.customer) + timedelta(days=30)
     Order.objects.filter(pk=order_id).update(customer=until.isoformat())

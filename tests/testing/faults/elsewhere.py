@@ -8,12 +8,12 @@ from django.core.mail import EmailMessage
 
 from django_pgqueue import JobContext, task
 
-from .careless import note, receive
+from .careless import create_rendering, create_receipt
 
 received: list[str] = []
 
 
-def newly_received() -> list[str]:
+def pop_received_keys() -> list[str]:
     """Return what the receiver has accepted since it was last asked."""
     keys = sorted(set(received))
     received.clear()
@@ -24,7 +24,7 @@ def newly_received() -> list[str]:
 def sends_with_the_key(context: JobContext, order_id: int) -> None:
     received.append(context.idempotency_key)
     with context.complete():
-        receive(order_id)
+        create_receipt(order_id)
 
 
 @task()
@@ -33,16 +33,16 @@ def sends_with_a_new_key(order_id: int) -> None:
 
 
 @task(takes_context=True)
-def notes_before_it_sends(context: JobContext, order_id: int) -> None:
+def completes_before_sending(context: JobContext, order_id: int) -> None:
     with context.complete():
-        receive(order_id)
+        create_receipt(order_id)
     received.append(context.idempotency_key)
 
 
 @task(takes_context=True)
-def mails_inside_its_block(context: JobContext, order_id: int) -> None:
+def sends_email_inside_complete(context: JobContext, order_id: int) -> None:
     with context.complete():
-        receive(order_id)
+        create_receipt(order_id)
         EmailMessage("Paid", to=["a@example.com"], headers={"X-Key": context.idempotency_key}).send()
 
 
@@ -50,10 +50,10 @@ def mails_inside_its_block(context: JobContext, order_id: int) -> None:
 def mails_once(context: JobContext, order_id: int) -> None:
     context.once("mail", EmailMessage("Paid", to=["a@example.com"]).send)
     with context.complete():
-        receive(order_id)
+        create_receipt(order_id)
 
 
 @task(takes_context=True)
 def sends_with_the_key_and_writes_two_rows(context: JobContext, order_id: int) -> None:
     received.append(context.idempotency_key)
-    note(order_id)
+    create_rendering(order_id)

@@ -13,29 +13,29 @@ from testproject.shop.models import Order
 from . import careful
 
 
-def moments(prove: Any, task: Task, order: Order) -> list[str]:
-    return [point.when for point in prove(task, order.pk, max_points=1).points]
+def get_point_labels(inject_fault: Any, task: Task, order: Order) -> list[str]:
+    return [point.when for point in inject_fault(task, order.pk, max_points=1).points]
 
 
 @pytest.mark.parametrize(
-    ("task", "named"),
+    ("task", "label"),
     [
         pytest.param(careful.completes, "`with context.complete()`", id="complete"),
         pytest.param(careful.completes_in_async, "`with context.complete()`", id="async"),
-        pytest.param(careful.fences_with_a_mark, "`with context.fence()`", id="fence"),
+        pytest.param(careful.checks_marker_inside_fence, "`with context.fence()`", id="fence"),
         pytest.param(careful.is_transactional, "the transactional task", id="transactional"),
     ],
 )
-def test_a_block_begins_and_ends(task: Task, named: str, order: Order) -> None:
-    begin, end, *_ = moments(lose_lease, task, order)
-    assert begin == f"when {named.replace('with ', '')} begins"
-    assert end == f"before the end of {named}"
+def test_fenced_block_has_injection_points_at_start_and_end(task: Task, label: str, order: Order) -> None:
+    begin, end, *_ = get_point_labels(lose_lease, task, order)
+    assert begin == f"when {label.replace('with ', '')} begins"
+    assert end == f"before the end of {label}"
 
 
-def test_once_saves_a_result(order: Order) -> None:
-    begin, end, *_ = moments(crash, careful.keeps_a_number_by_once, order)
+def test_once_has_injection_points_around_saving_result(order: Order) -> None:
+    begin, end, *_ = get_point_labels(crash, careful.stores_random_number_with_once, order)
     assert (begin, end) == ("when `context.once()` saves the result", "before the end of `context.once()`")
 
 
-def test_any_other_call_has_its_name(order: Order) -> None:
-    assert moments(crash, careful.enqueues_the_next_under_a_key, order)[0] == "before `enqueue()`"
+def test_enqueue_injection_point_is_labelled_with_method_name(order: Order) -> None:
+    assert get_point_labels(crash, careful.enqueues_with_unique_key, order)[0] == "before `enqueue()`"

@@ -12,36 +12,36 @@ from testproject.shop.models import Order, Receipt
 from . import careful, elsewhere
 
 
-def test_rows_count_also_with_a_function_of_the_tests_own(order: Order) -> None:
-    task, observe = elsewhere.sends_with_the_key_and_writes_two_rows, elsewhere.newly_received
-    with pytest.raises(AssertionError, match="shop_rendering, unexpected") as found:
+def test_rows_are_still_compared_when_observe_is_passed(order: Order) -> None:
+    task, observe = elsewhere.sends_with_the_key_and_writes_two_rows, elsewhere.pop_received_keys
+    with pytest.raises(AssertionError, match="shop_rendering, unexpected") as excinfo:
         crash(task, order.pk, observe=observe)
-    assert "outside the database" not in str(found.value)
+    assert "outside the database" not in str(excinfo.value)
     crash(task, order.pk, observe=observe, rows=False)
 
 
-@pytest.mark.parametrize("task", [elsewhere.mails_inside_its_block, elsewhere.mails_once])
-def test_a_second_mail_is_told_another_cure_than_a_block(task: Task, order: Order) -> None:
-    with pytest.raises(AssertionError) as found:
+@pytest.mark.parametrize("task", [elsewhere.sends_email_inside_complete, elsewhere.mails_once])
+def test_duplicate_email_hint_suggests_idempotency_key(task: Task, order: Order) -> None:
+    with pytest.raises(AssertionError) as excinfo:
         assert_idempotent(task, order.pk, observe=lambda: len(mail.outbox))
-    *_, shown, cure = str(found.value).splitlines()
-    assert shown == "Compared with a run without faults, `observe` returned 2 instead of 1."
-    assert cure.startswith("Hint: An effect outside the database")
-    assert "context.idempotency_key" in cure
-    assert "context.complete()" not in cure
+    *_, difference, hint = str(excinfo.value).splitlines()
+    assert difference == "Compared with a run without faults, `observe` returned 2 instead of 1."
+    assert hint.startswith("Hint: An effect outside the database")
+    assert "context.idempotency_key" in hint
+    assert "context.complete()" not in hint
 
 
-def test_mails_with_the_key_are_one_and_none_is_left(order: Order) -> None:
+def test_emails_with_same_key_pass_and_outbox_is_restored(order: Order) -> None:
     mail.EmailMessage("Before", to=["a@example.com"]).send()
     assert_idempotent(
-        elsewhere.mails_inside_its_block,
+        elsewhere.sends_email_inside_complete,
         order.pk,
         observe=lambda: {message.extra_headers.get("X-Key") for message in mail.outbox},
     )
     assert [message.subject for message in mail.outbox] == ["Before"]
 
 
-def test_rows_of_a_function_have_the_cure_of_rows(order: Order) -> None:
+def test_observed_database_difference_suggests_context_complete(order: Order) -> None:
     with pytest.raises(AssertionError, match=r"Hint: Put all writes in one `with context.complete\(\):`"):
         crash(
             elsewhere.sends_with_the_key_and_writes_two_rows,
@@ -51,7 +51,7 @@ def test_rows_of_a_function_have_the_cure_of_rows(order: Order) -> None:
         )
 
 
-def test_a_function_that_shows_nothing_or_forgets_nothing_is_refused(order: Order) -> None:
+def test_constant_accumulating_or_missing_observe_raises(order: Order) -> None:
     with pytest.raises(AssertionError, match=r"`observe` returned 1 both before and after"):
         assert_idempotent(careful.completes, order.pk, observe=Order.objects.count)
     with pytest.raises(AssertionError, match="must reset its state on each call"):
@@ -61,10 +61,10 @@ def test_a_function_that_shows_nothing_or_forgets_nothing_is_refused(order: Orde
         assert_idempotent(careful.completes, order.pk, rows=False)
 
 
-def test_a_query_inside_what_is_returned_is_read_at_once(order: Order) -> None:
+def test_nested_queryset_from_observe_is_evaluated_immediately(order: Order) -> None:
     crash(
         elsewhere.sends_with_the_key,
         order.pk,
-        observe=lambda: (elsewhere.newly_received(), Receipt.objects.values_list("order")),
+        observe=lambda: (elsewhere.pop_received_keys(), Receipt.objects.values_list("order")),
         rows=False,
     )

@@ -39,7 +39,7 @@ RUNS: list[object] = []
 
 
 @pytest.fixture(autouse=True)
-def no_runs() -> None:
+def clear_runs() -> None:
     RUNS.clear()
 
 
@@ -70,14 +70,14 @@ def take_long() -> None:
     threading.Event().wait(0.2)
 
 
-def test_a_job_that_asks_no_database_needs_none() -> None:
+def test_job_without_queries_needs_no_database() -> None:
     result = run.enqueue(1)
     assert (result.return_value, result.status, RUNS) == (1, TaskResultStatus.SUCCESSFUL, [1])
     assert run_async.enqueue(2).return_value == 2
 
 
 @pytest.mark.django_db
-def test_what_a_job_wrote_goes_with_the_callers_transaction() -> None:
+def test_job_writes_roll_back_with_caller_transaction() -> None:
     with pytest.raises(ZeroDivisionError), transaction.atomic():
         order.enqueue("1")
         assert Order.objects.filter(number="1").exists()
@@ -86,7 +86,7 @@ def test_what_a_job_wrote_goes_with_the_callers_transaction() -> None:
 
 
 @pytest.mark.django_db
-def test_a_job_is_not_blamed_for_rows_that_its_caller_mends_before_the_commit() -> None:
+def test_deferred_constraint_violation_by_caller_does_not_fail_job() -> None:
     with connection.cursor() as cursor, transaction.atomic():
         cursor.execute("CREATE TABLE seat (number int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
         cursor.execute("INSERT INTO seat VALUES (1), (1)")
@@ -96,31 +96,31 @@ def test_a_job_is_not_blamed_for_rows_that_its_caller_mends_before_the_commit() 
 
 
 @pytest.mark.django_db(transaction=True)
-def test_what_a_job_wrote_is_committed_outside_of_a_transaction() -> None:
+def test_job_writes_are_committed_in_autocommit_mode() -> None:
     order.enqueue("1")
     assert not transaction.get_connection().in_atomic_block
     assert Order.objects.filter(number="1").exists()
 
 
-def test_a_unique_key_is_free_once_its_job_has_ended() -> None:
+def test_unique_key_is_freed_when_job_finishes() -> None:
     first, second = (run.using(unique_key="k").enqueue(n) for n in (1, 2))
     assert first.id != second.id
     assert RUNS == [1, 2]
 
 
-def test_a_timeout_is_judged_at_the_end() -> None:
+def test_timeout_is_checked_after_task_returns() -> None:
     result = take_long.enqueue()
     assert result.status == TaskResultStatus.FAILED
     assert result.errors[0].exception_class_path.endswith("JobTimeout")
 
 
-def test_an_interrupt_is_for_the_caller_and_leaves_nothing_behind() -> None:
+def test_keyboard_interrupt_propagates_and_backend_stays_usable() -> None:
     with pytest.raises(KeyboardInterrupt):
         interrupt.enqueue()
     assert run.enqueue(1).return_value == 1
 
 
-def test_an_event_loop_awaits_it() -> None:
+def test_async_caller_must_use_aenqueue() -> None:
     async def view() -> list[object]:
         with pytest.raises(SynchronousOnlyOperation):
             run.enqueue(0)
@@ -130,17 +130,17 @@ def test_an_event_loop_awaits_it() -> None:
     assert RUNS == [0, 1]
 
 
-def test_receivers_of_signals_are_told() -> None:
-    told: list[tuple[str, str, type]] = []
+def test_task_signals_are_sent_in_order() -> None:
+    received: list[tuple[str, str, type]] = []
 
-    def receive(name: str):
+    def make_receiver(name: str):
         def receiver(sender: type, task_result: TaskResult, **kwargs: object) -> None:
-            told.append((name, str(task_result.status), sender))
+            received.append((name, str(task_result.status), sender))
 
         return receiver
 
     receivers = {
-        signal: receive(name)
+        signal: make_receiver(name)
         for name, signal in (
             ("enqueued", task_enqueued),
             ("started", task_started),
@@ -154,14 +154,14 @@ def test_receivers_of_signals_are_told() -> None:
     finally:
         for signal, receiver in receivers.items():
             signal.disconnect(receiver)
-    assert told == [
+    assert received == [
         ("enqueued", "READY", ImmediateBackend),
         ("started", "RUNNING", ImmediateBackend),
         ("finished", "SUCCESSFUL", ImmediateBackend),
     ]
 
 
-def test_the_oldest_results_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_results_are_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory, "MAX_STORED_JOBS", 3)
     results = run.enqueue_many(range(5))
     assert [result.return_value for result in results] == [0, 1, 2, 3, 4]
@@ -173,20 +173,20 @@ def test_the_oldest_results_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> No
         task_backends["default"].get_result("no id")
 
 
-def test_checks_want_right_options(settings) -> None:
+def test_system_check_reports_invalid_options(settings) -> None:
     assert task_backends["default"].check() == check_queue() == []
     params = {**settings.TASKS["default"], "OPTIONS": {"LEESE": 1}, "QUEUES": "default"}
     settings.TASKS = {"default": params}
     assert [message.id for message in task_backends["default"].check()] == ["django_pgqueue.E001"]
 
 
-def test_there_is_nothing_for_a_worker() -> None:
+def test_runworker_fails_with_only_immediate_backend() -> None:
     assert backend_aliases() == []
     with pytest.raises(CommandError, match="No backend in TASKS"):
         call_command("runworker", "--batch")
 
 
-def test_whoever_looks_for_its_jobs_hears_that_they_have_run() -> None:
-    for look in (run_jobs, enqueued, partial(assert_enqueued, run), partial(assert_idempotent, run)):
+def test_queue_test_helpers_raise_with_immediate_backend() -> None:
+    for helper in (run_jobs, enqueued, partial(assert_enqueued, run), partial(assert_idempotent, run)):
         with pytest.raises(ImproperlyConfigured, match="ImmediateBackend runs jobs as they are enqueued"):
-            look()
+            helper()

@@ -15,7 +15,7 @@ RUNS: list[object] = []
 
 
 @pytest.fixture(autouse=True)
-def no_runs() -> None:
+def clear_runs() -> None:
     RUNS.clear()
 
 
@@ -46,7 +46,7 @@ def plan() -> None:
 
 
 @task
-def wait_for_ever() -> None:
+def snooze_forever() -> None:
     RUNS.append("wait")
     raise Snooze(timedelta(hours=1))
 
@@ -60,31 +60,31 @@ def enqueue_and_fail() -> None:
             raise ZeroDivisionError
 
 
-def test_a_task_that_enqueues_itself_runs_to_its_end() -> None:
+def test_self_enqueueing_task_runs_without_recursion() -> None:
     count_down.enqueue(100)  # in turn: one inside the other would be too deep
     assert list(range(100, -1, -1)) == RUNS
 
 
-def test_a_task_that_repeats_itself_runs_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_task_that_reenqueues_itself_with_delay_runs_once(caplog: pytest.LogCaptureFixture) -> None:
     result = repeat.enqueue()
     assert RUNS == ["repeat"]
     assert task_backends["default"].get_result(result.return_value).status == TaskResultStatus.READY
     assert [record.event for record in caplog.records if hasattr(record, "event")] == ["job_left_waiting"]
 
 
-def test_what_a_job_enqueues_for_later_runs_after_it() -> None:
+def test_delayed_child_jobs_run_after_parent() -> None:
     plan.enqueue()
     assert RUNS == ["plan", "planned", 1, 2]
 
 
-def test_a_job_that_only_snoozes_is_left_waiting(caplog: pytest.LogCaptureFixture) -> None:
-    result = wait_for_ever.enqueue()
+def test_job_that_only_snoozes_is_left_waiting(caplog: pytest.LogCaptureFixture) -> None:
+    result = snooze_forever.enqueue()
     assert (result.status, result.attempts) == (TaskResultStatus.READY, MAX_POSTPONEMENTS)
     assert f"postponed {MAX_POSTPONEMENTS} times" in caplog.text
 
 
 @pytest.mark.django_db
-def test_what_was_rolled_back_holds_no_unique_key() -> None:
+def test_rolled_back_enqueue_frees_unique_key() -> None:
     assert enqueue_and_fail.enqueue().status == TaskResultStatus.SUCCESSFUL
     assert RUNS == ["attempt", "attempt", 2]
 
@@ -94,7 +94,7 @@ def lose_lease(context: JobContext) -> None:
     raise LeaseLost(context.job_id, context.generation, "superseded")
 
 
-def test_a_job_that_says_itself_that_its_lease_is_lost_is_left(caplog: pytest.LogCaptureFixture) -> None:
+def test_job_that_raises_lease_lost_stays_running(caplog: pytest.LogCaptureFixture) -> None:
     assert lose_lease.enqueue().status == TaskResultStatus.RUNNING
     assert "LeaseLost" in caplog.text
 
@@ -106,7 +106,7 @@ def hidden() -> None:
 renamed = task(hidden)
 
 
-def test_a_task_that_no_worker_could_find_fails_at_once() -> None:
+def test_unimportable_task_fails_without_retry() -> None:
     result = renamed.enqueue()
     assert (result.status, result.attempts) == (TaskResultStatus.FAILED, 1)
 

@@ -9,12 +9,12 @@ import pytest
 from django_pgqueue import JobContext, Snooze, task
 from django_pgqueue.compat import TaskResultStatus, task_backends
 
-HEARD: list[object] = []
+CALLS: list[object] = []
 
 
 @pytest.fixture(autouse=True)
-def nothing_heard() -> None:
-    HEARD.clear()
+def clear_calls() -> None:
+    CALLS.clear()
 
 
 @task
@@ -23,14 +23,14 @@ def snooze() -> None:
 
 
 @task
-def heard(what: str) -> None:
-    HEARD.append(what)
+def record_call(what: str) -> None:
+    CALLS.append(what)
 
 
 @task(takes_context=True)
 def cancel_itself(context: JobContext, how: str) -> None:
     reply = task_backends["default"].get_result(str(context.job_id)).cancel()
-    HEARD.append(str(reply))
+    CALLS.append(str(reply))
     if how == "checks":
         context.check()
     raise Snooze(timedelta(0))
@@ -38,17 +38,17 @@ def cancel_itself(context: JobContext, how: str) -> None:
 
 @task
 def enqueue_then_wait() -> None:
-    child = heard.enqueue("child")
+    child = record_call.enqueue("child")
     with pytest.raises(RuntimeError, match="after the job that enqueued it"):
         child.wait(1)
 
 
 @task
 def enqueue_then_cancel() -> None:
-    assert heard.enqueue("child").cancel()
+    assert record_call.enqueue("child").cancel()
 
 
-def test_a_job_that_was_left_waiting_is_not_waited_for() -> None:
+def test_waiting_for_endlessly_snoozed_job_raises() -> None:
     result = snooze.enqueue()
     with pytest.raises(RuntimeError, match=r"snooze\) is scheduled, and waiting for it would block forever"):
         result.wait()
@@ -56,17 +56,17 @@ def test_a_job_that_was_left_waiting_is_not_waited_for() -> None:
     assert result.wait().status == TaskResultStatus.FAILED
 
 
-def test_a_job_does_not_wait_for_one_that_runs_after_it() -> None:
+def test_waiting_for_child_job_inside_parent_raises() -> None:
     assert enqueue_then_wait.enqueue().status == TaskResultStatus.SUCCESSFUL
-    assert HEARD == ["child"]
+    assert CALLS == ["child"]
 
 
-def test_a_job_cancels_one_that_waits_for_its_turn() -> None:
+def test_parent_can_cancel_pending_child_job() -> None:
     assert enqueue_then_cancel.enqueue().status == TaskResultStatus.SUCCESSFUL
-    assert HEARD == []
+    assert CALLS == []
 
 
 @pytest.mark.parametrize("how", ["checks", "snoozes"])
-def test_a_running_job_is_asked_to_stop(how: str) -> None:
+def test_cancelling_running_job_requests_cancellation(how: str) -> None:
     assert cancel_itself.enqueue(how).status == TaskResultStatus.FAILED
-    assert HEARD == ["cancellation requested"]
+    assert CALLS == ["cancellation requested"]

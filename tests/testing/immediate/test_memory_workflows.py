@@ -16,7 +16,7 @@ CANCELLED = TaskResultStatus.FAILED
 
 
 @task
-def put_off() -> None:
+def snooze_forever() -> None:
     raise Snooze(timedelta(seconds=1))
 
 
@@ -51,43 +51,43 @@ def enqueue_after_rollback() -> list[str]:
 
 
 @pytest.fixture(autouse=True)
-def no_runs() -> None:
+def clear_runs() -> None:
     RUNS.clear()
 
 
-def test_what_needs_a_job_that_is_left_waiting_is_left_too(caplog: pytest.LogCaptureFixture) -> None:
-    results = chain(put_off.s(), run.s("next"), run.s("last")).enqueue()
+def test_dependents_of_endlessly_snoozed_job_stay_waiting(caplog: pytest.LogCaptureFixture) -> None:
+    results = chain(snooze_forever.s(), run.s("next"), run.s("last")).enqueue()
     assert [result.status for result in results] == [TaskResultStatus.READY] * 3
     assert f"because it depends on job {results[1].id}, which was left waiting" in caplog.text
     assert RUNS == []
 
 
-def test_steps_of_a_group_do_not_share_their_results() -> None:
+def test_group_steps_receive_separate_copies_of_results() -> None:
     results = chain(run.s([]), group(change_results.s(), change_results.s())).enqueue()
     assert [result.return_value for result in results[1:]] == [1, 1]
 
 
-def test_whoever_listens_is_told_of_what_is_cancelled() -> None:
-    told = []
+def test_task_finished_is_sent_for_cancelled_dependents() -> None:
+    received = []
 
-    def hear(task_result: object, **kwargs: object) -> None:
-        told.append(task_result)
+    def receiver(task_result: object, **kwargs: object) -> None:
+        received.append(task_result)
 
-    task_finished.connect(hear)
+    task_finished.connect(receiver)
     try:
         results = chain(fail.s(), run.s()).enqueue()
     finally:
-        task_finished.disconnect(hear)
-    assert [(result.id, result.status) for result in told] == [(result.id, CANCELLED) for result in results]
+        task_finished.disconnect(receiver)
+    assert [(result.id, result.status) for result in received] == [(result.id, CANCELLED) for result in results]
 
 
 @pytest.mark.django_db
-def test_what_needs_a_job_that_was_rolled_back_does_not_wait_for_ever() -> None:
+def test_dependent_of_rolled_back_job_is_cancelled() -> None:
     _, after = enqueue_after_rollback.enqueue().return_value
     assert run.get_result(after).status == CANCELLED
 
 
-def test_a_wide_flow_takes_no_longer_than_its_jobs() -> None:
+def test_workflow_with_large_groups_runs_every_job() -> None:
     results = chain(
         group(step(run, n) for n in range(300)), group(step(run, n) for n in range(300))
     ).enqueue()
