@@ -1,4 +1,4 @@
-"""Operations from code: on one job, however it is named, and on many."""
+"""Tests for single-job and bulk operations."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ def test_revoke_lease_requires_current_generation() -> None:
 
 
 def test_revoke_lease_on_last_attempt_requires_cancel_request() -> None:
-    """It may not be run again, so there is nobody to give it to."""
+    """A job with no attempts left cannot be claimed by another worker."""
     job_id = new_job(max_attempts=1)
     claim_one()
     reply = operations.revoke_lease(job_id, generation=1)
@@ -223,7 +223,7 @@ def test_lock_timeout_is_reported_without_breaking_caller_transaction(monkeypatc
     with session() as other, transaction.atomic():
         other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [job_id])
         assert operations.cancel(job_id).message == "the job's row is in use; try again"
-        with connection.cursor() as cursor:  # the caller's transaction goes on, and waits as long as it did
+        with connection.cursor() as cursor:  # The caller's transaction is usable and keeps its lock_timeout.
             cursor.execute("SHOW lock_timeout")
             assert cursor.fetchone() == ("0",)
         assert operations.cancel(new_job()).accepted
@@ -267,7 +267,7 @@ def test_every_operation_has_bulk_variant() -> None:
 
 
 def test_bulk_operation_evaluates_sliced_queryset_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each cancelled job leaves the queryset, so that its first four are others then."""
+    """Cancelled jobs drop out of the queryset, so evaluating the slice again would select other jobs."""
     monkeypatch.setattr(transitions, "BATCH_SIZE", 2)
     ids = new_jobs(6)
     assert operations.cancel_many(Job.objects.ready().order_by("-pk")[:4]).changed == 4

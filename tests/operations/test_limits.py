@@ -1,4 +1,4 @@
-"""What people set for a limit wins over what its jobs bring, until they clear it."""
+"""Tests for overriding concurrency and rate limits at runtime."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_set_limit_keeps_omitted_overrides() -> None:
     operations.set_limit("a", rate=Rate(20, per=timedelta(minutes=1), burst=3))
     (status,) = operations.limit_status(["a"])
     assert status.rule == "concurrency 5, 20/m, burst 3"
-    assert status.next_token_in is None  # as one that has been idle for long
+    assert status.next_token_in is None  # A new limit starts with a full token bucket.
 
 
 def test_limit_status_counts_jobs_for_key_without_state_row() -> None:

@@ -1,4 +1,4 @@
-"""What people tell queues from code, and what is refused."""
+"""Tests for pausing queues, setting their concurrency and reading their status."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_queue_is_paused_until_deadline_or_resume() -> None:
 def test_global_pause_and_queue_pause_are_independent() -> None:
     operations.pause_queue("emails")
     operations.pause_queue("*")
-    assert operations.resume_queue("emails").is_paused  # with every queue
+    assert operations.resume_queue("emails").is_paused  # The global pause still applies.
     operations.pause_queue("emails")
     assert not operations.resume_queue("*").is_paused
     paused = {status.name: status.is_paused for status in operations.queue_status()}
@@ -46,9 +46,9 @@ def test_status_lists_configured_nonempty_and_paused_queues() -> None:
     operations.resume_queue("resumed")
     known_by_name = {status.name: status.is_known for status in operations.queue_status()}
     assert known_by_name["with a job"] and known_by_name["default"]
-    assert known_by_name["paused, 100%"] is False  # its name may be a mistake
+    assert known_by_name["paused, 100%"] is False  # The name may be a typo.
     assert "resumed" not in known_by_name
-    assert Queue.objects.filter(pk="resumed").exists()  # for its history in the admin
+    assert Queue.objects.filter(pk="resumed").exists()  # The row is kept for its admin history.
 
 
 def test_blocked_count_includes_limits_and_prerequisites() -> None:
@@ -71,7 +71,6 @@ def test_blocked_count_includes_limits_and_prerequisites() -> None:
     ],
 )
 def test_invalid_queue_name_raises(name: str, error: type[Exception], message: str) -> None:
-    """Report 124."""
     for operation in (
         operations.pause_queue,
         operations.resume_queue,

@@ -1,4 +1,4 @@
-"""Schedules as people and code look at them, run them, stop them and let them go on."""
+"""Tests for inspecting, running, disabling and enabling schedules."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def test_run_schedule_returns_existing_job_with_same_unique_key() -> None:
 def test_run_schedule_returns_result_when_backend_uses_other_database(
     settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else the caller sees an error, though the job is made, and makes another."""
+    """Raising after the job was created would lead the caller to retry and create a duplicate."""
     default_backend = settings.TASKS["default"]
     other_backend = {**default_backend, "OPTIONS": {**default_backend.get("OPTIONS", {}), "DATABASE": "other"}}
     settings.TASKS = {"default": default_backend, "far": other_backend}
@@ -126,7 +126,6 @@ def test_run_schedule_raises_for_invalid_task_arguments_or_queue(columns: dict[s
 
 
 def test_reenabled_schedule_skips_missed_occurrences() -> None:
-    """Report 83."""
     create_schedule()
     Scheduler(using="default").run_once()
     assert not operations.disable_schedule("nightly").schedule.enabled
@@ -150,7 +149,7 @@ def test_unknown_schedule_name_raises(name: Any) -> None:
 
 
 def test_status_times_are_unambiguous_without_use_tz(settings: Any) -> None:
-    """Report 89. The clocks of New York show 01:30 twice on that day."""
+    """In New York, 01:30 occurs twice on this date."""
     second = datetime(2026, 11, 1, 6, 30, tzinfo=UTC)
     create_schedule(rule="every day", next_run_at=second, last_run_at=second - timedelta(hours=1), enabled=True)
     settings.TIME_ZONE, settings.USE_TZ = "America/New_York", False

@@ -1,4 +1,4 @@
-"""What the code says of schedules, written to rows beside what operators have set."""
+"""Tests for syncing schedules declared in code to the database."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def clean(what: str = "all") -> str:
 
 @pytest.fixture
 def declare(monkeypatch: pytest.MonkeyPatch) -> Declare:
-    """Return a function that lets the code have these schedules and no others."""
+    """Return a function that replaces the schedules declared in code."""
     monkeypatch.setattr(tasks_schedules, "_DECLARED", {})
     return lambda *schedules: tasks_schedules.register_schedules(clean, schedules)
 

@@ -1,4 +1,4 @@
-"""Cancel, retry and run now: each a compare-and-set on the job's state, each with an honest answer."""
+"""Tests for the state transitions made by cancel(), retry() and run_now()."""
 
 from datetime import timedelta
 
@@ -34,7 +34,7 @@ OPERATIONS = {"cancel": transitions.cancel, "retry": transitions.retry, "run_now
 
 
 def create_job_in_state(state):
-    """Bring a job to `state` the way jobs come there, and return its id."""
+    """Create a job, bring it to `state` through normal transitions, and return its ID."""
     if state == State.SCHEDULED:
         return new_job(state=state, run_after=timezone.now() + timedelta(days=1))
     if state == State.BLOCKED:
@@ -88,10 +88,6 @@ EXPECTED_RESULTS = {
 @pytest.mark.parametrize("operation", OPERATIONS)
 @pytest.mark.parametrize("state", State.values)
 def test_operation_changes_job_only_in_allowed_states(operation, state):
-    """A running row is not revived, a finished one not overwritten, and the reply says which it was.
-
-    Reports 145 and 157.
-    """
     job_id = create_job_in_state(state)
     before = Job.objects.filter(pk=job_id).values().get()
     reply = OPERATIONS[operation](job_id)
@@ -107,7 +103,7 @@ def test_operation_on_deleted_job_is_not_accepted(operation):
     assert (reply.accepted, reply.message) == (False, "the job no longer exists")
 
 
-# What an accepted operation leaves: the word and the note.
+# The kind and note of the event that each accepted operation records.
 EVENTS = {
     ("cancel", "scheduled"): ("cancel_requested", "cancelled at once"),
     ("cancel", "blocked"): ("cancel_requested", "cancelled at once"),
@@ -134,7 +130,7 @@ def test_only_accepted_operation_records_event(operation, state):
 
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_operation_and_event_are_atomic(operation):
-    """Either both or none, in autocommit too; and no order of theirs can be seen."""
+    """One statement writes both the job and the event, so they are atomic even in autocommit mode."""
     job_id = create_job_in_state({"cancel": "ready", "retry": "failed", "run_now": "scheduled"}[operation])
     before, event_count = row(job_id).state, Event.objects.count()
     with connection.cursor() as cursor:
@@ -160,7 +156,7 @@ def test_cancel_running_job_records_event_per_request():
 
 
 def test_event_timestamp_is_taken_after_lock_wait():
-    """Its time is that of the change, not of the statement's start, which stood behind the job's own end."""
+    """Using the statement's start time would order the event before the change that it waited for."""
     job_id = create_job_in_state("running")
     with session() as owner:
         owner.execute(
@@ -181,7 +177,7 @@ def test_event_timestamp_is_taken_after_lock_wait():
     assert job.enqueued_at < event.created_at
     assert (
         timedelta(0) <= event.created_at - job.finished_at < timedelta(milliseconds=10)
-    )  # each asks the clock
+    )  # Each column reads the clock separately.
 
 
 @pytest.mark.parametrize(
@@ -195,7 +191,7 @@ def test_actor_name_is_sanitized_and_truncated(name):
 
 
 def test_retry_resets_attempts_and_keeps_generation_and_history():
-    """Not "attempt 4/3", and no number that an old worker could still present. Report 45."""
+    """Resetting the generation would make a stale worker's fencing token valid again."""
     job_id = new_job(max_attempts=2)
     old = claim_one("A")
     consumer.fail(reclaimed(old, "B"), ValueError("again"))
@@ -244,7 +240,6 @@ def test_second_cancel_request_keeps_the_time_of_the_first():
 
 
 def test_heartbeat_reports_cancel_request():
-    """Cooperative first. Report 146."""
     job_id = new_job()
     lease = claim_one()
     assert jobs_claim.renew([lease]).cancel_requested == frozenset()
@@ -263,7 +258,6 @@ def test_expired_lease_with_cancel_request_is_not_reclaimed():
 
 
 def test_run_now_skips_backoff_and_keeps_attempt_count():
-    """Also for a job that waits in backoff. Report 115."""
     job_id = new_job()
     consumer.fail(claim_one(), ValueError(), delay=timedelta(hours=1))
     assert jobs_claim.claim(worker="B") == []
@@ -298,10 +292,6 @@ def finish_job(state, job_id):
 
 @pytest.mark.parametrize("state", ["done", "failed", "cancelled", "exhausted"])
 def test_finished_job_frees_unique_key_and_retry_reports_conflict(state):
-    """The key frees with the lease's recovery; a retry that wants it back is refused, not an error.
-
-    Reports 12 and 36.
-    """
     first = enqueue(UNIQUE_REQUEST)
     assert enqueue(UNIQUE_REQUEST).job_id == first.job_id
     finish_job(state, first.job_id)
@@ -319,10 +309,7 @@ def test_finished_job_frees_unique_key_and_retry_reports_conflict(state):
 
 @pytest.mark.parametrize("state", UNFINISHED_STATES)
 def test_job_holds_unique_key_in_every_unfinished_state(state):
-    """It covers waiting, scheduled and running alike, so no transition between them can collide.
-
-    Reports 36 and 37.
-    """
+    """A transition between unfinished states therefore cannot violate the unique index."""
     keyed = UNIQUE_REQUEST._replace(limit_key="k") if state == "blocked" else UNIQUE_REQUEST
     first = enqueue(keyed)
     if state != "blocked":
@@ -361,7 +348,6 @@ def enqueue_a_sibling_and_fail(context: JobContext) -> str:
 
 @pytest.mark.django_db(transaction=True)
 def test_running_job_keeps_unique_key_across_attempts() -> None:
-    """Report 36."""
     result = enqueue_a_sibling_and_fail.using(unique_key="k").enqueue()
     run_until_all_finished()
     result.refresh()
@@ -371,7 +357,6 @@ def test_running_job_keeps_unique_key_across_attempts() -> None:
 
 @pytest.mark.django_db
 def test_scheduled_job_deduplicates_jobs_with_same_unique_key() -> None:
-    """Report 37."""
     first = succeed.using(unique_key="k", run_after=timedelta(hours=1)).enqueue()
     assert succeed.using(unique_key="k", run_after=timedelta(hours=2)).enqueue().id == first.id
     assert succeed.using(unique_key="k").enqueue().id == first.id
@@ -379,7 +364,6 @@ def test_scheduled_job_deduplicates_jobs_with_same_unique_key() -> None:
 
 @pytest.mark.django_db
 def test_manual_retry_fails_when_unique_key_is_taken() -> None:
-    """Report 36."""
     unique = succeed.using(unique_key="k", max_attempts=1)
     old = unique.enqueue()
     (lease,) = claim(worker=WORKER)

@@ -1,4 +1,4 @@
-"""Many jobs at once: one that cannot be changed neither stops nor undoes the others."""
+"""Tests that a job that cannot be changed does not block or undo the rest of a bulk operation."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ INSERT = "INSERT INTO django_pgqueue_job (task, unique_key) VALUES ('shop.tasks.
 
 
 def apply_to_all_jobs(operation: Operation, within: timedelta = timedelta(0)) -> Counter[str]:
-    """Do it to all jobs, and count the replies."""
+    """Apply the operation to all jobs and count the result messages."""
     job_keys = transitions.iter_job_generations(Job.objects.all(), "default")
     batches = transitions.apply_in_batches(operation, job_keys, by="", using="default", within=within)
     return Counter(reply.message for replies in batches for reply in replies.values())
@@ -85,7 +85,7 @@ def test_rows_that_stay_locked_are_reported_without_blocking() -> None:
         other.execute("SELECT FROM django_pgqueue_job FOR UPDATE")
         assert apply_to_all_jobs(build_cancel_operation()) == {"the job's row is in use; try again": 3}
         other.rollback()
-        other.execute("LOCK TABLE django_pgqueue_job IN SHARE MODE")  # as CREATE INDEX has it
+        other.execute("LOCK TABLE django_pgqueue_job IN SHARE MODE")  # The lock that CREATE INDEX takes.
         assert apply_to_all_jobs(build_cancel_operation()) == {"the job's row is in use; try again": 3}
     assert apply_to_all_jobs(build_cancel_operation()) == {"cancelled": 3}
 

@@ -1,4 +1,4 @@
-"""Workers from code: which queues they serve, and how they are asked to drain."""
+"""Tests for worker_status(), queue_has_worker() and drain_worker()."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_queue_has_worker_ignores_dead_and_draining_workers() -> None:
 def test_worker_health_is_computed_by_database(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Without USE_TZ they are an hour off after a change of the clocks."""
+    """Without USE_TZ, naive datetimes are an hour off after a daylight saving time change."""
     new_worker("one")
     shifted = WORKERS.replace(" seen_at,", " seen_at - interval '1 hour',")
     monkeypatch.setattr("django_pgqueue.monitoring.status.WORKERS", shifted)
@@ -67,9 +67,9 @@ def test_drained_worker_finishes_running_job_and_exits_without_claiming(
         running = InThread(worker.run)
         try:
             until(lambda: Job.objects.running().exists(), "the job runs", within=PATIENCE)
-            until(lambda: Worker.objects.exists(), "the worker says so", within=PATIENCE)
+            until(lambda: Worker.objects.exists(), "the worker is registered", within=PATIENCE)
             assert operations.drain_worker(settings.id, by="anna").is_drain_pending
-            until(lambda: Worker.objects.get().draining, "it has read that", within=PATIENCE)
+            until(lambda: Worker.objects.get().draining, "the worker is draining", within=PATIENCE)
             later = hold.enqueue()
         finally:
             GATE.set()

@@ -1,4 +1,4 @@
-"""Admission: who becomes ready, when, and never more than the rule says."""
+"""Tests for unblocking jobs under concurrency and rate limits."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def create_blocked_jobs(
 
 
 def run_unblock(*keys: str, rules: bool = True) -> UnblockResult:
-    """Write the rules and admit, as a worker does."""
+    """Save the limit rules and unblock jobs for the keys, as a worker does."""
     if rules:
         sync_limit_rules(keys, using="default")
     with transaction.atomic():
@@ -88,7 +88,7 @@ def get_ready_ids() -> list[int]:
 
 
 def advance_time(by: timedelta) -> None:
-    """Let so much time pass for the tokens."""
+    """Simulate elapsed time for the token buckets."""
     LimitState.objects.update(refilled_at=F("refilled_at") - by)
 
 
@@ -96,7 +96,6 @@ def advance_time(by: timedelta) -> None:
 
 
 def test_jobs_are_unblocked_by_priority_up_to_concurrency():
-    """Report 97."""
     low, first, second, high = (
         *create_blocked_jobs(concurrency=2, priority=-1),
         *create_blocked_jobs(2, concurrency=2),
@@ -118,12 +117,12 @@ def test_jobs_are_unblocked_by_priority_up_to_concurrency():
         (
             lambda lease: consumer.fail(lease, ValueError(), delay=HOUR),
             True,
-        ),  # it backs off, and holds no place
+        ),  # A job in backoff does not count toward the limit.
         (
             lambda lease: consumer.fail(lease, ValueError(), delay=timedelta(0)),
             True,
-        ),  # it needs another admission
-        (lambda lease: consumer.release(lease), False),  # it was never begun
+        ),  # The job must be unblocked again.
+        (lambda lease: consumer.release(lease), False),  # The job is ready again, so it still counts.
         (lambda lease: consumer.release(lease, delay=HOUR), True),
     ],
 )
@@ -174,7 +173,7 @@ def test_limit_rule_comes_from_newest_job():
 
 
 def test_limit_rule_is_updated_after_job_id_sequence_reset():
-    """After a TRUNCATE … RESTART IDENTITY of the jobs, say."""
+    """TRUNCATE … RESTART IDENTITY gives new jobs lower IDs than the job that set the rule."""
     LimitState.objects.create(key="key", concurrency=9, job_id=10**12)
     create_blocked_jobs(5, concurrency=1)
     assert len(run_unblock("key").jobs) == 1
@@ -191,7 +190,7 @@ def test_unblock_reports_locked_and_unknown_keys():
 
 
 def test_override_set_before_first_job_does_not_bypass_task_limit():
-    """Else its jobs would come all at once where they are the first ones, or nobody has seen their rule yet."""
+    """Treating a row with only an override as a complete rule would ignore the task's concurrency."""
     operations.set_limit("key", rate=Rate(1000, burst=1000))
     create_blocked_jobs(9, concurrency=2)
     assert run_unblock("key", rules=False).unknown == ["key"]
@@ -199,7 +198,7 @@ def test_override_set_before_first_job_does_not_bypass_task_limit():
 
 
 def test_enqueue_does_not_lock_new_limit_key():
-    """Workers write the rule: a row written at the enqueue would lock the key until that transaction's end."""
+    """Workers create the LimitState row. Creating it on enqueue would lock the key until the commit."""
     with transaction.atomic():
         one_at_a_time.enqueue()
         with session() as other:
@@ -228,7 +227,7 @@ def test_rate_limit_allows_burst_then_one_job_per_token():
         assert len(run_unblock("key").jobs) == 1
     Job.objects.filter(state="ready").update(state="done")
     advance_time(1000 * HOUR)
-    assert len(run_unblock("key").jobs) == 3  # the burst, however long nobody came
+    assert len(run_unblock("key").jobs) == 3  # Tokens never exceed the burst size.
 
 
 def test_rate_limit_does_not_drift_over_an_hour():
@@ -243,7 +242,7 @@ def test_rate_limit_does_not_drift_over_an_hour():
     started = len(run_unblock("key").jobs)
     assert started == 100
     for _ in range(60):
-        claim.claim(worker="A", limit=100)  # or the burst waits as ready
+        claim.claim(worker="A", limit=100)  # Unclaimed ready jobs count toward the burst.
         advance_time(MINUTE)
         started += len(run_unblock("key", rules=False).jobs)
     assert started == 100 + 6000
@@ -267,7 +266,7 @@ def test_concurrency_and_rate_limits_apply_together():
     assert done_count == 5
 
 
-# The sweep
+# Maintenance
 
 
 def test_paged_scan_finds_only_limit_keys_with_capacity():
@@ -287,20 +286,20 @@ def test_paged_scan_finds_only_limit_keys_with_capacity():
 
 
 def test_only_unused_limit_states_are_pruned():
-    for key in ("idle", "young", "blocked", "in hand", "set", "without tokens"):
+    for key in ("idle", "young", "blocked", "active", "set", "without tokens"):
         LimitState.objects.create(key=key, concurrency=1)
     LimitState.objects.filter(key="set").update(concurrency_override=3)
     LimitState.objects.filter(key="without tokens").update(rate=1 / 86400, burst=1, tokens=0)
     create_blocked_jobs(1, "blocked", concurrency=1)
-    new_job(state="ready", limit_key="in hand")
+    new_job(state="ready", limit_key="active")
     advance_time(2 * HOUR)
     LimitState.objects.filter(key="young").update(refilled_at=F("refilled_at") + 2 * HOUR)
     prune = LimitStatePruner(using="default", page_size=2)
     while prune.run_once() or prune.after:
         pass
     assert sorted(LimitState.objects.values_list("key", flat=True)) == [
+        "active",
         "blocked",
-        "in hand",
         "set",
         "without tokens",
         "young",
@@ -367,7 +366,7 @@ def test_max_tasks_counts_jobs_under_concurrency_limit():
 
 
 def test_database_error_on_one_limit_key_does_not_block_others():
-    """A trigger of the project refuses to make the jobs of one key ready."""
+    """A user-defined trigger raises an error when jobs with one limit key become ready."""
     with connection.cursor() as cursor:
         cursor.execute(
             "CREATE FUNCTION refuse_admission() RETURNS trigger LANGUAGE plpgsql AS"
@@ -396,7 +395,7 @@ def test_lease_includes_limit_key():
 
 
 def test_freeing_limit_capacity_sends_notification_with_key(monkeypatch):
-    """Workers ask that key then, and need not wait for their sweep."""
+    """The notification lets workers unblock jobs without waiting for the periodic scan."""
     sent: list[str] = []
     monkeypatch.setattr(notify, "_send", lambda channel, connection: sent.append(channel))
     monkeypatch.setattr(notify, "THROTTLE_SECONDS", 0.0)
@@ -406,7 +405,7 @@ def test_freeing_limit_capacity_sends_notification_with_key(monkeypatch):
     assert sent == ["django_pgqueue_blocked, 'it''s'"]
     run_unblock("it's")
     sent.clear()
-    consumer.complete(claim_one())  # by a consumer of one's own: no exchange of a worker follows
+    consumer.complete(claim_one())  # A custom consumer has no worker loop to unblock the next job.
     assert sent == ["django_pgqueue_blocked, 'it''s'"]
 
 

@@ -1,4 +1,4 @@
-"""Which limit keys a worker asks, and when again."""
+"""Tests for when a worker checks and rechecks limit keys."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def create_blocked_jobs(*keys: str) -> None:
 
 
 def dispatch(unblocker: LimitUnblocker, *outcomes: AttemptOutcome) -> UnblockResult | None:
-    """Do what an exchange does with the keys; None if there are none."""
+    """Unblock jobs for the due keys, as the dispatcher does. Return None if no key is due."""
     keys = unblocker.get_due_keys(outcomes)
     if not keys:
         return None
@@ -54,7 +54,7 @@ def test_finished_job_triggers_one_check_of_its_limit_key() -> None:
 
 
 def test_locked_limit_key_is_retried_until_unlocked(monkeypatch) -> None:
-    """Whoever has it may have counted before the place was free, and would never look again."""
+    """The lock holder may have counted active jobs before capacity was freed, and will not check again."""
     monkeypatch.setattr(limits, "MIN_LOCK_RETRY_SECONDS", 0.0)
     monkeypatch.setattr(limits, "MAX_LOCK_RETRY_SECONDS", 0.0)
     create_blocked_jobs("key")
@@ -107,14 +107,14 @@ def test_limit_keys_are_checked_in_batches_of_100() -> None:
 
 @pytest.fixture
 def clock(monkeypatch) -> SimpleNamespace:
-    """Give the keeper's clock, which goes on only by hand."""
+    """Replace the unblocker's clock with one that the test advances manually."""
     clock = SimpleNamespace(now=1000.0, monotonic=lambda: clock.now)
     monkeypatch.setattr(limits, "time", clock)
     return clock
 
 
 def collect_retry_delays(unblocker: LimitUnblocker, clock: SimpleNamespace, max_checks: int) -> list[float]:
-    """Ask whenever it is time; return the pauses."""
+    """Run each scheduled recheck, up to `max_checks`, and return the delays in seconds."""
     pauses: list[float] = []
     while (pause := unblocker.recheck_in) is not None and len(pauses) < max_checks:
         pauses.append(pause)
@@ -141,7 +141,7 @@ def test_locked_limit_key_is_retried_with_backoff(clock: SimpleNamespace) -> Non
 def test_rechecks_back_off_and_stop_while_ready_jobs_stay_unclaimed(
     clock: SimpleNamespace,
 ) -> None:
-    """Its tokens are back, but the queue may be paused: such a key kept workers busy with nothing."""
+    """A rate-limited key in a paused queue has tokens, but must not keep workers in a busy loop."""
     for _ in range(3):
         new_job(state="blocked", limit_key="key", limit_rate=1000, limit_burst=1)
     unblocker = LimitUnblocker(using="default")
@@ -161,8 +161,8 @@ def test_rechecks_back_off_and_stop_while_ready_jobs_stay_unclaimed(
     [
         (30, None, [], True),
         (30, ["default"], [], True),
-        (30, ["another"], [], False),  # others work there, maybe for hours
-        (30, None, ["default"], False),  # or it is paused
+        (30, ["another"], [], False),  # The job is in a queue that this worker does not serve.
+        (30, None, ["default"], False),  # The queue is excluded or paused.
         (3600, None, [], False),
     ],
 )

@@ -1,4 +1,4 @@
-"""What queues are told, and what comes of it for claims and for workers that run what is due."""
+"""Tests for how queue pauses and queue concurrency affect claims and batch workers."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_claim_respects_queue_concurrency() -> None:
     assert claim_ids() == []
     Job.objects.filter(pk=few[0]).update(state="done", lease_until=None)
     assert claim_ids(queues=["few"]) == [few[2]]
-    operations.set_queue_concurrency("few", 1)  # those that run are left alone
+    operations.set_queue_concurrency("few", 1)  # Running jobs are not affected.
     assert claim_ids() == []
     operations.set_queue_concurrency("few", None)
     assert claim_ids() == few[3:]
@@ -104,7 +104,7 @@ def test_claim_from_unlimited_queues_uses_one_query() -> None:
 
 @pytest.mark.parametrize("waiting", [{}, {"state": "blocked", "limit_key": "key", "limit_concurrency": 1}])
 def test_batch_worker_exits_when_other_worker_fills_queue_concurrency(waiting: dict[str, object]) -> None:
-    """Else those that are started every minute would pile up behind one long job."""
+    """Otherwise, batch workers started by cron would pile up behind one long job."""
     new_job(queue="few", task=TASK)
     operations.set_queue_concurrency("few", 1)
     lease = claim_one("another")

@@ -1,4 +1,4 @@
-"""Which queues a worker asks, in which order, and what people have told them."""
+"""Tests for which queues a worker claims from, and in which order."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def claimed_ids(**params):
 
 @pytest.mark.django_db(transaction=True)
 def test_small_queue_is_not_starved_by_large_queues():
-    """Starvation: with the names rotated from claim to claim, each queue is first in turn."""
+    """The queue order rotates with each claim, so every queue regularly comes first."""
     new_jobs(500, queue="full")
     new_jobs(500, queue="fuller")
     rare = new_job(queue="rare", priority=-100)
@@ -37,7 +37,6 @@ def test_small_queue_is_not_starved_when_serving_all_queues():
 
 @pytest.mark.parametrize("looks_up_each_time", [True, False])
 def test_queue_rotation_is_fair(monkeypatch, looks_up_each_time: bool) -> None:
-    """Also where each claim looks the names up anew. Report 124."""
     seconds = -1.0 if looks_up_each_time else 60.0
     monkeypatch.setattr("django_pgqueue.policies.queues.CACHE_SECONDS", seconds)
     queue_settings = QueueSettings(ready=frozenset("abc"))
@@ -62,7 +61,7 @@ def test_queue_lookup_is_deferred_by_one_claim_after_notification(
     assert (selector.get_next_queues(), len(lookups)) == (["a", "b"], 1)  # nothing is known yet
     selector.record_claim([make_lease_for_queue("b")], requested=2)
 
-    for rounds in (1, 2, 3):  # however many hints there are
+    for rounds in (1, 2, 3):  # Repeated notifications cannot defer the lookup further.
         selector.handle_notification()
         assert (selector.get_next_queues(), len(lookups)) == (["b"], rounds)
         selector.record_claim([make_lease_for_queue("b")], requested=2)
@@ -72,7 +71,7 @@ def test_queue_lookup_is_deferred_by_one_claim_after_notification(
 
 
 def make_selector(monkeypatch: pytest.MonkeyPatch, names: list[str] | None, queue_settings: list[QueueSettings]) -> QueueSelector:
-    """Return a selection whose look-ups come back with the last of `told`."""
+    """Return a queue selector whose lookups return the last item of `queue_settings`."""
     monkeypatch.setattr("django_pgqueue.policies.queues.load_queue_settings", lambda ready, using: queue_settings[-1])
     return QueueSelector(names, frozenset(), using="default")
 

@@ -1,4 +1,4 @@
-"""Slots and their jobs: one each, whatever worker, clock or other schedule comes in between."""
+"""Tests that the scheduler enqueues one job per occurrence, despite races and clock changes."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def occurrences() -> list[datetime]:
 
 @contextmanager
 def shift_database_clock(by: timedelta) -> Iterator[None]:
-    """Let the server's clock differ for what this connection asks it."""
+    """Offset statement_timestamp() on the current connection."""
     with connection.cursor() as cursor:
         cursor.execute("CREATE SCHEMA moved")
         cursor.execute(
@@ -106,7 +106,7 @@ def test_new_schedule_enqueues_only_when_due() -> None:
 def test_catch_up_policy_controls_missed_occurrences(
     catch_up: str, jobs: int
 ) -> None:
-    """An occurrence a minute for a day is 1,441 of them: the last thousand at most. Report 83."""
+    """Of the 1,441 missed occurrences, at most the latest 1,000 are enqueued."""
     first = now() - DAY - timedelta(seconds=90)
     schedule = create_schedule(
         next_run_at=first, catch_up=catch_up, rule="every 2 minutes" if catch_up == "none" else "every minute"
@@ -125,7 +125,7 @@ def test_catch_up_policy_controls_missed_occurrences(
 
 
 def test_slightly_late_occurrence_runs_without_catch_up() -> None:
-    """A worker that is restarted at three must not leave out the night."""
+    """Restarting a worker at 03:00 must not skip the nightly job."""
     occurrence = now() - timedelta(seconds=30)
     create_schedule(next_run_at=occurrence, catch_up="none")
     run_scheduler()
@@ -134,7 +134,7 @@ def test_slightly_late_occurrence_runs_without_catch_up() -> None:
 
 @pytest.mark.parametrize("hours", [1, -1])
 def test_clock_jump_does_not_duplicate_occurrences(hours: int) -> None:
-    """Forth, what it skips is caught up with; back, the hour that comes again fires nothing."""
+    """A forward jump catches up on skipped occurrences. A backward jump enqueues nothing."""
     occurrence = now() - timedelta(seconds=10)
     create_schedule(rule="every 15 minutes", next_run_at=occurrence, catch_up="all")
     if hours < 0:
@@ -154,7 +154,7 @@ def test_overlap_skip_drops_occurrences_while_previous_job_is_unfinished(
 ) -> None:
     schedule = create_schedule(overlap="skip", catch_up="all", next_run_at=now() - HOUR)
     run_scheduler()
-    assert len(occurrences()) == 1  # of the hour that was missed too: the second would overlap the first
+    assert len(occurrences()) == 1  # Catch-up jobs would overlap each other, too.
     Schedule.objects.update(next_run_at=now())
     with caplog.at_level(logging.INFO, "django_pgqueue"):
         assert run_scheduler() == 1
@@ -169,7 +169,6 @@ def test_overlap_skip_drops_occurrences_while_previous_job_is_unfinished(
 
 
 def test_schedule_advances_when_job_is_duplicate() -> None:
-    """Report 86."""
     existing = only.enqueue()
     schedule = create_schedule(task=only.module_path, next_run_at=now())
     assert run_scheduler() == 1
@@ -180,7 +179,6 @@ def test_schedule_advances_when_job_is_duplicate() -> None:
 
 
 def test_schedule_advances_when_job_is_blocked() -> None:
-    """It waits for room under its limit, and the next occurrence gets a job of its own."""
     schedule = create_schedule(task=narrow.module_path)
     moments = [now() - timedelta(seconds=2), now() - timedelta(seconds=1)]
     for occurrence in moments:
@@ -193,7 +191,6 @@ def test_schedule_advances_when_job_is_blocked() -> None:
 
 
 def test_many_due_schedules_are_processed_in_batches() -> None:
-    """Report 87."""
     occurrence = now()
     Schedule.objects.bulk_create(
         Schedule(name=f"s{number}", task=NIGHTLY, rule="every minute", next_run_at=occurrence)
@@ -206,7 +203,7 @@ def test_many_due_schedules_are_processed_in_batches() -> None:
 
 
 def test_catch_up_after_outage_is_split_across_scheduler_runs() -> None:
-    """Else a hundred thousand jobs are made in one transaction, while the worker's other upkeep waits."""
+    """Otherwise, one transaction could create 100,000 jobs and delay all other maintenance."""
     Schedule.objects.bulk_create(
         Schedule(name=name, task=NIGHTLY, rule=rule, catch_up="all", next_run_at=now() - 2 * DAY)
         for name, rule in {"a": "every minute", "b": "every hour", "c": "every minute"}.items()
@@ -239,7 +236,7 @@ def test_invalid_schedule_is_disabled_without_affecting_others(
 
 
 def test_schedule_with_unknown_task_is_disabled_only_after_grace_period() -> None:
-    """In a rolling deploy old and new workers know different tasks: whoever knows one fires its occurrences."""
+    """During a rolling deploy, another worker may be able to import the task and enqueue the job."""
     occurrence = now()
     schedule = create_schedule(task="tests.worker.batches.gone", next_run_at=occurrence)
     create_schedule("whole", next_run_at=occurrence)
@@ -264,7 +261,7 @@ def test_schedule_with_unknown_task_is_disabled_only_after_grace_period() -> Non
 
 
 def test_schedule_with_mismatched_arguments_is_disabled_only_after_grace_period() -> None:
-    """As in a rolling deploy that gives a task an argument, and its schedule a value for it."""
+    """A rolling deploy may add an argument to both a task and its schedule."""
     schedule = create_schedule(next_run_at=now(), arguments={"args": [], "kwargs": {"hwat": 1}})
     assert run_scheduler() == 0
     schedule.refresh_from_db()
@@ -276,7 +273,7 @@ def test_schedule_with_mismatched_arguments_is_disabled_only_after_grace_period(
 
 
 def test_reenabled_schedule_gets_new_grace_period() -> None:
-    """The deploy that brings the task back enables the schedule while workers of the version before still run."""
+    """A deploy that restores the task enables the schedule while old workers are still running."""
     schedule = create_schedule(task="testproject.shop.tasks.gone", next_run_at=now())
     old = Scheduler(using="default", grace=timedelta(seconds=0.2))
     for _ in range(2):
@@ -292,7 +289,7 @@ def test_reenabled_schedule_gets_new_grace_period() -> None:
 
 
 def test_system_exit_during_task_import_does_not_stop_scheduler(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As a script does without `if __name__ == "__main__"`."""
+    """A script without an `if __name__ == "__main__"` guard may exit when imported."""
     occurrence = now()
     create_schedule("leaving", task="testproject.shop.leaving.main", next_run_at=occurrence)
     create_schedule("whole", next_run_at=occurrence)
@@ -309,7 +306,7 @@ def _import_or_exit(path: str) -> Any:
 
 
 def test_full_batch_of_failing_schedules_does_not_starve_others() -> None:
-    """A worker with --batch stops after a turn without a job."""
+    """A --batch worker exits after a scheduler run that enqueues nothing."""
     occurrence = now()
     Schedule.objects.bulk_create(
         Schedule(name=f"s{number}", task=f"{NIGHTLY}_gone", rule="every minute", next_run_at=occurrence)
@@ -327,7 +324,7 @@ def test_oversized_headers_are_recorded_as_schedule_error() -> None:
 
 
 def test_job_deleted_before_enqueued_signal_does_not_stop_scheduler() -> None:
-    """It may have run meanwhile, and be kept for no time."""
+    """With zero retention, the job can run and be pruned before the signal is sent."""
     Schedule.objects.bulk_create(
         Schedule(name=name, task=NIGHTLY, rule="every minute", next_run_at=now()) for name in ("a", "b")
     )
@@ -399,16 +396,16 @@ def test_repeated_dst_hour_runs_each_occurrence_once_without_use_tz(settings: An
 
 @pytest.mark.slow
 def test_unknown_task_grace_period_resets_when_other_worker_runs_schedule() -> None:
-    """Such as one of another project on the same database, which is sometimes the first to see an occurrence."""
+    """A worker from another project on the same database can never import the task."""
     gone = "testproject.shop.tasks.gone"
     create_schedule(task=gone, next_run_at=now())
     scheduler_without_task = Scheduler(using="default", grace=timedelta(seconds=1))
     scheduler_without_task.run_once()
     Schedule.objects.update(task=NIGHTLY)
-    assert run_scheduler() == 1  # by a worker that knows it
+    assert run_scheduler() == 1  # A worker that can import the task.
     Event().wait(1.1)
     Schedule.objects.update(task=gone, next_run_at=now())
-    for is_enabled in (True, False):  # nobody fires the second occurrence
+    for is_enabled in (True, False):  # No worker enqueues the second occurrence.
         scheduler_without_task._skip_until.clear()
         scheduler_without_task.run_once()
         assert Schedule.objects.get().enabled == is_enabled

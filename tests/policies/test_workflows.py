@@ -1,4 +1,4 @@
-"""Flows, run by a real worker: what goes on when, and what becomes of the others when one is not done."""
+"""Tests for running workflows in a real worker: ordering, results, failures and pruning."""
 
 from __future__ import annotations
 
@@ -31,19 +31,19 @@ HOUR = timedelta(hours=1)
 
 @task(takes_context=True)
 def add(context: JobContext, number: int) -> int:
-    """Add a number to the results before."""
+    """Add a number to the sum of the prerequisites' results."""
     return number + sum(context.results)
 
 
 @task(takes_context=True)
 def collect(context: JobContext) -> list[Any]:
-    """Return the results before."""
+    """Return the prerequisites' results."""
     return context.results
 
 
 @task(takes_context=True)
 async def acollect(context: JobContext) -> list[Any]:
-    """Return the results before."""
+    """Return the prerequisites' results."""
     return await context.aresults()
 
 
@@ -136,7 +136,7 @@ def test_retry_does_not_restore_manually_cancelled_dependent() -> None:
     run_worker()
     operations.retry(first)
     assert states() == ["ready", "cancelled", "cancelled"]
-    operations.retry(second)  # waits for the first again, and the third for it
+    operations.retry(second)  # Both dependents wait for their prerequisites again.
     assert states() == ["ready", "blocked", "blocked"]
     assert third.id
 
@@ -170,7 +170,7 @@ def test_on_failure_run_passes_none_for_unsuccessful_prerequisites() -> None:
 
 @pytest.mark.parametrize("how", ["cancel", "delete", "expire", "exhaust", "consumer", "revoke lease"])
 def test_every_unsuccessful_outcome_cancels_dependents(how: str) -> None:
-    """No path forgets them: there is no sweep here."""
+    """The periodic scan does not run here, so each code path must cancel the dependents itself."""
     params = {"expires": timedelta(seconds=0.1)} if how == "expire" else {}
     first, _, _ = chain(add.using(**params).s(1), add.s(2), add.s(3)).enqueue()
     job_id = int(first.id)
@@ -210,7 +210,7 @@ def test_self_completed_and_snoozed_jobs_unblock_dependents_when_done() -> None:
 
 @task(takes_context=True)
 def complete_itself(context: JobContext) -> None:
-    """Complete the job in a block of its own."""
+    """Complete the job with context.complete()."""
     with context.complete(result="own"):
         pass
 
@@ -231,7 +231,7 @@ def test_unblocked_step_still_respects_limit_and_run_after() -> None:
     finished = Job.objects.order_by("pk")[0].finished_at
     assert (
         timedelta(0) <= delayed.run_after - finished - HOUR < timedelta(minutes=1)
-    )  # from the end, not the enqueue
+    )  # The delay starts when the prerequisite finishes.
     run_worker()
     assert states() == ["done", "done", "scheduled", "scheduled"]
 
@@ -252,7 +252,7 @@ def test_due_step_stays_blocked_until_prerequisite_is_done() -> None:
 
 
 def test_existing_job_with_same_unique_key_is_reused_as_step() -> None:
-    """What follows waits for it; it waits for nobody new."""
+    """Later steps depend on the existing job, which gains no prerequisites of its own."""
     existing = unique.enqueue("k")
     first, second, third, fourth = chain(add.s(1), unique.s("k", 7), collect.s(), unique.s("k", 8)).enqueue()
     assert (second.id, fourth.id) == (existing.id, existing.id)
@@ -269,7 +269,7 @@ def test_scan_unblocks_dependents_of_job_claimed_before_workflow_commit() -> Non
     with transaction.atomic():
         _, last = chain(unique.s("k"), collect.s()).enqueue()
         assert last.id
-        with session() as other:  # a worker that has read the row before the flow marked it
+        with session() as other:  # A worker that read the row before has_dependents was set.
             other.execute("SELECT 1")
     lease = claim_one()
     assert lease.job_id == int(existing.id)
@@ -300,7 +300,7 @@ def test_replacing_unique_step_keeps_its_dependencies() -> None:
 
 
 def test_scan_resolves_dependents_after_worker_crash() -> None:
-    """Of whoever had ended the prerequisites, right after its commit."""
+    """The worker crashed right after committing the prerequisites' outcomes."""
     group(add.s(1), add.s(2)).then(add.s(3)).then(add.s(4)).enqueue()
     chain(fail.s(), add.s(1), add.s(2)).enqueue()
     assert run_workflow_scan() == 0
@@ -389,7 +389,7 @@ def test_reading_result_of_deleted_prerequisite_raises() -> None:
     run_worker()
     operations.delete(first)
     operations.retry(last)
-    assert row(int(last.id)).state == "blocked"  # it needs that one done, and never will have it
+    assert row(int(last.id)).state == "blocked"  # The deleted prerequisite can never be done.
     Job.objects.filter(pk=int(last.id)).update(state="ready", awaits_prerequisites=None, max_attempts=1)
     run_worker()
     last.refresh()

@@ -1,4 +1,4 @@
-"""What waits for a job that has ended: one look releases it, or cancels it with all that needs it."""
+"""Tests for unblocking or cancelling the dependents of a finished job."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_unblock_result_reports_ready_limited_and_scheduled_jobs() -> None:
 
 
 def test_dependent_with_unfinished_prerequisite_is_rechecked_once() -> None:
-    """Whatever it needs may just be ending in another transaction."""
+    """The other prerequisite may be finishing in a concurrent transaction."""
     first, _, child = group(plain.s(), plain.s()).then(plain.s()).enqueue().ids
     finish_jobs(first)
     assert unblock_dependents([first], using="default").recheck_ids == [child]
@@ -59,7 +59,7 @@ def test_failed_job_cancels_dependents_transitively() -> None:
     first, second, third, _ = (
         chain(plain.s(), plain.s(), plain.s()).then(plain.s(), on_failure="run").enqueue().ids
     )
-    assert cancel_dependents([first], using="default") == []  # it may still be done
+    assert cancel_dependents([first], using="default") == []  # The job can still succeed.
     finish_jobs(first, state="failed")
     assert [job.job_id for job in cancel_dependents([first], using="default")] == [second, third]
     assert states() == ["failed", "cancelled", "cancelled", "blocked"]

@@ -1,4 +1,4 @@
-"""The rows of a flow: which jobs wait, what each of them needs, and what is refused before there is any."""
+"""Tests for validating a workflow and inserting its jobs and prerequisites."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ REQUEST = EnqueueRequest(
 
 @task(unique_key="{name}")
 def build(name: str) -> None:
-    """Be unique for each name."""
+    """Do nothing. Jobs are deduplicated by name."""
 
 
 def make_stages(*sizes: int) -> list[WorkflowStage]:

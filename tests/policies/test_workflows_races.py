@@ -1,4 +1,4 @@
-"""Flows under the hands of several: people who retry while others cancel, flows that take the same unique keys."""
+"""Tests for concurrent retries, cancellations and enqueues of workflows."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_dependents_are_not_cancelled_during_concurrent_retry() -> None:
 
 
 def test_workflows_with_unique_keys_in_opposite_order_do_not_deadlock() -> None:
-    """A second flow waits for the first at its first key, and so holds none that the first still needs."""
+    """Keys are locked in a fixed order, so the waiting workflow holds no key that the other needs."""
     errors: list[Exception] = []
     barrier = threading.Barrier(2)
 
@@ -98,7 +98,7 @@ def test_reading_result_of_retried_prerequisite_raises() -> None:
 
 
 def test_cancelling_dependents_scales_linearly() -> None:
-    """Whatever the planner believes of a table that was just filled: buffers grow as the flow does."""
+    """Buffer hits stay proportional to the workflow's size, even with stale planner statistics."""
 
     def count_buffer_hits(count: int) -> int:
         first = chain(fail.s(), group(add.s(number) for number in range(count))).enqueue()[0]

@@ -1,4 +1,4 @@
-"""What a step of a flow finds when it runs, when that is, and what becomes of it if it cannot."""
+"""Tests for the results, timing and failure messages of workflow steps."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def reset_failing_steps() -> None:
 
 @task(takes_context=True, max_attempts=1)
 def echo_results(context: JobContext, name: str = "") -> list[Any]:
-    """Return the name and the results before, unless it is broken."""
+    """Return the name and the prerequisites' results, or raise if the name is in FAILING_STEPS."""
     if name in FAILING_STEPS:
         raise ValueError(name)
     return [name, *context.results]
@@ -32,7 +32,7 @@ def echo_results(context: JobContext, name: str = "") -> list[Any]:
 
 @task(takes_context=True)
 async def echo_results_async(context: JobContext) -> list[Any]:
-    """Return the results before."""
+    """Return the prerequisites' results."""
     return await context.aresults()
 
 
@@ -41,7 +41,7 @@ def states() -> list[str]:
 
 
 def get_cancel_reason(job_id: str) -> str:
-    """Return why a job was cancelled for another's sake."""
+    """Return the message recorded when a prerequisite caused the job's cancellation."""
     return Failure.objects.get(job_id=job_id, kind="prerequisite").message
 
 
@@ -55,7 +55,7 @@ def test_async_step_can_await_prerequisite_results() -> None:
 
 
 def test_empty_group_is_skipped() -> None:
-    """It has no results, and what follows it waits for what is before it."""
+    """The next step receives no results and depends on the step before the empty group."""
     first = group().then(echo_results.s("first")).enqueue()
     after = chain(echo_results.s("a"), group(), echo_results.s("after")).enqueue()
     FAILING_STEPS.add("broken")

@@ -1,4 +1,4 @@
-"""The sweep of jobs that wait for others: page by page, and it mends only what nobody else will."""
+"""Tests for the periodic scan that recovers jobs left blocked by finished prerequisites."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def plain() -> None:
 
 
 def create_chains(count: int, *, state: str) -> None:
-    """Enqueue chains of two whose first job has ended, by a worker that crashed right after that."""
+    """Enqueue two-step chains and set each first job's state without updating its dependent."""
     ids = [chain(plain.s(), plain.s()).enqueue().ids[0] for _ in range(count)]
     Job.objects.filter(pk__in=ids).update(state=state)
 

@@ -1,4 +1,4 @@
-"""What a worker looks at for the sake of jobs that wait for those which it ends."""
+"""Tests for how a worker resolves the dependents of the jobs that it finishes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def resolver() -> DependencyResolver:
 
 
 def dispatch(resolver: DependencyResolver, *outcomes: AttemptOutcome) -> UnblockedJobs | None:
-    """End these jobs and look at what waits for them, as an exchange does; None if there was nothing to look at."""
+    """Save the outcomes and unblock dependents, as the dispatcher does. Return None if no check is due."""
     pending = resolver.get_due_check(outcomes)
     with transaction.atomic():
         finish.save_outcomes(outcomes, using="default")
@@ -51,7 +51,7 @@ def test_jobs_without_dependents_need_no_check(resolver: DependencyResolver, lea
 def test_blocked_dependent_is_rechecked_after_commit(
     resolver: DependencyResolver,
 ) -> None:
-    """Another worker may have ended the rest in the meantime: neither has seen the other's end."""
+    """Two workers may finish the last prerequisites concurrently, without seeing each other's update."""
     *_, child = group(plain.s(), plain.s()).then(plain.s()).enqueue().ids
     first, second = claim_one(), claim_one()
     dispatch(resolver, AttemptOutcome.done(first))
@@ -59,7 +59,7 @@ def test_blocked_dependent_is_rechecked_after_commit(
     with transaction.atomic():
         finish.save_outcomes(
             [AttemptOutcome.done(second)], using="default"
-        )  # the other worker's, which looks at nothing yet
+        )  # The other worker saves its outcome without checking dependents.
     assert resolver.get_due_check([]) == DependencyCheck([], [child])
     dispatch(resolver)
     assert (resolver.has_pending_checks, states()) == (False, ["done", "done", "ready"])

@@ -1,4 +1,4 @@
-"""A call that a task's function cannot take is refused before a job is stored, by the parameter's name."""
+"""Tests for checking arguments against the task's signature before enqueueing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keys of the arguments: what stands for what, and what is no key."""
+"""Tests for building unique keys and limit keys from task arguments."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_key_template_substitutes_arguments(args: tuple[Any, ...], kwargs: Any, 
 
 
 def test_key_template_substitutes_only_named_parameters() -> None:
-    """What `using` is given may hold anybody's text."""
+    """A key passed to using() may contain untrusted text."""
     for text in ("{ {} {0} {nobody} {order.real} {order!r} {order:>9} %s }", "{rest}{extra}{args}"):
         assert build_key(text, send, (1,), {}) == text
     assert build_key("{first}{rest}{extra}{more}", gather, (1, 2, 3), {"more": 4}) == "1{rest}{extra}{more}"
@@ -68,7 +68,7 @@ def test_invalid_key_error_names_option_and_fix(rule: Any, message: str) -> None
 @pytest.mark.parametrize("option", ["unique_key", "limit"])
 @pytest.mark.parametrize("name", ["tennant", "tenant.id", "tenant!r", "tenant[0]", "0", ""])
 def test_key_template_placeholder_must_be_parameter_name(option: str, name: str) -> None:
-    """No attribute is looked up: a template could reach anything from there."""
+    """Attribute lookups are not allowed, because they would expose arbitrary objects to the template."""
     with pytest.raises(InvalidTask) as caught:
         task(concurrency=1, **{option: f"a-{{{name}}}"})(send.func)
     assert f"{{{name}}} is not a parameter of send (available: order, tenant, copy)." in str(caught.value)

@@ -1,4 +1,4 @@
-"""The decorator and its tasks: options, `using`, pickling, and other backends."""
+"""Tests for @task and PgTask: options, using(), pickling and other backends."""
 
 import copy
 import os
@@ -118,7 +118,6 @@ def test_valid_task_option_is_accepted(options: dict[str, object]) -> None:
     ],
 )
 def test_invalid_task_option_raises(options: dict[str, object], message: str) -> None:
-    """Reports 43, 131 and 159."""
     with pytest.raises(InvalidTask, match=message):
         task(**options)(nothing)
 
@@ -139,10 +138,9 @@ def test_task_requires_module_level_function_with_matching_context_parameter() -
 
 
 def test_too_long_task_path_raises() -> None:
-    """Report 131."""
 
     def long_name() -> None:
-        """Be renamed."""
+        """Do nothing. The test replaces this function's qualified name."""
 
     long_name.__qualname__ = "x" * 600
     with pytest.raises(InvalidTask, match="the task's path must be at most 500"):
@@ -150,7 +148,7 @@ def test_too_long_task_path_raises() -> None:
 
 
 def test_task_defined_in_main_script_raises(tmp_path: Path) -> None:
-    """A worker would look for it in a program of its own. Report 211."""
+    """A worker has a different __main__ module, so it could not import the task."""
     script = tmp_path / "script.py"
     script.write_text(
         "import django; django.setup()\n"
@@ -166,7 +164,7 @@ def test_task_defined_in_main_script_raises(tmp_path: Path) -> None:
 
 
 def test_task_defined_in_shell_raises() -> None:
-    """As `manage.py shell` runs code, and as Python's own console does."""
+    """Use the module names that `manage.py shell` and the Python console give to interactive code."""
     for names in ({"__name__": "django.core.management.commands.shell"}, {"__name__": "__console__"}, {}):
         exec("def mail(): ...", names)
         with pytest.raises(InvalidTask, match="or in a shell"):
@@ -175,7 +173,7 @@ def test_task_defined_in_shell_raises() -> None:
 
 @pytest.mark.django_db
 def test_integral_float_priority_is_stored_as_integer() -> None:
-    """As Django takes it, one by one and by COPY."""
+    """Django accepts a priority such as 3.0, so both INSERT and COPY must handle it."""
     add.using(priority=3.0).enqueue(1, 2)
     add.using(priority=3.0).enqueue_many([(1, 2)])
     assert list(Job.objects.values_list("priority", flat=True)) == [3, 3]
@@ -245,7 +243,7 @@ def test_celery_method_error_suggests_equivalent(attribute: str, message: str) -
     assert not hasattr(add.using(run_after=timedelta(hours=1)), attribute)
 
 
-# Other ways to a task
+# Django's decorator and pickling
 
 
 @pytest.mark.skipif((6, 0) <= django.VERSION < (6, 1), reason="Django 6.0's @task takes no further options")
@@ -278,7 +276,7 @@ def test_result_survives_pickling() -> None:
     assert (again.id, again.task, again.args) == (result.id, add, [1, 2])
 
 
-# Under other backends, as projects have them in tests
+# Other backends
 
 
 @task(max_attempts=7, backoff=Backoff(base=timedelta(seconds=9)))
@@ -312,7 +310,6 @@ def test_delay_raises_if_backend_does_not_support_run_after(settings) -> None:
 
 @pytest.mark.django_db
 def test_task_can_use_non_default_backend(settings) -> None:
-    """Report 139."""
     settings.TASKS = {
         "default": {"BACKEND": f"{DJANGO_BACKENDS}.immediate.ImmediateBackend"},
         "pg": {"BACKEND": "django_pgqueue.backend.PgQueueBackend", "QUEUES": ["default", "emails"]},
@@ -343,7 +340,7 @@ def touch(context, thing_id): ...
 
 
 def run_python(code: str, folder: Path, **settings: object) -> str:
-    """Run code in another process, on settings that change the test project's; return what it prints."""
+    """Run code in a subprocess with overridden settings and return its standard output."""
     lines = ["from testproject.settings import *"]
     lines += [f"{name} = {value}" for name, value in settings.items()]
     (folder / "other_settings.py").write_text("\n".join(lines))
@@ -368,7 +365,6 @@ def run_python(code: str, folder: Path, **settings: object) -> str:
     ids=["by the package", "with the backend imported"],
 )
 def test_task_can_be_defined_in_models_of_earlier_installed_app(tmp_path: Path, more: str) -> None:
-    """Report 143."""
     store = tmp_path / "store"
     store.mkdir()
     (store / "__init__.py").touch()

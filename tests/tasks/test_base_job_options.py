@@ -1,4 +1,4 @@
-"""Options that `using(...)` gives a single job: they travel in its payload, and hold wherever it runs."""
+"""Tests for per-job options, which using() stores in the job's payload."""
 
 from __future__ import annotations
 
@@ -71,11 +71,11 @@ def bill(order_id: int) -> None:
     ids=str,
 )
 def test_result_task_includes_unique_key_limit_and_expiry(changes: dict[str, Any]) -> None:
-    """As it was given, not as it came out for these arguments: the result's task can be enqueued with others."""
+    """Key templates stay unexpanded, so the result's task can be enqueued with other arguments."""
     changed = bill.using(**changes)
     result = changed.enqueue(42)
-    assert decode_worker_overrides(json.dumps(payload())) == {}  # its worker has no use for them
-    Job.objects.update(expires_at=None)  # it has begun once
+    assert decode_worker_overrides(json.dumps(payload())) == {}  # Workers do not need these options.
+    Job.objects.update(expires_at=None)  # Starting a job clears expires_at.
     assert bill.get_result(result.id).task == result.task == changed
 
 
@@ -139,7 +139,7 @@ def test_invalid_job_override_raises(changes: dict[str, Any], message: str) -> N
     ids=str,
 )
 def test_malformed_stored_override_is_ignored(using: object) -> None:
-    """A newer version, or plain SQL, may have written it."""
+    """The payload may have been written by a newer version or by raw SQL."""
     text = json.dumps({"args": [], "kwargs": {}, "using": using})
     assert decode_worker_overrides(text) == {}
 

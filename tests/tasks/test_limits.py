@@ -1,4 +1,4 @@
-"""Limits as tasks declare them: what a job carries of its limit, and what is refused."""
+"""Tests for declaring and validating concurrency and rate limits on tasks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""From the path in a row to the task: what a row may have imported, and what not."""
+"""Tests for resolving stored task paths and restricting which modules they can import."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MARK_IMPORTED_SOURCE = "from pathlib import Path\nPath(__file__).with_suffix('.i
 
 @pytest.fixture
 def import_marker(tmp_path: Path, monkeypatch) -> Path:
-    """Make a module outside the project, which leaves a file if it is imported; return that file's path."""
+    """Create an external module that writes a marker file on import, and return the marker's path."""
     text = f"{MARK_IMPORTED_SOURCE}from tests.worker.batches import succeed as send\nclass Broken(Exception): ...\n"
     (tmp_path / "foreign_jobs.py").write_text(text)
     monkeypatch.syspath_prepend(tmp_path)
@@ -87,7 +87,7 @@ def test_installed_apps_and_settings_package_are_allowed_imports(module: str) ->
 def test_interrupted_import_is_not_cached_as_unknown_task(
     interruption: str, tmp_path: Path, monkeypatch, settings
 ) -> None:
-    """Its job was given up in the middle of it; the next one imports the module anew."""
+    """If a job is cancelled or times out during the import, the next job imports the module again."""
     text = f"""
 from pathlib import Path
 from django_pgqueue import exceptions

@@ -1,4 +1,4 @@
-"""Schedules as tasks declare them: what is kept of them, and what is refused."""
+"""Tests for declaring and validating schedules on tasks."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ def report(context: Any, day: str) -> None: ...
 
 
 class ForeignTask(Task):
-    """The task of another queue."""
+    """The task class of a third-party backend."""
 
 
 class ForeignBackend(import_string(IMMEDIATE)):  # type: ignore[misc]
-    """The backend of another queue."""
+    """A third-party backend with its own task class."""
 
     task_class = ForeignTask
 
@@ -134,7 +134,6 @@ def test_redeclaring_task_replaces_its_schedules() -> None:
     ],
 )
 def test_invalid_schedule_raises_at_task_definition(schedule: Any, message: str) -> None:
-    """Report 88."""
     with pytest.raises(InvalidTask, match=message):
         task(schedule=schedule)(clean)
     assert get_declared_schedules() == {}

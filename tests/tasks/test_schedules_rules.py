@@ -1,4 +1,4 @@
-"""When a rule is due: exact instants, through every change of the clocks."""
+"""Tests for parsing schedule rules and computing occurrences across daylight saving time changes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ DAY = timedelta(days=1)
 
 
 def parse_time(text: str) -> datetime:
-    """Return the instant of a local time with its offset, as 2026-03-29T03:00+02:00."""
+    """Parse an ISO 8601 time with an offset, such as 2026-03-29T03:00+02:00."""
     return datetime.fromisoformat(text)
 
 
@@ -105,7 +105,6 @@ def occurrences(rule: str, zone: str, start: str, end: str) -> list[str]:
 def test_fixed_time_is_due_once_on_each_local_day(
     rule: str, zone: str, start: str, end: str, expected: list[str]
 ) -> None:
-    """Reports 80 and 81."""
     assert occurrences(rule, zone, start, end) == expected
 
 
@@ -137,14 +136,13 @@ def test_next_occurrence_is_in_future_during_repeated_dst_hour(fold: int) -> Non
     ],
 )
 def test_wildcards_and_intervals_keep_cadence_across_dst(zone: str, change: str) -> None:
-    """Reports 80 and 81."""
     start = parse_time(change) - DAY
     local = ZoneInfo(zone)
     assert (start + DAY - HOUR / 60).astimezone(local).utcoffset() != parse_time(change).astimezone(local).utcoffset()
     quarters = [start + number * HOUR / 4 for number in range(1, 200)]
     for rule in ("*/15 * * * *", "every 15 minutes"):
         assert list(islice(parse_schedule(rule, zone).occurrences(start), 199)) == quarters, rule
-    # With hours given, whenever the clocks show one of them: all that can be asked is the clocks themselves.
+    # A rule with explicit hours matches local time, so compare it with a minute-by-minute scan.
     minutes = [start + number * HOUR / 60 for number in range(1, 2 * 24 * 60)]
     for hours, matching_hours in (("0-3", range(4)), ("2", [2]), ("*/2", range(0, 24, 2)), ("8-17", range(8, 18))):
         expected = [
@@ -161,7 +159,6 @@ def test_wildcards_and_intervals_keep_cadence_across_dst(zone: str, change: str)
 )
 @pytest.mark.parametrize("time", ["30 2", "0 0", "45 1", "59 23"])
 def test_year_of_daily_occurrences_has_one_on_each_local_day(zone: str, time: str) -> None:
-    """Reports 80 and 81."""
     local = ZoneInfo(zone)
     start = datetime(2025, 12, 31, 23, 59, 30, tzinfo=local)
     days = [
@@ -172,7 +169,6 @@ def test_year_of_daily_occurrences_has_one_on_each_local_day(zone: str, time: st
 
 
 def test_interval_schedule_does_not_drift() -> None:
-    """Report 92."""
     start = parse_time("2026-03-28T12:00:07.5+01:00")
     *_, last = islice(parse_schedule("every 7 seconds").occurrences(start), 10_000)
     assert last == start + timedelta(seconds=70_000)
@@ -186,7 +182,6 @@ def test_interval_schedule_does_not_drift() -> None:
 def test_time_zone_defaults_to_project_setting(
     settings: Any, use_tz: bool, zone: str, hours: str
 ) -> None:
-    """Report 89."""
     settings.USE_TZ, settings.TIME_ZONE = use_tz, zone
     rule = parse_schedule("0 3 * * *")
     assert rule.description == f"at 03:00 every day, {zone} time"
@@ -233,7 +228,6 @@ INVALID_RULE_MESSAGE = (
 def test_invalid_rule_fails_quickly_with_explanation(
     rule: Any, message: str
 ) -> None:
-    """Reports 82 and 88."""
     started = monotonic()
     with pytest.raises(ValueError) as excinfo:
         parse_schedule(rule, "Europe/Berlin")

@@ -1,4 +1,4 @@
-"""Flows as values: what they are made of, and where they can be enqueued."""
+"""Tests for building and validating workflows with chain(), group() and step()."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What tasks say in one test is not heard in the next."""
+"""Fixtures that reset the test tasks' in-memory log between tests."""
 
 from __future__ import annotations
 

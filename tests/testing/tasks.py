@@ -14,7 +14,7 @@ from django_pgqueue import Backoff, DoNotRetry, JobContext, Snooze, consumer, ta
 from django_pgqueue.operations import transitions
 from testproject.shop.models import Order
 
-log: list[Any] = []  # what tasks have said, outside of any transaction
+log: list[Any] = []  # Values recorded by tasks. Rollbacks do not affect this list.
 
 
 def create_order(number: str) -> None:
@@ -24,7 +24,7 @@ def create_order(number: str) -> None:
 
 @task
 def order(number: str) -> str:
-    """Place an order, and say so once it is committed."""
+    """Create an order and log its number on commit."""
     with transaction.atomic(durable=True):
         create_order(number)
         transaction.on_commit(lambda: log.append(number))
@@ -33,14 +33,14 @@ def order(number: str) -> str:
 
 @task
 async def order_async(number: str) -> str:
-    """Do so on an event loop."""
+    """Create an order from an async task."""
     await sync_to_async(create_order)(number)
     return f"ordered {number}"
 
 
 @task(max_attempts=3, backoff=Backoff(base=timedelta(minutes=10), jitter=0))
 def fail_n_times(times: int) -> None:
-    """Fail so many times."""
+    """Fail the first `times` attempts."""
     log.append("stumble")
     if log.count("stumble") <= times:
         raise ValueError(f"attempt {log.count('stumble')}")
@@ -48,7 +48,7 @@ def fail_n_times(times: int) -> None:
 
 @task
 def fail_permanently() -> None:
-    """Fail for good."""
+    """Fail without a retry."""
     raise DoNotRetry("no use")
 
 
@@ -60,20 +60,20 @@ def exit_process(code: int) -> None:
 
 @task(takes_context=True)
 def snooze(context: JobContext, hours: int) -> None:
-    """Come back later, once."""
+    """Snooze on the first run only."""
     if context.generation == 1:
         raise Snooze(timedelta(hours=hours))
 
 
 @task
 def enqueue_order(number: str) -> None:
-    """Place an order by another job."""
+    """Enqueue another job that creates the order."""
     order.enqueue(number)
 
 
 @task(transactional=True)
 def atomic_order(number: str, error: bool = False) -> str:
-    """Place an order in the transaction that ends the job."""
+    """Create an order in the transaction that completes the job."""
     create_order(number)
     if error:
         raise ValueError("rolled back")
@@ -82,7 +82,7 @@ def atomic_order(number: str, error: bool = False) -> str:
 
 @task(takes_context=True)
 def fenced_order(context: JobContext, number: str) -> None:
-    """Use all that a context has for one's writes."""
+    """Create orders using context.once(), fence() and complete()."""
     key = context.once("key", lambda: f"{number}-{len(log)}")
     with context.fence():
         create_order(f"{key} kept")
@@ -93,7 +93,7 @@ def fenced_order(context: JobContext, number: str) -> None:
 
 @task
 def interrupt() -> None:
-    """Be interrupted by whoever runs the tests."""
+    """Simulate Ctrl-C during a test."""
     raise KeyboardInterrupt
 
 
@@ -104,13 +104,13 @@ def nothing() -> None:
 
 @task
 def poll(minutes: int) -> None:
-    """Come back again and again."""
+    """Snooze on every run."""
     raise Snooze(timedelta(minutes=minutes))
 
 
 @task
 def order_later(number: str, hours: int) -> None:
-    """Place an order after so many hours, by a job for each."""
+    """Re-enqueue this task hourly, and create the order after `hours` hours."""
     if hours:
         order_later.using(run_after=timedelta(hours=1)).enqueue(number, hours - 1)
     else:
@@ -119,7 +119,7 @@ def order_later(number: str, hours: int) -> None:
 
 @task
 def duplicate(number: str) -> None:
-    """Place the same order twice, and leave the broken transaction to others."""
+    """Create an order without catching the IntegrityError for a duplicate number."""
     create_order(number)
 
 
@@ -131,7 +131,7 @@ def slow() -> None:
 
 @task(takes_context=True)
 async def fenced_order_async(context: JobContext, number: str) -> None:
-    """Do as `by_itself` on an event loop."""
+    """Async version of `fenced_order`."""
     key = await context.aonce("key", sync_to_async(lambda: number))
     async with context.fence():
         await sync_to_async(create_order)(f"{key} kept")
@@ -141,7 +141,7 @@ async def fenced_order_async(context: JobContext, number: str) -> None:
 
 @task(transactional=True)
 async def atomic_order_async(number: str, error: bool = False) -> str:
-    """Do as `in_one` on an event loop."""
+    """Async version of `atomic_order`."""
     await sync_to_async(create_order)(number)
     if error:
         raise ValueError("rolled back")
@@ -150,7 +150,7 @@ async def atomic_order_async(number: str, error: bool = False) -> str:
 
 @task(takes_context=True)
 def write_after_losing_lease(context: JobContext) -> None:
-    """Lose the job, and write on in the middle of a transaction."""
+    """Release the job's lease, then attempt a fenced write inside a transaction."""
     consumer.release(context.claimed_job.lease)
     with transaction.atomic():
         create_order("in the block")
@@ -170,7 +170,7 @@ def order_in_other_database(number: str) -> None:
 
 @task
 def reenqueue_itself(left: int) -> None:
-    """Enqueue itself under the unique key that it has, and tidy up as old code does."""
+    """Enqueue a job with this job's unique key, then close all database connections."""
     log.append(reenqueue_itself.using(unique_key="one").enqueue(left - 1).id)
     connections.close_all()
     close_old_connections()
@@ -178,7 +178,7 @@ def reenqueue_itself(left: int) -> None:
 
 @task(takes_context=True)
 def cancel_itself(context: JobContext, by: str) -> None:
-    """Look whether it is cancelled, before and after somebody asks for that."""
+    """Check for cancellation before and after requesting it."""
     context.check()
     transitions.cancel(context.job_id, by=by)
     context.check()
@@ -187,7 +187,7 @@ def cancel_itself(context: JobContext, by: str) -> None:
 
 @task(takes_context=True)
 async def cancel_itself_async(context: JobContext, by: str) -> None:
-    """Do so on an event loop."""
+    """Async version of `cancel_itself`."""
     context.check()
     await sync_to_async(transitions.cancel)(context.job_id, by=by)
     context.check()

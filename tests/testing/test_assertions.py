@@ -1,4 +1,4 @@
-"""What was enqueued, and what an assertion says of it."""
+"""Tests for enqueued(), assert_enqueued() and assert_not_enqueued()."""
 
 from __future__ import annotations
 

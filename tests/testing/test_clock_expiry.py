@@ -1,4 +1,4 @@
-"""Jobs in a test that have a time by which to begin."""
+"""Tests for job expiry under the simulated clock of run_jobs()."""
 
 from __future__ import annotations
 

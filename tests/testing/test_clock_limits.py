@@ -1,4 +1,4 @@
-"""Limits in a test: who is admitted, and when."""
+"""Tests for concurrency and rate limits under the simulated clock of run_jobs()."""
 
 from __future__ import annotations
 

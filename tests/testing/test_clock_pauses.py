@@ -1,4 +1,4 @@
-"""Paused queues in a test."""
+"""Tests for how run_jobs() handles paused queues."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Flows in a test case: they run to their end, in the order and at the times that a worker would keep."""
+"""Tests that run_jobs() runs workflows with the same order and timing as a worker."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ HOUR = timedelta(hours=1)
 
 @task(takes_context=True)
 def echo_results(context: JobContext, name: str = "") -> list[Any]:
-    """Return the name and the results before."""
+    """Return the name followed by the prerequisites' results."""
     return [name, *context.results]
 
 
 @task(takes_context=True, max_attempts=2, backoff=Backoff(base=10 * MINUTE, jitter=0))
 def fail_n_times(context: JobContext, attempts: int = 1) -> int:
-    """Fail in the first so many attempts."""
+    """Fail the given number of attempts, then succeed."""
     if context.attempt <= attempts:
         raise ValueError
     return context.attempt
@@ -32,13 +32,13 @@ def fail_n_times(context: JobContext, attempts: int = 1) -> int:
 
 @task(takes_context=True, limit="one", concurrency=1)
 def count_active_jobs(context: JobContext, number: int) -> int:
-    """Return how many jobs are in hand."""
+    """Return the number of ready or running jobs."""
     return Job.objects.filter(state__in=("ready", "running")).count()
 
 
 @task
 def enqueue_workflow() -> None:
-    """Enqueue a flow."""
+    """Enqueue a two-step chain."""
     chain(echo_results.s("a"), echo_results.s("b")).enqueue()
 
 
@@ -47,7 +47,7 @@ def states() -> list[str]:
 
 
 class WorkflowTests(TestCase):
-    """In the transaction of a test case, whose commit nobody will see."""
+    """Run workflows inside a TestCase transaction, which never commits."""
 
     def test_run_jobs_completes_workflow_in_one_call(self) -> None:
         results = chain(echo_results.s("a"), group(echo_results.s("b"), echo_results.s("c")), echo_results.s("d")).enqueue()
@@ -83,7 +83,7 @@ class WorkflowTests(TestCase):
         assert results.last.return_value == ["b", 2]
 
     def test_step_run_after_follows_simulated_time(self) -> None:
-        """A delay counts from the end of the step before, a datetime from nothing."""
+        """A timedelta is relative to when the previous step finished. A datetime is absolute."""
         at = timezone.now() + HOUR
         chain(
             echo_results.using(run_after=20 * MINUTE).s("a"),

@@ -1,4 +1,4 @@
-"""The fixtures of pytest."""
+"""Tests for the pytest plugin's fixtures."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ def states() -> list[str]:
 
 
 class RunJobsTestsMixin:
-    """What holds with a test's transaction and without one."""
+    """Tests that run both with and without a test transaction."""
 
     def test_due_jobs_run_once_in_priority_order(self) -> None:
         for number, priority in {"low": -1, "high": 5, "middle": 0}.items():
@@ -136,7 +136,7 @@ class RunJobsTestsMixin:
 
 
 class RunJobsInTransactionTests(RunJobsTestsMixin, TestCase):
-    """On savepoints."""
+    """Run jobs in a TestCase, where savepoints emulate commits."""
 
     databases = {"default", "other"}
 
@@ -176,7 +176,7 @@ class RunJobsInTransactionTests(RunJobsTestsMixin, TestCase):
 
 
 class RunJobsInAutocommitTests(RunJobsTestsMixin, TransactionTestCase):
-    """Committed."""
+    """Run jobs in a TransactionTestCase, with real commits."""
 
     databases = {"default", "other"}
 

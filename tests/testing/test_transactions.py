@@ -1,4 +1,4 @@
-"""A connection inside a test's transaction that behaves as a worker's does."""
+"""Tests for emulating a worker's autocommit connection inside a test transaction."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def orders() -> list[str]:
 
 
 class EmulateAutocommitTests(TestCase):
-    """As most tests are."""
+    """Use emulate_autocommit() inside a TestCase transaction."""
 
     databases = {"default", "other"}
 
@@ -97,7 +97,7 @@ class EmulateAutocommitTests(TestCase):
                 cursor.execute("INSERT INTO seat VALUES (1)")
                 with pytest.raises(IntegrityError), transaction.atomic():
                     cursor.execute("INSERT INTO seat VALUES (1)")
-                    pytest.fail("it waited for the commit")
+                    pytest.fail("The constraint check was deferred until commit.")
 
     def test_manual_commit_works_and_open_transaction_is_rolled_back(self) -> None:
         with emulate_autocommit():
@@ -162,6 +162,6 @@ def test_real_autocommit_connection_is_reset_on_exit() -> None:
             change_state()
         assert (
             connections["default"] is original
-        )  # or nobody would close it before the test's database is dropped
+        )  # A replacement would still be open when the test database is dropped.
         assert connection.get_autocommit() and not connection.in_atomic_block
     assert orders() == ["0", "1", "2"]

@@ -1,4 +1,4 @@
-"""What a job sets and makes on its session is not there for the next one, as with a worker."""
+"""Tests that run_jobs() resets connection settings and temporary tables between jobs."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def change_connection_settings() -> Any:
 
 @task
 def change_local_settings() -> Any:
-    """As SET LOCAL does: nothing of it is left after the commit."""
+    """Use SET LOCAL and return the settings before and after the commit."""
     with connection.cursor() as cursor:
         with transaction.atomic():
             cursor.execute("SET LOCAL shop.tenant = '7'")
@@ -41,7 +41,7 @@ def change_local_settings() -> Any:
 
 @task
 def create_temporary_tables() -> Any:
-    """Do it as imports do, through a temporary table; and one that stays for the session."""
+    """Create temporary tables with and without ON COMMIT DROP."""
     with connection.cursor() as cursor:
         for _ in range(2):
             with transaction.atomic():
@@ -53,7 +53,7 @@ def create_temporary_tables() -> Any:
 
 
 class ConnectionCleanupTestsMixin:
-    """What holds with a test's transaction and without one."""
+    """Tests that run both with and without a test transaction."""
 
     def test_connection_settings_are_reset_after_transaction_or_job(self) -> None:
         for _ in range(2):
@@ -73,7 +73,7 @@ class ConnectionCleanupTestsMixin:
 
 
 class CleanupInTransactionTests(ConnectionCleanupTestsMixin, TestCase):
-    """On savepoints."""
+    """Check cleanup in a TestCase, where savepoints emulate commits."""
 
     def test_connection_settings_set_by_test_are_preserved(self) -> None:
         with connection.cursor() as cursor:
@@ -86,4 +86,4 @@ class CleanupInTransactionTests(ConnectionCleanupTestsMixin, TestCase):
 
 
 class CleanupInAutocommitTests(ConnectionCleanupTestsMixin, TransactionTestCase):
-    """Committed."""
+    """Check cleanup in a TransactionTestCase, with real commits."""

@@ -1,4 +1,4 @@
-"""One job's turn inside a test's transaction, with its steps."""
+"""Tests for InlineWorker, which runs one job inside a test transaction."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def clear_task_log() -> Iterator[None]:
 
 
 class InlineWorkerTests(TestCase):
-    """Claimed, run and ended by hand."""
+    """Claim, run and complete individual jobs with InlineWorker."""
 
     def setUp(self) -> None:
         self.worker = InlineWorker(using="default")
@@ -35,11 +35,11 @@ class InlineWorkerTests(TestCase):
             assert (result.verdict, result.state) == (Verdict.ACCEPTED, State.DONE)
             assert Job.objects.get(pk=job).worker_ids == [self.worker.id]
             assert self.worker.process_job(job) is None  # it is not ready any more
-        assert orders() == ["order", "order_async", "in_one", "by_itself-1 kept", "by_itself-1 done"]
+        assert orders() == ["order", "order_async", "atomic_order", "fenced_order-1 kept", "fenced_order-1 done"]
         assert tasks.log == ["order"]
 
     def test_writes_are_rejected_after_lease_is_released(self) -> None:
-        """The steps one by one, as whoever stages a fault takes them."""
+        """Claim and run the job in separate steps, as fault injection does."""
         job = int(tasks.atomic_order.enqueue("late").id)
         claimed_job = self.worker.claim(job)
         assert claimed_job is not None

@@ -1,4 +1,4 @@
-"""Tasks that have one effect whatever strikes them, each in another way."""
+"""Idempotent tasks, each of which uses a different technique to tolerate injected faults."""
 
 from __future__ import annotations
 
@@ -171,7 +171,7 @@ def updates_row_repeatedly(order_id: int) -> None:
 @task(takes_context=True)
 def fails_at_first(context: JobContext, order_id: int) -> None:
     if context.attempt == 1:
-        raise ConnectionError("the service is away")
+        raise ConnectionError("the service is unavailable")
     with context.complete():
         create_rendering(order_id)
 
@@ -196,7 +196,7 @@ def imports_through_a_temporary_table(order_id: int) -> None:
     takes_context=True,
 )
 def reenqueues_itself_with_limit(context: JobContext, order_id: int) -> None:
-    reenqueues_itself_with_limit.enqueue(order_id)  # of two there would be one
+    reenqueues_itself_with_limit.enqueue(order_id)  # The unique key prevents a duplicate.
     with context.complete():
         create_rendering(order_id)
 

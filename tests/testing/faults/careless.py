@@ -1,4 +1,4 @@
-"""Tasks of which each makes one real mistake: a fault doubles their effect, or loses it."""
+"""Non-idempotent tasks, each with one realistic bug that duplicates or loses a write after a fault."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ LOCK = threading.Lock()
 
 
 def create_rendering(order_id: int, number: int = 1) -> Rendering:
-    """Insert a row of which no constraint allows only one."""
+    """Insert a Rendering. No constraint prevents duplicates."""
     return Rendering.objects.create(order_id=order_id, job_id=number, generation=1)
 
 
 def create_receipt(order_id: int) -> Receipt:
-    """Insert a row of which a constraint allows only one for each order."""
+    """Insert a Receipt. A unique constraint allows one per order."""
     return Receipt.objects.create(order_id=order_id, job_id=1, generation=1, pdf="a.pdf")
 
 
@@ -102,7 +102,7 @@ async def creates_in_async(order_id: int) -> None:
 
 @task()
 def does_nothing(order_id: int) -> None:
-    """Stands for the next step of a chain."""
+    """Do nothing. Other tasks enqueue this task as a follow-up job."""
 
 
 @task()

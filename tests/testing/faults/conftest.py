@@ -1,4 +1,4 @@
-"""What the proofs are about."""
+"""Fixtures for the fault injection tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tasks whose effect lies outside the database, with a receiver that drops a second request of the same key."""
+"""Tasks with side effects outside the database, and a fake service that deduplicates requests by key."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ received: list[str] = []
 
 
 def pop_received_keys() -> list[str]:
-    """Return what the receiver has accepted since it was last asked."""
+    """Return the distinct keys that the fake service received since the last call."""
     keys = sorted(set(received))
     received.clear()
     return keys

@@ -1,4 +1,4 @@
-"""Careless tasks are found out and careful ones are not, in three lines of a project's own test."""
+"""Tests that assert_idempotent() passes for idempotent tasks and fails for the others."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from testproject.shop.tasks import send_receipt
 
 from . import careful, careless, elsewhere
 
-# Not among the mistakes: the next step of a chain, and what cannot be proven.
-EXCLUDED_TASKS = ("does_nothing", "creates_under_a_lock", "notes_once")
+# Follow-up tasks, and a task whose in-process lock prevents fault injection.
+EXCLUDED_TASKS = ("does_nothing", "creates_under_a_lock", "unique_follow_up")
 
 
 def new_order() -> Order:
@@ -157,7 +157,7 @@ def test_incorrect_use_of_assert_idempotent_raises(order: Order) -> None:
 
 
 class IdempotencyInTestCaseTests(TestCase):
-    """The helper works in a test's transaction, and leaves it as it was."""
+    """assert_idempotent() works inside a test transaction and leaves its data unchanged."""
 
     def test_assert_idempotent_preserves_test_data(self) -> None:
         order = new_order()
@@ -173,7 +173,7 @@ class IdempotencyInTestCaseTests(TestCase):
 
 
 class IdempotencyInTransactionTestCaseTests(TransactionTestCase):
-    """The helper works where the test commits, and commits nothing."""
+    """assert_idempotent() works in autocommit mode and commits nothing."""
 
     def test_assert_idempotent_commits_nothing(self) -> None:
         order = new_order()

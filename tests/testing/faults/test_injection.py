@@ -1,4 +1,4 @@
-"""A point in the queue's own code is named as the task's author wrote it, not by SQL that they have never seen."""
+"""Tests that injection points are labelled with the API call that the task made, not its internal SQL."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a test's own function returns counts beside the rows, and what lies outside the database has its own cure."""
+"""Tests for the `observe` and `rows` arguments of the fault injection helpers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ImmediateBackend in the place of the queue's."""
+"""Fixtures that make ImmediateBackend the default task backend."""
 
 from __future__ import annotations
 

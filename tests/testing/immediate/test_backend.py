@@ -1,5 +1,4 @@
-"""What the ImmediateBackend does by itself; what it has in common with a worker is in
-tests/integration/backend_parity."""
+"""Tests specific to ImmediateBackend. See tests/integration/backend_parity for behaviour shared with workers."""
 
 from __future__ import annotations
 

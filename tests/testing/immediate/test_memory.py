@@ -1,4 +1,4 @@
-"""What comes of a job that enqueues others, or that waits."""
+"""Tests for nested enqueues, delays and snoozes under ImmediateBackend."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def enqueue_and_fail() -> None:
 
 
 def test_self_enqueueing_task_runs_without_recursion() -> None:
-    count_down.enqueue(100)  # in turn: one inside the other would be too deep
+    count_down.enqueue(100)  # Nested execution would exceed the recursion limit.
     assert list(range(100, -1, -1)) == RUNS
 
 

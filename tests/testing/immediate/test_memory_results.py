@@ -1,4 +1,4 @@
-"""Results of jobs that have not ended."""
+"""Tests for waiting on and cancelling unfinished jobs under ImmediateBackend."""
 
 from __future__ import annotations
 

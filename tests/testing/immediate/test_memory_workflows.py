@@ -1,4 +1,4 @@
-"""Flows in memory: what becomes of a job whose turn may never come."""
+"""Tests for workflows under ImmediateBackend."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def unique() -> str:
 
 @task
 def enqueue_after_rollback() -> list[str]:
-    """Let a job stand for the step of a flow, and its block be rolled back."""
+    """Enqueue a workflow whose first step shares its unique key with a rolled-back job."""
     with transaction.atomic():
         try:
             with transaction.atomic():
