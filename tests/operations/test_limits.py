@@ -46,7 +46,7 @@ def test_set_limit_keeps_omitted_overrides() -> None:
 
 def test_limit_status_counts_jobs_for_key_without_state_row() -> None:
     hold.enqueue("a")
-    (status, other) = operations.limit_status([f"{TASK_PATH}:a", "nobody's"])
+    (status, other) = operations.limit_status([f"{TASK_PATH}:a", "unused"])
     assert (status.is_known, status.blocked, other.blocked) == (False, 1, 0)
 
 

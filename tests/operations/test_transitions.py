@@ -333,7 +333,7 @@ def test_retry_key_conflict_leaves_caller_transaction_usable():
     assert row(other).state == "ready"
 
 
-WORKER = "somebody-1"
+WORKER = "worker-1"
 NO_BACKOFF = Backoff(base=timedelta(0), cap=timedelta(0))
 
 

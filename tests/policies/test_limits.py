@@ -181,7 +181,7 @@ def test_limit_rule_is_updated_after_job_id_sequence_reset():
 
 def test_unblock_reports_locked_and_unknown_keys():
     create_blocked_jobs(concurrency=1)
-    assert run_unblock("key", "nobody's", rules=False) == UnblockResult([], {}, [], ["key", "nobody's"])
+    assert run_unblock("key", "unused", rules=False) == UnblockResult([], {}, [], ["key", "unused"])
     sync_limit_rules(["key"], using="default")
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_limitstate FOR NO KEY UPDATE")

@@ -74,10 +74,10 @@ def test_locked_limit_key_is_retried_until_unlocked(monkeypatch) -> None:
 def test_unknown_limit_key_gets_rule_or_is_dropped_if_it_has_no_jobs() -> None:
     create_blocked_jobs("key")
     unblocker = LimitUnblocker(using="default")
-    unblocker.request_unblock(["key", "nobody's"])
-    assert dispatch(unblocker).unknown == ["key", "nobody's"]
+    unblocker.request_unblock(["key", "unused"])
+    assert dispatch(unblocker).unknown == ["key", "unused"]
     result = dispatch(unblocker)
-    assert (len(result.jobs), result.unknown) == (1, ["nobody's"])
+    assert (len(result.jobs), result.unknown) == (1, ["unused"])
     assert dispatch(unblocker) is None
 
 

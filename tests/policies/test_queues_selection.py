@@ -51,11 +51,11 @@ def test_queue_lookup_is_deferred_by_one_claim_after_notification(
 ) -> None:
     lookups = []
 
-    def look_up(ready: bool, using: str) -> QueueSettings:
+    def load_settings(ready: bool, using: str) -> QueueSettings:
         lookups.append(using)
         return QueueSettings(ready=frozenset("ab"))
 
-    monkeypatch.setattr("django_pgqueue.policies.queues.load_queue_settings", look_up)
+    monkeypatch.setattr("django_pgqueue.policies.queues.load_queue_settings", load_settings)
     selector = QueueSelector(None, frozenset(), using="default")
     selector.handle_notification()
     assert (selector.get_next_queues(), len(lookups)) == (["a", "b"], 1)  # nothing is known yet

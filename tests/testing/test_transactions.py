@@ -58,17 +58,17 @@ class EmulateAutocommitTests(TestCase):
         calls: list[str] = []
         transaction.on_commit(lambda: calls.append("the test's own"))
         with emulate_autocommit():
-            transaction.on_commit(lambda: calls.append("at once"))
+            transaction.on_commit(lambda: calls.append("immediate"))
             with transaction.atomic():
                 transaction.on_commit(lambda: calls.append(f"in autocommit: {connection.get_autocommit()}"))
                 with transaction.atomic():
                     transaction.on_commit(lambda: calls.append("inner"))
-                assert calls == ["at once"]
-            assert calls == ["at once", "in autocommit: True", "inner"]
+                assert calls == ["immediate"]
+            assert calls == ["immediate", "in autocommit: True", "inner"]
             with pytest.raises(ZeroDivisionError), transaction.atomic():
                 transaction.on_commit(lambda: calls.append("never"))
                 _ = 1 / 0
-        assert calls == ["at once", "in autocommit: True", "inner"]
+        assert calls == ["immediate", "in autocommit: True", "inner"]
 
     def test_database_error_does_not_break_next_query(self) -> None:
         job = new_job()

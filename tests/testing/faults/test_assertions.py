@@ -17,7 +17,7 @@ from django_pgqueue.testing.faults import assert_idempotent, crash, lose_lease, 
 from testproject.shop.models import Order, Receipt
 from testproject.shop.tasks import send_receipt
 
-from . import careful, careless, elsewhere
+from . import idempotent, non_idempotent, external_effects
 
 # Follow-up tasks, and a task whose in-process lock prevents fault injection.
 EXCLUDED_TASKS = ("does_nothing", "creates_under_a_lock", "unique_follow_up")
@@ -34,39 +34,39 @@ def get_task_params(module: ModuleType) -> list[Any]:
 
 
 def test_at_least_20_idempotent_and_20_non_idempotent_tasks_are_collected() -> None:
-    assert len(get_task_params(careless)) >= 20
-    assert len(get_task_params(careful)) >= 20
+    assert len(get_task_params(non_idempotent)) >= 20
+    assert len(get_task_params(idempotent)) >= 20
 
 
-@pytest.mark.parametrize("task", get_task_params(careful))
+@pytest.mark.parametrize("task", get_task_params(idempotent))
 def test_idempotent_task_passes(task: Task, order: Order) -> None:
     report = assert_idempotent(task, order.pk)
     assert report.faults_injected >= 3
 
 
 def test_assert_idempotent_supports_headers_and_taken_unique_key(order: Order) -> None:
-    careful.reenqueues_itself_with_limit.enqueue(order.pk)
-    assert_idempotent(careful.reenqueues_itself_with_limit, order.pk)
-    assert_idempotent(careful.enqueues_unique_work.using(headers={"tenant": 42}), order.pk)
+    idempotent.reenqueues_itself_with_limit.enqueue(order.pk)
+    assert_idempotent(idempotent.reenqueues_itself_with_limit, order.pk)
+    assert_idempotent(idempotent.enqueues_unique_work.using(headers={"tenant": 42}), order.pk)
     assert Job.objects.get().unique_key == str(order.pk)
 
 
-@pytest.mark.parametrize("task", get_task_params(careless))
+@pytest.mark.parametrize("task", get_task_params(non_idempotent))
 def test_non_idempotent_task_fails_with_location_and_hint(task: Task, order: Order) -> None:
     with pytest.raises(AssertionError) as excinfo:
         assert_idempotent(task, order.pk)
     message = str(excinfo.value)
     assert message.startswith(f"{task.module_path} ")
-    assert "\nAt faults/careless.py:" in message
+    assert "\nAt faults/non_idempotent.py:" in message
     assert "\nHint: " in message
 
 
 @pytest.mark.parametrize(
     ("inject_fault", "task"),
     [
-        pytest.param(lose_lease, careless.deletes_and_creates, id="lose_lease"),
-        pytest.param(run_twice, careless.checks_then_creates_in_atomic, id="run_twice"),
-        pytest.param(crash, careless.writes_after_the_commit, id="crash"),
+        pytest.param(lose_lease, non_idempotent.deletes_and_creates, id="lose_lease"),
+        pytest.param(run_twice, non_idempotent.checks_then_creates_in_atomic, id="run_twice"),
+        pytest.param(crash, non_idempotent.writes_after_the_commit, id="crash"),
     ],
 )
 def test_each_fault_can_be_injected_separately(inject_fault: Any, task: Task, order: Order) -> None:
@@ -75,17 +75,17 @@ def test_each_fault_can_be_injected_separately(inject_fault: Any, task: Task, or
 
 
 def test_single_fault_type_does_not_detect_every_bug(order: Order) -> None:
-    assert crash(careless.checks_existence_then_creates, order.pk).faults_injected == 2
-    assert lose_lease(careless.writes_after_the_commit, order.pk).faults_injected == 1
+    assert crash(non_idempotent.checks_existence_then_creates, order.pk).faults_injected == 2
+    assert lose_lease(non_idempotent.writes_after_the_commit, order.pk).faults_injected == 1
 
 
 def test_message_names_fault_line_statement_and_difference(order: Order) -> None:
     with pytest.raises(AssertionError) as excinfo:
-        crash(careless.counts, order.pk)
-    line = careless.counts.func.__code__.co_firstlineno + 2
+        crash(non_idempotent.counts, order.pk)
+    line = non_idempotent.counts.func.__code__.co_firstlineno + 2
     title, where, _, difference, hint = str(excinfo.value).splitlines()
-    assert title == f"{careless.__name__}.counts has a different effect after the fault 'crash'."
-    assert where.startswith(f"At faults/careless.py:{line}, before the outcome is saved: the worker crashed")
+    assert title == f"{non_idempotent.__name__}.counts has a different effect after the fault 'crash'."
+    assert where.startswith(f"At faults/non_idempotent.py:{line}, before the outcome is saved: the worker crashed")
     assert difference == f"shop_order {order.pk}: amount 12.0 instead of 11.0"
     assert "context.complete()" in hint
 
@@ -94,28 +94,28 @@ def test_task_that_always_fails_after_crash_is_reported(order: Order) -> None:
     with pytest.raises(
         AssertionError, match="(?s)no longer succeeds.*Each later attempt fails: IntegrityError"
     ):
-        crash(careless.violates_unique_constraint_on_retry, order.pk)
+        crash(non_idempotent.violates_unique_constraint_on_retry, order.pk)
 
 
 def test_at_selects_injection_points_by_substring(order: Order) -> None:
-    report = assert_idempotent(careful.updates_or_creates, order.pk, at="INSERT INTO")
+    report = assert_idempotent(idempotent.updates_or_creates, order.pk, at="INSERT INTO")
     assert report.points_tested == 1 < len(report.points)
     with pytest.raises(
-        ValueError, match="no suitable point matches at='shop_invoice'. Injection points:\nfaults/careful.py"
+        ValueError, match="no suitable point matches at='shop_invoice'. Injection points:\nfaults/idempotent.py"
     ):
-        assert_idempotent(careful.updates_or_creates, order.pk, at="shop_invoice")
+        assert_idempotent(idempotent.updates_or_creates, order.pk, at="shop_invoice")
 
 
 def test_max_points_limits_injection_points(order: Order) -> None:
-    report = crash(careful.updates_row_repeatedly, order.pk, max_points=3)
+    report = crash(idempotent.updates_row_repeatedly, order.pk, max_points=3)
     assert len(report.points) == 6
     assert str(report) == "Effect unchanged after 3 faults at 3 of 6 points"
 
 
 def test_assert_idempotent_leaves_no_rows(order: Order) -> None:
-    assert_idempotent(careful.completes, order.pk)
+    assert_idempotent(idempotent.completes, order.pk)
     with pytest.raises(AssertionError):
-        assert_idempotent(careless.creates, order.pk)
+        assert_idempotent(non_idempotent.creates, order.pk)
     assert not order.renderings.exists()
     assert not Job.objects.exists()
 
@@ -130,30 +130,30 @@ def test_observe_with_rows_false_ignores_other_writes(order: Order, settings: An
 
 
 def test_external_side_effects_are_compared_by_idempotency_key(order: Order) -> None:
-    observe = elsewhere.pop_received_keys
-    assert_idempotent(elsewhere.sends_with_the_key, order.pk, observe=observe)
+    observe = external_effects.pop_received_keys
+    assert_idempotent(external_effects.sends_with_the_key, order.pk, observe=observe)
     with pytest.raises(
         AssertionError, match="a different effect on each run.*(?s:.*)context.idempotency_key"
     ):
-        assert_idempotent(elsewhere.sends_with_a_new_key, order.pk, observe=observe)
+        assert_idempotent(external_effects.sends_with_a_new_key, order.pk, observe=observe)
     with pytest.raises(
         AssertionError,
         match=r"(?s)fault 'crash'.*after the end of `with .*\[\] instead of \['",
     ):
-        assert_idempotent(elsewhere.completes_before_sending, order.pk, observe=observe)
+        assert_idempotent(external_effects.completes_before_sending, order.pk, observe=observe)
 
 
 def test_incorrect_use_of_assert_idempotent_raises(order: Order) -> None:
     with pytest.raises(TypeError, match="Is @task missing"):
-        assert_idempotent(careless.create_rendering, order.pk)  # type: ignore[arg-type]
+        assert_idempotent(non_idempotent.create_rendering, order.pk)  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="must list one or more of 'lose_lease', 'run_twice', 'crash'"):
-        assert_idempotent(careful.completes, order.pk, faults="crash")
+        assert_idempotent(idempotent.completes, order.pk, faults="crash")
     with pytest.raises(ValueError, match="max_points=0"):
-        assert_idempotent(careful.completes, order.pk, max_points=0)
+        assert_idempotent(idempotent.completes, order.pk, max_points=0)
     with pytest.raises(AssertionError, match="does not succeed, even without faults: TypeError"):
-        assert_idempotent(careful.completes)
+        assert_idempotent(idempotent.completes)
     with pytest.raises(AssertionError, match="made no database changes"):
-        assert_idempotent(careless.does_nothing, order.pk)
+        assert_idempotent(non_idempotent.does_nothing, order.pk)
 
 
 class IdempotencyInTestCaseTests(TestCase):
@@ -161,14 +161,14 @@ class IdempotencyInTestCaseTests(TestCase):
 
     def test_assert_idempotent_preserves_test_data(self) -> None:
         order = new_order()
-        assert_idempotent(careful.gets_or_creates, order.pk)
+        assert_idempotent(idempotent.gets_or_creates, order.pk)
         with self.assertRaises(AssertionError):
-            assert_idempotent(careless.creates, order.pk)
+            assert_idempotent(non_idempotent.creates, order.pk)
         self.assertEqual(Order.objects.get(), order)
 
     async def test_assert_idempotent_works_in_async_test(self) -> None:
         order = await sync_to_async(new_order)()
-        for task in (careful.completes, careful.completes_in_async):
+        for task in (idempotent.completes, idempotent.completes_in_async):
             await sync_to_async(assert_idempotent)(task, order.pk)
 
 
@@ -177,9 +177,9 @@ class IdempotencyInTransactionTestCaseTests(TransactionTestCase):
 
     def test_assert_idempotent_commits_nothing(self) -> None:
         order = new_order()
-        assert_idempotent(careful.gets_or_creates, order.pk)
+        assert_idempotent(idempotent.gets_or_creates, order.pk)
         with self.assertRaises(AssertionError):
-            assert_idempotent(careless.creates, order.pk)
+            assert_idempotent(non_idempotent.creates, order.pk)
         self.assertFalse(connection.in_atomic_block)
         self.assertEqual(Order.objects.get(), order)
         self.assertFalse(Job.objects.exists())
@@ -188,4 +188,4 @@ class IdempotencyInTransactionTestCaseTests(TransactionTestCase):
 def test_deadlock_on_in_process_lock_is_reported(order: Order, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runs, "STALL_TIMEOUT_SECONDS", 0.5)
     with pytest.raises(RuntimeError, match="an in-process lock held by the first run"):
-        lose_lease(careless.creates_under_a_lock, order.pk)
+        lose_lease(non_idempotent.creates_under_a_lock, order.pk)

@@ -10,7 +10,7 @@ from django_pgqueue.compat import Task
 from django_pgqueue.testing.faults import crash, lose_lease
 from testproject.shop.models import Order
 
-from . import careful
+from . import idempotent
 
 
 def get_point_labels(inject_fault: Any, task: Task, order: Order) -> list[str]:
@@ -20,10 +20,10 @@ def get_point_labels(inject_fault: Any, task: Task, order: Order) -> list[str]:
 @pytest.mark.parametrize(
     ("task", "label"),
     [
-        pytest.param(careful.completes, "`with context.complete()`", id="complete"),
-        pytest.param(careful.completes_in_async, "`with context.complete()`", id="async"),
-        pytest.param(careful.checks_marker_inside_fence, "`with context.fence()`", id="fence"),
-        pytest.param(careful.is_transactional, "the transactional task", id="transactional"),
+        pytest.param(idempotent.completes, "`with context.complete()`", id="complete"),
+        pytest.param(idempotent.completes_in_async, "`with context.complete()`", id="async"),
+        pytest.param(idempotent.checks_marker_inside_fence, "`with context.fence()`", id="fence"),
+        pytest.param(idempotent.is_transactional, "the transactional task", id="transactional"),
     ],
 )
 def test_fenced_block_has_injection_points_at_start_and_end(task: Task, label: str, order: Order) -> None:
@@ -33,9 +33,9 @@ def test_fenced_block_has_injection_points_at_start_and_end(task: Task, label: s
 
 
 def test_once_has_injection_points_around_saving_result(order: Order) -> None:
-    begin, end, *_ = get_point_labels(crash, careful.stores_random_number_with_once, order)
+    begin, end, *_ = get_point_labels(crash, idempotent.stores_random_number_with_once, order)
     assert (begin, end) == ("when `context.once()` saves the result", "before the end of `context.once()`")
 
 
 def test_enqueue_injection_point_is_labelled_with_method_name(order: Order) -> None:
-    assert get_point_labels(crash, careful.enqueues_with_unique_key, order)[0] == "before `enqueue()`"
+    assert get_point_labels(crash, idempotent.enqueues_with_unique_key, order)[0] == "before `enqueue()`"

@@ -9,18 +9,18 @@ from django_pgqueue.compat import Task
 from django_pgqueue.testing.faults import assert_idempotent, crash
 from testproject.shop.models import Order, Receipt
 
-from . import careful, elsewhere
+from . import idempotent, external_effects
 
 
 def test_rows_are_still_compared_when_observe_is_passed(order: Order) -> None:
-    task, observe = elsewhere.sends_with_the_key_and_writes_two_rows, elsewhere.pop_received_keys
+    task, observe = external_effects.sends_with_the_key_and_writes_two_rows, external_effects.pop_received_keys
     with pytest.raises(AssertionError, match="shop_rendering, unexpected") as excinfo:
         crash(task, order.pk, observe=observe)
     assert "outside the database" not in str(excinfo.value)
     crash(task, order.pk, observe=observe, rows=False)
 
 
-@pytest.mark.parametrize("task", [elsewhere.sends_email_inside_complete, elsewhere.mails_once])
+@pytest.mark.parametrize("task", [external_effects.sends_email_inside_complete, external_effects.mails_once])
 def test_duplicate_email_hint_suggests_idempotency_key(task: Task, order: Order) -> None:
     with pytest.raises(AssertionError) as excinfo:
         assert_idempotent(task, order.pk, observe=lambda: len(mail.outbox))
@@ -34,7 +34,7 @@ def test_duplicate_email_hint_suggests_idempotency_key(task: Task, order: Order)
 def test_emails_with_same_key_pass_and_outbox_is_restored(order: Order) -> None:
     mail.EmailMessage("Before", to=["a@example.com"]).send()
     assert_idempotent(
-        elsewhere.sends_email_inside_complete,
+        external_effects.sends_email_inside_complete,
         order.pk,
         observe=lambda: {message.extra_headers.get("X-Key") for message in mail.outbox},
     )
@@ -44,7 +44,7 @@ def test_emails_with_same_key_pass_and_outbox_is_restored(order: Order) -> None:
 def test_observed_database_difference_suggests_context_complete(order: Order) -> None:
     with pytest.raises(AssertionError, match=r"Hint: Put all writes in one `with context.complete\(\):`"):
         crash(
-            elsewhere.sends_with_the_key_and_writes_two_rows,
+            external_effects.sends_with_the_key_and_writes_two_rows,
             order.pk,
             observe=order.renderings.count,
             rows=False,
@@ -53,18 +53,18 @@ def test_observed_database_difference_suggests_context_complete(order: Order) ->
 
 def test_constant_accumulating_or_missing_observe_raises(order: Order) -> None:
     with pytest.raises(AssertionError, match=r"`observe` returned 1 both before and after"):
-        assert_idempotent(careful.completes, order.pk, observe=Order.objects.count)
+        assert_idempotent(idempotent.completes, order.pk, observe=Order.objects.count)
     with pytest.raises(AssertionError, match="must reset its state on each call"):
-        assert_idempotent(elsewhere.sends_with_the_key, order.pk, observe=lambda: elsewhere.received)
-    elsewhere.received.clear()
+        assert_idempotent(external_effects.sends_with_the_key, order.pk, observe=lambda: external_effects.received)
+    external_effects.received.clear()
     with pytest.raises(ValueError, match="rows=False requires observe="):
-        assert_idempotent(careful.completes, order.pk, rows=False)
+        assert_idempotent(idempotent.completes, order.pk, rows=False)
 
 
 def test_nested_queryset_from_observe_is_evaluated_immediately(order: Order) -> None:
     crash(
-        elsewhere.sends_with_the_key,
+        external_effects.sends_with_the_key,
         order.pk,
-        observe=lambda: (elsewhere.pop_received_keys(), Receipt.objects.values_list("order")),
+        observe=lambda: (external_effects.pop_received_keys(), Receipt.objects.values_list("order")),
         rows=False,
     )

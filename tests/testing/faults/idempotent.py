@@ -13,7 +13,7 @@ from django.utils import timezone
 from django_pgqueue import JobContext, Rate, task
 from testproject.shop.models import Order, Receipt, Rendering
 
-from .careless import does_nothing, create_rendering, create_receipt
+from .non_idempotent import does_nothing, create_rendering, create_receipt
 
 
 @task(takes_context=True)
