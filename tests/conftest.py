@@ -18,9 +18,9 @@ from django.test import TransactionTestCase
 from django_pgqueue.jobs.lease import Lease
 from testproject import MANAGE
 from testproject.lab.processes import WorkerProcess
-from tests.support.databases import address_of, names_of_databases, number_of_its_own
-from tests.support.stage import Stage
-from tests.support.tables import empty
+from tests.support.databases import build_database_url, get_test_database_names, reserve_process_number
+from tests.support.stage import ProcessHarness
+from tests.support.tables import empty_tables
 from tests.support.tools import claim_one, new_job
 
 # Hundreds of the processes under test would each compile the project anew.
@@ -50,13 +50,13 @@ def pytest_collection_finish() -> None:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def heard_hangups() -> None:
+def restore_sighup_handler() -> None:
     """Let the workers under test hear SIGHUP, also where the tests were started by nohup, which they would inherit."""
     if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 
-def drop(creation: DatabaseCreation, name: str, verbosity: int) -> None:
+def force_drop_database(creation: DatabaseCreation, name: str, verbosity: int) -> None:
     """Drop a test database, also if the server still has a session there, such as of a worker that was killed."""
     with creation._nodb_cursor() as cursor:
         cursor.execute(f"DROP DATABASE {creation.connection.ops.quote_name(name)} WITH (FORCE)")
@@ -65,16 +65,16 @@ def drop(creation: DatabaseCreation, name: str, verbosity: int) -> None:
 @pytest.fixture(scope="session")
 def django_db_modify_db_settings() -> Iterator[None]:
     """Give each process that runs tests databases of its own, whichever run it belongs to."""
-    named = {alias: connections[alias].settings_dict["NAME"] for alias in connections}
-    with number_of_its_own() as number, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(DatabaseCreation, "_destroy_test_db", drop)
-        for alias, name in names_of_databases(named, number).items():
+    configured_names = {alias: connections[alias].settings_dict["NAME"] for alias in connections}
+    with reserve_process_number() as number, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(DatabaseCreation, "_destroy_test_db", force_drop_database)
+        for alias, name in get_test_database_names(configured_names, number).items():
             connections[alias].settings_dict["TEST"]["NAME"] = name
         yield
 
 
 @pytest.fixture(scope="session", autouse=True)
-def quick_clean_up() -> Iterator[None]:
+def fast_database_teardown() -> Iterator[None]:
     """Let tests commit, and delete what they left.
 
     Django truncates every table and makes permissions and content types anew, which takes a hundred times as
@@ -83,7 +83,7 @@ def quick_clean_up() -> Iterator[None]:
 
     def clean(test: TransactionTestCase) -> None:
         for alias in test._databases_names(include_mirrors=False):
-            empty(connections[alias])
+            empty_tables(connections[alias])
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(TransactionTestCase, "_fixture_teardown", clean)
@@ -100,16 +100,16 @@ def lease(transactional_db: None) -> Lease:
 @pytest.fixture
 def database_url(transactional_db: None) -> str:
     """Return the address of the test database, for child processes."""
-    return address_of(connection.settings_dict["NAME"])
+    return build_database_url(connection.settings_dict["NAME"])
 
 
 @pytest.fixture
 def scratch() -> Iterator[str]:
     """Return the address of an empty database of its own."""
     name = f"scratch_{uuid4().hex[:12]}"
-    with psycopg.connect(address_of("postgres"), autocommit=True) as session:
+    with psycopg.connect(build_database_url("postgres"), autocommit=True) as session:
         session.execute(f"CREATE DATABASE {name}")
-        yield address_of(name)
+        yield build_database_url(name)
         session.execute(f"DROP DATABASE {name} WITH (FORCE)")
 
 
@@ -129,9 +129,9 @@ def worker_process(database_url: str, tmp_path: Path) -> Iterator[Callable[..., 
 
 
 @pytest.fixture
-def stage(database_url: str, tmp_path: Path) -> Iterator[Stage]:
+def stage(database_url: str, tmp_path: Path) -> Iterator[ProcessHarness]:
     """Give a stage on the test database; its workers are killed and reaped at last."""
-    stage = Stage(database_url, tmp_path / "stage")
+    stage = ProcessHarness(database_url, tmp_path / "stage")
     try:
         yield stage
     finally:

@@ -23,13 +23,13 @@ def clean() -> None: ...
 
 
 @pytest.fixture(autouse=True)
-def declared(monkeypatch: pytest.MonkeyPatch) -> None:
+def declared_schedule(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the code have one schedule."""
     monkeypatch.setattr(schedules, "_DECLARED", {})
     schedules.register_schedules(clean, (Cron("0 3 * * *", name="nightly"),))
 
 
-def test_migrate_writes_the_codes_schedules_to_the_queues_database_alone() -> None:
+def test_migrate_syncs_schedules_only_on_queue_database() -> None:
     out = StringIO()
     call_command("migrate", database="other", stdout=out)
     assert "Schedules" not in out.getvalue()
@@ -39,7 +39,7 @@ def test_migrate_writes_the_codes_schedules_to_the_queues_database_alone() -> No
     assert Schedule.objects.get().enabled
 
 
-def test_backwards_and_before_its_table_there_is_nothing_to_write(caplog: pytest.LogCaptureFixture) -> None:
+def test_schedule_sync_is_skipped_on_reverse_migration_or_missing_table(caplog: pytest.LogCaptureFixture) -> None:
     sync_schedules_after_migrate(using="default", plan=[("the newest", True)])
     before = MigrationLoader(None).project_state(("django_pgqueue", "0001_initial"), at_end=False).apps
     sync_schedules_after_migrate(using="default", apps=before)
@@ -47,7 +47,7 @@ def test_backwards_and_before_its_table_there_is_nothing_to_write(caplog: pytest
     assert not [record for record in caplog.records if record.name == "django_pgqueue"]
 
 
-def test_a_name_that_people_have_taken_is_an_error_in_the_log_and_migrate_goes_on(
+def test_schedule_name_conflict_is_logged_and_migrate_continues(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     Schedule.objects.create(name="nightly", task="shop.tasks.other", rule="0 5 * * *")

@@ -31,7 +31,7 @@ else:
 
     IMMEDIATE = "django_tasks.backends.immediate.ImmediateBackend"
 
-OURS = "django_pgqueue.backend.PgQueueBackend"
+PGQUEUE_BACKEND = "django_pgqueue.backend.PgQueueBackend"
 logger = logging.getLogger(__name__)
 
 
@@ -82,14 +82,14 @@ def test_djangos_documentation_example_runs_unchanged(example) -> None:
 
 
 @pytest.mark.django_db
-def test_the_documentations_way_to_change_a_task_works() -> None:
+def test_using_overrides_priority_and_queue() -> None:
     result = email_users.using(priority=10, queue_name="reports").enqueue(**MESSAGE)
     job = Job.objects.get(pk=result.id)
     assert (job.priority, job.queue) == (10, "reports")
     assert (result.task.priority, result.task.queue_name) == (10, "reports")
 
 
-def test_everything_that_django_tasks_asks_for_is_supported() -> None:
+def test_backend_supports_all_django_tasks_features() -> None:
     backend = task_backends["default"]
     assert isinstance(backend, PgQueueBackend)
     assert backend.supports_defer and backend.supports_async_task
@@ -122,7 +122,7 @@ def test_everything_that_django_tasks_asks_for_is_supported() -> None:
         ),
     ],
 )
-def test_an_id_that_no_job_has_does_not_exist(result_id: object) -> None:
+def test_invalid_result_id_raises_does_not_exist(result_id: object) -> None:
     email_users.enqueue(**MESSAGE)
     with pytest.raises(TaskResultDoesNotExist):
         default_task_backend.get_result(result_id)
@@ -138,7 +138,7 @@ def test_the_result_of_the_largest_id_is_found() -> None:
 
 
 @pytest.mark.django_db
-def test_a_result_of_another_task_is_a_mismatch() -> None:
+def test_result_of_another_task_raises_mismatch() -> None:
     with pytest.raises(TaskResultMismatch):
         email_with_options.get_result(email_users.enqueue(**MESSAGE).id)
 
@@ -168,11 +168,11 @@ def test_a_result_can_be_awaited() -> None:
 
 
 @pytest.fixture
-def two_queues(settings) -> None:
+def two_backends(settings) -> None:
     settings.TASKS = {
-        "default": {"BACKEND": OURS, "QUEUES": ["default"], "OPTIONS": {"DATABASE": "default"}},
+        "default": {"BACKEND": PGQUEUE_BACKEND, "QUEUES": ["default"], "OPTIONS": {"DATABASE": "default"}},
         "far": {
-            "BACKEND": OURS,
+            "BACKEND": PGQUEUE_BACKEND,
             "QUEUES": ["default", "emails"],
             "OPTIONS": {"DATABASE": "other", "MAX_ATTEMPTS": 2},
         },
@@ -185,7 +185,7 @@ def shout(text: str) -> str:
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-def test_each_backend_has_its_own_database_and_options(two_queues) -> None:
+def test_each_backend_has_its_own_database_and_options(two_backends) -> None:
     """Report 139."""
     near = shout.enqueue("near")
     far = shout.using(backend="far", queue_name="emails").enqueue("far")
@@ -199,13 +199,13 @@ def test_each_backend_has_its_own_database_and_options(two_queues) -> None:
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-def test_a_queue_of_another_backend_is_refused(two_queues) -> None:
+def test_queue_of_another_backend_is_invalid(two_backends) -> None:
     with pytest.raises(Exception, match="Queue 'emails' is not valid for backend"):
         shout.using(queue_name="emails")
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-def test_a_rollback_on_the_queues_own_database_takes_the_job_along(two_queues) -> None:
+def test_rollback_on_queue_database_discards_job(two_backends) -> None:
     from django.db import transaction
 
     with pytest.raises(ZeroDivisionError), transaction.atomic(using="other"):
@@ -215,7 +215,7 @@ def test_a_rollback_on_the_queues_own_database_takes_the_job_along(two_queues) -
 
 
 @pytest.mark.django_db(databases=["default", "other"], transaction=True)
-def test_a_worker_works_for_the_backend_it_is_told(two_queues) -> None:
+def test_worker_runs_only_jobs_of_selected_backend(two_backends) -> None:
     """Report 139."""
     near, far = shout.enqueue("near"), shout.using(backend="far").enqueue("far")
     run_worker("--backend", "far")
@@ -225,11 +225,11 @@ def test_a_worker_works_for_the_backend_it_is_told(two_queues) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_two_backends_may_share_a_database_and_a_worker_keeps_to_its_own_queues(settings) -> None:
+def test_worker_ignores_queues_of_other_backend_in_same_database(settings) -> None:
     """Report 139."""
     settings.TASKS = {
-        "default": {"BACKEND": OURS, "QUEUES": ["default"]},
-        "mails": {"BACKEND": OURS, "QUEUES": ["emails"], "OPTIONS": {"MAX_ATTEMPTS": 1}},
+        "default": {"BACKEND": PGQUEUE_BACKEND, "QUEUES": ["default"]},
+        "mails": {"BACKEND": PGQUEUE_BACKEND, "QUEUES": ["emails"], "OPTIONS": {"MAX_ATTEMPTS": 1}},
     }
     one, two = shout.enqueue("one"), shout.using(backend="mails", queue_name="emails").enqueue("two")
     run_worker()
@@ -245,7 +245,7 @@ def test_two_backends_may_share_a_database_and_a_worker_keeps_to_its_own_queues(
 @pytest.mark.django_db(transaction=True)
 def test_another_backend_may_be_the_default(settings) -> None:
     """Report 139."""
-    settings.TASKS = {"default": {"BACKEND": IMMEDIATE}, "pg": {"BACKEND": OURS}}
+    settings.TASKS = {"default": {"BACKEND": IMMEDIATE}, "pg": {"BACKEND": PGQUEUE_BACKEND}}
     assert shout.enqueue("now").return_value == "NOW"
     later = shout.using(backend="pg").enqueue("later")
     assert later.status == TaskResultStatus.READY
@@ -256,7 +256,7 @@ def test_another_backend_may_be_the_default(settings) -> None:
 # Routers
 
 
-class ToOther:
+class OtherDatabaseRouter:
     """Sends the queue to its own database."""
 
     def db_for_read(self, model, **hints) -> str | None:
@@ -270,7 +270,7 @@ class ToOther:
 
 @pytest.fixture
 def routed(settings) -> Iterator[None]:
-    settings.DATABASE_ROUTERS = [f"{__name__}.ToOther"]
+    settings.DATABASE_ROUTERS = [f"{__name__}.OtherDatabaseRouter"]
     yield
 
 
@@ -287,7 +287,7 @@ def test_a_router_sends_everything_to_the_other_database(routed) -> None:
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-def test_the_leases_follow_the_router_too(routed) -> None:
+def test_claim_and_complete_use_database_router(routed) -> None:
     """Report 117."""
     shout.enqueue("there")
     (lease,) = claim(worker="w-1")
@@ -306,13 +306,13 @@ def test_the_leases_follow_the_router_too(routed) -> None:
         ({"MAX_ATTEMPTS": 0}, "MAX_ATTEMPTS must be between 1"),
     ],
 )
-def test_wrong_options_stop_an_enqueue_and_a_worker_but_not_an_import(
+def test_invalid_options_fail_enqueue_and_worker_but_not_task_definition(
     settings, options: dict[str, object], message: str
 ) -> None:
-    settings.TASKS = {"default": {"BACKEND": OURS, "OPTIONS": options}}
-    made = our_task(shout.func)
+    settings.TASKS = {"default": {"BACKEND": PGQUEUE_BACKEND, "OPTIONS": options}}
+    new_task = our_task(shout.func)
     with pytest.raises(ImproperlyConfigured, match=message):
-        made.enqueue("x")
+        new_task.enqueue("x")
     with pytest.raises(CommandError, match=message) as error:
         run_worker()
     assert error.value.returncode == 2

@@ -7,7 +7,7 @@ from asgiref.sync import async_to_sync
 from django.core.exceptions import SynchronousOnlyOperation
 
 from django_pgqueue.models import Job
-from tests.support.holding import context_of
+from tests.support.holding import build_job_context
 from tests.support.tools import claim_one, new_job
 from tests.worker.tasks import add
 
@@ -15,26 +15,26 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.mark.parametrize(
-    ("call", "twin"),
+    ("call", "async_variant"),
     [
         (lambda: add.enqueue(1, 2), "await task.aenqueue"),
         (lambda: add.enqueue_many([(1, 2)]), "await task.aenqueue_many"),
         (lambda: add.get_result("1"), "await task.aget_result"),
     ],
 )
-def test_a_plain_call_on_an_event_loop_names_its_twin(call, twin):
+def test_sync_call_in_event_loop_suggests_async_variant(call, async_variant):
     @async_to_sync
     async def view():
         call()
 
-    with pytest.raises(SynchronousOnlyOperation, match=twin):
+    with pytest.raises(SynchronousOnlyOperation, match=async_variant):
         view()
     assert not Job.objects.exists()
 
 
-def test_a_plain_once_on_an_event_loop_names_its_twin():
+def test_once_in_event_loop_suggests_aonce():
     new_job()
-    context = context_of(claim_one("A"))
+    context = build_job_context(claim_one("A"))
 
     @async_to_sync
     async def body():
@@ -44,7 +44,7 @@ def test_a_plain_once_on_an_event_loop_names_its_twin():
         body()
 
 
-def test_a_view_enqueues_reads_and_refreshes():
+def test_async_view_can_enqueue_and_read_results():
     @async_to_sync
     async def view():
         result = await add.aenqueue(1, 2)
@@ -59,7 +59,7 @@ def test_a_view_enqueues_reads_and_refreshes():
     assert [(each.args, each.kwargs) for each in read] == [([1, 2], {}), ([], {"one": 3, "two": 4})]
 
 
-def test_one_of_many_results_on_an_event_loop_names_the_loop():
+def test_indexing_bulk_results_in_event_loop_suggests_async_for():
     @async_to_sync
     async def view():
         return (await add.aenqueue_many([(1, 2)]))[0]

@@ -28,7 +28,7 @@ from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.models import Job
 from testproject.shop.models import Order
 
-OURS = "django_pgqueue.backend.PgQueueBackend"
+PGQUEUE_BACKEND = "django_pgqueue.backend.PgQueueBackend"
 IMMEDIATE = f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend"
 NUL = chr(0)
 Point = collections.namedtuple("Point", "x y")
@@ -92,24 +92,24 @@ VALUES: dict[str, Callable[[], Any]] = {
 
 
 @task(max_attempts=1)
-def take(*args: Any, **kwargs: Any) -> None:
+def accept_anything(*args: Any, **kwargs: Any) -> None:
     """Take anything."""
 
 
 @task
-def give(name: str) -> Any:
+def return_sample(name: str) -> Any:
     return VALUES[name]()
 
 
 @pytest.fixture(autouse=True)
-def both(settings: Any) -> None:
-    settings.TASKS = {"default": {"BACKEND": OURS}, "now": {"BACKEND": IMMEDIATE}}
+def both_backends(settings: Any) -> None:
+    settings.TASKS = {"default": {"BACKEND": PGQUEUE_BACKEND}, "now": {"BACKEND": IMMEDIATE}}
 
 
-def outcome(backend: str, name: str) -> Any:
+def try_enqueue(backend: str, name: str) -> Any:
     """Return the arguments as the result has them, or the error."""
     try:
-        result = take.using(backend=backend).enqueue(VALUES[name](), key=VALUES[name]())
+        result = accept_anything.using(backend=backend).enqueue(VALUES[name](), key=VALUES[name]())
     except (TypeError, ValueError) as error:
         return error
     return json.loads(json.dumps([result.args, result.kwargs]))
@@ -117,36 +117,36 @@ def outcome(backend: str, name: str) -> Any:
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("name", VALUES)
-def test_an_argument_is_taken_or_refused_as_by_django(name: str) -> None:
+def test_argument_validation_matches_immediate_backend(name: str) -> None:
     """In its words, which ours go on from with the place and the cure."""
-    djangos, ours = outcome("now", name), outcome("default", name)
-    if not isinstance(djangos, Exception):
-        assert ours == djangos
+    expected, actual = try_enqueue("now", name), try_enqueue("default", name)
+    if not isinstance(expected, Exception):
+        assert actual == expected
         job = Job.objects.get()
-        assert [job.payload["args"], job.payload["kwargs"]] == djangos
-        assert take.get_result(str(job.pk)).args == djangos[0]
+        assert [job.payload["args"], job.payload["kwargs"]] == expected
+        assert accept_anything.get_result(str(job.pk)).args == expected[0]
         return
-    assert isinstance(ours, type(djangos))
-    assert str(ours).startswith(f"{djangos}: args[0]")
+    assert isinstance(actual, type(expected))
+    assert str(actual).startswith(f"{expected}: args[0]")
     assert not Job.objects.exists()
 
 
 @pytest.mark.django_db(transaction=True)
-def test_what_a_task_returns_is_kept_or_refused_as_by_django() -> None:
-    results = {name: give.enqueue(name) for name in VALUES}
+def test_return_value_validation_matches_immediate_backend() -> None:
+    results = {name: return_sample.enqueue(name) for name in VALUES}
     call_command("runworker", "--batch", verbosity=0)
     for name, result in results.items():
-        djangos = give.using(backend="now").enqueue(name)
+        expected = return_sample.using(backend="now").enqueue(name)
         result.refresh()
         attempts = Job.objects.get(pk=result.id).attempts
-        assert (name, result.status, attempts) == (name, djangos.status, 1)
-        if djangos.status == TaskResultStatus.SUCCESSFUL:
-            assert result.return_value == json.loads(json.dumps(djangos.return_value))
+        assert (name, result.status, attempts) == (name, expected.status, 1)
+        if expected.status == TaskResultStatus.SUCCESSFUL:
+            assert result.return_value == json.loads(json.dumps(expected.return_value))
             continue
-        (error,), (theirs,) = result.errors, djangos.errors
-        assert issubclass(error.exception_class, theirs.exception_class)
-        assert error.exception_class is theirs.exception_class or theirs.exception_class is ValueError
-        assert theirs.traceback.splitlines()[-1].partition(": ")[2] in error.traceback
+        (error,), (expected_error,) = result.errors, expected.errors
+        assert issubclass(error.exception_class, expected_error.exception_class)
+        assert error.exception_class is expected_error.exception_class or expected_error.exception_class is ValueError
+        assert expected_error.traceback.splitlines()[-1].partition(": ")[2] in error.traceback
 
 
 @pytest.mark.django_db
@@ -155,10 +155,10 @@ def test_what_a_task_returns_is_kept_or_refused_as_by_django() -> None:
     [NUL, {NUL: 1}, "\ud800", float("nan"), float("inf"), 10**5000],
     ids=lambda value: ascii(type(value)),
 )
-def test_only_what_postgresql_cannot_hold_is_refused_beyond_that(value: Any) -> None:
-    assert take.using(backend="now").enqueue(value).status == TaskResultStatus.SUCCESSFUL
+def test_values_that_postgresql_cannot_store_raise_invalid_payload(value: Any) -> None:
+    assert accept_anything.using(backend="now").enqueue(value).status == TaskResultStatus.SUCCESSFUL
     with pytest.raises(InvalidPayload, match=r"args\[0\]|the arguments"):
-        take.enqueue(value)
+        accept_anything.enqueue(value)
 
 
 # As projects do it
@@ -170,7 +170,7 @@ def delete_files(paths: list[str], *, order_id: int) -> list[Any]:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_tuple_that_a_model_enqueues_after_its_commit_arrives_as_a_list() -> None:
+def test_tuple_enqueued_on_commit_arrives_as_list() -> None:
     """As a model does that deletes its files with its row. Report 216."""
     order = Order.objects.create(number="1", amount=1)
     found: list[Any] = []
@@ -189,15 +189,15 @@ def test_a_tuple_that_a_model_enqueues_after_its_commit_arrives_as_a_list() -> N
 
 
 @pytest.mark.django_db(transaction=True)
-def test_async_code_meets_the_same_arguments_and_errors() -> None:
+def test_aenqueue_normalizes_and_validates_arguments() -> None:
     async def view() -> Any:
         try:
             with pytest.raises(TypeError, match="^Unsupported type: <class 'uuid.UUID'>"):
-                await take.aenqueue(uuid.UUID(int=1))
-            return await take.aenqueue((1, 2), key=b"text")
+                await accept_anything.aenqueue(uuid.UUID(int=1))
+            return await accept_anything.aenqueue((1, 2), key=b"text")
         finally:
             await sync_to_async(connections.close_all)()
 
     result = asyncio.run(view())
     assert (result.args, result.kwargs) == ([[1, 2]], {"key": "text"})
-    assert take.get_result(result.id) == result
+    assert accept_anything.get_result(result.id) == result

@@ -20,20 +20,20 @@ from django_pgqueue.checks import _check_foreign_keys_to_jobs, check_backend
 from django_pgqueue.models import Job
 
 ROOT = Path(__file__).resolve().parent.parent
-OURS = "django_pgqueue.backend.PgQueueBackend"
+PGQUEUE_BACKEND = "django_pgqueue.backend.PgQueueBackend"
 IMMEDIATE = (
     f"{'django.tasks' if django.VERSION >= (6, 0) else 'django_tasks'}.backends.immediate.ImmediateBackend"
 )
 
 
-def ours() -> list[checks.CheckMessage]:
+def run_pgqueue_checks() -> list[checks.CheckMessage]:
     """Return this package's messages among all; the database is out of reach, so that a query fails the test."""
     return [message for message in checks.run_checks() if (message.id or "").startswith("django_pgqueue.")]
 
 
-def test_the_test_projects_settings_are_clean_and_no_query_is_made() -> None:
+def test_valid_settings_pass_checks_without_queries() -> None:
     """Report 104."""
-    assert ours() == []
+    assert run_pgqueue_checks() == []
     call_command("check")
 
 
@@ -54,12 +54,12 @@ def test_the_test_projects_settings_are_clean_and_no_query_is_made() -> None:
         ({"QUEUES": "default"}, "E004", "QUEUES'] must be a list of names"),
     ],
 )
-def test_a_wrong_setting_is_one_error_with_a_hint(
+def test_invalid_setting_reports_one_error_with_hint(
     settings, params: dict[str, Any], message_id: str, text: str
 ) -> None:
     """Reports 16 and 26."""
-    settings.TASKS = {"default": {"BACKEND": OURS, **params}}
-    (message,) = ours()
+    settings.TASKS = {"default": {"BACKEND": PGQUEUE_BACKEND, **params}}
+    (message,) = run_pgqueue_checks()
     assert isinstance(message, checks.Error) and message.hint
     assert message.id == f"django_pgqueue.{message_id}"
     with pytest.raises(SystemCheckError, match=text):
@@ -67,10 +67,10 @@ def test_a_wrong_setting_is_one_error_with_a_hint(
 
 
 def test_a_database_that_is_not_postgresql_is_an_error(settings) -> None:
-    settings.TASKS = {"default": {"BACKEND": OURS, "OPTIONS": {"DATABASE": "other"}}}
+    settings.TASKS = {"default": {"BACKEND": PGQUEUE_BACKEND, "OPTIONS": {"DATABASE": "other"}}}
     sqlite = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
     before = connections["other"]
-    connections.settings["other"], kept = (
+    connections.settings["other"], original_settings = (
         {**connections.settings["other"], **sqlite},
         connections.settings["other"],
     )
@@ -78,7 +78,7 @@ def test_a_database_that_is_not_postgresql_is_an_error(settings) -> None:
     try:
         (message,) = check_backend("default")  # Django's own checks would ask SQLite
     finally:
-        connections.settings["other"] = kept
+        connections.settings["other"] = original_settings
         connections["other"] = before
     assert (message.id, bool(message.hint)) == ("django_pgqueue.E002", True)
     assert "DATABASES['other'], which is not PostgreSQL" in message.msg
@@ -87,41 +87,41 @@ def test_a_database_that_is_not_postgresql_is_an_error(settings) -> None:
 def test_backends_that_share_a_queue_in_one_database_are_an_error(settings) -> None:
     """Report 139."""
     settings.TASKS = {
-        "default": {"BACKEND": OURS, "QUEUES": ["default", "emails"]},
-        "slow": {"BACKEND": OURS, "QUEUES": ["emails", "reports"]},
+        "default": {"BACKEND": PGQUEUE_BACKEND, "QUEUES": ["default", "emails"]},
+        "slow": {"BACKEND": PGQUEUE_BACKEND, "QUEUES": ["emails", "reports"]},
     }
-    (message,) = ours()
+    (message,) = run_pgqueue_checks()
     assert (message.id, bool(message.hint)) == ("django_pgqueue.E003", True)
     assert "'default' and 'slow' in TASKS share the queue 'emails'" in message.msg
 
 
-def test_backends_on_other_databases_or_queues_share_nothing(settings) -> None:
+def test_backends_with_distinct_databases_or_queues_pass_checks(settings) -> None:
     """Report 139."""
     settings.TASKS = {
-        "default": {"BACKEND": OURS, "QUEUES": ["default"]},
-        "far": {"BACKEND": OURS, "QUEUES": ["default"], "OPTIONS": {"DATABASE": "other"}},
-        "more": {"BACKEND": OURS, "QUEUES": ["emails"]},
+        "default": {"BACKEND": PGQUEUE_BACKEND, "QUEUES": ["default"]},
+        "far": {"BACKEND": PGQUEUE_BACKEND, "QUEUES": ["default"], "OPTIONS": {"DATABASE": "other"}},
+        "more": {"BACKEND": PGQUEUE_BACKEND, "QUEUES": ["emails"]},
         "not": {"BACKEND": IMMEDIATE, "QUEUES": ["default"]},
     }
-    assert ours() == []
+    assert run_pgqueue_checks() == []
 
 
-def test_two_wrong_backends_are_two_errors(settings) -> None:
+def test_each_misconfigured_backend_reports_an_error(settings) -> None:
     settings.TASKS = {
-        "one": {"BACKEND": OURS, "OPTIONS": {"LEASE": 1}},
-        "two": {"BACKEND": OURS, "OPTIONS": None, "QUEUES": ["b"]},
+        "one": {"BACKEND": PGQUEUE_BACKEND, "OPTIONS": {"LEASE": 1}},
+        "two": {"BACKEND": PGQUEUE_BACKEND, "OPTIONS": None, "QUEUES": ["b"]},
     }
-    assert [message.id for message in ours()] == ["django_pgqueue.E001"] * 2
+    assert [message.id for message in run_pgqueue_checks()] == ["django_pgqueue.E001"] * 2
 
 
-class Tuned(PgQueueBackend):
+class CustomBackend(PgQueueBackend):
     """A subclass under a path of its own."""
 
 
 @pytest.mark.skipif(django.VERSION < (6, 0), reason="the backport's own check is not under test")
 def test_a_subclass_is_checked_through_djangos_check(settings) -> None:
-    settings.TASKS = {"default": {"BACKEND": f"{__name__}.Tuned", "OPTIONS": {"LEASE": 1}}}
-    assert [message.id for message in ours()] == ["django_pgqueue.E001"]
+    settings.TASKS = {"default": {"BACKEND": f"{__name__}.CustomBackend", "OPTIONS": {"LEASE": 1}}}
+    assert [message.id for message in run_pgqueue_checks()] == ["django_pgqueue.E001"]
 
 
 def test_another_app_with_a_runworker_command_is_a_warning(settings, tmp_path: Path, monkeypatch) -> None:
@@ -133,7 +133,7 @@ def test_another_app_with_a_runworker_command_is_a_warning(settings, tmp_path: P
     monkeypatch.syspath_prepend(tmp_path)
     settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "channels_like"]
     try:
-        (message,) = ours()
+        (message,) = run_pgqueue_checks()
     finally:
         sys.modules.pop("channels_like", None)
     assert (message.id, message.level) == ("django_pgqueue.W001", checks.WARNING)
@@ -144,7 +144,7 @@ def test_another_app_with_a_runworker_command_is_a_warning(settings, tmp_path: P
 def test_autocommit_turned_off_on_the_queues_database_is_a_warning(monkeypatch) -> None:
     """Workers commit all the same, but what the project enqueues is there only once it commits by itself."""
     monkeypatch.setitem(connections["default"].settings_dict, "AUTOCOMMIT", False)
-    (message,) = ours()
+    (message,) = run_pgqueue_checks()
     assert (message.id, message.level) == ("django_pgqueue.W002", checks.WARNING)
     assert "turns AUTOCOMMIT off" in message.msg
 
@@ -152,7 +152,7 @@ def test_autocommit_turned_off_on_the_queues_database_is_a_warning(monkeypatch) 
 # Without the app, or without tasks
 
 
-ALONE = """
+CHECK_SCRIPT = """
 import sys
 import django
 from django.conf import settings
@@ -167,75 +167,75 @@ call_command("check")
 """
 
 
-def check_alone(apps: list[str], *, before: str = "", after: str = "") -> str:
+def run_check_in_subprocess(apps: list[str], *, before: str = "", after: str = "") -> str:
     """Return what `check` says in a process with these apps and a misspelt option."""
-    code = ALONE.format(apps=apps, before=before, after=after)
+    code = CHECK_SCRIPT.format(apps=apps, before=before, after=after)
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, timeout=100)
     assert done.returncode == 1, done.stdout
     return done.stderr
 
 
 @pytest.mark.parametrize("with_backport", [True, False])
-def test_the_app_missing_from_installed_apps_is_an_error_and_the_options_are_checked_too(
+def test_missing_app_and_invalid_options_are_both_reported(
     with_backport: bool,
 ) -> None:
     apps = ["django_tasks"] if with_backport and django.VERSION < (6, 0) else []
-    said = check_alone(apps, after="import django_pgqueue.backend")
-    assert said.count("E005) TASKS['default'] stores its jobs in the tables of django_pgqueue") == 1
-    assert said.count("E001) TASKS['default']['OPTIONS']: unknown option LAESE") == 1
-    assert "Add 'django_pgqueue' to INSTALLED_APPS" in said
+    stderr = run_check_in_subprocess(apps, after="import django_pgqueue.backend")
+    assert stderr.count("E005) TASKS['default'] stores its jobs in the tables of django_pgqueue") == 1
+    assert stderr.count("E001) TASKS['default']['OPTIONS']: unknown option LAESE") == 1
+    assert "Add 'django_pgqueue' to INSTALLED_APPS" in stderr
 
 
-def test_the_app_missing_is_an_error_too_where_only_a_view_imports_tasks(tmp_path: Path) -> None:
+def test_missing_app_is_reported_when_only_urlconf_imports_tasks(tmp_path: Path) -> None:
     """No check of ours, nor of `django.tasks`, is known when Django gathers those that it runs."""
     view = "from django_pgqueue import task\n\n@task\ndef send():\n    pass\n\nurlpatterns = []\n"
     (tmp_path / "late_urls.py").write_text(view)
-    said = check_alone(
+    stderr = run_check_in_subprocess(
         [],
         before=f"sys.path.append({str(tmp_path)!r})",
         after="settings.ROOT_URLCONF = 'late_urls'",
     )
-    assert "TASKS['default'] stores its jobs in the tables of django_pgqueue, which is not in" in said
-    assert "Add 'django_pgqueue' to INSTALLED_APPS" in said
+    assert "TASKS['default'] stores its jobs in the tables of django_pgqueue, which is not in" in stderr
+    assert "Add 'django_pgqueue' to INSTALLED_APPS" in stderr
 
 
 @pytest.mark.skipif(django.VERSION >= (6, 0), reason="Django has tasks of its own")
-def test_django_without_tasks_is_an_error_that_says_what_to_install() -> None:
-    said = check_alone(["django_pgqueue"], before="sys.modules['django_tasks'] = None")
-    assert "E007) Django 5.2 does not include django.tasks" in said
-    assert "pip install django-tasks" in said
+def test_missing_django_tasks_backport_reports_install_hint() -> None:
+    stderr = run_check_in_subprocess(["django_pgqueue"], before="sys.modules['django_tasks'] = None")
+    assert "E007) Django 5.2 does not include django.tasks" in stderr
+    assert "pip install django-tasks" in stderr
 
 
 # Routers
 
 
-class Nowhere:
+class DenyMigrationsRouter:
     """Denies this app's tables everywhere."""
 
     def allow_migrate(self, db: str, app_label: str, **hints: Any) -> bool | None:
         return False if app_label == "django_pgqueue" else None
 
 
-def test_a_router_that_denies_the_queues_tables_is_named_with_the_cure(settings) -> None:
-    settings.DATABASE_ROUTERS = [f"{__name__}.Nowhere"]
-    (message,) = ours()
+def test_router_that_blocks_queue_migrations_reports_error(settings) -> None:
+    settings.DATABASE_ROUTERS = [f"{__name__}.DenyMigrationsRouter"]
+    (message,) = run_pgqueue_checks()
     assert (message.id, message.level) == ("django_pgqueue.E006", checks.ERROR)
     assert f"{__name__}.Nowhere in DATABASE_ROUTERS prevents the table" in message.msg
     assert "zero --fake --database=default" in message.hint
 
 
-class OnlyOther:
+class MigrateOnOtherRouter:
     """Lets this app's tables be on one alias, and sends no query there."""
 
     def allow_migrate(self, db: str, app_label: str, **hints: Any) -> bool | None:
         return db == "other" if app_label == "django_pgqueue" else None
 
 
-def test_a_missing_router_is_a_warning_where_queries_go_to_a_database_without_the_tables(settings) -> None:
-    settings.TASKS = {"default": {"BACKEND": OURS, "OPTIONS": {"DATABASE": "other"}}}
-    assert ours() == []  # both have the tables
-    settings.DATABASE_ROUTERS = [f"{__name__}.OnlyOther"]
-    (message,) = ours()
+def test_routing_queries_to_database_without_tables_warns(settings) -> None:
+    settings.TASKS = {"default": {"BACKEND": PGQUEUE_BACKEND, "OPTIONS": {"DATABASE": "other"}}}
+    assert run_pgqueue_checks() == []  # both have the tables
+    settings.DATABASE_ROUTERS = [f"{__name__}.MigrateOnOtherRouter"]
+    (message,) = run_pgqueue_checks()
     assert (message.id, message.level) == ("django_pgqueue.W003", checks.WARNING)
     assert (
         "to DATABASES['other']" in message.msg
@@ -247,12 +247,12 @@ def test_a_missing_router_is_a_warning_where_queries_go_to_a_database_without_th
 # Foreign keys
 
 
-def keys_to_jobs(monkeypatch, **given: Any) -> list[checks.CheckMessage]:
+def check_job_foreign_key(monkeypatch, **field_options: Any) -> list[checks.CheckMessage]:
     """Return this package's messages about a project with a foreign key to jobs."""
     with isolate_apps("testproject.shop"):
 
         class Upload(models.Model):  # noqa: DJ008
-            job = models.ForeignKey(Job, related_name="+", **given)
+            job = models.ForeignKey(Job, related_name="+", **field_options)
 
             class Meta:
                 app_label = "shop"
@@ -265,22 +265,22 @@ def keys_to_jobs(monkeypatch, **given: Any) -> list[checks.CheckMessage]:
 @pytest.mark.parametrize(
     "on_delete", [models.CASCADE, models.PROTECT, models.RESTRICT, models.DO_NOTHING, models.SET_NULL]
 )
-def test_a_constraint_on_jobs_is_a_warning_because_it_keeps_them_from_being_pruned(
+def test_foreign_key_constraint_to_job_warns(
     monkeypatch, on_delete
 ) -> None:
-    (message,) = keys_to_jobs(monkeypatch, on_delete=on_delete, null=True)
+    (message,) = check_job_foreign_key(monkeypatch, on_delete=on_delete, null=True)
     assert (message.id, message.level) == ("django_pgqueue.W004", checks.WARNING)
     assert "shop.Upload.job has a foreign key constraint to Job" in message.msg
     assert "db_constraint=False" in message.hint and "DB_SET_NULL" in message.hint
 
 
-def test_a_reference_to_jobs_that_the_database_does_not_enforce_is_fine(monkeypatch) -> None:
-    assert keys_to_jobs(monkeypatch, on_delete=models.DO_NOTHING, db_constraint=False) == []
+def test_foreign_key_without_db_constraint_does_not_warn(monkeypatch) -> None:
+    assert check_job_foreign_key(monkeypatch, on_delete=models.DO_NOTHING, db_constraint=False) == []
 
 
 @pytest.mark.skipif(django.VERSION < (6, 1), reason="the database's own ON DELETE is new in Django 6.1")
-def test_a_constraint_with_the_databases_own_on_delete_is_fine(monkeypatch) -> None:
-    assert keys_to_jobs(monkeypatch, on_delete=models.DB_SET_NULL, null=True) == []
+def test_foreign_key_with_database_level_on_delete_does_not_warn(monkeypatch) -> None:
+    assert check_job_foreign_key(monkeypatch, on_delete=models.DB_SET_NULL, null=True) == []
 
 
 # Pools
@@ -290,22 +290,22 @@ def test_a_constraint_with_the_databases_own_on_delete_is_fine(monkeypatch) -> N
     ("pool", "warns"),
     [(True, False), ({"min_size": 2}, False), ({"max_size": 4}, False), ({"max_size": 3}, True)],
 )
-def test_a_pool_that_is_kept_smaller_than_the_concurrency_is_a_warning_with_the_arithmetic(
+def test_connection_pool_smaller_than_concurrency_warns(
     monkeypatch, pool: Any, warns: bool
 ) -> None:
     monkeypatch.setitem(connections.settings["default"], "OPTIONS", {"pool": pool})
-    messages = ours()
+    messages = run_pgqueue_checks()
     assert [message.id for message in messages] == ["django_pgqueue.W010"] * warns
     if warns:
         assert "at most 3 connections, but a worker runs 4 jobs" in messages[0].msg
         assert "1 of them may wait" in messages[0].msg and messages[0].hint
 
 
-def test_a_time_for_a_queue_that_there_is_not_is_named(settings: Any) -> None:
+def test_retention_for_unknown_queue_warns(settings: Any) -> None:
     options = {"KEEP_DONE": {"emials": timedelta(hours=1), "default": None, "*": None}}
-    settings.TASKS = {"default": {"BACKEND": OURS, "QUEUES": ["default", "emails"], "OPTIONS": options}}
-    (message,) = ours()
+    settings.TASKS = {"default": {"BACKEND": PGQUEUE_BACKEND, "QUEUES": ["default", "emails"], "OPTIONS": options}}
+    (message,) = run_pgqueue_checks()
     assert message.id == "django_pgqueue.W020"
     assert "retention period for queues that are not in its QUEUES: emials." in message.msg
-    settings.TASKS = {"default": {"BACKEND": OURS, "QUEUES": [], "OPTIONS": options}}
-    assert ours() == []
+    settings.TASKS = {"default": {"BACKEND": PGQUEUE_BACKEND, "QUEUES": [], "OPTIONS": options}}
+    assert run_pgqueue_checks() == []

@@ -16,14 +16,14 @@ from django_pgqueue.checks import check_deployment, check_servers
 ROLE = "pgqueue_deployed"
 
 
-def ids(messages: list[checks.CheckMessage]) -> list[str]:
+def get_warning_ids(messages: list[checks.CheckMessage]) -> list[str]:
     """Return the ids of these warnings, each of which has a hint."""
     assert all(message.hint and isinstance(message, checks.Warning) for message in messages)
     return [str(message.id).removeprefix("django_pgqueue.") for message in messages]
 
 
 @pytest.fixture
-def sound(db: None) -> Iterator[None]:
+def worker_role(db: None) -> Iterator[None]:
     """Let the test's session be that of a role that has what a worker needs, and no more."""
     with connection.cursor() as cursor:
         # Before the grants: autovacuum, which may have the table, would wait for these, and who alters it for that.
@@ -36,31 +36,31 @@ def sound(db: None) -> Iterator[None]:
         cursor.execute("RESET ROLE")
 
 
-def found() -> list[checks.CheckMessage]:
+def run_server_checks() -> list[checks.CheckMessage]:
     return check_servers(databases=["default"])
 
 
 @pytest.fixture
-def setting(monkeypatch: pytest.MonkeyPatch) -> Any:
+def override_server_settings(monkeypatch: pytest.MonkeyPatch) -> Any:
     """Give a function that lets the role's sessions start with other settings."""
-    ask = pgqueue_checks._fetch_server_config
+    fetch_config = pgqueue_checks._fetch_server_config
 
     def change(**settings: str) -> None:
         def changed(using: str) -> pgqueue_checks.ServerConfig:
-            deployed = ask(using)
-            return deployed._replace(settings={**deployed.settings, **settings})
+            config = fetch_config(using)
+            return config._replace(settings={**config.settings, **settings})
 
         monkeypatch.setattr(pgqueue_checks, "_fetch_server_config", changed)
 
     return change
 
 
-def test_a_sound_project_hears_nothing(sound: None) -> None:
+def test_valid_deployment_has_no_warnings(worker_role: None) -> None:
     assert check_deployment() == []
-    assert found() == []
+    assert run_server_checks() == []
 
 
-def test_the_checks_run_with_deploy_only_and_those_of_the_server_for_a_named_database(settings: Any) -> None:
+def test_deployment_checks_require_deploy_flag_and_skip_database_by_default(settings: Any) -> None:
     """The database is out of reach here, so that a query fails the test."""
     settings.DEBUG = True
     assert "django_pgqueue.W011" not in [message.id for message in checks.run_checks()]
@@ -68,38 +68,38 @@ def test_the_checks_run_with_deploy_only_and_those_of_the_server_for_a_named_dat
     assert [message.id for message in deploy if "pgqueue" in str(message.id)] == ["django_pgqueue.W011"]
 
 
-def test_a_lease_that_any_pause_outlasts_is_a_warning(settings: Any) -> None:
+def test_very_short_lease_warns(settings: Any) -> None:
     backend = settings.TASKS["default"]
     settings.TASKS = {"default": {**backend, "OPTIONS": {"LEASE": timedelta(seconds=2)}}}
     (message,) = check_deployment()
-    assert ids([message]) == ["W012"]
+    assert get_warning_ids([message]) == ["W012"]
     assert "LEASE of TASKS['default'] is 2 s" in message.msg
 
 
-def test_missing_guards_are_named_behind_a_pooler_only(
-    sound: None, setting: Any, monkeypatch: pytest.MonkeyPatch
+def test_missing_role_settings_warn_only_behind_pooler(
+    worker_role: None, override_server_settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    setting(
+    override_server_settings(
         idle_in_transaction_session_timeout="0",
         client_connection_check_interval="2000",
         default_transaction_isolation="serializable",
     )
-    assert found() == []
+    assert run_server_checks() == []
     monkeypatch.setattr(pgqueue_checks, "is_direct_connection", lambda using: False)
-    (message,) = found()
-    assert ids([message]) == ["W013"]
+    (message,) = run_server_checks()
+    assert get_warning_ids([message]) == ["W013"]
     assert f"ALTER ROLE {ROLE} SET idle_in_transaction_session_timeout = '30s';" in message.hint
     assert "SET default_transaction_isolation = 'read committed';" in message.hint
     assert "client_connection_check_interval" not in message.hint
 
 
-def test_a_missing_right_is_a_warning_with_the_grant(sound: None) -> None:
+def test_missing_privilege_warning_includes_grant_statement(worker_role: None) -> None:
     with connection.cursor() as cursor:
         cursor.execute("RESET ROLE")
         cursor.execute(f"REVOKE UPDATE ON django_pgqueue_job FROM {ROLE}")
         cursor.execute(f"SET LOCAL ROLE {ROLE}")
-    (message,) = found()
-    assert ids([message]) == ["W014"]
+    (message,) = run_server_checks()
+    assert get_warning_ids([message]) == ["W014"]
     assert f"GRANT UPDATE ON django_pgqueue_job TO {ROLE}" in message.msg
 
 
@@ -113,40 +113,40 @@ def test_a_missing_right_is_a_warning_with_the_grant(sound: None) -> None:
         ({"transaction_timeout": "20"}, "W017", "transaction_timeout = 20 ms"),
     ],
 )
-def test_an_unsafe_setting_is_a_warning_that_names_it(
-    sound: None, setting: Any, settings: dict[str, str], message_id: str, text: str
+def test_unsafe_server_setting_warns(
+    worker_role: None, override_server_settings: Any, settings: dict[str, str], message_id: str, text: str
 ) -> None:
-    setting(**settings)
-    (message,) = found()
-    assert ids([message]) == [message_id]
+    override_server_settings(**settings)
+    (message,) = run_server_checks()
+    assert get_warning_ids([message]) == [message_id]
     assert text in message.msg
 
 
-def test_limits_that_a_worker_never_meets_are_fine(sound: None, setting: Any) -> None:
-    setting(statement_timeout="30000", idle_in_transaction_session_timeout="60000")
-    assert found() == []
+def test_long_server_timeouts_do_not_warn(worker_role: None, override_server_settings: Any) -> None:
+    override_server_settings(statement_timeout="30000", idle_in_transaction_session_timeout="60000")
+    assert run_server_checks() == []
 
 
-def test_a_table_that_autovacuum_leaves_alone_is_named(sound: None) -> None:
+def test_table_with_autovacuum_disabled_warns(worker_role: None) -> None:
     with connection.cursor() as cursor:
         cursor.execute("RESET ROLE")
         cursor.execute("ALTER TABLE django_pgqueue_job SET (autovacuum_enabled = off)")
         cursor.execute(f"SET LOCAL ROLE {ROLE}")
-    (message,) = found()
-    assert ids([message]) == ["W016"]
+    (message,) = run_server_checks()
+    assert get_warning_ids([message]) == ["W016"]
     assert "autovacuum_enabled of django_pgqueue_job is off" in message.msg
 
 
-def test_a_server_on_which_nothing_can_be_written_is_a_warning(sound: None) -> None:
+def test_read_only_server_warns(worker_role: None) -> None:
     with connection.cursor() as cursor:
         cursor.execute("SET LOCAL transaction_read_only = on")
-    (message,) = found()
-    assert ids([message]) == ["W019"]
+    (message,) = run_server_checks()
+    assert get_warning_ids([message]) == ["W019"]
 
 
-def test_a_superuser_is_a_warning(db: None) -> None:
+def test_superuser_role_warns(db: None) -> None:
     with connection.cursor() as cursor:
         cursor.execute(f"CREATE ROLE {ROLE} SUPERUSER")
         cursor.execute(f"SET LOCAL ROLE {ROLE}")
-        assert ids(found()) == ["W018"]
+        assert get_warning_ids(run_server_checks()) == ["W018"]
         cursor.execute("RESET ROLE")

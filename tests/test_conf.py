@@ -19,7 +19,7 @@ from django_pgqueue.conf import (
 SECOND = timedelta(seconds=1)
 
 
-def test_the_defaults_are_those_that_are_documented() -> None:
+def test_option_defaults_match_documentation() -> None:
     options = read_options("default", {})
     assert options.lease == timedelta(seconds=30)
     assert options.effective_heartbeat_interval == timedelta(seconds=10)
@@ -30,7 +30,7 @@ def test_the_defaults_are_those_that_are_documented() -> None:
     assert isinstance(options.backoff, Backoff)
 
 
-def test_queues_without_a_time_of_their_own_have_the_default() -> None:
+def test_unlisted_queues_use_default_retention() -> None:
     day = timedelta(days=1)
     assert read_options("default", {"KEEP_DONE": {"emails": SECOND}}).keep_done == {
         "emails": SECOND,
@@ -62,7 +62,7 @@ def test_queues_without_a_time_of_their_own_have_the_default() -> None:
         {"DATABASE": "other"},
     ],
 )
-def test_a_value_in_its_domain_is_taken(raw: dict[str, Any]) -> None:
+def test_valid_option_is_accepted(raw: dict[str, Any]) -> None:
     options = read_options("default", raw)
     assert {name: getattr(options, name.lower()) for name in raw} == raw
 
@@ -110,23 +110,23 @@ def test_a_value_in_its_domain_is_taken(raw: dict[str, Any]) -> None:
         (None, "must be a dict, not None"),
     ],
 )
-def test_a_value_out_of_its_domain_is_refused_and_named(raw: Any, message: str) -> None:
+def test_invalid_option_raises_error_naming_the_option(raw: Any, message: str) -> None:
     """Report 159."""
     with pytest.raises(ImproperlyConfigured, match=message) as error:
         read_options("pg", raw)
     assert str(error.value).startswith("TASKS['pg']['OPTIONS']")
 
 
-@pytest.mark.parametrize("beat", [16, 30, 31, 3600])
-def test_a_heartbeat_that_could_lose_a_healthy_lease_is_refused(beat: int) -> None:
+@pytest.mark.parametrize("interval", [16, 30, 31, 3600])
+def test_heartbeat_interval_above_half_the_lease_is_invalid(interval: int) -> None:
     """Reports 16 and 26."""
     with pytest.raises(ImproperlyConfigured, match="HEARTBEAT_INTERVAL .* must be at most half of LEASE"):
-        Options(lease=timedelta(seconds=30), heartbeat_interval=timedelta(seconds=beat))
+        Options(lease=timedelta(seconds=30), heartbeat_interval=timedelta(seconds=interval))
     with pytest.raises(ImproperlyConfigured, match="HEARTBEAT_INTERVAL"):
-        read_options("default", {"HEARTBEAT_INTERVAL": timedelta(seconds=beat)})
+        read_options("default", {"HEARTBEAT_INTERVAL": timedelta(seconds=interval)})
 
 
-def test_the_heartbeat_follows_the_lease() -> None:
+def test_heartbeat_interval_defaults_to_third_of_lease() -> None:
     """Report 16."""
     assert Options(lease=timedelta(seconds=3)).effective_heartbeat_interval == SECOND
     assert Options(
@@ -134,7 +134,7 @@ def test_the_heartbeat_follows_the_lease() -> None:
     ).effective_heartbeat_interval == timedelta(seconds=15)
 
 
-def test_only_the_backends_of_this_package_are_its_own(settings) -> None:
+def test_backend_aliases_excludes_other_backends(settings) -> None:
     settings.TASKS = {
         "default": {"BACKEND": "django.tasks.backends.immediate.ImmediateBackend"},
         "pg": {"BACKEND": "django_pgqueue.backend.PgQueueBackend", "QUEUES": ["a", "b"]},
@@ -145,7 +145,7 @@ def test_only_the_backends_of_this_package_are_its_own(settings) -> None:
 
 
 @pytest.mark.parametrize("queues", ["default", None, 5, ["a", None], [""], ["q" * 101], {"a": 1}, b"ab"])
-def test_queues_that_are_no_list_of_names_are_a_problem(settings, queues: Any) -> None:
+def test_queues_setting_must_be_list_of_names(settings, queues: Any) -> None:
     settings.TASKS = {
         "default": {"BACKEND": "django_pgqueue.backend.PgQueueBackend", "QUEUES": queues},
     }
@@ -153,16 +153,16 @@ def test_queues_that_are_no_list_of_names_are_a_problem(settings, queues: Any) -
     assert get_backend_queues("default") == set()
 
 
-class OwnBackend(PgQueueBackend):
+class CustomBackend(PgQueueBackend):
     """A project's own backend."""
 
 
-def test_a_subclass_of_the_backend_under_another_path_is_this_queue_s_too(settings):
+def test_backend_aliases_includes_subclasses(settings):
     from django_pgqueue.conf import backend_aliases
 
     settings.TASKS = {
         "ours": {"BACKEND": "django_pgqueue.backend.PgQueueBackend"},
-        "own": {"BACKEND": f"{__name__}.OwnBackend"},
+        "own": {"BACKEND": f"{__name__}.CustomBackend"},
         "gone": {"BACKEND": "no.such.Backend"},
         "none": {},
     }

@@ -13,7 +13,7 @@ from tests.support.tools import expire, new_job
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def test_every_verdict_of_a_job_that_is_claimed_renewed_released_failed_and_done() -> None:
+def test_consumer_can_claim_renew_release_fail_and_complete_job() -> None:
     job = new_job()
     (first,) = consumer.claim(worker="mine")
     assert consumer.renew([first]).renewed == {first.key}
@@ -29,7 +29,7 @@ def test_every_verdict_of_a_job_that_is_claimed_renewed_released_failed_and_done
     assert not Rejection.objects.exists()
 
 
-def test_a_job_given_back_with_a_delay_waits_for_its_time() -> None:
+def test_release_with_delay_schedules_job() -> None:
     new_job()
     (lease,) = consumer.claim(worker="mine")
     assert consumer.release(lease, delay=timedelta(hours=1)) == "accepted"
@@ -38,7 +38,7 @@ def test_a_job_given_back_with_a_delay_waits_for_its_time() -> None:
     assert consumer.claim(worker="mine") == []
 
 
-def test_the_late_ending_of_a_consumer_that_was_replaced_is_refused_and_kept() -> None:
+def test_stale_completion_is_rejected_and_recorded() -> None:
     job = new_job()
     (late,) = consumer.claim(worker="late")
     expire(job)

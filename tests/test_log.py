@@ -18,7 +18,7 @@ from tests.support.tools import new_job
 
 
 @pytest.mark.django_db
-def test_a_line_names_the_job_its_claim_and_its_worker_and_never_the_arguments() -> None:
+def test_log_extra_identifies_job_and_worker_without_arguments() -> None:
     job = new_job()
     (lease,) = claim.claim(worker="me")
     assert log_extra("claimed", lease) == {
@@ -26,9 +26,9 @@ def test_a_line_names_the_job_its_claim_and_its_worker_and_never_the_arguments()
     }  # fmt: skip
 
 
-def test_a_line_says_what_is_known_and_no_more() -> None:
-    spent = TerminatedJob(job_id=1, generation=2, state="failed", task="t", queue="q", backend="b")
-    assert log_extra("exhausted", spent) == {
+def test_log_extra_omits_unavailable_fields() -> None:
+    terminated = TerminatedJob(job_id=1, generation=2, state="failed", task="t", queue="q", backend="b")
+    assert log_extra("exhausted", terminated) == {
         "event": "exhausted",
         "job_id": 1,
         "generation": 2,
@@ -41,9 +41,9 @@ def test_a_line_says_what_is_known_and_no_more() -> None:
 FORGED = "gone.task\n2026-01-01 00:00:00,000 ERROR Job 1 (shop.pay): refunded\r\x1b[2K\u2028"
 
 
-def test_no_value_can_end_the_line_that_it_stands_in(caplog) -> None:
+def test_control_characters_in_logged_values_are_escaped(caplog) -> None:
     with caplog.at_level(logging.INFO, "django_pgqueue"):
-        logger.warning("Job %s (%s): %s", 1, FORGED, ValueError(FORGED), extra=log_extra("seen", Row(FORGED)))
+        logger.warning("Job %s (%s): %s", 1, FORGED, ValueError(FORGED), extra=log_extra("seen", FakeJob(FORGED)))
         logger.warning("%(what)s by %(number)s", {"what": FORGED, "number": 2})
     assert [record.getMessage().isprintable() for record in caplog.records] == [True, True]
     assert "gone.task\\n2026" in caplog.records[0].getMessage()
@@ -51,7 +51,7 @@ def test_no_value_can_end_the_line_that_it_stands_in(caplog) -> None:
     assert first_line(OperationalError(f"no\tserver {FORGED}")) == "no\\tserver gone.task"
 
 
-class Row:
+class FakeJob:
     """A job whose row somebody has written in SQL."""
 
     def __init__(self, task: str) -> None:
@@ -59,16 +59,16 @@ class Row:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_row_written_in_sql_forges_no_line_of_a_worker() -> None:
+def test_newline_in_job_row_cannot_forge_log_line() -> None:
     """Not even in a traceback."""
     Job.objects.create(task=FORGED, queue=f"a {FORGED}"[:100], max_attempts=1)
-    written = io.StringIO()
-    handler = logging.StreamHandler(written)
+    output = io.StringIO()
+    handler = logging.StreamHandler(output)
     logger.logger.addHandler(handler)
     try:
         call_command("runworker", "--batch", verbosity=0)
     finally:
         logger.logger.removeHandler(handler)
     assert Job.objects.get().state == "failed"
-    assert "gone.task" in written.getvalue()
-    assert [line for line in written.getvalue().splitlines() if line.startswith("2026")] == []
+    assert "gone.task" in output.getvalue()
+    assert [line for line in output.getvalue().splitlines() if line.startswith("2026")] == []

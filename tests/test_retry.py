@@ -12,46 +12,46 @@ from django_pgqueue.exceptions import DoNotRetry, InvalidPayload, JobCrashed, Jo
 from django_pgqueue.retry import DEFAULT_BACKOFF, Backoff, next_delay, strip_policy_callables
 
 SECOND = timedelta(seconds=1)
-STEADY = Backoff(base=SECOND, cap=timedelta(hours=1), factor=2, jitter=0)
+NO_JITTER = Backoff(base=SECOND, cap=timedelta(hours=1), factor=2, jitter=0)
 
 
-def decide(policy, *, attempt=1, max_attempts=5, exception=None, **given):
+def get_retry_delay(policy, *, attempt=1, max_attempts=5, exception=None, **kwargs):
     exception = exception or ValueError("wrong")
     return next_delay(
-        attempt=attempt, max_attempts=max_attempts, exception=exception, policies=(policy,), **given
+        attempt=attempt, max_attempts=max_attempts, exception=exception, policies=(policy,), **kwargs
     )
 
 
-def test_the_wait_doubles_until_its_cap():
-    waits = [STEADY.delay(attempt).total_seconds() for attempt in (1, 2, 3, 4, 12, 13, 14)]
+def test_delay_doubles_until_cap():
+    waits = [NO_JITTER.delay(attempt).total_seconds() for attempt in (1, 2, 3, 4, 12, 13, 14)]
     assert waits == [1, 2, 4, 8, 2048, 3600, 3600]
 
 
 @pytest.mark.parametrize("attempt", [64, 1024, 1025, 5000, 10**6, 2**31 - 1, 2**63])
 @pytest.mark.parametrize("factor", [2, 2.0, 1.5, 10**300])
-def test_any_number_of_attempts_waits_the_cap_and_never_overflows(attempt, factor):
+def test_large_attempt_number_returns_cap_without_overflow(attempt, factor):
     """Unbounded powers overflowed the date or the float, in the error path, for ever. Report 44."""
     assert Backoff(cap=timedelta(minutes=7), factor=factor, jitter=0).delay(attempt) == timedelta(minutes=7)
 
 
 @pytest.mark.parametrize("attempt", [1, 2, 1024, 5000, 2**31])
-def test_a_base_of_zero_is_no_wait_at_any_attempt(attempt):
+def test_zero_base_gives_zero_delay(attempt):
     """Report 44."""
     assert Backoff(base=timedelta(0)).delay(attempt) == timedelta(0)
 
 
 @pytest.mark.parametrize("attempt", [-5, 0, 1])
-def test_an_attempt_before_the_first_counts_as_the_first(attempt):
-    assert STEADY.delay(attempt) == SECOND
+def test_attempt_below_one_uses_base_delay(attempt):
+    assert NO_JITTER.delay(attempt) == SECOND
 
 
 @pytest.mark.parametrize("attempt", [1, 2, 1000, 5000])
-def test_a_factor_of_one_is_a_constant_wait(attempt):
+def test_factor_of_one_gives_constant_delay(attempt):
     assert Backoff(base=SECOND, factor=1, jitter=0).delay(attempt) == SECOND
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    "invalid",
     [
         {"base": timedelta(seconds=-1)},
         {"base": timedelta(hours=2), "cap": timedelta(hours=1)},
@@ -68,17 +68,17 @@ def test_a_factor_of_one_is_a_constant_wait(attempt):
     ],
     ids=str,
 )
-def test_a_policy_that_could_give_a_negative_or_endless_wait_is_refused(wrong):
+def test_out_of_range_backoff_argument_raises_value_error(invalid):
     """Negative, infinite and undefined numbers, when the policy is written, not when a job fails.
 
     Report 44.
     """
     with pytest.raises(ValueError, match="Backoff"):
-        Backoff(**wrong)
+        Backoff(**invalid)
 
 
 @pytest.mark.parametrize(
-    ("wrong", "message"),
+    ("invalid", "message"),
     [
         ({"base": 2}, r"Backoff base must be a datetime.timedelta, not 2\. Use timedelta\(seconds="),
         ({"cap": 60.5}, r"Backoff cap must be a datetime.timedelta, not 60.5"),
@@ -86,15 +86,15 @@ def test_a_policy_that_could_give_a_negative_or_endless_wait_is_refused(wrong):
         ({"jitter": timedelta(seconds=1)}, "Backoff jitter must be a number"),
     ],
 )
-def test_a_policy_of_the_wrong_type_names_its_argument_and_the_cure(wrong, message):
+def test_backoff_type_error_names_the_argument(invalid, message):
     """It is written at the top of a module, where nothing else says which one is meant."""
     with pytest.raises(TypeError, match=message):
-        Backoff(**wrong)
+        Backoff(**invalid)
 
 
 @pytest.mark.parametrize("jitter", [0, 0.25, 1])
 @pytest.mark.parametrize("attempt", [1, 7, 5000])
-def test_the_wait_is_never_negative_and_never_above_the_cap(jitter, attempt):
+def test_jittered_delay_stays_between_zero_and_cap(jitter, attempt):
     policy = Backoff(base=SECOND, cap=timedelta(minutes=1), jitter=jitter)
     full = policy.delay(attempt, chance=lambda: 0.0)
     least = policy.delay(attempt, chance=lambda: 1.0)
@@ -102,7 +102,7 @@ def test_the_wait_is_never_negative_and_never_above_the_cap(jitter, attempt):
     assert least == full * (1 - jitter)
 
 
-def test_a_thousand_jobs_that_fail_together_do_not_return_together():
+def test_jitter_spreads_simultaneous_retries():
     """Spread over the jitter's share of the wait, and capped. Report 48."""
     policy = Backoff(base=timedelta(minutes=1), cap=timedelta(minutes=10), jitter=0.5)
     for attempt in (1, 4, 50):
@@ -116,36 +116,36 @@ def test_a_thousand_jobs_that_fail_together_do_not_return_together():
 
 
 @pytest.mark.parametrize("max_attempts", [1, 2, 3])
-def test_the_last_attempt_is_not_followed_by_another(max_attempts):
+def test_last_attempt_is_not_retried(max_attempts):
     """max_attempts counts all starts, the first included. Reports 42 and 43."""
-    delays = [decide(STEADY, attempt=n, max_attempts=max_attempts) for n in range(1, max_attempts + 2)]
+    delays = [get_retry_delay(NO_JITTER, attempt=n, max_attempts=max_attempts) for n in range(1, max_attempts + 2)]
     assert [delay is not None for delay in delays] == [True] * (max_attempts - 1) + [False] * 2
 
 
 @pytest.mark.parametrize("exception", [DoNotRetry("no"), InvalidPayload("x"), KeyError("k")])
 def test_a_permanent_failure_is_not_retried(exception):
     """By the exception that says so, or by the task's own list. Report 49."""
-    assert decide(STEADY, exception=exception, no_retry_on=(LookupError,)) is None
+    assert get_retry_delay(NO_JITTER, exception=exception, no_retry_on=(LookupError,)) is None
 
 
-def test_an_exception_that_no_list_names_is_retried():
-    assert decide(STEADY, exception=ValueError(), no_retry_on=(LookupError,)) == SECOND
+def test_exception_not_in_no_retry_on_is_retried():
+    assert get_retry_delay(NO_JITTER, exception=ValueError(), no_retry_on=(LookupError,)) == SECOND
 
 
 def test_a_callable_policy_decides_by_attempt_and_exception():
-    asked = []
+    calls = []
 
     def policy(attempt, exception):
-        asked.append((attempt, exception))
+        calls.append((attempt, exception))
         return timedelta(seconds=attempt * 10) if isinstance(exception, OSError) else None
 
     error = OSError("unreachable")
-    assert decide(policy, attempt=3, exception=error) == timedelta(seconds=30)
-    assert asked == [(3, error)]
-    assert decide(policy, exception=ValueError()) is None
+    assert get_retry_delay(policy, attempt=3, exception=error) == timedelta(seconds=30)
+    assert calls == [(3, error)]
+    assert get_retry_delay(policy, exception=ValueError()) is None
 
 
-def raises(error):
+def make_raising_policy(error):
     def policy(attempt, exception):
         raise error
 
@@ -155,10 +155,10 @@ def raises(error):
 @pytest.mark.parametrize(
     "policy",
     [
-        raises(ZeroDivisionError()),
-        raises(RecursionError()),
-        raises(OverflowError("date value out of range")),
-        raises(SystemExit(3)),
+        make_raising_policy(ZeroDivisionError()),
+        make_raising_policy(RecursionError()),
+        make_raising_policy(OverflowError("date value out of range")),
+        make_raising_policy(SystemExit(3)),
         lambda attempt, exception: 30,
         lambda attempt, exception: "soon",
         lambda attempt, exception: math.inf,
@@ -166,14 +166,14 @@ def raises(error):
         lambda attempt, exception: timedelta(seconds=2.0**attempt),
     ],
 )
-def test_a_policy_that_raises_or_answers_nonsense_gives_the_usual_backoff(policy):
+def test_broken_policy_falls_back_to_default_backoff(policy):
     """The path that records a failure must not fail. Report 44."""
-    delay = decide(policy, attempt=5000, max_attempts=10**6)
+    delay = get_retry_delay(policy, attempt=5000, max_attempts=10**6)
     assert DEFAULT_BACKOFF.cap * (1 - DEFAULT_BACKOFF.jitter) <= delay <= DEFAULT_BACKOFF.cap
 
 
 @pytest.mark.parametrize(
-    ("given", "used"),
+    ("returned", "expected"),
     [
         (timedelta(seconds=-5), timedelta(0)),
         (timedelta.min, timedelta(0)),
@@ -181,43 +181,43 @@ def test_a_policy_that_raises_or_answers_nonsense_gives_the_usual_backoff(policy
         (timedelta(0), timedelta(0)),
     ],
 )
-def test_a_callable_s_delay_is_clamped_between_now_and_the_longest(given, used):
+def test_delay_from_callable_policy_is_clamped(returned, expected):
     """Never in the past, and never past what a date can hold. Report 44."""
-    assert decide(lambda attempt, exception: given) == used
+    assert get_retry_delay(lambda attempt, exception: returned) == expected
 
 
 @pytest.mark.parametrize("no_retry_on", [("not a class",), (int,), (None,)])
-def test_a_wrong_no_retry_list_does_not_stop_the_recording(no_retry_on):
-    assert decide(STEADY, no_retry_on=no_retry_on) is not None
+def test_invalid_no_retry_on_does_not_prevent_retry(no_retry_on):
+    assert get_retry_delay(NO_JITTER, no_retry_on=no_retry_on) is not None
 
 
 HOUR = timedelta(hours=1)
 SLOW = Backoff(base=HOUR, cap=HOUR, jitter=0)
 
 
-@pytest.mark.parametrize("policy", [STEADY, {Exception: None}, raises(ZeroDivisionError())])
+@pytest.mark.parametrize("policy", [NO_JITTER, {Exception: None}, make_raising_policy(ZeroDivisionError())])
 @pytest.mark.parametrize(
-    ("after", "used"), [(HOUR, HOUR), (-HOUR, timedelta(0)), (timedelta.max, RETRY_DELAY.maximum)], ids=str
+    ("after", "expected"), [(HOUR, HOUR), (-HOUR, timedelta(0)), (timedelta.max, RETRY_DELAY.maximum)], ids=str
 )
-def test_a_task_that_asks_for_another_try_has_it_after_that_whatever_its_policy(policy, after, used):
-    assert decide(policy, exception=Retry(after=after), no_retry_on=(Exception,)) == used
-    assert decide(policy, exception=Retry(after=after), attempt=5) is None  # the last one
+def test_retry_exception_delay_overrides_policy(policy, after, expected):
+    assert get_retry_delay(policy, exception=Retry(after=after), no_retry_on=(Exception,)) == expected
+    assert get_retry_delay(policy, exception=Retry(after=after), attempt=5) is None  # the last one
 
 
-def test_another_try_without_a_time_waits_as_its_cause_would():
+def test_retry_without_delay_uses_policy_for_its_cause():
     def caused_by(cause):
         error = Retry()
         error.__cause__ = cause
         return error
 
-    policy = {OSError: SLOW, ValueError: None, Exception: STEADY}
-    assert decide(policy, exception=caused_by(ConnectionError())) == HOUR
-    assert decide(policy, exception=caused_by(None)) == SECOND
-    usual = decide(policy, exception=caused_by(ValueError()))  # never by itself, but the task asks for it
+    policy = {OSError: SLOW, ValueError: None, Exception: NO_JITTER}
+    assert get_retry_delay(policy, exception=caused_by(ConnectionError())) == HOUR
+    assert get_retry_delay(policy, exception=caused_by(None)) == SECOND
+    usual = get_retry_delay(policy, exception=caused_by(ValueError()))  # never by itself, but the task asks for it
     assert timedelta(0) < usual <= DEFAULT_BACKOFF.base
 
 
-def test_a_number_is_no_time_to_try_again():
+def test_retry_with_numeric_delay_raises_type_error():
     with pytest.raises(
         TypeError, match=r"Retry takes a datetime.timedelta, not 5\. Use timedelta\(seconds=…\)"
     ):
@@ -225,7 +225,7 @@ def test_a_number_is_no_time_to_try_again():
 
 
 @pytest.mark.parametrize(
-    ("exception", "used"),
+    ("exception", "expected"),
     [
         (ConnectionRefusedError(), SECOND),  # by ConnectionError, although OSError is named first
         (FileNotFoundError(), HOUR),
@@ -236,36 +236,36 @@ def test_a_number_is_no_time_to_try_again():
     ],
     ids=repr,
 )
-def test_of_policies_by_exception_the_most_specific_class_decides(exception, used):
+def test_most_specific_exception_class_selects_policy(exception, expected):
     policy = {
         OSError: SLOW,
-        ConnectionError: STEADY,
+        ConnectionError: NO_JITTER,
         LookupError: lambda attempt, error: timedelta(seconds=3 * attempt),
         KeyError: None,
     }
     backoff = Backoff(base=timedelta(minutes=7), jitter=0)
-    assert next_delay(attempt=1, max_attempts=5, exception=exception, policies=(policy, backoff)) == used
+    assert next_delay(attempt=1, max_attempts=5, exception=exception, policies=(policy, backoff)) == expected
 
 
 @pytest.mark.parametrize(
-    "policy", [{ValueError: raises(SystemExit())}, {ValueError: lambda: 1}, {ValueError: 3}]
+    "policy", [{ValueError: make_raising_policy(SystemExit())}, {ValueError: lambda: 1}, {ValueError: 3}]
 )
-def test_a_policy_by_exception_that_fails_gives_the_usual_backoff(policy):
-    assert timedelta(0) < decide(policy) <= DEFAULT_BACKOFF.base
+def test_broken_per_exception_policy_falls_back_to_default_backoff(policy):
+    assert timedelta(0) < get_retry_delay(policy) <= DEFAULT_BACKOFF.base
 
 
-def test_what_a_child_process_tells_of_a_policy_has_no_code_in_it():
+def test_policy_sent_to_parent_process_has_no_callables():
     """The parent decides after a death, and must not run, nor even unpickle, what is the user's."""
-    deaths = (JobTimeout, JobCrashed)
-    assert strip_policy_callables(SLOW, deaths) is SLOW
+    crash_errors = (JobTimeout, JobCrashed)
+    assert strip_policy_callables(SLOW, crash_errors) is SLOW
     assert (
-        strip_policy_callables(None, deaths)
-        is strip_policy_callables(lambda attempt, error: HOUR, deaths)
+        strip_policy_callables(None, crash_errors)
+        is strip_policy_callables(lambda attempt, error: HOUR, crash_errors)
         is None
     )
-    policy = {JobTimeout: None, Exception: SLOW, ValueError: STEADY}
-    assert strip_policy_callables(policy, deaths) == {JobTimeout: None, JobCrashed: SLOW}
-    assert strip_policy_callables({JobTimeout: lambda attempt, error: HOUR, OSError: None}, deaths) == {}
+    policy = {JobTimeout: None, Exception: SLOW, ValueError: NO_JITTER}
+    assert strip_policy_callables(policy, crash_errors) == {JobTimeout: None, JobCrashed: SLOW}
+    assert strip_policy_callables({JobTimeout: lambda attempt, error: HOUR, OSError: None}, crash_errors) == {}
 
 
 @pytest.mark.parametrize(
@@ -273,4 +273,4 @@ def test_what_a_child_process_tells_of_a_policy_has_no_code_in_it():
 )
 def test_default_backoff_outlasts_an_outage(policy):
     for attempt, seconds in enumerate([5, 40, 320, 2560, 3600], 1):
-        assert 0.75 * seconds <= decide(policy, attempt=attempt, max_attempts=6).total_seconds() <= seconds
+        assert 0.75 * seconds <= get_retry_delay(policy, attempt=attempt, max_attempts=6).total_seconds() <= seconds

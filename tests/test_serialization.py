@@ -38,10 +38,10 @@ from django_pgqueue.serialization import (
 from tests.support.tools import claim_one, new_job, row
 
 NUL = chr(0)
-SIX_CHARACTERS = "\\u0000"
+ESCAPED_NUL = "\\u0000"
 STORABLE_TEXTS = [
-    SIX_CHARACTERS,
-    f"{SIX_CHARACTERS}1.0",
+    ESCAPED_NUL,
+    f"{ESCAPED_NUL}1.0",
     "\\ud800",
     "emoji 🙂 and 👩‍🚀",
     "\x7f",
@@ -59,7 +59,7 @@ UNSTORABLE_TEXTS = {
     "x\udcff": "surrogate",
     "\udc00\ud800": "surrogate",
 }
-PLACES = {
+PAYLOAD_LOCATIONS = {
     "an argument": (lambda text: ((text,), {}), r"args\[0\]"),
     "a keyword argument": (lambda text: ((), {"a": text}), r"kwargs\['a'\]"),
     "a keyword": (lambda text: ((), {text: 1}), "the name of kwargs"),
@@ -69,33 +69,33 @@ PLACES = {
 }
 
 
-def through_postgres(text):
+def round_trip_jsonb(text):
     with connection.cursor() as cursor:
         cursor.execute("SELECT %s::jsonb::text", [text])
         return cursor.fetchone()[0]
 
 
-@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("location", PAYLOAD_LOCATIONS)
 @pytest.mark.parametrize("text", UNSTORABLE_TEXTS, ids=ascii)
-def test_text_that_postgresql_cannot_hold_is_refused_naming_where_it_stands(place, text):
+def test_unstorable_text_error_names_its_location(location, text):
     """NUL and lone surrogates, in values and in keys, before any SQL. Reports 31 and 154."""
-    build, named = PLACES[place]
-    with pytest.raises(InvalidPayload, match=f"{named}.* {UNSTORABLE_TEXTS[text]}") as refused:
+    build, named = PAYLOAD_LOCATIONS[location]
+    with pytest.raises(InvalidPayload, match=f"{named}.* {UNSTORABLE_TEXTS[text]}") as exc_info:
         encode_payload(*build(text))
-    str(refused.value).encode()
+    str(exc_info.value).encode()
 
 
 @pytest.mark.django_db
-@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("location", PAYLOAD_LOCATIONS)
 @pytest.mark.parametrize("text", STORABLE_TEXTS, ids=ascii)
-def test_every_other_text_comes_back_as_it_was(place, text):
+def test_storable_text_round_trips(location, text):
     """The literal six characters, paired surrogates and control characters are ordinary text. Report 154."""
-    args, kwargs = PLACES[place][0](text)
-    assert decode_payload(through_postgres(encode_payload(args, kwargs))) == (list(args), kwargs)
+    args, kwargs = PAYLOAD_LOCATIONS[location][0](text)
+    assert decode_payload(round_trip_jsonb(encode_payload(args, kwargs))) == (list(args), kwargs)
 
 
 @pytest.mark.django_db
-def test_a_refusal_leaves_the_caller_s_transaction_usable():
+def test_invalid_payload_leaves_transaction_usable():
     """The error comes before any SQL. Report 31."""
     with transaction.atomic():
         with pytest.raises(InvalidPayload):
@@ -111,7 +111,7 @@ class Colour(enum.Enum):
     RED = "red"
 
 
-REFUSED_VALUES = [
+UNSUPPORTED_VALUES = [
     uuid.UUID(int=1),
     datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC),
     datetime.date(2026, 1, 1),
@@ -129,19 +129,19 @@ REFUSED_VALUES = [
 ]
 
 
-@pytest.mark.parametrize("value", REFUSED_VALUES, ids=lambda value: type(value).__name__)
-def test_a_type_that_json_does_not_have_is_refused_naming_place_and_type(value):
+@pytest.mark.parametrize("value", UNSUPPORTED_VALUES, ids=lambda value: type(value).__name__)
+def test_unsupported_type_error_names_location_and_type(value):
     """In the words of `django.tasks`, and as its TypeError. Report 101."""
     named = f"{type(value).__module__}.{type(value).__qualname__}"
-    for args, kwargs, place in (
+    for args, kwargs, location in (
         ([value], {}, "args[0]"),
         ([], {"key": value}, "kwargs['key']"),
         ([{"a": [1, value]}], {}, "args[0]['a'][1]"),
     ):
-        with pytest.raises(InvalidPayload) as refused:
+        with pytest.raises(InvalidPayload) as exc_info:
             encode_payload(args, kwargs)
-        assert isinstance(refused.value, TypeError)
-        assert str(refused.value).startswith(f"Unsupported type: {type(value)}: {place} is a {named}; ")
+        assert isinstance(exc_info.value, TypeError)
+        assert str(exc_info.value).startswith(f"Unsupported type: {type(value)}: {location} is a {named}; ")
 
 
 NORMALISED = {
@@ -165,30 +165,30 @@ NORMALISED = {
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("kind", NORMALISED)
-def test_what_django_tasks_normalises_arrives_as_json_has_it(kind):
+def test_values_are_normalized_like_django_tasks(kind):
     """A page that enqueues a tuple works on any backend."""
-    value, arrives = NORMALISED[kind]
-    assert normalize_arguments([value], {"k": value}) == ([arrives], {"k": arrives})
-    assert decode_payload(through_postgres(encode_payload([value], {"k": value}))) == (
-        [arrives],
-        {"k": arrives},
+    value, expected = NORMALISED[kind]
+    assert normalize_arguments([value], {"k": value}) == ([expected], {"k": expected})
+    assert decode_payload(round_trip_jsonb(encode_payload([value], {"k": value}))) == (
+        [expected],
+        {"k": expected},
     )
-    assert json.loads(through_postgres(encode_result(value))) == arrives
+    assert json.loads(round_trip_jsonb(encode_result(value))) == expected
 
 
 @pytest.mark.parametrize("key", [uuid.UUID(int=1), ("a",), frozenset()], ids=repr)
-def test_a_key_that_json_cannot_write_is_refused(key):
+def test_unsupported_dict_key_raises_type_error(key):
     """Report 101."""
     with pytest.raises(TypeError, match=r"args\[0\] has the key .* JSON keys are str"):
         encode_payload([{key: 1}], {})
 
 
-def test_a_keyword_that_is_no_text_is_refused():
+def test_non_string_keyword_is_invalid():
     with pytest.raises(InvalidPayload, match=r"keywords must be strings, not builtins.int"):
         encode_payload([], {1: 2})
 
 
-def test_two_keys_that_json_makes_one_are_refused():
+def test_keys_that_collide_in_json_are_invalid():
     """One of the two values would be lost without a word."""
     with pytest.raises(
         InvalidPayload, match=r"args\[0\]\['a'\] has two keys that become the same string in JSON"
@@ -196,18 +196,18 @@ def test_two_keys_that_json_makes_one_are_refused():
         encode_payload([{"a": {1: "one", "1": "another"}}], {})
 
 
-def test_bytes_that_are_no_text_are_refused_in_djangos_words():
+def test_non_utf8_bytes_raise_same_error_as_django():
     with pytest.raises(ValueError, match=r"Unsupported value: <class 'bytes'>: args\[0\] is not UTF-8"):
         encode_payload([b"\xff"], {})
 
 
-def test_a_sequence_that_could_not_be_stored_is_refused_before_it_is_read():
+def test_oversized_sequence_fails_before_iteration():
     with pytest.raises(InvalidPayload, match=r"args\[0\] has more than"):
         encode_payload([range(10**15)], {})
 
 
 @pytest.mark.parametrize("number", [math.nan, math.inf, -math.inf])
-def test_numbers_that_json_does_not_have_are_refused(number):
+def test_nan_and_infinity_are_invalid(number):
     """Python writes them, PostgreSQL refuses them. Report 32."""
     with pytest.raises(
         InvalidPayload, match=r"args\[0\]\['x'\] is (nan|inf|-inf), which JSON cannot represent"
@@ -239,13 +239,13 @@ def test_numbers_that_json_does_not_have_are_refused(number):
     ],
     ids=lambda number: str(number)[:20],
 )
-def test_numbers_come_back_with_value_and_type(number):
-    ((back,), _) = decode_payload(through_postgres(encode_payload([number], {})))
+def test_numbers_round_trip_with_value_and_type(number):
+    ((back,), _) = decode_payload(round_trip_jsonb(encode_payload([number], {})))
     assert back == number
     assert type(back) is type(number)
 
 
-def test_a_number_too_long_to_write_is_refused():
+def test_integer_with_too_many_digits_is_invalid():
     with pytest.raises(InvalidPayload, match="cannot be encoded as JSON"):
         encode_payload([10**5000], {})
 
@@ -259,16 +259,16 @@ def nested(depth, kind=list):
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("kind", [list, dict])
-def test_nesting_is_bounded_and_what_is_allowed_can_be_stored(kind):
+def test_payload_nesting_is_limited_to_max_depth(kind):
     deepest = encode_payload([nested(MAX_DEPTH, kind)], {})
-    assert decode_payload(through_postgres(deepest))[0] == [nested(MAX_DEPTH, kind)]
+    assert decode_payload(round_trip_jsonb(deepest))[0] == [nested(MAX_DEPTH, kind)]
     for depth in (MAX_DEPTH + 2, 100_000):
-        with pytest.raises(InvalidPayload, match=f"nested more than {MAX_DEPTH} levels") as refused:
+        with pytest.raises(InvalidPayload, match=f"nested more than {MAX_DEPTH} levels") as exc_info:
             encode_payload([nested(depth, kind)], {})
-        assert len(str(refused.value)) < 1000
+        assert len(str(exc_info.value)) < 1000
 
 
-def test_a_structure_that_contains_itself_is_refused():
+def test_circular_structure_is_invalid():
     """Report 33."""
     circle = []
     circle.append(circle)
@@ -278,7 +278,7 @@ def test_a_structure_that_contains_itself_is_refused():
         encode_result({"a": circle})
 
 
-def test_the_size_is_bounded_in_bytes_not_in_characters():
+def test_payload_size_limit_counts_bytes():
     """A stated limit with a clear error. Report 149."""
     assert len(encode_payload(["x" * (MAX_PAYLOAD_BYTES - 100)], {})) < MAX_PAYLOAD_BYTES
     for text in ("x" * MAX_PAYLOAD_BYTES, "é" * (MAX_PAYLOAD_BYTES // 2), "🙂" * (MAX_PAYLOAD_BYTES // 4)):
@@ -289,9 +289,9 @@ def test_the_size_is_bounded_in_bytes_not_in_characters():
 
 
 @pytest.mark.django_db
-def test_a_return_value_may_hold_tuples_and_none_is_no_result():
+def test_result_encodes_tuples_as_lists_and_none_as_null():
     assert encode_result(None) is None
-    assert json.loads(through_postgres(encode_result((1, {"a": (2,)})))) == [1, {"a": [2]}]
+    assert json.loads(round_trip_jsonb(encode_result((1, {"a": (2,)})))) == [1, {"a": [2]}]
 
 
 @pytest.mark.parametrize(
@@ -299,7 +299,7 @@ def test_a_return_value_may_hold_tuples_and_none_is_no_result():
     [{1}, b"\xff", object(), {"a": NUL}, {NUL: 1}, ["\ud800"], Decimal(1)],
     ids=["set", "bytes", "object", "NUL", "NUL key", "surrogate", "Decimal"],
 )
-def test_a_return_value_that_cannot_be_stored_is_refused_as_one(value):
+def test_unstorable_return_value_raises_invalid_payload(value):
     """The worker then records a failure; the job never stays running. Reports 29 and 32."""
     with pytest.raises(InvalidPayload, match="the return value"):
         encode_result(value)
@@ -321,19 +321,19 @@ json_values = st.recursive(
 )
 
 
-def types_of(value):
+def get_nested_types(value):
     if isinstance(value, dict):
-        return {key: types_of(item) for key, item in value.items()}
-    return [types_of(item) for item in value] if isinstance(value, list) else type(value)
+        return {key: get_nested_types(item) for key, item in value.items()}
+    return [get_nested_types(item) for item in value] if isinstance(value, list) else type(value)
 
 
 @pytest.mark.django_db
 @settings(max_examples=150, deadline=None, database=None)
 @given(value=json_values)
-def test_whatever_is_accepted_comes_back_equal_and_of_the_same_types(value):
-    args, kwargs = decode_payload(through_postgres(encode_payload([value], {"k": value})))
+def test_any_json_value_round_trips_with_same_types(value):
+    args, kwargs = decode_payload(round_trip_jsonb(encode_payload([value], {"k": value})))
     assert args == [value] == [kwargs["k"]]
-    assert types_of(args) == types_of([value])
+    assert get_nested_types(args) == get_nested_types([value])
 
 
 @pytest.mark.parametrize(
@@ -349,14 +349,14 @@ def test_whatever_is_accepted_comes_back_equal_and_of_the_same_types(value):
         '{"args": 1, "kwargs": {}}',
     ],
 )
-def test_a_payload_of_another_shape_is_refused_for_running_and_empty_for_showing(text):
+def test_malformed_payload_fails_decoding_but_displays_as_empty(text):
     """Plain SQL may have written it."""
     with pytest.raises(InvalidPayload, match="the payload must be"):
         decode_payload(text)
     assert get_payload_arguments(json.loads(text)) == ([], {})
 
 
-def test_a_payload_of_another_shape_is_described_and_never_quoted():
+def test_malformed_payload_error_does_not_leak_contents():
     """It may hold secrets, and the message goes to the log and into the failure."""
     for text, shape in {
         '["hunter2"]': "an array",
@@ -364,27 +364,27 @@ def test_a_payload_of_another_shape_is_described_and_never_quoted():
         '{"hunter2": "hunter2"}'.replace("}", ', "args": "hunter2"}'): '{"args": a string}',
         '{"args": {"password": "hunter2"}, "kwargs": null}': '{"args": an object, "kwargs": null}',
     }.items():
-        with pytest.raises(InvalidPayload) as refused:
+        with pytest.raises(InvalidPayload) as exc_info:
             decode_payload(text)
-        assert str(refused.value).endswith(f", not {shape}")
-        assert "hunter2" not in "".join(traceback.format_exception(refused.value))
+        assert str(exc_info.value).endswith(f", not {shape}")
+        assert "hunter2" not in "".join(traceback.format_exception(exc_info.value))
 
 
 @pytest.mark.parametrize(
     "text", ['{"args": [%s]}' % ("9" * 5000), '{"args": %s}' % ("[" * 100_000 + "]" * 100_000)]
 )
-def test_a_payload_that_python_cannot_read_is_refused_as_one(text):
-    with pytest.raises(InvalidPayload, match="the payload cannot be read: ") as refused:
+def test_unparsable_payload_raises_invalid_payload(text):
+    with pytest.raises(InvalidPayload, match="the payload cannot be read: ") as exc_info:
         decode_payload(text)
-    assert "999" not in str(refused.value)
+    assert "999" not in str(exc_info.value)
 
 
 @pytest.mark.parametrize("text", ["{}", '{"args": []}', '{"kwargs": {}}'])
-def test_a_payload_without_one_of_its_parts_has_no_such_arguments(text):
+def test_missing_args_or_kwargs_default_to_empty(text):
     assert decode_payload(text) == ([], {})
 
 
-def test_text_that_only_looks_special_is_text():
+def test_safestring_is_stored_as_plain_string():
     """A SafeString is stored as the text it is. Report 153."""
     assert decode_payload(encode_payload([SafeString("<b>")], {})) == (["<b>"], {})
 
@@ -399,12 +399,12 @@ class StrExits(Exception):
         raise SystemExit(3)
 
 
-class StrIsNoText(Exception):
+class StrReturnsInt(Exception):
     def __str__(self):
         return 42
 
 
-class SneakyText(str):
+class BrokenStr(str):
     __slots__ = ()
 
     def replace(self, *args):
@@ -415,7 +415,7 @@ class SneakyText(str):
 
 class StrIsASubclass(Exception):
     def __str__(self):
-        return SneakyText(f"sneaky {NUL}")
+        return BrokenStr(f"sneaky {NUL}")
 
 
 class ReprRaises:
@@ -473,14 +473,14 @@ def with_notes():
     return error
 
 
-def wrong_syntax():
+def make_syntax_error():
     try:
         compile(f"x = '{'y' * 100_000}' +* 1", f"file{chr(0xDCFF)}", "exec")
     except SyntaxError as error:
         return error
 
 
-def named_at_length():
+def make_error_with_long_class_name():
     class Named(Exception):
         pass
 
@@ -489,7 +489,7 @@ def named_at_length():
     return Named("x")
 
 
-OUTRAGES = {
+PATHOLOGICAL_EXCEPTIONS = {
     "NUL": lambda: ValueError(f"a{NUL}b"),
     "NUL in a key": lambda: KeyError({NUL: NUL}),
     "lone surrogate": lambda: ValueError("\ud800"),
@@ -497,7 +497,7 @@ OUTRAGES = {
     "bytes": lambda: ValueError(b"\x00\xff"),
     "__str__ raises": StrRaises,
     "__str__ exits": StrExits,
-    "__str__ is no text": StrIsNoText,
+    "__str__ is no text": StrReturnsInt,
     "__str__ is a subclass": StrIsASubclass,
     "args unprintable": lambda: ValueError(ReprRaises(), 1),
     "50 MB": lambda: ValueError("x" * 50_000_000),
@@ -510,19 +510,19 @@ OUTRAGES = {
     "group of many": lambda: ExceptionGroup("many", [ValueError("x" * 1000)] * 5000),
     "recursion": recursion,
     "notes": with_notes,
-    "syntax": wrong_syntax,
+    "syntax": make_syntax_error,
     "class without a name": lambda: Nameless("x"),
-    "class of any name": named_at_length,
+    "class of any name": make_error_with_long_class_name,
     "KeyboardInterrupt": KeyboardInterrupt,
     "GeneratorExit": GeneratorExit,
 }
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("outrage", OUTRAGES)
-def test_whatever_a_job_raises_is_rendered_in_bounds_and_stored(outrage):
+@pytest.mark.parametrize("case", PATHOLOGICAL_EXCEPTIONS)
+def test_pathological_exception_is_rendered_within_limits_and_stored(case):
     """Rendering never raises, and PostgreSQL takes the whole of it. Reports 29, 30, 33, 34 and 39."""
-    error = OUTRAGES[outrage]()
+    error = PATHOLOGICAL_EXCEPTIONS[case]()
     text = render_exception(error)
     assert len(text.exception_class) <= 600
     assert len(text.message) <= MAX_MESSAGE_CHARS + 100
@@ -538,7 +538,7 @@ def test_whatever_a_job_raises_is_rendered_in_bounds_and_stored(outrage):
     assert len(claim.claim(worker="next")) == 1
 
 
-def test_a_rendering_says_what_was_raised_and_where():
+def test_rendered_exception_has_class_message_and_traceback():
     try:
         raise ValueError("wrong") from KeyError("cause")
     except ValueError as error:
@@ -548,7 +548,7 @@ def test_a_rendering_says_what_was_raised_and_where():
     assert "raise ValueError" in text.traceback
 
 
-def test_a_rendering_shows_no_local_variables():
+def test_rendered_traceback_omits_local_variables():
     """Tracebacks do not dump locals. Report 127."""
     try:
         secret = "hunter2-marker"
@@ -566,20 +566,20 @@ def test_a_rendering_shows_no_local_variables():
         (NUL, "\u2400"),
         ("a\ud800b", "a\ufffdb"),
         ("🙂", "🙂"),
-        (SIX_CHARACTERS, SIX_CHARACTERS),
+        (ESCAPED_NUL, ESCAPED_NUL),
         ("\x7f", "\x7f"),
     ],
     ids=ascii,
 )
-def test_exactly_nul_and_lone_surrogates_are_replaced_visibly(text, stored):
+def test_sanitize_text_replaces_only_nul_and_lone_surrogates(text, stored):
     """Reports 29 and 154."""
     assert sanitize_text(text, 100) == stored
 
 
-def test_a_long_text_is_cut_in_the_middle_and_says_so():
+def test_long_text_is_truncated_in_the_middle_with_marker():
     """Both its ends tell most. Report 34."""
-    cut = sanitize_text(f"begin{'x' * 10_000}end", 100)
-    assert cut.startswith("begin")
-    assert cut.endswith("end")
-    assert "9908 characters left out" in cut
-    assert len(cut) < 150
+    truncated = sanitize_text(f"begin{'x' * 10_000}end", 100)
+    assert truncated.startswith("begin")
+    assert truncated.endswith("end")
+    assert "9908 characters left out" in truncated
+    assert len(truncated) < 150

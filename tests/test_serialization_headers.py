@@ -20,34 +20,34 @@ def greet(name: str) -> None:
 
 
 @pytest.mark.django_db
-def test_headers_are_added_to_and_the_later_ones_win() -> None:
-    ours = greet.using(headers={"tenant": 42, "region": "eu"})
-    result = ours.using(headers={"region": "us", "trace": ["a", None]}).enqueue("Ann")
+def test_chained_headers_merge_and_later_values_win() -> None:
+    tenant_task = greet.using(headers={"tenant": 42, "region": "eu"})
+    result = tenant_task.using(headers={"region": "us", "trace": ["a", None]}).enqueue("Ann")
     expected = {"tenant": 42, "region": "us", "trace": ["a", None]}
     assert Job.objects.get().headers == expected
     assert result.headers == greet.get_result(result.id).headers == expected
-    assert ours.enqueue("Bob").headers == {"tenant": 42, "region": "eu"}
+    assert tenant_task.enqueue("Bob").headers == {"tenant": 42, "region": "eu"}
     with pytest.raises(TypeError):
         result.headers["tenant"] = 43  # type: ignore[index]
 
 
 @pytest.mark.django_db
-def test_a_job_without_headers_has_none_in_its_row() -> None:
+def test_job_without_headers_stores_null() -> None:
     results = [greet.enqueue("Ann"), greet.using(headers={}).enqueue("Bob")]
     assert [dict(result.headers) for result in results] == [{}, {}]
     assert set(Job.objects.values_list("headers", flat=True)) == {None}
 
 
 @pytest.mark.django_db
-def test_jobs_that_are_enqueued_together_all_have_them_as_they_were_given() -> None:
-    given = {"tenant": 'a\tb\\n "c"\n', "none": None}
-    results = greet.using(headers=given, run_after=timedelta(hours=1)).enqueue_many(["Ann", "Bob"])
-    assert [dict(result.headers) for result in results] == [given, given]
+def test_enqueue_many_stores_headers_on_every_job() -> None:
+    headers = {"tenant": 'a\tb\\n "c"\n', "none": None}
+    results = greet.using(headers=headers, run_after=timedelta(hours=1)).enqueue_many(["Ann", "Bob"])
+    assert [dict(result.headers) for result in results] == [headers, headers]
     assert set(Job.objects.values_list("state", flat=True)) == {"scheduled"}
 
 
 @pytest.mark.parametrize(
-    ("headers", "said"),
+    ("headers", "message"),
     [
         ("tenant=42", r"headers must be a dict, such as \{'tenant': 42\}, not a builtins.str"),
         (
@@ -58,25 +58,25 @@ def test_jobs_that_are_enqueued_together_all_have_them_as_they_were_given() -> N
         ({"a": "\x00"}, r"headers\['a'\] contains a NUL character"),
     ],
 )
-def test_headers_that_cannot_be_kept_are_refused_at_once_without_telling_them(
-    headers: Any, said: str
+def test_invalid_headers_raise_without_leaking_values(
+    headers: Any, message: str
 ) -> None:
-    with pytest.raises(InvalidTask, match=said) as caught:
+    with pytest.raises(InvalidTask, match=message) as caught:
         greet.using(headers=headers)
     assert "xxx" not in str(caught.value)
 
 
-def test_headers_are_in_no_representation_that_a_log_may_hold() -> None:
+def test_task_repr_omits_headers() -> None:
     assert "s3cret" not in repr(greet.using(headers={"token": "s3cret"}))
 
 
 @pytest.mark.parametrize("text", [None, "[1]", '"text"', "null"])
-def test_what_plain_sql_wrote_in_another_shape_is_no_header(text: str | None) -> None:
+def test_non_object_headers_decode_as_empty(text: str | None) -> None:
     assert decode_headers(text) == {}
 
 
 @pytest.mark.django_db
-def test_jobs_are_found_by_their_headers_without_a_look_at_the_others() -> None:
+def test_filtering_by_header_uses_index() -> None:
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO django_pgqueue_job (task, headers) SELECT 't', CASE WHEN n % 10 = 0"

@@ -16,41 +16,41 @@ from django_pgqueue.log import logger
 from django_pgqueue.models import Failure
 from django_pgqueue.serialization import render_exception
 from tests.jobs.test_reporting_logs import fail
-from tests.test_serialization import OUTRAGES
+from tests.test_serialization import PATHOLOGICAL_EXCEPTIONS
 
 
-def fall(depth: int) -> None:
+def raise_at_depth(depth: int) -> None:
     if depth:
-        fall(depth - 1)
+        raise_at_depth(depth - 1)
     raise LookupError("at the bottom")
 
 
-def handled() -> None:
+def raise_with_context() -> None:
     try:
-        fall(2)
+        raise_at_depth(2)
     except LookupError:
         raise ValueError("while that was handled")  # noqa: B904
 
 
-def hidden() -> None:
+def raise_from_none() -> None:
     try:
-        fall(2)
+        raise_at_depth(2)
     except LookupError:
         raise ValueError("alone") from None
 
 
-def grouped() -> None:
+def raise_group() -> None:
     try:
-        fall(2)
+        raise_at_depth(2)
     except LookupError as error:
         raise ExceptionGroup("some", [error, ValueError("never raised")]) from error
 
 
-def misspelt() -> None:
+def raise_with_suggestion() -> None:
     logging.getLoger()
 
 
-def caught(raises: Callable[[], object]) -> BaseException:
+def capture_exception(raises: Callable[[], object]) -> BaseException:
     try:
         raises()
     except BaseException as error:
@@ -63,18 +63,18 @@ def throw(error: BaseException) -> None:
 
 
 PLAIN = {
-    "one": lambda: fall(0),
-    "the same line again": lambda: fall(20),
-    "deeper than what is kept": lambda: fall(serialization.MAX_CACHED_FRAMES),
-    "a context": handled,
-    "none": hidden,
-    "a group": grouped,
-    "with a suggestion": misspelt,
+    "one": lambda: raise_at_depth(0),
+    "the same line again": lambda: raise_at_depth(20),
+    "deeper than what is kept": lambda: raise_at_depth(serialization.MAX_CACHED_FRAMES),
+    "a context": raise_with_context,
+    "none": raise_from_none,
+    "a group": raise_group,
+    "with a suggestion": raise_with_suggestion,
 }
-CASES = {**PLAIN, **{name: lambda make=make: throw(make()) for name, make in OUTRAGES.items()}}
+CASES = {**PLAIN, **{name: lambda make=make: throw(make()) for name, make in PATHOLOGICAL_EXCEPTIONS.items()}}
 
 
-def written(render: Callable[[], str]) -> str:
+def try_render(render: Callable[[], str]) -> str:
     """Return a rendering, or what it raises."""
     try:
         return render()
@@ -83,50 +83,50 @@ def written(render: Callable[[], str]) -> str:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_the_text_is_that_of_python_the_first_time_and_later(case: str) -> None:
+def test_traceback_matches_python_with_cold_and_warm_cache(case: str) -> None:
     serialization._stack_cache.clear()
-    error = caught(CASES[case])
-    expected = written(lambda: "".join(traceback.format_exception(error)))
-    assert [written(lambda: serialization.format_traceback(error)) for _ in range(2)] == [expected] * 2
+    error = capture_exception(CASES[case])
+    expected = try_render(lambda: "".join(traceback.format_exception(error)))
+    assert [try_render(lambda: serialization.format_traceback(error)) for _ in range(2)] == [expected] * 2
 
 
-def test_what_is_kept_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stack_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(serialization, "MAX_CACHED_STACKS", 3)
     for depth in range(10):
-        serialization.format_traceback(caught(lambda depth=depth: fall(depth)))
+        serialization.format_traceback(capture_exception(lambda depth=depth: raise_at_depth(depth)))
         assert len(serialization._stack_cache) <= 3
     serialization._stack_cache.clear()
-    serialization.format_traceback(caught(lambda: fall(serialization.MAX_CACHED_FRAMES)))
+    serialization.format_traceback(capture_exception(lambda: raise_at_depth(serialization.MAX_CACHED_FRAMES)))
     assert not serialization._stack_cache
 
 
 def test_traceback_is_complete_if_python_rejects_cached_frames(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(serialization._FormattedStack, "format", None)
-    error = caught(lambda: fall(2))
+    error = capture_exception(lambda: raise_at_depth(2))
     assert render_exception(error).traceback == "".join(traceback.format_exception(error))
 
 
-class Hiding(logging.Formatter):
+class RedactingFormatter(logging.Formatter):
     """What a project may have, so that no password is in its log."""
 
     def formatException(self, info: object) -> str:
         return "a traceback"
 
 
-class Noting(logging.Handler):
+class RecordingHandler(logging.Handler):
     """Keeps what comes, and the text of it."""
 
     def emit(self, record: logging.LogRecord) -> None:
         self.seen = record, self.format(record)
 
 
-@pytest.mark.parametrize("formatter", [None, logging.Formatter(), Hiding()], ids=["none", "usual", "own"])
-def test_the_log_has_the_text_that_is_there_unless_a_formatter_makes_one_of_its_own(
+@pytest.mark.parametrize("formatter", [None, logging.Formatter(), RedactingFormatter()], ids=["none", "usual", "own"])
+def test_log_reuses_rendered_traceback_unless_formatter_overrides_it(
     monkeypatch: pytest.MonkeyPatch, formatter: logging.Formatter | None
 ) -> None:
-    error = caught(lambda: fall(1))
+    error = capture_exception(lambda: raise_at_depth(1))
     rendered = render_exception(error).traceback
-    handler = Noting()
+    handler = RecordingHandler()
     handler.setFormatter(formatter)
     logger.logger.addHandler(handler)
     with monkeypatch.context() as patch:
@@ -135,13 +135,13 @@ def test_the_log_has_the_text_that_is_there_unless_a_formatter_makes_one_of_its_
     logger.logger.removeHandler(handler)
     record, text = handler.seen
     assert record.exc_info == (LookupError, error, error.__traceback__)  # for Sentry
-    expected = "a traceback" if isinstance(formatter, Hiding) else rendered.rstrip()
+    expected = "a traceback" if isinstance(formatter, RedactingFormatter) else rendered.rstrip()
     assert text == f"It failed\n{expected}"
     assert record.pathname == __file__
 
 
 @pytest.mark.django_db(transaction=True)
-def test_the_traceback_of_a_failure_is_rendered_once_for_its_record_and_the_log(
+def test_traceback_is_rendered_once_for_failure_row_and_log(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Each rendering takes longer than many a job."""
@@ -154,7 +154,7 @@ def test_the_traceback_of_a_failure_is_rendered_once_for_its_record_and_the_log(
         return render(self, **kwargs)
 
     monkeypatch.setattr(traceback.TracebackException, "format", count)
-    handler = Noting()
+    handler = RecordingHandler()
     logger.logger.addHandler(handler)
     fail.enqueue()
     call_command("runworker", "--batch", verbosity=0)

@@ -11,23 +11,23 @@ from django_pgqueue import compat, signals
 from django_pgqueue.signals import send_signal
 
 
-def test_a_receiver_that_leaves_the_process_does_not() -> None:
+def test_system_exit_in_receiver_is_suppressed() -> None:
     """Report 138."""
     signal = Signal()
 
-    def leave(sender: object, **kwargs: object) -> None:
+    def exiting_receiver(sender: object, **kwargs: object) -> None:
         raise SystemExit(3)
 
-    signal.connect(leave)
+    signal.connect(exiting_receiver)
     send_signal(signal, None)
 
 
 @pytest.mark.parametrize(
-    ("debug", "level", "heard"),
+    ("debug", "level", "expected"),
     [(False, logging.INFO, False), (True, logging.INFO, True), (False, logging.ERROR, True)],
 )
-def test_under_djangos_own_logging_a_signal_is_heard_only_if_its_line_is_written(
-    settings, monkeypatch, debug: bool, level: int, heard: bool
+def test_signal_is_sent_only_if_default_logging_would_emit_record(
+    settings, monkeypatch, debug: bool, level: int, expected: bool
 ) -> None:
     """Without a receiver of the project's, and without DEBUG, a job that is done costs no signal."""
     from django.utils.log import AdminEmailHandler, RequireDebugFalse, RequireDebugTrue
@@ -41,7 +41,7 @@ def test_under_djangos_own_logging_a_signal_is_heard_only_if_its_line_is_written
     logger = logging.Logger("django.tasks", logging.INFO)
     logger.handlers = [console, mail]
     monkeypatch.setattr(signals, "_LOGGER", logger)
-    assert signals.should_send_signal(compat.task_finished, level) is heard
+    assert signals.should_send_signal(compat.task_finished, level) is expected
 
 
 def test_signal_is_not_needed_without_a_handler_or_receiver(monkeypatch) -> None:

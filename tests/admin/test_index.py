@@ -13,7 +13,7 @@ from django.urls import reverse
 
 from django_pgqueue.admin import overview
 from django_pgqueue.models import Failure, Job, Rejection, Worker
-from tests.support.databases import address_of
+from tests.support.databases import build_database_url
 
 pytestmark = pytest.mark.django_db
 OVERVIEW_URL = "/admin/django_pgqueue/"
@@ -99,7 +99,7 @@ def test_overview_shows_error_when_statistics_query_fails(client):
 def test_overview_query_times_out_on_locked_table(client, monkeypatch):
     monkeypatch.setattr(overview, "STATEMENT_TIMEOUT", timedelta(milliseconds=100))
     client.force_login(User.objects.create_superuser("root"))
-    with psycopg.connect(address_of(connection.settings_dict["NAME"])) as other_connection:
+    with psycopg.connect(build_database_url(connection.settings_dict["NAME"])) as other_connection:
         other_connection.execute("SET idle_in_transaction_session_timeout = '5s'")  # Fail instead of hanging.
         other_connection.execute("LOCK TABLE django_pgqueue_jobstats")
         page = client.get(OVERVIEW_URL).content.decode()

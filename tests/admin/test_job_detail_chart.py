@@ -14,7 +14,7 @@ from django.utils import timezone
 from django_pgqueue import consumer
 from django_pgqueue.models import Failure, Job, Rejection
 from tests.admin.helpers import get_page_text
-from tests.support.tools import claim_one, new_job, reclaimed
+from tests.support.tools import claim_one, new_job, expire_and_reclaim
 
 JOBS = "/admin/django_pgqueue/job/"
 
@@ -23,7 +23,7 @@ JOBS = "/admin/django_pgqueue/job/"
 def test_reclaimed_job_shows_summary_and_stale_attempt_in_chart(superuser_client: Client) -> None:
     job_id = new_job()
     late = claim_one("<box>")
-    newer = reclaimed(late)
+    newer = expire_and_reclaim(late)
     consumer.complete(late)
     consumer.complete(newer)
     page = superuser_client.get(f"{JOBS}{job_id}/change/")

@@ -13,7 +13,7 @@ from django_pgqueue.constants import EventKind
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, Job, Rejection
 from django_pgqueue.operations import transitions
-from tests.support.tools import claim_one, end_batch, new_job, reclaimed
+from tests.support.tools import claim_one, save_outcome_batch, new_job, expire_and_reclaim
 
 BASE = "/admin/django_pgqueue/"
 JOBS = f"{BASE}job/"
@@ -99,7 +99,7 @@ def test_timeline_interleaves_events_with_claims(superuser_client: Client) -> No
     stopped = AttemptOutcome.released(
         claim_one("box-1"), started=True, note="still running at the shutdown timeout"
     )
-    end_batch([stopped])
+    save_outcome_batch([stopped])
     consumer.release(claim_one("box-2"), delay=timedelta(hours=1))
     transitions.run_now(job_id, by="anna")
     consumer.fail(claim_one("box-3"), ValueError("wrong"))
@@ -142,7 +142,7 @@ def test_cancellation_of_waiting_job_appears_once_in_timeline(superuser_client: 
 def test_timeline_shows_unknown_task_with_import_error(superuser_client: Client) -> None:
     job_id = new_job()
     reason = "ModuleNotFoundError: No module named 'shop.new'"
-    end_batch([AttemptOutcome.postponed(claim_one("A"), timedelta(seconds=1), reason, EventKind.UNKNOWN_TASK)])
+    save_outcome_batch([AttemptOutcome.postponed(claim_one("A"), timedelta(seconds=1), reason, EventKind.UNKNOWN_TASK)])
     page = superuser_client.get(f"{JOBS}{job_id}/change/")
     assert "Unknown task, generation 1" in get_timeline_titles(page)
     assert "No module named" in page.content.decode()
@@ -172,7 +172,7 @@ def test_job_with_reused_id_does_not_inherit_history(superuser_client: Client) -
     transitions.cancel(job, by="anna")
     transitions.retry(job, by="anna")
     old = claim_one("A")
-    reclaimed(old)
+    expire_and_reclaim(old)
     consumer.complete(old)
     assert len(get_timeline_titles(superuser_client.get(f"{JOBS}{job}/change/"))) > 5
     Job.objects.all().delete()

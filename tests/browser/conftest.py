@@ -40,7 +40,7 @@ def strict_csp() -> Iterator[None]:
 @pytest.fixture
 def sample_incident(transactional_db: None) -> Incident:
     """Populate the database with the sample incident."""
-    return incident.happen()
+    return incident.create_incident()
 
 
 @pytest.fixture

@@ -26,8 +26,8 @@ from django_pgqueue.worker import executor
 from django_pgqueue.worker.main import Worker
 from django_pgqueue.worker.options import WorkerSettings
 from testproject.lab.waiting import until
-from tests.support.stage import Stage
-from tests.support.tools import PATIENCE, InThread
+from tests.support.stage import ProcessHarness
+from tests.support.tools import WAIT_TIMEOUT, DatabaseThread
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
 
@@ -36,7 +36,7 @@ AddColumn = Callable[[], None]
 
 
 @pytest.fixture
-def add_column(stage: Stage) -> Iterator[AddColumn]:
+def add_column(stage: ProcessHarness) -> Iterator[AddColumn]:
     """Create a table and provide a function that adds a column to it from another connection."""
     stage.sql("DROP TABLE IF EXISTS pantry")
     stage.sql("CREATE TABLE pantry (jars int)")
@@ -63,7 +63,7 @@ def run_with_prepared_statements(work: Callable[[], Any]) -> Any:
         finally:
             connection.close()
 
-    return InThread(body).result()
+    return DatabaseThread(body).result()
 
 
 def test_stale_statement_outside_transaction_is_prepared_again(add_column: AddColumn) -> None:
@@ -160,7 +160,7 @@ SCHEMA_CHANGES = [
 
 
 @pytest.fixture
-def restore_schema(stage: Stage) -> Iterator[None]:
+def restore_schema(stage: ProcessHarness) -> Iterator[None]:
     """Put the queue's tables back as they were."""
     types = {name: Job._meta.get_field(name).db_type(connection) for name in ("queue", "task")}
     yield
@@ -189,12 +189,12 @@ def run(prepare_job_statements: None, monkeypatch: pytest.MonkeyPatch) -> Iterat
     """Provide a function that runs a task on a single long-lived worker."""
     monkeypatch.setattr(executor, "CONFLICT_DELAY_SECONDS", (0.0, 0.01))
     worker = Worker(WorkerSettings(using="default", options=Options(), concurrency=1, listen=False))
-    running = InThread(worker.run)
+    running = DatabaseThread(worker.run)
 
     def run(job_task: Task) -> None:
         job_task.enqueue()
         worker._loop.listener.notify_jobs_ready()
-        until(lambda: not Job.objects.unfinished().exists(), f"{job_task.name} is done", within=PATIENCE)
+        until(lambda: not Job.objects.unfinished().exists(), f"{job_task.name} is done", within=WAIT_TIMEOUT)
 
     yield run
     worker.stop()
@@ -203,7 +203,7 @@ def run(prepare_job_statements: None, monkeypatch: pytest.MonkeyPatch) -> Iterat
 
 @pytest.mark.usefixtures("restore_schema")
 def test_running_worker_survives_schema_changes(
-    run: Callable[[Task], None], add_column: AddColumn, stage: Stage, caplog: pytest.LogCaptureFixture
+    run: Callable[[Task], None], add_column: AddColumn, stage: ProcessHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     run(read_table)
     for change in SCHEMA_CHANGES:
@@ -227,7 +227,7 @@ def test_fenced_block_retries_after_schema_change_without_using_attempt(
 
 
 @pytest.mark.slow
-def test_child_process_survives_schema_changes(add_column: AddColumn, stage: Stage) -> None:
+def test_child_process_survives_schema_changes(add_column: AddColumn, stage: ProcessHarness) -> None:
     settings = {
         "database": {"CONN_MAX_AGE": None},
         "options": {"server_side_binding": True, "prepare_threshold": 0},
@@ -287,7 +287,7 @@ def test_import_and_enqueue_use_no_private_psycopg_api(tmp_path: Path) -> None:
         input=json.dumps({name: connection.settings_dict[name] for name in names}),
         capture_output=True,
         text=True,
-        timeout=PATIENCE.total_seconds(),
+        timeout=WAIT_TIMEOUT.total_seconds(),
     )
     assert process.returncode == 0, process.stderr
     assert Job.objects.count() == 6

@@ -18,7 +18,7 @@ from django_pgqueue.db import notify
 from django_pgqueue.models import Job
 from django_pgqueue.operations import transitions
 from testproject.shop.models import Order
-from tests.support.tools import at_once, claim_one, new_job, session
+from tests.support.tools import run_concurrently, claim_one, new_job, session
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -164,7 +164,7 @@ def test_threads_of_a_process_share_the_throttle(get_notifications):
             noop.enqueue()
         return time.monotonic() - started
 
-    seconds = max(at_once(*[timed_enqueues] * 4))
+    seconds = max(run_concurrently(*[timed_enqueues] * 4))
     assert 1 <= len(get_notifications()) <= 1 + seconds / notify.THROTTLE_SECONDS + 1
 
 

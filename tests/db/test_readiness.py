@@ -7,14 +7,14 @@ from urllib.parse import quote, urlsplit
 
 import pytest
 
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 
 ROLE = 'pgqueue "poor" role'
 QUOTED_ROLE = '"pgqueue ""poor"" role"'
 
 
 @pytest.fixture
-def restricted_db(stage: Stage) -> Iterator[Stage]:
+def restricted_db(stage: ProcessHarness) -> Iterator[ProcessHarness]:
     """Create a role with all table and sequence privileges, so that a test can revoke some."""
     stage.sql(f"CREATE ROLE {QUOTED_ROLE} LOGIN")
     stage.sql(f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {QUOTED_ROLE}")
@@ -26,7 +26,7 @@ def restricted_db(stage: Stage) -> Iterator[Stage]:
         stage.sql(f"DROP ROLE {QUOTED_ROLE}")
 
 
-def get_role_url(stage: Stage) -> str:
+def get_role_url(stage: ProcessHarness) -> str:
     url = urlsplit(stage.url)
     return url._replace(netloc=f"{quote(ROLE)}@{url.netloc.rpartition('@')[2]}").geturl()
 
@@ -41,7 +41,7 @@ EXPECTED_GRANTS = {
 
 @pytest.mark.parametrize("privilege", EXPECTED_GRANTS)
 @pytest.mark.slow
-def test_missing_privilege_exits_worker_and_prints_grant(restricted_db: Stage, privilege: str) -> None:
+def test_missing_privilege_exits_worker_and_prints_grant(restricted_db: ProcessHarness, privilege: str) -> None:
     env = {"PGQUEUE_DATABASE_URL": get_role_url(restricted_db)}
     restricted_db.sql(f"REVOKE {privilege} FROM {QUOTED_ROLE}")
     worker = restricted_db.worker(wait=False, env=env)
@@ -58,7 +58,7 @@ def test_missing_privilege_exits_worker_and_prints_grant(restricted_db: Stage, p
 
 
 @pytest.fixture
-def outdated_db(stage: Stage) -> Iterator[Stage]:
+def outdated_db(stage: ProcessHarness) -> Iterator[ProcessHarness]:
     """Simulate an older schema: a table is missing, and only an earlier migration is recorded."""
     stage.sql("ALTER TABLE django_pgqueue_schedule RENAME TO later")
     stage.sql(
@@ -71,7 +71,7 @@ def outdated_db(stage: Stage) -> Iterator[Stage]:
         stage.sql("UPDATE django_migrations SET name = '0001_initial' WHERE name = '0000_older'")
 
 
-def test_outdated_schema_exits_worker_and_suggests_migrate(outdated_db: Stage) -> None:
+def test_outdated_schema_exits_worker_and_suggests_migrate(outdated_db: ProcessHarness) -> None:
     worker = outdated_db.worker(wait=False)
     assert worker.wait() == 1
     assert worker.output.splitlines()[-1].endswith(
@@ -81,7 +81,7 @@ def test_outdated_schema_exits_worker_and_suggests_migrate(outdated_db: Stage) -
 
 
 @pytest.mark.slow
-def test_workers_run_and_start_with_newer_schema(stage: Stage) -> None:
+def test_workers_run_and_start_with_newer_schema(stage: ProcessHarness) -> None:
     running = stage.worker("--concurrency", "1")
     stage.sql("ALTER TABLE django_pgqueue_job ADD COLUMN later boolean")
     stage.sql(

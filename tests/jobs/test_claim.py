@@ -17,8 +17,8 @@ from django_pgqueue.models import Failure, Job
 from django_pgqueue.monitoring.audit import audit
 from django_pgqueue.operations import transitions
 from tests.integration.plans.explaining import explain
-from tests.support.holding import bad_line
-from tests.support.tools import LONG, claim_one, expire, new_job, new_jobs, reclaimed, row, session
+from tests.support.holding import disconnect_at_commit
+from tests.support.tools import LONG, claim_one, expire, new_job, new_jobs, expire_and_reclaim, row, session
 from tests.support.writes import renew
 from tests.worker.batches import run_worker, succeed
 
@@ -258,7 +258,7 @@ def lease():
 def test_reclaim_records_lease_expired_failure(lease):
     """An expired lease uses one attempt. The failure records the previous worker and generation."""
     job_before = row(lease.job_id)
-    reclaimed(lease, "B")
+    expire_and_reclaim(lease, "B")
     failure = Failure.objects.get()
     assert (failure.generation, failure.worker, failure.kind) == (1, "A", "lease_expired")
     assert "The lease expired at " in failure.message
@@ -289,7 +289,7 @@ def test_ready_job_with_future_run_after_is_not_claimed() -> None:
 def test_claim_with_lost_response_is_recovered_by_worker_id(at: str) -> None:
     new_job()
     find = {"worker": "A", "known": (), "lease": timedelta(seconds=30), "using": "default"}
-    with bad_line(at=at, marker="UPDATE django_pgqueue_job"), pytest.raises(OperationalError):
+    with disconnect_at_commit(at=at, marker="UPDATE django_pgqueue_job"), pytest.raises(OperationalError):
         claim.claim(worker="A")
     found = claim.find_orphaned_leases(**find)
     assert [item.key[:2] for item in found] == ([(Job.objects.get().pk, 1)] if at == "reply" else [])

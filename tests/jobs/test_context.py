@@ -12,24 +12,24 @@ from django_pgqueue.jobs.lease import uptime
 from django_pgqueue.models import Job, Rejection
 from django_pgqueue.operations import transitions
 from testproject.lab.waiting import until
-from tests.support.holding import beating, context_of
-from tests.support.tools import PATIENCE, claim_one, new_job, reclaimed, row
+from tests.support.holding import heartbeat_running, build_job_context
+from tests.support.tools import WAIT_TIMEOUT, claim_one, new_job, expire_and_reclaim, row
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
 
 def get_idempotency_key(lease):
-    return context_of(lease).idempotency_key
+    return build_job_context(lease).idempotency_key
 
 
 def test_context_exposes_job_id_generation_and_attempt():
     job_id = new_job()
-    first = context_of(claim_one())
+    first = build_job_context(claim_one())
     assert (first.job_id, first.generation, first.attempt) == (job_id, 1, 1)
-    second = context_of(reclaimed(first.claimed_job.lease))
+    second = build_job_context(expire_and_reclaim(first.claimed_job.lease))
     assert (second.job_id, second.generation, second.attempt) == (job_id, 2, 2)
     consumer.release(second.claimed_job.lease)
-    third = context_of(claim_one())
+    third = build_job_context(claim_one())
     assert (third.generation, third.attempt) == (3, 2)  # A release does not use an attempt.
 
 
@@ -37,7 +37,7 @@ def test_idempotency_key_is_stable_across_attempts_and_manual_retry():
     new_job()
     lease = claim_one("A")
     keys = {get_idempotency_key(lease)}
-    lease = reclaimed(lease, "B")
+    lease = expire_and_reclaim(lease, "B")
     keys.add(get_idempotency_key(lease))
     consumer.fail(lease, ValueError(), delay=timedelta(0))
     lease = claim_one("C")
@@ -67,13 +67,13 @@ def test_reused_job_id_gets_new_idempotency_key():
 
 def test_check_raises_after_heartbeat_detects_lost_lease():
     new_job()
-    context = context_of(claim_one("A"))
-    with beating(context.claimed_job):
+    context = build_job_context(claim_one("A"))
+    with heartbeat_running(context.claimed_job):
         context.check()
         assert context.lease_lost is False
         with transaction.atomic():  # Prevent a heartbeat between the expiry and the reclaim.
-            reclaimed(context.claimed_job.lease)
-        until(lambda: context.lease_lost, "the heartbeat detects the lost lease", within=PATIENCE)
+            expire_and_reclaim(context.claimed_job.lease)
+        until(lambda: context.lease_lost, "the heartbeat detects the lost lease", within=WAIT_TIMEOUT)
     with pytest.raises(LeaseLost) as caught:
         context.check()
     assert (caught.value.job_id, caught.value.generation) == (context.job_id, 1)
@@ -82,7 +82,7 @@ def test_check_raises_after_heartbeat_detects_lost_lease():
 
 def test_unrenewed_lease_counts_as_lost():
     new_job()
-    context = context_of(claim_one(lease=timedelta(seconds=30)))
+    context = build_job_context(claim_one(lease=timedelta(seconds=30)))
     claimed_job = context.claimed_job
     claimed_job.record_renewal(sent_at=uptime() - 31)
     assert context.lease_lost
@@ -94,13 +94,13 @@ def test_unrenewed_lease_counts_as_lost():
 
 def test_check_raises_job_cancelled_without_losing_lease():
     new_job()
-    context = context_of(claim_one())
-    with beating(context.claimed_job):
+    context = build_job_context(claim_one())
+    with heartbeat_running(context.claimed_job):
         assert transitions.cancel(context.job_id).message == "cancellation requested"
         until(
             lambda: context.claimed_job.lease_state.cancel_requested,
             "the heartbeat detects the cancellation",
-            within=PATIENCE,
+            within=WAIT_TIMEOUT,
         )
         with pytest.raises(JobCancelled) as caught:
             context.check()
@@ -111,7 +111,7 @@ def test_check_raises_job_cancelled_without_losing_lease():
 
 def test_lost_lease_takes_precedence_over_cancellation():
     new_job()
-    context = context_of(claim_one())
+    context = build_job_context(claim_one())
     context.claimed_job.lease_state.cancel_requested = context.claimed_job.lease_state.lost = True
     with pytest.raises(LeaseLost):
         context.check()
@@ -119,7 +119,7 @@ def test_lost_lease_takes_precedence_over_cancellation():
 
 def test_should_stop_is_true_during_worker_shutdown():
     new_job()
-    context = context_of(claim_one())
+    context = build_job_context(claim_one())
     assert context.should_stop is False
     context.claimed_job.stopping.set()
     assert context.should_stop is True
@@ -127,7 +127,7 @@ def test_should_stop_is_true_during_worker_shutdown():
 
 def test_remaining_time_counts_from_task_start_and_is_never_negative():
     new_job()
-    context = context_of(claim_one())
+    context = build_job_context(claim_one())
     assert (context.remaining, context.deadline) == (None, None)
     run = context.claimed_job.run
     run.timeout = 60.0

@@ -12,8 +12,8 @@ from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.jobs import claim
 from django_pgqueue.models import Effect, Job
 from django_pgqueue.operations import transitions
-from tests.support.holding import MOVES, conflicting, context_of
-from tests.support.tools import InThread, claim_one, new_job, new_jobs, only_rejection, reclaimed, session
+from tests.support.holding import LEASE_LOSS_CASES, inject_insert_conflicts, build_job_context
+from tests.support.tools import DatabaseThread, claim_one, new_job, new_jobs, only_rejection, expire_and_reclaim, session
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
@@ -33,13 +33,13 @@ class FakeMailer:
 @pytest.fixture
 def context():
     new_job()
-    return context_of(claim_one("A"))
+    return build_job_context(claim_one("A"))
 
 
 def start_next_attempt(context):
     """Return the context of the next attempt, after a failure of this one."""
     consumer.fail(context.claimed_job.lease, ValueError(), delay=timedelta(0))
-    return context_of(claim_one("B"))
+    return build_job_context(claim_one("B"))
 
 
 def test_once_calls_function_and_saves_result(context):
@@ -80,7 +80,7 @@ def test_once_saves_falsy_result(falsy_value, context):
 
 def test_once_is_scoped_by_name_and_job():
     new_jobs(2)
-    one, other = (context_of(lease) for lease in claim.claim(worker="A", limit=2))
+    one, other = (build_job_context(lease) for lease in claim.claim(worker="A", limit=2))
     mailer = FakeMailer()
     for context, name in ((one, "a"), (one, "b"), (other, "a")):
         context.once(name, mailer.send, context.job_id)
@@ -94,9 +94,9 @@ def test_once_calls_function_again_after_exception(context):
     assert start_next_attempt(context).once("x", lambda: 3) == 3
 
 
-@pytest.mark.parametrize("move", MOVES)
+@pytest.mark.parametrize("move", LEASE_LOSS_CASES)
 def test_once_raises_and_saves_nothing_if_lease_is_lost_during_call(move, context):
-    lose_lease, verdict = MOVES[move]
+    lose_lease, verdict = LEASE_LOSS_CASES[move]
     with pytest.raises(LeaseLost) as caught:
         context.once("mail", lambda: str(lose_lease(context.claimed_job.lease)))
     assert caught.value.verdict == verdict
@@ -107,7 +107,7 @@ def test_once_raises_and_saves_nothing_if_lease_is_lost_during_call(move, contex
 
 def test_stale_attempt_does_not_overwrite_saved_result(context):
     def slow():
-        newer = context_of(reclaimed(context.claimed_job.lease))
+        newer = build_job_context(expire_and_reclaim(context.claimed_job.lease))
         assert newer.once("mail", lambda: "the successor's") == "the successor's"
         return "stale"
 
@@ -119,7 +119,7 @@ def test_stale_attempt_does_not_overwrite_saved_result(context):
 @pytest.mark.parametrize("saved", [False, True])
 def test_once_in_stale_attempt_raises_without_calling_function(saved, context):
     """The job ID may have been reused, so a stale attempt must not read saved results either."""
-    newer = context_of(reclaimed(context.claimed_job.lease))
+    newer = build_job_context(expire_and_reclaim(context.claimed_job.lease))
     if saved:
         newer.once("mail", lambda: "sent")
     with pytest.raises(LeaseLost):
@@ -139,7 +139,7 @@ def test_stale_attempt_cannot_read_result_of_job_with_reused_id(context):
     """IDs can be reused after TRUNCATE ... RESTART IDENTITY or a failover that lost commits."""
     Job.objects.all().delete()
     Job.objects.create(pk=context.job_id, task="another")
-    newer = context_of(claim_one("B"))
+    newer = build_job_context(claim_one("B"))
     assert newer.claimed_job.lease.key[:2] == context.claimed_job.lease.key[:2]
     assert newer.once("render", lambda: "of the new job") == "of the new job"
     with pytest.raises(LeaseLost):
@@ -205,16 +205,16 @@ def test_concurrent_once_with_same_name_raises(context):
 
     def send():
         with pytest.raises(RuntimeError, match="on another thread"):
-            InThread(lambda: context.once("mail", pytest.fail)).result()
+            DatabaseThread(lambda: context.once("mail", pytest.fail)).result()
         return "sent"
 
     assert context.once("mail", send) == "sent"
-    assert InThread(lambda: context.once("mail", pytest.fail)).result() == "sent"
+    assert DatabaseThread(lambda: context.once("mail", pytest.fail)).result() == "sent"
 
 
 def test_different_jobs_can_use_same_once_name_concurrently():
     new_jobs(2)
-    one, other = (context_of(lease) for lease in claim.claim(worker="A", limit=2))
+    one, other = (build_job_context(lease) for lease in claim.claim(worker="A", limit=2))
     assert one.once("mail", lambda: other.once("mail", lambda: "sent")) == "sent"
     assert Effect.objects.count() == 2
 
@@ -222,7 +222,7 @@ def test_different_jobs_can_use_same_once_name_concurrently():
 def test_transaction_conflict_on_save_does_not_repeat_call(context):
     """The result is saved in a separate transaction, which is retried."""
     mailer = FakeMailer()
-    with conflicting("django_pgqueue_effect", times=2):
+    with inject_insert_conflicts("django_pgqueue_effect", times=2):
         assert context.once("mail", mailer.send) == "sent"
     assert (len(mailer.calls), Effect.objects.count()) == (1, 1)
 
@@ -257,7 +257,7 @@ def test_saved_once_result_survives_manual_retry(context):
     context.once("mail", lambda: "sent")
     consumer.fail(context.claimed_job.lease, ValueError())
     transitions.retry(context.job_id)
-    assert context_of(claim_one("B")).once("mail", pytest.fail) == "sent"
+    assert build_job_context(claim_one("B")).once("mail", pytest.fail) == "sent"
     assert json.dumps(Effect.objects.get().result) == '"sent"'
 
 
@@ -274,7 +274,7 @@ def test_aonce_calls_function_once_and_saves_result(kind, context):
 
     func = send if kind == "function" else asend
     first = async_to_sync(context.aonce)("mail", func, 7)
-    newer = context_of(reclaimed(context.claimed_job.lease))
+    newer = build_job_context(expire_and_reclaim(context.claimed_job.lease))
     assert async_to_sync(newer.aonce)("mail", func, 8) == first == [7]
     assert newer.once("mail", pytest.fail) == [7]
     assert calls == [7]
@@ -282,7 +282,7 @@ def test_aonce_calls_function_once_and_saves_result(kind, context):
 
 def test_aonce_raises_if_job_is_reclaimed_during_call(context):
     async def send():
-        await sync_to_async(reclaimed)(context.claimed_job.lease)
+        await sync_to_async(expire_and_reclaim)(context.claimed_job.lease)
 
     with pytest.raises(LeaseLost):
         async_to_sync(context.aonce)("mail", send)

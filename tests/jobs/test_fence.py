@@ -10,8 +10,8 @@ from django_pgqueue import LeaseLost, consumer
 from django_pgqueue.jobs import claim
 from django_pgqueue.models import Job, Rejection
 from testproject.shop.models import Order
-from tests.support.holding import MOVES, context_of
-from tests.support.tools import InThread, claim_one, expire, new_job, only_rejection, reclaimed, row
+from tests.support.holding import LEASE_LOSS_CASES, build_job_context
+from tests.support.tools import DatabaseThread, claim_one, expire, new_job, only_rejection, expire_and_reclaim, row
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
@@ -22,7 +22,7 @@ for_fence_and_complete = pytest.mark.parametrize("block", BLOCKS)
 @pytest.fixture
 def context():
     new_job()
-    return context_of(claim_one("A"))
+    return build_job_context(claim_one("A"))
 
 
 def create_order(number="1", using="default"):
@@ -47,10 +47,10 @@ def test_fenced_block_commits_with_current_lease(block, context):
 
 
 @for_fence_and_complete
-@pytest.mark.parametrize("move", MOVES)
+@pytest.mark.parametrize("move", LEASE_LOSS_CASES)
 def test_fenced_block_is_not_entered_with_stale_lease(block, move, context):
     """The exception gives the reason, and exactly one rejection is recorded."""
-    lose_lease, verdict = MOVES[move]
+    lose_lease, verdict = LEASE_LOSS_CASES[move]
     lose_lease(context.claimed_job.lease)
     before = list(Job.objects.values())
     with pytest.raises(LeaseLost) as caught, getattr(context, block)():
@@ -67,7 +67,7 @@ def test_fenced_block_is_not_entered_with_stale_lease(block, move, context):
 
 
 def test_fence_rejection_record_survives_caller_rollback(context):
-    reclaimed(context.claimed_job.lease)
+    expire_and_reclaim(context.claimed_job.lease)
     with pytest.raises(LeaseLost), transaction.atomic():
         create_order("before")
         with context.fence():
@@ -77,7 +77,7 @@ def test_fence_rejection_record_survives_caller_rollback(context):
 
 
 def test_catching_lease_lost_keeps_outer_transaction_usable(context):
-    reclaimed(context.claimed_job.lease)
+    expire_and_reclaim(context.claimed_job.lease)
     with transaction.atomic():
         create_order("before")
         with pytest.raises(LeaseLost), context.fence():
@@ -115,8 +115,8 @@ def test_block_with_swallowed_database_error_commits_nothing(block, context):
 def test_job_cannot_be_reclaimed_inside_fenced_block(block, context):
     with getattr(context, block)():
         create_order()
-        InThread(lambda: assert_row_locked(context.job_id)).result()
-        assert InThread(lambda: claim.reclaim(worker="B")).result() == []
+        DatabaseThread(lambda: assert_row_locked(context.job_id)).result()
+        assert DatabaseThread(lambda: claim.reclaim(worker="B")).result() == []
     assert order_numbers() == {"1"}
     assert not Rejection.objects.exists()
 
@@ -140,7 +140,7 @@ def test_token_fencing_accepts_expired_unreclaimed_lease(context):
 
 @for_fence_and_complete
 def test_strict_fencing_rejects_expired_unreclaimed_lease(block, context):
-    context = context_of(context.claimed_job.lease._replace(fencing="strict"))
+    context = build_job_context(context.claimed_job.lease._replace(fencing="strict"))
     with context.fence():
         create_order()
     expire(context.job_id)
@@ -169,7 +169,7 @@ def test_fence_can_be_nested_in_fence_and_complete(context):
 
 
 def test_rejection_logs_one_warning_without_traceback(context, caplog):
-    reclaimed(context.claimed_job.lease)
+    expire_and_reclaim(context.claimed_job.lease)
     with caplog.at_level(logging.DEBUG, "django_pgqueue"), pytest.raises(LeaseLost), context.fence():
         pass
     (record,) = [item for item in caplog.records if item.name == "django_pgqueue"]

@@ -15,7 +15,7 @@ from django_pgqueue.jobs import claim, fence
 from django_pgqueue.models import Rejection
 from django_pgqueue.serialization import encode_result
 from testproject.shop.models import Order
-from tests.support.holding import MOVES, context_of
+from tests.support.holding import LEASE_LOSS_CASES, build_job_context
 from tests.support.tools import claim_one, new_job, new_jobs, only_rejection, row, session
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
@@ -26,7 +26,7 @@ for_fence_and_complete = pytest.mark.parametrize("block", ["fence", "complete"])
 @pytest.fixture
 def context():
     new_job()
-    return context_of(claim_one("A"))
+    return build_job_context(claim_one("A"))
 
 
 async def create_order(number="1", using="default"):
@@ -72,9 +72,9 @@ def test_result_set_on_completion_object_is_stored(context):
 
 
 @for_fence_and_complete
-@pytest.mark.parametrize("move", MOVES)
+@pytest.mark.parametrize("move", LEASE_LOSS_CASES)
 def test_async_fenced_block_is_not_entered_with_stale_lease(block, move, context):
-    lose_lease, verdict = MOVES[move]
+    lose_lease, verdict = LEASE_LOSS_CASES[move]
     lose_lease(context.claimed_job.lease)
 
     @async_to_sync
@@ -177,7 +177,7 @@ def test_write_to_another_database_is_error(context):
 def test_two_jobs_of_one_event_loop_do_not_share_a_transaction():
     """Both jobs are inside `complete()` concurrently. One rolls back and the other commits."""
     new_jobs(2)
-    good, bad = (context_of(lease) for lease in claim.claim(worker="A", limit=2))
+    good, bad = (build_job_context(lease) for lease in claim.claim(worker="A", limit=2))
 
     async def job(context, number, both_inside, fails):
         async with ThreadSensitiveContext():

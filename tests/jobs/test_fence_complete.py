@@ -17,8 +17,8 @@ from django_pgqueue.jobs import finish as jobs_finish
 from django_pgqueue.models import Failure, Job, Rejection
 from django_pgqueue.worker.executor import JobExecutor
 from testproject.shop.models import Order
-from tests.support.holding import bad_line, context_of, holding_of
-from tests.support.tools import at_once, backend_pid, claim_one, new_job, reclaimed, row, session
+from tests.support.holding import disconnect_at_commit, build_job_context, build_claimed_job
+from tests.support.tools import run_concurrently, backend_pid, claim_one, new_job, expire_and_reclaim, row, session
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "othe
 @pytest.fixture
 def context():
     new_job()
-    return context_of(claim_one("A"))
+    return build_job_context(claim_one("A"))
 
 
 def create_order(number="1"):
@@ -253,7 +253,7 @@ def complete_then_return_another_result(context):
 def run_and_save_outcome(job_task, *args):
     """Run a task and save its outcome as a worker would. Return the job and the write's verdict."""
     job_task.enqueue(*args)
-    claimed_job = holding_of(claim_one("A"))
+    claimed_job = build_claimed_job(claim_one("A"))
     outcome = JobExecutor(Options(), on_options=lambda _: None).run(claimed_job)
     if outcome is not None:
         with transaction.atomic():
@@ -328,7 +328,7 @@ def test_return_value_after_completion_is_ignored():
 
 def test_lost_commit_response_is_resolved_by_reading_job_row(context):
     """The writes are committed once, the job is done, and the task continues normally."""
-    with bad_line(at="reply") as trap:
+    with disconnect_at_commit(at="reply") as trap:
         with context.complete("once"):
             create_order()
         assert trap.caught.is_set()
@@ -341,7 +341,7 @@ def test_lost_commit_response_is_resolved_by_reading_job_row(context):
 
 
 def test_lost_commit_request_leaves_job_running(context):
-    with bad_line(at="request") as trap:
+    with disconnect_at_commit(at="request") as trap:
         with pytest.raises(OperationalError), context.complete("never"):
             create_order()
         assert trap.caught.is_set()
@@ -367,7 +367,7 @@ def test_commit_check_retries_until_database_responds_or_job_is_abandoned(
         raise OperationalError("the server is unavailable")
 
     monkeypatch.setattr(fence, "RECONNECT_INTERVAL_SECONDS", 0.01)
-    with bad_line(at="reply"):
+    with disconnect_at_commit(at="reply"):
         monkeypatch.setattr(fence, "classify_failed_writes", raise_unavailable)
         with pytest.raises(OperationalError) if abandoned else nullcontext(), context.complete("once"):
             create_order()
@@ -402,9 +402,9 @@ def test_concurrent_completions_accept_only_current_generation():
     for _ in range(20):
         jobs.append(new_job())
         old = claim_one("A")
-        newer = reclaimed(old)
-        both = [partial(try_complete, context_of(old), "old"), partial(try_complete, context_of(newer), "new")]
-        assert at_once(*both) == [False, True]
+        newer = expire_and_reclaim(old)
+        both = [partial(try_complete, build_job_context(old), "old"), partial(try_complete, build_job_context(newer), "new")]
+        assert run_concurrently(*both) == [False, True]
         assert row(old.job_id).result == "new"
     assert order_numbers() == {f"{job_id} new" for job_id in jobs}
     assert Rejection.objects.count() == 20

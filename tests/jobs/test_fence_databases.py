@@ -13,7 +13,7 @@ from django_pgqueue.jobs.fence import is_read_only_sql
 from django_pgqueue.models import Failure, Job
 from testproject.shop.models import Order
 from tests.jobs.test_fence import for_fence_and_complete, order_numbers, create_order
-from tests.support.holding import context_of
+from tests.support.holding import build_job_context
 from tests.support.tools import claim_one, new_job, row
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "othe
 @pytest.fixture
 def context():
     new_job()
-    return context_of(claim_one("A"))
+    return build_job_context(claim_one("A"))
 
 
 @for_fence_and_complete
@@ -68,7 +68,7 @@ def test_reads_of_another_database_are_allowed(context):
 def test_fence_on_other_alias_forbids_writes_to_default_database():
     job_id = Job.objects.using("other").create(task="shop.tasks.nothing").pk
     (lease,) = claim.claim(worker="A", using="other")
-    context = context_of(lease, using="other")
+    context = build_job_context(lease, using="other")
     with pytest.raises(CrossDatabaseWrite, match=r"'default'.*queue is in 'other'"), context.fence():
         create_order()
     with context.complete():

@@ -15,10 +15,10 @@ from django_pgqueue.jobs.fence import MAX_UNCOUNTED_CONFLICTS
 from django_pgqueue.models import Event, Failure, Job, Rejection
 from testproject.lab.waiting import until
 from testproject.shop.models import Order
-from tests.support.holding import beating, conflicting, context_of
+from tests.support.holding import heartbeat_running, inject_insert_conflicts, build_job_context
 from tests.support.tools import (
     LONG,
-    InThread,
+    DatabaseThread,
     claim_one,
     expire,
     new_job,
@@ -37,7 +37,7 @@ def short_lease_context(fencing="strict"):
     """Return a context whose lease expires in 0.3 seconds but has a long duration once renewed."""
     new_job()
     lease = claim_one("A", lease=timedelta(seconds=0.3))
-    return context_of(lease._replace(fencing=fencing, duration=LONG))
+    return build_job_context(lease._replace(fencing=fencing, duration=LONG))
 
 
 def create_order(number="1"):
@@ -53,7 +53,7 @@ def wait_for_lease_expiry(context):
 
 
 def reclaim_in_thread():
-    return InThread(lambda: claim.reclaim(worker="B")).result()
+    return DatabaseThread(lambda: claim.reclaim(worker="B")).result()
 
 
 # Blocks that are longer than the lease
@@ -123,7 +123,7 @@ def test_long_fenced_block_that_raises_keeps_lease(block, fencing):
 
 def test_fence_in_long_outer_transaction_renews_lease_on_commit():
     new_job()
-    context = context_of(claim_one("A", lease=timedelta(seconds=1)))
+    context = build_job_context(claim_one("A", lease=timedelta(seconds=1)))
     with transaction.atomic():
         with context.fence():
             create_order()
@@ -140,7 +140,7 @@ def test_slow_once_call_renews_expired_lease():
 
 def test_short_fence_does_not_renew_lease():
     new_job()
-    context = context_of(claim_one("A", lease=LONG))
+    context = build_job_context(claim_one("A", lease=LONG))
     with (
         CaptureQueriesContext(
             connection,
@@ -154,8 +154,8 @@ def test_short_fence_does_not_renew_lease():
 def test_heartbeat_keeps_strict_lease_that_expires_inside_fence():
     """With a process pool, the row lock is the parent's only evidence of the child's fence."""
     context = short_lease_context()
-    heartbeat_context = context_of(context.claimed_job.lease)
-    with beating(heartbeat_context.claimed_job), context.fence():
+    heartbeat_context = build_job_context(context.claimed_job.lease)
+    with heartbeat_running(heartbeat_context.claimed_job), context.fence():
         wait_for_lease_expiry(context)
         previous_deadline = heartbeat_context.claimed_job.lease_state.deadline
         until(lambda: heartbeat_context.claimed_job.lease_state.deadline > previous_deadline, "the next heartbeat")
@@ -180,7 +180,7 @@ def test_strict_lease_expiring_during_lock_wait_is_rejected(block):
 
     with session() as second:
         second.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [context.job_id])
-        waiting = InThread(enter)
+        waiting = DatabaseThread(enter)
         wait_until_blocked(waiting.pid)
         wait_for_lease_expiry(context)
         second.rollback()
@@ -195,7 +195,7 @@ def test_strict_lease_expiring_during_lock_wait_is_rejected(block):
 def test_concurrent_renewal_does_not_fail_serializable_completion():
     """Simulate a heartbeat when the default isolation level is SERIALIZABLE."""
     new_job()
-    context = context_of(claim_one("A"))
+    context = build_job_context(claim_one("A"))
 
     def enter():
         with connection.cursor() as cursor:
@@ -205,7 +205,7 @@ def test_concurrent_renewal_does_not_fail_serializable_completion():
 
     with session() as second:
         second.execute("UPDATE django_pgqueue_job SET lease_until = lease_until + interval '1 s'")
-        waiting = InThread(enter)
+        waiting = DatabaseThread(enter)
         wait_until_blocked(waiting.pid)
         second.commit()
         waiting.result()
@@ -250,7 +250,7 @@ def run_until_finished(job_id):
 )
 def test_conflict_in_fenced_block_retries_without_using_attempt(job_task, args, code):
     job_id = int(job_task.enqueue(*args).id)
-    with conflicting("shop_order", times=2, code=code):
+    with inject_insert_conflicts("shop_order", times=2, code=code):
         job = run_until_finished(job_id)
     assert (job.state, job.attempts, job.generation, order_numbers()) == ("done", 1, 3, {"1"})
     assert not Failure.objects.exists()
@@ -262,7 +262,7 @@ def test_conflict_in_fenced_block_retries_without_using_attempt(job_task, args, 
 
 def test_too_many_consecutive_conflicts_fail_attempt():
     job_id = int(write_in_a_transaction.enqueue().id)
-    with conflicting("shop_order", times=1000):
+    with inject_insert_conflicts("shop_order", times=1000):
         job = run_until_finished(job_id)
     assert (job.state, job.attempts, job.generation) == ("failed", 1, MAX_UNCOUNTED_CONFLICTS + 1)
     assert Failure.objects.get().exception_class == "django.db.utils.OperationalError"
@@ -292,15 +292,15 @@ def write_after_the_commit(context):
 def test_conflict_outside_fenced_block_fails_attempt(job_task):
     """The task may already have had other side effects, so the attempt counts."""
     job_id = int(job_task.enqueue().id)
-    with conflicting("shop_order", times=2):
+    with inject_insert_conflicts("shop_order", times=2):
         job = run_until_finished(job_id)
     assert (job.state, job.attempts, Event.objects.count()) == ("failed", 1, 0)
 
 
 def test_complete_can_be_reentered_after_conflict():
     new_job()
-    context = context_of(claim_one("A"))
-    with conflicting("shop_order", times=1):
+    context = build_job_context(claim_one("A"))
+    with inject_insert_conflicts("shop_order", times=1):
         with pytest.raises(OperationalError), context.complete():
             create_order()
         with context.complete():

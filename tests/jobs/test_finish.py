@@ -11,8 +11,8 @@ from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.jobs import claim, outcomes
 from django_pgqueue.models import Failure
 from django_pgqueue.operations import transitions
-from tests.support.tools import claim_one, end_batch, new_job, reclaimed, row
-from tests.support.writes import ENDINGS, complete, fail, release
+from tests.support.tools import claim_one, save_outcome_batch, new_job, expire_and_reclaim, row
+from tests.support.writes import OUTCOME_WRITES, complete, fail, release
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -88,7 +88,7 @@ def test_generation_never_decreases_when_attempts_do():
     lease = claim_one("c")
     consumer.fail(lease, ValueError(), delay=timedelta(0))
     assert counters() == ("ready", 3, 1, 3)
-    lease = reclaimed(claim_one("d"), "e")
+    lease = expire_and_reclaim(claim_one("d"), "e")
     assert (lease.generation, lease.attempt) == (5, 3)
     fail(lease)
     assert counters() == ("failed", 5, 3, 5)
@@ -109,7 +109,7 @@ def test_repeated_releases_do_not_use_attempts():
 
 
 def test_reclaim_updates_last_attempted_at_but_not_started_at(lease):
-    newer = reclaimed(lease)
+    newer = expire_and_reclaim(lease)
     job = row(lease.job_id)
     assert job.started_at == lease.claimed_at < newer.claimed_at == job.last_attempted_at
 
@@ -117,25 +117,25 @@ def test_reclaim_updates_last_attempted_at_but_not_started_at(lease):
 @pytest.mark.parametrize("outcome", ["fail_and_retry", "release", "snooze"])
 def test_cancel_request_overrides_retry_release_and_snooze(outcome, lease):
     assert transitions.cancel(lease.job_id).message == "cancellation requested"
-    assert ENDINGS[outcome](lease) == Verdict.ACCEPTED
+    assert OUTCOME_WRITES[outcome](lease) == Verdict.ACCEPTED
     job = row(lease.job_id)
     assert job.state == "cancelled"
     assert job.finished_at is not None
     assert Failure.objects.count() == (1 if outcome == "fail_and_retry" else 0)
-    assert ENDINGS[outcome](lease) == Verdict.ALREADY_ACCEPTED
+    assert OUTCOME_WRITES[outcome](lease) == Verdict.ALREADY_ACCEPTED
 
 
 @pytest.mark.parametrize(("outcome", "state"), [("complete", "done"), ("fail", "failed")])
 def test_completion_or_final_failure_overrides_cancel_request(outcome, state, lease):
     transitions.cancel(lease.job_id)
-    assert ENDINGS[outcome](lease) == Verdict.ACCEPTED
+    assert OUTCOME_WRITES[outcome](lease) == Verdict.ACCEPTED
     assert row(lease.job_id).state == state
 
 
 def test_acknowledged_cancellation_records_cancelled_failure(lease):
     transitions.cancel(lease.job_id)
     error = serialization.render_exception(ValueError("told to stop"))
-    (reply,) = end_batch([outcomes.AttemptOutcome.failed(lease, error, None, "cancelled")])
+    (reply,) = save_outcome_batch([outcomes.AttemptOutcome.failed(lease, error, None, "cancelled")])
     assert (reply.verdict, reply.state) == ("accepted", "cancelled")
     assert Failure.objects.get().kind == "cancelled"
 

@@ -13,7 +13,7 @@ from django_pgqueue.jobs import claim, finish
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, Job
 from django_pgqueue.operations import transitions
-from tests.support.tools import claim_one, end_batch, new_jobs, reclaimed, row
+from tests.support.tools import claim_one, save_outcome_batch, new_jobs, expire_and_reclaim, row
 from tests.support.writes import complete, fail, fail_and_retry, release, snooze
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -31,7 +31,7 @@ def released_after_start(lease):
 
 
 def test_releasing_started_job_records_event(lease):
-    (reply,) = end_batch([released_after_start(lease)])
+    (reply,) = save_outcome_batch([released_after_start(lease)])
     assert (reply.verdict, reply.state) == ("accepted", "ready")
     assert events() == [(lease.job_id, 1, "released", "A", "the worker stops")]
     newer = claim_one("B")
@@ -41,15 +41,15 @@ def test_releasing_started_job_records_event(lease):
 def test_release_resets_run_after_only_for_started_job(lease):
     """Otherwise a job that ran for an hour would appear an hour overdue when its worker stops."""
     due = row(lease.job_id).run_after
-    end_batch([AttemptOutcome.released(lease)])
+    save_outcome_batch([AttemptOutcome.released(lease)])
     assert row(lease.job_id).run_after == due
     newer = claim_one("B")
-    end_batch([released_after_start(newer)])
+    save_outcome_batch([released_after_start(newer)])
     assert newer.claimed_at < row(lease.job_id).run_after <= claim_one("C").claimed_at
 
 
 def test_releasing_unstarted_job_records_no_event(lease):
-    end_batch([AttemptOutcome.released(lease)])
+    save_outcome_batch([AttemptOutcome.released(lease)])
     assert release(claim_one("B")) == Verdict.ACCEPTED
     assert events() == []
 
@@ -61,7 +61,7 @@ def test_consumer_release_with_started_records_event(lease):
 
 def test_snooze_event_includes_delay(lease):
     """A release with a delay also counts as a snooze."""
-    end_batch([AttemptOutcome.snoozed(lease, HOUR)])
+    save_outcome_batch([AttemptOutcome.snoozed(lease, HOUR)])
     transitions.run_now(lease.job_id)
     consumer.release(claim_one("B"), delay=timedelta(seconds=90))
     assert [event for event in events() if event[2] != "run_now"] == [
@@ -78,11 +78,11 @@ def test_completion_and_failure_record_no_event(make_outcome, lease):
 
 @pytest.mark.parametrize("make_outcome", [released_after_start, lambda lease: AttemptOutcome.snoozed(lease, HOUR)])
 def test_rejected_or_repeated_outcome_records_no_event(make_outcome, lease):
-    newer = reclaimed(lease)
-    assert [reply.verdict for reply in end_batch([make_outcome(lease)])] == ["superseded"]
+    newer = expire_and_reclaim(lease)
+    assert [reply.verdict for reply in save_outcome_batch([make_outcome(lease)])] == ["superseded"]
     assert events() == []
-    assert [reply.verdict for reply in end_batch([make_outcome(newer)])] == ["accepted"]
-    assert [reply.verdict for reply in end_batch([make_outcome(newer)])] == ["already_accepted"]
+    assert [reply.verdict for reply in save_outcome_batch([make_outcome(newer)])] == ["accepted"]
+    assert [reply.verdict for reply in save_outcome_batch([make_outcome(newer)])] == ["already_accepted"]
     assert [(event[1], event[3]) for event in events()] == [(2, "B")]
 
 
@@ -159,7 +159,7 @@ def test_unstorable_failure_message_uses_placeholder_and_job_is_retried(lease):
 def test_batch_inserts_events_in_one_statement():
     new_jobs(6)
     batch = claim.claim(worker="A", limit=6)
-    newer = reclaimed(batch[5], "B")
+    newer = expire_and_reclaim(batch[5], "B")
     outcomes = [
         AttemptOutcome.done(batch[0]),
         released_after_start(batch[1]),
@@ -195,7 +195,7 @@ def test_batch_without_events_needs_no_extra_query():
 
 def test_release_after_cancel_request_cancels_job_and_records_both_events(lease):
     transitions.cancel(lease.job_id, by="anna")
-    end_batch([released_after_start(lease)])
+    save_outcome_batch([released_after_start(lease)])
     assert row(lease.job_id).state == "cancelled"
     assert [event[2:4] for event in events()] == [("cancel_requested", "anna"), ("released", "A")]
 

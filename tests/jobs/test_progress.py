@@ -20,8 +20,8 @@ from django_pgqueue.jobs.progress import MAX_NOTE_LENGTH, Progress, get_job_prog
 from django_pgqueue.operations import transitions
 from django_pgqueue.worker.heartbeat import Heartbeat
 from testproject.lab.waiting import until
-from tests.support.holding import beating, context_of
-from tests.support.tools import PATIENCE, claim_one, new_job, new_jobs, reclaimed, row, session
+from tests.support.holding import heartbeat_running, build_job_context
+from tests.support.tools import WAIT_TIMEOUT, claim_one, new_job, new_jobs, expire_and_reclaim, row, session
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -38,20 +38,20 @@ def flush_progress(*claimed_jobs: ClaimedJob) -> None:
 
 def test_progress_appears_in_result_after_heartbeat() -> None:
     job_id = new_job()
-    context = context_of(claim_one())
+    context = build_job_context(claim_one())
     result: Any = task_backends["default"].get_result(str(job_id))
     assert result.progress is None
-    with beating(context.claimed_job):
+    with heartbeat_running(context.claimed_job):
         context.progress(0.4, "rows read")
-        until(lambda: result.refresh() or result.progress, "progress is saved", within=PATIENCE)
+        until(lambda: result.refresh() or result.progress, "progress is saved", within=WAIT_TIMEOUT)
         assert result.progress == (0.4, "rows read") == (result.progress.fraction, result.progress.note)
         context.progress(1)
-        until(lambda: stored_progress(job_id) == (1.0, ""), "the new progress is saved", within=PATIENCE)
+        until(lambda: stored_progress(job_id) == (1.0, ""), "the new progress is saved", within=WAIT_TIMEOUT)
 
 
 def test_heartbeat_writes_only_changed_progress_in_one_query() -> None:
     new_jobs(5)
-    contexts = [context_of(lease) for lease in claim.claim(worker="A", limit=5)]
+    contexts = [build_job_context(lease) for lease in claim.claim(worker="A", limit=5)]
     claimed_jobs = [context.claimed_job for context in contexts]
     with CaptureQueriesContext(connection) as queries:
         flush_progress(*claimed_jobs)
@@ -70,7 +70,7 @@ def test_heartbeat_writes_only_changed_progress_in_one_query() -> None:
 
 def test_progress_for_locked_row_is_deferred_to_next_heartbeat() -> None:
     new_jobs(2)
-    locked, free = (context_of(lease) for lease in claim.claim(worker="A", limit=2))
+    locked, free = (build_job_context(lease) for lease in claim.claim(worker="A", limit=2))
     locked.progress(0.1)
     free.progress(0.2)
     with session() as other:
@@ -97,7 +97,7 @@ def test_fraction_rounding_error_is_clamped() -> None:
 @pytest.mark.parametrize("note", ["x" * 1_000_000, "a\x00b", "half \ud800 a pair", "50 % „gelesen“"])
 def test_long_or_invalid_progress_note_is_sanitized(note: str) -> None:
     job_id = new_job()
-    context = context_of(claim_one())
+    context = build_job_context(claim_one())
     context.progress(0.5, note)
     flush_progress(context.claimed_job)
     stored = stored_progress(job_id)
@@ -107,8 +107,8 @@ def test_long_or_invalid_progress_note_is_sanitized(note: str) -> None:
 
 def test_progress_from_stale_attempt_is_ignored() -> None:
     job_id = new_job()
-    stale = context_of(claim_one("A"))
-    newer = context_of(reclaimed(stale.claimed_job.lease))
+    stale = build_job_context(claim_one("A"))
+    newer = build_job_context(expire_and_reclaim(stale.claimed_job.lease))
     newer.progress(0.2)
     flush_progress(newer.claimed_job)
     stale.progress(0.9)
@@ -118,7 +118,7 @@ def test_progress_from_stale_attempt_is_ignored() -> None:
 
 def test_progress_is_kept_until_next_attempt_starts() -> None:
     job_id = new_job()
-    context = context_of(claim_one())
+    context = build_job_context(claim_one())
     context.progress(0.7, "of the upload")
     outcome = AttemptOutcome.failed(
         context.claimed_job.lease, finish.OUTCOME_NOT_SAVED_ERROR, timedelta(0)
@@ -133,7 +133,7 @@ def test_progress_is_kept_until_next_attempt_starts() -> None:
 
 def test_manual_retry_clears_progress() -> None:
     job_id = new_job()
-    context = context_of(claim_one())
+    context = build_job_context(claim_one())
     context.progress(0.7)
     with context.complete():
         pass
@@ -144,7 +144,7 @@ def test_manual_retry_clears_progress() -> None:
 
 def test_progress_write_error_does_not_fail_job() -> None:
     constrained, other = new_jobs(2)
-    contexts = [context_of(lease) for lease in claim.claim(worker="A", limit=2)]
+    contexts = [build_job_context(lease) for lease in claim.claim(worker="A", limit=2)]
     with connection.cursor() as cursor:
         cursor.execute(
             f"ALTER TABLE django_pgqueue_job ADD CONSTRAINT odd CHECK (id <> {constrained} OR progress IS NULL)"

@@ -16,10 +16,10 @@ from django_pgqueue.jobs import claim
 from django_pgqueue.models import Job, Rejection
 from django_pgqueue.signals import completion_rejected, lease_lost
 from testproject.lab.waiting import until
-from tests.support.holding import MOVES, beating, context_of, holding_of
-from tests.support.tools import PATIENCE, claim_one, expire, new_job, only_rejection, reclaimed, row
+from tests.support.holding import LEASE_LOSS_CASES, heartbeat_running, build_job_context, build_claimed_job
+from tests.support.tools import WAIT_TIMEOUT, claim_one, expire, new_job, only_rejection, expire_and_reclaim, row
 from tests.support.writes import WRITES as PLAIN_WRITES
-from tests.support.writes import complete, every_write, forgotten, release, spend
+from tests.support.writes import complete, every_write, claim_after_failover, release, exhaust_attempts
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -39,18 +39,18 @@ def received_signals() -> Iterator[list[dict[str, Any]]]:
 
 
 def fence(lease):
-    with pytest.raises(LeaseLost), context_of(lease).fence():
+    with pytest.raises(LeaseLost), build_job_context(lease).fence():
         pass
 
 
 def complete_in_a_block(lease):
-    with pytest.raises(LeaseLost), context_of(lease).complete():
+    with pytest.raises(LeaseLost), build_job_context(lease).complete():
         pass
 
 
 def call_once(lease):
     with pytest.raises(LeaseLost):
-        context_of(lease).once("mail", lambda: "sent")
+        build_job_context(lease).once("mail", lambda: "sent")
 
 
 WRITES = {
@@ -66,7 +66,7 @@ WRITES = {
 @pytest.mark.parametrize("write", WRITES)
 @pytest.mark.parametrize("move", ["reclaimed", "spent", "deleted"])
 def test_completion_rejected_signal_describes_rejected_write(write, move, lease, received_signals):
-    lose_lease, verdict = MOVES[move]
+    lose_lease, verdict = LEASE_LOSS_CASES[move]
     lose_lease(lease)
     send, action = WRITES[write]
     send(lease)
@@ -89,7 +89,7 @@ def test_completion_rejected_signal_describes_rejected_write(write, move, lease,
 @pytest.mark.parametrize("write", WRITES)
 def test_log_has_one_warning_line_without_traceback_or_payload(write, lease, caplog):
     Job.objects.update(payload={"args": ["hunter2"], "kwargs": {}})
-    reclaimed(lease)
+    expire_and_reclaim(lease)
     with caplog.at_level(logging.DEBUG, "django_pgqueue"):
         WRITES[write][0](lease)
     (record,) = [item for item in caplog.records if item.name.startswith("django_pgqueue")]
@@ -109,8 +109,8 @@ def test_log_has_one_warning_line_without_traceback_or_payload(write, lease, cap
 @pytest.mark.parametrize(
     ("move", "reason"),
     [
-        (reclaimed, "superseded; the job is at generation 2"),
-        (forgotten, "superseded; the database reissued this fencing token to another claim"),
+        (expire_and_reclaim, "superseded; the job is at generation 2"),
+        (claim_after_failover, "superseded; the database reissued this fencing token to another claim"),
         (lambda lease: Job.objects.all().delete(), "missing; the job no longer exists"),
     ],
 )
@@ -129,7 +129,7 @@ def test_receiver_that_raises_or_breaks_its_connection_changes_nothing(lease, re
 
     completion_rejected.connect(close_and_raise)
     try:
-        reclaimed(lease)
+        expire_and_reclaim(lease)
         assert consumer.complete(lease) == "superseded"
         with transaction.atomic():
             pass
@@ -144,14 +144,14 @@ def test_rejection_is_committed_before_signal_is_sent(lease):
     counts = []
 
     def receive(job_id, **kwargs):
-        from tests.support.tools import InThread
+        from tests.support.tools import DatabaseThread
 
-        counts.append(InThread(lambda: Rejection.objects.filter(job_id=job_id).count()).result())
+        counts.append(DatabaseThread(lambda: Rejection.objects.filter(job_id=job_id).count()).result())
 
     completion_rejected.connect(receive)
     try:
-        reclaimed(lease)
-        with pytest.raises(LeaseLost), transaction.atomic(), context_of(lease).fence():
+        expire_and_reclaim(lease)
+        with pytest.raises(LeaseLost), transaction.atomic(), build_job_context(lease).fence():
             pass
     finally:
         completion_rejected.disconnect(receive)
@@ -165,12 +165,12 @@ def test_rejected_renewal_sends_lease_lost_once(lease, received_signals, caplog)
         lost.append((kwargs["sender"], kwargs["job_id"], kwargs["generation"], kwargs["worker"]))
 
     lease_lost.connect(receive)
-    claimed_job = holding_of(lease)
+    claimed_job = build_claimed_job(lease)
     try:
-        reclaimed(lease)
-        with caplog.at_level(logging.DEBUG, "django_pgqueue"), beating(claimed_job):
-            until(lambda: claimed_job.lease_state.lost, "the heartbeat detects the lost lease", within=PATIENCE)
-            until(lambda: lost, "lease_lost is sent", within=PATIENCE)
+        expire_and_reclaim(lease)
+        with caplog.at_level(logging.DEBUG, "django_pgqueue"), heartbeat_running(claimed_job):
+            until(lambda: claimed_job.lease_state.lost, "the heartbeat detects the lost lease", within=WAIT_TIMEOUT)
+            until(lambda: lost, "lease_lost is sent", within=WAIT_TIMEOUT)
     finally:
         lease_lost.disconnect(receive)
     assert lost == [(Job, lease.job_id, 1, "A")]
@@ -193,7 +193,7 @@ def backdate(job_id: int, column: str, ago: timedelta) -> None:
     [("reclaimed", "last_attempted_at"), ("spent", "finished_at"), ("cancelled", "finished_at")],
 )
 def test_late_by_is_time_since_lease_was_lost(move, column, lease):
-    MOVES[move][0](lease)
+    LEASE_LOSS_CASES[move][0](lease)
     backdate(lease.job_id, column, timedelta(minutes=7))
     consumer.complete(lease)
     assert timedelta(minutes=7) <= Rejection.objects.get().late_by < timedelta(minutes=8)
@@ -209,27 +209,27 @@ def test_late_by_of_an_expired_lease_counts_from_its_end(lease):
 
 @pytest.mark.parametrize("move", ["released", "deleted"])
 def test_late_by_is_none_for_released_or_deleted_job(move, lease):
-    MOVES[move][0](lease)
+    LEASE_LOSS_CASES[move][0](lease)
     consumer.complete(lease)
     assert Rejection.objects.get().late_by is None
 
 
 def test_late_by_is_never_negative(lease):
-    reclaimed(lease)
+    expire_and_reclaim(lease)
     backdate(lease.job_id, "last_attempted_at", timedelta(minutes=-5))
     consumer.complete(lease)
     assert Rejection.objects.get().late_by == timedelta(0)
 
 
 def test_late_by_is_measured_from_reclaim(lease):
-    newer = reclaimed(lease)
+    newer = expire_and_reclaim(lease)
     Job.objects.filter(pk=lease.job_id).update(last_attempted_at=newer.claimed_at - timedelta(minutes=7))
     complete(lease)
     assert timedelta(minutes=7) <= only_rejection(lease.job_id).late_by < timedelta(minutes=8)
 
 
 def test_late_by_is_measured_from_finish_and_unknown_after_release(lease):
-    spend(lease)
+    exhaust_attempts(lease)
     Job.objects.update(finished_at=row(lease.job_id).finished_at - timedelta(minutes=9))
     complete(lease)
     assert timedelta(minutes=9) <= only_rejection(lease.job_id).late_by < timedelta(minutes=10)
@@ -243,7 +243,7 @@ def test_late_by_is_measured_from_finish_and_unknown_after_release(lease):
 
 @every_write
 def test_rejection_record_survives_exception_in_caller_transaction(action, lease):
-    reclaimed(lease)
+    expire_and_reclaim(lease)
     with pytest.raises(ZeroDivisionError), transaction.atomic():
         assert PLAIN_WRITES[action](lease) == Verdict.SUPERSEDED
         raise ZeroDivisionError
@@ -251,7 +251,7 @@ def test_rejection_record_survives_exception_in_caller_transaction(action, lease
 
 
 def test_rejection_is_written_with_autocommit_off_too(lease):
-    reclaimed(lease)
+    expire_and_reclaim(lease)
     transaction.set_autocommit(False)
     try:
         assert complete(lease) == Verdict.SUPERSEDED
@@ -262,7 +262,7 @@ def test_rejection_is_written_with_autocommit_off_too(lease):
 
 
 def test_rejected_write_leaves_caller_transaction_usable(lease):
-    reclaimed(lease)
+    expire_and_reclaim(lease)
     original = connection.connection
     with transaction.atomic():
         complete(lease)
@@ -282,7 +282,7 @@ def test_rejection_is_signalled_and_logged_once_without_payload(lease, caplog):
     def record_signal(sender, **kwargs):
         received_signals.append((sender, kwargs))
 
-    reclaimed(lease)
+    expire_and_reclaim(lease)
     completion_rejected.connect(raises)
     completion_rejected.connect(record_signal)
     try:

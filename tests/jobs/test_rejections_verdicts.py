@@ -11,18 +11,18 @@ from django_pgqueue import consumer
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim, outcomes
 from django_pgqueue.models import Failure, Job, Rejection
-from tests.support.holding import bad_line
+from tests.support.holding import disconnect_at_commit
 from tests.support.tools import (
     claim_one,
-    end_batch,
+    save_outcome_batch,
     expire,
     new_job,
     new_jobs,
     only_rejection,
-    reclaimed,
+    expire_and_reclaim,
     row,
 )
-from tests.support.writes import ENDINGS, MOVES, WRITES, complete, every_write, release, renew
+from tests.support.writes import OUTCOME_WRITES, LEASE_LOSS_CASES, WRITES, complete, every_write, release, renew
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -34,9 +34,9 @@ def test_write_with_current_lease_is_accepted(action, lease):
 
 
 @every_write
-@pytest.mark.parametrize("move", MOVES)
+@pytest.mark.parametrize("move", LEASE_LOSS_CASES)
 def test_stale_write_is_rejected_and_changes_nothing(action, move, lease):
-    moved, verdict, state = MOVES[move]
+    moved, verdict, state = LEASE_LOSS_CASES[move]
     moved(lease)
     before = list(Job.objects.values()), list(Failure.objects.values())
 
@@ -71,22 +71,22 @@ EQUIVALENT_OUTCOMES += [("snooze", "snooze"), ("fail", "fail"), ("fail", "fail_a
 EQUIVALENT_OUTCOMES += [("fail_and_retry", "fail_and_retry")]
 
 
-@pytest.mark.parametrize(("first", "second"), [(first, second) for first in ENDINGS for second in ENDINGS])
+@pytest.mark.parametrize(("first", "second"), [(first, second) for first in OUTCOME_WRITES for second in OUTCOME_WRITES])
 def test_second_outcome_is_rejected_unless_equivalent_to_first(
     first, second, lease
 ):
     """A worker resends an outcome if the commit response was lost. That must not record a rejection."""
-    assert ENDINGS[first](lease) == Verdict.ACCEPTED
+    assert OUTCOME_WRITES[first](lease) == Verdict.ACCEPTED
     before = list(Job.objects.values()), list(Failure.objects.values())
     same = (first, second) in EQUIVALENT_OUTCOMES
-    assert ENDINGS[second](lease) == (Verdict.ALREADY_ACCEPTED if same else Verdict.NOT_RUNNING)
+    assert OUTCOME_WRITES[second](lease) == (Verdict.ALREADY_ACCEPTED if same else Verdict.NOT_RUNNING)
     assert (list(Job.objects.values()), list(Failure.objects.values())) == before
     assert Rejection.objects.count() == (0 if same else 1)
 
 
-@pytest.mark.parametrize("outcome", ENDINGS)
+@pytest.mark.parametrize("outcome", OUTCOME_WRITES)
 def test_renewal_after_outcome_is_rejected_as_not_running(outcome, lease):
-    ENDINGS[outcome](lease)
+    OUTCOME_WRITES[outcome](lease)
     assert renew(lease) == Verdict.NOT_RUNNING
     assert only_rejection(lease.job_id).action == "renew"
 
@@ -104,14 +104,14 @@ def test_batch_returns_separate_verdict_for_each_job():
     leases = dict(zip(ids, claim.claim(worker="A", limit=6), strict=True))
     good, twice, moved, late, ended, gone = (leases[job_id] for job_id in ids)
     complete(twice)
-    reclaimed(moved)
+    expire_and_reclaim(moved)
     late = late._replace(fencing="strict")
     expire(late.job_id)
     release(ended)
     row(gone.job_id).delete()
 
     completions = [outcomes.AttemptOutcome.done(item) for item in (gone, ended, late, moved, twice, good)]
-    replies = {reply.outcome.lease.job_id: str(reply.verdict) for reply in end_batch(completions)}
+    replies = {reply.outcome.lease.job_id: str(reply.verdict) for reply in save_outcome_batch(completions)}
     assert [replies[job_id] for job_id in ids] == [
         "accepted",
         "already_accepted",
@@ -138,7 +138,7 @@ def test_write_resent_after_connection_loss_is_applied_once(write: str, at: str)
     job_id = new_job()
     lease = claim_one("A")
     send, state = OUTCOME_WRITES[write]
-    with bad_line(at=at), pytest.raises(OperationalError):
+    with disconnect_at_commit(at=at), pytest.raises(OperationalError):
         send(lease)
     assert row(job_id).state == (state if at == "reply" else "running")
     assert send(lease) == (Verdict.ALREADY_ACCEPTED if at == "reply" else Verdict.ACCEPTED)
@@ -169,7 +169,7 @@ def test_repeated_outcome_is_already_accepted_after_next_claim(
 def test_outcome_after_reclaim_is_rejected_as_superseded(write: str) -> None:
     new_job()
     lease = claim_one("A")
-    reclaimed(lease)
+    expire_and_reclaim(lease)
     send, _ = OUTCOME_WRITES[write]
     assert send(lease) == Verdict.SUPERSEDED
     assert Rejection.objects.count() == 1

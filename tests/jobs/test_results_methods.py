@@ -14,7 +14,7 @@ from django_pgqueue.compat import TaskResult, TaskResultDoesNotExist, TaskResult
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.results import JobResult
 from django_pgqueue.models import Event, Job
-from tests.support.tools import InThread, claim_one
+from tests.support.tools import DatabaseThread, claim_one
 from tests.worker.batches import run_worker, succeed
 
 with_db = pytest.mark.django_db
@@ -43,7 +43,7 @@ def test_wait_on_finished_job_returns_refreshed_self() -> None:
 def test_wait_returns_when_job_fails() -> None:
     result = succeed.enqueue()
     lease = claim_one()
-    waiting = InThread(lambda: result.wait(timeout=timedelta(seconds=60)))
+    waiting = DatabaseThread(lambda: result.wait(timeout=timedelta(seconds=60)))
     consumer.fail(lease, ValueError("no"))
     assert waiting.result().errors[0].exception_class is ValueError
 

@@ -22,8 +22,8 @@ from django_pgqueue.jobs import store
 from django_pgqueue.jobs.context import JobContext
 from django_pgqueue.models import Rejection
 from testproject.shop.models import Order, Rendering
-from tests.support.holding import bad_line, context_of
-from tests.support.tools import InThread, claim_one, new_job, reclaimed, row, session, wait_until_blocked
+from tests.support.holding import disconnect_at_commit, build_job_context
+from tests.support.tools import DatabaseThread, claim_one, new_job, expire_and_reclaim, row, session, wait_until_blocked
 from tests.worker.test_cleanup_reuse import run
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -42,7 +42,7 @@ def contexts() -> list[JobContext]:
     """Return the contexts of four running jobs."""
     for _ in range(4):
         new_job()
-    return [context_of(claim_one("A")) for _ in range(4)]
+    return [build_job_context(claim_one("A")) for _ in range(4)]
 
 
 def execute_sql(statement: str) -> Any:
@@ -109,7 +109,7 @@ def test_completion_with_one_write_takes_four_round_trips(
 
 
 def test_prepared_completion_rejects_stale_lease(contexts: list[JobContext]) -> None:
-    newer = reclaimed(contexts[1].claimed_job.lease)
+    newer = expire_and_reclaim(contexts[1].claimed_job.lease)
     first, _ = run(completing_job(contexts[0]), lambda: pytest.raises(LeaseLost, completing_job(contexts[1])).value.verdict)
     assert first == 2
     assert get_outcomes(contexts[:2]) == [DONE, ("running", False)]
@@ -132,7 +132,7 @@ def test_uncertain_commit_is_resolved_by_reading_job_row(
 
     def interrupted_job() -> None:
         context = contexts[0]
-        with bad_line(at=at) as trap:
+        with disconnect_at_commit(at=at) as trap:
             with nullcontext() if at == "reply" else pytest.raises(OperationalError), context.complete():
                 Order.objects.create(number=str(context.job_id), amount=1)
                 prepared_counts.append(execute_sql(COUNT_PREPARED_SQL))
@@ -202,7 +202,7 @@ def test_completion_is_rejected_if_job_is_reclaimed_after_raw_commit(
     def interrupted_job() -> None:
         with pytest.raises(LeaseLost) as caught, contexts[1].complete():
             execute_sql("COMMIT")
-            InThread(lambda: reclaimed(contexts[1].claimed_job.lease)).result()
+            DatabaseThread(lambda: expire_and_reclaim(contexts[1].claimed_job.lease)).result()
             Order.objects.create(number=str(contexts[1].job_id), amount=1)
         assert caught.value.verdict == "superseded"
 
@@ -248,7 +248,7 @@ def test_raw_rollback_in_nested_fence_commits_nothing(contexts: list[JobContext]
 def test_fence_is_rejected_if_job_is_reclaimed_after_raw_commit(contexts: list[JobContext]) -> None:
     with pytest.raises(LeaseLost), contexts[0].fence():
         execute_sql("COMMIT")
-        InThread(lambda: reclaimed(contexts[0].claimed_job.lease)).result()
+        DatabaseThread(lambda: expire_and_reclaim(contexts[0].claimed_job.lease)).result()
         Order.objects.create(number="1", amount=1)
     assert not Order.objects.exists()
     assert Rejection.objects.get().verdict == "superseded"
@@ -420,7 +420,7 @@ def test_completion_succeeds_after_waiting_for_table_rewrite(contexts: list[JobC
         with session() as second:
             second.execute("BEGIN")
             second.execute("ALTER TABLE django_pgqueue_job ALTER attempts TYPE integer USING attempts + 0")
-            rewriting = InThread(commit_once_it_waits)
+            rewriting = DatabaseThread(commit_once_it_waits)
             completing_job(contexts[1])()
             rewriting.result()
 

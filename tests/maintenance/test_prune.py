@@ -15,8 +15,8 @@ from django_pgqueue.conf import Options
 from django_pgqueue.jobs import claim
 from django_pgqueue.maintenance.prune import JobPruner, RecordPruner, count_prunable_jobs, get_retention_rules
 from django_pgqueue.models import Effect, Event, Failure, Job, Rejection, Worker
-from tests.support.rows import DAY, ended, left, pruner, walk
-from tests.support.tools import at_once, claim_one, new_job, new_jobs, reclaimed, row, session
+from tests.support.rows import DAY, insert_finished_jobs, get_remaining_job_ids, build_job_pruner, prune_until_done
+from tests.support.tools import run_concurrently, claim_one, new_job, new_jobs, expire_and_reclaim, row, session
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -25,35 +25,35 @@ def prune(
     keep_done: timedelta | None = DAY, keep_failed: timedelta | None = 14 * DAY, page: int = 2000
 ) -> int:
     """Run a full pruning scan and return the number of deleted jobs."""
-    return walk(pruner(keep_done, keep_failed, page))
+    return prune_until_done(build_job_pruner(keep_done, keep_failed, page))
 
 
 @pytest.mark.parametrize(
     ("state", "retention"), [("done", DAY), ("failed", 14 * DAY), ("cancelled", 14 * DAY)]
 )
 def test_finished_job_is_pruned_after_retention_period(state, retention):
-    (recent,) = ended(state, retention - timedelta(minutes=1))
-    (old,) = ended(state, retention + timedelta(minutes=1))
+    (recent,) = insert_finished_jobs(state, retention - timedelta(minutes=1))
+    (old,) = insert_finished_jobs(state, retention + timedelta(minutes=1))
     assert prune() == 1
-    assert left() == {recent}
-    assert old not in left()
+    assert get_remaining_job_ids() == {recent}
+    assert old not in get_remaining_job_ids()
 
 
 def test_none_retention_keeps_jobs_forever():
-    done, failed = ended("done", 3000 * DAY), ended("failed", 3000 * DAY)
+    done, failed = insert_finished_jobs("done", 3000 * DAY), insert_finished_jobs("failed", 3000 * DAY)
     assert prune(keep_done=None, keep_failed=None) == 0
     assert prune(keep_done=None) == 1
-    assert left() == set(done)
-    failed = ended("failed", 3000 * DAY)
+    assert get_remaining_job_ids() == set(done)
+    failed = insert_finished_jobs("failed", 3000 * DAY)
     assert prune(keep_failed=None) == 1
-    assert left() == set(failed)
+    assert get_remaining_job_ids() == set(failed)
 
 
 def test_zero_retention_prunes_finished_jobs_on_next_run():
     new_job()
     consumer.complete(claim_one())
     assert prune(keep_done=timedelta(0)) == 1
-    assert left() == set()
+    assert get_remaining_job_ids() == set()
 
 
 def test_running_and_waiting_jobs_are_never_deleted_however_old():
@@ -65,14 +65,14 @@ def test_running_and_waiting_jobs_are_never_deleted_however_old():
     ]
     Job.objects.update(enqueued_at=Now() - 400 * DAY, finished_at=Now() - 400 * DAY)
     assert prune(timedelta(0), timedelta(0)) == 0
-    assert left() == set(ids)
+    assert get_remaining_job_ids() == set(ids)
 
 
 def test_pruning_deletes_only_related_failures_and_effects():
     jobs = new_jobs(2)
     for old in claim.claim(worker="A", limit=2):
         Effect.objects.create(job_id=old.job_id, key="mail", generation=1)
-        newer = reclaimed(old)  # leaves a failure
+        newer = expire_and_reclaim(old)  # leaves a failure
         consumer.complete(old)  # leaves a rejection
         consumer.complete(newer)
     Job.objects.filter(pk=jobs[0]).update(finished_at=Now() - 2 * DAY)
@@ -82,20 +82,20 @@ def test_pruning_deletes_only_related_failures_and_effects():
 
 
 def test_locked_job_is_pruned_on_later_run():
-    ids = ended("done", 2 * DAY, 3)
+    ids = insert_finished_jobs("done", 2 * DAY, 3)
     with connection.cursor() as cursor:
         cursor.execute("SET lock_timeout = '1s'")
     with session() as other:
         other.execute("SELECT id FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [ids[1]])
         assert prune() == 2
-        assert left() == {ids[1]}
+        assert get_remaining_job_ids() == {ids[1]}
     assert prune() == 1
     with connection.cursor() as cursor:
         cursor.execute("RESET lock_timeout")
 
 
 def test_concurrently_retried_job_is_not_pruned():
-    (job_id,) = ended("failed", 20 * DAY)
+    (job_id,) = insert_finished_jobs("failed", 20 * DAY)
     with session() as other:
         other.execute(
             "UPDATE django_pgqueue_job SET state = 'ready', finished_at = NULL, attempts = 0 WHERE id = %s",
@@ -108,24 +108,24 @@ def test_concurrently_retried_job_is_not_pruned():
 
 
 def test_scan_continues_past_jobs_with_longer_retention():
-    kept = ended("failed", 2 * DAY, 25)
-    ended("done", 2 * DAY, 10)
+    kept = insert_finished_jobs("failed", 2 * DAY, 25)
+    insert_finished_jobs("done", 2 * DAY, 10)
     assert prune(page=10) == 10
-    assert left() == set(kept)
+    assert get_remaining_job_ids() == set(kept)
 
 
 def test_each_run_prunes_at_most_one_page_of_jobs():
-    ended("done", 2 * DAY, 25)
-    step = pruner(DAY, DAY, page=10)
+    insert_finished_jobs("done", 2 * DAY, 25)
+    step = build_job_pruner(DAY, DAY, page=10)
     assert [step.run_once() for _ in range(4)] == [10, 10, 5, 0]
     assert not step.is_scanning
 
 
 def test_scan_stops_at_first_page_with_recent_jobs():
-    ended("done", 2 * DAY, 5)
+    insert_finished_jobs("done", 2 * DAY, 5)
     new_jobs(5)  # Recent jobs end the scan.
-    ended("done", 2 * DAY, 10)  # Old jobs with higher IDs are left for a later scan.
-    step = pruner(DAY, DAY, page=10)
+    insert_finished_jobs("done", 2 * DAY, 10)  # Old jobs with higher IDs are left for a later scan.
+    step = build_job_pruner(DAY, DAY, page=10)
     assert step.run_once() == 5
     assert not step.is_scanning
 
@@ -134,7 +134,7 @@ def test_scan_stops_at_first_page_with_recent_jobs():
 
 
 def create_finished_in_queue(queue: str, state: str, ago: timedelta, count: int = 1, **columns: str) -> set[int]:
-    ids = ended(state, ago, count)
+    ids = insert_finished_jobs(state, ago, count)
     Job.objects.filter(pk__in=ids).update(queue=queue, **columns)
     return set(ids)
 
@@ -152,16 +152,16 @@ def test_retention_applies_per_state_and_queue():
     create_finished_in_queue("default", "done", 1.1 * DAY, 5)
     create_finished_in_queue("emails", "cancelled", hours, 5)
     create_finished_in_queue("audit", "failed", 8 * DAY, 5)
-    assert walk(JobPruner(using="default", rules=get_retention_rules(options), page=10)) == 20
-    assert left() == kept
+    assert prune_until_done(JobPruner(using="default", rules=get_retention_rules(options), page=10)) == 20
+    assert get_remaining_job_ids() == kept
 
 
 def test_far_future_scheduled_job_does_not_stop_pruning():
     far = new_jobs(10, state="scheduled", run_after=Now() + 365 * DAY)
     Job.objects.update(enqueued_at=Now() - 3 * DAY)
-    ended("done", 2 * DAY, 5)
+    insert_finished_jobs("done", 2 * DAY, 5)
     assert prune(page=10) == 5
-    assert left() == set(far)
+    assert get_remaining_job_ids() == set(far)
 
 
 def test_next_scan_skips_jobs_with_long_retention():
@@ -170,17 +170,17 @@ def test_next_scan_skips_jobs_with_long_retention():
     soon = create_finished_in_queue("emails", "done", timedelta(minutes=50), 1)
     options = Options(keep_done={"emails": timedelta(hours=1), "audit": None})
     step = JobPruner(using="default", rules=get_retention_rules(options), page=10)
-    assert walk(step) == 0
+    assert prune_until_done(step) == 0
     Job.objects.filter(pk__in=soon).update(finished_at=Now() - timedelta(minutes=61))
     with CaptureQueriesContext(connection) as queries:
         assert step.run_once() == 1
     assert sum("django_pgqueue_job" in query["sql"] for query in queries) == 1
-    assert left() == long
+    assert get_remaining_job_ids() == long
 
 
 def test_short_retention_shortens_prune_interval():
-    assert pruner(timedelta(0)).get_next_delay() < 5
-    assert pruner(DAY).get_next_delay() > 60
+    assert build_job_pruner(timedelta(0)).get_next_delay() < 5
+    assert build_job_pruner(DAY).get_next_delay() > 60
 
 
 def test_count_prunable_jobs_groups_by_state_and_queue_without_deleting():
@@ -191,21 +191,21 @@ def test_count_prunable_jobs_groups_by_state_and_queue_without_deleting():
     new_jobs(3)
     found = count_prunable_jobs(get_retention_rules(Options()), using="default")
     assert found == {("done", "emails"): 3, ("failed", "emails"): 2, ("done", "default"): 4}
-    assert len(left()) == 16
+    assert len(get_remaining_job_ids()) == 16
     assert prune() == found.total()
 
 
 def test_concurrent_pruners_delete_each_job_once():
-    ended("done", 2 * DAY, 300)
-    kept = ended("done", timedelta(0), 10)
-    counts = at_once(lambda: prune(page=20), lambda: prune(page=20))
+    insert_finished_jobs("done", 2 * DAY, 300)
+    kept = insert_finished_jobs("done", timedelta(0), 10)
+    counts = run_concurrently(lambda: prune(page=20), lambda: prune(page=20))
     # Each pruner skips the other's locked rows, so another scan may be needed.
     assert sum(counts) + prune(page=20) == 300
-    assert left() == set(kept)
+    assert get_remaining_job_ids() == set(kept)
 
 
 def test_pruning_does_not_interfere_with_workers():
-    ended("done", 2 * DAY, 200)
+    insert_finished_jobs("done", 2 * DAY, 200)
     new_jobs(100)
     finished = threading.Event()
 
@@ -223,7 +223,7 @@ def test_pruning_does_not_interfere_with_workers():
             deleted += prune(page=20)
         return deleted + prune(page=20)
 
-    assert at_once(work, keep_pruning)[1] == 200
+    assert run_concurrently(work, keep_pruning)[1] == 200
     assert Job.objects.filter(state="done").count() == 100
 
 
@@ -239,7 +239,7 @@ def test_locked_worker_rows_do_not_block_pruning():
     """Blocking would also delay the promotion of due jobs, which runs on the same thread."""
     Worker.objects.create(id="dead", host="h", pid=1, concurrency=1)
     Worker.objects.update(seen_at=Now() - 2 * DAY)
-    ended("done", 2 * DAY, 3)
+    insert_finished_jobs("done", 2 * DAY, 3)
     with connection.cursor() as cursor:
         cursor.execute("SET statement_timeout = '5s'")
     with session() as other:
@@ -261,13 +261,13 @@ def test_rejection_retention_is_independent_of_job():
     """A rejection explains why a job ran twice, which is still useful after the job is pruned."""
     pruned, kept, deleted = new_jobs(3)
     leases = claim.claim(worker="A", limit=3)
-    newer = [reclaimed(lease) for lease in leases]
+    newer = [expire_and_reclaim(lease) for lease in leases]
     for lease in leases:
         consumer.complete(lease)
     consumer.complete(newer[0])
     Job.objects.filter(pk=deleted).delete()
     assert set(Rejection.objects.values_list("job_id", flat=True)) == {pruned, kept, deleted}
-    assert pruner(timedelta(0), None).run_once() == 1
+    assert build_job_pruner(timedelta(0), None).run_once() == 1
     assert Rejection.objects.count() == 3
     Rejection.objects.exclude(job_id=kept).update(created_at=Now() - 15 * DAY)
     assert RecordPruner(records=Rejection, using="default", keep=14 * DAY).run_once() == 2
@@ -296,7 +296,7 @@ def prune_events(keep: timedelta | None = 14 * DAY, page: int = 2000) -> int:
 
 
 def test_event_retention_is_independent_of_job():
-    unfinished, (done,) = new_job(), ended("done", 2 * DAY)
+    unfinished, (done,) = new_job(), insert_finished_jobs("done", 2 * DAY)
     for job_id in (unfinished, done, 987654321):
         create_events(14 * DAY + timedelta(minutes=1), job_id=job_id)
     recent = [pk for job_id in (unfinished, done, 987654321) for pk in create_events(13 * DAY, job_id=job_id)]
@@ -351,7 +351,7 @@ def test_locked_event_is_pruned_on_later_scan():
 def test_concurrent_pruners_delete_each_event_once():
     create_events(20 * DAY, 300)
     recent = create_events(DAY, 10)
-    counts = at_once(lambda: prune_events(page=20), lambda: prune_events(page=20))
+    counts = run_concurrently(lambda: prune_events(page=20), lambda: prune_events(page=20))
     assert sum(counts) + prune_events(page=20) == 300
     assert remaining_event_ids() == recent
 
@@ -378,15 +378,15 @@ def insert_uploads(ids: list[int]) -> None:
 
 
 def test_jobs_referenced_by_foreign_key_are_skipped_and_logged_once(upload, caplog):
-    referenced, plain = ended("done", 2 * DAY, 1500), ended("done", 2 * DAY, 30)
+    referenced, plain = insert_finished_jobs("done", 2 * DAY, 1500), insert_finished_jobs("done", 2 * DAY, 30)
     upload(referenced)
-    step = pruner(DAY, DAY, page=1000)
+    step = build_job_pruner(DAY, DAY, page=1000)
     with CaptureQueriesContext(connection) as queries:
         assert step.run_once() == 30
-    assert left() == set(referenced) and not set(plain) & left()
+    assert get_remaining_job_ids() == set(referenced) and not set(plain) & get_remaining_job_ids()
     assert len(queries) <= 15  # Independent of the number of referenced jobs.
     for _ in range(3):
-        ended("done", 2 * DAY, 5)
+        insert_finished_jobs("done", 2 * DAY, 5)
         with CaptureQueriesContext(connection) as queries:
             assert step.run_once() == 5
         assert len(queries) <= 10
@@ -412,12 +412,12 @@ def delete_blocking_trigger():
 
 
 def test_job_protected_by_trigger_is_skipped_and_logged_once(delete_blocking_trigger, caplog):
-    ids = ended("done", 2 * DAY, 50)
+    ids = insert_finished_jobs("done", 2 * DAY, 50)
     kept = {ids[0], ids[20], ids[21]}
     Job.objects.filter(pk__in=kept).update(priority=7)
-    step = pruner(DAY, DAY)
+    step = build_job_pruner(DAY, DAY)
     assert step.run_once() == 47
-    assert left() == kept
+    assert get_remaining_job_ids() == kept
     assert step.run_once() == 0
     for job_id in kept:
         assert caplog.text.count(f"Job {job_id} cannot be pruned: database error (kept for") == 1
@@ -425,18 +425,18 @@ def test_job_protected_by_trigger_is_skipped_and_logged_once(delete_blocking_tri
 
 def test_many_undeletable_jobs_do_not_starve_pruning(delete_blocking_trigger):
     """Each run isolates a limited number of failing rows, then continues after them."""
-    kept = ended("done", 2 * DAY, 500)
+    kept = insert_finished_jobs("done", 2 * DAY, 500)
     Job.objects.update(priority=7)
-    others = ended("done", 2 * DAY, 100)
-    step = pruner(DAY, DAY, page=250)
+    others = insert_finished_jobs("done", 2 * DAY, 100)
+    step = build_job_pruner(DAY, DAY, page=250)
     runs = 0
-    while set(others) & left():
+    while set(others) & get_remaining_job_ids():
         with CaptureQueriesContext(connection) as queries:
             step.run_once()
         assert len(queries) < 1000
         runs += 1
     assert runs < 8
-    assert left() == set(kept)
+    assert get_remaining_job_ids() == set(kept)
 
 
 def test_event_protected_by_trigger_is_skipped(delete_blocking_trigger):

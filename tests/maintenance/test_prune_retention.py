@@ -18,7 +18,7 @@ from django_pgqueue.maintenance.prune import (
     get_retention_rules,
 )
 from django_pgqueue.models import Job
-from tests.support.rows import DAY, ended, left, walk
+from tests.support.rows import DAY, insert_finished_jobs, get_remaining_job_ids, prune_until_done
 from tests.support.tools import claim_one, new_job
 
 
@@ -38,12 +38,12 @@ def test_each_job_uses_retention_of_its_backend(settings: Any) -> None:
         "default": backend,
         "reports": {**backend, "QUEUES": ["big"], "OPTIONS": {"KEEP_DONE": 90 * DAY}},
     }
-    ids = ended("done", 2 * DAY, 4)
+    ids = insert_finished_jobs("done", 2 * DAY, 4)
     for job_id, alias in zip(ids, ["default", "reports", "gone", ""], strict=True):
         Job.objects.filter(pk=job_id).update(backend=alias)
     rules = get_all_retention_rules(Options(), "default", lease=timedelta(0))
-    assert walk(JobPruner(using="default", rules=rules)) == 3
-    assert left() == {ids[1]}
+    assert prune_until_done(JobPruner(using="default", rules=rules)) == 3
+    assert get_remaining_job_ids() == {ids[1]}
 
 
 @pytest.mark.django_db(transaction=True)
@@ -61,7 +61,7 @@ def test_zero_retention_keeps_job_for_one_lease_duration() -> None:
     lease = claim_one()
     assert consumer.complete(lease) == "accepted"
     job_pruner = JobPruner(using="default", rules=rules)
-    assert walk(job_pruner) == 0
+    assert prune_until_done(job_pruner) == 0
     assert consumer.complete(lease) == "already_accepted"
     Job.objects.filter(pk=job_id).update(finished_at=Now() - timedelta(seconds=46))
-    assert walk(job_pruner) == 1
+    assert prune_until_done(job_pruner) == 1

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.stage import Stage, Worker
+from tests.support.stage import ProcessHarness, Worker
 
 pytestmark = pytest.mark.slow
 SETTINGS = """
@@ -26,14 +26,14 @@ def watched_module(tmp_path: Path) -> Path:
     return watched_module
 
 
-def start_worker(stage: Stage, watched_module: Path, *flags: str) -> Worker:
+def start_worker(stage: ProcessHarness, watched_module: Path, *flags: str) -> Worker:
     env = {"PYTHONPATH": str(watched_module.parents[1]), "DJANGO_SETTINGS_MODULE": "changing_settings"}
     worker = stage.worker("--reload", *flags, env=env, wait=False)
     wait_for_starts(stage, worker, 1)
     return worker
 
 
-def wait_for_starts(stage: Stage, worker: Worker, count: int) -> None:
+def wait_for_starts(stage: ProcessHarness, worker: Worker, count: int) -> None:
     """Wait until the worker has started `count` times and the latest process has registered."""
     worker.wait_for(
         lambda: worker.output.count("\nWorker ") + worker.output.startswith("Worker ") == count, 60
@@ -46,7 +46,7 @@ def wait_for_starts(stage: Stage, worker: Worker, count: int) -> None:
     )
 
 
-def test_worker_restarts_after_syntax_error_is_fixed(stage: Stage, watched_module: Path) -> None:
+def test_worker_restarts_after_syntax_error_is_fixed(stage: ProcessHarness, watched_module: Path) -> None:
     worker = start_worker(stage, watched_module)
     watched_module.write_text("answer = = 42\n")
     worker.wait_for(lambda: "Waiting for a file change" in worker.output, 60)
@@ -57,7 +57,7 @@ def test_worker_restarts_after_syntax_error_is_fixed(stage: Stage, watched_modul
     assert worker.wait() == 0, worker.output
 
 
-def test_running_job_finishes_before_restart_and_shutdown(stage: Stage, watched_module: Path) -> None:
+def test_running_job_finishes_before_restart_and_shutdown(stage: ProcessHarness, watched_module: Path) -> None:
     first = stage.enqueue("hold", "first")
     worker = start_worker(stage, watched_module)
     stage.wait_note("started", first)
@@ -74,6 +74,6 @@ def test_running_job_finishes_before_restart_and_shutdown(stage: Stage, watched_
     assert [stage.brief(job) for job in (first, second)] == [("done", 1, 1)] * 2
 
 
-def test_invalid_option_exits_without_waiting_for_changes(stage: Stage) -> None:
+def test_invalid_option_exits_without_waiting_for_changes(stage: ProcessHarness) -> None:
     with stage.child("runworker", "--reload", "--concurrency", "0") as process:
         assert process.wait(60) == 2

@@ -26,7 +26,7 @@ from django_pgqueue.monitoring import overview
 from django_pgqueue.monitoring.audit import INVARIANTS
 from django_pgqueue.monitoring.health import OldestSnapshot
 from tests.management.test_pgqueue import get_parsers
-from tests.support.languages import Wide
+from tests.support.languages import FullwidthTranslations
 from tests.support.tools import new_job, new_jobs
 
 FULL_WIDTH_LETTER = re.compile("[Ａ-ｚ]")
@@ -36,7 +36,7 @@ FULL_WIDTH_LETTER = re.compile("[Ａ-ｚ]")
 def german_project(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make German the default language of all threads."""
     settings.LANGUAGE_CODE = "de"
-    monkeypatch.setitem(trans_real._translations, "de", Wide())
+    monkeypatch.setitem(trans_real._translations, "de", FullwidthTranslations())
     assert FULL_WIDTH_LETTER.search(translation.gettext("ready"))
 
 

@@ -28,7 +28,7 @@ from django_pgqueue.testing import run_jobs
 from testproject import MANAGE
 from testproject.lab.waiting import until
 from testproject.shop.tasks import echo, send_receipt, summarize_orders
-from tests.support.databases import address_of
+from tests.support.databases import build_database_url
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
@@ -217,7 +217,7 @@ def test_legacy_rows_are_imported(source_model: Any) -> None:
 def test_locked_row_is_skipped(source_model: Any) -> None:
     enqueue_in_source(echo, "a")
     enqueue_in_source(echo, "b")
-    with psycopg.connect(address_of(connection.settings_dict["NAME"])) as worker:
+    with psycopg.connect(build_database_url(connection.settings_dict["NAME"])) as worker:
         worker.execute(f"UPDATE {TABLE} SET status = 'RUNNING' WHERE args_kwargs->'args'->>0 = 'a'")
         assert "Moved 1 job." in run_command()
     assert [row.status for row in source_model.objects.all()] == ["RUNNING"]
@@ -312,7 +312,7 @@ TASKS = {SOURCE_TASKS!r}
     ids = {enqueue_in_source(echo, str(number)) for number in range(1000)}
     environment = {
         **os.environ,
-        "PGQUEUE_DATABASE_URL": address_of(connection.settings_dict["NAME"]),
+        "PGQUEUE_DATABASE_URL": build_database_url(connection.settings_dict["NAME"]),
         "DJANGO_SETTINGS_MODULE": "source_settings",
         "PYTHONPATH": str(tmp_path),
     }

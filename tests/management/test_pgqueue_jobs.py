@@ -14,7 +14,7 @@ from django.utils import timezone
 
 from django_pgqueue import consumer
 from django_pgqueue.models import Effect, Event, Failure, Job, Rejection
-from tests.support.tools import claim_one, new_job, reclaimed, row
+from tests.support.tools import claim_one, new_job, expire_and_reclaim, row
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -245,7 +245,7 @@ def test_delete_removes_related_rows_and_skips_running_jobs() -> None:
 def test_explain_prints_summary_then_timeline() -> None:
     job_id = new_job(task="evil\ntask")
     stale_claim = claim_one("box-1")
-    consumer.complete(reclaimed(stale_claim, "box-2"))
+    consumer.complete(expire_and_reclaim(stale_claim, "box-2"))
     consumer.complete(stale_claim)
     title, cause, outcome, _, *timeline = run_command("explain", str(job_id)).splitlines()
     assert title == rf"Job {job_id}: evil\ntask, done"

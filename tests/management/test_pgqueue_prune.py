@@ -11,19 +11,19 @@ from django.db import connection
 from django.db.models.functions import Now
 
 from django_pgqueue.models import Event, Job
-from tests.support.rows import DAY, ended, left
+from tests.support.rows import DAY, insert_finished_jobs, get_remaining_job_ids
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def test_prune_applies_retention_options_and_prints_totals(settings):
-    ended("done", 2 * DAY, 3)
-    ended("failed", 2 * DAY, 2)
+    insert_finished_jobs("done", 2 * DAY, 3)
+    insert_finished_jobs("failed", 2 * DAY, 2)
     for age in (13, 15, 16):
         Event.objects.create(job_id=1, generation=1, kind="retried", created_at=Now() - age * DAY)
     out = StringIO()
     call_command("pgqueue", "prune", stdout=out)
-    assert (out.getvalue(), len(left())) == ("Deleted 3 jobs, 2 events and 0 rejections.\n", 2)
+    assert (out.getvalue(), len(get_remaining_job_ids())) == ("Deleted 3 jobs, 2 events and 0 rejections.\n", 2)
     assert Event.objects.count() == 1
 
     settings.TASKS = {
@@ -32,7 +32,7 @@ def test_prune_applies_retention_options_and_prints_totals(settings):
             "OPTIONS": {"KEEP_DONE": None, "KEEP_FAILED": timedelta(hours=1)},
         }
     }
-    ended("done", 2 * DAY, 1)
+    insert_finished_jobs("done", 2 * DAY, 1)
     out = StringIO()
     call_command("pgqueue", "prune", stdout=out, verbosity=0)
     assert out.getvalue() == ""
@@ -41,9 +41,9 @@ def test_prune_applies_retention_options_and_prints_totals(settings):
 
 
 def test_dry_run_counts_by_state_and_queue_without_deleting():
-    ids = ended("done", 2 * DAY, 12)
+    ids = insert_finished_jobs("done", 2 * DAY, 12)
     Job.objects.filter(pk__in=ids[:3]).update(queue="emails")
-    ended("failed", 2 * DAY, 2)
+    insert_finished_jobs("failed", 2 * DAY, 2)
     Event.objects.create(job_id=1, generation=1, kind="retried", created_at=Now() - 15 * DAY)
     out = StringIO()
     call_command("pgqueue", "prune", dry_run=True, stdout=out)
@@ -52,11 +52,11 @@ def test_dry_run_counts_by_state_and_queue_without_deleting():
         "3 done in queue emails",
         "Would delete 12 jobs, 1 event and 0 rejections.",
     ]
-    assert (len(left()), Event.objects.count()) == (14, 1)
+    assert (len(get_remaining_job_ids()), Event.objects.count()) == (14, 1)
 
 
 def test_prune_commits_when_autocommit_is_disabled():
-    ended("done", 2 * DAY, 3)
+    insert_finished_jobs("done", 2 * DAY, 3)
     connection.close()
     connection.settings_dict["AUTOCOMMIT"] = False
     try:
@@ -64,4 +64,4 @@ def test_prune_commits_when_autocommit_is_disabled():
     finally:
         connection.settings_dict["AUTOCOMMIT"] = True
         connection.close()
-    assert left() == set()
+    assert get_remaining_job_ids() == set()

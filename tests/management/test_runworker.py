@@ -18,7 +18,7 @@ from django.db import connections
 from django_pgqueue import task
 from django_pgqueue.models import Job
 from testproject.shop.models import Order
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 
 BACKEND = "django_pgqueue.backend.PgQueueBackend"
 IMMEDIATE = (
@@ -59,7 +59,7 @@ def test_batch_inside_transaction_suggests_run_jobs() -> None:
 
 
 @pytest.mark.slow
-def test_thread_started_by_job_does_not_block_exit(stage: Stage) -> None:
+def test_thread_started_by_job_does_not_block_exit(stage: ProcessHarness) -> None:
     job = stage.enqueue("tests.worker.tasks.leave_a_thread")
     worker = stage.worker(wait=False)
     stage.wait_state(job, "done")
@@ -102,7 +102,7 @@ def test_pgqueue_runworker_runs_jobs() -> None:
 
 
 @pytest.mark.slow
-def test_invalid_configuration_prints_one_error_and_exits_with_2(stage: Stage) -> None:
+def test_invalid_configuration_prints_one_error_and_exits_with_2(stage: ProcessHarness) -> None:
     for flags in (["--concurrency", "0"], ["--pool", "fibres"], ["--bogus"], ["--lease"]):
         with stage.child("runworker", *flags) as process:
             assert process.wait(60) == 2

@@ -31,7 +31,7 @@ from django_pgqueue.models import (
 )
 from django_pgqueue.monitoring.audit import INVARIANTS, MAX_REPORTED_IDS, audit
 from django_pgqueue.operations import transitions
-from tests.support.tools import claim_one, expire, new_job, new_jobs, reclaimed
+from tests.support.tools import claim_one, expire, new_job, new_jobs, expire_and_reclaim
 
 pytestmark = pytest.mark.django_db
 LONG_AGO = Now() - timedelta(minutes=10)
@@ -220,7 +220,7 @@ def populate_queue() -> None:
     consumer.complete(claim_one("A"), {"x": 1})
     new_job(unique_key="k")
     stale = claim_one("A")
-    newer = reclaimed(stale)
+    newer = expire_and_reclaim(stale)
     consumer.complete(stale)
     add_effect(newer.job_id, 2)
     consumer.complete(newer)
@@ -423,7 +423,7 @@ def test_audit_uses_database_option():
 def test_audit_uses_one_read_only_snapshot(monkeypatch):
     """PostgreSQL rejects writes during the audit, and concurrent commits are not visible to it."""
     from django_pgqueue.monitoring import audit as monitoring_audit
-    from tests.support.tools import InThread
+    from tests.support.tools import DatabaseThread
 
     snapshots = []
     check = monitoring_audit._check_invariant
@@ -433,7 +433,7 @@ def test_audit_uses_one_read_only_snapshot(monkeypatch):
         read_only = cursor.fetchone()[0]
         cursor.execute("SELECT count(*) FROM django_pgqueue_job")
         snapshots.append((read_only, cursor.fetchone()[0]))
-        InThread(new_job).result()
+        DatabaseThread(new_job).result()
         return check(cursor, invariant)
 
     monkeypatch.setattr(monitoring_audit, "_check_invariant", spy)

@@ -11,8 +11,8 @@ from django_pgqueue import chain, consumer, operations, task
 from django_pgqueue.constants import EventKind
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, LimitState, Worker
-from tests.support.history import said
-from tests.support.tools import claim_one, end_batch, expire, new_job
+from tests.support.history import get_history_summary
+from tests.support.tools import claim_one, save_outcome_batch, expire, new_job
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -24,33 +24,33 @@ def step() -> None:
 
 def test_explanation_of_waiting_job_gives_reason() -> None:
     job_id = new_job(queue="emails")
-    assert said(job_id) == ["Ready: waiting for a worker that serves queue emails."]
+    assert get_history_summary(job_id) == ["Ready: waiting for a worker that serves queue emails."]
     operations.pause_queue("emails", by="anna", until=timedelta(hours=1))
     operations.pause_queue("*", by="ben")
-    assert said(job_id)[1:] == [
+    assert get_history_summary(job_id)[1:] == [
         "Queue emails was paused by anna at T.",
         "Processing resumes at T.",
         "All queues were paused by ben at T.",
     ]
     operations.reschedule(job_id, timedelta(hours=3))
-    assert said(job_id)[0] == "Scheduled for T, in N s."
+    assert get_history_summary(job_id)[0] == "Scheduled for T, in N s."
     due = new_job(state="scheduled")
-    assert said(due)[0] == "Was due at T; waiting for a worker to mark it as ready."
+    assert get_history_summary(due)[0] == "Was due at T; waiting for a worker to mark it as ready."
 
 
 def test_blocked_job_names_its_prerequisite_or_its_limit() -> None:
     first, second = chain(step.s(), step.s()).enqueue()
-    assert said(int(second.id)) == [f"blocked: waiting for job {first.id} (ready)"]
+    assert get_history_summary(int(second.id)) == [f"blocked: waiting for job {first.id} (ready)"]
     LimitState.objects.create(key="k", concurrency=1)
     new_job(limit_key="k")
-    assert said(new_job(state="blocked", limit_key="k")) == [
+    assert get_history_summary(new_job(state="blocked", limit_key="k")) == [
         "blocked: 1 of 1 jobs allowed by limit k are active"
     ]
 
 
 def test_explanation_reports_unknown_task() -> None:
     job_id = new_job()
-    end_batch(
+    save_outcome_batch(
         [
             AttemptOutcome.postponed(
                 claim_one(), timedelta(hours=1), "No module named 'x'", EventKind.UNKNOWN_TASK
@@ -58,54 +58,54 @@ def test_explanation_reports_unknown_task() -> None:
         ]
     )
     assert (
-        said(job_id)[0] == "No worker that claimed the job since T could find its task: No module named 'x'."
+        get_history_summary(job_id)[0] == "No worker that claimed the job since T could find its task: No module named 'x'."
     )
 
 
 def test_explanation_of_running_job_shows_worker_and_cancel_request() -> None:
     job_id = new_job()
     claim_one("box-1")
-    assert said(job_id) == ["Running on box-1, whose lease expires at T unless it is renewed."]
+    assert get_history_summary(job_id) == ["Running on box-1, whose lease expires at T unless it is renewed."]
     operations.cancel(job_id, by="anna")
     assert (
-        said(job_id)[1]
+        get_history_summary(job_id)[1]
         == "anna requested cancellation at T. The task will see the request when it next checks."
     )
     expire(job_id)
-    assert said(job_id)[0] == "Held by box-1, whose lease expired at T; no worker has reclaimed the job yet."
+    assert get_history_summary(job_id)[0] == "Held by box-1, whose lease expired at T; no worker has reclaimed the job yet."
 
 
 def test_explanation_of_finished_job_shows_outcome() -> None:
     last, not_retried = new_job(max_attempts=1), new_job()
     consumer.fail(claim_one(), ValueError("no"))
     consumer.fail(claim_one(), ValueError("no"))
-    assert said(last) == ["Failed at T in the last of 1 attempts (ValueError)."]
-    assert said(not_retried) == ["Failed at T and will not be retried (ValueError)."]
-    assert said(not_retried, failures=False) == ["Failed at T."]
+    assert get_history_summary(last) == ["Failed at T in the last of 1 attempts (ValueError)."]
+    assert get_history_summary(not_retried) == ["Failed at T and will not be retried (ValueError)."]
+    assert get_history_summary(not_retried, failures=False) == ["Failed at T."]
     cancelled = new_job()
     operations.cancel(cancelled, by="anna")
-    assert said(cancelled) == ["Cancelled at T, as requested by anna at T."]
+    assert get_history_summary(cancelled) == ["Cancelled at T, as requested by anna at T."]
     Event.objects.all().delete()
-    assert said(cancelled) == ["Cancelled at T, as requested by an unknown user at T."]
+    assert get_history_summary(cancelled) == ["Cancelled at T, as requested by an unknown user at T."]
 
 
 def test_automatic_cancellation_shows_recorded_reason() -> None:
     job_id = new_job(state="cancelled", finished_at=timezone.now())
-    assert said(job_id) == ["Cancelled at T; the reason was not recorded."]
-    assert said(job_id, failures=False) == [
+    assert get_history_summary(job_id) == ["Cancelled at T; the reason was not recorded."]
+    assert get_history_summary(job_id, failures=False) == [
         "Cancelled at T; showing the reason requires permission to view failures."
     ]
     Failure.objects.create(job_id=job_id, generation=0, kind="prerequisite")
-    assert said(job_id) == ["Cancelled at T: a prerequisite did not succeed."]
+    assert get_history_summary(job_id) == ["Cancelled at T: a prerequisite did not succeed."]
     Event.objects.create(job_id=job_id, generation=0, kind="expired", note="not begun by noon")
-    assert said(job_id) == ["Cancelled at T: it had expired (not begun by noon)."]
+    assert get_history_summary(job_id) == ["Cancelled at T: it had expired (not begun by noon)."]
 
 
 def test_long_waiting_job_shows_whether_queue_has_worker() -> None:
     job_id = new_job(queue="emails", run_after=timezone.now() - timedelta(minutes=5))
-    assert said(job_id) == ["Ready, and due since T: no running worker serves queue emails."]
+    assert get_history_summary(job_id) == ["Ready, and due since T: no running worker serves queue emails."]
     Worker.objects.create(id="w", host="h", pid=1, concurrency=1, queues=["emails"])
-    assert said(job_id) == [
+    assert get_history_summary(job_id) == [
         "Ready, and due since T: all workers of queue emails are busy, or other jobs are ahead of this job."
     ]
 
@@ -113,10 +113,10 @@ def test_long_waiting_job_shows_whether_queue_has_worker() -> None:
 def test_explanation_shows_last_outcome_and_manual_changes() -> None:
     job_id = new_job()
     operations.reschedule(job_id, timedelta(hours=1), by="anna")
-    assert said(job_id)[-1] == "anna rescheduled it at T."
+    assert get_history_summary(job_id)[-1] == "anna rescheduled it at T."
     operations.run_now(job_id, by="ben")
     consumer.fail(claim_one(), ValueError("no"), delay=timedelta(hours=1))
-    assert said(job_id) == [
+    assert get_history_summary(job_id) == [
         "Scheduled for T, in N s.",
         "Waiting to run again: generation 1 failed at T (ValueError) and was retried automatically.",
     ]

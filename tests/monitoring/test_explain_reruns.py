@@ -10,8 +10,8 @@ from django_pgqueue import consumer, operations
 from django_pgqueue.constants import EventKind
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, Job
-from tests.support.history import said
-from tests.support.tools import claim_one, end_batch, new_job, reclaimed
+from tests.support.history import get_history_summary
+from tests.support.tools import claim_one, save_outcome_batch, new_job, expire_and_reclaim
 
 pytestmark = pytest.mark.django_db(transaction=True)
 NO_DELAY = timedelta(0)
@@ -20,10 +20,10 @@ NO_DELAY = timedelta(0)
 def test_explanation_shows_expired_lease_and_rejected_completion() -> None:
     job_id = new_job()
     late = claim_one("box-1")
-    newer = reclaimed(late, "box-2")
+    newer = expire_and_reclaim(late, "box-2")
     consumer.complete(late)
     consumer.complete(newer)
-    assert said(job_id) == [
+    assert get_history_summary(job_id) == [
         "Ran twice: the lease of generation 1 expired at T; its completion by box-1 was rejected N s later.",
         "Done at T, N s after it was claimed.",
     ]
@@ -31,10 +31,10 @@ def test_explanation_shows_expired_lease_and_rejected_completion() -> None:
 
 def test_expired_lease_without_rejection_is_reported_as_claimed_twice() -> None:
     job_id = new_job()
-    consumer.complete(reclaimed(claim_one("box-1")))
-    assert said(job_id)[0] == "Claimed twice: the lease of generation 1 expired at T."
+    consumer.complete(expire_and_reclaim(claim_one("box-1")))
+    assert get_history_summary(job_id)[0] == "Claimed twice: the lease of generation 1 expired at T."
     Failure.objects.update(message="")  # the record of an older version, or in another language
-    assert said(job_id)[0] == "Claimed twice: the lease of generation 1 was found expired at T."
+    assert get_history_summary(job_id)[0] == "Claimed twice: the lease of generation 1 was found expired at T."
 
 
 def test_explanation_distinguishes_automatic_and_manual_retries() -> None:
@@ -43,13 +43,13 @@ def test_explanation_distinguishes_automatic_and_manual_retries() -> None:
     consumer.fail(claim_one(), KeyError("no"))
     operations.retry(job_id, by="anna")
     claim_one()
-    assert said(job_id)[0] == (
+    assert get_history_summary(job_id)[0] == (
         "Claimed 3 times: generation 1 failed at T (ValueError); generation 2 failed at T (KeyError);"
         " anna retried it at T."
     )
     Event.objects.all().delete()
     Job.objects.update(attempts=3)  # As if no manual retry had reset the counter.
-    assert said(job_id)[0] == (
+    assert get_history_summary(job_id)[0] == (
         "Claimed 3 times: generation 1 failed at T (ValueError) and was retried automatically;"
         " generation 2 failed at T (KeyError) and was retried automatically."
     )
@@ -66,11 +66,11 @@ def test_explanation_distinguishes_automatic_and_manual_retries() -> None:
 )
 def test_explanation_of_released_job_gives_reason(event: EventKind, reason: str) -> None:
     job_id = new_job()
-    end_batch([AttemptOutcome.postponed(claim_one(), timedelta(hours=1), "why", event)])
+    save_outcome_batch([AttemptOutcome.postponed(claim_one(), timedelta(hours=1), "why", event)])
     operations.run_now(job_id, by="ben")
     claim_one()
-    assert reason in said(job_id)[0]
-    assert "; ben requested an immediate run at T." in said(job_id)[0]
+    assert reason in get_history_summary(job_id)[0]
+    assert "; ben requested an immediate run at T." in get_history_summary(job_id)[0]
 
 
 def test_revoked_lease_shows_actor_and_rejected_write() -> None:
@@ -79,20 +79,20 @@ def test_revoked_lease_shows_actor_and_rejected_write() -> None:
     operations.revoke_lease(job_id, generation=1, by="anna")
     newer = claim_one("box-2")
     consumer.fail(lease, ValueError("late"))
-    assert said(job_id)[0] == (
+    assert get_history_summary(job_id)[0] == (
         "Claimed twice: anna revoked the lease of generation 1 at T; its failure report by box-1 was rejected N s later."
     )
     consumer.complete(newer)
     operations.retry(job_id, by="cleo")
     claim_one("box-3")
-    assert "generation 2 was done; cleo retried it at T." in said(job_id)[0]
+    assert "generation 2 was done; cleo retried it at T." in get_history_summary(job_id)[0]
 
 
 def test_explanation_reports_unrecorded_outcome() -> None:
     job_id = new_job()
     consumer.release(claim_one())  # Releasing an unstarted job records no event.
     claim_one()
-    assert said(job_id)[0].startswith("Claimed twice: generation 1 has no recorded outcome")
+    assert get_history_summary(job_id)[0].startswith("Claimed twice: generation 1 has no recorded outcome")
 
 
 def test_many_attempts_are_summarized_with_last_outcome() -> None:
@@ -100,26 +100,26 @@ def test_many_attempts_are_summarized_with_last_outcome() -> None:
     for _ in range(4):
         consumer.fail(claim_one(), ValueError("no"), delay=NO_DELAY)
     lost = claim_one("box-1")
-    newer = reclaimed(lost)
+    newer = expire_and_reclaim(lost)
     consumer.complete(lost)
-    assert said(job_id)[0] == (
+    assert get_history_summary(job_id)[0] == (
         "Claimed 6 times. Earlier outcomes: 4 × error, 1 × lease expired. Last: the lease of generation 5 expired at T;"
         " its completion by box-1 was rejected N s later."
     )
     consumer.fail(newer, ValueError("no"), delay=NO_DELAY)
     claim_one()
-    assert said(job_id)[1] == "A stale write was rejected: complete by generation 5 at T."
+    assert get_history_summary(job_id)[1] == "A stale write was rejected: complete by generation 5 at T."
     Job.objects.update(generation=60)  # More generations than stored worker IDs.
-    assert said(job_id)[0].startswith("Claimed 60 times. Outcomes of the previous 6 attempts: ")
+    assert get_history_summary(job_id)[0].startswith("Claimed 60 times. Outcomes of the previous 6 attempts: ")
 
 
 def test_explanation_hides_failures_and_rejections_without_permission() -> None:
     job_id = new_job()
     late = claim_one()
-    consumer.fail(reclaimed(late), ValueError("secret"), delay=NO_DELAY)
+    consumer.fail(expire_and_reclaim(late), ValueError("secret"), delay=NO_DELAY)
     consumer.complete(late)
     claim_one()
-    (first, _running) = said(job_id, failures=False, rejections=False)
+    (first, _running) = get_history_summary(job_id, failures=False, rejections=False)
     assert first == (
         "Claimed 3 times: showing the outcome of generation 1 requires permission to view failures;"
         " showing the outcome of generation 2 requires permission to view failures."

@@ -7,8 +7,8 @@ import pytest
 from django_pgqueue import consumer, operations
 from django_pgqueue.models import Failure, Job, Rejection
 from django_pgqueue.monitoring.history import AttemptStatus
-from tests.support.history import read
-from tests.support.tools import claim_one, new_job, reclaimed, row
+from tests.support.history import load_job_history
+from tests.support.tools import claim_one, new_job, expire_and_reclaim, row
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -17,10 +17,10 @@ def test_attempt_timestamps_match_database_records() -> None:
     job_id = new_job()
     late = claim_one("A")
     first_claim = row(job_id).last_attempted_at
-    newer = reclaimed(late, "B")
+    newer = expire_and_reclaim(late, "B")
     consumer.complete(late)
     consumer.complete(newer)
-    job, (lost, done) = row(job_id), read(job_id).attempts
+    job, (lost, done) = row(job_id), load_job_history(job_id).attempts
     assert (lost.outcome, lost.worker, lost.waited_since) == (AttemptStatus.LOST, "A", job.enqueued_at)
     assert lost.claimed_at == first_claim
     assert lost.ended_at is not None
@@ -39,7 +39,7 @@ def test_retried_job_waits_since_its_retry_and_an_unknown_time_stays_unknown() -
     consumer.complete(claim_one())
     operations.retry(job_id)
     claim_one()
-    first, second, third = read(job_id).attempts
+    first, second, third = load_job_history(job_id).attempts
     assert (first.outcome, first.ended_at) == (AttemptStatus.DONE, None)
     assert (second.outcome, second.claimed_at) == (AttemptStatus.DONE, None)
     assert second.waited_since is not None
@@ -53,7 +53,7 @@ def test_rejection_with_reissued_generation_is_excluded_from_attempt() -> None:
     Rejection.objects.create(
         job_id=job_id, generation=1, current_generation=1, action="complete", verdict="superseded"
     )
-    (attempt,) = read(job_id).attempts
+    (attempt,) = load_job_history(job_id).attempts
     assert attempt.rejections == ()
 
 
@@ -61,5 +61,5 @@ def test_extra_worker_ids_do_not_create_attempts() -> None:
     job_id = new_job()
     claim_one("newest")
     Job.objects.update(worker_ids=["a", "b", "c", "newest"])
-    (attempt,) = read(job_id).attempts
+    (attempt,) = load_job_history(job_id).attempts
     assert (attempt.generation, attempt.worker) == (1, "newest")

@@ -7,7 +7,7 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from tests.admin.test_speed import count_buffers
-from tests.support.history import read
+from tests.support.history import load_job_history
 from tests.support.tools import new_job
 
 FAILURES = """
@@ -24,7 +24,7 @@ def test_newer_failures_of_other_jobs_are_not_read() -> None:
         cursor.execute(FAILURES, [new_job(), 100, 40_000])
         cursor.execute("ANALYZE django_pgqueue_failure")
     with CaptureQueriesContext(connection) as captured:
-        history = read(job_id)
+        history = load_job_history(job_id)
     assert len(captured) == 4
     assert len(history.attempts) == 50
     assert history.has_more == {"failures"}

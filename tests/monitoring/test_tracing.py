@@ -25,7 +25,7 @@ from django_pgqueue.models import Job, Schedule
 from django_pgqueue.serialization import MAX_HEADERS_BYTES
 from django_pgqueue.testing import run_jobs
 from tests.project.test_package import ROOT, run_python
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 
 pytestmark = pytest.mark.django_db
 
@@ -293,7 +293,7 @@ PAGE = ROOT / "docs/howto/monitoring.md"
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 def test_docs_example_exports_child_process_spans_before_exit(
-    stage: Stage, tmp_path: Path
+    stage: ProcessHarness, tmp_path: Path
 ) -> None:
     (example,) = re.findall(r"```python\n(from opentelemetry.*?)```", PAGE.read_text(), re.S)
     (tmp_path / "traced_settings.py").write_text(

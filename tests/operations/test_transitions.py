@@ -17,11 +17,11 @@ from django_pgqueue.models import Event, Failure, Job
 from django_pgqueue.operations import transitions
 from django_pgqueue.operations.transitions import retry
 from tests.support.tools import (
-    InThread,
+    DatabaseThread,
     claim_one,
     expire,
     new_job,
-    reclaimed,
+    expire_and_reclaim,
     row,
     session,
     wait_until_blocked,
@@ -164,7 +164,7 @@ def test_event_timestamp_is_taken_after_lock_wait():
             " WHERE id = %s",
             [job_id],
         )
-        operator = InThread(lambda: transitions.cancel(job_id))
+        operator = DatabaseThread(lambda: transitions.cancel(job_id))
         wait_until_blocked(operator.pid)
         owner.execute(
             "UPDATE django_pgqueue_job SET state = 'ready', finished_at = NULL, enqueued_at = clock_timestamp()"
@@ -194,7 +194,7 @@ def test_retry_resets_attempts_and_keeps_generation_and_history():
     """Resetting the generation would make a stale worker's fencing token valid again."""
     job_id = new_job(max_attempts=2)
     old = claim_one("A")
-    consumer.fail(reclaimed(old, "B"), ValueError("again"))
+    consumer.fail(expire_and_reclaim(old, "B"), ValueError("again"))
     assert (row(job_id).state, row(job_id).attempts) == ("failed", 2)
 
     assert transitions.retry(job_id).accepted

@@ -11,8 +11,8 @@ from django.db import transaction
 from django_pgqueue.models import Event, Job
 from django_pgqueue.operations import transitions
 from django_pgqueue.operations.transitions import RETRY_OPERATION, Operation, build_cancel_operation
-from tests.support.rows import pruner, walk
-from tests.support.tools import InThread, new_job, new_jobs, row, session, wait_until_blocked
+from tests.support.rows import build_job_pruner, prune_until_done
+from tests.support.tools import DatabaseThread, new_job, new_jobs, row, session, wait_until_blocked
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -59,7 +59,7 @@ def test_retry_reports_conflict_with_concurrently_committed_key() -> None:
     keyed = create_failed_job(unique_key="k")
     with session() as other:
         other.execute(INSERT, ["k"])
-        retrying = InThread(lambda: transitions.retry(keyed))
+        retrying = DatabaseThread(lambda: transitions.retry(keyed))
         wait_until_blocked(retrying.pid)
         other.commit()
     assert retrying.result().message == "another unfinished job has the same unique key"
@@ -95,7 +95,7 @@ def test_concurrently_pruned_jobs_are_reported_as_missing() -> None:
     retained = create_failed_job()
     job_keys = [(job_id, 0) for job_id in (*old, retained)]
     Job.objects.filter(pk=retained).update(finished_at="2200-01-01T00:00Z")
-    walk(pruner(timedelta(0), timedelta(0)))
+    prune_until_done(build_job_pruner(timedelta(0), timedelta(0)))
     (replies,) = transitions.apply_in_batches(RETRY_OPERATION, job_keys, by="", using="default")
     assert Counter(map(str, replies.values())) == {"the job no longer exists": 3, "ready": 1}
 
@@ -107,7 +107,7 @@ def test_batches_commit_separately_unless_inside_transaction(
     job_keys = [(job_id, 0) for job_id in new_jobs(4)]
     batches = transitions.apply_in_batches(build_cancel_operation(), job_keys, by="", using="default")
     next(batches)
-    assert InThread(lambda: Job.objects.filter(state="cancelled").count()).result() == 2
+    assert DatabaseThread(lambda: Job.objects.filter(state="cancelled").count()).result() == 2
     with transaction.atomic():
         next(batches)
         transaction.set_rollback(True)

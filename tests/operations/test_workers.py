@@ -16,7 +16,7 @@ from django_pgqueue.monitoring.status import WORKERS, WorkerHealth
 from django_pgqueue.worker.main import Worker as RunningWorker
 from django_pgqueue.worker.options import WorkerSettings
 from testproject.lab.waiting import until
-from tests.support.tools import PATIENCE, InThread
+from tests.support.tools import WAIT_TIMEOUT, DatabaseThread
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -26,7 +26,7 @@ GATE = threading.Event()
 
 @task
 def hold() -> None:
-    GATE.wait(PATIENCE.total_seconds())
+    GATE.wait(WAIT_TIMEOUT.total_seconds())
 
 
 def new_worker(name: str, **columns: Any) -> Worker:
@@ -64,12 +64,12 @@ def test_drained_worker_finishes_running_job_and_exits_without_claiming(
     )
     worker = RunningWorker(settings)
     with caplog.at_level("INFO", logger="django_pgqueue"):
-        running = InThread(worker.run)
+        running = DatabaseThread(worker.run)
         try:
-            until(lambda: Job.objects.running().exists(), "the job runs", within=PATIENCE)
-            until(lambda: Worker.objects.exists(), "the worker is registered", within=PATIENCE)
+            until(lambda: Job.objects.running().exists(), "the job runs", within=WAIT_TIMEOUT)
+            until(lambda: Worker.objects.exists(), "the worker is registered", within=WAIT_TIMEOUT)
             assert operations.drain_worker(settings.id, by="anna").is_drain_pending
-            until(lambda: Worker.objects.get().draining, "the worker is draining", within=PATIENCE)
+            until(lambda: Worker.objects.get().draining, "the worker is draining", within=WAIT_TIMEOUT)
             later = hold.enqueue()
         finally:
             GATE.set()

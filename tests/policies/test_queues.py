@@ -13,7 +13,7 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue import consumer, operations
 from django_pgqueue.models import Job, Queue
 from django_pgqueue.policies.queues import QueueSettings, claim_within_limits, load_queue_settings
-from tests.support.databases import address_of
+from tests.support.databases import build_database_url
 from tests.support.tools import claim_one, expire, new_job, new_jobs
 from tests.worker.batches import run_worker
 
@@ -83,7 +83,7 @@ def test_claim_skips_locked_queue_and_reports_contention() -> None:
     operations.set_queue_concurrency("few", 1)
     queue_settings = load_queue_settings(ready=True, using="default")
     params = {"limit": 5, "free_slots": 5, "worker": "w", "using": "default"}
-    with psycopg.connect(address_of(connection.settings_dict["NAME"])) as session:
+    with psycopg.connect(build_database_url(connection.settings_dict["NAME"])) as session:
         session.execute("SELECT FROM django_pgqueue_queue FOR NO KEY UPDATE")
         leases, is_contended = claim_within_limits(["few", "many"], queue_settings, **params)
     assert ([lease.job_id for lease in leases], is_contended) == ([other], True)

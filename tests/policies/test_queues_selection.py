@@ -6,7 +6,7 @@ import pytest
 
 from django_pgqueue.jobs import claim as jobs_claim
 from django_pgqueue.policies.queues import ClaimCursor, QueueSelector, QueueSettings
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 from tests.support.tools import new_job, new_jobs
 from tests.worker.factories import make_lease_for_queue
 
@@ -125,7 +125,7 @@ def test_scan_for_expired_jobs_does_not_advance_queue_rotation(monkeypatch) -> N
 
 
 @pytest.mark.slow
-def test_cursor_is_used_only_while_an_old_snapshot_slows_the_scan(stage: Stage) -> None:
+def test_cursor_is_used_only_while_an_old_snapshot_slows_the_scan(stage: ProcessHarness) -> None:
     def get_positions_after_claim() -> dict:
         cursor = ClaimCursor(using="default")
         claimed = jobs_claim.claim(worker="A", queues=["default"], after=cursor.begin_claim())

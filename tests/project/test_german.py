@@ -11,32 +11,32 @@ from django.utils import timezone, translation
 
 from django_pgqueue.models import Job
 from tests.admin.helpers import get_page_text
-from tests.support.languages import PACKAGE, marked
+from tests.support.languages import PACKAGE, find_translatable_messages
 
 CATALOGUE = PACKAGE / "locale/de/LC_MESSAGES/django.po"
 JOBS = "/admin/django_pgqueue/job/"
 # Where values stand.
-PLACE = re.compile(r"%\(\w+\)[a-z]|\{\w*\}")
+PLACEHOLDER = re.compile(r"%\(\w+\)[a-z]|\{\w*\}")
 
 
-def test_all_that_is_marked_is_translated() -> None:
+def test_every_message_is_translated() -> None:
     """It fails after a change of any text: CONTRIBUTING.md has the commands that bring the catalogue up to date."""
     messages = {
         (item.msgctxt, item.msgid, item.msgid_plural or None): item for item in polib.pofile(CATALOGUE)
     }
-    assert {message: file for message, file in marked().items() if message not in messages} == {}
-    assert messages.keys() - marked().keys() == set()
+    assert {message: file for message, file in find_translatable_messages().items() if message not in messages} == {}
+    assert messages.keys() - find_translatable_messages().keys() == set()
     assert [item.msgid for item in messages.values() if item.fuzzy or not item.translated()] == []
 
 
-def test_each_translation_has_all_values_of_its_text() -> None:
+def test_translations_keep_all_placeholders() -> None:
     for item in polib.pofile(CATALOGUE):
-        for number, said in (item.msgstr_plural or {0: item.msgstr}).items():
-            meant = item.msgid_plural if number else item.msgid
-            assert sorted(PLACE.findall(said)) == sorted(PLACE.findall(meant)), said
+        for number, translated in (item.msgstr_plural or {0: item.msgstr}).items():
+            source = item.msgid_plural if number else item.msgid
+            assert sorted(PLACEHOLDER.findall(translated)) == sorted(PLACEHOLDER.findall(source)), translated
 
 
-def test_the_compiled_catalogue_is_the_written_one() -> None:
+def test_mo_file_matches_po_file() -> None:
     written, compiled = (
         {(item.msgctxt, item.msgid): (item.msgstr, item.msgstr_plural) for item in items}
         for items in (polib.pofile(CATALOGUE), polib.mofile(CATALOGUE.with_suffix(".mo")))
@@ -44,15 +44,15 @@ def test_the_compiled_catalogue_is_the_written_one() -> None:
     assert written == compiled
 
 
-def test_pages_and_replies_are_in_german_for_one_job_and_for_two(db: None) -> None:
+def test_admin_shows_german_singular_and_plural_messages(db: None) -> None:
     jobs = [Job.objects.create(task="t", state="failed", finished_at=timezone.now()).pk for _ in range(3)]
     client = Client()
     client.force_login(User.objects.create(username="boss", is_staff=True, is_superuser=True))
     with translation.override("de"):
         assert "fehlgeschlagen" in get_page_text(client.get(JOBS))
-        for chosen, said in (
+        for chosen, translated in (
             (jobs[:1], "Wiederholen: 1 Job geändert: bereit."),
             (jobs[1:], "Wiederholen: 2 Jobs geändert: bereit."),
         ):
-            sent = {"action": "retry_jobs", "index": "0", "_selected_action": chosen}
-            assert said in get_page_text(client.post(JOBS, sent, follow=True))
+            data = {"action": "retry_jobs", "index": "0", "_selected_action": chosen}
+            assert translated in get_page_text(client.post(JOBS, data, follow=True))

@@ -36,14 +36,14 @@ def run_python(code: str, **env: str) -> str:
     return done.stdout.strip()
 
 
-def test_task_is_the_decorator_whatever_submodule_is_imported() -> None:
+def test_submodule_imports_do_not_shadow_task_decorator() -> None:
     for name in submodules():
         importlib.import_module(name)
         assert inspect.isfunction(django_pgqueue.task), name
     assert importlib.reload(django_pgqueue).task is django_pgqueue.tasks.base.task
 
 
-FIRST = """
+IMPORT_ORDER_SCRIPT = """
 import sys, importlib, django
 from django.conf import settings
 first = sys.argv[1:] or {names!r}
@@ -57,7 +57,7 @@ print(len(first))
 """
 
 
-def test_task_is_the_decorator_whatever_is_imported_first() -> None:
+def test_task_decorator_is_exported_in_any_import_order() -> None:
     names = (
         "tasks.base",
         "backend",
@@ -71,10 +71,10 @@ def test_task_is_the_decorator_whatever_is_imported_first() -> None:
         "constants",
     )
     before_the_apps = [f"django_pgqueue.{name}" for name in names]
-    assert run_python(FIRST.format(names=before_the_apps)) == str(len(before_the_apps))
+    assert run_python(IMPORT_ORDER_SCRIPT.format(names=before_the_apps)) == str(len(before_the_apps))
 
 
-def test_every_public_name_can_be_imported_and_says_what_it_is() -> None:
+def test_public_names_are_importable_and_documented() -> None:
     assert sorted(django_pgqueue.__all__) == list(django_pgqueue.__all__)
     for name in django_pgqueue.__all__:
         value = getattr(django_pgqueue, name)
@@ -90,9 +90,9 @@ def public_objects() -> list[tuple[str, object]]:
         module = importlib.import_module(name)
         found.append((name, module))
         for attribute, value in vars(module).items():
-            mine = getattr(value, "__module__", None) == name
+            defined_here = getattr(value, "__module__", None) == name
             if (
-                mine
+                defined_here
                 and not attribute.startswith("_")
                 and (inspect.isclass(value) or inspect.isfunction(value))
             ):
@@ -112,12 +112,12 @@ def is_empty(value: object) -> bool:
 
 def test_every_public_object_has_a_docstring() -> None:
     skipped = ("django_pgqueue.migrations.", "django_pgqueue.admin.")
-    silent = [
+    undocumented = [
         name
         for name, value in public_objects()
         if not inspect.getdoc(value) and not is_empty(value) and not name.startswith(skipped)
     ]
-    assert silent == []
+    assert undocumented == []
 
 
 def test_importing_the_package_imports_no_models() -> None:
@@ -126,7 +126,7 @@ def test_importing_the_package_imports_no_models() -> None:
 
 
 @pytest.fixture(scope="module")
-def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def dist_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Build the wheel and the sdist without a network."""
     folder = tmp_path_factory.mktemp("dist")
     code = "import sys, hatchling.build as b; print(b.build_wheel(sys.argv[1])); print(b.build_sdist(sys.argv[1]))"
@@ -137,8 +137,8 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def test_the_wheel_ships_what_the_app_needs_and_nothing_else(built: Path) -> None:
-    (wheel,) = built.glob("*.whl")
+def test_wheel_contains_exactly_the_package(dist_dir: Path) -> None:
+    (wheel,) = dist_dir.glob("*.whl")
     assert wheel.name.startswith("django_pgqueue_leases-") and wheel.name.endswith("-py3-none-any.whl")
     with zipfile.ZipFile(wheel) as archive:
         names = set(archive.namelist())
@@ -159,8 +159,8 @@ def test_the_wheel_ships_what_the_app_needs_and_nothing_else(built: Path) -> Non
     assert "Requires-Dist: django-tasks" in text and "python_version < '3.12'" in text
 
 
-def test_the_sdist_is_small_and_holds_the_tests(built: Path) -> None:
-    (sdist,) = built.glob("*.tar.gz")
+def test_sdist_is_small_and_includes_tests(dist_dir: Path) -> None:
+    (sdist,) = dist_dir.glob("*.tar.gz")
     with tarfile.open(sdist) as archive:
         sizes = {entry.name.partition("/")[2]: entry.size for entry in archive if entry.isfile()}
     names = set(sizes)
@@ -173,7 +173,7 @@ def test_the_sdist_is_small_and_holds_the_tests(built: Path) -> None:
     assert large == set()
 
 
-def test_the_version_is_one() -> None:
+def test_package_version_matches_metadata() -> None:
     from importlib.metadata import PackageNotFoundError, version
 
     try:

@@ -26,7 +26,7 @@ def writes_state(text: str) -> bool:
     return bool(NEW_ROWS.search(text)) or any(STATE.search(clause) for clause in CHANGED_ROWS.findall(text))
 
 
-def statements() -> set[str]:
+def find_state_writing_statements() -> set[str]:
     """Return the names of the raw statements that write a job's state."""
     found = pkgutil.walk_packages(django_pgqueue.__path__, "django_pgqueue.")
     modules = [importlib.import_module(module.name) for module in found]
@@ -38,7 +38,7 @@ def statements() -> set[str]:
     }
 
 
-def writings(
+def find_state_writes(
     tree: ast.Module, statements: set[str], namespace: dict[str, object]
 ) -> Iterator[tuple[int, str]]:
     """Yield the line and kind of each state write, ignoring names that `namespace` binds to non-strings."""
@@ -84,20 +84,20 @@ def parse_modules() -> Iterator[tuple[str, ast.Module, dict[str, object]]]:
             )
 
 
-def test_only_the_core_writes_the_state_of_a_job() -> None:
-    names = statements()
+def test_only_core_modules_write_job_state() -> None:
+    names = find_state_writing_statements()
     found = [
-        (path, *writing)
+        (path, *write)
         for path, tree, namespace in parse_modules()
         if not path.startswith(CORE)
-        for writing in writings(tree, names, namespace)
+        for write in find_state_writes(tree, names, namespace)
     ]
     assert found == []
 
 
-def test_every_statement_that_writes_the_state_is_known_and_sent_by_the_core() -> None:
+def test_state_writing_statements_are_detected_and_used_by_core_modules() -> None:
     """The test above would hold too if it recognised nothing."""
-    names = statements()
+    names = find_state_writing_statements()
     assert names >= {
         "ENQUEUE",
         "COPY_JOBS",
@@ -123,13 +123,13 @@ def test_every_statement_that_writes_the_state_is_known_and_sent_by_the_core() -
         what
         for path, tree, namespace in parse_modules()
         if path.startswith(CORE)
-        for _, what in writings(tree, names, namespace)
+        for _, what in find_state_writes(tree, names, namespace)
     }
     assert names <= sent
 
 
-def test_other_ways_to_write_the_state_are_recognised() -> None:
-    ways = [
+def test_detector_recognizes_orm_and_sql_state_writes() -> None:
+    snippets = [
         "from .jobs import claim\ncursor.execute(claim.CLAIM)",
         "from ..jobs.claim import CLAIM\ncursor.execute(CLAIM)",
         "Job.objects.filter(pk=1).update(state='ready')",
@@ -141,12 +141,12 @@ def test_other_ways_to_write_the_state_are_recognised() -> None:
         "cursor.execute('UPDATE django_pgqueue_job SET attempts = 0, state = %s WHERE id = 1')",
         "cursor.execute('INSERT INTO django_pgqueue_job (task) VALUES (1)')",
     ]
-    assert [way for way in ways if not list(writings(ast.parse(way), {"CLAIM"}, {}))] == []
-    innocent = [
+    assert [snippet for snippet in snippets if not list(find_state_writes(ast.parse(snippet), {"CLAIM"}, {}))] == []
+    harmless = [
         "kind = Action.CLAIM",
         "Rejection.objects.bulk_create(rows)",
         "seen.update(kind=1)",
         "cursor.execute('UPDATE django_pgqueue_job SET lease_until = NULL WHERE state = %s')",
         "self.state = 'done'",
     ]
-    assert [way for way in innocent if list(writings(ast.parse(way), {"CLAIM"}, {}))] == []
+    assert [snippet for snippet in harmless if list(find_state_writes(ast.parse(snippet), {"CLAIM"}, {}))] == []

@@ -26,22 +26,22 @@ from testproject.shop.tasks import summarize_orders
 from tests.browser.pages import APP, MODELS, get_page_urls
 from tests.support import incident
 from tests.support.incident import Incident
-from tests.support.languages import WIDE, in_wide_letters, read, wide
+from tests.support.languages import FULLWIDTH_LETTERS, fullwidth_translation, extract_visible_text, to_fullwidth
 
 BASE = f"/admin/{APP}/"
 HOUR = timedelta(hours=1)
 # Columns that hold no names: the queue parses their values.
-NO_NAMES = {"rule", "time_zone", "declared"}
+PARSED_COLUMNS = {"rule", "time_zone", "declared"}
 # What has the same letters everywhere: a time zone, queues of TASKS, commands, and what Django never translates.
-SAME = re.compile(
+UNTRANSLATED_TERMS = re.compile(
     r"\b(?:UTC|default|receipts|reports|manage\.py runworker|Search|True|False)\b|--queue-name|--concurrency"
     r"|\d/[smhd]\b"
 )
 
 
-def put_into_wide_letters() -> None:
+def convert_stored_text_to_fullwidth() -> None:
     """Write all that people and programs have named into the tables anew, in wide letters."""
-    letters = "".join(map(chr, WIDE)), "".join(WIDE.values())
+    letters = "".join(map(chr, FULLWIDTH_LETTERS)), "".join(FULLWIDTH_LETTERS.values())
     with connection.cursor() as cursor:
         for model in apps.get_app_config(APP).get_models():
             for field in model._meta.concrete_fields:
@@ -50,32 +50,32 @@ def put_into_wide_letters() -> None:
                     value = "string_to_array(translate(array_to_string({}, ','), %s, %s), ',')"
                 elif not isinstance(field, models.CharField | models.TextField) or field.choices:
                     continue
-                if field.name not in NO_NAMES:
+                if field.name not in PARSED_COLUMNS:
                     new = value.format(field.column)
                     cursor.execute(f"UPDATE {model._meta.db_table} SET {field.column} = {new}", letters)
 
 
-def record_everything(job: Job) -> None:
+def create_history_records(job: Job) -> None:
     """Write one of each kind of record about a job."""
-    about: dict[str, Any] = {"job_id": job.pk, "generation": 1}
-    Event.objects.bulk_create(Event(**about, kind=kind, actor=wide("anna")) for kind in EventKind)
-    Failure.objects.bulk_create(Failure(**about, kind=kind, task=job.task) for kind in FailureKind)
+    fields: dict[str, Any] = {"job_id": job.pk, "generation": 1}
+    Event.objects.bulk_create(Event(**fields, kind=kind, actor=to_fullwidth("anna")) for kind in EventKind)
+    Failure.objects.bulk_create(Failure(**fields, kind=kind, task=job.task) for kind in FailureKind)
     Rejection.objects.bulk_create(
-        Rejection(**about, action=action, verdict=verdict, current_generation=current, late_by=HOUR)
+        Rejection(**fields, action=action, verdict=verdict, current_generation=current, late_by=HOUR)
         for action, verdict, current in product(Action, Verdict, (None, 1, 2))
     )
 
 
-def tell_everything() -> None:
+def create_queues_limits_and_schedules() -> None:
     """Let people have said whatever can be said of queues, limits and schedules."""
     now = timezone.now()
-    operations.pause_queue("reports", until=HOUR, by=wide("anna"))
+    operations.pause_queue("reports", until=HOUR, by=to_fullwidth("anna"))
     Queue.objects.create(name="*", paused_at=now)
     Queue.objects.create(name="default", concurrency=3)
-    for number, told in enumerate(
+    for number, fields in enumerate(
         [{"rate": 2.0, "burst": 5.0}, {"concurrency_override": 0}, {"concurrency": 1}]
     ):
-        LimitState.objects.create(key=f"{number}", set_at=now, set_by=wide("anna"), **told)
+        LimitState.objects.create(key=f"{number}", set_at=now, set_by=to_fullwidth("anna"), **fields)
     rules = [
         "every 15 minutes",
         "every day",
@@ -86,7 +86,7 @@ def tell_everything() -> None:
         "*/7 1 * * *",
     ]
     for number, rule in enumerate([*rules, "?", "every 0 days", "99 * * * *", "0 0 30 2 *"]):
-        Schedule.objects.create(name=f"{number}", task=wide("shop.remind"), rule=rule)
+        Schedule.objects.create(name=f"{number}", task=to_fullwidth("shop.remind"), rule=rule)
 
 
 def operate_on_jobs(by: str) -> None:
@@ -104,15 +104,15 @@ def operate_on_jobs(by: str) -> None:
 
 
 @pytest.fixture
-def night(db: None) -> Incident:
+def fullwidth_incident(db: None) -> Incident:
     """Write the incident, in which everything is named in wide letters, and more of which the pages speak."""
-    found = incident.happen()
-    put_into_wide_letters()
-    operate_on_jobs(wide("anna"))
+    found = incident.create_incident()
+    convert_stored_text_to_fullwidth()
+    operate_on_jobs(to_fullwidth("anna"))
     for event in Event.objects.exclude(note=""):
-        Event.objects.filter(pk=event.pk).update(note=wide(event.note))
-    record_everything(Job.objects.get(pk=found.ran_twice))
-    tell_everything()
+        Event.objects.filter(pk=event.pk).update(note=to_fullwidth(event.note))
+    create_history_records(Job.objects.get(pk=found.ran_twice))
+    create_queues_limits_and_schedules()
     return found
 
 
@@ -127,76 +127,76 @@ def english_messages() -> list[str]:
     return sorted(messages, key=len, reverse=True)
 
 
-class Reader(Client):
+class TranslationCheckingClient(Client):
     """Notes what its pages say in other letters than wide ones."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.said: dict[str, set[str]] = {}
+        self.texts_by_path: dict[str, set[str]] = {}
 
     def request(self, **request: Any) -> Any:
         """Open a page and read it."""
         response = super().request(**request)
         if response.status_code == 200 and response["Content-Type"].startswith("text/html"):
-            texts = read(response.content.decode())
+            texts = extract_visible_text(response.content.decode())
             for english in english_messages():
                 texts = [text.replace(english, "") for text in texts]
-            self.said[request["PATH_INFO"]] = {text for text in texts if is_untranslated(text)}
+            self.texts_by_path[request["PATH_INFO"]] = {text for text in texts if is_untranslated(text)}
         return response
 
     @property
     def untranslated(self) -> dict[str, set[str]]:
         """What was found, by page."""
-        return {page: texts for page, texts in self.said.items() if texts}
+        return {page: texts for page, texts in self.texts_by_path.items() if texts}
 
 
 def is_untranslated(text: str) -> bool:
     """Whether there are words in it that nobody can translate."""
-    return bool(re.search("[A-Za-z]", SAME.sub("", text)))
+    return bool(re.search("[A-Za-z]", UNTRANSLATED_TERMS.sub("", text)))
 
 
 @pytest.fixture
-def reader(db: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Reader]:
+def reader(db: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[TranslationCheckingClient]:
     """Give a superuser with a name in wide letters, who reads these and sees no other apps' models."""
     monkeypatch.setattr(admin.site, "enable_nav_sidebar", False)
-    client = Reader()
-    client.force_login(User.objects.create(username=wide("boss"), is_staff=True, is_superuser=True))
-    with in_wide_letters():
+    client = TranslationCheckingClient()
+    client.force_login(User.objects.create(username=to_fullwidth("boss"), is_staff=True, is_superuser=True))
+    with fullwidth_translation():
         yield client
 
 
 # Of each table the rows that differ in this: of the others one page says what the next one does.
-DIFFERENCE = {Job: "state", Event: "kind", Failure: "kind", Rejection: "verdict"}
+DISTINCT_FIELD = {Job: "state", Event: "kind", Failure: "kind", Rejection: "verdict"}
 
 
-def rows_of(model: type[models.Model]) -> list[Any]:
+def get_sample_pks(model: type[models.Model]) -> list[Any]:
     """Return the keys of the rows whose pages are read."""
     rows = model._default_manager.order_by("pk")
-    if model in DIFFERENCE:
-        rows = rows.order_by(DIFFERENCE[model], "pk").distinct(DIFFERENCE[model])
+    if model in DISTINCT_FIELD:
+        rows = rows.order_by(DISTINCT_FIELD[model], "pk").distinct(DISTINCT_FIELD[model])
     return list(rows.values_list("pk", flat=True))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("model", MODELS, ids=lambda model: model.__name__)
-def test_all_that_pages_say_can_be_translated(
-    model: type[models.Model], night: Incident, reader: Reader
+def test_model_admin_pages_are_translatable(
+    model: type[models.Model], fullwidth_incident: Incident, reader: TranslationCheckingClient
 ) -> None:
-    first, *others = rows_of(model)
+    first, *others = get_sample_pks(model)
     get_page_urls(model, first, reader)
     for row in others:
         assert reader.get(f"{BASE}{model._meta.model_name}/{quote(row)}/change/").status_code == 200
-    assert len(reader.said) > 1
+    assert len(reader.texts_by_path) > 1
     assert reader.untranslated == {}
 
 
-def test_all_that_the_overview_says_can_be_translated(night: Incident, reader: Reader) -> None:
+def test_overview_page_is_translatable(fullwidth_incident: Incident, reader: TranslationCheckingClient) -> None:
     assert reader.get(BASE).status_code == 200
     assert reader.untranslated == {}
 
 
-def test_a_text_that_nobody_has_marked_is_found(
-    night: Incident, reader: Reader, monkeypatch: pytest.MonkeyPatch
+def test_untranslatable_text_is_detected(
+    fullwidth_incident: Incident, reader: TranslationCheckingClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The tests above would pass too if nothing was read."""
     monkeypatch.setattr(JobAdmin, "search_help_text", "A job's id.")
@@ -205,24 +205,24 @@ def test_a_text_that_nobody_has_marked_is_found(
 
 
 # What people add to an answer, where the page has a form; and what it refuses.
-ANSWERS = {"run_after": "2200-01-01T08:00", "queue": "reports", "priority": "7", "post": "yes"}
-WRONG = {"run_after": "?", "queue": "*", "priority": "1"}
+VALID_FORM_DATA = {"run_after": "2200-01-01T08:00", "queue": "reports", "priority": "7", "post": "yes"}
+INVALID_FORM_DATA = {"run_after": "?", "queue": "*", "priority": "1"}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("model", [Job, Queue, Schedule, Worker])
-def test_all_that_is_asked_and_replied_can_be_translated(
-    model: type[models.Model], night: Incident, reader: Reader, monkeypatch: pytest.MonkeyPatch
+def test_admin_action_forms_and_messages_are_translatable(
+    model: type[models.Model], fullwidth_incident: Incident, reader: TranslationCheckingClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All actions in turn, on one row of each kind: most are refused for some."""
     monkeypatch.setattr("django_pgqueue.operations.schedules.find_task", lambda path: summarize_orders)
     replies = set()
-    rows = rows_of(model)
+    rows = get_sample_pks(model)
     for action in admin.site.get_model_admin(model).actions:
         sent = {"action": action.__name__, "index": "0", "_selected_action": rows}
-        for answer in ({}, WRONG, ANSWERS):
-            response = reader.post(f"{BASE}{model._meta.model_name}/", {**sent, **answer}, follow=True)
+        for form_data in ({}, INVALID_FORM_DATA, VALID_FORM_DATA):
+            response = reader.post(f"{BASE}{model._meta.model_name}/", {**sent, **form_data}, follow=True)
             replies |= {str(message) for message in response.context["messages"]}
     assert len(replies) > 1
-    assert [reply for reply in replies if any(map(is_untranslated, read(reply)))] == []
+    assert [reply for reply in replies if any(map(is_untranslated, extract_visible_text(reply)))] == []
     assert reader.untranslated == {}

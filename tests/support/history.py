@@ -8,14 +8,14 @@ from django_pgqueue.monitoring.explain import JobHistory, get_job_history
 from django_pgqueue.monitoring.history import fetch_annotated_job
 
 
-def read(job_id: int, *, failures: bool = True, rejections: bool = True, events: bool = True) -> JobHistory:
+def load_job_history(job_id: int, *, failures: bool = True, rejections: bool = True, events: bool = True) -> JobHistory:
     job = fetch_annotated_job(job_id, using="default")
     return get_job_history(job, failures=failures, rejections=rejections, events=events, using="default")
 
 
-def said(job_id: int, *, failures: bool = True, rejections: bool = True, events: bool = True) -> list[str]:
+def get_history_summary(job_id: int, *, failures: bool = True, rejections: bool = True, events: bool = True) -> list[str]:
     """Return the sentences, with `T` for each time and `N s` for each length of time."""
-    summary = read(job_id, failures=failures, rejections=rejections, events=events).summary
+    summary = load_job_history(job_id, failures=failures, rejections=rejections, events=events).summary
     return [
         re.sub(
             r"\b[\d.]+ (?:ms|s|min|h)\b( \d+ (?:s|min|h))?",

@@ -18,21 +18,21 @@ from django_pgqueue.operations import transitions
 from django_pgqueue.worker.heartbeat import Heartbeat
 from testproject.lab.proxy import Proxy, Trap
 from testproject.lab.target import Target
-from tests.support.tools import PATIENCE, expire, reclaimed
+from tests.support.tools import WAIT_TIMEOUT, expire, expire_and_reclaim
 
 BEAT_SECONDS = 0.05
 
 
-def holding_of(lease: Lease, using: str = "default") -> ClaimedJob:
+def build_claimed_job(lease: Lease, using: str = "default") -> ClaimedJob:
     return ClaimedJob(lease, sent_at=uptime(), stopping=threading.Event(), using=using)
 
 
-def context_of(lease: Lease, using: str = "default") -> JobContext:
+def build_job_context(lease: Lease, using: str = "default") -> JobContext:
     """Return what the job of this lease gets as its first argument."""
-    return JobContext(task_result=None, claimed_job=holding_of(lease, using))
+    return JobContext(task_result=None, claimed_job=build_claimed_job(lease, using))
 
 
-def spend(lease: Lease) -> None:
+def exhaust_attempts(lease: Lease) -> None:
     """Let the lease of a last attempt run out, and the job end of it."""
     Job.objects.filter(pk=lease.job_id).update(max_attempts=lease.attempt)
     expire(lease.job_id)
@@ -46,24 +46,24 @@ def confirm_cancel(lease: Lease) -> None:
 
 
 # How a job moves on under its worker, and the verdict on whatever that worker then writes.
-MOVES: dict[str, tuple[Callable[[Lease], object], str]] = {
-    "reclaimed": (reclaimed, "superseded"),
-    "reclaimed and done": (lambda lease: consumer.complete(reclaimed(lease)), "superseded"),
+LEASE_LOSS_CASES: dict[str, tuple[Callable[[Lease], object], str]] = {
+    "reclaimed": (expire_and_reclaim, "superseded"),
+    "reclaimed and done": (lambda lease: consumer.complete(expire_and_reclaim(lease)), "superseded"),
     "released": (consumer.release, "not_running"),
     "cancelled": (confirm_cancel, "not_running"),
-    "spent": (spend, "not_running"),
+    "spent": (exhaust_attempts, "not_running"),
     "deleted": (lambda lease: Job.objects.filter(pk=lease.job_id).delete(), "missing"),
 }
 
 
 @contextmanager
-def beating(*holdings: ClaimedJob, beat_seconds: float = BEAT_SECONDS) -> Iterator[Heartbeat]:
+def heartbeat_running(*claimed_jobs: ClaimedJob, beat_seconds: float = BEAT_SECONDS) -> Iterator[Heartbeat]:
     """Let a worker's real heartbeat renew these leases, on a thread of its own."""
-    heart = Heartbeat(
+    heartbeat = Heartbeat(
         using="default",
         name="heartbeat of a test",
         interval_seconds=beat_seconds,
-        get_jobs=lambda: list(holdings),
+        get_jobs=lambda: list(claimed_jobs),
         get_worker_row=lambda: {
             "id": "worker of a test",
             "host": "here",
@@ -71,22 +71,22 @@ def beating(*holdings: ClaimedJob, beat_seconds: float = BEAT_SECONDS) -> Iterat
             "queues": ["*"],
             "excluded": [],
             "concurrency": 1,
-            "running": len(holdings),
+            "running": len(claimed_jobs),
             "draining": False,
         },
     )
-    thread = threading.Thread(target=heart.run, name="heartbeat of a test")
+    thread = threading.Thread(target=heartbeat.run, name="heartbeat of a test")
     thread.start()
     try:
-        yield heart
+        yield heartbeat
     finally:
-        heart.stop()
-        thread.join(PATIENCE.total_seconds())
+        heartbeat.stop()
+        thread.join(WAIT_TIMEOUT.total_seconds())
         assert not thread.is_alive()
 
 
 @contextmanager
-def conflicting(table: str, *, times: int, code: str = "40001") -> Iterator[None]:
+def inject_insert_conflicts(table: str, *, times: int, code: str = "40001") -> Iterator[None]:
     """Let the server refuse the first so many rows for this table as it does in a conflict with another transaction."""
     with connection.cursor() as cursor:
         cursor.execute("CREATE SEQUENCE conflicts")
@@ -107,7 +107,7 @@ def conflicting(table: str, *, times: int, code: str = "40001") -> Iterator[None
 
 
 @contextmanager
-def bad_line(*, at: str, marker: str = "UPDATE django_pgqueue_job") -> Iterator[Trap]:
+def disconnect_at_commit(*, at: str, marker: str = "UPDATE django_pgqueue_job") -> Iterator[Trap]:
     """Lead this thread's connection through a proxy that cuts it at the COMMIT of a transaction with `marker`.
 
     `at` "request": the server never sees the COMMIT; "reply": it has committed, and nobody is told.
@@ -117,17 +117,17 @@ def bad_line(*, at: str, marker: str = "UPDATE django_pgqueue_job") -> Iterator[
     direct = connections["default"]
     with Proxy(Target(params=parameters)) as proxy:
         trap = proxy.set_trap(marker, at=at)
-        cutter = threading.Thread(target=lambda: trap.caught.wait(60) and trap.drop(), daemon=True)
-        cutter.start()
-        through = connections["default"] = direct.copy()
-        settings: dict[str, Any] = through.settings_dict
+        drop_thread = threading.Thread(target=lambda: trap.caught.wait(60) and trap.drop(), daemon=True)
+        drop_thread.start()
+        proxied = connections["default"] = direct.copy()
+        settings: dict[str, Any] = proxied.settings_dict
         options = {**settings["OPTIONS"], "sslmode": "disable", "gssencmode": "disable"}
-        through.settings_dict = {**settings, "OPTIONS": options}
-        through.settings_dict.update(HOST="127.0.0.1", PORT=proxy.target.params["port"])
+        proxied.settings_dict = {**settings, "OPTIONS": options}
+        proxied.settings_dict.update(HOST="127.0.0.1", PORT=proxy.target.params["port"])
         try:
             yield trap
         finally:
             connections["default"].close()
             connections["default"] = direct
             trap.caught.set()
-            cutter.join()
+            drop_thread.join()

@@ -62,25 +62,25 @@ class Incident:
     scheduled: int
 
 
-def happen() -> Incident:
+def create_incident() -> Incident:
     """Write the rows, with times by the database's clock."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT statement_timestamp()")
         (at,) = cursor.fetchone()
-    _workers(at)
-    twice = _run_twice(at)
-    failed = _failed(at)
-    Job.objects.bulk_create([*_waiting(at), *_expired(at), *_running(at), *_done(at)])
+    _create_workers(at)
+    twice = _create_reclaimed_job(at)
+    failed = _create_failed_jobs(at)
+    Job.objects.bulk_create([*_build_ready_jobs(at), *_build_expired_lease_jobs(at), *_build_running_jobs(at), *_build_done_jobs(at)])
     (scheduled,) = Job.objects.bulk_create(
         [Job(task="shop.tasks.remind", state="scheduled", run_after=at + minutes(50), payload=ARGUMENTS)]
     )
-    _told(at)
-    _flow(at)
-    _minutes(at)
+    _create_operator_changes(at)
+    _create_workflow(at)
+    _create_stats(at)
     return Incident(at=at, ran_twice=twice, one_of_the_failed=failed, scheduled=scheduled.pk)
 
 
-def _workers(at: datetime) -> None:
+def _create_workers(at: datetime) -> None:
     for name, queues, running, seen in (
         (ALIVE, [BEHIND, "default"], 4, at - seconds(2)),
         (DRAINING, [BEHIND, "default"], 1, at - seconds(3)),
@@ -94,9 +94,9 @@ def _workers(at: datetime) -> None:
         )  # fmt: skip
 
 
-def _claimed(at: datetime, lease_until: datetime | None, worker: str, **more: Any) -> Job:
+def _build_claimed_job(at: datetime, lease_until: datetime | None, worker: str, **overrides: Any) -> Job:
     enqueued = at - seconds(4)
-    given = {
+    defaults = {
         "state": "running",
         "payload": ARGUMENTS,
         "enqueued_at": enqueued,
@@ -107,14 +107,14 @@ def _claimed(at: datetime, lease_until: datetime | None, worker: str, **more: An
         "attempts": 1,
         "worker_ids": [worker],
     }
-    return Job(lease_until=lease_until, **{**given, **more})
+    return Job(lease_until=lease_until, **{**defaults, **overrides})
 
 
-def _ended(at: datetime, took: timedelta, **more: Any) -> Job:
-    return _claimed(at - took, None, ALIVE, **{"state": "done", "finished_at": at, **more})
+def _build_finished_job(at: datetime, duration: timedelta, **overrides: Any) -> Job:
+    return _build_claimed_job(at - duration, None, ALIVE, **{"state": "done", "finished_at": at, **overrides})
 
 
-def _waiting(at: datetime) -> Iterator[Job]:
+def _build_ready_jobs(at: datetime) -> Iterator[Job]:
     """Yield 40 jobs that no worker serves, and 300 of a queue whose worker comes too late."""
     for task, queue, count, oldest in (
         ("shop.tasks.monthly_report", UNSERVED, 40, minutes(170)),
@@ -125,36 +125,36 @@ def _waiting(at: datetime) -> Iterator[Job]:
             yield Job(task=task, queue=queue, enqueued_at=since, run_after=since, payload=ARGUMENTS)
 
 
-def _expired(at: datetime) -> Iterator[Job]:
+def _build_expired_lease_jobs(at: datetime) -> Iterator[Job]:
     for number in range(3):
         claimed = at - minutes(27 + number)
-        yield _claimed(claimed, at - minutes(24.5), DEAD, task="shop.tasks.import_catalogue", queue=STUCK)
+        yield _build_claimed_job(claimed, at - minutes(24.5), DEAD, task="shop.tasks.import_catalogue", queue=STUCK)
 
 
-def _running(at: datetime) -> Iterator[Job]:
+def _build_running_jobs(at: datetime) -> Iterator[Job]:
     for number in range(4):
-        yield _claimed(
+        yield _build_claimed_job(
             at - minutes(70 + number), at + seconds(25), FULL, task="shop.tasks.import_catalogue", queue=STUCK
         )
     for number in range(5):
         worker = DRAINING if number == 4 else ALIVE
-        yield _claimed(
+        yield _build_claimed_job(
             at - seconds(2 + number), at + seconds(25), worker, task="shop.tasks.send_receipt", queue=BEHIND
         )
 
 
-def _done(at: datetime) -> Iterator[Job]:
+def _build_done_jobs(at: datetime) -> Iterator[Job]:
     for number in range(120):
-        yield _ended(
+        yield _build_finished_job(
             at - seconds(29 * number + 5), seconds(2.4), task="shop.tasks.send_receipt", queue=BEHIND
         )
 
 
-def _run_twice(at: datetime) -> int:
+def _create_reclaimed_job(at: datetime) -> int:
     """Write the job whose first worker froze for longer than its lease, and came back with a late result."""
     expired = second = at - minutes(40)
     first, late = expired - seconds(30), second + seconds(4)
-    job = _ended(second + seconds(3), seconds(3), task="shop.tasks.charge_card", queue=BEHIND)
+    job = _build_finished_job(second + seconds(3), seconds(3), task="shop.tasks.charge_card", queue=BEHIND)
     job.generation, job.attempts, job.worker_ids = 2, 2, [DEAD, ALIVE]
     job.enqueued_at = job.run_after = first - seconds(6)
     job.started_at, job.result = first, {"charge": "ch_2048"}
@@ -170,7 +170,7 @@ def _run_twice(at: datetime) -> int:
     return job.pk
 
 
-def _failed(at: datetime) -> int:
+def _create_failed_jobs(at: datetime) -> int:
     """Write 70 failures of one kind and three others; return one of the 70 jobs."""
     reasons = [
         *[(SYNC, "ConnectionRefusedError", "[Errno 111] Connection refused")] * SAME_FAILURES,
@@ -179,7 +179,7 @@ def _failed(at: datetime) -> int:
         ("shop.tasks.remind", "KeyError", "'email'"),
     ]
     jobs = [
-        _ended(
+        _build_finished_job(
             at - seconds(40 * number + 20),
             seconds(1),
             task=task,
@@ -201,12 +201,12 @@ def _failed(at: datetime) -> int:
     return jobs[0].pk
 
 
-def _ago(number: int) -> timedelta:
+def _get_failure_age(number: int) -> timedelta:
     """Return how long ago a failure happened, the newest of which is number 0."""
     return seconds(40 * number + 20)
 
 
-def _told(at: datetime) -> None:
+def _create_operator_changes(at: datetime) -> None:
     """Write what people have said: a paused queue, a limit, a schedule, and a job run again."""
     Queue.objects.create(name="newsletter", paused_at=at - minutes(90), paused_by="ada")
     key = "shop.tasks.export tenant-7"
@@ -217,14 +217,14 @@ def _told(at: datetime) -> None:
         name="nightly summary", task="testproject.shop.tasks.summarize_orders", rule="0 3 * * *",
         next_run_at=at + minutes(200), last_run_at=at - minutes(1240),
     )  # fmt: skip
-    job = _ended(at - minutes(50), seconds(2), task="shop.tasks.export", limit_key=key, generation=2)
+    job = _build_finished_job(at - minutes(50), seconds(2), task="shop.tasks.export", limit_key=key, generation=2)
     job.save(force_insert=True)
     Event.objects.create(
         job_id=job.pk, generation=1, kind="retried", actor="ada", created_at=at - minutes(51)
     )
 
 
-def _flow(at: datetime) -> None:
+def _create_workflow(at: datetime) -> None:
     """Write a job that waits for another."""
     first = Job.objects.create(
         task="shop.tasks.collect", queue=UNSERVED, enqueued_at=at - minutes(60), has_dependents=True
@@ -235,26 +235,26 @@ def _flow(at: datetime) -> None:
     Prerequisite.objects.create(job_id=last.pk, depends_on_id=first.pk, position=0)
 
 
-def _minutes(at: datetime) -> None:
+def _create_stats(at: datetime) -> None:
     """Write what the workers have counted in a day: of the last hour each minute, before it each tenth."""
-    this = at.replace(second=0, microsecond=0)
+    current_minute = at.replace(second=0, microsecond=0)
     ages = [*range(61), *range(70, 1440, 10)]
-    JobStats.objects.bulk_create(each for age in ages for each in _minute(this, age))
+    JobStats.objects.bulk_create(each for age in ages for each in _build_minute_stats(current_minute, age))
 
 
-def _minute(this: datetime, age: int) -> Iterator[JobStats]:
-    same = sum(_ago(number) // minutes(1) == age for number in range(SAME_FAILURES))
+def _build_minute_stats(current_minute: datetime, age: int) -> Iterator[JobStats]:
+    same = sum(_get_failure_age(number) // minutes(1) == age for number in range(SAME_FAILURES))
     waited, scale = max(1.0, (18 - age) * 60.0), 1 if age <= 60 else 10
-    for queue, task, claimed, failed, waits, took in (
+    for queue, task, claimed, failed, waits, duration in (
         (BEHIND, "shop.tasks.send_receipt", (30 + age % 7) * scale, 0, waited, 2.4),
         ("default", SYNC, 2 * scale, same, 0.2, 0.6),
     ):
         yield JobStats(
-            minute=this - minutes(age), queue=queue, task=task, claimed=claimed, done=claimed - failed, failed=failed,
-            wait_seconds=waits * claimed, run_seconds=took * claimed, wait_histogram=_all_in(get_bucket_index(waits), claimed),
-            run_histogram=_all_in(get_bucket_index(took), claimed), rejected=int(queue == BEHIND and age == 40),
+            minute=current_minute - minutes(age), queue=queue, task=task, claimed=claimed, done=claimed - failed, failed=failed,
+            wait_seconds=waits * claimed, run_seconds=duration * claimed, wait_histogram=_build_single_bucket_histogram(get_bucket_index(waits), claimed),
+            run_histogram=_build_single_bucket_histogram(get_bucket_index(duration), claimed), rejected=int(queue == BEHIND and age == 40),
         )  # fmt: skip
 
 
-def _all_in(number: int, count: int) -> list[int]:
+def _build_single_bucket_histogram(number: int, count: int) -> list[int]:
     return [count * (each == number) for each in range(BUCKET_COUNT)]

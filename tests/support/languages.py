@@ -18,26 +18,26 @@ import django_pgqueue
 
 PACKAGE = Path(django_pgqueue.__file__).parent
 # The letters of the wide language, which have cases and are no others of these pages: "Ｊｏｂ".
-WIDE = str.maketrans({letter: chr(ord(letter) + 0xFEE0) for letter in ascii_letters})
+FULLWIDTH_LETTERS = str.maketrans({letter: chr(ord(letter) + 0xFEE0) for letter in ascii_letters})
 # What is no word within a message: where values stand, and markup.
-PLACE = re.compile(r"%\(\w+\)[a-z]|%%|%[sd]|\{\w*\}|<[^>]*>|&\w+;")
+PLACEHOLDER = re.compile(r"%\(\w+\)[a-z]|%%|%[sd]|\{\w*\}|<[^>]*>|&\w+;")
 # Of the attributes those that people read or hear.
-SPOKEN = {"title", "aria-label", "placeholder", "alt", "label", "data-pause", "data-resume"}
-SILENT = {"script", "style", "pre", "code", "textarea"}
+TEXT_ATTRIBUTES = {"title", "aria-label", "placeholder", "alt", "label", "data-pause", "data-resume"}
+IGNORED_TAGS = {"script", "style", "pre", "code", "textarea"}
 
 
-def wide(text: str) -> str:
+def to_fullwidth(text: str) -> str:
     """Return a text in wide letters, with its places for values as they are."""
-    places = PLACE.findall(text)
-    words = [part.translate(WIDE) for part in PLACE.split(text)]
-    return "".join(part for pair in zip(words, [*places, ""], strict=True) for part in pair)
+    placeholders = PLACEHOLDER.findall(text)
+    words = [part.translate(FULLWIDTH_LETTERS) for part in PLACEHOLDER.split(text)]
+    return "".join(part for pair in zip(words, [*placeholders, ""], strict=True) for part in pair)
 
 
-class Wide(NullTranslations):
+class FullwidthTranslations(NullTranslations):
     """A language into which everything that is marked is translated: what has other letters is not."""
 
     def gettext(self, message: str) -> str:
-        return wide(message.rpartition(trans_real.CONTEXT_SEPARATOR)[2])
+        return to_fullwidth(message.rpartition(trans_real.CONTEXT_SEPARATOR)[2])
 
     def ngettext(self, msgid1: str, msgid2: str, n: int) -> str:
         return self.gettext(msgid1 if n == 1 else msgid2)
@@ -48,10 +48,10 @@ class Wide(NullTranslations):
 
 
 @contextmanager
-def in_wide_letters() -> Iterator[None]:
+def fullwidth_translation() -> Iterator[None]:
     """Let everything be translated into wide letters."""
     before = getattr(trans_real._active, "value", None)
-    trans_real._active.value = Wide()
+    trans_real._active.value = FullwidthTranslations()
     try:
         yield
     finally:
@@ -60,71 +60,71 @@ def in_wide_letters() -> Iterator[None]:
             trans_real._active.value = before
 
 
-class Reader(HTMLParser):
+class VisibleTextParser(HTMLParser):
     """Collects what people read on a page, or hear of it."""
 
     def __init__(self) -> None:
         super().__init__()
         self.texts: list[str] = []
-        self._silent = 0
+        self._ignored_depth = 0
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        given = dict(attrs)
-        self.texts += [value for name in SPOKEN if (value := given.get(name))]
-        if tag == "input" and given.get("type") in ("submit", "button"):
-            self.texts.append(given.get("value") or "")
-        self._silent += tag in SILENT
+        attributes = dict(attrs)
+        self.texts += [value for name in TEXT_ATTRIBUTES if (value := attributes.get(name))]
+        if tag == "input" and attributes.get("type") in ("submit", "button"):
+            self.texts.append(attributes.get("value") or "")
+        self._ignored_depth += tag in IGNORED_TAGS
 
     def handle_endtag(self, tag: str) -> None:
-        self._silent -= tag in SILENT
+        self._ignored_depth -= tag in IGNORED_TAGS
 
     def handle_data(self, data: str) -> None:
-        if not self._silent and data.strip():
+        if not self._ignored_depth and data.strip():
             self.texts.append(" ".join(data.split()))
 
 
-def read(html: str) -> list[str]:
+def extract_visible_text(html: str) -> list[str]:
     """Return what people read on a page, piece by piece."""
-    reader = Reader()
+    reader = VisibleTextParser()
     reader.feed(html)
     return reader.texts
 
 
 # The functions that mark a message, and the places of its context and its plural among their arguments.
-MARKS = {
+GETTEXT_FUNCTIONS = {
     **dict.fromkeys(("_", "gettext", "gettext_lazy", "gettext_noop"), (None, 0, None)),
     **dict.fromkeys(("ngettext", "ngettext_lazy"), (None, 0, 1)),
     **dict.fromkeys(("pgettext", "pgettext_lazy"), (0, 1, None)),
     **dict.fromkeys(("npgettext", "npgettext_lazy"), (0, 1, 2)),
 }
-Marked = tuple[str | None, str, str | None]  # context, message, plural
+MessageKey = tuple[str | None, str, str | None]  # context, message, plural
 IN_TEMPLATE = re.compile(r"""\bn?p?n?gettext\((?:u(?:'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")(?:, )?|\w+)+\)""")
 
 
-def marked() -> dict[Marked, str]:
+def find_translatable_messages() -> dict[MessageKey, str]:
     """Return every message that the package marks, each with a file that has it."""
-    found: dict[Marked, str] = {}
+    found: dict[MessageKey, str] = {}
     for path in sorted(PACKAGE.rglob("*.py")):
-        found |= dict.fromkeys(_marked_in(ast.parse(path.read_text())), str(path.relative_to(PACKAGE)))
+        found |= dict.fromkeys(_extract_messages(ast.parse(path.read_text())), str(path.relative_to(PACKAGE)))
     for path in sorted(PACKAGE.rglob("*.html")):
         code = "\n".join(call[0] for call in IN_TEMPLATE.finditer(templatize(path.read_text())))
-        found |= dict.fromkeys(_marked_in(ast.parse(code)), str(path.relative_to(PACKAGE)))
+        found |= dict.fromkeys(_extract_messages(ast.parse(code)), str(path.relative_to(PACKAGE)))
     return found
 
 
-def _marked_in(tree: ast.AST) -> Iterator[Marked]:
+def _extract_messages(tree: ast.AST) -> Iterator[MessageKey]:
     for node in ast.walk(tree):
         if not isinstance(node, ast.Call):
             continue
         name = getattr(node.func, "id", getattr(node.func, "attr", ""))
-        if name in MARKS:
+        if name in GETTEXT_FUNCTIONS:
             context, message, plural = (
-                None if place is None or place >= len(node.args) else _text(node.args[place])
-                for place in MARKS[name]
+                None if place is None or place >= len(node.args) else _get_string_literal(node.args[place])
+                for place in GETTEXT_FUNCTIONS[name]
             )
             if message is not None:
                 yield context, message, plural
 
 
-def _text(node: ast.expr) -> str | None:
+def _get_string_literal(node: ast.expr) -> str | None:
     return node.value if isinstance(node, ast.Constant) and isinstance(node.value, str) else None

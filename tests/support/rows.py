@@ -14,21 +14,21 @@ from tests.support.tools import new_jobs
 DAY = timedelta(days=1)
 
 
-def pruner(done: timedelta | None = DAY, failed: timedelta | None = DAY, page: int = 2000) -> JobPruner:
+def build_job_pruner(done: timedelta | None = DAY, failed: timedelta | None = DAY, page: int = 2000) -> JobPruner:
     """Return the chore that keeps done jobs, and failed and cancelled ones, for so long."""
     options = Options(keep_done=done, keep_failed=failed, keep_cancelled=failed)
     return JobPruner(using="default", rules=get_retention_rules(options), page=page)
 
 
-def walk(chore: JobPruner) -> int:
+def prune_until_done(job_pruner: JobPruner) -> int:
     """Prune all the way; return how many jobs were deleted."""
     deleted = 0
-    while (count := chore.run_once()) or chore.is_scanning:
+    while (count := job_pruner.run_once()) or job_pruner.is_scanning:
         deleted += count
     return deleted
 
 
-def ended(state: str, ago: timedelta, count: int = 1) -> list[int]:
+def insert_finished_jobs(state: str, ago: timedelta, count: int = 1) -> list[int]:
     """Insert jobs that were enqueued and ended so long ago."""
     ids = new_jobs(count, state=state, generation=1, attempts=1, worker_ids=["A"])
     then = Now() - ago
@@ -36,5 +36,5 @@ def ended(state: str, ago: timedelta, count: int = 1) -> list[int]:
     return ids
 
 
-def left() -> set[int]:
+def get_remaining_job_ids() -> set[int]:
     return set(Job.objects.values_list("pk", flat=True))

@@ -24,7 +24,7 @@ from testproject.lab.processes import Children
 from testproject.lab.processes import WorkerProcess as Worker
 from testproject.lab.waiting import until
 
-PATIENCE_SECONDS = 60.0  # whatever else the machine does
+WAIT_TIMEOUT_SECONDS = 60.0  # whatever else the machine does
 
 LEASE = 1.5
 DEFAULT_FLAGS = ("--lease", str(LEASE), "--interval", "0.1", "--shutdown-timeout", "10", "--concurrency", "4")
@@ -33,7 +33,7 @@ TASKS = "tests.integration.processes.tasks"
 Row = dict[str, Any]
 
 
-class Stage:
+class ProcessHarness:
     """Workers on one database, their notes and gates."""
 
     def __init__(self, url: str, folder: Path) -> None:
@@ -76,10 +76,10 @@ class Stage:
             name, *DEFAULT_FLAGS, *flags, env={**self.environment, **changes}, manage=MANAGE
         )
         if wait:
-            self.wait_working(worker)
+            self.wait_until_registered(worker)
         return worker
 
-    def wait_working(self, *workers: Worker, url: str | None = None) -> None:
+    def wait_until_registered(self, *workers: Worker, url: str | None = None) -> None:
         """Wait until each worker has written its own row, which its heartbeat does."""
         for worker in workers:
             worker.wait_for(
@@ -106,7 +106,7 @@ class Stage:
                 process.kill()
 
     @contextmanager
-    def forks(self) -> Iterator["Forks"]:
+    def forks(self) -> Iterator["ForkServerClient"]:
         """Give a way to start many workers fast."""
         with subprocess.Popen(
             [sys.executable, "-m", "tests.integration.processes.forking"],
@@ -118,7 +118,7 @@ class Stage:
             start_new_session=True,
         ) as server:
             try:
-                yield Forks(server, self.folder)
+                yield ForkServerClient(server, self.folder)
             finally:
                 os.killpg(server.pid, signal.SIGKILL)  # it and the workers that are left
 
@@ -141,7 +141,7 @@ class Stage:
         ]
 
     def wait_note(
-        self, what: str, job: int | None = None, *, count: int = 1, seconds: float = PATIENCE_SECONDS
+        self, what: str, job: int | None = None, *, count: int = 1, seconds: float = WAIT_TIMEOUT_SECONDS
     ) -> Row:
         """Return the note number `count` of its kind once it is there."""
         self.wait(lambda: len(self.notes(what, job)) >= count, f"note {what!r} of job {job}", seconds)
@@ -185,9 +185,9 @@ class Stage:
         """Insert a job of tests.integration.processes.tasks by plain SQL, and return its id."""
         path = task if "." in task else f"{TASKS}.{task}"
         values = {"task": path, "payload": json.dumps({"args": args, "kwargs": {}}), **columns}
-        places = ", ".join(["%s"] * len(values))
+        placeholders = ", ".join(["%s"] * len(values))
         rows = self.sql(
-            f"INSERT INTO django_pgqueue_job ({', '.join(values)}) VALUES ({places}) RETURNING id",
+            f"INSERT INTO django_pgqueue_job ({', '.join(values)}) VALUES ({placeholders}) RETURNING id",
             *values.values(),
             url=url,
         )
@@ -196,9 +196,9 @@ class Stage:
     def enqueue_many(self, task: str, number: int, **columns: object) -> None:
         """Insert many jobs without arguments in one statement."""
         values = {"task": f"{TASKS}.{task}", **columns}
-        places = ", ".join(["%s"] * len(values))
+        placeholders = ", ".join(["%s"] * len(values))
         self.sql(
-            f"INSERT INTO django_pgqueue_job ({', '.join(values)}) SELECT {places} FROM generate_series(1, %s)",
+            f"INSERT INTO django_pgqueue_job ({', '.join(values)}) SELECT {placeholders} FROM generate_series(1, %s)",
             *values.values(),
             number,
         )
@@ -213,7 +213,7 @@ class Stage:
         return job["state"], job["generation"], job["attempts"]
 
     def wait_state(
-        self, job_id: int, state: str, seconds: float = PATIENCE_SECONDS, url: str | None = None
+        self, job_id: int, state: str, seconds: float = WAIT_TIMEOUT_SECONDS, url: str | None = None
     ) -> Row:
         """Return the job's row once it is in the state."""
         self.wait(
@@ -223,7 +223,7 @@ class Stage:
         )
         return self.job(job_id, url)
 
-    def wait_all_done(self, number: int, seconds: float = PATIENCE_SECONDS) -> None:
+    def wait_all_done(self, number: int, seconds: float = WAIT_TIMEOUT_SECONDS) -> None:
         """Wait until that many jobs are done."""
         self.wait(
             lambda: self.count("django_pgqueue_job", "state = 'done'") >= number,
@@ -275,16 +275,16 @@ class Stage:
     # waiting
 
     def wait(
-        self, holds: Callable[[], bool], what: str | Callable[[], str], seconds: float = PATIENCE_SECONDS
+        self, condition: Callable[[], bool], what: str | Callable[[], str], seconds: float = WAIT_TIMEOUT_SECONDS
     ) -> None:
         """Return once it holds. Raises AssertionError."""
-        until(holds, what, within=timedelta(seconds=seconds))
+        until(condition, what, within=timedelta(seconds=seconds))
 
-    def stays(self, holds: Callable[[], bool], seconds: float, what: str) -> None:
+    def assert_remains_true(self, condition: Callable[[], bool], seconds: float, what: str) -> None:
         """Look again and again for a time; fail at the first look that it does not hold."""
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
-            assert holds(), what
+            assert condition(), what
             threading.Event().wait(0.05)
 
     def logs(self) -> str:
@@ -295,7 +295,7 @@ class Stage:
         )
 
 
-class Forks:
+class ForkServerClient:
     """Workers forked by `tests.integration.processes.forking`."""
 
     def __init__(self, server: subprocess.Popen[str], folder: Path) -> None:
@@ -304,13 +304,13 @@ class Forks:
 
     def start(self, name: str, *flags: str) -> int:
         """Start a worker; return its process id."""
-        return self._ask("start", str(self._folder / f"{name}.log"), *flags)
+        return self._send_command("start", str(self._folder / f"{name}.log"), *flags)
 
     def wait(self, pid: int) -> int:
         """Wait for its end; return the exit code."""
-        return self._ask("wait", str(pid))
+        return self._send_command("wait", str(pid))
 
-    def _ask(self, *words: str) -> int:
+    def _send_command(self, *words: str) -> int:
         assert self._server.stdin and self._server.stdout
         self._server.stdin.write(" ".join(words) + "\n")
         self._server.stdin.flush()

@@ -32,7 +32,7 @@ TABLES = (
 _LARGE_BYTES = 1024 * 1024
 
 
-def empty(connection: BaseDatabaseWrapper) -> None:
+def empty_tables(connection: BaseDatabaseWrapper) -> None:
     """Delete all rows, and cut the files if any has grown large."""
     with connection.cursor() as cursor:
         cursor.execute(

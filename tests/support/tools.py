@@ -17,7 +17,7 @@ from django_pgqueue.models import Job, Rejection
 from testproject.lab.waiting import until
 
 LONG = timedelta(seconds=30)
-PATIENCE = timedelta(seconds=60)
+WAIT_TIMEOUT = timedelta(seconds=60)
 
 
 def new_job(**columns: Any) -> int:
@@ -30,8 +30,8 @@ def new_jobs(count: int, **columns: Any) -> list[int]:
     return [job.pk for job in Job.objects.bulk_create(rows)]
 
 
-def claim_one(worker: str = "A", **given: Any) -> Lease:
-    (lease,) = claim.claim(worker=worker, **given)
+def claim_one(worker: str = "A", **kwargs: Any) -> Lease:
+    (lease,) = claim.claim(worker=worker, **kwargs)
     return lease
 
 
@@ -44,7 +44,7 @@ def expire(*job_ids: int, ago: timedelta = timedelta(seconds=1)) -> None:
         )
 
 
-def reclaimed(lease: Lease, worker: str = "B") -> Lease:
+def expire_and_reclaim(lease: Lease, worker: str = "B") -> Lease:
     """Let the lease expire and another worker reclaim the job."""
     expire(lease.job_id)
     (newer,) = claim.reclaim(worker=worker)
@@ -87,10 +87,10 @@ def wait_until_blocked(pid: int) -> None:
             cursor.execute("SELECT cardinality(pg_blocking_pids(%s)) > 0", [pid])
             return bool(cursor.fetchone()[0])
 
-    until(blocked, f"server process {pid} waits for a lock", within=PATIENCE)
+    until(blocked, f"server process {pid} waits for a lock", within=WAIT_TIMEOUT)
 
 
-class InThread:
+class DatabaseThread:
     """Work on a thread with a Django connection of its own; `result()` joins it and raises what it raised."""
 
     def __init__(self, work: Callable[[], Any]) -> None:
@@ -101,14 +101,14 @@ class InThread:
         self.pid = 0
         self._thread = threading.Thread(target=self._run, name="second thread")
         self._thread.start()
-        assert self._connected.wait(PATIENCE.total_seconds())
+        assert self._connected.wait(WAIT_TIMEOUT.total_seconds())
 
     @property
     def running(self) -> bool:
         return self._thread.is_alive()
 
     def result(self) -> Any:
-        self._thread.join(PATIENCE.total_seconds() * 2)
+        self._thread.join(WAIT_TIMEOUT.total_seconds() * 2)
         assert not self._thread.is_alive(), "the thread did not end"
         if self._error is not None:
             raise self._error
@@ -126,46 +126,46 @@ class InThread:
             connection.close()
 
 
-def at_once(*works: Callable[[], Any]) -> list[Any]:
+def run_concurrently(*functions: Callable[[], Any]) -> list[Any]:
     """Run these at the same moment, each on a thread of its own, and return what they returned."""
-    gate = threading.Barrier(len(works))
+    barrier = threading.Barrier(len(functions))
 
     def gated(work: Callable[[], Any]) -> Callable[[], Any]:
         def run() -> Any:
-            gate.wait(PATIENCE.total_seconds())
+            barrier.wait(WAIT_TIMEOUT.total_seconds())
             return work()
 
         return run
 
-    threads = [InThread(gated(work)) for work in works]
+    threads = [DatabaseThread(gated(work)) for work in functions]
     return [thread.result() for thread in threads]
 
 
-def end_batch(endings: list[outcomes.AttemptOutcome]) -> list[outcomes.WriteResult]:
+def save_outcome_batch(pending: list[outcomes.AttemptOutcome]) -> list[outcomes.WriteResult]:
     """End these as a worker's loop does: a row that somebody has locked is asked for again."""
-    replies: list[outcomes.WriteResult] = []
-    while endings:
+    results: list[outcomes.WriteResult] = []
+    while pending:
         with transaction.atomic():
-            accepted = finish.save_outcomes(endings, using="default")
-        settled = finish.resolve_write_results(endings, accepted, using="default")
-        replies += [reply for reply in settled if not reply.busy]
-        endings = [reply.outcome for reply in settled if reply.busy]
-    return replies
+            accepted = finish.save_outcomes(pending, using="default")
+        write_results = finish.resolve_write_results(pending, accepted, using="default")
+        results += [result for result in write_results if not result.busy]
+        pending = [result.outcome for result in write_results if result.busy]
+    return results
 
 
-def in_step(rounds: int, *works: Callable[[int], Any]) -> list[list[Any]]:
+def run_in_lockstep(rounds: int, *functions: Callable[[int], Any]) -> list[list[Any]]:
     """Run these against each other `rounds` times, each round begun at the same moment on one thread each."""
-    gate = threading.Barrier(len(works))
+    barrier = threading.Barrier(len(functions))
 
     def stepping(work: Callable[[int], Any]) -> Callable[[], list[Any]]:
         def run() -> list[Any]:
-            replies = []
+            results = []
             for number in range(rounds):
-                gate.wait(PATIENCE.total_seconds())
-                replies.append(work(number))
-            return replies
+                barrier.wait(WAIT_TIMEOUT.total_seconds())
+                results.append(work(number))
+            return results
 
         return run
 
-    threads = [InThread(stepping(work)) for work in works]
+    threads = [DatabaseThread(stepping(work)) for work in functions]
     return [thread.result() for thread in threads]

@@ -10,7 +10,7 @@ from django_pgqueue.jobs import claim
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Job
 from django_pgqueue.operations import transitions
-from tests.support.tools import claim_one, expire, reclaimed, row
+from tests.support.tools import claim_one, expire, expire_and_reclaim, row
 
 SECOND = timedelta(seconds=1)
 
@@ -27,7 +27,7 @@ def fail_and_retry(lease):
     return consumer.fail(lease, ValueError("wrong"), delay=SECOND)
 
 
-def retry_at_once(lease):
+def retry_immediately(lease):
     return consumer.fail(lease, ValueError("wrong"), delay=timedelta(0))
 
 
@@ -43,23 +43,23 @@ def renew(lease):
     reply = claim.renew([lease])
     if reply.renewed:
         return Verdict.ACCEPTED
-    (refused,) = reply.lost
-    return refused.verdict
+    (rejection,) = reply.lost
+    return rejection.verdict
 
 
 WRITES = {"complete": complete, "fail": fail, "release": release, "renew": renew}
 every_write = pytest.mark.parametrize("action", WRITES)
 
 
-def spend(lease):
+def exhaust_attempts(lease):
     """Let the lease of a last attempt run out and the job end of it."""
     Job.objects.filter(pk=lease.job_id).update(max_attempts=lease.attempt)
     expire(lease.job_id)
-    (spent,) = maintenance_expire.finalize_exhausted_jobs()
-    return spent
+    (terminated,) = maintenance_expire.finalize_exhausted_jobs()
+    return terminated
 
 
-def forgotten(lease, to="B", then=None):
+def claim_after_failover(lease, to="B", then=None):
     """Let the server lose the claim, as a failover does, and give the number out again."""
     Job.objects.filter(pk=lease.job_id).update(
         state="ready",
@@ -70,36 +70,36 @@ def forgotten(lease, to="B", then=None):
         last_attempted_at=None,
         started_at=None,
     )
-    again = claim_one(to)
-    assert (again.job_id, again.generation) == (lease.job_id, lease.generation)
+    new_lease = claim_one(to)
+    assert (new_lease.job_id, new_lease.generation) == (lease.job_id, lease.generation)
     if then is not None:
-        then(again)
-    return again
+        then(new_lease)
+    return new_lease
 
 
 # How a job moves on under its old worker, and what each of that worker's writes gets then.
-MOVES = {
-    "reclaimed": (lambda lease: reclaimed(lease), "superseded", "running"),
-    "reclaimed and done": (lambda lease: complete(reclaimed(lease)), "superseded", "done"),
-    "reclaimed and failed": (lambda lease: fail(reclaimed(lease)), "superseded", "failed"),
-    "reclaimed and released": (lambda lease: release(reclaimed(lease)), "superseded", "ready"),
-    "exhausted": (spend, "not_running", "failed"),
-    "claimed again under the same number": (forgotten, "superseded", "running"),
-    "claimed again by the same worker": (lambda lease: forgotten(lease, to="A"), "superseded", "running"),
-    "claimed again and done": (lambda lease: forgotten(lease, then=complete), "superseded", "done"),
-    "claimed again and failed": (lambda lease: forgotten(lease, then=fail), "superseded", "failed"),
+LEASE_LOSS_CASES = {
+    "reclaimed": (lambda lease: expire_and_reclaim(lease), "superseded", "running"),
+    "reclaimed and done": (lambda lease: complete(expire_and_reclaim(lease)), "superseded", "done"),
+    "reclaimed and failed": (lambda lease: fail(expire_and_reclaim(lease)), "superseded", "failed"),
+    "reclaimed and released": (lambda lease: release(expire_and_reclaim(lease)), "superseded", "ready"),
+    "exhausted": (exhaust_attempts, "not_running", "failed"),
+    "claimed again under the same number": (claim_after_failover, "superseded", "running"),
+    "claimed again by the same worker": (lambda lease: claim_after_failover(lease, to="A"), "superseded", "running"),
+    "claimed again and done": (lambda lease: claim_after_failover(lease, then=complete), "superseded", "done"),
+    "claimed again and failed": (lambda lease: claim_after_failover(lease, then=fail), "superseded", "failed"),
     "claimed again, failed, and once more": (
-        lambda lease: (forgotten(lease, then=retry_at_once), claim_one("C")),
+        lambda lease: (claim_after_failover(lease, then=retry_immediately), claim_one("C")),
         "superseded",
         "running",
     ),
     "claimed again, given back, and once more": (
-        lambda lease: (forgotten(lease, then=release), claim_one("C")),
+        lambda lease: (claim_after_failover(lease, then=release), claim_one("C")),
         "superseded",
         "running",
     ),
     "claimed again by the same worker, given back, and once more": (
-        lambda lease: (forgotten(lease, to="A", then=release), claim_one("C")),
+        lambda lease: (claim_after_failover(lease, to="A", then=release), claim_one("C")),
         "superseded",
         "running",
     ),
@@ -116,7 +116,7 @@ MOVES = {
     "deleted": (lambda lease: row(lease.job_id).delete(), "missing", ""),
 }
 
-ENDINGS = {
+OUTCOME_WRITES = {
     "complete": complete,
     "fail": fail,
     "fail_and_retry": fail_and_retry,

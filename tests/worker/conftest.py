@@ -7,7 +7,7 @@ from typing import Any
 import psutil
 import pytest
 
-from tests.support.stage import Stage, Worker
+from tests.support.stage import ProcessHarness, Worker
 from tests.worker.tools import StartWorker
 
 
@@ -18,7 +18,7 @@ def pool(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def start(stage: Stage, pool: str, effects_table: None) -> StartWorker:
+def start(stage: ProcessHarness, pool: str, effects_table: None) -> StartWorker:
     """Return a function that starts a worker with the pool under test."""
 
     def start(*flags: str, **kwargs: Any) -> Worker:
@@ -28,14 +28,14 @@ def start(stage: Stage, pool: str, effects_table: None) -> StartWorker:
 
 
 @pytest.fixture
-def effects_table(stage: Stage) -> None:
+def effects_table(stage: ProcessHarness) -> None:
     """Create the table in which test tasks record their side effects."""
     stage.sql("DROP TABLE IF EXISTS pool_effect")
     stage.sql("CREATE TABLE pool_effect (job_id bigint, generation bigint, text text)")
 
 
 @pytest.fixture
-def kill_forked_processes(stage: Stage) -> Iterator[None]:
+def kill_forked_processes(stage: ProcessHarness) -> Iterator[None]:
     """After the test, kill the forked processes whose PIDs the jobs recorded under `left`."""
     yield
     for note in stage.notes("started"):

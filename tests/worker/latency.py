@@ -6,19 +6,19 @@ from typing import Any
 
 from django_pgqueue.db import notify
 from tests.integration.processes.tasks import noop
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 
 IDLE_SECONDS = 3.0
 QUICK_SECONDS = 1.0  # a few milliseconds on an idle machine
 
 
-def measure_pickup_seconds(stage: Stage, job: int) -> float:
+def measure_pickup_seconds(stage: ProcessHarness, job: int) -> float:
     row = stage.wait_state(job, "done")
     return (row["started_at"] - row["enqueued_at"]).total_seconds()
 
 
-def let_workers_idle(stage: Stage) -> None:
-    stage.stays(lambda: stage.states().get("running") is None, IDLE_SECONDS, "the workers are idle")
+def let_workers_idle(stage: ProcessHarness) -> None:
+    stage.assert_remains_true(lambda: stage.states().get("running") is None, IDLE_SECONDS, "the workers are idle")
 
 
 def enqueue_noop(**options: Any) -> int:

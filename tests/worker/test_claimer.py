@@ -19,7 +19,7 @@ from django_pgqueue.worker.claimer import Claimer, ClaimSize
 from django_pgqueue.worker.executor import UnknownTasks
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.options import WorkerSettings
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 from tests.support.tools import claim_one, expire, new_job, new_jobs
 from tests.worker.factories import make_claimed_job
 
@@ -125,7 +125,7 @@ def test_lease_expiring_soon_after_outage_gets_extended_grace_period(
 
 
 @pytest.mark.django_db(transaction=True)
-def test_reclaim_grace_period_does_not_elapse_while_table_is_locked(stage: Stage, monkeypatch, clock) -> None:
+def test_reclaim_grace_period_does_not_elapse_while_table_is_locked(stage: ProcessHarness, monkeypatch, clock) -> None:
     """Owners cannot renew during a table lock, such as an index build, so they need time afterwards."""
     job_id = new_job()
     claim_one("owner")

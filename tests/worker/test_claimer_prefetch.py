@@ -8,7 +8,7 @@ import pytest
 
 from django_pgqueue.constants import PREFETCH
 from django_pgqueue.worker.claimer import PREFETCH_SECONDS, Prefetch
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 from tests.worker.tools import TASKS, enqueue
 
 
@@ -82,7 +82,7 @@ def test_no_claim_while_over_half_of_prefetched_jobs_wait():
 
 
 @pytest.mark.slow
-def test_long_jobs_are_shared_evenly_between_workers(stage: Stage) -> None:
+def test_long_jobs_are_shared_evenly_between_workers(stage: ProcessHarness) -> None:
     """With half-second jobs, neither worker ever holds more leases than it has slots."""
     workers = [stage.worker("--concurrency", "2", "--lease", "60") for _ in range(2)]
     stage.sql(
@@ -109,7 +109,7 @@ def test_long_jobs_are_shared_evenly_between_workers(stage: Stage) -> None:
 
 @pytest.mark.slow
 def test_prefetched_jobs_behind_long_job_are_released_to_other_workers(
-    stage: Stage,
+    stage: ProcessHarness,
 ) -> None:
     """Short jobs increase the prefetch size, and a long job then occupies the only slot."""
     first = stage.worker("--concurrency", "1", "--lease", "60", "--interval", "0.2")

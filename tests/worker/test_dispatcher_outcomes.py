@@ -16,7 +16,7 @@ from django_pgqueue.worker.executor import UnknownTasks
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.reporter import Reporter
-from tests.support.tools import claim_one, new_job, reclaimed, session
+from tests.support.tools import claim_one, new_job, expire_and_reclaim, session
 from tests.worker.factories import make_claimed_job
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -59,7 +59,7 @@ def test_accepted_outcome_removes_lease_from_registry() -> None:
 def test_rejected_outcome_removes_lease_and_is_not_retried() -> None:
     harness = DispatcherHarness()
     outcome = harness.make_outcome()
-    reclaimed(outcome.lease)
+    expire_and_reclaim(outcome.lease)
     accepted = finish.save_outcomes([outcome], using="default")
     assert harness.dispatcher.handle_unaccepted([outcome], accepted, is_stopping=False) == 0
     assert (harness.registry.keys(), harness.registry.take_outcomes()) == ([], [])

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 
 # psycopg raises OperationalError for this class, as it does for a lost connection.
 STATE = "HV0ZZ"
@@ -20,7 +20,7 @@ ONE_SLOT = ("--concurrency", "1")
 
 
 @pytest.fixture
-def trigger_stage(stage: Stage) -> Iterator[Stage]:
+def trigger_stage(stage: ProcessHarness) -> Iterator[ProcessHarness]:
     """Create a trigger function that always raises an error, and drop it after the test."""
     stage.sql(CREATE_FAILING_FUNCTION)
     try:
@@ -29,7 +29,7 @@ def trigger_stage(stage: Stage) -> Iterator[Stage]:
         stage.sql("DROP FUNCTION refuse CASCADE")
 
 
-def fail_job_updates(stage: Stage, when: str) -> None:
+def fail_job_updates(stage: ProcessHarness, when: str) -> None:
     """Make job updates fail when they match the SQL condition `when`."""
     stage.sql(
         f"CREATE TRIGGER refuse BEFORE UPDATE ON django_pgqueue_job FOR EACH ROW WHEN ({when})"
@@ -39,7 +39,7 @@ def fail_job_updates(stage: Stage, when: str) -> None:
 
 @pytest.mark.slow
 def test_unsaved_outcome_is_retried_without_blocking_other_jobs(
-    trigger_stage: Stage,
+    trigger_stage: ProcessHarness,
 ) -> None:
     bad = trigger_stage.enqueue("noop", priority=10)
     fail_job_updates(trigger_stage, f"NEW.id = {bad} AND OLD.state = 'running' AND NEW.state <> 'running'")
@@ -57,7 +57,7 @@ def test_unsaved_outcome_is_retried_without_blocking_other_jobs(
     worker.stop()
 
 
-def test_shutdown_does_not_wait_for_outcome_that_cannot_be_saved(trigger_stage: Stage) -> None:
+def test_shutdown_does_not_wait_for_outcome_that_cannot_be_saved(trigger_stage: ProcessHarness) -> None:
     bad = trigger_stage.enqueue("noop")
     fail_job_updates(trigger_stage, f"NEW.id = {bad} AND OLD.state = 'running' AND NEW.state <> 'running'")
     worker = trigger_stage.worker("--batch", "--shutdown-timeout", "600", wait=False)
@@ -87,7 +87,7 @@ KINDS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-def test_row_that_cannot_be_updated_is_skipped_and_logged_once(trigger_stage: Stage, kind: str) -> None:
+def test_row_that_cannot_be_updated_is_skipped_and_logged_once(trigger_stage: ProcessHarness, kind: str) -> None:
     columns, change, message = KINDS[kind]
     first, bad, last = [trigger_stage.enqueue("noop", **columns) for _ in range(3)]
     fail_job_updates(trigger_stage, f"NEW.id = {bad} AND {change}")
@@ -102,7 +102,7 @@ def test_row_that_cannot_be_updated_is_skipped_and_logged_once(trigger_stage: St
     assert "database is unavailable" not in worker.output and "Maintenance failed" not in worker.output
 
 
-def test_failed_lease_renewal_does_not_affect_other_leases(trigger_stage: Stage) -> None:
+def test_failed_lease_renewal_does_not_affect_other_leases(trigger_stage: ProcessHarness) -> None:
     bad, good = trigger_stage.enqueue("hold", "open"), trigger_stage.enqueue("hold", "open")
     fail_job_updates(
         trigger_stage, f"NEW.id = {bad} AND OLD.state = 'running' AND NEW.generation = 1 AND NEW.state = 'running'"
@@ -117,7 +117,7 @@ def test_failed_lease_renewal_does_not_affect_other_leases(trigger_stage: Stage)
 
 
 @pytest.mark.slow
-def test_heartbeat_keeps_connection_if_worker_row_cannot_be_written(trigger_stage: Stage) -> None:
+def test_heartbeat_keeps_connection_if_worker_row_cannot_be_written(trigger_stage: ProcessHarness) -> None:
     trigger_stage.sql(
         "CREATE TRIGGER refuse BEFORE INSERT ON django_pgqueue_worker FOR EACH ROW EXECUTE FUNCTION refuse()"
     )
@@ -135,7 +135,7 @@ def test_heartbeat_keeps_connection_if_worker_row_cannot_be_written(trigger_stag
     trigger_stage.wait_state(held, "done")
 
 
-def test_batch_worker_skips_unclaimable_rows_and_exits(trigger_stage: Stage) -> None:
+def test_batch_worker_skips_unclaimable_rows_and_exits(trigger_stage: ProcessHarness) -> None:
     trigger_stage.enqueue_many("noop", 150, priority=7)
     fail_job_updates(trigger_stage, "NEW.priority = 7")
     last = trigger_stage.enqueue("noop")

@@ -10,14 +10,14 @@ from django_pgqueue.conf import Options
 from django_pgqueue.jobs.lease import uptime
 from django_pgqueue.models import Event, Job
 from django_pgqueue.worker.executor import JobExecutor
-from tests.support.holding import holding_of
-from tests.support.stage import Stage
-from tests.support.tools import claim_one, end_batch, new_job
+from tests.support.holding import build_claimed_job
+from tests.support.stage import ProcessHarness
+from tests.support.tools import claim_one, save_outcome_batch, new_job
 from tests.worker.batches import succeed
 from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker, enqueue
 
 
-def test_context_exposes_headers_and_remaining_time(stage: Stage, start: StartWorker) -> None:
+def test_context_exposes_headers_and_remaining_time(stage: ProcessHarness, start: StartWorker) -> None:
     headers = {"tenant": 42, "trace": ["a", None]}
     jobs = [enqueue(stage, task, headers=json.dumps(headers)) for task in ("describe_context", "adescribe_context")]
     plain = enqueue(stage, "describe_context_without_timeout")
@@ -43,12 +43,12 @@ def test_job_expired_after_claim_is_cancelled_unless_attempted_before(
     job_id = new_job(task=succeed.module_path, attempts=attempts, expires_at="2999-01-01T00:00Z")
     lease = claim_one()
     assert lease.expires_in is not None and lease.expires_in > 10**9
-    claimed_job = holding_of(lease._replace(expires_in=5.0))
+    claimed_job = build_claimed_job(lease._replace(expires_in=5.0))
     assert not claimed_job.has_expired
     claimed_job.held_since = uptime() - 6
     outcome = JobExecutor(Options(), on_options=lambda claimed_job: None).run(claimed_job)
     assert outcome is not None
-    end_batch([outcome])
+    save_outcome_batch([outcome])
     job = Job.objects.get(pk=job_id)
     events = list(Event.objects.values_list("kind", "actor"))
     if attempts:
@@ -63,7 +63,7 @@ def test_job_expired_after_claim_is_cancelled_unless_attempted_before(
 def test_expiry_sent_to_child_is_adjusted_for_claim_time() -> None:
     """A child process receives a single reference time for a whole batch of jobs."""
     new_job(expires_at="2999-01-01T00:00Z")
-    claimed_job = holding_of(claim_one()._replace(expires_in=5.0))
+    claimed_job = build_claimed_job(claim_one()._replace(expires_in=5.0))
     assert claimed_job.get_lease_relative_to(claimed_job.held_since - 3).expires_in == 8.0
     plain = claimed_job.lease._replace(expires_in=None)
     claimed_job.lease = plain

@@ -7,7 +7,7 @@ import pytest
 
 from django_pgqueue.compat import task_finished
 from django_pgqueue.testing import run_jobs
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 from tests.worker import hostile
 from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker
 
@@ -24,7 +24,7 @@ RECORDED = {
 }
 
 
-def test_worker_records_and_logs_hostile_exceptions(stage: Stage, start: StartWorker) -> None:
+def test_worker_records_and_logs_hostile_exceptions(stage: ProcessHarness, start: StartWorker) -> None:
     jobs = {
         (name, *args): stage.enqueue(f"{hostile.__name__}.{name}", *args, max_attempts=1)
         for name, *args in product([*RECORDED, "raise_after_completion"], hostile.MEMBERS, [False, True])
@@ -46,7 +46,7 @@ def test_worker_records_and_logs_hostile_exceptions(stage: Stage, start: StartWo
     assert "--- Logging error ---" not in output
 
 
-def test_hostile_import_error_postpones_the_job(stage: Stage, start: StartWorker, tmp_path: Path) -> None:
+def test_hostile_import_error_postpones_the_job(stage: ProcessHarness, start: StartWorker, tmp_path: Path) -> None:
     jobs = []
     (tmp_path / "broken").mkdir()
     for number, member in enumerate(hostile.MEMBERS):

@@ -14,8 +14,8 @@ from django_pgqueue.jobs.lease import ClaimedJob
 from django_pgqueue.models import Failure, Job, Rejection
 from django_pgqueue.worker.executor import JobExecutor
 from testproject.shop.models import Order
-from tests.support.holding import bad_line, holding_of
-from tests.support.tools import InThread, claim_one, expire, new_job, only_rejection, row
+from tests.support.holding import disconnect_at_commit, build_claimed_job
+from tests.support.tools import DatabaseThread, claim_one, expire, new_job, only_rejection, row
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
@@ -128,7 +128,7 @@ def test_nested_fence_joins_task_transaction():
 
 def test_reclaimed_job_is_not_run_and_records_one_rejection():
     charge.enqueue("1")
-    claimed_job = holding_of(claim_one("A"))
+    claimed_job = build_claimed_job(claim_one("A"))
     expire(claimed_job.lease.job_id)
     assert claim.reclaim(worker="B")
     assert run(claimed_job) is None  # The rejection is recorded, so there is no outcome to save.
@@ -139,19 +139,19 @@ def test_reclaimed_job_is_not_run_and_records_one_rejection():
 
 def test_job_cannot_be_reclaimed_during_its_transaction():
     job_id = int(charge.enqueue("1").id)
-    claimed_job = holding_of(claim_one("A"))
+    claimed_job = build_claimed_job(claim_one("A"))
     expire(job_id)
     with transaction.atomic():
         Job.objects.select_for_update().get(pk=job_id)
-        assert InThread(lambda: claim.reclaim(worker="B")).result() == []
+        assert DatabaseThread(lambda: claim.reclaim(worker="B")).result() == []
     assert run(claimed_job) is not None
     assert (row(job_id).state, row(job_id).generation, get_order_numbers()) == ("done", 1, {"1"})
 
 
 def test_lost_commit_reply_is_resolved_by_reading_job_row():
     job_id = int(charge.enqueue("1").id)
-    claimed_job = holding_of(claim_one("A"))
-    with bad_line(at="reply") as trap:
+    claimed_job = build_claimed_job(claim_one("A"))
+    with disconnect_at_commit(at="reply") as trap:
         outcome = run(claimed_job)
         assert trap.caught.is_set()
     assert outcome is not None
@@ -162,8 +162,8 @@ def test_lost_commit_reply_is_resolved_by_reading_job_row():
 
 def test_a_commit_that_never_reached_the_server_is_an_error_of_the_attempt():
     job_id = int(charge.enqueue("1").id)
-    claimed_job = holding_of(claim_one("A"))
-    with bad_line(at="request") as trap:
+    claimed_job = build_claimed_job(claim_one("A"))
+    with disconnect_at_commit(at="request") as trap:
         outcome = run(claimed_job)
         assert trap.caught.is_set()
     assert outcome is not None

@@ -9,8 +9,8 @@ from django_pgqueue.models import Job, Rejection
 from django_pgqueue.operations import transitions
 from testproject.lab.waiting import until
 from testproject.shop.models import Order
-from tests.support.holding import beating, context_of
-from tests.support.tools import PATIENCE, InThread, claim_one, new_job, new_jobs, row, session
+from tests.support.holding import heartbeat_running, build_job_context
+from tests.support.tools import WAIT_TIMEOUT, DatabaseThread, claim_one, new_job, new_jobs, row, session
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
@@ -21,7 +21,7 @@ both_blocks = pytest.mark.parametrize("block", BLOCKS)
 @pytest.fixture
 def context():
     new_job()
-    return context_of(claim_one("A"))
+    return build_job_context(claim_one("A"))
 
 
 def create_order(number="1", using="default"):
@@ -37,12 +37,12 @@ def test_heartbeat_skips_job_locked_by_its_fence_and_keeps_lease(block):
     """The fence is held for two lease durations, during which another job's lease is still renewed."""
     lease_time = timedelta(seconds=0.4)
     new_jobs(2)
-    fenced, other = (context_of(lease) for lease in claim.claim(worker="A", limit=2, lease=lease_time))
+    fenced, other = (build_job_context(lease) for lease in claim.claim(worker="A", limit=2, lease=lease_time))
     beats, longest = [], 0.0
-    with beating(fenced.claimed_job, other.claimed_job) as heartbeat:
+    with heartbeat_running(fenced.claimed_job, other.claimed_job) as heartbeat:
         with getattr(fenced, block)():
             create_order()
-            first = InThread(lambda: row(other.job_id).lease_until).result()
+            first = DatabaseThread(lambda: row(other.job_id).lease_until).result()
 
             def two_leases_later() -> bool:
                 nonlocal longest
@@ -51,13 +51,13 @@ def test_heartbeat_skips_job_locked_by_its_fence_and_keeps_lease(block):
                 assert not other.lease_lost
                 return read_committed_lease_expiry(other.job_id) - first > 2 * lease_time
 
-            until(two_leases_later, "the other lease was renewed for two leases", within=PATIENCE)
+            until(two_leases_later, "the other lease was renewed for two leases", within=WAIT_TIMEOUT)
             assert beats[-1] > beats[0]  # A "busy" verdict also extends the local deadline.
         assert heartbeat.service.busy_since is None or not fenced.lease_lost
         if block == "fence":
             fenced.check()
             renewed = row(fenced.job_id).lease_until
-            until(lambda: row(fenced.job_id).lease_until > renewed, "the lease is renewed again", within=PATIENCE)
+            until(lambda: row(fenced.job_id).lease_until > renewed, "the lease is renewed again", within=WAIT_TIMEOUT)
             with fenced.complete():
                 pass
     assert row(fenced.job_id).state == "done"
@@ -75,8 +75,8 @@ def read_committed_lease_expiry(job_id):
 def test_a_heartbeat_leaves_no_rejection_for_jobs_that_complete_themselves():
     """Heartbeats run before, during and after the commits of the completions."""
     new_jobs(60)
-    contexts = [context_of(lease) for lease in claim.claim(worker="A", limit=60)]
-    with beating(*[context.claimed_job for context in contexts], beat_seconds=0.001):
+    contexts = [build_job_context(lease) for lease in claim.claim(worker="A", limit=60)]
+    with heartbeat_running(*[context.claimed_job for context in contexts], beat_seconds=0.001):
         for number, context in enumerate(contexts):
             with context.complete():
                 create_order(str(number))
@@ -87,14 +87,14 @@ def test_a_heartbeat_leaves_no_rejection_for_jobs_that_complete_themselves():
 
 def test_every_heartbeat_reports_pending_cancellation():
     new_jobs(2)
-    target, other = (context_of(lease) for lease in claim.claim(worker="A", limit=2))
+    target, other = (build_job_context(lease) for lease in claim.claim(worker="A", limit=2))
     callbacks = []
-    with beating(target.claimed_job, other.claimed_job) as heartbeat:
+    with heartbeat_running(target.claimed_job, other.claimed_job) as heartbeat:
         heartbeat._on_cancelled = lambda: callbacks.append(target.claimed_job.lease_state.cancel_requested)
         first = other.claimed_job.lease_state.deadline
-        until(lambda: other.claimed_job.lease_state.deadline > first, "a heartbeat has run", within=PATIENCE)
+        until(lambda: other.claimed_job.lease_state.deadline > first, "a heartbeat has run", within=WAIT_TIMEOUT)
         assert callbacks == []
         transitions.cancel(target.job_id)
-        until(lambda: len(callbacks) > 1, "the cancellation is reported repeatedly", within=PATIENCE)
+        until(lambda: len(callbacks) > 1, "the cancellation is reported repeatedly", within=WAIT_TIMEOUT)
     assert set(callbacks) == {True}
     assert not other.claimed_job.lease_state.cancel_requested

@@ -20,7 +20,7 @@ from django_pgqueue.worker import listener
 from django_pgqueue.worker.listener import NotificationListener
 from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.service import ServiceThread
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 from tests.support.tools import session
 from tests.worker.latency import QUICK_SECONDS, let_workers_idle, enqueue_noop, measure_pickup_seconds
 
@@ -228,7 +228,7 @@ def test_loop_continues_if_listen_fails(
 
 
 @pytest.mark.slow
-def test_idle_worker_starts_jobs_promptly_after_reconnecting(stage: Stage) -> None:
+def test_idle_worker_starts_jobs_promptly_after_reconnecting(stage: ProcessHarness) -> None:
     worker = stage.worker("--interval", "30", "--lease", "120")
     let_workers_idle(stage)
     assert measure_pickup_seconds(stage, enqueue_noop()) < QUICK_SECONDS

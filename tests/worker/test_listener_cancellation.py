@@ -19,8 +19,8 @@ from django_pgqueue.operations import transitions
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.listener import CANCEL_RETRY_SECONDS, CancellationHandler
 from django_pgqueue.worker.pools.base import CancelStatus
-from tests.support.holding import holding_of
-from tests.support.tools import claim_one, new_job, reclaimed, row
+from tests.support.holding import build_claimed_job
+from tests.support.tools import claim_one, new_job, expire_and_reclaim, row
 
 pytestmark = pytest.mark.django_db
 
@@ -41,7 +41,7 @@ class CancellationHarness:
 
     def claim_job(self) -> ClaimedJob:
         new_job()
-        claimed_job = holding_of(claim_one())
+        claimed_job = build_claimed_job(claim_one())
         self.registry.add([claimed_job])
         return claimed_job
 
@@ -154,7 +154,7 @@ def test_job_finishing_during_interruption_keeps_first_outcome(harness: Cancella
 
 def test_cancellation_of_reclaimed_job_is_ignored_by_previous_worker(harness: CancellationHarness) -> None:
     stale = harness.claim_job()
-    reclaimed(stale.lease)
+    expire_and_reclaim(stale.lease)
     request_cancellation(stale, by_force=True)
     harness.handler.request_check()
     assert harness.process() == 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from django_pgqueue.operations import transitions
-from tests.support.stage import Stage, Worker
+from tests.support.stage import ProcessHarness, Worker
 from tests.worker.tools import LONG_LEASE_FLAGS, get_pool_children, enqueue, start_process_worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
@@ -19,7 +19,7 @@ def cancel(job: int, *, by_force: bool = False) -> None:
     assert transitions.cancel(job, force=by_force).message == "cancellation requested"
 
 
-def assert_worker_healthy(stage: Stage, worker: Worker) -> None:
+def assert_worker_healthy(stage: ProcessHarness, worker: Worker) -> None:
     """Assert that all slots work, no write was rejected, and the worker stops cleanly."""
     jobs = [enqueue(stage, "hold", "end") for _ in range(2)]
     for job in jobs:
@@ -33,7 +33,7 @@ def assert_worker_healthy(stage: Stage, worker: Worker) -> None:
     assert worker.wait() == 0, worker.output
 
 
-def test_forced_cancellation_interrupts_job_that_never_checks(stage: Stage) -> None:
+def test_forced_cancellation_interrupts_job_that_never_checks(stage: ProcessHarness) -> None:
     worker = stage.worker("--concurrency", "2", *LONG_LEASE_FLAGS)
     job = enqueue(stage, "spin")
     stage.wait_note("started", job, seconds=SECONDS)
@@ -46,7 +46,7 @@ def test_forced_cancellation_interrupts_job_that_never_checks(stage: Stage) -> N
     assert_worker_healthy(stage, worker)
 
 
-def test_an_async_job_is_cancelled_in_its_coroutine(stage: Stage) -> None:
+def test_an_async_job_is_cancelled_in_its_coroutine(stage: ProcessHarness) -> None:
     worker = stage.worker("--concurrency", "2", *LONG_LEASE_FLAGS)
     job = enqueue(stage, "anap_for_long")
     stage.wait_note("started", job, seconds=SECONDS)
@@ -57,7 +57,7 @@ def test_an_async_job_is_cancelled_in_its_coroutine(stage: Stage) -> None:
     assert_worker_healthy(stage, worker)
 
 
-def test_the_child_process_of_a_cancelled_job_is_ended_and_replaced(stage: Stage) -> None:
+def test_the_child_process_of_a_cancelled_job_is_ended_and_replaced(stage: ProcessHarness) -> None:
     worker = start_process_worker(stage, *LONG_LEASE_FLAGS)
     job = enqueue(stage, "spin")
     pid = stage.wait_note("started", job, seconds=SECONDS)["pid"]
@@ -68,7 +68,7 @@ def test_the_child_process_of_a_cancelled_job_is_ended_and_replaced(stage: Stage
     assert_worker_healthy(stage, worker)
 
 
-def test_heartbeat_detects_cancellation_when_listen_is_disabled(stage: Stage) -> None:
+def test_heartbeat_detects_cancellation_when_listen_is_disabled(stage: ProcessHarness) -> None:
     worker = stage.worker("--concurrency", "2", "--no-listen", "--lease", "3")
     job = enqueue(stage, "anap_for_long")
     stage.wait_note("started", job, seconds=SECONDS)

@@ -12,7 +12,7 @@ import pytest
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.loop import GracefulShutdown
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 from tests.worker.factories import make_lease_for_queue, make_claimed_job
 from tests.worker.tools import LONG_LEASE_FLAGS, TASKS, StartWorker, enqueue, enqueue_with_followers
 
@@ -21,7 +21,7 @@ LOCK = "SELECT 1 FROM django_pgqueue_job WHERE id = ANY(%s) FOR UPDATE"
 
 @pytest.mark.slow
 def test_shutdown_lets_leases_of_locked_jobs_expire(
-    stage: Stage, start: StartWorker
+    stage: ProcessHarness, start: StartWorker
 ) -> None:
     """One job is running and one has finished. Neither row can be updated, so both are reclaimed later."""
     worker = start("--lease", "3", "--shutdown-timeout", "1")
@@ -47,21 +47,21 @@ def test_shutdown_lets_leases_of_locked_jobs_expire(
     assert stage.count("django_pgqueue_rejection") == stage.count("django_pgqueue_event") == 0
 
 
-def test_shutdown_finishes_running_jobs_and_stops_claiming(stage: Stage, start: StartWorker) -> None:
+def test_shutdown_finishes_running_jobs_and_stops_claiming(stage: ProcessHarness, start: StartWorker) -> None:
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "2")
     job = enqueue(stage, "hold", "end")
     stage.wait_note("started", job)
     worker.stop()
     worker.wait_for(lambda: "Stopping" in worker.output)
     later = enqueue(stage, "add", 1, 2)
-    stage.stays(lambda: stage.brief(job) == ("running", 1, 1), 0.3, "the job keeps running")
+    stage.assert_remains_true(lambda: stage.brief(job) == ("running", 1, 1), 0.3, "the job keeps running")
     stage.open("end")
     assert worker.wait() == 0, worker.output
     assert (stage.brief(job), stage.brief(later)) == (("done", 1, 1), ("ready", 0, 0))
     assert stage.count("django_pgqueue_event") == 0
 
 
-def test_running_jobs_are_released_after_shutdown_timeout(stage: Stage, start: StartWorker) -> None:
+def test_running_jobs_are_released_after_shutdown_timeout(stage: ProcessHarness, start: StartWorker) -> None:
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "2", "--shutdown-timeout", "0.5")
     running = [enqueue(stage, "hold", "never") for _ in range(2)]
     for job in running:
@@ -74,7 +74,7 @@ def test_running_jobs_are_released_after_shutdown_timeout(stage: Stage, start: S
 
 @pytest.mark.slow
 def test_releasing_running_job_at_shutdown_records_event(
-    stage: Stage, start: StartWorker
+    stage: ProcessHarness, start: StartWorker
 ) -> None:
     """There is no failure or rejection, so only the event explains why the job started twice."""
     first = start(*LONG_LEASE_FLAGS, "--shutdown-timeout", "0.5")
@@ -93,7 +93,7 @@ def test_releasing_running_job_at_shutdown_records_event(
     assert row["started_at"] < event["created_at"] < row["last_attempted_at"]
 
 
-def test_unstarted_jobs_are_released_without_event(stage: Stage, start: StartWorker) -> None:
+def test_unstarted_jobs_are_released_without_event(stage: ProcessHarness, start: StartWorker) -> None:
     """Short jobs enable prefetching, so several claimed jobs are waiting for the only slot at shutdown."""
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "1", "--shutdown-timeout", "30")
     stage.enqueue_many("noop", 200)
@@ -119,7 +119,7 @@ def test_unstarted_jobs_are_released_without_event(stage: Stage, start: StartWor
 
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
 def test_completed_job_still_running_at_shutdown_stays_done(
-    stage: Stage, start: StartWorker, pool: str
+    stage: ProcessHarness, start: StartWorker, pool: str
 ) -> None:
     worker = start(*LONG_LEASE_FLAGS, "--pool", pool, "--shutdown-timeout", "0.5")
     job = stage.enqueue("complete_and_linger", "never")
@@ -133,7 +133,7 @@ def test_completed_job_still_running_at_shutdown_stays_done(
 
 @pytest.mark.slow
 def test_jobs_waiting_in_child_are_released_without_event(
-    stage: Stage, start: StartWorker
+    stage: ProcessHarness, start: StartWorker
 ) -> None:
     worker = start(*LONG_LEASE_FLAGS, "--pool", "processes", "--concurrency", "1", "--shutdown-timeout", "0")
     stage.enqueue_many("noop", 300)

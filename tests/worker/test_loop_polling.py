@@ -10,14 +10,14 @@ import psutil
 import pytest
 
 from django_pgqueue.worker.loop import MIN_POLL_SECONDS, PollBackoff
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 from tests.worker.latency import QUICK_SECONDS, let_workers_idle, enqueue_noop, measure_pickup_seconds
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.mark.slow
-def test_polling_finds_job_without_notification(stage: Stage) -> None:
+def test_polling_finds_job_without_notification(stage: ProcessHarness) -> None:
     """One worker does not listen. The other listens, but its job is inserted without a notification."""
     flags = ("--interval", "1", "--lease", "120", "--queue-name")
     polling = stage.worker(*flags, "default", "--no-listen")
@@ -41,7 +41,7 @@ def test_poll_backoff_keeps_minimum_and_recovers_after_zero_limit() -> None:
 
 
 @pytest.mark.slow
-def test_draining_worker_does_not_busy_loop_on_expired_jobs(stage: Stage) -> None:
+def test_draining_worker_does_not_busy_loop_on_expired_jobs(stage: ProcessHarness) -> None:
     worker = stage.worker("--lease", "1")
     held = stage.enqueue("hold", "end")
     stage.wait_note("started", held)
@@ -60,7 +60,7 @@ def test_draining_worker_does_not_busy_loop_on_expired_jobs(stage: Stage) -> Non
     assert worker.wait() == 0
 
 
-def measure_startup_seconds(stage: Stage, *flags: str) -> float:
+def measure_startup_seconds(stage: ProcessHarness, *flags: str) -> float:
     """Return a worker's startup time in seconds under the current machine load."""
     start_time = time.monotonic()
     worker = stage.worker(*flags)
@@ -72,7 +72,7 @@ def measure_startup_seconds(stage: Stage, *flags: str) -> float:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("listen", [True, False], ids=["listening", "polling"])
-def test_scheduled_jobs_start_on_time_although_the_worker_polls_rarely(stage: Stage, listen: bool) -> None:
+def test_scheduled_jobs_start_on_time_although_the_worker_polls_rarely(stage: ProcessHarness, listen: bool) -> None:
     """The poll interval is five seconds. A new job that is due before the others also starts on time."""
     flags = ("--interval", "5", "--lease", "120", *([] if listen else ["--no-listen"]))
     if not listen:  # The worker knows only the jobs that existed at its last poll.
@@ -91,7 +91,7 @@ def test_scheduled_jobs_start_on_time_although_the_worker_polls_rarely(stage: St
 
 
 @pytest.mark.slow
-def test_briefly_snoozed_job_runs_before_next_poll(stage: Stage) -> None:
+def test_briefly_snoozed_job_runs_before_next_poll(stage: ProcessHarness) -> None:
     stage.worker("--interval", "600", "--lease", "120")
     let_workers_idle(stage)
     job = stage.enqueue("snooze_once")

@@ -14,8 +14,8 @@ from django_pgqueue.worker import main
 from django_pgqueue.worker.main import MemoryMonitor, Worker
 from django_pgqueue.worker.options import WorkerSettings
 from testproject.lab.waiting import until
-from tests.support.stage import Stage
-from tests.support.tools import PATIENCE, InThread
+from tests.support.stage import ProcessHarness
+from tests.support.tools import WAIT_TIMEOUT, DatabaseThread
 
 started, may_end = threading.Event(), threading.Event()
 
@@ -42,12 +42,12 @@ def test_worker_over_memory_limit_finishes_jobs_and_stops_claiming(
             using="default", options=Options(), concurrency=2, max_memory=100, shutdown_timeout=timedelta(0)
         )
     )
-    running = InThread(worker.run)
+    running = DatabaseThread(worker.run)
     try:
         run_until_signalled.enqueue()
         assert started.wait(60)
         memory_mb[0] = 120
-        until(worker._stopping.is_set, "the worker is stopping", within=PATIENCE)
+        until(worker._stopping.is_set, "the worker is stopping", within=WAIT_TIMEOUT)
         run_until_signalled.enqueue()
         threading.Event().wait(0.5)  # far more than its shutdown timeout
         assert Job.objects.filter(state="running").count() == 1
@@ -75,7 +75,7 @@ def test_worker_is_not_recycled_before_its_first_job(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.slow
-def test_a_worker_whose_jobs_leak_ends_with_exit_code_0(stage: Stage) -> None:
+def test_a_worker_whose_jobs_leak_ends_with_exit_code_0(stage: ProcessHarness) -> None:
     job = stage.enqueue("leak", 250)
     worker = stage.worker("--max-memory", "250", wait=False)
     assert worker.wait(60) == 0

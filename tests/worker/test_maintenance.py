@@ -13,27 +13,27 @@ from django_pgqueue.maintenance.promote import JobPromoter
 from django_pgqueue.models import Event
 from django_pgqueue.worker import maintenance
 from django_pgqueue.worker.maintenance import MaintenanceRunner, StepTimer
-from tests.support.rows import DAY, ended, left
-from tests.support.stage import Stage
-from tests.support.tools import InThread
+from tests.support.rows import DAY, insert_finished_jobs, get_remaining_job_ids
+from tests.support.stage import ProcessHarness
+from tests.support.tools import DatabaseThread
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def test_worker_prunes_old_rows_automatically(settings):
-    ended("done", 2 * DAY, 3)
+    insert_finished_jobs("done", 2 * DAY, 3)
     for age in (15, 13):  # The retention period is 14 days.
         Event.objects.create(job_id=age, generation=1, kind="snoozed", created_at=Now() - age * DAY)
     from django_pgqueue.conf import Options
     from django_pgqueue.worker.main import Worker as RunningWorker
     from django_pgqueue.worker.options import WorkerSettings
     from testproject.lab.waiting import until
-    from tests.support.tools import PATIENCE
+    from tests.support.tools import WAIT_TIMEOUT
 
     worker = RunningWorker(WorkerSettings(using="default", options=Options(), concurrency=1, listen=False))
-    running = InThread(worker.run)
+    running = DatabaseThread(worker.run)
     try:
-        until(lambda: not left() and Event.objects.count() == 1, "the worker has pruned", within=PATIENCE)
+        until(lambda: not get_remaining_job_ids() and Event.objects.count() == 1, "the worker has pruned", within=WAIT_TIMEOUT)
     finally:
         worker.stop()
     assert running.result() == 0
@@ -41,7 +41,7 @@ def test_worker_prunes_old_rows_automatically(settings):
 
 
 def test_locked_due_job_does_not_cause_maintenance_busy_loop(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
+    stage: ProcessHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runs: list[int] = []
     run_once = JobPromoter.run_once
@@ -57,7 +57,7 @@ def test_locked_due_job_does_not_cause_maintenance_busy_loop(
     runner = MaintenanceRunner(using="default", name="pgqueue test maintenance", timers=[timer])
     with stage.connect() as other_connection, other_connection.transaction():
         other_connection.execute("SELECT FROM django_pgqueue_job FOR UPDATE")
-        running = InThread(runner.run)
+        running = DatabaseThread(runner.run)
         threading.Event().wait(1.5)
         assert 2 <= len(runs) < 20
     stage.wait_state(job, "ready", seconds=5)
@@ -91,7 +91,7 @@ def test_shutdown_step_is_retried_after_lock_timeout_but_not_outage(
     timer = StepTimer(step=step, every_seconds=60, run_at_shutdown=True)
     runner = MaintenanceRunner(using="default", name="pgqueue test maintenance", timers=[timer])
     runner.stop()
-    InThread(runner.run).result()
+    DatabaseThread(runner.run).result()
     assert step.call_count == runs
 
 
@@ -105,5 +105,5 @@ def test_persistent_lock_delays_shutdown_only_until_timeout(monkeypatch: pytest.
     timer = StepTimer(step=LockedStep(), every_seconds=60, run_at_shutdown=True)
     runner = MaintenanceRunner(using="default", name="pgqueue test maintenance", timers=[timer])
     runner.stop()
-    InThread(runner.run).result()
+    DatabaseThread(runner.run).result()
     assert timer.is_locked

@@ -17,14 +17,14 @@ from django.core.management import call_command
 from django_pgqueue.worker.os_signals import ShutdownSignalHandler
 from testproject import MANAGE
 from tests.integration.processes import tasks
-from tests.support.stage import DEFAULT_FLAGS, Stage
+from tests.support.stage import DEFAULT_FLAGS, ProcessHarness
 
 TERM, INT, KILL = signal.SIGTERM, signal.SIGINT, signal.SIGKILL
 
 
 @pytest.mark.parametrize("thread", ["main", "other"])
 def test_the_command_runs_in_any_thread_and_leaves_the_signal_handlers_alone(
-    stage: Stage, thread: str
+    stage: ProcessHarness, thread: str
 ) -> None:
     before = {number: signal.getsignal(number) for number in (TERM, INT)}
     job = tasks.noop.enqueue()
@@ -50,7 +50,7 @@ def test_the_command_runs_in_any_thread_and_leaves_the_signal_handlers_alone(
     assert [item.name for item in threading.enumerate() if item.name.startswith("pgqueue")] == []
 
 
-def test_worker_in_thread_does_not_handle_signals(stage: Stage) -> None:
+def test_worker_in_thread_does_not_handle_signals(stage: ProcessHarness) -> None:
     """Running the command outside the main thread must not make the process ignore SIGTERM."""
     job = stage.enqueue("hold", "never")
     code = (
@@ -79,7 +79,7 @@ def full_pipe() -> Iterator[int]:
 
 
 @pytest.mark.slow
-def test_second_signal_stops_worker_blocked_on_logging(stage: Stage, full_pipe: int) -> None:
+def test_second_signal_stops_worker_blocked_on_logging(stage: ProcessHarness, full_pipe: int) -> None:
     """Logging blocks on the full pipe, but the first signal must still stop new claims."""
     held = stage.enqueue("hold", "never")
     worker = subprocess.Popen(
@@ -99,7 +99,7 @@ def test_second_signal_stops_worker_blocked_on_logging(stage: Stage, full_pipe: 
         worker.wait()
 
 
-def test_duplicate_signal_in_quick_succession_counts_once(stage: Stage) -> None:
+def test_duplicate_signal_in_quick_succession_counts_once(stage: ProcessHarness) -> None:
     """The `timeout` command signals the worker and then its process group."""
     held = stage.enqueue("hold", "end")
     worker = stage.worker("--lease", "30", wait=False)
@@ -149,7 +149,7 @@ os.execv(sys.executable, [sys.executable, *sys.argv[1:]])
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["threads", "processes"])
-def test_closing_terminal_shuts_worker_down_gracefully(stage: Stage, pool: str) -> None:
+def test_closing_terminal_shuts_worker_down_gracefully(stage: ProcessHarness, pool: str) -> None:
     """The kernel sends SIGHUP to the pool's child processes as well."""
     held = stage.enqueue("hold", "end")
     ours, theirs = os.openpty()

@@ -23,7 +23,7 @@ from django_pgqueue.worker.main import Worker
 from django_pgqueue.worker.options import Address, WorkerSettings
 from testproject.lab.waiting import until
 from tests.management.test_worker_options import parse_worker_flags
-from tests.support.tools import PATIENCE, InThread
+from tests.support.tools import WAIT_TIMEOUT, DatabaseThread
 
 DOCS = (Path(__file__).parents[2] / "docs/howto/deployment.md").read_text()
 HTTP_PROBES = dict(re.findall(r"(\w+)Probe:\n +httpGet: \{path: (\S+), port: 8001\}", DOCS))
@@ -43,7 +43,7 @@ def start(monkeypatch: pytest.MonkeyPatch, transactional_db: None) -> Iterator[S
     """Yield a function that starts an in-process worker whose loop counts as stuck after 0.5 seconds."""
     monkeypatch.setattr(probes, "STUCK_AFTER", timedelta(seconds=0.5))
     monkeypatch.setattr(probes, "TOUCH_SECONDS", 0.02)
-    running: list[tuple[Worker, InThread]] = []
+    running: list[tuple[Worker, DatabaseThread]] = []
 
     def start(**settings: object) -> Worker:
         worker = Worker(
@@ -52,8 +52,8 @@ def start(monkeypatch: pytest.MonkeyPatch, transactional_db: None) -> Iterator[S
             )
         )
         started = threading.Event()
-        running.append((worker, InThread(lambda: worker.run(on_started=started.set))))
-        assert started.wait(PATIENCE.total_seconds())
+        running.append((worker, DatabaseThread(lambda: worker.run(on_started=started.set))))
+        assert started.wait(WAIT_TIMEOUT.total_seconds())
         return worker
 
     yield start
@@ -84,13 +84,13 @@ def test_documented_probes_detect_stuck_loop(start: Start, tmp_path: Path) -> No
     worker = start(health_port=ANY_PORT, health_file=file)
     origin = worker.urls[0].removesuffix("/healthz")
     live, ready = (origin + HTTP_PROBES[kind] for kind in ("liveness", "readiness"))
-    until(lambda: http_get(ready) == (200, "ok\n"), "the worker is ready", within=PATIENCE)
+    until(lambda: http_get(ready) == (200, "ok\n"), "the worker is ready", within=WAIT_TIMEOUT)
     assert http_get(live) == (200, "ok\n")
     assert file_probe_passes(file)
 
-    worker._loop._run_iteration = lambda: resume.wait(PATIENCE.total_seconds())  # type: ignore[method-assign]
+    worker._loop._run_iteration = lambda: resume.wait(WAIT_TIMEOUT.total_seconds())  # type: ignore[method-assign]
     try:
-        until(lambda: http_get(live)[0] == 503, "the loop is found stuck", within=PATIENCE)
+        until(lambda: http_get(live)[0] == 503, "the loop is found stuck", within=WAIT_TIMEOUT)
         assert re.fullmatch(r"the loop has been stuck for \d+ s\n", http_get(live)[1])
         long_ago = time.time() - 61
         os.utime(file, (long_ago, long_ago))
@@ -98,11 +98,11 @@ def test_documented_probes_detect_stuck_loop(start: Start, tmp_path: Path) -> No
         assert not file_probe_passes(file)
     finally:
         resume.set()
-    until(lambda: http_get(live)[0] == 200, "the loop has recovered", within=PATIENCE)
-    until(lambda: file_probe_passes(file), "the health file is updated", within=PATIENCE)
+    until(lambda: http_get(live)[0] == 200, "the loop has recovered", within=WAIT_TIMEOUT)
+    until(lambda: file_probe_passes(file), "the health file is updated", within=WAIT_TIMEOUT)
 
     worker.stop()
-    until(lambda: not file.exists(), "the file is gone with the worker", within=PATIENCE)
+    until(lambda: not file.exists(), "the file is gone with the worker", within=WAIT_TIMEOUT)
     assert not file_probe_passes(file)
 
 
@@ -120,13 +120,13 @@ def test_a_worker_without_its_database_is_alive_and_not_ready(
     monkeypatch.setattr(probes, "STUCK_AFTER", timedelta(seconds=60))
     worker = start(health_port=ANY_PORT)
     live, ready = worker.urls
-    until(lambda: http_get(ready)[0] == 200, "the worker is ready", within=PATIENCE)
+    until(lambda: http_get(ready)[0] == 200, "the worker is ready", within=WAIT_TIMEOUT)
 
     def fail() -> None:
         raise OperationalError("server closed the connection unexpectedly")
 
     worker._loop._run_iteration = fail  # type: ignore[method-assign]
-    until(lambda: http_get(ready)[0] == 503, "the outage is seen", within=PATIENCE)
+    until(lambda: http_get(ready)[0] == 503, "the outage is seen", within=WAIT_TIMEOUT)
     status, text = http_get(live)
     assert status == 200 and "the database is unavailable" in text
 
@@ -137,8 +137,8 @@ def test_metrics_endpoint_reports_attempts_and_slots(start: Start) -> None:
     assert url.endswith("/metrics")
     add.enqueue(1, 2)
     done = 'pgqueue_attempts_total{outcome="done",queue="default",task="tests.worker.test_probes.add"} 1.0'
-    until(lambda: done in http_get(url)[1], "the job is counted", within=PATIENCE)
-    until(lambda: 'pgqueue_slots{state="free"} 3.0' in http_get(url)[1], "the slot is free again", within=PATIENCE)
+    until(lambda: done in http_get(url)[1], "the job is counted", within=WAIT_TIMEOUT)
+    until(lambda: 'pgqueue_slots{state="free"} 3.0' in http_get(url)[1], "the slot is free again", within=WAIT_TIMEOUT)
 
 
 def test_a_port_that_is_taken_keeps_the_worker_from_starting(start: Start, tmp_path: Path) -> None:

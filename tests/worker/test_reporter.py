@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker, enqueue
 
 
 def test_signals_are_sent_for_jobs_finishing_during_shutdown(
-    stage: Stage, start: StartWorker, pool: str
+    stage: ProcessHarness, start: StartWorker, pool: str
 ) -> None:
     """Include a slow receiver and a failed job. In the process pool, a child sends the signals."""
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "3", faults="finished")
@@ -31,7 +31,7 @@ def test_signals_are_sent_for_jobs_finishing_during_shutdown(
     assert {note["pid"] == worker.pid for note in received} == {pool == "threads"}
 
 
-def test_task_finished_is_sent_before_next_job_finishes(stage: Stage, start: StartWorker) -> None:
+def test_task_finished_is_sent_before_next_job_finishes(stage: ProcessHarness, start: StartWorker) -> None:
     """The next job may run for hours and be released at shutdown, which would lose a delayed signal."""
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "1", "--shutdown-timeout", "0", faults="finished,slow-announcer")
     first, second = (enqueue(stage, "hold", gate) for gate in ("first", "never"))
@@ -48,7 +48,7 @@ def test_task_finished_is_sent_before_next_job_finishes(stage: Stage, start: Sta
 @pytest.mark.slow
 @pytest.mark.parametrize("signal", ["completion_rejected", "lease_lost"])
 def test_blocked_receiver_does_not_delay_jobs_or_lease_renewal(
-    stage: Stage, start: StartWorker, signal: str
+    stage: ProcessHarness, start: StartWorker, signal: str
 ) -> None:
     start("--lease", "3", "--concurrency", "3", faults=f"block-{signal}")
     lost, held = (enqueue(stage, "hold", gate) for gate in ("lost", "held"))
@@ -71,7 +71,7 @@ def test_blocked_receiver_does_not_delay_jobs_or_lease_renewal(
 
 
 @pytest.mark.slow
-def test_job_failed_is_sent_for_jobs_finalized_during_batch_shutdown(stage: Stage, start: StartWorker) -> None:
+def test_job_failed_is_sent_for_jobs_finalized_during_batch_shutdown(stage: ProcessHarness, start: StartWorker) -> None:
     stage.sql(
         "INSERT INTO django_pgqueue_job (task, state, generation, attempts, max_attempts, started_at,"
         "                                last_attempted_at, lease_until, worker_ids)"

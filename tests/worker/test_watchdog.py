@@ -17,7 +17,7 @@ import psutil
 import pytest
 
 from django_pgqueue.worker.watchdog import MIN_STALL_TIMEOUT
-from tests.support.stage import LEASE, Stage, Worker
+from tests.support.stage import LEASE, ProcessHarness, Worker
 from tests.worker.tools import get_pool_children, enqueue, is_running, start_process_worker
 
 THREADS = 4
@@ -52,7 +52,7 @@ def assert_aborted(worker: Worker, task: str, lease: float) -> None:
 
 
 @pytest.mark.slow
-def test_job_holding_gil_aborts_only_its_worker(stage: Stage) -> None:
+def test_job_holding_gil_aborts_only_its_worker(stage: ProcessHarness) -> None:
     """The second worker fails the job when the lease of its last attempt expires."""
     first = stage.worker("--queue-name", "bad", "--lease", "3")
     watchdog = get_watchdog(first)
@@ -80,7 +80,7 @@ def test_job_holding_gil_aborts_only_its_worker(stage: Stage) -> None:
     [("match_regex_forever", ()), ("amatch_regex_forever", ()), ("hold_gil", (60,))],
 )
 def test_stalled_worker_is_aborted_within_two_lease_durations(
-    stage: Stage, task: str, arguments: tuple[object, ...]
+    stage: ProcessHarness, task: str, arguments: tuple[object, ...]
 ) -> None:
     """Cover CPU-bound calls in sync and async tasks, and a call that sleeps while holding the GIL."""
     worker = stage.worker("--lease", "6")
@@ -95,7 +95,7 @@ def test_stalled_worker_is_aborted_within_two_lease_durations(
 
 
 @pytest.mark.slow
-def test_longest_lease_determines_stall_timeout(stage: Stage) -> None:
+def test_longest_lease_determines_stall_timeout(stage: ProcessHarness) -> None:
     """Until the longest lease expires, the heartbeat could still renew it."""
     worker = stage.worker("--lease", "1.5")
     longer = enqueue(stage, "hold_for_a_longer_lease", "never")
@@ -122,7 +122,7 @@ def test_longest_lease_determines_stall_timeout(stage: Stage) -> None:
     ],
 )
 def test_suspended_and_resumed_worker_is_not_aborted(
-    stage: Stage, busy: bool, times: int, seconds: float
+    stage: ProcessHarness, busy: bool, times: int, seconds: float
 ) -> None:
     """The suspension lasts longer than two lease durations and longer than the stall timeout."""
     assert seconds > max(2 * LEASE, MIN_STALL_TIMEOUT.total_seconds() + 1)
@@ -134,7 +134,7 @@ def test_suspended_and_resumed_worker_is_not_aborted(
 
     for _ in range(times):
         worker.freeze()
-        stage.stays(lambda: psutil.Process(worker.pid).status() == "stopped", seconds, "the worker stays suspended")
+        stage.assert_remains_true(lambda: psutil.Process(worker.pid).status() == "stopped", seconds, "the worker stays suspended")
         worker.thaw()
         stage.wait(
             lambda: stage.count("django_pgqueue_job", "lease_until > now()") > 0, "the leases are renewed"
@@ -172,7 +172,7 @@ def freezer() -> Iterator[Path]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("task", [pytest.param("spin", marks=pytest.mark.nightly), "nap"])
-def test_worker_in_frozen_cgroup_is_not_aborted(stage: Stage, freezer: Path, task: str) -> None:
+def test_worker_in_frozen_cgroup_is_not_aborted(stage: ProcessHarness, freezer: Path, task: str) -> None:
     """The watchdog is not frozen, and sees the worker's threads as sleeping."""
     worker = stage.worker()
     seconds = MIN_STALL_TIMEOUT.total_seconds() + 3
@@ -183,7 +183,7 @@ def test_worker_in_frozen_cgroup_is_not_aborted(stage: Stage, freezer: Path, tas
 
     (freezer / "cgroup.freeze").write_text("1")
     stage.wait(lambda: "frozen 1" in (freezer / "cgroup.events").read_text(), "the worker is frozen")
-    stage.stays(lambda: worker.returncode is None, seconds, "the worker stays alive")
+    stage.assert_remains_true(lambda: worker.returncode is None, seconds, "the worker stays alive")
     (freezer / "cgroup.freeze").write_text("0")
 
     for job in jobs:
@@ -220,7 +220,7 @@ def starve_of_cpu(pid: int, *, separate_session: bool = True) -> Iterator[None]:
 
 
 @pytest.mark.nightly
-def test_cpu_starved_worker_is_not_aborted(stage: Stage) -> None:
+def test_cpu_starved_worker_is_not_aborted(stage: ProcessHarness) -> None:
     """The worker exceeds the stall timeout and its leases expire, but only because it gets no CPU time."""
     worker = stage.worker("--concurrency", str(THREADS))
     jobs = [stage.enqueue("spin", 10) for _ in range(THREADS)]
@@ -229,7 +229,7 @@ def test_cpu_starved_worker_is_not_aborted(stage: Stage) -> None:
 
     with starve_of_cpu(worker.pid):
         stage.wait(lambda: stage.count("django_pgqueue_job", "lease_until < now()") > 0, "a lease has expired")
-        stage.stays(lambda: worker.returncode is None, 10, "the worker stays alive")
+        stage.assert_remains_true(lambda: worker.returncode is None, 10, "the worker stays alive")
 
     for job in jobs:
         stage.wait_state(job, "done")
@@ -263,7 +263,7 @@ client.stop()
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("effects_table")
-def test_job_holding_gil_in_child_does_not_block_other_jobs(stage: Stage) -> None:
+def test_job_holding_gil_in_child_does_not_block_other_jobs(stage: ProcessHarness) -> None:
     worker = start_process_worker(stage, "--lease", "1.5")
     stage.wait(lambda: len(get_pool_children(worker)) == 2, "both children are there")
     bad = enqueue(stage, "match_regex_forever")
@@ -280,7 +280,7 @@ def test_job_holding_gil_in_child_does_not_block_other_jobs(stage: Stage) -> Non
 
 
 @pytest.mark.slow
-def test_watchdog_exits_whenever_worker_exits(stage: Stage) -> None:
+def test_watchdog_exits_whenever_worker_exits(stage: ProcessHarness) -> None:
     """Cover a graceful shutdown, a second signal during a job, and SIGKILL."""
     workers = {how: stage.worker("--queue-name", how, "--lease", "30") for how in ("stop", "leave", "kill")}
     watchdogs = {how: get_watchdog(worker) for how, worker in workers.items()}
@@ -303,7 +303,7 @@ def test_watchdog_exits_whenever_worker_exits(stage: Stage) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("kill_forked_processes")
 @pytest.mark.parametrize("dies", [False, True])
-def test_forked_process_does_not_keep_watchdog_alive(stage: Stage, dies: bool) -> None:
+def test_forked_process_does_not_keep_watchdog_alive(stage: ProcessHarness, dies: bool) -> None:
     """The forked process inherits the ping pipe, which therefore stays open after the worker exits."""
     worker = stage.worker("--lease", "30")
     watchdog = get_watchdog(worker)
@@ -317,7 +317,7 @@ def test_forked_process_does_not_keep_watchdog_alive(stage: Stage, dies: bool) -
     assert is_running(left)
 
 
-def test_watchdog_ignores_shutdown_signals(stage: Stage) -> None:
+def test_watchdog_ignores_shutdown_signals(stage: ProcessHarness) -> None:
     """Service managers signal all processes, but a job may still hold the GIL while the worker drains."""
     worker = stage.worker("--lease", "30", "--shutdown-timeout", "60")
     watchdog = get_watchdog(worker)
@@ -327,14 +327,14 @@ def test_watchdog_ignores_shutdown_signals(stage: Stage) -> None:
         watchdog.send_signal(number)
     worker.stop()
     worker.wait_for_output("Stopping")
-    stage.stays(lambda: is_running(watchdog.pid), 1.0, "the watchdog keeps running")
+    stage.assert_remains_true(lambda: is_running(watchdog.pid), 1.0, "the watchdog keeps running")
     stage.open("end")
     assert worker.wait() == 0, worker.output
     assert not is_running(watchdog.pid)
 
 
 @pytest.mark.slow
-def test_worker_without_watchdog_logs_and_continues(stage: Stage) -> None:
+def test_worker_without_watchdog_logs_and_continues(stage: ProcessHarness) -> None:
     worker = stage.worker()
     assert UNAVAILABLE_MESSAGE not in worker.output
     get_watchdog(worker).kill()

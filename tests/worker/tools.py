@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import psutil
 
-from tests.support.stage import Stage, Worker
+from tests.support.stage import ProcessHarness, Worker
 
 TASKS = "tests.worker.tasks"
 LONG_LEASE_FLAGS = ("--lease", "60")  # far more than a test takes
@@ -16,12 +16,12 @@ LONG_LEASE_FLAGS = ("--lease", "60")  # far more than a test takes
 StartWorker = Callable[..., Worker]
 
 
-def enqueue(stage: Stage, task: str, *args: object, **columns: object) -> int:
+def enqueue(stage: ProcessHarness, task: str, *args: object, **columns: object) -> int:
     """Enqueue a task from the `TASKS` module and return the job ID."""
     return stage.enqueue(f"{TASKS}.{task}", *args, **columns)
 
 
-def enqueue_with_followers(stage: Stage, task: str, args: list[object], *, behind: int) -> int:
+def enqueue_with_followers(stage: ProcessHarness, task: str, args: list[object], *, behind: int) -> int:
     """Enqueue a job followed by `behind` jobs of the `mark` task, and return the first ID.
 
     All jobs are committed together, so that a single claim can take them.
@@ -39,13 +39,13 @@ def enqueue_with_followers(stage: Stage, task: str, args: list[object], *, behin
     return min(int(row["id"]) for row in rows)
 
 
-def get_effects(stage: Stage, job: int) -> list[str]:
+def get_effects(stage: ProcessHarness, job: int) -> list[str]:
     """Return the side effects that the job committed, in order."""
     rows = stage.sql("SELECT text FROM pool_effect WHERE job_id = %s ORDER BY ctid", job)
     return [row["text"] for row in rows]
 
 
-def start_process_worker(stage: Stage, *flags: str, **kwargs: object) -> Worker:
+def start_process_worker(stage: ProcessHarness, *flags: str, **kwargs: object) -> Worker:
     """Start a worker whose jobs run in two child processes."""
     return stage.worker("--pool", "processes", "--concurrency", "2", *flags, **kwargs)
 

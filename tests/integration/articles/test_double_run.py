@@ -17,12 +17,12 @@ from testproject.lab.article_worker import CLAIM, EFFECT, FENCED, RENEW, UNFENCE
 from testproject.lab.scenarios.article_sql import ATTEMPT_SCHEMA, ONE_JOB
 from testproject.lab.waiting import until
 from tests.support.tools import (
-    PATIENCE,
+    WAIT_TIMEOUT,
     claim_one,
     new_job,
     new_jobs,
     only_rejection,
-    reclaimed,
+    expire_and_reclaim,
     row,
     session,
 )
@@ -142,7 +142,7 @@ def test_heartbeat_keeps_long_job_on_first_attempt(a, b):
         return now - started > timedelta(seconds=2.4)
 
     try:
-        until(four_leases_have_passed, "four leases have passed", within=PATIENCE)
+        until(four_leases_have_passed, "four leases have passed", within=WAIT_TIMEOUT)
         a.finish_fenced()
     finally:
         stop.set()
@@ -235,7 +235,7 @@ def test_idempotency_key_per_attempt_does_not_deduplicate_effect(a, b):
 def test_consumer_api_rejects_and_records_stale_completion():
     job_id = new_job(payload={"args": [42], "kwargs": {}})
     old = claim_one("A")
-    newer = reclaimed(old, "B")
+    newer = expire_and_reclaim(old, "B")
     assert consumer.complete(old, "A's receipt") == "superseded"
     assert consumer.complete(newer, "B's receipt") == "accepted"
     assert row(job_id).result == "B's receipt"
@@ -245,7 +245,7 @@ def test_consumer_api_rejects_and_records_stale_completion():
 def test_idempotency_key_is_stable_across_attempts_and_unique_per_job():
     first, _ = new_jobs(2)
     leases = [claim_one("A"), claim_one("A")]
-    leases.append(reclaimed(leases[0]))
+    leases.append(expire_and_reclaim(leases[0]))
     params = {"sent_at": 0.0, "stopping": threading.Event(), "using": "default"}
     contexts = [JobContext(task_result=None, claimed_job=ClaimedJob(lease, **params)) for lease in leases]
     assert [context.generation for context in contexts] == [1, 1, 2]

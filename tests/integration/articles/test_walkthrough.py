@@ -25,7 +25,7 @@ from tests.support.tools import (
     new_job,
     new_jobs,
     only_rejection,
-    reclaimed,
+    expire_and_reclaim,
     row,
     session,
 )
@@ -67,7 +67,7 @@ def test_only_new_generation_completes_reclaimed_job():
     old = claim_one("A")
     assert claim.reclaim(worker="B") == []  # The lease has not expired yet.
 
-    newer = reclaimed(old)
+    newer = expire_and_reclaim(old)
     assert newer.key[:2] == (job_id, 2)
     assert consumer.complete(old, "old") == Verdict.SUPERSEDED
     assert (row(job_id).state, row(job_id).result) == ("running", None)
@@ -78,7 +78,7 @@ def test_only_new_generation_completes_reclaimed_job():
 def test_batch_completion_accepts_only_current_generation():
     new_job()
     old = claim_one("A")
-    newer = reclaimed(old)
+    newer = expire_and_reclaim(old)
     with transaction.atomic():
         accepted = finish.save_outcomes(
             [outcomes.AttemptOutcome.done(old), outcomes.AttemptOutcome.done(newer)], using="default"
@@ -166,7 +166,7 @@ def test_rejected_write_is_not_retried_with_new_generation():
     """Every repeated completion uses generation 1 and leaves the job unchanged."""
     new_job()
     old = claim_one("A")
-    reclaimed(old)
+    expire_and_reclaim(old)
     before = row(old.job_id)
     assert [consumer.complete(old) for _ in range(5)] == [Verdict.SUPERSEDED] * 5
     after = row(old.job_id)
@@ -190,7 +190,7 @@ def test_rejected_completion_rolls_back_writes_and_records_rejection():
     order = Order.objects.create(number="1", amount=10)
     new_job()
     old = claim_one("A")
-    newer = reclaimed(old)
+    newer = expire_and_reclaim(old)
     with pytest.raises(LeaseLost, match="generation 1 no longer owns job"):
         pay_and_complete(old, order)
     order.refresh_from_db()

@@ -8,7 +8,7 @@ import pytest
 from testproject.lab.proxy import Proxy
 from testproject.lab.servers import Server
 from tests.support.server import throwaway_server
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 
 
 @pytest.fixture(scope="module")
@@ -26,10 +26,10 @@ def proxy(server: Server) -> Iterator[Proxy]:
 
 
 @pytest.fixture
-def isolated_stage(server: Server, tmp_path: Path) -> Iterator[Stage]:
+def isolated_stage(server: Server, tmp_path: Path) -> Iterator[ProcessHarness]:
     """Provide a worker test harness with empty tables on the module's dedicated server."""
     server.start()
-    stage = Stage(server.url, tmp_path / "stage")
+    stage = ProcessHarness(server.url, tmp_path / "stage")
     stage.sql(
         "TRUNCATE django_pgqueue_job, django_pgqueue_failure, django_pgqueue_rejection, django_pgqueue_worker CASCADE"
     )
@@ -41,7 +41,7 @@ def isolated_stage(server: Server, tmp_path: Path) -> Iterator[Stage]:
 
 
 @pytest.fixture
-def audit_table(stage: Stage) -> None:
+def audit_table(stage: ProcessHarness) -> None:
     """Create a table that records job starts. Its primary key prevents a generation from starting twice."""
     stage.sql("DROP TABLE IF EXISTS process_audit")
     stage.sql(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 
 BLOCKS = ["complete", "fence"]
 SLOW_QUERY_SECONDS = 5.0  # Longer than the stuck-statement threshold of the "impatient" fault.
@@ -12,7 +12,7 @@ SLOW_QUERY_SECONDS = 5.0  # Longer than the stuck-statement threshold of the "im
 
 @pytest.mark.slow
 @pytest.mark.parametrize("block", BLOCKS)
-def test_slow_commit_is_not_interrupted_while_server_is_active(stage: Stage, block: str) -> None:
+def test_slow_commit_is_not_interrupted_while_server_is_active(stage: ProcessHarness, block: str) -> None:
     """A commit can be slow when it checks the deferred foreign keys of a large import."""
     stage.sql("DROP TABLE IF EXISTS checked_late")
     stage.sql("CREATE TABLE checked_late (n int)")
@@ -33,7 +33,7 @@ def test_slow_commit_is_not_interrupted_while_server_is_active(stage: Stage, blo
 
 
 @pytest.mark.slow
-def test_child_killed_by_timeout_during_commit_does_not_fail_job(stage: Stage) -> None:
+def test_child_killed_by_timeout_during_commit_does_not_fail_job(stage: ProcessHarness) -> None:
     """PostgreSQL finishes the commit, so the job is done."""
     stage.sql("DROP TABLE IF EXISTS checked_late")
     stage.sql("CREATE TABLE checked_late (n int)")
@@ -59,7 +59,7 @@ def test_child_killed_by_timeout_during_commit_does_not_fail_job(stage: Stage) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("block", BLOCKS)
-def test_slow_query_in_on_commit_callback_is_not_interrupted(stage: Stage, block: str) -> None:
+def test_slow_query_in_on_commit_callback_is_not_interrupted(stage: ProcessHarness, block: str) -> None:
     stage.worker("--lease", "30", faults="impatient")
     job = stage.enqueue("work_after_the_commit", block, SLOW_QUERY_SECONDS)
     stage.wait_note("through", job)
@@ -73,7 +73,7 @@ def test_slow_query_in_on_commit_callback_is_not_interrupted(stage: Stage, block
     [("complete", "done"), pytest.param("fence", "failed", marks=pytest.mark.nightly)],
 )
 def test_timeout_frees_slot_of_job_that_hangs_after_commit(
-    stage: Stage, pool: str, block: str, state: str
+    stage: ProcessHarness, pool: str, block: str, state: str
 ) -> None:
     worker = stage.worker(
         "--lease", "30", "--concurrency", "1", "--pool", pool, settings={"tasks": {"TIMEOUT": 1}}

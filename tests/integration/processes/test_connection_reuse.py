@@ -7,20 +7,20 @@ import pytest
 from django_pgqueue.worker.cleanup import PING_AFTER_SECONDS
 from testproject.lab.proxy import Proxy
 from tests.integration.processes.test_half_open_connections import start_proxied_worker
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 
 FLAGS = ("--concurrency", "1", "--lease", "60")
 both_pools = pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
 
 
-def run(stage: Stage, task: str, *args: object) -> Any:
+def run(stage: ProcessHarness, task: str, *args: object) -> Any:
     """Run a job that must succeed on its only attempt, and return its result."""
     return stage.wait_state(stage.enqueue(task, *args, max_attempts=1), "done")["result"]
 
 
 @both_pools
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_sync_and_async_jobs_share_connections_and_replace_terminated_ones(stage: Stage, pool: str) -> None:
+def test_sync_and_async_jobs_share_connections_and_replace_terminated_ones(stage: ProcessHarness, pool: str) -> None:
     worker = stage.worker(*FLAGS, "--pool", pool)
     tasks = ["touch_two_databases", "atouch_two_databases"]
     pids = run(stage, tasks[0])
@@ -30,7 +30,7 @@ def test_sync_and_async_jobs_share_connections_and_replace_terminated_ones(stage
         run(stage, task)
 
 
-def test_async_job_gets_reset_connection_with_its_own_name(stage: Stage) -> None:
+def test_async_job_gets_reset_connection_with_its_own_name(stage: ProcessHarness) -> None:
     worker = stage.worker(*FLAGS)
     first = run(stage, "change_search_path")
     for how in ("sync_to_async", "to_thread") * 2:
@@ -39,7 +39,7 @@ def test_async_job_gets_reset_connection_with_its_own_name(stage: Stage) -> None
 
 
 @both_pools
-def test_idle_worker_closes_job_connections(stage: Stage, pool: str) -> None:
+def test_idle_worker_closes_job_connections(stage: ProcessHarness, pool: str) -> None:
     settings = {"database": {"CONN_MAX_AGE": None}}
     worker = stage.worker(*FLAGS, "--pool", pool, faults="short-idle-timeout", settings=settings)
     for task in ("change_search_path", "achange_search_path"):
@@ -48,13 +48,13 @@ def test_idle_worker_closes_job_connections(stage: Stage, pool: str) -> None:
 
 
 @both_pools
-def test_reuse_can_be_disabled(stage: Stage, pool: str) -> None:
+def test_reuse_can_be_disabled(stage: ProcessHarness, pool: str) -> None:
     worker = stage.worker(*FLAGS, "--pool", pool, settings={"tasks": {"REUSE_CONNECTIONS": False}})
     assert len({run(stage, task)["pid"] for task in ("change_search_path", "achange_search_path") * 2}) == 4
     stage.wait(lambda: not stage.sessions(worker, "job"), "the last connection is closed")
 
 
-def test_forked_process_does_not_take_idle_connection(stage: Stage) -> None:
+def test_forked_process_does_not_take_idle_connection(stage: ProcessHarness) -> None:
     stage.worker(*FLAGS)
     pid = run(stage, "ask")
     assert run(stage, "query_in_fork") != pid
@@ -62,11 +62,11 @@ def test_forked_process_does_not_take_idle_connection(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_silently_dropped_connection_costs_no_attempt(isolated_stage: Stage, proxy: Proxy) -> None:
+def test_silently_dropped_connection_costs_no_attempt(isolated_stage: ProcessHarness, proxy: Proxy) -> None:
     worker = start_proxied_worker(isolated_stage, proxy, *FLAGS)
     pid = run(isolated_stage, "ask")
     assert proxy.blackhole("job 0") == 1
-    isolated_stage.stays(
+    isolated_stage.assert_remains_true(
         lambda: bool(isolated_stage.sessions(worker, "job")), PING_AFTER_SECONDS, "the connection stays open"
     )
     assert run(isolated_stage, "ask") != pid

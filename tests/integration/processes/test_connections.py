@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from tests.support.stage import Stage, Worker
+from tests.support.stage import ProcessHarness, Worker
 
 ROLES = ("loop", "heartbeat", "maintenance", "job")
 # Excludes other test runs.
@@ -14,14 +14,14 @@ TEST_DATABASES_FILTER = "datname IN (current_database(), current_database() || '
 
 @pytest.mark.slow
 @pytest.mark.parametrize("checks", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_terminated_connection_is_not_reused(stage: Stage, checks: bool) -> None:
+def test_terminated_connection_is_not_reused(stage: ProcessHarness, checks: bool) -> None:
     """Terminate the job connection between jobs and during a job, three times for each CONN_MAX_AGE."""
     workers = {}
     for age in (0, 60, None):
         settings = {"database": {"CONN_MAX_AGE": age, "CONN_HEALTH_CHECKS": checks}}
         flags = ("--concurrency", "1", "--queue-name", f"age{age}", "--lease", "30")
         workers[f"age{age}"] = stage.worker(*flags, settings=settings, wait=False)
-    stage.wait_working(*workers.values())
+    stage.wait_until_registered(*workers.values())
 
     for round_number in range(3):
         for queue, worker in workers.items():
@@ -42,7 +42,7 @@ def test_terminated_connection_is_not_reused(stage: Stage, checks: bool) -> None
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 @pytest.mark.parametrize("age", [0, None])
-def test_connections_are_bounded_and_have_application_names(stage: Stage, age: int | None) -> None:
+def test_connections_are_bounded_and_have_application_names(stage: ProcessHarness, age: int | None) -> None:
     worker = stage.worker("--concurrency", "8", settings={"database": {"CONN_MAX_AGE": age}})
     stage.enqueue_many("touch_two_databases", 270)
     stage.enqueue_many("atouch_two_databases", 30)
@@ -75,7 +75,7 @@ def test_connections_are_bounded_and_have_application_names(stage: Stage, age: i
     assert unnamed == 0
 
 
-def test_exhausted_connection_pool_does_not_block_heartbeat(stage: Stage) -> None:
+def test_exhausted_connection_pool_does_not_block_heartbeat(stage: ProcessHarness) -> None:
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "max_size": 4}}}
     worker = stage.worker("--concurrency", "8", settings=settings)
     held = [stage.enqueue("ask", "end") for _ in range(4)]  # these take the whole pool
@@ -92,7 +92,7 @@ def test_exhausted_connection_pool_does_not_block_heartbeat(stage: Stage) -> Non
     assert worker.wait() == 0, worker.output
 
 
-def test_default_connection_pool_size_matches_concurrency(stage: Stage) -> None:
+def test_default_connection_pool_size_matches_concurrency(stage: ProcessHarness) -> None:
     """Outside a worker, `"pool": True` creates a pool of four connections."""
     stage.worker("--concurrency", "8", settings={"database": {"CONN_MAX_AGE": 0}, "options": {"pool": True}})
     jobs = [stage.enqueue("ask", "end") for _ in range(8)]
@@ -103,7 +103,7 @@ def test_default_connection_pool_size_matches_concurrency(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_connection_pool_timeout_releases_job_without_using_attempt(stage: Stage) -> None:
+def test_connection_pool_timeout_releases_job_without_using_attempt(stage: ProcessHarness) -> None:
     pool = {"min_size": 1, "max_size": 1, "timeout": 0.2}
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": pool}}
     worker = stage.worker("--concurrency", "2", "--lease", "30", settings=settings)
@@ -120,7 +120,7 @@ def test_connection_pool_timeout_releases_job_without_using_attempt(stage: Stage
     assert "no database connection available: couldn't get a connection" in note
 
 
-def test_job_timeout_does_not_close_connection_returned_to_pool(stage: Stage) -> None:
+def test_job_timeout_does_not_close_connection_returned_to_pool(stage: ProcessHarness) -> None:
     """Both threads have used the pool's only connection. One is using it when the other's job times out."""
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "max_size": 1}}}
     stage.worker("--concurrency", "2", "--lease", "30", settings=settings)
@@ -142,7 +142,7 @@ def test_job_timeout_does_not_close_connection_returned_to_pool(stage: Stage) ->
     assert stage.brief(holding_job) == ("done", 1, 1), stage.logs()
 
 
-def test_startup_connection_is_not_shared_with_job_threads(stage: Stage) -> None:
+def test_startup_connection_is_not_shared_with_job_threads(stage: ProcessHarness) -> None:
     worker = stage.worker(
         "--concurrency", "4", faults="ready-query", settings={"database": {"CONN_MAX_AGE": None}}
     )
@@ -161,14 +161,14 @@ def test_startup_connection_is_not_shared_with_job_threads(stage: Stage) -> None
 
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_queue_on_separate_database_does_not_affect_job_transaction(stage: Stage) -> None:
+def test_queue_on_separate_database_does_not_affect_job_transaction(stage: ProcessHarness) -> None:
     other = stage.url.replace("?", "_other?", 1)
     stage.sql("DROP TABLE IF EXISTS process_audit")
     stage.sql("CREATE TABLE process_audit (job_id bigint, generation bigint, pid int)")
     job = stage.enqueue("write_slowly", "end", url=other)
     settings = {"tasks": {"DATABASE": "other", "HEARTBEAT_INTERVAL": 0.2}}
     worker = stage.worker("--lease", "0.6", settings=settings, wait=False)
-    stage.wait_working(worker, url=other)
+    stage.wait_until_registered(worker, url=other)
     stage.wait_note("written", job)
     before = stage.job(job, url=other)["lease_until"]
 
@@ -191,7 +191,7 @@ def test_queue_on_separate_database_does_not_affect_job_transaction(stage: Stage
 
 
 @pytest.mark.slow
-def test_worker_keeps_no_transaction_open_while_busy_or_idle(stage: Stage) -> None:
+def test_worker_keeps_no_transaction_open_while_busy_or_idle(stage: ProcessHarness) -> None:
     worker = stage.worker("--lease", "1")
 
     def no_old_transaction() -> bool:
@@ -202,16 +202,16 @@ def test_worker_keeps_no_transaction_open_while_busy_or_idle(stage: Stage) -> No
             for row in stage.sessions(worker)
         )
 
-    stage.stays(no_old_transaction, 1, "idle")
+    stage.assert_remains_true(no_old_transaction, 1, "idle")
     job = stage.enqueue("hold", "end")
     stage.wait_note("started", job)
-    stage.stays(no_old_transaction, 3, "a job runs")
+    stage.assert_remains_true(no_old_transaction, 3, "a job runs")
     assert all(row["xact_age"] is None for row in stage.sessions(worker, "job"))
     stage.open("end")
     stage.wait_state(job, "done")
 
 
-def assert_connections_bounded(stage: Stage, worker: Worker, max_connections: int, seconds: float) -> int:
+def assert_connections_bounded(stage: ProcessHarness, worker: Worker, max_connections: int, seconds: float) -> int:
     """Check the worker's connection count for `seconds` and return the peak.
 
     The count may briefly exceed the maximum while a connection is being replaced.
@@ -235,7 +235,7 @@ def assert_connections_bounded(stage: Stage, worker: Worker, max_connections: in
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
-def test_long_table_lock_does_not_leak_connections(stage: Stage, pool: str) -> None:
+def test_long_table_lock_does_not_leak_connections(stage: ProcessHarness, pool: str) -> None:
     """Each stuck thread reconnects, and its old backend exits instead of continuing to wait for the lock."""
     worker = stage.worker("--concurrency", "2", "--lease", "60", "--pool", pool, faults="impatient")
     held = [stage.enqueue("hold", "end") for _ in range(2)]
@@ -258,7 +258,7 @@ def test_long_table_lock_does_not_leak_connections(stage: Stage, pool: str) -> N
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("task", ["query_locked_table", "aquery_locked_table"])
 def test_jobs_that_time_out_waiting_for_lock_do_not_leak_connections(
-    stage: Stage, pool: str, task: str, alias: str
+    stage: ProcessHarness, pool: str, task: str, alias: str
 ) -> None:
     url = stage.url if alias == "default" else stage.url.replace("?", "_other?", 1)
     stage.sql("CREATE TABLE IF NOT EXISTS locked_by_others (n int)", url=url)
@@ -276,7 +276,7 @@ def test_jobs_that_time_out_waiting_for_lock_do_not_leak_connections(
 
 
 @pytest.mark.slow
-def test_timed_out_job_cannot_open_new_connection(stage: Stage) -> None:
+def test_timed_out_job_cannot_open_new_connection(stage: ProcessHarness) -> None:
     worker = stage.worker("--concurrency", "2", "--lease", "30", settings={"tasks": {"TIMEOUT": 1}})
     jobs = [stage.enqueue("query_after_timeout", max_attempts=1) for _ in range(8)]
     for job in jobs:
@@ -286,7 +286,7 @@ def test_timed_out_job_cannot_open_new_connection(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_shutdown_is_bounded_while_job_table_is_locked(stage: Stage) -> None:
+def test_shutdown_is_bounded_while_job_table_is_locked(stage: ProcessHarness) -> None:
     worker = stage.worker("--lease", "30", "--shutdown-timeout", "1")
     with stage.connect() as blocker, blocker.transaction():
         blocker.execute("LOCK TABLE django_pgqueue_job IN ACCESS EXCLUSIVE MODE")
@@ -302,7 +302,7 @@ def test_shutdown_is_bounded_while_job_table_is_locked(stage: Stage) -> None:
 
 @pytest.mark.slow
 def test_connections_of_killed_worker_close_while_waiting_for_lock(
-    stage: Stage,
+    stage: ProcessHarness,
 ) -> None:
     worker = stage.worker("--concurrency", "1", "--lease", "30")
     stage.sql("CREATE TABLE IF NOT EXISTS locked_by_others (n int)")
@@ -321,7 +321,7 @@ def test_connections_of_killed_worker_close_while_waiting_for_lock(
 POOLED = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "max_size": 1}}}
 
 
-def test_pooled_connection_settings_are_reset_between_jobs(stage: Stage) -> None:
+def test_pooled_connection_settings_are_reset_between_jobs(stage: ProcessHarness) -> None:
     stage.worker("--concurrency", "1", settings=POOLED)
     before = stage.wait_state(stage.enqueue("report_traces"), "done")["result"]
     stage.wait_state(stage.enqueue("change_environment", "set"), "done")
@@ -329,7 +329,7 @@ def test_pooled_connection_settings_are_reset_between_jobs(stage: Stage) -> None
 
 
 def test_connection_is_reset_after_job_replaces_connection_object(
-    stage: Stage,
+    stage: ProcessHarness,
 ) -> None:
     """The worker also replaces the connection object when the reply to a commit is lost."""
     stage.sql("DROP TABLE IF EXISTS plain_rows")
@@ -345,7 +345,7 @@ def test_connection_is_reset_after_job_replaces_connection_object(
 @pytest.mark.parametrize("pooled", [False, True])
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
 def test_worker_commits_when_autocommit_setting_is_off(
-    stage: Stage, pool: str, pooled: bool
+    stage: ProcessHarness, pool: str, pooled: bool
 ) -> None:
     """Otherwise nothing would be committed, and every restart would run all jobs again."""
     settings = {**POOLED} if pooled else {"database": {}}
@@ -370,7 +370,7 @@ def test_worker_commits_when_autocommit_setting_is_off(
 
 
 @pytest.mark.parametrize("how", ["fence", "complete"])
-def test_fenced_block_raises_if_job_disabled_autocommit(stage: Stage, how: str) -> None:
+def test_fenced_block_raises_if_job_disabled_autocommit(stage: ProcessHarness, how: str) -> None:
     stage.worker()
     job = stage.enqueue("turn_autocommit_off", how, max_attempts=1)
     stage.wait_state(job, "failed")

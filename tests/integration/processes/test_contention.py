@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.stage import Stage, Worker
+from tests.support.stage import ProcessHarness, Worker
 
 TRANSITION_LOG_SQL = """
     CREATE TABLE process_ledger (
@@ -24,7 +24,7 @@ TRANSITION_LOG_SQL = """
 
 
 @pytest.fixture
-def transition_log(stage: Stage) -> Iterator[None]:
+def transition_log(stage: ProcessHarness) -> Iterator[None]:
     """Install a trigger that logs every change of a job's state or generation."""
     stage.sql("DROP TABLE IF EXISTS process_ledger")
     stage.sql("DROP FUNCTION IF EXISTS process_ledger_note CASCADE")
@@ -38,10 +38,10 @@ def transition_log(stage: Stage) -> Iterator[None]:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("audit_table")
-def test_every_job_starts_exactly_once_among_three_workers(stage: Stage) -> None:
+def test_every_job_starts_exactly_once_among_three_workers(stage: ProcessHarness) -> None:
     settings = {"database": {"CONN_MAX_AGE": None}}
     workers = [stage.worker("--lease", "30", settings=settings, wait=False) for _ in range(3)]
-    stage.wait_working(*workers)
+    stage.wait_until_registered(*workers)
     stage.enqueue_many("audit", 3000)
 
     stage.wait_all_done(3000)
@@ -61,10 +61,10 @@ def test_every_job_starts_exactly_once_among_three_workers(stage: Stage) -> None
 @pytest.mark.slow
 @pytest.mark.parametrize("isolation", ["REPEATABLE_READ", "SERIALIZABLE"])
 def test_strict_isolation_level_does_not_lose_or_repeat_jobs(
-    stage: Stage, isolation: str
+    stage: ProcessHarness, isolation: str
 ) -> None:
     workers = [stage.worker("--lease", "30", settings={"isolation": isolation}, wait=False) for _ in range(2)]
-    stage.wait_working(*workers)
+    stage.wait_until_registered(*workers)
     stage.enqueue_many("noop", 500)
 
     stage.wait_all_done(500)
@@ -75,7 +75,7 @@ def test_strict_isolation_level_does_not_lose_or_repeat_jobs(
 
 
 @pytest.mark.slow
-def test_serialization_conflicts_are_retried_without_using_attempts(stage: Stage) -> None:
+def test_serialization_conflicts_are_retried_without_using_attempts(stage: ProcessHarness) -> None:
     stage.sql("DROP TABLE IF EXISTS counted")
     stage.sql("CREATE TABLE counted AS SELECT 0 AS n")
     settings = {"options": {"options": "-c default_transaction_isolation=serializable"}}
@@ -89,7 +89,7 @@ def test_serialization_conflicts_are_retried_without_using_attempts(stage: Stage
     assert stage.count("django_pgqueue_failure") == stage.count("django_pgqueue_rejection") == 0
 
 
-def pause_while_running_jobs(stage: Stage, worker: Worker) -> bool:
+def pause_while_running_jobs(stage: ProcessHarness, worker: Worker) -> bool:
     """Pause the worker while it has running jobs. Return False if all jobs finish first."""
     while stage.count("django_pgqueue_job", "state <> 'done'"):
         worker.freeze()
@@ -99,19 +99,19 @@ def pause_while_running_jobs(stage: Stage, worker: Worker) -> bool:
     return False
 
 
-def count_running_jobs(stage: Stage, worker: Worker) -> int:
+def count_running_jobs(stage: ProcessHarness, worker: Worker) -> int:
     return stage.count("django_pgqueue_job", "state = 'running' AND worker_ids[generation] = %s", worker.id)
 
 
 @pytest.mark.usefixtures("transition_log")
 @pytest.mark.slow
-def test_every_job_completes_once_despite_repeated_worker_kills(stage: Stage) -> None:
+def test_every_job_completes_once_despite_repeated_worker_kills(stage: ProcessHarness) -> None:
     batch_size, batches, total = 2500, 4, 0
     flags = ("--concurrency", "20", "--lease", "3")
     victim, survivor = (stage.worker(*flags, name=name, wait=False) for name in ("victim", "survivor"))
     lost = 0
     for kill in range(batches):
-        stage.wait_working(victim, survivor)
+        stage.wait_until_registered(victim, survivor)
         stage.enqueue_many("noop", batch_size)
         total += batch_size
         if kill == 0:

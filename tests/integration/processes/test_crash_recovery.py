@@ -5,8 +5,8 @@ from datetime import timedelta
 
 import pytest
 
-from tests.support.databases import address_of
-from tests.support.stage import Stage, Worker
+from tests.support.databases import build_database_url
+from tests.support.stage import ProcessHarness, Worker
 
 JOBS = "django_pgqueue_job"
 SLOTS = 4
@@ -16,11 +16,11 @@ RECOVERY_BOUND = timedelta(seconds=LEASE_SECONDS + 5)
 both_pools = pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
 
 
-def start_worker(stage: Stage, *flags: str) -> Worker:
+def start_worker(stage: ProcessHarness, *flags: str) -> Worker:
     return stage.worker("--lease", str(LEASE_SECONDS), "--interval", "1", *flags)
 
 
-def start_prefetching_worker(stage: Stage, *flags: str) -> Worker:
+def start_prefetching_worker(stage: ProcessHarness, *flags: str) -> Worker:
     """Start a worker and let its prefetch grow on empty jobs."""
     stage.enqueue_many("noop", 2000)
     worker = start_worker(stage, *flags)
@@ -28,17 +28,17 @@ def start_prefetching_worker(stage: Stage, *flags: str) -> Worker:
     return worker
 
 
-def enqueue(stage: Stage, count: int, task: str, *args: object, **columns: object) -> None:
+def enqueue(stage: ProcessHarness, count: int, task: str, *args: object, **columns: object) -> None:
     stage.enqueue_many(task, count, payload=json.dumps({"args": args, "kwargs": {}}), **columns)
 
 
-def count_running(stage: Stage) -> int:
+def count_running(stage: ProcessHarness) -> int:
     return stage.count(JOBS, "state = 'running'")
 
 
 @pytest.mark.slow
 @both_pools
-def test_crash_fails_at_most_one_job_per_slot(stage: Stage, pool: str) -> None:
+def test_crash_fails_at_most_one_job_per_slot(stage: ProcessHarness, pool: str) -> None:
     worker = start_prefetching_worker(stage, "--pool", pool)
     enqueue(stage, 100, "hold", "gate", max_attempts=1)
     stage.wait_note("started", count=SLOTS)
@@ -53,7 +53,7 @@ def test_crash_fails_at_most_one_job_per_slot(stage: Stage, pool: str) -> None:
 
 @pytest.mark.slow
 @both_pools
-def test_prefetched_jobs_are_all_reclaimed_promptly(stage: Stage, pool: str) -> None:
+def test_prefetched_jobs_are_all_reclaimed_promptly(stage: ProcessHarness, pool: str) -> None:
     worker = start_prefetching_worker(stage)
     enqueue(stage, 400, "hold_first", "never")
     stage.wait_note("started", count=SLOTS)
@@ -70,7 +70,7 @@ def test_prefetched_jobs_are_all_reclaimed_promptly(stage: Stage, pool: str) -> 
 
 @both_pools
 @pytest.mark.parametrize("max_attempts", [5, pytest.param(2, marks=pytest.mark.nightly)])
-def test_backlog_does_not_delay_recovery(stage: Stage, pool: str, max_attempts: int) -> None:
+def test_backlog_does_not_delay_recovery(stage: ProcessHarness, pool: str, max_attempts: int) -> None:
     job_id = stage.enqueue("hold_first", "never", priority=100, max_attempts=max_attempts)
     victim = start_worker(stage, "--concurrency", "1")
     stage.wait_note("started", job_id)
@@ -85,7 +85,7 @@ def test_backlog_does_not_delay_recovery(stage: Stage, pool: str, max_attempts: 
 
 
 @pytest.mark.slow
-def test_only_the_job_that_kills_its_worker_fails(stage: Stage) -> None:
+def test_only_the_job_that_kills_its_worker_fails(stage: ProcessHarness) -> None:
     first_id = stage.enqueue("nap", 1)
     crashing_id = stage.enqueue("kill_own_process")
     healthy_ids = [first_id, stage.enqueue("anap", 1), stage.enqueue("nap", 1)]
@@ -107,7 +107,7 @@ def test_only_the_job_that_kills_its_worker_fails(stage: Stage) -> None:
     ("concurrency", "max_attempts"), [(2, 5), (None, 1), pytest.param(2, 1, marks=pytest.mark.nightly)]
 )
 def test_backlog_does_not_starve_jobs_that_need_a_free_slot(
-    stage: Stage, pool: str, concurrency: int | None, max_attempts: int
+    stage: ProcessHarness, pool: str, concurrency: int | None, max_attempts: int
 ) -> None:
     stage.sql("INSERT INTO django_pgqueue_queue (name, concurrency) VALUES ('reports', %s)", concurrency)
     enqueue(stage, 5000, "nap", 0.01)
@@ -118,7 +118,7 @@ def test_backlog_does_not_starve_jobs_that_need_a_free_slot(
     assert stage.states().get("ready", 0) > 2500
 
 
-def test_new_job_with_higher_priority_runs_first(stage: Stage) -> None:
+def test_new_job_with_higher_priority_runs_first(stage: ProcessHarness) -> None:
     busy_id = stage.enqueue("hold", "gate")
     stage.worker("--concurrency", "1", "--prefetch", "0", wait=False)
     stage.wait_note("started", busy_id)
@@ -131,7 +131,7 @@ def test_new_job_with_higher_priority_runs_first(stage: Stage) -> None:
 @pytest.mark.slow
 @both_pools
 @pytest.mark.parametrize("task", ["hold", pytest.param("ahold", marks=pytest.mark.nightly)])
-def test_resumed_worker_starts_no_prefetched_job(stage: Stage, pool: str, task: str) -> None:
+def test_resumed_worker_starts_no_prefetched_job(stage: ProcessHarness, pool: str, task: str) -> None:
     paused = start_prefetching_worker(stage, "--pool", pool, "--lease", "1.5")
     enqueue(stage, 50, task, "gate")
     stage.wait_note("started", count=SLOTS)
@@ -146,14 +146,14 @@ def test_resumed_worker_starts_no_prefetched_job(stage: Stage, pool: str, task: 
     with stage.connect() as blocker, blocker.transaction():
         blocker.execute(f"LOCK TABLE {JOBS}")
         paused.thaw()
-        stage.stays(lambda: len(stage.notes("started")) == 50 + SLOTS, 0.5, "a stale job was started")
+        stage.assert_remains_true(lambda: len(stage.notes("started")) == 50 + SLOTS, 0.5, "a stale job was started")
     paused.stop()
     assert paused.wait() == 0
     assert len([note for note in stage.notes("started") if note["pid"] != replacement.pid]) == SLOTS
 
 
 @pytest.mark.parametrize("prefetch", [0, 3])
-def test_prefetch_option_bounds_the_claimed_jobs(stage: Stage, prefetch: int) -> None:
+def test_prefetch_option_bounds_the_claimed_jobs(stage: ProcessHarness, prefetch: int) -> None:
     start_prefetching_worker(stage, "--prefetch", str(prefetch))
     enqueue(stage, 50, "hold", "gate")
     stage.wait_note("started", count=SLOTS)
@@ -172,7 +172,7 @@ def test_prefetch_option_bounds_the_claimed_jobs(stage: Stage, prefetch: int) ->
     ],
     ids=lambda columns: columns["state"],
 )
-def test_batch_exits_while_a_due_job_stays_locked(stage: Stage, columns: dict) -> None:
+def test_batch_exits_while_a_due_job_stays_locked(stage: ProcessHarness, columns: dict) -> None:
     locked_id, other_id = stage.enqueue("noop", **columns), stage.enqueue("noop")
     with stage.connect() as blocker, blocker.transaction():
         blocker.execute(f"SELECT FROM {JOBS} WHERE id = %s FOR UPDATE", [locked_id])
@@ -183,8 +183,8 @@ def test_batch_exits_while_a_due_job_stays_locked(stage: Stage, columns: dict) -
     assert (stage.brief(locked_id), stage.brief(other_id)) == ((columns["state"], 0, 0), ("done", 1, 1))
 
 
-def test_batch_fails_if_the_database_does_not_exist(stage: Stage) -> None:
-    with stage.child("runworker", "--batch", PGQUEUE_DATABASE_URL=address_of("misspelled")) as worker:
+def test_batch_fails_if_the_database_does_not_exist(stage: ProcessHarness) -> None:
+    with stage.child("runworker", "--batch", PGQUEUE_DATABASE_URL=build_database_url("misspelled")) as worker:
         output, _ = worker.communicate(timeout=30)
     assert worker.returncode == 1
     assert b'database "misspelled" does not exist' in output

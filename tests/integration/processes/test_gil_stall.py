@@ -6,14 +6,14 @@ import signal
 
 import pytest
 
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 
 LEASE_SECONDS = 3.0  # Also determines how long a GIL stall is tolerated.
 LEASE_FLAGS = ("--lease", str(LEASE_SECONDS))
 
 
 @pytest.mark.slow
-def test_job_holding_gil_aborts_one_worker_per_attempt_and_other_jobs_finish(stage: Stage) -> None:
+def test_job_holding_gil_aborts_one_worker_per_attempt_and_other_jobs_finish(stage: ProcessHarness) -> None:
     job = stage.enqueue("hold_gil", "match", max_attempts=2)
     others = [stage.enqueue("nap", 0.1) for _ in range(20)]
     workers = [stage.worker(*LEASE_FLAGS, wait=False) for _ in range(2)]

@@ -11,7 +11,7 @@ import pytest
 
 from testproject.lab.points import CLAIM, END
 from testproject.lab.proxy import Proxy
-from tests.support.stage import Stage, Worker
+from tests.support.stage import ProcessHarness, Worker
 
 ROLES = ("loop", "heartbeat", "maintenance")
 LEASE_SECONDS = 2.0
@@ -19,7 +19,7 @@ RECOVERY_SECONDS = LEASE_SECONDS + 15
 LONG_LEASE = ("--lease", "60")
 
 
-def start_proxied_worker(stage: Stage, proxy: Proxy, *flags: str, **kwargs: object) -> Worker:
+def start_proxied_worker(stage: ProcessHarness, proxy: Proxy, *flags: str, **kwargs: object) -> Worker:
     """Start a worker that reaches the server only through the proxy, by TCP."""
     params = proxy.target.params
     url = f"postgres://{params['user']}@127.0.0.1:{params['port']}/{params['dbname']}?sslmode=disable&gssencmode=disable"
@@ -44,7 +44,7 @@ def simulate_power_loss(proxy: Proxy, worker: Worker) -> None:
 
 @pytest.mark.slow
 def test_jobs_recover_after_power_loss_during_claim(
-    isolated_stage: Stage, proxy: Proxy
+    isolated_stage: ProcessHarness, proxy: Proxy
 ) -> None:
     """The COMMIT never arrives, so the rows stay locked until the server closes the connection."""
     victim = start_proxied_worker(isolated_stage, proxy, "--lease", str(LEASE_SECONDS), "--concurrency", "32")
@@ -63,7 +63,7 @@ def test_jobs_recover_after_power_loss_during_claim(
     "task", ["complete_in_block", pytest.param("transactional_note", marks=pytest.mark.nightly)]
 )
 def test_job_recovers_after_power_loss_during_its_commit(
-    isolated_stage: Stage, proxy: Proxy, task: str
+    isolated_stage: ProcessHarness, proxy: Proxy, task: str
 ) -> None:
     """A job connection may stay idle in a transaction indefinitely, so the dead host has to be detected."""
     victim = start_proxied_worker(isolated_stage, proxy, "--lease", str(LEASE_SECONDS))
@@ -85,7 +85,7 @@ def test_job_recovers_after_power_loss_during_its_commit(
 @pytest.mark.parametrize("role", ROLES)
 @pytest.mark.parametrize("direction", ["replies", pytest.param("requests", marks=pytest.mark.nightly)])
 def test_half_open_service_connection_is_replaced_and_terminated(
-    isolated_stage: Stage, proxy: Proxy, role: str, direction: str
+    isolated_stage: ProcessHarness, proxy: Proxy, role: str, direction: str
 ) -> None:
     worker = start_proxied_worker(isolated_stage, proxy, *LONG_LEASE, "--interval", "0.3", faults="impatient")
     running_job = isolated_stage.enqueue("hold", "end")
@@ -109,7 +109,7 @@ def test_half_open_service_connection_is_replaced_and_terminated(
 
 @pytest.mark.slow
 def test_half_open_heartbeat_connection_does_not_lose_short_lease(
-    isolated_stage: Stage, proxy: Proxy
+    isolated_stage: ProcessHarness, proxy: Proxy
 ) -> None:
     """A firewall drops one connection. The heartbeat reconnects in time to renew the lease."""
     lease = ("--lease", "9")
@@ -147,7 +147,7 @@ NON_NIGHTLY_CASES = {("complete_in_block", "none"), ("acomplete_in_block", "time
     ],
 )
 def test_lost_completion_reply_is_resolved_from_job_row_and_frees_slot(
-    isolated_stage: Stage, proxy: Proxy, task: str, limit: str
+    isolated_stage: ProcessHarness, proxy: Proxy, task: str, limit: str
 ) -> None:
     expected, failures = SELF_COMPLETING_TASKS[task]
     options = {"tasks": {"TIMEOUT": 1}} if limit == "timeout" else {}
@@ -169,7 +169,7 @@ def test_lost_completion_reply_is_resolved_from_job_row_and_frees_slot(
 
 @pytest.mark.slow
 def test_child_process_resolves_lost_completion_reply(
-    isolated_stage: Stage, proxy: Proxy
+    isolated_stage: ProcessHarness, proxy: Proxy
 ) -> None:
     worker = start_proxied_worker(isolated_stage, proxy, *LONG_LEASE, "--pool", "processes", "--concurrency", "1", faults="impatient")
     trap = proxy.set_trap(END, at="reply")
@@ -185,7 +185,7 @@ def test_child_process_resolves_lost_completion_reply(
 
 @pytest.mark.slow
 def test_lost_reply_to_fence_commit_fails_attempt_and_retries_job(
-    isolated_stage: Stage, proxy: Proxy
+    isolated_stage: ProcessHarness, proxy: Proxy
 ) -> None:
     """The job's row does not show whether the fence() block was committed."""
     start_proxied_worker(isolated_stage, proxy, *LONG_LEASE, "--concurrency", "1", faults="impatient")

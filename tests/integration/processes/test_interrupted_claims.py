@@ -7,7 +7,7 @@ import pytest
 from testproject.lab.points import CLAIM, END
 from testproject.lab.proxy import Proxy
 from tests.integration.processes.test_half_open_connections import start_proxied_worker
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 
 WARMUP_JOBS, FAULT_JOBS = 20, 300
 TOTAL_JOBS = WARMUP_JOBS + FAULT_JOBS
@@ -26,7 +26,7 @@ INJECTION_POINTS = {
 @pytest.mark.parametrize("point", INJECTION_POINTS)
 @pytest.mark.parametrize("fault", ["cut", pytest.param("half-open", marks=pytest.mark.nightly)])
 def test_connection_loss_during_dispatch_does_not_lose_or_repeat_jobs(
-    isolated_stage: Stage, proxy: Proxy, point: str, fault: str
+    isolated_stage: ProcessHarness, proxy: Proxy, point: str, fault: str
 ) -> None:
     """The worker saves uncommitted outcomes again with the same generation, and finds its committed claims."""
     marker, at = INJECTION_POINTS[point]

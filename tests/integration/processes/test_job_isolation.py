@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.stage import Stage, Worker
+from tests.support.stage import ProcessHarness, Worker
 
 PERSISTENT_CONNECTIONS = {"database": {"CONN_MAX_AGE": None}}
 CONNECTION_MISUSES = {  # Maps each misuse to the job's final state.
@@ -53,7 +53,7 @@ def stop_gracefully(worker: Worker) -> None:
     assert worker.wait() == 0, worker.output
 
 
-def test_next_job_gets_healthy_connection_after_misuse(stage: Stage) -> None:
+def test_next_job_gets_healthy_connection_after_misuse(stage: ProcessHarness) -> None:
     jobs: dict[str, tuple[int, int]] = {}
     for how in CONNECTION_MISUSES:
         jobs[how] = stage.enqueue("damage", how, max_attempts=2), stage.enqueue("check_health")
@@ -71,7 +71,7 @@ def test_next_job_gets_healthy_connection_after_misuse(stage: Stage) -> None:
     stop_gracefully(worker)
 
 
-def test_unusual_exceptions_and_results_fail_job_but_not_worker(stage: Stage) -> None:
+def test_unusual_exceptions_and_results_fail_job_but_not_worker(stage: ProcessHarness) -> None:
     jobs = {("leave_with", how): stage.enqueue("leave_with", how, max_attempts=1) for how in EXPECTED_EXCEPTIONS}
     jobs |= {("aleave_with", how): stage.enqueue("aleave_with", how, max_attempts=1) for how in EXPECTED_ASYNC_EXCEPTIONS}
     last = stage.enqueue("noop", priority=-1)
@@ -109,7 +109,7 @@ def broken_modules(tmp_path: Path) -> Path:
     return folder
 
 
-def test_task_that_cannot_be_loaded_fails_with_its_name_in_error(stage: Stage, broken_modules: Path) -> None:
+def test_task_that_cannot_be_loaded_fails_with_its_name_in_error(stage: ProcessHarness, broken_modules: Path) -> None:
     expected = {
         "pgqueue_raises.task": "builtins.ZeroDivisionError",
         "pgqueue_syntax.task": "builtins.SyntaxError",
@@ -146,7 +146,7 @@ def test_task_that_cannot_be_loaded_fails_with_its_name_in_error(stage: Stage, b
     stop_gracefully(worker)
 
 
-def test_thread_and_connection_state_does_not_leak_to_next_job(stage: Stage) -> None:
+def test_thread_and_connection_state_does_not_leak_to_next_job(stage: ProcessHarness) -> None:
     before = stage.enqueue("report_traces")
     after = {}
     for task in ("change_environment", "achange_environment"):
@@ -166,9 +166,9 @@ def test_thread_and_connection_state_does_not_leak_to_next_job(stage: Stage) -> 
     assert environments == dict.fromkeys(after, clean)
 
 
-def test_errors_in_receivers_and_log_handlers_do_not_change_outcomes(stage: Stage) -> None:
+def test_errors_in_receivers_and_log_handlers_do_not_change_outcomes(stage: ProcessHarness) -> None:
     worker = stage.worker("--concurrency", "2", faults="receivers,handler", wait=False)
-    stage.wait_working(worker)
+    stage.wait_until_registered(worker)
     good = [stage.enqueue("mark") for _ in range(3)]
     bad = [stage.enqueue("leave_with", "exit", max_attempts=1) for _ in range(3)]
     lost = stage.enqueue("hold", "end")
@@ -191,7 +191,7 @@ def test_errors_in_receivers_and_log_handlers_do_not_change_outcomes(stage: Stag
     stop_gracefully(worker)
 
 
-def test_adding_job_column_does_not_break_running_worker(stage: Stage) -> None:
+def test_adding_job_column_does_not_break_running_worker(stage: ProcessHarness) -> None:
     worker = stage.worker("--concurrency", "2", settings={"options": {"prepare_threshold": 1}})
     held = stage.enqueue("hold", "end")
     stage.wait_note("started", held)

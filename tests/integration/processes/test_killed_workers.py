@@ -6,14 +6,14 @@ import pytest
 
 from django_pgqueue.compat import task_backends
 from tests.integration.processes import tasks
-from tests.support.stage import LEASE, Stage, Worker, is_alive
+from tests.support.stage import LEASE, ProcessHarness, Worker, is_alive
 
 pytestmark = pytest.mark.compat
 
 RECOVERED_WITHIN = LEASE + 5
 
 
-def start_and_kill(stage: Stage, job: int, *flags: str, name: str | None = None) -> Worker:
+def start_and_kill(stage: ProcessHarness, job: int, *flags: str, name: str | None = None) -> Worker:
     """Return a worker that was killed in the middle of the job."""
     worker = stage.worker(*flags, name=name, wait=False)
     stage.wait_note("started", job)
@@ -22,7 +22,7 @@ def start_and_kill(stage: Stage, job: int, *flags: str, name: str | None = None)
 
 
 @pytest.mark.slow
-def test_job_is_reclaimed_after_killed_worker_row_is_deleted(stage: Stage) -> None:
+def test_job_is_reclaimed_after_killed_worker_row_is_deleted(stage: ProcessHarness) -> None:
     job = stage.enqueue("hold_first", "never")
     killed = stage.worker(wait=False)
     stage.wait_note("started", job)
@@ -41,7 +41,7 @@ def test_job_is_reclaimed_after_killed_worker_row_is_deleted(stage: Stage) -> No
 
 
 @pytest.mark.slow
-def test_restart_with_same_worker_id_does_not_renew_orphaned_lease(stage: Stage) -> None:
+def test_restart_with_same_worker_id_does_not_renew_orphaned_lease(stage: ProcessHarness) -> None:
     job = stage.enqueue("hold_first", "never")
     killed = start_and_kill(stage, job, name="same")
     replacement = stage.worker(name="same")
@@ -52,7 +52,7 @@ def test_restart_with_same_worker_id_does_not_renew_orphaned_lease(stage: Stage)
 
 
 @pytest.mark.slow
-def test_orphaned_jobs_do_not_occupy_slots_of_new_worker(stage: Stage) -> None:
+def test_orphaned_jobs_do_not_occupy_slots_of_new_worker(stage: ProcessHarness) -> None:
     orphans = [stage.enqueue("hold_first", "never") for _ in range(2)]
     killed = stage.worker("--concurrency", "2", wait=False)
     for job in orphans:
@@ -70,7 +70,7 @@ def test_orphaned_jobs_do_not_occupy_slots_of_new_worker(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_job_is_recovered_after_reclaiming_worker_dies(stage: Stage) -> None:
+def test_job_is_recovered_after_reclaiming_worker_dies(stage: ProcessHarness) -> None:
     job = stage.enqueue("hold_first", "never")
     start_and_kill(stage, job)
     stage.wait(lambda: stage.count("django_pgqueue_job", "lease_until < now()") == 1, "the lease has expired")
@@ -92,7 +92,7 @@ with transaction.atomic():
 
 @pytest.mark.parametrize("attempts", [1, pytest.param(3, marks=pytest.mark.nightly)])
 def test_job_that_kills_worker_fails_after_last_attempt(
-    stage: Stage, attempts: int
+    stage: ProcessHarness, attempts: int
 ) -> None:
     unique = tasks.kill_own_process.using(unique_key="one", max_attempts=attempts)
     job = int(unique.enqueue().id)
@@ -119,7 +119,7 @@ def test_job_that_kills_worker_fails_after_last_attempt(
     assert len(stage.notes("job_failed", job)) == 1
 
 
-def test_orphaned_job_keeps_unique_key_until_done(stage: Stage) -> None:
+def test_orphaned_job_keeps_unique_key_until_done(stage: ProcessHarness) -> None:
     unique = tasks.hold_first.using(unique_key="one")
     job = int(unique.enqueue("never").id)
     start_and_kill(stage, job)

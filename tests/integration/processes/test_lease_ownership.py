@@ -2,17 +2,17 @@
 
 import pytest
 
-from tests.support.stage import LEASE, Stage, Worker
+from tests.support.stage import LEASE, ProcessHarness, Worker
 
 
-def start_competing_worker(stage: Stage) -> Worker:
+def start_competing_worker(stage: ProcessHarness) -> Worker:
     """Start a second worker that reclaims expired leases. Call this after the first worker has claimed the
     jobs.
     """
     return stage.worker(name="thief")
 
 
-def wait_for_lease_extension(stage: Stage, job: int) -> None:
+def wait_for_lease_extension(stage: ProcessHarness, job: int) -> None:
     """Wait until heartbeats have extended the job's lease by more than one lease duration."""
     before = stage.job(job)["lease_until"]
     stage.wait(
@@ -23,7 +23,7 @@ def wait_for_lease_extension(stage: Stage, job: int) -> None:
     )
 
 
-def test_resumed_worker_cannot_overwrite_outcome_and_keeps_working(stage: Stage) -> None:
+def test_resumed_worker_cannot_overwrite_outcome_and_keeps_working(stage: ProcessHarness) -> None:
     job = stage.enqueue("hold_first", "thawed")
     frozen = stage.worker(name="frozen", wait=False)
     stage.wait_note("started", job)
@@ -51,7 +51,7 @@ def test_resumed_worker_cannot_overwrite_outcome_and_keeps_working(stage: Stage)
 
 
 @pytest.mark.slow
-def test_resumed_worker_keeps_jobs_that_were_not_reclaimed(stage: Stage) -> None:
+def test_resumed_worker_keeps_jobs_that_were_not_reclaimed(stage: ProcessHarness) -> None:
     jobs = [stage.enqueue("hold", "thawed", max_attempts=max_attempts) for max_attempts in (1, 5)]
     frozen = stage.worker(wait=False)
     for job in jobs:
@@ -71,7 +71,7 @@ def test_resumed_worker_keeps_jobs_that_were_not_reclaimed(stage: Stage) -> None
 
 
 @pytest.mark.slow
-def test_heartbeat_keeps_leases_of_long_running_jobs(stage: Stage) -> None:
+def test_heartbeat_keeps_leases_of_long_running_jobs(stage: ProcessHarness) -> None:
     """A busy loop and a blocked event loop do not starve the heartbeat. A C call that holds the GIL would."""
     lease = 2.5
     worker = stage.worker("--queue-name", "long", "--lease", str(lease))
@@ -88,7 +88,7 @@ def test_heartbeat_keeps_leases_of_long_running_jobs(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_connection_loss_does_not_lose_lease(stage: Stage) -> None:
+def test_connection_loss_does_not_lose_lease(stage: ProcessHarness) -> None:
     """Terminate the heartbeat's connection once, and then all of the worker's connections three times."""
     worker = stage.worker("--queue-name", "held")
     job = stage.enqueue("hold", "end", queue="held")
@@ -112,7 +112,7 @@ def test_connection_loss_does_not_lose_lease(stage: Stage) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("reclaimed", [False, True])
-def test_heartbeat_does_not_wait_for_locked_job_row(stage: Stage, reclaimed: bool) -> None:
+def test_heartbeat_does_not_wait_for_locked_job_row(stage: ProcessHarness, reclaimed: bool) -> None:
     """The row is locked for longer than the lease. If `reclaimed` is true, the locking transaction reclaims
     the job.
     """
@@ -122,7 +122,7 @@ def test_heartbeat_does_not_wait_for_locked_job_row(stage: Stage, reclaimed: boo
 
     with stage.connect() as session, session.transaction():
         session.execute("SELECT 1 FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [job])
-        stage.stays(
+        stage.assert_remains_true(
             lambda: not any(row["wait_event_type"] == "Lock" for row in stage.sessions(worker)),
             1.3 * LEASE,
             "no connection waits for the row",
@@ -151,7 +151,7 @@ def test_heartbeat_does_not_wait_for_locked_job_row(stage: Stage, reclaimed: boo
 
 
 @pytest.mark.slow
-def test_job_keeps_lease_after_committing_and_closing_connection(stage: Stage) -> None:
+def test_job_keeps_lease_after_committing_and_closing_connection(stage: ProcessHarness) -> None:
     worker = stage.worker("--queue-name", "held")
     job = stage.enqueue("commit_and_close", "end", queue="held")
     stage.wait_note("committed", job)
@@ -164,19 +164,19 @@ def test_job_keeps_lease_after_committing_and_closing_connection(stage: Stage) -
 
 
 @pytest.mark.slow
-def test_worker_with_short_lease_does_not_reclaim_longer_lease(stage: Stage) -> None:
+def test_worker_with_short_lease_does_not_reclaim_longer_lease(stage: ProcessHarness) -> None:
     long = stage.worker("--lease", "60", "--queue-name", "held")
     job = stage.enqueue("hold", "end", queue="held")
     stage.wait_note("started", job)
     stage.worker("--lease", "0.3")
 
-    stage.stays(lambda: stage.brief(job) == ("running", 1, 1), 1.5, "the job is left alone")
+    stage.assert_remains_true(lambda: stage.brief(job) == ("running", 1, 1), 1.5, "the job is left alone")
     stage.open("end")
     assert stage.wait_state(job, "done")["worker_ids"] == [long.id]
     assert stage.brief(job) == ("done", 1, 1)
 
 
-def test_completion_of_deleted_job_is_rejected_and_worker_continues(stage: Stage) -> None:
+def test_completion_of_deleted_job_is_rejected_and_worker_continues(stage: ProcessHarness) -> None:
     worker = stage.worker()
     job = stage.enqueue("hold", "end")
     stage.wait_note("started", job)
@@ -187,7 +187,7 @@ def test_completion_of_deleted_job_is_rejected_and_worker_continues(stage: Stage
     assert stage.wait_state(stage.enqueue("noop"), "done")["worker_ids"] == [worker.id]
 
 
-def test_stale_worker_cannot_complete_new_job_with_reused_id(stage: Stage) -> None:
+def test_stale_worker_cannot_complete_new_job_with_reused_id(stage: ProcessHarness) -> None:
     """After TRUNCATE ... RESTART IDENTITY, a new job has the same ID and generation as the old one."""
     truncate_sql = (
         "TRUNCATE django_pgqueue_job, django_pgqueue_failure, django_pgqueue_effect RESTART IDENTITY CASCADE"

@@ -2,12 +2,12 @@
 
 import pytest
 
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 
 LIMITED_JOB_FIELDS = {"state": "blocked", "limit_key": "key", "limit_concurrency": 1}
 
 
-def enqueue(stage: Stage, number: int, concurrency: int, *, lock_count: int | None = None, key: str = "key") -> None:
+def enqueue(stage: ProcessHarness, number: int, concurrency: int, *, lock_count: int | None = None, key: str = "key") -> None:
     """Insert blocked jobs with one limit key. Each job takes one of `lock_count` advisory locks."""
     stage.sql(
         "INSERT INTO django_pgqueue_job (task, payload, state, limit_key, limit_concurrency)"
@@ -23,7 +23,7 @@ def enqueue(stage: Stage, number: int, concurrency: int, *, lock_count: int | No
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_twelve_workers_never_exceed_concurrency_limit(stage: Stage) -> None:
+def test_twelve_workers_never_exceed_concurrency_limit(stage: ProcessHarness) -> None:
     """Each job detects a violation by trying to take one of N advisory locks."""
     with stage.forks() as forks:
         for number in range(12):
@@ -42,7 +42,7 @@ def test_twelve_workers_never_exceed_concurrency_limit(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_killed_worker_does_not_leak_concurrency_capacity(stage: Stage) -> None:
+def test_killed_worker_does_not_leak_concurrency_capacity(stage: ProcessHarness) -> None:
     """Usage is counted from the job rows, so there is no counter for a crash to corrupt."""
     first = stage.worker("--lease", "2")
     running_job = stage.enqueue("hold_first", "never", **LIMITED_JOB_FIELDS)
@@ -57,7 +57,7 @@ def test_killed_worker_does_not_leak_concurrency_capacity(stage: Stage) -> None:
     assert stage.notes("ended", running_job)[0]["at"] < stage.notes("ran", blocked_job)[0]["at"]
 
 
-def test_concurrency_override_applies_while_jobs_run(stage: Stage) -> None:
+def test_concurrency_override_applies_while_jobs_run(stage: ProcessHarness) -> None:
     stage.worker("--concurrency", "8", "--lease", "60")
     for number in range(12):
         stage.enqueue("hold", f"gate {number}", **{**LIMITED_JOB_FIELDS, "limit_concurrency": 3})
@@ -82,13 +82,13 @@ def test_concurrency_override_applies_while_jobs_run(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_concurrency_limit_applies_under_repeatable_read(stage: Stage) -> None:
+def test_concurrency_limit_applies_under_repeatable_read(stage: ProcessHarness) -> None:
     """Workers use READ COMMITTED, because an older snapshot would miss jobs that other workers just
     unblocked.
     """
     flags = ("--concurrency", "4", "--lease", "60")
     workers = [stage.worker(*flags, settings={"isolation": "REPEATABLE_READ"}, wait=False) for _ in range(3)]
-    stage.wait_working(*workers)
+    stage.wait_until_registered(*workers)
     enqueue(stage, 300, 2)
     stage.wait_all_done(300)
     assert stage.notes("too many") == []

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -30,7 +30,7 @@ def wait_two_lease_durations() -> None:
     ],
 )
 def test_locked_auxiliary_table_does_not_block_renewals_claims_or_completions(
-    stage: Stage, lock: str
+    stage: ProcessHarness, lock: str
 ) -> None:
     stage.worker(*FLAGS)
     stage.worker(*FLAGS)
@@ -70,7 +70,7 @@ def test_locked_auxiliary_table_does_not_block_renewals_claims_or_completions(
     ],
 )
 def test_jobs_locked_for_longer_than_lease_are_not_reclaimed(
-    stage: Stage, lock: str
+    stage: ProcessHarness, lock: str
 ) -> None:
     """When the lock is released, each owner renews first, including for jobs on their last attempt.
 
@@ -91,7 +91,7 @@ def test_jobs_locked_for_longer_than_lease_are_not_reclaimed(
             blocker.execute(lock)
             wait_two_lease_durations()
             threading.Event().wait(number * 0.15)
-        stage.stays(no_job_reclaimed, 2 * LEASE_SECONDS, "no job is taken from its worker")
+        stage.assert_remains_true(no_job_reclaimed, 2 * LEASE_SECONDS, "no job is taken from its worker")
     stage.open("end")
     for job in jobs:
         stage.wait_state(job, "done")
@@ -106,7 +106,7 @@ def test_jobs_locked_for_longer_than_lease_are_not_reclaimed(
         pytest.param("LOCK TABLE django_pgqueue_failure IN SHARE MODE", marks=pytest.mark.nightly),
     ],
 )
-def test_batch_worker_waits_for_briefly_locked_jobs(stage: Stage, lock: str) -> None:
+def test_batch_worker_waits_for_briefly_locked_jobs(stage: ProcessHarness, lock: str) -> None:
     expired = {"state": "running", "generation": 1, "attempts": 1, "lease_until": "2020-01-01"}
     jobs = [stage.enqueue("noop"), stage.enqueue("noop", state="scheduled"), stage.enqueue("noop", **expired)]
     with stage.connect() as blocker, blocker.transaction():

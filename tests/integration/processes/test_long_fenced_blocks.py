@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.stage import LEASE, Stage
+from tests.support.stage import LEASE, ProcessHarness
 
 
 @pytest.mark.slow
@@ -10,7 +10,7 @@ from tests.support.stage import LEASE, Stage
 @pytest.mark.parametrize("fencing", ["token", "strict"])
 @pytest.mark.parametrize("block", ["fence", "complete"])
 def test_fenced_block_longer_than_lease_succeeds_without_reclaim(
-    stage: Stage, block: str, fencing: str, pool: str
+    stage: ProcessHarness, block: str, fencing: str, pool: str
 ) -> None:
     settings = {"tasks": {"FENCING": fencing}}
     stage.worker("--pool", pool, "--concurrency", "1", name="owner", settings=settings)
@@ -22,7 +22,7 @@ def test_fenced_block_longer_than_lease_succeeds_without_reclaim(
     stage.open("first")
     stage.wait_note("out of the block", job)
     if block == "fence":
-        stage.stays(lambda: stage.brief(job) == ("running", 1, 1), 2 * LEASE, "the job is not reclaimed")
+        stage.assert_remains_true(lambda: stage.brief(job) == ("running", 1, 1), 2 * LEASE, "the job is not reclaimed")
     stage.open("last")
     stage.wait_state(job, "done")
     assert stage.brief(job) == ("done", 1, 1)

@@ -13,21 +13,21 @@ from django_pgqueue.jobs import claim
 from testproject.lab.points import CLAIM, END
 from testproject.lab.proxy import Proxy, Trap
 from testproject.lab.target import Target
-from tests.support.stage import Stage, Worker
+from tests.support.stage import ProcessHarness, Worker
 
 # Much longer than a test, so that lease expiry cannot be the cause of a recovery.
 LONG_LEASE = ("--lease", "60")
 
 
 @pytest.fixture
-def proxy(stage: Stage) -> Iterator[Proxy]:
+def proxy(stage: ProcessHarness) -> Iterator[Proxy]:
     with psycopg.connect(stage.url) as session:
         parameters = session.info.get_parameters()
     with Proxy(Target(params=parameters)) as tcp_proxy:
         yield tcp_proxy
 
 
-def start_proxied_worker(stage: Stage, proxy: Proxy, *flags: str) -> Worker:
+def start_proxied_worker(stage: ProcessHarness, proxy: Proxy, *flags: str) -> Worker:
     """Start a worker that reaches the database only through the proxy."""
     url = urlsplit(stage.url)
     user = url.username or parse_qs(url.query).get("user", ["postgres"])[0]
@@ -42,7 +42,7 @@ def wait_for_trap(trap: Trap) -> None:
     assert trap.caught.wait(60), "the proxy did not intercept the expected statement"
 
 
-def wait_until_idle(stage: Stage, worker: Worker) -> None:
+def wait_until_idle(stage: ProcessHarness, worker: Worker) -> None:
     """Wait until the worker reports no running jobs."""
     stage.wait(
         lambda: stage.count("django_pgqueue_worker", "id = %s AND running = 0", worker.id) == 1,
@@ -54,7 +54,7 @@ def wait_until_idle(stage: Stage, worker: Worker) -> None:
 
 
 def test_claim_with_lost_reply_is_recovered_before_lease_expires(
-    stage: Stage, proxy: Proxy
+    stage: ProcessHarness, proxy: Proxy
 ) -> None:
     """The lost reply covers ten jobs. A job that is already running is not affected."""
     worker = start_proxied_worker(stage, proxy, "--concurrency", "12", "--interval", "0.3")
@@ -83,7 +83,7 @@ def test_claim_with_lost_reply_is_recovered_before_lease_expires(
 
 @pytest.mark.slow
 def test_rolled_back_claim_is_not_confused_with_other_workers_claim(
-    stage: Stage, proxy: Proxy
+    stage: ProcessHarness, proxy: Proxy
 ) -> None:
     first = start_proxied_worker(stage, proxy)
     trap = proxy.set_trap(CLAIM, at="request")
@@ -121,7 +121,7 @@ OUTCOMES = {
 @pytest.mark.parametrize("at", ["reply", pytest.param("request", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("outcome", OUTCOMES)
 def test_outcome_is_saved_once_when_connection_drops_during_commit(
-    outcome: str, at: str, stage: Stage, proxy: Proxy
+    outcome: str, at: str, stage: ProcessHarness, proxy: Proxy
 ) -> None:
     """If the reply is lost, the outcome is already saved. If the request is lost, it is resent with the same
     generation.
@@ -155,7 +155,7 @@ def test_outcome_is_saved_once_when_connection_drops_during_commit(
 @pytest.mark.slow
 @pytest.mark.parametrize("at", ["reply", "request"])
 def test_connection_loss_during_shutdown_release_leaves_job_consistent(
-    at: str, stage: Stage, proxy: Proxy
+    at: str, stage: ProcessHarness, proxy: Proxy
 ) -> None:
     worker = start_proxied_worker(stage, proxy, "--shutdown-timeout", "0.5")
     job = stage.enqueue("hold", "never")
@@ -175,7 +175,7 @@ def test_connection_loss_during_shutdown_release_leaves_job_consistent(
 
 
 def test_resent_completion_is_rejected_after_reclaim(
-    stage: Stage, proxy: Proxy
+    stage: ProcessHarness, proxy: Proxy
 ) -> None:
     worker = start_proxied_worker(stage, proxy)
     trap = proxy.set_trap(END, at="request")
@@ -194,7 +194,7 @@ def test_resent_completion_is_rejected_after_reclaim(
     wait_until_idle(stage, worker)
 
 
-def try_reclaim(stage: Stage, job: int) -> bool:
+def try_reclaim(stage: ProcessHarness, job: int) -> bool:
     with stage.connect() as session:
         session.execute(
             "UPDATE django_pgqueue_job SET lease_until = clock_timestamp() - interval '1 s' WHERE id ="

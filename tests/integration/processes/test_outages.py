@@ -13,7 +13,7 @@ import pytest
 from django_pgqueue.worker.service import OUTAGE_MAX_RETRY_SECONDS
 from testproject.lab.servers import Server
 from tests.support.server import throwaway_server
-from tests.support.stage import Stage, Worker
+from tests.support.stage import ProcessHarness, Worker
 
 OUTAGE_SECONDS = 5.0
 ROLES = ("loop", "heartbeat", "maintenance")
@@ -29,7 +29,7 @@ def server() -> Iterator[Server]:
 @pytest.mark.parametrize(
     ("immediately", "outage_seconds"), [pytest.param(False, OUTAGE_SECONDS, marks=pytest.mark.nightly), (True, 1.0)]
 )
-def test_worker_resumes_after_database_outage(isolated_stage: Stage, server: Server, immediately: bool, outage_seconds: float) -> None:
+def test_worker_resumes_after_database_outage(isolated_stage: ProcessHarness, server: Server, immediately: bool, outage_seconds: float) -> None:
     """One job runs throughout the outage, one finishes during it, and others are waiting."""
     worker = isolated_stage.worker("--concurrency", "2", "--lease", "60")
     long_job, short_job = isolated_stage.enqueue("hold", "through"), isolated_stage.enqueue("hold", "amid")
@@ -63,7 +63,7 @@ def test_worker_resumes_after_database_outage(isolated_stage: Stage, server: Ser
 
 
 @pytest.mark.slow
-def test_completion_lost_in_database_crash_is_recorded_as_event(isolated_stage: Stage, server: Server) -> None:
+def test_completion_lost_in_database_crash_is_recorded_as_event(isolated_stage: ProcessHarness, server: Server) -> None:
     """With `synchronous_commit = off`, a crash can lose a commit. The job runs again, and an event explains
     why.
     """
@@ -95,7 +95,7 @@ def test_completion_lost_in_database_crash_is_recorded_as_event(isolated_stage: 
 
 
 @pytest.mark.slow
-def test_job_timeout_applies_during_database_outage(isolated_stage: Stage, server: Server) -> None:
+def test_job_timeout_applies_during_database_outage(isolated_stage: ProcessHarness, server: Server) -> None:
     isolated_stage.worker("--concurrency", "1", "--lease", "60", settings={"tasks": {"TIMEOUT": 3}})
     job = isolated_stage.enqueue("record_timeout", max_attempts=1)
     isolated_stage.wait_note("started", job)
@@ -106,7 +106,7 @@ def test_job_timeout_applies_during_database_outage(isolated_stage: Stage, serve
     assert isolated_stage.failures(job) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
 
 
-def test_completion_is_accepted_after_lease_expired_during_outage(isolated_stage: Stage, server: Server) -> None:
+def test_completion_is_accepted_after_lease_expired_during_outage(isolated_stage: ProcessHarness, server: Server) -> None:
     """No other worker has reclaimed the job, so FENCING="token" accepts the late completion."""
     worker = isolated_stage.worker("--lease", "0.5")
     job = isolated_stage.enqueue("hold", "end")
@@ -124,7 +124,7 @@ def test_completion_is_accepted_after_lease_expired_during_outage(isolated_stage
 
 @pytest.mark.slow
 def test_owners_renew_before_reclaim_after_outage_longer_than_lease(
-    isolated_stage: Stage, server: Server
+    isolated_stage: ProcessHarness, server: Server
 ) -> None:
     """This includes jobs on their last attempt, which maintenance would otherwise fail."""
     for _ in range(3):
@@ -147,7 +147,7 @@ def test_owners_renew_before_reclaim_after_outage_longer_than_lease(
 
 
 @pytest.mark.slow
-def test_shutdown_during_outage_exits_after_shutdown_timeout(isolated_stage: Stage, server: Server) -> None:
+def test_shutdown_during_outage_exits_after_shutdown_timeout(isolated_stage: ProcessHarness, server: Server) -> None:
     worker = isolated_stage.worker("--lease", "2", "--shutdown-timeout", "1")
     job = isolated_stage.enqueue("hold", "never")
     isolated_stage.wait_note("started", job)
@@ -164,7 +164,7 @@ def test_shutdown_during_outage_exits_after_shutdown_timeout(isolated_stage: Sta
 
 
 @pytest.mark.slow
-def test_worker_started_before_database_logs_and_waits(isolated_stage: Stage, server: Server) -> None:
+def test_worker_started_before_database_logs_and_waits(isolated_stage: ProcessHarness, server: Server) -> None:
     job = isolated_stage.enqueue("noop")
     server.stop()
     worker = isolated_stage.worker(wait=False)
@@ -181,7 +181,7 @@ def test_worker_started_before_database_logs_and_waits(isolated_stage: Stage, se
         assert len(each.output.splitlines()) <= 12, each.output
 
 
-def test_worker_started_before_migrate_exits_with_one_line_error(isolated_stage: Stage, server: Server) -> None:
+def test_worker_started_before_migrate_exits_with_one_line_error(isolated_stage: ProcessHarness, server: Server) -> None:
     isolated_stage.sql("DROP DATABASE IF EXISTS fresh")
     isolated_stage.sql("CREATE DATABASE fresh")
     worker = isolated_stage.worker(wait=False, env={"PGQUEUE_DATABASE_URL": server.url.replace("/shop?", "/fresh?")})
@@ -192,7 +192,7 @@ def test_worker_started_before_migrate_exits_with_one_line_error(isolated_stage:
     assert error_line.startswith(missing)
 
 
-def pause_idle_backend(stage: Stage, server: Server, worker: Worker, role: str) -> None:
+def pause_idle_backend(stage: ProcessHarness, server: Server, worker: Worker, role: str) -> None:
     """Pause the backend of the worker's `role` connection while it is idle, so that it holds no locks."""
     deadline = time.monotonic() + 10
     while time.monotonic() < deadline:
@@ -207,7 +207,7 @@ def pause_idle_backend(stage: Stage, server: Server, worker: Worker, role: str) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("role", ROLES)
-def test_unresponsive_connection_is_closed_and_replaced(isolated_stage: Stage, server: Server, role: str) -> None:
+def test_unresponsive_connection_is_closed_and_replaced(isolated_stage: ProcessHarness, server: Server, role: str) -> None:
     worker = isolated_stage.worker("--lease", "6", "--queue-name", "default", faults="impatient")
     running_job = isolated_stage.enqueue("hold", "end")
     isolated_stage.wait_note("started", running_job)
@@ -229,11 +229,11 @@ def test_unresponsive_connection_is_closed_and_replaced(isolated_stage: Stage, s
 
 
 @pytest.mark.slow
-def test_worker_can_be_stopped_when_all_connections_are_unresponsive(isolated_stage: Stage, server: Server) -> None:
+def test_worker_can_be_stopped_when_all_connections_are_unresponsive(isolated_stage: ProcessHarness, server: Server) -> None:
     """One signal stops the worker once its statements count as stuck. A second signal stops it immediately."""
     patient = isolated_stage.worker("--shutdown-timeout", "600", wait=False, faults="patient")
     impatient = isolated_stage.worker("--shutdown-timeout", "1", faults="impatient", wait=False)
-    isolated_stage.wait_working(patient, impatient)
+    isolated_stage.wait_until_registered(patient, impatient)
     for worker in (patient, impatient):
         for role in ROLES:
             isolated_stage.wait(
@@ -251,7 +251,7 @@ def test_worker_can_be_stopped_when_all_connections_are_unresponsive(isolated_st
     assert time.monotonic() - started_at < 15
 
 
-def test_worker_listens_for_notifications_after_reconnecting(isolated_stage: Stage) -> None:
+def test_worker_listens_for_notifications_after_reconnecting(isolated_stage: ProcessHarness) -> None:
     """The poll interval is long, so only a notification can start each job in time."""
     worker = isolated_stage.worker("--interval", "30")
     for _ in range(3):
@@ -263,7 +263,7 @@ def test_worker_listens_for_notifications_after_reconnecting(isolated_stage: Sta
 
 
 @pytest.mark.slow
-def test_worker_resumes_after_database_was_read_only(isolated_stage: Stage) -> None:
+def test_worker_resumes_after_database_was_read_only(isolated_stage: ProcessHarness) -> None:
     worker = isolated_stage.worker("--lease", "30")
     job = isolated_stage.enqueue("hold", "end")
     isolated_stage.wait_note("started", job)
@@ -273,7 +273,7 @@ def test_worker_resumes_after_database_was_read_only(isolated_stage: Stage) -> N
         worker.wait_for(lambda: "read-only" in worker.output, what="the error is logged")
         isolated_stage.open("end")
         isolated_stage.wait_note("ended", job)
-        isolated_stage.stays(lambda: isolated_stage.job(job)["state"] == "running", 1.5, "nothing can be written")
+        isolated_stage.assert_remains_true(lambda: isolated_stage.job(job)["state"] == "running", 1.5, "nothing can be written")
     finally:
         with isolated_stage.connect() as session:
             session.execute("SET default_transaction_read_only = off")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
     ("task", "pool"), [("report", "threads"), ("areport", "threads"), ("report", "processes")]
 )
 def test_progress_is_visible_while_running_and_saved_on_completion(
-    stage: Stage, task: str, pool: str
+    stage: ProcessHarness, task: str, pool: str
 ) -> None:
     job = stage.enqueue(task, "end")
     stage.worker("--pool", pool, "--lease", "3")

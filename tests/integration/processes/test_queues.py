@@ -5,10 +5,10 @@ import signal
 
 import pytest
 
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 
 
-def update_queue(stage: Stage, queue: str, **columns: object) -> None:
+def update_queue(stage: ProcessHarness, queue: str, **columns: object) -> None:
     """Update the queue's row and notify workers, as the queue operations do."""
     changes = ", ".join(f"{name} = {value}" for name, value in columns.items())
     stage.sql("INSERT INTO django_pgqueue_queue (name) VALUES (%s) ON CONFLICT DO NOTHING", queue)
@@ -16,7 +16,7 @@ def update_queue(stage: Stage, queue: str, **columns: object) -> None:
     stage.sql("NOTIFY django_pgqueue_queue_changed")
 
 
-def enqueue(stage: Stage, number: int, lock_count: int, queue: str) -> None:
+def enqueue(stage: ProcessHarness, number: int, lock_count: int, queue: str) -> None:
     """Insert jobs that each take one of `lock_count` advisory locks."""
     stage.sql(
         "INSERT INTO django_pgqueue_job (task, payload, queue) SELECT 'tests.integration.processes.tasks.hold_advisory_lock',"
@@ -30,7 +30,7 @@ def enqueue(stage: Stage, number: int, lock_count: int, queue: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_ten_workers_never_exceed_queue_concurrency(stage: Stage) -> None:
+def test_ten_workers_never_exceed_queue_concurrency(stage: ProcessHarness) -> None:
     """Each job detects a violation by trying to take one of N advisory locks. One worker is killed midway."""
     for queue, concurrency in (("one", 1), ("two", 2), ("five", 5)):
         update_queue(stage, queue, concurrency=concurrency)
@@ -53,7 +53,7 @@ def test_ten_workers_never_exceed_queue_concurrency(stage: Stage) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("names", [[], ["--queue-name", "emails,other"]], ids=["every queue", "a list"])
-def test_worker_applies_queue_pause_and_resume_immediately(stage: Stage, names: list[str]) -> None:
+def test_worker_applies_queue_pause_and_resume_immediately(stage: ProcessHarness, names: list[str]) -> None:
     """The poll interval is one minute, so the worker must react to the notifications."""
     worker = stage.worker("--interval", "60", "--lease", "60", *names)
     first = stage.enqueue("hold", "gate", queue="emails")

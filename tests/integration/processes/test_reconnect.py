@@ -7,41 +7,41 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from testproject.lab.servers import Server
-from tests.support.stage import Stage, Worker
+from tests.support.stage import ProcessHarness, Worker
 
 pools = pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
 
 
 @pytest.fixture(autouse=True)
-def written_table(isolated_stage: Stage) -> None:
+def written_table(isolated_stage: ProcessHarness) -> None:
     isolated_stage.sql("DROP TABLE IF EXISTS written; CREATE TABLE written (job_id bigint)")
 
 
-def enqueue(stage: Stage, name: str, *args: object) -> int:
+def enqueue(stage: ProcessHarness, name: str, *args: object) -> int:
     return stage.enqueue(f"tests.integration.processes.reconnect_tasks.{name}", *args, max_attempts=1)
 
 
-def start(stage: Stage, name: str, *args: object) -> int:
+def start(stage: ProcessHarness, name: str, *args: object) -> int:
     job = enqueue(stage, name, *args)
     stage.wait_note("started", job)
     return job
 
 
-def start_worker(stage: Stage, pool: str = "threads", slots: int = 2, **settings: object) -> Worker:
+def start_worker(stage: ProcessHarness, pool: str = "threads", slots: int = 2, **settings: object) -> Worker:
     flags = ("--pool", pool, "--concurrency", str(slots), "--lease", "60")
     worker = stage.worker(*flags, settings={"tasks": {"HEARTBEAT_INTERVAL": 0.2}, **settings})
     stage.wait(lambda: bool(stage.sessions(worker, "loop")), "the worker loop is connected")
     return worker
 
 
-def enter_blocks(stage: Stage, worker: Worker, jobs: list[int]) -> None:
+def enter_blocks(stage: ProcessHarness, worker: Worker, jobs: list[int]) -> None:
     stage.open("enter")
     worker.wait_for(
         lambda: worker.output.count("is waiting for the database") >= len(jobs), what="the jobs wait"
     )
 
 
-def assert_done_in_first_attempt(stage: Stage, jobs: list[int]) -> None:
+def assert_done_in_first_attempt(stage: ProcessHarness, jobs: list[int]) -> None:
     for job in jobs:
         stage.wait_state(job, "done")
         assert stage.brief(job) == ("done", 1, 1)
@@ -50,14 +50,14 @@ def assert_done_in_first_attempt(stage: Stage, jobs: list[int]) -> None:
 
 
 @contextmanager
-def stopped(stage: Stage, server: Server) -> Iterator[None]:
+def stopped(stage: ProcessHarness, server: Server) -> Iterator[None]:
     server.stop(immediately=True)
     yield
     server.start()
 
 
 @contextmanager
-def read_only(stage: Stage, server: Server) -> Iterator[None]:
+def read_only(stage: ProcessHarness, server: Server) -> Iterator[None]:
     """Make new connections read-only for their whole lifetime, like connections to a demoted primary."""
     stage.sql(f"ALTER DATABASE {server.database} SET default_transaction_read_only = on")
     try:
@@ -68,7 +68,7 @@ def read_only(stage: Stage, server: Server) -> Iterator[None]:
 
 
 @contextmanager
-def jobs_disconnected(stage: Stage, server: Server) -> Iterator[None]:
+def jobs_disconnected(stage: ProcessHarness, server: Server) -> Iterator[None]:
     """Refuse connections from jobs, while the worker keeps its own connections."""
     url = make_conninfo(stage.url, dbname="postgres")
     stage.sql(f"ALTER DATABASE {server.database} ALLOW_CONNECTIONS false", url=url)
@@ -79,7 +79,7 @@ def jobs_disconnected(stage: Stage, server: Server) -> Iterator[None]:
         stage.sql(f"ALTER DATABASE {server.database} ALLOW_CONNECTIONS true", url=url)
 
 
-def terminate_job_connections(stage: Stage) -> None:
+def terminate_job_connections(stage: ProcessHarness) -> None:
     """Terminate the connections of jobs, including spare connections in Django's pool, which have no name yet."""
     stage.sql(
         "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity"

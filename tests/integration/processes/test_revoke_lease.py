@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from django_pgqueue import operations
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 
-def test_revoked_job_runs_again_and_stale_completion_is_rejected(stage: Stage) -> None:
+def test_revoked_job_runs_again_and_stale_completion_is_rejected(stage: ProcessHarness) -> None:
     job = stage.enqueue("hold_first", "end")
     worker = stage.worker("--lease", "60")
     stage.wait_note("started", job, seconds=60)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.stage import Stage, Worker
+from tests.support.stage import ProcessHarness, Worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
@@ -17,7 +17,7 @@ VERSIONS = {
 }
 
 
-def start_worker(stage: Stage, folder: Path, version: str, *flags: str) -> Worker:
+def start_worker(stage: ProcessHarness, folder: Path, version: str, *flags: str) -> Worker:
     """Start a worker that has this version of the code."""
     source_dir = folder / version
     source_dir.mkdir(exist_ok=True)
@@ -26,11 +26,11 @@ def start_worker(stage: Stage, folder: Path, version: str, *flags: str) -> Worke
     return stage.worker(*flags, settings={"tasks": tasks}, env={"PYTHONPATH": str(source_dir)})
 
 
-def enqueue(stage: Stage, name: str, number: int = 1) -> list[int]:
+def enqueue(stage: ProcessHarness, name: str, number: int = 1) -> list[int]:
     return [stage.enqueue(f"rolling_jobs.{name}", max_attempts=1) for _ in range(number)]
 
 
-def wait_until_released(stage: Stage, jobs: list[int]) -> None:
+def wait_until_released(stage: ProcessHarness, jobs: list[int]) -> None:
     """Wait until a worker releases one of the jobs because its task is unknown."""
     stage.wait(
         lambda: stage.count("django_pgqueue_event", "job_id = ANY(%s) AND kind = 'unknown_task'", jobs) > 0,
@@ -40,7 +40,7 @@ def wait_until_released(stage: Stage, jobs: list[int]) -> None:
 
 
 def test_renamed_task_survives_rolling_deploy_and_rollback(
-    stage: Stage, tmp_path: Path
+    stage: ProcessHarness, tmp_path: Path
 ) -> None:
     new = start_worker(stage, tmp_path, "new")
     for job in enqueue(stage, "send", 5):  # Enqueued by a web process with the old code.
@@ -59,7 +59,7 @@ def test_renamed_task_survives_rolling_deploy_and_rollback(
     assert stage.count("django_pgqueue_job", "attempts <> 1") == 0
 
 
-def test_child_processes_report_unknown_tasks_to_parent(stage: Stage, tmp_path: Path) -> None:
+def test_child_processes_report_unknown_tasks_to_parent(stage: ProcessHarness, tmp_path: Path) -> None:
     unknown = enqueue(stage, "send_mail", 200)
     known = enqueue(stage, "send", 5)  # Queued after the unknown jobs.
     worker = start_worker(stage, tmp_path, "old", "--pool", "processes", "--concurrency", "2")

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.stage import TASKS, Stage
+from tests.support.stage import TASKS, ProcessHarness
 
 
 @pytest.mark.slow
-def test_simultaneous_schedules_enqueue_one_job_per_occurrence(stage: Stage) -> None:
+def test_simultaneous_schedules_enqueue_one_job_per_occurrence(stage: ProcessHarness) -> None:
     """Latency is measured separately by `python -m benchmarks --only schedules`."""
     for _ in range(2):
         stage.worker("--lease", "30")

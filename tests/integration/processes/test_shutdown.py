@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from tests.integration.processes import tasks
-from tests.support.stage import Stage, Worker
+from tests.support.stage import ProcessHarness, Worker
 
 TERM, INT, KILL = signal.SIGTERM, signal.SIGINT, signal.SIGKILL
 QUIT, HUP = signal.SIGQUIT, signal.SIGHUP
@@ -59,7 +59,7 @@ CASES = [
 
 
 @pytest.mark.slow
-def test_each_signal_gives_expected_exit_code_and_job_state(stage: Stage) -> None:
+def test_each_signal_gives_expected_exit_code_and_job_state(stage: ProcessHarness) -> None:
     for number, case in enumerate(CASES):
         case.job = 0
         if case.busy != "idle":
@@ -69,12 +69,12 @@ def test_each_signal_gives_expected_exit_code_and_job_state(stage: Stage) -> Non
         timeout = "60" if len(case.signals) > 1 or case.busy == "short" else "1"
         flags = ("--queue-name", f"q{number}", "--shutdown-timeout", timeout, "--lease", "30")
         case.worker = stage.worker(*flags, wait=False)
-    stage.wait_working(*[case.worker for case in CASES])
+    stage.wait_until_registered(*[case.worker for case in CASES])
     problems = [problem for number, case in enumerate(CASES) for problem in run_signal_case(stage, number, case)]
     assert problems == []
 
 
-def run_signal_case(stage: Stage, number: int, case: SignalCase) -> list[str]:
+def run_signal_case(stage: ProcessHarness, number: int, case: SignalCase) -> list[str]:
     """Send the case's signals and return a description of each unmet expectation."""
     if case.job:
         stage.wait_note("started", case.job)
@@ -102,7 +102,7 @@ def run_signal_case(stage: Stage, number: int, case: SignalCase) -> list[str]:
     return problems
 
 
-def test_job_released_at_shutdown_is_claimed_immediately_without_using_attempt(stage: Stage) -> None:
+def test_job_released_at_shutdown_is_claimed_immediately_without_using_attempt(stage: ProcessHarness) -> None:
     job = stage.enqueue("hold", "end")
     first = stage.worker("--shutdown-timeout", "0", "--lease", "60", wait=False)
     stage.wait_note("started", job)
@@ -117,7 +117,7 @@ def test_job_released_at_shutdown_is_claimed_immediately_without_using_attempt(s
     assert stage.failures(job) == []
 
 
-def test_job_can_detect_worker_shutdown(stage: Stage) -> None:
+def test_job_can_detect_worker_shutdown(stage: ProcessHarness) -> None:
     job = stage.enqueue("tidy_up_when_stopping")
     worker = stage.worker(wait=False)
     stage.wait_note("started", job)
@@ -126,14 +126,14 @@ def test_job_can_detect_worker_shutdown(stage: Stage) -> None:
     assert stage.job(job)["result"] == "tidied up"
 
 
-def test_draining_worker_claims_no_new_jobs(stage: Stage) -> None:
+def test_draining_worker_claims_no_new_jobs(stage: ProcessHarness) -> None:
     first = stage.enqueue("hold", "end")
     worker = stage.worker("--concurrency", "2", wait=False)
     stage.wait_note("started", first)
     worker.stop()
     worker.wait_for(lambda: "Stopping" in worker.output)
     later = stage.enqueue("noop")
-    stage.stays(lambda: stage.brief(later) == ("ready", 0, 0), 0.5, "the job is not claimed")
+    stage.assert_remains_true(lambda: stage.brief(later) == ("ready", 0, 0), 0.5, "the job is not claimed")
     stage.open("end")
     assert worker.wait() == 0
     assert stage.brief(first) == ("done", 1, 1)
@@ -145,7 +145,7 @@ def test_draining_worker_claims_no_new_jobs(stage: Stage) -> None:
 @pytest.mark.parametrize(
     "rounds", [pytest.param(FEW_ROUNDS, id="few"), pytest.param(MANY_ROUNDS, id="many", marks=pytest.mark.nightly)]
 )
-def test_sigterm_during_claim_leaves_no_job_running(stage: Stage, rounds: int) -> None:
+def test_sigterm_during_claim_leaves_no_job_running(stage: ProcessHarness, rounds: int) -> None:
     """Send SIGTERM at a random time up to 60 ms after an enqueue. Set PROCESS_ROUNDS for more rounds."""
     seed = random.randrange(2**32)
     rng = random.Random(seed)
@@ -171,7 +171,7 @@ def test_sigterm_during_claim_leaves_no_job_running(stage: Stage, rounds: int) -
 
 
 @pytest.mark.slow
-def test_batch_worker_runs_due_jobs_and_exits(stage: Stage) -> None:
+def test_batch_worker_runs_due_jobs_and_exits(stage: ProcessHarness) -> None:
     ready_jobs = [stage.enqueue("noop", queue="three") for _ in range(3)]
     future = [
         int(tasks.noop.using(queue_name="reports", run_after=tasks.timedelta(hours=1)).enqueue().id)
@@ -191,14 +191,14 @@ def test_batch_worker_runs_due_jobs_and_exits(stage: Stage) -> None:
     assert stage.brief(failing) == ("failed", 1, 1)
 
 
-def test_batch_worker_runs_due_scheduled_jobs(stage: Stage) -> None:
+def test_batch_worker_runs_due_scheduled_jobs(stage: ProcessHarness) -> None:
     job = stage.enqueue("noop", state="scheduled")
     assert stage.worker("--batch", wait=False).wait() == 0
     assert stage.brief(job) == ("done", 1, 1)
 
 
 @pytest.mark.slow
-def test_batch_worker_fails_orphaned_job_on_last_attempt(stage: Stage) -> None:
+def test_batch_worker_fails_orphaned_job_on_last_attempt(stage: ProcessHarness) -> None:
     """Otherwise, a deployment that only runs --batch workers would never mark the job as failed."""
     job = stage.enqueue("hold", "never", max_attempts=1)
     worker = stage.worker("--lease", "1")
@@ -211,13 +211,13 @@ def test_batch_worker_fails_orphaned_job_on_last_attempt(stage: Stage) -> None:
     assert stage.brief(job) == ("failed", 1, 1)
 
 
-def test_max_tasks_is_exact(stage: Stage) -> None:
+def test_max_tasks_is_exact(stage: ProcessHarness) -> None:
     stage.enqueue_many("noop", 7)
     assert stage.worker("--max-tasks", "5", wait=False).wait() == 0
     assert stage.states() == {"done": 5, "ready": 2}
 
 
-def test_max_tasks_waits_for_running_jobs_and_ignores_unknown_tasks(stage: Stage) -> None:
+def test_max_tasks_waits_for_running_jobs_and_ignores_unknown_tasks(stage: ProcessHarness) -> None:
     """If the shutdown timeout applied, each --max-tasks worker would release a long job and it would never
     finish.
     """
@@ -225,7 +225,7 @@ def test_max_tasks_waits_for_running_jobs_and_ignores_unknown_tasks(stage: Stage
     job = stage.enqueue("hold", "end")
     worker = stage.worker("--max-tasks", "1", "--concurrency", "1", "--shutdown-timeout", "0", wait=False)
     stage.wait_note("started", job, seconds=60)
-    stage.stays(lambda: stage.brief(job) == ("running", 1, 1), 0.5, "the job keeps running")
+    stage.assert_remains_true(lambda: stage.brief(job) == ("running", 1, 1), 0.5, "the job keeps running")
     stage.open("end")
     assert worker.wait() == 0, worker.output
     assert stage.brief(job) == ("done", 1, 1)

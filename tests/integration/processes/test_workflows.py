@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.stage import LEASE, Stage
+from tests.support.stage import LEASE, ProcessHarness
 
 WORKFLOW_TASKS = "tests.integration.processes.workflow_tasks"
 
 
 @pytest.mark.nightly
-def test_workflow_fans_out_to_ten_thousand_jobs_and_back_in(stage: Stage) -> None:
+def test_workflow_fans_out_to_ten_thousand_jobs_and_back_in(stage: ProcessHarness) -> None:
     width = 10_000
     stage.worker("--lease", "30")
     stage.enqueue(f"{WORKFLOW_TASKS}.enqueue_wide", width)
@@ -22,7 +22,7 @@ def test_workflow_fans_out_to_ten_thousand_jobs_and_back_in(stage: Stage) -> Non
 
 
 @pytest.mark.nightly
-def test_step_after_each_group_runs_once_with_two_workers(stage: Stage) -> None:
+def test_step_after_each_group_runs_once_with_two_workers(stage: ProcessHarness) -> None:
     """The last members of a group often finish concurrently on different workers."""
     workflow_count = 1000
     for _ in range(2):
@@ -34,7 +34,7 @@ def test_step_after_each_group_runs_once_with_two_workers(stage: Stage) -> None:
     assert all(entry["results"] == [0, 1, 2] for entry in collected)
 
 
-def test_workflow_continues_after_worker_of_group_member_is_killed(stage: Stage) -> None:
+def test_workflow_continues_after_worker_of_group_member_is_killed(stage: ProcessHarness) -> None:
     killed = stage.worker(wait=False)
     stage.enqueue(f"{WORKFLOW_TASKS}.enqueue_hanging")
     stage.wait_note("started")

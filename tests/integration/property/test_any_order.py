@@ -38,8 +38,8 @@ from django_pgqueue.monitoring.audit import audit
 from django_pgqueue.operations import transitions
 from tests.integration.property.model import ENDED, LIVE, Job, claimable
 from tests.integration.property.sessions import Session
-from tests.support.rows import pruner, walk
-from tests.support.tables import TABLES, empty
+from tests.support.rows import build_job_pruner, prune_until_done
+from tests.support.tables import TABLES, empty_tables
 
 CLEAN = "; ".join(f"DELETE FROM {table}" for table in TABLES if table.startswith("django_pgqueue"))
 FEW, MANY = 8, int(os.environ.get("PROPERTY_EXAMPLES", "36"))
@@ -415,14 +415,14 @@ class AnyOrder(RuleBasedStateMachine):
     @rule(number=sessions, done=st.booleans(), failed=st.booleans())
     def prune(self, number: int, done: bool, failed: bool) -> None:
         at_once = timedelta(0)
-        chore = pruner(at_once if done else None, at_once if failed else None, page=3)
+        chore = build_job_pruner(at_once if done else None, at_once if failed else None, page=3)
 
         doomed = {
             job.id
             for job in self.jobs.values()
             if (done and job.state == "done") or (failed and job.state in ("failed", "cancelled"))
         }
-        assert self.on(number, lambda: walk(chore)) == len(doomed)
+        assert self.on(number, lambda: prune_until_done(chore)) == len(doomed)
         self.jobs = {job_id: job for job_id, job in self.jobs.items() if job_id not in doomed}
 
     # what must hold after every step
@@ -530,7 +530,7 @@ def test_whatever_the_order_every_transition_and_every_verdict_is_the_models(exa
 
 def run(machine: Any, examples: int) -> None:
     """Let the machine try so many orders; from chance if the environment asks for more of them."""
-    empty(connection)  # each step reads all tables: a test before may have left their files large
+    empty_tables(connection)  # each step reads all tables: a test before may have left their files large
     machine.pool = Sessions()
     try:
         _run(machine, examples)

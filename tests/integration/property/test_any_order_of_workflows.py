@@ -48,7 +48,7 @@ from tests.integration.property.test_any_order import (
     run,
     timedelta_ago,
 )
-from tests.support.rows import pruner, walk
+from tests.support.rows import build_job_pruner, prune_until_done
 
 ENDED = ("done", "failed", "cancelled")
 links = st.tuples(
@@ -223,7 +223,7 @@ class AnyOrderOfFlows(RuleBasedStateMachine):
             if job_id in self.before and self.before[job_id].state in LIVE
         }
         there = needed & self.before.keys()
-        self.third.do(lambda: walk(pruner(timedelta(0), timedelta(0) if at_once else HOUR, page=3)))
+        self.third.do(lambda: prune_until_done(build_job_pruner(timedelta(0), timedelta(0) if at_once else HOUR, page=3)))
         assert there <= self.third.do(lambda: {*Job.objects.values_list("pk", flat=True)})
 
     # operators

@@ -10,7 +10,7 @@ from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim
 from django_pgqueue.models import Rejection
 from django_pgqueue.operations import transitions
-from tests.support.tools import InThread, claim_one, in_step, new_job, new_jobs, row, wait_until_blocked
+from tests.support.tools import DatabaseThread, claim_one, run_in_lockstep, new_job, new_jobs, row, wait_until_blocked
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -19,7 +19,7 @@ ROUNDS = 100
 
 def test_cancel_racing_with_claim_prevents_start_or_requests_cancellation():
     job_ids = [new_job(queue=f"q{number}") for number in range(ROUNDS)]
-    replies, claims = in_step(
+    replies, claims = run_in_lockstep(
         ROUNDS,
         lambda number: transitions.cancel(job_ids[number]),
         lambda number: claim.claim(worker="A", queues=[f"q{number}"]),
@@ -43,7 +43,7 @@ def test_cancel_racing_with_claim_prevents_start_or_requests_cancellation():
 def test_cancel_racing_with_completion_never_overwrites_result():
     job_ids = new_jobs(ROUNDS)
     leases = {lease.job_id: lease for lease in claim.claim(worker="A", limit=ROUNDS)}
-    replies, verdicts = in_step(
+    replies, verdicts = run_in_lockstep(
         ROUNDS,
         lambda number: transitions.cancel(job_ids[number]),
         lambda number: consumer.complete(leases[job_ids[number]], "result"),
@@ -65,7 +65,7 @@ def test_cancel_racing_with_release_always_cancels_job():
     """Either the release sees the cancellation request, or the released job is cancelled."""
     job_ids = new_jobs(ROUNDS)
     leases = {lease.job_id: lease for lease in claim.claim(worker="A", limit=ROUNDS)}
-    replies, verdicts = in_step(
+    replies, verdicts = run_in_lockstep(
         ROUNDS,
         lambda number: transitions.cancel(job_ids[number]),
         lambda number: consumer.release(leases[job_ids[number]]),
@@ -81,7 +81,7 @@ def test_claim_skips_job_with_uncommitted_cancellation():
     job_id = new_job()
     with transaction.atomic():
         assert transitions.cancel(job_id).message == "cancelled"
-        assert InThread(lambda: claim.claim(worker="A")).result() == []
+        assert DatabaseThread(lambda: claim.claim(worker="A")).result() == []
     assert claim.claim(worker="A") == []
 
 
@@ -89,7 +89,7 @@ def test_cancel_waits_for_uncommitted_claim_then_requests_cancellation():
     job_id = new_job()
     with transaction.atomic():
         lease = claim_one()
-        cancelling = InThread(lambda: transitions.cancel(job_id))
+        cancelling = DatabaseThread(lambda: transitions.cancel(job_id))
         wait_until_blocked(cancelling.pid)
     assert cancelling.result().message == "cancellation requested"
     assert claim.renew([lease]).cancel_requested == {lease.key}
@@ -100,7 +100,7 @@ def test_cancel_waits_for_uncommitted_completion_then_reports_final_state():
     lease = claim_one()
     with transaction.atomic():
         consumer.complete(lease)
-        cancelling = InThread(lambda: transitions.cancel(job_id))
+        cancelling = DatabaseThread(lambda: transitions.cancel(job_id))
         wait_until_blocked(cancelling.pid)
     reply = cancelling.result()
     assert (reply.accepted, reply.message) == (False, "the job has already ended as done")
@@ -111,7 +111,7 @@ def test_concurrent_retries_of_same_job_apply_once():
     consumer.complete(claim_one())
     with transaction.atomic():
         assert transitions.retry(job_id).accepted
-        second = InThread(lambda: transitions.retry(job_id))
+        second = DatabaseThread(lambda: transitions.retry(job_id))
         wait_until_blocked(second.pid)
     reply = second.result()
     assert (reply.accepted, reply.message) == (False, "the job is ready")

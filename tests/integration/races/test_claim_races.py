@@ -12,10 +12,10 @@ from django_pgqueue.jobs import claim, outcomes
 from django_pgqueue.maintenance.promote import promote
 from django_pgqueue.models import Failure, Job, Rejection
 from tests.support.tools import (
-    InThread,
-    at_once,
+    DatabaseThread,
+    run_concurrently,
     claim_one,
-    end_batch,
+    save_outcome_batch,
     expire,
     new_job,
     new_jobs,
@@ -67,9 +67,9 @@ def test_uncommitted_claim_hides_job_from_other_workers():
     job_id = new_job()
     with transaction.atomic():
         assert claim_one("A").job_id == job_id
-        assert InThread(lambda: claim.claim(worker="B")).result() == []
-        assert InThread(lambda: claim.reclaim(worker="B")).result() == []
-    assert InThread(lambda: claim.claim(worker="B")).result() == []
+        assert DatabaseThread(lambda: claim.claim(worker="B")).result() == []
+        assert DatabaseThread(lambda: claim.reclaim(worker="B")).result() == []
+    assert DatabaseThread(lambda: claim.claim(worker="B")).result() == []
 
 
 def test_rolled_back_reclaim_records_no_failure():
@@ -100,7 +100,7 @@ def test_interrupted_claim_transaction_frees_job_for_other_workers(interrupt_sql
     leases = []
     with session("gatekeeper") as blocker:
         blocker.execute("SELECT pg_advisory_lock(1)")
-        claimer = InThread(claim_and_hang)
+        claimer = DatabaseThread(claim_and_hang)
         wait_until_blocked(claimer.pid)
         assert [lease.job_id for lease in leases] == [job_id]
         assert claim.claim(worker="B") == []
@@ -119,7 +119,7 @@ def test_concurrent_reclaims_take_each_expired_job_once():
     job_ids = new_jobs(40)
     claim.claim(worker="A", limit=40)
     expire(*job_ids)
-    batches = at_once(*[lambda: claim.reclaim(worker="B", limit=25) for _ in range(3)])
+    batches = run_concurrently(*[lambda: claim.reclaim(worker="B", limit=25) for _ in range(3)])
     keys = [lease.key[:2] for batch in batches for lease in batch]
     assert sorted(keys) == [(job_id, 2) for job_id in job_ids]
     assert Failure.objects.filter(kind="lease_expired", generation=1).count() == 40
@@ -132,13 +132,13 @@ def test_lease_with_uncommitted_renewal_is_not_reclaimed():
     expire(job_id)
     with transaction.atomic():
         assert claim.renew([lease]).renewed == {lease.key}
-        assert InThread(lambda: claim.reclaim(worker="B")).result() == []
+        assert DatabaseThread(lambda: claim.reclaim(worker="B")).result() == []
     assert claim.reclaim(worker="B") == []
 
 
 def test_concurrent_promoters_promote_each_due_job_once():
     new_jobs(300, state="scheduled")
-    assert sum(at_once(*[lambda: promote(limit=200) for _ in range(3)])) == 300
+    assert sum(run_concurrently(*[lambda: promote(limit=200) for _ in range(3)])) == 300
     assert not Job.objects.exclude(state="ready").exists()
 
 
@@ -152,11 +152,11 @@ def test_concurrent_claims_start_each_generation_exactly_once():
             # Release every third job once, so that its generation differs from its attempt count.
             to_release = [item for item in batch if item.job_id % 3 == 0 and item.generation == 1]
             done = [outcomes.AttemptOutcome.done(item) for item in batch if item not in to_release]
-            replies = end_batch([outcomes.AttemptOutcome.released(item) for item in to_release] + done)
+            replies = save_outcome_batch([outcomes.AttemptOutcome.released(item) for item in to_release] + done)
             assert {reply.verdict for reply in replies} == {Verdict.ACCEPTED}
         return started
 
-    starts = Counter(key for started in at_once(*[work] * 8) for key in started)
+    starts = Counter(key for started in run_concurrently(*[work] * 8) for key in started)
 
     released_ids = {job_id for job_id in job_ids if job_id % 3 == 0}
     assert set(starts.values()) == {1}

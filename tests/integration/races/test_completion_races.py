@@ -11,11 +11,11 @@ from django_pgqueue.jobs import claim, finish, outcomes
 from django_pgqueue.models import Failure, Job, Rejection
 from testproject.lab.waiting import until
 from tests.support.tools import (
-    PATIENCE,
-    InThread,
-    at_once,
+    WAIT_TIMEOUT,
+    DatabaseThread,
+    run_concurrently,
     claim_one,
-    end_batch,
+    save_outcome_batch,
     expire,
     new_job,
     new_jobs,
@@ -50,7 +50,7 @@ def test_outcome_waits_for_uncommitted_reclaim_then_is_rejected(save_outcome, le
     expire(lease.job_id)
     with transaction.atomic():
         (newer,) = claim.reclaim(worker="B")
-        late = InThread(lambda: save_outcome(lease))
+        late = DatabaseThread(lambda: save_outcome(lease))
         wait_until_blocked(late.pid)
     assert late.result() == Verdict.SUPERSEDED
 
@@ -65,7 +65,7 @@ def test_reclaim_skips_job_with_uncommitted_completion(lease):
     expire(lease.job_id)
     with transaction.atomic():
         assert consumer.complete(lease, "late, but the only one") == Verdict.ACCEPTED
-        assert InThread(lambda: claim.reclaim(worker="B")).result() == []
+        assert DatabaseThread(lambda: claim.reclaim(worker="B")).result() == []
     assert claim.reclaim(worker="B") == []
     assert claim.claim(worker="B") == []
     job = row(lease.job_id)
@@ -87,7 +87,7 @@ def test_waiting_completion_is_accepted_when_reclaim_rolls_back(lease):
     expire(lease.job_id)
     with pytest.raises(ZeroDivisionError), transaction.atomic():
         assert len(claim.reclaim(worker="B")) == 1
-        late = InThread(lambda: consumer.complete(lease, "the only result"))
+        late = DatabaseThread(lambda: consumer.complete(lease, "the only result"))
         wait_until_blocked(late.pid)
         raise ZeroDivisionError
     assert late.result() == Verdict.ACCEPTED
@@ -104,10 +104,10 @@ def test_strict_fencing_checks_expiry_after_lock_wait(changed):
         other.execute(LOCK, [strict.job_id])
         if changed:
             other.execute("UPDATE django_pgqueue_job SET priority = 1 WHERE id = %s", [strict.job_id])
-        late = InThread(lambda: consumer.complete(strict))
+        late = DatabaseThread(lambda: consumer.complete(strict))
         wait_until_blocked(late.pid)
         assert not Job.objects.expired().exists()
-        until(Job.objects.expired().exists, "the lease has expired", within=PATIENCE)
+        until(Job.objects.expired().exists, "the lease has expired", within=WAIT_TIMEOUT)
         other.commit()
     assert late.result() == Verdict.EXPIRED
     assert row(strict.job_id).state == "running"
@@ -121,7 +121,7 @@ def test_concurrent_completions_of_same_generation_apply_once(lease, commit):
             "finished_at = clock_timestamp() WHERE id = %s AND generation = 1",
             [lease.job_id],
         )
-        second = InThread(lambda: consumer.complete(lease, 2))
+        second = DatabaseThread(lambda: consumer.complete(lease, 2))
         wait_until_blocked(second.pid)
         other.commit() if commit else other.rollback()
     assert second.result() == (Verdict.ALREADY_ACCEPTED if commit else Verdict.ACCEPTED)
@@ -144,7 +144,7 @@ def test_locked_row_does_not_block_batch_completion():
     assert [replies[job_id].verdict for job_id in job_ids] == [Verdict.ACCEPTED, None, Verdict.ACCEPTED]
     assert replies[job_ids[1]].busy
     assert not Rejection.objects.exists()
-    assert [item.verdict for item in end_batch([replies[job_ids[1]].outcome])] == [Verdict.ACCEPTED]
+    assert [item.verdict for item in save_outcome_batch([replies[job_ids[1]].outcome])] == [Verdict.ACCEPTED]
 
 
 def test_only_new_owner_succeeds_when_both_workers_complete_concurrently():
@@ -152,7 +152,7 @@ def test_only_new_owner_succeeds_when_both_workers_complete_concurrently():
     old = claim.claim(worker="A", limit=60)
     expire(*job_ids)
     new = claim.reclaim(worker="B", limit=60)
-    verdicts = at_once(
+    verdicts = run_concurrently(
         lambda: [consumer.complete(item, "A") for item in old],
         lambda: [consumer.complete(item, "B") for item in reversed(new)],
     )
@@ -175,7 +175,7 @@ def test_concurrent_completion_and_reclaim_have_one_winner():
             reclaimed_leases += claim.reclaim(worker="B", limit=10)
         return reclaimed_leases
 
-    verdicts, reclaimed_leases = at_once(lambda: [consumer.complete(item, "A") for item in reversed(leases)], reclaim_all)
+    verdicts, reclaimed_leases = run_concurrently(lambda: [consumer.complete(item, "A") for item in reversed(leases)], reclaim_all)
     verdict_by_job = dict(zip([item.job_id for item in reversed(leases)], verdicts, strict=True))
     lost = {item.job_id for item in reclaimed_leases}
     assert {job_id for job_id, verdict in verdict_by_job.items() if verdict != Verdict.ACCEPTED} == lost

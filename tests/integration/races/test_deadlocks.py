@@ -16,7 +16,7 @@ from django_pgqueue.models import Failure, Job
 from django_pgqueue.operations import transitions
 from django_pgqueue.serialization import render_exception
 from testproject.shop.models import Order
-from tests.support.tools import PATIENCE, at_once, new_jobs
+from tests.support.tools import WAIT_TIMEOUT, run_concurrently, new_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -44,12 +44,12 @@ def test_deadlocked_queue_transactions_are_retried_and_apply_once():
                     [outcomes.AttemptOutcome.failed(own, error, None)], using="default", wait=True
                 )
                 if first_run:
-                    barrier.wait(PATIENCE.total_seconds())
+                    barrier.wait(WAIT_TIMEOUT.total_seconds())
                 return transitions.cancel(other.job_id)
 
         return retry_conflicts(work)
 
-    replies = at_once(
+    replies = run_concurrently(
         lambda: fail_own_then_cancel_the_other(one, two), lambda: fail_own_then_cancel_the_other(two, one)
     )
     assert len(runs) == 3
@@ -80,12 +80,12 @@ def test_deadlock_on_application_rows_is_retried_atomically():
                     changed.customer += f"{lease.job_id} "
                     changed.save()
                     if first_run and wait:
-                        barrier.wait(PATIENCE.total_seconds())
+                        barrier.wait(WAIT_TIMEOUT.total_seconds())
                 return consumer.complete(lease)
 
         return retry_conflicts(work)
 
-    verdicts = at_once(
+    verdicts = run_concurrently(
         lambda: update_orders_then_complete(one, orders[0], orders[1]),
         lambda: update_orders_then_complete(two, orders[1], orders[0]),
     )
@@ -113,7 +113,7 @@ def test_batches_in_opposite_orders_do_not_deadlock():
 
         return work
 
-    at_once(renew_and_release(leases), renew_and_release(leases[::-1]))
+    run_concurrently(renew_and_release(leases), renew_and_release(leases[::-1]))
 
 
 @pytest.mark.slow
@@ -144,7 +144,7 @@ def test_concurrent_workers_maintenance_and_operations_never_deadlock():
             transitions.cancel(job_id)
             transitions.retry(job_id)
 
-    at_once(
+    run_concurrently(
         repeat_recording_errors(claim_and_abandon),
         repeat_recording_errors(claim_and_fail),
         repeat_recording_errors(lambda number: claim.reclaim(worker="C", limit=20)),

@@ -14,7 +14,7 @@ from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Event, Job
 from django_pgqueue.operations import transitions
 from django_pgqueue.operations.transitions import RETRY_OPERATION
-from tests.support.tools import at_once, claim_one, in_step, new_jobs, row
+from tests.support.tools import run_concurrently, claim_one, run_in_lockstep, new_jobs, row
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -24,7 +24,7 @@ ROUNDS = 30
 def test_concurrent_revocation_and_completion_have_one_winner() -> None:
     job_ids = new_jobs(ROUNDS, max_attempts=3)
     leases = {lease.job_id: lease for lease in claim.claim(worker="A", limit=ROUNDS)}
-    replies, verdicts = in_step(
+    replies, verdicts = run_in_lockstep(
         ROUNDS,
         lambda number: operations.revoke_lease(job_ids[number], generation=1),
         lambda number: consumer.complete(leases[job_ids[number]]),
@@ -49,7 +49,7 @@ def test_bulk_retry_racing_with_enqueue_leaves_one_unfinished_job_per_key(
         for number in reversed(range(ROUNDS)):
             enqueue(EnqueueRequest(**params, max_attempts=1, backend="default", unique_key=f"k{number}"))
 
-    changes, _ = at_once(lambda: operations.retry_many(Job.objects.filter(state="failed")), enqueue_all)
+    changes, _ = run_concurrently(lambda: operations.retry_many(Job.objects.filter(state="failed")), enqueue_all)
     assert changes.changed + sum(changes.skipped.values()) == ROUNDS
     assert set(changes.skipped) <= {"another unfinished job has the same unique key"}
     keys = list(Job.objects.filter(state__in=UNFINISHED_STATES).values_list("unique_key", flat=True))
@@ -60,7 +60,7 @@ def test_concurrent_bulk_cancels_cancel_each_job_once(monkeypatch: pytest.Monkey
     monkeypatch.setattr(transitions, "BATCH_SIZE", 7)
     new_jobs(100)
     jobs = Job.objects.all()
-    results = at_once(lambda: operations.cancel_many(jobs), lambda: operations.cancel_many(jobs.order_by("-pk")))
+    results = run_concurrently(lambda: operations.cancel_many(jobs), lambda: operations.cancel_many(jobs.order_by("-pk")))
     assert sum(changes.changed for changes in results) == 100
     assert {reason for changes in results for reason in changes.skipped} <= {"has already ended as cancelled"}
     assert Event.objects.count() == 100

@@ -7,7 +7,7 @@ from django_pgqueue import consumer
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim
 from django_pgqueue.models import Rejection
-from tests.support.tools import InThread, claim_one, expire, new_job, new_jobs, reclaimed, row, session
+from tests.support.tools import DatabaseThread, claim_one, expire, new_job, new_jobs, expire_and_reclaim, row, session
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -39,7 +39,7 @@ def test_renewal_reports_locked_job_as_busy_and_renews_others(short_lock_timeout
 def test_renewal_reports_locked_reclaimed_job_as_lost(short_lock_timeout):
     new_job()
     lease = claim_one("A")
-    newer = reclaimed(lease)
+    newer = expire_and_reclaim(lease)
     with session() as other:
         other.execute(LOCK, [lease.job_id])
         reply = claim.renew([lease, newer])
@@ -53,7 +53,7 @@ def test_renewal_is_busy_during_reclaim_and_lost_after_commit(short_lock_timeout
     expire(lease.job_id)
     with transaction.atomic():
         claim.reclaim(worker="B")
-        reply = InThread(lambda: claim.renew([lease])).result()
+        reply = DatabaseThread(lambda: claim.renew([lease])).result()
         assert (reply.busy, reply.lost) == ({lease.key}, ())
     assert claim.renew([lease]).lost[0].verdict == Verdict.SUPERSEDED
 
@@ -63,7 +63,7 @@ def test_renewal_is_busy_during_completion_and_rejected_after_commit(short_lock_
     lease = claim_one("A")
     with transaction.atomic():
         consumer.complete(lease)
-        assert InThread(lambda: claim.renew([lease])).result().busy == {lease.key}
+        assert DatabaseThread(lambda: claim.renew([lease])).result().busy == {lease.key}
     assert claim.renew([lease]).lost[0].verdict == Verdict.NOT_RUNNING
 
 

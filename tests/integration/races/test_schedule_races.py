@@ -11,7 +11,7 @@ from django.db import connection
 from django_pgqueue import task
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.policies.schedules import Scheduler
-from tests.support.tools import in_step
+from tests.support.tools import run_in_lockstep
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -39,7 +39,7 @@ def test_concurrent_schedulers_enqueue_one_job_per_occurrence() -> None:
     def second(_number: int) -> int:
         return schedulers[1].run_once()
 
-    enqueued_counts = in_step(ROUNDS, first, second)
+    enqueued_counts = run_in_lockstep(ROUNDS, first, second)
     occurrences = Counter(Job.objects.values_list("headers__scheduled_for", flat=True))
     assert set(occurrences.values()) == {1}
     assert len(occurrences) == sum(map(sum, enqueued_counts))

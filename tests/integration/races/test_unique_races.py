@@ -16,7 +16,7 @@ from django_pgqueue.constants import State
 from django_pgqueue.jobs import bulk, claim
 from django_pgqueue.maintenance import expire, promote
 from django_pgqueue.models import Event, Job
-from tests.support.tools import InThread, at_once, row, wait_until_blocked
+from tests.support.tools import DatabaseThread, run_concurrently, row, wait_until_blocked
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -118,7 +118,7 @@ def run_random_operation() -> None:
 
 @pytest.mark.slow
 def test_random_concurrent_operations_never_violate_unique_keys() -> None:
-    replies = at_once(
+    replies = run_concurrently(
         repeat_randomly(70, enqueue_one, enqueue_batch),
         repeat_randomly(71, enqueue_one, enqueue_batch),
         repeat_randomly(72, process_jobs_randomly),
@@ -143,7 +143,7 @@ def test_bulk_enqueues_with_keys_in_opposite_order_do_not_deadlock(
     unique_task = until_end.using(on_duplicate=on_duplicate)
     for round_number in range(5):
         keys = [1000 * round_number + number for number in range(60)]
-        one, other = at_once(
+        one, other = run_concurrently(
             lambda keys=keys: list(unique_task.enqueue_many(keys).ids),
             lambda keys=keys: list(unique_task.enqueue_many(keys[::-1]).ids),
         )
@@ -156,7 +156,7 @@ def test_duplicate_waits_for_uncommitted_retry_and_returns_existing_job() -> Non
     assert operations.cancel(job_id)
     with transaction.atomic():
         assert operations.retry(job_id)
-        enqueuing = InThread(lambda: until_end.enqueue(1))
+        enqueuing = DatabaseThread(lambda: until_end.enqueue(1))
         wait_until_blocked(enqueuing.pid)
     result = enqueuing.result()
     assert (int(result.id), result.existing) == (job_id, True)
@@ -168,7 +168,7 @@ def test_duplicate_creates_new_job_when_retry_rolls_back() -> None:
     assert operations.cancel(job_id)
     with transaction.atomic():
         assert operations.retry(job_id)
-        enqueuing = InThread(lambda: until_end.enqueue(1))
+        enqueuing = DatabaseThread(lambda: until_end.enqueue(1))
         wait_until_blocked(enqueuing.pid)
         transaction.set_rollback(True)
     assert not enqueuing.result().existing
@@ -180,7 +180,7 @@ def test_replacing_duplicate_does_not_wait_for_locked_running_job() -> None:
     (lease,) = claim.claim(worker="A")
     with transaction.atomic():
         Job.objects.select_for_update().get(pk=lease.job_id)
-        result = InThread(lambda: until_end.using(on_duplicate="replace").enqueue(1, 2)).result()
+        result = DatabaseThread(lambda: until_end.using(on_duplicate="replace").enqueue(1, 2)).result()
     assert (result.id, result.existing, result.args) == (first.id, True, [1])
 
 
@@ -190,7 +190,7 @@ def test_bulk_enqueue_locks_keys_of_expired_jobs_in_order() -> None:
     Job.objects.update(expires_at="2000-01-01T00:00Z")
     with transaction.atomic():
         until_end.enqueue_many([1])
-        enqueuing = InThread(lambda: until_end.enqueue_many([(1, 5), (2, 5)]))
+        enqueuing = DatabaseThread(lambda: until_end.enqueue_many([(1, 5), (2, 5)]))
         wait_until_blocked(enqueuing.pid)
         assert until_end.enqueue_many([(2, 6)])[0].args == [2, 6]
     assert [result.args for result in enqueuing.result()] == [[1], [2, 6]]

@@ -15,7 +15,7 @@ from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Job
 from django_pgqueue.policies.workflows import DependencyResolver, unblock_dependents
-from tests.support.tools import in_step
+from tests.support.tools import run_in_lockstep
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -62,7 +62,7 @@ def test_concurrent_prerequisite_completions_unblock_dependent_once() -> None:
             group(member.s(number), member.s(number)).then(member.s(number)).enqueue()
     leases = sorted(claim.claim(worker="w", limit=2 * ROUNDS), key=lambda lease: lease.job_id)
     assert len(leases) == 2 * ROUNDS
-    replies = in_step(ROUNDS, make_worker_step(leases[::2]), make_worker_step(leases[1::2]))
+    replies = run_in_lockstep(ROUNDS, make_worker_step(leases[::2]), make_worker_step(leases[1::2]))
     assert Counter(map(sum, zip(*replies, strict=True))) == {1: ROUNDS}
     assert Counter(Job.objects.values_list("state", flat=True)) == {"done": 2 * ROUNDS, "ready": ROUNDS}
 
@@ -75,7 +75,7 @@ def test_cancel_racing_with_last_prerequisite_cancels_dependent() -> None:
     ]
     leases = {lease.job_id: lease for lease in claim.claim(worker="w", limit=2 * rounds)}
     worker_steps = [make_worker_step([leases[int(workflow[index].id)] for workflow in workflows]) for index in (0, 1)]
-    in_step(rounds, *worker_steps, lambda number: operations.cancel(workflows[number].last))
+    run_in_lockstep(rounds, *worker_steps, lambda number: operations.cancel(workflows[number].last))
     after = Counter(
         Job.objects.filter(pk__in=[int(workflow.last.id) for workflow in workflows]).values_list("state", flat=True)
     )

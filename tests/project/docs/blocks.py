@@ -40,7 +40,7 @@ from django_pgqueue.tasks.limits import _SHARED_LIMITS
 from django_pgqueue.tasks.registry import _ALIASES
 from django_pgqueue.tasks.schedules import _DECLARED
 from testproject import MANAGE
-from tests.support.databases import address_of
+from tests.support.databases import build_database_url
 
 ROOT = Path(__file__).parents[3]
 PAGES = ["README.md", *sorted(str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md"))]
@@ -150,7 +150,7 @@ class Page:
                 **os.environ,
                 "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
                 "PYTHONPATH": str(MANAGE.parent),
-                "PGQUEUE_DATABASE_URL": address_of(connection.settings_dict["NAME"]),
+                "PGQUEUE_DATABASE_URL": build_database_url(connection.settings_dict["NAME"]),
             },
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

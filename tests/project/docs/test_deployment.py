@@ -20,7 +20,7 @@ import pytest
 import yaml
 
 from tests.management.test_worker_options import parse_worker_flags
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 
 from .blocks import ROOT
 
@@ -104,7 +104,7 @@ CONNECTIONS = "pg_stat_activity WHERE datname = current_database() AND backend_t
 @pytest.mark.slow
 @pytest.mark.parametrize(("pool", "option", "formula"), ROWS)
 def test_connection_count_matches_documented_formula(
-    stage: Stage, pool: str, option: str, formula: str
+    stage: ProcessHarness, pool: str, option: str, formula: str
 ) -> None:
     """Count all new connections, because idle pooled connections have no application name."""
     slots = 5
@@ -122,7 +122,7 @@ def test_connection_count_matches_documented_formula(
     limit = eval(formula, {"N": slots, "max": max})
     minimum = limit - 1 if "True" in option and pool == "threads" else limit  # Signal receivers use one.
     stage.wait(lambda: count() >= minimum, lambda: f"{minimum} connections, not {count()}")
-    stage.stays(lambda: count() <= limit, 2, f"no more than {limit}")
+    stage.assert_remains_true(lambda: count() <= limit, 2, f"no more than {limit}")
     stage.open("end")
 
 
@@ -177,7 +177,7 @@ def sentry() -> Iterator[Sentry]:
     ],
 )
 def test_sentry_receives_one_event_per_failure(
-    stage: Stage, sentry: Sentry, tmp_path: Path, pool: str, level: str, expected: list[str]
+    stage: ProcessHarness, sentry: Sentry, tmp_path: Path, pool: str, level: str, expected: list[str]
 ) -> None:
     """The job fails twice. The first attempt is reported only at the WARNING level."""
     guide = (ROOT / "docs/howto/monitoring.md").read_text()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 
 PAGE = (Path(__file__).parents[3] / "docs/howto/recipes.md").read_text()
 SECTION = PAGE.partition("## Send an email when a job fails\n")[2].partition("\n## ")[0]
@@ -32,7 +32,7 @@ ADMINS = ["anna@example.com"] if django.VERSION >= (6, 0) else [("Anna", "anna@e
     ids=["logging", "signal"],
 )
 def test_permanent_failure_sends_one_email_with_traceback(
-    stage: Stage, tmp_path: Path, settings: str, subject: str
+    stage: ProcessHarness, tmp_path: Path, settings: str, subject: str
 ) -> None:
     app = tmp_path / "shop"
     app.mkdir()

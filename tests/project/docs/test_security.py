@@ -25,7 +25,7 @@ from pytest_django.plugin import DjangoDbBlocker
 from django_pgqueue import chain, group, operations, task
 from django_pgqueue.db.readiness import find_database_problem
 from django_pgqueue.models import Job, Schedule, Worker
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 from tests.support.tools import session
 
 PAGE = (Path(__file__).parents[3] / "docs/topics/security.md").read_text()
@@ -297,7 +297,7 @@ def test_operator_role_can_retry_in_admin(roles: Roles, transactional_db: None) 
 
 @pytest.mark.slow
 def test_separate_roles_migrate_enqueue_and_run_job(roles: Roles, scratch: str, tmp_path: Path) -> None:
-    stage = Stage(scratch, tmp_path)
+    stage = ProcessHarness(scratch, tmp_path)
 
     def migrate(role: str) -> str:
         with stage.child("migrate", PGQUEUE_DATABASE_URL=roles.address(role, scratch)) as child:

@@ -37,7 +37,7 @@ from django_pgqueue import task
 def greet(name):
     return f"Hello, {name}!"
 """
-ENDS = "SELECT state, result FROM django_pgqueue_job"
+SELECT_RESULTS = "SELECT state, result FROM django_pgqueue_job"
 
 
 def main() -> None:
@@ -46,8 +46,8 @@ def main() -> None:
         folder = Path(name)
         built = Path(sys.argv[1]).resolve() if sys.argv[1:] else build(folder / "dist")
         (source,), (wheel,) = built.glob("*.tar.gz"), built.glob("*.whl")
-        run_a_job(wheel, folder / "project")
-        run_the_tests(source, folder / "source")
+        run_job_from_wheel(wheel, folder / "project")
+        run_tests_from_sdist(source, folder / "source")
     sys.stdout.write(f"{wheel.name} runs a job, and {source.name} its tests\n")
 
 
@@ -57,15 +57,15 @@ def build(folder: Path) -> Path:
     return folder
 
 
-def run_a_job(wheel: Path, folder: Path) -> None:
+def run_job_from_wheel(wheel: Path, folder: Path) -> None:
     """Install the wheel alone, and let a worker of a new project do a job. Raises AssertionError if it has not."""
-    programs = environment(folder / "venv", str(wheel))
+    bin_dir = create_venv(folder / "venv", str(wheel))
     server = embedded.database_url(ROOT / ".pgdata", os.environ.get("PGQUEUE_DATABASE_URL", ""))
     with temporary_database(Target(params=conninfo_to_dict(server))) as database:
-        env = {**bare(), "SITE_DATABASE": json.dumps(database.settings())}
+        env = {**get_isolated_environ(), "SITE_DATABASE": json.dumps(database.settings())}
 
         def run(*command: str) -> None:
-            subprocess.run([programs / command[0], *command[1:]], cwd=folder, env=env, check=True)
+            subprocess.run([bin_dir / command[0], *command[1:]], cwd=folder, env=env, check=True)
 
         run("django-admin", "startproject", "mysite", ".")
         run("python", "manage.py", "startapp", "shop")
@@ -76,32 +76,32 @@ def run_a_job(wheel: Path, folder: Path) -> None:
         run("python", "manage.py", "shell", "-c", "from shop.tasks import greet; greet.enqueue('Ada')")
         run("python", "manage.py", "runworker", "--batch")
         with database.connect() as session:
-            ends = session.execute(ENDS).fetchall()
-    assert ends == [("done", "Hello, Ada!")], ends
+            results = session.execute(SELECT_RESULTS).fetchall()
+    assert results == [("done", "Hello, Ada!")], results
 
 
-def run_the_tests(source: Path, folder: Path) -> None:
+def run_tests_from_sdist(source: Path, folder: Path) -> None:
     """Unpack the source, and run its tests there. Raises CalledProcessError."""
     with tarfile.open(source) as packed:
         packed.extractall(folder, filter="data")
     (unpacked,) = folder.iterdir()
-    programs = environment(unpacked / ".venv", "--editable", f"{unpacked}[test]")
+    bin_dir = create_venv(unpacked / ".venv", "--editable", f"{unpacked}[test]")
     subprocess.run(
-        [programs / "python", "-m", "pytest", "-q", "-n0", *TESTS], cwd=unpacked, env=bare(), check=True
+        [bin_dir / "python", "-m", "pytest", "-q", "-n0", *TESTS], cwd=unpacked, env=get_isolated_environ(), check=True
     )
 
 
-def environment(folder: Path, *wanted: str) -> Path:
+def create_venv(folder: Path, *pip_args: str) -> Path:
     """Make an environment with what is wanted, and return where its programs are."""
     venv.create(folder, with_pip=True)
-    subprocess.run([folder / "bin/python", "-m", "pip", "install", "--quiet", *wanted], check=True)
+    subprocess.run([folder / "bin/python", "-m", "pip", "install", "--quiet", *pip_args], check=True)
     return folder / "bin"
 
 
-def bare() -> dict[str, str]:
+def get_isolated_environ() -> dict[str, str]:
     """Return the environment without what would lead back to this checkout."""
-    own = ("PYTHON", "DJANGO_", "PGQUEUE_DATABASE_URL")
-    return {name: value for name, value in os.environ.items() if not name.startswith(own)}
+    prefixes = ("PYTHON", "DJANGO_", "PGQUEUE_DATABASE_URL")
+    return {name: value for name, value in os.environ.items() if not name.startswith(prefixes)}
 
 
 if __name__ == "__main__":

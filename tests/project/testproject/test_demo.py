@@ -22,7 +22,7 @@ from testproject.demo.limits import time_limit
 from testproject.demo.stage import WorkerCluster
 from testproject.lab.waiting import until
 
-WITHIN_SECONDS = 60
+TIMEOUT_SECONDS = 60
 
 
 @pytest.fixture
@@ -43,7 +43,7 @@ def manage(scratch: str, tmp_path: Path) -> Iterator[Callable[..., subprocess.Po
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 text=True,
-                preexec_fn=heed_interrupts,
+                preexec_fn=restore_sigint_handler,
             )
             children.enter_context(process)
             children.callback(process.kill)
@@ -52,18 +52,18 @@ def manage(scratch: str, tmp_path: Path) -> Iterator[Callable[..., subprocess.Po
         yield start
 
 
-def heed_interrupts() -> None:
+def restore_sigint_handler() -> None:
     """As in a terminal: what a shell starts in its background ignores SIGINT, and so does all that it starts."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
-def finish(process: subprocess.Popen) -> tuple[int, str]:
+def wait_for_exit(process: subprocess.Popen) -> tuple[int, str]:
     with process:
-        output, _ = process.communicate(timeout=WITHIN_SECONDS)
+        output, _ = process.communicate(timeout=TIMEOUT_SECONDS)
         return process.returncode, output
 
 
-def processes_of(url: str) -> list[int]:
+def find_pids_by_database(url: str) -> list[int]:
     """Return the ids of all processes that were given the database, whether or not they have come to use it."""
     found = []
     for environment in Path("/proc").glob("[0-9]*/environ"):
@@ -75,27 +75,27 @@ def processes_of(url: str) -> list[int]:
 
 def wait_until_no_process_is_left(url: str) -> None:
     until(
-        lambda: not processes_of(url), lambda: f"these end: {processes_of(url)}", within=timedelta(seconds=10)
+        lambda: not find_pids_by_database(url), lambda: f"these end: {find_pids_by_database(url)}", within=timedelta(seconds=10)
     )
 
 
-def assert_that_nothing_is_left(url: str) -> None:
+def assert_demo_cleaned_up(url: str) -> None:
     """No worker, and no table of the queue without a fence."""
     wait_until_no_process_is_left(url)
     with psycopg.connect(url) as session:
         assert session.execute("SELECT relname FROM pg_class WHERE relname LIKE 'unfenced%'").fetchall() == []
 
 
-def closing_table(output: str) -> dict[str, list[str]]:
+def parse_summary_table(output: str) -> dict[str, list[str]]:
     """Return the cells of its rows, by the first."""
     rows = [line.split("│")[1:-1] for line in output.splitlines() if line.startswith("│")]
     return {name.strip(): [cell.strip() for cell in cells] for name, *cells in rows}
 
 
 @pytest.mark.nightly
-def test_the_demo_holds_also_when_it_is_run_again(scratch, manage):
+def test_demo_passes_twice_on_the_same_database(scratch, manage):
     for _ in range(2):
-        code, output = finish(manage("demo", "--orders", "4"))
+        code, output = wait_for_exit(manage("demo", "--orders", "4"))
         assert code == 0, output
         assert "accepted; receipts for Ada: 2" in output
         assert "rejected: the fencing token is now 2; receipts for Ada: 1" in output
@@ -104,7 +104,7 @@ def test_the_demo_holds_also_when_it_is_run_again(scratch, manage):
         assert "PASS  only the stale completion of generation 1 was rejected, as superseded" in output
         assert "FAIL" not in output
         assert "\x1b" not in output
-        assert closing_table(output) == {
+        assert parse_summary_table(output) == {
             "attempts": ["2", "2"],
             "rejected completions": ["0", "1"],
             "receipts": ["2", "1"],
@@ -114,12 +114,12 @@ def test_the_demo_holds_also_when_it_is_run_again(scratch, manage):
         with psycopg.connect(scratch) as session:
             (encoded,) = session.execute("SELECT password FROM auth_user WHERE username = 'demo'").fetchone()
         assert check_password(re.search(r"user demo, password (\w{16})", output)[1], encoded)
-        assert_that_nothing_is_left(scratch)
+        assert_demo_cleaned_up(scratch)
 
 
 @pytest.mark.nightly
-def test_the_demo_fails_and_says_what_when_refused_writes_are_not_kept(scratch, manage):
-    assert finish(manage("migrate", "--verbosity=0")) == (0, "")
+def test_demo_fails_if_rejections_are_not_recorded(scratch, manage):
+    assert wait_for_exit(manage("migrate", "--verbosity=0")) == (0, "")
     with psycopg.connect(scratch) as session:
         session.execute(
             "CREATE FUNCTION forget() RETURNS trigger LANGUAGE plpgsql AS "
@@ -129,17 +129,17 @@ def test_the_demo_fails_and_says_what_when_refused_writes_are_not_kept(scratch, 
             "CREATE TRIGGER forget AFTER INSERT ON django_pgqueue_rejection "
             "FOR EACH ROW EXECUTE FUNCTION forget()"
         )
-    code, output = finish(manage("demo", "--orders", "2"))
+    code, output = wait_for_exit(manage("demo", "--orders", "2"))
     assert code == 1
     assert (
         "The demo failed: timed out after 8 s waiting until the stale completion is rejected and recorded"
         in output
     )
-    assert_that_nothing_is_left(scratch)
+    assert_demo_cleaned_up(scratch)
 
 
 @pytest.mark.slow
-def test_the_demo_fails_and_says_what_when_there_is_no_contrast(scratch, manage):
+def test_demo_fails_if_unfenced_worker_cannot_write_duplicate(scratch, manage):
     """A unique constraint on the receipts is one way to have it: the late worker's is refused by the table."""
     with psycopg.connect(scratch) as session:
         session.execute(
@@ -151,11 +151,11 @@ def test_the_demo_fails_and_says_what_when_there_is_no_contrast(scratch, manage)
             "CREATE EVENT TRIGGER allow_one ON ddl_command_end WHEN TAG IN ('CREATE TABLE') "
             "EXECUTE FUNCTION allow_one()"
         )
-    code, output = finish(manage("demo", "--orders", "2"))
+    code, output = wait_for_exit(manage("demo", "--orders", "2"))
     assert code == 1
     assert "The demo failed: worker plain-" in output
     assert 'duplicate key value violates unique constraint "one_receipt"' in output
-    assert_that_nothing_is_left(scratch)
+    assert_demo_cleaned_up(scratch)
 
 
 @pytest.mark.slow
@@ -163,27 +163,27 @@ def test_the_demo_fails_and_says_what_when_there_is_no_contrast(scratch, manage)
     ("signum", "code", "freezes"),
     [(signal.SIGTERM, 143, 1), pytest.param(signal.SIGINT, 130, 2, marks=pytest.mark.nightly)],
 )
-def test_the_demo_takes_its_workers_along_when_it_is_ended_early(scratch, manage, signum, code, freezes):
+def test_interrupted_demo_stops_its_workers(scratch, manage, signum, code, freezes):
     process = manage("demo", "--orders", "2")
     frozen = (line for line in process.stdout if "SIGSTOP" in line)
     assert len(list(islice(frozen, freezes))) == freezes
     process.send_signal(signum)
-    assert finish(process)[0] == code
-    assert_that_nothing_is_left(scratch)
+    assert wait_for_exit(process)[0] == code
+    assert_demo_cleaned_up(scratch)
 
 
 @pytest.mark.nightly
-def test_the_workers_end_with_a_demo_that_is_killed(scratch, manage):
+def test_workers_exit_when_demo_is_killed(scratch, manage):
     """One of the four is frozen."""
     process = manage("demo", "--orders", "2")
     assert any("its lease has expired" in line for line in process.stdout)
-    assert len(processes_of(scratch)) > 4
+    assert len(find_pids_by_database(scratch)) > 4
     process.kill()
-    assert finish(process)[0] == -signal.SIGKILL
+    assert wait_for_exit(process)[0] == -signal.SIGKILL
     wait_until_no_process_is_left(scratch)
 
 
-def test_a_signal_waits_until_the_worker_that_is_being_started_is_known(tmp_path, monkeypatch):
+def test_signal_during_worker_startup_does_not_leak_the_process(tmp_path, monkeypatch):
     started = []
 
     class Interrupted(subprocess.Popen):
@@ -200,19 +200,19 @@ def test_a_signal_waits_until_the_worker_that_is_being_started_is_known(tmp_path
 
 
 @pytest.mark.slow
-def test_a_second_demo_is_refused_in_one_line_and_the_first_goes_on(scratch, manage):
+def test_second_concurrent_demo_fails_and_first_continues(scratch, manage):
     first = manage("demo", "--orders", "2")
     assert "migrating the database" in first.stdout.readline()
     first.send_signal(signal.SIGSTOP)  # however long the second one takes to start
-    assert finish(manage("demo")) == (
+    assert wait_for_exit(manage("demo")) == (
         1,
         "CommandError: Another demo is running on this database. Wait for it to finish.\n",
     )
     first.send_signal(signal.SIGCONT)
     assert any("SIGSTOP" in line for line in first.stdout)
     first.terminate()
-    assert finish(first)[0] == 143
-    assert_that_nothing_is_left(scratch)
+    assert wait_for_exit(first)[0] == 143
+    assert_demo_cleaned_up(scratch)
 
 
 def test_demo_user_gets_a_new_password_on_each_run(db):

@@ -29,7 +29,7 @@ def message(**headers):
     return EmailMessage("A subject", "A body", "shop@example.com", ["ada@example.com"], headers=headers)
 
 
-def test_a_second_mail_with_the_same_key_is_dropped_and_answered_as_the_first(outbox):
+def test_email_with_duplicate_key_is_dropped_but_reported_as_sent(outbox):
     assert message(**{KEY_HEADER: "job-1"}).send() == 1
     assert message(**{KEY_HEADER: "job-1"}).send() == 1
     assert message(**{KEY_HEADER: "job-2"}).send() == 1
@@ -37,7 +37,7 @@ def test_a_second_mail_with_the_same_key_is_dropped_and_answered_as_the_first(ou
     assert (outbox / "job-1.dropped").read_text() == "A subject\n"
 
 
-def test_a_mail_without_a_key_goes_the_usual_way(outbox):
+def test_email_without_key_is_not_deduplicated(outbox):
     assert message().send() == 1
     assert message().send() == 1
     logs = list(outbox.iterdir())
@@ -45,7 +45,7 @@ def test_a_mail_without_a_key_goes_the_usual_way(outbox):
     assert sum(path.read_text().count("Subject: A subject") for path in logs) == 2
 
 
-def test_of_many_writers_of_one_file_one_wins_and_its_content_is_whole(tmp_path):
+def test_concurrent_write_once_keeps_one_complete_file(tmp_path):
     contents = [str(number).encode() * 100_000 for number in range(8)]
     with ThreadPoolExecutor(8) as pool:
         won = list(pool.map(lambda content: write_once(tmp_path / "file", content), contents))
@@ -54,6 +54,6 @@ def test_of_many_writers_of_one_file_one_wins_and_its_content_is_whole(tmp_path)
     assert [path.name for path in tmp_path.iterdir()] == ["file"]
 
 
-def test_a_receipt_is_a_pdf_for_any_name():
+def test_receipt_renders_with_non_latin_customer_name():
     order = Order(number="1", customer="Ευγενία", amount=Decimal("19.90"), placed_at=timezone.now())
     assert receipts.render(order).startswith(b"%PDF-")

@@ -24,7 +24,7 @@ WITHOUT_STUBS = ("django", "django_tasks", "asgiref", "psycopg", "typing_extensi
 _ERROR = re.compile(r"^\s*(\S+?):(\d+):.*\berror\b", re.MULTILINE)
 
 
-def lines_of(function: str) -> list[int]:
+def get_statement_lines(function: str) -> list[int]:
     """Return where the statements of a function of `uses.py` begin."""
     body = ast.parse(USES.read_text()).body
     (found,) = (
@@ -60,22 +60,22 @@ def checkers(folder: Path) -> Iterator[tuple[str, list[str]]]:
 
 
 def main() -> None:
-    expected = [(USES.name, line) for line in lines_of("wrong")]
+    expected = [(USES.name, line) for line in get_statement_lines("wrong")]
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}
     with tempfile.TemporaryDirectory() as name:
         project = Path(name) / "project"
         project.mkdir()
         shutil.copy(USES, project)
-        for who, command in checkers(Path(name)):
+        for checker, command in checkers(Path(name)):
             run = subprocess.run(
                 [*command, USES.name], cwd=project, env=environment, capture_output=True, text=True
             )
             found = [(Path(file).name, int(line)) for file, line in _ERROR.findall(run.stdout)]
             if found != expected:
                 sys.exit(
-                    f"{who} should find the {len(expected)} wrong calls, and found:\n{run.stdout}{run.stderr}"
+                    f"{checker} should find the {len(expected)} wrong calls, and found:\n{run.stdout}{run.stderr}"
                 )
-            sys.stdout.write(f"{who}: the {len(expected)} wrong calls, and nothing else\n")
+            sys.stdout.write(f"{checker}: the {len(expected)} wrong calls, and nothing else\n")
 
 
 if __name__ == "__main__":

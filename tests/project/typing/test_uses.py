@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from . import uses
-from .__main__ import lines_of
+from .__main__ import get_statement_lines
 
 
-def test_there_are_44_right_uses_and_22_wrong_ones() -> None:
-    assert (len(lines_of("right")), len(lines_of("wrong"))) == (44, 22)
+def test_typing_sample_has_44_valid_and_22_invalid_statements() -> None:
+    assert (len(get_statement_lines("right")), len(get_statement_lines("wrong"))) == (44, 22)
 
 
-def test_calls_that_type_checkers_find_are_refused_at_run_time_too() -> None:
+def test_invalid_enqueue_arguments_also_fail_at_runtime() -> None:
     with pytest.raises(TypeError, match=r"^send\(\) missing a required argument: 'order_id'$"):
         uses.send.enqueue()
     with pytest.raises(TypeError, match=r"^report\(\) got an unexpected keyword argument 'copy'$"):

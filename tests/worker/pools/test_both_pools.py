@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 from tests.worker.tools import LONG_LEASE_FLAGS, TASKS, StartWorker, get_effects, enqueue
 
 pytestmark = pytest.mark.compat
@@ -80,7 +80,7 @@ OUTCOME_CASES = {
 
 
 def test_every_outcome_is_recorded_and_worker_continues(
-    stage: Stage, start: StartWorker, pool: str
+    stage: ProcessHarness, start: StartWorker, pool: str
 ) -> None:
     jobs = {}
     for name, ((task, *args), expected, _) in OUTCOME_CASES.items():
@@ -112,7 +112,7 @@ def test_every_outcome_is_recorded_and_worker_continues(
     assert worker.wait() == 0, worker.output
 
 
-def test_each_outcome_is_logged_once_in_worker_format(stage: Stage, start: StartWorker) -> None:
+def test_each_outcome_is_logged_once_in_worker_format(stage: ProcessHarness, start: StartWorker) -> None:
     """This includes failures that a child process logs because only it has the traceback."""
     done = enqueue(stage, "add", 1, 2)
     failed = enqueue(stage, "raise_or_return_object", "SystemExit", max_attempts=1)
@@ -132,7 +132,7 @@ def test_each_outcome_is_logged_once_in_worker_format(stage: Stage, start: Start
     assert "raise SystemExit(3)" in worker.output
 
 
-def test_running_job_sees_cancellation_at_next_check(stage: Stage, start: StartWorker) -> None:
+def test_running_job_sees_cancellation_at_next_check(stage: ProcessHarness, start: StartWorker) -> None:
     from django_pgqueue.operations import transitions
 
     job = enqueue(stage, "check_until_stopped")
@@ -143,7 +143,7 @@ def test_running_job_sees_cancellation_at_next_check(stage: Stage, start: StartW
     assert stage.failures(job) == [(1, "cancelled", "django_pgqueue.exceptions.JobCancelled")]
 
 
-def test_lost_lease_of_running_job_is_detected(stage: Stage, start: StartWorker) -> None:
+def test_lost_lease_of_running_job_is_detected(stage: ProcessHarness, start: StartWorker) -> None:
     from django_pgqueue.jobs import claim
 
     job = enqueue(stage, "check_until_stopped")
@@ -161,7 +161,7 @@ def test_lost_lease_of_running_job_is_detected(stage: Stage, start: StartWorker)
 
 
 def test_timed_out_job_fails_promptly_and_frees_its_slot(
-    stage: Stage, start: StartWorker, pool: str
+    stage: ProcessHarness, start: StartWorker, pool: str
 ) -> None:
     """Cover a busy loop, a blocking call and a coroutine. Writes after the timeout are rejected."""
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "3")
@@ -187,7 +187,7 @@ def test_timed_out_job_fails_promptly_and_frees_its_slot(
 
 
 def test_timeout_includes_task_module_import(
-    stage: Stage, start: StartWorker, tmp_path: Path
+    stage: ProcessHarness, start: StartWorker, tmp_path: Path
 ) -> None:
     """The import blocks, as it would on a request to an unresponsive server."""
     text = (
@@ -203,17 +203,17 @@ def test_timeout_includes_task_module_import(
     stage.wait_state(stage.enqueue("noop"), "done")
 
 
-def test_jobs_run_concurrently_in_all_slots(stage: Stage, start: StartWorker) -> None:
+def test_jobs_run_concurrently_in_all_slots(stage: ProcessHarness, start: StartWorker) -> None:
     start(*LONG_LEASE_FLAGS, "--concurrency", "3")
     jobs = [enqueue(stage, "hold", "end") for _ in range(4)]
     stage.wait(lambda: len(stage.notes("started")) == 3, "three have started")
-    stage.stays(lambda: len(stage.notes("started")) == 3, 0.3, "the fourth job does not start")
+    stage.assert_remains_true(lambda: len(stage.notes("started")) == 3, 0.3, "the fourth job does not start")
     stage.open("end")
     assert {stage.wait_state(job, "done")["state"] for job in jobs} == {"done"}
 
 
 @pytest.mark.slow
-def test_job_can_start_and_terminate_subprocesses(stage: Stage, start: StartWorker) -> None:
+def test_job_can_start_and_terminate_subprocesses(stage: ProcessHarness, start: StartWorker) -> None:
     """The subprocesses must not inherit the worker's handling of SIGTERM."""
     worker = start("--concurrency", "1", *LONG_LEASE_FLAGS)  # multiprocessing loses exit codes between threads
     terminated = [enqueue(stage, "start_and_terminate") for _ in range(4)]

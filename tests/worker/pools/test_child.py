@@ -8,14 +8,14 @@ import signal
 import psutil
 import pytest
 
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 from tests.worker.tools import get_pool_children, enqueue, start_process_worker
 
 pytestmark = pytest.mark.usefixtures("effects_table")
 
 
 @pytest.mark.slow
-def test_killing_the_parent_leaves_no_child_behind(stage: Stage) -> None:
+def test_killing_the_parent_leaves_no_child_behind(stage: ProcessHarness) -> None:
     """One child is in a job, the other is idle."""
     worker = start_process_worker(stage, "--lease", "60")
     job = enqueue(stage, "hold", "never")
@@ -29,7 +29,7 @@ def test_killing_the_parent_leaves_no_child_behind(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_sigint_to_process_group_shuts_down_gracefully(stage: Stage) -> None:
+def test_sigint_to_process_group_shuts_down_gracefully(stage: ProcessHarness) -> None:
     """Ctrl-C also signals the children, which ignore it and let the parent shut them down."""
     worker = start_process_worker(stage, "--lease", "60")
     job = enqueue(stage, "hold", "end")
@@ -37,7 +37,7 @@ def test_sigint_to_process_group_shuts_down_gracefully(stage: Stage) -> None:
     descendants = psutil.Process(worker.pid).children(recursive=True)
     os.killpg(worker.pid, signal.SIGINT)
     worker.wait_for(lambda: "Stopping" in worker.output)
-    stage.stays(lambda: stage.brief(job) == ("running", 1, 1), 0.3, "the job keeps running")
+    stage.assert_remains_true(lambda: stage.brief(job) == ("running", 1, 1), 0.3, "the job keeps running")
     stage.open("end")
     assert worker.wait() == 0, worker.output
     assert stage.brief(job) == ("done", 1, 1)
@@ -46,7 +46,7 @@ def test_sigint_to_process_group_shuts_down_gracefully(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_second_sigint_to_process_group_kills_worker_and_children(stage: Stage) -> None:
+def test_second_sigint_to_process_group_kills_worker_and_children(stage: ProcessHarness) -> None:
     worker = start_process_worker(stage, "--lease", "60")
     job = enqueue(stage, "hold", "never")
     stage.wait_note("started", job)
@@ -58,7 +58,7 @@ def test_second_sigint_to_process_group_kills_worker_and_children(stage: Stage) 
     assert psutil.wait_procs(descendants, timeout=5)[1] == []
 
 
-def test_jobs_run_in_child_processes_with_separate_connections(stage: Stage) -> None:
+def test_jobs_run_in_child_processes_with_separate_connections(stage: ProcessHarness) -> None:
     worker = start_process_worker(stage, "--lease", "60")
     jobs = [enqueue(stage, "hold", "end") for _ in range(2)]
     stage.wait(lambda: len(stage.notes("started")) == 2, "both have started")

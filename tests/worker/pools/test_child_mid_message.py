@@ -10,14 +10,14 @@ import psutil
 import pytest
 
 from testproject.lab.waiting import pause
-from tests.support.stage import Stage, Worker
+from tests.support.stage import ProcessHarness, Worker
 from tests.worker.tools import get_pool_children, enqueue_with_followers, start_process_worker
 
 CRASHED = "django_pgqueue.exceptions.JobCrashed"
 LARGE = 1_000_000  # Several times the size of the socket buffer.
 
 
-def suspend_child_mid_message(stage: Stage, worker: Worker, job: int) -> psutil.Process:
+def suspend_child_mid_message(stage: ProcessHarness, worker: Worker, job: int) -> psutil.Process:
     """Suspend the job's child process while it is sending the result, and return the process."""
     note = stage.wait_note("started", job)
     child = psutil.Process(int(note["pid"]))
@@ -32,7 +32,7 @@ def suspend_child_mid_message(stage: Stage, worker: Worker, job: int) -> psutil.
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["resumed", *(end for end in ("killed", "time-out"))])
-def test_child_suspended_mid_message_does_not_block_other_jobs(stage: Stage, end: str) -> None:
+def test_child_suspended_mid_message_does_not_block_other_jobs(stage: ProcessHarness, end: str) -> None:
     worker = start_process_worker(
         stage, "--lease", "30", settings={"tasks": {"TIMEOUT": 6}} if end == "time-out" else {}
     )
@@ -56,7 +56,7 @@ def test_child_suspended_mid_message_does_not_block_other_jobs(stage: Stage, end
 
 
 @pytest.mark.slow
-def test_shutdown_completes_while_child_is_suspended_mid_message(stage: Stage) -> None:
+def test_shutdown_completes_while_child_is_suspended_mid_message(stage: ProcessHarness) -> None:
     worker = start_process_worker(stage, "--lease", "30", "--shutdown-timeout", "1")
     job = stage.enqueue("return_behind_gate", "return", LARGE)
     child = suspend_child_mid_message(stage, worker, job)
@@ -67,7 +67,7 @@ def test_shutdown_completes_while_child_is_suspended_mid_message(stage: Stage) -
 
 
 @pytest.mark.slow
-def test_resumed_parent_receives_complete_message(stage: Stage) -> None:
+def test_resumed_parent_receives_complete_message(stage: ProcessHarness) -> None:
     worker = start_process_worker(stage, "--lease", "30")
     job = stage.enqueue("return_behind_gate", "return", LARGE)
     stage.wait_note("started", job)
@@ -80,7 +80,7 @@ def test_resumed_parent_receives_complete_message(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_invalid_message_kills_only_the_child_that_sent_it(stage: Stage) -> None:
+def test_invalid_message_kills_only_the_child_that_sent_it(stage: ProcessHarness) -> None:
     """The sender's job is recorded as crashed, and the other child is unaffected."""
     worker = start_process_worker(stage, "--lease", "30")
     other = stage.enqueue("hold", "other")
@@ -100,7 +100,7 @@ def test_invalid_message_kills_only_the_child_that_sent_it(stage: Stage) -> None
 
 @pytest.mark.slow
 def test_jobs_rerun_after_communication_error_have_an_event(
-    stage: Stage,
+    stage: ProcessHarness,
 ) -> None:
     start_process_worker(stage, "--concurrency", "1", "--lease", "30")
     stage.enqueue_many("noop", 300)  # Short jobs are assigned in batches.
@@ -118,10 +118,10 @@ def test_jobs_rerun_after_communication_error_have_an_event(
 @pytest.mark.slow
 @pytest.mark.parametrize("thread", ["pgqueue-children", "pgqueue-job"])
 def test_pool_thread_crash_stops_worker_and_releases_jobs(
-    stage: Stage, thread: str
+    stage: ProcessHarness, thread: str
 ) -> None:
     """Otherwise the worker would keep renewing leases without running any jobs."""
-    start = start_process_worker if thread == "pgqueue-children" else Stage.worker
+    start = start_process_worker if thread == "pgqueue-children" else ProcessHarness.worker
     worker = start(stage, "--lease", "30", "--shutdown-timeout", "1", faults=f"break-{thread}")
     waiting = [stage.enqueue("hold", "never") for _ in range(3)]
     with suppress(AssertionError):
@@ -136,7 +136,7 @@ def test_pool_thread_crash_stops_worker_and_releases_jobs(
 
 @pytest.mark.slow
 def test_child_start_is_retried_after_thread_start_failure(
-    stage: Stage,
+    stage: ProcessHarness,
 ) -> None:
     worker = start_process_worker(stage, faults="no-thread-for-children", wait=False)
     stage.wait_note("refused a thread", count=2)
@@ -147,7 +147,7 @@ def test_child_start_is_retried_after_thread_start_failure(
 
 
 @pytest.mark.slow
-def test_child_crash_outside_job_is_logged_and_child_is_replaced(stage: Stage) -> None:
+def test_child_crash_outside_job_is_logged_and_child_is_replaced(stage: ProcessHarness) -> None:
     worker = start_process_worker(stage)
     job = stage.enqueue("break_message_handler", max_attempts=2)
     stage.wait_state(job, "done", seconds=30)
@@ -159,7 +159,7 @@ def test_child_crash_outside_job_is_logged_and_child_is_replaced(stage: Stage) -
 
 
 @pytest.mark.slow
-def test_children_killed_for_timeouts_are_replaced_without_backoff(stage: Stage) -> None:
+def test_children_killed_for_timeouts_are_replaced_without_backoff(stage: ProcessHarness) -> None:
     """Respawn backoff applies only to children that exit unexpectedly soon after starting."""
     start_process_worker(stage, "--concurrency", "1", settings={"tasks": {"TIMEOUT": 0.3}})
     jobs = [stage.enqueue("nap", 30.0, max_attempts=1) for _ in range(8)]

@@ -10,14 +10,14 @@ import pytest
 
 from django_pgqueue.jobs.lease import ClaimedJob
 from django_pgqueue.worker.pools.coroutines import AsyncJobRunner
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 from tests.worker.factories import make_lease_for_queue, make_claimed_job
 from tests.worker.tools import get_effects, enqueue
 
 pytestmark = pytest.mark.usefixtures("effects_table")
 
 
-def test_coroutines_run_concurrently_on_one_event_loop(stage: Stage) -> None:
+def test_coroutines_run_concurrently_on_one_event_loop(stage: ProcessHarness) -> None:
     jobs = [enqueue(stage, "anap", 0.3) for _ in range(30)]
     worker = stage.worker("--concurrency", "30", "--lease", "60", wait=False)
     stage.wait_all_done(30)
@@ -30,7 +30,7 @@ def test_coroutines_run_concurrently_on_one_event_loop(stage: Stage) -> None:
     assert worker.wait() == 0
 
 
-def test_coroutine_concurrency_is_limited_to_slot_count(stage: Stage) -> None:
+def test_coroutine_concurrency_is_limited_to_slot_count(stage: ProcessHarness) -> None:
     for _ in range(4):
         enqueue(stage, "anap", 0.4)
     stage.worker("--concurrency", "2", "--lease", "60", wait=False)
@@ -41,7 +41,7 @@ def test_coroutine_concurrency_is_limited_to_slot_count(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_blocking_code_in_a_coroutine_loses_no_lease(stage: Stage) -> None:
+def test_blocking_code_in_a_coroutine_loses_no_lease(stage: ProcessHarness) -> None:
     """The event loop is blocked for three lease durations while other async and sync jobs run."""
     worker = stage.worker("--concurrency", "3", "--lease", "0.8")
     blocking = enqueue(stage, "block_the_loop", 2.4)
@@ -55,7 +55,7 @@ def test_blocking_code_in_a_coroutine_loses_no_lease(stage: Stage) -> None:
     assert worker.wait() == 0
 
 
-def test_concurrent_async_fences_use_separate_transactions(stage: Stage) -> None:
+def test_concurrent_async_fences_use_separate_transactions(stage: ProcessHarness) -> None:
     stage.worker("--concurrency", "2", "--lease", "60")
     good = enqueue(stage, "meet_inside_a_fence", "good", "go", False)
     bad = enqueue(stage, "meet_inside_a_fence", "bad", "go", True, max_attempts=1)

@@ -24,7 +24,7 @@ from django_pgqueue.worker.pools.base import CancelStatus
 from django_pgqueue.worker.pools.coroutines import AsyncJobRunner
 from testproject.lab.waiting import until
 from testproject.shop.models import Order
-from tests.support.holding import holding_of
+from tests.support.holding import build_claimed_job
 from tests.support.tools import claim_one, new_job, row
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -100,7 +100,7 @@ def runner_and_outcomes() -> Iterator[tuple[AsyncJobRunner, queue.SimpleQueue[At
 
 def start_job(runner: AsyncJobRunner, name: str) -> ClaimedJob:
     new_job(task=f"{__name__}.{name}")
-    claimed_job = holding_of(claim_one())
+    claimed_job = build_claimed_job(claim_one())
     runner.add(claimed_job)
     runner.start(claimed_job)
     assert reached.wait(SECONDS)

@@ -11,7 +11,7 @@ from itertools import pairwise
 import psutil
 import pytest
 
-from tests.support.stage import Stage, Worker
+from tests.support.stage import ProcessHarness, Worker
 from tests.worker.tools import TASKS, get_pool_children, get_effects, enqueue, is_running, start_process_worker
 
 pytestmark = pytest.mark.usefixtures("effects_table")
@@ -33,13 +33,13 @@ def suspend_processes(*pids: int) -> Iterator[None]:
                 process.kill()
 
 
-def warm_up_prefetch(stage: Stage) -> None:
+def warm_up_prefetch(stage: ProcessHarness) -> None:
     """Run short jobs so that the worker prefetches and assigns jobs to children in batches."""
     stage.enqueue_many("noop", 300)
     stage.wait_all_done(300)
 
 
-def enqueue_together(stage: Stage, *jobs: tuple[object, ...]) -> list[int]:
+def enqueue_together(stage: ProcessHarness, *jobs: tuple[object, ...]) -> list[int]:
     """Enqueue jobs (task, *arguments) in one statement, so that one claim finds them all, in this order."""
     rows = stage.sql(
         "INSERT INTO django_pgqueue_job (task, payload)"
@@ -51,14 +51,14 @@ def enqueue_together(stage: Stage, *jobs: tuple[object, ...]) -> list[int]:
     return [row["id"] for row in rows]
 
 
-def wait_renewed_twice(stage: Stage, job: int) -> None:
+def wait_renewed_twice(stage: ProcessHarness, job: int) -> None:
     """Wait for two more renewals of the job's lease."""
     for _ in range(2):
         before = stage.job(job)["lease_until"]
         stage.wait(lambda before=before: stage.job(job)["lease_until"] > before, f"job {job} is renewed")
 
 
-def stop_and_assert_no_children(stage: Stage, worker: Worker) -> float:
+def stop_and_assert_no_children(stage: ProcessHarness, worker: Worker) -> float:
     """Stop the worker, assert that its children exit, and return the shutdown time in seconds."""
     descendants = psutil.Process(worker.pid).children(recursive=True)
     start_time = time.monotonic()
@@ -79,7 +79,7 @@ def seconds_to_stop(worker: Worker) -> float:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("kill_forked_processes")
-def test_child_death_is_detected_while_forked_process_holds_its_pipe(stage: Stage) -> None:
+def test_child_death_is_detected_while_forked_process_holds_its_pipe(stage: ProcessHarness) -> None:
     """The pipe never reaches EOF, so the parent must monitor the process. Shutdown must not wait for the
     fork.
     """
@@ -101,7 +101,7 @@ def test_child_death_is_detected_while_forked_process_holds_its_pipe(stage: Stag
 
 @pytest.mark.slow
 def test_suspended_child_keeps_only_its_running_job_and_exits_with_worker(
-    stage: Stage,
+    stage: ProcessHarness,
 ) -> None:
     """One child is suspended during a job. Another is suspended while idle and is sent a job larger than its
     pipe buffer, which a third child then runs.
@@ -130,7 +130,7 @@ def test_suspended_child_keeps_only_its_running_job_and_exits_with_worker(
 
 
 @pytest.mark.slow
-def test_jobs_waiting_behind_long_job_move_to_another_child(stage: Stage) -> None:
+def test_jobs_waiting_behind_long_job_move_to_another_child(stage: ProcessHarness) -> None:
     worker = start_process_worker(stage, "--lease", "60")
     warm_up_prefetch(stage)
     long, *short = enqueue_together(stage, ("hold", "end"), *[("add", 1, 2)] * 30)
@@ -149,7 +149,7 @@ def test_jobs_waiting_behind_long_job_move_to_another_child(stage: Stage) -> Non
 
 
 @pytest.mark.slow
-def test_child_crash_does_not_use_attempts_of_unstarted_jobs(stage: Stage) -> None:
+def test_child_crash_does_not_use_attempts_of_unstarted_jobs(stage: ProcessHarness) -> None:
     """The only child crashes before its waiting jobs can be recalled."""
     worker = start_process_worker(stage, "--lease", "60", "--concurrency", "1")
     warm_up_prefetch(stage)
@@ -167,7 +167,7 @@ def test_child_crash_does_not_use_attempts_of_unstarted_jobs(stage: Stage) -> No
 
 
 @pytest.mark.slow
-def test_a_job_that_completed_itself_stays_done_when_its_child_dies_right_after(stage: Stage) -> None:
+def test_a_job_that_completed_itself_stays_done_when_its_child_dies_right_after(stage: ProcessHarness) -> None:
     worker = start_process_worker(stage, "--lease", "60", "--concurrency", "1")
     job = enqueue(stage, "complete_and_die")
     stage.wait_state(job, "done")
@@ -182,7 +182,7 @@ def test_a_job_that_completed_itself_stays_done_when_its_child_dies_right_after(
 
 
 @pytest.mark.slow
-def test_failed_process_spawn_is_retried_with_backoff(stage: Stage) -> None:
+def test_failed_process_spawn_is_retried_with_backoff(stage: ProcessHarness) -> None:
     worker = start_process_worker(stage, "--lease", "60", faults="no-children")
     job = enqueue(stage, "add", 1, 2)
     stage.wait_note("refused", count=2)
@@ -200,7 +200,7 @@ def test_failed_process_spawn_is_retried_with_backoff(stage: Stage) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("bad", [("hold_gil", 60), ("suspend_own_process",)], ids=lambda bad: bad[0])
 def test_jobs_waiting_in_unresponsive_child_move_to_another_child(
-    stage: Stage, bad: tuple[object, ...]
+    stage: ProcessHarness, bad: tuple[object, ...]
 ) -> None:
     start_process_worker(stage, "--lease", "60")
     warm_up_prefetch(stage)
@@ -214,7 +214,7 @@ def test_jobs_waiting_in_unresponsive_child_move_to_another_child(
 
 
 @pytest.mark.slow
-def test_slow_signal_receivers_do_not_cause_job_timeouts(stage: Stage) -> None:
+def test_slow_signal_receivers_do_not_cause_job_timeouts(stage: ProcessHarness) -> None:
     """A child running signal receivers appears idle. Timeouts must count from each job's actual start."""
     start_process_worker(stage, "--lease", "60", faults="finished-late", settings={"tasks": {"TIMEOUT": 2}})
     jobs = [enqueue(stage, "add", 1, number) for number in range(6)]
@@ -225,7 +225,7 @@ def test_slow_signal_receivers_do_not_cause_job_timeouts(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_jobs_that_crash_children_do_not_trigger_respawn_backoff(stage: Stage) -> None:
+def test_jobs_that_crash_children_do_not_trigger_respawn_backoff(stage: ProcessHarness) -> None:
     """Respawn backoff applies only to children that crash outside a job."""
     start_process_worker(stage, "--lease", "60")
     stage.open("kill")
@@ -244,7 +244,7 @@ def test_jobs_that_crash_children_do_not_trigger_respawn_backoff(stage: Stage) -
         ("NO_CHILD_TIMEOUT_SECONDS", "no-children", "no child process has started for 1 s"),
     ],
 )
-def test_unresponsive_child_or_empty_pool_times_out(stage: Stage, name: str, fault: str, message: str) -> None:
+def test_unresponsive_child_or_empty_pool_times_out(stage: ProcessHarness, name: str, fault: str, message: str) -> None:
     """With one-second timeouts, cover a suspended child, a child stuck at startup and failing spawns."""
     worker = start_process_worker(stage, "--lease", "60", faults=f"{fault},hasty-{name}", wait=False)
     if name == "RESPONSE_TIMEOUT_SECONDS":

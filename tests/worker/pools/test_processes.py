@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.support.stage import Stage, is_alive
+from tests.support.stage import ProcessHarness, is_alive
 from tests.worker.tools import get_pool_children, enqueue, is_running, start_process_worker
 
 pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("effects_table")]
@@ -26,7 +26,7 @@ CRASH_EXIT_CODES = {
 
 
 @pytest.mark.slow
-def test_crashed_child_fails_only_its_attempt_and_is_replaced(stage: Stage) -> None:
+def test_crashed_child_fails_only_its_attempt_and_is_replaced(stage: ProcessHarness) -> None:
     """The crash is detected long before the lease expires, and the other child's job is unaffected."""
     worker = start_process_worker(stage, "--lease", "60")
     other = enqueue(stage, "hold", "end")
@@ -60,7 +60,7 @@ def test_crashed_child_fails_only_its_attempt_and_is_replaced(stage: Stage) -> N
 
 
 @pytest.mark.slow
-def test_killed_idle_child_is_replaced_without_job_failures(stage: Stage) -> None:
+def test_killed_idle_child_is_replaced_without_job_failures(stage: ProcessHarness) -> None:
     worker = start_process_worker(stage, "--lease", "60")
     stage.wait_state(enqueue(stage, "add", 1, 2), "done")
     stage.wait(lambda: len(get_pool_children(worker)) == 2, "both children are there")
@@ -76,7 +76,7 @@ def test_killed_idle_child_is_replaced_without_job_failures(stage: Stage) -> Non
 
 
 @pytest.mark.slow
-def test_job_that_always_crashes_child_fails_after_last_attempt(stage: Stage) -> None:
+def test_job_that_always_crashes_child_fails_after_last_attempt(stage: ProcessHarness) -> None:
     start_process_worker(stage, "--lease", "60")
     job = stage.enqueue("kill_own_process", max_attempts=2)
     stage.sql("UPDATE django_pgqueue_job SET run_after = now()")
@@ -89,7 +89,7 @@ def test_job_that_always_crashes_child_fails_after_last_attempt(stage: Stage) ->
 
 
 @pytest.mark.slow
-def test_module_that_exits_on_import_kills_only_the_child(stage: Stage, tmp_path: Path) -> None:
+def test_module_that_exits_on_import_kills_only_the_child(stage: ProcessHarness, tmp_path: Path) -> None:
     """The parent never imports tasks, even to find the backoff of a crashed job."""
     (tmp_path / "deadly_module.py").write_text("import os\nos._exit(11)\n")
     path = os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
@@ -103,7 +103,7 @@ def test_module_that_exits_on_import_kills_only_the_child(stage: Stage, tmp_path
 
 
 @pytest.mark.slow
-def test_job_holding_gil_in_child_keeps_its_lease(stage: Stage) -> None:
+def test_job_holding_gil_in_child_keeps_its_lease(stage: ProcessHarness) -> None:
     worker = start_process_worker(stage, "--lease", "1")
     stage.worker("--lease", "1", "--concurrency", "1", "--queue-name", "default", name="thief")
     job = enqueue(stage, "hold_gil", 3.0, queue="held")
@@ -118,7 +118,7 @@ def test_job_holding_gil_in_child_keeps_its_lease(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_a_stopped_worker_leaves_no_child_and_no_connection(stage: Stage) -> None:
+def test_a_stopped_worker_leaves_no_child_and_no_connection(stage: ProcessHarness) -> None:
     worker = start_process_worker(stage)
     stage.wait_state(enqueue(stage, "add", 1, 2), "done")
     descendants = psutil.Process(worker.pid).children(recursive=True)
@@ -130,7 +130,7 @@ def test_a_stopped_worker_leaves_no_child_and_no_connection(stage: Stage) -> Non
 
 @pytest.mark.slow
 def test_children_that_crash_at_startup_respawn_with_backoff(
-    stage: Stage, tmp_path: Path
+    stage: ProcessHarness, tmp_path: Path
 ) -> None:
     """Simulate a broken deployment in which an import kills the process. The pool recovers after the fix."""
     broken, log = tmp_path / "broken", tmp_path / "starts"
@@ -154,7 +154,7 @@ def test_children_that_crash_at_startup_respawn_with_backoff(
     job = enqueue(stage, "add", 1, 2)
     stage.wait(lambda: log.exists() and len(log.read_text()) >= 4, "the children are respawned")
     start_time, before = time.monotonic(), len(log.read_text())
-    stage.stays(lambda: stage.brief(job) == ("ready", 0, 0), 2.0, "without children nothing is claimed")
+    stage.assert_remains_true(lambda: stage.brief(job) == ("ready", 0, 0), 2.0, "without children nothing is claimed")
     rate = (len(log.read_text()) - before) / (time.monotonic() - start_time)
     assert rate < 3, f"{rate:.1f} starts a second"
     assert worker.returncode is None
@@ -164,7 +164,7 @@ def test_children_that_crash_at_startup_respawn_with_backoff(
 
 
 @pytest.mark.slow
-def test_child_is_replaced_after_max_tasks_per_child(stage: Stage) -> None:
+def test_child_is_replaced_after_max_tasks_per_child(stage: ProcessHarness) -> None:
     worker = start_process_worker(stage, "--max-tasks-per-child", "2")
     jobs = [stage.enqueue("leak", 0) for _ in range(6)]
     ran_in = Counter(stage.wait_state(job, "done", seconds=60)["result"] for job in jobs)
@@ -176,7 +176,7 @@ def test_child_is_replaced_after_max_tasks_per_child(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_child_over_memory_limit_is_replaced_after_its_job(stage: Stage) -> None:
+def test_child_over_memory_limit_is_replaced_after_its_job(stage: ProcessHarness) -> None:
     worker = start_process_worker(stage, "--max-memory", "250")
     leaky = stage.wait_state(stage.enqueue("leak", 250), "done", seconds=60)["result"]
     stage.wait(lambda: not is_running(leaky), "the child has exited", seconds=60)

@@ -13,7 +13,7 @@ from django_pgqueue.worker.pools.ipc import RECALL_AFTER_SECONDS, ControlMessage
 from django_pgqueue.worker.pools.processes import ProcessPool
 from django_pgqueue.worker.pools.spawn import RESULT_BUFFER_SIZE, SharedCounters
 from testproject.lab.waiting import until
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 from tests.worker.factories import make_lease_for_queue, make_claimed_job
 from tests.worker.pools.test_ipc import enqueue_together, warm_up_prefetch, stop_and_assert_no_children
 from tests.worker.pools.test_processes_events import FakeChild, child, make_pool
@@ -123,7 +123,7 @@ def test_child_message_applies_to_its_current_job(child: Callable[[], FakeChild]
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("effects_table")
-def test_jobs_done_before_child_crash_do_not_run_again(stage: Stage) -> None:
+def test_jobs_done_before_child_crash_do_not_run_again(stage: ProcessHarness) -> None:
     """Only the running job counts as crashed, although the child sent no message about the earlier jobs."""
     worker = start_process_worker(stage, "--lease", "60", "--concurrency", "1")
     warm_up_prefetch(stage)

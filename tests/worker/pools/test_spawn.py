@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 from tests.worker.tools import get_pool_children, enqueue, is_running, start_process_worker
 
 
@@ -21,7 +21,7 @@ from tests.worker.tools import get_pool_children, enqueue, is_running, start_pro
         "stopped",
     ],
 )
-def test_children_exit_when_worker_is_killed(stage: Stage, state: str) -> None:
+def test_children_exit_when_worker_is_killed(stage: ProcessHarness, state: str) -> None:
     """An orphaned child could otherwise keep a database connection open forever."""
     worker = start_process_worker(stage, "--lease", "30")
     held = [stage.enqueue("hold", "end") for _ in range(2)]

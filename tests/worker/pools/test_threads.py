@@ -15,7 +15,7 @@ from django_pgqueue.exceptions import JobTimeout
 from django_pgqueue.jobs.lease import ClaimedJob
 from django_pgqueue.worker.pools.threads import ThreadPool
 from testproject.lab.waiting import until
-from tests.support.stage import Stage
+from tests.support.stage import ProcessHarness
 from tests.worker.factories import make_claimed_job, make_lease
 from tests.worker.tools import LONG_LEASE_FLAGS, enqueue
 
@@ -392,7 +392,7 @@ class LockWithReleaseHook:
             then()
 
 
-def test_after_twenty_timeouts_in_a_row_every_slot_still_works_and_the_worker_stops(stage: Stage) -> None:
+def test_after_twenty_timeouts_in_a_row_every_slot_still_works_and_the_worker_stops(stage: ProcessHarness) -> None:
     """A thread interrupted by JobTimeout must not leave a lock held."""
     worker = stage.worker("--concurrency", "4", *LONG_LEASE_FLAGS)
     late = [enqueue(stage, "spin_until_timeout", max_attempts=1) for _ in range(20)]
@@ -409,7 +409,7 @@ def test_after_twenty_timeouts_in_a_row_every_slot_still_works_and_the_worker_st
 
 
 @pytest.mark.slow
-def test_worker_with_too_many_stuck_threads_drains_and_exits_with_error(stage: Stage) -> None:
+def test_worker_with_too_many_stuck_threads_drains_and_exits_with_error(stage: ProcessHarness) -> None:
     """The threshold is the number of slots."""
     worker = stage.worker(*LONG_LEASE_FLAGS, "--concurrency", "12")
     drained = enqueue(stage, "hold", "end")
@@ -418,7 +418,7 @@ def test_worker_with_too_many_stuck_threads_drains_and_exits_with_error(stage: S
     lost += [enqueue(stage, "ablock_forever", max_attempts=1) for _ in range(2)]
     for job in lost:
         stage.wait_state(job, "failed")
-    stage.stays(lambda: "threads are stuck" not in worker.output, 7, "the worker continues below the threshold")
+    stage.assert_remains_true(lambda: "threads are stuck" not in worker.output, 7, "the worker continues below the threshold")
     stage.wait_state(enqueue(stage, "block_forever", max_attempts=1), "failed")
     stage.wait(lambda: "threads are stuck" in worker.output, "the stuck threads are logged")
     stage.open("end")
@@ -431,7 +431,7 @@ def test_worker_with_too_many_stuck_threads_drains_and_exits_with_error(stage: S
 
 
 @pytest.mark.slow
-def test_stuck_job_does_not_exhaust_connection_pool(stage: Stage) -> None:
+def test_stuck_job_does_not_exhaust_connection_pool(stage: ProcessHarness) -> None:
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "max_size": 1}}}
     stage.worker(*LONG_LEASE_FLAGS, "--concurrency", "1", settings=settings)
     stage.wait_state(enqueue(stage, "block_forever", max_attempts=1), "failed")
@@ -439,7 +439,7 @@ def test_stuck_job_does_not_exhaust_connection_pool(stage: Stage) -> None:
     stage.wait_state(after, "done")
 
 
-def test_abandoned_job_does_not_strand_idle_connection(stage: Stage) -> None:
+def test_abandoned_job_does_not_strand_idle_connection(stage: ProcessHarness) -> None:
     worker = stage.worker(*LONG_LEASE_FLAGS, "--concurrency", "1", settings={"database": {"CONN_MAX_AGE": None}})
     stage.wait_state(stage.enqueue("report_traces"), "done")
     assert len(stage.sessions(worker, "job")) == 1

@@ -34,36 +34,36 @@ def main() -> None:
         TemporaryDirectory(prefix="wagtail-") as folder,
         temporary_database(Target(params=conninfo_to_dict(server))) as database,
     ):
-        programs = install(Path(folder, "venv"))
-        work(programs, make_site(programs, Path(folder, "site")), database)
+        bin_dir = install(Path(folder, "venv"))
+        run_worker_and_editor(bin_dir, make_site(bin_dir, Path(folder, "site")), database)
 
 
 def install(folder: Path) -> Path:
     """Install this package and the newest Wagtail for this Django; return where their programs are."""
     venv.create(folder, with_pip=True)
-    programs = folder / "bin"
-    pip = [programs / "python", "-m", "pip", "install", "--quiet"]
+    bin_dir = folder / "bin"
+    pip = [bin_dir / "python", "-m", "pip", "install", "--quiet"]
     subprocess.run([*pip, str(ROOT), "wagtail", f"Django=={django.get_version()}"], check=True)
-    return programs
+    return bin_dir
 
 
-def make_site(programs: Path, folder: Path) -> Path:
+def make_site(bin_dir: Path, folder: Path) -> Path:
     """Make a site of Wagtail's own template, with settings for the queue."""
     folder.mkdir()
-    subprocess.run([programs / "wagtail", "start", "cms", "."], cwd=folder, check=True)
+    subprocess.run([bin_dir / "wagtail", "start", "cms", "."], cwd=folder, check=True)
     for name in ("queue_settings.py", "editor.py"):
         shutil.copy(HERE / name, folder)
     return folder
 
 
-def work(programs: Path, site: Path, database: Target) -> None:
+def run_worker_and_editor(bin_dir: Path, site: Path, database: Target) -> None:
     """Run a worker beside an editor. Raises CalledProcessError or AssertionError, with the worker's last lines."""
     env = {
         **{name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "DJANGO_"))},
         "DJANGO_SETTINGS_MODULE": "queue_settings",
         "SITE_DATABASE": json.dumps(database.settings()),
     }
-    python = programs / "python"
+    python = bin_dir / "python"
     for command in (["check", "--fail-level", "WARNING"], ["migrate", "--verbosity", "0"]):
         subprocess.run([python, "manage.py", *command], cwd=site, env=env, check=True)
     command = [python, "manage.py", "runworker"]
