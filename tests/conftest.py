@@ -23,7 +23,7 @@ from tests.support.stage import ProcessHarness
 from tests.support.tables import empty_tables
 from tests.support.tools import claim_one, new_job
 
-# Hundreds of the processes under test would each compile the project anew.
+# Without cached bytecode, each of the hundreds of subprocesses would recompile the project.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 
@@ -51,20 +51,20 @@ def pytest_collection_finish() -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def restore_sighup_handler() -> None:
-    """Let the workers under test hear SIGHUP, also where the tests were started by nohup, which they would inherit."""
+    """Restore the default SIGHUP handler. Under nohup, workers would otherwise inherit an ignored signal."""
     if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 
 def force_drop_database(creation: DatabaseCreation, name: str, verbosity: int) -> None:
-    """Drop a test database, also if the server still has a session there, such as of a worker that was killed."""
+    """Drop a test database even if a connection remains, such as that of a killed worker."""
     with creation._nodb_cursor() as cursor:
         cursor.execute(f"DROP DATABASE {creation.connection.ops.quote_name(name)} WITH (FORCE)")
 
 
 @pytest.fixture(scope="session")
 def django_db_modify_db_settings() -> Iterator[None]:
-    """Give each process that runs tests databases of its own, whichever run it belongs to."""
+    """Give each test process its own databases, even across concurrent test runs."""
     configured_names = {alias: connections[alias].settings_dict["NAME"] for alias in connections}
     with reserve_process_number() as number, pytest.MonkeyPatch.context() as patch:
         patch.setattr(DatabaseCreation, "_destroy_test_db", force_drop_database)
@@ -75,10 +75,10 @@ def django_db_modify_db_settings() -> Iterator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def fast_database_teardown() -> Iterator[None]:
-    """Let tests commit, and delete what they left.
+    """Clean up after transactional tests by deleting rows instead of flushing the database.
 
-    Django truncates every table and makes permissions and content types anew, which takes a hundred times as
-    long. Tables that no test fills (those two, and the migrations') are left alone.
+    Django truncates every table and recreates permissions and content types, which is about a hundred times
+    slower. This fixture leaves permissions, content types and the migration history in place.
     """
 
     def clean(test: TransactionTestCase) -> None:
@@ -92,20 +92,20 @@ def fast_database_teardown() -> Iterator[None]:
 
 @pytest.fixture
 def lease(transactional_db: None) -> Lease:
-    """Give the lease of the first of three attempts, which worker A holds."""
+    """Return worker A's lease on a job that is in the first of three attempts."""
     new_job(max_attempts=3)
     return claim_one("A")
 
 
 @pytest.fixture
 def database_url(transactional_db: None) -> str:
-    """Return the address of the test database, for child processes."""
+    """Return the URL of the test database, for use by subprocesses."""
     return build_database_url(connection.settings_dict["NAME"])
 
 
 @pytest.fixture
 def scratch() -> Iterator[str]:
-    """Return the address of an empty database of its own."""
+    """Yield the URL of an empty temporary database."""
     name = f"scratch_{uuid4().hex[:12]}"
     with psycopg.connect(build_database_url("postgres"), autocommit=True) as session:
         session.execute(f"CREATE DATABASE {name}")
@@ -115,7 +115,7 @@ def scratch() -> Iterator[str]:
 
 @pytest.fixture
 def worker_process(database_url: str, tmp_path: Path) -> Iterator[Callable[..., WorkerProcess]]:
-    """Give a function that starts a real `runworker FLAGS` on the test database; all are killed at last."""
+    """Yield a function that starts `runworker` on the test database. Workers are killed at teardown."""
     numbers = count(1)
     with ExitStack() as children:
 
@@ -130,7 +130,7 @@ def worker_process(database_url: str, tmp_path: Path) -> Iterator[Callable[..., 
 
 @pytest.fixture
 def stage(database_url: str, tmp_path: Path) -> Iterator[ProcessHarness]:
-    """Give a stage on the test database; its workers are killed and reaped at last."""
+    """Yield a ProcessHarness for the test database. Its workers are killed at teardown."""
     stage = ProcessHarness(database_url, tmp_path / "stage")
     try:
         yield stage
@@ -140,7 +140,7 @@ def stage(database_url: str, tmp_path: Path) -> Iterator[ProcessHarness]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Escape lone surrogates, which jobs here log on purpose: a report travels between processes as UTF-8."""
+    """Escape lone surrogates in captured output, because pytest-xdist sends reports as UTF-8."""
     report = yield
     report.sections = [
         (name, text.encode(errors="backslashreplace").decode()) for name, text in report.sections

@@ -1,4 +1,4 @@
-"""What `migrate` does besides the tables: it writes the code's schedules, and harms nothing."""
+"""Tests for synchronizing the schedules declared in code after `migrate`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def clean() -> None: ...
 
 @pytest.fixture(autouse=True)
 def declared_schedule(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the code have one schedule."""
+    """Replace the schedule registry with a single nightly schedule."""
     monkeypatch.setattr(schedules, "_DECLARED", {})
     schedules.register_schedules(clean, (Cron("0 3 * * *", name="nightly"),))
 

@@ -1,4 +1,4 @@
-"""The `django.tasks` backend: what it supports, ids, several backends, and Django's own example."""
+"""Tests for the `django.tasks` backend: features, result IDs, multiple backends and database routers."""
 
 import logging
 from collections.abc import Iterator
@@ -132,7 +132,6 @@ def test_invalid_result_id_raises_does_not_exist(result_id: object) -> None:
 
 @pytest.mark.django_db
 def test_the_result_of_the_largest_id_is_found() -> None:
-    """Report 160."""
     Job.objects.create(pk=2**63 - 1, task=f"{__name__}.email_users")
     assert email_users.get_result(str(2**63 - 1)).status == TaskResultStatus.READY
 
@@ -186,7 +185,6 @@ def shout(text: str) -> str:
 
 @pytest.mark.django_db(databases=["default", "other"])
 def test_each_backend_has_its_own_database_and_options(two_backends) -> None:
-    """Report 139."""
     near = shout.enqueue("near")
     far = shout.using(backend="far", queue_name="emails").enqueue("far")
     assert Job.objects.using("default").get().payload["args"] == ["near"]
@@ -216,7 +214,6 @@ def test_rollback_on_queue_database_discards_job(two_backends) -> None:
 
 @pytest.mark.django_db(databases=["default", "other"], transaction=True)
 def test_worker_runs_only_jobs_of_selected_backend(two_backends) -> None:
-    """Report 139."""
     near, far = shout.enqueue("near"), shout.using(backend="far").enqueue("far")
     run_worker("--backend", "far")
     near.refresh()
@@ -226,7 +223,6 @@ def test_worker_runs_only_jobs_of_selected_backend(two_backends) -> None:
 
 @pytest.mark.django_db(transaction=True)
 def test_worker_ignores_queues_of_other_backend_in_same_database(settings) -> None:
-    """Report 139."""
     settings.TASKS = {
         "default": {"BACKEND": PGQUEUE_BACKEND, "QUEUES": ["default"]},
         "mails": {"BACKEND": PGQUEUE_BACKEND, "QUEUES": ["emails"], "OPTIONS": {"MAX_ATTEMPTS": 1}},
@@ -244,7 +240,6 @@ def test_worker_ignores_queues_of_other_backend_in_same_database(settings) -> No
 
 @pytest.mark.django_db(transaction=True)
 def test_another_backend_may_be_the_default(settings) -> None:
-    """Report 139."""
     settings.TASKS = {"default": {"BACKEND": IMMEDIATE}, "pg": {"BACKEND": PGQUEUE_BACKEND}}
     assert shout.enqueue("now").return_value == "NOW"
     later = shout.using(backend="pg").enqueue("later")
@@ -257,7 +252,7 @@ def test_another_backend_may_be_the_default(settings) -> None:
 
 
 class OtherDatabaseRouter:
-    """Sends the queue to its own database."""
+    """Route the queue's models to the "other" database."""
 
     def db_for_read(self, model, **hints) -> str | None:
         return "other" if model._meta.app_label == "django_pgqueue" else None
@@ -276,7 +271,6 @@ def routed(settings) -> Iterator[None]:
 
 @pytest.mark.django_db(databases=["default", "other"], transaction=True)
 def test_a_router_sends_everything_to_the_other_database(routed) -> None:
-    """Report 117."""
     result = shout.using(unique_key="k", run_after=timedelta(hours=-1)).enqueue("there")
     assert shout.using(unique_key="k").enqueue("again").id == result.id
     assert Job.objects.using("default").count() == 0
@@ -288,14 +282,13 @@ def test_a_router_sends_everything_to_the_other_database(routed) -> None:
 
 @pytest.mark.django_db(databases=["default", "other"])
 def test_claim_and_complete_use_database_router(routed) -> None:
-    """Report 117."""
     shout.enqueue("there")
     (lease,) = claim(worker="w-1")
     complete(lease, "done")
     assert Job.objects.using("other").get().state == State.DONE
 
 
-# Wrong settings
+# Invalid settings
 
 
 @pytest.mark.parametrize(
@@ -318,4 +311,3 @@ def test_invalid_options_fail_enqueue_and_worker_but_not_task_definition(
     assert error.value.returncode == 2
 
 
-# What an enqueue costs

@@ -1,4 +1,4 @@
-"""Async code: every call has a twin that works there, and the plain one names it."""
+"""Tests for the async API, and for the errors that synchronous calls raise in an event loop."""
 
 from __future__ import annotations
 

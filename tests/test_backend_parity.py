@@ -1,4 +1,4 @@
-"""The same calls here and on Django's own ImmediateBackend: what that takes arrives, what it refuses is refused."""
+"""Tests that the backend accepts the same arguments and return values as Django's ImmediateBackend."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Colour(enum.Enum):
     RED = "red"
 
 
-# Functions, because some values can be used once only.
+# Factories, because generators can be consumed only once.
 VALUES: dict[str, Callable[[], Any]] = {
     "None": lambda: None,
     "a boolean": lambda: True,
@@ -93,7 +93,7 @@ VALUES: dict[str, Callable[[], Any]] = {
 
 @task(max_attempts=1)
 def accept_anything(*args: Any, **kwargs: Any) -> None:
-    """Take anything."""
+    """Accept any arguments and do nothing."""
 
 
 @task
@@ -107,7 +107,7 @@ def both_backends(settings: Any) -> None:
 
 
 def try_enqueue(backend: str, name: str) -> Any:
-    """Return the arguments as the result has them, or the error."""
+    """Enqueue the named sample value, and return the normalized arguments or the exception raised."""
     try:
         result = accept_anything.using(backend=backend).enqueue(VALUES[name](), key=VALUES[name]())
     except (TypeError, ValueError) as error:
@@ -118,7 +118,7 @@ def try_enqueue(backend: str, name: str) -> Any:
 @pytest.mark.django_db
 @pytest.mark.parametrize("name", VALUES)
 def test_argument_validation_matches_immediate_backend(name: str) -> None:
-    """In its words, which ours go on from with the place and the cure."""
+    """An error starts with Django's message, followed by the location of the invalid value."""
     expected, actual = try_enqueue("now", name), try_enqueue("default", name)
     if not isinstance(expected, Exception):
         assert actual == expected
@@ -161,7 +161,7 @@ def test_values_that_postgresql_cannot_store_raise_invalid_payload(value: Any) -
         accept_anything.enqueue(value)
 
 
-# As projects do it
+# Typical application code
 
 
 @task
@@ -171,7 +171,6 @@ def delete_files(paths: list[str], *, order_id: int) -> list[Any]:
 
 @pytest.mark.django_db(transaction=True)
 def test_tuple_enqueued_on_commit_arrives_as_list() -> None:
-    """As a model does that deletes its files with its row. Report 216."""
     order = Order.objects.create(number="1", amount=1)
     found: list[Any] = []
 

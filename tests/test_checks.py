@@ -1,4 +1,4 @@
-"""System checks: each id once, with a hint, and without a query."""
+"""Tests for the system checks, which must report each problem once, with a hint and without queries."""
 
 import subprocess
 import sys
@@ -27,12 +27,11 @@ IMMEDIATE = (
 
 
 def run_pgqueue_checks() -> list[checks.CheckMessage]:
-    """Return this package's messages among all; the database is out of reach, so that a query fails the test."""
+    """Run all system checks and return this package's messages. Any database query fails the test."""
     return [message for message in checks.run_checks() if (message.id or "").startswith("django_pgqueue.")]
 
 
 def test_valid_settings_pass_checks_without_queries() -> None:
-    """Report 104."""
     assert run_pgqueue_checks() == []
     call_command("check")
 
@@ -57,7 +56,6 @@ def test_valid_settings_pass_checks_without_queries() -> None:
 def test_invalid_setting_reports_one_error_with_hint(
     settings, params: dict[str, Any], message_id: str, text: str
 ) -> None:
-    """Reports 16 and 26."""
     settings.TASKS = {"default": {"BACKEND": PGQUEUE_BACKEND, **params}}
     (message,) = run_pgqueue_checks()
     assert isinstance(message, checks.Error) and message.hint
@@ -76,7 +74,7 @@ def test_a_database_that_is_not_postgresql_is_an_error(settings) -> None:
     )
     del connections["other"]
     try:
-        (message,) = check_backend("default")  # Django's own checks would ask SQLite
+        (message,) = check_backend("default")  # Django's own checks would query SQLite
     finally:
         connections.settings["other"] = original_settings
         connections["other"] = before
@@ -85,7 +83,6 @@ def test_a_database_that_is_not_postgresql_is_an_error(settings) -> None:
 
 
 def test_backends_that_share_a_queue_in_one_database_are_an_error(settings) -> None:
-    """Report 139."""
     settings.TASKS = {
         "default": {"BACKEND": PGQUEUE_BACKEND, "QUEUES": ["default", "emails"]},
         "slow": {"BACKEND": PGQUEUE_BACKEND, "QUEUES": ["emails", "reports"]},
@@ -96,7 +93,6 @@ def test_backends_that_share_a_queue_in_one_database_are_an_error(settings) -> N
 
 
 def test_backends_with_distinct_databases_or_queues_pass_checks(settings) -> None:
-    """Report 139."""
     settings.TASKS = {
         "default": {"BACKEND": PGQUEUE_BACKEND, "QUEUES": ["default"]},
         "far": {"BACKEND": PGQUEUE_BACKEND, "QUEUES": ["default"], "OPTIONS": {"DATABASE": "other"}},
@@ -115,7 +111,7 @@ def test_each_misconfigured_backend_reports_an_error(settings) -> None:
 
 
 class CustomBackend(PgQueueBackend):
-    """A subclass under a path of its own."""
+    """A backend subclass with a different import path."""
 
 
 @pytest.mark.skipif(django.VERSION < (6, 0), reason="the backport's own check is not under test")
@@ -142,7 +138,7 @@ def test_another_app_with_a_runworker_command_is_a_warning(settings, tmp_path: P
 
 
 def test_autocommit_turned_off_on_the_queues_database_is_a_warning(monkeypatch) -> None:
-    """Workers commit all the same, but what the project enqueues is there only once it commits by itself."""
+    """Workers still commit, but enqueued jobs stay invisible until the application commits explicitly."""
     monkeypatch.setitem(connections["default"].settings_dict, "AUTOCOMMIT", False)
     (message,) = run_pgqueue_checks()
     assert (message.id, message.level) == ("django_pgqueue.W002", checks.WARNING)
@@ -168,7 +164,7 @@ call_command("check")
 
 
 def run_check_in_subprocess(apps: list[str], *, before: str = "", after: str = "") -> str:
-    """Return what `check` says in a process with these apps and a misspelt option."""
+    """Run `check` in a subprocess with these apps and a misspelled option, and return its stderr."""
     code = CHECK_SCRIPT.format(apps=apps, before=before, after=after)
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, timeout=100)
     assert done.returncode == 1, done.stdout
@@ -187,7 +183,7 @@ def test_missing_app_and_invalid_options_are_both_reported(
 
 
 def test_missing_app_is_reported_when_only_urlconf_imports_tasks(tmp_path: Path) -> None:
-    """No check of ours, nor of `django.tasks`, is known when Django gathers those that it runs."""
+    """The URLconf is imported after Django collects the checks, so the task checks are not yet registered."""
     view = "from django_pgqueue import task\n\n@task\ndef send():\n    pass\n\nurlpatterns = []\n"
     (tmp_path / "late_urls.py").write_text(view)
     stderr = run_check_in_subprocess(
@@ -199,7 +195,7 @@ def test_missing_app_is_reported_when_only_urlconf_imports_tasks(tmp_path: Path)
     assert "Add 'django_pgqueue' to INSTALLED_APPS" in stderr
 
 
-@pytest.mark.skipif(django.VERSION >= (6, 0), reason="Django has tasks of its own")
+@pytest.mark.skipif(django.VERSION >= (6, 0), reason="Django 6.0 includes django.tasks")
 def test_missing_django_tasks_backport_reports_install_hint() -> None:
     stderr = run_check_in_subprocess(["django_pgqueue"], before="sys.modules['django_tasks'] = None")
     assert "E007) Django 5.2 does not include django.tasks" in stderr
@@ -210,7 +206,7 @@ def test_missing_django_tasks_backport_reports_install_hint() -> None:
 
 
 class DenyMigrationsRouter:
-    """Denies this app's tables everywhere."""
+    """Prevent the queue's migrations on every database."""
 
     def allow_migrate(self, db: str, app_label: str, **hints: Any) -> bool | None:
         return False if app_label == "django_pgqueue" else None
@@ -225,7 +221,7 @@ def test_router_that_blocks_queue_migrations_reports_error(settings) -> None:
 
 
 class MigrateOnOtherRouter:
-    """Lets this app's tables be on one alias, and sends no query there."""
+    """Allow the queue's migrations only on the "other" database, without routing queries there."""
 
     def allow_migrate(self, db: str, app_label: str, **hints: Any) -> bool | None:
         return db == "other" if app_label == "django_pgqueue" else None
@@ -248,7 +244,7 @@ def test_routing_queries_to_database_without_tables_warns(settings) -> None:
 
 
 def check_job_foreign_key(monkeypatch, **field_options: Any) -> list[checks.CheckMessage]:
-    """Return this package's messages about a project with a foreign key to jobs."""
+    """Return the check messages for a model with a foreign key to Job."""
     with isolate_apps("testproject.shop"):
 
         class Upload(models.Model):  # noqa: DJ008

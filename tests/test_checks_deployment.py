@@ -1,4 +1,4 @@
-"""What is said before a deployment, and that a sound one hears nothing."""
+"""Tests for the warnings of `check --deploy`."""
 
 from __future__ import annotations
 
@@ -17,16 +17,17 @@ ROLE = "pgqueue_deployed"
 
 
 def get_warning_ids(messages: list[checks.CheckMessage]) -> list[str]:
-    """Return the ids of these warnings, each of which has a hint."""
+    """Assert that each message is a warning with a hint, and return the IDs."""
     assert all(message.hint and isinstance(message, checks.Warning) for message in messages)
     return [str(message.id).removeprefix("django_pgqueue.") for message in messages]
 
 
 @pytest.fixture
 def worker_role(db: None) -> Iterator[None]:
-    """Let the test's session be that of a role that has what a worker needs, and no more."""
+    """Switch the connection to a role that has only the privileges that a worker needs."""
     with connection.cursor() as cursor:
-        # Before the grants: autovacuum, which may have the table, would wait for these, and who alters it for that.
+        # Lock before granting. Otherwise autovacuum could hold the table while waiting for the grants, and
+        # deadlock with a later ALTER TABLE.
         cursor.execute("LOCK TABLE django_pgqueue_job IN SHARE UPDATE EXCLUSIVE MODE")
         cursor.execute(f"CREATE ROLE {ROLE}")
         cursor.execute(f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {ROLE}")
@@ -42,7 +43,7 @@ def run_server_checks() -> list[checks.CheckMessage]:
 
 @pytest.fixture
 def override_server_settings(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Give a function that lets the role's sessions start with other settings."""
+    """Return a function that overrides the PostgreSQL settings that the checks see."""
     fetch_config = pgqueue_checks._fetch_server_config
 
     def change(**settings: str) -> None:
@@ -61,7 +62,7 @@ def test_valid_deployment_has_no_warnings(worker_role: None) -> None:
 
 
 def test_deployment_checks_require_deploy_flag_and_skip_database_by_default(settings: Any) -> None:
-    """The database is out of reach here, so that a query fails the test."""
+    """Database access is blocked, so any query fails the test."""
     settings.DEBUG = True
     assert "django_pgqueue.W011" not in [message.id for message in checks.run_checks()]
     deploy = checks.run_checks(include_deployment_checks=True)

@@ -1,4 +1,4 @@
-"""The options in TASKS: their domains, and what is said outside them."""
+"""Tests for the defaults and validation of the options in the TASKS setting."""
 
 from datetime import timedelta
 from typing import Any
@@ -111,7 +111,6 @@ def test_valid_option_is_accepted(raw: dict[str, Any]) -> None:
     ],
 )
 def test_invalid_option_raises_error_naming_the_option(raw: Any, message: str) -> None:
-    """Report 159."""
     with pytest.raises(ImproperlyConfigured, match=message) as error:
         read_options("pg", raw)
     assert str(error.value).startswith("TASKS['pg']['OPTIONS']")
@@ -119,7 +118,6 @@ def test_invalid_option_raises_error_naming_the_option(raw: Any, message: str) -
 
 @pytest.mark.parametrize("interval", [16, 30, 31, 3600])
 def test_heartbeat_interval_above_half_the_lease_is_invalid(interval: int) -> None:
-    """Reports 16 and 26."""
     with pytest.raises(ImproperlyConfigured, match="HEARTBEAT_INTERVAL .* must be at most half of LEASE"):
         Options(lease=timedelta(seconds=30), heartbeat_interval=timedelta(seconds=interval))
     with pytest.raises(ImproperlyConfigured, match="HEARTBEAT_INTERVAL"):
@@ -127,7 +125,6 @@ def test_heartbeat_interval_above_half_the_lease_is_invalid(interval: int) -> No
 
 
 def test_heartbeat_interval_defaults_to_third_of_lease() -> None:
-    """Report 16."""
     assert Options(lease=timedelta(seconds=3)).effective_heartbeat_interval == SECOND
     assert Options(
         lease=timedelta(seconds=30), heartbeat_interval=timedelta(seconds=15)
@@ -154,7 +151,7 @@ def test_queues_setting_must_be_list_of_names(settings, queues: Any) -> None:
 
 
 class CustomBackend(PgQueueBackend):
-    """A project's own backend."""
+    """A backend subclass with a different import path."""
 
 
 def test_backend_aliases_includes_subclasses(settings):

@@ -1,4 +1,4 @@
-"""One table of bounds: a value is in its domain or not, wherever it is written."""
+"""Tests that settings, task options and command-line flags share the same bounds and defaults."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A consumer of one's own: the public names are enough, and each ending says what became of it."""
+"""Tests for the public API for writing a custom job consumer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lines of the log: whom they are about, and what they never say."""
+"""Tests for structured log fields and protection against log injection."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_control_characters_in_logged_values_are_escaped(caplog) -> None:
 
 
 class FakeJob:
-    """A job whose row somebody has written in SQL."""
+    """A job stub with an unvalidated task name, as raw SQL could insert."""
 
     def __init__(self, task: str) -> None:
         self.task = task
@@ -60,7 +60,7 @@ class FakeJob:
 
 @pytest.mark.django_db(transaction=True)
 def test_newline_in_job_row_cannot_forge_log_line() -> None:
-    """Not even in a traceback."""
+    """The task name must also be escaped inside tracebacks."""
     Job.objects.create(task=FORGED, queue=f"a {FORGED}"[:100], max_attempts=1)
     output = io.StringIO()
     handler = logging.StreamHandler(output)

@@ -1,4 +1,4 @@
-"""The retry policy is pure: attempt and exception in, a delay or None out, and it cannot fail."""
+"""Tests for Backoff and for choosing a retry delay from the attempt number and the exception."""
 
 import math
 from collections import Counter
@@ -30,13 +30,12 @@ def test_delay_doubles_until_cap():
 @pytest.mark.parametrize("attempt", [64, 1024, 1025, 5000, 10**6, 2**31 - 1, 2**63])
 @pytest.mark.parametrize("factor", [2, 2.0, 1.5, 10**300])
 def test_large_attempt_number_returns_cap_without_overflow(attempt, factor):
-    """Unbounded powers overflowed the date or the float, in the error path, for ever. Report 44."""
+    """An unbounded exponent would overflow while the worker records the failure."""
     assert Backoff(cap=timedelta(minutes=7), factor=factor, jitter=0).delay(attempt) == timedelta(minutes=7)
 
 
 @pytest.mark.parametrize("attempt", [1, 2, 1024, 5000, 2**31])
 def test_zero_base_gives_zero_delay(attempt):
-    """Report 44."""
     assert Backoff(base=timedelta(0)).delay(attempt) == timedelta(0)
 
 
@@ -69,10 +68,7 @@ def test_factor_of_one_gives_constant_delay(attempt):
     ids=str,
 )
 def test_out_of_range_backoff_argument_raises_value_error(invalid):
-    """Negative, infinite and undefined numbers, when the policy is written, not when a job fails.
-
-    Report 44.
-    """
+    """Arguments are validated when the Backoff is created, not when a job fails."""
     with pytest.raises(ValueError, match="Backoff"):
         Backoff(**invalid)
 
@@ -87,7 +83,6 @@ def test_out_of_range_backoff_argument_raises_value_error(invalid):
     ],
 )
 def test_backoff_type_error_names_the_argument(invalid, message):
-    """It is written at the top of a module, where nothing else says which one is meant."""
     with pytest.raises(TypeError, match=message):
         Backoff(**invalid)
 
@@ -103,7 +98,6 @@ def test_jittered_delay_stays_between_zero_and_cap(jitter, attempt):
 
 
 def test_jitter_spreads_simultaneous_retries():
-    """Spread over the jitter's share of the wait, and capped. Report 48."""
     policy = Backoff(base=timedelta(minutes=1), cap=timedelta(minutes=10), jitter=0.5)
     for attempt in (1, 4, 50):
         full = policy.delay(attempt, chance=lambda: 0.0)
@@ -117,14 +111,14 @@ def test_jitter_spreads_simultaneous_retries():
 
 @pytest.mark.parametrize("max_attempts", [1, 2, 3])
 def test_last_attempt_is_not_retried(max_attempts):
-    """max_attempts counts all starts, the first included. Reports 42 and 43."""
+    """max_attempts includes the first attempt."""
     delays = [get_retry_delay(NO_JITTER, attempt=n, max_attempts=max_attempts) for n in range(1, max_attempts + 2)]
     assert [delay is not None for delay in delays] == [True] * (max_attempts - 1) + [False] * 2
 
 
 @pytest.mark.parametrize("exception", [DoNotRetry("no"), InvalidPayload("x"), KeyError("k")])
 def test_a_permanent_failure_is_not_retried(exception):
-    """By the exception that says so, or by the task's own list. Report 49."""
+    """A failure is permanent if it is DoNotRetry, InvalidPayload or listed in no_retry_on."""
     assert get_retry_delay(NO_JITTER, exception=exception, no_retry_on=(LookupError,)) is None
 
 
@@ -167,7 +161,7 @@ def make_raising_policy(error):
     ],
 )
 def test_broken_policy_falls_back_to_default_backoff(policy):
-    """The path that records a failure must not fail. Report 44."""
+    """A policy that raises or returns an invalid value must not prevent recording the failure."""
     delay = get_retry_delay(policy, attempt=5000, max_attempts=10**6)
     assert DEFAULT_BACKOFF.cap * (1 - DEFAULT_BACKOFF.jitter) <= delay <= DEFAULT_BACKOFF.cap
 
@@ -182,7 +176,6 @@ def test_broken_policy_falls_back_to_default_backoff(policy):
     ],
 )
 def test_delay_from_callable_policy_is_clamped(returned, expected):
-    """Never in the past, and never past what a date can hold. Report 44."""
     assert get_retry_delay(lambda attempt, exception: returned) == expected
 
 
@@ -201,7 +194,7 @@ SLOW = Backoff(base=HOUR, cap=HOUR, jitter=0)
 )
 def test_retry_exception_delay_overrides_policy(policy, after, expected):
     assert get_retry_delay(policy, exception=Retry(after=after), no_retry_on=(Exception,)) == expected
-    assert get_retry_delay(policy, exception=Retry(after=after), attempt=5) is None  # the last one
+    assert get_retry_delay(policy, exception=Retry(after=after), attempt=5) is None  # No attempts remain.
 
 
 def test_retry_without_delay_uses_policy_for_its_cause():
@@ -213,7 +206,7 @@ def test_retry_without_delay_uses_policy_for_its_cause():
     policy = {OSError: SLOW, ValueError: None, Exception: NO_JITTER}
     assert get_retry_delay(policy, exception=caused_by(ConnectionError())) == HOUR
     assert get_retry_delay(policy, exception=caused_by(None)) == SECOND
-    usual = get_retry_delay(policy, exception=caused_by(ValueError()))  # never by itself, but the task asks for it
+    usual = get_retry_delay(policy, exception=caused_by(ValueError()))  # Retry overrides the None policy.
     assert timedelta(0) < usual <= DEFAULT_BACKOFF.base
 
 
@@ -227,11 +220,11 @@ def test_retry_with_numeric_delay_raises_type_error():
 @pytest.mark.parametrize(
     ("exception", "expected"),
     [
-        (ConnectionRefusedError(), SECOND),  # by ConnectionError, although OSError is named first
+        (ConnectionRefusedError(), SECOND),  # ConnectionError wins, although OSError is listed first.
         (FileNotFoundError(), HOUR),
         (KeyError(), None),
         (IndexError(), timedelta(seconds=3)),
-        (ValueError(), timedelta(minutes=7)),  # named by no class of the task's: BACKOFF decides
+        (ValueError(), timedelta(minutes=7)),  # No class matches, so BACKOFF applies.
         (DoNotRetry(), None),
     ],
     ids=repr,
@@ -255,7 +248,7 @@ def test_broken_per_exception_policy_falls_back_to_default_backoff(policy):
 
 
 def test_policy_sent_to_parent_process_has_no_callables():
-    """The parent decides after a death, and must not run, nor even unpickle, what is the user's."""
+    """The parent chooses the delay after a child process dies, and must not run or unpickle user code."""
     crash_errors = (JobTimeout, JobCrashed)
     assert strip_policy_callables(SLOW, crash_errors) is SLOW
     assert (

@@ -1,4 +1,4 @@
-"""What may be enqueued, and renderings of outcomes that PostgreSQL takes whatever a job raised."""
+"""Tests for encoding job arguments, return values and exceptions for storage in PostgreSQL."""
 
 import collections
 import datetime
@@ -78,7 +78,7 @@ def round_trip_jsonb(text):
 @pytest.mark.parametrize("location", PAYLOAD_LOCATIONS)
 @pytest.mark.parametrize("text", UNSTORABLE_TEXTS, ids=ascii)
 def test_unstorable_text_error_names_its_location(location, text):
-    """NUL and lone surrogates, in values and in keys, before any SQL. Reports 31 and 154."""
+    """PostgreSQL cannot store NUL characters or lone surrogates in JSON keys or values."""
     build, named = PAYLOAD_LOCATIONS[location]
     with pytest.raises(InvalidPayload, match=f"{named}.* {UNSTORABLE_TEXTS[text]}") as exc_info:
         encode_payload(*build(text))
@@ -89,14 +89,14 @@ def test_unstorable_text_error_names_its_location(location, text):
 @pytest.mark.parametrize("location", PAYLOAD_LOCATIONS)
 @pytest.mark.parametrize("text", STORABLE_TEXTS, ids=ascii)
 def test_storable_text_round_trips(location, text):
-    """The literal six characters, paired surrogates and control characters are ordinary text. Report 154."""
+    """Literal escape sequences, emoji and control characters other than NUL are all valid."""
     args, kwargs = PAYLOAD_LOCATIONS[location][0](text)
     assert decode_payload(round_trip_jsonb(encode_payload(args, kwargs))) == (list(args), kwargs)
 
 
 @pytest.mark.django_db
 def test_invalid_payload_leaves_transaction_usable():
-    """The error comes before any SQL. Report 31."""
+    """Validation fails before any SQL is executed."""
     with transaction.atomic():
         with pytest.raises(InvalidPayload):
             encode_payload([NUL], {})
@@ -131,7 +131,7 @@ UNSUPPORTED_VALUES = [
 
 @pytest.mark.parametrize("value", UNSUPPORTED_VALUES, ids=lambda value: type(value).__name__)
 def test_unsupported_type_error_names_location_and_type(value):
-    """In the words of `django.tasks`, and as its TypeError. Report 101."""
+    """The error is a TypeError that starts with the same message as in `django.tasks`."""
     named = f"{type(value).__module__}.{type(value).__qualname__}"
     for args, kwargs, location in (
         ([value], {}, "args[0]"),
@@ -166,7 +166,6 @@ NORMALISED = {
 @pytest.mark.django_db
 @pytest.mark.parametrize("kind", NORMALISED)
 def test_values_are_normalized_like_django_tasks(kind):
-    """A page that enqueues a tuple works on any backend."""
     value, expected = NORMALISED[kind]
     assert normalize_arguments([value], {"k": value}) == ([expected], {"k": expected})
     assert decode_payload(round_trip_jsonb(encode_payload([value], {"k": value}))) == (
@@ -178,7 +177,6 @@ def test_values_are_normalized_like_django_tasks(kind):
 
 @pytest.mark.parametrize("key", [uuid.UUID(int=1), ("a",), frozenset()], ids=repr)
 def test_unsupported_dict_key_raises_type_error(key):
-    """Report 101."""
     with pytest.raises(TypeError, match=r"args\[0\] has the key .* JSON keys are str"):
         encode_payload([{key: 1}], {})
 
@@ -189,7 +187,7 @@ def test_non_string_keyword_is_invalid():
 
 
 def test_keys_that_collide_in_json_are_invalid():
-    """One of the two values would be lost without a word."""
+    """Otherwise, one of the two values would be silently lost."""
     with pytest.raises(
         InvalidPayload, match=r"args\[0\]\['a'\] has two keys that become the same string in JSON"
     ):
@@ -208,7 +206,7 @@ def test_oversized_sequence_fails_before_iteration():
 
 @pytest.mark.parametrize("number", [math.nan, math.inf, -math.inf])
 def test_nan_and_infinity_are_invalid(number):
-    """Python writes them, PostgreSQL refuses them. Report 32."""
+    """Python's json module encodes these values, but PostgreSQL does not accept them."""
     with pytest.raises(
         InvalidPayload, match=r"args\[0\]\['x'\] is (nan|inf|-inf), which JSON cannot represent"
     ):
@@ -269,7 +267,6 @@ def test_payload_nesting_is_limited_to_max_depth(kind):
 
 
 def test_circular_structure_is_invalid():
-    """Report 33."""
     circle = []
     circle.append(circle)
     with pytest.raises(InvalidPayload):
@@ -279,7 +276,6 @@ def test_circular_structure_is_invalid():
 
 
 def test_payload_size_limit_counts_bytes():
-    """A stated limit with a clear error. Report 149."""
     assert len(encode_payload(["x" * (MAX_PAYLOAD_BYTES - 100)], {})) < MAX_PAYLOAD_BYTES
     for text in ("x" * MAX_PAYLOAD_BYTES, "é" * (MAX_PAYLOAD_BYTES // 2), "🙂" * (MAX_PAYLOAD_BYTES // 4)):
         with pytest.raises(InvalidPayload, match=f"exceed the limit of {MAX_PAYLOAD_BYTES}; pass a reference"):
@@ -300,7 +296,7 @@ def test_result_encodes_tuples_as_lists_and_none_as_null():
     ids=["set", "bytes", "object", "NUL", "NUL key", "surrogate", "Decimal"],
 )
 def test_unstorable_return_value_raises_invalid_payload(value):
-    """The worker then records a failure; the job never stays running. Reports 29 and 32."""
+    """The exception lets the worker record a failure instead of leaving the job running."""
     with pytest.raises(InvalidPayload, match="the return value"):
         encode_result(value)
 
@@ -350,14 +346,14 @@ def test_any_json_value_round_trips_with_same_types(value):
     ],
 )
 def test_malformed_payload_fails_decoding_but_displays_as_empty(text):
-    """Plain SQL may have written it."""
+    """A job inserted with raw SQL can have any JSON value as its payload."""
     with pytest.raises(InvalidPayload, match="the payload must be"):
         decode_payload(text)
     assert get_payload_arguments(json.loads(text)) == ([], {})
 
 
 def test_malformed_payload_error_does_not_leak_contents():
-    """It may hold secrets, and the message goes to the log and into the failure."""
+    """The payload may contain secrets, and the error message is logged and stored."""
     for text, shape in {
         '["hunter2"]': "an array",
         '"hunter2"': "a string",
@@ -385,7 +381,6 @@ def test_missing_args_or_kwargs_default_to_empty(text):
 
 
 def test_safestring_is_stored_as_plain_string():
-    """A SafeString is stored as the text it is. Report 153."""
     assert decode_payload(encode_payload([SafeString("<b>")], {})) == (["<b>"], {})
 
 
@@ -521,7 +516,6 @@ PATHOLOGICAL_EXCEPTIONS = {
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("case", PATHOLOGICAL_EXCEPTIONS)
 def test_pathological_exception_is_rendered_within_limits_and_stored(case):
-    """Rendering never raises, and PostgreSQL takes the whole of it. Reports 29, 30, 33, 34 and 39."""
     error = PATHOLOGICAL_EXCEPTIONS[case]()
     text = render_exception(error)
     assert len(text.exception_class) <= 600
@@ -549,7 +543,6 @@ def test_rendered_exception_has_class_message_and_traceback():
 
 
 def test_rendered_traceback_omits_local_variables():
-    """Tracebacks do not dump locals. Report 127."""
     try:
         secret = "hunter2-marker"
         raise ValueError(len(secret))
@@ -572,12 +565,11 @@ def test_rendered_traceback_omits_local_variables():
     ids=ascii,
 )
 def test_sanitize_text_replaces_only_nul_and_lone_surrogates(text, stored):
-    """Reports 29 and 154."""
     assert sanitize_text(text, 100) == stored
 
 
 def test_long_text_is_truncated_in_the_middle_with_marker():
-    """Both its ends tell most. Report 34."""
+    """The start and the end of a message are usually the most informative parts."""
     truncated = sanitize_text(f"begin{'x' * 10_000}end", 100)
     assert truncated.startswith("begin")
     assert truncated.endswith("end")

@@ -1,4 +1,4 @@
-"""What a job carries beside its arguments, and how its jobs are found by it."""
+"""Tests for storing, validating and filtering by job headers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The text of a traceback: what Python writes, though the source of each place is looked up once."""
+"""Tests that cached traceback formatting matches Python's output and avoids repeated work."""
 
 from __future__ import annotations
 
@@ -63,11 +63,11 @@ def throw(error: BaseException) -> None:
 
 
 PLAIN = {
-    "one": lambda: raise_at_depth(0),
-    "the same line again": lambda: raise_at_depth(20),
-    "deeper than what is kept": lambda: raise_at_depth(serialization.MAX_CACHED_FRAMES),
+    "single call": lambda: raise_at_depth(0),
+    "repeated frames": lambda: raise_at_depth(20),
+    "too deep to cache": lambda: raise_at_depth(serialization.MAX_CACHED_FRAMES),
     "a context": raise_with_context,
-    "none": raise_from_none,
+    "suppressed context": raise_from_none,
     "a group": raise_group,
     "with a suggestion": raise_with_suggestion,
 }
@@ -75,7 +75,7 @@ CASES = {**PLAIN, **{name: lambda make=make: throw(make()) for name, make in PAT
 
 
 def try_render(render: Callable[[], str]) -> str:
-    """Return a rendering, or what it raises."""
+    """Return the rendered text, or the exception type's repr if rendering fails."""
     try:
         return render()
     except BaseException as error:
@@ -107,20 +107,20 @@ def test_traceback_is_complete_if_python_rejects_cached_frames(monkeypatch: pyte
 
 
 class RedactingFormatter(logging.Formatter):
-    """What a project may have, so that no password is in its log."""
+    """A formatter that hides tracebacks, as a project might to keep secrets out of its logs."""
 
     def formatException(self, info: object) -> str:
         return "a traceback"
 
 
 class RecordingHandler(logging.Handler):
-    """Keeps what comes, and the text of it."""
+    """A log handler that stores the last record and its formatted text."""
 
     def emit(self, record: logging.LogRecord) -> None:
         self.seen = record, self.format(record)
 
 
-@pytest.mark.parametrize("formatter", [None, logging.Formatter(), RedactingFormatter()], ids=["none", "usual", "own"])
+@pytest.mark.parametrize("formatter", [None, logging.Formatter(), RedactingFormatter()], ids=["none", "default", "custom"])
 def test_log_reuses_rendered_traceback_unless_formatter_overrides_it(
     monkeypatch: pytest.MonkeyPatch, formatter: logging.Formatter | None
 ) -> None:
@@ -130,7 +130,7 @@ def test_log_reuses_rendered_traceback_unless_formatter_overrides_it(
     handler.setFormatter(formatter)
     logger.logger.addHandler(handler)
     with monkeypatch.context() as patch:
-        patch.setattr(traceback, "print_exception", None)  # with which `logging` renders
+        patch.setattr(traceback, "print_exception", None)  # Prevent logging from rendering it again.
         logger.error("It failed", exc_info=error, exc_text=rendered)
     logger.logger.removeHandler(handler)
     record, text = handler.seen
@@ -144,7 +144,7 @@ def test_log_reuses_rendered_traceback_unless_formatter_overrides_it(
 def test_traceback_is_rendered_once_for_failure_row_and_log(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Each rendering takes longer than many a job."""
+    """Rendering a traceback can take longer than running a short job."""
     monkeypatch.setattr(logging.getLogger(TASKS_PACKAGE), "disabled", True)
     rendered: list[str] = []
     render = traceback.TracebackException.format

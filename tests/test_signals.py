@@ -1,4 +1,4 @@
-"""Signals: no receiver can change anything, and nobody pays for one that nobody hears."""
+"""Tests that errors in signal receivers are contained and that unused signals are skipped."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from django_pgqueue.signals import send_signal
 
 
 def test_system_exit_in_receiver_is_suppressed() -> None:
-    """Report 138."""
     signal = Signal()
 
     def exiting_receiver(sender: object, **kwargs: object) -> None:
@@ -29,7 +28,7 @@ def test_system_exit_in_receiver_is_suppressed() -> None:
 def test_signal_is_sent_only_if_default_logging_would_emit_record(
     settings, monkeypatch, debug: bool, level: int, expected: bool
 ) -> None:
-    """Without a receiver of the project's, and without DEBUG, a job that is done costs no signal."""
+    """Without DEBUG or a project receiver, no signal is sent for a successful job."""
     from django.utils.log import AdminEmailHandler, RequireDebugFalse, RequireDebugTrue
 
     settings.DEBUG = debug

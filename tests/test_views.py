@@ -1,4 +1,4 @@
-"""The view for Prometheus: who may read it, and what it costs."""
+"""Tests for the authentication, caching and error handling of the Prometheus metrics view."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ pytestmark = pytest.mark.django_db
 
 @pytest.fixture(autouse=True)
 def clear_metrics_cache() -> Iterator[None]:
-    """Let each test have the view as after a start."""
+    """Clear the view's cache before and after each test."""
     MetricsView._cache.clear()
     yield
     MetricsView._cache.clear()
 
 
 def get(*, user: Any = None, authorization: str | None = None, token: str | None = "s3cret") -> HttpResponse:
-    """Return the view's answer."""
+    """Send a GET request to MetricsView and return the response."""
     request = RequestFactory().get("/", headers={"Authorization": authorization} if authorization else {})
     request.user = user or AnonymousUser()
     return MetricsView.as_view(token=token)(request)  # type: ignore[return-value]
@@ -57,7 +57,7 @@ def test_staff_need_the_permission_to_view_jobs() -> None:
     user = User.objects.create(username="anna", is_staff=True)
     assert get(user=user).status_code == 401
     user.user_permissions.add(Permission.objects.get(codename="view_job"))
-    user = User.objects.get()  # it had remembered its permissions
+    user = User.objects.get()  # Reload to clear the permission cache.
     assert get(user=user, token=None).status_code == 200
     user.is_staff = False
     assert get(user=user).status_code == 401
@@ -101,5 +101,5 @@ def test_missing_metrics_dependency_error_has_install_hint(monkeypatch: pytest.M
 
 
 def test_metrics_view_is_exempt_from_login_required_middleware() -> None:
-    """Prometheus cannot follow a redirect to a form."""
+    """Prometheus cannot log in through a form."""
     assert MetricsView.as_view().login_required is False  # type: ignore[attr-defined]

@@ -1,4 +1,4 @@
-"""German is complete: every text that the package marks, in its catalogue and on its pages."""
+"""Tests that the German message catalog is complete and used by the admin."""
 
 from __future__ import annotations
 
@@ -15,12 +15,11 @@ from tests.support.languages import PACKAGE, find_translatable_messages
 
 CATALOGUE = PACKAGE / "locale/de/LC_MESSAGES/django.po"
 JOBS = "/admin/django_pgqueue/job/"
-# Where values stand.
 PLACEHOLDER = re.compile(r"%\(\w+\)[a-z]|\{\w*\}")
 
 
 def test_every_message_is_translated() -> None:
-    """It fails after a change of any text: CONTRIBUTING.md has the commands that bring the catalogue up to date."""
+    """If this fails after a message changes, update the catalog as described in CONTRIBUTING.md."""
     messages = {
         (item.msgctxt, item.msgid, item.msgid_plural or None): item for item in polib.pofile(CATALOGUE)
     }

@@ -1,4 +1,4 @@
-"""The package as it is imported and shipped."""
+"""Tests for the package's imports, exports and built distributions."""
 
 import importlib
 import inspect
@@ -19,7 +19,7 @@ LOCALE = "django_pgqueue/locale/de/LC_MESSAGES"
 
 
 def submodules() -> list[str]:
-    """Return every module of the package that a program imports (commands are run, not imported)."""
+    """Return the names of all modules in the package, except `__main__` modules."""
     found = pkgutil.walk_packages(django_pgqueue.__path__, "django_pgqueue.")
     return sorted(info.name for info in found if not info.name.endswith("__main__"))
 

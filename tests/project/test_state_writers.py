@@ -1,4 +1,4 @@
-"""Who may do what in the package: only the core writes the state of a job."""
+"""Tests that only the modules listed in CORE write a job's state."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def test_only_core_modules_write_job_state() -> None:
 
 
 def test_state_writing_statements_are_detected_and_used_by_core_modules() -> None:
-    """The test above would hold too if it recognised nothing."""
+    """The check for state writes would pass trivially if it detected no statements."""
     names = find_state_writing_statements()
     assert names >= {
         "ENQUEUE",

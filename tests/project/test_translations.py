@@ -30,9 +30,10 @@ from tests.support.languages import FULLWIDTH_LETTERS, fullwidth_translation, ex
 
 BASE = f"/admin/{APP}/"
 HOUR = timedelta(hours=1)
-# Columns that hold no names: the queue parses their values.
+# The queue parses these columns, so they must not be converted.
 PARSED_COLUMNS = {"rule", "time_zone", "declared"}
-# What has the same letters everywhere: a time zone, queues of TASKS, commands, and what Django never translates.
+# Text that is the same in every language: the time zone, queue names, commands, and words that Django does
+# not translate.
 UNTRANSLATED_TERMS = re.compile(
     r"\b(?:UTC|default|receipts|reports|manage\.py runworker|Search|True|False)\b|--queue-name|--concurrency"
     r"|\d/[smhd]\b"
@@ -40,7 +41,7 @@ UNTRANSLATED_TERMS = re.compile(
 
 
 def convert_stored_text_to_fullwidth() -> None:
-    """Write all that people and programs have named into the tables anew, in wide letters."""
+    """Convert stored names and text to fullwidth letters, so that they are not reported as untranslated."""
     letters = "".join(map(chr, FULLWIDTH_LETTERS)), "".join(FULLWIDTH_LETTERS.values())
     with connection.cursor() as cursor:
         for model in apps.get_app_config(APP).get_models():
@@ -56,7 +57,7 @@ def convert_stored_text_to_fullwidth() -> None:
 
 
 def create_history_records(job: Job) -> None:
-    """Write one of each kind of record about a job."""
+    """Create an event, a failure and a rejection of every kind for a job."""
     fields: dict[str, Any] = {"job_id": job.pk, "generation": 1}
     Event.objects.bulk_create(Event(**fields, kind=kind, actor=to_fullwidth("anna")) for kind in EventKind)
     Failure.objects.bulk_create(Failure(**fields, kind=kind, task=job.task) for kind in FailureKind)
@@ -67,7 +68,7 @@ def create_history_records(job: Job) -> None:
 
 
 def create_queues_limits_and_schedules() -> None:
-    """Let people have said whatever can be said of queues, limits and schedules."""
+    """Create queues, limits and schedules in each configuration that the admin can display."""
     now = timezone.now()
     operations.pause_queue("reports", until=HOUR, by=to_fullwidth("anna"))
     Queue.objects.create(name="*", paused_at=now)
@@ -90,7 +91,7 @@ def create_queues_limits_and_schedules() -> None:
 
 
 def operate_on_jobs(by: str) -> None:
-    """Do to jobs whatever can be done to them."""
+    """Apply each job operation once, to record its event."""
     ready, scheduled, running, done = (
         Job.objects.filter(state=state).order_by("pk") for state in ("ready", "scheduled", "running", "done")
     )
@@ -105,7 +106,7 @@ def operate_on_jobs(by: str) -> None:
 
 @pytest.fixture
 def fullwidth_incident(db: None) -> Incident:
-    """Write the incident, in which everything is named in wide letters, and more of which the pages speak."""
+    """Create sample data for all admin pages, with stored text in fullwidth letters."""
     found = incident.create_incident()
     convert_stored_text_to_fullwidth()
     operate_on_jobs(to_fullwidth("anna"))
@@ -128,14 +129,14 @@ def english_messages() -> list[str]:
 
 
 class TranslationCheckingClient(Client):
-    """Notes what its pages say in other letters than wide ones."""
+    """A test client that records the untranslated text of each page that it loads."""
 
     def __init__(self) -> None:
         super().__init__()
         self.texts_by_path: dict[str, set[str]] = {}
 
     def request(self, **request: Any) -> Any:
-        """Open a page and read it."""
+        """Make the request and record any untranslated text in the response."""
         response = super().request(**request)
         if response.status_code == 200 and response["Content-Type"].startswith("text/html"):
             texts = extract_visible_text(response.content.decode())
@@ -146,18 +147,18 @@ class TranslationCheckingClient(Client):
 
     @property
     def untranslated(self) -> dict[str, set[str]]:
-        """What was found, by page."""
+        """The untranslated text found so far, by URL path."""
         return {page: texts for page, texts in self.texts_by_path.items() if texts}
 
 
 def is_untranslated(text: str) -> bool:
-    """Whether there are words in it that nobody can translate."""
+    """Return whether the text has ASCII letters outside the terms that are never translated."""
     return bool(re.search("[A-Za-z]", UNTRANSLATED_TERMS.sub("", text)))
 
 
 @pytest.fixture
 def reader(db: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[TranslationCheckingClient]:
-    """Give a superuser with a name in wide letters, who reads these and sees no other apps' models."""
+    """Yield a superuser's client with fullwidth translation active and the admin sidebar hidden."""
     monkeypatch.setattr(admin.site, "enable_nav_sidebar", False)
     client = TranslationCheckingClient()
     client.force_login(User.objects.create(username=to_fullwidth("boss"), is_staff=True, is_superuser=True))
@@ -165,12 +166,12 @@ def reader(db: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[TranslationChe
         yield client
 
 
-# Of each table the rows that differ in this: of the others one page says what the next one does.
+# Rows with the same value in this field show the same messages, so one row per value is enough.
 DISTINCT_FIELD = {Job: "state", Event: "kind", Failure: "kind", Rejection: "verdict"}
 
 
 def get_sample_pks(model: type[models.Model]) -> list[Any]:
-    """Return the keys of the rows whose pages are read."""
+    """Return the primary keys of the rows whose detail pages are checked."""
     rows = model._default_manager.order_by("pk")
     if model in DISTINCT_FIELD:
         rows = rows.order_by(DISTINCT_FIELD[model], "pk").distinct(DISTINCT_FIELD[model])
@@ -198,13 +199,13 @@ def test_overview_page_is_translatable(fullwidth_incident: Incident, reader: Tra
 def test_untranslatable_text_is_detected(
     fullwidth_incident: Incident, reader: TranslationCheckingClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The tests above would pass too if nothing was read."""
+    """The translation tests would pass trivially if the client detected no text."""
     monkeypatch.setattr(JobAdmin, "search_help_text", "A job's id.")
     reader.get(f"{BASE}job/")
     assert reader.untranslated == {f"{BASE}job/": {"A job's id."}}
 
 
-# What people add to an answer, where the page has a form; and what it refuses.
+# Input for the confirmation forms of admin actions.
 VALID_FORM_DATA = {"run_after": "2200-01-01T08:00", "queue": "reports", "priority": "7", "post": "yes"}
 INVALID_FORM_DATA = {"run_after": "?", "queue": "*", "priority": "1"}
 
@@ -214,7 +215,7 @@ INVALID_FORM_DATA = {"run_after": "?", "queue": "*", "priority": "1"}
 def test_admin_action_forms_and_messages_are_translatable(
     model: type[models.Model], fullwidth_incident: Incident, reader: TranslationCheckingClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """All actions in turn, on one row of each kind: most are refused for some."""
+    """Run every action on one row of each kind, to produce both success and error messages."""
     monkeypatch.setattr("django_pgqueue.operations.schedules.find_task", lambda path: summarize_orders)
     replies = set()
     rows = get_sample_pks(model)

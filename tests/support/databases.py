@@ -1,4 +1,4 @@
-"""The databases of a process that runs tests: other runs, and this run's other processes, have others."""
+"""Helpers that give each test process its own databases on a shared server."""
 
 import os
 from collections.abc import Iterator, Mapping
@@ -9,20 +9,20 @@ from urllib.parse import urlsplit
 import psycopg
 from django.db import connection
 
-ADVISORY_LOCK_NAMESPACE = 0x70677175  # "pgqu": the first of two numbers that name a lock
+ADVISORY_LOCK_NAMESPACE = 0x70677175  # "pgqu", the first half of a two-integer advisory lock key.
 
 
 def build_database_url(name: str) -> str:
-    """Return the address of another database on the server of PGQUEUE_DATABASE_URL."""
+    """Return the URL of another database on the server of PGQUEUE_DATABASE_URL."""
     url = urlsplit(os.environ["PGQUEUE_DATABASE_URL"])
     return url._replace(path=f"{url.path.rpartition('/')[0]}/{name}").geturl()
 
 
 @contextmanager
 def reserve_process_number() -> Iterator[int]:
-    """Take the first number that no other process on this server has.
+    """Reserve the lowest number that no other test process on this server is using.
 
-    A lock says which are taken; the server drops it with the session, also at kill -9.
+    The reservation is an advisory lock, which PostgreSQL releases even if the process is killed.
     """
     params = {**connection.get_connection_params(), "dbname": "postgres"}
     with psycopg.connect(**params, autocommit=True) as session:
@@ -30,9 +30,9 @@ def reserve_process_number() -> Iterator[int]:
 
 
 def get_test_database_names(configured_names: Mapping[str, str], number: int) -> dict[str, str]:
-    """Return the names for the tests, by alias, of databases that the settings have `named`.
+    """Return the test database name for each alias, given a process number.
 
-    A child of a test makes the others' names from the default one's, as the settings do.
+    All names start with the default database's name, because subprocesses derive the other names from it.
     """
     base_name = configured_names["default"]
     test_name = f"test_{base_name}_{number}" if number else f"test_{base_name}"

@@ -1,4 +1,4 @@
-"""What a job's history says, without the times and ids that differ from run to run."""
+"""Helpers for comparing a job's history without the times that vary between runs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def load_job_history(job_id: int, *, failures: bool = True, rejections: bool = T
 
 
 def get_history_summary(job_id: int, *, failures: bool = True, rejections: bool = True, events: bool = True) -> list[str]:
-    """Return the sentences, with `T` for each time and `N s` for each length of time."""
+    """Return the job's history summary, with timestamps replaced by `T` and durations by `N s`."""
     summary = load_job_history(job_id, failures=failures, rejections=rejections, events=events).summary
     return [
         re.sub(

@@ -1,4 +1,4 @@
-"""What the tests of the job's own fence share: a context without a worker, a beating heart, and a bad line."""
+"""Helpers for fencing tests: job contexts without a worker, a heartbeat thread and database faults."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ def build_claimed_job(lease: Lease, using: str = "default") -> ClaimedJob:
 
 
 def build_job_context(lease: Lease, using: str = "default") -> JobContext:
-    """Return what the job of this lease gets as its first argument."""
+    """Return the JobContext that a task running under this lease would receive."""
     return JobContext(task_result=None, claimed_job=build_claimed_job(lease, using))
 
 
 def exhaust_attempts(lease: Lease) -> None:
-    """Let the lease of a last attempt run out, and the job end of it."""
+    """Make this the job's last attempt, expire the lease and finalize the job."""
     Job.objects.filter(pk=lease.job_id).update(max_attempts=lease.attempt)
     expire(lease.job_id)
     maintenance_expire.finalize_exhausted_jobs()
@@ -45,7 +45,7 @@ def confirm_cancel(lease: Lease) -> None:
     maintenance_expire.finalize_exhausted_jobs()
 
 
-# How a job moves on under its worker, and the verdict on whatever that worker then writes.
+# Each way to lose a lease, with the verdict expected for the old worker's later writes.
 LEASE_LOSS_CASES: dict[str, tuple[Callable[[Lease], object], str]] = {
     "reclaimed": (expire_and_reclaim, "superseded"),
     "reclaimed and done": (lambda lease: consumer.complete(expire_and_reclaim(lease)), "superseded"),
@@ -58,7 +58,7 @@ LEASE_LOSS_CASES: dict[str, tuple[Callable[[Lease], object], str]] = {
 
 @contextmanager
 def heartbeat_running(*claimed_jobs: ClaimedJob, beat_seconds: float = BEAT_SECONDS) -> Iterator[Heartbeat]:
-    """Let a worker's real heartbeat renew these leases, on a thread of its own."""
+    """Renew the jobs' leases with a real Heartbeat on a background thread."""
     heartbeat = Heartbeat(
         using="default",
         name="heartbeat of a test",
@@ -87,7 +87,7 @@ def heartbeat_running(*claimed_jobs: ClaimedJob, beat_seconds: float = BEAT_SECO
 
 @contextmanager
 def inject_insert_conflicts(table: str, *, times: int, code: str = "40001") -> Iterator[None]:
-    """Let the server refuse the first so many rows for this table as it does in a conflict with another transaction."""
+    """Fail the first `times` inserts into a table with an SQLSTATE, by default a serialization failure."""
     with connection.cursor() as cursor:
         cursor.execute("CREATE SEQUENCE conflicts")
         cursor.execute(
@@ -108,9 +108,10 @@ def inject_insert_conflicts(table: str, *, times: int, code: str = "40001") -> I
 
 @contextmanager
 def disconnect_at_commit(*, at: str, marker: str = "UPDATE django_pgqueue_job") -> Iterator[Trap]:
-    """Lead this thread's connection through a proxy that cuts it at the COMMIT of a transaction with `marker`.
+    """Proxy this thread's connection and drop it at the COMMIT of a transaction whose SQL contains `marker`.
 
-    `at` "request": the server never sees the COMMIT; "reply": it has committed, and nobody is told.
+    With `at="request"`, the server never receives the COMMIT. With `at="reply"`, it commits, but the reply is
+    lost.
     """
     connection.ensure_connection()
     parameters = {**connection.connection.info.get_parameters(), "dbname": connection.settings_dict["NAME"]}

@@ -1,7 +1,8 @@
-"""A bad night as rows: what the tests of the pages, their screenshots and whoever looks at them have in common.
+"""Sample data that simulates a production incident, for admin tests and screenshots.
 
-Queue `reports` is served by nobody, and `emails` is behind. In `imports` a worker died, and the only other one has no
-slot free to take its jobs over. 70 jobs failed in the last hour for one reason, three for others. One job ran twice.
+The `reports` queue has no worker, and `emails` has a backlog. One `imports` worker has died, and the other
+has no free slot to reclaim its jobs. In the last hour, 70 jobs failed with the same error and three with
+other errors. One job ran twice.
 """
 
 from __future__ import annotations
@@ -43,27 +44,25 @@ ConnectionRefusedError: [Errno 111] Connection refused
 
 
 def seconds(number: float) -> timedelta:
-    """Return a length of time."""
     return timedelta(seconds=number)
 
 
 def minutes(number: float) -> timedelta:
-    """Return a length of time."""
     return timedelta(minutes=number)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Incident:
-    """Where to look."""
+    """The time of the simulated incident and the IDs of its notable jobs."""
 
     at: datetime  # by the database's clock
-    ran_twice: int  # the job whose late completion was refused
+    ran_twice: int  # the job whose stale completion was rejected
     one_of_the_failed: int
     scheduled: int
 
 
 def create_incident() -> Incident:
-    """Write the rows, with times by the database's clock."""
+    """Insert the sample data, with timestamps relative to the database clock."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT statement_timestamp()")
         (at,) = cursor.fetchone()
@@ -115,7 +114,7 @@ def _build_finished_job(at: datetime, duration: timedelta, **overrides: Any) -> 
 
 
 def _build_ready_jobs(at: datetime) -> Iterator[Job]:
-    """Yield 40 jobs that no worker serves, and 300 of a queue whose worker comes too late."""
+    """Yield 40 jobs for the queue without a worker and 300 for the queue with a backlog."""
     for task, queue, count, oldest in (
         ("shop.tasks.monthly_report", UNSERVED, 40, minutes(170)),
         ("shop.tasks.send_receipt", BEHIND, 300, minutes(18)),
@@ -151,7 +150,7 @@ def _build_done_jobs(at: datetime) -> Iterator[Job]:
 
 
 def _create_reclaimed_job(at: datetime) -> int:
-    """Write the job whose first worker froze for longer than its lease, and came back with a late result."""
+    """Create a job that was reclaimed after its lease expired, and the first worker's rejected completion."""
     expired = second = at - minutes(40)
     first, late = expired - seconds(30), second + seconds(4)
     job = _build_finished_job(second + seconds(3), seconds(3), task="shop.tasks.charge_card", queue=BEHIND)
@@ -171,7 +170,7 @@ def _create_reclaimed_job(at: datetime) -> int:
 
 
 def _create_failed_jobs(at: datetime) -> int:
-    """Write 70 failures of one kind and three others; return one of the 70 jobs."""
+    """Create 70 jobs that failed with the same error and three others. Return the first job's ID."""
     reasons = [
         *[(SYNC, "ConnectionRefusedError", "[Errno 111] Connection refused")] * SAME_FAILURES,
         ("shop.tasks.resize_image", "OSError", "cannot identify image file"),
@@ -202,12 +201,12 @@ def _create_failed_jobs(at: datetime) -> int:
 
 
 def _get_failure_age(number: int) -> timedelta:
-    """Return how long ago a failure happened, the newest of which is number 0."""
+    """Return the age of the failure with this index, where 0 is the newest."""
     return seconds(40 * number + 20)
 
 
 def _create_operator_changes(at: datetime) -> None:
-    """Write what people have said: a paused queue, a limit, a schedule, and a job run again."""
+    """Create a paused queue, a limit override, a schedule and a manually retried job."""
     Queue.objects.create(name="newsletter", paused_at=at - minutes(90), paused_by="ada")
     key = "shop.tasks.export tenant-7"
     LimitState.objects.create(
@@ -225,7 +224,7 @@ def _create_operator_changes(at: datetime) -> None:
 
 
 def _create_workflow(at: datetime) -> None:
-    """Write a job that waits for another."""
+    """Create a job and a blocked job that depends on it."""
     first = Job.objects.create(
         task="shop.tasks.collect", queue=UNSERVED, enqueued_at=at - minutes(60), has_dependents=True
     )
@@ -236,7 +235,7 @@ def _create_workflow(at: datetime) -> None:
 
 
 def _create_stats(at: datetime) -> None:
-    """Write what the workers have counted in a day: of the last hour each minute, before it each tenth."""
+    """Create a day of job statistics: every minute for the last hour, and every ten minutes before that."""
     current_minute = at.replace(second=0, microsecond=0)
     ages = [*range(61), *range(70, 1440, 10)]
     JobStats.objects.bulk_create(each for age in ages for each in _build_minute_stats(current_minute, age))

@@ -1,4 +1,4 @@
-"""What the tests of translations share: a language that shows what is not translated, and what the source marks."""
+"""Helpers for translation tests: pseudo-localization and message extraction."""
 
 from __future__ import annotations
 
@@ -17,24 +17,24 @@ from django.utils.translation.template import templatize
 import django_pgqueue
 
 PACKAGE = Path(django_pgqueue.__file__).parent
-# The letters of the wide language, which have cases and are no others of these pages: "Ｊｏｂ".
+# Fullwidth letters, as in "Ｊｏｂ", have upper and lower case and appear nowhere else in the admin.
 FULLWIDTH_LETTERS = str.maketrans({letter: chr(ord(letter) + 0xFEE0) for letter in ascii_letters})
-# What is no word within a message: where values stand, and markup.
+# Format placeholders and markup, which must not be converted.
 PLACEHOLDER = re.compile(r"%\(\w+\)[a-z]|%%|%[sd]|\{\w*\}|<[^>]*>|&\w+;")
-# Of the attributes those that people read or hear.
+# HTML attributes that are displayed or read by screen readers.
 TEXT_ATTRIBUTES = {"title", "aria-label", "placeholder", "alt", "label", "data-pause", "data-resume"}
 IGNORED_TAGS = {"script", "style", "pre", "code", "textarea"}
 
 
 def to_fullwidth(text: str) -> str:
-    """Return a text in wide letters, with its places for values as they are."""
+    """Convert ASCII letters to fullwidth letters, except in placeholders and markup."""
     placeholders = PLACEHOLDER.findall(text)
     words = [part.translate(FULLWIDTH_LETTERS) for part in PLACEHOLDER.split(text)]
     return "".join(part for pair in zip(words, [*placeholders, ""], strict=True) for part in pair)
 
 
 class FullwidthTranslations(NullTranslations):
-    """A language into which everything that is marked is translated: what has other letters is not."""
+    """A pseudo-translation into fullwidth letters, which makes untranslated ASCII text detectable."""
 
     def gettext(self, message: str) -> str:
         return to_fullwidth(message.rpartition(trans_real.CONTEXT_SEPARATOR)[2])
@@ -43,13 +43,13 @@ class FullwidthTranslations(NullTranslations):
         return self.gettext(msgid1 if n == 1 else msgid2)
 
     def to_language(self) -> str:
-        """Return the language whose formats of numbers and times are used: German's have no words."""
+        """Return German, whose number and time formats contain no English words."""
         return "de"
 
 
 @contextmanager
 def fullwidth_translation() -> Iterator[None]:
-    """Let everything be translated into wide letters."""
+    """Activate the fullwidth pseudo-translation."""
     before = getattr(trans_real._active, "value", None)
     trans_real._active.value = FullwidthTranslations()
     try:
@@ -61,7 +61,7 @@ def fullwidth_translation() -> Iterator[None]:
 
 
 class VisibleTextParser(HTMLParser):
-    """Collects what people read on a page, or hear of it."""
+    """An HTML parser that collects visible text and screen reader labels."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -84,13 +84,13 @@ class VisibleTextParser(HTMLParser):
 
 
 def extract_visible_text(html: str) -> list[str]:
-    """Return what people read on a page, piece by piece."""
+    """Return the visible text fragments and screen reader labels of an HTML page."""
     reader = VisibleTextParser()
     reader.feed(html)
     return reader.texts
 
 
-# The functions that mark a message, and the places of its context and its plural among their arguments.
+# The argument positions of the context, message and plural for each gettext function.
 GETTEXT_FUNCTIONS = {
     **dict.fromkeys(("_", "gettext", "gettext_lazy", "gettext_noop"), (None, 0, None)),
     **dict.fromkeys(("ngettext", "ngettext_lazy"), (None, 0, 1)),
@@ -102,7 +102,7 @@ IN_TEMPLATE = re.compile(r"""\bn?p?n?gettext\((?:u(?:'(?:[^'\\]|\\.)*'|"(?:[^"\\
 
 
 def find_translatable_messages() -> dict[MessageKey, str]:
-    """Return every message that the package marks, each with a file that has it."""
+    """Map each translatable message in the package to a file that contains it."""
     found: dict[MessageKey, str] = {}
     for path in sorted(PACKAGE.rglob("*.py")):
         found |= dict.fromkeys(_extract_messages(ast.parse(path.read_text())), str(path.relative_to(PACKAGE)))

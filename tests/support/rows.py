@@ -1,4 +1,4 @@
-"""Jobs that ended so long ago."""
+"""Helpers for creating and pruning old finished jobs."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ DAY = timedelta(days=1)
 
 
 def build_job_pruner(done: timedelta | None = DAY, failed: timedelta | None = DAY, page: int = 2000) -> JobPruner:
-    """Return the chore that keeps done jobs, and failed and cancelled ones, for so long."""
+    """Return a JobPruner with these retention periods. `failed` also applies to cancelled jobs."""
     options = Options(keep_done=done, keep_failed=failed, keep_cancelled=failed)
     return JobPruner(using="default", rules=get_retention_rules(options), page=page)
 
 
 def prune_until_done(job_pruner: JobPruner) -> int:
-    """Prune all the way; return how many jobs were deleted."""
+    """Run the pruner until its scan is complete, and return the number of deleted jobs."""
     deleted = 0
     while (count := job_pruner.run_once()) or job_pruner.is_scanning:
         deleted += count
@@ -29,7 +29,7 @@ def prune_until_done(job_pruner: JobPruner) -> int:
 
 
 def insert_finished_jobs(state: str, ago: timedelta, count: int = 1) -> list[int]:
-    """Insert jobs that were enqueued and ended so long ago."""
+    """Insert jobs that finished `ago` before now, and return their IDs."""
     ids = new_jobs(count, state=state, generation=1, attempts=1, worker_ids=["A"])
     then = Now() - ago
     Job.objects.filter(pk__in=ids).update(enqueued_at=then, started_at=then, finished_at=then)

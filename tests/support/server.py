@@ -1,4 +1,4 @@
-"""A throw-away PostgreSQL server of a test's own, which it may stop, start and freeze."""
+"""A temporary PostgreSQL server that a test can stop, restart and suspend."""
 
 import os
 import shutil
@@ -14,9 +14,10 @@ from testproject.lab.servers import Server, get_server_user, make_shared_directo
 
 @contextmanager
 def throwaway_server(*, tcp: bool = False) -> Iterator[Server]:
-    """Give a migrated server that is gone afterwards, with its files; with `tcp` it has a port of this machine too.
+    """Yield a migrated temporary server. If `tcp` is true, it also listens on a local port.
 
-    Not below pytest's own folder: every start of another pytest closes that to other users, the server's among them.
+    Its files are outside pytest's temporary directory, which every pytest run makes inaccessible to other
+    users, including the server's.
     """
     folder = make_shared_directory(get_server_user())
     server = embedded.get_server(folder / "data")

@@ -1,6 +1,6 @@
-"""What a test needs around real workers: to start them, to see what they do, and to reach into the database.
+"""A harness for tests that run real worker processes.
 
-All on plain connections of the test's own, so that it works on a server that the test stops and starts.
+It uses psycopg connections instead of Django's, so that it also works with a server that the test restarts.
 """
 
 import json
@@ -24,7 +24,7 @@ from testproject.lab.processes import Children
 from testproject.lab.processes import WorkerProcess as Worker
 from testproject.lab.waiting import until
 
-WAIT_TIMEOUT_SECONDS = 60.0  # whatever else the machine does
+WAIT_TIMEOUT_SECONDS = 60.0  # Long enough for a heavily loaded machine.
 
 LEASE = 1.5
 DEFAULT_FLAGS = ("--lease", str(LEASE), "--interval", "0.1", "--shutdown-timeout", "10", "--concurrency", "4")
@@ -34,7 +34,11 @@ Row = dict[str, Any]
 
 
 class ProcessHarness:
-    """Workers on one database, their notes and gates."""
+    """Start worker processes on one database, and control and observe their jobs.
+
+    Test tasks report progress by appending JSON records ("notes") to a file. They can also wait until the
+    test creates a named file (opens a "gate").
+    """
 
     def __init__(self, url: str, folder: Path) -> None:
         self.url = url
@@ -44,7 +48,7 @@ class ProcessHarness:
 
     @property
     def environment(self) -> dict[str, str]:
-        """The variables of a child process."""
+        """The environment variables for subprocesses."""
         return {
             **os.environ,
             "PGQUEUE_DATABASE_URL": self.url,
@@ -53,7 +57,7 @@ class ProcessHarness:
         }
 
     def close(self) -> None:
-        """Kill and reap every worker, frozen or not."""
+        """Kill and reap all workers, including suspended ones, and close the connection."""
         self._children.close()
         if self._session is not None:
             self._session.close()
@@ -69,7 +73,9 @@ class ProcessHarness:
         wait: bool = True,
         env: dict[str, str] | None = None,
     ) -> Worker:
-        """Start a worker; its flags come after the defaults, so they win. With `wait` it is returned once it works."""
+        """Start a worker, with `flags` overriding the defaults. If `wait` is true, wait until it has
+        registered.
+        """
         name = name or f"w{len(self._children.all) + 1}"
         changes = {"PROCESS_SETTINGS": json.dumps(settings or {}), "PROCESS_FAULTS": faults, **(env or {})}
         worker = self._children.worker(
@@ -80,19 +86,19 @@ class ProcessHarness:
         return worker
 
     def wait_until_registered(self, *workers: Worker, url: str | None = None) -> None:
-        """Wait until each worker has written its own row, which its heartbeat does."""
+        """Wait until each worker's heartbeat has inserted its row into the worker table."""
         for worker in workers:
             worker.wait_for(
                 lambda worker=worker: (
                     worker.has_printed_id
                     and self.count("django_pgqueue_worker", "id = %s", worker.id, url=url) == 1
                 ),
-                what="the worker works",
+                what="the worker has registered",
             )
 
     @contextmanager
     def child(self, *command: str, **environment: str) -> Iterator[subprocess.Popen[bytes]]:
-        """Run another `manage.py` command, its output in a pipe; it is killed and reaped at last."""
+        """Run a `manage.py` command with piped output, and kill it when the block exits."""
         with subprocess.Popen(
             [sys.executable, str(MANAGE), *command],
             env={**self.environment, **environment},
@@ -107,7 +113,7 @@ class ProcessHarness:
 
     @contextmanager
     def forks(self) -> Iterator["ForkServerClient"]:
-        """Give a way to start many workers fast."""
+        """Start a fork server, which can start many workers quickly, and yield its client."""
         with subprocess.Popen(
             [sys.executable, "-m", "tests.integration.processes.forking"],
             env=self.environment,
@@ -120,16 +126,16 @@ class ProcessHarness:
             try:
                 yield ForkServerClient(server, self.folder)
             finally:
-                os.killpg(server.pid, signal.SIGKILL)  # it and the workers that are left
+                os.killpg(server.pid, signal.SIGKILL)  # Also kills the remaining workers.
 
     # notes and gates
 
     def open(self, gate: str) -> None:
-        """Let the jobs that wait for the gate go on."""
+        """Create the named gate file, so that the jobs waiting for it continue."""
         (self.folder / f"gate-{gate}").touch()
 
     def notes(self, what: str | None = None, job: int | None = None) -> list[Row]:
-        """Return the notes of jobs and receivers, oldest first."""
+        """Return the progress records written by tasks and signal receivers, oldest first."""
         file = self.folder / "notes"
         if not file.exists():
             return []
@@ -143,7 +149,7 @@ class ProcessHarness:
     def wait_note(
         self, what: str, job: int | None = None, *, count: int = 1, seconds: float = WAIT_TIMEOUT_SECONDS
     ) -> Row:
-        """Return the note number `count` of its kind once it is there."""
+        """Wait for `count` matching progress records, and return the last of them."""
         self.wait(lambda: len(self.notes(what, job)) >= count, f"note {what!r} of job {job}", seconds)
         return self.notes(what, job)[count - 1]
 
@@ -151,14 +157,14 @@ class ProcessHarness:
 
     @contextmanager
     def connect(self, url: str | None = None) -> Iterator[psycopg.Connection[Row]]:
-        """Give a session of the test's own, in autocommit."""
+        """Yield a new database connection in autocommit mode."""
         with psycopg.connect(
             url or self.url, autocommit=True, row_factory=dict_row, application_name="the test"
         ) as session:
             yield session
 
     def sql(self, statement: str, *values: object, url: str | None = None) -> list[Row]:
-        """Run one statement; on a new session if the server has ended the last one."""
+        """Execute a statement and return its rows, reconnecting if the server closed the connection."""
         if url is not None:
             with self.connect(url) as session:
                 return self._run(session, statement, values)
@@ -178,7 +184,7 @@ class ProcessHarness:
         return cursor.fetchall() if cursor.description else []
 
     def count(self, table: str, condition: str = "true", *values: object, url: str | None = None) -> int:
-        """Return how many rows hold."""
+        """Return the number of rows that match an SQL condition."""
         return int(self.sql(f"SELECT count(*) AS n FROM {table} WHERE {condition}", *values, url=url)[0]["n"])
 
     def enqueue(self, task: str, *args: object, url: str | None = None, **columns: object) -> int:
@@ -224,7 +230,7 @@ class ProcessHarness:
         return self.job(job_id, url)
 
     def wait_all_done(self, number: int, seconds: float = WAIT_TIMEOUT_SECONDS) -> None:
-        """Wait until that many jobs are done."""
+        """Wait until at least `number` jobs are done."""
         self.wait(
             lambda: self.count("django_pgqueue_job", "state = 'done'") >= number,
             lambda: f"{number} done; {self.states()}\n{self.logs()}",
@@ -250,12 +256,12 @@ class ProcessHarness:
         return [(row["generation"], row["current_generation"], row["action"], row["verdict"]) for row in rows]
 
     def events(self, job_id: int) -> list[tuple[int, str, str, str]]:
-        """Return generation, what, by and note of the job's events, oldest first."""
+        """Return generation, kind, actor and note of the job's events, oldest first."""
         rows = self.sql("SELECT * FROM django_pgqueue_event WHERE job_id = %s ORDER BY id", job_id)
         return [(row["generation"], row["kind"], row["actor"], row["note"]) for row in rows]
 
     def sessions(self, worker: Worker, role: str = "") -> list[Row]:
-        """Return the worker's sessions by what application_name says."""
+        """Return the pg_stat_activity rows of the worker's connections, matched by application_name."""
         name = f"pgqueue {worker.id} {role}"
         return self.sql(
             "SELECT *, clock_timestamp() - xact_start AS xact_age FROM pg_stat_activity WHERE application_name LIKE %s",
@@ -263,12 +269,12 @@ class ProcessHarness:
         )
 
     def terminate(self, worker: Worker, role: str = "") -> int:
-        """End the worker's sessions in that role; return how many there were, once they are gone."""
+        """Terminate the worker's connections with this role, wait until they close, and return their count."""
         pids = [row["pid"] for row in self.sessions(worker, role)]
         self.sql("SELECT pg_terminate_backend(pid) FROM unnest(%s::int[]) AS pid", pids)
         self.wait(
             lambda: not self.sql("SELECT 1 FROM pg_stat_activity WHERE pid = ANY(%s)", pids),
-            "the sessions are gone",
+            "the connections are closed",
         )
         return len(pids)
 
@@ -277,18 +283,18 @@ class ProcessHarness:
     def wait(
         self, condition: Callable[[], bool], what: str | Callable[[], str], seconds: float = WAIT_TIMEOUT_SECONDS
     ) -> None:
-        """Return once it holds. Raises AssertionError."""
+        """Wait until the condition is true. Raise AssertionError on timeout."""
         until(condition, what, within=timedelta(seconds=seconds))
 
     def assert_remains_true(self, condition: Callable[[], bool], seconds: float, what: str) -> None:
-        """Look again and again for a time; fail at the first look that it does not hold."""
+        """Poll the condition for `seconds`, and fail if it is ever false."""
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
             assert condition(), what
             threading.Event().wait(0.05)
 
     def logs(self) -> str:
-        """Return the last lines of every worker, for a failure's message."""
+        """Return the end of each worker's log, for use in assertion messages."""
         return "\n".join(
             f"--- {log.name}\n" + "\n".join(log.read_text(errors="replace").splitlines()[-30:])
             for log in sorted(self.folder.glob("*.log"))
@@ -296,7 +302,7 @@ class ProcessHarness:
 
 
 class ForkServerClient:
-    """Workers forked by `tests.integration.processes.forking`."""
+    """A client that starts workers through the fork server in `tests.integration.processes.forking`."""
 
     def __init__(self, server: subprocess.Popen[str], folder: Path) -> None:
         self._server = server
@@ -307,7 +313,7 @@ class ForkServerClient:
         return self._send_command("start", str(self._folder / f"{name}.log"), *flags)
 
     def wait(self, pid: int) -> int:
-        """Wait for its end; return the exit code."""
+        """Wait for a worker to exit, and return its exit code."""
         return self._send_command("wait", str(pid))
 
     def _send_command(self, *words: str) -> int:
@@ -318,7 +324,7 @@ class ForkServerClient:
 
 
 def is_alive(pid: int) -> bool:
-    """Return whether there is such a process."""
+    """Return whether a process with this ID exists."""
     try:
         os.kill(pid, 0)
     except ProcessLookupError:

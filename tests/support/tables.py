@@ -1,8 +1,8 @@
-"""The tables that tests fill."""
+"""Fast cleanup of the tables that tests write to."""
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-# In an order that the foreign keys allow.
+# Ordered so that deleting does not violate foreign keys.
 TABLES = (
     "shop_rendering",
     "shop_receipt",
@@ -28,12 +28,12 @@ TABLES = (
     "auth_user",
 )
 
-# What tests have deleted or rolled back stays in the files, for nobody vacuums here, and others would read past it.
+# Dead rows are not vacuumed between tests and would slow later scans, so larger tables are truncated.
 _LARGE_BYTES = 1024 * 1024
 
 
 def empty_tables(connection: BaseDatabaseWrapper) -> None:
-    """Delete all rows, and cut the files if any has grown large."""
+    """Delete all rows from the test tables, using TRUNCATE if any table has grown large."""
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT relname, pg_relation_size(oid) > %s FROM pg_class"

@@ -1,4 +1,4 @@
-"""What the tests of the queue's core share: jobs, rows, a second session and a second thread."""
+"""Helpers for creating and claiming jobs, and for running concurrent connections and threads."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WAIT_TIMEOUT = timedelta(seconds=60)
 
 
 def new_job(**columns: Any) -> int:
-    """Insert a job as plain SQL from any language would, and return its id."""
+    """Insert a job row directly, bypassing enqueue(), and return its ID."""
     return Job.objects.create(**{"task": "shop.tasks.nothing", **columns}).pk
 
 
@@ -36,7 +36,7 @@ def claim_one(worker: str = "A", **kwargs: Any) -> Lease:
 
 
 def expire(*job_ids: int, ago: timedelta = timedelta(seconds=1)) -> None:
-    """Move the leases' end into the past by the database's clock, as the first article does."""
+    """Expire the jobs' leases by moving lease_until into the past."""
     with connection.cursor() as cursor:
         cursor.execute(
             "UPDATE django_pgqueue_job SET lease_until = clock_timestamp() - %s WHERE id = ANY (%s)",
@@ -45,7 +45,7 @@ def expire(*job_ids: int, ago: timedelta = timedelta(seconds=1)) -> None:
 
 
 def expire_and_reclaim(lease: Lease, worker: str = "B") -> Lease:
-    """Let the lease expire and another worker reclaim the job."""
+    """Expire the lease, reclaim the job as another worker, and return the new lease."""
     expire(lease.job_id)
     (newer,) = claim.reclaim(worker=worker)
     assert newer.job_id == lease.job_id
@@ -61,14 +61,14 @@ def only_rejection(job_id: int) -> Rejection:
 
 
 def backend_pid() -> int:
-    """Return the server process of the current thread's connection."""
+    """Return the PostgreSQL backend PID of the current thread's connection."""
     connection.ensure_connection()
     return connection.connection.info.backend_pid
 
 
 @contextmanager
 def session(name: str = "second session") -> Iterator[psycopg.Connection]:
-    """Open a second session to the test database, beside Django; a transaction begins with its first statement."""
+    """Yield a separate psycopg connection without autocommit. Uncommitted work is rolled back on exit."""
     params = {**connection.get_connection_params(), "application_name": name}
     params.pop("cursor_factory", None)
     with psycopg.connect(**params) as opened:
@@ -80,7 +80,7 @@ def session(name: str = "second session") -> Iterator[psycopg.Connection]:
 
 
 def wait_until_blocked(pid: int) -> None:
-    """Return once the server says that this process waits for a lock that somebody holds."""
+    """Wait until the PostgreSQL backend with this PID is blocked on a lock."""
 
     def blocked() -> bool:
         with connection.cursor() as cursor:
@@ -91,7 +91,10 @@ def wait_until_blocked(pid: int) -> None:
 
 
 class DatabaseThread:
-    """Work on a thread with a Django connection of its own; `result()` joins it and raises what it raised."""
+    """Run a function on a thread with its own Django connection.
+
+    `result()` joins the thread and returns the function's result or raises its exception.
+    """
 
     def __init__(self, work: Callable[[], Any]) -> None:
         self._work = work
@@ -109,7 +112,7 @@ class DatabaseThread:
 
     def result(self) -> Any:
         self._thread.join(WAIT_TIMEOUT.total_seconds() * 2)
-        assert not self._thread.is_alive(), "the thread did not end"
+        assert not self._thread.is_alive(), "the thread did not finish before the timeout"
         if self._error is not None:
             raise self._error
         return self._result
@@ -127,7 +130,7 @@ class DatabaseThread:
 
 
 def run_concurrently(*functions: Callable[[], Any]) -> list[Any]:
-    """Run these at the same moment, each on a thread of its own, and return what they returned."""
+    """Start the functions simultaneously on separate threads, and return their results."""
     barrier = threading.Barrier(len(functions))
 
     def gated(work: Callable[[], Any]) -> Callable[[], Any]:
@@ -142,7 +145,7 @@ def run_concurrently(*functions: Callable[[], Any]) -> list[Any]:
 
 
 def save_outcome_batch(pending: list[outcomes.AttemptOutcome]) -> list[outcomes.WriteResult]:
-    """End these as a worker's loop does: a row that somebody has locked is asked for again."""
+    """Save attempt outcomes as the worker loop does, retrying those whose job rows are locked."""
     results: list[outcomes.WriteResult] = []
     while pending:
         with transaction.atomic():
@@ -154,7 +157,7 @@ def save_outcome_batch(pending: list[outcomes.AttemptOutcome]) -> list[outcomes.
 
 
 def run_in_lockstep(rounds: int, *functions: Callable[[int], Any]) -> list[list[Any]]:
-    """Run these against each other `rounds` times, each round begun at the same moment on one thread each."""
+    """Call each function `rounds` times on its own thread, with a barrier before each round."""
     barrier = threading.Barrier(len(functions))
 
     def stepping(work: Callable[[int], Any]) -> Callable[[], list[Any]]:

@@ -1,4 +1,4 @@
-"""What workers write about their jobs, and how a job moves on under them."""
+"""Shared test cases: the writes that a worker makes under a lease, and the ways it can lose the lease."""
 
 from datetime import timedelta
 
@@ -52,7 +52,7 @@ every_write = pytest.mark.parametrize("action", WRITES)
 
 
 def exhaust_attempts(lease):
-    """Let the lease of a last attempt run out and the job end of it."""
+    """Make this the job's last attempt, expire the lease and finalize the job."""
     Job.objects.filter(pk=lease.job_id).update(max_attempts=lease.attempt)
     expire(lease.job_id)
     (terminated,) = maintenance_expire.finalize_exhausted_jobs()
@@ -60,7 +60,7 @@ def exhaust_attempts(lease):
 
 
 def claim_after_failover(lease, to="B", then=None):
-    """Let the server lose the claim, as a failover does, and give the number out again."""
+    """Undo the claim, as a failover can, and claim the job again with the same generation."""
     Job.objects.filter(pk=lease.job_id).update(
         state="ready",
         generation=0,
@@ -77,7 +77,7 @@ def claim_after_failover(lease, to="B", then=None):
     return new_lease
 
 
-# How a job moves on under its old worker, and what each of that worker's writes gets then.
+# Each way to lose a lease, with the verdict for the old worker's writes and the resulting job state.
 LEASE_LOSS_CASES = {
     "reclaimed": (lambda lease: expire_and_reclaim(lease), "superseded", "running"),
     "reclaimed and done": (lambda lease: complete(expire_and_reclaim(lease)), "superseded", "done"),

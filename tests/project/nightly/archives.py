@@ -1,8 +1,7 @@
-"""Use the built archives as somebody who has nothing else: the source runs its tests, the wheel runs a job.
+"""Check in clean virtual environments that the wheel can run a job and the sdist can run its tests.
 
-`python -m tests.project.nightly.archives dist` takes those of that folder; without it they are built first.
-The exit code is 1
-if something does not work.
+Run `python -m tests.project.nightly.archives dist` to check the archives in `dist`. Without an argument, the
+archives are built first. The exit code is 1 on failure.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from testproject import embedded
 from testproject.lab.target import Target, temporary_database
 
 ROOT = Path(__file__).parents[3]
-# What depends on how it was installed; the README's command runs all.
+# Only the tests that depend on how the package is installed.
 TESTS = ("tests/project/test_package.py", "tests/models")
 SETTINGS = """
 import json, os
@@ -41,7 +40,7 @@ SELECT_RESULTS = "SELECT state, result FROM django_pgqueue_job"
 
 
 def main() -> None:
-    """Work in a temporary folder; nothing of it is left."""
+    """Check both archives in a temporary directory."""
     with TemporaryDirectory(prefix="archives-") as name:
         folder = Path(name)
         built = Path(sys.argv[1]).resolve() if sys.argv[1:] else build(folder / "dist")
@@ -52,13 +51,13 @@ def main() -> None:
 
 
 def build(folder: Path) -> Path:
-    """Build both archives there."""
+    """Build the wheel and the sdist into `folder`."""
     subprocess.run([sys.executable, "-m", "hatchling", "build", "--directory", folder], cwd=ROOT, check=True)
     return folder
 
 
 def run_job_from_wheel(wheel: Path, folder: Path) -> None:
-    """Install the wheel alone, and let a worker of a new project do a job. Raises AssertionError if it has not."""
+    """Install the wheel into a new Django project and assert that a worker completes a job."""
     bin_dir = create_venv(folder / "venv", str(wheel))
     server = embedded.database_url(ROOT / ".pgdata", os.environ.get("PGQUEUE_DATABASE_URL", ""))
     with temporary_database(Target(params=conninfo_to_dict(server))) as database:
@@ -81,7 +80,7 @@ def run_job_from_wheel(wheel: Path, folder: Path) -> None:
 
 
 def run_tests_from_sdist(source: Path, folder: Path) -> None:
-    """Unpack the source, and run its tests there. Raises CalledProcessError."""
+    """Unpack the sdist and run its tests. Raise CalledProcessError if they fail."""
     with tarfile.open(source) as packed:
         packed.extractall(folder, filter="data")
     (unpacked,) = folder.iterdir()
@@ -92,14 +91,14 @@ def run_tests_from_sdist(source: Path, folder: Path) -> None:
 
 
 def create_venv(folder: Path, *pip_args: str) -> Path:
-    """Make an environment with what is wanted, and return where its programs are."""
+    """Create a virtual environment, install packages with pip, and return its bin directory."""
     venv.create(folder, with_pip=True)
     subprocess.run([folder / "bin/python", "-m", "pip", "install", "--quiet", *pip_args], check=True)
     return folder / "bin"
 
 
 def get_isolated_environ() -> dict[str, str]:
-    """Return the environment without what would lead back to this checkout."""
+    """Return the environment without the variables that could refer to this checkout."""
     prefixes = ("PYTHON", "DJANGO_", "PGQUEUE_DATABASE_URL")
     return {name: value for name, value in os.environ.items() if not name.startswith(prefixes)}
 

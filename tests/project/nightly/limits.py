@@ -1,9 +1,9 @@
-"""Eight workers, five limits and no sweep, for ten minutes: no key may stand still, and none exceed its limit.
+"""Soak-test concurrency limits with eight workers and five limit keys.
 
-`python -m tests.project.nightly.limits`; PGQUEUE_SOAK_SECONDS says for how long. Without the sweep a key
-lives by the ends of
-its jobs alone: one that is forgotten once, with jobs blocked and none in hand, is never asked again. The exit code is 1
-then.
+The periodic scan for blocked jobs is disabled, so a single missed unblock can stall a key permanently. The
+exit code is 1 if a key stalls or exceeds its limit.
+
+Run `python -m tests.project.nightly.limits`. PGQUEUE_SOAK_SECONDS sets the duration (default: 600).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ SECONDS = float(os.environ.get("PGQUEUE_SOAK_SECONDS", "600"))
 WORKERS = 8
 CONCURRENCY_BY_KEY = {"one": 1, "another one": 1, "two": 2, "three": 3, "five": 5}
 REFILL_SIZE, REFILL_THRESHOLD = 3000, 1000
-MAX_STALLED_POLLS = 10  # in a row, a second apart: on a busy machine a worker may take a while
+MAX_STALLED_POLLS = 10  # Consecutive polls, one second apart. Workers can be slow under load.
 INSERT_BLOCKED_JOBS = """
     INSERT INTO django_pgqueue_job (task, payload, state, limit_key, limit_concurrency)
     SELECT 'tests.integration.processes.tasks.noop', '{"args": [], "kwargs": {}}', 'blocked', %s, %s
@@ -41,7 +41,7 @@ COUNT_JOBS = """
 
 
 def main() -> None:
-    """Run it in a database of its own, which is dropped at last."""
+    """Run the soak test in a temporary database."""
     server = embedded.database_url(ROOT / ".pgdata", os.environ.get("PGQUEUE_DATABASE_URL", ""))
     with (
         TemporaryDirectory(prefix="limits-") as folder,
@@ -58,7 +58,7 @@ def main() -> None:
 
 
 def monitor_limits(stage: ProcessHarness) -> None:
-    """Keep every key supplied, and look at it each second; leave with an error at the first that is wrong."""
+    """Keep each limit key supplied with jobs, and exit with an error if one stalls or exceeds its limit."""
     workers = [
         stage.worker("--lease", "60", "--interval", "1", faults="no-sweep", wait=False)
         for _ in range(WORKERS)
@@ -71,18 +71,18 @@ def monitor_limits(stage: ProcessHarness) -> None:
             (counts,) = stage.sql(COUNT_JOBS, key)
             stalled_polls[key] = stalled_polls[key] + 1 if counts["blocked"] and not counts["held"] else 0
             if counts["held"] > concurrency:
-                sys.exit(f"{counts['held']} jobs of the key {key!r} are in hand, and {concurrency} may be")
+                sys.exit(f"{counts['held']} jobs of the key {key!r} are active, but its limit is {concurrency}")
             if stalled_polls[key] > MAX_STALLED_POLLS:
-                sys.exit(f"the key {key!r} stands still, with {counts['blocked']} jobs blocked\n{stage.logs()}")
+                sys.exit(f"the key {key!r} has stalled, with {counts['blocked']} jobs blocked\n{stage.logs()}")
             if counts["blocked"] < REFILL_THRESHOLD:
                 stage.sql(INSERT_BLOCKED_JOBS, key, concurrency, REFILL_SIZE)
                 stage.sql("SELECT pg_notify('django_pgqueue_blocked', %s)", key)
         threading.Event().wait(1)
     lines = [line for worker in workers for line in worker.output.splitlines()[1:]]
     if lines:
-        sys.exit("\n".join(["the workers had something to say:", *lines[:50]]))
+        sys.exit("\n".join(["the workers logged unexpected output:", *lines[:50]]))
     done = stage.states()["done"]
-    sys.stdout.write(f"{done} jobs of {len(CONCURRENCY_BY_KEY)} limits, none stood still\n")
+    sys.stdout.write(f"{done} jobs completed under {len(CONCURRENCY_BY_KEY)} limits, none stalled\n")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The demo ends with 0 only if everything it shows held, and it always takes its workers along."""
+"""Tests that the demo succeeds only if all its checks pass, and always stops its workers."""
 
 import os
 import re
@@ -27,7 +27,7 @@ TIMEOUT_SECONDS = 60
 
 @pytest.fixture
 def manage(scratch: str, tmp_path: Path) -> Iterator[Callable[..., subprocess.Popen]]:
-    """Give a function that starts a management command on the scratch database; all are killed at last."""
+    """Yield a function that starts a management command on a temporary database, and kill it at teardown."""
     with ExitStack() as children:
 
         def start(*arguments: str) -> subprocess.Popen:
@@ -53,7 +53,7 @@ def manage(scratch: str, tmp_path: Path) -> Iterator[Callable[..., subprocess.Po
 
 
 def restore_sigint_handler() -> None:
-    """As in a terminal: what a shell starts in its background ignores SIGINT, and so does all that it starts."""
+    """Restore the default SIGINT handler, because a shell's background processes inherit an ignored signal."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
@@ -64,10 +64,10 @@ def wait_for_exit(process: subprocess.Popen) -> tuple[int, str]:
 
 
 def find_pids_by_database(url: str) -> list[int]:
-    """Return the ids of all processes that were given the database, whether or not they have come to use it."""
+    """Return the IDs of all processes that have this database URL in their environment."""
     found = []
     for environment in Path("/proc").glob("[0-9]*/environ"):
-        with suppress(OSError):  # it has ended meanwhile
+        with suppress(OSError):  # The process may have exited.
             if f"PGQUEUE_DATABASE_URL={url}".encode() in environment.read_bytes().split(b"\0"):
                 found.append(int(environment.parent.name))
     return found
@@ -75,19 +75,19 @@ def find_pids_by_database(url: str) -> list[int]:
 
 def wait_until_no_process_is_left(url: str) -> None:
     until(
-        lambda: not find_pids_by_database(url), lambda: f"these end: {find_pids_by_database(url)}", within=timedelta(seconds=10)
+        lambda: not find_pids_by_database(url), lambda: f"these processes exit: {find_pids_by_database(url)}", within=timedelta(seconds=10)
     )
 
 
 def assert_demo_cleaned_up(url: str) -> None:
-    """No worker, and no table of the queue without a fence."""
+    """Assert that no worker process and no table of the unfenced queue remains."""
     wait_until_no_process_is_left(url)
     with psycopg.connect(url) as session:
         assert session.execute("SELECT relname FROM pg_class WHERE relname LIKE 'unfenced%'").fetchall() == []
 
 
 def parse_summary_table(output: str) -> dict[str, list[str]]:
-    """Return the cells of its rows, by the first."""
+    """Return the rows of the demo's summary table, keyed by their first cell."""
     rows = [line.split("│")[1:-1] for line in output.splitlines() if line.startswith("│")]
     return {name.strip(): [cell.strip() for cell in cells] for name, *cells in rows}
 
@@ -140,7 +140,7 @@ def test_demo_fails_if_rejections_are_not_recorded(scratch, manage):
 
 @pytest.mark.slow
 def test_demo_fails_if_unfenced_worker_cannot_write_duplicate(scratch, manage):
-    """A unique constraint on the receipts is one way to have it: the late worker's is refused by the table."""
+    """A unique index prevents the duplicate receipt that the demo expects without fencing."""
     with psycopg.connect(scratch) as session:
         session.execute(
             "CREATE FUNCTION allow_one() RETURNS event_trigger LANGUAGE plpgsql AS "
@@ -174,7 +174,7 @@ def test_interrupted_demo_stops_its_workers(scratch, manage, signum, code, freez
 
 @pytest.mark.nightly
 def test_workers_exit_when_demo_is_killed(scratch, manage):
-    """One of the four is frozen."""
+    """One of the four workers is suspended with SIGSTOP when the demo is killed."""
     process = manage("demo", "--orders", "2")
     assert any("its lease has expired" in line for line in process.stdout)
     assert len(find_pids_by_database(scratch)) > 4
@@ -190,7 +190,7 @@ def test_signal_during_worker_startup_does_not_leak_the_process(tmp_path, monkey
         def __init__(self, *args, **options):
             super().__init__(*args, **options)
             started.append(self)
-            if len(started) == 2:  # the first is the one that ends the others
+            if len(started) == 2:  # The first subprocess is the reaper, not a worker.
                 signal.raise_signal(signal.SIGTERM)
 
     monkeypatch.setattr(subprocess, "Popen", Interrupted)
@@ -203,7 +203,7 @@ def test_signal_during_worker_startup_does_not_leak_the_process(tmp_path, monkey
 def test_second_concurrent_demo_fails_and_first_continues(scratch, manage):
     first = manage("demo", "--orders", "2")
     assert "migrating the database" in first.stdout.readline()
-    first.send_signal(signal.SIGSTOP)  # however long the second one takes to start
+    first.send_signal(signal.SIGSTOP)  # Keep the first demo alive while the second starts.
     assert wait_for_exit(manage("demo")) == (
         1,
         "CommandError: Another demo is running on this database. Wait for it to finish.\n",

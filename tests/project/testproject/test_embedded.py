@@ -1,4 +1,4 @@
-"""The embedded PostgreSQL is shared by all processes of a checkout, and nothing that dies can block it."""
+"""Tests for the embedded PostgreSQL server: sharing between processes, crash recovery and permissions."""
 
 import os
 import pwd
@@ -29,7 +29,7 @@ sys.stdin.read()
 
 
 class ClientProcess:
-    """A process that uses the server of a folder until its input ends."""
+    """A subprocess that uses the embedded server until its standard input is closed."""
 
     def __init__(self, folder: Path) -> None:
         self.process = subprocess.Popen(
@@ -54,7 +54,7 @@ class ClientProcess:
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """Return an empty folder for a server; not under tmp_path, whose parents only this user may enter."""
+    """Yield a path for the server's data. The server's user cannot access directories under tmp_path."""
     parent = servers.make_shared_directory(servers.get_server_user(), "embedded ")
     yield parent / ".pgdata"
     if (parent / ".pgdata").exists():
@@ -210,7 +210,7 @@ def test_binary_lookup_prefers_path_and_skips_old_versions(
     monkeypatch.setenv("PATH", str(old))
     assert programs.programs_here() == newest
     monkeypatch.setattr(programs, "PACKAGED", [f"{old}"])
-    assert programs.programs_here() not in (old, newer, newest)  # the wheel's, or none
+    assert programs.programs_here() not in (old, newer, newest)  # The wheel's binaries, or None.
 
 
 requires_root = pytest.mark.skipif(

@@ -1,4 +1,4 @@
-"""The shop's receiver of mails knows idempotency keys, and its files are written once."""
+"""Tests for the example shop's idempotent email backend, write-once files and receipts."""
 
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
@@ -15,7 +15,7 @@ from testproject.shop.outbox import KEY_HEADER
 
 @pytest.fixture
 def outbox(settings, tmp_path):
-    """Deliver mails to a folder of the test; pytest-django has put a backend in memory in place."""
+    """Replace pytest-django's in-memory email backend with the shop's, writing to a temporary directory."""
     mails = tmp_path / "mails"
     if hasattr(settings, "MAILERS"):
         settings.MAILERS = {"default": {"BACKEND": settings.OUTBOX, "OPTIONS": {"file_path": mails}}}

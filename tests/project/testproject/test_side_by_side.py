@@ -1,4 +1,4 @@
-"""Runs of these tests beside each other on one server, and the processes of each, share no database."""
+"""Tests that concurrent test processes on one PostgreSQL server never share a database."""
 
 import pytest
 from django.db import connections

@@ -1,6 +1,7 @@
-"""Ask mypy and pyright about `uses.py`, as projects would: they must find its wrong calls, and nothing else.
+"""Check that mypy and pyright report exactly the invalid calls in `uses.py`.
 
-With Django's stubs and without them; mypy with its Django plugin too. Neither asks the network for anything.
+Both run with and without django-stubs, and mypy also runs with its Django plugin. No network access is
+needed.
 """
 
 from __future__ import annotations
@@ -19,13 +20,13 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
 USES = Path(__file__).with_name("uses.py")
-# What a project without stubs has installed, as far as types go.
+# The packages to link into the environment that has no django-stubs.
 WITHOUT_STUBS = ("django", "django_tasks", "asgiref", "psycopg", "typing_extensions.py")
 _ERROR = re.compile(r"^\s*(\S+?):(\d+):.*\berror\b", re.MULTILINE)
 
 
 def get_statement_lines(function: str) -> list[int]:
-    """Return where the statements of a function of `uses.py` begin."""
+    """Return the first line number of each statement in a function of `uses.py`."""
     body = ast.parse(USES.read_text()).body
     (found,) = (
         node
@@ -48,7 +49,7 @@ def python_without_stubs(folder: Path) -> Path:
 
 
 def checkers(folder: Path) -> Iterator[tuple[str, list[str]]]:
-    """Give each way to ask, by its name for people."""
+    """Yield a label and a command line for each type checker configuration."""
     bare = python_without_stubs(folder / "bare")
     mypy = [sys.executable, "-m", "mypy", "--strict", f"--cache-dir={folder / 'cache'}"]
     pyright = [sys.executable, "-m", "pyright", "--pythonpath"]
@@ -60,7 +61,7 @@ def checkers(folder: Path) -> Iterator[tuple[str, list[str]]]:
 
 
 def main() -> None:
-    expected = [(USES.name, line) for line in get_statement_lines("wrong")]
+    expected = [(USES.name, line) for line in get_statement_lines("invalid_usage")]
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}
     with tempfile.TemporaryDirectory() as name:
         project = Path(name) / "project"
@@ -73,9 +74,9 @@ def main() -> None:
             found = [(Path(file).name, int(line)) for file, line in _ERROR.findall(run.stdout)]
             if found != expected:
                 sys.exit(
-                    f"{checker} should find the {len(expected)} wrong calls, and found:\n{run.stdout}{run.stderr}"
+                    f"{checker} should find the {len(expected)} invalid calls, but reported:\n{run.stdout}{run.stderr}"
                 )
-            sys.stdout.write(f"{checker}: the {len(expected)} wrong calls, and nothing else\n")
+            sys.stdout.write(f"{checker}: reported exactly the {len(expected)} invalid calls\n")
 
 
 if __name__ == "__main__":

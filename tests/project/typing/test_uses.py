@@ -1,4 +1,4 @@
-"""What `python -m tests.project.typing` asks type checkers about; `tox -e checks` runs it."""
+"""Runtime checks of the sample code that `python -m tests.project.typing` type-checks."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from .__main__ import get_statement_lines
 
 
 def test_typing_sample_has_44_valid_and_22_invalid_statements() -> None:
-    assert (len(get_statement_lines("right")), len(get_statement_lines("wrong"))) == (44, 22)
+    assert (len(get_statement_lines("valid_usage")), len(get_statement_lines("invalid_usage"))) == (44, 22)
 
 
 def test_invalid_enqueue_arguments_also_fail_at_runtime() -> None:

@@ -1,4 +1,4 @@
-"""Tasks as a project uses them, for type checkers: each statement of `right` is right, and each of `wrong` is wrong."""
+"""Sample code for type checkers, which must report each statement in `invalid_usage` and nothing else."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def value_of(task: PgTask[..., R], job_id: str) -> R:
     return task.get_result(job_id).return_value
 
 
-async def right(context: JobContext) -> None:
+async def valid_usage(context: JobContext) -> None:
     add.enqueue(1)
     add.enqueue(1, 2)
     add.enqueue(b=2, a=1)
@@ -130,7 +130,7 @@ async def right(context: JobContext) -> None:
     assert_type(tasks[0].enqueue(1).return_value, object)
 
 
-def wrong() -> None:
+def invalid_usage() -> None:
     add.enqueue("1")
     send.enqueue()
     report.enqueue("2030-01-01", copy=True)

@@ -1,8 +1,7 @@
-"""Make a Wagtail site on this backend, as its guide says, and let an editor and a real worker at it.
+"""Check that a new Wagtail site can run its background tasks on this backend with a real worker.
 
-`python -m tests.project.nightly.wagtail_site`, for the Python and the Django that run it. The exit code is 1
-if a task was
-left over, or something that it should have done.
+Run `python -m tests.project.nightly.wagtail_site`. The site uses the current Python and Django versions. The
+exit code is 1 if a task does not finish or does not have its expected effect.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ ROOT = HERE.parents[3]
 
 
 def main() -> None:
-    """Make the site in a temporary folder and a database of its own; nothing of either is left."""
+    """Create and test the site in a temporary directory and database."""
     server = embedded.database_url(ROOT / ".pgdata", os.environ.get("PGQUEUE_DATABASE_URL", ""))
     with (
         TemporaryDirectory(prefix="wagtail-") as folder,
@@ -39,7 +38,7 @@ def main() -> None:
 
 
 def install(folder: Path) -> Path:
-    """Install this package and the newest Wagtail for this Django; return where their programs are."""
+    """Install this package and the newest compatible Wagtail in a new environment. Return its bin directory."""
     venv.create(folder, with_pip=True)
     bin_dir = folder / "bin"
     pip = [bin_dir / "python", "-m", "pip", "install", "--quiet"]
@@ -48,7 +47,7 @@ def install(folder: Path) -> Path:
 
 
 def make_site(bin_dir: Path, folder: Path) -> Path:
-    """Make a site of Wagtail's own template, with settings for the queue."""
+    """Create a site from Wagtail's project template and add the queue settings."""
     folder.mkdir()
     subprocess.run([bin_dir / "wagtail", "start", "cms", "."], cwd=folder, check=True)
     for name in ("queue_settings.py", "editor.py"):
@@ -57,7 +56,7 @@ def make_site(bin_dir: Path, folder: Path) -> Path:
 
 
 def run_worker_and_editor(bin_dir: Path, site: Path, database: Target) -> None:
-    """Run a worker beside an editor. Raises CalledProcessError or AssertionError, with the worker's last lines."""
+    """Run editor.py alongside a worker. If either fails, exit with the end of the worker's log."""
     env = {
         **{name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "DJANGO_"))},
         "DJANGO_SETTINGS_MODULE": "queue_settings",
@@ -74,7 +73,7 @@ def run_worker_and_editor(bin_dir: Path, site: Path, database: Target) -> None:
         code = worker.wait(60)
         if editor.returncode or code:
             sys.exit(
-                f"the editor ended with {editor.returncode}, the worker with {code}:\n{worker.last_lines}"
+                f"editor.py exited with code {editor.returncode}, the worker with {code}:\n{worker.last_lines}"
             )
 
 

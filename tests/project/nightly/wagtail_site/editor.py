@@ -1,4 +1,4 @@
-"""An editor at Wagtail's admin pages, who looks whether the worker has done what these leave to it."""
+"""Edit content through the Wagtail admin and check that the worker runs the resulting tasks."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ UNFINISHED_STATES = ("scheduled", "ready", "running")
 
 
 def main() -> None:
-    """Publish a page, keep and delete a document and an image. Raises AssertionError for what was not done."""
+    """Publish a page, upload and delete a document and an image, and check the background work."""
     browser = Client()
     browser.force_login(get_user_model().objects.create_superuser("anna"))
 
@@ -56,7 +56,7 @@ def main() -> None:
 
 
 def submit_form(browser: Client, view: str, *args: object, **fields: object) -> None:
-    """Open the page of a view, fill in its form and send it."""
+    """Load the form of an admin view, fill it in and submit it."""
     address = reverse(view, args=args)
     form = querydict_from_html(browser.get(address).content.decode()).dict()
     response = browser.post(address, {**form, **fields})
@@ -64,16 +64,16 @@ def submit_form(browser: Client, view: str, *args: object, **fields: object) -> 
 
 
 def assert_all_jobs_succeed() -> None:
-    """Wait until the worker has ended every job; each must be done, at its first attempt."""
+    """Wait for all jobs to finish, and assert that each succeeded on its first attempt."""
     unfinished = Job.objects.filter(state__in=UNFINISHED_STATES)
-    until(lambda: not unfinished.exists(), "the worker has ended every job", within=timedelta(seconds=60))
+    until(lambda: not unfinished.exists(), "the worker has finished every job", within=timedelta(seconds=60))
     failures = "\n".join(Failure.objects.values_list("traceback", flat=True))
     assert set(Job.objects.values_list("state", "attempts")) == {("done", 1)}, failures
     assert not Rejection.objects.exists()
 
 
 def make_image_upload() -> SimpleUploadedFile:
-    """Return a small picture, as a browser sends it."""
+    """Return a small PNG image as an uploaded file."""
     file = io.BytesIO()
     Picture.new("RGB", (64, 48), "teal").save(file, "PNG")
     return SimpleUploadedFile("harbour.png", file.getvalue(), "image/png")

@@ -1,4 +1,4 @@
-"""The settings of Wagtail's template, on PostgreSQL and with tasks on the queue."""
+"""Wagtail's template settings, changed to use PostgreSQL and PgQueueBackend."""
 
 import json
 import os
