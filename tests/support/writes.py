@@ -93,12 +93,12 @@ LEASE_LOSS_CASES = {
         "superseded",
         "running",
     ),
-    "claimed again, given back, and once more": (
+    "claimed again, released, and once more": (
         lambda lease: (claim_after_failover(lease, then=release), claim_one("C")),
         "superseded",
         "running",
     ),
-    "claimed again by the same worker, given back, and once more": (
+    "claimed again by the same worker, released, and once more": (
         lambda lease: (claim_after_failover(lease, to="A", then=release), claim_one("C")),
         "superseded",
         "running",
