@@ -10,90 +10,90 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from .against import OTHERS, against, prepare
-from .bench import QUICK, Bench, Sizes
+from .against import OTHER_LIBRARIES, measure_other_libraries, prepare
+from .bench import QUICK, BenchmarkRun, WorkloadSizes
 from .buffers import buffers
 from .facts import load, machine_facts
-from .flows import flows, schedules
-from .growth import beside, growth
+from .flows import measure_workflows, schedules
+from .growth import measure_large_tables, measure_scaling
 from .handover import handover
 from .limits import limits
-from .measures import cost, drains, enqueueing, floors
+from .measures import measure_server_cost, measure_throughput, enqueueing, measure_baselines
 from .memory import memory
 from .pickup import pickup, polling
 from .pruning import pruning
 from .report import markdown
 from .server import WORK, server_url
 from .snapshot import snapshot
-from .work import endings, inserts, naps, reuse
+from .work import measure_failures_and_logging, inserts, measure_short_jobs, reuse
 
 
 @dataclass(frozen=True, slots=True)
-class Measure:
+class Benchmark:
     """Something to measure, in the first rounds only where it takes long or varies little; in none: if asked for."""
 
-    run: Callable[[Bench], None]
+    run: Callable[[BenchmarkRun], None]
     rounds: int = sys.maxsize
 
 
-MEASURES = {
-    "drains": Measure(drains),
-    "beside": Measure(beside),
-    "inserts": Measure(inserts),
-    "reuse": Measure(reuse),
-    "naps": Measure(naps),
-    "endings": Measure(endings),
-    "enqueueing": Measure(enqueueing),
-    "pickup": Measure(pickup),
-    "growth": Measure(growth, 2),
-    "limits": Measure(limits, 1),
-    "handover": Measure(handover, 1),
-    "floors": Measure(floors, 1),
-    "cost": Measure(cost, 1),
-    "snapshot": Measure(snapshot, 1),
-    "polling": Measure(polling, 1),
-    "memory": Measure(memory, 1),
-    "buffers": Measure(buffers, 1),
-    "flows": Measure(flows, 0),
-    "schedules": Measure(schedules, 0),
-    "pruning": Measure(pruning, 0),
+BENCHMARKS = {
+    "drains": Benchmark(measure_throughput),
+    "beside": Benchmark(measure_large_tables),
+    "inserts": Benchmark(inserts),
+    "reuse": Benchmark(reuse),
+    "naps": Benchmark(measure_short_jobs),
+    "endings": Benchmark(measure_failures_and_logging),
+    "enqueueing": Benchmark(enqueueing),
+    "pickup": Benchmark(pickup),
+    "growth": Benchmark(measure_scaling, 2),
+    "limits": Benchmark(limits, 1),
+    "handover": Benchmark(handover, 1),
+    "floors": Benchmark(measure_baselines, 1),
+    "cost": Benchmark(measure_server_cost, 1),
+    "snapshot": Benchmark(snapshot, 1),
+    "polling": Benchmark(polling, 1),
+    "memory": Benchmark(memory, 1),
+    "buffers": Benchmark(buffers, 1),
+    "flows": Benchmark(measure_workflows, 0),
+    "schedules": Benchmark(schedules, 0),
+    "pruning": Benchmark(pruning, 0),
 }
 BRIEF = ["drains", "inserts", "reuse", "naps", "enqueueing", "pickup", "buffers"]
 OTHERS_ROUNDS = 2
 # What the bars of a measure are compared with must be in the same round.
-NEEDS = {"beside": ["drains"]}
+BASELINES = {"beside": ["drains"]}
 
 
 def main() -> int:
     """Measure, write, and return 1 if a job was lost or run twice."""
-    given = _parser().parse_args()
-    if given.brief and not given.only:
-        given.only = BRIEF
-    bench = Bench(server_url(), QUICK if given.quick else Sizes(), brief=given.brief)
-    names = _chosen(given.only)
+    options = _parser().parse_args()
+    if options.brief and not options.only:
+        options.only = BRIEF
+    bench = BenchmarkRun(server_url(), QUICK if options.quick else WorkloadSizes(), brief=options.brief)
+    names = _select_benchmarks(options.only)
     bench.results.facts.update(machine_facts(bench.main.url))
     bench.results.add_settings("django_pgqueue", bench.main)
-    for name in given.against:
+    for name in options.against:
         prepare(bench, name)
     loads = []
-    for number in range(given.runs):
+    for number in range(options.runs):
         loads.append(load())
-        print(f"round {number + 1} of {given.runs}, load {loads[-1]:.1f}", flush=True)
+        print(f"round {number + 1} of {options.runs}, load {loads[-1]:.1f}", flush=True)
         for name in names:
-            if given.only or number < MEASURES[name].rounds:
-                began = time.monotonic()
-                MEASURES[name].run(bench)
-                print(f"  ({name}: {time.monotonic() - began:.0f} s)", flush=True)
-        if given.only or number < OTHERS_ROUNDS:
-            against(bench)
+            if options.only or number < BENCHMARKS[name].rounds:
+                started_at = time.monotonic()
+                BENCHMARKS[name].run(bench)
+                print(f"  ({name}: {time.monotonic() - started_at:.0f} s)", flush=True)
+        if options.only or number < OTHERS_ROUNDS:
+            measure_other_libraries(bench)
         loads.append(load())
         bench.results.facts["load, one minute"] = f"{min(loads):.1f} – {max(loads):.1f}"
-        _write(bench, given.output)
+        _write(bench, options.output)
     print(markdown(bench.results))
     return 1 if bench.results.wrong else 0
 
 
-def _write(bench: Bench, folder: Path) -> None:
+def _write(bench: BenchmarkRun, folder: Path) -> None:
     """Write what there is, after every round."""
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "benchmarks.json").write_text(
@@ -102,13 +102,13 @@ def _write(bench: Bench, folder: Path) -> None:
     (folder / "benchmarks.md").write_text(markdown(bench.results))
 
 
-def _chosen(only: list[str]) -> list[str]:
+def _select_benchmarks(only: list[str]) -> list[str]:
     if only == ["none"]:
         return []
     if not only:
-        return list(MEASURES)
-    wanted = {need for name in only for need in (name, *NEEDS.get(name, []))}
-    return [name for name in MEASURES if name in wanted]
+        return list(BENCHMARKS)
+    wanted = {need for name in only for need in (name, *BASELINES.get(name, []))}
+    return [name for name in BENCHMARKS if name in wanted]
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -119,9 +119,9 @@ def _parser() -> argparse.ArgumentParser:
         "--brief", action="store_true", help="measure connection reuse and the figures that other pages quote"
     )
     add(
-        "--only", type=_names(MEASURES), default=[], metavar="NAME,...", help=f"{', '.join(MEASURES)} or none"
+        "--only", type=_names(BENCHMARKS), default=[], metavar="NAME,...", help=f"{', '.join(BENCHMARKS)} or none"
     )
-    add("--against", type=_names(OTHERS), default=[], metavar="NAME,...", help=", ".join(OTHERS))
+    add("--against", type=_names(OTHER_LIBRARIES), default=[], metavar="NAME,...", help=", ".join(OTHER_LIBRARIES))
     add("--runs", type=int, default=5, help="rounds (default: 5)")
     add("--output", type=Path, default=WORK / "results", help="folder for benchmarks.json and benchmarks.md")
     return parser

@@ -8,48 +8,48 @@ from dataclasses import dataclass
 from testproject.lab.waiting import WaitTimeout
 
 from .bars import LIMITS
-from .bench import Bench
+from .bench import BenchmarkRun
 from .drain import drain
 from .environments import environment
-from .pickup import add, latencies
+from .pickup import record_percentiles, latencies
 from .project import Project
 from .server import database
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Other:
+class OtherLibrary:
     """Another queue: what to install, and by how much fewer jobs than others it is measured with.
 
     With `has_locks` it can let one job of a key run at a time.
     """
 
     packages: tuple[str, ...]
-    fewer: int = 1
+    job_count_divisor: int = 1
     has_locks: bool = False
     pickup_gaps: tuple[float, float] = (0.5, 1.3)
 
 
-OTHERS = {
-    "django-tasks-db": Other(
-        packages=("django-tasks-db", "psycopg[binary]"), fewer=20, pickup_gaps=(1.1, 2.3)
+OTHER_LIBRARIES = {
+    "django-tasks-db": OtherLibrary(
+        packages=("django-tasks-db", "psycopg[binary]"), job_count_divisor=20, pickup_gaps=(1.1, 2.3)
     ),
-    "django-ox": Other(packages=("django-ox", "psycopg[binary]"), fewer=20, pickup_gaps=(1.1, 2.3)),
-    "procrastinate": Other(packages=("procrastinate", "psycopg[binary]"), fewer=20, has_locks=True),
-    "pgqueuer": Other(packages=("pgqueuer[asyncpg]", "psycopg[binary]"), fewer=2),
+    "django-ox": OtherLibrary(packages=("django-ox", "psycopg[binary]"), job_count_divisor=20, pickup_gaps=(1.1, 2.3)),
+    "procrastinate": OtherLibrary(packages=("procrastinate", "psycopg[binary]"), job_count_divisor=20, has_locks=True),
+    "pgqueuer": OtherLibrary(packages=("pgqueuer[asyncpg]", "psycopg[binary]"), job_count_divisor=2),
 }
 
 
-def prepare(bench: Bench, name: str) -> None:
+def prepare(bench: BenchmarkRun, name: str) -> None:
     """Install the queue if it is not, and make its tables; one that cannot be installed here is left out."""
     try:
-        bench.others[name] = _installed(bench, name)
+        bench.others[name] = _install_library(bench, name)
     except subprocess.CalledProcessError:
         bench.results.facts[name] = "could not be installed for this Python"
 
 
-def _installed(bench: Bench, name: str) -> Project:
+def _install_library(bench: BenchmarkRun, name: str) -> Project:
     adapter = name.replace("-", "_")
-    python = environment(name, *OTHERS[name].packages) / "python"
+    python = environment(name, *OTHER_LIBRARIES[name].packages) / "python"
     version = subprocess.run(
         [python, "-c", f"from importlib.metadata import version; print(version({name!r}))"],
         check=True,
@@ -63,7 +63,7 @@ def _installed(bench: Bench, name: str) -> Project:
     return project
 
 
-def against(bench: Bench) -> None:
+def measure_other_libraries(bench: BenchmarkRun) -> None:
     """All of them; what goes wrong with one is noted, and does not end the run."""
     for name in bench.others:
         try:
@@ -73,10 +73,10 @@ def against(bench: Bench) -> None:
             print(f"  {name}: {error}", flush=True)
 
 
-def _measure(bench: Bench, name: str) -> None:
+def _measure(bench: BenchmarkRun, name: str) -> None:
     """Drain in each configuration, enqueue, and pick-up of an idle worker at defaults."""
-    project, other, sizes, results = bench.others[name], OTHERS[name], bench.sizes, bench.results
-    jobs = max(sizes.jobs // other.fewer, 500)
+    project, other, sizes, results = bench.others[name], OTHER_LIBRARIES[name], bench.sizes, bench.results
+    jobs = max(sizes.jobs // other.job_count_divisor, 500)
     if bench.brief:
         fastest = "best" if "best" in project.configurations else "defaults"
         results.add_drain(f"against/{name}, {fastest}", drain(project, project.configurations[fastest], jobs))
@@ -87,7 +87,7 @@ def _measure(bench: Bench, name: str) -> None:
         drained = drain(project, project.configurations["best"], jobs, workers=2)
         results.add_drain(f"against/{name}, best, 2 workers", drained)
     for title, limit in LIMITS.items():
-        if other.has_locks and limit.most == 1:
+        if other.has_locks and limit.concurrency == 1:
             # With free slots procrastinate hears of a freed lock at its next poll only.
             configuration = "defaults" if limit.keys == 1 else "best"
             drained = drain(project, project.configurations[configuration], jobs, kind=str(limit))
@@ -98,4 +98,4 @@ def _measure(bench: Bench, name: str) -> None:
     found = latencies(
         project, project.configurations["defaults"], sizes.others_pickups, shortest=shortest, longest=longest
     )
-    add(bench, f"against/{name}, pick-up", found.from_call)
+    record_percentiles(bench, f"against/{name}, pick-up", found.from_call)

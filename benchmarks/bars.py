@@ -6,21 +6,21 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median
 
-from .adapters import JobsWithLimits
+from .adapters import LimitWorkload
 from .results import Results
 
 POLL_SECONDS = 0.25
 # Keys in turn, and how many jobs of each may be in hand. There are as many jobs as keys where each has its own.
 LIMITS = {
-    "1 key, 1 job at a time": JobsWithLimits(1, 1),
-    "1 key, 50 jobs at a time": JobsWithLimits(1, 50),
-    "1,000 keys": JobsWithLimits(1_000, 1),
-    "a key for each job": JobsWithLimits(1_000_000, 1),
+    "1 key, 1 job at a time": LimitWorkload(1, 1),
+    "1 key, 50 jobs at a time": LimitWorkload(1, 50),
+    "1,000 keys": LimitWorkload(1_000, 1),
+    "a key for each job": LimitWorkload(1_000_000, 1),
 }
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Bar:
+class PerformanceTarget:
     """`name` divided by `base` (or alone) must be at least, or `at_most`, `limit`."""
 
     title: str
@@ -42,40 +42,40 @@ class Bar:
         return middle <= self.limit if self.at_most else middle >= self.limit
 
 
-def _ratio(title: str, name: str, base: str, limit: float) -> Bar:
-    return Bar(title=title, name=name, base=base, limit=limit)
+def _ratio(title: str, name: str, base: str, limit: float) -> PerformanceTarget:
+    return PerformanceTarget(title=title, name=name, base=base, limit=limit)
 
 
-def _least(title: str, name: str, limit: float, unit: str = "×") -> Bar:
-    return Bar(title=title, name=name, limit=limit, unit=unit)
+def _minimum_target(title: str, name: str, limit: float, unit: str = "×") -> PerformanceTarget:
+    return PerformanceTarget(title=title, name=name, limit=limit, unit=unit)
 
 
-def _most(title: str, name: str, limit: float, unit: str, base: str | None = None) -> Bar:
-    return Bar(title=title, name=name, limit=limit, unit=unit, at_most=True, base=base)
+def _maximum_target(title: str, name: str, limit: float, unit: str, base: str | None = None) -> PerformanceTarget:
+    return PerformanceTarget(title=title, name=name, limit=limit, unit=unit, at_most=True, base=base)
 
 
-B1, B2 = "floor/b: 50 and 50, 1 connection", "floor/b: 50 and 50, 2 connections"
-DEFAULTS, TUNED, TUNED2 = "drain/1 worker, defaults", "drain/1 worker, tuned", "drain/2 workers, tuned"
+RAW_ONE_CONNECTION, RAW_TWO_CONNECTIONS = "floor/b: 50 and 50, 1 connection", "floor/b: 50 and 50, 2 connections"
+DEFAULTS, TUNED, TUNED_TWO_WORKERS = "drain/1 worker, defaults", "drain/1 worker, tuned", "drain/2 workers, tuned"
 
-BARS = [
-    _ratio("tuned, of floor (b) on 1 connection", TUNED, B1, 1.3),
-    _ratio("defaults, of floor (b) on 1 connection", DEFAULTS, B1, 1.2),
-    _ratio("2 workers tuned, of floor (b) on 2 connections", TUNED2, B2, 1.2),
-    _most("CPU of the worker for a job, tuned", f"{TUNED}, CPU", 18, "µs"),
-    _most("CPU of the worker for a job, defaults", f"{DEFAULTS}, CPU", 20, "µs"),
+TARGETS = [
+    _ratio("tuned, of floor (b) on 1 connection", TUNED, RAW_ONE_CONNECTION, 1.3),
+    _ratio("defaults, of floor (b) on 1 connection", DEFAULTS, RAW_ONE_CONNECTION, 1.2),
+    _ratio("2 workers tuned, of floor (b) on 2 connections", TUNED_TWO_WORKERS, RAW_TWO_CONNECTIONS, 1.2),
+    _maximum_target("CPU of the worker for a job, tuned", f"{TUNED}, CPU", 18, "µs"),
+    _maximum_target("CPU of the worker for a job, defaults", f"{DEFAULTS}, CPU", 20, "µs"),
     # Both were set where that loop took 12.5 µs.
-    _most(
-        "CPU of the worker for a job, tuned, of floor (b)", f"{TUNED}, CPU", 18 / 12.5, "×", base=f"{B1}, CPU"
+    _maximum_target(
+        "CPU of the worker for a job, tuned, of floor (b)", f"{TUNED}, CPU", 18 / 12.5, "×", base=f"{RAW_ONE_CONNECTION}, CPU"
     ),
-    _most(
+    _maximum_target(
         "CPU of the worker for a job, defaults, of floor (b)",
         f"{DEFAULTS}, CPU",
         20 / 12.5,
         "×",
-        base=f"{B1}, CPU",
+        base=f"{RAW_ONE_CONNECTION}, CPU",
     ),
-    _least("with `--pool processes`", "drain/1 worker, processes", 15_000, "jobs/s"),
-    _least("async jobs", "drain/1 worker, async jobs", 15_000, "jobs/s"),
+    _minimum_target("with `--pool processes`", "drain/1 worker, processes", 15_000, "jobs/s"),
+    _minimum_target("async jobs", "drain/1 worker, async jobs", 15_000, "jobs/s"),
     *(
         # CPU, for seconds are the disk's where a table is large: less of it is better, so the quotient is upside down.
         _ratio(
@@ -86,7 +86,7 @@ BARS = [
         )
         for state in ("finished", "scheduled", "ready", "blocked")
     ),
-    _least(
+    _minimum_target(
         "the slowest of 1, 4, 16 and 64 threads, of the fastest",
         "growth/slowest of these, of the fastest",
         0.8,
@@ -111,26 +111,26 @@ BARS = [
         for style in ("sync", "async")
     ),
     *(
-        _least(f"slots used by jobs of {title}", f"short/{title}, slots used", 0.95)
+        _minimum_target(f"slots used by jobs of {title}", f"short/{title}, slots used", 0.95)
         for title in ("10 ms, 4 at a time", "10 ms, async, 4 at a time", "10 ms, async, 64 at a time")
     ),
-    _most("CPU of the worker for a job of 10 ms, 4 at a time", "short/10 ms, 4 at a time, CPU", 700, "µs"),
-    _least("jobs that fail for good", "other/failing for good", 3_000, "jobs/s"),
-    _most("CPU for a job's line in the log", "other/such a line", 12, "µs"),
+    _maximum_target("CPU of the worker for a job of 10 ms, 4 at a time", "short/10 ms, 4 at a time, CPU", 700, "µs"),
+    _minimum_target("jobs that fail for good", "other/failing for good", 3_000, "jobs/s"),
+    _maximum_target("CPU for a job's line in the log", "other/such a line", 12, "µs"),
     _ratio(
         "enqueue one by one, of INSERT + COMMIT", "enqueue/one by one", "floor/c: INSERT and COMMIT", 0.75
     ),
     _ratio("enqueue_many, of COPY", "enqueue/enqueue_many", "floor/c: COPY", 0.4),
-    _most(
+    _maximum_target(
         "pick-up from the return of `enqueue()`, p50",
         "pickup/from the return of `enqueue()`, p50",
         1.25,
         "ms",
     ),
-    _most(
+    _maximum_target(
         "pick-up from the return of `enqueue()`, p99", "pickup/from the return of `enqueue()`, p99", 6, "ms"
     ),
-    _most(
+    _maximum_target(
         "pick-up by polling, p50, of the interval", "pickup/by polling, parts of the interval, p50", 0.55, "×"
     ),
     *(
@@ -139,18 +139,18 @@ BARS = [
         )
         for title in LIMITS
     ),
-    _most("under a limit, from an end to the next start, p99", "handover/4 workers, p99", 50, "ms"),
+    _maximum_target("under a limit, from an end to the next start, p99", "handover/4 workers, p99", 50, "ms"),
     _ratio("drain under a held snapshot, of one without", "snapshot/held", "snapshot/none", 0.6),
-    _most("WAL per job, tuned, of the raw statements", "cost/tuned, WAL", 1.15, "×", base="cost/raw, WAL"),
-    _most("idle worker above a bare django.setup()", "memory/idle above bare, RSS", 15, "MB"),
-    _most("growth over 100k jobs", "memory/growth, RSS", 5, "MB"),
+    _maximum_target("WAL per job, tuned, of the raw statements", "cost/tuned, WAL", 1.15, "×", base="cost/raw, WAL"),
+    _maximum_target("idle worker above a bare django.setup()", "memory/idle above bare, RSS", 15, "MB"),
+    _maximum_target("growth over 100k jobs", "memory/growth, RSS", 5, "MB"),
     _ratio("defaults, of django-tasks-db", DEFAULTS, "against/django-tasks-db, defaults", 25),
     _ratio("defaults, of pgqueuer at its defaults", DEFAULTS, "against/pgqueuer, defaults", 2.5),
     _ratio("tuned, of pgqueuer at its best", TUNED, "against/pgqueuer, best", 1),
-    _ratio("2 workers tuned, of 2 pgqueuers at their best", TUNED2, "against/pgqueuer, best, 2 workers", 1),
+    _ratio("2 workers tuned, of 2 pgqueuers at their best", TUNED_TWO_WORKERS, "against/pgqueuer, best, 2 workers", 1),
 ]
 
-BUFFERS = {
+BUFFER_BUDGETS = {
     "claim 1": 30,
     "claim 50": 900,
     "complete 50": 500,

@@ -15,7 +15,7 @@ STATES = {"finished": "done", "scheduled": "scheduled", "ready": "ready", "block
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Sizes:
+class WorkloadSizes:
     """How much of everything."""
 
     jobs: int = 50_000
@@ -24,7 +24,7 @@ class Sizes:
     own_keys: int = 25_000
     history: int = 1_000_000
     inserts: int = 2_000
-    naps: int = 200  # for each slot
+    sleep_jobs: int = 200  # for each slot
     failures: int = 6_000
     snapshot_jobs: int = 100_000
     pickups: int = 50
@@ -38,14 +38,14 @@ class Sizes:
     schedules: int = 500
 
 
-QUICK = Sizes(
+QUICK = WorkloadSizes(
     jobs=5_000,
     single_jobs=300,
     enqueued=300,
     own_keys=5_000,
     history=50_000,
     inserts=200,
-    naps=30,
+    sleep_jobs=30,
     failures=500,
     snapshot_jobs=10_000,
     pickups=15,
@@ -60,10 +60,10 @@ QUICK = Sizes(
 )
 
 
-class Bench:
+class BenchmarkRun:
     """One run of the benchmark."""
 
-    def __init__(self, server: str, sizes: Sizes, *, brief: bool = False) -> None:
+    def __init__(self, server: str, sizes: WorkloadSizes, *, brief: bool = False) -> None:
         self.brief = brief  # Skip the variants that the README and the benchmarks page do not quote.
         self.server = server
         self.sizes = sizes
@@ -86,18 +86,18 @@ class Bench:
         return Project("raw", self.main.url)
 
     @cached_property
-    def counted(self) -> tuple[Project, Project, bool]:
+    def tracked_projects(self) -> tuple[Project, Project, bool]:
         """The queue and the raw statements on a database whose statements are counted, if the server can."""
         url = self.copy("counted")
         counts = count_statements(url)
         return Project("pgqueue", url), Project("raw", url), counts
 
     @cached_property
-    def beside(self) -> dict[str, Project]:
+    def prefilled_projects(self) -> dict[str, Project]:
         """The queue on databases that hold many rows of one state; those that are ready are in a queue of their own."""
-        made = {}
+        projects = {}
         for name, state in STATES.items():
-            made[name] = Project("pgqueue", self.copy(state))
+            projects[name] = Project("pgqueue", self.copy(state))
             queue = LATER if state == "ready" else "default"
-            insert(made[name].url, {state: self.sizes.history}, queue=queue)
-        return made
+            insert(projects[name].url, {state: self.sizes.history}, queue=queue)
+        return projects

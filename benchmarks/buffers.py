@@ -14,7 +14,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
-from .bench import Bench
+from .bench import BenchmarkRun
 from .project import ROOT
 from .rows import insert
 
@@ -22,7 +22,7 @@ QUEUE = "default"
 WORKER = "buffers-0123456789"
 
 
-def buffers(bench: Bench) -> None:
+def buffers(bench: BenchmarkRun) -> None:
     """All states at once: finished, ready, scheduled and running jobs."""
     if "buffers of" in bench.results.notes:
         return  # they do not change from round to round
@@ -30,20 +30,20 @@ def buffers(bench: Bench) -> None:
     running = many // 50
     url = bench.copy("big")
     insert(url, {"done": many, "ready": many + running, "scheduled": many})
-    _child(url, "run", str(running))
+    _run_subprocess(url, "run", str(running))
     insert(url, {})
-    note(bench, url, "in_large_table")
+    record_buffers(bench, url, "in_large_table")
     bench.results.notes["buffers of"] = f"{many:,} done, ready and scheduled each, {running:,} running"
 
 
-def note(bench: Bench, url: str, what: str) -> None:
+def record_buffers(bench: BenchmarkRun, url: str, command: str) -> None:
     """Keep what the child process finds."""
     found = bench.results.notes.setdefault("buffers", {})
-    found.update(_child(url, what))
+    found.update(_run_subprocess(url, command))
     print("  buffers:", found, flush=True)
 
 
-def _child(url: str, *arguments: str) -> Any:
+def _run_subprocess(url: str, *arguments: str) -> Any:
     settings = {"PGQUEUE_DATABASE_URL": url, "DJANGO_SETTINGS_MODULE": "benchmarks.adapters.pgqueue"}
     done = subprocess.run(
         [sys.executable, "-m", "benchmarks.buffers", *arguments],
@@ -55,7 +55,7 @@ def _child(url: str, *arguments: str) -> Any:
     return json.loads(done.stdout)
 
 
-def explained(work: Callable[[], object]) -> int:
+def count_update_buffers(work: Callable[[], object]) -> int:
     """Return how many buffers the one UPDATE of `work` touches; nothing of it stays."""
     from django.db import connection, transaction
 
@@ -94,12 +94,12 @@ def in_large_table() -> dict[str, int]:
     held = claim(worker=WORKER, queues=[QUEUE], limit=50, lease=timedelta(days=1))
     endings = [outcomes.AttemptOutcome.done(lease) for lease in held]
     return {
-        "claim 1": explained(lambda: claim(worker=WORKER, queues=[QUEUE], limit=1)),
-        "claim 50": explained(lambda: claim(worker=WORKER, queues=[QUEUE], limit=50)),
-        "complete 50": explained(lambda: finish.save_outcomes(endings, using="default")),
-        "renew 50": explained(lambda: extend_leases(held, using="default")),
-        "idle promotion": explained(promote),
-        "reclaim probe": explained(lambda: reclaim(worker=WORKER, queues=[QUEUE], limit=50)),
+        "claim 1": count_update_buffers(lambda: claim(worker=WORKER, queues=[QUEUE], limit=1)),
+        "claim 50": count_update_buffers(lambda: claim(worker=WORKER, queues=[QUEUE], limit=50)),
+        "complete 50": count_update_buffers(lambda: finish.save_outcomes(endings, using="default")),
+        "renew 50": count_update_buffers(lambda: extend_leases(held, using="default")),
+        "idle promotion": count_update_buffers(promote),
+        "reclaim probe": count_update_buffers(lambda: reclaim(worker=WORKER, queues=[QUEUE], limit=50)),
     }
 
 
@@ -114,10 +114,10 @@ def under_snapshot() -> dict[str, int]:
     last = Job.objects.filter(state__in=FINISHED_STATES).aggregate(last=Max("pk"))["last"]
     hint = {QUEUE: (0, last)}
     return {
-        "claim 1 after 100k jobs under a snapshot": explained(
+        "claim 1 after 100k jobs under a snapshot": count_update_buffers(
             lambda: claim(worker=WORKER, queues=[QUEUE], limit=1, after=hint)
         ),
-        "the same without the position hint": explained(
+        "the same without the position hint": count_update_buffers(
             lambda: claim(worker=WORKER, queues=[QUEUE], limit=1)
         ),
     }

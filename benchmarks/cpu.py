@@ -14,10 +14,10 @@ SESSIONS = """
 """
 
 
-def of_family(pid: int) -> float:
+def get_process_tree_cpu(pid: int) -> float:
     """Return the seconds that a process and its living children have used."""
     parents = {}
-    for entry in filter(str.isdecimal, _listed()):
+    for entry in filter(str.isdecimal, _list_proc_entries()):
         with suppress(OSError):
             parents[int(entry)] = int(_stat(int(entry))[1])
     family = [pid]
@@ -26,7 +26,7 @@ def of_family(pid: int) -> float:
     return sum(map(_seconds, family))
 
 
-def of_sessions(session: psycopg.Connection) -> dict[int, float]:
+def get_backend_cpu(session: psycopg.Connection) -> dict[int, float]:
     """Return the seconds of each server process that serves this database, but for those of the benchmark itself.
 
     Nothing for a server on another machine, whose process ids mean others here.
@@ -53,5 +53,5 @@ def _is_postgres(pid: int) -> bool:
     return False
 
 
-def _listed() -> list[str]:
+def _list_proc_entries() -> list[str]:
     return os.listdir("/proc") if os.path.isdir("/proc") else []

@@ -17,11 +17,11 @@ from . import cpu
 from .project import Project
 from .server import connect
 
-LOOK_EVERY = timedelta(milliseconds=200)
+POLL_INTERVAL = timedelta(milliseconds=200)
 SETTLE_SECONDS = 0.5  # for each worker, up to two
-ALONE_WITHIN = timedelta(seconds=10)
-START_WITHIN = timedelta(minutes=1)
-DRAIN_WITHIN = timedelta(minutes=10)
+DISCONNECT_TIMEOUT = timedelta(seconds=10)
+START_TIMEOUT = timedelta(minutes=1)
+DRAIN_TIMEOUT = timedelta(minutes=10)
 WAITING = "SELECT count(*) FROM pg_locks WHERE NOT granted AND relation = %s::regclass"
 # WAL of this database's statements only, whatever others, checkpoints and VACUUM write meanwhile; without the records
 # of the commits, which are written after the statement.
@@ -33,7 +33,7 @@ STATEMENTS = """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Counted:
+class StatementStats:
     """What pg_stat_statements has counted for each job."""
 
     statements: float
@@ -42,7 +42,7 @@ class Counted:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Drained:
+class DrainResult:
     """What a drain measured. `wrong` counts jobs that were lost, run twice or refused: it must be 0.
 
     `given_back` counts jobs that a worker had claimed and released without having begun them. CPU is in microseconds
@@ -51,11 +51,11 @@ class Drained:
 
     jobs: int
     seconds: float
-    wrong: int
-    given_back: int
+    incorrect_jobs: int
+    released: int
     worker_cpu: float
     server_cpu: float
-    counted: Counted | None
+    counted: StatementStats | None
 
     @property
     def rate(self) -> float:
@@ -74,7 +74,7 @@ def drain(
     around: Callable[[], AbstractContextManager[object]] = nullcontext,
     watching: Callable[[int], AbstractContextManager[object]] = nullcontext,
     counted: bool = False,
-) -> Drained:
+) -> DrainResult:
     """Fill the table (emptied before, unless `keep`) and drain it; `around` is entered once it is filled.
 
     `watching` is entered with the process id of the first worker while the workers work.
@@ -84,7 +84,7 @@ def drain(
     """
     with connect(project.url) as session:
         # A worker that an interrupted run has left behind would take part.
-        until(lambda: not cpu.of_sessions(session), "nobody else uses the database", within=ALONE_WITHIN)
+        until(lambda: not cpu.get_backend_cpu(session), "nobody else uses the database", within=DISCONNECT_TIMEOUT)
         if not keep:
             session.execute(f"TRUNCATE {', '.join(project.tables)} RESTART IDENTITY CASCADE")
         session.execute("CHECKPOINT")
@@ -104,30 +104,30 @@ def _run(
     mark: int,
     watching: Callable[[int], AbstractContextManager[object]],
     counted: bool,
-) -> Drained:
+) -> DrainResult:
     gate = connect(project.url)
     gate.autocommit = False
     gate.execute(f"LOCK TABLE {project.tables[0]} IN EXCLUSIVE MODE")
     before = _statements(session) if counted else None
-    with project.working(arguments, workers) as processes:
-        _wait_at(session, project.tables[0], workers, processes)
-        worker_before, server_before = _worker_seconds(processes), cpu.of_sessions(session)
+    with project.run_workers(arguments, workers) as processes:
+        _wait_until_blocked(session, project.tables[0], workers, processes)
+        worker_before, server_before = _worker_seconds(processes), cpu.get_backend_cpu(session)
         with watching(processes[0].pid):
             began: datetime = gate.execute("SELECT clock_timestamp()").fetchone()[0]
             gate.commit()
-            until_empty(session, project, processes, mark)
-        worker, server = _worker_seconds(processes) - worker_before, cpu.of_sessions(session)
+            wait_until_empty(session, project, processes, mark)
+        worker, server = _worker_seconds(processes) - worker_before, cpu.get_backend_cpu(session)
         after = _statements(session) if counted else None
     gate.close()
     right, total, last, *again = session.execute(project.check, {"mark": mark}).fetchone()
-    return Drained(
+    return DrainResult(
         jobs=jobs,
         seconds=(last - began).total_seconds(),
-        wrong=abs(jobs - right) + abs(total - jobs),
-        given_back=sum(again),
+        incorrect_jobs=abs(jobs - right) + abs(total - jobs),
+        released=sum(again),
         worker_cpu=worker * 1e6 / jobs,
         server_cpu=sum(now - server_before.get(pid, 0) for pid, now in server.items()) * 1e6 / jobs,
-        counted=before and after and Counted(**{name: (after[name] - before[name]) / jobs for name in after}),
+        counted=before and after and StatementStats(**{name: (after[name] - before[name]) / jobs for name in after}),
     )
 
 
@@ -138,10 +138,10 @@ def _statements(session: psycopg.Connection) -> dict[str, float]:
 
 
 def _worker_seconds(processes: list[Process]) -> float:
-    return sum(cpu.of_family(process.pid) for process in processes)
+    return sum(cpu.get_process_tree_cpu(process.pid) for process in processes)
 
 
-def _wait_at(session: psycopg.Connection, table: str, workers: int, processes: list[Process]) -> None:
+def _wait_until_blocked(session: psycopg.Connection, table: str, workers: int, processes: list[Process]) -> None:
     """Return once at least one session per worker waits for the lock and no other has come for a while."""
     seen, since = 0, time.monotonic()
     settled_after = SETTLE_SECONDS * min(workers, 2)
@@ -156,27 +156,27 @@ def _wait_at(session: psycopg.Connection, table: str, workers: int, processes: l
     until(
         settled,
         lambda: f"{workers} workers ask for jobs; {seen} sessions do",
-        within=START_WITHIN,
+        within=START_TIMEOUT,
         every=timedelta(milliseconds=50),
-        meanwhile=lambda: _must_live(processes),
+        meanwhile=lambda: _check_workers_alive(processes),
     )
 
 
-def until_empty(
+def wait_until_empty(
     session: psycopg.Connection, project: Project, processes: list[Process], mark: int = 0
 ) -> None:
     """Return once no job above `mark` is left. Raises Unreached, and RuntimeError if a worker ends before."""
     session.execute("SET enable_seqscan = off")  # a look must not read the whole history
     until(
-        lambda: not session.execute(project.left, {"mark": mark}).fetchone()[0],
+        lambda: not session.execute(project.pending_sql, {"mark": mark}).fetchone()[0],
         f"{project.adapter} drains",
-        within=DRAIN_WITHIN,
-        every=LOOK_EVERY,
-        meanwhile=lambda: _must_live(processes),
+        within=DRAIN_TIMEOUT,
+        every=POLL_INTERVAL,
+        meanwhile=lambda: _check_workers_alive(processes),
     )
 
 
-def _must_live(processes: list[Process]) -> None:
+def _check_workers_alive(processes: list[Process]) -> None:
     for process in processes:
         if process.returncode is not None:
             raise RuntimeError(f"a worker ended with {process.returncode}:\n{process.last_lines}")

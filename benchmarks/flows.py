@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from testproject.lab.waiting import until
 
-from .adapters import JobsOfFlows
-from .bench import Bench
-from .drain import DRAIN_WITHIN, LOOK_EVERY, START_WITHIN, drain
-from .pickup import add
+from .adapters import WorkflowWorkload
+from .bench import BenchmarkRun
+from .drain import DRAIN_TIMEOUT, POLL_INTERVAL, START_TIMEOUT, drain
+from .pickup import record_percentiles
 from .server import connect
 
 WORKERS = 2
@@ -17,26 +17,26 @@ SCHEDULES = """
     SELECT 'schedule ' || n, 'benchmarks.tasks.nothing', 'every day', clock_timestamp() + interval '3 seconds'
     FROM generate_series(1, %s) AS n
 """
-AT_WORK = "SELECT count(*) >= %s FROM django_pgqueue_worker"
+WORKERS_STARTED_SQL = "SELECT count(*) >= %s FROM django_pgqueue_worker"
 DONE = "SELECT count(*) >= %s FROM django_pgqueue_job WHERE state = 'done'"
-MOVED_ON = "SELECT count(*) = 0 FROM django_pgqueue_schedule WHERE next_run_at < clock_timestamp()"
-LATE = """
+SCHEDULES_ADVANCED_SQL = "SELECT count(*) = 0 FROM django_pgqueue_schedule WHERE next_run_at < clock_timestamp()"
+START_DELAYS_SQL = """
     SELECT extract(epoch FROM started_at - (headers ->> 'scheduled_for')::timestamptz)::float8 * 1000
     FROM django_pgqueue_job
 """
 
 
-def flows(bench: Bench) -> None:
+def measure_workflows(bench: BenchmarkRun) -> None:
     """The same number of jobs, by one worker at defaults: plain ones, and those that wait for others."""
-    queue, _raw, counts = bench.counted
+    queue, _raw, counts = bench.tracked_projects
     sizes, results = bench.sizes, bench.results
     for title, jobs, kind in (
         ("plain jobs", sizes.flow_jobs, None),
-        (f"a chain of {sizes.chain:,}", sizes.chain, JobsOfFlows(sizes.chain, is_chain=True)),
-        ("groups of 10, a job after each", sizes.flow_jobs, JobsOfFlows(10)),
-        (f"groups of {sizes.group:,}, a job after each", sizes.flow_jobs, JobsOfFlows(sizes.group)),
+        (f"a chain of {sizes.chain:,}", sizes.chain, WorkflowWorkload(sizes.chain, is_chain=True)),
+        ("groups of 10, a job after each", sizes.flow_jobs, WorkflowWorkload(10)),
+        (f"groups of {sizes.group:,}, a job after each", sizes.flow_jobs, WorkflowWorkload(sizes.group)),
     ):
-        many, jobs = (kind.whole(count) if kind else count for count in (sizes.flow_jobs, jobs))
+        many, jobs = (kind.round_job_count(count) if kind else count for count in (sizes.flow_jobs, jobs))
         seconds = queue.call("fill", many, kind or "noop")["seconds"]
         results.add(f"flows/enqueue {title}", many / seconds, "jobs/s")
         drained = drain(
@@ -45,7 +45,7 @@ def flows(bench: Bench) -> None:
         results.add_drain(f"flows/{title}", drained)
 
 
-def schedules(bench: Bench) -> None:
+def schedules(bench: BenchmarkRun) -> None:
     """Measure the delay from an occurrence to its job's start with two idle workers, and check for duplicates."""
     queue, count = bench.main, bench.sizes.schedules
     with connect(queue.url) as session:
@@ -54,19 +54,19 @@ def schedules(bench: Bench) -> None:
             until(
                 lambda: session.execute(statement, values or None).fetchone()[0],
                 statement,
-                within=DRAIN_WITHIN if values == (count,) else START_WITHIN,
-                every=LOOK_EVERY,
+                within=DRAIN_TIMEOUT if values == (count,) else START_TIMEOUT,
+                every=POLL_INTERVAL,
             )
 
         session.execute(f"TRUNCATE {', '.join(queue.tables)}, django_pgqueue_worker RESTART IDENTITY CASCADE")
-        with queue.working(queue.configurations["defaults"], WORKERS):
-            wait(AT_WORK, WORKERS)
+        with queue.run_workers(queue.configurations["defaults"], WORKERS):
+            wait(WORKERS_STARTED_SQL, WORKERS)
             session.execute(SCHEDULES, [count])
             wait(DONE, count)
-            wait(MOVED_ON)
-        late = [milliseconds for (milliseconds,) in session.execute(LATE)]
+            wait(SCHEDULES_ADVANCED_SQL)
+        late = [milliseconds for (milliseconds,) in session.execute(START_DELAYS_SQL)]
         session.execute("TRUNCATE django_pgqueue_schedule")
-    add(bench, f"schedules/{count} due at once", late)
+    record_percentiles(bench, f"schedules/{count} due at once", late)
     bench.results.add(f"schedules/{count} due at once, the last", max(late), "ms")
     if len(late) != count:
         bench.results.wrong["schedules"] = bench.results.wrong.get("schedules", 0) + abs(len(late) - count)

@@ -4,42 +4,42 @@ from __future__ import annotations
 
 from statistics import median
 
-from .adapters import JobsOfQueues
-from .bench import Bench
+from .adapters import QueueWorkload
+from .bench import BenchmarkRun
 from .drain import drain
 from .rows import LATER
-from .work import at_a_time
+from .work import concurrency_option
 
 THREADS = (1, 4, 16, 64)
 WORKERS = (1, 2, 4, 8)
 # How often the numbers of threads take turns: the slowest of four single drains is mostly the unluckiest.
-TURNS = 3
+REPETITIONS = 3
 
 
-def beside(bench: Bench) -> None:
+def measure_large_tables(bench: BenchmarkRun) -> None:
     """At defaults, in a table that holds many other rows; `drain/1 worker, defaults` is the same without."""
-    for state, project in bench.beside.items():
+    for state, project in bench.prefilled_projects.items():
         arguments = [*project.configurations["defaults"], "--exclude-queues", LATER]
         drained = drain(project, arguments, bench.sizes.jobs, keep=True)
         bench.results.add_drain(f"beside/{state} jobs", drained)
 
 
-def growth(bench: Bench) -> None:
+def measure_scaling(bench: BenchmarkRun) -> None:
     """More of what a project may have more of."""
     queue, jobs, results = bench.main, bench.sizes.jobs, bench.results
     worker = queue.configurations
     for title, kind in (
-        ("50 queues", JobsOfQueues(queues=50)),
-        ("10 priorities", JobsOfQueues(priorities=10)),
+        ("50 queues", QueueWorkload(queues=50)),
+        ("10 priorities", QueueWorkload(priorities=10)),
     ):
         results.add_drain(f"growth/{title}", drain(queue, worker["defaults"], jobs, kind=str(kind)))
     rates: dict[int, list[float]] = {threads: [] for threads in THREADS}
-    for _ in range(TURNS):
-        for threads, of_these in rates.items():
-            drained = drain(queue, [*worker["defaults"], *at_a_time(threads)], jobs)
+    for _ in range(REPETITIONS):
+        for threads, samples in rates.items():
+            drained = drain(queue, [*worker["defaults"], *concurrency_option(threads)], jobs)
             results.add_drain(f"growth/`--concurrency {threads}`", drained)
-            of_these.append(drained.rate)
-    middle = [median(of_these) for of_these in rates.values()]
+            samples.append(drained.rate)
+    middle = [median(samples) for samples in rates.values()]
     results.add("growth/slowest of these, of the fastest", min(middle) / max(middle), "×")
     for workers in WORKERS:
         drained = drain(queue, worker["tuned"], jobs, workers=workers)

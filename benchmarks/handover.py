@@ -6,10 +6,10 @@ from itertools import pairwise
 
 from testproject.lab.waiting import until
 
-from .bench import Bench
-from .drain import DRAIN_WITHIN, LOOK_EVERY
-from .pickup import add
-from .project import STAMPS, noted
+from .bench import BenchmarkRun
+from .drain import DRAIN_TIMEOUT, POLL_INTERVAL
+from .pickup import record_percentiles
+from .project import TIMESTAMP_FILE, read_timestamps
 from .server import connect
 
 WORKERS = 4
@@ -21,19 +21,19 @@ JOBS = """
 LEFT = "SELECT EXISTS (SELECT FROM django_pgqueue_job WHERE state <> 'done')"
 
 
-def handover(bench: Bench) -> None:
+def handover(bench: BenchmarkRun) -> None:
     """Several workers, one key, one job at a time: whoever ends a job admits the next, or finds the key locked."""
     queue = bench.main
     with connect(queue.url) as session:
         session.execute(f"TRUNCATE {', '.join(queue.tables)} RESTART IDENTITY CASCADE")
-        STAMPS.write_text("")
+        TIMESTAMP_FILE.write_text("")
         session.execute(JOBS, [bench.sizes.handovers])
-        with queue.working(queue.configurations["defaults"], WORKERS):
+        with queue.run_workers(queue.configurations["defaults"], WORKERS):
             until(
                 lambda: not session.execute(LEFT).fetchone()[0],
                 "all have handed over",
-                within=DRAIN_WITHIN,
-                every=LOOK_EVERY,
+                within=DRAIN_TIMEOUT,
+                every=POLL_INTERVAL,
             )
-    times = sorted(noted())
-    add(bench, "handover/4 workers", [(next_[0] - last[1]) * 1000 for last, next_ in pairwise(times)])
+    times = sorted(read_timestamps())
+    record_percentiles(bench, "handover/4 workers", [(next_[0] - last[1]) * 1000 for last, next_ in pairwise(times)])

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from .bars import LIMITS
-from .bench import Bench
+from .bench import BenchmarkRun
 from .drain import drain
 
 
-def limits(bench: Bench) -> None:
+def limits(bench: BenchmarkRun) -> None:
     """For each way to share keys a drain by the raw statements, before and after one by a worker at defaults."""
     raw, queue, sizes, results = bench.raw, bench.main, bench.sizes, bench.results
     for title, limit in LIMITS.items():
-        jobs = sizes.jobs if limit.keys * limit.most > 1 else sizes.single_jobs
+        jobs = sizes.jobs if limit.keys * limit.concurrency > 1 else sizes.single_jobs
         if limit.keys > sizes.jobs:
             jobs = sizes.own_keys
         before = drain(raw, raw.configurations["limits"], jobs, kind=str(limit))

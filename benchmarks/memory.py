@@ -5,8 +5,8 @@ from __future__ import annotations
 import subprocess
 import threading
 
-from .bench import Bench
-from .drain import until_empty
+from .bench import BenchmarkRun
+from .drain import wait_until_empty
 from .project import ROOT
 from .server import connect
 
@@ -14,7 +14,7 @@ REST_SECONDS = 4.0
 BARE = "import django, sys; django.setup(); print('up', flush=True); sys.stdin.read()"
 
 
-def memory(bench: Bench) -> None:
+def memory(bench: BenchmarkRun) -> None:
     """Resident memory (RSS) and its proportional share (PSS), of a worker at defaults."""
     queue, results = bench.main, bench.results
     bare = subprocess.Popen(
@@ -28,13 +28,13 @@ def memory(bench: Bench) -> None:
         assert bare.stdout is not None
         bare.stdout.readline()
         session.execute(f"TRUNCATE {', '.join(queue.tables)} RESTART IDENTITY CASCADE")
-        with queue.working(queue.configurations["defaults"]) as (worker,):
+        with queue.run_workers(queue.configurations["defaults"]) as (worker,):
             threading.Event().wait(REST_SECONDS)
-            below, idle = measured(bare.pid), measured(worker.pid)
+            below, idle = read_memory_usage(bare.pid), read_memory_usage(worker.pid)
             queue.call("fill", bench.sizes.memory_jobs, "noop")
-            until_empty(session, queue, [worker])
+            wait_until_empty(session, queue, [worker])
             threading.Event().wait(REST_SECONDS)
-            after = measured(worker.pid)
+            after = read_memory_usage(worker.pid)
         bare.stdin.close()  # type: ignore[union-attr]
     for kind in ("RSS", "PSS"):
         results.add(f"memory/bare django.setup(), {kind}", below[kind], "MB")
@@ -42,7 +42,7 @@ def memory(bench: Bench) -> None:
         results.add(f"memory/growth, {kind}", after[kind] - idle[kind], "MB")
 
 
-def measured(pid: int) -> dict[str, float]:
+def read_memory_usage(pid: int) -> dict[str, float]:
     """Return the RSS and the PSS of a process in MB."""
     with open(f"/proc/{pid}/smaps_rollup") as rollup:
         lines = [line.split() for line in rollup]

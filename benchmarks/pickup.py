@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from statistics import quantiles
 
 from .bars import POLL_SECONDS
-from .bench import Bench
-from .drain import until_empty
-from .project import STAMPS, Project, noted
+from .bench import BenchmarkRun
+from .drain import wait_until_empty
+from .project import TIMESTAMP_FILE, Project, read_timestamps
 from .server import connect
 
 START_SECONDS = 4.0
@@ -31,42 +31,42 @@ def latencies(
     """Return those of `count` jobs, sent at random moments; the first few do not count."""
     with connect(project.url) as session:
         session.execute(f"TRUNCATE {', '.join(project.tables)} RESTART IDENTITY CASCADE")
-        STAMPS.write_text("")
-        with project.working(arguments) as workers:
+        TIMESTAMP_FILE.write_text("")
+        with project.run_workers(arguments) as workers:
             threading.Event().wait(START_SECONDS)
             calls = project.call("pickup", count + WARM_UP, shortest, longest)[WARM_UP:]
-            until_empty(session, project, workers)
-    started = dict(noted())
+            wait_until_empty(session, project, workers)
+    started = dict(read_timestamps())
     return Latencies(
         from_call=[(started[called] - called) * 1000 for called, _ in calls],
         from_return=[(started[called] - returned) * 1000 for called, returned in calls],
     )
 
 
-def add(bench: Bench, name: str, found: list[float], unit: str = "ms") -> None:
+def record_percentiles(bench: BenchmarkRun, name: str, samples: list[float], unit: str = "ms") -> None:
     """Take note of the percentiles of one round."""
-    cuts = quantiles(found, n=100, method="inclusive")
+    cuts = quantiles(samples, n=100, method="inclusive")
     for percent in (50, 95, 99):
         bench.results.add(f"{name}, p{percent}", cuts[percent - 1], unit)
 
 
-def pickup(bench: Bench) -> None:
+def pickup(bench: BenchmarkRun) -> None:
     """With LISTEN; far enough apart for the worker to fall idle in between."""
     queue, sizes = bench.main, bench.sizes
-    found = latencies(queue, queue.configurations["defaults"], sizes.pickups, shortest=0.3, longest=0.9)
-    add(bench, "pickup/from the return of `enqueue()`", found.from_return)
-    add(bench, "pickup/from its call", found.from_call)
+    samples = latencies(queue, queue.configurations["defaults"], sizes.pickups, shortest=0.3, longest=0.9)
+    record_percentiles(bench, "pickup/from the return of `enqueue()`", samples.from_return)
+    record_percentiles(bench, "pickup/from its call", samples.from_call)
 
 
-def polling(bench: Bench) -> None:
+def polling(bench: BenchmarkRun) -> None:
     """Without LISTEN, as behind a pooler: at the next poll."""
     queue = bench.main
     arguments = [*queue.configurations["defaults"], "--no-listen", "--interval", str(POLL_SECONDS)]
     shortest, longest = 2 * POLL_SECONDS, 3.5 * POLL_SECONDS
-    found = latencies(queue, arguments, bench.sizes.polls, shortest=shortest, longest=longest)
-    add(
+    samples = latencies(queue, arguments, bench.sizes.polls, shortest=shortest, longest=longest)
+    record_percentiles(
         bench,
         "pickup/by polling, parts of the interval",
-        [part / 1000 / POLL_SECONDS for part in found.from_call],
+        [part / 1000 / POLL_SECONDS for part in samples.from_call],
         "×",
     )

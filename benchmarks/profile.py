@@ -12,22 +12,22 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from .bench import QUICK, Bench
-from .drain import Drained, drain
+from .bench import QUICK, BenchmarkRun
+from .drain import DrainResult, drain
 from .environments import environment
 from .facts import machine_facts
 from .project import ROOT
 from .report import table
-from .results import number
+from .results import format_number
 from .server import WORK, server_url
-from .statements import taken
+from .statements import measure_statements
 from .work import LOGGED
 
 SAMPLES_A_SECOND = 1000
 PACKAGES = ("django_pgqueue", "django", "django_tasks", "psycopg")
 ATTACHED = "Sampling process"
-LEAST = 0.01  # of the whole: a function with less is not listed, nor is a statement
-LEAST_OF_OTHERS = 0.02
+MIN_SHARE = 0.01  # of the whole: a function with less is not listed, nor is a statement
+MIN_SHARE_OTHER_WORKLOADS = 0.02
 FUNCTION = re.compile(r"(.+) \((.+?)(?::\d+)?\)$")
 PAGE = """\
 # Where the time of a job goes
@@ -64,22 +64,22 @@ running, with every wait. What the server's CPU has beyond them is parsing, the 
 
 
 @dataclass(frozen=True, slots=True)
-class Load:
+class Workload:
     """How a worker is started, and what it has to do."""
 
     configuration: str
     kind: str = "noop"
     options: Sequence[str] = ()
     part: float = 1.0  # of the jobs that do nothing
-    watched: Sequence[str] = ()  # options of the sampler
+    sampler_options: Sequence[str] = ()  # options of the sampler
 
 
-PLAIN = {"tuned": Load("tuned"), "defaults": Load("defaults")}
+PLAIN = {"tuned": Workload("tuned"), "defaults": Workload("defaults")}
 OTHERS = {
-    "async": Load("defaults", kind="anoop", part=0.5, watched=["--gil"]),
-    "logged": Load("tuned", options=LOGGED, watched=["--gil"]),
-    "failing": Load("defaults", kind="fail", part=0.2, watched=["--gil"]),
-    "`complete()`": Load("defaults", kind="insert_and_complete", part=0.1, watched=["--gil"]),
+    "async": Workload("defaults", kind="anoop", part=0.5, sampler_options=["--gil"]),
+    "logged": Workload("tuned", options=LOGGED, sampler_options=["--gil"]),
+    "failing": Workload("defaults", kind="fail", part=0.2, sampler_options=["--gil"]),
+    "`complete()`": Workload("defaults", kind="insert_and_complete", part=0.1, sampler_options=["--gil"]),
 }
 
 
@@ -87,26 +87,26 @@ OTHERS = {
 class Profile:
     """One load: a plain drain, microseconds of CPU by function, and what was counted by statement."""
 
-    plain: Drained
+    plain: DrainResult
     functions: dict[str, float]
     statements: dict[str, list[float]]
 
 
-def profile(bench: Bench, load: Load, most: int) -> Profile:
+def profile(bench: BenchmarkRun, load: Workload, job_count: int) -> Profile:
     """Drain three times: to measure, to sample the worker, and to count statements."""
-    queue, (counted, _, counts) = bench.main, bench.counted
+    queue, (counted, _, counts) = bench.main, bench.tracked_projects
     if not counts:
         raise SystemExit("The server must load pg_stat_statements: shared_preload_libraries.")
-    arguments, jobs = [*queue.configurations[load.configuration], *load.options], int(most * load.part)
+    arguments, jobs = [*queue.configurations[load.configuration], *load.options], int(job_count * load.part)
     plain = drain(queue, arguments, jobs, kind=load.kind)
     seen = WORK / "samples"
-    drain(queue, arguments, jobs, kind=load.kind, watching=lambda pid: _sampled(pid, seen, load.watched))
-    samples = by_function(seen.read_text())
+    drain(queue, arguments, jobs, kind=load.kind, watching=lambda pid: _sampled(pid, seen, load.sampler_options))
+    samples = count_samples_by_function(seen.read_text())
     scale = plain.worker_cpu / samples.total()
     return Profile(
         plain=plain,
         functions={name: count * scale for name, count in samples.items()},
-        statements=taken(counted, arguments, jobs, kind=load.kind),
+        statements=measure_statements(counted, arguments, jobs, kind=load.kind),
     )
 
 
@@ -131,7 +131,7 @@ def _sampled(pid: int, output: Path, options: Sequence[str] = ()) -> Iterator[No
         process.communicate()
 
 
-def by_function(raw: str) -> Counter[str]:
+def count_samples_by_function(raw: str) -> Counter[str]:
     """Return how often each function was at the end of a stack; a line is `a (file:1);b (file:2) COUNT`."""
     found: Counter[str] = Counter()
     for line in raw.splitlines():
@@ -146,9 +146,9 @@ def page(profiles: dict[str, Profile], jobs: int, facts: dict[str, str]) -> str:
     """Return the page."""
     plain = [profile.plain for profile in profiles.values()]
     totals = [
-        ("jobs a second", *(number(drained.rate) for drained in plain)),
-        ("CPU of the worker, µs a job", *(number(drained.worker_cpu) for drained in plain)),
-        ("CPU of the server, µs a job", *(number(drained.server_cpu) for drained in plain)),
+        ("jobs a second", *(format_number(drained.rate) for drained in plain)),
+        ("CPU of the worker, µs a job", *(format_number(drained.worker_cpu) for drained in plain)),
+        ("CPU of the server, µs a job", *(format_number(drained.server_cpu) for drained in plain)),
     ]
     names = "Python", "Django", "psycopg", "PostgreSQL"
     where = ", ".join([facts["date"], facts["CPU"], *(f"{name} {facts[name]}" for name in names)])
@@ -157,8 +157,8 @@ def page(profiles: dict[str, Profile], jobs: int, facts: dict[str, str]) -> str:
         where=where,
         rate=SAMPLES_A_SECOND,
         totals=table(("", *profiles), totals),
-        functions=_functions({name: profiles[name].functions for name in PLAIN}, LEAST),
-        others=_functions({name: profiles[name].functions for name in OTHERS}, LEAST_OF_OTHERS),
+        functions=_functions({name: profiles[name].functions for name in PLAIN}, MIN_SHARE),
+        others=_functions({name: profiles[name].functions for name in OTHERS}, MIN_SHARE_OTHER_WORKLOADS),
         statements=_statements(profiles),
     )
 
@@ -195,7 +195,7 @@ def _statements(profiles: dict[str, Profile]) -> str:
     for load, found in profiles.items():
         whole = sum(values[1] for values in found.statements.values())
         for name, values in sorted(found.statements.items(), key=lambda item: -item[1][1]):
-            if values[1] >= LEAST * whole:
+            if values[1] >= MIN_SHARE * whole:
                 rows.append((f"`{name}`, {load}", *(f"{value:.1f}" for value in values)))
     return table(("", "calls for 1,000 jobs", "µs", "buffers", "WAL, bytes"), rows)
 
@@ -205,10 +205,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.profile", description=__doc__)
     parser.add_argument("--jobs", type=int, default=200_000, help="in each drain (default: 200,000)")
     parser.add_argument("--output", type=Path, default=ROOT / "benchmarks" / "profile.md")
-    given = parser.parse_args()
-    bench = Bench(server_url(), QUICK)
-    profiles = {name: profile(bench, load, given.jobs) for name, load in (PLAIN | OTHERS).items()}
-    given.output.write_text(page(profiles, given.jobs, machine_facts(bench.main.url)))
+    options = parser.parse_args()
+    bench = BenchmarkRun(server_url(), QUICK)
+    profiles = {name: profile(bench, load, options.jobs) for name, load in (PLAIN | OTHERS).items()}
+    options.output.write_text(page(profiles, options.jobs, machine_facts(bench.main.url)))
 
 
 if __name__ == "__main__":

@@ -18,12 +18,12 @@ from .server import WORK
 
 ROOT = Path(__file__).resolve().parent.parent
 STOP_SECONDS = 15
-STAMPS = WORK / "stamps"
+TIMESTAMP_FILE = WORK / "stamps"
 
 
-def noted() -> list[tuple[float, float]]:
+def read_timestamps() -> list[tuple[float, float]]:
     """Return what the jobs have noted: when something was, and when they noted it."""
-    lines = STAMPS.read_text().splitlines()
+    lines = TIMESTAMP_FILE.read_text().splitlines()
     return [(float(since), float(now)) for since, now in map(str.split, lines)]
 
 
@@ -36,7 +36,7 @@ class Project:
         self.python = python
         described = self.call("describe")
         self.tables: list[str] = described["tables"]
-        self.left: str = described["left"]
+        self.pending_sql: str = described["left"]
         self.check: str = described["check"]
         self.mark: str = described["mark"]
         self.settings: str = described["settings"]
@@ -57,13 +57,13 @@ class Project:
 
     def environment(self) -> dict[str, str]:
         """Return the environment of its processes."""
-        kept = {key: value for key, value in os.environ.items() if not key.startswith("DJANGO_")}
+        variables = {key: value for key, value in os.environ.items() if not key.startswith("DJANGO_")}
         if self.adapter in ("pgqueue", "django_tasks_db", "django_ox"):
-            kept["DJANGO_SETTINGS_MODULE"] = f"benchmarks.adapters.{self.adapter}"
-        return {**kept, "PGQUEUE_DATABASE_URL": self.url, "BENCHMARK_STAMPS": str(STAMPS)}
+            variables["DJANGO_SETTINGS_MODULE"] = f"benchmarks.adapters.{self.adapter}"
+        return {**variables, "PGQUEUE_DATABASE_URL": self.url, "BENCHMARK_STAMPS": str(TIMESTAMP_FILE)}
 
     @contextmanager
-    def working(self, arguments: Sequence[str], count: int = 1) -> Iterator[list[Process]]:
+    def run_workers(self, arguments: Sequence[str], count: int = 1) -> Iterator[list[Process]]:
         """Run that many workers; they are asked to stop at the end, and killed if they do not."""
         log = WORK / f"{self.adapter}.log"
         command = [self.python, *arguments]

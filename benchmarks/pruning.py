@@ -8,9 +8,9 @@ from datetime import timedelta
 
 from testproject.lab.waiting import until
 
-from .bench import Bench
+from .bench import BenchmarkRun
 from .drain import drain
-from .memory import REST_SECONDS, measured
+from .memory import REST_SECONDS, read_memory_usage
 from .project import Project
 from .rows import insert
 from .server import connect
@@ -19,7 +19,7 @@ GONE_WITHIN = timedelta(minutes=20)
 OLD = "SELECT NOT EXISTS (SELECT FROM django_pgqueue_job WHERE id <= %s)"
 
 
-def pruning(bench: Bench) -> None:
+def pruning(bench: BenchmarkRun) -> None:
     """The drain at defaults beside finished jobs that are kept, and beside as many that are due; then these alone."""
     count = bench.sizes.history
     for name, age in (("kept", timedelta(hours=1)), ("due", timedelta(days=2))):
@@ -34,15 +34,15 @@ def pruning(bench: Bench) -> None:
         bench.results.add("pruning/deleted during the drain", count - left, "rows")
         session.execute(f"TRUNCATE {', '.join(queue.tables)} RESTART IDENTITY CASCADE")
         insert(queue.url, {"done": count}, age=timedelta(days=2))
-        with queue.working(defaults) as (worker,):
+        with queue.run_workers(defaults) as (worker,):
             threading.Event().wait(REST_SECONDS)  # until it has imported all that it needs
-            before, began = measured(worker.pid)["RSS"], time.monotonic()
+            before, began = read_memory_usage(worker.pid)["RSS"], time.monotonic()
             until(
                 lambda: session.execute(OLD, [count]).fetchone()[0],
                 "the old jobs are gone",
                 within=GONE_WITHIN,
             )
             seconds = time.monotonic() - began
-            after = measured(worker.pid)["RSS"]
+            after = read_memory_usage(worker.pid)["RSS"]
         bench.results.add("pruning/rate of an idle worker", count / seconds, "rows/s")
         bench.results.add("pruning/growth of that worker", after - before, "MB")

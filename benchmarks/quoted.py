@@ -7,10 +7,10 @@ import re
 from pathlib import Path
 from statistics import median
 
-from .bars import B1, DEFAULTS, TUNED, TUNED2
+from .bars import RAW_ONE_CONNECTION, DEFAULTS, TUNED, TUNED_TWO_WORKERS
 from .project import ROOT
 from .report import table
-from .results import Results, number
+from .results import Results, format_number
 
 RESULTS = ROOT / "benchmarks" / "benchmarks.json"
 SECTION = re.compile(
@@ -33,8 +33,8 @@ ALL_ROWS = {
     "Async jobs that use the ORM": "reuse/async, default settings",
     "Jobs that take 10 ms": "short/10 ms, 4 at a time",
     "No-op jobs, `--concurrency 1`": TUNED,
-    "No-op jobs, two workers with `--concurrency 1`": TUNED2,
-    "No-op jobs, raw SQL in batches of 50": B1,
+    "No-op jobs, two workers with `--concurrency 1`": TUNED_TWO_WORKERS,
+    "No-op jobs, raw SQL in batches of 50": RAW_ONE_CONNECTION,
     "No-op jobs, django-tasks-db (defaults)": "against/django-tasks-db, defaults",
     "No-op jobs, django-ox (best)": "against/django-ox, best",
     "No-op jobs, Procrastinate (best)": "against/procrastinate, best",
@@ -45,7 +45,7 @@ ALL_ROWS = {
 def render_summary(results: Results, titles: dict[str, str] = SUMMARY_ROWS) -> str:
     """Return a table of results and a description of the machine. Omit rows that were not measured."""
     rows = [
-        (title, f"{number(median(samples))} {results.units[name]}", str(len(samples)))
+        (title, f"{format_number(median(samples))} {results.units[name]}", str(len(samples)))
         for title, name in titles.items()
         if (samples := results.samples.get(name))
     ]

@@ -33,13 +33,13 @@ COMPLETE = """
 """
 
 
-def one_by_one(session, given):
+def one_by_one(session, params):
     """Claim 1, commit, complete 1, commit."""
-    while rows := session.execute(CLAIM, given).fetchall():
+    while rows := session.execute(CLAIM, params).fetchall():
         session.execute(COMPLETE_ONE, rows[0][:2])
 
 
-def in_batches(session, given):
+def in_batches(session, params):
     """Complete and claim a batch in one transaction, again and again."""
     rows = []
     while True:
@@ -47,16 +47,16 @@ def in_batches(session, given):
             if rows:
                 held = {"ids": [row[0] for row in rows], "generations": [row[1] for row in rows]}
                 session.execute(COMPLETE, held)
-            rows = session.execute(CLAIM, given).fetchall()
+            rows = session.execute(CLAIM, params).fetchall()
         if not rows:
             return
 
 
 def main(batch):
     """Work until nothing is ready."""
-    given = {"limit": batch, "worker": f"raw-{os.getpid()}-0123456789abcdef"}
+    params = {"limit": batch, "worker": f"raw-{os.getpid()}-0123456789abcdef"}
     with psycopg.connect(os.environ["PGQUEUE_DATABASE_URL"], autocommit=True) as session:
-        (one_by_one if batch == 1 else in_batches)(session, given)
+        (one_by_one if batch == 1 else in_batches)(session, params)
         signal.pause()  # until told to stop: what its server process has used is read before
 
 

@@ -18,7 +18,7 @@ LOCK = """
     SELECT key FROM django_pgqueue_limitstate WHERE key = ANY (%(keys)s::text[])
     ORDER BY key FOR NO KEY UPDATE SKIP LOCKED
 """
-ADMIT = """
+UNBLOCK = """
     WITH room AS MATERIALIZED (
         SELECT l.key, GREATEST(LEAST(COALESCE(l.concurrency, l.burst::int) - held.count,
                    floor(LEAST(l.burst, l.tokens
@@ -46,7 +46,7 @@ ADMIT = """
     WHERE j.id = ANY (ARRAY(SELECT id FROM picked)) AND j.state = 'blocked'
     RETURNING j.queue, j.limit_key
 """
-SWEEP = """
+SCAN_BLOCKED_KEYS = """
     WITH RECURSIVE keys AS (
         (SELECT limit_key, 1 AS n FROM django_pgqueue_job
          WHERE state = 'blocked' AND awaits_prerequisites IS NULL AND limit_key > %(after)s ORDER BY limit_key LIMIT 1)
@@ -75,16 +75,16 @@ WRITE_RULES = """
 """
 
 
-def walk(session, after):
+def scan_blocked_keys(session, after):
     """Return the next keys that have room, with their rules written, and the last key that was looked at."""
-    page = session.execute(SWEEP, {"after": after, "turn": PAGE}).fetchall()
+    page = session.execute(SCAN_BLOCKED_KEYS, {"after": after, "turn": PAGE}).fetchall()
     unknown = [key for key, is_unknown, _ in page if is_unknown]
     if unknown:
         session.execute(WRITE_RULES, {"keys": unknown})
-    return [key for key, _, has_room in page if has_room], page[-1][0] if page else ""
+    return [key for key, _, has_capacity in page if has_capacity], page[-1][0] if page else ""
 
 
-def exchange(session, rows, keys, given):
+def complete_and_claim(session, rows, keys, params):
     """Complete these, admit, and claim the next."""
     with session.transaction():
         if rows:
@@ -92,13 +92,13 @@ def exchange(session, rows, keys, given):
             session.execute(COMPLETE, held)
         if keys:
             mine = [key for (key,) in session.execute(LOCK, {"keys": keys})]
-            session.execute(ADMIT, {"keys": mine})
-        return session.execute(CLAIM, given).fetchall()
+            session.execute(UNBLOCK, {"keys": mine})
+        return session.execute(CLAIM, params).fetchall()
 
 
 def main():
     """Work until nothing is blocked or ready."""
-    given = {"limit": BATCH, "worker": f"raw-{os.getpid()}-0123456789abcdef"}
+    params = {"limit": BATCH, "worker": f"raw-{os.getpid()}-0123456789abcdef"}
     with psycopg.connect(os.environ["PGQUEUE_DATABASE_URL"], autocommit=True) as session:
         session.execute(
             "SET enable_seqscan = off"
@@ -106,13 +106,13 @@ def main():
         rows, found, after = [], [], ""
         while True:
             if not rows and not found:
-                found, after = walk(session, after)
+                found, after = scan_blocked_keys(session, after)
                 if not found and not after:
                     signal.pause()  # as raw.py does
                     return
             keys = {row[4] for row in rows}
             new, found = found[:BATCH], found[BATCH:]
-            rows = exchange(session, rows, [*keys, *new], given)
+            rows = complete_and_claim(session, rows, [*keys, *new], params)
 
 
 if __name__ == "__main__":

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from statistics import median
 
-from .bars import BARS, BUFFERS
-from .results import Results, number
+from .bars import TARGETS, BUFFER_BUDGETS
+from .results import Results, format_number
 
 INTRODUCTION = """\
 What the queue costs, beside the raw statements and other queues, from one run of `python -m benchmarks`. For a
@@ -71,7 +71,7 @@ def markdown(results: Results) -> str:
         SETTINGS_NOTE,
         table(("queue", "settings", "worker commands"), results.notes.get("settings", [])),
         "## Bars",
-        table(("measure", "bar", "measured", "least – most", ""), _bars(results)),
+        table(("measure", "bar", "measured", "least – most", ""), _target_rows(results)),
     ]
     if results.notes.get("buffers"):
         parts += [
@@ -90,23 +90,23 @@ def markdown(results: Results) -> str:
     return "\n\n".join(parts) + "\n"
 
 
-def _bars(results: Results) -> list[tuple[str, ...]]:
+def _target_rows(results: Results) -> list[tuple[str, ...]]:
     rows: list[tuple[str, ...]] = []
-    for bar in BARS:
-        values = bar.values(results)
-        limit = f"{'≤' if bar.at_most else '≥'} {bar.limit:,g} {bar.unit}"
+    for target in TARGETS:
+        values = target.values(results)
+        limit = f"{'≤' if target.at_most else '≥'} {target.limit:,g} {target.unit}"
         if not values:
-            rows.append((bar.title, limit, "not measured", "", ""))
+            rows.append((target.title, limit, "not measured", "", ""))
             continue
-        verdict = "met" if bar.is_met(values) else "**not met**"
-        rows.append((bar.title, limit, f"{number(median(values))} {bar.unit}", _range(values), verdict))
+        verdict = "met" if target.is_met(values) else "**not met**"
+        rows.append((target.title, limit, f"{format_number(median(values))} {target.unit}", _range(values), verdict))
     return rows
 
 
 def _buffers(results: Results) -> str:
     rows = []
     for name, found in results.notes["buffers"].items():
-        budget = BUFFERS.get(name)
+        budget = BUFFER_BUDGETS.get(name)
         verdict = "" if budget is None else "met" if found <= budget else "**not met**"
         rows.append((name, f"≤ {budget}" if budget else "", str(found), verdict))
     return table(("statement", "budget", "buffers", ""), rows)
@@ -132,8 +132,8 @@ def _samples(results: Results, rows: dict[str, dict[str, str]]) -> str:
     for title, row in rows.items():
         values = {column: results.samples[name] for column, name in row.items()}
         unit = results.units[row.get("") or next(iter(row.values()))]
-        main = [f"{number(median(values['']))} {unit}", _range(values[""])] if "" in row else ["", ""]
-        others = [number(median(values[column])) if column in row else "" for column in columns]
+        main = [f"{format_number(median(values['']))} {unit}", _range(values[""])] if "" in row else ["", ""]
+        others = [format_number(median(values[column])) if column in row else "" for column in columns]
         lines.append((title, *(main if has_main else ()), *others))
     return table(
         ("", *(("median", "least – most") if has_main else ()), *(COLUMNS[column] for column in columns)),
@@ -142,7 +142,7 @@ def _samples(results: Results, rows: dict[str, dict[str, str]]) -> str:
 
 
 def _range(values: Sequence[float]) -> str:
-    return f"{number(min(values))} – {number(max(values))}" if len(values) > 1 else ""
+    return f"{format_number(min(values))} – {format_number(max(values))}" if len(values) > 1 else ""
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

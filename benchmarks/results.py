@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Any
 
-from .drain import Drained
+from .drain import DrainResult
 from .project import Project
 
 
@@ -26,9 +26,9 @@ class Results:
         """Take note of one sample, with no more digits than a measure has."""
         self.samples.setdefault(name, []).append(float(f"{value:.5g}"))
         self.units[name] = unit
-        print(f"  {name:44} {number(value)} {unit}", flush=True)
+        print(f"  {name:44} {format_number(value)} {unit}", flush=True)
 
-    def add_drain(self, name: str, *drains: Drained) -> None:
+    def add_drain(self, name: str, *drains: DrainResult) -> None:
         """Take note of one drain, or of the medians of several: rate, CPU, what was counted, what went wrong."""
         self.add(name, median(drained.rate for drained in drains), "jobs/s")
         self.add(f"{name}, CPU", median(drained.worker_cpu for drained in drains), "µs/job")
@@ -40,8 +40,8 @@ class Results:
                 self.add(f"{name}, buffers", drained.counted.buffers, "per job")
                 self.add(f"{name}, WAL", drained.counted.wal, "bytes/job")
         self.checked_jobs += sum(drained.jobs for drained in drains)
-        self.given_back += sum(drained.given_back for drained in drains)
-        wrong = sum(drained.wrong for drained in drains)
+        self.given_back += sum(drained.released for drained in drains)
+        wrong = sum(drained.incorrect_jobs for drained in drains)
         if wrong:
             self.wrong[name] = self.wrong.get(name, 0) + wrong
             print(f"  {name}: {wrong} JOBS LOST OR RUN TWICE", flush=True)
@@ -51,13 +51,13 @@ class Results:
         commands = (f"{title}: `python {' '.join(args)}`" for title, args in project.configurations.items())
         self.notes.setdefault("settings", []).append([name, project.settings, "; ".join(commands)])
 
-    def ratio(self, name: str, floor: str) -> list[float]:
+    def ratio(self, name: str, baseline: str) -> list[float]:
         """Return the ratios of two names, round by round: what slows a round down slows both."""
-        pairs = zip(self.samples.get(name, []), self.samples.get(floor, []), strict=False)
+        pairs = zip(self.samples.get(name, []), self.samples.get(baseline, []), strict=False)
         return [value / base for value, base in pairs]
 
 
-def number(value: float) -> str:
+def format_number(value: float) -> str:
     """Return the value with three or four digits, as a person would write it."""
     if value >= 1000:
         return f"{value:,.0f}"

@@ -8,11 +8,11 @@ from contextlib import contextmanager
 import psycopg
 
 from . import buffers
-from .bench import Bench
+from .bench import BenchmarkRun
 from .drain import drain
 
 
-def snapshot(bench: Bench) -> None:
+def snapshot(bench: BenchmarkRun) -> None:
     """A drain while somebody holds a snapshot from before it, and the same drain without."""
     queue, jobs = bench.main, bench.sizes.snapshot_jobs
     worker = queue.configurations["defaults"]
@@ -25,6 +25,6 @@ def snapshot(bench: Bench) -> None:
             holder.execute("SELECT count(*) FROM pg_class")
             yield
             queue.call("fill", 100, "noop")
-            buffers.note(bench, queue.url, "under_snapshot")
+            buffers.record_buffers(bench, queue.url, "under_snapshot")
 
     bench.results.add_drain("snapshot/held", drain(queue, worker, jobs, around=held))

@@ -10,6 +10,6 @@ def _stamps():
     return open(os.environ["BENCHMARK_STAMPS"], "a", buffering=1)  # a line is one write
 
 
-def note(since):
+def record_timestamps(since):
     """Append that time and now."""
     _stamps().write(f"{since!r} {time.time()!r}\n")

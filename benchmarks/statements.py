@@ -17,33 +17,33 @@ from .drain import drain
 from .project import Project
 from .server import connect
 
-TAKEN = """
+STATEMENT_STATS_SQL = """
     SELECT query, calls * 1000, (total_exec_time + total_plan_time) * 1000,
            shared_blks_hit + shared_blks_read, wal_bytes
     FROM pg_stat_statements AS s JOIN pg_database AS d ON d.oid = s.dbid WHERE d.datname = current_database()
 """
 STATEMENT = re.compile(r"\s*(SELECT|WITH|INSERT|UPDATE|DELETE)\b")
-SAME_WORDS = 0.8  # what an assembled statement has in common with the constant that it was made of
+MIN_SIMILARITY = 0.8  # what an assembled statement has in common with the constant that it was made of
 
 
-def taken(project: Project, arguments: list[str], jobs: int, *, kind: str = "noop") -> dict[str, list[float]]:
+def measure_statements(project: Project, arguments: list[str], jobs: int, *, kind: str = "noop") -> dict[str, list[float]]:
     """Return, for a job of a drain, each statement's calls by the thousand, microseconds, buffers and bytes of WAL."""
     with connect(project.url) as session:
 
         @contextmanager
-        def from_here() -> Iterator[None]:
+        def reset_statistics() -> Iterator[None]:
             session.execute("SELECT pg_stat_statements_reset()")
             yield
 
-        drain(project, arguments, jobs, kind=kind, around=from_here)
+        drain(project, arguments, jobs, kind=kind, around=reset_statistics)
         found: dict[str, list[float]] = {}
-        for query, *values in session.execute(TAKEN):
-            sums = found.setdefault(name_of(query), [0.0] * len(values))
+        for query, *values in session.execute(STATEMENT_STATS_SQL):
+            sums = found.setdefault(get_statement_name(query), [0.0] * len(values))
             sums[:] = [before + float(value) / jobs for before, value in zip(sums, values, strict=True)]
     return found
 
 
-def name_of(query: str) -> str:
+def get_statement_name(query: str) -> str:
     """Return the name of the SQL constant that matches the query, or the start of the query."""
     if "AS is_last_attempt, row_number()" in query:  # The claim has no constant.
         return "CLAIM"
@@ -52,7 +52,7 @@ def name_of(query: str) -> str:
         name: len(words & known) / len(words | known) for name, known in _constants().items() if words | known
     }
     best = max(alike, key=alike.__getitem__)
-    return best if alike[best] >= SAME_WORDS else " ".join(query.split())[:40]
+    return best if alike[best] >= MIN_SIMILARITY else " ".join(query.split())[:40]
 
 
 @cache

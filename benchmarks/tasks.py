@@ -4,7 +4,7 @@ import asyncio
 import threading
 import time
 
-from .stamps import note
+from .stamps import record_timestamps
 
 try:
     from django.tasks import task
@@ -32,7 +32,7 @@ def nothing():
 @task
 def stamp(sent):
     """Note when the job was sent, and when it runs."""
-    note(sent)
+    record_timestamps(sent)
 
 
 @task
@@ -40,7 +40,7 @@ def nap(text=""):
     """Take 10 ms, and note when that began and ended."""
     began = time.time()
     threading.Event().wait(NAP_SECONDS)
-    note(began)
+    record_timestamps(began)
 
 
 @task
@@ -48,4 +48,4 @@ async def anap(text):
     """The same as a coroutine."""
     began = time.time()
     await asyncio.sleep(NAP_SECONDS)
-    note(began)
+    record_timestamps(began)

@@ -13,18 +13,18 @@ from typing import NamedTuple
 TEXT = "x" * 200
 
 
-class JobsWithLimits(NamedTuple):
+class LimitWorkload(NamedTuple):
     """So many keys in turn, of each of which so many jobs may be in hand; its text is a kind for `fill`."""
 
     keys: int
-    most: int
+    concurrency: int
 
     def __str__(self):
         """Return what `limit_of` reads."""
-        return f"limit {self.keys} {self.most}"
+        return f"limit {self.keys} {self.concurrency}"
 
 
-class JobsOfFlows(NamedTuple):
+class WorkflowWorkload(NamedTuple):
     """Flows of so many steps: chains, or groups with one job after each; its text is a kind for `fill`."""
 
     size: int
@@ -34,13 +34,13 @@ class JobsOfFlows(NamedTuple):
         """Return what `flow_of` reads."""
         return f"{'chains' if self.is_chain else 'groups'} {self.size}"
 
-    def whole(self, jobs):
+    def round_job_count(self, jobs):
         """Return how many jobs the flows have that together have about so many, at least one flow."""
         each = self.size if self.is_chain else self.size + 1
         return max(jobs // each, 1) * each
 
 
-class JobsOfQueues(NamedTuple):
+class QueueWorkload(NamedTuple):
     """As many jobs in each of so many queues, and of each of so many priorities; its text is a kind for `fill`."""
 
     queues: int = 1
@@ -51,19 +51,19 @@ class JobsOfQueues(NamedTuple):
         return f"queues {self.queues} {self.priorities}"
 
 
-def queues_of(kind):
+def parse_queue_workload(kind):
     """Return the queues and priorities that a kind of jobs is spread over, or None."""
     word, *numbers = kind.split()
-    return JobsOfQueues(*map(int, numbers)) if word == "queues" else None
+    return QueueWorkload(*map(int, numbers)) if word == "queues" else None
 
 
-def flow_of(kind):
+def parse_workflow_workload(kind):
     """Return the flows that a kind of jobs belongs to, or None."""
     word, *numbers = kind.split()
-    return JobsOfFlows(int(numbers[0]), word == "chains") if word in ("chains", "groups") else None
+    return WorkflowWorkload(int(numbers[0]), word == "chains") if word in ("chains", "groups") else None
 
 
-def limit_of(kind):
+def parse_limit_workload(kind):
     """Return the limits that a kind of jobs has, or None."""
     word, *numbers = kind.split()
-    return JobsWithLimits(*map(int, numbers)) if word == "limit" else None
+    return LimitWorkload(*map(int, numbers)) if word == "limit" else None

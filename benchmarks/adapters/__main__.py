@@ -35,7 +35,7 @@ def fill(adapter, count, kind):
     return {"seconds": time.perf_counter() - began}
 
 
-def one(adapter, count):
+def enqueue_individually(adapter, count):
     """Enqueue one by one, each in its own transaction."""
     for _ in range(WARM_UP):
         adapter.enqueue(TEXT)
@@ -66,7 +66,7 @@ def main(name, command, *arguments):
         import django
 
         django.setup()
-    commands = {"describe": describe, "setup": setup, "fill": fill, "one": one, "pickup": pickup}
+    commands = {"describe": describe, "setup": setup, "fill": fill, "one": enqueue_individually, "pickup": pickup}
     answer = commands[command](adapter, *arguments)
     print(json.dumps(answer))
 

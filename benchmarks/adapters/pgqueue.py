@@ -4,7 +4,7 @@ from importlib.util import find_spec
 
 import django
 
-from . import TEXT, flow_of, limit_of, queues_of
+from . import TEXT, parse_workflow_workload, parse_limit_workload, parse_queue_workload
 from .django_base import *  # noqa: F403
 from .django_base import migrate as setup  # noqa: F401
 
@@ -54,20 +54,20 @@ def fill(count, kind):
     """Enqueue through the API for many."""
     from benchmarks import own_tasks, tasks
 
-    if limit := limit_of(kind):
+    if limit := parse_limit_workload(kind):
         from django_pgqueue.tasks.limits import Limit
 
-        shared = Limit("key {key}", concurrency=limit.most)
+        shared = Limit("key {key}", concurrency=limit.concurrency)
         own_tasks.limited.using(limit=shared).enqueue_many(
             (TEXT, number % limit.keys) for number in range(count)
         )
-    elif flow := flow_of(kind):
+    elif flow := parse_workflow_workload(kind):
         from django_pgqueue import chain, group, step
 
         one = step(tasks.noop, TEXT)
-        for _ in range(count // flow.whole(1)):
+        for _ in range(count // flow.round_job_count(1)):
             (chain(*[one] * flow.size) if flow.is_chain else chain(group([one] * flow.size), one)).enqueue()
-    elif spread := queues_of(kind):
+    elif spread := parse_queue_workload(kind):
         for number in range(spread.queues * spread.priorities):
             queue, below = divmod(number, spread.priorities)
             one = tasks.noop.using(queue_name=f"queue {queue}", priority=spread.priorities - below)

@@ -12,7 +12,7 @@ from pgqueuer import PgQueuer
 from pgqueuer.db import AsyncpgDriver
 from pgqueuer.queries import Queries
 
-from benchmarks.stamps import note
+from benchmarks.stamps import record_timestamps
 
 from . import TEXT
 
@@ -39,7 +39,7 @@ async def work(**options):
 
     @queue.entrypoint("stamp")
     async def stamp(job):
-        note(float(job.payload))
+        record_timestamps(float(job.payload))
 
     await queue.run(**options)
 

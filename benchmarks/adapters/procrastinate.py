@@ -4,9 +4,9 @@ import os
 
 import procrastinate
 
-from benchmarks.stamps import note
+from benchmarks.stamps import record_timestamps
 
-from . import TEXT, limit_of
+from . import TEXT, parse_limit_workload
 
 app = procrastinate.App(connector=procrastinate.PsycopgConnector(conninfo=os.environ["PGQUEUE_DATABASE_URL"]))
 
@@ -30,7 +30,7 @@ async def noop(text):
 @app.task
 async def stamped(sent):
     """Note how long ago the job was sent."""
-    note(sent)
+    record_timestamps(sent)
 
 
 def setup():
@@ -41,7 +41,7 @@ def setup():
 
 def fill(count, kind):
     """Defer through the API for many."""
-    limit = limit_of(kind)
+    limit = parse_limit_workload(kind)
     with app.open():
         if limit is None:
             noop.batch_defer(*({"text": TEXT} for _ in range(count)))

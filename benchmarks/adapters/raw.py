@@ -5,7 +5,7 @@ import os
 
 import psycopg
 
-from . import TEXT, limit_of
+from . import TEXT, parse_limit_workload
 from .pgqueue import CHECK, LEFT, MARK, TABLES  # noqa: F401
 
 TASK = "benchmarks.tasks.noop"
@@ -21,11 +21,11 @@ _session: list[psycopg.Connection] = []
 def fill(count, kind):
     """COPY."""
     columns, keys, more = "task, payload", 1, ()
-    if limit := limit_of(kind):
+    if limit := parse_limit_workload(kind):
         columns, keys, more = (
             f"{columns}, state, limit_concurrency, limit_key",
             limit.keys,
-            ("blocked", limit.most),
+            ("blocked", limit.concurrency),
         )
     with (
         psycopg.connect(os.environ["PGQUEUE_DATABASE_URL"]) as session,

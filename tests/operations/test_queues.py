@@ -56,7 +56,7 @@ def test_blocked_count_includes_limits_and_prerequisites() -> None:
     new_job(queue="emails", state="blocked", awaits_prerequisites=True)
     new_job(queue="emails", state="blocked", awaits_prerequisites=True, limit_key="key")
     assert operations.queue_status(["emails"])[0].blocked == 3
-    plan = explain(lambda: operations.queue_status(["emails"]), using="default", kept=True)
+    plan = explain(lambda: operations.queue_status(["emails"]), using="default", prepared=True)
     assert {"pgqueue_job_blocked", "pgqueue_job_awaits_prereqs"} <= plan.indexes
 
 

@@ -13,15 +13,15 @@ from django_pgqueue import InvalidPayload
 from django_pgqueue.compat import InvalidTask, task_backends
 
 from . import tasks
-from .table import DONE, FAILED, case, errors, fresh
-from .tasks import notes
+from .table import DONE, FAILED, case, errors, reload_result
+from .tasks import get_records
 
 # Results
 
 
 @case
-def a_return_value_is_kept(name: str) -> Iterator[None]:
-    result = tasks.give.enqueue({"a": [1, 2.5, None, "ü"]}, key="x")
+def return_value_is_stored(name: str) -> Iterator[None]:
+    result = tasks.echo.enqueue({"a": [1, 2.5, None, "ü"]}, key="x")
     yield
     result.refresh()
     assert (result.status, result.is_finished) == (DONE, True)
@@ -31,205 +31,205 @@ def a_return_value_is_kept(name: str) -> Iterator[None]:
 
 
 @case
-def nothing_returned_is_none(name: str) -> Iterator[None]:
-    result = tasks.leave.enqueue(name)
+def return_value_defaults_to_none(name: str) -> Iterator[None]:
+    result = tasks.write_record.enqueue(name)
     yield
-    assert (fresh(result).status, fresh(result).return_value, notes(name)) == (DONE, None, [""])
+    assert (reload_result(result).status, reload_result(result).return_value, get_records(name)) == (DONE, None, [""])
 
 
 @case
-def arguments_and_results_are_as_json_has_them(name: str) -> Iterator[None]:
-    given = tasks.give.enqueue((1, (2, {3: "three"})))
-    made = [tasks.give_odd.enqueue("tuple"), tasks.give_odd.enqueue("keys")]
+def arguments_and_results_round_trip_through_json(name: str) -> Iterator[None]:
+    given = tasks.echo.enqueue((1, (2, {3: "three"})))
+    made = [tasks.return_non_json_value.enqueue("tuple"), tasks.return_non_json_value.enqueue("keys")]
     yield
-    assert fresh(given).args == [[1, [2, {"3": "three"}]]]
-    assert fresh(given).return_value == [1, [2, {"3": "three"}]]
-    assert [fresh(result).return_value for result in made] == [[1, [2, 3]], {"1": "one"}]
+    assert reload_result(given).args == [[1, [2, {"3": "three"}]]]
+    assert reload_result(given).return_value == [1, [2, {"3": "three"}]]
+    assert [reload_result(result).return_value for result in made] == [[1, [2, 3]], {"1": "one"}]
 
 
 @case
-def a_result_that_json_cannot_hold_fails_the_job_at_once(name: str) -> Iterator[None]:
-    results = [tasks.give_odd.enqueue(kind) for kind in ("object", "nan", "nul")]
+def unserializable_result_fails_without_retry(name: str) -> Iterator[None]:
+    results = [tasks.return_non_json_value.enqueue(kind) for kind in ("object", "nan", "nul")]
     yield
-    assert [fresh(result).status for result in results] == [FAILED] * 3
+    assert [reload_result(result).status for result in results] == [FAILED] * 3
     assert [errors(result) for result in results] == [["TypeError"], ["InvalidPayload"], ["InvalidPayload"]]
     with pytest.raises(ValueError):
-        _ = fresh(results[0]).return_value
+        _ = reload_result(results[0]).return_value
 
 
 @case
-def a_result_tells_the_task_as_it_was_enqueued(name: str) -> Iterator[None]:
-    result = tasks.give.using(queue_name="reports", priority=7).enqueue()
+def result_preserves_task_options(name: str) -> Iterator[None]:
+    result = tasks.echo.using(queue_name="reports", priority=7).enqueue()
     yield
-    task = fresh(result).task
-    assert (task.queue_name, task.priority, task.func) == ("reports", 7, tasks.give.func)
-    assert (fresh(result).backend, fresh(result).id) == ("default", result.id)
+    task = reload_result(result).task
+    assert (task.queue_name, task.priority, task.func) == ("reports", 7, tasks.echo.func)
+    assert (reload_result(result).backend, reload_result(result).id) == ("default", result.id)
 
 
 # Failures and retries
 
 
 @case
-def a_job_fails_for_good_after_its_last_attempt(name: str) -> Iterator[None]:
+def job_fails_after_last_attempt(name: str) -> Iterator[None]:
     result = tasks.fail.enqueue(name)
     yield
-    assert (fresh(result).status, errors(result)) == (FAILED, ["Broken"] * 3)
-    assert "the shop is on fire" in fresh(result).errors[-1].traceback
-    assert notes(name) == ["start"] * 3
+    assert (reload_result(result).status, errors(result)) == (FAILED, ["SampleError"] * 3)
+    assert "the shop is on fire" in reload_result(result).errors[-1].traceback
+    assert get_records(name) == ["start"] * 3
 
 
 @case
 def a_retry_may_succeed(name: str) -> Iterator[None]:
     result = tasks.fail_until.enqueue(name, 3)
     yield
-    assert (fresh(result).status, fresh(result).return_value, errors(result)) == (DONE, 3, ["Broken"] * 2)
+    assert (reload_result(result).status, reload_result(result).return_value, errors(result)) == (DONE, 3, ["SampleError"] * 2)
 
 
 @case
-def attempts_may_be_given_with_using(name: str) -> Iterator[None]:
+def using_overrides_max_attempts(name: str) -> Iterator[None]:
     result = tasks.fail.using(max_attempts=1).enqueue(name)
     yield
-    assert (fresh(result).status, notes(name)) == (FAILED, ["start"])
+    assert (reload_result(result).status, get_records(name)) == (FAILED, ["start"])
 
 
 @case
-def do_not_retry_ends_a_job(name: str) -> Iterator[None]:
-    result = tasks.give_up.enqueue(name)
+def do_not_retry_fails_job_permanently(name: str) -> Iterator[None]:
+    result = tasks.raise_do_not_retry.enqueue(name)
     yield
-    assert (fresh(result).status, errors(result), notes(name)) == (FAILED, ["DoNotRetry"], ["start"])
+    assert (reload_result(result).status, errors(result), get_records(name)) == (FAILED, ["DoNotRetry"], ["start"])
 
 
 @case
-def no_retry_names_errors_that_end_a_job(name: str) -> Iterator[None]:
-    result = tasks.fail_hopelessly.enqueue(name)
+def no_retry_on_prevents_retry(name: str) -> Iterator[None]:
+    result = tasks.raise_non_retryable.enqueue(name)
     yield
-    assert (fresh(result).status, errors(result), notes(name)) == (FAILED, ["Broken"], ["start"])
+    assert (reload_result(result).status, errors(result), get_records(name)) == (FAILED, ["SampleError"], ["start"])
 
 
 @case
-def a_policy_of_ones_own_decides_on_retries(name: str) -> Iterator[None]:
+def custom_backoff_can_stop_retries(name: str) -> Iterator[None]:
     result = tasks.fail_by_policy.enqueue(name)
     yield
-    assert (fresh(result).status, notes(name)) == (FAILED, ["start"] * 2)
+    assert (reload_result(result).status, get_records(name)) == (FAILED, ["start"] * 2)
 
 
 @case
-def a_policy_given_with_using_goes_with_the_job(name: str) -> Iterator[None]:
-    result = tasks.fail_by_policy.using(backoff=tasks.AT_ONCE, max_attempts=3).enqueue(name)
+def using_overrides_backoff(name: str) -> Iterator[None]:
+    result = tasks.fail_by_policy.using(backoff=tasks.NO_BACKOFF, max_attempts=3).enqueue(name)
     yield
-    assert (fresh(result).status, notes(name)) == (FAILED, ["start"] * 3)
+    assert (reload_result(result).status, get_records(name)) == (FAILED, ["start"] * 3)
 
 
 @case
-def a_snooze_uses_up_no_attempt(name: str) -> Iterator[None]:
+def snooze_does_not_use_attempt(name: str) -> Iterator[None]:
     result = tasks.snooze.enqueue(name)
     yield
-    assert (fresh(result).status, fresh(result).return_value, errors(result)) == (DONE, 1, [])
-    assert notes(name) == ["start"] * 3
+    assert (reload_result(result).status, reload_result(result).return_value, errors(result)) == (DONE, 1, [])
+    assert get_records(name) == ["start"] * 3
 
 
 @case
-def system_exit_ends_the_job_alone(name: str) -> Iterator[None]:
+def system_exit_fails_only_the_job(name: str) -> Iterator[None]:
     result = tasks.exit_hard.enqueue(name)
     yield
-    assert (fresh(result).status, errors(result), notes(name)) == (FAILED, ["SystemExit"], ["exits"])
+    assert (reload_result(result).status, errors(result), get_records(name)) == (FAILED, ["SystemExit"], ["exits"])
 
 
 @case
 def a_job_that_raises_job_cancelled_is_not_run_again(name: str) -> Iterator[None]:
     result = tasks.cancel_itself.enqueue(name)
     yield
-    assert (fresh(result).status, errors(result), notes(name)) == (FAILED, ["JobCancelled"], ["start"])
+    assert (reload_result(result).status, errors(result), get_records(name)) == (FAILED, ["JobCancelled"], ["start"])
 
 
 # The context
 
 
 @case
-def the_context_knows_its_job(name: str) -> Iterator[None]:
-    result = tasks.tell_context.enqueue(name)
+def context_exposes_job_details(name: str) -> Iterator[None]:
+    result = tasks.return_context.enqueue(name)
     yield
-    assert fresh(result).return_value == {
+    assert reload_result(result).return_value == {
         "job_id": int(result.id),
         "attempt": 2,
         "is_later_claim": True,
         "lease_lost": False,
         "should_stop": False,
     }
-    first, second = notes(name)
+    first, second = get_records(name)
     assert first == second
 
 
 @case
-def an_effect_is_had_once(name: str) -> Iterator[None]:
+def once_does_not_repeat_on_retry(name: str) -> Iterator[None]:
     result = tasks.have_effect_once.enqueue(name)
     yield
-    assert (fresh(result).return_value, notes(name)) == ({"to": ["you", "me"]}, ["sent"])
+    assert (reload_result(result).return_value, get_records(name)) == ({"to": ["you", "me"]}, ["sent"])
 
 
 @case
-def an_effect_of_an_async_task_is_had_once(name: str) -> Iterator[None]:
+def aonce_does_not_repeat_on_retry(name: str) -> Iterator[None]:
     result = tasks.have_effect_once_async.enqueue(name)
     yield
-    assert (fresh(result).return_value, notes(name)) == ("you", ["sent"])
+    assert (reload_result(result).return_value, get_records(name)) == ("you", ["sent"])
 
 
 @case
-def an_effect_inside_a_transaction_is_refused(name: str) -> Iterator[None]:
+def once_inside_transaction_raises(name: str) -> Iterator[None]:
     result = tasks.have_effect_in_transaction.enqueue(name)
     yield
-    assert (fresh(result).status, errors(result), notes(name)) == (FAILED, ["RuntimeError"], [])
+    assert (reload_result(result).status, errors(result), get_records(name)) == (FAILED, ["RuntimeError"], [])
 
 
 @case
 def a_fenced_block_commits_or_is_rolled_back(name: str) -> Iterator[None]:
     result = tasks.write_fenced.enqueue(name)
     yield
-    assert (fresh(result).status, notes(name)) == (DONE, ["fenced 2"])
+    assert (reload_result(result).status, get_records(name)) == (DONE, ["fenced 2"])
 
 
 @case
-def an_async_task_has_the_same_blocks(name: str) -> Iterator[None]:
+def async_task_can_fence_and_complete(name: str) -> Iterator[None]:
     result = tasks.write_fenced_async.enqueue(name)
     yield
-    assert (fresh(result).return_value, notes(name)) == ("by itself", ["fenced", "completed"])
+    assert (reload_result(result).return_value, get_records(name)) == ("by itself", ["fenced", "completed"])
 
 
 @case
 def a_job_completes_itself(name: str) -> Iterator[None]:
     result = tasks.complete.enqueue(name)
     yield
-    assert (fresh(result).status, fresh(result).return_value) == (DONE, {"by": "itself"})
-    assert notes(name) == ["completed"]
+    assert (reload_result(result).status, reload_result(result).return_value) == (DONE, {"by": "itself"})
+    assert get_records(name) == ["completed"]
 
 
 @case
-def what_a_completed_job_raises_changes_nothing(name: str) -> Iterator[None]:
+def exception_after_completion_is_ignored(name: str) -> Iterator[None]:
     result = tasks.complete.enqueue(name, "raise")
     yield
-    assert (fresh(result).status, errors(result), notes(name)) == (DONE, [], ["completed"])
+    assert (reload_result(result).status, errors(result), get_records(name)) == (DONE, [], ["completed"])
 
 
 @case
-def a_completed_job_writes_no_more_under_its_fence(name: str) -> Iterator[None]:
+def fenced_write_after_completion_is_rejected(name: str) -> Iterator[None]:
     results = [tasks.complete.enqueue(name, "write"), tasks.complete.enqueue(name, "once")]
     yield
-    assert [fresh(result).return_value for result in results] == [{"by": "itself"}] * 2
-    assert notes(name) == ["completed"] * 2
+    assert [reload_result(result).return_value for result in results] == [{"by": "itself"}] * 2
+    assert get_records(name) == ["completed"] * 2
 
 
 @case
-def a_completion_that_is_rolled_back_is_none(name: str) -> Iterator[None]:
-    result = tasks.complete_at_second.enqueue(name)
+def rolled_back_completion_is_retried(name: str) -> Iterator[None]:
+    result = tasks.complete_on_retry.enqueue(name)
     yield
-    assert (fresh(result).return_value, errors(result), notes(name)) == (2, ["Broken"], ["attempt 2"])
+    assert (reload_result(result).return_value, errors(result), get_records(name)) == (2, ["SampleError"], ["attempt 2"])
 
 
 @case
-def a_completion_inside_a_transaction_is_refused(name: str) -> Iterator[None]:
+def complete_inside_transaction_raises(name: str) -> Iterator[None]:
     result = tasks.complete_in_transaction.enqueue(name)
     yield
-    assert (fresh(result).status, errors(result), notes(name)) == (FAILED, ["RuntimeError"], [])
+    assert (reload_result(result).status, errors(result), get_records(name)) == (FAILED, ["RuntimeError"], [])
 
 
 # Transactions
@@ -239,45 +239,45 @@ def a_completion_inside_a_transaction_is_refused(name: str) -> Iterator[None]:
 def a_transactional_task_is_all_or_nothing(name: str) -> Iterator[None]:
     result = tasks.charge.enqueue(name)
     yield
-    assert (fresh(result).return_value, errors(result), notes(name)) == ("charged", ["Broken"], ["charged 2"])
+    assert (reload_result(result).return_value, errors(result), get_records(name)) == ("charged", ["SampleError"], ["charged 2"])
 
 
 @case
 def an_async_task_may_be_transactional(name: str) -> Iterator[None]:
     result = tasks.charge_async.enqueue(name)
     yield
-    assert (fresh(result).return_value, notes(name)) == ("charged", ["charged"])
+    assert (reload_result(result).return_value, get_records(name)) == ("charged", ["charged"])
 
 
 @case
-def callbacks_follow_the_commits_of_a_task(name: str) -> Iterator[None]:
-    result = tasks.follow_commits.enqueue(name)
+def on_commit_callbacks_run_after_commit(name: str) -> Iterator[None]:
+    result = tasks.register_commit_callbacks.enqueue(name)
     yield
-    assert fresh(result).status == DONE
-    assert notes(name) == ["before the commit", "after the commit", "and on", "rolled back"]
+    assert reload_result(result).status == DONE
+    assert get_records(name) == ["before the commit", "after the commit", "and on", "rolled back"]
 
 
 @case
-def a_refused_statement_takes_no_other_with_it(name: str) -> Iterator[None]:
-    result = tasks.survive_refusal.enqueue(name)
+def caught_integrity_error_keeps_other_writes(name: str) -> Iterator[None]:
+    result = tasks.catch_integrity_error.enqueue(name)
     yield
-    assert (fresh(result).return_value, notes(name)) == ("on it goes", ["first", "refused"])
+    assert (reload_result(result).return_value, get_records(name)) == ("on it goes", ["first", "refused"])
 
 
 @case
 def a_transaction_that_a_task_leaves_open_is_rolled_back(name: str) -> Iterator[None]:
     result = tasks.leave_transaction_open.enqueue(name)
-    after = tasks.leave.enqueue(name, "the next job")
+    after = tasks.write_record.enqueue(name, "the next job")
     yield
-    assert (fresh(result).status, fresh(after).status) == (DONE, DONE)
-    assert sorted(notes(name)) == ["kept", "the next job"]
+    assert (reload_result(result).status, reload_result(after).status) == (DONE, DONE)
+    assert sorted(get_records(name)) == ["kept", "the next job"]
 
 
 @case
-def what_was_written_before_an_error_of_the_database_stays(name: str) -> Iterator[None]:
+def writes_before_database_error_persist(name: str) -> Iterator[None]:
     result = tasks.fail_in_sql.enqueue(name)
     yield
-    assert (fresh(result).status, len(fresh(result).errors), notes(name)) == (FAILED, 1, ["before"])
+    assert (reload_result(result).status, len(reload_result(result).errors), get_records(name)) == (FAILED, 1, ["before"])
 
 
 # Enqueueing
@@ -286,115 +286,115 @@ def what_was_written_before_an_error_of_the_database_stays(name: str) -> Iterato
 @case
 def a_job_of_a_committed_transaction_runs(name: str) -> Iterator[None]:
     with transaction.atomic():
-        result = tasks.leave.enqueue(name, "ran")
+        result = tasks.write_record.enqueue(name, "ran")
     yield
-    assert (fresh(result).status, notes(name)) == (DONE, ["ran"])
+    assert (reload_result(result).status, get_records(name)) == (DONE, ["ran"])
 
 
 @case
-def many_jobs_are_enqueued_at_once(name: str) -> Iterator[None]:
-    results = tasks.give.enqueue_many([1, (2,), {"value": 3, "key": "k"}])
+def enqueue_many_runs_every_job(name: str) -> Iterator[None]:
+    results = tasks.echo.enqueue_many([1, (2,), {"value": 3, "key": "k"}])
     yield
-    assert [fresh(result).return_value for result in results] == [1, 2, {"value": 3, "key": "k"}]
+    assert [reload_result(result).return_value for result in results] == [1, 2, {"value": 3, "key": "k"}]
 
 
 @case
-def many_jobs_are_all_refused_for_one(name: str) -> Iterator[None]:
+def invalid_call_aborts_enqueue_many(name: str) -> Iterator[None]:
     with pytest.raises(InvalidPayload, match=r"calls\[1\]"):
-        tasks.leave.enqueue_many([(name, "first"), (name, float("nan"))])
+        tasks.write_record.enqueue_many([(name, "first"), (name, float("nan"))])
     yield
-    assert notes(name) == []
+    assert get_records(name) == []
 
 
 @case
-def a_job_for_later_runs_and_says_when_it_was_due(name: str) -> Iterator[None]:
+def delayed_job_runs_and_reports_due_time(name: str) -> Iterator[None]:
     at = timezone.now() + timedelta(hours=3)
     results = [
-        tasks.leave.using(run_after=at).enqueue(name, "at"),
-        tasks.leave.using(run_after=timedelta(hours=2)).enqueue(name, "after"),
+        tasks.write_record.using(run_after=at).enqueue(name, "at"),
+        tasks.write_record.using(run_after=timedelta(hours=2)).enqueue(name, "after"),
     ]
     yield
-    assert [fresh(result).status for result in results] == [DONE] * 2
-    assert fresh(results[0]).task.run_after == at
-    assert fresh(results[1]).task.run_in == timedelta(hours=2)
-    assert sorted(notes(name)) == ["after", "at"]
+    assert [reload_result(result).status for result in results] == [DONE] * 2
+    assert reload_result(results[0]).task.run_after == at
+    assert reload_result(results[1]).task.run_in == timedelta(hours=2)
+    assert sorted(get_records(name)) == ["after", "at"]
 
 
 @case
 def a_job_enqueues_others_unless_it_rolls_back(name: str) -> Iterator[None]:
     result = tasks.enqueue_others.enqueue(name)
     yield
-    children = [task_backends["default"].get_result(child) for child in fresh(result).return_value]
+    children = [task_backends["default"].get_result(child) for child in reload_result(result).return_value]
     assert [child.status for child in children] == [DONE] * 2
-    assert sorted(notes(name)) == ["child", "committed child", "parent"]
+    assert sorted(get_records(name)) == ["child", "committed child", "parent"]
 
 
 @case
 def a_job_that_waits_can_be_cancelled(name: str) -> Iterator[None]:
     result = tasks.enqueue_and_cancel.enqueue(name)
     yield
-    child, first, second = fresh(result).return_value
+    child, first, second = reload_result(result).return_value
     assert (first, second) == ("cancelled", "the job has already ended as cancelled")
     assert task_backends["default"].get_result(child).status == FAILED
-    assert notes(name) == []
+    assert get_records(name) == []
 
 
 @case
 def a_result_can_be_waited_for(name: str) -> Iterator[None]:
-    result = tasks.leave.enqueue(name)
+    result = tasks.write_record.enqueue(name)
     yield
     assert result.wait(timeout=10).status == DONE
     assert str(result.cancel()) == "the job has already ended as done"
 
 
 @case
-def a_unique_key_stands_for_the_job_that_waits(name: str) -> Iterator[None]:
+def duplicate_key_returns_pending_job(name: str) -> Iterator[None]:
     result = tasks.enqueue_twice.enqueue(name)
     yield
-    assert (fresh(result).return_value, notes(name)) == (True, ["child"])
+    assert (reload_result(result).return_value, get_records(name)) == (True, ["child"])
 
 
 @case
 def an_async_task_enqueues_too(name: str) -> Iterator[None]:
     result = tasks.enqueue_async.enqueue(name)
     yield
-    assert task_backends["default"].get_result(fresh(result).return_value).status == DONE
-    assert notes(name) == ["child"]
+    assert task_backends["default"].get_result(reload_result(result).return_value).status == DONE
+    assert get_records(name) == ["child"]
 
 
 @case
-def what_cannot_be_stored_is_refused_at_once(name: str) -> Iterator[None]:
+def unserializable_argument_raises_on_enqueue(name: str) -> Iterator[None]:
     for argument, error in (
         (object(), TypeError),
         ("a\x00b", InvalidPayload),
         (float("inf"), InvalidPayload),
     ):
         with pytest.raises(error):
-            tasks.leave.enqueue(name, argument)
+            tasks.write_record.enqueue(name, argument)
     yield
-    assert notes(name) == []
+    assert get_records(name) == []
 
 
 @case
-def a_call_that_the_function_cannot_take_is_refused_at_once(name: str) -> Iterator[None]:
+def signature_mismatch_raises_on_enqueue(name: str) -> Iterator[None]:
     for wrong in ((), (name, "what", "else")):
         with pytest.raises(TypeError):
-            tasks.leave.enqueue(*wrong)
+            tasks.write_record.enqueue(*wrong)
     yield
-    assert notes(name) == []
+    assert get_records(name) == []
 
 
 @case
-def what_no_worker_could_run_is_refused_at_once(name: str) -> Iterator[None]:
+def invalid_option_raises_on_enqueue(name: str) -> Iterator[None]:
     for wrong in ({"queue_name": "unheard-of"}, {"priority": 1000}, {"max_attempts": 0}):
         with pytest.raises(InvalidTask):
-            tasks.leave.using(**wrong).enqueue(name)
+            tasks.write_record.using(**wrong).enqueue(name)
     yield
-    assert notes(name) == []
+    assert get_records(name) == []
 
 
 @case
-def language_and_time_zone_end_with_the_job(name: str) -> Iterator[None]:
+def language_is_reset_between_jobs(name: str) -> Iterator[None]:
     results = [tasks.set_language.enqueue() for _ in range(2)]
     yield
-    assert {fresh(result).return_value for result in results} == {"en-us Asia/Tokyo"}
+    assert {reload_result(result).return_value for result in results} == {"en-us Asia/Tokyo"}

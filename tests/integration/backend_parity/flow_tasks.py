@@ -8,26 +8,26 @@ from django.db import transaction
 
 from django_pgqueue import JobContext, chain, task
 
-from .tasks import AT_ONCE, Broken, note, start
+from .tasks import NO_BACKOFF, SampleError, record, record_start
 
 
 @task(takes_context=True)
-def tell(context: JobContext, case: str, what: str) -> list[Any]:
+def collect_results(context: JobContext, case: str, label: str) -> list[Any]:
     """Return the results before, too."""
-    note(case, what)
-    return [what, *context.results]
+    record(case, label)
+    return [label, *context.results]
 
 
-@task(max_attempts=2, backoff=AT_ONCE)
+@task(max_attempts=2, backoff=NO_BACKOFF)
 def fail_first(case: str) -> int:
-    if start(case) == 1:
-        raise Broken
+    if record_start(case) == 1:
+        raise SampleError
     return 2
 
 
 @task(max_attempts=1)
 def fail() -> None:
-    raise Broken
+    raise SampleError
 
 
 @task(unique_key="{case}")
@@ -38,5 +38,5 @@ def build(case: str) -> str:
 @task
 def enqueue_workflow(case: str) -> None:
     with transaction.atomic():
-        chain(tell.s(case, "a"), tell.s(case, "b")).enqueue()
-        note(case, "parent")
+        chain(collect_results.s(case, "a"), collect_results.s(case, "b")).enqueue()
+        record(case, "parent")

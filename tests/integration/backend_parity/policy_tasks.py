@@ -9,7 +9,7 @@ from django.db import transaction
 
 from django_pgqueue import JobContext, Limit, Rate, Retry, task
 
-from .tasks import AT_ONCE, Broken, note, start
+from .tasks import NO_BACKOFF, SampleError, record, record_start
 
 ACCOUNT = Limit("account-{case}", concurrency=1)
 
@@ -18,40 +18,40 @@ ACCOUNT = Limit("account-{case}", concurrency=1)
 
 
 @task(limit="{case}", concurrency=1)
-def take_turns(case: str, what: str) -> None:
-    note(case, f"{what} begins")
-    note(case, f"{what} ends")
+def run_sequentially(case: str, label: str) -> None:
+    record(case, f"{label} begins")
+    record(case, f"{label} ends")
 
 
 @task(limit=ACCOUNT)
 def pay_in(case: str) -> None:
-    note(case, "in")
+    record(case, "in")
 
 
 @task(limit=ACCOUNT)
 def pay_out(case: str) -> None:
-    note(case, "out")
+    record(case, "out")
 
 
 @task(limit="{case}", rate=Rate(2, per=timedelta(minutes=1)))
-def call_slowly(case: str, what: str) -> None:
-    note(case, what)
+def call_slowly(case: str, label: str) -> None:
+    record(case, label)
 
 
-@task(limit=lambda case, what="": None if what == "free" else case, concurrency=1)
-def limited_by_function(case: str, what: str = "") -> None:
-    note(case, what)
+@task(limit=lambda case, label="": None if label == "free" else case, concurrency=1)
+def limited_by_function(case: str, label: str = "") -> None:
+    record(case, label)
 
 
-@task(limit="{case}", concurrency=1, max_attempts=3, backoff=AT_ONCE)
-def fail_in_turn(case: str) -> None:
-    if start(case) < 3:
-        raise Broken
+@task(limit="{case}", concurrency=1, max_attempts=3, backoff=NO_BACKOFF)
+def fail_with_limit(case: str) -> None:
+    if record_start(case) < 3:
+        raise SampleError
 
 
 @task(limit="{case}", concurrency=1)
 def enqueue_next(case: str, left: int) -> None:
-    note(case, left)
+    record(case, left)
     if left:
         enqueue_next.enqueue(case, left - 1)
 
@@ -60,33 +60,33 @@ def enqueue_next(case: str, left: int) -> None:
 
 
 @task(unique_key="order-{case}")
-def ship(case: str, what: str = "") -> None:
-    note(case, f"ship {what}")
+def ship(case: str, label: str = "") -> None:
+    record(case, f"ship {label}")
 
 
 @task(unique_key="order-{case}")
 def bill(case: str) -> None:
-    note(case, "bill")
+    record(case, "bill")
 
 
-@task(unique_key=lambda case, what: None if what == "any" else f"{case} {what}")
-def unique_by_function(case: str, what: str) -> None:
-    note(case, what)
+@task(unique_key=lambda case, label: None if label == "any" else f"{case} {label}")
+def unique_by_function(case: str, label: str) -> None:
+    record(case, label)
 
 
-@task(unique_key="{case}", unique_until="start", max_attempts=2, backoff=AT_ONCE, takes_context=True)
+@task(unique_key="{case}", unique_until="start", max_attempts=2, backoff=NO_BACKOFF, takes_context=True)
 def reindex(context: JobContext, case: str) -> list[bool]:
     """Is changed once more while it runs, and then fails: it meets its own successor."""
-    if start(case) > 1:
+    if record_start(case) > 1:
         return []
     first, second = (reindex.enqueue(case) for _ in range(2))
-    note(case, f"existing {first.existing} {second.existing}")
-    raise Broken
+    record(case, f"existing {first.existing} {second.existing}")
+    raise SampleError
 
 
 @task(unique_key="{case}")
 def enqueue_itself(case: str) -> bool:
-    note(case, "runs")
+    record(case, "runs")
     return enqueue_itself.enqueue(case).existing
 
 
@@ -94,13 +94,13 @@ def enqueue_itself(case: str) -> bool:
 def enqueue_and_replace(case: str) -> list[Any]:
     latest = ship.using(on_duplicate="replace", priority=5)
     with transaction.atomic():
-        results = [latest.enqueue(case, what) for what in ("first", "second")]
+        results = [latest.enqueue(case, label) for label in ("first", "second")]
     return [results[0].id == results[1].id, results[0].existing, results[1].existing]
 
 
 @task(unique_key="{case}", on_duplicate="replace")
-def replace_itself(case: str, what: str = "first") -> list[Any]:
-    note(case, what)
+def replace_itself(case: str, label: str = "first") -> list[Any]:
+    record(case, label)
     other = replace_itself.enqueue(case, "second")
     return [other.existing, other.args]
 
@@ -110,34 +110,34 @@ def replace_itself(case: str, what: str = "first") -> list[Any]:
 
 @task(max_attempts=3, takes_context=True)
 def retry_later(context: JobContext, case: str) -> int:
-    if start(case) < 3:
+    if record_start(case) < 3:
         raise Retry(after=timedelta(minutes=5))
     return context.attempt
 
 
 @task(max_attempts=2)
 def retry_for_ever(case: str) -> None:
-    start(case)
+    record_start(case)
     raise Retry(after=timedelta(0))
 
 
 # What goes with a job
 
 
-@task(takes_context=True, max_attempts=2, backoff=AT_ONCE)
-def tell_headers(context: JobContext, case: str) -> dict[str, Any]:
-    if start(case) == 1:
-        raise Broken
+@task(takes_context=True, max_attempts=2, backoff=NO_BACKOFF)
+def return_headers(context: JobContext, case: str) -> dict[str, Any]:
+    if record_start(case) == 1:
+        raise SampleError
     return dict(context.headers)
 
 
 @task(takes_context=True, timeout=timedelta(minutes=10))
-def tell_remaining(context: JobContext) -> bool:
+def check_remaining_time(context: JobContext) -> bool:
     return timedelta(minutes=9) < context.remaining <= timedelta(minutes=10) and context.deadline is not None
 
 
 @task(takes_context=True)
-def tell_no_deadline(context: JobContext) -> bool:
+def check_no_deadline(context: JobContext) -> bool:
     return context.remaining is None and context.deadline is None
 
 

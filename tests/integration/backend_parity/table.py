@@ -35,11 +35,11 @@ def finish(running: Iterator[None]) -> None:
         next(running)
 
 
-def fresh(result: TaskResult) -> TaskResult:
+def reload_result(result: TaskResult) -> TaskResult:
     """Return a result as it is by now."""
     return task_backends["default"].get_result(result.id)
 
 
 def errors(result: TaskResult) -> list[str]:
     """Return the classes of a result's errors."""
-    return [error.exception_class_path.rpartition(".")[2] for error in fresh(result).errors]
+    return [error.exception_class_path.rpartition(".")[2] for error in reload_result(result).errors]

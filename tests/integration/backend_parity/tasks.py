@@ -12,93 +12,93 @@ from django.utils import timezone, translation
 from django_pgqueue import Backoff, DoNotRetry, JobCancelled, JobContext, Snooze, task
 from testproject.shop.models import Order
 
-AT_ONCE = Backoff(base=timedelta(0), cap=timedelta(0))
+NO_BACKOFF = Backoff(base=timedelta(0), cap=timedelta(0))
 
 
-class Broken(Exception):
+class SampleError(Exception):
     """What goes wrong in this app."""
 
 
-def note(case: str, what: object = "") -> None:
+def record(case: str, label: object = "") -> None:
     """Leave a note."""
-    Order.objects.create(number=uuid.uuid4().hex[:20], customer=f"{case}: {what}", amount=1)
+    Order.objects.create(number=uuid.uuid4().hex[:20], customer=f"{case}: {label}", amount=1)
 
 
-def notes(case: str) -> list[str]:
-    """Return what was noted, in order."""
+def get_records(case: str) -> list[str]:
+    """Return label was noted, in order."""
     found = Order.objects.filter(customer__startswith=f"{case}: ").order_by("id")
     return [text.removeprefix(f"{case}: ") for text in found.values_list("customer", flat=True)]
 
 
-def start(case: str) -> int:
+def record_start(case: str) -> int:
     """Note a start, and return which it is."""
-    note(case, "start")
-    return notes(case).count("start")
+    record(case, "start")
+    return get_records(case).count("start")
 
 
 @task
-def give(value: Any = None, *, key: Any = None) -> Any:
+def echo(value: Any = None, *, key: Any = None) -> Any:
     return value if key is None else {"value": value, "key": key}
 
 
 @task
-def leave(case: str, what: str = "") -> None:
-    note(case, what)
+def write_record(case: str, label: str = "") -> None:
+    record(case, label)
 
 
-@task(max_attempts=3, backoff=AT_ONCE)
+@task(max_attempts=3, backoff=NO_BACKOFF)
 def fail(case: str) -> None:
-    start(case)
-    raise Broken("the shop is on fire")
+    record_start(case)
+    raise SampleError("the shop is on fire")
 
 
-@task(max_attempts=5, backoff=AT_ONCE)
+@task(max_attempts=5, backoff=NO_BACKOFF)
 def fail_until(case: str, attempt: int) -> int:
-    started = start(case)
+    started = record_start(case)
     if started < attempt:
-        raise Broken(f"not at start {started}")
+        raise SampleError(f"not at start {started}")
     return started
 
 
-@task(max_attempts=5, backoff=AT_ONCE)
-def give_up(case: str) -> None:
-    start(case)
+@task(max_attempts=5, backoff=NO_BACKOFF)
+def raise_do_not_retry(case: str) -> None:
+    record_start(case)
     raise DoNotRetry("there is no such order")
 
 
-@task(max_attempts=5, backoff=AT_ONCE, no_retry_on=(Broken,))
-def fail_hopelessly(case: str) -> None:
-    start(case)
-    raise Broken
+@task(max_attempts=5, backoff=NO_BACKOFF, no_retry_on=(SampleError,))
+def raise_non_retryable(case: str) -> None:
+    record_start(case)
+    raise SampleError
 
 
 @task(max_attempts=5, backoff=lambda attempt, error: timedelta(0) if attempt < 2 else None)
 def fail_by_policy(case: str) -> None:
-    start(case)
-    raise Broken
+    record_start(case)
+    raise SampleError
 
 
 @task(takes_context=True, max_attempts=1)
 def snooze(context: JobContext, case: str) -> int:
-    if start(case) < 3:
+    if record_start(case) < 3:
         raise Snooze(timedelta(0))
     return context.attempt
 
 
 @task(max_attempts=1)
 def exit_hard(case: str) -> None:
-    note(case, "exits")
+    record(case, "exits")
     raise SystemExit(3)
 
 
-@task(takes_context=True, max_attempts=5, backoff=AT_ONCE)
+@task(takes_context=True, max_attempts=5, backoff=NO_BACKOFF)
 def cancel_itself(context: JobContext, case: str) -> None:
-    start(case)
+    record_start(case)
     raise JobCancelled(context.job_id)
 
 
 @task
-def give_odd(kind: str) -> Any:
+def return_non_json_value(kind: str) -> Any:
     return {
         "object": object(),
         "nan": float("nan"),
@@ -108,12 +108,12 @@ def give_odd(kind: str) -> Any:
     }[kind]
 
 
-@task(takes_context=True, max_attempts=2, backoff=AT_ONCE)
-def tell_context(context: JobContext, case: str) -> dict[str, Any]:
+@task(takes_context=True, max_attempts=2, backoff=NO_BACKOFF)
+def return_context(context: JobContext, case: str) -> dict[str, Any]:
     context.check()
-    note(case, context.idempotency_key)
+    record(case, context.idempotency_key)
     if context.attempt == 1:
-        raise Broken
+        raise SampleError
     return {
         "job_id": context.job_id,
         "attempt": context.attempt,
@@ -123,19 +123,19 @@ def tell_context(context: JobContext, case: str) -> dict[str, Any]:
     }
 
 
-@task(takes_context=True, max_attempts=2, backoff=AT_ONCE)
+@task(takes_context=True, max_attempts=2, backoff=NO_BACKOFF)
 def have_effect_once(context: JobContext, case: str) -> Any:
     def send() -> dict[str, Any]:
-        note(case, "sent")
+        record(case, "sent")
         return {"to": ("you", "me")}
 
     sent = context.once("mail", send)
     if context.attempt == 1:
-        raise Broken
+        raise SampleError
     return sent
 
 
-@task(takes_context=True, max_attempts=2, backoff=AT_ONCE)
+@task(takes_context=True, max_attempts=2, backoff=NO_BACKOFF)
 async def have_effect_once_async(context: JobContext, case: str) -> Any:
     async def send(to: str) -> str:
         await Order.objects.acreate(number=uuid.uuid4().hex[:20], customer=f"{case}: sent", amount=1)
@@ -143,22 +143,22 @@ async def have_effect_once_async(context: JobContext, case: str) -> Any:
 
     sent = await context.aonce("mail", send, "you")
     if context.attempt == 1:
-        raise Broken
+        raise SampleError
     return sent
 
 
 @task(takes_context=True, max_attempts=1)
 def have_effect_in_transaction(context: JobContext, case: str) -> None:
     with transaction.atomic():
-        context.once("mail", note, case, "sent")
+        context.once("mail", record, case, "sent")
 
 
-@task(takes_context=True, max_attempts=2, backoff=AT_ONCE)
+@task(takes_context=True, max_attempts=2, backoff=NO_BACKOFF)
 def write_fenced(context: JobContext, case: str) -> None:
     with context.fence():
-        note(case, f"fenced {context.attempt}")
+        record(case, f"fenced {context.attempt}")
         if context.attempt == 1:
-            raise Broken
+            raise SampleError
 
 
 @task(takes_context=True)
@@ -170,40 +170,40 @@ async def write_fenced_async(context: JobContext, case: str) -> str:
     return "not kept"
 
 
-@task(takes_context=True, max_attempts=3, backoff=AT_ONCE)
+@task(takes_context=True, max_attempts=3, backoff=NO_BACKOFF)
 def complete(context: JobContext, case: str, then: str = "") -> str:
     with context.complete() as completion:
-        note(case, "completed")
+        record(case, "completed")
         completion.result = {"by": "itself"}
     if then == "raise":
-        raise Broken
+        raise SampleError
     if then == "write":
         with context.fence():
-            note(case, "too late")
+            record(case, "too late")
     if then == "once":
-        context.once("late", note, case, "too late")
+        context.once("late", record, case, "too late")
     return "not kept"
 
 
-@task(takes_context=True, max_attempts=2, backoff=AT_ONCE)
-def complete_at_second(context: JobContext, case: str) -> None:
+@task(takes_context=True, max_attempts=2, backoff=NO_BACKOFF)
+def complete_on_retry(context: JobContext, case: str) -> None:
     with context.complete(context.attempt):
-        note(case, f"attempt {context.attempt}")
+        record(case, f"attempt {context.attempt}")
         if context.attempt == 1:
-            raise Broken
+            raise SampleError
 
 
 @task(takes_context=True, max_attempts=1)
 def complete_in_transaction(context: JobContext, case: str) -> None:
     with transaction.atomic(), context.complete():
-        note(case, "completed")
+        record(case, "completed")
 
 
-@task(transactional=True, max_attempts=2, backoff=AT_ONCE, takes_context=True)
+@task(transactional=True, max_attempts=2, backoff=NO_BACKOFF, takes_context=True)
 def charge(context: JobContext, case: str) -> str:
-    note(case, f"charged {context.attempt}")
+    record(case, f"charged {context.attempt}")
     if context.attempt == 1:
-        raise Broken
+        raise SampleError
     return "charged"
 
 
@@ -214,62 +214,62 @@ async def charge_async(case: str) -> str:
 
 
 @task(max_attempts=1)
-def follow_commits(case: str) -> None:
+def register_commit_callbacks(case: str) -> None:
     with transaction.atomic():
-        transaction.on_commit(lambda: note(case, "after the commit"))
-        note(case, "before the commit")
-    note(case, "and on")
+        transaction.on_commit(lambda: record(case, "after the commit"))
+        record(case, "before the commit")
+    record(case, "and on")
     try:
         with transaction.atomic():
-            transaction.on_commit(lambda: note(case, "never"))
-            raise Broken
-    except Broken:
-        note(case, "rolled back")
+            transaction.on_commit(lambda: record(case, "never"))
+            raise SampleError
+    except SampleError:
+        record(case, "rolled back")
 
 
 @task(max_attempts=1)
-def survive_refusal(case: str) -> str:
+def catch_integrity_error(case: str) -> str:
     number = uuid.uuid4().hex[:20]
     Order.objects.create(number=number, customer=f"{case}: first", amount=1)
     try:
         Order.objects.create(number=number, customer=f"{case}: second", amount=1)
     except IntegrityError:
-        note(case, "refused")
+        record(case, "refused")
     return "on it goes"
 
 
 @task(max_attempts=1)
 def leave_transaction_open(case: str) -> None:
-    note(case, "kept")
+    record(case, "kept")
     transaction.set_autocommit(False)
-    note(case, "in no transaction that was committed")
+    record(case, "in no transaction that was committed")
 
 
 @task(max_attempts=1)
 def fail_in_sql(case: str) -> None:
-    note(case, "before")
+    record(case, "before")
     with connection.cursor() as cursor:
         cursor.execute("SELECT nothing FROM nowhere")
 
 
 @task
 def enqueue_others(case: str) -> list[str]:
-    results = [leave.enqueue(case, "child")]
+    results = [write_record.enqueue(case, "child")]
     with transaction.atomic():
-        results.append(leave.enqueue(case, "committed child"))
+        results.append(write_record.enqueue(case, "committed child"))
     try:
         with transaction.atomic():
-            leave.enqueue(case, "lost child")
-            raise Broken
-    except Broken:
-        note(case, "parent")
+            write_record.enqueue(case, "lost child")
+            raise SampleError
+    except SampleError:
+        record(case, "parent")
     return [result.id for result in results]
 
 
 @task(takes_context=True)
 def enqueue_and_cancel(context: JobContext, case: str) -> list[str]:
     with transaction.atomic():
-        child = leave.enqueue(case, "child")
+        child = write_record.enqueue(case, "child")
         child.refresh()
         reply = child.cancel()
     return [child.id, str(reply), str(child.cancel())]
@@ -277,13 +277,13 @@ def enqueue_and_cancel(context: JobContext, case: str) -> list[str]:
 
 @task
 def enqueue_twice(case: str) -> bool:
-    child = leave.using(unique_key=f"{case} key")
+    child = write_record.using(unique_key=f"{case} key")
     return child.enqueue(case, "child").id == child.enqueue(case, "child").id
 
 
 @task
 async def enqueue_async(case: str) -> str:
-    result = await leave.aenqueue(case, "child")
+    result = await write_record.aenqueue(case, "child")
     return result.id
 
 

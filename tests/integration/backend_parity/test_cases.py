@@ -25,7 +25,7 @@ from .table import CASES, finish, start
 pytestmark = pytest.mark.compat
 
 IMMEDIATE = "django_pgqueue.testing.ImmediateBackend"
-PATIENCE = timedelta(seconds=80)
+TIMEOUT = timedelta(seconds=80)
 LONG_AGO = "2000-01-01T00:00Z"
 
 
@@ -38,7 +38,7 @@ def immediate(settings) -> None:
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("name", CASES)
-def test_with_run_jobs(name: str) -> None:
+def test_parity_case_passes_with_run_jobs(name: str) -> None:
     case = start(name)
     run_jobs(until_idle=True, at=timedelta(days=1))
     finish(case)
@@ -47,19 +47,19 @@ def test_with_run_jobs(name: str) -> None:
 @pytest.mark.django_db
 @pytest.mark.usefixtures("immediate")
 @pytest.mark.parametrize("name", CASES)
-def test_with_the_immediate_backend(name: str) -> None:
+def test_parity_case_passes_with_immediate_backend(name: str) -> None:
     finish(start(name))
     assert not Job.objects.exists()
 
 
 @pytest.mark.slow
-def test_with_a_real_worker(worker_process: Callable[..., WorkerProcess]) -> None:
+def test_parity_cases_pass_with_real_worker(worker_process: Callable[..., WorkerProcess]) -> None:
     """One process runs the jobs of all cases."""
     running: dict[str, Iterator[None]] = {name: start(name) for name in CASES}
     settings = {"DJANGO_SETTINGS_MODULE": "tests.integration.backend_parity.worker_settings"}
     worker = worker_process("--concurrency", "1", "--interval", "0.1", env=settings)
 
-    def have_all_ended() -> bool:
+    def all_jobs_finished() -> bool:
         pause(0.1)  # leaves the machine to the worker
         scheduled = Job.objects.filter(state=State.SCHEDULED)
         scheduled.filter(expires_at__lt=F("run_after")).update(expires_at=LONG_AGO)
@@ -67,18 +67,18 @@ def test_with_a_real_worker(worker_process: Callable[..., WorkerProcess]) -> Non
         LimitState.objects.update(refilled_at=LONG_AGO)
         return not Job.objects.unfinished().exists()
 
-    worker.wait_for(have_all_ended, PATIENCE.total_seconds(), "all jobs have ended")
-    disagreeing: dict[str, Any] = {}
+    worker.wait_for(all_jobs_finished, TIMEOUT.total_seconds(), "all jobs have ended")
+    failures: dict[str, Any] = {}
     for name, case in running.items():
         try:
             finish(case)
         except AssertionError as error:
-            disagreeing[name] = error
-    assert disagreeing == {}
+            failures[name] = error
+    assert failures == {}
 
 
 @pytest.mark.slow
-def test_with_the_immediate_backend_on_sqlite() -> None:
+def test_parity_cases_pass_with_immediate_backend_on_sqlite() -> None:
     env = {**os.environ, "DJANGO_SETTINGS_MODULE": "tests.integration.backend_parity.sqlite_settings"}
     done = subprocess.run(
         [sys.executable, "-W", "error", "-m", "tests.integration.backend_parity.on_sqlite"],

@@ -17,16 +17,16 @@ def fetch_tests(cache: Path) -> Path:
     pip fetches the archive, by its own settings, and only if `cache` has not kept the tests of an earlier run.
     """
     version = django.get_version()
-    kept = cache / f"django-{version}"
-    if not kept.exists():
+    cached_path = cache / f"django-{version}"
+    if not cached_path.exists():
         with TemporaryDirectory(dir=cache) as folder:
             archive = _download(f"Django=={version}", Path(folder))
             tests = f"{archive.name.removesuffix('.tar.gz')}/tests/"
             with tarfile.open(archive) as tar:
                 wanted = [member for member in tar if member.name.startswith(f"{tests}tasks/")]
                 tar.extractall(folder, wanted, filter="data")
-            _keep(Path(folder, tests), kept)
-    return kept
+            _move_to_cache(Path(folder, tests), cached_path)
+    return cached_path
 
 
 def _download(requirement: str, folder: Path) -> Path:
@@ -37,10 +37,10 @@ def _download(requirement: str, folder: Path) -> Path:
     return next(folder.glob("*.tar.gz"))
 
 
-def _keep(tests: Path, kept: Path) -> None:
+def _move_to_cache(tests: Path, cached_path: Path) -> None:
     """Move the tests to where the next run looks; another process may have been first."""
     try:
-        tests.rename(kept)
+        tests.rename(cached_path)
     except OSError:
-        if not kept.exists():
+        if not cached_path.exists():
             raise

@@ -18,24 +18,24 @@ from django_pgqueue.conf import Options
 from django_pgqueue.models import Job
 
 
-class KeepsJobs(PgQueueBackend):
+class DummyBackendAdapter(PgQueueBackend):
     """Stands for DummyBackend, which runs nothing."""
 
     @property
     def results(self) -> list[TaskResult]:
         """The results of all jobs, oldest first."""
-        return _read(lambda: [super(KeepsJobs, self).get_result(str(pk)) for pk in _ids()])
+        return _read(lambda: [super(DummyBackendAdapter, self).get_result(str(pk)) for pk in _ids()])
 
     def get_result(self, result_id: str) -> TaskResult:
         """Return the job as a result, also inside a coroutine."""
-        return _read(lambda: super(KeepsJobs, self).get_result(result_id))
+        return _read(lambda: super(DummyBackendAdapter, self).get_result(result_id))
 
     def clear(self) -> None:
         """Delete all jobs."""
         Job.objects.all().delete()
 
 
-class RunsJobs(PgQueueBackend):
+class ImmediateBackendAdapter(PgQueueBackend):
     """Stands for ImmediateBackend: a worker runs the job, once, before `enqueue` returns."""
 
     @cached_property

@@ -15,7 +15,7 @@ from django_pgqueue import conf
 from tests.integration.django_suite.archive import fetch_tests
 
 # The end of a test's name; what its failure says; why it is not about a backend in general.
-CANNOT_APPLY = {
+EXPECTED_FAILURES = {
     "CustomBackendTestCase.test_backend_does_not_support_priority": (
         "InvalidTask not raised",
         "of a backend without priorities",
@@ -59,49 +59,49 @@ CANNOT_APPLY = {
     django.VERSION < (6, 0), reason="Django 5.2 has no such tests, nor has the source archive of the backport"
 )
 @pytest.mark.django_db(transaction=True)
-def test_django_s_own_tests_pass_where_they_are_about_any_backend(
+def test_backend_passes_applicable_django_tasks_tests(
     pytestconfig: pytest.Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = fetch_tests(pytestconfig.cache.mkdir("django-suite"))
     monkeypatch.syspath_prepend(str(folder))
     names, failures = run_on_this_backend(folder)
     assert len(names) > 70
-    wrong = {name: text for name, text in failures.items() if name not in CANNOT_APPLY}
+    wrong = {name: text for name, text in failures.items() if name not in EXPECTED_FAILURES}
     assert not wrong, "\n".join(f"{name}: {text}" for name, text in wrong.items())
     # An entry whose test is gone, passes, or fails for another reason has no place there.
-    assert [name for name, (text, _) in CANNOT_APPLY.items() if text not in failures.get(name, "")] == []
+    assert [name for name, (text, _) in EXPECTED_FAILURES.items() if text not in failures.get(name, "")] == []
 
 
 def run_on_this_backend(folder: Path) -> tuple[list[str], dict[str, str]]:
     """Run the tests of the package `tasks` in a folder; return the names of all, and the texts of failures."""
     from tests.integration.django_suite.backends import (
-        KeepsJobs,  # Django 5.2 cannot import it
+        DummyBackendAdapter,  # Django 5.2 cannot import it
         PgQueueBackend,  # Django 5.2 cannot import it
-        RunsJobs,  # Django 5.2 cannot import it
+        ImmediateBackendAdapter,  # Django 5.2 cannot import it
     )
 
     with (
         patch("django.tasks.backends.base.BaseTaskBackend", PgQueueBackend),
-        patch("django.tasks.backends.dummy.DummyBackend", KeepsJobs),
-        patch("django.tasks.backends.immediate.ImmediateBackend", RunsJobs),
-        whose_backends_are_asked_anew(),
+        patch("django.tasks.backends.dummy.DummyBackend", DummyBackendAdapter),
+        patch("django.tasks.backends.immediate.ImmediateBackend", ImmediateBackendAdapter),
+        clear_backend_cache(),
     ):
         suite = unittest.defaultTestLoader.discover(str(folder / "tasks"), top_level_dir=str(folder))
         names = []
         for test in each_test(suite):
-            names.append(name_of(test))
+            names.append(get_test_name(test))
             # They ask for no database and no app, for Django's backends need neither.
             type(test).databases, type(test).available_apps = {"default"}, None
         result = suite.run(unittest.TestResult())
     failures: dict[str, str] = {}
     for test, text in result.failures + result.errors:
-        name = name_of(getattr(test, "test_case", test))  # of a subtest
+        name = get_test_name(getattr(test, "test_case", test))  # of a subtest
         failures[name] = failures.get(name, "") + text
     return names, failures
 
 
 @contextmanager
-def whose_backends_are_asked_anew() -> Iterator[None]:
+def clear_backend_cache() -> Iterator[None]:
     """Forget which paths name this package's backend: other tests have asked for Django's own."""
     conf._is_pgqueue_backend.cache_clear()
     try:
@@ -119,6 +119,6 @@ def each_test(suite: unittest.TestSuite) -> Iterator[unittest.TestCase]:
             yield part
 
 
-def name_of(test: unittest.TestCase) -> str:
+def get_test_name(test: unittest.TestCase) -> str:
     """Return the names of class and method."""
     return ".".join(test.id().split(".")[-2:])

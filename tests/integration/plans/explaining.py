@@ -12,7 +12,7 @@ from django.db import connections, transaction
 from psycopg.sql import Literal
 
 
-class Explained(Exception):
+class PlanCaptured(Exception):
     """Carries a plan out of the function that was about to read the statement's rows."""
 
     def __init__(self, plan: Plan) -> None:
@@ -63,17 +63,17 @@ class Plan:
         return json.dumps(self.root, indent=1)
 
 
-def explain(work: Callable[[], Any], *, using: str, kept: bool = False) -> Plan:
+def explain(work: Callable[[], Any], *, using: str, prepared: bool = False) -> Plan:
     """Return the plan of the first query (of rows) that `work` sends, which is then rolled back.
 
     Measured at its second run: the first one of a session also reads the catalogue. With `kept` it is the plan that
     the server keeps for a worker's statement, made for any number of rows.
     """
-    _explain_once(work, using, kept)
-    return _explain_once(work, using, kept)
+    _explain_once(work, using, prepared)
+    return _explain_once(work, using, prepared)
 
 
-def _kept(execute: Any, statement: str, params: Any, context: dict[str, Any]) -> str:
+def _prepare_statement(execute: Any, statement: str, params: Any, context: dict[str, Any]) -> str:
     """PREPARE a statement as psycopg does, and return the EXECUTE with the values of this run."""
     names = list(dict.fromkeys(re.findall(r"%\((\w+)\)s", statement)))
     numbered = re.sub(r"%\((\w+)\)s", lambda match: f"${names.index(match[1]) + 1}", statement)
@@ -85,25 +85,25 @@ def _kept(execute: Any, statement: str, params: Any, context: dict[str, Any]) ->
     return f"EXECUTE kept ({values})"
 
 
-def _explained(execute: Any, statement: str, params: Any, context: dict[str, Any]) -> Plan:
+def _run_explain(execute: Any, statement: str, params: Any, context: dict[str, Any]) -> Plan:
     execute(f"EXPLAIN (ANALYZE, BUFFERS, WAL, FORMAT JSON) {statement}", params, False, context)
     (answer,) = context["cursor"].fetchone()
     return Plan(answer[0]["Plan"])
 
 
-def _explain_once(work: Callable[[], Any], using: str, kept: bool) -> Plan:
-    def instead(execute: Any, statement: str, params: Any, many: bool, context: dict[str, Any]) -> Any:
+def _explain_once(work: Callable[[], Any], using: str, prepared: bool) -> Plan:
+    def capture_plan(execute: Any, statement: str, params: Any, many: bool, context: dict[str, Any]) -> Any:
         if statement.lstrip().startswith(
             ("SAVEPOINT", "RELEASE", "ROLLBACK", "LOCK TABLE", "SELECT set_config")
         ):
             return execute(statement, params, many, context)
-        if kept:
-            statement, params = _kept(execute, statement, params, context), None
-        raise Explained(_explained(execute, statement, params, context))
+        if prepared:
+            statement, params = _prepare_statement(execute, statement, params, context), None
+        raise PlanCaptured(_run_explain(execute, statement, params, context))
 
     try:
-        with transaction.atomic(using=using), connections[using].execute_wrapper(instead):
+        with transaction.atomic(using=using), connections[using].execute_wrapper(capture_plan):
             work()
-    except Explained as explained:
+    except PlanCaptured as explained:
         return explained.plan
     raise AssertionError("no statement was sent")

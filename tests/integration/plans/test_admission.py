@@ -24,40 +24,40 @@ FILL = f"""
 """
 
 
-def plan_of(statement: str, keys: list[str], *, kept: bool = False) -> Plan:
+def get_plan(statement: str, keys: list[str], *, prepared: bool = False) -> Plan:
     """Explain one of the statements that take keys."""
 
     def run() -> None:
         with connection.cursor() as cursor:
             cursor.execute(statement, {"keys": keys})
 
-    return explain(run, using="default", kept=kept)
+    return explain(run, using="default", prepared=prepared)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.django_db
-def test_a_million_blocked_jobs_of_one_key_slow_nobody_down() -> None:
+def test_million_blocked_jobs_do_not_slow_claiming_or_unblocking() -> None:
     with connection.cursor() as cursor:
         cursor.execute(FILL)
-    for kept in (False, True):
-        claim = explain(lambda: jobs_claim.claim(worker="A", queues=["default"]), using="default", kept=kept)
+    for prepared in (False, True):
+        claim = explain(lambda: jobs_claim.claim(worker="A", queues=["default"]), using="default", prepared=prepared)
         assert claim.buffers <= 40, claim
     assert explain(lambda: jobs_claim.get_ready_queues(using="default"), using="default").buffers <= 12
 
     keys = get_blocked_keys(limit=500, using="default")
     assert keys[0] == "crowded"
-    look = explain(lambda: get_blocked_keys(limit=500, using="default"), using="default")
-    assert look.buffers <= 500 * 6, look
-    write = plan_of(SYNC_LIMIT_RULES, keys)
+    scan = explain(lambda: get_blocked_keys(limit=500, using="default"), using="default")
+    assert scan.buffers <= 500 * 6, scan
+    write = get_plan(SYNC_LIMIT_RULES, keys)
     assert write.buffers <= 500 * 40, write
     sync_limit_rules(keys, using="default")
     assert LimitState.objects.get(pk="crowded").concurrency == 5
-    assert plan_of(SYNC_LIMIT_RULES, keys).buffers <= 500 * 25  # as a sweep finds them mostly: nothing has changed
-    assert plan_of(KEYS_WITH_CAPACITY, keys).buffers <= 500 * 8
+    assert get_plan(SYNC_LIMIT_RULES, keys).buffers <= 500 * 25  # as a sweep finds them mostly: nothing has changed
+    assert get_plan(KEYS_WITH_CAPACITY, keys).buffers <= 500 * 8
 
-    for kept in (False, True):
-        one, fifty = plan_of(UNBLOCK_JOBS, ["crowded"], kept=kept), plan_of(UNBLOCK_JOBS, keys[:50], kept=kept)
+    for prepared in (False, True):
+        one, fifty = get_plan(UNBLOCK_JOBS, ["crowded"], prepared=prepared), get_plan(UNBLOCK_JOBS, keys[:50], prepared=prepared)
         assert one.buffers <= 150, one
         assert fifty.buffers <= 3000, fifty
         for plan in (one, fifty):

@@ -23,7 +23,7 @@ def run(statement):
         cursor.execute(statement)
 
 
-def test_the_combined_claim_walks_the_history_and_the_separate_ones_do_not():
+def test_separate_claims_use_partial_indexes_unlike_combined_claim():
     """ "check whether the planner uses the partial indexes for this combined claim": it does not.
 
     The article's own index is given to it. "Examine separate claim paths for ready and expired jobs": these.

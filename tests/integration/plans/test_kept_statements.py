@@ -15,30 +15,30 @@ from tests.support.tools import new_job, new_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-MANY = 20_000
+JOB_COUNT = 20_000
 FILL = f"""
     INSERT INTO django_pgqueue_job (task, payload, state, worker_ids, attempts, generation)
-    SELECT 't', '{{}}', 'done', '{{w}}', 1, 1 FROM generate_series(1, {MANY});
-    INSERT INTO django_pgqueue_job (task, payload) SELECT 't', '{{}}' FROM generate_series(1, {MANY})
+    SELECT 't', '{{}}', 'done', '{{w}}', 1, 1 FROM generate_series(1, {JOB_COUNT});
+    INSERT INTO django_pgqueue_job (task, payload) SELECT 't', '{{}}' FROM generate_series(1, {JOB_COUNT})
 """
 SCANS = """
     SELECT seq_scan, idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relid = 'django_pgqueue_job'::regclass
 """
-KEPT = """
+PLAN_COUNTS_SQL = """
     SELECT sum(generic_plans), sum(custom_plans) FROM pg_prepared_statements
     WHERE statement LIKE '%FROM candidate%' AND statement NOT LIKE '%pg_prepared_statements%'
 """
 
 
 @pytest.fixture(autouse=True)
-def own_session():
+def fresh_connection():
     """Give the test a new session, and the next test another one."""
     connection.close()
     yield
     connection.close()
 
 
-def test_what_django_reads_on_such_a_session_is_what_it_reads_on_any():
+def test_prepared_statements_do_not_change_orm_results():
     job_id = new_job(payload={"args": [1.5, "é"], "kwargs": {}}, worker_ids=["a", "b"])
     plain = Job.objects.values().get(pk=job_id)
     connection.close()
@@ -47,13 +47,13 @@ def test_what_django_reads_on_such_a_session_is_what_it_reads_on_any():
     assert Job.objects.filter(payload__args__contains=[1.5], enqueued_at=plain["enqueued_at"]).exists()
 
 
-def ask(statement):
+def fetch_row(statement):
     with connection.cursor() as cursor:
         cursor.execute(statement)
         return cursor.fetchone()
 
 
-def a_round(limit):
+def claim_and_complete(limit):
     """Do what a cycle of the loop does, with a reclaim; return the leases."""
     taken = claim.reclaim(worker="w", limit=limit) + claim.claim(worker="w", queues=["default"], limit=limit)
     with transaction.atomic():
@@ -62,11 +62,11 @@ def a_round(limit):
     return taken
 
 
-def test_plans_made_for_an_empty_table_read_no_more_of_a_full_one_than_they_must():
+def test_plans_prepared_on_empty_table_use_indexes_on_full_table():
     """Nothing has analyzed the table in between, and no plan is made again. Report 70."""
     assert enable_prepared_statements("default")
     new_job()
-    assert len(a_round(5)) == 1
+    assert len(claim_and_complete(5)) == 1
     Job.objects.all().delete()
     with connection.cursor() as cursor:
         cursor.execute("SET enable_seqscan = on")  # for the filling only: the plans are there
@@ -75,61 +75,61 @@ def test_plans_made_for_an_empty_table_read_no_more_of_a_full_one_than_they_must
         other.execute(FILL)
     with connection.cursor() as cursor:  # as it was: what has changed the table has them planned again
         cursor.execute("SET enable_seqscan = off")
-    a_round(0)
+    claim_and_complete(0)
 
     with transaction.atomic():
-        before = ask(SCANS)
-        assert len(a_round(50)) == 50
-        scans, fetched = (after - earlier for after, earlier in zip(ask(SCANS), before, strict=True))
+        before = fetch_row(SCANS)
+        assert len(claim_and_complete(50)) == 50
+        scans, fetched = (after - earlier for after, earlier in zip(fetch_row(SCANS), before, strict=True))
         transaction.set_rollback(True)
     assert scans == 0
     assert fetched < 1000
 
 
-@pytest.mark.parametrize("work", ["end plainly", "end", "renew"])
-def test_many_claims_are_not_compared_each_with_each(work):
+@pytest.mark.parametrize("work", ["complete", "mixed outcomes", "renew"])
+def test_batch_update_avoids_nested_loop(work):
     """Although no job ran when the table was analyzed, as often: for one row that would be the best plan."""
     many = "INSERT INTO django_pgqueue_job (task, state, lease_until, generation, attempts)"
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE django_pgqueue_job SET (autovacuum_enabled = false)")
-        cursor.execute(f"{many} SELECT 't', 'running', now(), 1, 1 FROM generate_series(1, {MANY})")
+        cursor.execute(f"{many} SELECT 't', 'running', now(), 1, 1 FROM generate_series(1, {JOB_COUNT})")
         cursor.execute("UPDATE django_pgqueue_job SET state = 'done', lease_until = NULL")
         cursor.execute("ANALYZE django_pgqueue_job")
     new_jobs(300)
     claimed = claim.claim(worker="w", limit=300)
-    endings = [outcomes.AttemptOutcome.done(lease) for lease in claimed]
+    completions = [outcomes.AttemptOutcome.done(lease) for lease in claimed]
     works = {
-        "end plainly": lambda: finish.save_outcomes(endings, using="default"),
-        "end": lambda: finish.save_outcomes(
-            [outcomes.AttemptOutcome.released(claimed[0]), *endings[1:]], using="default"
+        "complete": lambda: finish.save_outcomes(completions, using="default"),
+        "mixed outcomes": lambda: finish.save_outcomes(
+            [outcomes.AttemptOutcome.released(claimed[0]), *completions[1:]], using="default"
         ),
         "renew": lambda: claim.extend_leases(claimed, using="default"),
     }
-    plan = explain(works[work], using="default", kept=True)
+    plan = explain(works[work], using="default", prepared=True)
     assert plan.rows == 300
     assert not [node for node in plan.nodes() if node["Node Type"] == "Nested Loop"]
 
 
-def test_a_claim_is_planned_once_and_for_good():
+def test_prepared_claim_always_uses_generic_plan():
     assert enable_prepared_statements("default")
     for number in range(8):
         new_job()
         assert len(claim.claim(worker="w", queues=["default"], limit=number + 1)) == 1
-    assert ask(KEPT) == (8, 0)
+    assert fetch_row(PLAN_COUNTS_SQL) == (8, 0)
 
 
-def test_behind_a_pooler_nothing_is_kept():
+def test_prepared_statements_are_disabled_behind_pooler():
     """The process that a pooler's greeting names is not the one that answers."""
     with mock.patch.object(psycopg.ConnectionInfo, "backend_pid", 1):
         assert not enable_prepared_statements("default")
     new_job()
     assert len(claim.claim(worker="w")) == 1
-    assert ask("SELECT count(*) FROM pg_prepared_statements") == (0,)
-    assert ask("SELECT current_setting('enable_seqscan')") == ("on",)
+    assert fetch_row("SELECT count(*) FROM pg_prepared_statements") == (0,)
+    assert fetch_row("SELECT current_setting('enable_seqscan')") == ("on",)
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
-def test_a_lease_has_the_same_fields_either_way(settings, use_tz):
+def test_prepared_and_unprepared_claims_return_same_lease(settings, use_tz):
     settings.USE_TZ = use_tz
     job_id = new_job(payload={"args": ["é"], "kwargs": {}}, queue="q", priority=7)
     with transaction.atomic():
@@ -138,16 +138,16 @@ def test_a_lease_has_the_same_fields_either_way(settings, use_tz):
     connection.close()
     assert enable_prepared_statements("default")
     with transaction.atomic():
-        (kept,) = claim.claim(worker="w")
+        (prepared,) = claim.claim(worker="w")
         (found,) = claim.find_orphaned_leases(
             worker="w", known=(), lease=timedelta(seconds=30), using="default"
         )
-    assert (kept.job_id, kept.queue, kept.priority, kept.worker_ids) == (job_id, "q", 7, ["w"])
-    assert plain.waited is not None and kept.waited is not None and kept.waited > plain.waited
+    assert (prepared.job_id, prepared.queue, prepared.priority, prepared.worker_ids) == (job_id, "q", 7, ["w"])
+    assert plain.waited is not None and prepared.waited is not None and prepared.waited > plain.waited
     moving = {"started": None, "claimed": 0, "waited": 0.0}
-    assert kept._replace(**moving) == plain._replace(**moving)
-    assert found == kept._replace(waited=None)
-    for lease in (plain, kept):
+    assert prepared._replace(**moving) == plain._replace(**moving)
+    assert found == prepared._replace(waited=None)
+    for lease in (plain, prepared):
         assert (lease.claimed_at.tzinfo is not None) == use_tz
         now = datetime.now(UTC) if use_tz else datetime.now()
         assert abs(lease.claimed_at - now) < timedelta(minutes=1)

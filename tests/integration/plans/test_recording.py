@@ -14,7 +14,7 @@ JOBS = 50
 
 
 @pytest.mark.django_db
-def test_the_records_of_a_batch_are_one_insert_that_reads_no_table() -> None:
+def test_failure_batch_is_inserted_without_table_reads() -> None:
     for _ in range(JOBS):
         new_job()
     error = render_exception(LookupError("no such order"))

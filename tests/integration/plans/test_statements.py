@@ -42,8 +42,8 @@ from django_pgqueue.worker.listener import CANCEL_REQUESTS_SQL
 from tests.integration.plans.explaining import explain
 from tests.worker.factories import make_lease
 
-BIG = "plans"
-pytestmark = [pytest.mark.slow, pytest.mark.compat, pytest.mark.django_db(databases=["default", BIG])]
+LARGE_DB = "plans"
+pytestmark = [pytest.mark.slow, pytest.mark.compat, pytest.mark.django_db(databases=["default", LARGE_DB])]
 
 DONE, RUNNING, READY, SCHEDULED = 300_000, 20_000, 200_000, 200_000
 FILL = f"""
@@ -73,51 +73,51 @@ def big_table(django_db_setup, django_db_blocker):
     settings = connection.settings_dict
     with django_db_blocker.unblock():
         with connection.cursor() as cursor:
-            cursor.execute(f"DROP SCHEMA IF EXISTS {BIG} CASCADE; CREATE SCHEMA {BIG}")
+            cursor.execute(f"DROP SCHEMA IF EXISTS {LARGE_DB} CASCADE; CREATE SCHEMA {LARGE_DB}")
         connection.close()
-        options = {**settings["OPTIONS"], "options": f"-c search_path={BIG} -c statement_timeout=100s"}
-        connections.databases[BIG] = {**settings, "OPTIONS": options}
-        call_command("migrate", "django_pgqueue", database=BIG, verbosity=0)
-        with connections[BIG].cursor() as cursor:
+        options = {**settings["OPTIONS"], "options": f"-c search_path={LARGE_DB} -c statement_timeout=100s"}
+        connections.databases[LARGE_DB] = {**settings, "OPTIONS": options}
+        call_command("migrate", "django_pgqueue", database=LARGE_DB, verbosity=0)
+        with connections[LARGE_DB].cursor() as cursor:
             cursor.execute("ALTER TABLE django_pgqueue_job SET (autovacuum_enabled = false)")
             cursor.execute(FILL)
             cursor.execute("VACUUM (ANALYZE) django_pgqueue_job")
         for number in range(RUNNING // 100):  # as workers do, and each of them beats twice
-            batch = claim.claim(worker=f"worker-{number % 20}", limit=100, lease=timedelta(days=1), using=BIG)
-            claim.extend_leases(batch, using=BIG)
-            claim.extend_leases(batch, using=BIG)
-        with connections[BIG].cursor() as cursor:
+            batch = claim.claim(worker=f"worker-{number % 20}", limit=100, lease=timedelta(days=1), using=LARGE_DB)
+            claim.extend_leases(batch, using=LARGE_DB)
+            claim.extend_leases(batch, using=LARGE_DB)
+        with connections[LARGE_DB].cursor() as cursor:
             cursor.execute("VACUUM (ANALYZE) django_pgqueue_job")
     yield
     with django_db_blocker.unblock():
-        with connections[BIG].cursor() as cursor:
-            cursor.execute(f"DROP SCHEMA {BIG} CASCADE")
-        connections[BIG].close()
-    del connections[BIG], connections.databases[BIG]
+        with connections[LARGE_DB].cursor() as cursor:
+            cursor.execute(f"DROP SCHEMA {LARGE_DB} CASCADE")
+        connections[LARGE_DB].close()
+    del connections[LARGE_DB], connections.databases[LARGE_DB]
 
 
 @pytest.fixture(autouse=True)
-def swept(big_table, django_db_blocker):
+def vacuum_jobs(big_table, django_db_blocker):
     """Sweep away what the plans of earlier tests left: the server does it by itself only while nobody else is busy."""
     with django_db_blocker.unblock():
-        parameters = connections[BIG].get_connection_params()
+        parameters = connections[LARGE_DB].get_connection_params()
         with psycopg.connect(**{**parameters, "cursor_factory": None}, autocommit=True) as session:
             session.execute("VACUUM django_pgqueue_job")
 
 
 @pytest.fixture
-def measured(request):
+def buffer_counts(request):
     """Note the numbers of a test: shown with PLANS_SHOW=1, for the README and for whoever changes a statement."""
-    noted = {}
-    yield noted
+    counts = {}
+    yield counts
     if os.environ.get("PLANS_SHOW"):
         with open(os.environ["PLANS_SHOW"], "a") as file:
-            file.write(json.dumps({request.node.name: noted}) + "\n")
+            file.write(json.dumps({request.node.name: counts}) + "\n")
 
 
-def held(count, *, strict=False):
+def get_running_leases(count, *, strict=False):
     """Return the leases of `count` running jobs of the table."""
-    rows = Job.objects.using(BIG).running().order_by("last_attempted_at", "id")[1000 : 1000 + count]
+    rows = Job.objects.using(LARGE_DB).running().order_by("last_attempted_at", "id")[1000 : 1000 + count]
     return [
         make_lease(
             job_id=job.pk,
@@ -130,20 +130,20 @@ def held(count, *, strict=False):
     ]
 
 
-def plan_of(work, **given):
-    return explain(work, using=BIG, **given)
+def get_plan(work, **params):
+    return explain(work, using=LARGE_DB, **params)
 
 
-def descents():
+def get_budget_multiplier():
     """Return what a budget of a batch is multiplied by: one walk for all ids came with PostgreSQL 17."""
     return 1 if connection.pg_version >= 170000 else 1.5
 
 
 # As any session sends a statement, and as a worker's loop does, which lets the server keep it and plans it once.
-ways = pytest.mark.parametrize("kept", [False, True], ids=["planned each time", "kept"])
+with_and_without_prepare = pytest.mark.parametrize("prepared", [False, True], ids=["planned each time", "prepared"])
 
 
-@ways
+@with_and_without_prepare
 @pytest.mark.parametrize(
     ("limit", "queues", "budget"),
     [
@@ -155,81 +155,81 @@ ways = pytest.mark.parametrize("kept", [False, True], ids=["planned each time", 
         (250, ["rare", "emails"], 4500),
     ],
 )
-def test_a_claim_walks_down_the_index_of_ready_jobs_and_no_further_than_it_takes(
-    limit, queues, budget, kept, measured
+def test_claim_uses_ready_index_within_buffer_budget(
+    limit, queues, budget, prepared, buffer_counts
 ):
     """300k done, 200k scheduled and 20k running jobs cost it nothing. Report 70."""
-    plan = plan_of(lambda: claim.claim(worker="w", queues=queues, limit=limit, using=BIG), kept=kept)
-    measured[f"claim {limit} of {queues}"] = plan.buffers
+    plan = get_plan(lambda: claim.claim(worker="w", queues=queues, limit=limit, using=LARGE_DB), prepared=prepared)
+    buffer_counts[f"claim {limit} of {queues}"] = plan.buffers
     assert plan.rows == limit
     assert plan.buffers <= budget, plan
     assert plan.indexes == {"pgqueue_job_ready", "django_pgqueue_job_pkey"}
     assert not plan.scans_the_table
 
 
-@ways
-def test_a_claim_after_a_position_asks_the_index_for_queue_and_position(kept, measured):
+@with_and_without_prepare
+def test_claim_position_is_used_as_index_condition(prepared, buffer_counts):
     """The hint is an index condition, so what lies before the position is not walked. Report 74."""
     after = {"default": (-30, 400_000)}
-    plan = plan_of(lambda: claim.claim(worker="w", queues=["default"], after=after, using=BIG), kept=kept)
-    measured["claim 1 after a position"] = plan.buffers
+    plan = get_plan(lambda: claim.claim(worker="w", queues=["default"], after=after, using=LARGE_DB), prepared=prepared)
+    buffer_counts["claim 1 after a position"] = plan.buffers
     assert plan.rows == 1
     assert plan.buffers <= 30, plan
     assert "ROW(" in plan.conditions and "queue" in plan.conditions, plan.conditions
 
 
-@ways
-def test_claim_that_skips_a_task_does_not_sort_the_queue(kept):
-    plan = plan_of(
-        lambda: claim.claim(worker="w", queues=["default"], skip_tasks=["x"], using=BIG), kept=kept
+@with_and_without_prepare
+def test_claim_that_skips_a_task_does_not_sort_the_queue(prepared):
+    plan = get_plan(
+        lambda: claim.claim(worker="w", queues=["default"], skip_tasks=["x"], using=LARGE_DB), prepared=prepared
     )
     assert plan.rows == 1
     assert plan.buffers <= 30, plan
 
 
-@ways
-def test_an_idle_claim_costs_a_few_buffers_per_queue(kept, measured):
+@with_and_without_prepare
+def test_an_idle_claim_costs_a_few_buffers_per_queue(prepared, buffer_counts):
     """Report 140."""
     queues = [f"empty-{number}" for number in range(10)]
-    plan = plan_of(lambda: claim.claim(worker="w", queues=queues, limit=50, using=BIG), kept=kept)
-    measured["idle claim of 10 queues"] = plan.buffers
+    plan = get_plan(lambda: claim.claim(worker="w", queues=queues, limit=50, using=LARGE_DB), prepared=prepared)
+    buffer_counts["idle claim of 10 queues"] = plan.buffers
     assert plan.buffers <= 40, plan
 
 
-def test_the_names_of_all_queues_come_from_a_loose_index_scan(measured):
+def test_the_names_of_all_queues_come_from_a_loose_index_scan(buffer_counts):
     """No DISTINCT over 200k ready jobs. Report 75."""
-    plan = plan_of(lambda: claim.get_ready_queues(using=BIG))
-    measured["ready_queues, 3 queues"] = plan.buffers
+    plan = get_plan(lambda: claim.get_ready_queues(using=LARGE_DB))
+    buffer_counts["ready_queues, 3 queues"] = plan.buffers
     assert plan.rows == 3
     assert plan.buffers <= 24, plan
     assert plan.indexes == {"pgqueue_job_ready"}
 
 
 @pytest.mark.parametrize("ready", [True, False], ids=["every queue", "a list"])
-def test_what_queues_are_told_comes_with_their_names(ready, measured):
+def test_queue_settings_lookup_stays_within_buffer_budget(ready, buffer_counts):
     """A worker asks once a second, for a few buffers more."""
-    Queue.objects.using(BIG).create(name="emails", concurrency=5)
-    plan = plan_of(lambda: queues.load_queue_settings(ready=ready, using=BIG))
-    measured["look-up, 3 queues"] = plan.buffers
+    Queue.objects.using(LARGE_DB).create(name="emails", concurrency=5)
+    plan = get_plan(lambda: queues.load_queue_settings(ready=ready, using=LARGE_DB))
+    buffer_counts["look-up, 3 queues"] = plan.buffers
     assert plan.buffers <= (26 if ready else 2), plan
     assert "pgqueue_job_ready" in plan.indexes or not ready
 
 
-def test_the_running_jobs_of_a_queue_are_counted_among_those_that_run(measured):
+def test_queue_capacity_check_uses_running_index(buffer_counts):
     """By the index of all that run: a full queue is known soon, and one with room costs a walk through them."""
-    plan = plan_of(lambda: queues.get_queue_capacity("default", 5, using=BIG))
-    measured["count of a full queue"] = plan.buffers
+    plan = get_plan(lambda: queues.get_queue_capacity("default", 5, using=LARGE_DB))
+    buffer_counts["count of a full queue"] = plan.buffers
     assert plan.buffers <= 20, plan
-    plan = plan_of(lambda: queues.get_queue_capacity("rare", 5, using=BIG))
-    measured["count of a queue with room"] = plan.buffers
+    plan = get_plan(lambda: queues.get_queue_capacity("rare", 5, using=LARGE_DB))
+    buffer_counts["count of a queue with room"] = plan.buffers
     assert plan.indexes == {"pgqueue_job_running"}
     assert not plan.scans_the_table
 
 
 ERROR = ErrorText(exception_class="ValueError", message="wrong", traceback="")
 HOUR = timedelta(hours=1)
-ENDINGS = {
-    "complete plainly": outcomes.AttemptOutcome.done,
+OUTCOME_FACTORIES = {
+    "complete without result": outcomes.AttemptOutcome.done,
     "complete": lambda lease: outcomes.AttemptOutcome.done(lease, '{"mail": 1}'),
     "fail": lambda lease: outcomes.AttemptOutcome.failed(lease, ERROR, None),
     "fail and retry": lambda lease: outcomes.AttemptOutcome.failed(lease, ERROR, HOUR),
@@ -238,13 +238,13 @@ ENDINGS = {
 }
 
 
-@ways
+@with_and_without_prepare
 @pytest.mark.parametrize("wait", [False, True], ids=["batch", "fence"])
 @pytest.mark.parametrize(
-    ("ending", "count", "budget"),
+    ("outcome", "count", "budget"),
     [
-        ("complete plainly", 1, 20),
-        ("complete plainly", 50, 700),
+        ("complete without result", 1, 20),
+        ("complete without result", 50, 700),
         ("complete", 1, 20),
         ("complete", 50, 700),
         ("fail", 50, 700),
@@ -253,13 +253,13 @@ ENDINGS = {
         ("snooze", 50, 1000),
     ],
 )
-def test_an_ending_finds_its_rows_by_primary_key(ending, count, budget, wait, kept, measured):
+def test_saving_outcomes_finds_rows_by_primary_key(outcome, count, budget, wait, prepared, buffer_counts):
     """Constant work per completion; 20k running jobs cost it nothing. Report 76."""
-    batch = [ENDINGS[ending](lease) for lease in held(count)]
-    plan = plan_of(lambda: finish.save_outcomes(batch, using=BIG, wait=wait), kept=kept)
-    measured[f"{ending} {count}"] = plan.buffers
+    batch = [OUTCOME_FACTORIES[outcome](lease) for lease in get_running_leases(count)]
+    plan = get_plan(lambda: finish.save_outcomes(batch, using=LARGE_DB, wait=wait), prepared=prepared)
+    buffer_counts[f"{outcome} {count}"] = plan.buffers
     assert plan.rows == count
-    assert plan.buffers <= budget * descents(), plan
+    assert plan.buffers <= budget * get_budget_multiplier(), plan
     assert plan.indexes <= {"django_pgqueue_job_pkey", "pgqueue_job_running"}
     assert "id = ANY" in plan.conditions or "id = " in plan.conditions
     assert not plan.scans_the_table
@@ -267,101 +267,101 @@ def test_an_ending_finds_its_rows_by_primary_key(ending, count, budget, wait, ke
 
 @pytest.mark.parametrize(("count", "budget"), [(1, 15), (50, 350), (500, 4000)])
 @pytest.mark.parametrize("strict", [False, True], ids=["token", "strict"])
-def test_a_heartbeat_finds_its_rows_by_primary_key(count, budget, strict, measured):
-    batch = held(count, strict=strict)
-    plan = plan_of(lambda: claim.extend_leases(batch, using=BIG))
-    measured[f"renew {count}"] = plan.buffers
+def test_a_heartbeat_finds_its_rows_by_primary_key(count, budget, strict, buffer_counts):
+    batch = get_running_leases(count, strict=strict)
+    plan = get_plan(lambda: claim.extend_leases(batch, using=LARGE_DB))
+    buffer_counts[f"renew {count}"] = plan.buffers
     assert plan.rows == count
-    assert plan.buffers <= budget * descents(), plan
+    assert plan.buffers <= budget * get_budget_multiplier(), plan
     assert plan.indexes <= {"django_pgqueue_job_pkey", "pgqueue_job_running"}
     assert not plan.scans_the_table
 
 
-def test_a_look_for_cancellations_finds_its_rows_by_primary_key(measured):
-    batch = held(50)
+def test_cancellation_poll_finds_rows_by_primary_key(buffer_counts):
+    batch = get_running_leases(50)
 
-    def look() -> None:
-        with connections[BIG].cursor() as cursor:
+    def query() -> None:
+        with connections[LARGE_DB].cursor() as cursor:
             cursor.execute(CANCEL_REQUESTS_SQL, build_lease_params(batch))
 
-    plan = plan_of(look)
-    measured["cancellations 50"] = plan.buffers
+    plan = get_plan(query)
+    buffer_counts["cancellations 50"] = plan.buffers
     assert plan.rows == 0
-    assert plan.buffers <= 50 * 4 * descents(), plan
+    assert plan.buffers <= 50 * 4 * get_budget_multiplier(), plan
     assert not plan.scans_the_table
 
 
-def test_a_fence_finds_its_row_by_primary_key(measured):
-    (lease,) = held(1)
-    plan = plan_of(lambda: store.lock_job_unprepared(lease, using=BIG))
-    measured["hold"] = plan.buffers
+def test_a_fence_finds_its_row_by_primary_key(buffer_counts):
+    (lease,) = get_running_leases(1)
+    plan = get_plan(lambda: store.lock_job_unprepared(lease, using=LARGE_DB))
+    buffer_counts["hold"] = plan.buffers
     assert plan.rows == 1
-    assert plan.buffers <= 10 * descents(), plan
+    assert plan.buffers <= 10 * get_budget_multiplier(), plan
     assert plan.indexes <= {"django_pgqueue_job_pkey", "pgqueue_job_running"}
     assert not plan.scans_the_table
 
 
-def test_a_job_that_ends_itself_finds_its_row_by_primary_key(measured):
-    (lease,) = held(1)
+def test_in_task_completion_finds_row_by_primary_key(buffer_counts):
+    (lease,) = get_running_leases(1)
 
     def end() -> None:
-        given = {"id": lease.job_id, "generation": lease.generation, "claimed": lease.claimed, "result": None}
-        with connections[BIG].cursor() as cursor:
+        params = {"id": lease.job_id, "generation": lease.generation, "claimed": lease.claimed, "result": None}
+        with connections[LARGE_DB].cursor() as cursor:
             cursor.execute(
-                COMPLETE_LOCKED_JOB, {**given, "transaction_id": store.get_transaction_id(connections[BIG])}
+                COMPLETE_LOCKED_JOB, {**params, "transaction_id": store.get_transaction_id(connections[LARGE_DB])}
             )
 
-    plan = plan_of(end)
-    measured["end itself"] = plan.buffers
+    plan = get_plan(end)
+    buffer_counts["end itself"] = plan.buffers
     assert plan.rows == 1
-    assert plan.buffers <= 15 * descents(), plan
+    assert plan.buffers <= 15 * get_budget_multiplier(), plan
     assert plan.indexes <= {"django_pgqueue_job_pkey", "pgqueue_job_running"}
     assert not plan.scans_the_table
 
 
-def test_an_idle_promotion_reads_the_first_entry_of_the_scheduled_jobs(measured):
-    plan = plan_of(lambda: promote(using=BIG))
-    measured["idle promotion"] = plan.buffers
+def test_promotion_without_due_jobs_uses_scheduled_index(buffer_counts):
+    plan = get_plan(lambda: promote(using=LARGE_DB))
+    buffer_counts["idle promotion"] = plan.buffers
     assert plan.rows == 0
     assert plan.buffers <= 6, plan
     assert "pgqueue_job_scheduled" in plan.indexes
     assert not plan.scans_the_table
 
 
-def test_a_look_for_jobs_that_have_expired_touches_none_of_those_that_cannot(measured):
-    plan = plan_of(lambda: expire(using=BIG))
-    measured["idle expiry"] = plan.buffers
+def test_expiry_check_uses_expires_index(buffer_counts):
+    plan = get_plan(lambda: expire(using=LARGE_DB))
+    buffer_counts["idle expiry"] = plan.buffers
     assert plan.rows == 0
     assert plan.buffers <= 6, plan
     assert "pgqueue_job_expires" in plan.indexes
     assert not plan.scans_the_table
 
 
-def test_the_next_due_time_is_one_index_entry(measured):
-    plan = plan_of(lambda: next_due(using=BIG))
-    measured["next_due"] = plan.buffers
+def test_the_next_due_time_is_one_index_entry(buffer_counts):
+    plan = get_plan(lambda: next_due(using=LARGE_DB))
+    buffer_counts["next_due"] = plan.buffers
     assert plan.buffers <= 10, plan
     assert plan.indexes == {"pgqueue_job_scheduled"}
 
 
-def test_a_promotion_costs_by_what_is_due_only(measured):
+def test_promotion_reads_only_due_jobs(buffer_counts):
     """An index for "becomes due". Report 75."""
-    with connections[BIG].cursor() as cursor:
+    with connections[LARGE_DB].cursor() as cursor:
         cursor.execute(
             "UPDATE django_pgqueue_job SET run_after = now() - interval '1 hour' WHERE id IN "
             "(SELECT id FROM django_pgqueue_job WHERE state = 'scheduled' ORDER BY id LIMIT 100)"
         )
-    plan = plan_of(lambda: promote(using=BIG))
-    measured["promotion of 100"] = plan.buffers
+    plan = get_plan(lambda: promote(using=LARGE_DB))
+    buffer_counts["promotion of 100"] = plan.buffers
     assert plan.rows == 100
     assert plan.buffers <= 3000, plan
     assert "pgqueue_job_scheduled" in plan.indexes
     assert not plan.scans_the_table
 
 
-def test_a_page_of_events_is_read_and_deleted_by_the_primary_key(measured):
+def test_a_page_of_events_is_read_and_deleted_by_the_primary_key(buffer_counts):
     """By their own age: the 40,000 that are kept are not looked at, nor is any job."""
-    with connections[BIG].cursor() as cursor:
+    with connections[LARGE_DB].cursor() as cursor:
         cursor.execute(
             "INSERT INTO django_pgqueue_event (job_id, generation, kind, actor, note, created_at)"
             " SELECT n, 1, 'released', 'worker', '', now() - CASE WHEN n <= 20000 THEN 20 ELSE 2 END * interval '1 day'"
@@ -369,16 +369,16 @@ def test_a_page_of_events_is_read_and_deleted_by_the_primary_key(measured):
         )
         cursor.execute("SELECT min(id) - 1 FROM django_pgqueue_event")
         (before,) = cursor.fetchone()
-    old = prune.RecordPruner(records=Event, using=BIG, keep=14 * 24 * HOUR, page=1000)
-    plan = plan_of(old.run_once)
-    measured["prune 1000 events"] = plan.buffers
+    old = prune.RecordPruner(records=Event, using=LARGE_DB, keep=14 * 24 * HOUR, page=1000)
+    plan = get_plan(old.run_once)
+    buffer_counts["prune 1000 events"] = plan.buffers
     assert plan.rows == 1
     assert plan.buffers <= 6000, plan
     assert plan.indexes == {"django_pgqueue_event_pkey"}
     assert not plan.scans_the_table
-    young = prune.RecordPruner(records=Event, using=BIG, keep=14 * 24 * HOUR, page=1000, after=before + 30000)
-    plan = plan_of(young.run_once)
-    measured["prune of kept events"] = plan.buffers
+    young = prune.RecordPruner(records=Event, using=LARGE_DB, keep=14 * 24 * HOUR, page=1000, after=before + 30000)
+    plan = get_plan(young.run_once)
+    buffer_counts["prune of kept events"] = plan.buffers
     assert plan.buffers <= 60, plan
 
 
@@ -390,77 +390,77 @@ def scans_jobs(plan):
     )
 
 
-def test_a_page_of_kept_jobs_costs_the_same_wherever_the_walk_is_and_however_much_there_is(measured):
+def test_prune_scan_cost_is_bounded_at_any_position(buffer_counts):
     """Rules of queues and backends included. Reports 71, 72."""
     options = Options(keep_done={"emails": HOUR, "*": 24 * HOUR})
     for after in (0, DONE // 2, DONE + RUNNING + READY):  # done, done, scheduled
-        chore = prune.JobPruner(using=BIG, rules=get_retention_rules(options), page=1000)
-        chore.after, chore.is_scanning = after, True
-        plan = plan_of(chore.run_once)
-        measured[f"prune, a page of kept jobs after {after}"] = plan.buffers
+        pruner = prune.JobPruner(using=LARGE_DB, rules=get_retention_rules(options), page=1000)
+        pruner.after, pruner.is_scanning = after, True
+        plan = get_plan(pruner.run_once)
+        buffer_counts[f"prune, a page of kept jobs after {after}"] = plan.buffers
         assert plan.buffers <= 150, plan
         assert not scans_jobs(plan)
 
 
-def test_pruning_reads_no_more_than_what_it_deletes(measured):
-    with connections[BIG].cursor() as cursor:
+def test_pruning_jobs_avoids_sequential_scan(buffer_counts):
+    with connections[LARGE_DB].cursor() as cursor:
         cursor.execute("SELECT min(id) FROM django_pgqueue_job")
         first = cursor.fetchone()[0]
         cursor.execute(
             "UPDATE django_pgqueue_job SET finished_at = finished_at - interval '2 days' WHERE id < %s",
             [first + 1000],
         )
-    plan = plan_of(prune.JobPruner(using=BIG, rules=get_retention_rules(Options()), page=1000).run_once)
-    measured["prune 1000 jobs"] = plan.buffers
+    plan = get_plan(prune.JobPruner(using=LARGE_DB, rules=get_retention_rules(Options()), page=1000).run_once)
+    buffer_counts["prune 1000 jobs"] = plan.buffers
     assert plan.buffers <= 12_000, plan
     assert "django_pgqueue_job_pkey" in plan.indexes
     assert not scans_jobs(plan)
 
 
-def test_progress_is_written_to_the_rows_given_alone(measured):
+def test_saving_progress_avoids_sequential_scan(buffer_counts):
     """The first word makes a row longer: within one transaction most go to another page, and into all indexes."""
-    batch = claim.claim(worker="w", limit=50, using=BIG)
-    plan = plan_of(lambda: save_progress([(lease, Progress(0.5, "rows read")) for lease in batch], using=BIG))
-    measured["progress 50"] = plan.buffers
+    batch = claim.claim(worker="w", limit=50, using=LARGE_DB)
+    plan = get_plan(lambda: save_progress([(lease, Progress(0.5, "rows read")) for lease in batch], using=LARGE_DB))
+    buffer_counts["progress 50"] = plan.buffers
     assert plan.rows == 50
-    assert plan.buffers <= 50 * 20 * descents(), plan
+    assert plan.buffers <= 50 * 20 * get_budget_multiplier(), plan
     assert not plan.scans_the_table
 
 
 PROBES = {
-    "reclaim": lambda: claim.reclaim(worker="w", limit=10, using=BIG),
+    "reclaim": lambda: claim.reclaim(worker="w", limit=10, using=LARGE_DB),
     "reclaim of queues": lambda: claim.reclaim(
-        worker="w", queues=["rare"], excluded=["x"], limit=10, using=BIG
+        worker="w", queues=["rare"], excluded=["x"], limit=10, using=LARGE_DB
     ),
-    "reclaimable": lambda: ReclaimGracePeriod(RECLAIMABLE, using=BIG).find_leases_past_grace(
+    "reclaimable": lambda: ReclaimGracePeriod(RECLAIMABLE, using=LARGE_DB).find_leases_past_grace(
         {"queues": None, "excluded": [], "limit": 10, **build_exclusion_params(())}
     ),
-    "exhaust": lambda: maintenance_expire.finalize_exhausted_jobs(using=BIG),
-    "spent": lambda: ReclaimGracePeriod(SELECT_EXHAUSTED, using=BIG).find_leases_past_grace(
+    "exhaust": lambda: maintenance_expire.finalize_exhausted_jobs(using=LARGE_DB),
+    "out of attempts": lambda: ReclaimGracePeriod(SELECT_EXHAUSTED, using=LARGE_DB).find_leases_past_grace(
         {"limit": 500, **build_exclusion_params(())}
     ),
     "orphans": lambda: claim.find_orphaned_leases(
-        worker="worker-x", known=(), lease=LEASE.default, using=BIG
+        worker="worker-x", known=(), lease=LEASE.default, using=LARGE_DB
     ),
 }
 
 
-@ways
+@with_and_without_prepare
 @pytest.mark.parametrize("probe", PROBES)
-def test_a_probe_for_expired_jobs_reads_the_running_set_only(probe, kept, measured):
+def test_expired_lease_query_reads_only_running_jobs(probe, prepared, buffer_counts):
     """20k running jobs are read; the 700k others are not. Report 70."""
-    plan = plan_of(PROBES[probe], kept=kept)
-    measured[probe] = plan.buffers
+    plan = get_plan(PROBES[probe], prepared=prepared)
+    buffer_counts[probe] = plan.buffers
     assert plan.rows == 0
     assert plan.buffers <= RUNNING * 0.3, plan
     assert "pgqueue_job_running" in plan.indexes
     assert not plan.scans_the_table
 
 
-def test_what_refused_writes_look_at_is_found_by_primary_key(measured):
-    batch = held(50)
-    plan = plan_of(lambda: rejections.classify_failed_writes(batch, "complete", using=BIG))
-    measured["observe 50"] = plan.buffers
+def test_classifying_rejected_writes_uses_primary_key(buffer_counts):
+    batch = get_running_leases(50)
+    plan = get_plan(lambda: rejections.classify_failed_writes(batch, "complete", using=LARGE_DB))
+    buffer_counts["observe 50"] = plan.buffers
     assert plan.buffers <= 400, plan
     assert "django_pgqueue_job_pkey" in plan.indexes
 
@@ -470,42 +470,42 @@ REQUEST = EnqueueRequest(
 )
 
 
-def test_an_enqueue_touches_a_handful_of_buffers(measured):
-    plan = plan_of(lambda: enqueue(REQUEST, notify=False, using=BIG))
-    measured["enqueue"] = plan.buffers
+def test_an_enqueue_touches_a_handful_of_buffers(buffer_counts):
+    plan = get_plan(lambda: enqueue(REQUEST, notify=False, using=LARGE_DB))
+    buffer_counts["enqueue"] = plan.buffers
     assert plan.buffers <= 40, plan
     assert not plan.scans_the_table
 
 
 @pytest.mark.parametrize("operation", [transitions.cancel, transitions.run_now], ids=["cancel", "run_now"])
-def test_an_operator_s_change_is_one_row_by_primary_key(operation, measured):
+def test_single_job_operation_uses_primary_key(operation, buffer_counts):
     job_id = DONE + RUNNING + READY + 100
-    plan = plan_of(lambda: operation(job_id, using=BIG))
-    measured[operation.__name__] = plan.buffers
+    plan = get_plan(lambda: operation(job_id, using=LARGE_DB))
+    buffer_counts[operation.__name__] = plan.buffers
     assert plan.rows == 1
     assert plan.buffers <= 40, plan
     assert plan.indexes == {"django_pgqueue_job_pkey"}
 
 
 @pytest.mark.parametrize("operation", [build_cancel_operation(), RETRY_OPERATION], ids=["cancel", "retry"])
-def test_an_operation_on_a_batch_is_found_by_primary_key(operation, measured):
+def test_bulk_operation_uses_primary_key(operation, buffer_counts):
     """Of ended and of ready jobs, for the first thing that it is for and the other that it refuses."""
     ids = [*range(1, 501), *range(DONE + RUNNING + 1, DONE + RUNNING + 501)]
-    seen = dict(Job.objects.using(BIG).filter(pk__in=ids).values_list("pk", "generation"))
-    plan = plan_of(lambda: apply_operation(operation, seen, by="", using=BIG))
-    measured["an operation on 500 of 1,000"] = plan.buffers
+    seen = dict(Job.objects.using(LARGE_DB).filter(pk__in=ids).values_list("pk", "generation"))
+    plan = get_plan(lambda: apply_operation(operation, seen, by="", using=LARGE_DB))
+    buffer_counts["an operation on 500 of 1,000"] = plan.buffers
     assert plan.rows == 500
     assert plan.buffers <= 20_000, plan
     assert "django_pgqueue_job_pkey" in plan.indexes
     assert not plan.scans_the_table
 
 
-def test_no_index_contains_the_lease_and_there_are_no_others_than_these():
+def test_job_table_has_expected_indexes_and_none_on_lease_until():
     """An index on lease_until would make every heartbeat write every index."""
-    with connections[BIG].cursor() as cursor:
+    with connections[LARGE_DB].cursor() as cursor:
         cursor.execute(
             "SELECT indexname, indexdef FROM pg_indexes WHERE schemaname = %s AND tablename = 'django_pgqueue_job'",
-            [BIG],
+            [LARGE_DB],
         )
         indexes = dict(cursor.fetchall())
     assert set(indexes) == {
@@ -529,37 +529,37 @@ def test_no_index_contains_the_lease_and_there_are_no_others_than_these():
 
 def test_heartbeats_write_no_index():
     """HOT updates: the new version goes to the same page, and no index hears of it."""
-    batch = held(500)
-    look = "SELECT n_tup_upd, n_tup_hot_upd FROM pg_stat_xact_all_tables WHERE relid = 'django_pgqueue_job'::regclass"
-    with connections[BIG].cursor() as cursor:
-        cursor.execute(look)
+    batch = get_running_leases(500)
+    query = "SELECT n_tup_upd, n_tup_hot_upd FROM pg_stat_xact_all_tables WHERE relid = 'django_pgqueue_job'::regclass"
+    with connections[LARGE_DB].cursor() as cursor:
+        cursor.execute(query)
         before = cursor.fetchone()
         for _ in range(4):
-            assert len(claim.extend_leases(batch, using=BIG).renewed) == 500
-        cursor.execute(look)
+            assert len(claim.extend_leases(batch, using=LARGE_DB).renewed) == 500
+        cursor.execute(query)
         updated, hot = (after - first for after, first in zip(cursor.fetchone(), before, strict=True))
     assert updated == 2000
     # One transaction cannot prune what it has just replaced: four rounds in it are harder than four beats.
     assert hot >= updated * 0.8
 
 
-def test_a_claim_under_an_old_snapshot_stays_cheap_with_the_position_hint(measured):
+def test_a_claim_under_an_old_snapshot_stays_cheap_with_the_position_hint(buffer_counts):
     """Somebody's dump holds a snapshot while 5,000 jobs pass; nothing of them can be vacuumed. Report 74."""
-    params = connections[BIG].get_connection_params()
+    params = connections[LARGE_DB].get_connection_params()
     del params["cursor_factory"]
     with psycopg.connect(**params) as dump:
         dump.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         dump.execute("SELECT count(*) FROM django_pgqueue_failure")
         for _ in range(50):
-            batch = claim.claim(worker="w", queues=["emails"], limit=100, using=BIG)
-            finish.save_outcomes([outcomes.AttemptOutcome.done(lease) for lease in batch], using=BIG)
+            batch = claim.claim(worker="w", queues=["emails"], limit=100, using=LARGE_DB)
+            finish.save_outcomes([outcomes.AttemptOutcome.done(lease) for lease in batch], using=LARGE_DB)
         position = max(lease.position for lease in batch)
-        plain = plan_of(lambda: claim.claim(worker="w", queues=["emails"], using=BIG))
-        hinted = plan_of(
-            lambda: claim.claim(worker="w", queues=["emails"], after={"emails": position}, using=BIG)
+        plain = get_plan(lambda: claim.claim(worker="w", queues=["emails"], using=LARGE_DB))
+        hinted = get_plan(
+            lambda: claim.claim(worker="w", queues=["emails"], after={"emails": position}, using=LARGE_DB)
         )
-    measured["old snapshot, plain"] = plain.buffers
-    measured["old snapshot, hint"] = hinted.buffers
+    buffer_counts["old snapshot, plain"] = plain.buffers
+    buffer_counts["old snapshot, hint"] = hinted.buffers
     assert hinted.rows == 1
     assert hinted.buffers <= 40, hinted
     assert plain.buffers > 10 * hinted.buffers

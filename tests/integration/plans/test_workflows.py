@@ -14,10 +14,10 @@ from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.policies.schedules import Scheduler
 from django_pgqueue.policies.workflows import WAITING_DEPENDENTS, cancel_dependents, unblock_dependents
 from tests.integration.plans.explaining import explain
-from tests.integration.property.hands import Hands
+from tests.integration.property.hands import SteppedWorker
 
 GROUP, OTHERS, SCHEDULES = 10_000, 300_000, 10_000
-FIRST, GROUPED, AFTER_GROUP, NEEDED = 1_000_000, 2_000_000, 3_000_000, 4_000_000
+FIRST, GROUPED, AFTER_GROUP, SHARED_PREREQUISITE = 1_000_000, 2_000_000, 3_000_000, 4_000_000
 JOB = """'shop.tasks.send_receipt', '{"args": [], "kwargs": {}}'"""
 # Jobs and their prerequisites of other flows: chains of two whose first is ready. Then a group, half of it done, with
 # one job after it; and one that many wait for.
@@ -40,11 +40,11 @@ FILL = f"""
     INSERT INTO django_pgqueue_prerequisite (job_id, depends_on_id, position)
     SELECT {AFTER_GROUP}, {GROUPED} + n, n FROM generate_series(1, {GROUP}) AS n;
 
-    INSERT INTO django_pgqueue_job (id, task, payload, state, has_dependents) VALUES ({NEEDED}, {JOB}, 'done', true);
+    INSERT INTO django_pgqueue_job (id, task, payload, state, has_dependents) VALUES ({SHARED_PREREQUISITE}, {JOB}, 'done', true);
     INSERT INTO django_pgqueue_job (id, task, payload, state, awaits_prerequisites)
-    SELECT {NEEDED} + n, {JOB}, 'blocked', true FROM generate_series(1, {GROUP}) AS n;
+    SELECT {SHARED_PREREQUISITE} + n, {JOB}, 'blocked', true FROM generate_series(1, {GROUP}) AS n;
     INSERT INTO django_pgqueue_prerequisite (job_id, depends_on_id, position)
-    SELECT {NEEDED} + n, {NEEDED}, 0 FROM generate_series(1, {GROUP}) AS n;
+    SELECT {SHARED_PREREQUISITE} + n, {SHARED_PREREQUISITE}, 0 FROM generate_series(1, {GROUP}) AS n;
 
     INSERT INTO django_pgqueue_schedule (name, task, rule, next_run_at)
     SELECT 'schedule ' || n, 'shop.tasks.send_receipt', '0 3 * * *', now() + interval '1 hour' + n * interval '1 second'
@@ -58,43 +58,43 @@ def nothing() -> None:
     """Do nothing."""
 
 
-def buffers_of(work: Callable[[], Any], *, kept: bool = False) -> int:
-    plan = explain(work, using="default", kept=kept)
+def count_buffers(work: Callable[[], Any], *, prepared: bool = False) -> int:
+    plan = explain(work, using="default", prepared=prepared)
     assert not plan.scans_the_table, plan
     return plan.buffers
 
 
-def sweep_after(job_id: int) -> None:
+def scan_blocked_after(job_id: int) -> None:
     with connection.cursor() as cursor:
         cursor.execute(WAITING_DEPENDENTS, {"after": job_id, "limit": 500})
 
 
 @pytest.mark.django_db
-def test_a_job_of_a_flow_is_ended_with_one_statement_more_and_what_follows_begins_at_once() -> None:
+def test_completing_step_claims_dependent_with_one_extra_query() -> None:
     counts = []
-    for flow in (group(nothing.s(), nothing.s()), chain(nothing.s(), nothing.s())):
-        *_, last = flow.enqueue()
-        worker = Hands("worker")
-        worker.exchange(1)
-        worker.conclude()
-        (holding,) = worker.running
-        worker.registry.submit_outcome(holding, AttemptOutcome.done(holding.lease))
+    for workflow in (group(nothing.s(), nothing.s()), chain(nothing.s(), nothing.s())):
+        *_, last = workflow.enqueue()
+        worker = SteppedWorker("worker")
+        worker.dispatch(1)
+        worker.handle_results()
+        (job,) = worker.running
+        worker.registry.submit_outcome(job, AttemptOutcome.done(job.lease))
         with CaptureQueriesContext(connection) as queries:
-            worker.exchange(1)
+            worker.dispatch(1)
         counts.append(len(queries))
-        worker.conclude()
-    assert [str(holding.lease.job_id) for holding in worker.running] == [last.id]
+        worker.handle_results()
+    assert [str(job.lease.job_id) for job in worker.running] == [last.id]
     assert counts[1] == counts[0] + 1
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.django_db
-def test_flows_and_schedules_cost_nobody_more_than_what_concerns_him() -> None:
+def test_workflow_and_schedule_queries_stay_within_buffer_budgets() -> None:
     with connection.cursor() as cursor:
         cursor.execute(FILL)
     last_done = GROUPED + GROUP // 2
-    for kept in (False, True):
+    for prepared in (False, True):
         budgets: dict[str, tuple[Callable[[], Any], int]] = {
             "release after one of a chain": (lambda: unblock_dependents([FIRST + 2], using="default"), 30),
             "release after one of a group": (lambda: unblock_dependents([last_done], using="default"), 30),
@@ -103,17 +103,17 @@ def test_flows_and_schedules_cost_nobody_more_than_what_concerns_him() -> None:
                 60,
             ),
             "release of 500 that need one job": (
-                lambda: unblock_dependents([NEEDED], using="default"),
+                lambda: unblock_dependents([SHARED_PREREQUISITE], using="default"),
                 500 * 30,
             ),
             "cancelling for a job that nobody needs": (
-                lambda: cancel_dependents([NEEDED + 1], using="default"),
+                lambda: cancel_dependents([SHARED_PREREQUISITE + 1], using="default"),
                 20,
             ),
-            "a page of the sweep, with nobody": (lambda: sweep_after(NEEDED + GROUP), 6),
-            "a page of the sweep, with 500": (lambda: sweep_after(0), 500 * 16),
+            "a page of the sweep, with nobody": (lambda: scan_blocked_after(SHARED_PREREQUISITE + GROUP), 6),
+            "a page of the sweep, with 500": (lambda: scan_blocked_after(0), 500 * 16),
         }
-        measured = {name: buffers_of(work, kept=kept) for name, (work, _) in budgets.items()}
+        measured = {name: count_buffers(work, prepared=prepared) for name, (work, _) in budgets.items()}
         over = {name: count for name, count in measured.items() if count > budgets[name][1]}
         assert not over, measured
-    assert buffers_of(Scheduler(using="default").run_once) <= 8  # none is due
+    assert count_buffers(Scheduler(using="default").run_once) <= 8  # none is due

@@ -13,21 +13,21 @@ from django_pgqueue.jobs import claim, finish, outcomes
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from tests.integration.plans.explaining import Plan, explain
 
-ARGUMENTS = 600  # bytes, more than all else that is written
+PAYLOAD_BYTES = 600  # bytes, more than all else that is written
 JOBS = (
     12  # of which some have room for all their versions on their page, whatever other tests have left there
 )
 pytestmark = pytest.mark.django_db
 
 
-def test_neither_claim_nor_renewal_nor_end_writes_the_arguments_again() -> None:
-    each = [written_by_one() for _ in range(JOBS)]
+def test_job_updates_do_not_rewrite_payload_to_wal() -> None:
+    each = [measure_job_wal() for _ in range(JOBS)]
     least = {name: min(written[name] for written in each) for name in each[0]}
-    assert max(least.values()) < ARGUMENTS, least
+    assert max(least.values()) < PAYLOAD_BYTES, least
 
 
-def written_by_one() -> dict[str, int]:
-    payload = f'{{"args": ["{"x" * ARGUMENTS}"], "kwargs": {{}}}}'
+def measure_job_wal() -> dict[str, int]:
+    payload = f'{{"args": ["{"x" * PAYLOAD_BYTES}"], "kwargs": {{}}}}'
     one = EnqueueRequest(
         task="t", payload=payload, queue="default", priority=0, max_attempts=5, backend="default"
     )
@@ -37,7 +37,7 @@ def written_by_one() -> dict[str, int]:
     }
     held = claim.claim(worker="w", queues=["default"])
     plans["renew"] = explain(lambda: claim.extend_leases(held, using="default"), using="default")
-    ending = [outcomes.AttemptOutcome.done(lease) for lease in held]
-    plans["end"] = explain(lambda: finish.save_outcomes(ending, using="default"), using="default")
+    completions = [outcomes.AttemptOutcome.done(lease) for lease in held]
+    plans["end"] = explain(lambda: finish.save_outcomes(completions, using="default"), using="default")
     assert {name: plan.rows for name, plan in plans.items()} == dict.fromkeys(plans, 1)
     return {name: plan.wal_bytes for name, plan in plans.items()}

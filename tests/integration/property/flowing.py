@@ -11,8 +11,8 @@ from django_pgqueue import Limit, task
 from django_pgqueue.models import Job, Prerequisite
 
 HOUR = timedelta(hours=1)
-BAD = ("failed", "cancelled")
-LIVE = ("scheduled", "blocked", "ready", "running")
+UNSUCCESSFUL = ("failed", "cancelled")
+UNFINISHED = ("scheduled", "blocked", "ready", "running")
 
 
 @task(max_attempts=2)
@@ -30,49 +30,49 @@ TASKS = {
 }
 
 
-class Seen(NamedTuple):
+class JobSnapshot(NamedTuple):
     """A job at one moment."""
 
     state: str
     waits: bool
-    is_cancelled_by_hand: bool
+    cancel_requested: bool
     is_late: bool
 
 
-class Need(NamedTuple):
+class Dependency(NamedTuple):
     """What a job needs."""
 
     job_id: int
     allow_failure: bool
 
 
-Jobs = dict[int, Seen]
-Needs = dict[int, list[Need]]
+Jobs = dict[int, JobSnapshot]
+DependencyMap = dict[int, list[Dependency]]
 
 
-def look() -> Jobs:
+def snapshot_jobs() -> Jobs:
     """Return every job as it is now."""
     late = {*Job.objects.filter(expires_at__lte=Now(), attempts=0).values_list("pk", flat=True)}
     rows = Job.objects.values_list("pk", "state", "awaits_prerequisites", "cancel_requested_at")
     return {
-        pk: Seen(
+        pk: JobSnapshot(
             state, bool(waiting) and state in ("scheduled", "blocked"), cancelled is not None, pk in late
         )
         for pk, state, waiting, cancelled in rows
     }
 
 
-def needs_of_all() -> Needs:
+def get_dependencies() -> DependencyMap:
     """Return what each job needs."""
-    found: Needs = {}
+    found: DependencyMap = {}
     for job_id, depends_on_id, allow_failure in Prerequisite.objects.values_list(
         "job_id", "depends_on_id", "allow_failure"
     ):
-        found.setdefault(job_id, []).append(Need(depends_on_id, bool(allow_failure)))
+        found.setdefault(job_id, []).append(Dependency(depends_on_id, bool(allow_failure)))
     return found
 
 
-def check_change(before: Jobs, now: Jobs, needs: Needs) -> None:
+def check_change(before: Jobs, now: Jobs, needs: DependencyMap) -> None:
     """Assert that who no longer waits has what it needs, or was cancelled for want of it.
 
     One step may both end a prerequisite and start it anew: so what was true at either moment counts.
@@ -86,18 +86,18 @@ def check_change(before: Jobs, now: Jobs, needs: Needs) -> None:
         ]
         if now[job_id].state != "cancelled":
             for need, end in ends:
-                assert end - {*LIVE} if need.allow_failure else "done" in end, (job_id, need, end)
-        elif not (now[job_id].is_cancelled_by_hand or now[job_id].is_late):
-            assert any(not need.allow_failure and end & {*BAD, "gone"} for need, end in ends), (job_id, ends)
+                assert end - {*UNFINISHED} if need.allow_failure else "done" in end, (job_id, need, end)
+        elif not (now[job_id].cancel_requested or now[job_id].is_late):
+            assert any(not need.allow_failure and end & {*UNSUCCESSFUL, "gone"} for need, end in ends), (job_id, ends)
 
 
-def wait_in_vain(now: Jobs, needs: Needs) -> bool:
+def has_unsatisfiable_dependency(now: Jobs, needs: DependencyMap) -> bool:
     """Whether a job waits for one that is lost, and that nobody will end once more."""
     return any(
         job_id in now
         and now[job_id].waits
         and any(
-            not need.allow_failure and (need.job_id not in now or now[need.job_id].state in BAD)
+            not need.allow_failure and (need.job_id not in now or now[need.job_id].state in UNSUCCESSFUL)
             for need in needed
         )
         for job_id, needed in needs.items()

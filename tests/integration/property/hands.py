@@ -18,54 +18,54 @@ from django_pgqueue.worker.reporter import Reporter
 USING = "default"
 
 
-class Hands:
+class SteppedWorker:
     """One worker, which runs nothing: whoever has it says how its jobs end. For one session at a time."""
 
     def __init__(self, name: str) -> None:
         settings = WorkerSettings(using=USING, options=Options(), id=name)
         self.name = name
         self.registry = LeaseRegistry(threading.Event())
-        self._admitting = LimitUnblocker(using=USING)
+        self._unblocker = LimitUnblocker(using=USING)
         self._claimer = Claimer(settings, self.registry, UnknownTasks())
         self.dispatcher = Dispatcher(
             using=USING,
             registry=self.registry,
             claimer=self._claimer,
-            limits=self._admitting,
+            limits=self._unblocker,
             reporter=Reporter(name=name),
         )
         self._sent: list[AttemptOutcome] = []
-        self._got = DispatchResult([], {})
+        self._result = DispatchResult([], {})
 
     @property
     def running(self) -> list[ClaimedJob]:
         """What it holds and has not ended."""
-        ended = {ending.lease.key for ending in self._sent}
+        ended = {outcome.lease.key for outcome in self._sent}
         return [
-            holding
-            for holding in self.registry.get_jobs()
-            if not holding.outcome_flags.decided and holding.lease.key not in ended
+            job
+            for job in self.registry.get_jobs()
+            if not job.outcome_flags.decided and job.lease.key not in ended
         ]
 
-    def hold(self, leases: list[Lease]) -> None:
+    def register_leases(self, leases: list[Lease]) -> None:
         """Hold jobs that it has claimed."""
         stopping = threading.Event()
         self.registry.add(
             [ClaimedJob(lease, sent_at=uptime(), stopping=stopping, using=USING) for lease in leases]
         )
 
-    def exchange(self, free: int) -> None:
+    def dispatch(self, free: int) -> None:
         """End what has ended, and claim so many, in one transaction; not a word of what came of it is heard yet."""
         self._claimer.notify(settings_changed=True)
-        self._admitting.request_unblock(get_blocked_keys(limit=10, using=USING), is_new=True)
+        self._unblocker.request_unblock(get_blocked_keys(limit=10, using=USING), is_new=True)
         self._sent = self.registry.take_outcomes()
-        self._got = self.dispatcher.dispatch(self._sent, ClaimSize(free, free))
+        self._result = self.dispatcher.dispatch(self._sent, ClaimSize(free, free))
 
-    def conclude(self) -> None:
+    def handle_results(self) -> None:
         """Hear of it, and let those go on, or cancel them, that wait for jobs which have failed."""
-        leases, accepted = self._got.leases, self._got.accepted
+        leases, accepted = self._result.leases, self._result.accepted
         self.dispatcher.handle_accepted(self._sent, accepted)
-        self.hold(leases)
+        self.register_leases(leases)
         self.dispatcher.handle_unaccepted(self._sent, accepted, is_stopping=False)
-        self._sent, self._got = [], DispatchResult([], {})
+        self._sent, self._result = [], DispatchResult([], {})
         self.dispatcher.cancel_dependents()

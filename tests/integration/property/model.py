@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 WAITING = ("scheduled", "blocked", "ready")
-LIVE = (*WAITING, "running")
-ENDED = ("done", "failed", "cancelled")
+UNFINISHED = (*WAITING, "running")
+FINISHED = ("done", "failed", "cancelled")
 
 
 @dataclass
@@ -32,29 +32,29 @@ class Job:
     expired: bool = False
     cancel_requested: bool = False
     result: object = None
-    ended_how: dict[int, str] = field(default_factory=dict)
+    outcome_by_generation: dict[int, str] = field(default_factory=dict)
     failures: list[tuple[int, str]] = field(default_factory=list)
 
     @property
-    def is_live(self) -> bool:
-        return self.state in LIVE
+    def is_unfinished(self) -> bool:
+        return self.state in UNFINISHED
 
     @property
-    def enters(self) -> str:
+    def state_when_due(self) -> str:
         """Where it goes when it may run."""
         return "ready" if self.limit_key is None else "blocked"
 
     @property
     def holds_key(self) -> bool:
-        return self.unique_key is not None and self.is_live and self.counts
+        return self.unique_key is not None and self.is_unfinished and self.unique_key_applies
 
     @property
-    def counts(self) -> bool:
+    def unique_key_applies(self) -> bool:
         """Whether its unique key is its own, should it be live."""
         return not (self.until_start and self.generation)
 
     @property
-    def is_in_hand(self) -> bool:
+    def is_active(self) -> bool:
         return self.state in ("ready", "running")
 
     @property
@@ -62,12 +62,12 @@ class Job:
         return self.state in WAITING and self.attempts == 0 and self.expires == "over"
 
     @property
-    def is_lost(self) -> bool:
+    def has_expired_lease(self) -> bool:
         """Whether its lease has run out."""
         return self.state == "running" and self.expired
 
     @property
-    def is_spent(self) -> bool:
+    def is_out_of_attempts(self) -> bool:
         return self.attempts >= self.max_attempts
 
     def claim(self, worker: str) -> None:
@@ -76,22 +76,22 @@ class Job:
         self.attempts += 1
         self.workers.append(worker)
 
-    def lose(self) -> None:
+    def record_lease_expiry(self) -> None:
         """The lease of the present generation has run out, and somebody acts on it."""
-        self.ended_how[self.generation] = "lease_expired"
+        self.outcome_by_generation[self.generation] = "lease_expired"
         self.failures.append((self.generation, "lease_expired"))
 
     def reclaim(self, worker: str) -> None:
-        self.lose()
+        self.record_lease_expiry()
         self.claim(worker)
 
     def exhaust(self) -> None:
-        self.lose()
+        self.record_lease_expiry()
         self.state = "cancelled" if self.cancel_requested else "failed"
 
     def verdict(self, generation: int, action: str, *, strict: bool) -> str:
         """Return what a fenced write of this generation gets."""
-        again = action != "renew" and self.ended_how.get(generation) == action
+        again = action != "renew" and self.outcome_by_generation.get(generation) == action
         if self.generation > generation:
             return "already_accepted" if again else "superseded"
         if self.state != "running":
@@ -100,7 +100,7 @@ class Job:
 
     def end(self, action: str, state: str, *, result: object = None, kind: str | None = None) -> None:
         """The owner ends the present generation; `state` is the one it asks for."""
-        self.ended_how[self.generation] = action
+        self.outcome_by_generation[self.generation] = action
         if kind:
             self.failures.append((self.generation, kind))
         if action == "release":
@@ -108,15 +108,15 @@ class Job:
         if state in ("ready", "scheduled"):
             if self.cancel_requested:
                 state = "cancelled"
-            elif self.is_spent:
+            elif self.is_out_of_attempts:
                 state = "failed"
             elif state == "ready" and action != "release":
-                state = self.enters
+                state = self.state_when_due
         self.state, self.expired, self.due, self.result = state, False, False, result
 
     def cancel(self) -> str | None:
         """Return what the operator is told, None if the job has ended."""
-        if not self.is_live:
+        if not self.is_unfinished:
             return None
         self.cancel_requested = True
         if self.state == "running":
@@ -126,13 +126,13 @@ class Job:
 
     def retry(self) -> None:
         if self.state == "done":
-            self.ended_how[self.generation] = "retried"  # no write of that generation is repeated by now
-        self.state, self.attempts, self.cancel_requested, self.result = self.enters, 0, False, None
+            self.outcome_by_generation[self.generation] = "retried"  # no write of that generation is repeated by now
+        self.state, self.attempts, self.cancel_requested, self.result = self.state_when_due, 0, False, None
         self.expires = None
 
     def becomes_due(self, *, later: bool = False) -> None:
         """An operator gives it another time: a time to begin that is over by then no longer counts."""
-        self.state, self.due = "scheduled" if later else self.enters, False
+        self.state, self.due = "scheduled" if later else self.state_when_due, False
         if later or self.expires == "over":
             self.expires = None
 

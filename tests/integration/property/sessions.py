@@ -10,10 +10,10 @@ from typing import Any
 
 from django.db import connection
 
-PATIENCE = 30
+TIMEOUT_SECONDS = 30
 
 
-class Session:
+class ConnectionThread:
     """One worker's connection. Commits do not wait for the disk: nothing here survives the test anyway."""
 
     def __init__(self, name: str) -> None:
@@ -27,11 +27,11 @@ class Session:
         """Run this on the session's connection, and return what it returns."""
         reply: Future[Any] = Future()
         self._work.put((work, reply))
-        return reply.result(PATIENCE)
+        return reply.result(TIMEOUT_SECONDS)
 
     def close(self) -> None:
         self._work.put(None)
-        self._thread.join(PATIENCE)
+        self._thread.join(TIMEOUT_SECONDS)
         assert not self._thread.is_alive()
 
     def _serve(self) -> None:

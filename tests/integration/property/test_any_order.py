@@ -36,13 +36,13 @@ from django_pgqueue.models import Failure, Rejection
 from django_pgqueue.models import Job as Row
 from django_pgqueue.monitoring.audit import audit
 from django_pgqueue.operations import transitions
-from tests.integration.property.model import ENDED, LIVE, Job, claimable
-from tests.integration.property.sessions import Session
+from tests.integration.property.model import FINISHED, UNFINISHED, Job, claimable
+from tests.integration.property.sessions import ConnectionThread
 from tests.support.rows import build_job_pruner, prune_until_done
 from tests.support.tables import TABLES, empty_tables
 
 CLEAN = "; ".join(f"DELETE FROM {table}" for table in TABLES if table.startswith("django_pgqueue"))
-FEW, MANY = 8, int(os.environ.get("PROPERTY_EXAMPLES", "36"))
+QUICK_EXAMPLES, NIGHTLY_EXAMPLES = 8, int(os.environ.get("PROPERTY_EXAMPLES", "36"))
 STEPS = int(os.environ.get("PROPERTY_STEPS", "60"))
 HOUR = timedelta(hours=1)
 
@@ -52,7 +52,7 @@ limits = st.integers(1, 3)
 REJECTED = ("superseded", "expired", "not_running", "missing")
 
 
-HOW = st.sampled_from(
+OUTCOME_NAMES = st.sampled_from(
     [
         "complete",
         "fail",
@@ -67,10 +67,10 @@ HOW = st.sampled_from(
 )
 
 
-def some(*states: str, **facts: object) -> Any:
+def requires_job(*states: str, **facts: object) -> Any:
     """Return a precondition: there is a job in one of these states of which these facts hold."""
 
-    def holds(machine: AnyOrder) -> bool:
+    def holds(machine: JobStateMachine) -> bool:
         return any(
             job.state in states and all(getattr(job, name) == value for name, value in facts.items())
             for job in machine.jobs.values()
@@ -79,21 +79,21 @@ def some(*states: str, **facts: object) -> Any:
     return precondition(holds)
 
 
-class Sessions:
+class ConnectionThreads:
     """The three sessions, which outlive the single examples."""
 
     def __init__(self) -> None:
-        self.all = [Session(name) for name in "ABC"]
+        self.all = [ConnectionThread(name) for name in "ABC"]
 
     def close(self) -> None:
         for session in self.all:
             session.close()
 
 
-class AnyOrder(RuleBasedStateMachine):
+class JobStateMachine(RuleBasedStateMachine):
     """Each rule does one thing on the server and the same in the model, and compares the replies."""
 
-    pool: Sessions
+    pool: ConnectionThreads
 
     def __init__(self) -> None:
         super().__init__()
@@ -102,24 +102,24 @@ class AnyOrder(RuleBasedStateMachine):
         self.rejections: list[tuple[int, int, str, str]] = []
         self.gone: list[int] = []
         # One session may stand in a transaction that holds the row of this job.
-        self.holder: Session | None = None
+        self.holder: ConnectionThread | None = None
         self.locked: int | None = None
         self.upon_commit: Callable[[Job], None] = lambda job: None
-        self.on(0, lambda: connection.cursor().execute(CLEAN))
+        self.run_on(0, lambda: connection.cursor().execute(CLEAN))
 
     def teardown(self) -> None:
         if self.holder is not None:
-            self.holder.do(rolled_back)
+            self.holder.do(rollback)
 
     # tools
 
-    def free(self, number: int) -> Session:
+    def get_idle_connection(self, number: int) -> ConnectionThread:
         """Return the session of this number, or the next one if that one stands in a transaction."""
         session = self.pool.all[number]
         return session if session is not self.holder else self.pool.all[(number + 1) % 3]
 
-    def on(self, number: int, work: Callable[[], Any]) -> Any:
-        return self.free(number).do(work)
+    def run_on(self, number: int, work: Callable[[], Any]) -> Any:
+        return self.get_idle_connection(number).do(work)
 
     def pick_lease(self, pick: int) -> tuple[Lease, Job | None]:
         lease = self.leases[-1 - pick % min(len(self.leases), 8)]  # rather one of the latest
@@ -151,25 +151,25 @@ class AnyOrder(RuleBasedStateMachine):
             st.tuples(st.sampled_from("ab"), st.integers(-1, 1), st.integers(1, 3)), min_size=2, max_size=4
         )
     )
-    def begin_with_some(self, first: list[tuple[str, int, int]]) -> None:
-        for queue, priority, most in first:
-            self.enqueue_one(0, queue, priority, most, later=False, key=None)
+    def enqueue_initial_jobs(self, first: list[tuple[str, int, int]]) -> None:
+        for queue, priority, max_attempts in first:
+            self.enqueue_one(0, queue, priority, max_attempts, later=False, key=None)
 
     @rule(
         number=sessions,
         queue=st.sampled_from("ab"),
         priority=st.integers(-1, 1),
-        most=st.integers(1, 3),
+        max_attempts=st.integers(1, 3),
         later=st.booleans(),
         key=st.sampled_from([None, None, None, "k", "l"]),
     )
     def enqueue(
-        self, number: int, queue: str, priority: int, most: int, later: bool, key: str | None
+        self, number: int, queue: str, priority: int, max_attempts: int, later: bool, key: str | None
     ) -> None:
-        self.enqueue_one(number, queue, priority, most, later=later, key=key)
+        self.enqueue_one(number, queue, priority, max_attempts, later=later, key=key)
 
     def enqueue_one(
-        self, number: int, queue: str, priority: int, most: int, *, later: bool, key: str | None
+        self, number: int, queue: str, priority: int, max_attempts: int, *, later: bool, key: str | None
     ) -> None:
         if self.waits_for_lock(key):
             return
@@ -178,12 +178,12 @@ class AnyOrder(RuleBasedStateMachine):
             payload='{"args": [], "kwargs": {}}',
             queue=queue,
             priority=priority,
-            max_attempts=most,
+            max_attempts=max_attempts,
             backend="default",
             delay=HOUR if later else None,
             unique_key=key,
         )
-        new = self.on(number, lambda: enqueue(request, notify=False))
+        new = self.run_on(number, lambda: enqueue(request, notify=False))
         taken = key is not None and self.is_taken(key)
         assert new.existing is taken
         if taken:
@@ -191,25 +191,25 @@ class AnyOrder(RuleBasedStateMachine):
             assert self.jobs[new.job_id].state == new.state
             return
         assert new.job_id not in self.jobs
-        self.jobs[new.job_id] = Job(new.job_id, queue, priority, most, key, new.state)
+        self.jobs[new.job_id] = Job(new.job_id, queue, priority, max_attempts, key, new.state)
         assert new.state == ("scheduled" if later else "ready")
 
-    @some("scheduled", due=False)
+    @requires_job("scheduled", due=False)
     @rule(number=sessions, pick=picks)
-    def time_comes(self, number: int, pick: int) -> None:
+    def make_job_due(self, number: int, pick: int) -> None:
         job = self.pick_job(pick, "scheduled")
         if job is not None:
-            change = {"run_after": timedelta_ago()}
-            self.on(number, lambda: Row.objects.filter(pk=job.id).update(**change))
+            change = {"run_after": one_second_ago()}
+            self.run_on(number, lambda: Row.objects.filter(pk=job.id).update(**change))
             job.due = True
 
-    @some("scheduled")
+    @requires_job("scheduled")
     @rule(number=sessions, limit=limits)
     def promote(self, number: int, limit: int) -> None:
         due = sorted(job.id for job in self.jobs.values() if job.state == "scheduled" and job.due)
-        count = self.on(number, lambda: promote(limit=limit))
+        count = self.run_on(number, lambda: promote(limit=limit))
         assert count == min(len(due), limit)
-        became = self.on(
+        became = self.run_on(
             number,
             lambda: set(
                 Row.objects.exclude(state="scheduled").filter(pk__in=due).values_list("pk", flat=True)
@@ -217,33 +217,33 @@ class AnyOrder(RuleBasedStateMachine):
         )
         assert len(became) == count
         for job_id in became:
-            self.jobs[job_id].state, self.jobs[job_id].due = self.jobs[job_id].enters, False
+            self.jobs[job_id].state, self.jobs[job_id].due = self.jobs[job_id].state_when_due, False
 
     # claims
 
-    @some("ready")
+    @requires_job("ready")
     @rule(number=sessions, limit=limits)
     def claim(self, number: int, limit: int) -> None:
-        session = self.free(number)
+        session = self.get_idle_connection(number)
         expected = claimable(list(self.jobs.values()), limit)
         got = session.do(lambda: jobs_claim.claim(worker=session.name, limit=limit, lease=HOUR))
         assert [lease.job_id for lease in got] == [
             job.id for job in sorted(expected, key=lambda job: (-job.priority, job.id))
         ]
-        self.take(got, session.name, Job.claim)
+        self.check_claims(got, session.name, Job.claim)
 
-    @some("running", expired=True)
+    @requires_job("running", expired=True)
     @rule(number=sessions, limit=limits, holds=st.booleans())
     def reclaim(self, number: int, limit: int, holds: bool) -> None:
         """With `holds`, the session leaves alone what it has claimed itself, as a worker does."""
-        session = self.free(number)
+        session = self.get_idle_connection(number)
         held = [lease for lease in self.leases if holds and lease.worker == session.name]
         left_alone = {(lease.job_id, lease.generation) for lease in held}
         expected = [
             job.id
             for job in sorted(self.jobs.values(), key=lambda job: job.id)
-            if job.is_lost
-            and not job.is_spent
+            if job.has_expired_lease
+            and not job.is_out_of_attempts
             and not job.cancel_requested
             and job.id != self.locked
             and (job.id, job.generation) not in left_alone
@@ -251,9 +251,9 @@ class AnyOrder(RuleBasedStateMachine):
         keys = [lease.key for lease in held]
         got = session.do(lambda: jobs_claim.reclaim(worker=session.name, held=keys, limit=limit, lease=HOUR))
         assert [lease.job_id for lease in got] == expected
-        self.take(got, session.name, Job.reclaim)
+        self.check_claims(got, session.name, Job.reclaim)
 
-    def take(self, got: list[Lease], worker: str, how: Callable[[Job, str], None]) -> None:
+    def check_claims(self, got: list[Lease], worker: str, how: Callable[[Job, str], None]) -> None:
         for lease in got:
             job = self.jobs[lease.job_id]
             before = job.generation
@@ -263,24 +263,24 @@ class AnyOrder(RuleBasedStateMachine):
             assert lease.worker_ids == job.workers
             self.leases.append(lease)
 
-    @some("running", expired=False)
+    @requires_job("running", expired=False)
     @rule(number=sessions, pick=picks)
     def lease_runs_out(self, number: int, pick: int) -> None:
         job = self.pick_job(pick, "running")
         if job is not None:
-            change = {"lease_until": timedelta_ago()}
-            self.on(number, lambda: Row.objects.filter(pk=job.id).update(**change))
+            change = {"lease_until": one_second_ago()}
+            self.run_on(number, lambda: Row.objects.filter(pk=job.id).update(**change))
             job.expired = True
 
-    @some("running", expired=True)
+    @requires_job("running", expired=True)
     @rule(number=sessions, limit=limits)
     def exhaust(self, number: int, limit: int) -> None:
         expected = [
             job
             for job in sorted(self.jobs.values(), key=lambda job: job.id)
-            if job.is_lost and (job.is_spent or job.cancel_requested) and job.id != self.locked
+            if job.has_expired_lease and (job.is_out_of_attempts or job.cancel_requested) and job.id != self.locked
         ][:limit]
-        spent = self.on(number, lambda: expire.finalize_exhausted_jobs(limit=limit))
+        spent = self.run_on(number, lambda: expire.finalize_exhausted_jobs(limit=limit))
         assert sorted(item.job_id for item in spent) == [job.id for job in expected]
         for job in expected:
             job.exhaust()
@@ -310,17 +310,17 @@ class AnyOrder(RuleBasedStateMachine):
             else:
                 lost[key] = verdict
         asked = [fenced(lease, strict) for lease, _ in chosen.values()]
-        reply = self.on(number, lambda: jobs_claim.renew(asked))
+        reply = self.run_on(number, lambda: jobs_claim.renew(asked))
         assert (reply.renewed, reply.busy, reply.cancel_requested) == tuple(expected.values())
         assert {item.key: str(item.verdict) for item in reply.lost} == lost
 
     @precondition(lambda self: self.leases)
-    @rule(number=sessions, pick=picks, how=HOW, strict=st.booleans())
+    @rule(number=sessions, pick=picks, how=OUTCOME_NAMES, strict=st.booleans())
     def end_one(self, number: int, pick: int, how: str, strict: bool) -> None:
         self.end(number, pick, how, strict, batched=False)
 
     @precondition(lambda self: self.leases)
-    @rule(number=sessions, pick=picks, how=HOW, strict=st.booleans())
+    @rule(number=sessions, pick=picks, how=OUTCOME_NAMES, strict=st.booleans())
     def end_in_a_batch(self, number: int, pick: int, how: str, strict: bool) -> None:
         self.end(number, pick, how, strict, batched=True)
 
@@ -330,20 +330,20 @@ class AnyOrder(RuleBasedStateMachine):
         locked = lease.job_id == self.locked
         if locked and not batched:
             return  # it would wait
-        ending = ending_of(fenced(lease, strict), how)
+        outcome = build_outcome(fenced(lease, strict), how)
         is_owner = job is not None and job.state == "running" and job.generation == lease.generation
         if locked and is_owner and not (strict and job.expired):
-            assert self.on(number, lambda: end_in_batch(ending)).busy
+            assert self.run_on(number, lambda: end_in_batch(outcome)).busy
             return
-        verdict = self.expect(lease, job, str(ending.action), strict=strict)
+        verdict = self.expect(lease, job, str(outcome.action), strict=strict)
         if batched or how == "confirm_cancel":
-            reply = self.on(number, lambda: end_in_batch(ending))
+            reply = self.run_on(number, lambda: end_in_batch(outcome))
             assert str(reply.verdict) == verdict
         else:
-            assert str(self.on(number, lambda: WRITES[how](fenced(lease, strict)))) == verdict
+            assert str(self.run_on(number, lambda: WRITES[how](fenced(lease, strict)))) == verdict
         if verdict == "accepted":
             assert job is not None
-            apply(job, ending)
+            apply(job, outcome)
 
     # a transaction that is held open over other rules
 
@@ -360,76 +360,76 @@ class AnyOrder(RuleBasedStateMachine):
             if how == "fence":
                 assert Row.objects.held_by(lease).select_for_update(no_key=True).values_list("pk")
             else:
-                assert jobs_finish.save_outcomes([ending_of(lease, how)], using="default", wait=True)
+                assert jobs_finish.save_outcomes([build_outcome(lease, how)], using="default", wait=True)
 
         holder.do(begin)
         self.holder, self.locked = holder, job.id
         self.upon_commit = (
-            (lambda job: None) if how == "fence" else lambda job: apply(job, ending_of(lease, how))
+            (lambda job: None) if how == "fence" else lambda job: apply(job, build_outcome(lease, how))
         )
 
     @precondition(lambda self: self.holder is not None)
     @rule(commits=st.booleans())
     def finish(self, commits: bool) -> None:
         assert self.holder is not None and self.locked is not None
-        self.holder.do(committed if commits else rolled_back)
+        self.holder.do(commit if commits else rollback)
         if commits:
             self.upon_commit(self.jobs[self.locked])
         self.holder = self.locked = None
 
     # operators
 
-    @some(*LIVE)
+    @requires_job(*UNFINISHED)
     @rule(number=sessions, pick=picks)
     def cancel(self, number: int, pick: int) -> None:
-        job = self.pick_job(pick, *ENDED, *LIVE)
+        job = self.pick_job(pick, *FINISHED, *UNFINISHED)
         if job is not None:
             expected = job.cancel()
-            reply = self.on(number, lambda: transitions.cancel(job.id))
+            reply = self.run_on(number, lambda: transitions.cancel(job.id))
             assert reply.accepted is (expected is not None)
             assert reply.message == (expected or f"the job has already ended as {job.state}")
 
-    @some(*ENDED)
+    @requires_job(*FINISHED)
     @rule(number=sessions, pick=picks)
     def retry(self, number: int, pick: int) -> None:
-        job = self.pick_job(pick, *ENDED, *ENDED, *LIVE)
+        job = self.pick_job(pick, *FINISHED, *FINISHED, *UNFINISHED)
         if job is None or self.waits_for_lock(job.unique_key):
             return
-        taken = job.unique_key is not None and job.counts and self.is_taken(job.unique_key, but=job.id)
-        reply = self.on(number, lambda: transitions.retry(job.id))
-        assert reply.accepted is (job.state in ENDED and not taken)
+        taken = job.unique_key is not None and job.unique_key_applies and self.is_taken(job.unique_key, but=job.id)
+        reply = self.run_on(number, lambda: transitions.retry(job.id))
+        assert reply.accepted is (job.state in FINISHED and not taken)
         if reply.accepted:
             job.retry()
 
-    @some("scheduled")
+    @requires_job("scheduled")
     @rule(number=sessions, pick=picks)
     def run_now(self, number: int, pick: int) -> None:
         job = self.pick_job(pick, "scheduled", "ready", "running", "done")
         if job is not None:
-            reply = self.on(number, lambda: transitions.run_now(job.id))
+            reply = self.run_on(number, lambda: transitions.run_now(job.id))
             assert reply.accepted is (job.state == "scheduled")
             if reply.accepted:
                 job.becomes_due()
 
-    @some(*ENDED)
+    @requires_job(*FINISHED)
     @rule(number=sessions, done=st.booleans(), failed=st.booleans())
     def prune(self, number: int, done: bool, failed: bool) -> None:
         at_once = timedelta(0)
-        chore = build_job_pruner(at_once if done else None, at_once if failed else None, page=3)
+        job_pruner = build_job_pruner(at_once if done else None, at_once if failed else None, page=3)
 
-        doomed = {
+        prunable_ids = {
             job.id
             for job in self.jobs.values()
             if (done and job.state == "done") or (failed and job.state in ("failed", "cancelled"))
         }
-        assert self.on(number, lambda: prune_until_done(chore)) == len(doomed)
-        self.jobs = {job_id: job for job_id, job in self.jobs.items() if job_id not in doomed}
+        assert self.run_on(number, lambda: prune_until_done(job_pruner)) == len(prunable_ids)
+        self.jobs = {job_id: job for job_id, job in self.jobs.items() if job_id not in prunable_ids}
 
     # what must hold after every step
 
     @invariant()
     def the_server_and_the_model_agree(self) -> None:
-        rows, failures, rejections, broken = self.on(0, snapshot)
+        rows, failures, rejections, broken = self.run_on(0, snapshot)
         assert rows == {
             job.id: (job.state, job.generation, job.attempts, job.workers, job.cancel_requested, job.result)
             for job in self.jobs.values()
@@ -441,7 +441,7 @@ class AnyOrder(RuleBasedStateMachine):
         assert broken == []
 
 
-def timedelta_ago() -> Any:
+def one_second_ago() -> Any:
     from django.db.models.functions import Now
 
     return Now() - timedelta(seconds=1)
@@ -451,7 +451,7 @@ def fenced(lease: Lease, strict: bool) -> Lease:
     return lease._replace(fencing="strict") if strict else lease
 
 
-def ending_of(lease: Lease, how: str) -> outcomes.AttemptOutcome:
+def build_outcome(lease: Lease, how: str) -> outcomes.AttemptOutcome:
     text = serialization.render_exception(ValueError("boom"))
     match how:
         case "complete":
@@ -479,59 +479,59 @@ WRITES: dict[str, Callable[[Lease], Any]] = {
 }
 
 
-def apply(job: Job, ending: outcomes.AttemptOutcome) -> None:
-    done = ending.action == Action.COMPLETE
+def apply(job: Job, outcome: outcomes.AttemptOutcome) -> None:
+    done = outcome.action == Action.COMPLETE
     job.end(
-        str(ending.action),
-        str(ending.state),
-        result={"by": ending.lease.generation} if done else None,
-        kind=str(ending.kind) if ending.kind else None,
+        str(outcome.action),
+        str(outcome.state),
+        result={"by": outcome.lease.generation} if done else None,
+        kind=str(outcome.kind) if outcome.kind else None,
     )
 
 
-def end_in_batch(ending: outcomes.AttemptOutcome) -> outcomes.WriteResult:
+def end_in_batch(outcome: outcomes.AttemptOutcome) -> outcomes.WriteResult:
     with transaction.atomic():
-        accepted = jobs_finish.save_outcomes([ending], using="default")
-    (reply,) = jobs_finish.resolve_write_results([ending], accepted, using="default")
+        accepted = jobs_finish.save_outcomes([outcome], using="default")
+    (reply,) = jobs_finish.resolve_write_results([outcome], accepted, using="default")
     return reply
 
 
-def committed() -> None:
+def commit() -> None:
     connection.commit()
     connection.set_autocommit(True)
 
 
-def rolled_back() -> None:
+def rollback() -> None:
     connection.rollback()
     connection.set_autocommit(True)
 
 
-def shown(row: Row) -> tuple[Any, ...]:
+def row_to_tuple(row: Row) -> tuple[Any, ...]:
     stopping = row.cancel_requested_at is not None
     return row.state, row.generation, row.attempts, row.worker_ids, stopping, row.result
 
 
 def snapshot() -> tuple[Any, ...]:
-    rows = {row.pk: shown(row) for row in Row.objects.all()}
+    rows = {row.pk: row_to_tuple(row) for row in Row.objects.all()}
     failures = sorted(Failure.objects.values_list("job_id", "generation", "kind"))
     rejections = list(Rejection.objects.values_list("job_id", "generation", "action", "verdict"))
     broken = [(finding.invariant.name, finding.ids) for finding in audit() if not finding.holds]
     return rows, failures, rejections, broken
 
 
-@pytest.mark.timeout(max(120, MANY * STEPS // 5))
+@pytest.mark.timeout(max(120, NIGHTLY_EXAMPLES * STEPS // 5))
 @pytest.mark.parametrize(
-    "examples", [pytest.param(FEW, id="few"), pytest.param(MANY, id="many", marks=pytest.mark.nightly)]
+    "examples", [pytest.param(QUICK_EXAMPLES, id="few"), pytest.param(NIGHTLY_EXAMPLES, id="many", marks=pytest.mark.nightly)]
 )
 @pytest.mark.django_db(transaction=True)
-def test_whatever_the_order_every_transition_and_every_verdict_is_the_models(examples: int) -> None:
-    run(AnyOrder, examples)
+def test_random_operation_sequences_match_reference_model(examples: int) -> None:
+    run(JobStateMachine, examples)
 
 
 def run(machine: Any, examples: int) -> None:
     """Let the machine try so many orders; from chance if the environment asks for more of them."""
     empty_tables(connection)  # each step reads all tables: a test before may have left their files large
-    machine.pool = Sessions()
+    machine.pool = ConnectionThreads()
     try:
         _run(machine, examples)
     finally:
@@ -539,15 +539,15 @@ def run(machine: Any, examples: int) -> None:
 
 
 def _run(machine: Any, examples: int) -> None:
-    by_chance = examples == MANY and "PROPERTY_EXAMPLES" in os.environ
+    randomize = examples == NIGHTLY_EXAMPLES and "PROPERTY_EXAMPLES" in os.environ
     run_state_machine_as_test(
         machine,
         settings=settings(
             max_examples=examples,
             stateful_step_count=STEPS,
-            derandomize=not by_chance,
-            phases=list(Phase) if by_chance else [Phase.generate],  # to shrink takes minutes
-            print_blob=by_chance,
+            derandomize=not randomize,
+            phases=list(Phase) if randomize else [Phase.generate],  # to shrink takes minutes
+            print_blob=randomize,
             deadline=None,
             database=None,
             suppress_health_check=list(HealthCheck),

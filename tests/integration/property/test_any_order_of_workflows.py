@@ -24,29 +24,29 @@ from django_pgqueue.monitoring.audit import audit
 from django_pgqueue.policies.workflows import WorkflowScanner
 from django_pgqueue.tasks.workflows import Workflow
 from tests.integration.property.flowing import (
-    LIVE,
+    UNFINISHED,
     TASKS,
     Jobs,
     check_change,
-    look,
-    needs_of_all,
-    wait_in_vain,
+    snapshot_jobs,
+    get_dependencies,
+    has_unsatisfiable_dependency,
 )
-from tests.integration.property.hands import Hands
-from tests.integration.property.sessions import Session
+from tests.integration.property.hands import SteppedWorker
+from tests.integration.property.sessions import ConnectionThread
 from tests.integration.property.test_any_order import (
     CLEAN,
-    FEW,
+    QUICK_EXAMPLES,
     HOUR,
-    MANY,
+    NIGHTLY_EXAMPLES,
     STEPS,
-    Sessions,
-    committed,
-    ending_of,
+    ConnectionThreads,
+    commit,
+    build_outcome,
     picks,
-    rolled_back,
+    rollback,
     run,
-    timedelta_ago,
+    one_second_ago,
 )
 from tests.support.rows import build_job_pruner, prune_until_done
 
@@ -58,46 +58,46 @@ links = st.tuples(
 workers = st.integers(0, 1)
 
 
-class AnyOrderOfFlows(RuleBasedStateMachine):
+class WorkflowStateMachine(RuleBasedStateMachine):
     """Does not foresee each state: it looks at what changed, and whether that was right."""
 
-    pool: Sessions
+    pool: ConnectionThreads
 
     def __init__(self) -> None:
         super().__init__()
         self.number = 0
-        self.hands = [self.new_hands(), self.new_hands()]
+        self.stepped_workers = [self.create_worker(), self.create_worker()]
         self.open: int | None = None  # the worker whose commit has not come yet
         self.before: Jobs = {}
         self.retried: int | None = None
         self.may_crash = self.needs_sweep = False
-        self.third.do(lambda: connection.cursor().execute(CLEAN))
+        self.admin_connection.do(lambda: connection.cursor().execute(CLEAN))
 
     def teardown(self) -> None:
         """Let everything end, by the workers alone if none has crashed; nobody may be left waiting."""
         if self.open is not None:
             self.finish(commits=True)
         if not self.needs_sweep:
-            self.work_off(sweeps=False)
-            assert self.third.do(lambda: Job.objects.filter(state__in=LIVE).count()) == 0
-        self.work_off(sweeps=True)
-        left = self.third.do(
-            lambda: list(Job.objects.filter(state__in=LIVE).values("pk", "state", "awaits_prerequisites"))
+            self.finish_all_jobs(sweeps=False)
+            assert self.admin_connection.do(lambda: Job.objects.filter(state__in=UNFINISHED).count()) == 0
+        self.finish_all_jobs(sweeps=True)
+        left = self.admin_connection.do(
+            lambda: list(Job.objects.filter(state__in=UNFINISHED).values("pk", "state", "awaits_prerequisites"))
         )
         assert left == []
 
     # tools
 
     @property
-    def third(self) -> Session:
+    def admin_connection(self) -> ConnectionThread:
         """The session of operators and upkeep."""
         return self.pool.all[2]
 
-    def new_hands(self) -> Hands:
+    def create_worker(self) -> SteppedWorker:
         self.number += 1
-        return Hands(f"worker-{self.number}")
+        return SteppedWorker(f"worker-{self.number}")
 
-    def on(self, worker: int, work: Callable[[], Any]) -> Any:
+    def run_on(self, worker: int, work: Callable[[], Any]) -> Any:
         return self.pool.all[worker].do(work)
 
     def pick(self, pick: int, *states: str) -> int | None:
@@ -114,27 +114,27 @@ class AnyOrderOfFlows(RuleBasedStateMachine):
     @precondition(lambda self: self.open is None)
     @rule(given=st.lists(links, min_size=1, max_size=4))
     def enqueue(self, given: list[tuple[list[str], str]]) -> None:
-        flow: Workflow | None = None
+        workflow: Workflow | None = None
         for names, on_failure in given:
             steps = group(TASKS[name].s() for name in names)
-            flow = steps if flow is None else flow.then(steps, on_failure=on_failure)
-        if flow is not None and any(names for names, _ in given):
-            self.third.do(flow.enqueue)
+            workflow = steps if workflow is None else workflow.then(steps, on_failure=on_failure)
+        if workflow is not None and any(names for names, _ in given):
+            self.admin_connection.do(workflow.enqueue)
 
     # workers
 
     @rule(worker=workers, free=st.integers(0, 4))
-    def exchange(self, worker: int, free: int) -> None:
+    def dispatch(self, worker: int, free: int) -> None:
         if worker != self.open:
-            self.on(worker, lambda: self.hands[worker].exchange(free))
-            self.on(worker, self.hands[worker].conclude)
+            self.run_on(worker, lambda: self.stepped_workers[worker].dispatch(free))
+            self.run_on(worker, self.stepped_workers[worker].handle_results)
 
     @precondition(lambda self: self.open is None)
     @rule(worker=workers, free=st.integers(0, 4))
-    def exchange_and_commit_later(self, worker: int, free: int) -> None:
-        self.on(worker, lambda: connection.set_autocommit(False))
+    def dispatch_without_commit(self, worker: int, free: int) -> None:
+        self.run_on(worker, lambda: connection.set_autocommit(False))
         self.open = worker
-        self.on(worker, lambda: self.hands[worker].exchange(free))
+        self.run_on(worker, lambda: self.stepped_workers[worker].dispatch(free))
 
     @precondition(lambda self: self.open is not None)
     @rule(commits=st.booleans())
@@ -142,27 +142,27 @@ class AnyOrderOfFlows(RuleBasedStateMachine):
         worker, self.open = self.open, None
         assert worker is not None
         commits = commits or not self.may_crash
-        self.on(worker, committed if commits else rolled_back)
+        self.run_on(worker, commit if commits else rollback)
         if commits:
-            self.on(worker, self.hands[worker].conclude)
+            self.run_on(worker, self.stepped_workers[worker].handle_results)
         else:
             self.crash(worker)
 
     @precondition(lambda self: self.may_crash)
     @rule(worker=workers, free=st.integers(0, 4))
-    def exchange_and_crash(self, worker: int, free: int) -> None:
+    def dispatch_and_crash(self, worker: int, free: int) -> None:
         """After the commit, before the second look."""
         if worker != self.open:
-            self.on(worker, lambda: self.hands[worker].exchange(free))
+            self.run_on(worker, lambda: self.stepped_workers[worker].dispatch(free))
             self.crash(worker)
 
     def crash(self, worker: int) -> None:
-        name = self.hands[worker].name
-        self.hands[worker] = self.new_hands()
+        name = self.stepped_workers[worker].name
+        self.stepped_workers[worker] = self.create_worker()
         self.needs_sweep = True
-        running = self.third.do(lambda: [*Job.objects.running().values_list("pk", "worker_ids")])
+        running = self.admin_connection.do(lambda: [*Job.objects.running().values_list("pk", "worker_ids")])
         lost = Job.objects.filter(pk__in=[pk for pk, workers in running if workers[-1] == name])
-        self.third.do(lambda: lost.update(lease_until=timedelta_ago()))
+        self.admin_connection.do(lambda: lost.update(lease_until=one_second_ago()))
 
     @rule(
         worker=workers,
@@ -173,32 +173,32 @@ class AnyOrderOfFlows(RuleBasedStateMachine):
     )
     def jobs_end(self, worker: int, picked: list[int], how: str) -> None:
         for pick in picked:
-            if running := self.hands[worker].running:
-                holding = running[pick % len(running)]
-                self.hands[worker].registry.submit_outcome(holding, ending_of(holding.lease, how))
+            if running := self.stepped_workers[worker].running:
+                job = running[pick % len(running)]
+                self.stepped_workers[worker].registry.submit_outcome(job, build_outcome(job.lease, how))
 
     @precondition(lambda self: self.open is None)
     @rule(pick=picks)
     def lease_runs_out(self, pick: int) -> None:
         """Its worker lives, and will hear that it is another one's."""
         job_id = self.pick(pick, "running")
-        self.third.do(lambda: Job.objects.filter(pk=job_id).update(lease_until=timedelta_ago()))
+        self.admin_connection.do(lambda: Job.objects.filter(pk=job_id).update(lease_until=one_second_ago()))
 
     @rule(worker=workers)
     def reclaim(self, worker: int) -> None:
         if worker != self.open:
-            name = self.hands[worker].name
-            self.hands[worker].hold(self.on(worker, lambda: claim.reclaim(worker=name, limit=2, lease=HOUR)))
+            name = self.stepped_workers[worker].name
+            self.stepped_workers[worker].register_leases(self.run_on(worker, lambda: claim.reclaim(worker=name, limit=2, lease=HOUR)))
 
     # upkeep
 
     @rule()
     def exhaust(self) -> None:
-        self.third.do(ExhaustedJobFinalizer(using="default").run_once)
+        self.admin_connection.do(ExhaustedJobFinalizer(using="default").run_once)
 
     @rule()
     def sweep(self) -> None:
-        self.third.do(WorkflowScanner(using="default").run_once)
+        self.admin_connection.do(WorkflowScanner(using="default").run_once)
 
     @precondition(lambda self: self.open is None)
     @rule(column=st.sampled_from(["run_after", "expires_at"]))
@@ -207,24 +207,24 @@ class AnyOrderOfFlows(RuleBasedStateMachine):
             waiting = Job.objects.filter(
                 state__in=("scheduled", "blocked", "ready"), **{f"{column}__gt": Now()}
             )
-            waiting.update(**{column: timedelta_ago()})
+            waiting.update(**{column: one_second_ago()})
             promote.promote()
             JobExpirer(using="default").run_once()
 
-        self.third.do(work)
+        self.admin_connection.do(work)
 
     @rule(at_once=st.booleans())
     def prune(self, at_once: bool) -> None:
         """Whoever waits still finds what it needs."""
         needed = {
             need.job_id
-            for job_id, needs in self.third.do(needs_of_all).items()
+            for job_id, needs in self.admin_connection.do(get_dependencies).items()
             for need in needs
-            if job_id in self.before and self.before[job_id].state in LIVE
+            if job_id in self.before and self.before[job_id].state in UNFINISHED
         }
         there = needed & self.before.keys()
-        self.third.do(lambda: prune_until_done(build_job_pruner(timedelta(0), timedelta(0) if at_once else HOUR, page=3)))
-        assert there <= self.third.do(lambda: {*Job.objects.values_list("pk", flat=True)})
+        self.admin_connection.do(lambda: prune_until_done(build_job_pruner(timedelta(0), timedelta(0) if at_once else HOUR, page=3)))
+        assert there <= self.admin_connection.do(lambda: {*Job.objects.values_list("pk", flat=True)})
 
     # operators
 
@@ -234,22 +234,22 @@ class AnyOrderOfFlows(RuleBasedStateMachine):
         operation=st.sampled_from(["cancel", "retry", "retry", "run_now", "delete", "reschedule"]),
     )
     def operate(self, pick: int, operation: str) -> None:
-        states = ENDED if operation == "retry" else LIVE
-        job_id = self.pick(pick, *states) if operation != "delete" else self.pick(pick, *LIVE, *ENDED)
+        states = ENDED if operation == "retry" else UNFINISHED
+        job_id = self.pick(pick, *states) if operation != "delete" else self.pick(pick, *UNFINISHED, *ENDED)
         if job_id is None:
             return
         given = [timedelta(0)] if operation == "reschedule" else []
-        self.third.do(lambda: getattr(operations, operation)(job_id, *given))
+        self.admin_connection.do(lambda: getattr(operations, operation)(job_id, *given))
         if operation == "retry":
             self.retried = job_id
             # A job may also need one that nobody has retried: that is the sweep's.
-            self.needs_sweep = self.needs_sweep or self.third.do(lambda: wait_in_vain(look(), needs_of_all()))
+            self.needs_sweep = self.needs_sweep or self.admin_connection.do(lambda: has_unsatisfiable_dependency(snapshot_jobs(), get_dependencies()))
 
     # what must hold after every step
 
     @invariant()
-    def only_those_go_on_or_are_cancelled_that_should(self) -> None:
-        now, needs = self.third.do(lambda: (look(), needs_of_all()))
+    def transitions_respect_dependencies(self) -> None:
+        now, needs = self.admin_connection.do(lambda: (snapshot_jobs(), get_dependencies()))
         check_change(self.before, now, needs)
         done = {job_id for job_id, job in self.before.items() if job.state == "done"} - {self.retried}
         assert all(now[job_id].state == "done" for job_id in done & now.keys()), "a job runs twice"
@@ -258,36 +258,36 @@ class AnyOrderOfFlows(RuleBasedStateMachine):
     @invariant()
     def the_audit_finds_nothing(self) -> None:
         assert (
-            self.third.do(lambda: [(found.invariant.name, found.ids) for found in audit() if found.ids]) == []
+            self.admin_connection.do(lambda: [(found.invariant.name, found.ids) for found in audit() if found.ids]) == []
         )
 
     # the end
 
-    def work_off(self, *, sweeps: bool) -> None:
+    def finish_all_jobs(self, *, sweeps: bool) -> None:
         """Let the workers end all that can end."""
         for _ in range(60):
             self.time_passes("run_after")
             self.exhaust()
             for worker in (0, 1):
                 self.reclaim(worker)
-                self.exchange(worker, 20)
-                for holding in self.hands[worker].running:
-                    self.hands[worker].registry.submit_outcome(
-                        holding, outcomes.AttemptOutcome.done(holding.lease)
+                self.dispatch(worker, 20)
+                for job in self.stepped_workers[worker].running:
+                    self.stepped_workers[worker].registry.submit_outcome(
+                        job, outcomes.AttemptOutcome.done(job.lease)
                     )
-                self.exchange(worker, 0)
+                self.dispatch(worker, 0)
             if sweeps:
                 self.sweep()
-            self.only_those_go_on_or_are_cancelled_that_should()
-            if not any(job.state in LIVE for job in self.before.values()):
+            self.transitions_respect_dependencies()
+            if not any(job.state in UNFINISHED for job in self.before.values()):
                 return
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(max(120, MANY * STEPS // 5))
+@pytest.mark.timeout(max(120, NIGHTLY_EXAMPLES * STEPS // 5))
 @pytest.mark.parametrize(
-    "examples", [pytest.param(FEW // 2, id="few"), pytest.param(MANY, id="many", marks=pytest.mark.nightly)]
+    "examples", [pytest.param(QUICK_EXAMPLES // 2, id="few"), pytest.param(NIGHTLY_EXAMPLES, id="many", marks=pytest.mark.nightly)]
 )
 @pytest.mark.django_db(transaction=True)
-def test_no_flow_goes_on_too_early_and_none_stands_still(examples: int) -> None:
-    run(AnyOrderOfFlows, examples)
+def test_random_workflows_respect_dependencies_and_finish(examples: int) -> None:
+    run(WorkflowStateMachine, examples)

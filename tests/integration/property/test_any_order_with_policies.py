@@ -15,18 +15,18 @@ from django_pgqueue.maintenance.expire import expire
 from django_pgqueue.models import Job as Row
 from django_pgqueue.operations.transitions import apply_to_job, build_reschedule_operation
 from django_pgqueue.policies import limits
-from tests.integration.property.model import ENDED, WAITING, Job, claimable
+from tests.integration.property.model import FINISHED, WAITING, Job, claimable
 from tests.integration.property.test_any_order import (
-    FEW,
+    QUICK_EXAMPLES,
     HOUR,
-    MANY,
+    NIGHTLY_EXAMPLES,
     STEPS,
-    AnyOrder,
+    JobStateMachine,
     picks,
     run,
     sessions,
-    some,
-    timedelta_ago,
+    requires_job,
+    one_second_ago,
 )
 from tests.integration.property.test_any_order import limits as counts
 
@@ -36,7 +36,7 @@ names = st.sampled_from("ab*")
 drawn = {
     "queue": st.sampled_from("ab"),
     "priority": st.integers(-1, 1),
-    "most": st.integers(1, 3),
+    "max_attempts": st.integers(1, 3),
     "later": st.booleans(),
     "key": st.sampled_from([None, "k", "l"]),
     "until_start": st.booleans(),
@@ -46,13 +46,13 @@ drawn = {
 }
 
 
-class WithPolicies(AnyOrder):
+class PolicyStateMachine(JobStateMachine):
     """Draws from all rules of AnyOrder too."""
 
     def __init__(self) -> None:
         super().__init__()
         self.paused: set[str] = set()
-        self.set_by_hand: dict[str, int] = {}
+        self.limit_overrides: dict[str, int] = {}
 
     # jobs in
 
@@ -66,11 +66,11 @@ class WithPolicies(AnyOrder):
         self.enqueue_with(number, **drawn)
 
     def enqueue_one(
-        self, number: int, queue: str, priority: int, most: int, *, later: bool, key: str | None
+        self, number: int, queue: str, priority: int, max_attempts: int, *, later: bool, key: str | None
     ) -> None:
         """Do as the plain model, but for a key whose holder has expired: that becomes what is asked for."""
         plain = {"limit": None, "expires": False, "replaces": False, "until_start": False}
-        self.enqueue_with(number, key=key, queue=queue, priority=priority, most=most, later=later, **plain)
+        self.enqueue_with(number, key=key, queue=queue, priority=priority, max_attempts=max_attempts, later=later, **plain)
 
     def enqueue_with(self, number: int, key: str | None, **drawn: Any) -> None:
         if self.waits_for_lock(key):
@@ -81,7 +81,7 @@ class WithPolicies(AnyOrder):
             payload='{"args": [], "kwargs": {}}',
             queue=drawn["queue"],
             priority=drawn["priority"],
-            max_attempts=drawn["most"],
+            max_attempts=drawn["max_attempts"],
             backend="default",
             delay=HOUR if drawn["later"] else None,
             unique_key=key,
@@ -91,7 +91,7 @@ class WithPolicies(AnyOrder):
             expires_in=HOUR if drawn["expires"] else None,
             replaces=bool(key and drawn["replaces"]) or None,
         )
-        new = self.on(number, lambda: enqueue(request, notify=False))
+        new = self.run_on(number, lambda: enqueue(request, notify=False))
         holder = next(
             (job for job in self.jobs.values() if key and job.unique_key == key and job.holds_key), None
         )
@@ -109,14 +109,14 @@ class WithPolicies(AnyOrder):
         holder.until_start = until_start and not holder.generation
         holder.limit_key, holder.expires = limit, "later" if drawn["expires"] else None
         holder.attempts, holder.due, holder.result = 0, False, None
-        holder.state = "scheduled" if drawn["later"] else holder.enters
+        holder.state = "scheduled" if drawn["later"] else holder.state_when_due
         assert holder.state == new.state
 
     # limits
 
-    @some("blocked")
+    @requires_job("blocked")
     @rule(number=sessions, asked=st.sets(keys, min_size=1))
-    def admit(self, number: int, asked: set[str]) -> None:
+    def unblock(self, number: int, asked: set[str]) -> None:
         def work() -> limits.UnblockResult:
             limits.sync_limit_rules(sorted(asked), using="default")
             with transaction.atomic():
@@ -125,104 +125,104 @@ class WithPolicies(AnyOrder):
         expected: set[int] = set()
         for key in asked:
             of_key = [job for job in self.jobs.values() if job.limit_key == key]
-            most = self.set_by_hand.get(key, CONCURRENCY[key])
-            room = max(most - sum(job.is_in_hand for job in of_key), 0)
+            concurrency = self.limit_overrides.get(key, CONCURRENCY[key])
+            capacity = max(concurrency - sum(job.is_active for job in of_key), 0)
             blocked = sorted(
                 (job for job in of_key if job.state == "blocked"), key=lambda job: (-job.priority, job.id)
             )
-            expected |= {job.id for job in blocked[:room]}
-        admission = self.on(number, work)
+            expected |= {job.id for job in blocked[:capacity]}
+        admission = self.run_on(number, work)
         assert {job_id for _, (_, job_id) in admission.jobs} == expected
         for job_id in expected:
             self.jobs[job_id].state = "ready"
 
-    @rule(number=sessions, key=keys, most=st.sampled_from([None, 0, 1, 2, 3]))
-    def set_limit(self, number: int, key: str, most: int | None) -> None:
-        if most is None:
-            self.on(number, lambda: operations.clear_limit(key))
-            self.set_by_hand.pop(key, None)
+    @rule(number=sessions, key=keys, concurrency=st.sampled_from([None, 0, 1, 2, 3]))
+    def set_limit(self, number: int, key: str, concurrency: int | None) -> None:
+        if concurrency is None:
+            self.run_on(number, lambda: operations.clear_limit(key))
+            self.limit_overrides.pop(key, None)
         else:
-            self.on(number, lambda: operations.set_limit(key, concurrency=most))
-            self.set_by_hand[key] = most
+            self.run_on(number, lambda: operations.set_limit(key, concurrency=concurrency))
+            self.limit_overrides[key] = concurrency
 
     # queues
 
     @rule(number=sessions, name=names)
     def pause(self, number: int, name: str) -> None:
-        self.on(number, lambda: operations.pause_queue(name))
+        self.run_on(number, lambda: operations.pause_queue(name))
         self.paused.add(name)
 
     @precondition(lambda self: self.paused)
     @rule(number=sessions, all_of_them=st.booleans(), name=names)
     def resume(self, number: int, all_of_them: bool, name: str) -> None:
         for one in "ab*" if all_of_them else name:
-            self.on(number, lambda one=one: operations.resume_queue(one))
+            self.run_on(number, lambda one=one: operations.resume_queue(one))
             self.paused.discard(one)
 
     def is_paused(self, job: Job) -> bool:
         return not self.paused.isdisjoint((job.queue, "*"))
 
-    @some("ready")
+    @requires_job("ready")
     @rule(number=sessions, limit=counts)
     def claim_from_open_queues(self, number: int, limit: int) -> None:
-        session = self.free(number)
+        session = self.get_idle_connection(number)
         expected = claimable([job for job in self.jobs.values() if not self.is_paused(job)], limit)
         got = session.do(lambda: consumer.claim(worker=session.name, limit=limit, lease=HOUR))
         assert {lease.job_id for lease in got} == {job.id for job in expected}
-        self.take(got, session.name, Job.claim)
+        self.check_claims(got, session.name, Job.claim)
 
-    @some("running", expired=True)
+    @requires_job("running", expired=True)
     @rule(number=sessions, limit=counts)
     def reclaim_from_open_queues(self, number: int, limit: int) -> None:
-        session = self.free(number)
+        session = self.get_idle_connection(number)
         expected = [
             job_id
             for job_id, job in sorted(self.jobs.items())
-            if job.is_lost
-            and not (job.is_spent or job.cancel_requested or self.is_paused(job))
+            if job.has_expired_lease
+            and not (job.is_out_of_attempts or job.cancel_requested or self.is_paused(job))
             and job_id != self.locked
         ]
         got = session.do(lambda: consumer.reclaim(worker=session.name, limit=limit, lease=HOUR))
         assert [lease.job_id for lease in got] == expected[:limit]
-        self.take(got, session.name, Job.reclaim)
+        self.check_claims(got, session.name, Job.reclaim)
 
     # times
 
-    @some(*WAITING, expires="later")
+    @requires_job(*WAITING, expires="later")
     @rule(number=sessions, pick=picks)
-    def time_to_begin_is_over(self, number: int, pick: int) -> None:
+    def pass_expiry_time(self, number: int, pick: int) -> None:
         waiting = [job for job in self.jobs.values() if job.state in WAITING and job.expires == "later"]
         job = waiting[pick % len(waiting)]
-        change = {"expires_at": timedelta_ago()}
-        self.on(number, lambda: Row.objects.filter(pk=job.id).update(**change))
+        change = {"expires_at": one_second_ago()}
+        self.run_on(number, lambda: Row.objects.filter(pk=job.id).update(**change))
         job.expires = "over"
 
-    @some(*WAITING, expires="over")
+    @requires_job(*WAITING, expires="over")
     @rule(number=sessions)
     def expire(self, number: int) -> None:
         late = [job for job in self.jobs.values() if job.is_late]
-        assert self.on(number, expire) == len(late)
+        assert self.run_on(number, expire) == len(late)
         for job in late:
             job.state = "cancelled"
 
-    @some(*WAITING)
+    @requires_job(*WAITING)
     @rule(number=sessions, pick=picks, later=st.booleans())
     def reschedule(self, number: int, pick: int, later: bool) -> None:
-        job = self.pick_job(pick, *WAITING, *WAITING, *ENDED)
+        job = self.pick_job(pick, *WAITING, *WAITING, *FINISHED)
         if job is None:
             return
         operation = build_reschedule_operation(HOUR if later else HOUR * 0)
-        reply = self.on(number, lambda: apply_to_job(operation, job.id))
+        reply = self.run_on(number, lambda: apply_to_job(operation, job.id))
         assert reply.accepted is (job.state in WAITING)
         if reply.accepted:
             job.becomes_due(later=later)
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(max(120, MANY * STEPS // 5))
+@pytest.mark.timeout(max(120, NIGHTLY_EXAMPLES * STEPS // 5))
 @pytest.mark.parametrize(
-    "examples", [pytest.param(FEW, id="few"), pytest.param(MANY, id="many", marks=pytest.mark.nightly)]
+    "examples", [pytest.param(QUICK_EXAMPLES, id="few"), pytest.param(NIGHTLY_EXAMPLES, id="many", marks=pytest.mark.nightly)]
 )
 @pytest.mark.django_db(transaction=True)
-def test_whatever_holds_jobs_back_every_transition_is_the_models(examples: int) -> None:
-    run(WithPolicies, examples)
+def test_random_operations_with_policies_match_reference_model(examples: int) -> None:
+    run(PolicyStateMachine, examples)

@@ -15,34 +15,34 @@ PLAIN, INSERTS, FAILS = (
 
 
 @pytest.fixture
-def notes(db: None) -> None:
+def note_table(db: None) -> None:
     with connection.cursor() as cursor:
         cursor.execute("CREATE TABLE benchmarks_note (text text)")
 
 
-def note(times: int) -> None:
+def insert_notes(times: int) -> None:
     with connection.cursor() as cursor:
         cursor.execute("INSERT INTO benchmarks_note SELECT '' FROM generate_series(1, %s)", [times])
 
 
-def right() -> int:
+def count_correct_jobs() -> int:
     """Return how many jobs are as they should be."""
     with connection.cursor() as cursor:
         cursor.execute(CHECK, {"mark": 0})
         return cursor.fetchone()[0]
 
 
-@pytest.mark.usefixtures("notes")
-def test_a_job_that_has_ended_once_is_right() -> None:
+@pytest.mark.usefixtures("note_table")
+def test_job_that_finished_once_counts_as_correct() -> None:
     Job.objects.create(task=PLAIN, **DONE)
     Job.objects.create(task=INSERTS, **DONE)
-    note(1)
+    insert_notes(1)
     failed = Job.objects.create(task=FAILS, **{**DONE, "state": "failed"})
     Failure.objects.create(job=failed, generation=1, kind="error")
-    assert right() == 3
+    assert count_correct_jobs() == 3
 
 
-@pytest.mark.usefixtures("notes")
+@pytest.mark.usefixtures("note_table")
 @pytest.mark.parametrize(
     ("task", "changed", "rows"),
     [
@@ -55,22 +55,22 @@ def test_a_job_that_has_ended_once_is_right() -> None:
         (FAILS, {"state": "failed"}, 0),  # and nothing is kept of its failure
     ],
 )
-def test_one_that_was_lost_or_done_twice_is_not(task: str, changed: dict[str, object], rows: int) -> None:
+def test_lost_or_duplicated_job_counts_as_incorrect(task: str, changed: dict[str, object], rows: int) -> None:
     Job.objects.create(task=task, **{**DONE, **changed})
-    note(rows)
-    assert right() < 1
+    insert_notes(rows)
+    assert count_correct_jobs() < 1
 
 
-@pytest.mark.usefixtures("notes")
-def test_a_drain_lasts_until_no_job_of_its_own_is_left() -> None:
-    def is_left(mark: int) -> bool:
+@pytest.mark.usefixtures("note_table")
+def test_pending_check_ignores_preexisting_jobs() -> None:
+    def has_pending_jobs(mark: int) -> bool:
         with connection.cursor() as cursor:
             cursor.execute(LEFT, {"mark": mark})
             return cursor.fetchone()[0]
 
     before = Job.objects.create(task=PLAIN)
     own = Job.objects.create(task=PLAIN)
-    assert is_left(before.pk)
+    assert has_pending_jobs(before.pk)
     Job.objects.filter(pk=own.pk).update(**DONE)
-    assert not is_left(before.pk)
-    assert is_left(0)
+    assert not has_pending_jobs(before.pk)
+    assert has_pending_jobs(0)

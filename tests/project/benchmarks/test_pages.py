@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.profile import by_function
+from benchmarks.profile import count_samples_by_function
 from benchmarks.project import Project
 from benchmarks.quoted import PAGES, render_page
 from benchmarks.report import markdown
 from benchmarks.results import Results
-from benchmarks.statements import name_of
+from benchmarks.statements import get_statement_name
 from django_pgqueue.jobs.claim import RECLAIM, RENEW, claim
 from django_pgqueue.jobs.finish import SAVE_OUTCOMES
 
@@ -21,7 +21,7 @@ def test_page_quotes_recorded_results(page: Path) -> None:
     assert render_page(page) == page.read_text(), "run python -m benchmarks.quoted"
 
 
-def test_what_belongs_together_stands_in_one_row() -> None:
+def test_related_samples_share_report_row() -> None:
     results = Results()
     for value in (100.0, 300.0, 200.0):
         results.add("drain/1 worker, defaults", value, "jobs/s")
@@ -29,7 +29,7 @@ def test_what_belongs_together_stands_in_one_row() -> None:
     assert "| 1 worker, defaults | 200 jobs/s | 100 – 300 | 20.0 |" in markdown(results)
 
 
-def test_a_bar_that_is_not_reached_is_said_so() -> None:
+def test_report_marks_missed_target() -> None:
     results = Results()
     results.add("drain/1 worker, tuned", 110, "jobs/s")
     results.add("floor/b: 50 and 50, 1 connection", 100, "jobs/s")
@@ -38,25 +38,25 @@ def test_a_bar_that_is_not_reached_is_said_so() -> None:
 
 def test_samples_are_counted_by_the_last_function_of_a_stack() -> None:
     raw = "run (a.py:1);end (b.py:5) 3\nrun (a.py:2);end (b.py:7) 4\nrun (a.py:3) 1\n"
-    assert by_function(raw) == {"`end` in `b.py`": 7, "`run` in `a.py`": 1}
+    assert count_samples_by_function(raw) == {"`end` in `b.py`": 7, "`run` in `a.py`": 1}
 
 
 @pytest.mark.parametrize(
     ("name", "statement"), [("RECLAIM", RECLAIM), ("SAVE_OUTCOMES", SAVE_OUTCOMES), ("RENEW", RENEW)]
 )
-def test_a_statement_is_known_by_the_name_that_it_has_here(name: str, statement: str) -> None:
-    assert name_of(statement) == name
+def test_known_statement_is_labelled_with_constant_name(name: str, statement: str) -> None:
+    assert get_statement_name(statement) == name
 
 
 @pytest.mark.django_db
 def test_claim_statement_is_recognized(django_assert_num_queries) -> None:
     with django_assert_num_queries(1) as queries:
         claim(worker="w", queues=["default"])
-    assert name_of(queries[0]["sql"]) == "CLAIM"
+    assert get_statement_name(queries[0]["sql"]) == "CLAIM"
 
 
-def test_another_statement_is_known_by_how_it_begins() -> None:
-    assert name_of("SELECT set_config($1,\n  $2, $3)") == "SELECT set_config($1, $2, $3)"
+def test_unknown_statement_is_labelled_with_its_prefix() -> None:
+    assert get_statement_name("SELECT set_config($1,\n  $2, $3)") == "SELECT set_config($1, $2, $3)"
 
 
 def test_report_states_settings_of_each_queue() -> None:
