@@ -1,4 +1,4 @@
-"""What this queue costs, beside the raw statements and other queues, on one server in one run.
+"""Benchmarks that compare django_pgqueue with raw SQL and other queue libraries on the same server.
 
 `python -m benchmarks` starts its own embedded PostgreSQL. To use another server, set PGQUEUE_DATABASE_URL to the URL of
 a superuser. `--output benchmarks` saves the results in benchmarks/benchmarks.json, from which

@@ -30,7 +30,7 @@ from .work import measure_failures_and_logging, inserts, measure_short_jobs, reu
 
 @dataclass(frozen=True, slots=True)
 class Benchmark:
-    """Something to measure, in the first rounds only where it takes long or varies little; in none: if asked for."""
+    """A benchmark function and its maximum number of rounds. With 0 rounds, it runs only if named in --only."""
 
     run: Callable[[BenchmarkRun], None]
     rounds: int = sys.maxsize
@@ -60,12 +60,12 @@ BENCHMARKS = {
 }
 BRIEF = ["drains", "inserts", "reuse", "naps", "enqueueing", "pickup", "buffers"]
 OTHERS_ROUNDS = 2
-# What the bars of a measure are compared with must be in the same round.
+# A benchmark's baseline must be measured in the same round.
 BASELINES = {"beside": ["drains"]}
 
 
 def main() -> int:
-    """Measure, write, and return 1 if a job was lost or run twice."""
+    """Run the benchmarks and save the results. Return 1 if a job was lost or ran twice."""
     options = _parser().parse_args()
     if options.brief and not options.only:
         options.only = BRIEF
@@ -94,7 +94,7 @@ def main() -> int:
 
 
 def _write(bench: BenchmarkRun, folder: Path) -> None:
-    """Write what there is, after every round."""
+    """Save the results so far as JSON and Markdown."""
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "benchmarks.json").write_text(
         json.dumps(asdict(bench.results), indent=1, ensure_ascii=False) + "\n"
@@ -114,7 +114,7 @@ def _select_benchmarks(only: list[str]) -> list[str]:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     add = parser.add_argument
-    add("--quick", action="store_true", help="a tenth of the work: to see that it runs, not to quote")
+    add("--quick", action="store_true", help="run a smoke test with a tenth of the jobs")
     add(
         "--brief", action="store_true", help="measure connection reuse and the figures that other pages quote"
     )
@@ -132,7 +132,7 @@ def _names(known: dict) -> Callable[[str], list[str]]:
         names = text.split(",")
         for name in names:
             if name not in known and text != "none":
-                raise argparse.ArgumentTypeError(f"{name!r} is none of {', '.join(known)}")
+                raise argparse.ArgumentTypeError(f"{name!r} is not one of {', '.join(known)}")
         return names
 
     return parse

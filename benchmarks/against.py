@@ -1,4 +1,4 @@
-"""The same work on other queues, on the same server in the same run, each from an environment of its own."""
+"""Benchmark other queue libraries on the same server, each in its own virtual environment."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ from .server import database
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OtherLibrary:
-    """Another queue: what to install, and by how much fewer jobs than others it is measured with.
+    """A queue library to compare against.
 
-    With `has_locks` it can let one job of a key run at a time.
+    `job_count_divisor` shrinks the workload for slower libraries. `has_locks` means that the library can run
+    jobs with the same key sequentially.
     """
 
     packages: tuple[str, ...]
@@ -40,7 +41,7 @@ OTHER_LIBRARIES = {
 
 
 def prepare(bench: BenchmarkRun, name: str) -> None:
-    """Install the queue if it is not, and make its tables; one that cannot be installed here is left out."""
+    """Install a library and create its tables. Skip the library if installation fails."""
     try:
         bench.others[name] = _install_library(bench, name)
     except subprocess.CalledProcessError:
@@ -64,7 +65,7 @@ def _install_library(bench: BenchmarkRun, name: str) -> Project:
 
 
 def measure_other_libraries(bench: BenchmarkRun) -> None:
-    """All of them; what goes wrong with one is noted, and does not end the run."""
+    """Benchmark each installed library. Record failures without stopping the run."""
     for name in bench.others:
         try:
             _measure(bench, name)
@@ -74,7 +75,7 @@ def measure_other_libraries(bench: BenchmarkRun) -> None:
 
 
 def _measure(bench: BenchmarkRun, name: str) -> None:
-    """Drain in each configuration, enqueue, and pick-up of an idle worker at defaults."""
+    """Measure a library's throughput, enqueue rate and start latency."""
     project, other, sizes, results = bench.others[name], OTHER_LIBRARIES[name], bench.sizes, bench.results
     jobs = max(sizes.jobs // other.job_count_divisor, 500)
     if bench.brief:
@@ -88,7 +89,7 @@ def _measure(bench: BenchmarkRun, name: str) -> None:
         results.add_drain(f"against/{name}, best, 2 workers", drained)
     for title, limit in LIMITS.items():
         if other.has_locks and limit.concurrency == 1:
-            # With free slots procrastinate hears of a freed lock at its next poll only.
+            # With idle slots, Procrastinate only detects a released lock at its next poll.
             configuration = "defaults" if limit.keys == 1 else "best"
             drained = drain(project, project.configurations[configuration], jobs, kind=str(limit))
             results.add_drain(f"against/{name}, {configuration}, {title}", drained)

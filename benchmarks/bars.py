@@ -1,4 +1,4 @@
-"""The bars: what must be reached, as a ratio of two measures of the same run or as a plain number."""
+"""Performance targets, as absolute values or as ratios of two measurements from the same run."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from .adapters import LimitWorkload
 from .results import Results
 
 POLL_SECONDS = 0.25
-# Keys in turn, and how many jobs of each may be in hand. There are as many jobs as keys where each has its own.
+# The number of limit keys and the concurrency per key for each workload.
 LIMITS = {
     "1 key, 1 job at a time": LimitWorkload(1, 1),
     "1 key, 50 jobs at a time": LimitWorkload(1, 50),
@@ -21,7 +21,7 @@ LIMITS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PerformanceTarget:
-    """`name` divided by `base` (or alone) must be at least, or `at_most`, `limit`."""
+    """A lower bound on the measurement `name`, optionally divided by `base`. With `at_most`, an upper bound."""
 
     title: str
     name: str
@@ -37,7 +37,7 @@ class PerformanceTarget:
         return results.ratio(self.name, self.base)
 
     def is_met(self, values: Sequence[float]) -> bool:
-        """Whether the median of the rounds keeps to the limit."""
+        """Return whether the median of the rounds meets the target."""
         middle = median(values)
         return middle <= self.limit if self.at_most else middle >= self.limit
 
@@ -58,17 +58,17 @@ RAW_ONE_CONNECTION, RAW_TWO_CONNECTIONS = "floor/b: 50 and 50, 1 connection", "f
 DEFAULTS, TUNED, TUNED_TWO_WORKERS = "drain/1 worker, defaults", "drain/1 worker, tuned", "drain/2 workers, tuned"
 
 TARGETS = [
-    _ratio("tuned, of floor (b) on 1 connection", TUNED, RAW_ONE_CONNECTION, 1.3),
-    _ratio("defaults, of floor (b) on 1 connection", DEFAULTS, RAW_ONE_CONNECTION, 1.2),
-    _ratio("2 workers tuned, of floor (b) on 2 connections", TUNED_TWO_WORKERS, RAW_TWO_CONNECTIONS, 1.2),
-    _maximum_target("CPU of the worker for a job, tuned", f"{TUNED}, CPU", 18, "µs"),
-    _maximum_target("CPU of the worker for a job, defaults", f"{DEFAULTS}, CPU", 20, "µs"),
-    # Both were set where that loop took 12.5 µs.
+    _ratio("tuned, relative to baseline (b) on 1 connection", TUNED, RAW_ONE_CONNECTION, 1.3),
+    _ratio("defaults, relative to baseline (b) on 1 connection", DEFAULTS, RAW_ONE_CONNECTION, 1.2),
+    _ratio("2 workers tuned, relative to baseline (b) on 2 connections", TUNED_TWO_WORKERS, RAW_TWO_CONNECTIONS, 1.2),
+    _maximum_target("worker CPU per job, tuned", f"{TUNED}, CPU", 18, "µs"),
+    _maximum_target("worker CPU per job, defaults", f"{DEFAULTS}, CPU", 20, "µs"),
+    # Both CPU targets were set on a machine where the raw SQL loop took 12.5 µs per job.
     _maximum_target(
-        "CPU of the worker for a job, tuned, of floor (b)", f"{TUNED}, CPU", 18 / 12.5, "×", base=f"{RAW_ONE_CONNECTION}, CPU"
+        "worker CPU per job, tuned, relative to baseline (b)", f"{TUNED}, CPU", 18 / 12.5, "×", base=f"{RAW_ONE_CONNECTION}, CPU"
     ),
     _maximum_target(
-        "CPU of the worker for a job, defaults, of floor (b)",
+        "worker CPU per job, defaults, relative to baseline (b)",
         f"{DEFAULTS}, CPU",
         20 / 12.5,
         "×",
@@ -77,9 +77,10 @@ TARGETS = [
     _minimum_target("with `--pool processes`", "drain/1 worker, processes", 15_000, "jobs/s"),
     _minimum_target("async jobs", "drain/1 worker, async jobs", 15_000, "jobs/s"),
     *(
-        # CPU, for seconds are the disk's where a table is large: less of it is better, so the quotient is upside down.
+        # Compare CPU time, because disk I/O dominates elapsed time on large tables. Lower is better, so the
+        # ratio is inverted.
         _ratio(
-            f"CPU of the server for a job beside nothing, of that beside {state} jobs",
+            f"server CPU per job, empty table relative to a table with many {state} jobs",
             f"{DEFAULTS}, server CPU",
             f"beside/{state} jobs, server CPU",
             0.9,
@@ -87,13 +88,13 @@ TARGETS = [
         for state in ("finished", "scheduled", "ready", "blocked")
     ),
     _minimum_target(
-        "the slowest of 1, 4, 16 and 64 threads, of the fastest",
+        "the slowest of 1, 4, 16 and 64 threads, relative to the fastest",
         "growth/slowest of these, of the fastest",
         0.8,
     ),
     *(
         _ratio(
-            f"INSERT with `{how}`, of without, {threads} at a time",
+            f"INSERT with `{how}`, relative to a plain INSERT, {threads} at a time",
             f"insert/the same with `{how}`, {threads} at a time",
             f"insert/one INSERT, {threads} at a time",
             0.8,
@@ -114,13 +115,13 @@ TARGETS = [
         _minimum_target(f"slots used by jobs of {title}", f"short/{title}, slots used", 0.95)
         for title in ("10 ms, 4 at a time", "10 ms, async, 4 at a time", "10 ms, async, 64 at a time")
     ),
-    _maximum_target("CPU of the worker for a job of 10 ms, 4 at a time", "short/10 ms, 4 at a time, CPU", 700, "µs"),
-    _minimum_target("jobs that fail for good", "other/failing for good", 3_000, "jobs/s"),
+    _maximum_target("worker CPU per job of 10 ms, 4 at a time", "short/10 ms, 4 at a time, CPU", 700, "µs"),
+    _minimum_target("jobs that fail permanently", "other/failing for good", 3_000, "jobs/s"),
     _maximum_target("CPU for a job's line in the log", "other/such a line", 12, "µs"),
     _ratio(
-        "enqueue one by one, of INSERT + COMMIT", "enqueue/one by one", "floor/c: INSERT and COMMIT", 0.75
+        "enqueue one by one, relative to INSERT + COMMIT", "enqueue/one by one", "floor/c: INSERT and COMMIT", 0.75
     ),
-    _ratio("enqueue_many, of COPY", "enqueue/enqueue_many", "floor/c: COPY", 0.4),
+    _ratio("enqueue_many, relative to COPY", "enqueue/enqueue_many", "floor/c: COPY", 0.4),
     _maximum_target(
         "pick-up from the return of `enqueue()`, p50",
         "pickup/from the return of `enqueue()`, p50",
@@ -131,23 +132,23 @@ TARGETS = [
         "pick-up from the return of `enqueue()`, p99", "pickup/from the return of `enqueue()`, p99", 6, "ms"
     ),
     _maximum_target(
-        "pick-up by polling, p50, of the interval", "pickup/by polling, parts of the interval, p50", 0.55, "×"
+        "pick-up by polling, p50, relative to the interval", "pickup/by polling, parts of the interval, p50", 0.55, "×"
     ),
     *(
         _ratio(
-            f"with a limit, {title}, of the raw statements", f"limits/{title}", f"limits/raw, {title}", 0.8
+            f"with a limit, {title}, relative to the raw statements", f"limits/{title}", f"limits/raw, {title}", 0.8
         )
         for title in LIMITS
     ),
     _maximum_target("under a limit, from an end to the next start, p99", "handover/4 workers, p99", 50, "ms"),
-    _ratio("drain under a held snapshot, of one without", "snapshot/held", "snapshot/none", 0.6),
-    _maximum_target("WAL per job, tuned, of the raw statements", "cost/tuned, WAL", 1.15, "×", base="cost/raw, WAL"),
+    _ratio("drain under a held snapshot, relative to one without", "snapshot/held", "snapshot/none", 0.6),
+    _maximum_target("WAL per job, tuned, relative to the raw statements", "cost/tuned, WAL", 1.15, "×", base="cost/raw, WAL"),
     _maximum_target("idle worker above a bare django.setup()", "memory/idle above bare, RSS", 15, "MB"),
     _maximum_target("growth over 100k jobs", "memory/growth, RSS", 5, "MB"),
-    _ratio("defaults, of django-tasks-db", DEFAULTS, "against/django-tasks-db, defaults", 25),
-    _ratio("defaults, of pgqueuer at its defaults", DEFAULTS, "against/pgqueuer, defaults", 2.5),
-    _ratio("tuned, of pgqueuer at its best", TUNED, "against/pgqueuer, best", 1),
-    _ratio("2 workers tuned, of 2 pgqueuers at their best", TUNED_TWO_WORKERS, "against/pgqueuer, best, 2 workers", 1),
+    _ratio("defaults, relative to django-tasks-db", DEFAULTS, "against/django-tasks-db, defaults", 25),
+    _ratio("defaults, relative to pgqueuer at its defaults", DEFAULTS, "against/pgqueuer, defaults", 2.5),
+    _ratio("tuned, relative to pgqueuer at its best", TUNED, "against/pgqueuer, best", 1),
+    _ratio("2 workers tuned, relative to 2 pgqueuers at their best", TUNED_TWO_WORKERS, "against/pgqueuer, best, 2 workers", 1),
 ]
 
 BUFFER_BUDGETS = {

@@ -1,4 +1,4 @@
-"""What the measures share: the server's databases, the queues on them, how much to do, and the results."""
+"""State shared by the benchmarks: databases, queue libraries, workload sizes and results."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ STATES = {"finished": "done", "scheduled": "scheduled", "ready": "ready", "block
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkloadSizes:
-    """How much of everything."""
+    """The number of jobs or samples in each benchmark."""
 
     jobs: int = 50_000
     single_jobs: int = 1_500
@@ -82,19 +82,21 @@ class BenchmarkRun:
 
     @cached_property
     def raw(self) -> Project:
-        """The raw statements on the same tables."""
+        """The raw SQL baseline on the main database."""
         return Project("raw", self.main.url)
 
     @cached_property
     def tracked_projects(self) -> tuple[Project, Project, bool]:
-        """The queue and the raw statements on a database whose statements are counted, if the server can."""
+        """The queue and the raw SQL baseline on a pg_stat_statements database, and whether tracking is
+        available.
+        """
         url = self.copy("counted")
         counts = count_statements(url)
         return Project("pgqueue", url), Project("raw", url), counts
 
     @cached_property
     def prefilled_projects(self) -> dict[str, Project]:
-        """The queue on databases that hold many rows of one state; those that are ready are in a queue of their own."""
+        """One project per job state, prefilled with many jobs in that state. Ready jobs use a separate queue."""
         projects = {}
         for name, state in STATES.items():
             projects[name] = Project("pgqueue", self.copy(state))

@@ -1,7 +1,8 @@
-"""Buffers that the main statements touch in a large table; they repeat where seconds do not.
+"""Count the buffers that the main statements access in a large table. Unlike timings, these counts are
+reproducible.
 
-As a program (`python -m benchmarks.buffers WHAT`) it runs on the database of PGQUEUE_DATABASE_URL and prints JSON. The
-statements are those that the package sends: caught on their way, undone, and sent again under EXPLAIN.
+`python -m benchmarks.buffers COMMAND` uses PGQUEUE_DATABASE_URL and prints JSON. Each statement is captured,
+rolled back and repeated under EXPLAIN.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ WORKER = "buffers-0123456789"
 
 
 def buffers(bench: BenchmarkRun) -> None:
-    """All states at once: finished, ready, scheduled and running jobs."""
+    """Count buffers in a table with finished, ready, scheduled and running jobs."""
     if "buffers of" in bench.results.notes:
         return  # they do not change from round to round
     many = bench.sizes.history
@@ -37,7 +38,7 @@ def buffers(bench: BenchmarkRun) -> None:
 
 
 def record_buffers(bench: BenchmarkRun, url: str, command: str) -> None:
-    """Keep what the child process finds."""
+    """Run a command in a subprocess and record its buffer counts."""
     found = bench.results.notes.setdefault("buffers", {})
     found.update(_run_subprocess(url, command))
     print("  buffers:", found, flush=True)
@@ -56,7 +57,7 @@ def _run_subprocess(url: str, *arguments: str) -> Any:
 
 
 def count_update_buffers(work: Callable[[], object]) -> int:
-    """Return how many buffers the one UPDATE of `work` touches; nothing of it stays."""
+    """Return the buffer count of the single UPDATE that `work` executes, and roll it back."""
     from django.db import connection, transaction
 
     sent: list[tuple[str, Any]] = []
@@ -78,7 +79,7 @@ def count_update_buffers(work: Callable[[], object]) -> int:
 
 
 def run(count: str) -> None:
-    """Claim so many jobs, in batches as workers do, so that they lie where claims put them."""
+    """Claim `count` jobs in batches to reproduce the physical row layout that workers create."""
     from django_pgqueue.jobs.claim import claim
 
     for number in range(int(count) // 100):

@@ -1,4 +1,4 @@
-"""CPU time of processes, read from /proc: nothing where there is none."""
+"""Read process CPU times from /proc. Systems without /proc report zero."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SESSIONS = """
 
 
 def get_process_tree_cpu(pid: int) -> float:
-    """Return the seconds that a process and its living children have used."""
+    """Return the CPU seconds used by a process and its running descendants."""
     parents = {}
     for entry in filter(str.isdecimal, _list_proc_entries()):
         with suppress(OSError):
@@ -27,9 +27,8 @@ def get_process_tree_cpu(pid: int) -> float:
 
 
 def get_backend_cpu(session: psycopg.Connection) -> dict[int, float]:
-    """Return the seconds of each server process that serves this database, but for those of the benchmark itself.
-
-    Nothing for a server on another machine, whose process ids mean others here.
+    """Return CPU seconds by PID for this database's local backends, excluding the benchmark's own
+    connections.
     """
     return {pid: _seconds(pid) for (pid,) in session.execute(SESSIONS) if _is_postgres(pid)}
 

@@ -1,4 +1,4 @@
-"""A drain: a backlog, workers that all begin at one moment, and what it took until the last job had ended."""
+"""Measure how long workers that start simultaneously take to drain a backlog."""
 
 from __future__ import annotations
 
@@ -23,8 +23,7 @@ DISCONNECT_TIMEOUT = timedelta(seconds=10)
 START_TIMEOUT = timedelta(minutes=1)
 DRAIN_TIMEOUT = timedelta(minutes=10)
 WAITING = "SELECT count(*) FROM pg_locks WHERE NOT granted AND relation = %s::regclass"
-# WAL of this database's statements only, whatever others, checkpoints and VACUUM write meanwhile; without the records
-# of the commits, which are written after the statement.
+# Count only this database's statements. This excludes WAL from commit records, checkpoints and VACUUM.
 STATEMENTS = """
     SELECT COALESCE(sum(calls), 0), COALESCE(sum(shared_blks_hit + shared_blks_read), 0), COALESCE(sum(wal_bytes), 0)
     FROM pg_stat_statements AS s JOIN pg_database AS d ON d.oid = s.dbid
@@ -34,7 +33,7 @@ STATEMENTS = """
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StatementStats:
-    """What pg_stat_statements has counted for each job."""
+    """Per-job averages from pg_stat_statements."""
 
     statements: float
     buffers: float
@@ -43,10 +42,10 @@ class StatementStats:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrainResult:
-    """What a drain measured. `wrong` counts jobs that were lost, run twice or refused: it must be 0.
+    """The measurements from draining one backlog.
 
-    `given_back` counts jobs that a worker had claimed and released without having begun them. CPU is in microseconds
-    for each job: of the workers with their children, and of the server's processes for their sessions.
+    `incorrect_jobs` counts lost, duplicated and rejected jobs and must be 0. `released` counts jobs released
+    before starting. CPU times are in microseconds per job and include child processes.
     """
 
     jobs: int
@@ -75,16 +74,18 @@ def drain(
     watching: Callable[[int], AbstractContextManager[object]] = nullcontext,
     counted: bool = False,
 ) -> DrainResult:
-    """Fill the table (emptied before, unless `keep`) and drain it; `around` is entered once it is filled.
+    """Enqueue a backlog and measure how fast workers process it. Truncate the tables first unless `keep` is
+    true.
 
-    `watching` is entered with the process id of the first worker while the workers work.
+    The `around` context is entered after enqueueing. The `watching` context receives the first worker's PID
+    and covers the timed part.
 
-    The workers start behind a lock of the table, so that neither their start nor their number of seconds counts:
-    the time runs from the moment the lock is let go of until the last job's own end, both by the database's clock.
+    A table lock blocks the workers until all have started. Timing uses the database clock and runs from the
+    release of that lock until the last job finishes.
     """
     with connect(project.url) as session:
-        # A worker that an interrupted run has left behind would take part.
-        until(lambda: not cpu.get_backend_cpu(session), "nobody else uses the database", within=DISCONNECT_TIMEOUT)
+        # A worker left over from an interrupted run would distort the result.
+        until(lambda: not cpu.get_backend_cpu(session), "all other database connections are closed", within=DISCONNECT_TIMEOUT)
         if not keep:
             session.execute(f"TRUNCATE {', '.join(project.tables)} RESTART IDENTITY CASCADE")
         session.execute("CHECKPOINT")
@@ -132,7 +133,7 @@ def _run(
 
 
 def _statements(session: psycopg.Connection) -> dict[str, float]:
-    """Return what the server has counted in this database so far."""
+    """Return this database's current pg_stat_statements totals."""
     found = session.execute(STATEMENTS).fetchone()
     return dict(zip(("statements", "buffers", "wal"), map(float, found), strict=True))
 
@@ -142,7 +143,7 @@ def _worker_seconds(processes: list[Process]) -> float:
 
 
 def _wait_until_blocked(session: psycopg.Connection, table: str, workers: int, processes: list[Process]) -> None:
-    """Return once at least one session per worker waits for the lock and no other has come for a while."""
+    """Wait until the number of connections blocked on the lock is stable and at least the number of workers."""
     seen, since = 0, time.monotonic()
     settled_after = SETTLE_SECONDS * min(workers, 2)
 
@@ -155,7 +156,7 @@ def _wait_until_blocked(session: psycopg.Connection, table: str, workers: int, p
 
     until(
         settled,
-        lambda: f"{workers} workers ask for jobs; {seen} sessions do",
+        lambda: f"{workers} workers are blocked on the table lock (currently {seen})",
         within=START_TIMEOUT,
         every=timedelta(milliseconds=50),
         meanwhile=lambda: _check_workers_alive(processes),
@@ -165,8 +166,8 @@ def _wait_until_blocked(session: psycopg.Connection, table: str, workers: int, p
 def wait_until_empty(
     session: psycopg.Connection, project: Project, processes: list[Process], mark: int = 0
 ) -> None:
-    """Return once no job above `mark` is left. Raises Unreached, and RuntimeError if a worker ends before."""
-    session.execute("SET enable_seqscan = off")  # a look must not read the whole history
+    """Wait until all jobs with an ID above `mark` finish. Raise RuntimeError if a worker exits first."""
+    session.execute("SET enable_seqscan = off")  # Polling must not scan finished jobs.
     until(
         lambda: not session.execute(project.pending_sql, {"mark": mark}).fetchone()[0],
         f"{project.adapter} drains",
@@ -179,4 +180,4 @@ def wait_until_empty(
 def _check_workers_alive(processes: list[Process]) -> None:
     for process in processes:
         if process.returncode is not None:
-            raise RuntimeError(f"a worker ended with {process.returncode}:\n{process.last_lines}")
+            raise RuntimeError(f"A worker exited with status {process.returncode}:\n{process.last_lines}")

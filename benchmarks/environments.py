@@ -1,4 +1,4 @@
-"""Environments of their own for what is only measured with, or beside: installed once."""
+"""Cached virtual environments for other queue libraries and profiling tools."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from .server import WORK
 
 
 def environment(name: str, *packages: str) -> Path:
-    """Return the folder of its programs, with these packages installed. Raises CalledProcessError."""
+    """Create the virtual environment if needed and return its bin directory."""
     folder = WORK / "environments" / f"{name}-{sys.version_info.major}.{sys.version_info.minor}"
     programs = folder / "bin"
     if not (folder / "installed").exists():

@@ -1,4 +1,4 @@
-"""Where this was measured."""
+"""Describe the machine on which the benchmarks run."""
 
 import os
 import platform
@@ -18,7 +18,7 @@ SERVER = (
 
 
 def machine_facts(url: str) -> dict[str, str]:
-    """Return what the reader of the numbers needs to know about the machine and the versions."""
+    """Return the hardware, software versions and server settings for the report."""
     facts = {
         "CPU": f"{_cpu()}, {os.cpu_count()} cores",
         "memory": f"{os.sysconf('SC_PAGE_SIZE') * os.sysconf('SC_PHYS_PAGES') / 2**30:.0f} GiB",

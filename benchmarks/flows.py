@@ -1,4 +1,4 @@
-"""Flows beside plain jobs, and schedules that are all due at one moment."""
+"""Benchmarks for workflows and for schedules that are due simultaneously."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .pickup import record_percentiles
 from .server import connect
 
 WORKERS = 2
-# The day after is long after the benchmark: each has one occurrence.
+# A daily schedule has exactly one occurrence during the benchmark.
 SCHEDULES = """
     INSERT INTO django_pgqueue_schedule (name, task, rule, next_run_at)
     SELECT 'schedule ' || n, 'benchmarks.tasks.nothing', 'every day', clock_timestamp() + interval '3 seconds'
@@ -27,7 +27,7 @@ START_DELAYS_SQL = """
 
 
 def measure_workflows(bench: BenchmarkRun) -> None:
-    """The same number of jobs, by one worker at defaults: plain ones, and those that wait for others."""
+    """Compare the throughput of independent jobs, chains and groups on one default worker."""
     queue, _raw, counts = bench.tracked_projects
     sizes, results = bench.sizes, bench.results
     for title, jobs, kind in (

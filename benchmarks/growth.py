@@ -1,4 +1,4 @@
-"""The same drain beside other rows, from more queues, with more priorities, threads and workers."""
+"""Measure how throughput scales with table size, queues, priorities, threads and workers."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from .work import concurrency_option
 
 THREADS = (1, 4, 16, 64)
 WORKERS = (1, 2, 4, 8)
-# How often the numbers of threads take turns: the slowest of four single drains is mostly the unluckiest.
+# Repeat each thread count, because the slowest of four single measurements mostly reflects noise.
 REPETITIONS = 3
 
 
 def measure_large_tables(bench: BenchmarkRun) -> None:
-    """At defaults, in a table that holds many other rows; `drain/1 worker, defaults` is the same without."""
+    """Measure throughput on prefilled tables. The baseline is `drain/1 worker, defaults`."""
     for state, project in bench.prefilled_projects.items():
         arguments = [*project.configurations["defaults"], "--exclude-queues", LATER]
         drained = drain(project, arguments, bench.sizes.jobs, keep=True)
@@ -25,7 +25,7 @@ def measure_large_tables(bench: BenchmarkRun) -> None:
 
 
 def measure_scaling(bench: BenchmarkRun) -> None:
-    """More of what a project may have more of."""
+    """Measure throughput with more queues, priorities, threads and workers."""
     queue, jobs, results = bench.main, bench.sizes.jobs, bench.results
     worker = queue.configurations
     for title, kind in (

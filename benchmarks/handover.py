@@ -1,4 +1,4 @@
-"""Handover under a limit: from the last line of a job to the first line of the next one that had to wait for it."""
+"""Measure the delay between consecutive jobs under a concurrency limit."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LEFT = "SELECT EXISTS (SELECT FROM django_pgqueue_job WHERE state <> 'done')"
 
 
 def handover(bench: BenchmarkRun) -> None:
-    """Several workers, one key, one job at a time: whoever ends a job admits the next, or finds the key locked."""
+    """Measure the gap between jobs when several workers share one key with a concurrency of 1."""
     queue = bench.main
     with connect(queue.url) as session:
         session.execute(f"TRUNCATE {', '.join(queue.tables)} RESTART IDENTITY CASCADE")
@@ -31,7 +31,7 @@ def handover(bench: BenchmarkRun) -> None:
         with queue.run_workers(queue.configurations["defaults"], WORKERS):
             until(
                 lambda: not session.execute(LEFT).fetchone()[0],
-                "all have handed over",
+                "all jobs are done",
                 within=DRAIN_TIMEOUT,
                 every=POLL_INTERVAL,
             )

@@ -1,4 +1,4 @@
-"""Jobs with limits: what the raw statements of admission do, and what a worker does."""
+"""Compare a worker with raw SQL on jobs that have concurrency limits."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from .drain import drain
 
 
 def limits(bench: BenchmarkRun) -> None:
-    """For each way to share keys a drain by the raw statements, before and after one by a worker at defaults."""
+    """Measure each limit workload with a default worker, and with raw SQL before and after."""
     raw, queue, sizes, results = bench.raw, bench.main, bench.sizes, bench.results
     for title, limit in LIMITS.items():
         jobs = sizes.jobs if limit.keys * limit.concurrency > 1 else sizes.single_jobs

@@ -1,4 +1,4 @@
-"""Jobs that do nothing: the floors, every pool, and enqueueing."""
+"""Benchmarks with no-op jobs: raw SQL baselines, worker pools and enqueueing."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from .project import Project
 
 
 def measure_baselines(bench: BenchmarkRun) -> None:
-    """What PostgreSQL itself can do through psycopg, a job at a time."""
+    """Measure the throughput of raw SQL that processes one job at a time."""
     raw, jobs, results = bench.raw, bench.sizes.single_jobs, bench.results
     one = raw.configurations["one"]
     results.add_drain("floor/a: 1 and 1, 1 connection", drain(raw, one, jobs))
@@ -42,7 +42,7 @@ def measure_throughput(bench: BenchmarkRun) -> None:
 
 
 def enqueueing(bench: BenchmarkRun) -> None:
-    """One by one, each committed, and many at once; raw INSERT and COPY before and after."""
+    """Compare single and bulk enqueueing with raw INSERT and COPY."""
     sizes, results = bench.sizes, bench.results
 
     def rate(project: Project, command: str, count: int, *kind: str) -> float:
@@ -58,7 +58,7 @@ def enqueueing(bench: BenchmarkRun) -> None:
 
 
 def measure_server_cost(bench: BenchmarkRun) -> None:
-    """WAL, buffers and statements, where pg_stat_statements counts them."""
+    """Measure WAL, buffers and statements per job if pg_stat_statements is available."""
     queue, raw, counts = bench.tracked_projects
     for name, project in (("raw", raw), ("tuned", queue), ("defaults", queue)):
         arguments = project.configurations["batches" if project is raw else name]

@@ -1,13 +1,13 @@
-"""What the jobs write that write something."""
+"""The model that database-writing benchmark tasks use."""
 
 from django.db import models
 
 
 class Note(models.Model):
-    """One row for each such job, which is how a job that ran twice is found."""
+    """A row inserted by a job. Extra rows reveal jobs that ran twice."""
 
     text = models.TextField()
 
     def __str__(self) -> str:
-        """Return its text."""
+        """Return the note's text."""
         return self.text

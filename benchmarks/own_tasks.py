@@ -1,4 +1,4 @@
-"""Jobs that use what only this queue has, beside plain ones that do the same."""
+"""Benchmark tasks that use django_pgqueue features, and plain equivalents for comparison."""
 
 from django_pgqueue import task
 
@@ -7,13 +7,13 @@ from .models import Note
 
 @task
 def limited(text, key):
-    """Do nothing; the key is that of its limit."""
+    """Do nothing. `key` selects the concurrency limit."""
 
 
 @task(max_attempts=1)
 def fail(text):
-    """Fail for good."""
-    raise ValueError("as it should")
+    """Fail permanently."""
+    raise ValueError("Intentional failure")
 
 
 @task
@@ -31,7 +31,7 @@ def insert_and_complete(context, text):
 
 @task(transactional=True)
 def insert_in_transaction(text):
-    """Insert one row, in a job that is one transaction with its own end."""
+    """Insert one row in a transactional task."""
     Note.objects.create(text=text)
 
 

@@ -28,7 +28,7 @@ class Latencies:
 def latencies(
     project: Project, arguments: Sequence[str], count: int, *, shortest: float, longest: float
 ) -> Latencies:
-    """Return those of `count` jobs, sent at random moments; the first few do not count."""
+    """Measure the start latency of `count` jobs enqueued at random intervals, after a warm-up."""
     with connect(project.url) as session:
         session.execute(f"TRUNCATE {', '.join(project.tables)} RESTART IDENTITY CASCADE")
         TIMESTAMP_FILE.write_text("")
@@ -44,14 +44,14 @@ def latencies(
 
 
 def record_percentiles(bench: BenchmarkRun, name: str, samples: list[float], unit: str = "ms") -> None:
-    """Take note of the percentiles of one round."""
+    """Record the p50, p95 and p99 of one round."""
     cuts = quantiles(samples, n=100, method="inclusive")
     for percent in (50, 95, 99):
         bench.results.add(f"{name}, p{percent}", cuts[percent - 1], unit)
 
 
 def pickup(bench: BenchmarkRun) -> None:
-    """With LISTEN; far enough apart for the worker to fall idle in between."""
+    """Measure start latency with LISTEN, letting the worker become idle between jobs."""
     queue, sizes = bench.main, bench.sizes
     samples = latencies(queue, queue.configurations["defaults"], sizes.pickups, shortest=0.3, longest=0.9)
     record_percentiles(bench, "pickup/from the return of `enqueue()`", samples.from_return)
@@ -59,7 +59,7 @@ def pickup(bench: BenchmarkRun) -> None:
 
 
 def polling(bench: BenchmarkRun) -> None:
-    """Without LISTEN, as behind a pooler: at the next poll."""
+    """Measure start latency with polling only, as behind a connection pooler."""
     queue = bench.main
     arguments = [*queue.configurations["defaults"], "--no-listen", "--interval", str(POLL_SECONDS)]
     shortest, longest = 2 * POLL_SECONDS, 3.5 * POLL_SECONDS

@@ -1,4 +1,4 @@
-"""A queue as the benchmark sees it: an environment, a database, and commands to enqueue and to work."""
+"""Run a queue library's adapter commands and workers in subprocesses."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ TIMESTAMP_FILE = WORK / "stamps"
 
 
 def read_timestamps() -> list[tuple[float, float]]:
-    """Return what the jobs have noted: when something was, and when they noted it."""
+    """Return the timestamp pairs that jobs wrote with record_timestamps()."""
     lines = TIMESTAMP_FILE.read_text().splitlines()
     return [(float(since), float(now)) for since, now in map(str.split, lines)]
 
@@ -56,7 +56,7 @@ class Project:
         return json.loads(done.stdout.splitlines()[-1])
 
     def environment(self) -> dict[str, str]:
-        """Return the environment of its processes."""
+        """Return the environment variables for the adapter's subprocesses."""
         variables = {key: value for key, value in os.environ.items() if not key.startswith("DJANGO_")}
         if self.adapter in ("pgqueue", "django_tasks_db", "django_ox"):
             variables["DJANGO_SETTINGS_MODULE"] = f"benchmarks.adapters.{self.adapter}"
@@ -64,7 +64,7 @@ class Project:
 
     @contextmanager
     def run_workers(self, arguments: Sequence[str], count: int = 1) -> Iterator[list[Process]]:
-        """Run that many workers; they are asked to stop at the end, and killed if they do not."""
+        """Run `count` workers. On exit, stop them gracefully and kill any that time out."""
         log = WORK / f"{self.adapter}.log"
         command = [self.python, *arguments]
         with ExitStack() as stack:
@@ -77,6 +77,6 @@ class Project:
             finally:
                 for worker in workers:
                     worker.stop()
-                with suppress(WaitTimeout):  # those that are left are killed
+                with suppress(WaitTimeout):  # The ExitStack kills remaining workers.
                     for worker in workers:
                         worker.wait(STOP_SECONDS)

@@ -1,4 +1,4 @@
-"""Drains while a long history is due to be deleted, and what that deletion needs."""
+"""Measure the cost of pruning a large job history."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ OLD = "SELECT NOT EXISTS (SELECT FROM django_pgqueue_job WHERE id <= %s)"
 
 
 def pruning(bench: BenchmarkRun) -> None:
-    """The drain at defaults beside finished jobs that are kept, and beside as many that are due; then these alone."""
+    """Compare throughput with and without prunable jobs, then measure pruning on an idle worker."""
     count = bench.sizes.history
     for name, age in (("kept", timedelta(hours=1)), ("due", timedelta(days=2))):
         queue = Project("pgqueue", bench.copy("pruning"))
@@ -35,7 +35,7 @@ def pruning(bench: BenchmarkRun) -> None:
         session.execute(f"TRUNCATE {', '.join(queue.tables)} RESTART IDENTITY CASCADE")
         insert(queue.url, {"done": count}, age=timedelta(days=2))
         with queue.run_workers(defaults) as (worker,):
-            threading.Event().wait(REST_SECONDS)  # until it has imported all that it needs
+            threading.Event().wait(REST_SECONDS)  # Wait for the worker's imports.
             before, began = read_memory_usage(worker.pid)["RSS"], time.monotonic()
             until(
                 lambda: session.execute(OLD, [count]).fetchone()[0],

@@ -1,8 +1,8 @@
-"""python -m benchmarks.raw BATCH: a loop of plain statements that claims and completes whatever is ready.
+"""The raw SQL baseline worker: python -m benchmarks.raw BATCH.
 
-With a batch of 1 a claim and a completion, a commit each; else "complete the last batch and claim the next", one
-commit. psycopg as it comes, so the statements are prepared after a few rounds. The times of a job's start, which
-this project's claim also writes, are not written.
+With a batch size of 1, claims and completions commit separately. Otherwise, one transaction completes a batch
+and claims the next. psycopg prepares the statements automatically. Unlike the real claim, this one does not
+store start times.
 """
 
 import os
@@ -57,7 +57,7 @@ def main(batch):
     params = {"limit": batch, "worker": f"raw-{os.getpid()}-0123456789abcdef"}
     with psycopg.connect(os.environ["PGQUEUE_DATABASE_URL"], autocommit=True) as session:
         (one_by_one if batch == 1 else in_batches)(session, params)
-        signal.pause()  # until told to stop: what its server process has used is read before
+        signal.pause()  # Stay connected so that the backend's CPU time can be read.
 
 
 if __name__ == "__main__":

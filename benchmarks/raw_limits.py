@@ -1,7 +1,7 @@
-"""python -m benchmarks.raw_limits: a loop of plain statements that admits, claims and completes jobs with limits.
+"""The raw SQL baseline worker for jobs with limits: python -m benchmarks.raw_limits.
 
-Each turn is one transaction: complete the last batch, take the keys, make their best blocked jobs ready, claim. Keys
-are found by a walk over the blocked jobs. One session, so no key is ever somebody else's.
+Each transaction completes the previous batch, locks the keys, unblocks jobs and claims them. There is only
+one connection, so keys are never contended.
 """
 
 import os
@@ -76,7 +76,9 @@ WRITE_RULES = """
 
 
 def scan_blocked_keys(session, after):
-    """Return the next keys that have room, with their rules written, and the last key that was looked at."""
+    """Create missing limit rows for the next page of keys. Return the keys with capacity and the last key
+    scanned.
+    """
     page = session.execute(SCAN_BLOCKED_KEYS, {"after": after, "turn": PAGE}).fetchall()
     unknown = [key for key, is_unknown, _ in page if is_unknown]
     if unknown:
@@ -85,7 +87,7 @@ def scan_blocked_keys(session, after):
 
 
 def complete_and_claim(session, rows, keys, params):
-    """Complete these, admit, and claim the next."""
+    """Complete a batch, unblock jobs and claim the next batch in one transaction."""
     with session.transaction():
         if rows:
             held = {"ids": [row[0] for row in rows], "generations": [row[1] for row in rows]}
@@ -102,7 +104,7 @@ def main():
     with psycopg.connect(os.environ["PGQUEUE_DATABASE_URL"], autocommit=True) as session:
         session.execute(
             "SET enable_seqscan = off"
-        )  # the rules are too new for the planner to know of their number
+        )  # The planner has no statistics for the new limit rows.
         rows, found, after = [], [], ""
         while True:
             if not rows and not found:

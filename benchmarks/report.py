@@ -9,37 +9,35 @@ from .bars import TARGETS, BUFFER_BUDGETS
 from .results import Results, format_number
 
 INTRODUCTION = """\
-What the queue costs, beside the raw statements and other queues, from one run of `python -m benchmarks`. For a
-CPU profile, run `python -m benchmarks.profile`.
+One run of `python -m benchmarks`, comparing django_pgqueue with raw SQL and other queue libraries. For a CPU profile,
+run `python -m benchmarks.profile`.
 
-Numbers are medians of the rounds, with the least and the most; what takes long was measured in fewer rounds, and where
-there is no least there was one. A ratio is taken within each round, so that what slows a round down slows both of its
-parts. Commits are durable. A drain is timed by the database's clock, from the moment all workers may begin until the
-last job has ended. CPU is what the kernel says: of the worker with its children, and of the server's processes for its
-sessions.
+Values are medians, with a range if there were several rounds. Ratios are computed within each round to cancel noise.
+Commits are durable. Throughput is timed by the database clock, from when all workers can start until the last job
+finishes. CPU times come from the kernel and cover the worker, its children and its PostgreSQL backends.
 
-How fast the machine was, floor (b) says: a bare loop that claims and ends 50 jobs with each statement. Compare figures
-in jobs a second, µs or ms with it, and only ratios with another machine's."""
+Baseline (b) is a raw SQL loop that claims and completes batches of 50 jobs. It indicates the speed of the machine.
+Only ratios are comparable between machines."""
 GROUPS = {
-    "drain": "Jobs that do nothing, with 200 bytes of payload",
-    "floor": "The floors: raw statements through psycopg",
-    "insert": "Jobs that insert one row by Django's ORM",
+    "drain": "No-op jobs with a 200-byte payload",
+    "floor": "Baselines: raw SQL through psycopg",
+    "insert": "Jobs that insert one row with the ORM",
     "reuse": "Connection reuse: ORM jobs on default settings and with `CONN_MAX_AGE=None`",
-    "short": "Jobs of 10 ms",
-    "other": "Jobs that fail, and jobs that are logged",
-    "limits": "Jobs with limits, beside the raw statements that admit, claim and end in batches",
-    "handover": "Under a limit of one at a time: from the end of a job to the start of the next",
+    "short": "Jobs that take 10 ms",
+    "other": "Failing jobs and logging",
+    "limits": "Concurrency limits, compared with raw SQL",
+    "handover": "Delay between jobs with a concurrency limit of 1",
     "enqueue": "Enqueue",
-    "pickup": "Pick-up by an idle worker: until the job's first line",
-    "beside": "Jobs that do nothing, at defaults, beside a million other rows",
-    "growth": "The same with more of everything",
-    "snapshot": "The same at defaults while somebody holds a snapshot",
-    "cost": "What the server counts for a job",
-    "flows": "Flows: jobs that wait for others, beside plain ones, with the server counting statements",
+    "pickup": "Start latency on an idle worker",
+    "beside": "No-op jobs in a table with a million other rows",
+    "growth": "Scaling with queues, priorities, threads and workers",
+    "snapshot": "Throughput during a long-running transaction",
+    "cost": "Server cost per job",
+    "flows": "Workflows and independent jobs, with statement tracking enabled",
     "schedules": "Schedules with two idle workers: from the scheduled time to the job's start",
-    "pruning": "At defaults while a long history is deleted",
-    "memory": "Memory of a worker at defaults",
-    "against": "Other queues, on the same server in the same run",
+    "pruning": "Throughput during pruning",
+    "memory": "Worker memory with default settings",
+    "against": "Other queue libraries on the same server",
 }
 SETTINGS_NOTE = """\
 Django runs with `DEBUG=False`, and django_pgqueue with `QUEUES=[]` to allow any queue name. Settings that are not
@@ -48,7 +46,7 @@ listed here or in the name of a measure have their default values. A project cre
 COST_NOTE = """\
 By `pg_stat_statements`, which counts the statements of this database alone: not the WAL of commits, of VACUUM, of
 checkpoints or of other databases. Counting costs time: compare the rates with each other only."""
-# What a name may end with: these become columns beside the value that has none.
+# Sample name suffixes that become additional table columns.
 COLUMNS = {
     "CPU": "worker, µs of CPU",
     "server CPU": "server, µs of CPU",
@@ -70,8 +68,8 @@ def markdown(results: Results) -> str:
         "## Settings",
         SETTINGS_NOTE,
         table(("queue", "settings", "worker commands"), results.notes.get("settings", [])),
-        "## Bars",
-        table(("measure", "bar", "measured", "least – most", ""), _target_rows(results)),
+        "## Targets",
+        table(("benchmark", "target", "measured", "range", ""), _target_rows(results)),
     ]
     if results.notes.get("buffers"):
         parts += [
@@ -83,9 +81,9 @@ def markdown(results: Results) -> str:
         if rows := _rows(results, group):
             parts += [f"## {title}", *([COST_NOTE] if group == "cost" else []), _samples(results, rows)]
     wrong = ", ".join(f"{name}: {count}" for name, count in results.wrong.items()) or "none"
-    parts.append(f"Jobs lost, run twice or refused, of {results.checked_jobs:,} that were checked: {wrong}.")
+    parts.append(f"Jobs lost, run twice or rejected, of {results.checked_jobs:,} that were checked: {wrong}.")
     parts.append(
-        f"Jobs that a worker claimed and gave back without having begun them: {results.given_back:,}."
+        f"Jobs released before starting: {results.given_back:,}."
     )
     return "\n\n".join(parts) + "\n"
 
@@ -125,7 +123,7 @@ def _rows(results: Results, group: str) -> dict[str, dict[str, str]]:
 
 
 def _samples(results: Results, rows: dict[str, dict[str, str]]) -> str:
-    """Return a table with a row for each thing that was measured, and a column for each measure that any has."""
+    """Return a table with one row per benchmark and one column per metric."""
     has_main = any("" in row for row in rows.values())
     columns = [column for column in COLUMNS if any(column in row for row in rows.values())]
     lines = []
@@ -136,7 +134,7 @@ def _samples(results: Results, rows: dict[str, dict[str, str]]) -> str:
         others = [format_number(median(values[column])) if column in row else "" for column in columns]
         lines.append((title, *(main if has_main else ()), *others))
     return table(
-        ("", *(("median", "least – most") if has_main else ()), *(COLUMNS[column] for column in columns)),
+        ("", *(("median", "range") if has_main else ()), *(COLUMNS[column] for column in columns)),
         lines,
     )
 

@@ -1,4 +1,4 @@
-"""What was measured: for each name one number per round, and what was found wrong."""
+"""Collect benchmark samples and correctness failures."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .project import Project
 
 @dataclass(slots=True)
 class Results:
-    """Samples by name; a name reads `group/what`. `facts` says where, `notes` hold tables of other kinds."""
+    """Samples keyed by `group/name`. `facts` describes the machine, and `notes` contains other report data."""
 
     facts: dict[str, Any] = field(default_factory=dict)
     samples: dict[str, list[float]] = field(default_factory=dict)
@@ -23,13 +23,13 @@ class Results:
     given_back: int = 0
 
     def add(self, name: str, value: float, unit: str) -> None:
-        """Take note of one sample, with no more digits than a measure has."""
+        """Record a sample, rounded to five significant digits."""
         self.samples.setdefault(name, []).append(float(f"{value:.5g}"))
         self.units[name] = unit
         print(f"  {name:44} {format_number(value)} {unit}", flush=True)
 
     def add_drain(self, name: str, *drains: DrainResult) -> None:
-        """Take note of one drain, or of the medians of several: rate, CPU, what was counted, what went wrong."""
+        """Record the median throughput and CPU time, the statement statistics and any incorrect jobs."""
         self.add(name, median(drained.rate for drained in drains), "jobs/s")
         self.add(f"{name}, CPU", median(drained.worker_cpu for drained in drains), "µs/job")
         if any(drained.server_cpu for drained in drains):
@@ -52,13 +52,13 @@ class Results:
         self.notes.setdefault("settings", []).append([name, project.settings, "; ".join(commands)])
 
     def ratio(self, name: str, baseline: str) -> list[float]:
-        """Return the ratios of two names, round by round: what slows a round down slows both."""
+        """Return the ratio of two measurements for each round, which cancels noise that affects both."""
         pairs = zip(self.samples.get(name, []), self.samples.get(baseline, []), strict=False)
         return [value / base for value, base in pairs]
 
 
 def format_number(value: float) -> str:
-    """Return the value with three or four digits, as a person would write it."""
+    """Format a value for the report, with fewer decimals for larger values."""
     if value >= 1000:
         return f"{value:,.0f}"
     if value >= 100:

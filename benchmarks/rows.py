@@ -1,4 +1,4 @@
-"""Tables that are already full of other rows."""
+"""Prefill the job table for benchmarks on large tables."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ROWS = """
            %(queue)s, CASE WHEN %(state)s = 'blocked' THEN 'held' END, CASE WHEN %(state)s = 'blocked' THEN 1 END
     FROM generate_series(1, %(count)s), (SELECT %(state)s = 'done', now() - %(age)s) AS of (done, past)
 """
-# The one that the blocked ones wait for.
+# A running job that uses up the concurrency limit, so that blocked jobs stay blocked.
 HOLDER = """
     INSERT INTO django_pgqueue_job (task, state, generation, attempts, worker_ids, started_at, last_attempted_at,
                                     lease_until, limit_key, limit_concurrency)
@@ -31,9 +31,8 @@ HOLDER = """
 def insert(
     url: str, counts: dict[str, int], *, age: timedelta = timedelta(0), queue: str = "default"
 ) -> None:
-    """Insert so many rows of each state, enqueued so long ago, and let VACUUM settle them.
-
-    States are done, ready, scheduled, and blocked: by a limit, by a job that runs for long.
+    """Insert jobs enqueued `age` ago, then vacuum. `counts` maps done, ready, scheduled or blocked to a job
+    count.
     """
     with connect(url) as session:
         if "blocked" in counts:

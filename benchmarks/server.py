@@ -10,8 +10,8 @@ from psycopg import sql
 from testproject import embedded
 
 WORK = Path(__file__).resolve().parent / ".work"
-# Commits stay durable. One checkpoint less in a drain is one cause of noise less; what it does not measure are the
-# full-page images that follow each checkpoint, which are alike for everybody who updates the same rows.
+# Commits stay durable. Checkpoints are postponed to reduce noise. This omits the full-page writes that follow
+# a checkpoint, which affect all libraries similarly.
 SETTINGS = {
     "shared_buffers": "1GB",
     "max_wal_size": "16GB",
@@ -38,14 +38,14 @@ def server_url() -> str:
 
 
 def connect(url: str) -> psycopg.Connection:
-    """Return a session for looking and preparing, each of whose statements commits on its own and is not counted."""
+    """Return an autocommit connection that pg_stat_statements does not track."""
     return psycopg.connect(
         url, autocommit=True, application_name="benchmarks", options="-c pg_stat_statements.track=none"
     )
 
 
 def database(server: str, name: str, *, template: str = "template1") -> str:
-    """Make the database anew, as a copy of `template`, and return its address."""
+    """Recreate a database from `template` and return its URL."""
     with connect(server) as session:
         session.execute(sql.SQL("DROP DATABASE IF EXISTS {} WITH (FORCE)").format(sql.Identifier(name)))
         session.execute(
@@ -55,7 +55,7 @@ def database(server: str, name: str, *, template: str = "template1") -> str:
 
 
 def count_statements(url: str) -> bool:
-    """Let pg_stat_statements count in this database; False where the server has none."""
+    """Enable pg_stat_statements for a database. Return False if the server has not loaded it."""
     with connect(url) as session:
         if "pg_stat_statements" not in session.execute("SHOW shared_preload_libraries").fetchone()[0]:
             return False

@@ -1,4 +1,4 @@
-"""Drains under somebody's old snapshot."""
+"""Measure throughput while a long-running transaction prevents vacuuming."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .drain import drain
 
 
 def snapshot(bench: BenchmarkRun) -> None:
-    """A drain while somebody holds a snapshot from before it, and the same drain without."""
+    """Compare throughput with and without an old snapshot open on another connection."""
     queue, jobs = bench.main, bench.sizes.snapshot_jobs
     worker = queue.configurations["defaults"]
     bench.results.add_drain("snapshot/none", drain(queue, worker, jobs))

@@ -1,4 +1,4 @@
-"""The file in which jobs note when something was, and when they noted it."""
+"""Write timestamps from jobs to a file for latency measurements."""
 
 import os
 import time
@@ -11,5 +11,5 @@ def _stamps():
 
 
 def record_timestamps(since):
-    """Append that time and now."""
+    """Append `since` and the current time to the timestamp file."""
     _stamps().write(f"{since!r} {time.time()!r}\n")

@@ -23,11 +23,11 @@ STATEMENT_STATS_SQL = """
     FROM pg_stat_statements AS s JOIN pg_database AS d ON d.oid = s.dbid WHERE d.datname = current_database()
 """
 STATEMENT = re.compile(r"\s*(SELECT|WITH|INSERT|UPDATE|DELETE)\b")
-MIN_SIMILARITY = 0.8  # what an assembled statement has in common with the constant that it was made of
+MIN_SIMILARITY = 0.8  # The fraction of words that a query must share with an SQL constant.
 
 
 def measure_statements(project: Project, arguments: list[str], jobs: int, *, kind: str = "noop") -> dict[str, list[float]]:
-    """Return, for a job of a drain, each statement's calls by the thousand, microseconds, buffers and bytes of WAL."""
+    """Return each statement's calls per 1,000 jobs and its microseconds, buffers and WAL bytes per job."""
     with connect(project.url) as session:
 
         @contextmanager
@@ -75,5 +75,5 @@ def _constants() -> dict[str, set[str]]:
 
 
 def _words(text: str) -> set[str]:
-    """Return its names and keywords, without what is given and what is quoted."""
+    """Return the identifiers and keywords in SQL, ignoring placeholders and string literals."""
     return set(re.findall(r"[A-Za-z_]{2,}", re.sub(r"%\(\w+\)s|'[^']*'|\{\w*\}", " ", text)))

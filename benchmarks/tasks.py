@@ -31,13 +31,13 @@ def nothing():
 
 @task
 def stamp(sent):
-    """Note when the job was sent, and when it runs."""
+    """Record the job's enqueue time and start time."""
     record_timestamps(sent)
 
 
 @task
 def nap(text=""):
-    """Take 10 ms, and note when that began and ended."""
+    """Sleep for 10 ms and record the start and end times."""
     began = time.time()
     threading.Event().wait(NAP_SECONDS)
     record_timestamps(began)
@@ -45,7 +45,7 @@ def nap(text=""):
 
 @task
 async def anap(text):
-    """The same as a coroutine."""
+    """Sleep asynchronously for 10 ms and record the start and end times."""
     began = time.time()
     await asyncio.sleep(NAP_SECONDS)
     record_timestamps(began)

@@ -20,12 +20,12 @@ LOGGED = ["--settings", "benchmarks.adapters.pgqueue_logged"]
 
 
 def concurrency_option(count: int) -> list[str]:
-    """Return the option for so many jobs at a time."""
+    """Return the worker arguments that set the concurrency."""
     return ["--concurrency", str(count)]
 
 
 def inserts(bench: BenchmarkRun) -> None:
-    """One row by the ORM, in a commit of its own or together with the job's end."""
+    """Measure jobs that insert a row, either separately or in the transaction that completes the job."""
     queue = bench.main
     for threads in (4,) if bench.brief else THREADS:
         for title, kind in INSERTS.items():
@@ -47,7 +47,7 @@ def reuse(bench: BenchmarkRun) -> None:
 
 
 def measure_short_jobs(bench: BenchmarkRun) -> None:
-    """Jobs of 10 ms: whether every slot has always one, and what a job costs."""
+    """Measure slot utilization and CPU time for jobs that take 10 ms."""
     queue, results = bench.main, bench.results
     for title, kind, slots in SLEEP_WORKLOADS[:1] if bench.brief else SLEEP_WORKLOADS:
         TIMESTAMP_FILE.write_text("")
@@ -59,13 +59,13 @@ def measure_short_jobs(bench: BenchmarkRun) -> None:
 
 
 def _record_slot_utilization(results: Results, name: str, slots: int, seconds: float) -> None:
-    """Take note of the part of the time in which a slot had a job between its first line and its last."""
+    """Record the fraction of time that slots spent running task code."""
     within = sum(ended - began for began, ended in read_timestamps())
     results.add(f"{name}, slots used", within / slots / seconds, "×")
 
 
 def measure_failures_and_logging(bench: BenchmarkRun) -> None:
-    """Jobs that fail for good, and jobs each of which is logged; the same without a handler just before."""
+    """Measure the throughput of permanently failing jobs and the CPU cost of logging each job."""
     queue, sizes, results = bench.main, bench.sizes, bench.results
     worker = queue.configurations
     results.add_drain("other/failing for good", drain(queue, worker["defaults"], sizes.failures, kind="fail"))

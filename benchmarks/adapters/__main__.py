@@ -14,7 +14,7 @@ WARM_UP = 50
 
 
 def describe(adapter):
-    """Return what the benchmark needs to know about this queue."""
+    """Return the adapter's settings, tables, queries and worker commands."""
     names = ("TABLES", "LEFT", "CHECK", "MARK", "WORKERS")
     if hasattr(adapter, "DATABASES"):
         settings = f"`CONN_MAX_AGE={adapter.DATABASES['default'].get('CONN_MAX_AGE', 0)}`"
@@ -24,12 +24,12 @@ def describe(adapter):
 
 
 def setup(adapter):
-    """Make the tables."""
+    """Create the tables."""
     adapter.setup()
 
 
 def fill(adapter, count, kind):
-    """Enqueue many at once."""
+    """Time a bulk enqueue."""
     began = time.perf_counter()
     adapter.fill(int(count), kind)
     return {"seconds": time.perf_counter() - began}
@@ -46,7 +46,7 @@ def enqueue_individually(adapter, count):
 
 
 def pickup(adapter, count, shortest, longest):
-    """Enqueue now and then a job that notes when it runs; return when each call began and ended."""
+    """Enqueue timestamp jobs at random intervals. Return the start and end time of each call."""
     calls = []
     for _ in range(int(count)):
         threading.Event().wait(random.uniform(float(shortest), float(longest)))

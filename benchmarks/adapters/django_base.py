@@ -1,4 +1,4 @@
-"""Django settings that the Django queues share: nothing but the database; DEBUG off, Django's own LOGGING."""
+"""Minimal settings shared by the Django adapters, with DEBUG off and default logging."""
 
 import os
 
@@ -24,7 +24,7 @@ PERSISTENT_DATABASES = {"default": {**DATABASES["default"], "CONN_MAX_AGE": None
 
 
 def migrate():
-    """Make the tables of the installed apps."""
+    """Create the tables of the installed apps."""
     from django.core.management import call_command
 
     call_command("migrate", run_syncdb=True, verbosity=0)

@@ -23,7 +23,7 @@ WORKERS = {
 
 
 def fill(count, kind):
-    """Enqueue through the API for many."""
+    """Enqueue jobs with the bulk API."""
     from django_ox.bulk import enqueue_many
 
     from benchmarks.tasks import noop

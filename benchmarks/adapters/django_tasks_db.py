@@ -20,7 +20,7 @@ WORKERS = {"defaults": ["-m", "django", "db_worker"]}
 
 
 def fill(count, kind):
-    """Enqueue in one transaction; there is no API for many."""
+    """Enqueue jobs in one transaction, because the library has no bulk API."""
     from django.db import transaction
 
     with transaction.atomic():
@@ -29,14 +29,14 @@ def fill(count, kind):
 
 
 def enqueue(text):
-    """Enqueue one."""
+    """Enqueue one no-op job."""
     from benchmarks.tasks import noop
 
     noop.enqueue(text)
 
 
 def stamp(sent):
-    """Enqueue one that says when it runs."""
+    """Enqueue a job that records its start time."""
     from benchmarks.tasks import stamp
 
     stamp.enqueue(sent)

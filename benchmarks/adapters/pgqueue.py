@@ -1,4 +1,4 @@
-"""This project's queue."""
+"""The benchmark adapter for django_pgqueue."""
 
 from importlib.util import find_spec
 
@@ -22,13 +22,13 @@ TABLES = [
     ),
     "benchmarks_note",
 ]
-# From the last one back: it is among the last to be run, so that a look during a drain costs next to nothing.
+# Scan backwards: the newest job runs last, so polling finds an unfinished job almost immediately.
 LEFT = """
     SELECT count(*) > 0 FROM (
         SELECT FROM django_pgqueue_job WHERE id > %(mark)s AND state IN ('ready', 'running', 'blocked')
         ORDER BY id DESC LIMIT 1) AS one
 """
-# Each job has ended once, as it should; one that inserts has inserted one row, and one that fails has failed once.
+# Each job must finish once in the expected state, with exactly one inserted row or failure where applicable.
 CHECK = """
     SELECT count(*) FILTER (WHERE state = CASE WHEN fails THEN 'failed' ELSE 'done' END
                             AND attempts = 1 AND cardinality(worker_ids) = generation)
@@ -37,7 +37,7 @@ CHECK = """
                - abs((SELECT count(*) FROM benchmarks_note) - count(*) FILTER (WHERE task LIKE '%%.insert%%'))
                - (SELECT count(*) FROM django_pgqueue_rejection WHERE job_id > %(mark)s),
            count(*), max(finished_at),
-           -- claimed, given back without having been begun, and claimed again: no loss, but no use either
+           -- Jobs released before starting and claimed again: harmless, but wasted work.
            count(*) FILTER (WHERE generation > 1)
     FROM django_pgqueue_job, LATERAL (SELECT task LIKE '%%.fail' AS fails) AS asked WHERE id > %(mark)s
 """
@@ -51,7 +51,7 @@ WORKERS = {
 
 
 def fill(count, kind):
-    """Enqueue through the API for many."""
+    """Enqueue jobs with the bulk API."""
     from benchmarks import own_tasks, tasks
 
     if limit := parse_limit_workload(kind):
@@ -78,14 +78,14 @@ def fill(count, kind):
 
 
 def enqueue(text):
-    """Enqueue one."""
+    """Enqueue one no-op job."""
     from benchmarks.tasks import noop
 
     noop.enqueue(text)
 
 
 def stamp(sent):
-    """Enqueue one that says when it runs."""
+    """Enqueue a job that records its start time."""
     from benchmarks.tasks import stamp
 
     stamp.enqueue(sent)

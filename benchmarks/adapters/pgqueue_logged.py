@@ -1,4 +1,4 @@
-"""The same with a handler for INFO, which writes a line for each job that is done."""
+"""The django_pgqueue settings with an INFO handler, which logs every completed job."""
 
 from .pgqueue import *  # noqa: F403
 

@@ -1,6 +1,7 @@
-"""pgqueuer on asyncpg, the driver of its README; it has no Django in it, and its jobs are bytes.
+"""The adapter for PgQueuer, using asyncpg as its README does.
 
-As a program it works with a batch of the size given, else of its default: its own command fails with today's typer.
+Run this module with an optional batch size to start a worker. PgQueuer's own command fails with current
+typer.
 """
 
 import asyncio
@@ -30,7 +31,7 @@ _runner = asyncio.Runner()
 
 
 async def work(**options):
-    """Be a worker."""
+    """Run a PgQueuer worker."""
     queue = PgQueuer(AsyncpgDriver(await asyncpg.connect(os.environ["PGQUEUE_DATABASE_URL"])))
 
     @queue.entrypoint("noop")
@@ -52,24 +53,24 @@ def _queries():
 
 
 def setup():
-    """Make the tables."""
+    """Create the tables."""
     _runner.run(_queries().install())
 
 
 def fill(count, kind):
-    """Enqueue through the API for many."""
+    """Enqueue jobs with the bulk API."""
     for begin in range(0, count, 5000):
         many = min(5000, count - begin)
         _runner.run(_queries().enqueue(["noop"] * many, [TEXT.encode()] * many, [0] * many))
 
 
 def enqueue(text):
-    """Enqueue one."""
+    """Enqueue one no-op job."""
     _runner.run(_queries().enqueue("noop", text.encode()))
 
 
 def stamp(sent):
-    """Enqueue one that says when it runs."""
+    """Enqueue a job that records its start time."""
     _runner.run(_queries().enqueue("stamp", str(sent).encode()))
 
 

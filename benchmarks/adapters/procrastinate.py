@@ -34,13 +34,13 @@ async def stamped(sent):
 
 
 def setup():
-    """Make the tables."""
+    """Create the tables."""
     with app.open():
         app.schema_manager.apply_schema()
 
 
 def fill(count, kind):
-    """Defer through the API for many."""
+    """Enqueue jobs with the bulk API."""
     limit = parse_limit_workload(kind)
     with app.open():
         if limit is None:
@@ -60,12 +60,12 @@ def _open():
 
 
 def enqueue(text):
-    """Defer one."""
+    """Enqueue one no-op job."""
     _open()
     noop.defer(text=text)
 
 
 def stamp(sent):
-    """Defer one that says when it runs."""
+    """Enqueue a job that records its start time."""
     _open()
     stamped.defer(sent=sent)

@@ -1,4 +1,4 @@
-"""The floors: plain statements on this project's own table, without Django."""
+"""The baseline adapter: raw SQL on the django_pgqueue job table, without Django."""
 
 import json
 import os
@@ -19,7 +19,7 @@ _session: list[psycopg.Connection] = []
 
 
 def fill(count, kind):
-    """COPY."""
+    """Insert jobs with COPY."""
     columns, keys, more = "task, payload", 1, ()
     if limit := parse_limit_workload(kind):
         columns, keys, more = (

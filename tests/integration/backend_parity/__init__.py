@@ -1,1 +1,1 @@
-"""One table of behaviours that holds for `run_jobs`, for a real worker and for the ImmediateBackend."""
+"""Check that run_jobs(), a real worker and ImmediateBackend behave identically."""

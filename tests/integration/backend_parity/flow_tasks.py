@@ -1,4 +1,4 @@
-"""Tasks that are steps of flows."""
+"""Tasks for the workflow parity cases."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .tasks import NO_BACKOFF, SampleError, record, record_start
 
 @task(takes_context=True)
 def collect_results(context: JobContext, case: str, label: str) -> list[Any]:
-    """Return the results before, too."""
+    """Return the label followed by the results of the prerequisites."""
     record(case, label)
     return [label, *context.results]
 

@@ -1,4 +1,4 @@
-"""Flows: chains and groups."""
+"""Parity cases for chains and groups."""
 
 from __future__ import annotations
 

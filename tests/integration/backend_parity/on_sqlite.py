@@ -1,4 +1,4 @@
-"""Runs all cases on SQLite, in autocommit and inside a transaction; says which do not agree."""
+"""Run all parity cases on SQLite, in autocommit mode and in a transaction, and print the failures."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from django_pgqueue.compat import task_backends
 
 
 def main() -> int:
-    """Return the exit code: 0 if all agree."""
+    """Run the cases and return exit status 0 if all pass."""
     assert task_backends[
         "default"
-    ].supports_defer  # as a `models.py` with a task in it asks, before there are models
+    ].supports_defer  # Load the backend before the models, as a task in models.py does.
     django.setup()
     call_command("check", fail_level="WARNING", verbosity=0)
     call_command("migrate", verbosity=0)
     assert not [name for name in connection.introspection.table_names() if name.startswith("django_pgqueue_")]
 
-    from . import cases, flows, policies  # noqa: F401  they fill the table
+    from . import cases, flows, policies  # noqa: F401  Registers the cases.
     from .table import CASES, finish, start
     from .tasks import Order
 
@@ -41,7 +41,7 @@ def main() -> int:
                     f"{name}{', inside a transaction' if is_inside else ''}: {traceback.format_exc(limit=-2)}"
                 )
             Order.objects.all().delete()
-    sys.stdout.write(f"{len(CASES)} cases agree\n" if not wrong else f"{wrong} do not agree\n")
+    sys.stdout.write(f"{len(CASES)} cases passed\n" if not wrong else f"{wrong} cases failed\n")
     return bool(wrong)
 
 

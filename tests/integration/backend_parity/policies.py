@@ -1,4 +1,4 @@
-"""Limits, unique work, headers, times to expire, progress."""
+"""Parity cases for limits, unique jobs, headers, expiry and progress."""
 
 from __future__ import annotations
 
@@ -153,7 +153,7 @@ def retry_on_last_attempt_fails_job(name: str) -> Iterator[None]:
     assert (reload_result(result).status, get_records(name)) == (FAILED, ["start"] * 2)
 
 
-# What goes with a job
+# Job metadata
 
 
 @case

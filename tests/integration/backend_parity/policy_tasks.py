@@ -1,4 +1,4 @@
-"""Tasks that something holds back or limits: keys, limits, times to expire."""
+"""Tasks for the parity cases in policies.py."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def unique_by_function(case: str, label: str) -> None:
 
 @task(unique_key="{case}", unique_until="start", max_attempts=2, backoff=NO_BACKOFF, takes_context=True)
 def reindex(context: JobContext, case: str) -> list[bool]:
-    """Is changed once more while it runs, and then fails: it meets its own successor."""
+    """Enqueue a successor and fail, so that the retry coexists with a job that has the same key."""
     if record_start(case) > 1:
         return []
     first, second = (reindex.enqueue(case) for _ in range(2))
@@ -121,7 +121,7 @@ def retry_for_ever(case: str) -> None:
     raise Retry(after=timedelta(0))
 
 
-# What goes with a job
+# Job metadata
 
 
 @task(takes_context=True, max_attempts=2, backoff=NO_BACKOFF)

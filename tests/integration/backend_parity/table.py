@@ -1,4 +1,4 @@
-"""The table of behaviours: each case enqueues, yields while jobs run, and then looks at results and at the database."""
+"""The registry of parity cases. Each case enqueues jobs, yields while they run, and then checks the results."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from django_pgqueue.compat import TaskResult, TaskResultStatus, task_backends
 
-# What a case is called in its notes is the name of its function.
+# Each case receives its function name, which identifies its database records.
 Case = Callable[[str], Iterator[None]]
 CASES: dict[str, Case] = {}
 
@@ -23,20 +23,20 @@ def case(function: Case) -> Case:
 
 
 def start(name: str) -> Iterator[None]:
-    """Begin a case: its jobs are enqueued, and wait to be run."""
+    """Run a case up to its yield, which enqueues its jobs."""
     running = CASES[name](name)
     next(running)
     return running
 
 
 def finish(running: Iterator[None]) -> None:
-    """Let a case look at what its jobs have done."""
+    """Resume a case to run its assertions."""
     with pytest.raises(StopIteration):
         next(running)
 
 
 def reload_result(result: TaskResult) -> TaskResult:
-    """Return a result as it is by now."""
+    """Fetch the current result from the backend."""
     return task_backends["default"].get_result(result.id)
 
 

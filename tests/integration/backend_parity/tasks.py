@@ -1,4 +1,4 @@
-"""The tasks of a sample app. Each leaves notes in the database, under a name that only its case has."""
+"""Tasks for the parity cases. They record their actions in the database under the name of the case."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ NO_BACKOFF = Backoff(base=timedelta(0), cap=timedelta(0))
 
 
 class SampleError(Exception):
-    """What goes wrong in this app."""
+    """The error that test tasks raise intentionally."""
 
 
 def record(case: str, label: object = "") -> None:
-    """Leave a note."""
+    """Store a record for a case."""
     Order.objects.create(number=uuid.uuid4().hex[:20], customer=f"{case}: {label}", amount=1)
 
 
 def get_records(case: str) -> list[str]:
-    """Return label was noted, in order."""
+    """Return a case's records in insertion order."""
     found = Order.objects.filter(customer__startswith=f"{case}: ").order_by("id")
     return [text.removeprefix(f"{case}: ") for text in found.values_list("customer", flat=True)]
 
 
 def record_start(case: str) -> int:
-    """Note a start, and return which it is."""
+    """Record a task start and return the number of starts so far."""
     record(case, "start")
     return get_records(case).count("start")
 

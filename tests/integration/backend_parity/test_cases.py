@@ -1,4 +1,4 @@
-"""The same behaviours with `run_jobs`, with a real worker, and with the ImmediateBackend: on SQLite too."""
+"""Run the parity cases with run_jobs(), a real worker and ImmediateBackend."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from django_pgqueue.testing import run_jobs
 from testproject.lab.processes import ROOT, WorkerProcess
 from testproject.lab.waiting import pause
 
-from . import cases, flows, policies  # noqa: F401  they fill the table
+from . import cases, flows, policies  # noqa: F401  Registers the cases.
 from .table import CASES, finish, start
 
 pytestmark = pytest.mark.compat
@@ -88,4 +88,4 @@ def test_parity_cases_pass_with_immediate_backend_on_sqlite() -> None:
         text=True,
         timeout=100,
     )
-    assert done.stdout.endswith(f"{len(CASES)} cases agree\n"), done.stdout + done.stderr[-5000:]
+    assert done.stdout.endswith(f"{len(CASES)} cases passed\n"), done.stdout + done.stderr[-5000:]

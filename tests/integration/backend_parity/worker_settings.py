@@ -1,3 +1,3 @@
-"""The settings of the worker: the tests' own, in a package whose tasks it may import."""
+"""The test settings, re-exported here so that the worker may import this package's tasks."""
 
 from testproject.settings import *  # noqa: F403

@@ -1,4 +1,4 @@
-"""Django's own tests, which only its source archive has."""
+"""Download Django's task tests, which are only in its source distribution."""
 
 from __future__ import annotations
 
@@ -12,9 +12,8 @@ import django
 
 
 def fetch_tests(cache: Path) -> Path:
-    """Return a folder with the package `tasks`, Django's tests of the installed version.
-
-    pip fetches the archive, by its own settings, and only if `cache` has not kept the tests of an earlier run.
+    """Return a directory with the installed Django version's `tasks` tests. Download them with pip unless
+    cached.
     """
     version = django.get_version()
     cached_path = cache / f"django-{version}"
@@ -38,7 +37,7 @@ def _download(requirement: str, folder: Path) -> Path:
 
 
 def _move_to_cache(tests: Path, cached_path: Path) -> None:
-    """Move the tests to where the next run looks; another process may have been first."""
+    """Move the tests into the cache, unless another process has already done so."""
     try:
         tests.rename(cached_path)
     except OSError:

@@ -1,4 +1,4 @@
-"""What stands for Django's own two backends while its tests run: this package's, with what those tests look at."""
+"""PgQueueBackend subclasses that replace Django's built-in backends in Django's test suite."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from django_pgqueue.models import Job
 
 
 class DummyBackendAdapter(PgQueueBackend):
-    """Stands for DummyBackend, which runs nothing."""
+    """A replacement for DummyBackend that stores jobs without running them."""
 
     @property
     def results(self) -> list[TaskResult]:
@@ -36,7 +36,7 @@ class DummyBackendAdapter(PgQueueBackend):
 
 
 class ImmediateBackendAdapter(PgQueueBackend):
-    """Stands for ImmediateBackend: a worker runs the job, once, before `enqueue` returns."""
+    """A replacement for ImmediateBackend that runs each job in a worker before enqueue() returns."""
 
     @cached_property
     def conf(self) -> Options:
@@ -56,9 +56,9 @@ def _ids() -> list[int]:
 
 
 def _read(read: Callable[[], Any]) -> Any:
-    """Call `read`, on a thread of its own if this is a coroutine.
+    """Call `read`, using a separate thread if an event loop is running.
 
-    Some of Django's tests look at results there without `await`, which it allows of a memory, not of a database.
+    Some of Django's async tests read results synchronously, which the ORM forbids in an event loop.
     """
     try:
         asyncio.get_running_loop()

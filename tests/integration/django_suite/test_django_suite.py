@@ -14,13 +14,13 @@ import pytest
 from django_pgqueue import conf
 from tests.integration.django_suite.archive import fetch_tests
 
-# The end of a test's name; what its failure says; why it is not about a backend in general.
+# Maps a test name to its expected failure text and the reason that the test does not apply.
 EXPECTED_FAILURES = {
     "CustomBackendTestCase.test_backend_does_not_support_priority": (
         "InvalidTask not raised",
-        "of a backend without priorities",
+        "tests a backend without priorities",
     ),
-    "CustomBackendTestCase.test_no_enqueue": ("TypeError not raised", "of a backend without enqueue()"),
+    "CustomBackendTestCase.test_no_enqueue": ("TypeError not raised", "tests a backend without enqueue()"),
     "DummyBackendTestCase.test_refresh_result": (
         "READY != TaskResultStatus.SUCCESSFUL",
         "changes a result in the DummyBackend's memory",
@@ -31,19 +31,19 @@ EXPECTED_FAILURES = {
     ),
     "ImmediateBackendTestCase.test_cannot_get_result": (
         "SynchronousOnlyOperation",
-        "of a backend that keeps no results",
+        "tests a backend that keeps no results",
     ),
     "ImmediateBackendTestCase.test_cannot_refresh_result": (
         "NotImplementedError not raised",
-        "of a backend that keeps no results",
+        "tests a backend that keeps no results",
     ),
     "ImmediateBackendTestCase.test_cannot_pass_run_after": (
         "InvalidTask not raised",
-        "of a backend that cannot defer",
+        "tests a backend that cannot defer",
     ),
     "ImmediateBackendTestCase.test_throws_keyboard_interrupt": (
         "Unexpected logs found",
-        "the caller runs the job there, and Ctrl-C is the caller's; here it ends the job, not its worker",
+        "expects KeyboardInterrupt to reach the caller; a worker fails the job instead",
     ),
     "ImmediateBackendTransactionTestCase.test_doesnt_wait_until_transaction_commit_by_default": (
         "A worker cannot see the jobs in the open transaction",
@@ -68,7 +68,7 @@ def test_backend_passes_applicable_django_tasks_tests(
     assert len(names) > 70
     wrong = {name: text for name, text in failures.items() if name not in EXPECTED_FAILURES}
     assert not wrong, "\n".join(f"{name}: {text}" for name, text in wrong.items())
-    # An entry whose test is gone, passes, or fails for another reason has no place there.
+    # Detect stale entries, whose test was removed, passes, or fails for another reason.
     assert [name for name, (text, _) in EXPECTED_FAILURES.items() if text not in failures.get(name, "")] == []
 
 
@@ -90,7 +90,7 @@ def run_on_this_backend(folder: Path) -> tuple[list[str], dict[str, str]]:
         names = []
         for test in each_test(suite):
             names.append(get_test_name(test))
-            # They ask for no database and no app, for Django's backends need neither.
+            # These tests declare no databases or apps, because Django's backends need neither.
             type(test).databases, type(test).available_apps = {"default"}, None
         result = suite.run(unittest.TestResult())
     failures: dict[str, str] = {}
@@ -102,7 +102,7 @@ def run_on_this_backend(folder: Path) -> tuple[list[str], dict[str, str]]:
 
 @contextmanager
 def clear_backend_cache() -> Iterator[None]:
-    """Forget which paths name this package's backend: other tests have asked for Django's own."""
+    """Clear the cached backend lookups, which earlier tests made with Django's unpatched backends."""
     conf._is_pgqueue_backend.cache_clear()
     try:
         yield
@@ -111,7 +111,7 @@ def clear_backend_cache() -> Iterator[None]:
 
 
 def each_test(suite: unittest.TestSuite) -> Iterator[unittest.TestCase]:
-    """Give the single tests of a suite."""
+    """Yield the individual tests in a nested suite."""
     for part in suite:
         if isinstance(part, unittest.TestSuite):
             yield from each_test(part)

@@ -13,7 +13,7 @@ from psycopg.sql import Literal
 
 
 class PlanCaptured(Exception):
-    """Carries a plan out of the function that was about to read the statement's rows."""
+    """Raised to return a plan and abort the caller before it reads the statement's rows."""
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
@@ -21,7 +21,7 @@ class PlanCaptured(Exception):
 
 @dataclass(frozen=True)
 class Plan:
-    """What EXPLAIN (ANALYZE, BUFFERS, WAL) said of one statement."""
+    """The output of EXPLAIN (ANALYZE, BUFFERS, WAL) for one statement."""
 
     root: dict[str, Any]
 
@@ -32,7 +32,7 @@ class Plan:
 
     @property
     def wal_bytes(self) -> int:
-        """What the statement wrote to the log of the server, and nobody else."""
+        """The number of WAL bytes that the statement wrote."""
         return self.root["WAL Bytes"]
 
     @property
@@ -45,7 +45,7 @@ class Plan:
 
     @property
     def conditions(self) -> str:
-        """What the indexes were asked, as text."""
+        """The index conditions of all plan nodes, as text."""
         return " ".join(node.get("Index Cond", "") for node in self.nodes())
 
     @property
@@ -64,10 +64,10 @@ class Plan:
 
 
 def explain(work: Callable[[], Any], *, using: str, prepared: bool = False) -> Plan:
-    """Return the plan of the first query (of rows) that `work` sends, which is then rolled back.
+    """Return the plan of the first data query that `work` executes, and roll it back.
 
-    Measured at its second run: the first one of a session also reads the catalogue. With `kept` it is the plan that
-    the server keeps for a worker's statement, made for any number of rows.
+    The query runs twice because the first run also reads the catalog. With `prepared`, return the generic
+    plan that a worker's prepared statement uses.
     """
     _explain_once(work, using, prepared)
     return _explain_once(work, using, prepared)

@@ -1,4 +1,4 @@
-"""A million blocked jobs of one key: they cost neither the claim of other jobs nor the admission of their own key."""
+"""Query plans for claiming and unblocking with a million blocked jobs on one limit key."""
 
 import pytest
 from django.db import connection
@@ -9,7 +9,7 @@ from django_pgqueue.policies.limits import UNBLOCK_JOBS, KEYS_WITH_CAPACITY, SYN
 from tests.integration.plans.explaining import Plan, explain
 
 BLOCKED, KEYS, READY = 1_000_000, 1000, 200
-# First an index without what earlier tests have left in it.
+# REINDEX removes dead index entries left by earlier tests.
 FILL = f"""
     REINDEX TABLE django_pgqueue_job;
     INSERT INTO django_pgqueue_job (task, payload, state, limit_key, limit_concurrency)
@@ -53,7 +53,7 @@ def test_million_blocked_jobs_do_not_slow_claiming_or_unblocking() -> None:
     assert write.buffers <= 500 * 40, write
     sync_limit_rules(keys, using="default")
     assert LimitState.objects.get(pk="crowded").concurrency == 5
-    assert get_plan(SYNC_LIMIT_RULES, keys).buffers <= 500 * 25  # as a sweep finds them mostly: nothing has changed
+    assert get_plan(SYNC_LIMIT_RULES, keys).buffers <= 500 * 25  # The common case: unchanged rules.
     assert get_plan(KEYS_WITH_CAPACITY, keys).buffers <= 500 * 8
 
     for prepared in (False, True):

@@ -1,4 +1,4 @@
-"""The first article's combined claim against this package's two, on 100,000 finished jobs; rolled back."""
+"""Compare a combined query for ready and expired jobs with separate queries, on 100,000 finished jobs."""
 
 import pytest
 from django.db import connection, transaction
@@ -24,11 +24,8 @@ def run(statement):
 
 
 def test_separate_claims_use_partial_indexes_unlike_combined_claim():
-    """ "check whether the planner uses the partial indexes for this combined claim": it does not.
-
-    The article's own index is given to it. "Examine separate claim paths for ready and expired jobs": these.
-
-    Report 70.
+    """The planner ignores the partial indexes for the combined claim, even with the index that the article
+    suggests.
     """
     run(
         "TRUNCATE django_pgqueue_job CASCADE"

@@ -1,4 +1,4 @@
-"""The session of a worker's loop: the server keeps its statements and their plans, unless a pooler is in between."""
+"""Tests for prepared statements on the worker loop's connection."""
 
 from datetime import UTC, datetime, timedelta
 from unittest import mock
@@ -32,7 +32,7 @@ PLAN_COUNTS_SQL = """
 
 @pytest.fixture(autouse=True)
 def fresh_connection():
-    """Give the test a new session, and the next test another one."""
+    """Close the connection before and after each test to discard prepared statements."""
     connection.close()
     yield
     connection.close()
@@ -54,7 +54,7 @@ def fetch_row(statement):
 
 
 def claim_and_complete(limit):
-    """Do what a cycle of the loop does, with a reclaim; return the leases."""
+    """Reclaim, claim and complete jobs as the worker loop does. Return the leases."""
     taken = claim.reclaim(worker="w", limit=limit) + claim.claim(worker="w", queues=["default"], limit=limit)
     with transaction.atomic():
         finish.save_outcomes([outcomes.AttemptOutcome.done(lease) for lease in taken], using="default")
@@ -63,17 +63,17 @@ def claim_and_complete(limit):
 
 
 def test_plans_prepared_on_empty_table_use_indexes_on_full_table():
-    """Nothing has analyzed the table in between, and no plan is made again. Report 70."""
+    """The table is not analyzed after it is filled."""
     assert enable_prepared_statements("default")
     new_job()
     assert len(claim_and_complete(5)) == 1
     Job.objects.all().delete()
     with connection.cursor() as cursor:
-        cursor.execute("SET enable_seqscan = on")  # for the filling only: the plans are there
+        cursor.execute("SET enable_seqscan = on")  # Only while filling the table.
         cursor.execute("ALTER TABLE django_pgqueue_job SET (autovacuum_enabled = false)")
     with psycopg.connect(**{**connection.get_connection_params(), "cursor_factory": psycopg.Cursor}) as other:
         other.execute(FILL)
-    with connection.cursor() as cursor:  # as it was: what has changed the table has them planned again
+    with connection.cursor() as cursor:  # Restore the setting, because ALTER TABLE forces replanning.
         cursor.execute("SET enable_seqscan = off")
     claim_and_complete(0)
 
@@ -88,7 +88,7 @@ def test_plans_prepared_on_empty_table_use_indexes_on_full_table():
 
 @pytest.mark.parametrize("work", ["complete", "mixed outcomes", "renew"])
 def test_batch_update_avoids_nested_loop(work):
-    """Although no job ran when the table was analyzed, as often: for one row that would be the best plan."""
+    """The statistics show no running jobs, which makes a quadratic nested loop look cheap to the planner."""
     many = "INSERT INTO django_pgqueue_job (task, state, lease_until, generation, attempts)"
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE django_pgqueue_job SET (autovacuum_enabled = false)")
@@ -119,7 +119,7 @@ def test_prepared_claim_always_uses_generic_plan():
 
 
 def test_prepared_statements_are_disabled_behind_pooler():
-    """The process that a pooler's greeting names is not the one that answers."""
+    """A pooler is detected because the PID in its handshake differs from the backend's PID."""
     with mock.patch.object(psycopg.ConnectionInfo, "backend_pid", 1):
         assert not enable_prepared_statements("default")
     new_job()

@@ -1,4 +1,4 @@
-"""What it costs to keep the records of a batch of failed attempts."""
+"""The query plan for recording a batch of failed attempts."""
 
 from __future__ import annotations
 

@@ -1,14 +1,14 @@
-"""Each statement of `sql` on one big table: the index that its comment names, and its budget of buffers.
+"""Check the index usage and buffer budget of each SQL statement on a large job table.
 
-Buffers are the pages a statement touches, so they repeat where seconds do not. The table stands in a schema of
-its own, found by the search_path alone (118), and has 300,000 finished, 200,000 ready, 200,000 scheduled and
-20,000 running jobs. 70, 75, 76: cost per job does not grow with any of them.
+Buffer counts are reproducible, unlike timings. The table is in a separate schema, selected by search_path,
+and has 300,000 finished, 200,000 ready, 200,000 scheduled and 20,000 running jobs.
 
-A row of this table takes some 240 bytes, 25 rows a page. That, three levels of primary key and the entry that a change
-of state adds to it are where the budgets of endings (10 to 15 buffers a row) and heartbeats (6 to 7 a row) come from.
-PostgreSQL before 17 goes down an index once for each id of a batch: 2 more, twice.
-The running set is read where claims have put it: here on 3,000 pages, because a claim's new version goes to any page
-with room. So the reclaim's probe costs a fraction of the running jobs (6 ms), whatever else there is, at a low rate.
+A row takes about 240 bytes (25 per page), the primary key has three levels, and each state change adds an
+index entry. This gives budgets of 10 to 15 buffers per outcome and 6 to 7 per heartbeat. Before version 17,
+PostgreSQL descends the index for each ID in a batch, which adds about 4 buffers per row.
+
+Claims scatter the running jobs over about 3,000 pages. The infrequent query for expired leases reads those
+pages (6 ms), regardless of the number of other jobs.
 """
 
 import json
@@ -82,7 +82,7 @@ def big_table(django_db_setup, django_db_blocker):
             cursor.execute("ALTER TABLE django_pgqueue_job SET (autovacuum_enabled = false)")
             cursor.execute(FILL)
             cursor.execute("VACUUM (ANALYZE) django_pgqueue_job")
-        for number in range(RUNNING // 100):  # as workers do, and each of them beats twice
+        for number in range(RUNNING // 100):  # Claim in batches, with two heartbeats each.
             batch = claim.claim(worker=f"worker-{number % 20}", limit=100, lease=timedelta(days=1), using=LARGE_DB)
             claim.extend_leases(batch, using=LARGE_DB)
             claim.extend_leases(batch, using=LARGE_DB)
@@ -98,7 +98,7 @@ def big_table(django_db_setup, django_db_blocker):
 
 @pytest.fixture(autouse=True)
 def vacuum_jobs(big_table, django_db_blocker):
-    """Sweep away what the plans of earlier tests left: the server does it by itself only while nobody else is busy."""
+    """Remove dead rows left by earlier tests, which PostgreSQL only prunes opportunistically."""
     with django_db_blocker.unblock():
         parameters = connections[LARGE_DB].get_connection_params()
         with psycopg.connect(**{**parameters, "cursor_factory": None}, autocommit=True) as session:
@@ -107,7 +107,7 @@ def vacuum_jobs(big_table, django_db_blocker):
 
 @pytest.fixture
 def buffer_counts(request):
-    """Note the numbers of a test: shown with PLANS_SHOW=1, for the README and for whoever changes a statement."""
+    """Collect a test's buffer counts and append them to the file named by PLANS_SHOW, if set."""
     counts = {}
     yield counts
     if os.environ.get("PLANS_SHOW"):
@@ -135,11 +135,11 @@ def get_plan(work, **params):
 
 
 def get_budget_multiplier():
-    """Return what a budget of a batch is multiplied by: one walk for all ids came with PostgreSQL 17."""
+    """Return the budget multiplier for batches. Before version 17, PostgreSQL descends the index once per ID."""
     return 1 if connection.pg_version >= 170000 else 1.5
 
 
-# As any session sends a statement, and as a worker's loop does, which lets the server keep it and plans it once.
+# The worker loop uses prepared statements. Other connections plan each execution.
 with_and_without_prepare = pytest.mark.parametrize("prepared", [False, True], ids=["planned each time", "prepared"])
 
 
@@ -158,7 +158,6 @@ with_and_without_prepare = pytest.mark.parametrize("prepared", [False, True], id
 def test_claim_uses_ready_index_within_buffer_budget(
     limit, queues, budget, prepared, buffer_counts
 ):
-    """300k done, 200k scheduled and 20k running jobs cost it nothing. Report 70."""
     plan = get_plan(lambda: claim.claim(worker="w", queues=queues, limit=limit, using=LARGE_DB), prepared=prepared)
     buffer_counts[f"claim {limit} of {queues}"] = plan.buffers
     assert plan.rows == limit
@@ -169,7 +168,7 @@ def test_claim_uses_ready_index_within_buffer_budget(
 
 @with_and_without_prepare
 def test_claim_position_is_used_as_index_condition(prepared, buffer_counts):
-    """The hint is an index condition, so what lies before the position is not walked. Report 74."""
+    """Index entries before the position are not scanned."""
     after = {"default": (-30, 400_000)}
     plan = get_plan(lambda: claim.claim(worker="w", queues=["default"], after=after, using=LARGE_DB), prepared=prepared)
     buffer_counts["claim 1 after a position"] = plan.buffers
@@ -189,7 +188,6 @@ def test_claim_that_skips_a_task_does_not_sort_the_queue(prepared):
 
 @with_and_without_prepare
 def test_an_idle_claim_costs_a_few_buffers_per_queue(prepared, buffer_counts):
-    """Report 140."""
     queues = [f"empty-{number}" for number in range(10)]
     plan = get_plan(lambda: claim.claim(worker="w", queues=queues, limit=50, using=LARGE_DB), prepared=prepared)
     buffer_counts["idle claim of 10 queues"] = plan.buffers
@@ -197,7 +195,7 @@ def test_an_idle_claim_costs_a_few_buffers_per_queue(prepared, buffer_counts):
 
 
 def test_the_names_of_all_queues_come_from_a_loose_index_scan(buffer_counts):
-    """No DISTINCT over 200k ready jobs. Report 75."""
+    """The query must not run DISTINCT over 200,000 ready jobs."""
     plan = get_plan(lambda: claim.get_ready_queues(using=LARGE_DB))
     buffer_counts["ready_queues, 3 queues"] = plan.buffers
     assert plan.rows == 3
@@ -207,7 +205,7 @@ def test_the_names_of_all_queues_come_from_a_loose_index_scan(buffer_counts):
 
 @pytest.mark.parametrize("ready", [True, False], ids=["every queue", "a list"])
 def test_queue_settings_lookup_stays_within_buffer_budget(ready, buffer_counts):
-    """A worker asks once a second, for a few buffers more."""
+    """Every worker runs this query once per second."""
     Queue.objects.using(LARGE_DB).create(name="emails", concurrency=5)
     plan = get_plan(lambda: queues.load_queue_settings(ready=ready, using=LARGE_DB))
     buffer_counts["look-up, 3 queues"] = plan.buffers
@@ -216,7 +214,7 @@ def test_queue_settings_lookup_stays_within_buffer_budget(ready, buffer_counts):
 
 
 def test_queue_capacity_check_uses_running_index(buffer_counts):
-    """By the index of all that run: a full queue is known soon, and one with room costs a walk through them."""
+    """Counting stops early for a full queue. For a queue with capacity, it scans all running jobs."""
     plan = get_plan(lambda: queues.get_queue_capacity("default", 5, using=LARGE_DB))
     buffer_counts["count of a full queue"] = plan.buffers
     assert plan.buffers <= 20, plan
@@ -254,7 +252,6 @@ OUTCOME_FACTORIES = {
     ],
 )
 def test_saving_outcomes_finds_rows_by_primary_key(outcome, count, budget, wait, prepared, buffer_counts):
-    """Constant work per completion; 20k running jobs cost it nothing. Report 76."""
     batch = [OUTCOME_FACTORIES[outcome](lease) for lease in get_running_leases(count)]
     plan = get_plan(lambda: finish.save_outcomes(batch, using=LARGE_DB, wait=wait), prepared=prepared)
     buffer_counts[f"{outcome} {count}"] = plan.buffers
@@ -345,7 +342,6 @@ def test_the_next_due_time_is_one_index_entry(buffer_counts):
 
 
 def test_promotion_reads_only_due_jobs(buffer_counts):
-    """An index for "becomes due". Report 75."""
     with connections[LARGE_DB].cursor() as cursor:
         cursor.execute(
             "UPDATE django_pgqueue_job SET run_after = now() - interval '1 hour' WHERE id IN "
@@ -360,7 +356,7 @@ def test_promotion_reads_only_due_jobs(buffer_counts):
 
 
 def test_a_page_of_events_is_read_and_deleted_by_the_primary_key(buffer_counts):
-    """By their own age: the 40,000 that are kept are not looked at, nor is any job."""
+    """Pruning reads neither the 40,000 retained events nor any job."""
     with connections[LARGE_DB].cursor() as cursor:
         cursor.execute(
             "INSERT INTO django_pgqueue_event (job_id, generation, kind, actor, note, created_at)"
@@ -383,7 +379,7 @@ def test_a_page_of_events_is_read_and_deleted_by_the_primary_key(buffer_counts):
 
 
 def scans_jobs(plan):
-    """Return whether it reads all jobs; their failures and effects are few here."""
+    """Return whether the plan scans the job table sequentially. The related tables are too small to matter."""
     return any(
         (node["Node Type"], node.get("Relation Name")) == ("Seq Scan", "django_pgqueue_job")
         for node in plan.nodes()
@@ -391,7 +387,7 @@ def scans_jobs(plan):
 
 
 def test_prune_scan_cost_is_bounded_at_any_position(buffer_counts):
-    """Rules of queues and backends included. Reports 71, 72."""
+    """The query includes per-queue retention rules."""
     options = Options(keep_done={"emails": HOUR, "*": 24 * HOUR})
     for after in (0, DONE // 2, DONE + RUNNING + READY):  # done, done, scheduled
         pruner = prune.JobPruner(using=LARGE_DB, rules=get_retention_rules(options), page=1000)
@@ -418,7 +414,7 @@ def test_pruning_jobs_avoids_sequential_scan(buffer_counts):
 
 
 def test_saving_progress_avoids_sequential_scan(buffer_counts):
-    """The first word makes a row longer: within one transaction most go to another page, and into all indexes."""
+    """The first progress update enlarges a row, so most rows move to another page and update every index."""
     batch = claim.claim(worker="w", limit=50, using=LARGE_DB)
     plan = get_plan(lambda: save_progress([(lease, Progress(0.5, "rows read")) for lease in batch], using=LARGE_DB))
     buffer_counts["progress 50"] = plan.buffers
@@ -448,7 +444,6 @@ PROBES = {
 @with_and_without_prepare
 @pytest.mark.parametrize("probe", PROBES)
 def test_expired_lease_query_reads_only_running_jobs(probe, prepared, buffer_counts):
-    """20k running jobs are read; the 700k others are not. Report 70."""
     plan = get_plan(PROBES[probe], prepared=prepared)
     buffer_counts[probe] = plan.buffers
     assert plan.rows == 0
@@ -489,7 +484,7 @@ def test_single_job_operation_uses_primary_key(operation, buffer_counts):
 
 @pytest.mark.parametrize("operation", [build_cancel_operation(), RETRY_OPERATION], ids=["cancel", "retry"])
 def test_bulk_operation_uses_primary_key(operation, buffer_counts):
-    """Of ended and of ready jobs, for the first thing that it is for and the other that it refuses."""
+    """Half of the jobs are finished and half are ready, so each operation applies to exactly half."""
     ids = [*range(1, 501), *range(DONE + RUNNING + 1, DONE + RUNNING + 501)]
     seen = dict(Job.objects.using(LARGE_DB).filter(pk__in=ids).values_list("pk", "generation"))
     plan = get_plan(lambda: apply_operation(operation, seen, by="", using=LARGE_DB))
@@ -524,11 +519,11 @@ def test_job_table_has_expected_indexes_and_none_on_lease_until():
     partial = [name for name, definition in indexes.items() if "WHERE" in definition]
     assert (
         len(partial) == 9
-    )  # over live rows only, but for that of headers: a plain job that has ended is in none
+    )  # A finished job without headers is in no partial index.
 
 
 def test_heartbeats_write_no_index():
-    """HOT updates: the new version goes to the same page, and no index hears of it."""
+    """Heartbeats are HOT updates, which keep the row on its page and leave the indexes unchanged."""
     batch = get_running_leases(500)
     query = "SELECT n_tup_upd, n_tup_hot_upd FROM pg_stat_xact_all_tables WHERE relid = 'django_pgqueue_job'::regclass"
     with connections[LARGE_DB].cursor() as cursor:
@@ -539,12 +534,12 @@ def test_heartbeats_write_no_index():
         cursor.execute(query)
         updated, hot = (after - first for after, first in zip(cursor.fetchone(), before, strict=True))
     assert updated == 2000
-    # One transaction cannot prune what it has just replaced: four rounds in it are harder than four beats.
+    # A transaction cannot prune its own dead rows, so this is stricter than four separate heartbeats.
     assert hot >= updated * 0.8
 
 
 def test_a_claim_under_an_old_snapshot_stays_cheap_with_the_position_hint(buffer_counts):
-    """Somebody's dump holds a snapshot while 5,000 jobs pass; nothing of them can be vacuumed. Report 74."""
+    """An open snapshot, as held by pg_dump, prevents vacuuming while 5,000 jobs complete."""
     params = connections[LARGE_DB].get_connection_params()
     del params["cursor_factory"]
     with psycopg.connect(**params) as dump:

@@ -1,4 +1,4 @@
-"""What flows and schedules ask, beside many other jobs: what they touch, whatever else there is."""
+"""Buffer budgets for workflow and schedule queries on a large job table."""
 
 from __future__ import annotations
 
@@ -19,8 +19,7 @@ from tests.integration.property.hands import SteppedWorker
 GROUP, OTHERS, SCHEDULES = 10_000, 300_000, 10_000
 FIRST, GROUPED, AFTER_GROUP, SHARED_PREREQUISITE = 1_000_000, 2_000_000, 3_000_000, 4_000_000
 JOB = """'shop.tasks.send_receipt', '{"args": [], "kwargs": {}}'"""
-# Jobs and their prerequisites of other flows: chains of two whose first is ready. Then a group, half of it done, with
-# one job after it; and one that many wait for.
+# Create many two-step chains, a half-finished group followed by one job, and one job with many dependents.
 FILL = f"""
     REINDEX TABLE django_pgqueue_job;
     INSERT INTO django_pgqueue_job (id, task, payload, state, awaits_prerequisites, has_dependents)
@@ -106,12 +105,12 @@ def test_workflow_and_schedule_queries_stay_within_buffer_budgets() -> None:
                 lambda: unblock_dependents([SHARED_PREREQUISITE], using="default"),
                 500 * 30,
             ),
-            "cancelling for a job that nobody needs": (
+            "cancelling for a job without dependents": (
                 lambda: cancel_dependents([SHARED_PREREQUISITE + 1], using="default"),
                 20,
             ),
-            "a page of the sweep, with nobody": (lambda: scan_blocked_after(SHARED_PREREQUISITE + GROUP), 6),
-            "a page of the sweep, with 500": (lambda: scan_blocked_after(0), 500 * 16),
+            "scan of an empty page": (lambda: scan_blocked_after(SHARED_PREREQUISITE + GROUP), 6),
+            "scan of 500 blocked jobs": (lambda: scan_blocked_after(0), 500 * 16),
         }
         measured = {name: count_buffers(work, prepared=prepared) for name, (work, _) in budgets.items()}
         over = {name: count for name, count in measured.items() if count > budgets[name][1]}

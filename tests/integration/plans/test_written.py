@@ -1,8 +1,7 @@
-"""What a change of a job writes to the server's log: the columns that it changes, and not the arguments once more.
+"""Check that updating a job does not write its payload to the WAL again.
 
-A new version of a row on the same page is logged without what it has in common with the old one at its beginning and
-its end. So a column that is filled at each claim costs the length of the arguments if it stands after them, where every
-new column stands.
+For an update within a page, PostgreSQL omits the unchanged prefix and suffix of the row. Updating a column
+after the payload, where new columns are added, would therefore log the whole payload.
 """
 
 from __future__ import annotations
@@ -13,9 +12,9 @@ from django_pgqueue.jobs import claim, finish, outcomes
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from tests.integration.plans.explaining import Plan, explain
 
-PAYLOAD_BYTES = 600  # bytes, more than all else that is written
+PAYLOAD_BYTES = 600  # Larger than the rest of the WAL record.
 JOBS = (
-    12  # of which some have room for all their versions on their page, whatever other tests have left there
+    12  # Enough that at least one job has space for all its row versions on its page.
 )
 pytestmark = pytest.mark.django_db
 

@@ -1,4 +1,4 @@
-"""What flows are made of, how their jobs are seen from outside, and which changes of them are right."""
+"""Tasks, snapshots and invariants for the workflow property tests."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class JobSnapshot(NamedTuple):
 
 
 class Dependency(NamedTuple):
-    """What a job needs."""
+    """A prerequisite of a job."""
 
     job_id: int
     allow_failure: bool
@@ -63,7 +63,7 @@ def snapshot_jobs() -> Jobs:
 
 
 def get_dependencies() -> DependencyMap:
-    """Return what each job needs."""
+    """Return each job's prerequisites by job ID."""
     found: DependencyMap = {}
     for job_id, depends_on_id, allow_failure in Prerequisite.objects.values_list(
         "job_id", "depends_on_id", "allow_failure"
@@ -73,9 +73,9 @@ def get_dependencies() -> DependencyMap:
 
 
 def check_change(before: Jobs, now: Jobs, needs: DependencyMap) -> None:
-    """Assert that who no longer waits has what it needs, or was cancelled for want of it.
+    """Assert that jobs stopped waiting only because their prerequisites were met or had failed.
 
-    One step may both end a prerequisite and start it anew: so what was true at either moment counts.
+    One step can finish and retry a prerequisite, so its state in either snapshot counts.
     """
     for job_id, needed in needs.items():
         if job_id not in now or not (job_id in before and before[job_id].waits) or now[job_id].waits:
@@ -92,7 +92,7 @@ def check_change(before: Jobs, now: Jobs, needs: DependencyMap) -> None:
 
 
 def has_unsatisfiable_dependency(now: Jobs, needs: DependencyMap) -> bool:
-    """Whether a job waits for one that is lost, and that nobody will end once more."""
+    """Return whether any job waits for the success of a failed, cancelled or deleted prerequisite."""
     return any(
         job_id in now
         and now[job_id].waits

@@ -1,4 +1,4 @@
-"""The writing parts of a worker's loop, a step at a time: between two of them may be a crash, or somebody else."""
+"""Run a worker loop step by step, so that tests can interleave crashes and other operations."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ USING = "default"
 
 
 class SteppedWorker:
-    """One worker, which runs nothing: whoever has it says how its jobs end. For one session at a time."""
+    """A worker that runs no tasks. The test supplies the outcomes. Use it from one thread at a time."""
 
     def __init__(self, name: str) -> None:
         settings = WorkerSettings(using=USING, options=Options(), id=name)
@@ -39,7 +39,7 @@ class SteppedWorker:
 
     @property
     def running(self) -> list[ClaimedJob]:
-        """What it holds and has not ended."""
+        """The claimed jobs that have no outcome yet."""
         ended = {outcome.lease.key for outcome in self._sent}
         return [
             job
@@ -48,21 +48,21 @@ class SteppedWorker:
         ]
 
     def register_leases(self, leases: list[Lease]) -> None:
-        """Hold jobs that it has claimed."""
+        """Add claimed jobs to the lease registry."""
         stopping = threading.Event()
         self.registry.add(
             [ClaimedJob(lease, sent_at=uptime(), stopping=stopping, using=USING) for lease in leases]
         )
 
     def dispatch(self, free: int) -> None:
-        """End what has ended, and claim so many, in one transaction; not a word of what came of it is heard yet."""
+        """Save outcomes and claim up to `free` jobs in one transaction, without handling the results."""
         self._claimer.notify(settings_changed=True)
         self._unblocker.request_unblock(get_blocked_keys(limit=10, using=USING), is_new=True)
         self._sent = self.registry.take_outcomes()
         self._result = self.dispatcher.dispatch(self._sent, ClaimSize(free, free))
 
     def handle_results(self) -> None:
-        """Hear of it, and let those go on, or cancel them, that wait for jobs which have failed."""
+        """Handle the last dispatch's results, then unblock or cancel the dependents of failed jobs."""
         leases, accepted = self._result.leases, self._result.accepted
         self.dispatcher.handle_accepted(self._sent, accepted)
         self.register_leases(leases)

@@ -1,4 +1,4 @@
-"""A job as DESIGN section 3 describes it, in plain Python: no database, no clock."""
+"""A reference model of the job state machine that needs no database or clock."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ FINISHED = ("done", "failed", "cancelled")
 
 @dataclass
 class Job:
-    """One job. `ended_how` says of each generation how it ended: by its own write, or because its lease ran out.
+    """The expected state of a job.
 
-    `expires` says whether it has a time by which it must have begun: "later", or "over".
+    `expires` is "later" before the job's expiry time, "over" after it, and None if the job does not expire.
     """
 
     id: int
@@ -41,7 +41,7 @@ class Job:
 
     @property
     def state_when_due(self) -> str:
-        """Where it goes when it may run."""
+        """The state that the job enters when it becomes due."""
         return "ready" if self.limit_key is None else "blocked"
 
     @property
@@ -50,7 +50,7 @@ class Job:
 
     @property
     def unique_key_applies(self) -> bool:
-        """Whether its unique key is its own, should it be live."""
+        """Whether the unique key is enforced while the job is unfinished."""
         return not (self.until_start and self.generation)
 
     @property
@@ -63,7 +63,6 @@ class Job:
 
     @property
     def has_expired_lease(self) -> bool:
-        """Whether its lease has run out."""
         return self.state == "running" and self.expired
 
     @property
@@ -77,7 +76,7 @@ class Job:
         self.workers.append(worker)
 
     def record_lease_expiry(self) -> None:
-        """The lease of the present generation has run out, and somebody acts on it."""
+        """Record that the current generation's lease expired."""
         self.outcome_by_generation[self.generation] = "lease_expired"
         self.failures.append((self.generation, "lease_expired"))
 
@@ -90,7 +89,7 @@ class Job:
         self.state = "cancelled" if self.cancel_requested else "failed"
 
     def verdict(self, generation: int, action: str, *, strict: bool) -> str:
-        """Return what a fenced write of this generation gets."""
+        """Return the expected verdict for a fenced write with this generation."""
         again = action != "renew" and self.outcome_by_generation.get(generation) == action
         if self.generation > generation:
             return "already_accepted" if again else "superseded"
@@ -99,7 +98,7 @@ class Job:
         return "expired" if strict and self.expired else "accepted"
 
     def end(self, action: str, state: str, *, result: object = None, kind: str | None = None) -> None:
-        """The owner ends the present generation; `state` is the one it asks for."""
+        """Finish the current attempt. `state` is the state that the worker requests."""
         self.outcome_by_generation[self.generation] = action
         if kind:
             self.failures.append((self.generation, kind))
@@ -115,7 +114,7 @@ class Job:
         self.state, self.expired, self.due, self.result = state, False, False, result
 
     def cancel(self) -> str | None:
-        """Return what the operator is told, None if the job has ended."""
+        """Cancel the job and return the expected message, or None if the job has already finished."""
         if not self.is_unfinished:
             return None
         self.cancel_requested = True
@@ -126,12 +125,12 @@ class Job:
 
     def retry(self) -> None:
         if self.state == "done":
-            self.outcome_by_generation[self.generation] = "retried"  # no write of that generation is repeated by now
+            self.outcome_by_generation[self.generation] = "retried"  # A repeated write is no longer accepted.
         self.state, self.attempts, self.cancel_requested, self.result = self.state_when_due, 0, False, None
         self.expires = None
 
     def becomes_due(self, *, later: bool = False) -> None:
-        """An operator gives it another time: a time to begin that is over by then no longer counts."""
+        """Reschedule the job, clearing an expiry time that precedes the new due time."""
         self.state, self.due = "scheduled" if later else self.state_when_due, False
         if later or self.expires == "over":
             self.expires = None

@@ -1,4 +1,4 @@
-"""Sessions of several workers: a thread each, with a connection of its own, that does one thing when told to."""
+"""Threads with separate database connections that simulate concurrent workers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ TIMEOUT_SECONDS = 30
 
 
 class ConnectionThread:
-    """One worker's connection. Commits do not wait for the disk: nothing here survives the test anyway."""
+    """A thread that runs callables on its own connection, with synchronous_commit off for speed."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -24,7 +24,7 @@ class ConnectionThread:
         self.do(lambda: connection.cursor().execute("SET synchronous_commit = off"))
 
     def do(self, work: Callable[[], Any]) -> Any:
-        """Run this on the session's connection, and return what it returns."""
+        """Run `work` on this thread's connection and return its result."""
         reply: Future[Any] = Future()
         self._work.put((work, reply))
         return reply.result(TIMEOUT_SECONDS)

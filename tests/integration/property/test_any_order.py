@@ -1,6 +1,7 @@
-"""Several sessions do what workers and operators do, in any order; a small model says what must come of it.
+"""Compare random sequences of worker and operator actions on several connections with a reference model.
 
-More of it: PROPERTY_EXAMPLES=2000 PROPERTY_STEPS=80 and `-m nightly`, which also randomizes and shrinks.
+For a longer run with random seeds and shrinking, use PROPERTY_EXAMPLES=2000 PROPERTY_STEPS=80 and `-m
+nightly`.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ OUTCOME_NAMES = st.sampled_from(
 
 
 def requires_job(*states: str, **facts: object) -> Any:
-    """Return a precondition: there is a job in one of these states of which these facts hold."""
+    """Return a precondition that requires a job in one of `states` with the given attribute values."""
 
     def holds(machine: JobStateMachine) -> bool:
         return any(
@@ -80,7 +81,7 @@ def requires_job(*states: str, **facts: object) -> Any:
 
 
 class ConnectionThreads:
-    """The three sessions, which outlive the single examples."""
+    """Three connection threads shared by all Hypothesis examples."""
 
     def __init__(self) -> None:
         self.all = [ConnectionThread(name) for name in "ABC"]
@@ -91,7 +92,7 @@ class ConnectionThreads:
 
 
 class JobStateMachine(RuleBasedStateMachine):
-    """Each rule does one thing on the server and the same in the model, and compares the replies."""
+    """A state machine that applies each operation to the database and the model and compares the results."""
 
     pool: ConnectionThreads
 
@@ -101,7 +102,7 @@ class JobStateMachine(RuleBasedStateMachine):
         self.leases: list[Lease] = []
         self.rejections: list[tuple[int, int, str, str]] = []
         self.gone: list[int] = []
-        # One session may stand in a transaction that holds the row of this job.
+        # At most one connection has an open transaction, which locks one job's row.
         self.holder: ConnectionThread | None = None
         self.locked: int | None = None
         self.upon_commit: Callable[[Job], None] = lambda job: None
@@ -111,10 +112,10 @@ class JobStateMachine(RuleBasedStateMachine):
         if self.holder is not None:
             self.holder.do(rollback)
 
-    # tools
+    # Helpers
 
     def get_idle_connection(self, number: int) -> ConnectionThread:
-        """Return the session of this number, or the next one if that one stands in a transaction."""
+        """Return the numbered connection, or the next connection if it has an open transaction."""
         session = self.pool.all[number]
         return session if session is not self.holder else self.pool.all[(number + 1) % 3]
 
@@ -122,11 +123,11 @@ class JobStateMachine(RuleBasedStateMachine):
         return self.get_idle_connection(number).do(work)
 
     def pick_lease(self, pick: int) -> tuple[Lease, Job | None]:
-        lease = self.leases[-1 - pick % min(len(self.leases), 8)]  # rather one of the latest
+        lease = self.leases[-1 - pick % min(len(self.leases), 8)]  # Prefer recent leases.
         return lease, self.jobs.get(lease.job_id)
 
     def pick_job(self, pick: int, *states: str) -> Job | None:
-        """Return one of the jobs in these states whose row nobody has locked."""
+        """Return an unlocked job in one of `states`, or None."""
         found = [job for job in self.jobs.values() if job.state in states and job.id != self.locked]
         return found[pick % len(found)] if found else None
 
@@ -138,13 +139,13 @@ class JobStateMachine(RuleBasedStateMachine):
         return key is not None and self.locked is not None and self.jobs[self.locked].unique_key == key
 
     def expect(self, lease: Lease, job: Job | None, action: str, *, strict: bool) -> str:
-        """Return the verdict that is due, and expect its record."""
+        """Return the model's verdict and record any expected rejection."""
         verdict = job.verdict(lease.generation, action, strict=strict) if job else "missing"
         if verdict in REJECTED:
             self.rejections.append((lease.job_id, lease.generation, action, verdict))
         return verdict
 
-    # jobs in
+    # Enqueueing
 
     @initialize(
         first=st.lists(
@@ -235,7 +236,7 @@ class JobStateMachine(RuleBasedStateMachine):
     @requires_job("running", expired=True)
     @rule(number=sessions, limit=limits, holds=st.booleans())
     def reclaim(self, number: int, limit: int, holds: bool) -> None:
-        """With `holds`, the session leaves alone what it has claimed itself, as a worker does."""
+        """Reclaim expired jobs. With `holds`, exclude the connection's own leases, as a worker does."""
         session = self.get_idle_connection(number)
         held = [lease for lease in self.leases if holds and lease.worker == session.name]
         left_alone = {(lease.job_id, lease.generation) for lease in held}
@@ -286,7 +287,7 @@ class JobStateMachine(RuleBasedStateMachine):
             job.exhaust()
         assert {item.job_id: item.state for item in spent} == {job.id: job.state for job in expected}
 
-    # fenced writes, of owners and of those that no longer are
+    # Fenced writes with current and stale leases
 
     @precondition(lambda self: self.leases)
     @rule(number=sessions, picked=st.lists(picks, min_size=1, max_size=4), strict=st.booleans())
@@ -298,7 +299,7 @@ class JobStateMachine(RuleBasedStateMachine):
             # A locked row that is still this generation's is neither renewed nor lost.
             mine = job is not None and job.state == "running" and job.generation == lease.generation
             if mine and lease.job_id == self.locked:
-                # Also an expired one: its own fence may have the row, and renews it.
+                # This includes expired leases: the job's fence may hold the lock and renew the lease.
                 expected["busy"].add(key)
                 continue
             verdict = self.expect(lease, job, "renew", strict=strict)
@@ -325,7 +326,7 @@ class JobStateMachine(RuleBasedStateMachine):
         self.end(number, pick, how, strict, batched=True)
 
     def end(self, number: int, pick: int, how: str, strict: bool, *, batched: bool) -> None:
-        """One by one, or as a worker's loop does, which does not wait for a row."""
+        """Save an outcome individually, or in a batch that skips locked rows as the worker loop does."""
         lease, job = self.pick_lease(pick)
         locked = lease.job_id == self.locked
         if locked and not batched:
@@ -425,7 +426,7 @@ class JobStateMachine(RuleBasedStateMachine):
         assert self.run_on(number, lambda: prune_until_done(job_pruner)) == len(prunable_ids)
         self.jobs = {job_id: job for job_id, job in self.jobs.items() if job_id not in prunable_ids}
 
-    # what must hold after every step
+    # Invariants
 
     @invariant()
     def the_server_and_the_model_agree(self) -> None:
@@ -529,7 +530,9 @@ def test_random_operation_sequences_match_reference_model(examples: int) -> None
 
 
 def run(machine: Any, examples: int) -> None:
-    """Let the machine try so many orders; from chance if the environment asks for more of them."""
+    """Run a state machine for the given number of examples. Setting PROPERTY_EXAMPLES randomizes nightly
+    runs.
+    """
     empty_tables(connection)  # each step reads all tables: a test before may have left their files large
     machine.pool = ConnectionThreads()
     try:

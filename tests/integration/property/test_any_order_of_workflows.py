@@ -1,6 +1,6 @@
-"""Flows in any order of what workers, operators and crashes do: none goes on too early, and none stands still.
+"""Check that workflows respect dependencies and finish under random worker actions, operations and crashes.
 
-Two workers do what the loop of a real one does, with its own parts; a step may end between a commit and the next word.
+Two workers use the real loop's components. They can crash between a commit and the handling of its results.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ workers = st.integers(0, 1)
 
 
 class WorkflowStateMachine(RuleBasedStateMachine):
-    """Does not foresee each state: it looks at what changed, and whether that was right."""
+    """A state machine that validates each observed transition instead of predicting job states."""
 
     pool: ConnectionThreads
 
@@ -74,7 +74,9 @@ class WorkflowStateMachine(RuleBasedStateMachine):
         self.admin_connection.do(lambda: connection.cursor().execute(CLEAN))
 
     def teardown(self) -> None:
-        """Let everything end, by the workers alone if none has crashed; nobody may be left waiting."""
+        """Assert that all jobs can finish, without a maintenance scan unless a crash or operation required
+        it.
+        """
         if self.open is not None:
             self.finish(commits=True)
         if not self.needs_sweep:
@@ -86,11 +88,11 @@ class WorkflowStateMachine(RuleBasedStateMachine):
         )
         assert left == []
 
-    # tools
+    # Helpers
 
     @property
     def admin_connection(self) -> ConnectionThread:
-        """The session of operators and upkeep."""
+        """The connection for operator actions and maintenance."""
         return self.pool.all[2]
 
     def create_worker(self) -> SteppedWorker:
@@ -104,7 +106,7 @@ class WorkflowStateMachine(RuleBasedStateMachine):
         found = [job_id for job_id, job in sorted(self.before.items()) if job.state in states]
         return found[pick % len(found)] if found else None
 
-    # flows in
+    # Enqueueing
 
     @initialize(given=st.lists(links, min_size=2, max_size=4), may_crash=st.booleans())
     def begin(self, given: list[tuple[list[str], str]], may_crash: bool) -> None:
@@ -151,7 +153,7 @@ class WorkflowStateMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.may_crash)
     @rule(worker=workers, free=st.integers(0, 4))
     def dispatch_and_crash(self, worker: int, free: int) -> None:
-        """After the commit, before the second look."""
+        """Crash after the commit but before dependencies are rechecked."""
         if worker != self.open:
             self.run_on(worker, lambda: self.stepped_workers[worker].dispatch(free))
             self.crash(worker)
@@ -180,7 +182,7 @@ class WorkflowStateMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.open is None)
     @rule(pick=picks)
     def lease_runs_out(self, pick: int) -> None:
-        """Its worker lives, and will hear that it is another one's."""
+        """Expire a lease while its worker is still running."""
         job_id = self.pick(pick, "running")
         self.admin_connection.do(lambda: Job.objects.filter(pk=job_id).update(lease_until=one_second_ago()))
 
@@ -190,7 +192,7 @@ class WorkflowStateMachine(RuleBasedStateMachine):
             name = self.stepped_workers[worker].name
             self.stepped_workers[worker].register_leases(self.run_on(worker, lambda: claim.reclaim(worker=name, limit=2, lease=HOUR)))
 
-    # upkeep
+    # Maintenance
 
     @rule()
     def exhaust(self) -> None:
@@ -215,7 +217,7 @@ class WorkflowStateMachine(RuleBasedStateMachine):
 
     @rule(at_once=st.booleans())
     def prune(self, at_once: bool) -> None:
-        """Whoever waits still finds what it needs."""
+        """Check that pruning keeps the prerequisites of unfinished jobs."""
         needed = {
             need.job_id
             for job_id, needs in self.admin_connection.do(get_dependencies).items()
@@ -242,10 +244,10 @@ class WorkflowStateMachine(RuleBasedStateMachine):
         self.admin_connection.do(lambda: getattr(operations, operation)(job_id, *given))
         if operation == "retry":
             self.retried = job_id
-            # A job may also need one that nobody has retried: that is the sweep's.
+            # Only the maintenance scan cancels a retried job whose prerequisite is still failed.
             self.needs_sweep = self.needs_sweep or self.admin_connection.do(lambda: has_unsatisfiable_dependency(snapshot_jobs(), get_dependencies()))
 
-    # what must hold after every step
+    # Invariants
 
     @invariant()
     def transitions_respect_dependencies(self) -> None:
@@ -261,10 +263,10 @@ class WorkflowStateMachine(RuleBasedStateMachine):
             self.admin_connection.do(lambda: [(found.invariant.name, found.ids) for found in audit() if found.ids]) == []
         )
 
-    # the end
+    # Teardown
 
     def finish_all_jobs(self, *, sweeps: bool) -> None:
-        """Let the workers end all that can end."""
+        """Run the workers until all jobs finish, for at most 60 iterations."""
         for _ in range(60):
             self.time_passes("run_after")
             self.exhaust()

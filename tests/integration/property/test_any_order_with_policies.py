@@ -1,4 +1,4 @@
-"""The same with what holds jobs back: limits, keys that are free after the start, replacing, pauses, expiry."""
+"""Property tests for jobs with limits, unique keys, paused queues and expiry."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ drawn = {
 
 
 class PolicyStateMachine(JobStateMachine):
-    """Draws from all rules of AnyOrder too."""
+    """JobStateMachine with additional rules for job policies."""
 
     def __init__(self) -> None:
         super().__init__()
         self.paused: set[str] = set()
         self.limit_overrides: dict[str, int] = {}
 
-    # jobs in
+    # Enqueueing
 
     @initialize(first=st.lists(st.fixed_dictionaries(drawn), min_size=4, max_size=6))
     def begin_with_policies(self, first: list[dict[str, Any]]) -> None:
@@ -68,7 +68,7 @@ class PolicyStateMachine(JobStateMachine):
     def enqueue_one(
         self, number: int, queue: str, priority: int, max_attempts: int, *, later: bool, key: str | None
     ) -> None:
-        """Do as the plain model, but for a key whose holder has expired: that becomes what is asked for."""
+        """Enqueue a job without policies. It replaces an expired job that has the same unique key."""
         plain = {"limit": None, "expires": False, "replaces": False, "until_start": False}
         self.enqueue_with(number, key=key, queue=queue, priority=priority, max_attempts=max_attempts, later=later, **plain)
 

@@ -1,4 +1,4 @@
-"""A drain is checked: what was lost, or done twice, counts as wrong."""
+"""Tests for the benchmark queries that detect lost and duplicated jobs."""
 
 from __future__ import annotations
 
@@ -26,7 +26,6 @@ def insert_notes(times: int) -> None:
 
 
 def count_correct_jobs() -> int:
-    """Return how many jobs are as they should be."""
     with connection.cursor() as cursor:
         cursor.execute(CHECK, {"mark": 0})
         return cursor.fetchone()[0]
@@ -52,7 +51,7 @@ def test_job_that_finished_once_counts_as_correct() -> None:
         (INSERTS, {}, 0),
         (INSERTS, {}, 2),
         (FAILS, {}, 0),
-        (FAILS, {"state": "failed"}, 0),  # and nothing is kept of its failure
+        (FAILS, {"state": "failed"}, 0),  # The Failure row is missing.
     ],
 )
 def test_lost_or_duplicated_job_counts_as_incorrect(task: str, changed: dict[str, object], rows: int) -> None:

@@ -1,4 +1,4 @@
-"""The command, on a tenth of the work."""
+"""A smoke test of `python -m benchmarks --quick`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the benchmarks write: tables that a person can read, and pages that say what was measured."""
+"""Tests for the benchmark reports and the results quoted in the documentation."""
 
 from __future__ import annotations
 
