@@ -10,12 +10,12 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from .against import OTHER_LIBRARIES, measure_other_libraries, prepare
+from .comparison import OTHER_LIBRARIES, measure_other_libraries, prepare
 from .bench import QUICK, BenchmarkRun, WorkloadSizes
 from .buffers import buffers
 from .facts import load, machine_facts
-from .flows import measure_workflows, schedules
-from .growth import measure_large_tables, measure_scaling
+from .workflows import measure_workflows, schedules
+from .scaling import measure_large_tables, measure_scaling
 from .handover import handover
 from .limits import limits
 from .measures import measure_server_cost, measure_throughput, enqueueing, measure_baselines

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .bars import LIMITS
+from .targets import LIMITS
 from .bench import BenchmarkRun
 from .drain import drain
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .bars import RAW_ONE_CONNECTION, RAW_TWO_CONNECTIONS, DEFAULTS, TUNED, TUNED_TWO_WORKERS
+from .targets import RAW_ONE_CONNECTION, RAW_TWO_CONNECTIONS, DEFAULTS, TUNED, TUNED_TWO_WORKERS
 from .bench import BenchmarkRun
 from .drain import DrainResult, drain
 from .project import Project

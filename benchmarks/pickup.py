@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import quantiles
 
-from .bars import POLL_SECONDS
+from .targets import POLL_SECONDS
 from .bench import BenchmarkRun
 from .drain import wait_until_empty
 from .project import TIMESTAMP_FILE, Project, read_timestamps

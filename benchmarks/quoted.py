@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 from statistics import median
 
-from .bars import RAW_ONE_CONNECTION, DEFAULTS, TUNED, TUNED_TWO_WORKERS
+from .targets import RAW_ONE_CONNECTION, DEFAULTS, TUNED, TUNED_TWO_WORKERS
 from .project import ROOT
 from .report import table
 from .results import Results, format_number

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from statistics import median
 
-from .bars import TARGETS, BUFFER_BUDGETS
+from .targets import TARGETS, BUFFER_BUDGETS
 from .results import Results, format_number
 
 INTRODUCTION = """\

@@ -16,7 +16,7 @@ from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.monitoring.audit import audit
 from django_pgqueue.operations import transitions
-from tests.integration.plans.explaining import explain
+from tests.integration.plans.explain import explain
 from tests.support.holding import disconnect_at_commit
 from tests.support.tools import LONG, claim_one, expire, new_job, new_jobs, expire_and_reclaim, row, session
 from tests.support.writes import renew

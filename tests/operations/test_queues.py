@@ -10,7 +10,7 @@ from django.db import connection
 from django_pgqueue import operations
 from django_pgqueue.constants import MAX_ACTOR
 from django_pgqueue.models import Queue
-from tests.integration.plans.explaining import explain
+from tests.integration.plans.explain import explain
 from tests.support.tools import new_job, new_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -13,7 +13,7 @@ from django_pgqueue import InvalidPayload
 from django_pgqueue.compat import InvalidTask, task_backends
 
 from . import tasks
-from .table import DONE, FAILED, case, errors, reload_result
+from .registry import DONE, FAILED, case, errors, reload_result
 from .tasks import get_records
 
 # Results

@@ -22,8 +22,8 @@ def main() -> int:
     call_command("migrate", verbosity=0)
     assert not [name for name in connection.introspection.table_names() if name.startswith("django_pgqueue_")]
 
-    from . import cases, flows, policies  # noqa: F401  Registers the cases.
-    from .table import CASES, finish, start
+    from . import cases, policies, workflows  # noqa: F401  Registers the cases.
+    from .registry import CASES, finish, start
     from .tasks import Order
 
     wrong = 0

@@ -8,7 +8,7 @@ from datetime import timedelta
 from django.utils import timezone
 
 from . import policy_tasks
-from .table import DONE, FAILED, case, errors, reload_result
+from .registry import DONE, FAILED, case, errors, reload_result
 from .tasks import write_record, get_records
 
 # Limits

@@ -19,8 +19,8 @@ from django_pgqueue.testing import run_jobs
 from testproject.lab.processes import ROOT, WorkerProcess
 from testproject.lab.waiting import pause
 
-from . import cases, flows, policies  # noqa: F401  Registers the cases.
-from .table import CASES, finish, start
+from . import cases, policies, workflows  # noqa: F401  Registers the cases.
+from .registry import CASES, finish, start
 
 pytestmark = pytest.mark.compat
 

@@ -5,7 +5,7 @@ from django.db import connection, transaction
 
 from django_pgqueue.jobs import claim
 from tests.integration.articles.test_walkthrough import ARTICLES_CLAIM
-from tests.integration.plans.explaining import explain
+from tests.integration.plans.explain import explain
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

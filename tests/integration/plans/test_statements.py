@@ -39,7 +39,7 @@ from django_pgqueue.operations.transitions import RETRY_OPERATION, build_cancel_
 from django_pgqueue.policies import queues
 from django_pgqueue.serialization import ErrorText
 from django_pgqueue.worker.listener import CANCEL_REQUESTS_SQL
-from tests.integration.plans.explaining import explain
+from tests.integration.plans.explain import explain
 from tests.worker.factories import make_lease
 
 LARGE_DB = "plans"

@@ -13,8 +13,8 @@ from django_pgqueue import chain, group, task
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.policies.schedules import Scheduler
 from django_pgqueue.policies.workflows import WAITING_DEPENDENTS, cancel_dependents, unblock_dependents
-from tests.integration.plans.explaining import explain
-from tests.integration.property.hands import SteppedWorker
+from tests.integration.plans.explain import explain
+from tests.integration.property.stepped_worker import SteppedWorker
 
 GROUP, OTHERS, SCHEDULES = 10_000, 300_000, 10_000
 FIRST, GROUPED, AFTER_GROUP, SHARED_PREREQUISITE = 1_000_000, 2_000_000, 3_000_000, 4_000_000

@@ -7,14 +7,14 @@ from datetime import timedelta
 
 from django_pgqueue import chain, group
 
-from . import flow_tasks
-from .table import DONE, FAILED, case, errors, reload_result
+from . import workflow_tasks
+from .registry import DONE, FAILED, case, errors, reload_result
 from .tasks import get_records
 
 
 @case
 def workflow_runs_in_order_and_passes_results(name: str) -> Iterator[None]:
-    steps = [flow_tasks.collect_results.s(name, label) for label in "abcd"]
+    steps = [workflow_tasks.collect_results.s(name, label) for label in "abcd"]
     results = chain(steps[0], group(steps[1:3]), steps[3]).enqueue()
     yield
     assert reload_result(results.last).return_value == ["d", ["b", ["a"]], ["c", ["a"]]]
@@ -25,8 +25,8 @@ def workflow_runs_in_order_and_passes_results(name: str) -> Iterator[None]:
 
 @case
 def step_waits_for_retried_or_delayed_prerequisite(name: str) -> Iterator[None]:
-    later = flow_tasks.collect_results.using(run_after=timedelta(hours=1)).s(name, "later")
-    results = chain(flow_tasks.fail_first.s(name), later, flow_tasks.collect_results.s(name, "last")).enqueue()
+    later = workflow_tasks.collect_results.using(run_after=timedelta(hours=1)).s(name, "later")
+    results = chain(workflow_tasks.fail_first.s(name), later, workflow_tasks.collect_results.s(name, "last")).enqueue()
     yield
     assert reload_result(results.last).return_value == ["last", ["later", 2]]
     assert get_records(name) == ["start", "start", "later", "last"]
@@ -34,7 +34,7 @@ def step_waits_for_retried_or_delayed_prerequisite(name: str) -> Iterator[None]:
 
 @case
 def failed_step_cancels_dependents(name: str) -> Iterator[None]:
-    results = chain(flow_tasks.fail.s(), flow_tasks.collect_results.s(name, "b"), flow_tasks.collect_results.s(name, "c")).enqueue()
+    results = chain(workflow_tasks.fail.s(), workflow_tasks.collect_results.s(name, "b"), workflow_tasks.collect_results.s(name, "c")).enqueue()
     yield
     assert [reload_result(result).status for result in results] == [FAILED] * 3
     assert [errors(result) for result in results] == [["SampleError"], *[["PrerequisiteFailed"]] * 2]
@@ -43,15 +43,15 @@ def failed_step_cancels_dependents(name: str) -> Iterator[None]:
 
 @case
 def on_failure_run_step_runs_after_failure(name: str) -> Iterator[None]:
-    group_of_two = group(flow_tasks.collect_results.s(name, "a"), flow_tasks.fail.s())
-    results = group_of_two.then(flow_tasks.collect_results.s(name, "end"), on_failure="run").enqueue()
+    group_of_two = group(workflow_tasks.collect_results.s(name, "a"), workflow_tasks.fail.s())
+    results = group_of_two.then(workflow_tasks.collect_results.s(name, "end"), on_failure="run").enqueue()
     yield
     assert reload_result(results.last).return_value == ["end", ["a"], None]
 
 
 @case
 def an_empty_group_has_no_results(name: str) -> Iterator[None]:
-    results = chain(flow_tasks.collect_results.s(name, "a"), group(), flow_tasks.collect_results.s(name, "b")).enqueue()
+    results = chain(workflow_tasks.collect_results.s(name, "a"), group(), workflow_tasks.collect_results.s(name, "b")).enqueue()
     yield
     assert (reload_result(results.last).return_value, get_records(name)) == (["b"], ["a", "b"])
 
@@ -59,8 +59,8 @@ def an_empty_group_has_no_results(name: str) -> Iterator[None]:
 @case
 def duplicate_step_reuses_existing_job(name: str) -> Iterator[None]:
     results = (
-        group(flow_tasks.build.s(name), flow_tasks.build.s(name))
-        .then(flow_tasks.collect_results.s(name, "end"))
+        group(workflow_tasks.build.s(name), workflow_tasks.build.s(name))
+        .then(workflow_tasks.collect_results.s(name, "end"))
         .enqueue()
     )
     existing = [result.existing for result in results]
@@ -71,6 +71,6 @@ def duplicate_step_reuses_existing_job(name: str) -> Iterator[None]:
 
 @case
 def job_can_enqueue_workflow(name: str) -> Iterator[None]:
-    flow_tasks.enqueue_workflow.enqueue(name)
+    workflow_tasks.enqueue_workflow.enqueue(name)
     yield
     assert get_records(name) == ["parent", "a", "b"]

@@ -7,7 +7,7 @@ import pytest
 from django_pgqueue.jobs import claim, outcomes
 from django_pgqueue.jobs.finish import save_failures_and_events
 from django_pgqueue.serialization import render_exception
-from tests.integration.plans.explaining import explain
+from tests.integration.plans.explain import explain
 from tests.support.tools import new_job
 
 JOBS = 50

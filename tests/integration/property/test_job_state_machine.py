@@ -38,7 +38,7 @@ from django_pgqueue.models import Job as Row
 from django_pgqueue.monitoring.audit import audit
 from django_pgqueue.operations import transitions
 from tests.integration.property.model import FINISHED, UNFINISHED, Job, claimable
-from tests.integration.property.sessions import ConnectionThread
+from tests.integration.property.connections import ConnectionThread
 from tests.support.rows import build_job_pruner, prune_until_done
 from tests.support.tables import TABLES, empty_tables
 

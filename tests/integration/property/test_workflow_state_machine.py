@@ -23,7 +23,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.monitoring.audit import audit
 from django_pgqueue.policies.workflows import WorkflowScanner
 from django_pgqueue.tasks.workflows import Workflow
-from tests.integration.property.flowing import (
+from tests.integration.property.workflow_invariants import (
     UNFINISHED,
     TASKS,
     Jobs,
@@ -32,9 +32,9 @@ from tests.integration.property.flowing import (
     get_dependencies,
     has_unsatisfiable_dependency,
 )
-from tests.integration.property.hands import SteppedWorker
-from tests.integration.property.sessions import ConnectionThread
-from tests.integration.property.test_any_order import (
+from tests.integration.property.stepped_worker import SteppedWorker
+from tests.integration.property.connections import ConnectionThread
+from tests.integration.property.test_job_state_machine import (
     CLEAN,
     QUICK_EXAMPLES,
     HOUR,

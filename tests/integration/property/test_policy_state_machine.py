@@ -16,7 +16,7 @@ from django_pgqueue.models import Job as Row
 from django_pgqueue.operations.transitions import apply_to_job, build_reschedule_operation
 from django_pgqueue.policies import limits
 from tests.integration.property.model import FINISHED, WAITING, Job, claimable
-from tests.integration.property.test_any_order import (
+from tests.integration.property.test_job_state_machine import (
     QUICK_EXAMPLES,
     HOUR,
     NIGHTLY_EXAMPLES,
@@ -28,7 +28,7 @@ from tests.integration.property.test_any_order import (
     requires_job,
     one_second_ago,
 )
-from tests.integration.property.test_any_order import limits as counts
+from tests.integration.property.test_job_state_machine import limits as counts
 
 CONCURRENCY = {"one": 1, "two": 2}
 keys = st.sampled_from([*CONCURRENCY])

@@ -10,7 +10,7 @@ import pytest
 
 from django_pgqueue.jobs import claim, finish, outcomes
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
-from tests.integration.plans.explaining import Plan, explain
+from tests.integration.plans.explain import Plan, explain
 
 PAYLOAD_BYTES = 600  # Larger than the rest of the WAL record.
 JOBS = (

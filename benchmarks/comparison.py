@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from testproject.lab.waiting import WaitTimeout
 
-from .bars import LIMITS
+from .targets import LIMITS
 from .bench import BenchmarkRun
 from .drain import drain
 from .environments import environment

@@ -10,7 +10,7 @@ from django.db import connection, transaction
 from django_pgqueue.db.connections import enable_prepared_statements
 from django_pgqueue.jobs import claim, finish, outcomes
 from django_pgqueue.models import Job
-from tests.integration.plans.explaining import explain
+from tests.integration.plans.explain import explain
 from tests.support.tools import new_job, new_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -6,7 +6,7 @@ from django.db import connection
 from django_pgqueue.jobs import claim as jobs_claim
 from django_pgqueue.models import LimitState
 from django_pgqueue.policies.limits import UNBLOCK_JOBS, KEYS_WITH_CAPACITY, SYNC_LIMIT_RULES, unblock_jobs, get_blocked_keys, sync_limit_rules
-from tests.integration.plans.explaining import Plan, explain
+from tests.integration.plans.explain import Plan, explain
 
 BLOCKED, KEYS, READY = 1_000_000, 1000, 200
 # REINDEX removes dead index entries left by earlier tests.
