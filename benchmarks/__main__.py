@@ -10,22 +10,22 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from .comparison import OTHER_LIBRARIES, measure_other_libraries, prepare
 from .bench import QUICK, BenchmarkRun, WorkloadSizes
 from .buffers import buffers
+from .comparison import OTHER_LIBRARIES, measure_other_libraries, prepare
 from .facts import load, machine_facts
-from .workflows import measure_workflows, schedules
-from .scaling import measure_large_tables, measure_scaling
 from .handover import handover
 from .limits import limits
-from .measures import measure_server_cost, measure_throughput, enqueueing, measure_baselines
+from .measures import enqueueing, measure_baselines, measure_server_cost, measure_throughput
 from .memory import memory
 from .pickup import pickup, polling
 from .pruning import pruning
 from .report import markdown
+from .scaling import measure_large_tables, measure_scaling
 from .server import WORK, server_url
 from .snapshot import snapshot
-from .work import measure_failures_and_logging, inserts, measure_short_jobs, reuse
+from .work import inserts, measure_failures_and_logging, measure_short_jobs, reuse
+from .workflows import measure_workflows, schedules
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,9 +119,19 @@ def _parser() -> argparse.ArgumentParser:
         "--brief", action="store_true", help="measure connection reuse and the figures that other pages quote"
     )
     add(
-        "--only", type=_names(BENCHMARKS), default=[], metavar="NAME,...", help=f"{', '.join(BENCHMARKS)} or none"
+        "--only",
+        type=_names(BENCHMARKS),
+        default=[],
+        metavar="NAME,...",
+        help=f"{', '.join(BENCHMARKS)} or none",
     )
-    add("--against", type=_names(OTHER_LIBRARIES), default=[], metavar="NAME,...", help=", ".join(OTHER_LIBRARIES))
+    add(
+        "--against",
+        type=_names(OTHER_LIBRARIES),
+        default=[],
+        metavar="NAME,...",
+        help=", ".join(OTHER_LIBRARIES),
+    )
     add("--runs", type=int, default=5, help="rounds (default: 5)")
     add("--output", type=Path, default=WORK / "results", help="folder for benchmarks.json and benchmarks.md")
     return parser

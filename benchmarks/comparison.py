@@ -7,13 +7,13 @@ from dataclasses import dataclass
 
 from testproject.lab.waiting import WaitTimeout
 
-from .targets import LIMITS
 from .bench import BenchmarkRun
 from .drain import drain
 from .environments import environment
-from .pickup import record_percentiles, latencies
+from .pickup import latencies, record_percentiles
 from .project import Project
 from .server import database
+from .targets import LIMITS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,8 +34,12 @@ OTHER_LIBRARIES = {
     "django-tasks-db": OtherLibrary(
         packages=("django-tasks-db", "psycopg[binary]"), job_count_divisor=20, pickup_gaps=(1.1, 2.3)
     ),
-    "django-ox": OtherLibrary(packages=("django-ox", "psycopg[binary]"), job_count_divisor=20, pickup_gaps=(1.1, 2.3)),
-    "procrastinate": OtherLibrary(packages=("procrastinate", "psycopg[binary]"), job_count_divisor=20, has_locks=True),
+    "django-ox": OtherLibrary(
+        packages=("django-ox", "psycopg[binary]"), job_count_divisor=20, pickup_gaps=(1.1, 2.3)
+    ),
+    "procrastinate": OtherLibrary(
+        packages=("procrastinate", "psycopg[binary]"), job_count_divisor=20, has_locks=True
+    ),
     "pgqueuer": OtherLibrary(packages=("pgqueuer[asyncpg]", "psycopg[binary]"), job_count_divisor=2),
 }
 

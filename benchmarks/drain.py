@@ -85,7 +85,11 @@ def drain(
     """
     with connect(project.url) as session:
         # A worker left over from an interrupted run would distort the result.
-        until(lambda: not cpu.get_backend_cpu(session), "all other database connections are closed", within=DISCONNECT_TIMEOUT)
+        until(
+            lambda: not cpu.get_backend_cpu(session),
+            "all other database connections are closed",
+            within=DISCONNECT_TIMEOUT,
+        )
         if not keep:
             session.execute(f"TRUNCATE {', '.join(project.tables)} RESTART IDENTITY CASCADE")
         session.execute("CHECKPOINT")
@@ -128,7 +132,9 @@ def _run(
         released=sum(again),
         worker_cpu=worker * 1e6 / jobs,
         server_cpu=sum(now - server_before.get(pid, 0) for pid, now in server.items()) * 1e6 / jobs,
-        counted=before and after and StatementStats(**{name: (after[name] - before[name]) / jobs for name in after}),
+        counted=before
+        and after
+        and StatementStats(**{name: (after[name] - before[name]) / jobs for name in after}),
     )
 
 
@@ -142,7 +148,9 @@ def _worker_seconds(processes: list[Process]) -> float:
     return sum(cpu.get_process_tree_cpu(process.pid) for process in processes)
 
 
-def _wait_until_blocked(session: psycopg.Connection, table: str, workers: int, processes: list[Process]) -> None:
+def _wait_until_blocked(
+    session: psycopg.Connection, table: str, workers: int, processes: list[Process]
+) -> None:
     """Wait until the number of connections blocked on the lock is stable and at least the number of workers."""
     seen, since = 0, time.monotonic()
     settled_after = SETTLE_SECONDS * min(workers, 2)

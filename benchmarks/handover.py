@@ -36,4 +36,6 @@ def handover(bench: BenchmarkRun) -> None:
                 every=POLL_INTERVAL,
             )
     times = sorted(read_timestamps())
-    record_percentiles(bench, "handover/4 workers", [(next_[0] - last[1]) * 1000 for last, next_ in pairwise(times)])
+    record_percentiles(
+        bench, "handover/4 workers", [(next_[0] - last[1]) * 1000 for last, next_ in pairwise(times)]
+    )

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from .targets import LIMITS
 from .bench import BenchmarkRun
 from .drain import drain
+from .targets import LIMITS
 
 
 def limits(bench: BenchmarkRun) -> None:

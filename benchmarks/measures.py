@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from .targets import RAW_ONE_CONNECTION, RAW_TWO_CONNECTIONS, DEFAULTS, TUNED, TUNED_TWO_WORKERS
 from .bench import BenchmarkRun
 from .drain import DrainResult, drain
 from .project import Project
+from .targets import DEFAULTS, RAW_ONE_CONNECTION, RAW_TWO_CONNECTIONS, TUNED, TUNED_TWO_WORKERS
 
 
 def measure_baselines(bench: BenchmarkRun) -> None:

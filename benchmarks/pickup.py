@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import quantiles
 
-from .targets import POLL_SECONDS
 from .bench import BenchmarkRun
 from .drain import wait_until_empty
 from .project import TIMESTAMP_FILE, Project, read_timestamps
 from .server import connect
+from .targets import POLL_SECONDS
 
 START_SECONDS = 4.0
 WARM_UP = 3

@@ -99,7 +99,9 @@ def profile(bench: BenchmarkRun, load: Workload, job_count: int) -> Profile:
     arguments, jobs = [*queue.configurations[load.configuration], *load.options], int(job_count * load.part)
     plain = drain(queue, arguments, jobs, kind=load.kind)
     seen = WORK / "samples"
-    drain(queue, arguments, jobs, kind=load.kind, watching=lambda pid: _sampled(pid, seen, load.sampler_options))
+    drain(
+        queue, arguments, jobs, kind=load.kind, watching=lambda pid: _sampled(pid, seen, load.sampler_options)
+    )
     samples = count_samples_by_function(seen.read_text())
     scale = plain.worker_cpu / samples.total()
     return Profile(
@@ -122,9 +124,7 @@ def _sampled(pid: int, output: Path, options: Sequence[str] = ()) -> Iterator[No
     ) as process:
         assert process.stdout is not None
         if not any(ATTACHED in line for line in process.stdout):
-            raise SystemExit(
-                "py-spy could not attach to the worker. Run as root or grant ptrace permission."
-            )
+            raise SystemExit("py-spy could not attach to the worker. Run as root or grant ptrace permission.")
         yield
         process.send_signal(signal.SIGINT)
         process.communicate()

@@ -7,10 +7,10 @@ import re
 from pathlib import Path
 from statistics import median
 
-from .targets import RAW_ONE_CONNECTION, DEFAULTS, TUNED, TUNED_TWO_WORKERS
 from .project import ROOT
 from .report import table
 from .results import Results, format_number
+from .targets import DEFAULTS, RAW_ONE_CONNECTION, TUNED, TUNED_TWO_WORKERS
 
 RESULTS = ROOT / "benchmarks" / "benchmarks.json"
 SECTION = re.compile(

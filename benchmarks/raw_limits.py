@@ -102,9 +102,7 @@ def main():
     """Work until nothing is blocked or ready."""
     params = {"limit": BATCH, "worker": f"raw-{os.getpid()}-0123456789abcdef"}
     with psycopg.connect(os.environ["PGQUEUE_DATABASE_URL"], autocommit=True) as session:
-        session.execute(
-            "SET enable_seqscan = off"
-        )  # The planner has no statistics for the new limit rows.
+        session.execute("SET enable_seqscan = off")  # The planner has no statistics for the new limit rows.
         rows, found, after = [], [], ""
         while True:
             if not rows and not found:

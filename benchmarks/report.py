@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from statistics import median
 
-from .targets import TARGETS, BUFFER_BUDGETS
 from .results import Results, format_number
+from .targets import BUFFER_BUDGETS, TARGETS
 
 INTRODUCTION = """\
 One run of `python -m benchmarks`, comparing django_pgqueue with raw SQL and other queue libraries. For a CPU profile,
@@ -82,9 +82,7 @@ def markdown(results: Results) -> str:
             parts += [f"## {title}", *([COST_NOTE] if group == "cost" else []), _samples(results, rows)]
     wrong = ", ".join(f"{name}: {count}" for name, count in results.wrong.items()) or "none"
     parts.append(f"Jobs lost, run twice or rejected, of {results.checked_jobs:,} that were checked: {wrong}.")
-    parts.append(
-        f"Jobs released before starting: {results.given_back:,}."
-    )
+    parts.append(f"Jobs released before starting: {results.given_back:,}.")
     return "\n\n".join(parts) + "\n"
 
 
@@ -97,7 +95,9 @@ def _target_rows(results: Results) -> list[tuple[str, ...]]:
             rows.append((target.title, limit, "not measured", "", ""))
             continue
         verdict = "met" if target.is_met(values) else "**not met**"
-        rows.append((target.title, limit, f"{format_number(median(values))} {target.unit}", _range(values), verdict))
+        rows.append(
+            (target.title, limit, f"{format_number(median(values))} {target.unit}", _range(values), verdict)
+        )
     return rows
 
 

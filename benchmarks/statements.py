@@ -26,7 +26,9 @@ STATEMENT = re.compile(r"\s*(SELECT|WITH|INSERT|UPDATE|DELETE)\b")
 MIN_SIMILARITY = 0.8  # The fraction of words that a query must share with an SQL constant.
 
 
-def measure_statements(project: Project, arguments: list[str], jobs: int, *, kind: str = "noop") -> dict[str, list[float]]:
+def measure_statements(
+    project: Project, arguments: list[str], jobs: int, *, kind: str = "noop"
+) -> dict[str, list[float]]:
     """Return each statement's calls per 1,000 jobs and its microseconds, buffers and WAL bytes per job."""
     with connect(project.url) as session:
 

@@ -50,22 +50,40 @@ def _minimum_target(title: str, name: str, limit: float, unit: str = "×") -> Pe
     return PerformanceTarget(title=title, name=name, limit=limit, unit=unit)
 
 
-def _maximum_target(title: str, name: str, limit: float, unit: str, base: str | None = None) -> PerformanceTarget:
+def _maximum_target(
+    title: str, name: str, limit: float, unit: str, base: str | None = None
+) -> PerformanceTarget:
     return PerformanceTarget(title=title, name=name, limit=limit, unit=unit, at_most=True, base=base)
 
 
-RAW_ONE_CONNECTION, RAW_TWO_CONNECTIONS = "floor/b: 50 and 50, 1 connection", "floor/b: 50 and 50, 2 connections"
-DEFAULTS, TUNED, TUNED_TWO_WORKERS = "drain/1 worker, defaults", "drain/1 worker, tuned", "drain/2 workers, tuned"
+RAW_ONE_CONNECTION, RAW_TWO_CONNECTIONS = (
+    "floor/b: 50 and 50, 1 connection",
+    "floor/b: 50 and 50, 2 connections",
+)
+DEFAULTS, TUNED, TUNED_TWO_WORKERS = (
+    "drain/1 worker, defaults",
+    "drain/1 worker, tuned",
+    "drain/2 workers, tuned",
+)
 
 TARGETS = [
     _ratio("tuned, relative to baseline (b) on 1 connection", TUNED, RAW_ONE_CONNECTION, 1.3),
     _ratio("defaults, relative to baseline (b) on 1 connection", DEFAULTS, RAW_ONE_CONNECTION, 1.2),
-    _ratio("2 workers tuned, relative to baseline (b) on 2 connections", TUNED_TWO_WORKERS, RAW_TWO_CONNECTIONS, 1.2),
+    _ratio(
+        "2 workers tuned, relative to baseline (b) on 2 connections",
+        TUNED_TWO_WORKERS,
+        RAW_TWO_CONNECTIONS,
+        1.2,
+    ),
     _maximum_target("worker CPU per job, tuned", f"{TUNED}, CPU", 18, "µs"),
     _maximum_target("worker CPU per job, defaults", f"{DEFAULTS}, CPU", 20, "µs"),
     # Both CPU targets were set on a machine where the raw SQL loop took 12.5 µs per job.
     _maximum_target(
-        "worker CPU per job, tuned, relative to baseline (b)", f"{TUNED}, CPU", 18 / 12.5, "×", base=f"{RAW_ONE_CONNECTION}, CPU"
+        "worker CPU per job, tuned, relative to baseline (b)",
+        f"{TUNED}, CPU",
+        18 / 12.5,
+        "×",
+        base=f"{RAW_ONE_CONNECTION}, CPU",
     ),
     _maximum_target(
         "worker CPU per job, defaults, relative to baseline (b)",
@@ -119,7 +137,10 @@ TARGETS = [
     _minimum_target("jobs that fail permanently", "other/failing for good", 3_000, "jobs/s"),
     _maximum_target("CPU for a job's line in the log", "other/such a line", 12, "µs"),
     _ratio(
-        "enqueue one by one, relative to INSERT + COMMIT", "enqueue/one by one", "floor/c: INSERT and COMMIT", 0.75
+        "enqueue one by one, relative to INSERT + COMMIT",
+        "enqueue/one by one",
+        "floor/c: INSERT and COMMIT",
+        0.75,
     ),
     _ratio("enqueue_many, relative to COPY", "enqueue/enqueue_many", "floor/c: COPY", 0.4),
     _maximum_target(
@@ -132,23 +153,40 @@ TARGETS = [
         "pick-up from the return of `enqueue()`, p99", "pickup/from the return of `enqueue()`, p99", 6, "ms"
     ),
     _maximum_target(
-        "pick-up by polling, p50, relative to the interval", "pickup/by polling, parts of the interval, p50", 0.55, "×"
+        "pick-up by polling, p50, relative to the interval",
+        "pickup/by polling, parts of the interval, p50",
+        0.55,
+        "×",
     ),
     *(
         _ratio(
-            f"with a limit, {title}, relative to the raw statements", f"limits/{title}", f"limits/raw, {title}", 0.8
+            f"with a limit, {title}, relative to the raw statements",
+            f"limits/{title}",
+            f"limits/raw, {title}",
+            0.8,
         )
         for title in LIMITS
     ),
     _maximum_target("under a limit, from an end to the next start, p99", "handover/4 workers, p99", 50, "ms"),
     _ratio("drain under a held snapshot, relative to one without", "snapshot/held", "snapshot/none", 0.6),
-    _maximum_target("WAL per job, tuned, relative to the raw statements", "cost/tuned, WAL", 1.15, "×", base="cost/raw, WAL"),
+    _maximum_target(
+        "WAL per job, tuned, relative to the raw statements",
+        "cost/tuned, WAL",
+        1.15,
+        "×",
+        base="cost/raw, WAL",
+    ),
     _maximum_target("idle worker above a bare django.setup()", "memory/idle above bare, RSS", 15, "MB"),
     _maximum_target("growth over 100k jobs", "memory/growth, RSS", 5, "MB"),
     _ratio("defaults, relative to django-tasks-db", DEFAULTS, "against/django-tasks-db, defaults", 25),
     _ratio("defaults, relative to pgqueuer at its defaults", DEFAULTS, "against/pgqueuer, defaults", 2.5),
     _ratio("tuned, relative to pgqueuer at its best", TUNED, "against/pgqueuer, best", 1),
-    _ratio("2 workers tuned, relative to 2 pgqueuers at their best", TUNED_TWO_WORKERS, "against/pgqueuer, best, 2 workers", 1),
+    _ratio(
+        "2 workers tuned, relative to 2 pgqueuers at their best",
+        TUNED_TWO_WORKERS,
+        "against/pgqueuer, best, 2 workers",
+        1,
+    ),
 ]
 
 BUFFER_BUDGETS = {

@@ -19,7 +19,9 @@ SCHEDULES = """
 """
 WORKERS_STARTED_SQL = "SELECT count(*) >= %s FROM django_pgqueue_worker"
 DONE = "SELECT count(*) >= %s FROM django_pgqueue_job WHERE state = 'done'"
-SCHEDULES_ADVANCED_SQL = "SELECT count(*) = 0 FROM django_pgqueue_schedule WHERE next_run_at < clock_timestamp()"
+SCHEDULES_ADVANCED_SQL = (
+    "SELECT count(*) = 0 FROM django_pgqueue_schedule WHERE next_run_at < clock_timestamp()"
+)
 START_DELAYS_SQL = """
     SELECT extract(epoch FROM started_at - (headers ->> 'scheduled_for')::timestamptz)::float8 * 1000
     FROM django_pgqueue_job

@@ -39,7 +39,9 @@ def test_migrate_syncs_schedules_only_on_queue_database() -> None:
     assert Schedule.objects.get().enabled
 
 
-def test_schedule_sync_is_skipped_on_reverse_migration_or_missing_table(caplog: pytest.LogCaptureFixture) -> None:
+def test_schedule_sync_is_skipped_on_reverse_migration_or_missing_table(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     sync_schedules_after_migrate(using="default", plan=[("the newest", True)])
     before = MigrationLoader(None).project_state(("django_pgqueue", "0001_initial"), at_end=False).apps
     sync_schedules_after_migrate(using="default", apps=before)

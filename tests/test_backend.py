@@ -309,5 +309,3 @@ def test_invalid_options_fail_enqueue_and_worker_but_not_task_definition(
     with pytest.raises(CommandError, match=message) as error:
         run_worker()
     assert error.value.returncode == 2
-
-

@@ -145,7 +145,10 @@ def test_return_value_validation_matches_immediate_backend() -> None:
             continue
         (error,), (expected_error,) = result.errors, expected.errors
         assert issubclass(error.exception_class, expected_error.exception_class)
-        assert error.exception_class is expected_error.exception_class or expected_error.exception_class is ValueError
+        assert (
+            error.exception_class is expected_error.exception_class
+            or expected_error.exception_class is ValueError
+        )
         assert expected_error.traceback.splitlines()[-1].partition(": ")[2] in error.traceback
 
 

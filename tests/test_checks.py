@@ -261,9 +261,7 @@ def check_job_foreign_key(monkeypatch, **field_options: Any) -> list[checks.Chec
 @pytest.mark.parametrize(
     "on_delete", [models.CASCADE, models.PROTECT, models.RESTRICT, models.DO_NOTHING, models.SET_NULL]
 )
-def test_foreign_key_constraint_to_job_warns(
-    monkeypatch, on_delete
-) -> None:
+def test_foreign_key_constraint_to_job_warns(monkeypatch, on_delete) -> None:
     (message,) = check_job_foreign_key(monkeypatch, on_delete=on_delete, null=True)
     assert (message.id, message.level) == ("django_pgqueue.W004", checks.WARNING)
     assert "shop.Upload.job has a foreign key constraint to Job" in message.msg
@@ -286,9 +284,7 @@ def test_foreign_key_with_database_level_on_delete_does_not_warn(monkeypatch) ->
     ("pool", "warns"),
     [(True, False), ({"min_size": 2}, False), ({"max_size": 4}, False), ({"max_size": 3}, True)],
 )
-def test_connection_pool_smaller_than_concurrency_warns(
-    monkeypatch, pool: Any, warns: bool
-) -> None:
+def test_connection_pool_smaller_than_concurrency_warns(monkeypatch, pool: Any, warns: bool) -> None:
     monkeypatch.setitem(connections.settings["default"], "OPTIONS", {"pool": pool})
     messages = run_pgqueue_checks()
     assert [message.id for message in messages] == ["django_pgqueue.W010"] * warns
@@ -299,7 +295,9 @@ def test_connection_pool_smaller_than_concurrency_warns(
 
 def test_retention_for_unknown_queue_warns(settings: Any) -> None:
     options = {"KEEP_DONE": {"emials": timedelta(hours=1), "default": None, "*": None}}
-    settings.TASKS = {"default": {"BACKEND": PGQUEUE_BACKEND, "QUEUES": ["default", "emails"], "OPTIONS": options}}
+    settings.TASKS = {
+        "default": {"BACKEND": PGQUEUE_BACKEND, "QUEUES": ["default", "emails"], "OPTIONS": options}
+    }
     (message,) = run_pgqueue_checks()
     assert message.id == "django_pgqueue.W020"
     assert "retention period for queues that are not in its QUEUES: emials." in message.msg

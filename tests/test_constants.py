@@ -16,7 +16,11 @@ from django_pgqueue.conf import Options, read_options
 from django_pgqueue.management.worker_options import add_worker_arguments, build_worker_settings
 from django_pgqueue.worker.options import WorkerSettings
 
-SHARED_BOUNDS = {"lease": constants.LEASE, "timeout": constants.TIMEOUT, "max_attempts": constants.MAX_ATTEMPTS}
+SHARED_BOUNDS = {
+    "lease": constants.LEASE,
+    "timeout": constants.TIMEOUT,
+    "max_attempts": constants.MAX_ATTEMPTS,
+}
 STEP = {"lease": timedelta(days=1), "timeout": timedelta(days=1), "max_attempts": 1}
 
 
@@ -66,7 +70,11 @@ def test_poll_interval_setting_and_flag_share_bounds() -> None:
 
 
 def test_settings_and_worker_flags_share_defaults() -> None:
-    options, from_flags, plain = Options(), parse_worker_flags(), WorkerSettings(using="default", options=Options())
+    options, from_flags, plain = (
+        Options(),
+        parse_worker_flags(),
+        WorkerSettings(using="default", options=Options()),
+    )
     for settings in (from_flags, plain):
         assert settings.lease == options.lease == constants.LEASE.default
         assert settings.interval == options.poll_interval == constants.POLL_INTERVAL.default

@@ -43,7 +43,9 @@ FORGED = "gone.task\n2026-01-01 00:00:00,000 ERROR Job 1 (shop.pay): refunded\r\
 
 def test_control_characters_in_logged_values_are_escaped(caplog) -> None:
     with caplog.at_level(logging.INFO, "django_pgqueue"):
-        logger.warning("Job %s (%s): %s", 1, FORGED, ValueError(FORGED), extra=log_extra("seen", FakeJob(FORGED)))
+        logger.warning(
+            "Job %s (%s): %s", 1, FORGED, ValueError(FORGED), extra=log_extra("seen", FakeJob(FORGED))
+        )
         logger.warning("%(what)s by %(number)s", {"what": FORGED, "number": 2})
     assert [record.getMessage().isprintable() for record in caplog.records] == [True, True]
     assert "gone.task\\n2026" in caplog.records[0].getMessage()

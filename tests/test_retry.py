@@ -112,7 +112,9 @@ def test_jitter_spreads_simultaneous_retries():
 @pytest.mark.parametrize("max_attempts", [1, 2, 3])
 def test_last_attempt_is_not_retried(max_attempts):
     """max_attempts includes the first attempt."""
-    delays = [get_retry_delay(NO_JITTER, attempt=n, max_attempts=max_attempts) for n in range(1, max_attempts + 2)]
+    delays = [
+        get_retry_delay(NO_JITTER, attempt=n, max_attempts=max_attempts) for n in range(1, max_attempts + 2)
+    ]
     assert [delay is not None for delay in delays] == [True] * (max_attempts - 1) + [False] * 2
 
 
@@ -190,7 +192,9 @@ SLOW = Backoff(base=HOUR, cap=HOUR, jitter=0)
 
 @pytest.mark.parametrize("policy", [NO_JITTER, {Exception: None}, make_raising_policy(ZeroDivisionError())])
 @pytest.mark.parametrize(
-    ("after", "expected"), [(HOUR, HOUR), (-HOUR, timedelta(0)), (timedelta.max, RETRY_DELAY.maximum)], ids=str
+    ("after", "expected"),
+    [(HOUR, HOUR), (-HOUR, timedelta(0)), (timedelta.max, RETRY_DELAY.maximum)],
+    ids=str,
 )
 def test_retry_exception_delay_overrides_policy(policy, after, expected):
     assert get_retry_delay(policy, exception=Retry(after=after), no_retry_on=(Exception,)) == expected
@@ -258,7 +262,9 @@ def test_policy_sent_to_parent_process_has_no_callables():
     )
     policy = {JobTimeout: None, Exception: SLOW, ValueError: NO_JITTER}
     assert strip_policy_callables(policy, crash_errors) == {JobTimeout: None, JobCrashed: SLOW}
-    assert strip_policy_callables({JobTimeout: lambda attempt, error: HOUR, OSError: None}, crash_errors) == {}
+    assert (
+        strip_policy_callables({JobTimeout: lambda attempt, error: HOUR, OSError: None}, crash_errors) == {}
+    )
 
 
 @pytest.mark.parametrize(
@@ -266,4 +272,8 @@ def test_policy_sent_to_parent_process_has_no_callables():
 )
 def test_default_backoff_outlasts_an_outage(policy):
     for attempt, seconds in enumerate([5, 40, 320, 2560, 3600], 1):
-        assert 0.75 * seconds <= get_retry_delay(policy, attempt=attempt, max_attempts=6).total_seconds() <= seconds
+        assert (
+            0.75 * seconds
+            <= get_retry_delay(policy, attempt=attempt, max_attempts=6).total_seconds()
+            <= seconds
+        )

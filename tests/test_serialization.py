@@ -278,7 +278,9 @@ def test_circular_structure_is_invalid():
 def test_payload_size_limit_counts_bytes():
     assert len(encode_payload(["x" * (MAX_PAYLOAD_BYTES - 100)], {})) < MAX_PAYLOAD_BYTES
     for text in ("x" * MAX_PAYLOAD_BYTES, "é" * (MAX_PAYLOAD_BYTES // 2), "🙂" * (MAX_PAYLOAD_BYTES // 4)):
-        with pytest.raises(InvalidPayload, match=f"exceed the limit of {MAX_PAYLOAD_BYTES}; pass a reference"):
+        with pytest.raises(
+            InvalidPayload, match=f"exceed the limit of {MAX_PAYLOAD_BYTES}; pass a reference"
+        ):
             encode_payload([text], {})
         with pytest.raises(InvalidPayload, match="the return value"):
             encode_result(text)

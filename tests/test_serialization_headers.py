@@ -58,9 +58,7 @@ def test_enqueue_many_stores_headers_on_every_job() -> None:
         ({"a": "\x00"}, r"headers\['a'\] contains a NUL character"),
     ],
 )
-def test_invalid_headers_raise_without_leaking_values(
-    headers: Any, message: str
-) -> None:
+def test_invalid_headers_raise_without_leaking_values(headers: Any, message: str) -> None:
     with pytest.raises(InvalidTask, match=message) as caught:
         greet.using(headers=headers)
     assert "xxx" not in str(caught.value)

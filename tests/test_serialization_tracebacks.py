@@ -120,7 +120,9 @@ class RecordingHandler(logging.Handler):
         self.seen = record, self.format(record)
 
 
-@pytest.mark.parametrize("formatter", [None, logging.Formatter(), RedactingFormatter()], ids=["none", "default", "custom"])
+@pytest.mark.parametrize(
+    "formatter", [None, logging.Formatter(), RedactingFormatter()], ids=["none", "default", "custom"]
+)
 def test_log_reuses_rendered_traceback_unless_formatter_overrides_it(
     monkeypatch: pytest.MonkeyPatch, formatter: logging.Formatter | None
 ) -> None:

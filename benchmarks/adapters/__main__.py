@@ -66,7 +66,13 @@ def main(name, command, *arguments):
         import django
 
         django.setup()
-    commands = {"describe": describe, "setup": setup, "fill": fill, "one": enqueue_individually, "pickup": pickup}
+    commands = {
+        "describe": describe,
+        "setup": setup,
+        "fill": fill,
+        "one": enqueue_individually,
+        "pickup": pickup,
+    }
     answer = commands[command](adapter, *arguments)
     print(json.dumps(answer))
 

@@ -4,7 +4,7 @@ from importlib.util import find_spec
 
 import django
 
-from . import TEXT, parse_workflow_workload, parse_limit_workload, parse_queue_workload
+from . import TEXT, parse_limit_workload, parse_queue_workload, parse_workflow_workload
 from .django_base import *  # noqa: F403
 from .django_base import migrate as setup  # noqa: F401
 

@@ -260,7 +260,7 @@ def _replace_waiting_jobs(
 SELECT_EXPIRED_JOBS = """
         SELECT j.id FROM django_pgqueue_job AS j
         WHERE j.expires_at <= statement_timestamp() AND j.state IN ('scheduled', 'blocked', 'ready') AND j.attempts = 0
-          AND NOT j.id = ANY (%(passed_over)s::bigint[])
+          AND NOT j.id = ANY (%(skip_ids)s::bigint[])
           AND (%(among)s::bigint[] IS NULL OR j.id = ANY (%(among)s::bigint[]))
         ORDER BY j.expires_at, j.id LIMIT %(limit)s
 """
@@ -287,7 +287,7 @@ def _cancel_expired_jobs(ids: list[int], using: str) -> None:
     them.
     """
     with connections[using].cursor() as cursor:
-        cursor.execute(EXPIRE, {"limit": len(ids), "passed_over": [], "among": ids})
+        cursor.execute(EXPIRE, {"limit": len(ids), "skip_ids": [], "among": ids})
 
 
 def build_batch_params(requests: Sequence[EnqueueRequest]) -> dict[str, Any]:

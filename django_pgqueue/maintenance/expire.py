@@ -50,7 +50,7 @@ class JobExpirer:
 
     def run_once(self, limit: int = EXPIRE_BATCH) -> int:
         """Cancel up to `limit` expired jobs, skipping rows that cannot be updated. Return the number cancelled."""
-        params = {"limit": limit, "passed_over": self.row_errors.get_skipped_rows(), "among": None}
+        params = {"limit": limit, "skip_ids": self.row_errors.get_skipped_rows(), "among": None}
         cancelled_rows: list[Any] = []
 
         def cancel(ids: Sequence[int] | None) -> None:

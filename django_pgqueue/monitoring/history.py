@@ -393,7 +393,7 @@ def _get_attempt_outcome(records: JobRecords, generation: int) -> tuple[AttemptS
         if event.kind == EventKind.RETRIED:
             state = event.note_start.removeprefix("it was ")
             return (AttemptStatus(state) if state in FINISHED_STATES else AttemptStatus.UNKNOWN), None
-    cancelled_while_waiting = any(event.note_start == "cancelled at once" for event in events)
+    cancelled_while_waiting = any(event.note_start == "cancelled immediately" for event in events)
     if is_last and job.state in FINISHED_STATES and not cancelled_while_waiting:
         return AttemptStatus(job.state), job.finished_at
     return AttemptStatus.UNKNOWN, None

@@ -48,7 +48,7 @@ class OperationResult:
 JOB_NOT_FOUND = OperationResult(accepted=False, message=gettext_noop("the job no longer exists"))
 # Another connection holds the row lock, for example in `context.fence()` or while running a transactional
 # task.
-JOB_LOCKED = OperationResult(accepted=False, message=gettext_noop("the job's row is in use; try again"))
+JOB_LOCKED = OperationResult(accepted=False, message=gettext_noop("the job's row is locked; try again"))
 
 
 def changed_result(state: str) -> OperationResult:
@@ -67,9 +67,9 @@ _WRONG_STATE_MESSAGES: dict[str, str] = {
     State.BLOCKED: gettext_noop("the job is blocked"),
     State.READY: gettext_noop("the job is ready"),
     State.RUNNING: gettext_noop("the job is running"),
-    State.DONE: gettext_noop("the job has already ended as done"),
-    State.FAILED: gettext_noop("the job has already ended as failed"),
-    State.CANCELLED: gettext_noop("the job has already ended as cancelled"),
+    State.DONE: gettext_noop("the job has already finished as done"),
+    State.FAILED: gettext_noop("the job has already finished as failed"),
+    State.CANCELLED: gettext_noop("the job has already finished as cancelled"),
 }
 
 

@@ -89,7 +89,7 @@ CANCEL = f"""
     ), event AS (
         {_INSERT_EVENTS} CASE WHEN state = 'running'
             THEN clock_timestamp() ELSE ended_at END, 'cancel_requested', %(by)s,
-               CASE WHEN state <> 'running' THEN 'cancelled at once' WHEN %(force)s THEN 'by force' ELSE '' END
+               CASE WHEN state <> 'running' THEN 'cancelled immediately' WHEN %(force)s THEN 'by force' ELSE '' END
         FROM changed
     )
     SELECT id, state, limit_key, has_dependents FROM changed

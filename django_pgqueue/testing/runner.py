@@ -145,7 +145,7 @@ def _run_due_job(worker: InlineWorker, selector: DueJobSelector, due_job: DueJob
         return None
     attempt_outcome = worker.run(claimed_job)
     write_result = attempt_outcome and worker.save_outcome(attempt_outcome)
-    attempt = Attempt.of(claimed_job, write_result)
+    attempt = Attempt.from_write_result(claimed_job, write_result)
     if attempt.outcome == Outcome.RELEASED:
         selector.released_ids.add(due_job.job_id)
     with exclude_from_query_count(selector.using):
@@ -258,7 +258,7 @@ class Attempt:
         return text if self.delay is None else f"{text}; next attempt in {self.delay}"
 
     @classmethod
-    def of(cls, claimed_job: ClaimedJob, write_result: WriteResult | None) -> Attempt:
+    def from_write_result(cls, claimed_job: ClaimedJob, write_result: WriteResult | None) -> Attempt:
         """Build an `Attempt` from the worker's internal records.
 
         Args:

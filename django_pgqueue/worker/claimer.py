@@ -63,7 +63,7 @@ _DUE_JOBS_SQL = f"""
             SELECT FROM django_pgqueue_job AS j
             WHERE j.state = '{{state}}' AND j.run_after <= statement_timestamp() AND j.generation < {MAX_GENERATION}
               AND (%(queues)s::text[] IS NULL OR j.queue = ANY (%(queues)s::text[]))
-              AND NOT j.queue = ANY (%(excluded)s::text[]) AND NOT j.id = ANY (%(passed_over)s::bigint[])
+              AND NOT j.queue = ANY (%(excluded)s::text[]) AND NOT j.id = ANY (%(skip_ids)s::bigint[])
               AND NOT j.task = ANY (%(unknown)s::text[])
 """
 # This query takes no row locks, so it sees the jobs that a claim skips. It runs only after an empty claim, and
@@ -221,7 +221,7 @@ class Claimer:
         settings = self._settings
         params = {
             **self.get_queue_params(),
-            "passed_over": [*skip_ids, *self._row_errors.get_skipped_rows()],
+            "skip_ids": [*skip_ids, *self._row_errors.get_skipped_rows()],
             "unknown": self._unknown_tasks.get_skipped_tasks(),
         }
         with connections[settings.using].cursor() as cursor:

@@ -89,7 +89,9 @@ def check(stage: ScenarioContext, *, ended: bool = True) -> None:
         )
         stage.check("every job has finished", unfinished == 0, unfinished)
     try:
-        until(lambda: facts.value(_BUSY_CONNECTIONS) == 0, "worker connections are idle", within=SETTLE_WITHIN)
+        until(
+            lambda: facts.value(_BUSY_CONNECTIONS) == 0, "worker connections are idle", within=SETTLE_WITHIN
+        )
         settled = True
     except WaitTimeout:
         settled = False

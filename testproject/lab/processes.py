@@ -144,13 +144,17 @@ class Process:
         assert code is not None
         return code
 
-    def wait_for(self, holds: Callable[[], object], seconds: float = 20.0, what: str = "the condition is true") -> None:
+    def wait_for(
+        self, holds: Callable[[], object], seconds: float = 20.0, what: str = "the condition is true"
+    ) -> None:
         """Wait until `holds()` is true. Raise WaitTimeout on timeout or if the process exits first."""
 
         def check_alive() -> None:
             # Check again, because the condition may have become true just before the process exited.
             if self.returncode is not None and not holds():
-                raise WaitTimeout(f"{self.name} exited with {self.returncode} before {what}\n{self.last_lines}")
+                raise WaitTimeout(
+                    f"{self.name} exited with {self.returncode} before {what}\n{self.last_lines}"
+                )
 
         until(
             holds,

@@ -20,12 +20,12 @@ from django.db import connections
 from . import tables
 from .evidence import build_evidence, describe_environment, verdict, write
 from .processes import migrate
-from .recorder import ScenarioLog, Recorder
+from .recorder import Recorder, ScenarioLog
 from .scenario import Scenario, Skip
 from .scenarios import ALL
 from .servers import embedded
 from .stage import LabEnvironment, ScenarioContext
-from .target import ALIAS, get_configured_target, temporary_database, is_pooled, register_alias
+from .target import ALIAS, get_configured_target, is_pooled, register_alias, temporary_database
 from .waiting import WaitTimeout
 
 FAILED, NOTHING_RAN, INTERRUPTED = 1, 3, 130
@@ -74,7 +74,9 @@ def run(options: LabOptions, out: IO[str]) -> int:
         out.write(f"{', through a pooler' if place.pooled else ''}, seed {options.seed}\n")
         try:
             for scenario in options.scenarios:
-                logs.append(log := ScenarioLog(name=scenario.name, title=scenario.title, group=scenario.group))
+                logs.append(
+                    log := ScenarioLog(name=scenario.name, title=scenario.title, group=scenario.group)
+                )
                 _run_scenario(scenario, log, place, options, out)
         except KeyboardInterrupt:
             interrupted = True
@@ -108,15 +110,21 @@ def _create_environment(options: LabOptions) -> Iterator[LabEnvironment]:
     with ExitStack() as stack:
         stack.callback(shutil.rmtree, folder, ignore_errors=True)
         server = None if options.embedded is None else stack.enter_context(embedded(folder, options.embedded))
-        target = stack.enter_context(temporary_database(server.target() if server else get_configured_target(options.using)))
+        target = stack.enter_context(
+            temporary_database(server.target() if server else get_configured_target(options.using))
+        )
         migrate(target, folder)
         with target.connect() as session:
             tables.create(session)
         stack.enter_context(register_alias(target))
-        yield LabEnvironment(target=target, pooled=is_pooled(target), listen=options.listen, folder=folder, server=server)
+        yield LabEnvironment(
+            target=target, pooled=is_pooled(target), listen=options.listen, folder=folder, server=server
+        )
 
 
-def _run_scenario(scenario: Scenario, log: ScenarioLog, place: LabEnvironment, options: LabOptions, out: IO[str]) -> None:
+def _run_scenario(
+    scenario: Scenario, log: ScenarioLog, place: LabEnvironment, options: LabOptions, out: IO[str]
+) -> None:
     out.write(f"\n== {scenario.name}: {scenario.title}\n")
     recorder = Recorder(log, out, pause=options.pause)
     recorder.names[place.target.name] = "<database>"

@@ -120,7 +120,12 @@ class Server:
             owner, group = (account.pw_uid, account.pw_gid) if account else (os.geteuid(), os.getegid())
             make_private(self.sockets, owner=owner, group=group)
         try:
-            until(self._probe_or_start, "the server accepts connections", within=START_WITHIN, every=POLL_INTERVAL)
+            until(
+                self._probe_or_start,
+                "the server accepts connections",
+                within=START_WITHIN,
+                every=POLL_INTERVAL,
+            )
         except WaitTimeout:
             raise NoServer(
                 f"the server in {self.data} did not start within {START_WITHIN.seconds} s: "

@@ -165,7 +165,9 @@ class ScenarioContext:
         until(holds, what, within=within)
         self.record.event(f"seen: {what}")
 
-    def wait_for_query(self, what: str, statement: str, *values: object, within: timedelta = DEFAULT_TIMEOUT) -> None:
+    def wait_for_query(
+        self, what: str, statement: str, *values: object, within: timedelta = DEFAULT_TIMEOUT
+    ) -> None:
         """Wait until a statement returns true."""
         self.until(what, lambda: self.observer.value(statement, *values), within=within)
 

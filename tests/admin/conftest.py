@@ -48,7 +48,9 @@ def make_staff_client(db: None) -> Callable[..., Client]:
 
     def log_in(*codenames: str) -> Client:
         user = User.objects.create_user(f"staff-{User.objects.count()}", is_staff=True)
-        permissions = Permission.objects.filter(content_type__app_label="django_pgqueue", codename__in=codenames)
+        permissions = Permission.objects.filter(
+            content_type__app_label="django_pgqueue", codename__in=codenames
+        )
         assert permissions.count() == len(codenames)
         user.user_permissions.set(permissions)
         client = Client()

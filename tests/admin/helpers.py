@@ -28,7 +28,11 @@ def get_form_data(response: Any) -> dict[str, str]:
     form_data = {}
     for tag in re.findall(r"<input[^>]*>", response.content.decode()):
         attrs = dict(re.findall(r'(\w+)="([^"]*)"', tag))
-        if "name" in attrs and attrs["type"] != "submit" and (attrs["type"] != "checkbox" or " checked" in tag):
+        if (
+            "name" in attrs
+            and attrs["type"] != "submit"
+            and (attrs["type"] != "checkbox" or " checked" in tag)
+        ):
             form_data[attrs["name"]] = attrs.get("value", "on" if attrs["type"] == "checkbox" else "")
     return form_data
 

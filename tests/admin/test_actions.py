@@ -67,9 +67,9 @@ def test_cancel_reports_result_for_each_state(
     assert messages == [
         "Cancel: 1 job changed: cancellation requested.",
         "Cancel: 2 jobs changed: cancelled.",
-        "Cancel: 1 job was not changed: the job has already ended as cancelled.",
-        "Cancel: 1 job was not changed: the job has already ended as done.",
-        "Cancel: 1 job was not changed: the job has already ended as failed.",
+        "Cancel: 1 job was not changed: the job has already finished as cancelled.",
+        "Cancel: 1 job was not changed: the job has already finished as done.",
+        "Cancel: 1 job was not changed: the job has already finished as failed.",
     ]
     assert states(jobs_by_state)["running"] == "running"
     assert Job.objects.get(pk=jobs_by_state["running"].pk).cancel_requested_at is not None
@@ -101,9 +101,14 @@ def test_detail_page_buttons_change_job_state(
     assert Job.objects.get().state == after
 
 
-def test_detail_page_offers_only_actions_valid_for_state(superuser_client: Client, jobs_by_state: dict[str, Job]) -> None:
+def test_detail_page_offers_only_actions_valid_for_state(
+    superuser_client: Client, jobs_by_state: dict[str, Job]
+) -> None:
     offered = {
-        state: {button_name["name"] for button_name in superuser_client.get(f"{JOBS}{job.pk}/change/").context["job_actions"]}
+        state: {
+            button_name["name"]
+            for button_name in superuser_client.get(f"{JOBS}{job.pk}/change/").context["job_actions"]
+        }
         for state, job in jobs_by_state.items()
     }
     assert offered == {
@@ -139,7 +144,9 @@ def test_selected_job_no_longer_matching_filter_is_reported(
     ]
 
 
-def test_action_creates_log_entry_only_for_changed_jobs(superuser_client: Client, make_job: MakeJob, run_action: RunAction) -> None:
+def test_action_creates_log_entry_only_for_changed_jobs(
+    superuser_client: Client, make_job: MakeJob, run_action: RunAction
+) -> None:
     jobs = [make_job("failed"), make_job("running")]
     run_action(superuser_client, "retry_jobs", *jobs)
     assert [(entry.object_id, entry.change_message) for entry in LogEntry.objects.all()] == [
@@ -150,7 +157,11 @@ def test_action_creates_log_entry_only_for_changed_jobs(superuser_client: Client
 @pytest.mark.parametrize("number", [1_500, pytest.param(5_000, marks=pytest.mark.nightly)])
 @pytest.mark.django_db(transaction=True)
 def test_retry_of_thousands_selected_across_pages(
-    number: int, superuser_client: Client, insert_jobs: Callable[..., None], make_job: MakeJob, run_action: RunAction
+    number: int,
+    superuser_client: Client,
+    insert_jobs: Callable[..., None],
+    make_job: MakeJob,
+    run_action: RunAction,
 ) -> None:
     """The selection exceeds Django's limit of 1,000 form fields. Each request retries all jobs or reports how
     many remain.
@@ -160,7 +171,9 @@ def test_retry_of_thousands_selected_across_pages(
     remaining = number
     while remaining:
         selected = Job.objects.filter(state="failed").order_by("-pk")[:50]
-        messages = run_action(superuser_client, "retry_jobs", *selected, across=True, query="?state=failed", post="yes")
+        messages = run_action(
+            superuser_client, "retry_jobs", *selected, across=True, query="?state=failed", post="yes"
+        )
         not_reached = Job.objects.filter(state="failed").count()
         assert not_reached < remaining
         assert messages[0] == f"Retry: {remaining - not_reached} jobs changed: ready."
@@ -176,7 +189,10 @@ def test_retry_of_thousands_selected_across_pages(
 
 
 def test_select_across_is_capped_at_listed_rows(
-    superuser_client: Client, insert_jobs: Callable[..., None], run_action: RunAction, monkeypatch: pytest.MonkeyPatch
+    superuser_client: Client,
+    insert_jobs: Callable[..., None],
+    run_action: RunAction,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("django_pgqueue.admin.changelist.MAX_LISTED_ROWS", 70)
     monkeypatch.setattr("django_pgqueue.admin.actions.MAX_LISTED_ROWS", 70)
@@ -185,9 +201,9 @@ def test_select_across_is_capped_at_listed_rows(
     selected = Job.objects.order_by("-pk")[:1]
     data = {"action": "retry_jobs", "select_across": "1", "_selected_action": selected[0].pk}
     assert "Retry 70 jobs?" in superuser_client.post(f"{JOBS}?state=failed", data).content.decode()
-    assert run_action(superuser_client, "retry_jobs", *selected, across=True, query="?state=failed", post="yes") == [
-        "Retry: 70 jobs changed: ready."
-    ]
+    assert run_action(
+        superuser_client, "retry_jobs", *selected, across=True, query="?state=failed", post="yes"
+    ) == ["Retry: 70 jobs changed: ready."]
     assert Job.objects.filter(state="failed").count() == 30
 
 
@@ -221,13 +237,17 @@ def test_action_skips_locked_row_after_timeout(
     assert time.monotonic() - started < 5
     assert messages == [
         "Cancel: 1 job changed: cancellation requested.",
-        "Cancel: 1 job was not changed: the job's row is in use; try again.",
+        "Cancel: 1 job was not changed: the job's row is locked; try again.",
     ]
 
 
 @pytest.mark.parametrize("atomic", [False, True])
 def test_actions_work_inside_a_requests_transaction(
-    atomic: bool, superuser_client: Client, make_job: MakeJob, run_action: RunAction, monkeypatch: pytest.MonkeyPatch
+    atomic: bool,
+    superuser_client: Client,
+    make_job: MakeJob,
+    run_action: RunAction,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", atomic)
     old, _live = make_job("failed", unique_key="k"), make_job("ready", unique_key="k")
@@ -244,7 +264,10 @@ def test_reschedule_prompts_for_time_and_applies_it(
     page = superuser_client.post(JOBS, data).content.decode()
     assert "When should 3 jobs run?" in page
     assert f'name="_selected_action" value="{jobs[0].pk}"' in page
-    assert "Enter a valid date/time" in superuser_client.post(JOBS, {**data, "run_after": "soon"}).content.decode()
+    assert (
+        "Enter a valid date/time"
+        in superuser_client.post(JOBS, {**data, "run_after": "soon"}).content.decode()
+    )
     assert run_action(superuser_client, "reschedule_jobs", *jobs, run_after="2200-01-01T08:00") == [
         "Reschedule: 2 jobs changed: scheduled.",
         "Reschedule: 1 job was not changed: the job is running.",
@@ -299,7 +322,9 @@ def test_select_across_requires_confirmation_with_job_count(
     action: str, superuser_client: Client, make_job: MakeJob
 ) -> None:
     jobs = [make_job("running"), make_job("scheduled")]
-    confirmation = superuser_client.post(JOBS, {"action": action, "select_across": "1", "_selected_action": jobs[0].pk})
+    confirmation = superuser_client.post(
+        JOBS, {"action": action, "select_across": "1", "_selected_action": jobs[0].pk}
+    )
     assert re.search(r"2 jobs\b.*\?", get_page_text(confirmation))
     assert set(Job.objects.values_list("state", flat=True)) == {"running", "scheduled"}
     assert superuser_client.post(JOBS, get_form_data(confirmation)).status_code == 302
@@ -312,8 +337,12 @@ def test_move_validates_queue_and_warns_if_it_has_no_worker(
     jobs = [make_job("ready"), make_job("running")]
     data = {"action": "move_jobs", "_selected_action": [job.pk for job in jobs]}
     assert "Choose a new queue or priority for 2 jobs." in get_page_text(superuser_client.post(JOBS, data))
-    assert "Specify a queue, a priority, or both." in get_page_text(superuser_client.post(JOBS, {**data, "queue": "", "priority": ""}))
-    assert "is not listed under QUEUES in the TASKS setting" in get_page_text(superuser_client.post(JOBS, {**data, "queue": "emials"}))
+    assert "Specify a queue, a priority, or both." in get_page_text(
+        superuser_client.post(JOBS, {**data, "queue": "", "priority": ""})
+    )
+    assert "is not listed under QUEUES in the TASKS setting" in get_page_text(
+        superuser_client.post(JOBS, {**data, "queue": "emials"})
+    )
     assert run_action(superuser_client, "move_jobs", *jobs, queue="reports", priority="7") == [
         "Move: 1 job changed: ready.",
         "Move: 1 job was not changed: the job is running.",

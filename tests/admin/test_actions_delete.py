@@ -34,7 +34,10 @@ def test_one_job_is_deleted_with_its_failures_and_keeps_its_rejections(
 
 def test_deleting_running_job_shows_warning(superuser_client: Client, make_job: MakeJob) -> None:
     job = make_job("running")
-    assert "1 job is running. It may keep running" in superuser_client.get(f"{JOBS}{job.pk}/delete/").content.decode()
+    assert (
+        "1 job is running. It may keep running"
+        in superuser_client.get(f"{JOBS}{job.pk}/delete/").content.decode()
+    )
     data = {"action": "delete_selected", "index": "0", "_selected_action": str(job.pk)}
     assert "1 job is running. It may keep running" in superuser_client.post(JOBS, data).content.decode()
     assert Job.objects.count() == 1
@@ -98,7 +101,9 @@ def test_delete_skips_and_reports_locked_job(
     assert list(Job.objects.all()) == [held]
 
 
-def test_only_selected_jobs_are_deleted(superuser_client: Client, make_job: MakeJob, run_action: RunAction) -> None:
+def test_only_selected_jobs_are_deleted(
+    superuser_client: Client, make_job: MakeJob, run_action: RunAction
+) -> None:
     first, second, third = (make_job("done") for _ in range(3))
     assert run_action(superuser_client, "delete_selected", first, third, post="yes") == ["2 jobs deleted."]
     assert list(Job.objects.all()) == [second]
@@ -120,7 +125,8 @@ def test_delete_skips_and_reports_job_referenced_by_foreign_key(
         assert "The job cannot be deleted because other objects reference it." in page.content.decode()
         messages = " ".join(run_action(superuser_client, "delete_selected", *jobs, post="yes"))
         assert (
-            "2 jobs deleted" in messages and "1 job not deleted: referenced by protected related objects" in messages
+            "2 jobs deleted" in messages
+            and "1 job not deleted: referenced by protected related objects" in messages
         )
         assert list(Job.objects.all()) == [jobs[1]]
     finally:

@@ -31,9 +31,7 @@ def create_rows(count: int, make_job: MakeJob) -> None:
 
 
 @pytest.mark.parametrize("name", LISTS)
-def test_changelist_query_count_is_constant(
-    name: str, superuser_client: Client, make_job: MakeJob
-) -> None:
+def test_changelist_query_count_is_constant(name: str, superuser_client: Client, make_job: MakeJob) -> None:
     create_rows(5, make_job)
     few = capture_queries(superuser_client, f"{BASE}{name}/")
     create_rows(60, make_job)
@@ -51,7 +49,9 @@ def test_changelist_query_count_is_constant(
         "job/?_facets=1",
     ],
 )
-def test_changelist_runs_no_count_or_distinct_query(url: str, superuser_client: Client, make_job: MakeJob) -> None:
+def test_changelist_runs_no_count_or_distinct_query(
+    url: str, superuser_client: Client, make_job: MakeJob
+) -> None:
     create_rows(60, make_job)
     for statement in capture_queries(superuser_client, BASE + url):
         assert not re.match(r"\s*SELECT\s+(COUNT|DISTINCT)\b", statement, re.IGNORECASE), statement
@@ -64,9 +64,7 @@ def test_large_columns_are_not_read_for_a_list(superuser_client: Client, make_jo
 
 
 @pytest.mark.parametrize("order", ["1", "-3.2", "5", "x"])
-def test_ordering_parameter_is_ignored(
-    order: str, superuser_client: Client, make_job: MakeJob
-) -> None:
+def test_ordering_parameter_is_ignored(order: str, superuser_client: Client, make_job: MakeJob) -> None:
     create_rows(5, make_job)
     statements = capture_queries(superuser_client, f"{JOBS}?o={order}")
     ordered = [re.findall(r'ORDER BY "django_pgqueue_job"\.(\S+ \w+)', statement) for statement in statements]
@@ -121,7 +119,10 @@ def test_truncated_changelist_shows_notice_above_rows(
 
 
 def test_unindexed_filter_scans_bounded_number_of_rows(
-    superuser_client: Client, make_job: MakeJob, insert_jobs: Callable[..., None], monkeypatch: pytest.MonkeyPatch
+    superuser_client: Client,
+    make_job: MakeJob,
+    insert_jobs: Callable[..., None],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(changelist, "MAX_SCANNED_ROWS", 20)
     old = make_job("failed", task="old.task")
@@ -135,8 +136,12 @@ def test_unindexed_filter_scans_bounded_number_of_rows(
     assert [job.pk for job in listed.result_list] == [old.pk]
     assert empty_pages == 1
     # The scan limit does not apply to indexed filters.
-    assert [job.pk for job in superuser_client.get(f"{JOBS}?state=ready").context["cl"].result_list] == [waiting.pk]
-    assert [job.pk for job in superuser_client.get(f"{JOBS}?q={old.pk}").context["cl"].result_list] == [old.pk]
+    assert [job.pk for job in superuser_client.get(f"{JOBS}?state=ready").context["cl"].result_list] == [
+        waiting.pk
+    ]
+    assert [job.pk for job in superuser_client.get(f"{JOBS}?q={old.pk}").context["cl"].result_list] == [
+        old.pk
+    ]
 
 
 @pytest.mark.parametrize("query", ["before=x", "before=-1", "queue=%00", "state=%00", "p=99", "nothing=1"])

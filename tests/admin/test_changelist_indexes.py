@@ -28,7 +28,9 @@ def test_ready_jobs_are_listed_in_claim_order(superuser_client: Client, make_job
     other = make_job(queue="a-queue")
     assert get_listed_ids(superuser_client, "state=ready&queue=default") == [first.pk, second.pk, last.pk]
     assert get_listed_ids(superuser_client, "state=ready") == [other.pk, first.pk, second.pk, last.pk]
-    assert "The jobs that will run next are listed first." in get_page_text(superuser_client.get(f"{JOBS}?state=ready"))
+    assert "The jobs that will run next are listed first." in get_page_text(
+        superuser_client.get(f"{JOBS}?state=ready")
+    )
 
 
 def test_scheduled_jobs_are_listed_by_due_time(superuser_client: Client, make_job: MakeJob) -> None:
@@ -38,12 +40,22 @@ def test_scheduled_jobs_are_listed_by_due_time(superuser_client: Client, make_jo
     assert get_listed_ids(superuser_client, "state=scheduled&queue=default") == [soon.pk, late.pk]
 
 
-def test_blocked_filter_includes_workflow_and_limited_jobs(superuser_client: Client, make_job: MakeJob) -> None:
+def test_blocked_filter_includes_workflow_and_limited_jobs(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
     blocked: dict[str, Any] = {"state": "blocked", "finished_at": None}
     dependent = make_job(**blocked, awaits_prerequisites=True, limit_key="k")
-    limited, high_priority = make_job(**blocked, limit_key="k"), make_job(**blocked, limit_key="k", priority=1)
+    limited, high_priority = (
+        make_job(**blocked, limit_key="k"),
+        make_job(**blocked, limit_key="k", priority=1),
+    )
     other = make_job(**blocked, limit_key="other", queue="other")
-    assert get_listed_ids(superuser_client, "state=blocked") == [dependent.pk, limited.pk, high_priority.pk, other.pk]
+    assert get_listed_ids(superuser_client, "state=blocked") == [
+        dependent.pk,
+        limited.pk,
+        high_priority.pk,
+        other.pk,
+    ]
     assert get_listed_ids(superuser_client, "state=blocked&queue=other") == [other.pk]
     assert get_listed_ids(superuser_client, "state=blocked&limit_key=k") == [high_priority.pk, limited.pk]
 
@@ -80,7 +92,9 @@ def test_listing_waiting_jobs_does_not_scan_finished_jobs(
         cursor.execute("ANALYZE django_pgqueue_job")
     queues = ["", "&queue=queue-1", "&queue=nowhere"]
     cost = {
-        query: max(count_buffers([statement]) for statement in capture_queries(superuser_client, f"{JOBS}?{query}"))
+        query: max(
+            count_buffers([statement]) for statement in capture_queries(superuser_client, f"{JOBS}?{query}")
+        )
         for state in ("ready", "scheduled", "blocked")
         for query in (f"state={state}{queue}" for queue in queues)
     }

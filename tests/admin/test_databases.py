@@ -26,14 +26,19 @@ class OtherDatabaseRouter:
 
 @pytest.mark.django_db(databases=["default", "other"])
 def test_lists_pages_and_actions_use_the_queues_own_database(
-    superuser_client: Client, settings: Any, insert_jobs: Callable[..., None], run_action: Callable[..., list[str]]
+    superuser_client: Client,
+    settings: Any,
+    insert_jobs: Callable[..., None],
+    run_action: Callable[..., list[str]],
 ) -> None:
     settings.DATABASE_ROUTERS = [f"{__name__}.OtherDatabaseRouter"]
     insert_jobs(3, "failed", using="other")
     jobs = list(Job.objects.using("other").order_by("-pk"))
     for job in jobs:
         Failure.objects.using("other").create(job=job, generation=1, kind="error", message="boom")
-    assert [job.pk for job in superuser_client.get(JOBS).context["cl"].result_list] == [job.pk for job in jobs]
+    assert [job.pk for job in superuser_client.get(JOBS).context["cl"].result_list] == [
+        job.pk for job in jobs
+    ]
     page = superuser_client.get(f"{JOBS}{jobs[0].pk}/change/")
     assert "boom" in page.content.decode()
     assert run_action(superuser_client, "retry_jobs", jobs[0]) == ["Retry: 1 job changed: ready."]
@@ -58,7 +63,9 @@ def test_schedules_are_written_run_and_deleted_on_the_queues_own_database(
     assert superuser_client.post(f"{url}{schedule.pk}/run/").status_code == 302
     assert Job.objects.using("other").get().payload == {"args": [7], "kwargs": {}}
     assert (
-        superuser_client.post(f"{url}{schedule.pk}/change/", {**form_data, **options, "rule": "0 4 * * *"}).status_code
+        superuser_client.post(
+            f"{url}{schedule.pk}/change/", {**form_data, **options, "rule": "0 4 * * *"}
+        ).status_code
         == 302
     )
     assert Schedule.objects.using("other").get().rule == "0 4 * * *"

@@ -10,7 +10,7 @@ from django.test import Client
 from django.utils import timezone
 
 from django_pgqueue.models import Event, Job, Rejection, Worker
-from tests.admin.helpers import get_row_cells, get_page_text
+from tests.admin.helpers import get_page_text, get_row_cells
 
 BASE = "/admin/django_pgqueue/"
 JOBS = f"{BASE}job/"
@@ -85,7 +85,10 @@ def test_deleted_job_is_shown_without_link(superuser_client: Client, make_job: M
         Rejection.objects.create(job_id=job_id, generation=1, action="complete", verdict="superseded")
     for model in (Event, Rejection):
         url = f"{BASE}{model._meta.model_name}/"
-        for page in (superuser_client.get(url), superuser_client.get(f"{url}{model.objects.latest('pk').pk}/change/")):
+        for page in (
+            superuser_client.get(url),
+            superuser_client.get(f"{url}{model.objects.latest('pk').pk}/change/"),
+        ):
             assert "987654 (deleted)" in get_page_text(page)
             assert "/job/987654/" not in page.content.decode()
         assert f"/job/{job.pk}/change/" in superuser_client.get(url).content.decode()

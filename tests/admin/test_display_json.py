@@ -12,7 +12,9 @@ JOBS = f"{BASE}job/"
 MakeJob = Callable[..., Job]
 
 
-def test_values_under_secret_names_are_hidden_on_page_and_download(superuser_client: Client, make_job: MakeJob) -> None:
+def test_values_under_secret_names_are_hidden_on_page_and_download(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
     secrets = {
         "password": "hunter2-marker",
         "API_KEY": "hunter2-marker",
@@ -34,7 +36,9 @@ def test_values_under_secret_names_are_hidden_on_page_and_download(superuser_cli
     assert "hunter2-marker" not in superuser_client.get(JOBS).content.decode()
 
 
-def test_redact_method_can_be_overridden(superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_redact_method_can_be_overridden(
+    superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
     from django.contrib import admin
 
     monkeypatch.setattr(type(admin.site._registry[Job]), "redact", lambda self, value: "nothing to see")

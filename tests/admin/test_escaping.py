@@ -33,10 +33,21 @@ def xss_job(make_job: MakeJob) -> Job:
         result={XSS_PAYLOAD: [XSS_PAYLOAD]},
     )
     Failure.objects.create(
-        job=job, generation=1, kind="error", worker=XSS_PAYLOAD, exception_class=XSS_PAYLOAD, message=XSS_PAYLOAD, traceback=XSS_PAYLOAD
+        job=job,
+        generation=1,
+        kind="error",
+        worker=XSS_PAYLOAD,
+        exception_class=XSS_PAYLOAD,
+        message=XSS_PAYLOAD,
+        traceback=XSS_PAYLOAD,
     )
     Rejection.objects.create(
-        job_id=job.pk, generation=1, action="complete", verdict="superseded", worker=XSS_PAYLOAD, seen_state="done"
+        job_id=job.pk,
+        generation=1,
+        action="complete",
+        verdict="superseded",
+        worker=XSS_PAYLOAD,
+        seen_state="done",
     )
     Event.objects.create(job_id=job.pk, generation=1, kind="released", actor=XSS_PAYLOAD, note=XSS_PAYLOAD)
     Worker.objects.create(id=XSS_PAYLOAD, host=XSS_PAYLOAD, pid=1, concurrency=1, queues=[XSS_PAYLOAD])
@@ -97,7 +108,11 @@ def test_download_is_served_as_json_attachment(superuser_client: Client, xss_job
 
 @pytest.mark.parametrize("language", ["de", "ar", "fr"])
 def test_ids_in_urls_are_not_localized(
-    language: str, superuser_client: Client, make_job: MakeJob, settings: Any, insert_jobs: Callable[..., None]
+    language: str,
+    superuser_client: Client,
+    make_job: MakeJob,
+    settings: Any,
+    insert_jobs: Callable[..., None],
 ) -> None:
     settings.USE_THOUSAND_SEPARATOR = True
     settings.LANGUAGE_CODE = language

@@ -25,7 +25,9 @@ def get_listed_ids(client: Client, **query: object) -> list[int]:
     return [row.pk for row in client.get(EVENTS, query).context["cl"].result_list]
 
 
-def test_events_are_listed_newest_first_with_detail_pages(superuser_client: Client, make_job: MakeJob) -> None:
+def test_events_are_listed_newest_first_with_detail_pages(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
     job = make_job()
     old = create_event(job_id=job.pk, kind="snoozed", actor="box-1:1:a", note="for 1:00:00")
     new = create_event(job_id=job.pk, generation=7, kind="retried", actor="anna")
@@ -66,7 +68,13 @@ def test_events_are_filtered_by_kind_job_and_actor(superuser_client: Client) -> 
     ],
 )
 def test_actions_record_username_as_event_actor(
-    action: str, button_name: str, state: str, kind: str, superuser_client: Client, make_job: MakeJob, run_action: RunAction
+    action: str,
+    button_name: str,
+    state: str,
+    kind: str,
+    superuser_client: Client,
+    make_job: MakeJob,
+    run_action: RunAction,
 ) -> None:
     selected, pressed = make_job(state), make_job(state)
     run_action(superuser_client, action, selected)
@@ -75,7 +83,9 @@ def test_actions_record_username_as_event_actor(
     assert list(events) == [(selected.pk, kind, "boss"), (pressed.pk, kind, "boss")]
 
 
-def test_unsuccessful_action_records_no_event(superuser_client: Client, make_job: MakeJob, run_action: RunAction) -> None:
+def test_unsuccessful_action_records_no_event(
+    superuser_client: Client, make_job: MakeJob, run_action: RunAction
+) -> None:
     run_action(superuser_client, "retry_jobs", make_job("running"), make_job("ready"))
     assert not Event.objects.exists()
 

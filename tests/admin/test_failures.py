@@ -24,7 +24,13 @@ MakeJob = Callable[..., Job]
 
 def create_failure(job: Job, exception: str = CONNECTION_ERROR, **fields: Any) -> Failure:
     """Record that an attempt of the job failed."""
-    defaults = {"generation": 1, "kind": "error", "task": job.task, "exception_class": exception, "message": "no"}
+    defaults = {
+        "generation": 1,
+        "kind": "error",
+        "task": job.task,
+        "exception_class": exception,
+        "message": "no",
+    }
     return Failure.objects.create(job=job, **{**defaults, **fields})
 
 
@@ -70,7 +76,9 @@ def test_failures_are_counted_by_task_and_exception_the_most_frequent_first(
     assert {failure.task for failure in listed.result_list} == {SEND_TASK}
 
 
-def test_group_retry_retries_jobs_that_failed_with_that_cause(superuser_client: Client, outage: list[Job]) -> None:
+def test_group_retry_retries_jobs_that_failed_with_that_cause(
+    superuser_client: Client, outage: list[Job]
+) -> None:
     first = get_retry_urls(superuser_client.get(f"{GROUPS}?over=24h"))[0]
     confirmation = superuser_client.post(first, {"select_across": "1"})
     assert f"Retry 3 jobs of {SEND_TASK} that failed with {CONNECTION_ERROR}?" in get_page_text(confirmation)
@@ -90,11 +98,14 @@ def test_period_filter_excludes_older_failures(superuser_client: Client, make_jo
     for age in (timedelta(minutes=50), timedelta(hours=23), timedelta(days=6), timedelta(days=8)):
         create_failure(make_job("failed"), created_at=now - age)
     counts = {
-        span: superuser_client.get(f"{GROUPS}?over={span}").context["rows"][0].group.count for span in filters.PERIODS
+        span: superuser_client.get(f"{GROUPS}?over={span}").context["rows"][0].group.count
+        for span in filters.PERIODS
     }
     assert counts == {"1h": 1, "24h": 2, "7d": 3}
     assert superuser_client.get(f"{GROUPS}?over=x&before=x").context["rows"][0].group.count == 1
-    listed = {span: superuser_client.get(f"{FAILURES}?over={span}").context["cl"].result_count for span in counts}
+    listed = {
+        span: superuser_client.get(f"{FAILURES}?over={span}").context["cl"].result_count for span in counts
+    }
     assert listed == counts
 
 
@@ -121,10 +132,16 @@ def test_truncated_failure_groups_link_to_older_failures(
     assert set(Job.objects.filter(state="ready")) == set(jobs[:2])
 
 
-def test_retrying_failure_group_requires_permissions(make_staff_client: Callable[..., Client], outage: list[Job]) -> None:
+def test_retrying_failure_group_requires_permissions(
+    make_staff_client: Callable[..., Client], outage: list[Job]
+) -> None:
     authorized_client = make_staff_client("view_failure", "view_job", "retry_job")
     address = get_retry_urls(authorized_client.get(GROUPS))[0]
-    for permissions in (["view_failure", "view_job"], ["view_failure", "retry_job"], ["view_job", "retry_job"]):
+    for permissions in (
+        ["view_failure", "view_job"],
+        ["view_failure", "retry_job"],
+        ["view_job", "retry_job"],
+    ):
         client = make_staff_client(*permissions)
         assert client.post(address, {"post": "yes"}).status_code == 403
         assert client.get(GROUPS).status_code == (200 if "view_failure" in permissions else 403)

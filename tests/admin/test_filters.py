@@ -26,7 +26,9 @@ def test_jobs_are_filtered_by_state_and_queue(superuser_client: Client, make_job
 def test_jobs_whose_lease_has_expired_have_a_filter(superuser_client: Client, make_job: MakeJob) -> None:
     make_job("running")
     lost = make_job("running", lease_until=timezone.now() - timedelta(seconds=1))
-    assert [job.pk for job in superuser_client.get(f"{JOBS}?state=expired").context["cl"].result_list] == [lost.pk]
+    assert [job.pk for job in superuser_client.get(f"{JOBS}?state=expired").context["cl"].result_list] == [
+        lost.pk
+    ]
 
 
 def test_queue_filter_offers_configured_ready_and_recent_queues(
@@ -48,7 +50,9 @@ def listed(client: Client, query: str) -> list[int]:
     return [job.pk for job in client.get(f"{JOBS}?{query}").context["cl"].result_list]
 
 
-def test_jobs_are_filtered_by_task_and_by_whether_they_ran_again(superuser_client: Client, make_job: MakeJob) -> None:
+def test_jobs_are_filtered_by_task_and_by_whether_they_ran_again(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
     once = make_job("done", task="shop.tasks.mail", generation=1)
     again = make_job("failed", task="shop.tasks.mail", generation=2)
     other = make_job("done", task="shop.tasks.print", generation=3)
@@ -58,7 +62,9 @@ def test_jobs_are_filtered_by_task_and_by_whether_they_ran_again(superuser_clien
     assert "?task=shop.tasks.print" in superuser_client.get(JOBS).content.decode()
 
 
-def test_jobs_are_filtered_by_the_age_that_their_column_shows(superuser_client: Client, make_job: MakeJob) -> None:
+def test_jobs_are_filtered_by_the_age_that_their_column_shows(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
     now = timezone.now()
     long_ago, recently = now - timedelta(hours=2), now - timedelta(minutes=2)
     old = [
@@ -67,7 +73,10 @@ def test_jobs_are_filtered_by_the_age_that_their_column_shows(superuser_client: 
         make_job("done", finished_at=long_ago),
     ]
     make_job("scheduled", run_after=now + timedelta(days=1))
-    young = [make_job("ready", run_after=recently), make_job("failed", finished_at=recently, run_after=long_ago)]
+    young = [
+        make_job("ready", run_after=recently),
+        make_job("failed", finished_at=recently, run_after=long_ago),
+    ]
     assert listed(superuser_client, "age=over-1h") == [job.pk for job in reversed(old)]
     assert listed(superuser_client, "age=1h") == [job.pk for job in reversed(young)]
     assert listed(superuser_client, "age=over-1h&state=ready") == [old[0].pk]
@@ -75,16 +84,24 @@ def test_jobs_are_filtered_by_the_age_that_their_column_shows(superuser_client: 
     assert len(listed(superuser_client, "age=what")) == 6
 
 
-def test_running_jobs_are_filtered_by_worker_the_oldest_first(superuser_client: Client, make_job: MakeJob) -> None:
+def test_running_jobs_are_filtered_by_worker_the_oldest_first(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
     """The filter matches only the worker that claimed the job most recently."""
     mine = [make_job("running", worker_ids=["b", "a"]), make_job("running", worker_ids=["a"])]
     make_job("running", worker_ids=["a", "b"])
     make_job("done", worker_ids=["a"])
-    assert listed(superuser_client, "worker=a") == listed(superuser_client, "worker=a&state=running") == [job.pk for job in mine]
+    assert (
+        listed(superuser_client, "worker=a")
+        == listed(superuser_client, "worker=a&state=running")
+        == [job.pk for job in mine]
+    )
     assert "The oldest jobs are listed first." in get_page_text(superuser_client.get(f"{JOBS}?state=running"))
 
 
-def test_choosing_a_filter_starts_again_at_the_newest_rows(superuser_client: Client, make_job: MakeJob) -> None:
+def test_choosing_a_filter_starts_again_at_the_newest_rows(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
     make_job()
     page = superuser_client.get(f"{JOBS}?before=99&state=ready").content.decode()
     assert "?state=done" in page

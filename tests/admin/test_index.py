@@ -82,7 +82,9 @@ def test_no_problems_message_reflects_view_permissions(client, make_staff_client
 @pytest.mark.parametrize("name", ["node_23", "web_2F/1:7", "two\nlines", "é?#%"])
 def test_worker_link_supports_special_characters_in_id(superuser_client, name):
     Worker.objects.create(id=name, host="h", pid=1, concurrency=1)
-    (url,) = re.findall(r'class="pgqueue-worker" href="([^"]+)"', superuser_client.get(OVERVIEW_URL).content.decode())
+    (url,) = re.findall(
+        r'class="pgqueue-worker" href="([^"]+)"', superuser_client.get(OVERVIEW_URL).content.decode()
+    )
     page = superuser_client.get(url)
     assert page.status_code == 200 and page.context["original"].pk == name
 

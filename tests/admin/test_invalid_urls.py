@@ -83,5 +83,7 @@ def test_custom_list_filters_are_allowed(
     wanted = make_job("ready", backend="second")
     make_job("ready")
     for query in ("backend=second&state=ready", "backend__exact=second"):
-        assert [job.pk for job in superuser_client.get(f"{BASE}job/?{query}").context["cl"].result_list] == [wanted.pk]
+        assert [job.pk for job in superuser_client.get(f"{BASE}job/?{query}").context["cl"].result_list] == [
+            wanted.pk
+        ]
     assert superuser_client.get(f"{BASE}job/?payload__kwargs__x=1").status_code == 400

@@ -44,7 +44,9 @@ UNUSUAL_FIELDS: list[dict[str, Any]] = [
 
 
 @pytest.mark.parametrize("fields", UNUSUAL_FIELDS)
-def test_pages_render_for_unusual_field_values(fields: dict[str, Any], superuser_client: Client, make_job: MakeJob) -> None:
+def test_pages_render_for_unusual_field_values(
+    fields: dict[str, Any], superuser_client: Client, make_job: MakeJob
+) -> None:
     job = make_job(fields.get("state", "ready"), **{k: v for k, v in fields.items() if k != "state"})
     Failure.objects.create(job=job, generation=9, kind="error")
     Rejection.objects.create(job_id=job.pk, generation=0, action="complete", verdict="missing")
@@ -68,7 +70,9 @@ def test_pages_render_for_unusual_field_values(fields: dict[str, Any], superuser
         assert superuser_client.get(url).status_code == 200
 
 
-def test_numbers_too_long_and_nesting_too_deep_do_not_break_the_page(superuser_client: Client, make_job: MakeJob) -> None:
+def test_numbers_too_long_and_nesting_too_deep_do_not_break_the_page(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
     long, deep = make_job(), make_job()
     with connection.cursor() as cursor:
         cursor.execute(
@@ -109,7 +113,9 @@ def test_hundreds_of_failures_and_claims_are_shown_in_part_and_linked(
     assert f"{BASE}event/?job={job.pk}" in page.content.decode()
 
 
-def test_page_takes_the_same_number_of_queries_for_any_history(superuser_client: Client, make_job: MakeJob) -> None:
+def test_page_takes_the_same_number_of_queries_for_any_history(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
     plain, busy = make_job(), make_job("done", worker_ids=["a"] * 30, generation=30)
     for number in range(30):
         Failure.objects.create(job=busy, generation=number, kind="error", traceback="t")
@@ -148,7 +154,9 @@ def test_oversized_arguments_are_not_displayed(
 
 
 @pytest.mark.parametrize("path", ["task", "worker_ids", "payload__kwargs"])
-def test_only_arguments_and_result_can_be_downloaded(path: str, superuser_client: Client, make_job: MakeJob) -> None:
+def test_only_arguments_and_result_can_be_downloaded(
+    path: str, superuser_client: Client, make_job: MakeJob
+) -> None:
     assert superuser_client.get(f"{JOBS}{make_job().pk}/download/{path}/").status_code == 404
 
 
@@ -165,7 +173,10 @@ def test_pages_have_nothing_to_edit_or_save(superuser_client: Client, make_job: 
 
 
 def test_detail_page_explains_priority_order(superuser_client: Client, make_job: MakeJob) -> None:
-    assert "Higher priorities run first" in superuser_client.get(f"{JOBS}{make_job().pk}/change/").content.decode()
+    assert (
+        "Higher priorities run first"
+        in superuser_client.get(f"{JOBS}{make_job().pk}/change/").content.decode()
+    )
 
 
 def test_list_and_detail_pages_show_job_progress(superuser_client: Client, make_job: MakeJob) -> None:

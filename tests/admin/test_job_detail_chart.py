@@ -14,7 +14,7 @@ from django.utils import timezone
 from django_pgqueue import consumer
 from django_pgqueue.models import Failure, Job, Rejection
 from tests.admin.helpers import get_page_text
-from tests.support.tools import claim_one, new_job, expire_and_reclaim
+from tests.support.tools import claim_one, expire_and_reclaim, new_job
 
 JOBS = "/admin/django_pgqueue/job/"
 

@@ -13,7 +13,7 @@ from django_pgqueue.constants import EventKind
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, Job, Rejection
 from django_pgqueue.operations import transitions
-from tests.support.tools import claim_one, save_outcome_batch, new_job, expire_and_reclaim
+from tests.support.tools import claim_one, expire_and_reclaim, new_job, save_outcome_batch
 
 BASE = "/admin/django_pgqueue/"
 JOBS = f"{BASE}job/"
@@ -25,7 +25,9 @@ def get_timeline_titles(page: Any) -> list[str]:
     return [event.title for event in page.context["timeline"]]
 
 
-def test_timeline_orders_claims_failures_and_rejected_completion(superuser_client: Client, make_job: MakeJob) -> None:
+def test_timeline_orders_claims_failures_and_rejected_completion(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
     start = timezone.now() - timedelta(minutes=10)
 
     def after(seconds: float) -> Any:
@@ -135,14 +137,20 @@ def test_cancellation_of_waiting_job_appears_once_in_timeline(superuser_client: 
     job_id = new_job()
     transitions.cancel(job_id, by="anna")
     page = superuser_client.get(f"{JOBS}{job_id}/change/")
-    assert get_timeline_titles(page) == ["Enqueued", "Cancellation requested, generation 0", "Finished as cancelled"]
-    assert "cancelled at once" in page.content.decode()
+    assert get_timeline_titles(page) == [
+        "Enqueued",
+        "Cancellation requested, generation 0",
+        "Finished as cancelled",
+    ]
+    assert "cancelled immediately" in page.content.decode()
 
 
 def test_timeline_shows_unknown_task_with_import_error(superuser_client: Client) -> None:
     job_id = new_job()
     reason = "ModuleNotFoundError: No module named 'shop.new'"
-    save_outcome_batch([AttemptOutcome.postponed(claim_one("A"), timedelta(seconds=1), reason, EventKind.UNKNOWN_TASK)])
+    save_outcome_batch(
+        [AttemptOutcome.postponed(claim_one("A"), timedelta(seconds=1), reason, EventKind.UNKNOWN_TASK)]
+    )
     page = superuser_client.get(f"{JOBS}{job_id}/change/")
     assert "Unknown task, generation 1" in get_timeline_titles(page)
     assert "No module named" in page.content.decode()

@@ -18,14 +18,16 @@ def get_detail_html(client: Client, job_id: int) -> str:
     return client.get(f"{JOBS}{job_id}/change/").content.decode()
 
 
-def test_detail_page_shows_unique_key_and_when_it_is_released(superuser_client: Client, make_job: MakeJob) -> None:
+def test_detail_page_shows_unique_key_and_when_it_is_released(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
     ready, until_start = (
         make_job("ready", unique_key="<k>"),
         make_job("ready", unique_key="s", unique_until_start=True),
     )
-    assert "&lt;k&gt;</span>" in get_detail_html(superuser_client, ready.pk) and "held until the job finishes" in get_detail_html(
+    assert "&lt;k&gt;</span>" in get_detail_html(
         superuser_client, ready.pk
-    )
+    ) and "held until the job finishes" in get_detail_html(superuser_client, ready.pk)
     assert "held until the job starts" in get_detail_html(superuser_client, until_start.pk)
     assert "held until" not in get_detail_html(superuser_client, make_job("ready").pk)
 
@@ -46,7 +48,10 @@ def test_search_finds_jobs_by_their_unique_key(superuser_client: Client, make_jo
 
 
 def test_job_that_holds_a_key_is_found_however_old_it_is(
-    superuser_client: Client, make_job: MakeJob, insert_jobs: Callable[..., None], monkeypatch: pytest.MonkeyPatch
+    superuser_client: Client,
+    make_job: MakeJob,
+    insert_jobs: Callable[..., None],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(changelist, "MAX_SCANNED_ROWS", 20)
     make_job("done", unique_key="order-42")

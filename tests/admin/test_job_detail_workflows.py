@@ -44,7 +44,9 @@ def get_dependency_groups(client: Client, result: Any) -> dict[str, list[tuple[i
 
 def test_detail_page_lists_prerequisites_and_dependents(superuser_client: Client) -> None:
     first, second, last = (result for result in chain(fetch.s(), fetch.s(), report.s()).enqueue())
-    assert get_dependency_groups(superuser_client, first) == {"Prerequisite of": [(int(second.id), "blocked")]}
+    assert get_dependency_groups(superuser_client, first) == {
+        "Prerequisite of": [(int(second.id), "blocked")]
+    }
     assert get_dependency_groups(superuser_client, second) == {
         "Prerequisites": [(int(first.id), "ready")],
         "Prerequisite of": [(int(last.id), "blocked")],
@@ -105,7 +107,9 @@ def test_limited_step_waits_for_prerequisite_then_limit(superuser_client: Client
 def test_blocked_step_with_done_prerequisite_shows_pending_recheck(superuser_client: Client) -> None:
     first, last = chain(fetch.s(), report.s()).enqueue()
     Job.objects.filter(pk=int(first.id)).update(state="done")
-    assert "blocked: waiting for a worker to recheck its prerequisites" in get_page_text(superuser_client.get(get_job_url(last)))
+    assert "blocked: waiting for a worker to recheck its prerequisites" in get_page_text(
+        superuser_client.get(get_job_url(last))
+    )
 
 
 def test_prerequisites_and_dependents_each_add_two_queries(superuser_client: Client) -> None:

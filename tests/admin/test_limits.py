@@ -15,7 +15,7 @@ from django.utils import timezone
 
 from django_pgqueue import Rate, operations
 from django_pgqueue.models import Job, LimitState
-from tests.admin.helpers import get_form_data, capture_queries, get_page_text
+from tests.admin.helpers import capture_queries, get_form_data, get_page_text
 
 LIMITS = "/admin/django_pgqueue/limitstate/"
 JOBS = "/admin/django_pgqueue/job/"
@@ -38,9 +38,7 @@ def get_job_page_text(client: Client, job: Job) -> str:
     return get_page_text(client.get(f"{JOBS}{job.pk}/change/"))
 
 
-def test_list_shows_effective_limit_and_job_counts(
-    superuser_client: Client, blocked_job: Job
-) -> None:
+def test_list_shows_effective_limit_and_job_counts(superuser_client: Client, blocked_job: Job) -> None:
     operations.set_limit(KEY, concurrency=3, by="anna")
     page = get_page_text(superuser_client.get(LIMITS))
     shown = "shop.tasks.send:tenant/42 &lt;b&gt; 2 3 concurrency 3, 100/m, burst 5 concurrency 2, 100/m, burst 5 anna"
@@ -50,7 +48,9 @@ def test_list_shows_effective_limit_and_job_counts(
     assert "1 limit" in get_page_text(superuser_client.get(f"{LIMITS}?numbers=set&q=tenant/42"))
 
 
-def test_list_has_the_same_queries_for_any_number_of_limits(superuser_client: Client, blocked_job: Job) -> None:
+def test_list_has_the_same_queries_for_any_number_of_limits(
+    superuser_client: Client, blocked_job: Job
+) -> None:
     one = capture_queries(superuser_client, LIMITS)
     LimitState.objects.bulk_create([LimitState(key=f"k{number}", concurrency=1) for number in range(30)])
     assert len(capture_queries(superuser_client, LIMITS)) == len(one)
@@ -58,28 +58,37 @@ def test_list_has_the_same_queries_for_any_number_of_limits(superuser_client: Cl
 
 def test_blocked_job_page_shows_blocking_reason(superuser_client: Client, blocked_job: Job) -> None:
     page = superuser_client.get(f"{JOBS}{blocked_job.pk}/change/")
-    assert "blocked: 2 of 2 jobs allowed by limit shop.tasks.send:tenant/42 &lt;b&gt; are active" in get_page_text(
-        page
+    assert (
+        "blocked: 2 of 2 jobs allowed by limit shop.tasks.send:tenant/42 &lt;b&gt; are active"
+        in get_page_text(page)
     )
     assert f'href="{PAGE.replace(" ", "%20")}"' in page.content.decode()
     assert superuser_client.get(PAGE).status_code == 200
     LimitState.objects.update(concurrency=9, rate=0.001, tokens=0, refilled_at=timezone.now())
-    assert "blocked: rate limit shop.tasks.send:tenant/42 &lt;b&gt; allows the next job in 16 min" in get_job_page_text(
-        superuser_client, blocked_job
+    assert (
+        "blocked: rate limit shop.tasks.send:tenant/42 &lt;b&gt; allows the next job in 16 min"
+        in get_job_page_text(superuser_client, blocked_job)
     )
     LimitState.objects.update(rate=None)
-    assert "has free capacity and unblocks jobs in priority order" in get_job_page_text(superuser_client, blocked_job)
-    LimitState.objects.all().delete()
-    assert "blocked: no worker has processed limit shop.tasks.send:tenant/42 &lt;b&gt; yet" in get_job_page_text(
+    assert "has free capacity and unblocks jobs in priority order" in get_job_page_text(
         superuser_client, blocked_job
+    )
+    LimitState.objects.all().delete()
+    assert (
+        "blocked: no worker has processed limit shop.tasks.send:tenant/42 &lt;b&gt; yet"
+        in get_job_page_text(superuser_client, blocked_job)
     )
     assert "blocked:" not in get_job_page_text(superuser_client, Job.objects.filter(state="ready")[0])
 
 
-def test_limit_page_links_to_blocked_jobs(superuser_client: Client, blocked_job: Job, make_job: MakeJob) -> None:
+def test_limit_page_links_to_blocked_jobs(
+    superuser_client: Client, blocked_job: Job, make_job: MakeJob
+) -> None:
     make_job("blocked", limit_key="other", finished_at=None)
     (url,) = {
-        part.split('"')[0] for part in superuser_client.get(PAGE).content.decode().split('href="') if "limit_key=" in part
+        part.split('"')[0]
+        for part in superuser_client.get(PAGE).content.decode().split('href="')
+        if "limit_key=" in part
     }
     listed = superuser_client.get(url.replace("&amp;", "&")).context["cl"].result_list
     assert {(job.state, job.limit_key) for job in listed} == {("blocked", KEY)}

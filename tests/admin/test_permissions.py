@@ -30,7 +30,10 @@ BUTTON_ACTIONS = {
     "move": "move_jobs",
     "revoke_lease": "revoke_leases",
 }
-WRITE_PERMISSIONS = {permission for _state, permission in ACTION_REQUIREMENTS.values()} | {"change_job", "add_job"}
+WRITE_PERMISSIONS = {permission for _state, permission in ACTION_REQUIREMENTS.values()} | {
+    "change_job",
+    "add_job",
+}
 ACTION_FORM_DATA = {"run_after": "2200-01-01T00:00", "priority": "5"}  # For the reschedule and move forms.
 
 
@@ -93,7 +96,9 @@ def test_view_only_staff_can_do_nothing_even_by_a_crafted_post(
 
 
 @pytest.mark.parametrize("action", ACTION_REQUIREMENTS)
-def test_each_action_requires_its_own_permission(action: str, make_staff_client: Staff, make_job: MakeJob) -> None:
+def test_each_action_requires_its_own_permission(
+    action: str, make_staff_client: Staff, make_job: MakeJob
+) -> None:
     state, permission = ACTION_REQUIREMENTS[action]
     job = make_job(state)
     before = snapshot()
@@ -104,12 +109,19 @@ def test_each_action_requires_its_own_permission(action: str, make_staff_client:
 
 
 @pytest.mark.parametrize("button_name", BUTTON_ACTIONS)
-def test_each_button_requires_its_own_permission(button_name: str, make_staff_client: Staff, make_job: MakeJob) -> None:
+def test_each_button_requires_its_own_permission(
+    button_name: str, make_staff_client: Staff, make_job: MakeJob
+) -> None:
     state, permission = ACTION_REQUIREMENTS[BUTTON_ACTIONS[button_name]]
     job = make_job(state)
     before = snapshot()
     url = f"{JOBS}{job.pk}/{button_name}/"
-    assert make_staff_client("view_job", *(WRITE_PERMISSIONS - {permission})).post(url, ACTION_FORM_DATA).status_code == 403
+    assert (
+        make_staff_client("view_job", *(WRITE_PERMISSIONS - {permission}))
+        .post(url, ACTION_FORM_DATA)
+        .status_code
+        == 403
+    )
     # Actions also need view_job.
     assert make_staff_client(permission).post(url, ACTION_FORM_DATA).status_code == 403
     assert Client().post(url, ACTION_FORM_DATA).status_code == 302  # Redirects to the login page.
@@ -131,7 +143,9 @@ def test_get_never_changes_anything(button_name: str, superuser_client: Client, 
 
 
 @pytest.mark.parametrize("button_name", BUTTON_ACTIONS)
-def test_post_without_csrf_token_is_forbidden(button_name: str, superuser_client: Client, make_job: MakeJob) -> None:
+def test_post_without_csrf_token_is_forbidden(
+    button_name: str, superuser_client: Client, make_job: MakeJob
+) -> None:
     job = make_job(ACTION_REQUIREMENTS[BUTTON_ACTIONS[button_name]][0])
     before = snapshot()
     strict = Client(enforce_csrf_checks=True)
@@ -150,12 +164,17 @@ def test_superuser_cannot_add_or_edit_records(name: str, superuser_client: Clien
     before = snapshot()
     assert superuser_client.get(f"{BASE}{name}/add/").status_code == 403
     assert superuser_client.post(f"{BASE}{name}/add/", {"task": "x"}).status_code == 403
-    assert superuser_client.post(f"{BASE}{name}/{job.pk}/change/", {"state": "done", "_save": "1"}).status_code == 403
+    assert (
+        superuser_client.post(f"{BASE}{name}/{job.pk}/change/", {"state": "done", "_save": "1"}).status_code
+        == 403
+    )
     assert snapshot() == before
 
 
 @pytest.mark.parametrize("name", ["failure", "rejection", "event", "worker"])
-def test_superuser_cannot_delete_history_or_worker_records(name: str, superuser_client: Client, make_job: MakeJob) -> None:
+def test_superuser_cannot_delete_history_or_worker_records(
+    name: str, superuser_client: Client, make_job: MakeJob
+) -> None:
     job = make_job()
     Rejection.objects.create(pk=job.pk, job_id=job.pk, generation=1, action="complete", verdict="superseded")
     Failure.objects.create(pk=job.pk, job=job, generation=1, kind="error")
@@ -208,7 +227,9 @@ def job_with_records(make_job: MakeJob) -> Job:
 
 
 @pytest.mark.parametrize("model", ["failure", "rejection", "event"])
-def test_records_require_their_own_view_permission(model: str, make_staff_client: Staff, job_with_records: Job) -> None:
+def test_records_require_their_own_view_permission(
+    model: str, make_staff_client: Staff, job_with_records: Job
+) -> None:
     """Records must not leak through the job list, the job detail page or the overview."""
     others = {"failure", "rejection", "event"} - {model}
     pages = (BASE, JOBS, f"{JOBS}{job_with_records.pk}/change/", f"{JOBS}{job_with_records.pk}/history/")

@@ -41,7 +41,10 @@ def test_queues_without_a_row_are_listed_paused_and_resumed(
     client = make_staff_client("view_queue", "change_queue", "view_job")
     page = client.get(QUEUES).content.decode()
     assert "all queues" in page and "emails" in page and "queue=emails&amp;state=ready" in page
-    assert get_messages(post_action(client, "pause_queues", "emails", "*")) == ["Paused: emails.", "Paused: all queues."]
+    assert get_messages(post_action(client, "pause_queues", "emails", "*")) == [
+        "Paused: emails.",
+        "Paused: all queues.",
+    ]
     assert get_messages(post_action(client, "resume_queues", "emails")) == [
         "Resumed: emails. The pause on all queues still applies."
     ]
@@ -49,14 +52,26 @@ def test_queues_without_a_row_are_listed_paused_and_resumed(
     post_action(client, "resume_queues", "*")
     assert not is_paused("emails")
     log_entries = LogEntry.objects.order_by("pk").values_list("object_id", "change_message")
-    assert list(log_entries) == [("emails", "Paused"), ("*", "Paused"), ("emails", "Resumed"), ("*", "Resumed")]
+    assert list(log_entries) == [
+        ("emails", "Paused"),
+        ("*", "Paused"),
+        ("emails", "Resumed"),
+        ("*", "Resumed"),
+    ]
     assert client.get(f"{QUEUES}emails/history/").status_code == 200
 
 
-def test_queue_form_sets_resume_time_and_concurrency(make_staff_client: Staff, make_job: Callable[..., Job]) -> None:
+def test_queue_form_sets_resume_time_and_concurrency(
+    make_staff_client: Staff, make_job: Callable[..., Job]
+) -> None:
     make_job(queue="emails")
     client = make_staff_client("view_queue", "change_queue")
-    form_data = {"is_paused": "on", "resume_at_0": "2100-01-31", "resume_at_1": "08:00:00", "concurrency": "3"}
+    form_data = {
+        "is_paused": "on",
+        "resume_at_0": "2100-01-31",
+        "resume_at_1": "08:00:00",
+        "concurrency": "3",
+    }
     assert client.post(f"{QUEUES}emails/change/", form_data).status_code == 302
     (status,) = operations.queue_status(["emails"])
     assert (status.is_paused, status.concurrency) == (True, 3)
@@ -69,13 +84,20 @@ def test_queue_form_sets_resume_time_and_concurrency(make_staff_client: Staff, m
     assert client.get(f"{QUEUES}nobody's/change/").status_code == 302
 
 
-def test_queue_name_resembling_admin_escape_resolves_correctly(superuser_client: Client, make_job: Callable[..., Job]) -> None:
+def test_queue_name_resembling_admin_escape_resolves_correctly(
+    superuser_client: Client, make_job: Callable[..., Job]
+) -> None:
     """The admin escapes a slash as `_2F` and an underscore as `_5F` in object IDs."""
     for queue in ("a/b", "a_2Fb", "tenant_40"):
         make_job(queue=queue)
     for queue in ("a_2Fb", "tenant_40"):
         page = f"{QUEUES}{quote(queue)}/change/"
-        assert superuser_client.post(page, {**get_form_data(superuser_client.get(page)), "is_paused": "on"}).status_code == 302
+        assert (
+            superuser_client.post(
+                page, {**get_form_data(superuser_client.get(page)), "is_paused": "on"}
+            ).status_code
+            == 302
+        )
         assert is_paused(queue)
     assert not is_paused("a/b")
 
@@ -136,9 +158,7 @@ def test_view_only_user_cannot_pause_queues(make_staff_client: Staff, make_job: 
     assert not is_paused("emails")
 
 
-def test_job_pages_mark_paused_queue(
-    make_staff_client: Staff, make_job: Callable[..., Job]
-) -> None:
+def test_job_pages_mark_paused_queue(make_staff_client: Staff, make_job: Callable[..., Job]) -> None:
     job = make_job(queue="emails")
     client = make_staff_client("view_job")
     urls = ("/admin/django_pgqueue/job/", f"/admin/django_pgqueue/job/{job.pk}/change/")

@@ -8,7 +8,7 @@ from django.test import Client
 from django.utils import timezone
 
 from django_pgqueue.models import Job, Rejection
-from tests.admin.helpers import get_row_cells, get_page_text
+from tests.admin.helpers import get_page_text, get_row_cells
 
 BASE = "/admin/django_pgqueue/"
 JOBS = f"{BASE}job/"
@@ -44,7 +44,9 @@ def test_old_rejections_are_not_counted_as_recent(superuser_client: Client, make
     assert "0 rejected completions in the last 24 hours" in get_page_text(superuser_client.get(JOBS))
 
 
-def test_rejection_with_reissued_generation_shows_both_claim_times(superuser_client: Client, make_job: MakeJob) -> None:
+def test_rejection_with_reissued_generation_shows_both_claim_times(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
     """If a failover loses a claim, two claims share a generation and differ only in their timestamps."""
     job = make_job("done", generation=1)
     early, late = timezone.now() - timedelta(hours=2), timezone.now() - timedelta(hours=1)

@@ -12,7 +12,7 @@ from django.test import Client
 
 from django_pgqueue import task
 from django_pgqueue.models import Job, Schedule
-from tests.admin.helpers import get_form_data, capture_queries, get_page_text
+from tests.admin.helpers import capture_queries, get_form_data, get_page_text
 
 SCHEDULES = "/admin/django_pgqueue/schedule/"
 XSS_PAYLOAD = '"><script>alert(7)</script>'
@@ -124,7 +124,12 @@ def test_invalid_schedule_shows_validation_error(
     schedule = create_schedule()
     create_schedule("other")
     before = list(Schedule.objects.order_by("pk").values())
-    found = get_form_errors(superuser_client.post(get_schedule_url(schedule), build_form_data(superuser_client, get_schedule_url(schedule), **changes)))
+    found = get_form_errors(
+        superuser_client.post(
+            get_schedule_url(schedule),
+            build_form_data(superuser_client, get_schedule_url(schedule), **changes),
+        )
+    )
     assert [*found] == [field]
     assert message in found[field][0]
     assert list(Schedule.objects.order_by("pk").values()) == before
@@ -133,7 +138,9 @@ def test_invalid_schedule_shows_validation_error(
 def test_form_saves_only_changed_fields_and_new_rule_resets_next_run(superuser_client: Client) -> None:
     occurrence = "2100-01-01T02:00Z"
     schedule = create_schedule(next_run_at=occurrence, arguments={"args": [], "kwargs": {"days": 7}})
-    superuser_client.post(get_schedule_url(schedule), build_form_data(superuser_client, get_schedule_url(schedule)))
+    superuser_client.post(
+        get_schedule_url(schedule), build_form_data(superuser_client, get_schedule_url(schedule))
+    )
     assert LogEntry.objects.get().get_change_message() == "No fields changed."
     data = build_form_data(superuser_client, get_schedule_url(schedule), overlap="skip")
     Schedule.objects.update(last_job_id=7, enabled=False, error="the reason")  # after the page was shown
@@ -141,7 +148,10 @@ def test_form_saves_only_changed_fields_and_new_rule_resets_next_run(superuser_c
     schedule.refresh_from_db()
     assert (schedule.overlap, schedule.last_job_id, schedule.enabled) == ("skip", 7, False)
     assert (schedule.next_run_at is None, schedule.error) == (False, "the reason")
-    superuser_client.post(get_schedule_url(schedule), build_form_data(superuser_client, get_schedule_url(schedule), rule="0 5 * * *"))
+    superuser_client.post(
+        get_schedule_url(schedule),
+        build_form_data(superuser_client, get_schedule_url(schedule), rule="0 5 * * *"),
+    )
     schedule.refresh_from_db()
     assert (schedule.rule, schedule.next_run_at, schedule.error) == ("0 5 * * *", None, "")
 
@@ -155,10 +165,23 @@ def test_schedule_deleted_during_request_redirects(
 
 
 def test_schedule_declared_in_code_restricts_editing_and_deletion(superuser_client: Client) -> None:
-    schedule = create_schedule(declared={"rule": "0 3 * * *"}, arguments={"args": [], "kwargs": {"password": "hunter2"}})
-    assert {*superuser_client.get(get_schedule_url(schedule)).context["adminform"].form.fields} == {"enabled", "catch_up", "overlap"}
+    schedule = create_schedule(
+        declared={"rule": "0 3 * * *"}, arguments={"args": [], "kwargs": {"password": "hunter2"}}
+    )
+    assert {*superuser_client.get(get_schedule_url(schedule)).context["adminform"].form.fields} == {
+        "enabled",
+        "catch_up",
+        "overlap",
+    }
     assert "hunter2" not in superuser_client.get(get_schedule_url(schedule)).content.decode()
-    data = build_form_data(superuser_client, get_schedule_url(schedule), enabled=None, catch_up="all", rule="* * * * *", task="os.abort")
+    data = build_form_data(
+        superuser_client,
+        get_schedule_url(schedule),
+        enabled=None,
+        catch_up="all",
+        rule="* * * * *",
+        task="os.abort",
+    )
     assert superuser_client.post(get_schedule_url(schedule), data).status_code == 302
     found = Schedule.objects.get()
     assert (found.enabled, found.catch_up) == (False, "all")
@@ -177,7 +200,9 @@ def test_schedules_are_disabled_enabled_and_run_from_the_list(superuser_client: 
 
     def post_action(action: str) -> list[str]:
         chosen = [str(each) for each in Schedule.objects.values_list("pk", flat=True)]
-        return get_messages(superuser_client.post(SCHEDULES, {"action": action, "_selected_action": chosen}, follow=True))
+        return get_messages(
+            superuser_client.post(SCHEDULES, {"action": action, "_selected_action": chosen}, follow=True)
+        )
 
     assert post_action("disable_schedules") == ["Disabled: gone, nightly."]
     assert not Schedule.objects.filter(enabled=True).exists()
@@ -215,7 +240,10 @@ def test_run_button_enqueues_job_only_on_post(make_staff_client: Staff) -> None:
     schedule = create_schedule()
     client = make_staff_client("view_schedule", "run_schedule")
     assert get_schedule_url(schedule, "run") in client.get(get_schedule_url(schedule)).content.decode()
-    assert get_schedule_url(schedule, "run") not in make_staff_client("view_schedule").get(get_schedule_url(schedule)).content.decode()
+    assert (
+        get_schedule_url(schedule, "run")
+        not in make_staff_client("view_schedule").get(get_schedule_url(schedule)).content.decode()
+    )
     assert client.get(get_schedule_url(schedule, "run")).status_code == 405
     assert not Job.objects.exists()
     assert client.post(get_schedule_url(schedule, "run")).status_code == 302

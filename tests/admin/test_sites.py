@@ -126,7 +126,9 @@ def test_buttons_and_actions_of_a_second_site_lead_back_to_it(
     schedule = Schedule.objects.get()
     for url, target in {
         f"{SECOND_SITE_URL}django_pgqueue/job/{incident.pk}/retry/": page,
-        f"{SECOND_SITE_URL}django_pgqueue/job/{waiting.pk}/cancel/": page.replace(str(incident.pk), str(waiting.pk)),
+        f"{SECOND_SITE_URL}django_pgqueue/job/{waiting.pk}/cancel/": page.replace(
+            str(incident.pk), str(waiting.pk)
+        ),
         f"{SECOND_SITE_URL}django_pgqueue/schedule/{schedule.pk}/run/": f"{SECOND_SITE_URL}django_pgqueue/schedule/{schedule.pk}/change/",
     }.items():
         response = superuser_client.post(url)
@@ -139,4 +141,6 @@ def test_pages_omit_links_to_models_without_view_permission(
 ) -> None:
     urls = crawl(make_staff_client("view_job"), "/admin/django_pgqueue/")
     assert get_linked_models(urls) == {"job"}
-    assert get_linked_models(crawl(make_staff_client("view_rejection"), "/admin/django_pgqueue/")) == {"rejection"}
+    assert get_linked_models(crawl(make_staff_client("view_rejection"), "/admin/django_pgqueue/")) == {
+        "rejection"
+    }

@@ -53,7 +53,9 @@ def test_drain_requires_permission_and_confirms_select_across(
     drainer = make_staff_client("view_worker", "drain_worker")
     assert f'action="{page}drain/"' in drainer.get(f"{page}change/").content.decode()
     text = get_page_text(drainer.post(f"{page}drain/", follow=True))
-    assert "Worker box/1:7: drain requested. At its next heartbeat" in text and "box/1:7 drain requested" in text
+    assert (
+        "Worker box/1:7: drain requested. At its next heartbeat" in text and "box/1:7 drain requested" in text
+    )
     assert LogEntry.objects.get().object_id == "box/1:7"
     confirmation = drainer.post(f"{BASE}worker/", {**chosen, "select_across": "1"})
     assert "Drain 2 workers?" in get_page_text(confirmation)
@@ -73,5 +75,10 @@ def test_workers_page_lists_the_jobs_that_it_runs(
     assert all(f"/job/{job.pk}/" not in page for job in others)
     found = re.search(r'href="([^"]+)">2 of 4</a>', superuser_client.get(f"{BASE}worker/").content.decode())
     assert found is not None
-    assert [job.pk for job in superuser_client.get(found[1]).context["cl"].result_list] == [job.pk for job in worker_jobs]
-    assert worker_jobs[0].task not in make_staff_client("view_worker").get(f"{BASE}worker/a_3A1/change/").content.decode()
+    assert [job.pk for job in superuser_client.get(found[1]).context["cl"].result_list] == [
+        job.pk for job in worker_jobs
+    ]
+    assert (
+        worker_jobs[0].task
+        not in make_staff_client("view_worker").get(f"{BASE}worker/a_3A1/change/").content.decode()
+    )

@@ -60,9 +60,7 @@ def checker(
     superuser_client: Client,
 ) -> Iterator[PageChecker]:
     """Yield a PageChecker logged in as a superuser, with a strict Content Security Policy enabled."""
-    monkeypatch.setattr(
-        ReadOnlyAdmin, "list_per_page", 5
-    )  # More rows would only slow down axe-core.
+    monkeypatch.setattr(ReadOnlyAdmin, "list_per_page", 5)  # More rows would only slow down axe-core.
     with browser.new_context() as context:
         session = superuser_client.cookies[settings.SESSION_COOKIE_NAME].value
         context.add_cookies(

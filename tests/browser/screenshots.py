@@ -24,7 +24,9 @@ COLOURS = 64  # This palette is sufficient and reduces the files to a third of t
 APP = "/admin/django_pgqueue/"
 
 
-def test_take_screenshots(sample_incident: Incident, checker: PageChecker, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_take_screenshots(
+    sample_incident: Incident, checker: PageChecker, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Take the screenshots in light mode with the navigation sidebar closed."""
     monkeypatch.setattr(ReadOnlyAdmin, "list_per_page", 12)
     checker.page.set_viewport_size({"width": DESKTOP[0], "height": DESKTOP[1]})

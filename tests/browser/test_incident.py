@@ -17,7 +17,9 @@ VISIBLE_TEXT_JS = """() => [...document.querySelectorAll("#content :is(li, tr, p
     .map(item => item.innerText.replace(/\\s+/g, " "))"""
 
 
-def test_overview_explains_incident_without_scrolling(sample_incident: Incident, checker: PageChecker) -> None:
+def test_overview_explains_incident_without_scrolling(
+    sample_incident: Incident, checker: PageChecker
+) -> None:
     checker.page.set_viewport_size({"width": DESKTOP[0], "height": DESKTOP[1]})
     checker.open("/admin/django_pgqueue/")
     lines = checker.page.evaluate(VISIBLE_TEXT_JS)

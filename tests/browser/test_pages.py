@@ -11,8 +11,8 @@ from django.test import Client
 from django_pgqueue.models import Job
 from tests.support.incident import Incident
 
-from .pages import MODELS, get_page_urls, find_confirmation_forms
 from .checker import PageChecker
+from .pages import MODELS, find_confirmation_forms, get_page_urls
 
 pytestmark = pytest.mark.browser
 INJECT_SCRIPT_JS = """() => {
@@ -34,8 +34,14 @@ def test_model_pages_pass_accessibility_and_csp_checks(
     assert not checker.problems, "\n".join(checker.problems)
 
 
-def test_confirmation_pages_pass_accessibility_and_csp_checks(sample_incident: Incident, checker: PageChecker, superuser_client: Client) -> None:
-    forms = [each for model in MODELS for each in find_confirmation_forms(model, get_sample_pk(model, sample_incident), superuser_client)]
+def test_confirmation_pages_pass_accessibility_and_csp_checks(
+    sample_incident: Incident, checker: PageChecker, superuser_client: Client
+) -> None:
+    forms = [
+        each
+        for model in MODELS
+        for each in find_confirmation_forms(model, get_sample_pk(model, sample_incident), superuser_client)
+    ]
     assert len(forms) > 2
     checker.open("/admin/")
     for url, fields in forms:
@@ -45,7 +51,9 @@ def test_confirmation_pages_pass_accessibility_and_csp_checks(sample_incident: I
 
 
 @pytest.mark.parametrize("url", ["", "job/{}/change/"], ids=["overview", "failed job"])
-def test_overview_and_failed_job_pass_accessibility_and_csp_checks(url: str, sample_incident: Incident, checker: PageChecker) -> None:
+def test_overview_and_failed_job_pass_accessibility_and_csp_checks(
+    url: str, sample_incident: Incident, checker: PageChecker
+) -> None:
     checker.open(f"/admin/django_pgqueue/{url.format(sample_incident.one_of_the_failed)}")
     checker.check_page()
     assert not checker.problems, "\n".join(checker.problems)

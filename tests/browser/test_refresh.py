@@ -14,7 +14,9 @@ SET_HIDDEN_JS = """hidden => {
 }"""
 
 
-def test_overview_refreshes_only_while_visible_and_not_paused(transactional_db: None, checker: PageChecker) -> None:
+def test_overview_refreshes_only_while_visible_and_not_paused(
+    transactional_db: None, checker: PageChecker
+) -> None:
     page, requests = checker.page, []
     page.on("request", lambda request: requests.append(request.url) if "refresh" in request.url else None)
     page.clock.install()

@@ -40,7 +40,9 @@ TEXT_ORDER_JS = """() => {
 }"""
 
 
-def test_latin_text_keeps_its_order_on_rtl_pages(sample_incident: Incident, checker: PageChecker, settings: Any) -> None:
+def test_latin_text_keeps_its_order_on_rtl_pages(
+    sample_incident: Incident, checker: PageChecker, settings: Any
+) -> None:
     settings.LANGUAGE_CODE = "he"
     text_pairs = []
     for url in ("", "job/", f"job/{sample_incident.ran_twice}/change/", "rejection/", "worker/", "schedule/"):
@@ -51,7 +53,9 @@ def test_latin_text_keeps_its_order_on_rtl_pages(sample_incident: Incident, chec
     assert [pair for pair in text_pairs if pair[0] != pair[1]] == []
 
 
-def test_latin_text_is_reordered_on_rtl_page_without_app_styles(sample_incident: Incident, checker: PageChecker, settings: Any) -> None:
+def test_latin_text_is_reordered_on_rtl_page_without_app_styles(
+    sample_incident: Incident, checker: PageChecker, settings: Any
+) -> None:
     """Verify that the text order check fails without the app's CSS."""
     settings.LANGUAGE_CODE = "he"
     checker.open(f"{BASE}job/")

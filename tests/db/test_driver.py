@@ -203,7 +203,10 @@ def run(prepare_job_statements: None, monkeypatch: pytest.MonkeyPatch) -> Iterat
 
 @pytest.mark.usefixtures("restore_schema")
 def test_running_worker_survives_schema_changes(
-    run: Callable[[Task], None], add_column: AddColumn, stage: ProcessHarness, caplog: pytest.LogCaptureFixture
+    run: Callable[[Task], None],
+    add_column: AddColumn,
+    stage: ProcessHarness,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     run(read_table)
     for change in SCHEMA_CHANGES:

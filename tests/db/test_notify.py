@@ -18,7 +18,7 @@ from django_pgqueue.db import notify
 from django_pgqueue.models import Job
 from django_pgqueue.operations import transitions
 from testproject.shop.models import Order
-from tests.support.tools import run_concurrently, claim_one, new_job, session
+from tests.support.tools import claim_one, new_job, run_concurrently, session
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -41,7 +41,9 @@ EXPECTED_GRANTS = {
 
 @pytest.mark.parametrize("privilege", EXPECTED_GRANTS)
 @pytest.mark.slow
-def test_missing_privilege_exits_worker_and_prints_grant(restricted_db: ProcessHarness, privilege: str) -> None:
+def test_missing_privilege_exits_worker_and_prints_grant(
+    restricted_db: ProcessHarness, privilege: str
+) -> None:
     env = {"PGQUEUE_DATABASE_URL": get_role_url(restricted_db)}
     restricted_db.sql(f"REVOKE {privilege} FROM {QUOTED_ROLE}")
     worker = restricted_db.worker(wait=False, env=env)

@@ -48,11 +48,11 @@ def fresh_connection() -> Iterator[None]:
 @pytest.mark.parametrize(
     ("lease", "expected"), [(0.1, 10), (10, 10), (30, 30), (60, 60), (3600, 60), (365 * 86400, 60)]
 )
-def test_client_timeout_is_lease_clamped_between_10_and_60_seconds(
-    lease: float, expected: int
-) -> None:
+def test_client_timeout_is_lease_clamped_between_10_and_60_seconds(lease: float, expected: int) -> None:
     assert get_client_timeout(timedelta(seconds=lease)) == timedelta(seconds=expected)
-    keepalives = {name: int(value) for name, value in get_keepalive_settings(timedelta(seconds=lease)).items()}
+    keepalives = {
+        name: int(value) for name, value in get_keepalive_settings(timedelta(seconds=lease)).items()
+    }
     probes = keepalives["tcp_keepalives_interval"] * keepalives["tcp_keepalives_count"]
     assert keepalives["tcp_keepalives_idle"] + probes <= expected
     assert keepalives["tcp_user_timeout"] == expected * 1000
@@ -140,7 +140,9 @@ def test_service_connection_disables_idle_session_timeout() -> None:
     with connection.cursor() as cursor:
         cursor.execute(f"ALTER DATABASE \"{database}\" SET idle_session_timeout = '1min'")
     try:
-        values = get_service_settings(ServiceThread("tester", name="pgqueue w tester", using="default", lease=LEASE))
+        values = get_service_settings(
+            ServiceThread("tester", name="pgqueue w tester", using="default", lease=LEASE)
+        )
         assert values["idle_session_timeout"] == "0"
     finally:
         with connection.cursor() as cursor:
@@ -148,16 +150,16 @@ def test_service_connection_disables_idle_session_timeout() -> None:
 
 
 @pytest.mark.parametrize(("configured", "expected"), [("0", "30s"), ("1h", "30s"), ("12s", "12s")])
-def test_service_connection_caps_idle_in_transaction_timeout(
-    configured: str, expected: str
-) -> None:
+def test_service_connection_caps_idle_in_transaction_timeout(configured: str, expected: str) -> None:
     # Unlike roles, the database is not shared with parallel tests.
     database = connection.settings_dict["NAME"]
     with connection.cursor() as cursor:
         cursor.execute(f'ALTER DATABASE "{database}" SET {IDLE_TIMEOUT} = %s', [configured])
     try:
         assert (
-            get_service_settings(ServiceThread("tester", name="pgqueue w tester", using="default", lease=LEASE))[IDLE_TIMEOUT]
+            get_service_settings(
+                ServiceThread("tester", name="pgqueue w tester", using="default", lease=LEASE)
+            )[IDLE_TIMEOUT]
             == expected
         )
     finally:

@@ -49,7 +49,9 @@ def test_mixed_jobs_keep_their_options_and_order() -> None:
 def test_duplicate_unique_key_returns_unfinished_job() -> None:
     keyed = BASE_REQUEST._replace(unique_key="k")
     existing_job = enqueue(keyed)
-    first, second, third = enqueue_mixed_jobs([BASE_REQUEST, keyed, BASE_REQUEST._replace(task="t.c")], using="default")
+    first, second, third = enqueue_mixed_jobs(
+        [BASE_REQUEST, keyed, BASE_REQUEST._replace(task="t.c")], using="default"
+    )
     assert (second.job_id, second.existing) == (existing_job.job_id, True)
     assert not first.existing and not third.existing
     assert Job.objects.get(pk=third.job_id).task == "t.c"

@@ -18,7 +18,7 @@ from django_pgqueue.monitoring.audit import audit
 from django_pgqueue.operations import transitions
 from tests.integration.plans.explain import explain
 from tests.support.holding import disconnect_at_commit
-from tests.support.tools import LONG, claim_one, expire, new_job, new_jobs, expire_and_reclaim, row, session
+from tests.support.tools import LONG, claim_one, expire, expire_and_reclaim, new_job, new_jobs, row, session
 from tests.support.writes import renew
 from tests.worker.batches import run_worker, succeed
 

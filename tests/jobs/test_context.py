@@ -12,8 +12,8 @@ from django_pgqueue.jobs.lease import uptime
 from django_pgqueue.models import Job, Rejection
 from django_pgqueue.operations import transitions
 from testproject.lab.waiting import until
-from tests.support.holding import heartbeat_running, build_job_context
-from tests.support.tools import WAIT_TIMEOUT, claim_one, new_job, expire_and_reclaim, row
+from tests.support.holding import build_job_context, heartbeat_running
+from tests.support.tools import WAIT_TIMEOUT, claim_one, expire_and_reclaim, new_job, row
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

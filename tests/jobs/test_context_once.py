@@ -12,8 +12,16 @@ from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.jobs import claim
 from django_pgqueue.models import Effect, Job
 from django_pgqueue.operations import transitions
-from tests.support.holding import LEASE_LOSS_CASES, inject_insert_conflicts, build_job_context
-from tests.support.tools import DatabaseThread, claim_one, new_job, new_jobs, only_rejection, expire_and_reclaim, session
+from tests.support.holding import LEASE_LOSS_CASES, build_job_context, inject_insert_conflicts
+from tests.support.tools import (
+    DatabaseThread,
+    claim_one,
+    expire_and_reclaim,
+    new_job,
+    new_jobs,
+    only_rejection,
+    session,
+)
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

@@ -271,7 +271,9 @@ INVALID_ARGUMENTS = [
     pytest.param([{uuid.UUID(int=0): 1}], {}, r"args\[0\] has the key UUID", id="UUID key"),
     pytest.param([10**5000], {}, "cannot be encoded as JSON", id="a number of 5000 digits"),
     pytest.param(["x" * MAX_PAYLOAD_BYTES], {}, f"exceed the limit of {MAX_PAYLOAD_BYTES}", id="too large"),
-    pytest.param(["é" * (MAX_PAYLOAD_BYTES // 2)], {}, f"exceed the limit of {MAX_PAYLOAD_BYTES}", id="too many bytes"),
+    pytest.param(
+        ["é" * (MAX_PAYLOAD_BYTES // 2)], {}, f"exceed the limit of {MAX_PAYLOAD_BYTES}", id="too many bytes"
+    ),
 ]
 
 

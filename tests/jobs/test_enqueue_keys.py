@@ -128,9 +128,9 @@ def test_replace_overwrites_arguments_and_options_of_waiting_job() -> None:
     replacing = noop.using(unique_key="k", on_duplicate="replace")
     first = replacing.using(run_after=timedelta(hours=1), headers={"tenant": 1}).enqueue("old")
     options = {"queue_name": "receipts", "priority": 9, "max_attempts": 2, "expires": timedelta(hours=3)}
-    second = replacing.using(run_after=timedelta(hours=2), limit=Limit("l", concurrency=1), **options).enqueue(
-        "new"
-    )
+    second = replacing.using(
+        run_after=timedelta(hours=2), limit=Limit("l", concurrency=1), **options
+    ).enqueue("new")
     assert (second.id, second.existing, second.args) == (first.id, True, ["new"])
     job = Job.objects.get()
     assert (job.queue, job.priority, job.max_attempts, job.headers) == ("receipts", 9, 2, None)
@@ -157,7 +157,9 @@ def test_replace_between_attempts_resets_attempts_and_saved_effects() -> None:
     assert (job.attempts, job.max_attempts, job.generation) == (0, 1, 1)
     assert job.enqueued_at > before, "enqueued_at must change to give a new idempotency key"
     assert not Effect.objects.exists()
-    assert until_start.enqueue("newest").id == first.id, "the replaced job must keep its key until it finishes"
+    assert until_start.enqueue("newest").id == first.id, (
+        "the replaced job must keep its key until it finishes"
+    )
 
 
 @pytest.mark.django_db
@@ -217,7 +219,9 @@ def run_in_threads(number: int, work: Callable[[int], object]) -> list[object]:
 @pytest.mark.django_db(transaction=True)
 def test_concurrent_enqueues_with_same_key_create_one_job() -> None:
     for iteration in range(5):
-        ids = run_in_threads(8, lambda index, iteration=iteration: noop.using(unique_key=f"k{iteration}").enqueue(index).id)
+        ids = run_in_threads(
+            8, lambda index, iteration=iteration: noop.using(unique_key=f"k{iteration}").enqueue(index).id
+        )
         assert len(set(ids)) == 1
     assert Job.objects.count() == 5
 
@@ -305,7 +309,9 @@ def test_unique_enqueue_succeeds_during_concurrent_completions() -> None:
     with ThreadPoolExecutor(1) as pool:
         consumer = pool.submit(consume)
         try:
-            ids = run_in_threads(4, lambda index: [noop.using(unique_key="k").enqueue().id for _ in range(50)])
+            ids = run_in_threads(
+                4, lambda index: [noop.using(unique_key="k").enqueue().id for _ in range(50)]
+            )
         finally:
             stop.set()
         assert consumer.result(10) >= 1

@@ -11,7 +11,15 @@ from django_pgqueue.jobs import claim
 from django_pgqueue.models import Job, Rejection
 from testproject.shop.models import Order
 from tests.support.holding import LEASE_LOSS_CASES, build_job_context
-from tests.support.tools import DatabaseThread, claim_one, expire, new_job, only_rejection, expire_and_reclaim, row
+from tests.support.tools import (
+    DatabaseThread,
+    claim_one,
+    expire,
+    expire_and_reclaim,
+    new_job,
+    only_rejection,
+    row,
+)
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

@@ -17,8 +17,16 @@ from django_pgqueue.jobs import finish as jobs_finish
 from django_pgqueue.models import Failure, Job, Rejection
 from django_pgqueue.worker.executor import JobExecutor
 from testproject.shop.models import Order
-from tests.support.holding import disconnect_at_commit, build_job_context, build_claimed_job
-from tests.support.tools import run_concurrently, backend_pid, claim_one, new_job, expire_and_reclaim, row, session
+from tests.support.holding import build_claimed_job, build_job_context, disconnect_at_commit
+from tests.support.tools import (
+    backend_pid,
+    claim_one,
+    expire_and_reclaim,
+    new_job,
+    row,
+    run_concurrently,
+    session,
+)
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
@@ -108,9 +116,7 @@ OUTER_BLOCKS = {"atomic()": lambda context: transaction.atomic(), "fence()": lam
 
 @pytest.mark.parametrize("kind", ["sync", "async"])
 @pytest.mark.parametrize("around", OUTER_BLOCKS)
-def test_complete_raises_inside_transaction(
-    around, kind, context
-):
+def test_complete_raises_inside_transaction(around, kind, context):
     def complete():
         with context.complete():
             pytest.fail("the block was entered")
@@ -354,9 +360,7 @@ def test_lost_commit_request_leaves_job_running(context):
 
 
 @pytest.mark.parametrize("abandoned", [False, True])
-def test_commit_check_retries_until_database_responds_or_job_is_abandoned(
-    abandoned, context, monkeypatch
-):
+def test_commit_check_retries_until_database_responds_or_job_is_abandoned(abandoned, context, monkeypatch):
     calls = []
 
     def raise_unavailable(*args, **kwargs):
@@ -403,7 +407,10 @@ def test_concurrent_completions_accept_only_current_generation():
         jobs.append(new_job())
         old = claim_one("A")
         newer = expire_and_reclaim(old)
-        both = [partial(try_complete, build_job_context(old), "old"), partial(try_complete, build_job_context(newer), "new")]
+        both = [
+            partial(try_complete, build_job_context(old), "old"),
+            partial(try_complete, build_job_context(newer), "new"),
+        ]
         assert run_concurrently(*both) == [False, True]
         assert row(old.job_id).result == "new"
     assert order_numbers() == {f"{job_id} new" for job_id in jobs}

@@ -12,7 +12,7 @@ from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.fence import is_read_only_sql
 from django_pgqueue.models import Failure, Job
 from testproject.shop.models import Order
-from tests.jobs.test_fence import for_fence_and_complete, order_numbers, create_order
+from tests.jobs.test_fence import create_order, for_fence_and_complete, order_numbers
 from tests.support.holding import build_job_context
 from tests.support.tools import claim_one, new_job, row
 

@@ -15,7 +15,7 @@ from django_pgqueue.jobs.fence import MAX_UNCOUNTED_CONFLICTS
 from django_pgqueue.models import Event, Failure, Job, Rejection
 from testproject.lab.waiting import until
 from testproject.shop.models import Order
-from tests.support.holding import heartbeat_running, inject_insert_conflicts, build_job_context
+from tests.support.holding import build_job_context, heartbeat_running, inject_insert_conflicts
 from tests.support.tools import (
     LONG,
     DatabaseThread,
@@ -158,7 +158,10 @@ def test_heartbeat_keeps_strict_lease_that_expires_inside_fence():
     with heartbeat_running(heartbeat_context.claimed_job), context.fence():
         wait_for_lease_expiry(context)
         previous_deadline = heartbeat_context.claimed_job.lease_state.deadline
-        until(lambda: heartbeat_context.claimed_job.lease_state.deadline > previous_deadline, "the next heartbeat")
+        until(
+            lambda: heartbeat_context.claimed_job.lease_state.deadline > previous_deadline,
+            "the next heartbeat",
+        )
         assert not heartbeat_context.lease_lost
     assert not Rejection.objects.exists()
 
@@ -288,7 +291,9 @@ def write_after_the_commit(context):
         transaction.on_commit(create_order)
 
 
-@pytest.mark.parametrize("job_task", [write_in_a_plain_transaction, write_after_a_fence, write_after_the_commit])
+@pytest.mark.parametrize(
+    "job_task", [write_in_a_plain_transaction, write_after_a_fence, write_after_the_commit]
+)
 def test_conflict_outside_fenced_block_fails_attempt(job_task):
     """The task may already have had other side effects, so the attempt counts."""
     job_id = int(job_task.enqueue().id)

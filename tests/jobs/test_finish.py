@@ -11,7 +11,7 @@ from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.jobs import claim, outcomes
 from django_pgqueue.models import Failure
 from django_pgqueue.operations import transitions
-from tests.support.tools import claim_one, save_outcome_batch, new_job, expire_and_reclaim, row
+from tests.support.tools import claim_one, expire_and_reclaim, new_job, row, save_outcome_batch
 from tests.support.writes import OUTCOME_WRITES, complete, fail, release
 
 pytestmark = pytest.mark.django_db(transaction=True)

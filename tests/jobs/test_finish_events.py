@@ -13,7 +13,7 @@ from django_pgqueue.jobs import claim, finish
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, Job
 from django_pgqueue.operations import transitions
-from tests.support.tools import claim_one, save_outcome_batch, new_jobs, expire_and_reclaim, row
+from tests.support.tools import claim_one, expire_and_reclaim, new_jobs, row, save_outcome_batch
 from tests.support.writes import complete, fail, fail_and_retry, release, snooze
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -76,7 +76,9 @@ def test_completion_and_failure_record_no_event(make_outcome, lease):
     assert events() == []
 
 
-@pytest.mark.parametrize("make_outcome", [released_after_start, lambda lease: AttemptOutcome.snoozed(lease, HOUR)])
+@pytest.mark.parametrize(
+    "make_outcome", [released_after_start, lambda lease: AttemptOutcome.snoozed(lease, HOUR)]
+)
 def test_rejected_or_repeated_outcome_records_no_event(make_outcome, lease):
     newer = expire_and_reclaim(lease)
     assert [reply.verdict for reply in save_outcome_batch([make_outcome(lease)])] == ["superseded"]

@@ -20,7 +20,7 @@ from django_pgqueue.jobs.results import result_from_lease
 from django_pgqueue.models import Job
 from django_pgqueue.serialization import render_exception
 from django_pgqueue.worker.pools.ipc import JobCompletedMessage, OutcomeMessage, RunJobsMessage
-from tests.worker.factories import make_lease_for_queue, make_claimed_job
+from tests.worker.factories import make_claimed_job, make_lease_for_queue
 
 pytestmark = pytest.mark.django_db
 
@@ -134,7 +134,8 @@ def test_reprs_do_not_expose_payload_result_or_error() -> None:
         JobCompletedMessage(key=lease.key, result=f'"{secret}"', finished_at=None),
         make_claimed_job(lease),
         JobContext(
-            task_result=result_from_lease(lease, status=TaskResultStatus.RUNNING), claimed_job=make_claimed_job(lease)
+            task_result=result_from_lease(lease, status=TaskResultStatus.RUNNING),
+            claimed_job=make_claimed_job(lease),
         ),
         request,
     ]

@@ -20,8 +20,8 @@ from django_pgqueue.jobs.progress import MAX_NOTE_LENGTH, Progress, get_job_prog
 from django_pgqueue.operations import transitions
 from django_pgqueue.worker.heartbeat import Heartbeat
 from testproject.lab.waiting import until
-from tests.support.holding import heartbeat_running, build_job_context
-from tests.support.tools import WAIT_TIMEOUT, claim_one, new_job, new_jobs, expire_and_reclaim, row, session
+from tests.support.holding import build_job_context, heartbeat_running
+from tests.support.tools import WAIT_TIMEOUT, claim_one, expire_and_reclaim, new_job, new_jobs, row, session
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -32,7 +32,9 @@ def stored_progress(job_id: int) -> Progress | None:
 
 def flush_progress(*claimed_jobs: ClaimedJob) -> None:
     """Run the heartbeat's progress update on the current thread."""
-    heartbeat = Heartbeat(using="default", name="test", interval_seconds=1, get_jobs=list, get_worker_row=dict)
+    heartbeat = Heartbeat(
+        using="default", name="test", interval_seconds=1, get_jobs=list, get_worker_row=dict
+    )
     heartbeat._write_progress(list(claimed_jobs))
 
 

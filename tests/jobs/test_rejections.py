@@ -16,10 +16,18 @@ from django_pgqueue.jobs import claim
 from django_pgqueue.models import Job, Rejection
 from django_pgqueue.signals import completion_rejected, lease_lost
 from testproject.lab.waiting import until
-from tests.support.holding import LEASE_LOSS_CASES, heartbeat_running, build_job_context, build_claimed_job
-from tests.support.tools import WAIT_TIMEOUT, claim_one, expire, new_job, only_rejection, expire_and_reclaim, row
+from tests.support.holding import LEASE_LOSS_CASES, build_claimed_job, build_job_context, heartbeat_running
+from tests.support.tools import (
+    WAIT_TIMEOUT,
+    claim_one,
+    expire,
+    expire_and_reclaim,
+    new_job,
+    only_rejection,
+    row,
+)
 from tests.support.writes import WRITES as PLAIN_WRITES
-from tests.support.writes import complete, every_write, claim_after_failover, release, exhaust_attempts
+from tests.support.writes import claim_after_failover, complete, every_write, exhaust_attempts, release
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -103,7 +111,9 @@ def test_log_has_one_warning_line_without_traceback_or_payload(write, lease, cap
     text = record.getMessage()
     assert "\n" not in text
     assert "hunter2" not in caplog.text
-    assert all(part in text for part in (f"Job {lease.job_id}", "fencing token 1", "superseded", "generation 2"))
+    assert all(
+        part in text for part in (f"Job {lease.job_id}", "fencing token 1", "superseded", "generation 2")
+    )
 
 
 @pytest.mark.parametrize(
@@ -169,7 +179,11 @@ def test_rejected_renewal_sends_lease_lost_once(lease, received_signals, caplog)
     try:
         expire_and_reclaim(lease)
         with caplog.at_level(logging.DEBUG, "django_pgqueue"), heartbeat_running(claimed_job):
-            until(lambda: claimed_job.lease_state.lost, "the heartbeat detects the lost lease", within=WAIT_TIMEOUT)
+            until(
+                lambda: claimed_job.lease_state.lost,
+                "the heartbeat detects the lost lease",
+                within=WAIT_TIMEOUT,
+            )
             until(lambda: lost, "lease_lost is sent", within=WAIT_TIMEOUT)
     finally:
         lease_lost.disconnect(receive)

@@ -14,15 +14,23 @@ from django_pgqueue.models import Failure, Job, Rejection
 from tests.support.holding import disconnect_at_commit
 from tests.support.tools import (
     claim_one,
-    save_outcome_batch,
     expire,
+    expire_and_reclaim,
     new_job,
     new_jobs,
     only_rejection,
-    expire_and_reclaim,
     row,
+    save_outcome_batch,
 )
-from tests.support.writes import OUTCOME_WRITES, LEASE_LOSS_CASES, WRITES, complete, every_write, release, renew
+from tests.support.writes import (
+    LEASE_LOSS_CASES,
+    OUTCOME_WRITES,
+    WRITES,
+    complete,
+    every_write,
+    release,
+    renew,
+)
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -66,15 +74,25 @@ def test_expired_unreclaimed_lease_is_rejected_only_with_strict_fencing(action, 
     assert WRITES[action](lease) == Verdict.ACCEPTED
 
 
-EQUIVALENT_OUTCOMES = [("complete", "complete"), ("release", "release"), ("release", "snooze"), ("snooze", "release")]
-EQUIVALENT_OUTCOMES += [("snooze", "snooze"), ("fail", "fail"), ("fail", "fail_and_retry"), ("fail_and_retry", "fail")]
+EQUIVALENT_OUTCOMES = [
+    ("complete", "complete"),
+    ("release", "release"),
+    ("release", "snooze"),
+    ("snooze", "release"),
+]
+EQUIVALENT_OUTCOMES += [
+    ("snooze", "snooze"),
+    ("fail", "fail"),
+    ("fail", "fail_and_retry"),
+    ("fail_and_retry", "fail"),
+]
 EQUIVALENT_OUTCOMES += [("fail_and_retry", "fail_and_retry")]
 
 
-@pytest.mark.parametrize(("first", "second"), [(first, second) for first in OUTCOME_WRITES for second in OUTCOME_WRITES])
-def test_second_outcome_is_rejected_unless_equivalent_to_first(
-    first, second, lease
-):
+@pytest.mark.parametrize(
+    ("first", "second"), [(first, second) for first in OUTCOME_WRITES for second in OUTCOME_WRITES]
+)
+def test_second_outcome_is_rejected_unless_equivalent_to_first(first, second, lease):
     """A worker resends an outcome if the commit response was lost. That must not record a rejection."""
     assert OUTCOME_WRITES[first](lease) == Verdict.ACCEPTED
     before = list(Job.objects.values()), list(Failure.objects.values())

@@ -107,7 +107,11 @@ def test_retried_job_sends_task_started_twice_and_task_finished_once(received_si
     assert finished.errors[-1].exception_class is LookupError
     (signal_kwargs,) = failed
     assert signal_kwargs["sender"] is Job
-    assert (str(signal_kwargs["job_id"]), signal_kwargs["generation"], signal_kwargs["queue"]) == (result.id, 2, "default")
+    assert (str(signal_kwargs["job_id"]), signal_kwargs["generation"], signal_kwargs["queue"]) == (
+        result.id,
+        2,
+        "default",
+    )
     assert (signal_kwargs["task"], signal_kwargs["kind"]) == (always_fail.module_path, FailureKind.ERROR)
 
 
@@ -228,7 +232,9 @@ def lose_lease(context: JobContext) -> str:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_rejected_completion_sends_completion_rejected_not_task_finished(listen: Listen, received_signals) -> None:
+def test_rejected_completion_sends_completion_rejected_not_task_finished(
+    listen: Listen, received_signals
+) -> None:
     rejected: list[dict[str, Any]] = []
     listen(completion_rejected, lambda **kwargs: rejected.append(kwargs))
     listen(completion_rejected, failing_receiver)
@@ -236,7 +242,11 @@ def test_rejected_completion_sends_completion_rejected_not_task_finished(listen:
     run_worker()
     assert [name for name, _, _ in received_signals] == ["enqueued", "started"]
     (signal_kwargs,) = rejected
-    assert (str(signal_kwargs["job_id"]), signal_kwargs["generation"], signal_kwargs["current_generation"]) == (result.id, 1, 2)
+    assert (
+        str(signal_kwargs["job_id"]),
+        signal_kwargs["generation"],
+        signal_kwargs["current_generation"],
+    ) == (result.id, 1, 2)
     assert (signal_kwargs["action"], signal_kwargs["verdict"]) == (Action.COMPLETE, Verdict.SUPERSEDED)
     assert Job.objects.get().state == State.RUNNING
 

@@ -33,8 +33,16 @@ WORKER = "worker-1"
 def test_ready_job_has_ready_status() -> None:
     result = succeed.enqueue(1)
     for task_result in (result, succeed.get_result(result.id)):
-        assert (task_result.status, task_result.is_finished, task_result.attempts) == (TaskResultStatus.READY, False, 0)
-        assert (task_result.started_at, task_result.finished_at, task_result.last_attempted_at) == (None, None, None)
+        assert (task_result.status, task_result.is_finished, task_result.attempts) == (
+            TaskResultStatus.READY,
+            False,
+            0,
+        )
+        assert (task_result.started_at, task_result.finished_at, task_result.last_attempted_at) == (
+            None,
+            None,
+            None,
+        )
         assert (task_result.errors, task_result.worker_ids, task_result.backend) == ([], [], "default")
         assert (task_result.args, task_result.kwargs, task_result.task) == ([1], {}, succeed)
         with pytest.raises(ValueError, match="not finished"):

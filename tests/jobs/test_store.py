@@ -22,13 +22,23 @@ from django_pgqueue.jobs import store
 from django_pgqueue.jobs.context import JobContext
 from django_pgqueue.models import Rejection
 from testproject.shop.models import Order, Rendering
-from tests.support.holding import disconnect_at_commit, build_job_context
-from tests.support.tools import DatabaseThread, claim_one, new_job, expire_and_reclaim, row, session, wait_until_blocked
+from tests.support.holding import build_job_context, disconnect_at_commit
+from tests.support.tools import (
+    DatabaseThread,
+    claim_one,
+    expire_and_reclaim,
+    new_job,
+    row,
+    session,
+    wait_until_blocked,
+)
 from tests.worker.test_cleanup_reuse import run
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-COUNT_PREPARED_SQL = "SELECT count(*) FROM pg_prepared_statements WHERE name IN ('pgqueue_hold', 'pgqueue_end')"
+COUNT_PREPARED_SQL = (
+    "SELECT count(*) FROM pg_prepared_statements WHERE name IN ('pgqueue_hold', 'pgqueue_end')"
+)
 
 
 @pytest.fixture(autouse=True)
@@ -79,9 +89,7 @@ def get_outcomes(contexts: list[JobContext]) -> list[tuple[str, bool]]:
 DONE = ("done", True)
 
 
-def test_completion_with_one_write_takes_four_round_trips(
-    contexts: list[JobContext], tmp_path: Path
-) -> None:
+def test_completion_with_one_write_takes_four_round_trips(contexts: list[JobContext], tmp_path: Path) -> None:
     """The round trips are BEGIN with the row lock, the write, completion with COMMIT, and the connection
     reset.
     """
@@ -110,7 +118,10 @@ def test_completion_with_one_write_takes_four_round_trips(
 
 def test_prepared_completion_rejects_stale_lease(contexts: list[JobContext]) -> None:
     newer = expire_and_reclaim(contexts[1].claimed_job.lease)
-    first, _ = run(completing_job(contexts[0]), lambda: pytest.raises(LeaseLost, completing_job(contexts[1])).value.verdict)
+    first, _ = run(
+        completing_job(contexts[0]),
+        lambda: pytest.raises(LeaseLost, completing_job(contexts[1])).value.verdict,
+    )
     assert first == 2
     assert get_outcomes(contexts[:2]) == [DONE, ("running", False)]
     assert Rejection.objects.get(job_id=newer.job_id).verdict == "superseded"
@@ -145,10 +156,11 @@ def test_uncertain_commit_is_resolved_by_reading_job_row(
 
 
 @pytest.mark.parametrize("encoding", ["LATIN1", "SJIS"])
-def test_result_is_independent_of_client_encoding(
-    contexts: list[JobContext], encoding: str
-) -> None:
-    run(completing_job(contexts[0]), completing_job(contexts[1], before=f"SET client_encoding TO {encoding}", result="§"))
+def test_result_is_independent_of_client_encoding(contexts: list[JobContext], encoding: str) -> None:
+    run(
+        completing_job(contexts[0]),
+        completing_job(contexts[1], before=f"SET client_encoding TO {encoding}", result="§"),
+    )
     assert row(contexts[1].job_id).result == "§"
 
 
@@ -169,7 +181,9 @@ def test_terminated_connection_on_fence_entry_counts_as_outage(
 
 
 @pytest.mark.parametrize("deferred_check", ["a foreign key", "a trigger that divides by zero"])
-def test_deferred_constraint_error_leaves_job_running(contexts: list[JobContext], deferred_check: str) -> None:
+def test_deferred_constraint_error_leaves_job_running(
+    contexts: list[JobContext], deferred_check: str
+) -> None:
     """Deferred constraints are checked in the round trip that completes the job. The caller gets the error."""
     error = IntegrityError if deferred_check == "a foreign key" else DataError
 
@@ -324,7 +338,9 @@ def test_completion_works_after_setting_changes_or_deallocate(
 
 
 def test_prepared_statements_survive_rollback_and_alter_table(contexts: list[JobContext]) -> None:
-    prepared_counts = run(completing_job(contexts[0]), failing_job(contexts[1]), alter_job_table, completing_job(contexts[2]))
+    prepared_counts = run(
+        completing_job(contexts[0]), failing_job(contexts[1]), alter_job_table, completing_job(contexts[2])
+    )
     assert prepared_counts == [2, None, None, 2]
     assert get_outcomes(contexts[:3]) == [DONE, ("running", False), DONE]
 
@@ -341,7 +357,9 @@ def test_deallocate_inside_block_conflicts_once_then_succeeds(
             deallocating_job()
         return is_conflict(caught.value) and contexts[1].claimed_job.run.conflict is caught.value
 
-    assert run(completing_job(contexts[0]), interrupted_job, lambda: get_outcomes(contexts[1:2]), deallocating_job)[1:3] == [
+    assert run(
+        completing_job(contexts[0]), interrupted_job, lambda: get_outcomes(contexts[1:2]), deallocating_job
+    )[1:3] == [
         True,
         [("running", False)],
     ]

@@ -30,7 +30,11 @@ def test_lease_expiry_fails_exhausted_jobs_and_applies_cancel_requests():
         assert job.finished_at is not None
     by_job = {failure.job_id: failure for failure in Failure.objects.all()}
     assert set(by_job) == {exhausted, cancelled}
-    assert (by_job[exhausted].kind, by_job[exhausted].worker, by_job[exhausted].generation) == ("lease_expired", "A", 1)
+    assert (by_job[exhausted].kind, by_job[exhausted].worker, by_job[exhausted].generation) == (
+        "lease_expired",
+        "A",
+        1,
+    )
     assert "the last of 1 attempts" in by_job[exhausted].message
     assert "cancellation had been requested" in by_job[cancelled].message
     assert maintenance_expire.finalize_exhausted_jobs() == []

@@ -15,8 +15,22 @@ from django_pgqueue.conf import Options
 from django_pgqueue.jobs import claim
 from django_pgqueue.maintenance.prune import JobPruner, RecordPruner, count_prunable_jobs, get_retention_rules
 from django_pgqueue.models import Effect, Event, Failure, Job, Rejection, Worker
-from tests.support.rows import DAY, insert_finished_jobs, get_remaining_job_ids, build_job_pruner, prune_until_done
-from tests.support.tools import run_concurrently, claim_one, new_job, new_jobs, expire_and_reclaim, row, session
+from tests.support.rows import (
+    DAY,
+    build_job_pruner,
+    get_remaining_job_ids,
+    insert_finished_jobs,
+    prune_until_done,
+)
+from tests.support.tools import (
+    claim_one,
+    expire_and_reclaim,
+    new_job,
+    new_jobs,
+    row,
+    run_concurrently,
+    session,
+)
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -133,7 +147,9 @@ def test_scan_stops_at_first_page_with_recent_jobs():
 # By state and queue
 
 
-def create_finished_in_queue(queue: str, state: str, ago: timedelta, count: int = 1, **columns: str) -> set[int]:
+def create_finished_in_queue(
+    queue: str, state: str, ago: timedelta, count: int = 1, **columns: str
+) -> set[int]:
     ids = insert_finished_jobs(state, ago, count)
     Job.objects.filter(pk__in=ids).update(queue=queue, **columns)
     return set(ids)
@@ -146,8 +162,12 @@ def test_retention_applies_per_state_and_queue():
         keep_cancelled={"*": timedelta(0), "audit": 30 * DAY},
     )
     hours = timedelta(hours=2)
-    kept = create_finished_in_queue("audit", "done", 400 * DAY, 30) | create_finished_in_queue("audit", "cancelled", 29 * DAY, 30)
-    kept |= create_finished_in_queue("default", "done", 0.9 * DAY, 30) | create_finished_in_queue("emails", "failed", 6 * DAY, 30)
+    kept = create_finished_in_queue("audit", "done", 400 * DAY, 30) | create_finished_in_queue(
+        "audit", "cancelled", 29 * DAY, 30
+    )
+    kept |= create_finished_in_queue("default", "done", 0.9 * DAY, 30) | create_finished_in_queue(
+        "emails", "failed", 6 * DAY, 30
+    )
     create_finished_in_queue("emails", "done", hours, 5)
     create_finished_in_queue("default", "done", 1.1 * DAY, 5)
     create_finished_in_queue("emails", "cancelled", hours, 5)

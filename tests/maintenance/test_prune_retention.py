@@ -18,7 +18,7 @@ from django_pgqueue.maintenance.prune import (
     get_retention_rules,
 )
 from django_pgqueue.models import Job
-from tests.support.rows import DAY, insert_finished_jobs, get_remaining_job_ids, prune_until_done
+from tests.support.rows import DAY, get_remaining_job_ids, insert_finished_jobs, prune_until_done
 from tests.support.tools import claim_one, new_job
 
 

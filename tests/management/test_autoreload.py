@@ -57,7 +57,9 @@ def test_worker_restarts_after_syntax_error_is_fixed(stage: ProcessHarness, watc
     assert worker.wait() == 0, worker.output
 
 
-def test_running_job_finishes_before_restart_and_shutdown(stage: ProcessHarness, watched_module: Path) -> None:
+def test_running_job_finishes_before_restart_and_shutdown(
+    stage: ProcessHarness, watched_module: Path
+) -> None:
     first = stage.enqueue("hold", "first")
     worker = start_worker(stage, watched_module)
     stage.wait_note("started", first)

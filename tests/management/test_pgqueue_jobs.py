@@ -14,7 +14,7 @@ from django.utils import timezone
 
 from django_pgqueue import consumer
 from django_pgqueue.models import Effect, Event, Failure, Job, Rejection
-from tests.support.tools import claim_one, new_job, expire_and_reclaim, row
+from tests.support.tools import claim_one, expire_and_reclaim, new_job, row
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -11,7 +11,7 @@ from django.db import connection
 from django.db.models.functions import Now
 
 from django_pgqueue.models import Event, Job
-from tests.support.rows import DAY, insert_finished_jobs, get_remaining_job_ids
+from tests.support.rows import DAY, get_remaining_job_ids, insert_finished_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -23,7 +23,10 @@ def test_prune_applies_retention_options_and_prints_totals(settings):
         Event.objects.create(job_id=1, generation=1, kind="retried", created_at=Now() - age * DAY)
     out = StringIO()
     call_command("pgqueue", "prune", stdout=out)
-    assert (out.getvalue(), len(get_remaining_job_ids())) == ("Deleted 3 jobs, 2 events and 0 rejections.\n", 2)
+    assert (out.getvalue(), len(get_remaining_job_ids())) == (
+        "Deleted 3 jobs, 2 events and 0 rejections.\n",
+        2,
+    )
     assert Event.objects.count() == 1
 
     settings.TASKS = {

@@ -131,7 +131,9 @@ def test_every_check_constraint_has_a_test_case() -> None:
     rows = execute(
         "SELECT conname FROM pg_constraint WHERE conrelid = 'django_pgqueue_job'::regclass AND contype = 'c'"
     )
-    assert {name for (name,) in rows} == {name for name, _ in CONSTRAINT_VIOLATIONS if name.startswith("pgqueue")}
+    assert {name for (name,) in rows} == {
+        name for name, _ in CONSTRAINT_VIOLATIONS if name.startswith("pgqueue")
+    }
 
 
 @pytest.mark.django_db

@@ -74,7 +74,11 @@ def find_violations(migration: Migration, before: ProjectState) -> list[str]:
     for statement in statements:
         if CREATED.match(statement) or new.intersection(TOUCHED.findall(statement)[:1]):
             continue
-        found += [f"{statement} {reason}" for rule, reason in UNSAFE_SQL_PATTERNS.items() if re.search(rule, statement)]
+        found += [
+            f"{statement} {reason}"
+            for rule, reason in UNSAFE_SQL_PATTERNS.items()
+            if re.search(rule, statement)
+        ]
         if get_columns(before).intersection(DROPPED.findall(statement)):
             found.append(
                 f"{statement} drops a column that old code uses: remove its field one release earlier"

@@ -260,9 +260,7 @@ def test_router_may_send_the_whole_app_to_another_database(project: Project) -> 
 
 
 @pytest.mark.slow
-def test_queue_works_in_custom_schema_without_access_to_public(
-    project: Project, server: Server
-) -> None:
+def test_queue_works_in_custom_schema_without_access_to_public(project: Project, server: Server) -> None:
     role = f"pgqueue_role_{os.getpid()}"
     url = build_database_url(project.url, database=server.name, user=role, options="-c search_path=app_queue")
     project.add("own_tasks.py", OWN_TASKS)
@@ -394,9 +392,7 @@ SQLITE_DEFAULT_SETTINGS = {
 }
 
 
-def test_migrations_run_no_sql_on_sqlite(
-    monkeypatch, tmp_path: Path, django_db_blocker
-) -> None:
+def test_migrations_run_no_sql_on_sqlite(monkeypatch, tmp_path: Path, django_db_blocker) -> None:
     """Migrations must check the vendor, using `PostgresSQL` for SQL and `required_db_vendor` for models."""
     lite = {
         **connections.settings["default"],

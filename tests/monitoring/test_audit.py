@@ -31,7 +31,7 @@ from django_pgqueue.models import (
 )
 from django_pgqueue.monitoring.audit import INVARIANTS, MAX_REPORTED_IDS, audit
 from django_pgqueue.operations import transitions
-from tests.support.tools import claim_one, expire, new_job, new_jobs, expire_and_reclaim
+from tests.support.tools import claim_one, expire, expire_and_reclaim, new_job, new_jobs
 
 pytestmark = pytest.mark.django_db
 LONG_AGO = Now() - timedelta(minutes=10)
@@ -171,12 +171,18 @@ VIOLATIONS: list[tuple[str, Callable[[], int | tuple[int, ...]]]] = [
     ("generation-counts-claims", lambda: update_job(create_running_job(), "worker_ids = '{}'")),
     ("attempts-within-generation", lambda: update_job(create_running_job(), "attempts = 2")),
     ("waiting-has-attempts-left", lambda: update_job(new_job(max_attempts=1), "attempts = 1")),
-    ("waiting-has-attempts-left", lambda: update_job(new_job(state="scheduled", max_attempts=1), "attempts = 1")),
+    (
+        "waiting-has-attempts-left",
+        lambda: update_job(new_job(state="scheduled", max_attempts=1), "attempts = 1"),
+    ),
     ("finished-was-claimed", lambda: update_job(new_job(), "state = 'done', finished_at = now()")),
     ("finished-was-claimed", lambda: update_job(create_done_job(), "started_at = NULL")),
     ("finished-has-timestamp", lambda: update_job(create_done_job(), "finished_at = NULL")),
     ("finished-has-timestamp", lambda: update_job(new_job(), "finished_at = now()")),
-    ("expired-is-recovered", lambda: update_job(create_running_job(), "lease_until = now() - interval '61 minutes'")),
+    (
+        "expired-is-recovered",
+        lambda: update_job(create_running_job(), "lease_until = now() - interval '61 minutes'"),
+    ),
     ("past-expiry-is-cancelled", lambda: update_job(new_job(), "expires_at = now() - interval '61 minutes'")),
     ("blocked-has-reason", lambda: update_job(new_job(), "state = 'blocked'")),
     ("within-limit", create_active_limited_jobs),
@@ -184,10 +190,19 @@ VIOLATIONS: list[tuple[str, Callable[[], int | tuple[int, ...]]]] = [
     ("no-stalled-limit", create_old_blocked_job),
     ("no-stalled-limit", lambda: create_old_blocked_job(concurrency=1)),
     ("no-stalled-limit", lambda: create_old_blocked_job(rate=0.005, burst=1.0)),
-    ("no-stalled-workflow", lambda: create_dependent(create_old_finished_job("done"), create_old_finished_job("done"))),
+    (
+        "no-stalled-workflow",
+        lambda: create_dependent(create_old_finished_job("done"), create_old_finished_job("done")),
+    ),
     ("no-stalled-workflow", lambda: create_dependent(create_old_finished_job("done"), limit_key="k")),
-    ("no-stalled-workflow", lambda: create_dependent(create_old_finished_job("failed"), 987654321, allow_failure=True)),
-    ("no-orphaned-dependent", lambda: create_dependent(create_old_finished_job("failed"), create_old_finished_job("done"))),
+    (
+        "no-stalled-workflow",
+        lambda: create_dependent(create_old_finished_job("failed"), 987654321, allow_failure=True),
+    ),
+    (
+        "no-orphaned-dependent",
+        lambda: create_dependent(create_old_finished_job("failed"), create_old_finished_job("done")),
+    ),
     ("no-orphaned-dependent", lambda: create_dependent(create_old_finished_job("cancelled"))),
     ("no-orphaned-dependent", lambda: create_dependent(987654321)),
     ("one-job-per-occurrence", create_duplicate_periodic_jobs),
@@ -207,7 +222,10 @@ VIOLATIONS: list[tuple[str, Callable[[], int | tuple[int, ...]]]] = [
     ("superseded-by-newer", lambda: add_rejection(create_running_job(), generation=2, current_generation=1)),
     ("superseded-by-newer", lambda: add_rejection(create_running_job(), generation=1, current_generation=2)),
     ("superseded-by-newer", lambda: add_rejection(create_running_job(), generation=1, verdict="accepted")),
-    ("superseded-by-newer", lambda: add_rejection(create_running_job(), generation=1, verdict="already_accepted")),
+    (
+        "superseded-by-newer",
+        lambda: add_rejection(create_running_job(), generation=1, verdict="already_accepted"),
+    ),
 ]
 
 
@@ -264,13 +282,18 @@ def test_audit_ignores_events_of_deleted_jobs():
     "arrange",
     [
         pytest.param(lambda: create_active_limited_jobs(2), id="at the limit"),
-        pytest.param(lambda: create_active_limited_jobs(1, concurrency_override=2), id="an operator allows more"),
+        pytest.param(
+            lambda: create_active_limited_jobs(1, concurrency_override=2), id="an operator allows more"
+        ),
         pytest.param(
             lambda: create_active_limited_jobs() and LimitState.objects.update(rule_changed_at=Now()),
             id="limit lowered by a newer job",
         ),
         pytest.param(
-            lambda: create_active_limited_jobs(5) and LimitState.objects.update(concurrency_override=0, set_at=Now()),
+            lambda: (
+                create_active_limited_jobs(5)
+                and LimitState.objects.update(concurrency_override=0, set_at=Now())
+            ),
             id="limit lowered by an override",
         ),
         pytest.param(release_after_lowering_limit, id="released after lowering"),
@@ -298,12 +321,23 @@ def test_audit_accepts_full_or_recently_changed_limit(arrange):
     "arrange",
     [
         pytest.param(lambda: create_dependent(create_done_job()), id="done just now"),
-        pytest.param(lambda: create_dependent(update_job(create_done_job(), "state = 'failed'")), id="failed just now"),
-        pytest.param(lambda: create_dependent(create_old_finished_job("done"), create_running_job()), id="one is not done"),
-        pytest.param(lambda: create_dependent(create_old_finished_job("failed"), create_running_job()), id="one has failed, one runs"),
-        pytest.param(lambda: create_dependent(create_old_finished_job("done"), run_after=Now()), id="retried just now"),
         pytest.param(
-            lambda: create_dependent(create_old_finished_job("done")) and Worker.objects.all().delete(), id="no worker"
+            lambda: create_dependent(update_job(create_done_job(), "state = 'failed'")), id="failed just now"
+        ),
+        pytest.param(
+            lambda: create_dependent(create_old_finished_job("done"), create_running_job()),
+            id="one is not done",
+        ),
+        pytest.param(
+            lambda: create_dependent(create_old_finished_job("failed"), create_running_job()),
+            id="one has failed, one runs",
+        ),
+        pytest.param(
+            lambda: create_dependent(create_old_finished_job("done"), run_after=Now()), id="retried just now"
+        ),
+        pytest.param(
+            lambda: create_dependent(create_old_finished_job("done")) and Worker.objects.all().delete(),
+            id="no worker",
         ),
         pytest.param(
             lambda: create_dependent(create_done_job(), awaits_prerequisites=None, limit_key="k"),
@@ -316,7 +350,8 @@ def test_audit_accepts_full_or_recently_changed_limit(arrange):
             id="repeated prerequisite failures",
         ),
         pytest.param(
-            lambda: add_failure(add_failure(create_done_job(), 1, "prerequisite"), 1, "prerequisite"), id="done after prerequisite failures"
+            lambda: add_failure(add_failure(create_done_job(), 1, "prerequisite"), 1, "prerequisite"),
+            id="done after prerequisite failures",
         ),
     ],
 )

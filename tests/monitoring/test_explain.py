@@ -12,7 +12,7 @@ from django_pgqueue.constants import EventKind
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, LimitState, Worker
 from tests.support.history import get_history_summary
-from tests.support.tools import claim_one, save_outcome_batch, expire, new_job
+from tests.support.tools import claim_one, expire, new_job, save_outcome_batch
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -58,7 +58,8 @@ def test_explanation_reports_unknown_task() -> None:
         ]
     )
     assert (
-        get_history_summary(job_id)[0] == "No worker that claimed the job since T could find its task: No module named 'x'."
+        get_history_summary(job_id)[0]
+        == "No worker that claimed the job since T could find its task: No module named 'x'."
     )
 
 
@@ -72,7 +73,10 @@ def test_explanation_of_running_job_shows_worker_and_cancel_request() -> None:
         == "anna requested cancellation at T. The task will see the request when it next checks."
     )
     expire(job_id)
-    assert get_history_summary(job_id)[0] == "Held by box-1, whose lease expired at T; no worker has reclaimed the job yet."
+    assert (
+        get_history_summary(job_id)[0]
+        == "Held by box-1, whose lease expired at T; no worker has reclaimed the job yet."
+    )
 
 
 def test_explanation_of_finished_job_shows_outcome() -> None:

@@ -11,7 +11,7 @@ from django_pgqueue.constants import EventKind
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, Job
 from tests.support.history import get_history_summary
-from tests.support.tools import claim_one, save_outcome_batch, new_job, expire_and_reclaim
+from tests.support.tools import claim_one, expire_and_reclaim, new_job, save_outcome_batch
 
 pytestmark = pytest.mark.django_db(transaction=True)
 NO_DELAY = timedelta(0)
@@ -34,7 +34,9 @@ def test_expired_lease_without_rejection_is_reported_as_claimed_twice() -> None:
     consumer.complete(expire_and_reclaim(claim_one("box-1")))
     assert get_history_summary(job_id)[0] == "Claimed twice: the lease of generation 1 expired at T."
     Failure.objects.update(message="")  # the record of an older version, or in another language
-    assert get_history_summary(job_id)[0] == "Claimed twice: the lease of generation 1 was found expired at T."
+    assert (
+        get_history_summary(job_id)[0] == "Claimed twice: the lease of generation 1 was found expired at T."
+    )
 
 
 def test_explanation_distinguishes_automatic_and_manual_retries() -> None:
@@ -80,7 +82,8 @@ def test_revoked_lease_shows_actor_and_rejected_write() -> None:
     newer = claim_one("box-2")
     consumer.fail(lease, ValueError("late"))
     assert get_history_summary(job_id)[0] == (
-        "Claimed twice: anna revoked the lease of generation 1 at T; its failure report by box-1 was rejected N s later."
+        "Claimed twice: anna revoked the lease of generation 1 at T; "
+        "its failure report by box-1 was rejected N s later."
     )
     consumer.complete(newer)
     operations.retry(job_id, by="cleo")
@@ -110,7 +113,9 @@ def test_many_attempts_are_summarized_with_last_outcome() -> None:
     claim_one()
     assert get_history_summary(job_id)[1] == "A stale write was rejected: complete by generation 5 at T."
     Job.objects.update(generation=60)  # More generations than stored worker IDs.
-    assert get_history_summary(job_id)[0].startswith("Claimed 60 times. Outcomes of the previous 6 attempts: ")
+    assert get_history_summary(job_id)[0].startswith(
+        "Claimed 60 times. Outcomes of the previous 6 attempts: "
+    )
 
 
 def test_explanation_hides_failures_and_rejections_without_permission() -> None:

@@ -86,7 +86,9 @@ def classify(
         ({"ready": 5, "oldest_due_age": HOUR, "are_all_paused": True}, QueueHealth.PAUSED),
     ],
 )
-def test_health_of_served_queue_follows_job_counts_and_ages(counts: dict[str, Any], health: QueueHealth) -> None:
+def test_health_of_served_queue_follows_job_counts_and_ages(
+    counts: dict[str, Any], health: QueueHealth
+) -> None:
     assert classify(make_status(**counts), claimed=SECOND) == health
 
 
@@ -124,7 +126,10 @@ def test_capped_count_is_shown_with_plus_sign() -> None:
 
 def test_queue_with_only_future_or_draining_jobs_is_not_unserved() -> None:
     assert classify(make_status(scheduled=1), workers=[]) == QueueHealth.IDLE
-    assert classify(make_status(running=1), workers=[make_worker(health=WorkerHealth.DRAINING)]) == QueueHealth.BUSY
+    assert (
+        classify(make_status(running=1), workers=[make_worker(health=WorkerHealth.DRAINING)])
+        == QueueHealth.BUSY
+    )
 
 
 def make_overview(found: QueueStatus, *workers: WorkerStatus) -> QueueOverview:

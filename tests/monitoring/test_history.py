@@ -8,7 +8,7 @@ from django_pgqueue import consumer, operations
 from django_pgqueue.models import Failure, Job, Rejection
 from django_pgqueue.monitoring.history import AttemptStatus
 from tests.support.history import load_job_history
-from tests.support.tools import claim_one, new_job, expire_and_reclaim, row
+from tests.support.tools import claim_one, expire_and_reclaim, new_job, row
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -40,7 +40,10 @@ def test_oldest_snapshot_holder_is_identified() -> None:
         with primary.target().connect() as session:
             session.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
             session.execute("SELECT")
-            assert get_snapshot_holder(primary) == ("session", f"{session.info.backend_pid} postgres pgqueue-lab")
+            assert get_snapshot_holder(primary) == (
+                "session",
+                f"{session.info.backend_pid} postgres pgqueue-lab",
+            )
             session.execute("ROLLBACK")
             session.execute("BEGIN")
             session.execute("SELECT pg_current_xact_id()")
@@ -56,12 +59,17 @@ def test_oldest_snapshot_holder_is_identified() -> None:
             with standby.target().connect() as reading:
                 reading.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
                 reading.execute("SELECT")
-                until(lambda: get_snapshot_holder(primary)[0] == "standby", "the standby reports its snapshot")
+                until(
+                    lambda: get_snapshot_holder(primary)[0] == "standby", "the standby reports its snapshot"
+                )
                 assert str(get_snapshot_holder(primary)[1]).endswith(" postgres reader")
                 with standby.target().connect() as other:
                     other.execute("ALTER SYSTEM SET primary_slot_name = 'left'")
                     other.execute("SELECT pg_reload_conf()")
-                until(lambda: get_snapshot_holder(primary) == ("slot", "left"), "the replication slot holds the snapshot")
+                until(
+                    lambda: get_snapshot_holder(primary) == ("slot", "left"),
+                    "the replication slot holds the snapshot",
+                )
         finally:
             standby.close()
         assert get_snapshot_holder(primary) == ("slot", "left")

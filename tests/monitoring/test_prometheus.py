@@ -79,15 +79,22 @@ def test_only_rejected_completions_are_counted() -> None:
 def test_histogram_adds_up_over_the_tasks_of_a_queue() -> None:
     collector = StatsCollector()
     collector.record_claims([make_lease_for_queue("q")._replace(task=task, waited=0.3) for task in "ab"])
-    collector.record_outcomes([make_done_result(1), make_done_result(1), make_done_result(3), make_done_result(MAX_TRACKED_ATTEMPTS + 5)])
+    collector.record_outcomes(
+        [
+            make_done_result(1),
+            make_done_result(1),
+            make_done_result(3),
+            make_done_result(MAX_TRACKED_ATTEMPTS + 5),
+        ]
+    )
     found = worker_metrics(collector)
     assert get_sample_value(found["pgqueue_wait_seconds"], "_bucket", queue="q", le="0.25") == 0
     assert get_sample_value(found["pgqueue_wait_seconds"], "_bucket", queue="q", le="0.5") == 2
     assert get_sample_value(found["pgqueue_wait_seconds"], "_sum", queue="q") == 0.6
     attempts = found["pgqueue_attempts_per_job"]
-    assert [get_sample_value(attempts, "_bucket", queue="q", le=le) for le in ("1.0", "2.0", "3.0", "9.0", "+Inf")] == [
-        *(2, 2, 3, 3, 4)
-    ]
+    assert [
+        get_sample_value(attempts, "_bucket", queue="q", le=le) for le in ("1.0", "2.0", "3.0", "9.0", "+Inf")
+    ] == [*(2, 2, 3, 3, 4)]
     assert get_sample_value(attempts, "_sum", queue="q") == 5 + MAX_TRACKED_ATTEMPTS + 5
 
 
@@ -127,7 +134,9 @@ def queue_metrics(transactional_db: None) -> dict[str, Metric]:
 
 def test_queue_metrics_match_overview(queue_metrics: dict[str, Metric]) -> None:
     jobs = queue_metrics["pgqueue_jobs"]
-    assert [get_sample_value(jobs, queue="emails", state=state) for state in ("ready", "running", "blocked")] == [
+    assert [
+        get_sample_value(jobs, queue="emails", state=state) for state in ("ready", "running", "blocked")
+    ] == [
         1,
         1,
         0,

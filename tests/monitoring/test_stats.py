@@ -84,7 +84,10 @@ def test_claim_without_wait_time_is_excluded_from_histogram() -> None:
 def test_excess_counter_keys_share_overflow_counter() -> None:
     collector = StatsCollector()
     collector.record_claims(
-        [make_lease_for_queue("q")._replace(queue=f"tenant-{number}") for number in range(MAX_COUNTER_KEYS + 5)]
+        [
+            make_lease_for_queue("q")._replace(queue=f"tenant-{number}")
+            for number in range(MAX_COUNTER_KEYS + 5)
+        ]
     )
     counts = collector.copy_counters()
     assert len(counts) == MAX_COUNTER_KEYS + 1
@@ -94,7 +97,10 @@ def test_excess_counter_keys_share_overflow_counter() -> None:
 @pytest.mark.django_db
 def test_stats_from_several_workers_are_summed() -> None:
     one, other = StatsCollector(), StatsCollector()
-    jobs: list[Lease] = [make_lease_for_queue("q")._replace(waited=0.2), make_lease_for_queue("q")._replace(waited=700.0)]
+    jobs: list[Lease] = [
+        make_lease_for_queue("q")._replace(waited=0.2),
+        make_lease_for_queue("q")._replace(waited=700.0),
+    ]
     one.record_claims(jobs)
     other.record_claims(jobs)
     flushes = make_flusher(one), make_flusher(other, "w-2")

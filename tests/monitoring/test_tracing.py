@@ -292,9 +292,7 @@ PAGE = ROOT / "docs/howto/monitoring.md"
 
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
-def test_docs_example_exports_child_process_spans_before_exit(
-    stage: ProcessHarness, tmp_path: Path
-) -> None:
+def test_docs_example_exports_child_process_spans_before_exit(stage: ProcessHarness, tmp_path: Path) -> None:
     (example,) = re.findall(r"```python\n(from opentelemetry.*?)```", PAGE.read_text(), re.S)
     (tmp_path / "traced_settings.py").write_text(
         f"from tests.integration.processes.settings import *\n{example}"

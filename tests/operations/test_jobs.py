@@ -38,7 +38,7 @@ def test_job_can_be_passed_as_id_string_result_or_instance() -> None:
         reply = operations.cancel(name, by="anna")
         assert (str(reply), reply.state) in {
             ("cancelled", "cancelled"),
-            ("the job has already ended as cancelled", "cancelled"),
+            ("the job has already finished as cancelled", "cancelled"),
         }
     assert Event.objects.get().actor == "anna"
 
@@ -118,7 +118,7 @@ def test_revoke_lease_requires_current_generation() -> None:
     reply = operations.revoke_lease(job_id, generation=1)
     assert (reply.accepted, reply.message) == (False, "the job has been claimed again")
     assert consumer.complete(newer) == Verdict.ACCEPTED
-    assert operations.revoke_lease(job_id, generation=2).message == "the job has already ended as done"
+    assert operations.revoke_lease(job_id, generation=2).message == "the job has already finished as done"
 
 
 def test_revoke_lease_on_last_attempt_requires_cancel_request() -> None:
@@ -193,7 +193,8 @@ def test_move_to_unconfigured_queue_raises(settings: Any) -> None:
     settings.TASKS = tasks
     job_id = new_job()
     with pytest.raises(
-        ValueError, match="Queue 'emials' is not listed under QUEUES in the TASKS setting. Choices are: default, emails"
+        ValueError,
+        match="Queue 'emials' is not listed under QUEUES in the TASKS setting. Choices are: default, emails",
     ):
         operations.move(job_id, queue="emials")
     assert operations.move(job_id, queue="emails").accepted
@@ -210,19 +211,21 @@ def test_forced_cancel_flag_is_set_only_on_running_job_and_cleared_by_retry() ->
     operations.cancel(waiting, force=True)
     assert (row(running).cancel_forced, row(waiting).cancel_forced) == (True, None)
     assert list(Event.objects.order_by("pk").values_list("note", flat=True)) == [
-        "", "by force", "", "cancelled at once",
+        "", "by force", "", "cancelled immediately",
     ]  # fmt: skip
     consumer.release(lease)
     operations.retry(running)
     assert row(running).cancel_forced is None
 
 
-def test_lock_timeout_is_reported_without_breaking_caller_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lock_timeout_is_reported_without_breaking_caller_transaction(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("django_pgqueue.operations.jobs.LOCK_WAIT", timedelta(milliseconds=50))
     job_id = new_job()
     with session() as other, transaction.atomic():
         other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [job_id])
-        assert operations.cancel(job_id).message == "the job's row is in use; try again"
+        assert operations.cancel(job_id).message == "the job's row is locked; try again"
         with connection.cursor() as cursor:  # The caller's transaction is usable and keeps its lock_timeout.
             cursor.execute("SHOW lock_timeout")
             assert cursor.fetchone() == ("0",)
@@ -242,10 +245,10 @@ def test_bulk_operation_counts_changed_and_skipped_jobs(monkeypatch: pytest.Monk
     new_jobs(20)
     new_jobs(2, task="other")
     changes = operations.cancel_many(Job.objects.exclude(task="other"), by="anna")
-    assert (changes.changed, changes.skipped) == (22, {"has already ended as done": 1})
+    assert (changes.changed, changes.skipped) == (22, {"has already finished as done": 1})
     assert changes.outcomes == {"cancelled": 20, "cancellation requested": 2}
     assert str(changes) == (
-        "22 jobs changed (20 cancelled, 2 cancellation requested); 1 skipped: has already ended as done"
+        "22 jobs changed (20 cancelled, 2 cancellation requested); 1 skipped: has already finished as done"
     )
     assert Event.objects.filter(actor="anna").count() == 22
     assert Job.objects.ready().count() == 2
@@ -309,7 +312,7 @@ def test_delete_skips_running_locked_and_referenced_jobs(monkeypatch: pytest.Mon
     assert str(operations.delete(running)) == "the job is running: cancel it, and delete it once it has ended"
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [held])
-        assert str(operations.delete(held)) == "the job's row is in use; try again"
+        assert str(operations.delete(held)) == "the job's row is locked; try again"
     with connection.cursor() as cursor:
         cursor.execute(
             "CREATE TABLE upload (job_id bigint REFERENCES django_pgqueue_job DEFERRABLE INITIALLY DEFERRED);"

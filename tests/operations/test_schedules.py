@@ -54,7 +54,9 @@ def test_schedule_status_has_description_and_next_occurrences() -> None:
 def test_overdue_schedule_keeps_due_occurrence_and_cadence() -> None:
     Scheduler(using="default").run_once()
     first = datetime.now(UTC).replace(microsecond=0) - timedelta(minutes=100, seconds=5)
-    create_schedule(rule="every 10 minutes", next_run_at=first if timezone.now().tzinfo else timezone.make_naive(first))
+    create_schedule(
+        rule="every 10 minutes", next_run_at=first if timezone.now().tzinfo else timezone.make_naive(first)
+    )
     status = get_status()
     assert status.is_overdue
     assert [occurrence - first for occurrence in status.occurrences[:3]] == [
@@ -102,7 +104,10 @@ def test_run_schedule_returns_result_when_backend_uses_other_database(
 ) -> None:
     """Raising after the job was created would lead the caller to retry and create a duplicate."""
     default_backend = settings.TASKS["default"]
-    other_backend = {**default_backend, "OPTIONS": {**default_backend.get("OPTIONS", {}), "DATABASE": "other"}}
+    other_backend = {
+        **default_backend,
+        "OPTIONS": {**default_backend.get("OPTIONS", {}), "DATABASE": "other"},
+    }
     settings.TASKS = {"default": default_backend, "far": other_backend}
     monkeypatch.setitem(globals(), "distant", clean.using(backend="far"))
     create_schedule(task=f"{__name__}.distant")
@@ -118,7 +123,9 @@ def test_run_schedule_returns_result_when_backend_uses_other_database(
         ({"queue": "unheard"}, "Queue 'unheard' is not valid"),
     ],
 )
-def test_run_schedule_raises_for_invalid_task_arguments_or_queue(columns: dict[str, Any], message: str) -> None:
+def test_run_schedule_raises_for_invalid_task_arguments_or_queue(
+    columns: dict[str, Any], message: str
+) -> None:
     create_schedule(**columns)
     with pytest.raises(ValueError, match=message):
         operations.run_schedule("nightly")
@@ -151,7 +158,9 @@ def test_unknown_schedule_name_raises(name: Any) -> None:
 def test_status_times_are_unambiguous_without_use_tz(settings: Any) -> None:
     """In New York, 01:30 occurs twice on this date."""
     second = datetime(2026, 11, 1, 6, 30, tzinfo=UTC)
-    create_schedule(rule="every day", next_run_at=second, last_run_at=second - timedelta(hours=1), enabled=True)
+    create_schedule(
+        rule="every day", next_run_at=second, last_run_at=second - timedelta(hours=1), enabled=True
+    )
     settings.TIME_ZONE, settings.USE_TZ = "America/New_York", False
     connection.close()
     status = get_status()

@@ -47,7 +47,11 @@ def test_sync_creates_each_schedule_once(declare: Declare) -> None:
     assert sync_schedules() == SyncResult(added=("nightly", f"{__name__}.clean"))
     assert not sync_schedules()
     schedule = get_schedule()
-    assert (schedule.task, schedule.rule, schedule.time_zone) == (f"{__name__}.clean", "0 3 * * *", "Europe/Berlin")
+    assert (schedule.task, schedule.rule, schedule.time_zone) == (
+        f"{__name__}.clean",
+        "0 3 * * *",
+        "Europe/Berlin",
+    )
     assert schedule.arguments == {"args": [], "kwargs": {"what": "half"}}
     assert schedule.enabled and schedule.next_run_at is None
     assert Schedule.objects.get(name=f"{__name__}.clean").rule == "every 5 minutes"
@@ -75,7 +79,11 @@ def test_removed_schedule_is_disabled_until_declared_again(declare: Declare) -> 
     sync_schedules()
     declare()
     assert sync_schedules() == SyncResult(disabled=("nightly",))
-    assert (get_schedule().enabled, get_schedule().error, get_schedule().declared) == (False, REMOVED_FROM_CODE_ERROR, {})
+    assert (get_schedule().enabled, get_schedule().error, get_schedule().declared) == (
+        False,
+        REMOVED_FROM_CODE_ERROR,
+        {},
+    )
     assert not sync_schedules()
     declare(nightly())
     assert sync_schedules() == SyncResult(enabled=("nightly",))
@@ -106,7 +114,9 @@ def test_name_conflict_with_manual_schedule_raises_and_keeps_row(
     Schedule.objects.create(name="nightly", task="shop.tasks.other", rule="0 5 * * *")
     before = Schedule.objects.values().get()
     declare(nightly(), nightly(name="other"))
-    with pytest.raises(ValueError, match=rf"'nightly' \(declared for {__name__}.clean, exists for shop.tasks.other"):
+    with pytest.raises(
+        ValueError, match=rf"'nightly' \(declared for {__name__}.clean, exists for shop.tasks.other"
+    ):
         sync_schedules()
     assert Schedule.objects.filter(name="nightly").values().get() == before
     assert Schedule.objects.filter(name="other").exists()
@@ -120,9 +130,7 @@ def test_sync_ignores_schedules_of_other_projects(declare: Declare) -> None:
     assert Schedule.objects.get(name="invoices").enabled
 
 
-def test_sync_disables_nothing_after_import_error(
-    declare: Declare, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_sync_disables_nothing_after_import_error(declare: Declare, monkeypatch: pytest.MonkeyPatch) -> None:
     declare(nightly())
     sync_schedules()
     declare()

@@ -20,8 +20,8 @@ from tests.support.tools import (
     DatabaseThread,
     claim_one,
     expire,
-    new_job,
     expire_and_reclaim,
+    new_job,
     row,
     session,
     wait_until_blocked,
@@ -60,9 +60,9 @@ EXPECTED_RESULTS = {
         "blocked": (True, "cancelled", "cancelled"),
         "ready": (True, "cancelled", "cancelled"),
         "running": (True, "cancellation requested", "running"),
-        "done": (False, "the job has already ended as done", "done"),
-        "failed": (False, "the job has already ended as failed", "failed"),
-        "cancelled": (False, "the job has already ended as cancelled", "cancelled"),
+        "done": (False, "the job has already finished as done", "done"),
+        "failed": (False, "the job has already finished as failed", "failed"),
+        "cancelled": (False, "the job has already finished as cancelled", "cancelled"),
     },
     "retry": {
         "scheduled": (False, "the job is scheduled", "scheduled"),
@@ -78,9 +78,9 @@ EXPECTED_RESULTS = {
         "blocked": (False, "the job is blocked", "blocked"),
         "ready": (False, "the job is ready", "ready"),
         "running": (False, "the job is running", "running"),
-        "done": (False, "the job has already ended as done", "done"),
-        "failed": (False, "the job has already ended as failed", "failed"),
-        "cancelled": (False, "the job has already ended as cancelled", "cancelled"),
+        "done": (False, "the job has already finished as done", "done"),
+        "failed": (False, "the job has already finished as failed", "failed"),
+        "cancelled": (False, "the job has already finished as cancelled", "cancelled"),
     },
 }
 
@@ -105,9 +105,9 @@ def test_operation_on_deleted_job_is_not_accepted(operation):
 
 # The kind and note of the event that each accepted operation records.
 EVENTS = {
-    ("cancel", "scheduled"): ("cancel_requested", "cancelled at once"),
-    ("cancel", "blocked"): ("cancel_requested", "cancelled at once"),
-    ("cancel", "ready"): ("cancel_requested", "cancelled at once"),
+    ("cancel", "scheduled"): ("cancel_requested", "cancelled immediately"),
+    ("cancel", "blocked"): ("cancel_requested", "cancelled immediately"),
+    ("cancel", "ready"): ("cancel_requested", "cancelled immediately"),
     ("cancel", "running"): ("cancel_requested", ""),
     ("retry", "done"): ("retried", "it was done"),
     ("retry", "failed"): ("retried", "it was failed"),

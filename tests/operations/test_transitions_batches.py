@@ -49,7 +49,7 @@ def test_uncommitted_unique_key_blocks_only_conflicting_retry() -> None:
     others = [create_failed_job(unique_key=f"k{number}") for number in range(6)]
     with session() as other:
         other.execute(INSERT, ["k"])
-        assert apply_to_all_jobs(RETRY_OPERATION) == {"ready": 6, "the job's row is in use; try again": 1}
+        assert apply_to_all_jobs(RETRY_OPERATION) == {"ready": 6, "the job's row is locked; try again": 1}
         assert {row(job_id).state for job_id in others} == {"ready"}
         other.commit()
     assert transitions.retry(keyed).message == "another unfinished job has the same unique key"
@@ -83,10 +83,10 @@ def test_rows_that_stay_locked_are_reported_without_blocking() -> None:
     new_jobs(3)
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_job FOR UPDATE")
-        assert apply_to_all_jobs(build_cancel_operation()) == {"the job's row is in use; try again": 3}
+        assert apply_to_all_jobs(build_cancel_operation()) == {"the job's row is locked; try again": 3}
         other.rollback()
         other.execute("LOCK TABLE django_pgqueue_job IN SHARE MODE")  # The lock that CREATE INDEX takes.
-        assert apply_to_all_jobs(build_cancel_operation()) == {"the job's row is in use; try again": 3}
+        assert apply_to_all_jobs(build_cancel_operation()) == {"the job's row is locked; try again": 3}
     assert apply_to_all_jobs(build_cancel_operation()) == {"cancelled": 3}
 
 

@@ -17,7 +17,13 @@ from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Job, LimitState
 from django_pgqueue.operations import transitions
-from django_pgqueue.policies.limits import UnblockResult, LimitStatePruner, BlockedJobScanner, unblock_jobs, sync_limit_rules
+from django_pgqueue.policies.limits import (
+    BlockedJobScanner,
+    LimitStatePruner,
+    UnblockResult,
+    sync_limit_rules,
+    unblock_jobs,
+)
 from django_pgqueue.tasks.limits import Limit as Shared
 from django_pgqueue.tasks.limits import Rate
 from tests.support.tools import claim_one, expire, new_job, session
@@ -375,7 +381,9 @@ def test_database_error_on_one_limit_key_does_not_block_others():
             " WHEN (OLD.limit_key = 'bad' AND NEW.state = 'ready') EXECUTE FUNCTION refuse_admission()"
         )
     try:
-        create_blocked_jobs(2, "bad", concurrency=1, task=by_tenant.module_path, payload={"args": [1], "kwargs": {}})
+        create_blocked_jobs(
+            2, "bad", concurrency=1, task=by_tenant.module_path, payload={"args": [1], "kwargs": {}}
+        )
         for _ in range(3):
             one_at_a_time.enqueue()
             by_tenant.enqueue(5)

@@ -11,7 +11,7 @@ from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Job, LimitState
 from django_pgqueue.policies import limits
-from django_pgqueue.policies.limits import UnblockResult, LimitUnblocker, unblock_jobs
+from django_pgqueue.policies.limits import LimitUnblocker, UnblockResult, unblock_jobs
 from tests.support.tools import claim_one, new_job, session
 
 pytestmark = pytest.mark.django_db(transaction=True)

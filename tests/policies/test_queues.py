@@ -123,7 +123,9 @@ def test_batch_worker_logs_paused_queue_and_exits(
     new_jobs(2, task=TASK, queue="emails")
     new_jobs(2, task=TASK, queue="other")
     new_job(task=TASK, queue="emails", state="scheduled", run_after="2000-01-01T00:00Z")
-    expired_id = new_job(task=TASK, queue="emails", state="running", lease_until="2000-01-01T00:00Z", attempts=1)
+    expired_id = new_job(
+        task=TASK, queue="emails", state="running", lease_until="2000-01-01T00:00Z", attempts=1
+    )
     operations.pause_queue("emails")
     for flags in ([], ["--queue-name", "other,emails"], ["--max-tasks", "1"]):
         run_worker(*flags)

@@ -40,7 +40,9 @@ def test_queue_rotation_is_fair(monkeypatch, looks_up_each_time: bool) -> None:
     seconds = -1.0 if looks_up_each_time else 60.0
     monkeypatch.setattr("django_pgqueue.policies.queues.CACHE_SECONDS", seconds)
     queue_settings = QueueSettings(ready=frozenset("abc"))
-    monkeypatch.setattr("django_pgqueue.policies.queues.load_queue_settings", lambda ready, using: queue_settings)
+    monkeypatch.setattr(
+        "django_pgqueue.policies.queues.load_queue_settings", lambda ready, using: queue_settings
+    )
     selector = QueueSelector(None, frozenset(), using="default")
     first = [selector.get_next_queues()[0] for _ in range(30)]
     assert {name: first.count(name) for name in "abc"} == {"a": 10, "b": 10, "c": 10}
@@ -70,9 +72,13 @@ def test_queue_lookup_is_deferred_by_one_claim_after_notification(
         selector.record_claim([], requested=2)
 
 
-def make_selector(monkeypatch: pytest.MonkeyPatch, names: list[str] | None, queue_settings: list[QueueSettings]) -> QueueSelector:
+def make_selector(
+    monkeypatch: pytest.MonkeyPatch, names: list[str] | None, queue_settings: list[QueueSettings]
+) -> QueueSelector:
     """Return a queue selector whose lookups return the last item of `queue_settings`."""
-    monkeypatch.setattr("django_pgqueue.policies.queues.load_queue_settings", lambda ready, using: queue_settings[-1])
+    monkeypatch.setattr(
+        "django_pgqueue.policies.queues.load_queue_settings", lambda ready, using: queue_settings[-1]
+    )
     return QueueSelector(names, frozenset(), using="default")
 
 
@@ -92,7 +98,8 @@ def test_paused_queue_is_excluded_from_claim_and_reclaim(monkeypatch, names) -> 
 def test_queue_settings_are_cached_for_explicit_queue_list(monkeypatch) -> None:
     lookups = []
     monkeypatch.setattr(
-        "django_pgqueue.policies.queues.load_queue_settings", lambda ready, using: lookups.append(ready) or QueueSettings()
+        "django_pgqueue.policies.queues.load_queue_settings",
+        lambda ready, using: lookups.append(ready) or QueueSettings(),
     )
     selector = QueueSelector(["a", "b"], frozenset(), using="default")
     for _ in range(20):

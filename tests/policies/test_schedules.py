@@ -103,9 +103,7 @@ def test_new_schedule_enqueues_only_when_due() -> None:
 
 
 @pytest.mark.parametrize(("catch_up", "jobs"), [("none", 0), ("one", 1), ("all", 1000)])
-def test_catch_up_policy_controls_missed_occurrences(
-    catch_up: str, jobs: int
-) -> None:
+def test_catch_up_policy_controls_missed_occurrences(catch_up: str, jobs: int) -> None:
     """Of the 1,441 missed occurrences, at most the latest 1,000 are enqueued."""
     first = now() - DAY - timedelta(seconds=90)
     schedule = create_schedule(

@@ -90,7 +90,9 @@ def test_chain_runs_in_order_and_passes_results() -> None:
 
 
 def test_group_results_are_passed_in_order() -> None:
-    workflow = chain(add.s(1), group(add.s(n) for n in range(20)), acollect.s(), group(collect.s(), collect.s()))
+    workflow = chain(
+        add.s(1), group(add.s(n) for n in range(20)), acollect.s(), group(collect.s(), collect.s())
+    )
     results = workflow.enqueue()
     run_worker("--concurrency", "8")
     assert results[21].return_value == list(range(1, 21))
@@ -116,7 +118,10 @@ def test_failed_step_cancels_dependents_and_retry_restores_them() -> None:
         (others[0], FailureKind.PREREQUISITE),
         (others[1], FailureKind.PREREQUISITE),
     ]
-    assert f"Job {failed} ({fail.module_path}), a prerequisite of this job, has failed." in results[2].errors[0].traceback
+    assert (
+        f"Job {failed} ({fail.module_path}), a prerequisite of this job, has failed."
+        in results[2].errors[0].traceback
+    )
     assert results[2].errors[0].exception_class is PrerequisiteFailed
     assert f"Job {others[0]} " in results[3].errors[0].traceback
 

@@ -8,7 +8,12 @@ from django_pgqueue import chain, group, task
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.jobs.enqueue import EnqueueRequest
 from django_pgqueue.models import Job, Prerequisite
-from django_pgqueue.policies.workflows import WorkflowStage, validate_stages, enqueue_workflow, iter_stage_dependencies
+from django_pgqueue.policies.workflows import (
+    WorkflowStage,
+    enqueue_workflow,
+    iter_stage_dependencies,
+    validate_stages,
+)
 
 REQUEST = EnqueueRequest(
     task="tasks.send", payload="{}", queue="default", priority=0, max_attempts=1, backend="default"
@@ -25,7 +30,10 @@ def make_stages(*sizes: int) -> list[WorkflowStage]:
 
 
 def test_stage_depends_on_previous_nonempty_stage() -> None:
-    dependencies = [(stage.indexes, stage.prerequisites, stage.has_results) for stage in iter_stage_dependencies(make_stages(2, 1, 0, 0, 3))]
+    dependencies = [
+        (stage.indexes, stage.prerequisites, stage.has_results)
+        for stage in iter_stage_dependencies(make_stages(2, 1, 0, 0, 3))
+    ]
     assert dependencies == [
         (range(2), range(0), True),
         (range(2, 3), range(2), True),
@@ -35,8 +43,14 @@ def test_stage_depends_on_previous_nonempty_stage() -> None:
 
 def test_empty_stage_passes_allow_failure_to_next_stage() -> None:
     before, empty, after = make_stages(1, 0, 1)
-    assert [stage.allow_failure for stage in iter_stage_dependencies([before, empty, after])] == [False, False]
-    assert [stage.allow_failure for stage in iter_stage_dependencies([before, empty._replace(allow_failure=True), after])] == [
+    assert [stage.allow_failure for stage in iter_stage_dependencies([before, empty, after])] == [
+        False,
+        False,
+    ]
+    assert [
+        stage.allow_failure
+        for stage in iter_stage_dependencies([before, empty._replace(allow_failure=True), after])
+    ] == [
         False,
         True,
     ]

@@ -59,7 +59,12 @@ def test_empty_group_is_skipped() -> None:
     first = group().then(echo_results.s("first")).enqueue()
     after = chain(echo_results.s("a"), group(), echo_results.s("after")).enqueue()
     FAILING_STEPS.add("broken")
-    anyway = chain(echo_results.s("broken")).then(group(), on_failure="run").then(echo_results.s("anyway")).enqueue()
+    anyway = (
+        chain(echo_results.s("broken"))
+        .then(group(), on_failure="run")
+        .then(echo_results.s("anyway"))
+        .enqueue()
+    )
     never = chain(echo_results.s("broken"), group(), echo_results.s("never")).enqueue()
     assert states() == ["ready", *["ready", "blocked"] * 3]
     run_worker()
@@ -72,7 +77,9 @@ def test_empty_group_is_skipped() -> None:
 
 
 def test_step_delay_starts_when_prerequisite_finishes() -> None:
-    results = chain(succeed.s(), echo_results.using(run_after=HOUR).s("later"), echo_results.s("last")).enqueue()
+    results = chain(
+        succeed.s(), echo_results.using(run_after=HOUR).s("later"), echo_results.s("last")
+    ).enqueue()
     assert states() == ["ready", "blocked", "blocked"]
     Job.objects.update(run_after=timezone.now() - 3 * HOUR, enqueued_at=timezone.now() - 3 * HOUR)
     run_worker()
@@ -86,7 +93,9 @@ def test_step_delay_starts_when_prerequisite_finishes() -> None:
 def test_absolute_run_after_is_not_shifted_by_prerequisite() -> None:
     at = timezone.now() + HOUR
     chain(echo_results.s("a"), echo_results.using(run_after=at).s("b")).enqueue()
-    chain(echo_results.using(run_after=at).s("c"), echo_results.using(run_after=at - 2 * HOUR).s("d")).enqueue()
+    chain(
+        echo_results.using(run_after=at).s("c"), echo_results.using(run_after=at - 2 * HOUR).s("d")
+    ).enqueue()
     run_worker()
     assert states() == ["done", "scheduled", "scheduled", "blocked"]
     assert Job.objects.order_by("pk")[1].run_after == at
@@ -99,9 +108,17 @@ def test_absolute_run_after_is_not_shifted_by_prerequisite() -> None:
 
 def test_cancellation_message_names_prerequisite() -> None:
     FAILING_STEPS.add("b")
-    results = chain(echo_results.s("a"), echo_results.s("b"), echo_results.s("c"), echo_results.s("d")).enqueue()
+    results = chain(
+        echo_results.s("a"), echo_results.s("b"), echo_results.s("c"), echo_results.s("d")
+    ).enqueue()
     run_worker()
     assert states() == ["done", "failed", "cancelled", "cancelled"]
-    assert get_cancel_reason(results[2].id) == f"Job {results[1].id} ({echo_results.module_path}), a prerequisite of this job, has failed."
-    assert get_cancel_reason(results[3].id) == f"Job {results[2].id} ({echo_results.module_path}), a prerequisite of this job, was cancelled."
+    assert (
+        get_cancel_reason(results[2].id)
+        == f"Job {results[1].id} ({echo_results.module_path}), a prerequisite of this job, has failed."
+    )
+    assert (
+        get_cancel_reason(results[3].id)
+        == f"Job {results[2].id} ({echo_results.module_path}), a prerequisite of this job, was cancelled."
+    )
     assert results.last.errors[0].exception_class.__name__ == "PrerequisiteFailed"

@@ -11,7 +11,12 @@ from django_pgqueue.jobs import finish
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.jobs.outcomes import AttemptOutcome, WriteResult
 from django_pgqueue.models import Job
-from django_pgqueue.policies.workflows import DependencyCheck, DependencyResolver, UnblockedJobs, unblock_dependents
+from django_pgqueue.policies.workflows import (
+    DependencyCheck,
+    DependencyResolver,
+    UnblockedJobs,
+    unblock_dependents,
+)
 from django_pgqueue.worker.reporter import Reporter
 from tests.support.tools import claim_one
 
@@ -33,7 +38,9 @@ def dispatch(resolver: DependencyResolver, *outcomes: AttemptOutcome) -> Unblock
     pending = resolver.get_due_check(outcomes)
     with transaction.atomic():
         finish.save_outcomes(outcomes, using="default")
-        unblocked = pending and unblock_dependents(pending.finished, children=pending.children, using="default")
+        unblocked = pending and unblock_dependents(
+            pending.finished, children=pending.children, using="default"
+        )
     if pending and unblocked:
         resolver.record_result(pending, unblocked)
     return unblocked or None

@@ -23,7 +23,9 @@ def test_every_message_is_translated() -> None:
     messages = {
         (item.msgctxt, item.msgid, item.msgid_plural or None): item for item in polib.pofile(CATALOGUE)
     }
-    assert {message: file for message, file in find_translatable_messages().items() if message not in messages} == {}
+    assert {
+        message: file for message, file in find_translatable_messages().items() if message not in messages
+    } == {}
     assert messages.keys() - find_translatable_messages().keys() == set()
     assert [item.msgid for item in messages.values() if item.fuzzy or not item.translated()] == []
 

@@ -141,7 +141,9 @@ def test_detector_recognizes_orm_and_sql_state_writes() -> None:
         "cursor.execute('UPDATE django_pgqueue_job SET attempts = 0, state = %s WHERE id = 1')",
         "cursor.execute('INSERT INTO django_pgqueue_job (task) VALUES (1)')",
     ]
-    assert [snippet for snippet in snippets if not list(find_state_writes(ast.parse(snippet), {"CLAIM"}, {}))] == []
+    assert [
+        snippet for snippet in snippets if not list(find_state_writes(ast.parse(snippet), {"CLAIM"}, {}))
+    ] == []
     harmless = [
         "kind = Action.CLAIM",
         "Rejection.objects.bulk_create(rows)",
@@ -149,4 +151,6 @@ def test_detector_recognizes_orm_and_sql_state_writes() -> None:
         "cursor.execute('UPDATE django_pgqueue_job SET lease_until = NULL WHERE state = %s')",
         "self.state = 'done'",
     ]
-    assert [snippet for snippet in harmless if list(find_state_writes(ast.parse(snippet), {"CLAIM"}, {}))] == []
+    assert [
+        snippet for snippet in harmless if list(find_state_writes(ast.parse(snippet), {"CLAIM"}, {}))
+    ] == []

@@ -26,7 +26,12 @@ from testproject.shop.tasks import summarize_orders
 from tests.browser.pages import APP, MODELS, get_page_urls
 from tests.support import incident
 from tests.support.incident import Incident
-from tests.support.languages import FULLWIDTH_LETTERS, fullwidth_translation, extract_visible_text, to_fullwidth
+from tests.support.languages import (
+    FULLWIDTH_LETTERS,
+    extract_visible_text,
+    fullwidth_translation,
+    to_fullwidth,
+)
 
 BASE = f"/admin/{APP}/"
 HOUR = timedelta(hours=1)
@@ -191,7 +196,9 @@ def test_model_admin_pages_are_translatable(
     assert reader.untranslated == {}
 
 
-def test_overview_page_is_translatable(fullwidth_incident: Incident, reader: TranslationCheckingClient) -> None:
+def test_overview_page_is_translatable(
+    fullwidth_incident: Incident, reader: TranslationCheckingClient
+) -> None:
     assert reader.get(BASE).status_code == 200
     assert reader.untranslated == {}
 
@@ -213,7 +220,10 @@ INVALID_FORM_DATA = {"run_after": "?", "queue": "*", "priority": "1"}
 @pytest.mark.slow
 @pytest.mark.parametrize("model", [Job, Queue, Schedule, Worker])
 def test_admin_action_forms_and_messages_are_translatable(
-    model: type[models.Model], fullwidth_incident: Incident, reader: TranslationCheckingClient, monkeypatch: pytest.MonkeyPatch
+    model: type[models.Model],
+    fullwidth_incident: Incident,
+    reader: TranslationCheckingClient,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Run every action on one row of each kind, to produce both success and error messages."""
     monkeypatch.setattr("django_pgqueue.operations.schedules.find_task", lambda path: summarize_orders)

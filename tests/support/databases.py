@@ -40,4 +40,6 @@ def get_test_database_names(configured_names: Mapping[str, str], number: int) ->
 
 
 def _try_lock(session: psycopg.Connection, number: int) -> bool:
-    return session.execute("SELECT pg_try_advisory_lock(%s, %s)", [ADVISORY_LOCK_NAMESPACE, number]).fetchone()[0]
+    return session.execute(
+        "SELECT pg_try_advisory_lock(%s, %s)", [ADVISORY_LOCK_NAMESPACE, number]
+    ).fetchone()[0]

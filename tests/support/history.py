@@ -8,12 +8,16 @@ from django_pgqueue.monitoring.explain import JobHistory, get_job_history
 from django_pgqueue.monitoring.history import fetch_annotated_job
 
 
-def load_job_history(job_id: int, *, failures: bool = True, rejections: bool = True, events: bool = True) -> JobHistory:
+def load_job_history(
+    job_id: int, *, failures: bool = True, rejections: bool = True, events: bool = True
+) -> JobHistory:
     job = fetch_annotated_job(job_id, using="default")
     return get_job_history(job, failures=failures, rejections=rejections, events=events, using="default")
 
 
-def get_history_summary(job_id: int, *, failures: bool = True, rejections: bool = True, events: bool = True) -> list[str]:
+def get_history_summary(
+    job_id: int, *, failures: bool = True, rejections: bool = True, events: bool = True
+) -> list[str]:
     """Return the job's history summary, with timestamps replaced by `T` and durations by `N s`."""
     summary = load_job_history(job_id, failures=failures, rejections=rejections, events=events).summary
     return [

@@ -69,7 +69,14 @@ def create_incident() -> Incident:
     _create_workers(at)
     twice = _create_reclaimed_job(at)
     failed = _create_failed_jobs(at)
-    Job.objects.bulk_create([*_build_ready_jobs(at), *_build_expired_lease_jobs(at), *_build_running_jobs(at), *_build_done_jobs(at)])
+    Job.objects.bulk_create(
+        [
+            *_build_ready_jobs(at),
+            *_build_expired_lease_jobs(at),
+            *_build_running_jobs(at),
+            *_build_done_jobs(at),
+        ]
+    )
     (scheduled,) = Job.objects.bulk_create(
         [Job(task="shop.tasks.remind", state="scheduled", run_after=at + minutes(50), payload=ARGUMENTS)]
     )
@@ -127,7 +134,9 @@ def _build_ready_jobs(at: datetime) -> Iterator[Job]:
 def _build_expired_lease_jobs(at: datetime) -> Iterator[Job]:
     for number in range(3):
         claimed = at - minutes(27 + number)
-        yield _build_claimed_job(claimed, at - minutes(24.5), DEAD, task="shop.tasks.import_catalogue", queue=STUCK)
+        yield _build_claimed_job(
+            claimed, at - minutes(24.5), DEAD, task="shop.tasks.import_catalogue", queue=STUCK
+        )
 
 
 def _build_running_jobs(at: datetime) -> Iterator[Job]:
@@ -216,7 +225,9 @@ def _create_operator_changes(at: datetime) -> None:
         name="nightly summary", task="testproject.shop.tasks.summarize_orders", rule="0 3 * * *",
         next_run_at=at + minutes(200), last_run_at=at - minutes(1240),
     )  # fmt: skip
-    job = _build_finished_job(at - minutes(50), seconds(2), task="shop.tasks.export", limit_key=key, generation=2)
+    job = _build_finished_job(
+        at - minutes(50), seconds(2), task="shop.tasks.export", limit_key=key, generation=2
+    )
     job.save(force_insert=True)
     Event.objects.create(
         job_id=job.pk, generation=1, kind="retried", actor="ada", created_at=at - minutes(51)

@@ -14,7 +14,9 @@ from tests.support.tools import new_jobs
 DAY = timedelta(days=1)
 
 
-def build_job_pruner(done: timedelta | None = DAY, failed: timedelta | None = DAY, page: int = 2000) -> JobPruner:
+def build_job_pruner(
+    done: timedelta | None = DAY, failed: timedelta | None = DAY, page: int = 2000
+) -> JobPruner:
     """Return a JobPruner with these retention periods. `failed` also applies to cancelled jobs."""
     options = Options(keep_done=done, keep_failed=failed, keep_cancelled=failed)
     return JobPruner(using="default", rules=get_retention_rules(options), page=page)

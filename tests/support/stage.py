@@ -281,7 +281,10 @@ class ProcessHarness:
     # waiting
 
     def wait(
-        self, condition: Callable[[], bool], what: str | Callable[[], str], seconds: float = WAIT_TIMEOUT_SECONDS
+        self,
+        condition: Callable[[], bool],
+        what: str | Callable[[], str],
+        seconds: float = WAIT_TIMEOUT_SECONDS,
     ) -> None:
         """Wait until the condition is true. Raise AssertionError on timeout."""
         until(condition, what, within=timedelta(seconds=seconds))

@@ -85,9 +85,21 @@ LEASE_LOSS_CASES = {
     "reclaimed and released": (lambda lease: release(expire_and_reclaim(lease)), "superseded", "ready"),
     "exhausted": (exhaust_attempts, "not_running", "failed"),
     "claimed again under the same number": (claim_after_failover, "superseded", "running"),
-    "claimed again by the same worker": (lambda lease: claim_after_failover(lease, to="A"), "superseded", "running"),
-    "claimed again and done": (lambda lease: claim_after_failover(lease, then=complete), "superseded", "done"),
-    "claimed again and failed": (lambda lease: claim_after_failover(lease, then=fail), "superseded", "failed"),
+    "claimed again by the same worker": (
+        lambda lease: claim_after_failover(lease, to="A"),
+        "superseded",
+        "running",
+    ),
+    "claimed again and done": (
+        lambda lease: claim_after_failover(lease, then=complete),
+        "superseded",
+        "done",
+    ),
+    "claimed again and failed": (
+        lambda lease: claim_after_failover(lease, then=fail),
+        "superseded",
+        "failed",
+    ),
     "claimed again, failed, and once more": (
         lambda lease: (claim_after_failover(lease, then=retry_immediately), claim_one("C")),
         "superseded",

@@ -49,7 +49,11 @@ def test_result_task_includes_overridden_options(many: bool) -> None:
     result = changed.enqueue_many(["text"])[0] if many else changed.enqueue("text")
     loaded_task = fail.get_result(result.id).task
     assert loaded_task == result.task == changed
-    assert (loaded_task.timeout, loaded_task.lease, loaded_task.backoff) == (HOUR, timedelta(minutes=2), SLOW_BACKOFF)
+    assert (loaded_task.timeout, loaded_task.lease, loaded_task.backoff) == (
+        HOUR,
+        timedelta(minutes=2),
+        SLOW_BACKOFF,
+    )
 
 
 @task(unique_key="order-{order_id}", on_duplicate="replace", concurrency=2, expires=HOUR)

@@ -90,7 +90,10 @@ def test_limited_job_is_enqueued_as_blocked() -> None:
             r"^limit='a' has no effect on its own\. Also pass concurrency=… or rate=Rate\(…\) to @task",
         ),
         ({"limit": "", "concurrency": 1}, "^limit must be a non-empty string, not ''"),
-        ({"limit": "x" * 256, "concurrency": 1}, "^limit must be at most 255 characters without NUL or surrogates"),
+        (
+            {"limit": "x" * 256, "concurrency": 1},
+            "^limit must be at most 255 characters without NUL or surrogates",
+        ),
         (
             {"limit": ["a"], "concurrency": 1},
             r"^limit must be a string, .* or a Limit, not \['a'\]\. A task can have only one",

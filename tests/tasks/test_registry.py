@@ -15,7 +15,7 @@ from django_pgqueue.models import Failure, Job
 from django_pgqueue.tasks import registry
 from django_pgqueue.worker.executor import TaskLoader
 from tests.worker.batches import succeed
-from tests.worker.factories import make_lease_for_queue, make_claimed_job
+from tests.worker.factories import make_claimed_job, make_lease_for_queue
 
 MARK_IMPORTED_SOURCE = "from pathlib import Path\nPath(__file__).with_suffix('.imported').touch()\n"
 

@@ -117,7 +117,10 @@ def test_redeclaring_task_replaces_its_schedules() -> None:
         (Cron("0 3 * * *", tz=None), "None is not a known time zone"),  # type: ignore[arg-type]
         (Cron("0 3 * * *", catch_up="last"), "^catch_up of .* must be one of none, one, all, not 'last'"),  # type: ignore[arg-type]
         (Cron("0 3 * * *", overlap=True), "^overlap of .* must be one of allow, skip, not True"),  # type: ignore[arg-type]
-        (Cron("0 3 * * *", name="x" * 201), "^The name of a schedule of clean must be at most 200 characters without NUL"),
+        (
+            Cron("0 3 * * *", name="x" * 201),
+            "^The name of a schedule of clean must be at most 200 characters without NUL",
+        ),
         (Cron("0 3 * * *", name="a\x00"), "must be at most 200 characters without NUL or surrogates, not 'a"),
         (Cron("0 3 * * *", name=None), "must be at most 200 characters without NUL or surrogates, not None"),  # type: ignore[arg-type]
         (

@@ -138,13 +138,20 @@ def test_next_occurrence_is_in_future_during_repeated_dst_hour(fold: int) -> Non
 def test_wildcards_and_intervals_keep_cadence_across_dst(zone: str, change: str) -> None:
     start = parse_time(change) - DAY
     local = ZoneInfo(zone)
-    assert (start + DAY - HOUR / 60).astimezone(local).utcoffset() != parse_time(change).astimezone(local).utcoffset()
+    assert (start + DAY - HOUR / 60).astimezone(local).utcoffset() != parse_time(change).astimezone(
+        local
+    ).utcoffset()
     quarters = [start + number * HOUR / 4 for number in range(1, 200)]
     for rule in ("*/15 * * * *", "every 15 minutes"):
         assert list(islice(parse_schedule(rule, zone).occurrences(start), 199)) == quarters, rule
     # A rule with explicit hours matches local time, so compare it with a minute-by-minute scan.
     minutes = [start + number * HOUR / 60 for number in range(1, 2 * 24 * 60)]
-    for hours, matching_hours in (("0-3", range(4)), ("2", [2]), ("*/2", range(0, 24, 2)), ("8-17", range(8, 18))):
+    for hours, matching_hours in (
+        ("0-3", range(4)),
+        ("2", [2]),
+        ("*/2", range(0, 24, 2)),
+        ("8-17", range(8, 18)),
+    ):
         expected = [
             minute
             for minute in minutes
@@ -179,9 +186,7 @@ def test_interval_schedule_does_not_drift() -> None:
     ("zone", "hours"),
     [("UTC", "03:00Z"), ("Asia/Almaty", "03:00+05:00"), ("America/Los_Angeles", "03:00-08:00")],
 )
-def test_time_zone_defaults_to_project_setting(
-    settings: Any, use_tz: bool, zone: str, hours: str
-) -> None:
+def test_time_zone_defaults_to_project_setting(settings: Any, use_tz: bool, zone: str, hours: str) -> None:
     settings.USE_TZ, settings.TIME_ZONE = use_tz, zone
     rule = parse_schedule("0 3 * * *")
     assert rule.description == f"at 03:00 every day, {zone} time"
@@ -191,7 +196,9 @@ def test_time_zone_defaults_to_project_setting(
 
 
 def test_february_29_occurs_only_in_leap_years() -> None:
-    days = islice(parse_schedule("0 12 29 2 *", "Europe/Berlin").occurrences(parse_time("2095-01-01T00:00Z")), 3)
+    days = islice(
+        parse_schedule("0 12 29 2 *", "Europe/Berlin").occurrences(parse_time("2095-01-01T00:00Z")), 3
+    )
     assert [str(day) for day in days] == [f"{year}-02-29 11:00:00+00:00" for year in (2096, 2104, 2108)]
 
 
@@ -225,9 +232,7 @@ INVALID_RULE_MESSAGE = (
         ("every 999999999 days", "an interval must be 1 second to 3650 days."),
     ],
 )
-def test_invalid_rule_fails_quickly_with_explanation(
-    rule: Any, message: str
-) -> None:
+def test_invalid_rule_fails_quickly_with_explanation(rule: Any, message: str) -> None:
     started = monotonic()
     with pytest.raises(ValueError) as excinfo:
         parse_schedule(rule, "Europe/Berlin")

@@ -35,7 +35,9 @@ def test_chains_and_groups_flatten_into_stages() -> None:
     one = add.s(1)
     assert get_stage_sizes(chain(one)) == [1]
     assert get_stage_sizes(chain(one, group(one, one), one)) == [1, 2, 1]
-    assert get_stage_sizes(group(one, one).then(chain(one, one), group(add.s(number) for number in range(3)))) == [
+    assert get_stage_sizes(
+        group(one, one).then(chain(one, one), group(add.s(number) for number in range(3)))
+    ) == [
         2,
         1,
         1,

@@ -11,7 +11,7 @@ from django.utils import timezone
 
 from django_pgqueue import Limit, chain
 from django_pgqueue.testing import assert_enqueued, assert_not_enqueued, enqueued, run_jobs
-from tests.testing.tasks import enqueue_order, order_later, nothing, order, snooze
+from tests.testing.tasks import enqueue_order, nothing, order, order_later, snooze
 
 pytestmark = pytest.mark.django_db
 HOUR = timedelta(hours=1)

@@ -50,13 +50,21 @@ class WorkflowTests(TestCase):
     """Run workflows inside a TestCase transaction, which never commits."""
 
     def test_run_jobs_completes_workflow_in_one_call(self) -> None:
-        results = chain(echo_results.s("a"), group(echo_results.s("b"), echo_results.s("c")), echo_results.s("d")).enqueue()
+        results = chain(
+            echo_results.s("a"), group(echo_results.s("b"), echo_results.s("c")), echo_results.s("d")
+        ).enqueue()
         assert len(run_jobs().done) == 4
         assert results.last.return_value == ["d", ["b", ["a"]], ["c", ["a"]]]
 
     def test_failure_cancels_dependents_unless_on_failure_is_run(self) -> None:
-        chain(fail_n_times.using(max_attempts=1).s(), echo_results.s("never"), echo_results.s("never")).enqueue()
-        anyway = chain(fail_n_times.using(max_attempts=1).s()).then(echo_results.s("anyway"), on_failure="run").enqueue()
+        chain(
+            fail_n_times.using(max_attempts=1).s(), echo_results.s("never"), echo_results.s("never")
+        ).enqueue()
+        anyway = (
+            chain(fail_n_times.using(max_attempts=1).s())
+            .then(echo_results.s("anyway"), on_failure="run")
+            .enqueue()
+        )
         attempts = run_jobs()
         assert (len(attempts.failed), len(attempts.done)) == (2, 1)
         assert states() == ["failed", "cancelled", "cancelled", "failed", "done"]
@@ -64,7 +72,9 @@ class WorkflowTests(TestCase):
 
     def test_cancelling_or_deleting_step_cancels_dependent(self) -> None:
         for end in (operations.cancel, operations.delete):
-            results = chain(echo_results.s("a"), echo_results.using(run_after=timezone.now() + HOUR).s("b")).enqueue()
+            results = chain(
+                echo_results.s("a"), echo_results.using(run_after=timezone.now() + HOUR).s("b")
+            ).enqueue()
             end(int(results[0].id))
         run_jobs()
         assert states() == ["cancelled"] * 3
@@ -99,7 +109,9 @@ class WorkflowTests(TestCase):
         assert len(run_jobs(at=81 * MINUTE).done) == 1
 
     def test_steps_respect_concurrency_limit(self) -> None:
-        chain(echo_results.s(), group(count_active_jobs.s(number) for number in range(3)), echo_results.s()).enqueue()
+        chain(
+            echo_results.s(), group(count_active_jobs.s(number) for number in range(3)), echo_results.s()
+        ).enqueue()
         attempts = run_jobs()
         assert [attempt.value for attempt in attempts.done[1:4]] == [1, 1, 1]
         assert len(attempts.done) == 5

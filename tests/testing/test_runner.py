@@ -57,7 +57,12 @@ class RunJobsTestsMixin:
         tasks.snooze.enqueue(24)
         tasks.order.using(run_after=HOUR).enqueue("not yet")
         attempts = run_jobs(until_idle=True)
-        assert (len(attempts.done), len(attempts.retried), len(attempts.failed), len(attempts.snoozed)) == (3, 2, 1, 1)
+        assert (len(attempts.done), len(attempts.retried), len(attempts.failed), len(attempts.snoozed)) == (
+            3,
+            2,
+            1,
+            1,
+        )
         assert orders() == ["followed"]
         assert sorted(states()) == ["done", "done", "done", "failed", "scheduled"]
 

@@ -35,7 +35,13 @@ class InlineWorkerTests(TestCase):
             assert (result.verdict, result.state) == (Verdict.ACCEPTED, State.DONE)
             assert Job.objects.get(pk=job).worker_ids == [self.worker.id]
             assert self.worker.process_job(job) is None  # it is not ready any more
-        assert orders() == ["order", "order_async", "atomic_order", "fenced_order-1 kept", "fenced_order-1 done"]
+        assert orders() == [
+            "order",
+            "order_async",
+            "atomic_order",
+            "fenced_order-1 kept",
+            "fenced_order-1 done",
+        ]
         assert tasks.log == ["order"]
 
     def test_writes_are_rejected_after_lease_is_released(self) -> None:

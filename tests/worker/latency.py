@@ -18,7 +18,9 @@ def measure_pickup_seconds(stage: ProcessHarness, job: int) -> float:
 
 
 def let_workers_idle(stage: ProcessHarness) -> None:
-    stage.assert_remains_true(lambda: stage.states().get("running") is None, IDLE_SECONDS, "the workers are idle")
+    stage.assert_remains_true(
+        lambda: stage.states().get("running") is None, IDLE_SECONDS, "the workers are idle"
+    )
 
 
 def enqueue_noop(**options: Any) -> int:

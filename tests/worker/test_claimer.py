@@ -76,9 +76,7 @@ def test_reclaim_waits_for_grace_period_which_is_longer_after_outage(monkeypatch
 
 
 @pytest.mark.django_db(transaction=True)
-def test_expired_job_is_still_reclaimed_after_slow_database_response(
-    monkeypatch, clock
-) -> None:
+def test_expired_job_is_still_reclaimed_after_slow_database_response(monkeypatch, clock) -> None:
     """Otherwise a batch worker would exit without running the job."""
     new_job()
     expire(claim_one("owner").job_id)
@@ -110,9 +108,7 @@ def advance_and_reclaim(claimer: Claimer, clock: FakeClock, *, after: float) -> 
 
 
 @pytest.mark.django_db(transaction=True)
-def test_lease_expiring_soon_after_outage_gets_extended_grace_period(
-    monkeypatch, clock
-) -> None:
+def test_lease_expiring_soon_after_outage_gets_extended_grace_period(monkeypatch, clock) -> None:
     job_id = new_job()
     claim_one("owner")
     claimer = make_claimer(monkeypatch)
@@ -125,7 +121,9 @@ def test_lease_expiring_soon_after_outage_gets_extended_grace_period(
 
 
 @pytest.mark.django_db(transaction=True)
-def test_reclaim_grace_period_does_not_elapse_while_table_is_locked(stage: ProcessHarness, monkeypatch, clock) -> None:
+def test_reclaim_grace_period_does_not_elapse_while_table_is_locked(
+    stage: ProcessHarness, monkeypatch, clock
+) -> None:
     """Owners cannot renew during a table lock, such as an index build, so they need time afterwards."""
     job_id = new_job()
     claim_one("owner")

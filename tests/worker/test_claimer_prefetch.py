@@ -122,7 +122,9 @@ def test_prefetched_jobs_behind_long_job_are_released_to_other_workers(
         f"{TASKS}.add",
     )
     stage.wait_note("started", long)
-    unfinished_sql = "SELECT state, attempts FROM django_pgqueue_job WHERE state <> 'done' ORDER BY state, attempts"
+    unfinished_sql = (
+        "SELECT state, attempts FROM django_pgqueue_job WHERE state <> 'done' ORDER BY state, attempts"
+    )
     expected = [("ready", 0)] * 20 + [("running", 1)]
     stage.wait(
         lambda: [(row["state"], row["attempts"]) for row in stage.sql(unfinished_sql)] == expected,

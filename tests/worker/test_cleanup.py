@@ -137,7 +137,9 @@ def _set_schema() -> None:
         cursor.execute("SET search_path TO elsewhere, public")
 
 
-STATE_CHANGES = {left.__name__: left for left in (_set_schema, _leave_atomic_block_open, _leave_transaction_open)}
+STATE_CHANGES = {
+    left.__name__: left for left in (_set_schema, _leave_atomic_block_open, _leave_transaction_open)
+}
 
 
 @task

@@ -59,7 +59,12 @@ async def leak_generator_in_sync_to_async() -> None:
 
 @pytest.mark.parametrize(
     "left",
-    [leak_generator, leak_generator_in_exception_group, leak_generator_in_cycle, leak_generator_in_sync_to_async],
+    [
+        leak_generator,
+        leak_generator_in_exception_group,
+        leak_generator_in_cycle,
+        leak_generator_in_sync_to_async,
+    ],
     ids=lambda left: left.func.__name__,
 )
 def test_generator_suspended_in_atomic_block_is_closed_on_job_thread(left: object) -> None:

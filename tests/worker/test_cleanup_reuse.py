@@ -147,7 +147,9 @@ STATE_CHANGES: dict[str, Job] = {
 
 @pytest.mark.parametrize("way", STATE_CHANGES)
 def test_session_state_does_not_reach_next_job(reuse_mode: str, way: str) -> None:
-    before, _, after, first, last = run(get_session_state, STATE_CHANGES[way], get_session_state, get_backend_pid, get_backend_pid)
+    before, _, after, first, last = run(
+        get_session_state, STATE_CHANGES[way], get_session_state, get_backend_pid, get_backend_pid
+    )
     assert after == before
     assert first == last
 
@@ -282,9 +284,7 @@ def test_leaked_iterator_does_not_break_transaction_of_next_job(
 
 
 @pytest.mark.parametrize("opens", [False, True])
-def test_django_connection_is_reset_even_if_job_never_connects(
-    reuse_mode: str, opens: bool
-) -> None:
+def test_django_connection_is_reset_even_if_job_never_connects(reuse_mode: str, opens: bool) -> None:
     def change() -> None:
         if opens:
             fetch_all("SELECT 1")
@@ -299,7 +299,9 @@ def test_django_connection_is_reset_even_if_job_never_connects(
     def read_state() -> tuple[Any, ...]:
         return hasattr(connection, "tenant"), fetch_all("SELECT current_database()")
 
-    before, *_, after, _, last, _, end = run(read_state, change, read_state, choose_database, read_state, wrap, read_state)
+    before, *_, after, _, last, _, end = run(
+        read_state, change, read_state, choose_database, read_state, wrap, read_state
+    )
     assert [after, last, end] == [before] * 3
 
 

@@ -16,7 +16,7 @@ from django_pgqueue.worker.executor import UnknownTasks
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.reporter import Reporter
-from tests.support.tools import claim_one, new_job, expire_and_reclaim, session
+from tests.support.tools import claim_one, expire_and_reclaim, new_job, session
 from tests.worker.factories import make_claimed_job
 
 pytestmark = pytest.mark.django_db(transaction=True)

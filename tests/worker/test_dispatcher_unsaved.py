@@ -87,7 +87,9 @@ KINDS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-def test_row_that_cannot_be_updated_is_skipped_and_logged_once(trigger_stage: ProcessHarness, kind: str) -> None:
+def test_row_that_cannot_be_updated_is_skipped_and_logged_once(
+    trigger_stage: ProcessHarness, kind: str
+) -> None:
     columns, change, message = KINDS[kind]
     first, bad, last = [trigger_stage.enqueue("noop", **columns) for _ in range(3)]
     fail_job_updates(trigger_stage, f"NEW.id = {bad} AND {change}")
@@ -105,7 +107,8 @@ def test_row_that_cannot_be_updated_is_skipped_and_logged_once(trigger_stage: Pr
 def test_failed_lease_renewal_does_not_affect_other_leases(trigger_stage: ProcessHarness) -> None:
     bad, good = trigger_stage.enqueue("hold", "open"), trigger_stage.enqueue("hold", "open")
     fail_job_updates(
-        trigger_stage, f"NEW.id = {bad} AND OLD.state = 'running' AND NEW.generation = 1 AND NEW.state = 'running'"
+        trigger_stage,
+        f"NEW.id = {bad} AND OLD.state = 'running' AND NEW.generation = 1 AND NEW.state = 'running'",
     )
     worker = trigger_stage.worker("--concurrency", "2", "--lease", "3")
     message = f"The lease of job {bad} cannot be renewed: database error (not this row)"
@@ -128,7 +131,10 @@ def test_heartbeat_keeps_connection_if_worker_row_cannot_be_written(trigger_stag
     trigger_stage.wait_note("started", held)
     (before,) = trigger_stage.sessions(worker, "heartbeat")
     until = trigger_stage.job(held)["lease_until"]
-    trigger_stage.wait(lambda: (trigger_stage.job(held)["lease_until"] - until).total_seconds() > 1, "several heartbeats have run")
+    trigger_stage.wait(
+        lambda: (trigger_stage.job(held)["lease_until"] - until).total_seconds() > 1,
+        "several heartbeats have run",
+    )
     assert [session["pid"] for session in trigger_stage.sessions(worker, "heartbeat")] == [before["pid"]]
     assert (worker.output.count(message), "Heartbeat failed" in worker.output) == (1, False)
     trigger_stage.open("open")

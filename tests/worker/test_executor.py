@@ -207,9 +207,7 @@ def test_deleting_running_job_records_one_rejected_completion(caplog) -> None:
 # Unknown tasks
 
 
-def test_unknown_task_fails_with_its_path_and_other_jobs_run(
-    tmp_path, monkeypatch, settings
-) -> None:
+def test_unknown_task_fails_with_its_path_and_other_jobs_run(tmp_path, monkeypatch, settings) -> None:
     """The grace period is zero here. See test_executor_unknown_tasks.py for other values."""
     options = {"UNKNOWN_TASK_GRACE": timedelta(0), "TASK_MODULES": ("zero_division", "syntax_error")}
     settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": options}}

@@ -17,7 +17,7 @@ from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
 from django_pgqueue.models import Job
 from django_pgqueue.operations.transitions import cancel, retry
 from testproject.shop.models import Order
-from tests.worker.batches import record_start, run_until_all_finished, run_worker, count_starts, succeed
+from tests.worker.batches import count_starts, record_start, run_until_all_finished, run_worker, succeed
 
 WORKER = "somebody-1"
 NO_BACKOFF = Backoff(base=timedelta(0), cap=timedelta(0))

@@ -12,14 +12,17 @@ from django_pgqueue.models import Event, Job
 from django_pgqueue.worker.executor import JobExecutor
 from tests.support.holding import build_claimed_job
 from tests.support.stage import ProcessHarness
-from tests.support.tools import claim_one, save_outcome_batch, new_job
+from tests.support.tools import claim_one, new_job, save_outcome_batch
 from tests.worker.batches import succeed
 from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker, enqueue
 
 
 def test_context_exposes_headers_and_remaining_time(stage: ProcessHarness, start: StartWorker) -> None:
     headers = {"tenant": 42, "trace": ["a", None]}
-    jobs = [enqueue(stage, task, headers=json.dumps(headers)) for task in ("describe_context", "adescribe_context")]
+    jobs = [
+        enqueue(stage, task, headers=json.dumps(headers))
+        for task in ("describe_context", "adescribe_context")
+    ]
     plain = enqueue(stage, "describe_context_without_timeout")
     late = enqueue(stage, "add", 1, 2, expires_at="2000-01-01T00:00Z")
     start(*LONG_LEASE_FLAGS, "--concurrency", "1")

@@ -46,7 +46,9 @@ def test_worker_records_and_logs_hostile_exceptions(stage: ProcessHarness, start
     assert "--- Logging error ---" not in output
 
 
-def test_hostile_import_error_postpones_the_job(stage: ProcessHarness, start: StartWorker, tmp_path: Path) -> None:
+def test_hostile_import_error_postpones_the_job(
+    stage: ProcessHarness, start: StartWorker, tmp_path: Path
+) -> None:
     jobs = []
     (tmp_path / "broken").mkdir()
     for number, member in enumerate(hostile.MEMBERS):
@@ -54,7 +56,9 @@ def test_hostile_import_error_postpones_the_job(stage: ProcessHarness, start: St
         (tmp_path / "broken" / f"hostile_{number}.py").write_text(source)
         jobs.append(stage.enqueue(f"broken.hostile_{number}.task", max_attempts=1))
     settings = {"tasks": {"TASK_MODULES": ["broken"]}}
-    worker = start(*LONG_LEASE_FLAGS, "--concurrency", "1", settings=settings, env={"PYTHONPATH": str(tmp_path)})
+    worker = start(
+        *LONG_LEASE_FLAGS, "--concurrency", "1", settings=settings, env={"PYTHONPATH": str(tmp_path)}
+    )
     worker.wait_for(
         lambda: all(stage.events(job) or stage.failures(job) for job in jobs), what="all jobs are tried"
     )

@@ -14,7 +14,7 @@ from django_pgqueue.jobs.lease import ClaimedJob
 from django_pgqueue.models import Failure, Job, Rejection
 from django_pgqueue.worker.executor import JobExecutor
 from testproject.shop.models import Order
-from tests.support.holding import disconnect_at_commit, build_claimed_job
+from tests.support.holding import build_claimed_job, disconnect_at_commit
 from tests.support.tools import DatabaseThread, claim_one, expire, new_job, only_rejection, row
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])

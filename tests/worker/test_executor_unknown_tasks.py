@@ -71,9 +71,7 @@ def test_job_of_unknown_task_is_postponed_without_using_attempt(caplog) -> None:
 
 
 @pytest.mark.slow
-def test_backlog_of_unknown_task_is_left_for_other_workers(
-    monkeypatch, caplog
-) -> None:
+def test_backlog_of_unknown_task_is_left_for_other_workers(monkeypatch, caplog) -> None:
     unknown_jobs = new_jobs(1000, task=MISSING, priority=5, max_attempts=1)
     known = [succeed.enqueue(number) for number in range(5)]
     run_worker()

@@ -9,7 +9,7 @@ from django_pgqueue.models import Job, Rejection
 from django_pgqueue.operations import transitions
 from testproject.lab.waiting import until
 from testproject.shop.models import Order
-from tests.support.holding import heartbeat_running, build_job_context
+from tests.support.holding import build_job_context, heartbeat_running
 from tests.support.tools import WAIT_TIMEOUT, DatabaseThread, claim_one, new_job, new_jobs, row, session
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
@@ -57,7 +57,11 @@ def test_heartbeat_skips_job_locked_by_its_fence_and_keeps_lease(block):
         if block == "fence":
             fenced.check()
             renewed = row(fenced.job_id).lease_until
-            until(lambda: row(fenced.job_id).lease_until > renewed, "the lease is renewed again", within=WAIT_TIMEOUT)
+            until(
+                lambda: row(fenced.job_id).lease_until > renewed,
+                "the lease is renewed again",
+                within=WAIT_TIMEOUT,
+            )
             with fenced.complete():
                 pass
     assert row(fenced.job_id).state == "done"
@@ -92,7 +96,9 @@ def test_every_heartbeat_reports_pending_cancellation():
     with heartbeat_running(target.claimed_job, other.claimed_job) as heartbeat:
         heartbeat._on_cancelled = lambda: callbacks.append(target.claimed_job.lease_state.cancel_requested)
         first = other.claimed_job.lease_state.deadline
-        until(lambda: other.claimed_job.lease_state.deadline > first, "a heartbeat has run", within=WAIT_TIMEOUT)
+        until(
+            lambda: other.claimed_job.lease_state.deadline > first, "a heartbeat has run", within=WAIT_TIMEOUT
+        )
         assert callbacks == []
         transitions.cancel(target.job_id)
         until(lambda: len(callbacks) > 1, "the cancellation is reported repeatedly", within=WAIT_TIMEOUT)

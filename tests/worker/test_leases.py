@@ -6,7 +6,7 @@ import threading
 
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.worker.leases import LeaseRegistry
-from tests.worker.factories import make_lease_for_queue, make_claimed_job
+from tests.worker.factories import make_claimed_job, make_lease_for_queue
 
 
 def test_only_first_submitted_outcome_is_kept() -> None:
@@ -46,7 +46,10 @@ def test_only_one_concurrent_outcome_is_accepted() -> None:
 
 def test_requeued_outcome_precedes_newer_outcomes() -> None:
     registry = LeaseRegistry(threading.Event())
-    first, second = make_claimed_job(make_lease_for_queue("a")), make_claimed_job(make_lease_for_queue("b")._replace(job_id=2))
+    first, second = (
+        make_claimed_job(make_lease_for_queue("a")),
+        make_claimed_job(make_lease_for_queue("b")._replace(job_id=2)),
+    )
     registry.add([first, second])
     registry.submit_outcome(first, AttemptOutcome.done(first.lease))
     taken = registry.take_outcomes()
@@ -57,7 +60,10 @@ def test_requeued_outcome_precedes_newer_outcomes() -> None:
 
 def test_lease_stays_registered_until_removed_unless_outcome_is_none() -> None:
     registry = LeaseRegistry(threading.Event())
-    first, second = make_claimed_job(make_lease_for_queue("a")), make_claimed_job(make_lease_for_queue("b")._replace(job_id=2))
+    first, second = (
+        make_claimed_job(make_lease_for_queue("a")),
+        make_claimed_job(make_lease_for_queue("b")._replace(job_id=2)),
+    )
     registry.add([first, second])
     registry.submit_outcome(first, None)
     assert registry.keys() == [second.lease.key]

@@ -22,7 +22,7 @@ from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.service import ServiceThread
 from tests.support.stage import ProcessHarness
 from tests.support.tools import session
-from tests.worker.latency import QUICK_SECONDS, let_workers_idle, enqueue_noop, measure_pickup_seconds
+from tests.worker.latency import QUICK_SECONDS, enqueue_noop, let_workers_idle, measure_pickup_seconds
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -154,7 +154,9 @@ def test_notification_received_with_query_result_is_processed(start_loop) -> Non
 
     loop.cycle(notify_during_queries)
     with mock.patch.object(
-        loop.service.wakeup, "wait_with_socket", side_effect=AssertionError("The notification was already received.")
+        loop.service.wakeup,
+        "wait_with_socket",
+        side_effect=AssertionError("The notification was already received."),
     ):
         assert loop.listener.wait(LONG)
     assert loop.cycle() == ["jobs"]
@@ -204,7 +206,9 @@ def test_listen_is_skipped_if_disabled_or_in_batch_mode(start_loop, settings) ->
         assert cursor.fetchall() == []
 
 
-def test_worker_behind_pooler_falls_back_to_polling_and_logs_once(start_loop, caplog: pytest.LogCaptureFixture) -> None:
+def test_worker_behind_pooler_falls_back_to_polling_and_logs_once(
+    start_loop, caplog: pytest.LogCaptureFixture
+) -> None:
     """A pooler is detected because the PID in its handshake differs from the backend's PID."""
     caplog.set_level(logging.INFO, logger="django_pgqueue")
     loop = start_loop()

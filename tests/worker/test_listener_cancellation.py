@@ -20,7 +20,7 @@ from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.listener import CANCEL_RETRY_SECONDS, CancellationHandler
 from django_pgqueue.worker.pools.base import CancelStatus
 from tests.support.holding import build_claimed_job
-from tests.support.tools import claim_one, new_job, expire_and_reclaim, row
+from tests.support.tools import claim_one, expire_and_reclaim, new_job, row
 
 pytestmark = pytest.mark.django_db
 
@@ -143,7 +143,8 @@ def test_job_finishing_during_interruption_keeps_first_outcome(harness: Cancella
     claimed_job = harness.claim_job()
     request_cancellation(claimed_job, by_force=True)
     harness.cancel = lambda claimed_job, **arguments: (  # type: ignore[method-assign]
-        harness.registry.submit_outcome(claimed_job, AttemptOutcome.done(claimed_job.lease)) and CancelStatus.INTERRUPTED
+        harness.registry.submit_outcome(claimed_job, AttemptOutcome.done(claimed_job.lease))
+        and CancelStatus.INTERRUPTED
     )
     harness.handler.request_check()
     harness.process()

@@ -6,7 +6,7 @@ import pytest
 
 from django_pgqueue.operations import transitions
 from tests.support.stage import ProcessHarness, Worker
-from tests.worker.tools import LONG_LEASE_FLAGS, get_pool_children, enqueue, start_process_worker
+from tests.worker.tools import LONG_LEASE_FLAGS, enqueue, get_pool_children, start_process_worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
@@ -38,7 +38,9 @@ def test_forced_cancellation_interrupts_job_that_never_checks(stage: ProcessHarn
     job = enqueue(stage, "spin")
     stage.wait_note("started", job, seconds=SECONDS)
     cancel(job)
-    worker.wait_for(lambda: "will stop at its next check()" in worker.output, what="the cancellation is logged")
+    worker.wait_for(
+        lambda: "will stop at its next check()" in worker.output, what="the cancellation is logged"
+    )
     assert stage.job(job)["state"] == "running"
     cancel(job, by_force=True)
     stage.wait_state(job, "cancelled", SECONDS)
@@ -64,7 +66,11 @@ def test_the_child_process_of_a_cancelled_job_is_ended_and_replaced(stage: Proce
     cancel(job)
     stage.wait_state(job, "cancelled", SECONDS)
     assert stage.failures(job) == [(1, "cancelled", JOB_CANCELLED)]
-    stage.wait(lambda: len({one.pid for one in get_pool_children(worker)} - {pid}) == 2, "the child is replaced", SECONDS)
+    stage.wait(
+        lambda: len({one.pid for one in get_pool_children(worker)} - {pid}) == 2,
+        "the child is replaced",
+        SECONDS,
+    )
     assert_worker_healthy(stage, worker)
 
 

@@ -21,7 +21,9 @@ def test_exhausted_jobs_get_longer_grace_period_after_outage(had_outage: bool) -
     new_job(max_attempts=1)
     claim_one("A")
     Job.objects.update(lease_until=Now() - timedelta(seconds=1))
-    stub: Any = SimpleNamespace(reclaimer=SimpleNamespace(is_idle=True), request_unblock=lambda *args, **kwargs: None)
+    stub: Any = SimpleNamespace(
+        reclaimer=SimpleNamespace(is_idle=True), request_unblock=lambda *args, **kwargs: None
+    )
     registry: Any = SimpleNamespace(
         keys=tuple, stats=SimpleNamespace(record_terminated_jobs=lambda jobs: None)
     )

@@ -13,16 +13,14 @@ from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.loop import GracefulShutdown
 from tests.support.stage import ProcessHarness
-from tests.worker.factories import make_lease_for_queue, make_claimed_job
+from tests.worker.factories import make_claimed_job, make_lease_for_queue
 from tests.worker.tools import LONG_LEASE_FLAGS, TASKS, StartWorker, enqueue, enqueue_with_followers
 
 LOCK = "SELECT 1 FROM django_pgqueue_job WHERE id = ANY(%s) FOR UPDATE"
 
 
 @pytest.mark.slow
-def test_shutdown_lets_leases_of_locked_jobs_expire(
-    stage: ProcessHarness, start: StartWorker
-) -> None:
+def test_shutdown_lets_leases_of_locked_jobs_expire(stage: ProcessHarness, start: StartWorker) -> None:
     """One job is running and one has finished. Neither row can be updated, so both are reclaimed later."""
     worker = start("--lease", "3", "--shutdown-timeout", "1")
     running, ended = enqueue(stage, "hold", "later"), enqueue(stage, "hold", "now")
@@ -73,9 +71,7 @@ def test_running_jobs_are_released_after_shutdown_timeout(stage: ProcessHarness,
 
 
 @pytest.mark.slow
-def test_releasing_running_job_at_shutdown_records_event(
-    stage: ProcessHarness, start: StartWorker
-) -> None:
+def test_releasing_running_job_at_shutdown_records_event(stage: ProcessHarness, start: StartWorker) -> None:
     """There is no failure or rejection, so only the event explains why the job started twice."""
     first = start(*LONG_LEASE_FLAGS, "--shutdown-timeout", "0.5")
     job = enqueue(stage, "hold", "end")
@@ -132,9 +128,7 @@ def test_completed_job_still_running_at_shutdown_stays_done(
 
 
 @pytest.mark.slow
-def test_jobs_waiting_in_child_are_released_without_event(
-    stage: ProcessHarness, start: StartWorker
-) -> None:
+def test_jobs_waiting_in_child_are_released_without_event(stage: ProcessHarness, start: StartWorker) -> None:
     worker = start(*LONG_LEASE_FLAGS, "--pool", "processes", "--concurrency", "1", "--shutdown-timeout", "0")
     stage.enqueue_many("noop", 300)
     stage.wait_all_done(300)

@@ -11,7 +11,7 @@ import pytest
 
 from django_pgqueue.worker.loop import MIN_POLL_SECONDS, PollBackoff
 from tests.support.stage import ProcessHarness
-from tests.worker.latency import QUICK_SECONDS, let_workers_idle, enqueue_noop, measure_pickup_seconds
+from tests.worker.latency import QUICK_SECONDS, enqueue_noop, let_workers_idle, measure_pickup_seconds
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -72,7 +72,9 @@ def measure_startup_seconds(stage: ProcessHarness, *flags: str) -> float:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("listen", [True, False], ids=["listening", "polling"])
-def test_scheduled_jobs_start_on_time_although_the_worker_polls_rarely(stage: ProcessHarness, listen: bool) -> None:
+def test_scheduled_jobs_start_on_time_although_the_worker_polls_rarely(
+    stage: ProcessHarness, listen: bool
+) -> None:
     """The poll interval is five seconds. A new job that is due before the others also starts on time."""
     flags = ("--interval", "5", "--lease", "120", *([] if listen else ["--no-listen"]))
     if not listen:  # The worker knows only the jobs that existed at its last poll.

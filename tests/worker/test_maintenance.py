@@ -13,7 +13,7 @@ from django_pgqueue.maintenance.promote import JobPromoter
 from django_pgqueue.models import Event
 from django_pgqueue.worker import maintenance
 from django_pgqueue.worker.maintenance import MaintenanceRunner, StepTimer
-from tests.support.rows import DAY, insert_finished_jobs, get_remaining_job_ids
+from tests.support.rows import DAY, get_remaining_job_ids, insert_finished_jobs
 from tests.support.stage import ProcessHarness
 from tests.support.tools import DatabaseThread
 
@@ -33,7 +33,11 @@ def test_worker_prunes_old_rows_automatically(settings):
     worker = RunningWorker(WorkerSettings(using="default", options=Options(), concurrency=1, listen=False))
     running = DatabaseThread(worker.run)
     try:
-        until(lambda: not get_remaining_job_ids() and Event.objects.count() == 1, "the worker has pruned", within=WAIT_TIMEOUT)
+        until(
+            lambda: not get_remaining_job_ids() and Event.objects.count() == 1,
+            "the worker has pruned",
+            within=WAIT_TIMEOUT,
+        )
     finally:
         worker.stop()
     assert running.result() == 0

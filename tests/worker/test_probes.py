@@ -138,7 +138,11 @@ def test_metrics_endpoint_reports_attempts_and_slots(start: Start) -> None:
     add.enqueue(1, 2)
     done = 'pgqueue_attempts_total{outcome="done",queue="default",task="tests.worker.test_probes.add"} 1.0'
     until(lambda: done in http_get(url)[1], "the job is counted", within=WAIT_TIMEOUT)
-    until(lambda: 'pgqueue_slots{state="free"} 3.0' in http_get(url)[1], "the slot is free again", within=WAIT_TIMEOUT)
+    until(
+        lambda: 'pgqueue_slots{state="free"} 3.0' in http_get(url)[1],
+        "the slot is free again",
+        within=WAIT_TIMEOUT,
+    )
 
 
 def test_a_port_that_is_taken_keeps_the_worker_from_starting(start: Start, tmp_path: Path) -> None:

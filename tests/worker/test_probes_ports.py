@@ -47,7 +47,8 @@ def has_ipv6() -> bool:
 def port(host: str) -> Iterator[Address]:
     """Start a server with one working and one failing endpoint, and yield its address."""
     server = ProbeServer(
-        Address(host, 0), {"/well": lambda accept: ProbeResponse(200, accept.encode()), "/ill": failing_endpoint}
+        Address(host, 0),
+        {"/well": lambda accept: ProbeResponse(200, accept.encode()), "/ill": failing_endpoint},
     )
     server.service.start(server.run)
     try:

@@ -33,7 +33,9 @@ def test_signals_are_sent_for_jobs_finishing_during_shutdown(
 
 def test_task_finished_is_sent_before_next_job_finishes(stage: ProcessHarness, start: StartWorker) -> None:
     """The next job may run for hours and be released at shutdown, which would lose a delayed signal."""
-    worker = start(*LONG_LEASE_FLAGS, "--concurrency", "1", "--shutdown-timeout", "0", faults="finished,slow-announcer")
+    worker = start(
+        *LONG_LEASE_FLAGS, "--concurrency", "1", "--shutdown-timeout", "0", faults="finished,slow-announcer"
+    )
     first, second = (enqueue(stage, "hold", gate) for gate in ("first", "never"))
     stage.wait_note("started", first)
     stage.open("first")
@@ -71,7 +73,9 @@ def test_blocked_receiver_does_not_delay_jobs_or_lease_renewal(
 
 
 @pytest.mark.slow
-def test_job_failed_is_sent_for_jobs_finalized_during_batch_shutdown(stage: ProcessHarness, start: StartWorker) -> None:
+def test_job_failed_is_sent_for_jobs_finalized_during_batch_shutdown(
+    stage: ProcessHarness, start: StartWorker
+) -> None:
     stage.sql(
         "INSERT INTO django_pgqueue_job (task, state, generation, attempts, max_attempts, started_at,"
         "                                last_attempted_at, lease_until, worker_ids)"

@@ -59,7 +59,10 @@ def test_connection_uses_read_committed_regardless_of_default(
 ) -> None:
     """This includes autocommit queries such as heartbeats, which could otherwise fail to serialize."""
     original = connections["default"]
-    options = {**original.settings_dict["OPTIONS"], "options": "-c default_transaction_isolation=serializable"}
+    options = {
+        **original.settings_dict["OPTIONS"],
+        "options": "-c default_transaction_isolation=serializable",
+    }
     monkeypatch.setitem(original.settings_dict, "OPTIONS", options)
     levels = []
 
@@ -81,7 +84,11 @@ def test_service_reconnects_after_connection_loss(service: ServiceThread) -> Non
     before = service.connection
     terminate_backend(pids[0])
     for failures in (1, 2):
-        error = service.attempt(lambda: pids.append(get_backend_pid())) if failures == 1 else service.attempt(fail)
+        error = (
+            service.attempt(lambda: pids.append(get_backend_pid()))
+            if failures == 1
+            else service.attempt(fail)
+        )
         assert error is not None
         assert service.failures == failures
     assert service.connection is not before
@@ -110,9 +117,7 @@ def test_a_service_is_busy_during_an_attempt_only(service: ServiceThread) -> Non
     assert service.busy_since is None
 
 
-def test_stuck_query_is_disconnected(
-    service: ServiceThread, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_stuck_query_is_disconnected(service: ServiceThread, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "STUCK_SECONDS", 0.3)
     finished = threading.Event()
 

@@ -18,7 +18,7 @@ import pytest
 
 from django_pgqueue.worker.watchdog import MIN_STALL_TIMEOUT
 from tests.support.stage import LEASE, ProcessHarness, Worker
-from tests.worker.tools import get_pool_children, enqueue, is_running, start_process_worker
+from tests.worker.tools import enqueue, get_pool_children, is_running, start_process_worker
 
 THREADS = 4
 UNAVAILABLE_MESSAGE = "The watchdog is unavailable"
@@ -134,7 +134,9 @@ def test_suspended_and_resumed_worker_is_not_aborted(
 
     for _ in range(times):
         worker.freeze()
-        stage.assert_remains_true(lambda: psutil.Process(worker.pid).status() == "stopped", seconds, "the worker stays suspended")
+        stage.assert_remains_true(
+            lambda: psutil.Process(worker.pid).status() == "stopped", seconds, "the worker stays suspended"
+        )
         worker.thaw()
         stage.wait(
             lambda: stage.count("django_pgqueue_job", "lease_until > now()") > 0, "the leases are renewed"
@@ -228,7 +230,9 @@ def test_cpu_starved_worker_is_not_aborted(stage: ProcessHarness) -> None:
         stage.wait_note("started", job)
 
     with starve_of_cpu(worker.pid):
-        stage.wait(lambda: stage.count("django_pgqueue_job", "lease_until < now()") > 0, "a lease has expired")
+        stage.wait(
+            lambda: stage.count("django_pgqueue_job", "lease_until < now()") > 0, "a lease has expired"
+        )
         stage.assert_remains_true(lambda: worker.returncode is None, 10, "the worker stays alive")
 
     for job in jobs:

@@ -28,7 +28,12 @@ GIL_WAKEUPS_PER_TICK = 50  # With a switch interval of 5 ms.
 
 
 def simulate_ticks(
-    ticks: int, *, wakes: int = GIL_WAKEUPS_PER_TICK, states: str = SLEEPS, share: float = 0.0, timeout: float = 1.0
+    ticks: int,
+    *,
+    wakes: int = GIL_WAKEUPS_PER_TICK,
+    states: str = SLEEPS,
+    share: float = 0.0,
+    timeout: float = 1.0,
 ) -> GilStallTimer:
     """Return a timer after `ticks` ticks, each with `wakes` wakeups and `share` cores of CPU usage."""
     timer = GilStallTimer(timeout=timeout, thread=1)

@@ -62,9 +62,7 @@ def stale_completion(stage: ScenarioContext) -> None:
     stage.check("a completed job cannot be completed again", again == "UPDATE 0", again)
 
 
-@scenarios.add(
-    "rolled-back-claim", "After a claim is rolled back, the next worker gets the same generation"
-)
+@scenarios.add("rolled-back-claim", "After a claim is rolled back, the next worker gets the same generation")
 def rolled_back_claim(stage: ScenarioContext) -> None:
     first, second = _two_jobs(stage)
     first.run("BEGIN")

@@ -23,9 +23,7 @@ LONG_LEASE = 120.0
 SERVICES, SLOTS = 3, 1
 
 
-@scenarios.add(
-    "power-cut", "A worker's host loses power while committing a claim, then a completion"
-)
+@scenarios.add("power-cut", "A worker's host loses power while committing a claim, then a completion")
 def power_cut(stage: ScenarioContext) -> None:
     with tcp_server(stage):
         proxy = stage.proxy()
@@ -44,7 +42,8 @@ def power_cut(stage: ScenarioContext) -> None:
             stage.wait_for_all_jobs(within=limit + timedelta(seconds=10))
             elapsed = time.monotonic() - gone_at
             stage.check(
-                f"the worker's jobs finished within the lease + {GRACE.seconds} s", elapsed < limit.total_seconds()
+                f"the worker's jobs finished within the lease + {GRACE.seconds} s",
+                elapsed < limit.total_seconds(),
             )
             stage.record.measurement(f"seconds after the power cut in {what}", round(elapsed, 1))
             survivor.stop()
@@ -57,9 +56,7 @@ def dark_requests(stage: ScenarioContext) -> None:
     _blackhole_connections(stage, at="request")
 
 
-@scenarios.add(
-    "dark-replies", "A worker recovers when the server's replies are dropped on all connections"
-)
+@scenarios.add("dark-replies", "A worker recovers when the server's replies are dropped on all connections")
 def dark_replies(stage: ScenarioContext) -> None:
     _blackhole_connections(stage, at="reply")
 

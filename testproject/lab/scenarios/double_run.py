@@ -66,13 +66,13 @@ def heartbeat_is_not_enough(stage: ScenarioContext) -> None:
     _paused_after_the_last_check(stage, "--heartbeat")
     effects = stage.observer.run(EFFECTS)
     stage.check(
-        "both the resumed worker and its replacement wrote the effect", effects == [[1, 1, "A"], [1, 2, "B"]], effects
+        "both the resumed worker and its replacement wrote the effect",
+        effects == [[1, 1, "A"], [1, 2, "B"]],
+        effects,
     )
 
 
-@scenarios.add(
-    "fencing-token", "Fix 2: a fencing token rejects the paused worker's write"
-)
+@scenarios.add("fencing-token", "Fix 2: a fencing token rejects the paused worker's write")
 def fencing_token(stage: ScenarioContext) -> None:
     _paused_after_the_last_check(stage, "--heartbeat", "--fence")
     effects = stage.observer.run(EFFECTS)

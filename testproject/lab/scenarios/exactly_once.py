@@ -49,9 +49,7 @@ def saved_effect(stage: ScenarioContext) -> None:
     invariants.check(stage)
 
 
-@scenarios.add(
-    "cancel-running", "Cancelling a running job notifies its worker and stops the job"
-)
+@scenarios.add("cancel-running", "Cancelling a running job notifies its worker and stops the job")
 def cancel_running(stage: ScenarioContext) -> None:
     stage.enqueue("polite")
     stage.worker("A")
@@ -67,7 +65,8 @@ def cancel_running(stage: ScenarioContext) -> None:
 
 
 @scenarios.add(
-    "crash-before-the-record", "A crash before once() saves its result resends the email, unless a key deduplicates it"
+    "crash-before-the-record",
+    "A crash before once() saves its result resends the email, unless a key deduplicates it",
 )
 def crash_before_the_record(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
@@ -76,9 +75,7 @@ def crash_before_the_record(stage: ScenarioContext) -> None:
         (job_id,) = stage.enqueue("mail", keyed=keyed)
         trap = proxy.set_trap(points.EFFECT, at="request")
         victim = stage.worker("A", via=proxy.target, wait=False)
-        stage.until(
-            "the email is sent, and the commit that records it is intercepted", trap.caught.is_set
-        )
+        stage.until("the email is sent, and the commit that records it is intercepted", trap.caught.is_set)
         victim.kill()
         trap.drop()
         stage.record.event("SIGKILL to worker-A")

@@ -54,9 +54,7 @@ def server_crash(stage: ScenarioContext) -> None:
     invariants.check(stage)
 
 
-@scenarios.add(
-    "failover", "Failover to a synchronous standby preserves all committed work"
-)
+@scenarios.add("failover", "Failover to a synchronous standby preserves all committed work")
 def failover(stage: ScenarioContext) -> None:
     primary = stage.require_server().sibling("primary")
     with ExitStack() as stack:
@@ -90,7 +88,11 @@ def failover(stage: ScenarioContext) -> None:
             "SELECT count(*) FROM django_pgqueue_job WHERE state = 'done' AND id = ANY (%s)",
             [row[0] for row in known],
         )
-        stage.check("jobs completed before the failover are still done", still_done == len(known), [still_done, len(known)])
+        stage.check(
+            "jobs completed before the failover are still done",
+            still_done == len(known),
+            [still_done, len(known)],
+        )
         stage.record.measurement("jobs done before the failover", len(known))
         invariants.check(stage)
 

@@ -60,7 +60,11 @@ def killed_after_release(stage: ScenarioContext) -> None:
     victim = stage.worker("A", via=proxy.target, wait=False)
     stage.until("the first step's completion is committed and the reply held", trap.caught.is_set)
     rows = stage.observer.run("SELECT state, generation FROM django_pgqueue_job ORDER BY id")
-    stage.check("one commit completed the first step and claimed the next", rows == [["done", 1], ["running", 1]], rows)
+    stage.check(
+        "one commit completed the first step and claimed the next",
+        rows == [["done", 1], ["running", 1]],
+        rows,
+    )
     victim.kill()
     stage.record.event("SIGKILL to worker-A before it receives the reply")
     trap.drop()
@@ -127,7 +131,9 @@ def killed_in_occurrence(stage: ScenarioContext) -> None:
     for number, at, (victim_letter, letter) in ((1, "request", "AB"), (2, "reply", "CD")):
         trap = proxy.set_trap(points.ADVANCE, at=at)
         victim = stage.worker(victim_letter, via=proxy.target)
-        stage.observer.run(SCHEDULE if number == 1 else "UPDATE django_pgqueue_schedule SET next_run_at = now()")
+        stage.observer.run(
+            SCHEDULE if number == 1 else "UPDATE django_pgqueue_schedule SET next_run_at = now()"
+        )
         stage.until(f"enqueueing the occurrence is intercepted at the commit's {at}", trap.caught.is_set)
         stage.worker(letter)
         seen = 0 if at == "request" else 2
@@ -150,7 +156,9 @@ def _step(task: str, *, max_attempts: int = 1000, **kwargs: object) -> EnqueueRe
 
 def _enqueue(stage: ScenarioContext, *links: list[EnqueueRequest], allow_failure: bool = False) -> list[int]:
     """Enqueue a workflow. With `allow_failure`, the last stage runs even if the previous stage fails."""
-    flow = [WorkflowStage(link, allow_failure and number == len(links)) for number, link in enumerate(links, 1)]
+    flow = [
+        WorkflowStage(link, allow_failure and number == len(links)) for number, link in enumerate(links, 1)
+    ]
     ids = [*enqueue_workflow(flow, using=ALIAS).ids]
     stage.record.call(f"enqueue a workflow of {' → '.join(str(len(link)) for link in links)} jobs", ids)
     return ids

@@ -68,7 +68,9 @@ def child_killed_mid_message(stage: ScenarioContext) -> None:
     worker = stage.worker("A", concurrency=2, pool="processes", lease=60)
     (job,) = stage.enqueue("bulky", size=1_000_000, gate="return")
     stage.wait_for_checkpoint(job)
-    (child,) = stage.observer.run_unrecorded("SELECT pid FROM lab_marks WHERE job_id = %s AND point = 'body'", job)[0]
+    (child,) = stage.observer.run_unrecorded(
+        "SELECT pid FROM lab_marks WHERE job_id = %s AND point = 'body'", job
+    )[0]
     stage.check("the job runs in a child process of the worker", child in get_child_pids(worker.pid), child)
     worker.freeze()
     stage.open_gate("return")

@@ -17,7 +17,9 @@ def after_claim(stage: ScenarioContext) -> None:
     stage.enqueue("plain")
     victim = stage.worker("A", via=proxy.target, wait=False)
     stage.until("worker-A's claim is committed and its reply held", trap.caught.is_set)
-    stage.check_value("other connections see the job running", "SELECT state FROM django_pgqueue_job", "running")
+    stage.check_value(
+        "other connections see the job running", "SELECT state FROM django_pgqueue_job", "running"
+    )
     _kill(stage, victim)
     trap.drop()
     _reclaim_on_new_worker(stage)
@@ -39,7 +41,9 @@ def in_body(stage: ScenarioContext) -> None:
     invariants.check(stage)
 
 
-@scenarios.add("kill-in-transaction", "SIGKILL in a transactional task: its writes are rolled back and retried")
+@scenarios.add(
+    "kill-in-transaction", "SIGKILL in a transactional task: its writes are rolled back and retried"
+)
 def in_transaction(stage: ScenarioContext) -> None:
     stage.enqueue("transactional", gate="go")
     victim = stage.worker("A")
@@ -74,9 +78,7 @@ def before_completion(stage: ScenarioContext) -> None:
     invariants.check(stage)
 
 
-@scenarios.add(
-    "kill-after-completion", "SIGKILL after the completion commits: the job does not run again"
-)
+@scenarios.add("kill-after-completion", "SIGKILL after the completion commits: the job does not run again")
 def after_completion(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
     for task in ("plain", "transactional"):

@@ -86,7 +86,9 @@ def paused_queue(stage: ScenarioContext) -> None:
     rows = stage.observer.run(
         "SELECT id, state, generation FROM django_pgqueue_job WHERE id <> %s ORDER BY id", late
     )
-    stage.check("no worker claimed the other jobs", rows == [[lost, "running", 1], [waiting, "ready", 0]], rows)
+    stage.check(
+        "no worker claimed the other jobs", rows == [[lost, "running", 1], [waiting, "ready", 0]], rows
+    )
     stage.observer.run("UPDATE django_pgqueue_queue SET paused_at = NULL")
     stage.open_gate("go")
     stage.wait_for_state(lost, "done", 2)

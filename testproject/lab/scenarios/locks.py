@@ -9,9 +9,7 @@ from ..stage import ScenarioContext
 scenarios = Scenarios("locks")
 
 
-@scenarios.add(
-    "row-lock", "A running job is not lost or reclaimed while another connection locks its row"
-)
+@scenarios.add("row-lock", "A running job is not lost or reclaimed while another connection locks its row")
 def row_lock(stage: ScenarioContext) -> None:
     stage.enqueue("plain", gate="go")
     stage.worker("A")
@@ -44,7 +42,10 @@ def row_lock(stage: ScenarioContext) -> None:
     "full-registry", "With no free slots, an expired job fails if it is out of attempts and otherwise waits"
 )
 def full_registry(stage: ScenarioContext) -> None:
-    orphan, exhausted = stage.enqueue("plain", gate="go")[0], stage.enqueue("plain", gate="go", max_attempts=1)[0]
+    orphan, exhausted = (
+        stage.enqueue("plain", gate="go")[0],
+        stage.enqueue("plain", gate="go", max_attempts=1)[0],
+    )
     dying = stage.worker("A", concurrency=2)
     for job_id in (orphan, exhausted):
         stage.wait_for_checkpoint(job_id)

@@ -32,7 +32,9 @@ def lost_claim_reply(stage: ScenarioContext) -> None:
         ],
         rows,
     )
-    stage.check_value("the released claim did not use an attempt", "SELECT attempts FROM django_pgqueue_job", 1)
+    stage.check_value(
+        "the released claim did not use an attempt", "SELECT attempts FROM django_pgqueue_job", 1
+    )
     _finish(stage)
 
 
@@ -54,9 +56,7 @@ def lost_completion_reply(stage: ScenarioContext) -> None:
     stage.check_value("no job ran twice", "SELECT max(generation) FROM django_pgqueue_job", 1)
 
 
-@scenarios.add(
-    "lost-completion", "The connection closes before a completion commits: the worker retries"
-)
+@scenarios.add("lost-completion", "The connection closes before a completion commits: the worker retries")
 def lost_completion(stage: ScenarioContext) -> None:
     _cut_one_commit(stage, points.END, at="request", task="plain")
     stage.wait_for_state(1, "done", 1)
@@ -71,9 +71,7 @@ def lost_completion(stage: ScenarioContext) -> None:
     _finish(stage)
 
 
-@scenarios.add(
-    "partition", "A job is reclaimed during a network partition: the stale completion is rejected"
-)
+@scenarios.add("partition", "A job is reclaimed during a network partition: the stale completion is rejected")
 def partition(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
     stage.enqueue("plain", gate="go")
@@ -112,7 +110,9 @@ def refused(stage: ScenarioContext) -> None:
     proxy.refusing = False
     stage.record.event("connections are accepted again")
     stage.wait_for_state(1, "done", 1)
-    stage.check_value("the job's result was saved", "SELECT result::text FROM django_pgqueue_job", '"finished"')
+    stage.check_value(
+        "the job's result was saved", "SELECT result::text FROM django_pgqueue_job", '"finished"'
+    )
     _finish(stage)
 
 

@@ -25,9 +25,7 @@ def in_body(stage: ScenarioContext) -> None:
     _finish(stage)
 
 
-@scenarios.add(
-    "pause-before-fence", "A worker is paused before fence(): its stale writes are rejected"
-)
+@scenarios.add("pause-before-fence", "A worker is paused before fence(): its stale writes are rejected")
 def before_fence(stage: ScenarioContext) -> None:
     _paused_in_body(stage, "fenced")
     _await_rejection(stage, "fence")
@@ -58,9 +56,7 @@ def in_transaction(stage: ScenarioContext) -> None:
     _finish(stage)
 
 
-@scenarios.add(
-    "pause-after-claim", "A worker is paused after a claim commits: its stale writes are rejected"
-)
+@scenarios.add("pause-after-claim", "A worker is paused after a claim commits: its stale writes are rejected")
 def after_claim(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
     trap = proxy.set_trap(points.CLAIM, at="reply")
@@ -80,7 +76,8 @@ def after_claim(stage: ScenarioContext) -> None:
 
 
 @scenarios.add(
-    "pause-before-completion", "A worker is paused and disconnected before its completion commits: the retry is rejected"
+    "pause-before-completion",
+    "A worker is paused and disconnected before its completion commits: the retry is rejected",
 )
 def before_completion(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
@@ -98,7 +95,9 @@ def before_completion(stage: ScenarioContext) -> None:
     _finish(stage)
 
 
-@scenarios.add("pause-after-completion", "A worker is paused after its completion commits: no write is rejected")
+@scenarios.add(
+    "pause-after-completion", "A worker is paused after its completion commits: no write is rejected"
+)
 def after_completion(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
     trap = proxy.set_trap(points.END, at="reply")
@@ -127,7 +126,8 @@ def _paused_in_body(stage: ScenarioContext, task: str) -> None:
 
 def _await_rejection(stage: ScenarioContext, action: str) -> None:
     stage.wait_for_query(
-        f"worker-A's {action.replace('%', 'write')} by generation 1 is rejected as superseded by generation 2, and recorded",
+        f"worker-A's {action.replace('%', 'write')} by generation 1 is rejected as superseded by "
+        f"generation 2, and recorded",
         "SELECT EXISTS (SELECT FROM django_pgqueue_rejection WHERE action LIKE %s AND verdict = 'superseded'"
         " AND generation = 1 AND current_generation = 2 AND worker LIKE 'worker-A-%%' AND late_by IS NOT NULL)",
         action,

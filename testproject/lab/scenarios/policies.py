@@ -25,7 +25,8 @@ SHORT = timedelta(milliseconds=150)
 
 
 @scenarios.add(
-    "late-completion", "A completion after lease expiry is accepted by token fencing and rejected by strict fencing"
+    "late-completion",
+    "A completion after lease expiry is accepted by token fencing and rejected by strict fencing",
 )
 def late_completion(stage: ScenarioContext) -> None:
     stage.enqueue("plain", 2)
@@ -72,17 +73,13 @@ def stale_writes(stage: ScenarioContext) -> None:
     reply = _complete(stage, new)
     stage.check("the owner's completion is accepted", reply == "accepted", reply)
     reply = _complete(stage, new)
-    stage.check(
-        "repeating the completion returns already_accepted", reply == "already_accepted", reply
-    )
+    stage.check("repeating the completion returns already_accepted", reply == "already_accepted", reply)
     _check_rejections(
         stage, [[action, "superseded", 1, 2] for action in ("renew", "complete", "fail", "release")]
     )
 
 
-@scenarios.add(
-    "lost-claim-commit", "After a rolled-back claim, the worker ID identifies the job's owner"
-)
+@scenarios.add("lost-claim-commit", "After a rolled-back claim, the worker ID identifies the job's owner")
 def lost_claim_commit(stage: ScenarioContext) -> None:
     stage.enqueue("plain")
     with transaction.atomic(using=ALIAS):
@@ -121,7 +118,9 @@ def cancel_while_claimed(stage: ScenarioContext) -> None:
     canceller.join(20)
     stage.record.call("transitions.cancel(1)", replies)
     stage.check(
-        "the claim committed first, so cancellation is requested", replies == ["cancellation requested"], replies
+        "the claim committed first, so cancellation is requested",
+        replies == ["cancellation requested"],
+        replies,
     )
     renewal = claim.renew([lease], using=ALIAS)
     stage.record.call("claim.renew([generation 1])", {"cancel_requested": len(renewal.cancel_requested)})

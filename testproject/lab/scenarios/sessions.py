@@ -77,9 +77,7 @@ def terminate_listener(stage: ScenarioContext) -> None:
     invariants.check(stage)
 
 
-@scenarios.add(
-    "read-only", "The database is temporarily read-only during a job: the job is completed once"
-)
+@scenarios.add("read-only", "The database is temporarily read-only during a job: the job is completed once")
 def read_only(stage: ScenarioContext) -> None:
     jobs = [*stage.enqueue("outside", gate="go"), *stage.enqueue("plain")]
     worker = stage.worker("A", lease=60)

@@ -21,7 +21,7 @@ from typing import Any
 from django_pgqueue.jobs.claim import GRACE_AFTER_OUTAGE_SECONDS
 
 from .. import invariants
-from ..chaos import ABORTED, CONCURRENCY, MAX_CONNECTIONS, CONNECTION_ERRORS, FaultInjector
+from ..chaos import ABORTED, CONCURRENCY, CONNECTION_ERRORS, MAX_CONNECTIONS, FaultInjector
 from ..scenario import Scenarios
 from ..servers import Server
 from ..stage import LEASE_SECONDS, TASKS, ScenarioContext
@@ -207,7 +207,9 @@ class SoakRun:
             nonlocal unhealthy_at
             self._chaos.clear_faults(force=True)
             claiming = {worker for (worker,) in self._stage.observer.raw.execute(RECENTLY_CLAIMING_WORKERS)}
-            all_claim = all(seat.process.is_ready and seat.process.id in claiming for seat in self._chaos.workers)
+            all_claim = all(
+                seat.process.is_ready and seat.process.id in claiming for seat in self._chaos.workers
+            )
             if not (all_claim and self._stage.observer.value(ONLY_BACKLOG_IS_READY)):
                 unhealthy_at = time.monotonic()
             return time.monotonic() - unhealthy_at > GRACE_AFTER_OUTAGE_SECONDS
@@ -265,7 +267,9 @@ class SoakRun:
             if crashed_at is not None and lease.expired_at > crashed_at:
                 seconds = round(lease.recovered_at - crashed_at, 2)
                 durations[lease.worker] = max(durations.get(lease.worker, 0.0), seconds)
-        self._stage.record.measurement("seconds to recover from each controlled crash", sorted(durations.values()))
+        self._stage.record.measurement(
+            "seconds to recover from each controlled crash", sorted(durations.values())
+        )
         self._stage.check(
             f"the jobs of each controlled crash were recovered within the lease + {RECOVERY_SECONDS:g} s",
             durations and max(durations.values()) <= LEASE_SECONDS + RECOVERY_SECONDS,
@@ -395,9 +399,7 @@ def _build_job(task: str, kwargs: dict[str, Any], *, priority: int, max_attempts
 def _check_results(stage: ScenarioContext, enqueued: int, chaos: FaultInjector) -> None:
     facts = stage.observer
     job_count = facts.value("SELECT count(*) FROM django_pgqueue_job")
-    stage.check(
-        "no successfully enqueued job was lost", job_count >= enqueued, [job_count, enqueued]
-    )
+    stage.check("no successfully enqueued job was lost", job_count >= enqueued, [job_count, enqueued])
     not_done = [job_id for (job_id,) in facts.raw.execute(UNEXPLAINED_OUTCOMES)]
     stage.check(
         "every job is done, or reached a low attempt limit with a recorded failure for each attempt",

@@ -126,7 +126,9 @@ def _start_pgbouncer(stage: ScenarioContext, program: str) -> Target:
     stage.record.event("pgbouncer started: pool_mode = transaction, 4 server connections")
     changes = {"host": "127.0.0.1", "port": str(port), "sslmode": "disable"}
     target = stage.target.without("hostaddr").with_params(**changes)
-    stage.until("pgbouncer accepts connections", lambda: _can_connect(target) or process.returncode is not None)
+    stage.until(
+        "pgbouncer accepts connections", lambda: _can_connect(target) or process.returncode is not None
+    )
     return target
 
 

@@ -19,10 +19,10 @@ from testproject.lab.waiting import until
 from tests.support.tools import (
     WAIT_TIMEOUT,
     claim_one,
+    expire_and_reclaim,
     new_job,
     new_jobs,
     only_rejection,
-    expire_and_reclaim,
     row,
     session,
 )

@@ -22,10 +22,10 @@ from tests.support.tools import (
     backend_pid,
     claim_one,
     expire,
+    expire_and_reclaim,
     new_job,
     new_jobs,
     only_rejection,
-    expire_and_reclaim,
     row,
     session,
 )
@@ -209,7 +209,9 @@ def test_completion_and_application_writes_commit_atomically():
     order = Order.objects.create(number="1", amount=10)
     job_id = new_job()
     lease = claim_one()
-    state_sql = "SELECT (SELECT state FROM django_pgqueue_job WHERE id = %s), (SELECT count(*) FROM shop_receipt)"
+    state_sql = (
+        "SELECT (SELECT state FROM django_pgqueue_job WHERE id = %s), (SELECT count(*) FROM shop_receipt)"
+    )
     with session() as other:
         other.autocommit = True
         with transaction.atomic():

@@ -34,7 +34,11 @@ def return_value_is_stored(name: str) -> Iterator[None]:
 def return_value_defaults_to_none(name: str) -> Iterator[None]:
     result = tasks.write_record.enqueue(name)
     yield
-    assert (reload_result(result).status, reload_result(result).return_value, get_records(name)) == (DONE, None, [""])
+    assert (reload_result(result).status, reload_result(result).return_value, get_records(name)) == (
+        DONE,
+        None,
+        [""],
+    )
 
 
 @case
@@ -82,7 +86,11 @@ def job_fails_after_last_attempt(name: str) -> Iterator[None]:
 def a_retry_may_succeed(name: str) -> Iterator[None]:
     result = tasks.fail_until.enqueue(name, 3)
     yield
-    assert (reload_result(result).status, reload_result(result).return_value, errors(result)) == (DONE, 3, ["SampleError"] * 2)
+    assert (reload_result(result).status, reload_result(result).return_value, errors(result)) == (
+        DONE,
+        3,
+        ["SampleError"] * 2,
+    )
 
 
 @case
@@ -96,14 +104,22 @@ def using_overrides_max_attempts(name: str) -> Iterator[None]:
 def do_not_retry_fails_job_permanently(name: str) -> Iterator[None]:
     result = tasks.raise_do_not_retry.enqueue(name)
     yield
-    assert (reload_result(result).status, errors(result), get_records(name)) == (FAILED, ["DoNotRetry"], ["start"])
+    assert (reload_result(result).status, errors(result), get_records(name)) == (
+        FAILED,
+        ["DoNotRetry"],
+        ["start"],
+    )
 
 
 @case
 def no_retry_on_prevents_retry(name: str) -> Iterator[None]:
     result = tasks.raise_non_retryable.enqueue(name)
     yield
-    assert (reload_result(result).status, errors(result), get_records(name)) == (FAILED, ["SampleError"], ["start"])
+    assert (reload_result(result).status, errors(result), get_records(name)) == (
+        FAILED,
+        ["SampleError"],
+        ["start"],
+    )
 
 
 @case
@@ -132,14 +148,22 @@ def snooze_does_not_use_attempt(name: str) -> Iterator[None]:
 def system_exit_fails_only_the_job(name: str) -> Iterator[None]:
     result = tasks.exit_hard.enqueue(name)
     yield
-    assert (reload_result(result).status, errors(result), get_records(name)) == (FAILED, ["SystemExit"], ["exits"])
+    assert (reload_result(result).status, errors(result), get_records(name)) == (
+        FAILED,
+        ["SystemExit"],
+        ["exits"],
+    )
 
 
 @case
 def a_job_that_raises_job_cancelled_is_not_run_again(name: str) -> Iterator[None]:
     result = tasks.cancel_itself.enqueue(name)
     yield
-    assert (reload_result(result).status, errors(result), get_records(name)) == (FAILED, ["JobCancelled"], ["start"])
+    assert (reload_result(result).status, errors(result), get_records(name)) == (
+        FAILED,
+        ["JobCancelled"],
+        ["start"],
+    )
 
 
 # The context
@@ -222,7 +246,11 @@ def fenced_write_after_completion_is_rejected(name: str) -> Iterator[None]:
 def rolled_back_completion_is_retried(name: str) -> Iterator[None]:
     result = tasks.complete_on_retry.enqueue(name)
     yield
-    assert (reload_result(result).return_value, errors(result), get_records(name)) == (2, ["SampleError"], ["attempt 2"])
+    assert (reload_result(result).return_value, errors(result), get_records(name)) == (
+        2,
+        ["SampleError"],
+        ["attempt 2"],
+    )
 
 
 @case
@@ -239,7 +267,11 @@ def complete_inside_transaction_raises(name: str) -> Iterator[None]:
 def a_transactional_task_is_all_or_nothing(name: str) -> Iterator[None]:
     result = tasks.charge.enqueue(name)
     yield
-    assert (reload_result(result).return_value, errors(result), get_records(name)) == ("charged", ["SampleError"], ["charged 2"])
+    assert (reload_result(result).return_value, errors(result), get_records(name)) == (
+        "charged",
+        ["SampleError"],
+        ["charged 2"],
+    )
 
 
 @case
@@ -277,7 +309,11 @@ def a_transaction_that_a_task_leaves_open_is_rolled_back(name: str) -> Iterator[
 def writes_before_database_error_persist(name: str) -> Iterator[None]:
     result = tasks.fail_in_sql.enqueue(name)
     yield
-    assert (reload_result(result).status, len(reload_result(result).errors), get_records(name)) == (FAILED, 1, ["before"])
+    assert (reload_result(result).status, len(reload_result(result).errors), get_records(name)) == (
+        FAILED,
+        1,
+        ["before"],
+    )
 
 
 # Enqueueing
@@ -334,7 +370,7 @@ def a_job_that_waits_can_be_cancelled(name: str) -> Iterator[None]:
     result = tasks.enqueue_and_cancel.enqueue(name)
     yield
     child, first, second = reload_result(result).return_value
-    assert (first, second) == ("cancelled", "the job has already ended as cancelled")
+    assert (first, second) == ("cancelled", "the job has already finished as cancelled")
     assert task_backends["default"].get_result(child).status == FAILED
     assert get_records(name) == []
 
@@ -344,7 +380,7 @@ def a_result_can_be_waited_for(name: str) -> Iterator[None]:
     result = tasks.write_record.enqueue(name)
     yield
     assert result.wait(timeout=10).status == DONE
-    assert str(result.cancel()) == "the job has already ended as done"
+    assert str(result.cancel()) == "the job has already finished as done"
 
 
 @case

@@ -9,7 +9,7 @@ from django.utils import timezone
 
 from . import policy_tasks
 from .registry import DONE, FAILED, case, errors, reload_result
-from .tasks import write_record, get_records
+from .tasks import get_records, write_record
 
 # Limits
 
@@ -167,7 +167,9 @@ def headers_are_preserved_on_retry(name: str) -> Iterator[None]:
 
 @case
 def many_jobs_have_the_same_headers(name: str) -> Iterator[None]:
-    results = policy_tasks.return_headers.using(headers={"tenant": 7}).enqueue_many([f"{name} 1", f"{name} 2"])
+    results = policy_tasks.return_headers.using(headers={"tenant": 7}).enqueue_many(
+        [f"{name} 1", f"{name} 2"]
+    )
     yield
     assert [reload_result(result).return_value for result in results] == [{"tenant": 7}] * 2
 
@@ -183,7 +185,9 @@ def context_exposes_deadline(name: str) -> Iterator[None]:
 def expired_job_is_cancelled(name: str) -> Iterator[None]:
     at = timezone.now() + timedelta(hours=2)
     late = write_record.using(expires=timedelta(hours=1), run_after=at).enqueue(name, "late")
-    early = write_record.using(expires=timedelta(hours=2), run_after=timedelta(hours=1)).enqueue(name, "early")
+    early = write_record.using(expires=timedelta(hours=2), run_after=timedelta(hours=1)).enqueue(
+        name, "early"
+    )
     yield
     assert (reload_result(late).status, errors(late), reload_result(late).started_at) == (FAILED, [], None)
     assert (reload_result(early).status, get_records(name)) == (DONE, ["early"])

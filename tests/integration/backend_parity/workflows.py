@@ -26,7 +26,9 @@ def workflow_runs_in_order_and_passes_results(name: str) -> Iterator[None]:
 @case
 def step_waits_for_retried_or_delayed_prerequisite(name: str) -> Iterator[None]:
     later = workflow_tasks.collect_results.using(run_after=timedelta(hours=1)).s(name, "later")
-    results = chain(workflow_tasks.fail_first.s(name), later, workflow_tasks.collect_results.s(name, "last")).enqueue()
+    results = chain(
+        workflow_tasks.fail_first.s(name), later, workflow_tasks.collect_results.s(name, "last")
+    ).enqueue()
     yield
     assert reload_result(results.last).return_value == ["last", ["later", 2]]
     assert get_records(name) == ["start", "start", "later", "last"]
@@ -34,7 +36,11 @@ def step_waits_for_retried_or_delayed_prerequisite(name: str) -> Iterator[None]:
 
 @case
 def failed_step_cancels_dependents(name: str) -> Iterator[None]:
-    results = chain(workflow_tasks.fail.s(), workflow_tasks.collect_results.s(name, "b"), workflow_tasks.collect_results.s(name, "c")).enqueue()
+    results = chain(
+        workflow_tasks.fail.s(),
+        workflow_tasks.collect_results.s(name, "b"),
+        workflow_tasks.collect_results.s(name, "c"),
+    ).enqueue()
     yield
     assert [reload_result(result).status for result in results] == [FAILED] * 3
     assert [errors(result) for result in results] == [["SampleError"], *[["PrerequisiteFailed"]] * 2]
@@ -51,7 +57,9 @@ def on_failure_run_step_runs_after_failure(name: str) -> Iterator[None]:
 
 @case
 def an_empty_group_has_no_results(name: str) -> Iterator[None]:
-    results = chain(workflow_tasks.collect_results.s(name, "a"), group(), workflow_tasks.collect_results.s(name, "b")).enqueue()
+    results = chain(
+        workflow_tasks.collect_results.s(name, "a"), group(), workflow_tasks.collect_results.s(name, "b")
+    ).enqueue()
     yield
     assert (reload_result(results.last).return_value, get_records(name)) == (["b"], ["a", "b"])
 

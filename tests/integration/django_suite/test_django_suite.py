@@ -76,8 +76,8 @@ def run_on_this_backend(folder: Path) -> tuple[list[str], dict[str, str]]:
     """Run the tests of the package `tasks` in a folder; return the names of all, and the texts of failures."""
     from tests.integration.django_suite.backends import (
         DummyBackendAdapter,  # Django 5.2 cannot import it
-        PgQueueBackend,  # Django 5.2 cannot import it
         ImmediateBackendAdapter,  # Django 5.2 cannot import it
+        PgQueueBackend,  # Django 5.2 cannot import it
     )
 
     with (

@@ -142,7 +142,12 @@ def test_prepared_and_unprepared_claims_return_same_lease(settings, use_tz):
         (found,) = claim.find_orphaned_leases(
             worker="w", known=(), lease=timedelta(seconds=30), using="default"
         )
-    assert (prepared.job_id, prepared.queue, prepared.priority, prepared.worker_ids) == (job_id, "q", 7, ["w"])
+    assert (prepared.job_id, prepared.queue, prepared.priority, prepared.worker_ids) == (
+        job_id,
+        "q",
+        7,
+        ["w"],
+    )
     assert plain.waited is not None and prepared.waited is not None and prepared.waited > plain.waited
     moving = {"started": None, "claimed": 0, "waited": 0.0}
     assert prepared._replace(**moving) == plain._replace(**moving)

@@ -35,7 +35,7 @@ from django_pgqueue.maintenance.promote import next_due, promote
 from django_pgqueue.maintenance.prune import get_retention_rules
 from django_pgqueue.models import Event, Job, Queue
 from django_pgqueue.operations import transitions
-from django_pgqueue.operations.transitions import RETRY_OPERATION, build_cancel_operation, apply_operation
+from django_pgqueue.operations.transitions import RETRY_OPERATION, apply_operation, build_cancel_operation
 from django_pgqueue.policies import queues
 from django_pgqueue.serialization import ErrorText
 from django_pgqueue.worker.listener import CANCEL_REQUESTS_SQL
@@ -83,7 +83,9 @@ def big_table(django_db_setup, django_db_blocker):
             cursor.execute(FILL)
             cursor.execute("VACUUM (ANALYZE) django_pgqueue_job")
         for number in range(RUNNING // 100):  # Claim in batches, with two heartbeats each.
-            batch = claim.claim(worker=f"worker-{number % 20}", limit=100, lease=timedelta(days=1), using=LARGE_DB)
+            batch = claim.claim(
+                worker=f"worker-{number % 20}", limit=100, lease=timedelta(days=1), using=LARGE_DB
+            )
             claim.extend_leases(batch, using=LARGE_DB)
             claim.extend_leases(batch, using=LARGE_DB)
         with connections[LARGE_DB].cursor() as cursor:
@@ -140,7 +142,9 @@ def get_budget_multiplier():
 
 
 # The worker loop uses prepared statements. Other connections plan each execution.
-with_and_without_prepare = pytest.mark.parametrize("prepared", [False, True], ids=["planned each time", "prepared"])
+with_and_without_prepare = pytest.mark.parametrize(
+    "prepared", [False, True], ids=["planned each time", "prepared"]
+)
 
 
 @with_and_without_prepare
@@ -155,10 +159,10 @@ with_and_without_prepare = pytest.mark.parametrize("prepared", [False, True], id
         (250, ["rare", "emails"], 4500),
     ],
 )
-def test_claim_uses_ready_index_within_buffer_budget(
-    limit, queues, budget, prepared, buffer_counts
-):
-    plan = get_plan(lambda: claim.claim(worker="w", queues=queues, limit=limit, using=LARGE_DB), prepared=prepared)
+def test_claim_uses_ready_index_within_buffer_budget(limit, queues, budget, prepared, buffer_counts):
+    plan = get_plan(
+        lambda: claim.claim(worker="w", queues=queues, limit=limit, using=LARGE_DB), prepared=prepared
+    )
     buffer_counts[f"claim {limit} of {queues}"] = plan.buffers
     assert plan.rows == limit
     assert plan.buffers <= budget, plan
@@ -170,7 +174,9 @@ def test_claim_uses_ready_index_within_buffer_budget(
 def test_claim_position_is_used_as_index_condition(prepared, buffer_counts):
     """Index entries before the position are not scanned."""
     after = {"default": (-30, 400_000)}
-    plan = get_plan(lambda: claim.claim(worker="w", queues=["default"], after=after, using=LARGE_DB), prepared=prepared)
+    plan = get_plan(
+        lambda: claim.claim(worker="w", queues=["default"], after=after, using=LARGE_DB), prepared=prepared
+    )
     buffer_counts["claim 1 after a position"] = plan.buffers
     assert plan.rows == 1
     assert plan.buffers <= 30, plan
@@ -180,7 +186,8 @@ def test_claim_position_is_used_as_index_condition(prepared, buffer_counts):
 @with_and_without_prepare
 def test_claim_that_skips_a_task_does_not_sort_the_queue(prepared):
     plan = get_plan(
-        lambda: claim.claim(worker="w", queues=["default"], skip_tasks=["x"], using=LARGE_DB), prepared=prepared
+        lambda: claim.claim(worker="w", queues=["default"], skip_tasks=["x"], using=LARGE_DB),
+        prepared=prepared,
     )
     assert plan.rows == 1
     assert plan.buffers <= 30, plan
@@ -189,7 +196,9 @@ def test_claim_that_skips_a_task_does_not_sort_the_queue(prepared):
 @with_and_without_prepare
 def test_an_idle_claim_costs_a_few_buffers_per_queue(prepared, buffer_counts):
     queues = [f"empty-{number}" for number in range(10)]
-    plan = get_plan(lambda: claim.claim(worker="w", queues=queues, limit=50, using=LARGE_DB), prepared=prepared)
+    plan = get_plan(
+        lambda: claim.claim(worker="w", queues=queues, limit=50, using=LARGE_DB), prepared=prepared
+    )
     buffer_counts["idle claim of 10 queues"] = plan.buffers
     assert plan.buffers <= 40, plan
 
@@ -302,10 +311,16 @@ def test_in_task_completion_finds_row_by_primary_key(buffer_counts):
     (lease,) = get_running_leases(1)
 
     def end() -> None:
-        params = {"id": lease.job_id, "generation": lease.generation, "claimed": lease.claimed, "result": None}
+        params = {
+            "id": lease.job_id,
+            "generation": lease.generation,
+            "claimed": lease.claimed,
+            "result": None,
+        }
         with connections[LARGE_DB].cursor() as cursor:
             cursor.execute(
-                COMPLETE_LOCKED_JOB, {**params, "transaction_id": store.get_transaction_id(connections[LARGE_DB])}
+                COMPLETE_LOCKED_JOB,
+                {**params, "transaction_id": store.get_transaction_id(connections[LARGE_DB])},
             )
 
     plan = get_plan(end)
@@ -372,7 +387,9 @@ def test_a_page_of_events_is_read_and_deleted_by_the_primary_key(buffer_counts):
     assert plan.buffers <= 6000, plan
     assert plan.indexes == {"django_pgqueue_event_pkey"}
     assert not plan.scans_the_table
-    young = prune.RecordPruner(records=Event, using=LARGE_DB, keep=14 * 24 * HOUR, page=1000, after=before + 30000)
+    young = prune.RecordPruner(
+        records=Event, using=LARGE_DB, keep=14 * 24 * HOUR, page=1000, after=before + 30000
+    )
     plan = get_plan(young.run_once)
     buffer_counts["prune of kept events"] = plan.buffers
     assert plan.buffers <= 60, plan
@@ -416,7 +433,9 @@ def test_pruning_jobs_avoids_sequential_scan(buffer_counts):
 def test_saving_progress_avoids_sequential_scan(buffer_counts):
     """The first progress update enlarges a row, so most rows move to another page and update every index."""
     batch = claim.claim(worker="w", limit=50, using=LARGE_DB)
-    plan = get_plan(lambda: save_progress([(lease, Progress(0.5, "rows read")) for lease in batch], using=LARGE_DB))
+    plan = get_plan(
+        lambda: save_progress([(lease, Progress(0.5, "rows read")) for lease in batch], using=LARGE_DB)
+    )
     buffer_counts["progress 50"] = plan.buffers
     assert plan.rows == 50
     assert plan.buffers <= 50 * 20 * get_budget_multiplier(), plan
@@ -517,9 +536,7 @@ def test_job_table_has_expected_indexes_and_none_on_lease_until():
     }
     assert not [name for name, definition in indexes.items() if "lease_until" in definition]
     partial = [name for name, definition in indexes.items() if "WHERE" in definition]
-    assert (
-        len(partial) == 9
-    )  # A finished job without headers is in no partial index.
+    assert len(partial) == 9  # A finished job without headers is in no partial index.
 
 
 def test_heartbeats_write_no_index():

@@ -5,7 +5,14 @@ from django.db import connection
 
 from django_pgqueue.jobs import claim as jobs_claim
 from django_pgqueue.models import LimitState
-from django_pgqueue.policies.limits import UNBLOCK_JOBS, KEYS_WITH_CAPACITY, SYNC_LIMIT_RULES, unblock_jobs, get_blocked_keys, sync_limit_rules
+from django_pgqueue.policies.limits import (
+    KEYS_WITH_CAPACITY,
+    SYNC_LIMIT_RULES,
+    UNBLOCK_JOBS,
+    get_blocked_keys,
+    sync_limit_rules,
+    unblock_jobs,
+)
 from tests.integration.plans.explain import Plan, explain
 
 BLOCKED, KEYS, READY = 1_000_000, 1000, 200
@@ -41,7 +48,9 @@ def test_million_blocked_jobs_do_not_slow_claiming_or_unblocking() -> None:
     with connection.cursor() as cursor:
         cursor.execute(FILL)
     for prepared in (False, True):
-        claim = explain(lambda: jobs_claim.claim(worker="A", queues=["default"]), using="default", prepared=prepared)
+        claim = explain(
+            lambda: jobs_claim.claim(worker="A", queues=["default"]), using="default", prepared=prepared
+        )
         assert claim.buffers <= 40, claim
     assert explain(lambda: jobs_claim.get_ready_queues(using="default"), using="default").buffers <= 12
 
@@ -57,7 +66,10 @@ def test_million_blocked_jobs_do_not_slow_claiming_or_unblocking() -> None:
     assert get_plan(KEYS_WITH_CAPACITY, keys).buffers <= 500 * 8
 
     for prepared in (False, True):
-        one, fifty = get_plan(UNBLOCK_JOBS, ["crowded"], prepared=prepared), get_plan(UNBLOCK_JOBS, keys[:50], prepared=prepared)
+        one, fifty = (
+            get_plan(UNBLOCK_JOBS, ["crowded"], prepared=prepared),
+            get_plan(UNBLOCK_JOBS, keys[:50], prepared=prepared),
+        )
         assert one.buffers <= 150, one
         assert fifty.buffers <= 3000, fifty
         for plan in (one, fifty):

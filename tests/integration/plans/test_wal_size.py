@@ -13,9 +13,7 @@ from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from tests.integration.plans.explain import Plan, explain
 
 PAYLOAD_BYTES = 600  # Larger than the rest of the WAL record.
-JOBS = (
-    12  # Enough that at least one job has space for all its row versions on its page.
-)
+JOBS = 12  # Enough that at least one job has space for all its row versions on its page.
 pytestmark = pytest.mark.django_db
 
 

@@ -20,7 +20,9 @@ def run(stage: ProcessHarness, task: str, *args: object) -> Any:
 
 @both_pools
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_sync_and_async_jobs_share_connections_and_replace_terminated_ones(stage: ProcessHarness, pool: str) -> None:
+def test_sync_and_async_jobs_share_connections_and_replace_terminated_ones(
+    stage: ProcessHarness, pool: str
+) -> None:
     worker = stage.worker(*FLAGS, "--pool", pool)
     tasks = ["touch_two_databases", "atouch_two_databases"]
     pids = run(stage, tasks[0])

@@ -111,7 +111,9 @@ def test_connection_pool_timeout_releases_job_without_using_attempt(stage: Proce
     holding_job = stage.enqueue("ask", "end")
     stage.wait_note("asked", holding_job)
     waiting_job = stage.enqueue("ask", max_attempts=1)
-    stage.wait(lambda: len(stage.events(waiting_job)) >= 2, lambda: f"the job is released twice\n{stage.logs()}")
+    stage.wait(
+        lambda: len(stage.events(waiting_job)) >= 2, lambda: f"the job is released twice\n{stage.logs()}"
+    )
     stage.open("end")
     row = stage.wait_state(waiting_job, "done")
     assert (row["attempts"], stage.failures(waiting_job)) == (1, [])
@@ -179,7 +181,11 @@ def test_queue_on_separate_database_does_not_affect_job_transaction(stage: Proce
     for _ in range(5):  # Maintenance and other jobs continue.
         stage.wait_state(stage.enqueue("noop", url=other), "done", url=other)
     default_database = stage.sql("SELECT current_database() AS name")[0]["name"]
-    roles = {row["application_name"].split()[2] for row in stage.sessions(worker) if row["datname"] == default_database}
+    roles = {
+        row["application_name"].split()[2]
+        for row in stage.sessions(worker)
+        if row["datname"] == default_database
+    }
     assert roles == {"job"}
     stage.open("end")
 
@@ -211,7 +217,9 @@ def test_worker_keeps_no_transaction_open_while_busy_or_idle(stage: ProcessHarne
     stage.wait_state(job, "done")
 
 
-def assert_connections_bounded(stage: ProcessHarness, worker: Worker, max_connections: int, seconds: float) -> int:
+def assert_connections_bounded(
+    stage: ProcessHarness, worker: Worker, max_connections: int, seconds: float
+) -> int:
     """Check the worker's connection count for `seconds` and return the peak.
 
     The count may briefly exceed the maximum while a connection is being replaced.
@@ -225,7 +233,8 @@ def assert_connections_bounded(stage: ProcessHarness, worker: Worker, max_connec
             stage.wait(
                 lambda: len(stage.sessions(worker)) <= max_connections,
                 lambda: (
-                    f"at most {max_connections} connections; {[row['application_name'] for row in stage.sessions(worker)]}"
+                    f"at most {max_connections} connections; "
+                    f"{[row['application_name'] for row in stage.sessions(worker)]}"
                 ),
                 seconds=3,
             )
@@ -309,7 +318,8 @@ def test_connections_of_killed_worker_close_while_waiting_for_lock(
     with stage.connect() as blocker, blocker.transaction():
         blocker.execute("LOCK TABLE locked_by_others, django_pgqueue_job IN ACCESS EXCLUSIVE MODE")
         stage.wait(
-            lambda: any(row["wait_event_type"] == "Lock" for row in stage.sessions(worker)), "the worker is blocked"
+            lambda: any(row["wait_event_type"] == "Lock" for row in stage.sessions(worker)),
+            "the worker is blocked",
         )
         worker.kill()
         stage.wait(lambda: not stage.sessions(worker), "the worker's connections are closed", seconds=10)

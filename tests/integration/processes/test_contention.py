@@ -60,9 +60,7 @@ def test_every_job_starts_exactly_once_among_three_workers(stage: ProcessHarness
 
 @pytest.mark.slow
 @pytest.mark.parametrize("isolation", ["REPEATABLE_READ", "SERIALIZABLE"])
-def test_strict_isolation_level_does_not_lose_or_repeat_jobs(
-    stage: ProcessHarness, isolation: str
-) -> None:
+def test_strict_isolation_level_does_not_lose_or_repeat_jobs(stage: ProcessHarness, isolation: str) -> None:
     workers = [stage.worker("--lease", "30", settings={"isolation": isolation}, wait=False) for _ in range(2)]
     stage.wait_until_registered(*workers)
     stage.enqueue_many("noop", 500)
@@ -120,7 +118,9 @@ def test_every_job_completes_once_despite_repeated_worker_kills(stage: ProcessHa
             stage.enqueue_many("noop", batch_size)
             total += batch_size
         victim.kill()
-        stage.wait(lambda worker=victim: not stage.sessions(worker), "the killed worker's connections are closed")
+        stage.wait(
+            lambda worker=victim: not stage.sessions(worker), "the killed worker's connections are closed"
+        )
         lost += count_running_jobs(stage, victim)
         victim = stage.worker(*flags, name="victim", wait=False)
     stage.wait_all_done(total)

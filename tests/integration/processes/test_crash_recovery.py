@@ -146,7 +146,9 @@ def test_resumed_worker_starts_no_prefetched_job(stage: ProcessHarness, pool: st
     with stage.connect() as blocker, blocker.transaction():
         blocker.execute(f"LOCK TABLE {JOBS}")
         paused.thaw()
-        stage.assert_remains_true(lambda: len(stage.notes("started")) == 50 + SLOTS, 0.5, "a stale job was started")
+        stage.assert_remains_true(
+            lambda: len(stage.notes("started")) == 50 + SLOTS, 0.5, "a stale job was started"
+        )
     paused.stop()
     assert paused.wait() == 0
     assert len([note for note in stage.notes("started") if note["pid"] != replacement.pid]) == SLOTS

@@ -23,5 +23,7 @@ def test_job_holding_gil_aborts_one_worker_per_attempt_and_other_jobs_finish(sta
     for other in others:
         stage.wait_state(other, "done", seconds=30)
     workers.append(survivor)
-    stage.wait(lambda: sum(worker.returncode is not None for worker in workers) == 2, "two workers have exited")
+    stage.wait(
+        lambda: sum(worker.returncode is not None for worker in workers) == 2, "two workers have exited"
+    )
     assert sorted(worker.returncode or 0 for worker in workers) == [-signal.SIGABRT, -signal.SIGABRT, 0]

@@ -43,9 +43,7 @@ def simulate_power_loss(proxy: Proxy, worker: Worker) -> None:
 
 
 @pytest.mark.slow
-def test_jobs_recover_after_power_loss_during_claim(
-    isolated_stage: ProcessHarness, proxy: Proxy
-) -> None:
+def test_jobs_recover_after_power_loss_during_claim(isolated_stage: ProcessHarness, proxy: Proxy) -> None:
     """The COMMIT never arrives, so the rows stay locked until the server closes the connection."""
     victim = start_proxied_worker(isolated_stage, proxy, "--lease", str(LEASE_SECONDS), "--concurrency", "32")
     trap = proxy.set_trap(CLAIM, at="request")
@@ -95,7 +93,9 @@ def test_half_open_service_connection_is_replaced_and_terminated(
     assert proxy.blackhole(role, requests=direction == "requests", replies=direction == "replies") == 1
     isolated_stage.wait(
         lambda: [row["pid"] != before["pid"] for row in isolated_stage.sessions(worker, role)] == [True],
-        lambda: f"the connection is replaced; {isolated_stage.sessions(worker, role)}\n{isolated_stage.logs()}",
+        lambda: (
+            f"the connection is replaced; {isolated_stage.sessions(worker, role)}\n{isolated_stage.logs()}"
+        ),
         seconds=40,
     )
     later = isolated_stage.enqueue("noop", state="scheduled")
@@ -121,7 +121,9 @@ def test_half_open_heartbeat_connection_does_not_lose_short_lease(
         before = isolated_stage.job(running_job)["lease_until"]
         assert proxy.blackhole("heartbeat") > 0
         isolated_stage.wait(
-            lambda before=before: isolated_stage.job(running_job)["lease_until"] > before, "the lease is renewed", seconds=20
+            lambda before=before: isolated_stage.job(running_job)["lease_until"] > before,
+            "the lease is renewed",
+            seconds=20,
         )
     isolated_stage.open("end")
     isolated_stage.wait_state(running_job, "done")
@@ -151,7 +153,9 @@ def test_lost_completion_reply_is_resolved_from_job_row_and_frees_slot(
 ) -> None:
     expected, failures = SELF_COMPLETING_TASKS[task]
     options = {"tasks": {"TIMEOUT": 1}} if limit == "timeout" else {}
-    worker = start_proxied_worker(isolated_stage, proxy, *LONG_LEASE, "--concurrency", "1", settings=options, faults="impatient")
+    worker = start_proxied_worker(
+        isolated_stage, proxy, *LONG_LEASE, "--concurrency", "1", settings=options, faults="impatient"
+    )
     trap = proxy.set_trap(END, at="reply")
     job = isolated_stage.enqueue(task)
     assert trap.caught.wait(60)
@@ -164,14 +168,16 @@ def test_lost_completion_reply_is_resolved_from_job_row_and_frees_slot(
     assert isolated_stage.failures(job) == failures
     assert isolated_stage.rejections(job) == []
     assert worker.output.count("no reply to COMMIT") == 1
-    isolated_stage.wait(lambda: len(isolated_stage.sessions(worker, "job")) <= 2, "the half-open connection is terminated")
+    isolated_stage.wait(
+        lambda: len(isolated_stage.sessions(worker, "job")) <= 2, "the half-open connection is terminated"
+    )
 
 
 @pytest.mark.slow
-def test_child_process_resolves_lost_completion_reply(
-    isolated_stage: ProcessHarness, proxy: Proxy
-) -> None:
-    worker = start_proxied_worker(isolated_stage, proxy, *LONG_LEASE, "--pool", "processes", "--concurrency", "1", faults="impatient")
+def test_child_process_resolves_lost_completion_reply(isolated_stage: ProcessHarness, proxy: Proxy) -> None:
+    worker = start_proxied_worker(
+        isolated_stage, proxy, *LONG_LEASE, "--pool", "processes", "--concurrency", "1", faults="impatient"
+    )
     trap = proxy.set_trap(END, at="reply")
     job = isolated_stage.enqueue("complete_in_block")
     assert trap.caught.wait(60)

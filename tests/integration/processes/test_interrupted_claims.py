@@ -42,4 +42,8 @@ def test_connection_loss_during_dispatch_does_not_lose_or_repeat_jobs(
         trap.blackhole()
     isolated_stage.wait_all_done(TOTAL_JOBS, seconds=60)
     assert len(isolated_stage.notes("ran")) == TOTAL_JOBS
-    assert isolated_stage.count("django_pgqueue_failure") == isolated_stage.count("django_pgqueue_rejection") == 0
+    assert (
+        isolated_stage.count("django_pgqueue_failure")
+        == isolated_stage.count("django_pgqueue_rejection")
+        == 0
+    )

@@ -65,15 +65,21 @@ def test_next_job_gets_healthy_connection_after_misuse(stage: ProcessHarness) ->
         stage.wait_state(check, "done")
         outcome[how] = stage.job(job)["state"], stage.job(check)["result"], stage.brief(job)[1:]
     assert outcome == {
-        how: (state, "healthy", (2, 2) if state == "failed" else (1, 1)) for how, state in CONNECTION_MISUSES.items()
+        how: (state, "healthy", (2, 2) if state == "failed" else (1, 1))
+        for how, state in CONNECTION_MISUSES.items()
     }
     assert stage.notes("callback") == []
     stop_gracefully(worker)
 
 
 def test_unusual_exceptions_and_results_fail_job_but_not_worker(stage: ProcessHarness) -> None:
-    jobs = {("leave_with", how): stage.enqueue("leave_with", how, max_attempts=1) for how in EXPECTED_EXCEPTIONS}
-    jobs |= {("aleave_with", how): stage.enqueue("aleave_with", how, max_attempts=1) for how in EXPECTED_ASYNC_EXCEPTIONS}
+    jobs = {
+        ("leave_with", how): stage.enqueue("leave_with", how, max_attempts=1) for how in EXPECTED_EXCEPTIONS
+    }
+    jobs |= {
+        ("aleave_with", how): stage.enqueue("aleave_with", how, max_attempts=1)
+        for how in EXPECTED_ASYNC_EXCEPTIONS
+    }
     last = stage.enqueue("noop", priority=-1)
     worker = stage.worker("--concurrency", "2", "--lease", "30")
 
@@ -109,7 +115,9 @@ def broken_modules(tmp_path: Path) -> Path:
     return folder
 
 
-def test_task_that_cannot_be_loaded_fails_with_its_name_in_error(stage: ProcessHarness, broken_modules: Path) -> None:
+def test_task_that_cannot_be_loaded_fails_with_its_name_in_error(
+    stage: ProcessHarness, broken_modules: Path
+) -> None:
     expected = {
         "pgqueue_raises.task": "builtins.ZeroDivisionError",
         "pgqueue_syntax.task": "builtins.SyntaxError",

@@ -91,9 +91,7 @@ with transaction.atomic():
 
 
 @pytest.mark.parametrize("attempts", [1, pytest.param(3, marks=pytest.mark.nightly)])
-def test_job_that_kills_worker_fails_after_last_attempt(
-    stage: ProcessHarness, attempts: int
-) -> None:
+def test_job_that_kills_worker_fails_after_last_attempt(stage: ProcessHarness, attempts: int) -> None:
     unique = tasks.kill_own_process.using(unique_key="one", max_attempts=attempts)
     job = int(unique.enqueue().id)
     other = stage.enqueue("mark", priority=-1)

@@ -59,9 +59,13 @@ def test_resumed_worker_keeps_jobs_that_were_not_reclaimed(stage: ProcessHarness
 
     for _ in range(3):
         frozen.freeze()
-        stage.wait(lambda: stage.count("django_pgqueue_job", "lease_until < now()") == 2, "both leases have expired")
+        stage.wait(
+            lambda: stage.count("django_pgqueue_job", "lease_until < now()") == 2, "both leases have expired"
+        )
         frozen.thaw()
-        stage.wait(lambda: stage.count("django_pgqueue_job", "lease_until > now()") == 2, "both leases are renewed")
+        stage.wait(
+            lambda: stage.count("django_pgqueue_job", "lease_until > now()") == 2, "both leases are renewed"
+        )
 
     stage.open("thawed")
     for job in jobs:
@@ -141,7 +145,9 @@ def test_heartbeat_does_not_wait_for_locked_job_row(stage: ProcessHarness, recla
 
     if reclaimed:
         assert stage.wait_note("ended", job)["lease_lost"] is True
-        stage.wait(lambda: (1, 2, "complete", "superseded") in stage.rejections(job), "the completion is rejected")
+        stage.wait(
+            lambda: (1, 2, "complete", "superseded") in stage.rejections(job), "the completion is rejected"
+        )
         assert stage.brief(job) == ("running", 2, 2)
     else:
         stage.wait_state(job, "done")
@@ -183,7 +189,9 @@ def test_completion_of_deleted_job_is_rejected_and_worker_continues(stage: Proce
     stage.sql("DELETE FROM django_pgqueue_job WHERE id = %s", job)
     stage.open("end")
 
-    stage.wait(lambda: (1, None, "complete", "missing") in stage.rejections(job), "the completion is rejected")
+    stage.wait(
+        lambda: (1, None, "complete", "missing") in stage.rejections(job), "the completion is rejected"
+    )
     assert stage.wait_state(stage.enqueue("noop"), "done")["worker_ids"] == [worker.id]
 
 

@@ -7,7 +7,9 @@ from tests.support.stage import ProcessHarness
 LIMITED_JOB_FIELDS = {"state": "blocked", "limit_key": "key", "limit_concurrency": 1}
 
 
-def enqueue(stage: ProcessHarness, number: int, concurrency: int, *, lock_count: int | None = None, key: str = "key") -> None:
+def enqueue(
+    stage: ProcessHarness, number: int, concurrency: int, *, lock_count: int | None = None, key: str = "key"
+) -> None:
     """Insert blocked jobs with one limit key. Each job takes one of `lock_count` advisory locks."""
     stage.sql(
         "INSERT INTO django_pgqueue_job (task, payload, state, limit_key, limit_concurrency)"

@@ -69,9 +69,7 @@ def test_locked_auxiliary_table_does_not_block_renewals_claims_or_completions(
         pytest.param("LOCK TABLE django_pgqueue_job IN ACCESS EXCLUSIVE MODE", marks=pytest.mark.nightly),
     ],
 )
-def test_jobs_locked_for_longer_than_lease_are_not_reclaimed(
-    stage: ProcessHarness, lock: str
-) -> None:
+def test_jobs_locked_for_longer_than_lease_are_not_reclaimed(stage: ProcessHarness, lock: str) -> None:
     """When the lock is released, each owner renews first, including for jobs on their last attempt.
 
     An interrupted heartbeat waits before it retries. Each round releases the lock at a different point in

@@ -22,7 +22,9 @@ def test_fenced_block_longer_than_lease_succeeds_without_reclaim(
     stage.open("first")
     stage.wait_note("out of the block", job)
     if block == "fence":
-        stage.assert_remains_true(lambda: stage.brief(job) == ("running", 1, 1), 2 * LEASE, "the job is not reclaimed")
+        stage.assert_remains_true(
+            lambda: stage.brief(job) == ("running", 1, 1), 2 * LEASE, "the job is not reclaimed"
+        )
     stage.open("last")
     stage.wait_state(job, "done")
     assert stage.brief(job) == ("done", 1, 1)

@@ -53,9 +53,7 @@ def wait_until_idle(stage: ProcessHarness, worker: Worker) -> None:
 # Claims
 
 
-def test_claim_with_lost_reply_is_recovered_before_lease_expires(
-    stage: ProcessHarness, proxy: Proxy
-) -> None:
+def test_claim_with_lost_reply_is_recovered_before_lease_expires(stage: ProcessHarness, proxy: Proxy) -> None:
     """The lost reply covers ten jobs. A job that is already running is not affected."""
     worker = start_proxied_worker(stage, proxy, "--concurrency", "12", "--interval", "0.3")
     running_job = stage.enqueue("hold", "end")
@@ -174,9 +172,7 @@ def test_connection_loss_during_shutdown_release_leaves_job_consistent(
     assert stage.count("django_pgqueue_rejection") == 0
 
 
-def test_resent_completion_is_rejected_after_reclaim(
-    stage: ProcessHarness, proxy: Proxy
-) -> None:
+def test_resent_completion_is_rejected_after_reclaim(stage: ProcessHarness, proxy: Proxy) -> None:
     worker = start_proxied_worker(stage, proxy)
     trap = proxy.set_trap(END, at="request")
     job = stage.enqueue("mark")
@@ -188,7 +184,10 @@ def test_resent_completion_is_rejected_after_reclaim(
     )
     proxy.refusing = False
 
-    stage.wait(lambda: stage.count("django_pgqueue_rejection", "action = 'complete'") == 1, "the completion is rejected")
+    stage.wait(
+        lambda: stage.count("django_pgqueue_rejection", "action = 'complete'") == 1,
+        "the completion is rejected",
+    )
     assert (1, 2, "complete", "superseded") in stage.rejections(job)
     assert stage.brief(job) == ("running", 2, 2)
     wait_until_idle(stage, worker)

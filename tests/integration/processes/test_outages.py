@@ -27,9 +27,12 @@ def server() -> Iterator[Server]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("immediately", "outage_seconds"), [pytest.param(False, OUTAGE_SECONDS, marks=pytest.mark.nightly), (True, 1.0)]
+    ("immediately", "outage_seconds"),
+    [pytest.param(False, OUTAGE_SECONDS, marks=pytest.mark.nightly), (True, 1.0)],
 )
-def test_worker_resumes_after_database_outage(isolated_stage: ProcessHarness, server: Server, immediately: bool, outage_seconds: float) -> None:
+def test_worker_resumes_after_database_outage(
+    isolated_stage: ProcessHarness, server: Server, immediately: bool, outage_seconds: float
+) -> None:
     """One job runs throughout the outage, one finishes during it, and others are waiting."""
     worker = isolated_stage.worker("--concurrency", "2", "--lease", "60")
     long_job, short_job = isolated_stage.enqueue("hold", "through"), isolated_stage.enqueue("hold", "amid")
@@ -63,7 +66,9 @@ def test_worker_resumes_after_database_outage(isolated_stage: ProcessHarness, se
 
 
 @pytest.mark.slow
-def test_completion_lost_in_database_crash_is_recorded_as_event(isolated_stage: ProcessHarness, server: Server) -> None:
+def test_completion_lost_in_database_crash_is_recorded_as_event(
+    isolated_stage: ProcessHarness, server: Server
+) -> None:
     """With `synchronous_commit = off`, a crash can lose a commit. The job runs again, and an event explains
     why.
     """
@@ -85,7 +90,9 @@ def test_completion_lost_in_database_crash_is_recorded_as_event(isolated_stage: 
                 break
         isolated_stage.wait_state(job, "done")
         assert len(isolated_stage.notes("started", job)) == 2
-        assert isolated_stage.events(job) == [(1, "released", worker.id, "the database lost its committed outcome")]
+        assert isolated_stage.events(job) == [
+            (1, "released", worker.id, "the database lost its committed outcome")
+        ]
         assert isolated_stage.rejections(job) == isolated_stage.failures(job) == []
     finally:
         with isolated_stage.connect() as session:
@@ -106,7 +113,9 @@ def test_job_timeout_applies_during_database_outage(isolated_stage: ProcessHarne
     assert isolated_stage.failures(job) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
 
 
-def test_completion_is_accepted_after_lease_expired_during_outage(isolated_stage: ProcessHarness, server: Server) -> None:
+def test_completion_is_accepted_after_lease_expired_during_outage(
+    isolated_stage: ProcessHarness, server: Server
+) -> None:
     """No other worker has reclaimed the job, so FENCING="token" accepts the late completion."""
     worker = isolated_stage.worker("--lease", "0.5")
     job = isolated_stage.enqueue("hold", "end")
@@ -147,7 +156,9 @@ def test_owners_renew_before_reclaim_after_outage_longer_than_lease(
 
 
 @pytest.mark.slow
-def test_shutdown_during_outage_exits_after_shutdown_timeout(isolated_stage: ProcessHarness, server: Server) -> None:
+def test_shutdown_during_outage_exits_after_shutdown_timeout(
+    isolated_stage: ProcessHarness, server: Server
+) -> None:
     worker = isolated_stage.worker("--lease", "2", "--shutdown-timeout", "1")
     job = isolated_stage.enqueue("hold", "never")
     isolated_stage.wait_note("started", job)
@@ -164,7 +175,9 @@ def test_shutdown_during_outage_exits_after_shutdown_timeout(isolated_stage: Pro
 
 
 @pytest.mark.slow
-def test_worker_started_before_database_logs_and_waits(isolated_stage: ProcessHarness, server: Server) -> None:
+def test_worker_started_before_database_logs_and_waits(
+    isolated_stage: ProcessHarness, server: Server
+) -> None:
     job = isolated_stage.enqueue("noop")
     server.stop()
     worker = isolated_stage.worker(wait=False)
@@ -181,10 +194,14 @@ def test_worker_started_before_database_logs_and_waits(isolated_stage: ProcessHa
         assert len(each.output.splitlines()) <= 12, each.output
 
 
-def test_worker_started_before_migrate_exits_with_one_line_error(isolated_stage: ProcessHarness, server: Server) -> None:
+def test_worker_started_before_migrate_exits_with_one_line_error(
+    isolated_stage: ProcessHarness, server: Server
+) -> None:
     isolated_stage.sql("DROP DATABASE IF EXISTS fresh")
     isolated_stage.sql("CREATE DATABASE fresh")
-    worker = isolated_stage.worker(wait=False, env={"PGQUEUE_DATABASE_URL": server.url.replace("/shop?", "/fresh?")})
+    worker = isolated_stage.worker(
+        wait=False, env={"PGQUEUE_DATABASE_URL": server.url.replace("/shop?", "/fresh?")}
+    )
     assert worker.wait() == 1
     startup_line, error_line = worker.output.splitlines()
     assert startup_line.startswith("Worker ")
@@ -207,7 +224,9 @@ def pause_idle_backend(stage: ProcessHarness, server: Server, worker: Worker, ro
 
 @pytest.mark.slow
 @pytest.mark.parametrize("role", ROLES)
-def test_unresponsive_connection_is_closed_and_replaced(isolated_stage: ProcessHarness, server: Server, role: str) -> None:
+def test_unresponsive_connection_is_closed_and_replaced(
+    isolated_stage: ProcessHarness, server: Server, role: str
+) -> None:
     worker = isolated_stage.worker("--lease", "6", "--queue-name", "default", faults="impatient")
     running_job = isolated_stage.enqueue("hold", "end")
     isolated_stage.wait_note("started", running_job)
@@ -217,7 +236,9 @@ def test_unresponsive_connection_is_closed_and_replaced(isolated_stage: ProcessH
 
     later = isolated_stage.enqueue("noop", state="scheduled" if role == "maintenance" else "ready")
     isolated_stage.wait_state(later, "done", seconds=15)
-    isolated_stage.wait(lambda: isolated_stage.job(running_job)["lease_until"] > before, "the lease is renewed", seconds=10)
+    isolated_stage.wait(
+        lambda: isolated_stage.job(running_job)["lease_until"] > before, "the lease is renewed", seconds=10
+    )
     isolated_stage.open("end")
     isolated_stage.wait_state(running_job, "done")
     assert isolated_stage.brief(running_job) == ("done", 1, 1)
@@ -229,7 +250,9 @@ def test_unresponsive_connection_is_closed_and_replaced(isolated_stage: ProcessH
 
 
 @pytest.mark.slow
-def test_worker_can_be_stopped_when_all_connections_are_unresponsive(isolated_stage: ProcessHarness, server: Server) -> None:
+def test_worker_can_be_stopped_when_all_connections_are_unresponsive(
+    isolated_stage: ProcessHarness, server: Server
+) -> None:
     """One signal stops the worker once its statements count as stuck. A second signal stops it immediately."""
     patient = isolated_stage.worker("--shutdown-timeout", "600", wait=False, faults="patient")
     impatient = isolated_stage.worker("--shutdown-timeout", "1", faults="impatient", wait=False)
@@ -237,7 +260,8 @@ def test_worker_can_be_stopped_when_all_connections_are_unresponsive(isolated_st
     for worker in (patient, impatient):
         for role in ROLES:
             isolated_stage.wait(
-                lambda worker=worker, role=role: len(isolated_stage.sessions(worker, role)) == 1, "the connection is open"
+                lambda worker=worker, role=role: len(isolated_stage.sessions(worker, role)) == 1,
+                "the connection is open",
             )
             pause_idle_backend(isolated_stage, server, worker, role)
 
@@ -259,7 +283,9 @@ def test_worker_listens_for_notifications_after_reconnecting(isolated_stage: Pro
         isolated_stage.sql("NOTIFY django_pgqueue_ready")
         isolated_stage.wait_state(job, "done", seconds=5)
         assert isolated_stage.terminate(worker, "loop") == 1
-        isolated_stage.wait(lambda: len(isolated_stage.sessions(worker, "loop")) == 1, "the worker has reconnected")
+        isolated_stage.wait(
+            lambda: len(isolated_stage.sessions(worker, "loop")) == 1, "the worker has reconnected"
+        )
 
 
 @pytest.mark.slow
@@ -273,7 +299,9 @@ def test_worker_resumes_after_database_was_read_only(isolated_stage: ProcessHarn
         worker.wait_for(lambda: "read-only" in worker.output, what="the error is logged")
         isolated_stage.open("end")
         isolated_stage.wait_note("ended", job)
-        isolated_stage.assert_remains_true(lambda: isolated_stage.job(job)["state"] == "running", 1.5, "nothing can be written")
+        isolated_stage.assert_remains_true(
+            lambda: isolated_stage.job(job)["state"] == "running", 1.5, "nothing can be written"
+        )
     finally:
         with isolated_stage.connect() as session:
             session.execute("SET default_transaction_read_only = off")

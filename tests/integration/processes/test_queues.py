@@ -19,7 +19,8 @@ def update_queue(stage: ProcessHarness, queue: str, **columns: object) -> None:
 def enqueue(stage: ProcessHarness, number: int, lock_count: int, queue: str) -> None:
     """Insert jobs that each take one of `lock_count` advisory locks."""
     stage.sql(
-        "INSERT INTO django_pgqueue_job (task, payload, queue) SELECT 'tests.integration.processes.tasks.hold_advisory_lock',"
+        "INSERT INTO django_pgqueue_job (task, payload, queue) "
+        "SELECT 'tests.integration.processes.tasks.hold_advisory_lock',"
         " jsonb_build_object('args', jsonb_build_array(%s::int), 'kwargs', '{}'::jsonb), %s"
         " FROM generate_series(1, %s)",
         lock_count,

@@ -92,7 +92,9 @@ def terminate_job_connections(stage: ProcessHarness) -> None:
 @pytest.mark.parametrize("outage", [stopped, read_only])
 def test_blocks_wait_for_the_database(isolated_stage, server, pool, outage):
     worker = start_worker(isolated_stage, pool, slots=6)
-    jobs = [start(isolated_stage, name, block) for name in ("enter", "aenter") for block in ("complete", "fence")]
+    jobs = [
+        start(isolated_stage, name, block) for name in ("enter", "aenter") for block in ("complete", "fence")
+    ]
     jobs += [start(isolated_stage, "save_effect"), start(isolated_stage, "read_effect")]
     with outage(isolated_stage, server):
         enter_blocks(isolated_stage, worker, jobs)
@@ -149,7 +151,9 @@ def test_wait_is_interrupted(isolated_stage, server, pool, reason):
             isolated_stage.sql("UPDATE django_pgqueue_job SET generation = 2")
             for job in jobs:
                 assert isolated_stage.wait_note("raised", job)["exception"] == "LeaseLost"
-            isolated_stage.wait(lambda: all(map(isolated_stage.rejections, jobs)), "the rejections are recorded")
+            isolated_stage.wait(
+                lambda: all(map(isolated_stage.rejections, jobs)), "the rejections are recorded"
+            )
     assert isolated_stage.count("written") == 0
 
 
@@ -185,5 +189,7 @@ def test_raw_rollback_fails_a_transactional_task(isolated_stage, pool):
     for name in ("roll_back", "aroll_back"):
         job = enqueue(isolated_stage, name)
         isolated_stage.wait_state(job, "failed")
-        assert isolated_stage.failures(job) == [(1, "error", "django.db.transaction.TransactionManagementError")]
+        assert isolated_stage.failures(job) == [
+            (1, "error", "django.db.transaction.TransactionManagementError")
+        ]
     assert isolated_stage.count("written") == 0

@@ -39,9 +39,7 @@ def wait_until_released(stage: ProcessHarness, jobs: list[int]) -> None:
     )
 
 
-def test_renamed_task_survives_rolling_deploy_and_rollback(
-    stage: ProcessHarness, tmp_path: Path
-) -> None:
+def test_renamed_task_survives_rolling_deploy_and_rollback(stage: ProcessHarness, tmp_path: Path) -> None:
     new = start_worker(stage, tmp_path, "new")
     for job in enqueue(stage, "send", 5):  # Enqueued by a web process with the old code.
         stage.wait_state(job, "done", TIMEOUT_SECONDS)

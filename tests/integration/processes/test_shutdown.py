@@ -70,7 +70,9 @@ def test_each_signal_gives_expected_exit_code_and_job_state(stage: ProcessHarnes
         flags = ("--queue-name", f"q{number}", "--shutdown-timeout", timeout, "--lease", "30")
         case.worker = stage.worker(*flags, wait=False)
     stage.wait_until_registered(*[case.worker for case in CASES])
-    problems = [problem for number, case in enumerate(CASES) for problem in run_signal_case(stage, number, case)]
+    problems = [
+        problem for number, case in enumerate(CASES) for problem in run_signal_case(stage, number, case)
+    ]
     assert problems == []
 
 
@@ -80,7 +82,9 @@ def run_signal_case(stage: ProcessHarness, number: int, case: SignalCase) -> lis
         stage.wait_note("started", case.job)
     for position, item in enumerate(case.signals):
         if position:
-            case.worker.wait_for(lambda: "Stopping" in case.worker.output, what="the first signal was received")
+            case.worker.wait_for(
+                lambda: "Stopping" in case.worker.output, what="the first signal was received"
+            )
         case.worker.send(item)
     if case.busy == "short":
         if case.signals != (KILL,):
@@ -143,7 +147,8 @@ def test_draining_worker_claims_no_new_jobs(stage: ProcessHarness) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(120 + 2 * MANY_ROUNDS)
 @pytest.mark.parametrize(
-    "rounds", [pytest.param(FEW_ROUNDS, id="few"), pytest.param(MANY_ROUNDS, id="many", marks=pytest.mark.nightly)]
+    "rounds",
+    [pytest.param(FEW_ROUNDS, id="few"), pytest.param(MANY_ROUNDS, id="many", marks=pytest.mark.nightly)],
 )
 def test_sigterm_during_claim_leaves_no_job_running(stage: ProcessHarness, rounds: int) -> None:
     """Send SIGTERM at a random time up to 60 ms after an enqueue. Set PROCESS_ROUNDS for more rounds."""

@@ -10,7 +10,9 @@ from tests.support.stage import ProcessHarness
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("total", [20_000, pytest.param(100_000, marks=pytest.mark.nightly)])
-def test_statistics_stay_consistent_after_connection_loss_and_worker_kill(stage: ProcessHarness, total: int) -> None:
+def test_statistics_stay_consistent_after_connection_loss_and_worker_kill(
+    stage: ProcessHarness, total: int
+) -> None:
     """Only the killed worker's unflushed counts may be missing, and no job is counted twice."""
     failing = total // 100
     stage.sql("TRUNCATE django_pgqueue_jobstats, django_pgqueue_statsflush")

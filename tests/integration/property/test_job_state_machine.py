@@ -37,8 +37,8 @@ from django_pgqueue.models import Failure, Rejection
 from django_pgqueue.models import Job as Row
 from django_pgqueue.monitoring.audit import audit
 from django_pgqueue.operations import transitions
-from tests.integration.property.model import FINISHED, UNFINISHED, Job, claimable
 from tests.integration.property.connections import ConnectionThread
+from tests.integration.property.model import FINISHED, UNFINISHED, Job, claimable
 from tests.support.rows import build_job_pruner, prune_until_done
 from tests.support.tables import TABLES, empty_tables
 
@@ -279,7 +279,9 @@ class JobStateMachine(RuleBasedStateMachine):
         expected = [
             job
             for job in sorted(self.jobs.values(), key=lambda job: job.id)
-            if job.has_expired_lease and (job.is_out_of_attempts or job.cancel_requested) and job.id != self.locked
+            if job.has_expired_lease
+            and (job.is_out_of_attempts or job.cancel_requested)
+            and job.id != self.locked
         ][:limit]
         spent = self.run_on(number, lambda: expire.finalize_exhausted_jobs(limit=limit))
         assert sorted(item.job_id for item in spent) == [job.id for job in expected]
@@ -388,7 +390,7 @@ class JobStateMachine(RuleBasedStateMachine):
             expected = job.cancel()
             reply = self.run_on(number, lambda: transitions.cancel(job.id))
             assert reply.accepted is (expected is not None)
-            assert reply.message == (expected or f"the job has already ended as {job.state}")
+            assert reply.message == (expected or f"the job has already finished as {job.state}")
 
     @requires_job(*FINISHED)
     @rule(number=sessions, pick=picks)
@@ -396,7 +398,11 @@ class JobStateMachine(RuleBasedStateMachine):
         job = self.pick_job(pick, *FINISHED, *FINISHED, *UNFINISHED)
         if job is None or self.waits_for_lock(job.unique_key):
             return
-        taken = job.unique_key is not None and job.unique_key_applies and self.is_taken(job.unique_key, but=job.id)
+        taken = (
+            job.unique_key is not None
+            and job.unique_key_applies
+            and self.is_taken(job.unique_key, but=job.id)
+        )
         reply = self.run_on(number, lambda: transitions.retry(job.id))
         assert reply.accepted is (job.state in FINISHED and not taken)
         if reply.accepted:
@@ -522,7 +528,11 @@ def snapshot() -> tuple[Any, ...]:
 
 @pytest.mark.timeout(max(120, NIGHTLY_EXAMPLES * STEPS // 5))
 @pytest.mark.parametrize(
-    "examples", [pytest.param(QUICK_EXAMPLES, id="few"), pytest.param(NIGHTLY_EXAMPLES, id="many", marks=pytest.mark.nightly)]
+    "examples",
+    [
+        pytest.param(QUICK_EXAMPLES, id="few"),
+        pytest.param(NIGHTLY_EXAMPLES, id="many", marks=pytest.mark.nightly),
+    ],
 )
 @pytest.mark.django_db(transaction=True)
 def test_random_operation_sequences_match_reference_model(examples: int) -> None:

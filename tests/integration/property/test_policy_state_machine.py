@@ -17,16 +17,16 @@ from django_pgqueue.operations.transitions import apply_to_job, build_reschedule
 from django_pgqueue.policies import limits
 from tests.integration.property.model import FINISHED, WAITING, Job, claimable
 from tests.integration.property.test_job_state_machine import (
-    QUICK_EXAMPLES,
     HOUR,
     NIGHTLY_EXAMPLES,
+    QUICK_EXAMPLES,
     STEPS,
     JobStateMachine,
+    one_second_ago,
     picks,
+    requires_job,
     run,
     sessions,
-    requires_job,
-    one_second_ago,
 )
 from tests.integration.property.test_job_state_machine import limits as counts
 
@@ -70,7 +70,9 @@ class PolicyStateMachine(JobStateMachine):
     ) -> None:
         """Enqueue a job without policies. It replaces an expired job that has the same unique key."""
         plain = {"limit": None, "expires": False, "replaces": False, "until_start": False}
-        self.enqueue_with(number, key=key, queue=queue, priority=priority, max_attempts=max_attempts, later=later, **plain)
+        self.enqueue_with(
+            number, key=key, queue=queue, priority=priority, max_attempts=max_attempts, later=later, **plain
+        )
 
     def enqueue_with(self, number: int, key: str | None, **drawn: Any) -> None:
         if self.waits_for_lock(key):
@@ -221,7 +223,11 @@ class PolicyStateMachine(JobStateMachine):
 @pytest.mark.slow
 @pytest.mark.timeout(max(120, NIGHTLY_EXAMPLES * STEPS // 5))
 @pytest.mark.parametrize(
-    "examples", [pytest.param(QUICK_EXAMPLES, id="few"), pytest.param(NIGHTLY_EXAMPLES, id="many", marks=pytest.mark.nightly)]
+    "examples",
+    [
+        pytest.param(QUICK_EXAMPLES, id="few"),
+        pytest.param(NIGHTLY_EXAMPLES, id="many", marks=pytest.mark.nightly),
+    ],
 )
 @pytest.mark.django_db(transaction=True)
 def test_random_operations_with_policies_match_reference_model(examples: int) -> None:

@@ -23,30 +23,30 @@ from django_pgqueue.models import Job
 from django_pgqueue.monitoring.audit import audit
 from django_pgqueue.policies.workflows import WorkflowScanner
 from django_pgqueue.tasks.workflows import Workflow
-from tests.integration.property.workflow_invariants import (
-    UNFINISHED,
-    TASKS,
-    Jobs,
-    check_change,
-    snapshot_jobs,
-    get_dependencies,
-    has_unsatisfiable_dependency,
-)
-from tests.integration.property.stepped_worker import SteppedWorker
 from tests.integration.property.connections import ConnectionThread
+from tests.integration.property.stepped_worker import SteppedWorker
 from tests.integration.property.test_job_state_machine import (
     CLEAN,
-    QUICK_EXAMPLES,
     HOUR,
     NIGHTLY_EXAMPLES,
+    QUICK_EXAMPLES,
     STEPS,
     ConnectionThreads,
-    commit,
     build_outcome,
+    commit,
+    one_second_ago,
     picks,
     rollback,
     run,
-    one_second_ago,
+)
+from tests.integration.property.workflow_invariants import (
+    TASKS,
+    UNFINISHED,
+    Jobs,
+    check_change,
+    get_dependencies,
+    has_unsatisfiable_dependency,
+    snapshot_jobs,
 )
 from tests.support.rows import build_job_pruner, prune_until_done
 
@@ -84,7 +84,9 @@ class WorkflowStateMachine(RuleBasedStateMachine):
             assert self.admin_connection.do(lambda: Job.objects.filter(state__in=UNFINISHED).count()) == 0
         self.finish_all_jobs(sweeps=True)
         left = self.admin_connection.do(
-            lambda: list(Job.objects.filter(state__in=UNFINISHED).values("pk", "state", "awaits_prerequisites"))
+            lambda: list(
+                Job.objects.filter(state__in=UNFINISHED).values("pk", "state", "awaits_prerequisites")
+            )
         )
         assert left == []
 
@@ -190,7 +192,9 @@ class WorkflowStateMachine(RuleBasedStateMachine):
     def reclaim(self, worker: int) -> None:
         if worker != self.open:
             name = self.stepped_workers[worker].name
-            self.stepped_workers[worker].register_leases(self.run_on(worker, lambda: claim.reclaim(worker=name, limit=2, lease=HOUR)))
+            self.stepped_workers[worker].register_leases(
+                self.run_on(worker, lambda: claim.reclaim(worker=name, limit=2, lease=HOUR))
+            )
 
     # Maintenance
 
@@ -225,7 +229,11 @@ class WorkflowStateMachine(RuleBasedStateMachine):
             if job_id in self.before and self.before[job_id].state in UNFINISHED
         }
         there = needed & self.before.keys()
-        self.admin_connection.do(lambda: prune_until_done(build_job_pruner(timedelta(0), timedelta(0) if at_once else HOUR, page=3)))
+        self.admin_connection.do(
+            lambda: prune_until_done(
+                build_job_pruner(timedelta(0), timedelta(0) if at_once else HOUR, page=3)
+            )
+        )
         assert there <= self.admin_connection.do(lambda: {*Job.objects.values_list("pk", flat=True)})
 
     # operators
@@ -245,7 +253,9 @@ class WorkflowStateMachine(RuleBasedStateMachine):
         if operation == "retry":
             self.retried = job_id
             # Only the maintenance scan cancels a retried job whose prerequisite is still failed.
-            self.needs_sweep = self.needs_sweep or self.admin_connection.do(lambda: has_unsatisfiable_dependency(snapshot_jobs(), get_dependencies()))
+            self.needs_sweep = self.needs_sweep or self.admin_connection.do(
+                lambda: has_unsatisfiable_dependency(snapshot_jobs(), get_dependencies())
+            )
 
     # Invariants
 
@@ -260,7 +270,10 @@ class WorkflowStateMachine(RuleBasedStateMachine):
     @invariant()
     def the_audit_finds_nothing(self) -> None:
         assert (
-            self.admin_connection.do(lambda: [(found.invariant.name, found.ids) for found in audit() if found.ids]) == []
+            self.admin_connection.do(
+                lambda: [(found.invariant.name, found.ids) for found in audit() if found.ids]
+            )
+            == []
         )
 
     # Teardown
@@ -288,7 +301,11 @@ class WorkflowStateMachine(RuleBasedStateMachine):
 @pytest.mark.slow
 @pytest.mark.timeout(max(120, NIGHTLY_EXAMPLES * STEPS // 5))
 @pytest.mark.parametrize(
-    "examples", [pytest.param(QUICK_EXAMPLES // 2, id="few"), pytest.param(NIGHTLY_EXAMPLES, id="many", marks=pytest.mark.nightly)]
+    "examples",
+    [
+        pytest.param(QUICK_EXAMPLES // 2, id="few"),
+        pytest.param(NIGHTLY_EXAMPLES, id="many", marks=pytest.mark.nightly),
+    ],
 )
 @pytest.mark.django_db(transaction=True)
 def test_random_workflows_respect_dependencies_and_finish(examples: int) -> None:

@@ -88,7 +88,10 @@ def check_change(before: Jobs, now: Jobs, needs: DependencyMap) -> None:
             for need, end in ends:
                 assert end - {*UNFINISHED} if need.allow_failure else "done" in end, (job_id, need, end)
         elif not (now[job_id].cancel_requested or now[job_id].is_late):
-            assert any(not need.allow_failure and end & {*UNSUCCESSFUL, "gone"} for need, end in ends), (job_id, ends)
+            assert any(not need.allow_failure and end & {*UNSUCCESSFUL, "gone"} for need, end in ends), (
+                job_id,
+                ends,
+            )
 
 
 def has_unsatisfiable_dependency(now: Jobs, needs: DependencyMap) -> bool:

@@ -10,7 +10,15 @@ from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim
 from django_pgqueue.models import Rejection
 from django_pgqueue.operations import transitions
-from tests.support.tools import DatabaseThread, claim_one, run_in_lockstep, new_job, new_jobs, row, wait_until_blocked
+from tests.support.tools import (
+    DatabaseThread,
+    claim_one,
+    new_job,
+    new_jobs,
+    row,
+    run_in_lockstep,
+    wait_until_blocked,
+)
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -56,7 +64,7 @@ def test_cancel_racing_with_completion_never_overwrites_result():
             assert reply.message == "cancellation requested"
             assert job.cancel_requested_at <= job.finished_at
         else:
-            assert reply.message == "the job has already ended as done"
+            assert reply.message == "the job has already finished as done"
             assert job.cancel_requested_at is None
     assert not Rejection.objects.exists()
 
@@ -103,7 +111,7 @@ def test_cancel_waits_for_uncommitted_completion_then_reports_final_state():
         cancelling = DatabaseThread(lambda: transitions.cancel(job_id))
         wait_until_blocked(cancelling.pid)
     reply = cancelling.result()
-    assert (reply.accepted, reply.message) == (False, "the job has already ended as done")
+    assert (reply.accepted, reply.message) == (False, "the job has already finished as done")
 
 
 def test_concurrent_retries_of_same_job_apply_once():

@@ -13,13 +13,13 @@ from django_pgqueue.maintenance.promote import promote
 from django_pgqueue.models import Failure, Job, Rejection
 from tests.support.tools import (
     DatabaseThread,
-    run_concurrently,
     claim_one,
-    save_outcome_batch,
     expire,
     new_job,
     new_jobs,
     row,
+    run_concurrently,
+    save_outcome_batch,
     session,
     wait_until_blocked,
 )
@@ -152,7 +152,9 @@ def test_concurrent_claims_start_each_generation_exactly_once():
             # Release every third job once, so that its generation differs from its attempt count.
             to_release = [item for item in batch if item.job_id % 3 == 0 and item.generation == 1]
             done = [outcomes.AttemptOutcome.done(item) for item in batch if item not in to_release]
-            replies = save_outcome_batch([outcomes.AttemptOutcome.released(item) for item in to_release] + done)
+            replies = save_outcome_batch(
+                [outcomes.AttemptOutcome.released(item) for item in to_release] + done
+            )
             assert {reply.verdict for reply in replies} == {Verdict.ACCEPTED}
         return started
 

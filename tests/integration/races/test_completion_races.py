@@ -13,14 +13,14 @@ from testproject.lab.waiting import until
 from tests.support.tools import (
     WAIT_TIMEOUT,
     DatabaseThread,
-    run_concurrently,
     claim_one,
-    save_outcome_batch,
     expire,
     new_job,
     new_jobs,
     only_rejection,
     row,
+    run_concurrently,
+    save_outcome_batch,
     session,
     wait_until_blocked,
 )
@@ -175,7 +175,9 @@ def test_concurrent_completion_and_reclaim_have_one_winner():
             reclaimed_leases += claim.reclaim(worker="B", limit=10)
         return reclaimed_leases
 
-    verdicts, reclaimed_leases = run_concurrently(lambda: [consumer.complete(item, "A") for item in reversed(leases)], reclaim_all)
+    verdicts, reclaimed_leases = run_concurrently(
+        lambda: [consumer.complete(item, "A") for item in reversed(leases)], reclaim_all
+    )
     verdict_by_job = dict(zip([item.job_id for item in reversed(leases)], verdicts, strict=True))
     lost = {item.job_id for item in reclaimed_leases}
     assert {job_id for job_id, verdict in verdict_by_job.items() if verdict != Verdict.ACCEPTED} == lost

@@ -16,7 +16,7 @@ from django_pgqueue.models import Failure, Job
 from django_pgqueue.operations import transitions
 from django_pgqueue.serialization import render_exception
 from testproject.shop.models import Order
-from tests.support.tools import WAIT_TIMEOUT, run_concurrently, new_jobs
+from tests.support.tools import WAIT_TIMEOUT, new_jobs, run_concurrently
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -57,7 +57,7 @@ def test_deadlocked_queue_transactions_are_retried_and_apply_once():
     # The aborted transaction's retry sees the other's commit, so both results match the rows.
     assert sorted(reply.message for reply in replies) == [
         "cancellation requested",
-        "the job has already ended as failed",
+        "the job has already finished as failed",
     ]
     assert Job.objects.filter(state="failed").count() == 2
 

@@ -14,7 +14,7 @@ from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Event, Job
 from django_pgqueue.operations import transitions
 from django_pgqueue.operations.transitions import RETRY_OPERATION
-from tests.support.tools import run_concurrently, claim_one, run_in_lockstep, new_jobs, row
+from tests.support.tools import claim_one, new_jobs, row, run_concurrently, run_in_lockstep
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -34,7 +34,7 @@ def test_concurrent_revocation_and_completion_have_one_winner() -> None:
             assert (verdict, row(job_id).state) == (Verdict.NOT_RUNNING, "ready")
         else:
             assert (verdict, row(job_id).state) == (Verdict.ACCEPTED, "done")
-            assert reply.message == "the job has already ended as done"
+            assert reply.message == "the job has already finished as done"
 
 
 def test_bulk_retry_racing_with_enqueue_leaves_one_unfinished_job_per_key(
@@ -49,7 +49,9 @@ def test_bulk_retry_racing_with_enqueue_leaves_one_unfinished_job_per_key(
         for number in reversed(range(ROUNDS)):
             enqueue(EnqueueRequest(**params, max_attempts=1, backend="default", unique_key=f"k{number}"))
 
-    changes, _ = run_concurrently(lambda: operations.retry_many(Job.objects.filter(state="failed")), enqueue_all)
+    changes, _ = run_concurrently(
+        lambda: operations.retry_many(Job.objects.filter(state="failed")), enqueue_all
+    )
     assert changes.changed + sum(changes.skipped.values()) == ROUNDS
     assert set(changes.skipped) <= {"another unfinished job has the same unique key"}
     keys = list(Job.objects.filter(state__in=UNFINISHED_STATES).values_list("unique_key", flat=True))
@@ -60,9 +62,13 @@ def test_concurrent_bulk_cancels_cancel_each_job_once(monkeypatch: pytest.Monkey
     monkeypatch.setattr(transitions, "BATCH_SIZE", 7)
     new_jobs(100)
     jobs = Job.objects.all()
-    results = run_concurrently(lambda: operations.cancel_many(jobs), lambda: operations.cancel_many(jobs.order_by("-pk")))
+    results = run_concurrently(
+        lambda: operations.cancel_many(jobs), lambda: operations.cancel_many(jobs.order_by("-pk"))
+    )
     assert sum(changes.changed for changes in results) == 100
-    assert {reason for changes in results for reason in changes.skipped} <= {"has already ended as cancelled"}
+    assert {reason for changes in results for reason in changes.skipped} <= {
+        "has already finished as cancelled"
+    }
     assert Event.objects.count() == 100
 
 

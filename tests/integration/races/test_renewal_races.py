@@ -7,7 +7,16 @@ from django_pgqueue import consumer
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim
 from django_pgqueue.models import Rejection
-from tests.support.tools import DatabaseThread, claim_one, expire, new_job, new_jobs, expire_and_reclaim, row, session
+from tests.support.tools import (
+    DatabaseThread,
+    claim_one,
+    expire,
+    expire_and_reclaim,
+    new_job,
+    new_jobs,
+    row,
+    session,
+)
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

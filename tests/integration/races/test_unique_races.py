@@ -16,7 +16,7 @@ from django_pgqueue.constants import State
 from django_pgqueue.jobs import bulk, claim
 from django_pgqueue.maintenance import expire, promote
 from django_pgqueue.models import Event, Job
-from tests.support.tools import DatabaseThread, run_concurrently, row, wait_until_blocked
+from tests.support.tools import DatabaseThread, row, run_concurrently, wait_until_blocked
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

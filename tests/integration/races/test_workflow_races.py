@@ -74,10 +74,14 @@ def test_cancel_racing_with_last_prerequisite_cancels_dependent() -> None:
         group(member.s(number), member.s(number)).then(member.s(number)).enqueue() for number in range(rounds)
     ]
     leases = {lease.job_id: lease for lease in claim.claim(worker="w", limit=2 * rounds)}
-    worker_steps = [make_worker_step([leases[int(workflow[index].id)] for workflow in workflows]) for index in (0, 1)]
+    worker_steps = [
+        make_worker_step([leases[int(workflow[index].id)] for workflow in workflows]) for index in (0, 1)
+    ]
     run_in_lockstep(rounds, *worker_steps, lambda number: operations.cancel(workflows[number].last))
     after = Counter(
-        Job.objects.filter(pk__in=[int(workflow.last.id) for workflow in workflows]).values_list("state", flat=True)
+        Job.objects.filter(pk__in=[int(workflow.last.id) for workflow in workflows]).values_list(
+            "state", flat=True
+        )
     )
     assert after == {"cancelled": rounds}
     assert Event.objects.filter(kind="cancel_requested").count() == rounds

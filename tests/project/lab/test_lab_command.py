@@ -14,7 +14,7 @@ import pytest
 
 from testproject.lab.evidence import SCHEMA
 from testproject.lab.scenarios import ALL
-from tests.project.lab.helpers import ROOT, LabResult, dsn, database_exists, lab_command
+from tests.project.lab.helpers import ROOT, LabResult, database_exists, dsn, lab_command
 
 COMMITTED = ROOT / "docs" / "evidence"
 # Tables of the lab and of the queue, all of which the scenarios fill.
@@ -63,9 +63,7 @@ def test_limit_and_paused_queue_scenarios_pass(lab: Callable[..., LabResult]) ->
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("name", [scenario.name for scenario in ALL if scenario.group == "flows"])
-def test_workflows_and_schedules_survive_worker_crashes(
-    lab: Callable[..., LabResult], name: str
-) -> None:
+def test_workflows_and_schedules_survive_worker_crashes(lab: Callable[..., LabResult], name: str) -> None:
     run = lab("--only", name)
     assert run.code == 0, run.output
 

@@ -40,7 +40,11 @@ def _time_out(stage: ScenarioContext) -> None:
     ],
 )
 def test_a_failing_scenario_fails_the_run_and_its_database_is_dropped(
-    scenario: Callable[[ScenarioContext], None], expected_output: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, server_url: str
+    scenario: Callable[[ScenarioContext], None],
+    expected_output: str,
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    server_url: str,
 ) -> None:
     failing = Scenario(name="failing", title="It fails", group="tests", run=scenario)
     monkeypatch.setattr(runner, "ALL", [failing])

@@ -25,7 +25,9 @@ def create_world_writable_directory(folder: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "plant", [create_symlink, create_world_writable_directory, Path.touch], ids=["symlink", "world-writable", "file"]
+    "plant",
+    [create_symlink, create_world_writable_directory, Path.touch],
+    ids=["symlink", "world-writable", "file"],
 )
 def test_unsafe_existing_socket_path_raises(tmp_path: Path, plant: Callable[[Path], None]) -> None:
     folder = tmp_path / "pgqueue-1"

@@ -28,9 +28,7 @@ STREAM = SSL + STARTUP + QUERY + PARSE + SYNC + BIND + SYNC + UNNAMED + BIND
 def test_statements_are_parsed_for_any_chunk_size(size: int) -> None:
     requests = RequestParser()
     found = b" ".join(
-        sql
-        for start in range(0, len(STREAM), size)
-        for _, sql in requests.feed(STREAM[start : start + size])
+        sql for start in range(0, len(STREAM), size) for _, sql in requests.feed(STREAM[start : start + size])
     )
     assert found.count(b"BEGIN") == 1
     assert found.count(b"UPDATE kept") == 3  # sent once, and run twice by its name

@@ -86,7 +86,10 @@ def run_tests_from_sdist(source: Path, folder: Path) -> None:
     (unpacked,) = folder.iterdir()
     bin_dir = create_venv(unpacked / ".venv", "--editable", f"{unpacked}[test]")
     subprocess.run(
-        [bin_dir / "python", "-m", "pytest", "-q", "-n0", *TESTS], cwd=unpacked, env=get_isolated_environ(), check=True
+        [bin_dir / "python", "-m", "pytest", "-q", "-n0", *TESTS],
+        cwd=unpacked,
+        env=get_isolated_environ(),
+        check=True,
     )
 
 

@@ -71,9 +71,13 @@ def monitor_limits(stage: ProcessHarness) -> None:
             (counts,) = stage.sql(COUNT_JOBS, key)
             stalled_polls[key] = stalled_polls[key] + 1 if counts["blocked"] and not counts["held"] else 0
             if counts["held"] > concurrency:
-                sys.exit(f"{counts['held']} jobs of the key {key!r} are active, but its limit is {concurrency}")
+                sys.exit(
+                    f"{counts['held']} jobs of the key {key!r} are active, but its limit is {concurrency}"
+                )
             if stalled_polls[key] > MAX_STALLED_POLLS:
-                sys.exit(f"the key {key!r} has stalled, with {counts['blocked']} jobs blocked\n{stage.logs()}")
+                sys.exit(
+                    f"the key {key!r} has stalled, with {counts['blocked']} jobs blocked\n{stage.logs()}"
+                )
             if counts["blocked"] < REFILL_THRESHOLD:
                 stage.sql(INSERT_BLOCKED_JOBS, key, concurrency, REFILL_SIZE)
                 stage.sql("SELECT pg_notify('django_pgqueue_blocked', %s)", key)

@@ -14,7 +14,9 @@ CONFIGURED_NAMES = {"default": BASE_NAME, "other": f"{BASE_NAME}_other"}
 def test_concurrent_test_processes_use_separate_databases() -> None:
     used = {connections[alias].settings_dict["NAME"] for alias in CONFIGURED_NAMES}
     with reserve_process_number() as second, reserve_process_number() as third:
-        theirs = [set(get_test_database_names(CONFIGURED_NAMES, number).values()) for number in (second, third)]
+        theirs = [
+            set(get_test_database_names(CONFIGURED_NAMES, number).values()) for number in (second, third)
+        ]
     assert len(used.union(*theirs)) == 6
 
 

@@ -75,7 +75,9 @@ def find_pids_by_database(url: str) -> list[int]:
 
 def wait_until_no_process_is_left(url: str) -> None:
     until(
-        lambda: not find_pids_by_database(url), lambda: f"these processes exit: {find_pids_by_database(url)}", within=timedelta(seconds=10)
+        lambda: not find_pids_by_database(url),
+        lambda: f"these processes exit: {find_pids_by_database(url)}",
+        within=timedelta(seconds=10),
     )
 
 

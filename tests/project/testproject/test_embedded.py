@@ -191,9 +191,7 @@ def test_manage_py_reports_missing_binaries_in_one_line():
     assert done.stderr == f"manage.py: {embedded.PROGRAMS_MISSING}\n"
 
 
-def test_binary_lookup_prefers_path_and_skips_old_versions(
-    tmp_path, monkeypatch
-):
+def test_binary_lookup_prefers_path_and_skips_old_versions(tmp_path, monkeypatch):
     def create_fake_bindir(version: int) -> Path:
         folder = tmp_path / str(version) / "bin"
         folder.mkdir(parents=True)

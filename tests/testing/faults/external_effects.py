@@ -8,7 +8,7 @@ from django.core.mail import EmailMessage
 
 from django_pgqueue import JobContext, task
 
-from .non_idempotent import create_rendering, create_receipt
+from .non_idempotent import create_receipt, create_rendering
 
 received: list[str] = []
 

@@ -13,7 +13,7 @@ from django.utils import timezone
 from django_pgqueue import JobContext, Rate, task
 from testproject.shop.models import Order, Receipt, Rendering
 
-from .non_idempotent import does_nothing, create_rendering, create_receipt
+from .non_idempotent import create_receipt, create_rendering, does_nothing
 
 
 @task(takes_context=True)

@@ -17,7 +17,7 @@ from django_pgqueue.testing.faults import assert_idempotent, crash, lose_lease, 
 from testproject.shop.models import Order, Receipt
 from testproject.shop.tasks import send_receipt
 
-from . import idempotent, non_idempotent, external_effects
+from . import external_effects, idempotent, non_idempotent
 
 # Follow-up tasks, and a task whose in-process lock prevents fault injection.
 EXCLUDED_TASKS = ("does_nothing", "creates_under_a_lock", "unique_follow_up")
@@ -85,7 +85,9 @@ def test_message_names_fault_line_statement_and_difference(order: Order) -> None
     line = non_idempotent.counts.func.__code__.co_firstlineno + 2
     title, where, _, difference, hint = str(excinfo.value).splitlines()
     assert title == f"{non_idempotent.__name__}.counts has a different effect after the fault 'crash'."
-    assert where.startswith(f"At faults/non_idempotent.py:{line}, before the outcome is saved: the worker crashed")
+    assert where.startswith(
+        f"At faults/non_idempotent.py:{line}, before the outcome is saved: the worker crashed"
+    )
     assert difference == f"shop_order {order.pk}: amount 12.0 instead of 11.0"
     assert "context.complete()" in hint
 
@@ -101,7 +103,8 @@ def test_at_selects_injection_points_by_substring(order: Order) -> None:
     report = assert_idempotent(idempotent.updates_or_creates, order.pk, at="INSERT INTO")
     assert report.points_tested == 1 < len(report.points)
     with pytest.raises(
-        ValueError, match="no suitable point matches at='shop_invoice'. Injection points:\nfaults/idempotent.py"
+        ValueError,
+        match="no suitable point matches at='shop_invoice'. Injection points:\nfaults/idempotent.py",
     ):
         assert_idempotent(idempotent.updates_or_creates, order.pk, at="shop_invoice")
 

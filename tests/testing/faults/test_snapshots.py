@@ -9,11 +9,14 @@ from django_pgqueue.compat import Task
 from django_pgqueue.testing.faults import assert_idempotent, crash
 from testproject.shop.models import Order, Receipt
 
-from . import idempotent, external_effects
+from . import external_effects, idempotent
 
 
 def test_rows_are_still_compared_when_observe_is_passed(order: Order) -> None:
-    task, observe = external_effects.sends_with_the_key_and_writes_two_rows, external_effects.pop_received_keys
+    task, observe = (
+        external_effects.sends_with_the_key_and_writes_two_rows,
+        external_effects.pop_received_keys,
+    )
     with pytest.raises(AssertionError, match="shop_rendering, unexpected") as excinfo:
         crash(task, order.pk, observe=observe)
     assert "outside the database" not in str(excinfo.value)
@@ -55,7 +58,9 @@ def test_constant_accumulating_or_missing_observe_raises(order: Order) -> None:
     with pytest.raises(AssertionError, match=r"`observe` returned 1 both before and after"):
         assert_idempotent(idempotent.completes, order.pk, observe=Order.objects.count)
     with pytest.raises(AssertionError, match="must reset its state on each call"):
-        assert_idempotent(external_effects.sends_with_the_key, order.pk, observe=lambda: external_effects.received)
+        assert_idempotent(
+            external_effects.sends_with_the_key, order.pk, observe=lambda: external_effects.received
+        )
     external_effects.received.clear()
     with pytest.raises(ValueError, match="rows=False requires observe="):
         assert_idempotent(idempotent.completes, order.pk, rows=False)

@@ -78,7 +78,9 @@ def test_task_finished_is_sent_for_cancelled_dependents() -> None:
         results = chain(fail.s(), run.s()).enqueue()
     finally:
         task_finished.disconnect(receiver)
-    assert [(result.id, result.status) for result in received] == [(result.id, CANCELLED) for result in results]
+    assert [(result.id, result.status) for result in received] == [
+        (result.id, CANCELLED) for result in results
+    ]
 
 
 @pytest.mark.django_db

@@ -5,12 +5,14 @@ from __future__ import annotations
 import pytest
 
 from tests.support.stage import ProcessHarness
-from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker, get_effects, enqueue, is_running
+from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker, enqueue, get_effects, is_running
 
 
 @pytest.mark.usefixtures("kill_forked_processes")
 @pytest.mark.parametrize("how", ["returns", "raises"])
-def test_forked_process_exits_when_it_leaves_the_task(stage: ProcessHarness, start: StartWorker, how: str) -> None:
+def test_forked_process_exits_when_it_leaves_the_task(
+    stage: ProcessHarness, start: StartWorker, how: str
+) -> None:
     """Only the original process records an outcome, and its connection remains usable."""
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "1", settings={"database": {"CONN_MAX_AGE": None}})
     for _ in range(3):

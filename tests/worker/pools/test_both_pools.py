@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.stage import ProcessHarness
-from tests.worker.tools import LONG_LEASE_FLAGS, TASKS, StartWorker, get_effects, enqueue
+from tests.worker.tools import LONG_LEASE_FLAGS, TASKS, StartWorker, enqueue, get_effects
 
 pytestmark = pytest.mark.compat
 
@@ -31,7 +31,11 @@ OUTCOME_CASES = {
         [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")],
     ),
     "snoozes": (("snooze_first",), ("done", 2, 1), []),
-    "SystemExit": (("raise_or_return_object", "SystemExit"), ("failed", 1, 1), [(1, "error", "builtins.SystemExit")]),
+    "SystemExit": (
+        ("raise_or_return_object", "SystemExit"),
+        ("failed", 1, 1),
+        [(1, "error", "builtins.SystemExit")],
+    ),
     "KeyboardInterrupt": (
         ("raise_or_return_object", "KeyboardInterrupt"),
         ("failed", 1, 1),
@@ -86,7 +90,9 @@ def test_every_outcome_is_recorded_and_worker_continues(
     for name, ((task, *args), expected, _) in OUTCOME_CASES.items():
         columns = {} if expected[1] > 1 else {"max_attempts": 1}
         jobs[name] = enqueue(stage, task, *args, **columns)
-    worker = start(*LONG_LEASE_FLAGS, "--concurrency", "2", wait=False, settings={"tasks": {"UNKNOWN_TASK_GRACE": 0}})
+    worker = start(
+        *LONG_LEASE_FLAGS, "--concurrency", "2", wait=False, settings={"tasks": {"UNKNOWN_TASK_GRACE": 0}}
+    )
     for job in jobs.values():
         stage.wait(
             lambda job=job: stage.job(job)["finished_at"] is not None,
@@ -215,7 +221,9 @@ def test_jobs_run_concurrently_in_all_slots(stage: ProcessHarness, start: StartW
 @pytest.mark.slow
 def test_job_can_start_and_terminate_subprocesses(stage: ProcessHarness, start: StartWorker) -> None:
     """The subprocesses must not inherit the worker's handling of SIGTERM."""
-    worker = start("--concurrency", "1", *LONG_LEASE_FLAGS)  # multiprocessing loses exit codes between threads
+    worker = start(
+        "--concurrency", "1", *LONG_LEASE_FLAGS
+    )  # multiprocessing loses exit codes between threads
     terminated = [enqueue(stage, "start_and_terminate") for _ in range(4)]
     pool = enqueue(stage, "compute_in_a_pool")
     assert {stage.wait_state(job, "done")["result"] for job in terminated} == {-signal.SIGTERM}

@@ -11,7 +11,7 @@ import pytest
 
 from testproject.lab.waiting import pause
 from tests.support.stage import ProcessHarness, Worker
-from tests.worker.tools import get_pool_children, enqueue_with_followers, start_process_worker
+from tests.worker.tools import enqueue_with_followers, get_pool_children, start_process_worker
 
 CRASHED = "django_pgqueue.exceptions.JobCrashed"
 LARGE = 1_000_000  # Several times the size of the socket buffer.
@@ -117,9 +117,7 @@ def test_jobs_rerun_after_communication_error_have_an_event(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("thread", ["pgqueue-children", "pgqueue-job"])
-def test_pool_thread_crash_stops_worker_and_releases_jobs(
-    stage: ProcessHarness, thread: str
-) -> None:
+def test_pool_thread_crash_stops_worker_and_releases_jobs(stage: ProcessHarness, thread: str) -> None:
     """Otherwise the worker would keep renewing leases without running any jobs."""
     start = start_process_worker if thread == "pgqueue-children" else ProcessHarness.worker
     worker = start(stage, "--lease", "30", "--shutdown-timeout", "1", faults=f"break-{thread}")

@@ -11,8 +11,8 @@ import pytest
 from django_pgqueue.jobs.lease import ClaimedJob
 from django_pgqueue.worker.pools.coroutines import AsyncJobRunner
 from tests.support.stage import ProcessHarness
-from tests.worker.factories import make_lease_for_queue, make_claimed_job
-from tests.worker.tools import get_effects, enqueue
+from tests.worker.factories import make_claimed_job, make_lease_for_queue
+from tests.worker.tools import enqueue, get_effects
 
 pytestmark = pytest.mark.usefixtures("effects_table")
 
@@ -85,7 +85,9 @@ def test_system_exit_in_asyncio_task_does_not_stop_event_loop(caplog) -> None:
                 )  # Retrieve the exception, or asyncio logs it during garbage collection.
 
     finished: queue.SimpleQueue[ClaimedJob] = queue.SimpleQueue()
-    coroutines = AsyncJobRunner(ExitingExecutor(), on_finished=lambda claimed_job, outcome: finished.put(claimed_job))
+    coroutines = AsyncJobRunner(
+        ExitingExecutor(), on_finished=lambda claimed_job, outcome: finished.put(claimed_job)
+    )
     try:
         for leaves in (True, False):
             claimed_job = make_claimed_job(make_lease_for_queue("q"))

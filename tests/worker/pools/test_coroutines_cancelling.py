@@ -142,7 +142,9 @@ def test_completed_job_stays_done_after_cancellation(runner_and_outcomes: Any) -
     assert Order.objects.count() == 1
 
 
-def test_cancellation_does_not_interrupt_cleanup(runner_and_outcomes: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cancellation_does_not_interrupt_cleanup(
+    runner_and_outcomes: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Cleanup closes the connections of the job's sync_to_async() thread, and may have to wait for it."""
     cleaned_up: list[AttemptOutcome] = []
     clean_up = coroutines._clean_up_sync_thread

@@ -19,7 +19,7 @@ from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.worker.pools import base, coroutines
 from django_pgqueue.worker.pools.coroutines import AsyncJobRunner
 from testproject.lab.waiting import until
-from tests.worker.factories import make_lease_for_queue, make_claimed_job
+from tests.worker.factories import make_claimed_job, make_lease_for_queue
 
 Body = Callable[[], Awaitable[object]]
 
@@ -150,7 +150,9 @@ def test_abandoned_jobs_do_not_exhaust_executor_threads(
         hangs.put(None)
         gate.wait()
 
-    stuck = [harness.start(lambda: asyncio.to_thread(hang)) for _ in range(min(32, (os.cpu_count() or 1) + 4))]
+    stuck = [
+        harness.start(lambda: asyncio.to_thread(hang)) for _ in range(min(32, (os.cpu_count() or 1) + 4))
+    ]
     for _ in stuck:
         hangs.get(timeout=60)
     for claimed_job in stuck:
@@ -213,7 +215,9 @@ def test_abandoned_job_counts_as_stuck_until_it_returns(
     )
     gate.set()
     until(
-        lambda: harness.coroutines.clean_up_stuck_jobs() == [], "the job is no longer stuck", within=timedelta(seconds=60)
+        lambda: harness.coroutines.clean_up_stuck_jobs() == [],
+        "the job is no longer stuck",
+        within=timedelta(seconds=60),
     )
 
 
@@ -292,7 +296,11 @@ def test_job_is_postponed_if_event_loop_thread_cannot_start(
     [(True, True, 1), (True, False, 0), (False, True, 1), (False, False, 1)],
 )
 def test_cleanup_is_skipped_only_if_asgiref_shows_that_the_job_has_no_thread(
-    harness: RunnerHarness, monkeypatch: pytest.MonkeyPatch, has_executor_map: bool, runs_sync_code: bool, cleanups: int
+    harness: RunnerHarness,
+    monkeypatch: pytest.MonkeyPatch,
+    has_executor_map: bool,
+    runs_sync_code: bool,
+    cleanups: int,
 ) -> None:
     if not has_executor_map:
         # asgiref itself needs the attribute, so hide it only from the pool.

@@ -12,7 +12,14 @@ import psutil
 import pytest
 
 from tests.support.stage import ProcessHarness, Worker
-from tests.worker.tools import TASKS, get_pool_children, get_effects, enqueue, is_running, start_process_worker
+from tests.worker.tools import (
+    TASKS,
+    enqueue,
+    get_effects,
+    get_pool_children,
+    is_running,
+    start_process_worker,
+)
 
 pytestmark = pytest.mark.usefixtures("effects_table")
 
@@ -167,7 +174,9 @@ def test_child_crash_does_not_use_attempts_of_unstarted_jobs(stage: ProcessHarne
 
 
 @pytest.mark.slow
-def test_a_job_that_completed_itself_stays_done_when_its_child_dies_right_after(stage: ProcessHarness) -> None:
+def test_a_job_that_completed_itself_stays_done_when_its_child_dies_right_after(
+    stage: ProcessHarness,
+) -> None:
     worker = start_process_worker(stage, "--lease", "60", "--concurrency", "1")
     job = enqueue(stage, "complete_and_die")
     stage.wait_state(job, "done")
@@ -244,7 +253,9 @@ def test_jobs_that_crash_children_do_not_trigger_respawn_backoff(stage: ProcessH
         ("NO_CHILD_TIMEOUT_SECONDS", "no-children", "no child process has started for 1 s"),
     ],
 )
-def test_unresponsive_child_or_empty_pool_times_out(stage: ProcessHarness, name: str, fault: str, message: str) -> None:
+def test_unresponsive_child_or_empty_pool_times_out(
+    stage: ProcessHarness, name: str, fault: str, message: str
+) -> None:
     """With one-second timeouts, cover a suspended child, a child stuck at startup and failing spawns."""
     worker = start_process_worker(stage, "--lease", "60", faults=f"{fault},hasty-{name}", wait=False)
     if name == "RESPONSE_TIMEOUT_SECONDS":
@@ -259,7 +270,9 @@ def test_unresponsive_child_or_empty_pool_times_out(stage: ProcessHarness, name:
         for job in jobs:
             stage.wait_state(job, "done")
             assert stage.brief(job)[2] == 1
-        stage.wait(lambda: not any(is_running(child.pid) for child in stopped), "the suspended children are killed")
+        stage.wait(
+            lambda: not any(is_running(child.pid) for child in stopped), "the suspended children are killed"
+        )
     worker.wait_for_output(message)
     if name == "NO_CHILD_TIMEOUT_SECONDS":
         assert worker.wait(60) == 1

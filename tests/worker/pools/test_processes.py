@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from tests.support.stage import ProcessHarness, is_alive
-from tests.worker.tools import get_pool_children, enqueue, is_running, start_process_worker
+from tests.worker.tools import enqueue, get_pool_children, is_running, start_process_worker
 
 pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("effects_table")]
 
@@ -129,9 +129,7 @@ def test_a_stopped_worker_leaves_no_child_and_no_connection(stage: ProcessHarnes
 
 
 @pytest.mark.slow
-def test_children_that_crash_at_startup_respawn_with_backoff(
-    stage: ProcessHarness, tmp_path: Path
-) -> None:
+def test_children_that_crash_at_startup_respawn_with_backoff(stage: ProcessHarness, tmp_path: Path) -> None:
     """Simulate a broken deployment in which an import kills the process. The pool recovers after the fix."""
     broken, log = tmp_path / "broken", tmp_path / "starts"
     (tmp_path / "sitecustomize.py").write_text(
@@ -154,7 +152,9 @@ def test_children_that_crash_at_startup_respawn_with_backoff(
     job = enqueue(stage, "add", 1, 2)
     stage.wait(lambda: log.exists() and len(log.read_text()) >= 4, "the children are respawned")
     start_time, before = time.monotonic(), len(log.read_text())
-    stage.assert_remains_true(lambda: stage.brief(job) == ("ready", 0, 0), 2.0, "without children nothing is claimed")
+    stage.assert_remains_true(
+        lambda: stage.brief(job) == ("ready", 0, 0), 2.0, "without children nothing is claimed"
+    )
     rate = (len(log.read_text()) - before) / (time.monotonic() - start_time)
     assert rate < 3, f"{rate:.1f} starts a second"
     assert worker.returncode is None

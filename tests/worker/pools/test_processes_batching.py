@@ -14,8 +14,8 @@ from django_pgqueue.worker.pools.processes import ProcessPool
 from django_pgqueue.worker.pools.spawn import RESULT_BUFFER_SIZE, SharedCounters
 from testproject.lab.waiting import until
 from tests.support.stage import ProcessHarness
-from tests.worker.factories import make_lease_for_queue, make_claimed_job
-from tests.worker.pools.test_ipc import enqueue_together, warm_up_prefetch, stop_and_assert_no_children
+from tests.worker.factories import make_claimed_job, make_lease_for_queue
+from tests.worker.pools.test_ipc import enqueue_together, stop_and_assert_no_children, warm_up_prefetch
 from tests.worker.pools.test_processes_events import FakeChild, child, make_pool
 from tests.worker.tools import start_process_worker
 
@@ -74,7 +74,9 @@ def test_jobs_behind_blocked_job_move_promptly_to_idle_child(
     pool, jobs, ended = assign_short_jobs(fake_child, 5)
     run_next(fake_child)
     fake_child.member._counters.record_start()
-    until(lambda: pool._recall_waiting_jobs() > RECALL_AFTER_SECONDS, "no recall is due without an idle child")
+    until(
+        lambda: pool._recall_waiting_jobs() > RECALL_AFTER_SECONDS, "no recall is due without an idle child"
+    )
     assert fake_child.member._counters.recalled_through == 0
     pool._children.append(other.member)
     waits = []

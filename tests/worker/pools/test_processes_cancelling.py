@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from django_pgqueue.worker.pools.base import CancelStatus
-from tests.worker.factories import make_lease_for_queue, make_claimed_job
+from tests.worker.factories import make_claimed_job, make_lease_for_queue
 from tests.worker.pools.test_processes_events import FakeChild, child, make_pool
 
 __all__ = ["child"]  # the fixture
@@ -18,7 +18,9 @@ def test_cancellation_kills_child_only_when_it_has_no_other_jobs(child: Any) -> 
     fake_child.member.process.kill = lambda: killed.append(fake_child)
     pool._children = [fake_child.member]
     pool._record_duration(0.001)  # Short jobs are assigned in batches.
-    first, behind, waiting = (make_claimed_job(make_lease_for_queue("q")._replace(job_id=number)) for number in range(3))
+    first, behind, waiting = (
+        make_claimed_job(make_lease_for_queue("q")._replace(job_id=number)) for number in range(3)
+    )
     pool.submit([first, behind])
     pool._assign_work()
     pool.submit([waiting])
@@ -39,7 +41,9 @@ def test_cancellation_kills_child_only_when_it_has_no_other_jobs(child: Any) -> 
 def test_child_killed_for_cancellation_receives_no_more_jobs(child: Any) -> None:
     pool, fake_child = make_pool(1), child()
     pool._children = [fake_child.member]
-    first, second = (make_claimed_job(make_lease_for_queue("q")._replace(job_id=number)) for number in range(2))
+    first, second = (
+        make_claimed_job(make_lease_for_queue("q")._replace(job_id=number)) for number in range(2)
+    )
     pool.submit([first])
     pool._assign_work()
     fake_child.member._counters.record_start()

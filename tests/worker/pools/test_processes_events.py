@@ -25,7 +25,7 @@ from django_pgqueue.worker.pools.ipc import (
 from django_pgqueue.worker.pools.processes import ProcessPool
 from django_pgqueue.worker.pools.spawn import MessageChannel, RecycleLimits, SharedCounters
 from testproject.lab.waiting import until
-from tests.worker.factories import make_lease_for_queue, make_claimed_job
+from tests.worker.factories import make_claimed_job, make_lease_for_queue
 
 
 def make_pool(size: int, ended: Any = None) -> ProcessPool:
@@ -67,7 +67,10 @@ def simulate_killed_child(
 
 
 def test_possibly_started_job_of_killed_child_is_released_with_event() -> None:
-    before, victim = make_claimed_job(make_lease_for_queue("default")), make_claimed_job(make_lease_for_queue("default"))
+    before, victim = (
+        make_claimed_job(make_lease_for_queue("default")),
+        make_claimed_job(make_lease_for_queue("default")),
+    )
     victim.run.started = time.monotonic()
     note = "its process was killed to stop the previous job"
     released = AttemptOutcome.released(victim.lease, started=True, note=note)
@@ -75,7 +78,10 @@ def test_possibly_started_job_of_killed_child_is_released_with_event() -> None:
 
 
 def test_unstarted_job_of_killed_child_is_reassigned() -> None:
-    before, victim = make_claimed_job(make_lease_for_queue("default")), make_claimed_job(make_lease_for_queue("default"))
+    before, victim = (
+        make_claimed_job(make_lease_for_queue("default")),
+        make_claimed_job(make_lease_for_queue("default")),
+    )
     assert simulate_killed_child(victim, before) == ([], [victim])
 
 

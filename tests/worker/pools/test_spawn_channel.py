@@ -60,7 +60,9 @@ def test_partial_message_does_not_block_and_is_dropped_at_eof(
     assert received == []
 
 
-def test_complete_messages_are_delivered_before_eof(channel_pair: tuple[MessageChannel, socket.socket]) -> None:
+def test_complete_messages_are_delivered_before_eof(
+    channel_pair: tuple[MessageChannel, socket.socket],
+) -> None:
     channel, other = channel_pair
     other.sendall(encode_message(1) + encode_message(2))
     other.close()

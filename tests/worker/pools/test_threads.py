@@ -42,7 +42,9 @@ class PoolHarness:
 
     def submit(self, *bodies: Callable[[], object], task: str = "sync") -> list[ClaimedJob]:
         claimed_jobs = [make_job(len(self.bodies) + number, task) for number in range(len(bodies))]
-        self.bodies |= {claimed_job.lease.job_id: body for claimed_job, body in zip(claimed_jobs, bodies, strict=True)}
+        self.bodies |= {
+            claimed_job.lease.job_id: body for claimed_job, body in zip(claimed_jobs, bodies, strict=True)
+        }
         self.pool.submit(claimed_jobs)
         return claimed_jobs
 
@@ -120,9 +122,7 @@ def test_each_job_runs_once_within_concurrency_limit(make_harness) -> None:
     assert harness.pool.take_duration_stats() == (0, 0.0)
 
 
-def test_short_jobs_share_one_thread_and_bypass_blocking_jobs(
-    make_harness, monkeypatch
-) -> None:
+def test_short_jobs_share_one_thread_and_bypass_blocking_jobs(make_harness, monkeypatch) -> None:
     harness = make_harness(4)
     threads: set[int] = set()
     harness.submit(*[lambda: None] * 50)
@@ -176,7 +176,9 @@ def test_async_job_dequeued_while_another_finishes_is_not_lost(make_harness) -> 
         harness.pool._wake_threads(1)
         harness.wait(lambda: not harness.pool._waiting, "a thread has dequeued the job")
         started = harness.pool._coroutines.attempts.values()
-        harness.wait(lambda: any(each.submitted_at for each in list(started)), "the thread has submitted the job")
+        harness.wait(
+            lambda: any(each.submitted_at for each in list(started)), "the thread has submitted the job"
+        )
         return True
 
     harness.is_known_as_async = check_after_thread_takes_job
@@ -217,7 +219,10 @@ def test_thread_is_woken_again_when_reserved_slot_is_released(make_harness, monk
     def wake_thread_then_release() -> None:
         harness.pool._size = 2
         harness.pool._wake_threads(1)
-        harness.wait(lambda: not any(thread_state.wakeup_pending for thread_state in harness.pool._threads), "a thread has woken")
+        harness.wait(
+            lambda: not any(thread_state.wakeup_pending for thread_state in harness.pool._threads),
+            "a thread has woken",
+        )
         harness.wait(
             lambda: harness.pool._busy_slots == 2, "the thread is idle again"
         )  # The blocking job and the reserved slot.
@@ -282,7 +287,11 @@ def test_abandoned_job_frees_its_slot_immediately_and_only_once(make_harness) ->
     assert started.wait(60)
     harness.pool.abandon(claimed_job)
     harness.pool.abandon(claimed_job)
-    assert (harness.pool.free_slots, claimed_job.outcome_flags.abandoned, harness.pool.is_busy) == (1, True, True)
+    assert (harness.pool.free_slots, claimed_job.outcome_flags.abandoned, harness.pool.is_busy) == (
+        1,
+        True,
+        True,
+    )
     assert stubborn.wait(60)
 
     harness.submit(lambda: None)
@@ -392,7 +401,9 @@ class LockWithReleaseHook:
             then()
 
 
-def test_after_twenty_timeouts_in_a_row_every_slot_still_works_and_the_worker_stops(stage: ProcessHarness) -> None:
+def test_after_twenty_timeouts_in_a_row_every_slot_still_works_and_the_worker_stops(
+    stage: ProcessHarness,
+) -> None:
     """A thread interrupted by JobTimeout must not leave a lock held."""
     worker = stage.worker("--concurrency", "4", *LONG_LEASE_FLAGS)
     late = [enqueue(stage, "spin_until_timeout", max_attempts=1) for _ in range(20)]
@@ -418,7 +429,9 @@ def test_worker_with_too_many_stuck_threads_drains_and_exits_with_error(stage: P
     lost += [enqueue(stage, "ablock_forever", max_attempts=1) for _ in range(2)]
     for job in lost:
         stage.wait_state(job, "failed")
-    stage.assert_remains_true(lambda: "threads are stuck" not in worker.output, 7, "the worker continues below the threshold")
+    stage.assert_remains_true(
+        lambda: "threads are stuck" not in worker.output, 7, "the worker continues below the threshold"
+    )
     stage.wait_state(enqueue(stage, "block_forever", max_attempts=1), "failed")
     stage.wait(lambda: "threads are stuck" in worker.output, "the stuck threads are logged")
     stage.open("end")
@@ -440,7 +453,9 @@ def test_stuck_job_does_not_exhaust_connection_pool(stage: ProcessHarness) -> No
 
 
 def test_abandoned_job_does_not_strand_idle_connection(stage: ProcessHarness) -> None:
-    worker = stage.worker(*LONG_LEASE_FLAGS, "--concurrency", "1", settings={"database": {"CONN_MAX_AGE": None}})
+    worker = stage.worker(
+        *LONG_LEASE_FLAGS, "--concurrency", "1", settings={"database": {"CONN_MAX_AGE": None}}
+    )
     stage.wait_state(stage.enqueue("report_traces"), "done")
     assert len(stage.sessions(worker, "job")) == 1
     stage.wait_state(enqueue(stage, "ablock_forever", max_attempts=1), "failed")

@@ -123,7 +123,9 @@ def test_cancelling_finished_job_does_not_interrupt_next_job(make_harness) -> No
     assert (body.error, claimed_job.outcome_flags.abandoned) == ("", False)
 
 
-def test_cancellation_racing_with_completion_does_not_interrupt_next_job(make_harness, frequent_thread_switches) -> None:
+def test_cancellation_racing_with_completion_does_not_interrupt_next_job(
+    make_harness, frequent_thread_switches
+) -> None:
     """The next job must finish whether the first is interrupted or finishes normally."""
     harness = make_harness(1)
     ended: queue.SimpleQueue[int] = queue.SimpleQueue()
@@ -177,8 +179,13 @@ def test_coroutine_cancelled_before_start_never_runs(make_harness) -> None:
     harness.submit(lambda: None, task="blocking")
     harness.wait(lambda: len(harness.coroutines) == 1, "the event loop is blocked")
     behind, flagged = harness.submit(lambda: None, lambda: None, task="async")
-    harness.wait(lambda: harness.pool._coroutines.attempts.get(behind) is not None, "the job is waiting for the event loop")
-    harness.wait(lambda: harness.pool.cancel(behind, forced=True) == CancelStatus.DEQUEUED, "the job is dequeued")
+    harness.wait(
+        lambda: harness.pool._coroutines.attempts.get(behind) is not None,
+        "the job is waiting for the event loop",
+    )
+    harness.wait(
+        lambda: harness.pool.cancel(behind, forced=True) == CancelStatus.DEQUEUED, "the job is dequeued"
+    )
     flagged.lease_state.cancel_requested = True  # Set by a heartbeat, before the worker loop calls cancel().
     harness.gate.set()
     harness.wait(lambda: harness.ended == [0, flagged.lease.job_id], "the others have ended")

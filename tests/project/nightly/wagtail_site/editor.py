@@ -35,7 +35,9 @@ def main() -> None:
 
     submit_form(browser, "wagtailadmin_pages:add", "home", "homepage", HomePage.objects.get().pk,
          **{"title": "Lighthouses", "slug": "lighthouses", "action-publish": "action-publish"})  # fmt: skip
-    submit_form(browser, "wagtaildocs:add", title="Tides", file=SimpleUploadedFile("tides.txt", b"high at noon"))
+    submit_form(
+        browser, "wagtaildocs:add", title="Tides", file=SimpleUploadedFile("tides.txt", b"high at noon")
+    )
     submit_form(browser, "wagtailimages:add", title="Harbour", file=make_image_upload())
     assert_all_jobs_succeed()
     document, image = Document.objects.get(), Image.objects.get()
