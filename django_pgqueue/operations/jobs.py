@@ -1,7 +1,7 @@
 """Public operations that cancel, retry, reschedule, move or delete jobs, or revoke their leases.
 
 A single job is identified by its id, result or model instance. If its row stays locked, the result reports
-that it is in use. `by` names the actor in the job's events, and `using` is the alias of the queue's database.
+that it is locked. `by` names the actor in the job's events, and `using` is the alias of the queue's database.
 
 The `*_many()` functions process a queryset in id order, with one transaction per batch unless the caller has
 opened one. Committed batches remain if a later batch fails. Locked rows are skipped, then retried for up to

@@ -110,7 +110,7 @@ def test_truncated_changelist_shows_notice_above_rows(
     page = superuser_client.get(f"{JOBS}?state=failed")
     text, markup = get_page_text(page), page.content.decode()
     assert "60+ jobs: only the newest 60 are listed." in text
-    assert markup.index("60+ jobs: the newest 60") < markup.index('id="result_list"')
+    assert markup.index("60+ jobs: only the newest 60") < markup.index('id="result_list"')
     assert text.count("60+ jobs") == 2  # The count is repeated in the paginator.
     assert "60 results" not in text
     Job.objects.order_by("pk")[0].delete()

@@ -129,7 +129,9 @@ def test_buttons_and_actions_of_a_second_site_lead_back_to_it(
         f"{SECOND_SITE_URL}django_pgqueue/job/{waiting.pk}/cancel/": page.replace(
             str(incident.pk), str(waiting.pk)
         ),
-        f"{SECOND_SITE_URL}django_pgqueue/schedule/{schedule.pk}/run/": f"{SECOND_SITE_URL}django_pgqueue/schedule/{schedule.pk}/change/",
+        f"{SECOND_SITE_URL}django_pgqueue/schedule/{schedule.pk}/run/": (
+            f"{SECOND_SITE_URL}django_pgqueue/schedule/{schedule.pk}/change/"
+        ),
     }.items():
         response = superuser_client.post(url)
         assert response.status_code == 302, url

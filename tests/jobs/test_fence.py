@@ -121,6 +121,7 @@ def test_block_with_swallowed_database_error_commits_nothing(block, context):
 
 @for_fence_and_complete
 def test_job_cannot_be_reclaimed_inside_fenced_block(block, context):
+    expire(context.job_id)
     with getattr(context, block)():
         create_order()
         DatabaseThread(lambda: assert_row_locked(context.job_id)).result()

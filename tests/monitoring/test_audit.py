@@ -489,4 +489,4 @@ def test_audit_uses_one_read_only_snapshot(monkeypatch):
 
 def test_invariant_text_matches_max_worker_ids() -> None:
     texts = {invariant.name: invariant.text for invariant in INVARIANTS}
-    assert f"the last {MAX_WORKER_IDS} have" in texts["generation-counts-claims"]
+    assert f"up to {MAX_WORKER_IDS} claims" in texts["generation-counts-claims"]

@@ -70,8 +70,15 @@ def test_locked_rows_are_retried_after_other_rows() -> None:
     locked, *others = new_jobs(4)
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [locked])
-        batches = iter(transitions.apply_in_batches(build_cancel_operation(), [(job_id, 0) for job_id in (locked, *others)],
-                                        by="", using="default", within=timedelta(seconds=60)))  # fmt: skip
+        batches = iter(
+            transitions.apply_in_batches(
+                build_cancel_operation(),
+                [(job_id, 0) for job_id in (locked, *others)],
+                by="",
+                using="default",
+                within=timedelta(seconds=60),
+            )
+        )
         assert set(next(batches)) == set(others)
         assert {row(job_id).state for job_id in others} == {"cancelled"}
         other.rollback()

@@ -260,10 +260,18 @@ def _build_minute_stats(current_minute: datetime, age: int) -> Iterator[JobStats
         ("default", SYNC, 2 * scale, same, 0.2, 0.6),
     ):
         yield JobStats(
-            minute=current_minute - minutes(age), queue=queue, task=task, claimed=claimed, done=claimed - failed, failed=failed,
-            wait_seconds=waits * claimed, run_seconds=duration * claimed, wait_histogram=_build_single_bucket_histogram(get_bucket_index(waits), claimed),
-            run_histogram=_build_single_bucket_histogram(get_bucket_index(duration), claimed), rejected=int(queue == BEHIND and age == 40),
-        )  # fmt: skip
+            minute=current_minute - minutes(age),
+            queue=queue,
+            task=task,
+            claimed=claimed,
+            done=claimed - failed,
+            failed=failed,
+            wait_seconds=waits * claimed,
+            run_seconds=duration * claimed,
+            wait_histogram=_build_single_bucket_histogram(get_bucket_index(waits), claimed),
+            run_histogram=_build_single_bucket_histogram(get_bucket_index(duration), claimed),
+            rejected=int(queue == BEHIND and age == 40),
+        )
 
 
 def _build_single_bucket_histogram(number: int, count: int) -> list[int]:

@@ -126,7 +126,7 @@ STATE_CHANGES: dict[str, Job] = {
     "DO": django("DO $$ BEGIN PERFORM set_config('app.tenant', 'acme', false); END $$"),
     "a function": django(
         "CREATE FUNCTION pg_temp.choose() RETURNS void LANGUAGE sql AS"
-        f" $$ {FUNCTION.replace('SELECT', 'SELECT', 1)}; SELECT $$; SELECT pg_temp.choose()"
+        f" $$ {FUNCTION}; SELECT $$; SELECT pg_temp.choose()"
     ),
     "raw cursor": make_psycopg_job("SET search_path TO elsewhere"),
     "time zone": make_psycopg_job("SET TIME ZONE 'Asia/Tokyo'"),

@@ -214,7 +214,7 @@ def test_unknown_task_fails_with_its_path_and_other_jobs_run(tmp_path, monkeypat
     (tmp_path / "zero_division.py").write_text("1 / 0")
     (tmp_path / "syntax_error.py").write_text("def broken(:")
     monkeypatch.syspath_prepend(tmp_path)
-    here = [f"{__name__}.gone", f"{__name__}.AT_ONCE"]
+    here = [f"{__name__}.gone", f"{__name__}.pytestmark"]
     paths = ["gone.tasks.send", *here, "nodots", "", "zero_division.a", "syntax_error.a"]
     jobs = [Job.objects.create(task=path, max_attempts=1) for path in paths]
     good = succeed.enqueue("good")

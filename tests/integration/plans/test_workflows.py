@@ -39,7 +39,8 @@ FILL = f"""
     INSERT INTO django_pgqueue_prerequisite (job_id, depends_on_id, position)
     SELECT {AFTER_GROUP}, {GROUPED} + n, n FROM generate_series(1, {GROUP}) AS n;
 
-    INSERT INTO django_pgqueue_job (id, task, payload, state, has_dependents) VALUES ({SHARED_PREREQUISITE}, {JOB}, 'done', true);
+    INSERT INTO django_pgqueue_job (id, task, payload, state, has_dependents)
+    VALUES ({SHARED_PREREQUISITE}, {JOB}, 'done', true);
     INSERT INTO django_pgqueue_job (id, task, payload, state, awaits_prerequisites)
     SELECT {SHARED_PREREQUISITE} + n, {JOB}, 'blocked', true FROM generate_series(1, {GROUP}) AS n;
     INSERT INTO django_pgqueue_prerequisite (job_id, depends_on_id, position)

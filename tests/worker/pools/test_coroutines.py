@@ -98,4 +98,4 @@ def test_system_exit_in_asyncio_task_does_not_stop_event_loop(caplog) -> None:
     finally:
         coroutines.stop(timeout=10)
     assert not [thread for thread in threading.enumerate() if thread.name == "pgqueue-coroutines"]
-    assert "goes on" in caplog.text
+    assert "The loop continues to run" in caplog.text
