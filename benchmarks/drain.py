@@ -167,7 +167,7 @@ def _wait_until_blocked(
         lambda: f"{workers} workers are blocked on the table lock (currently {seen})",
         within=START_TIMEOUT,
         every=timedelta(milliseconds=50),
-        meanwhile=lambda: _check_workers_alive(processes),
+        on_poll=lambda: _check_workers_alive(processes),
     )
 
 
@@ -181,7 +181,7 @@ def wait_until_empty(
         f"{project.adapter} drains",
         within=DRAIN_TIMEOUT,
         every=POLL_INTERVAL,
-        meanwhile=lambda: _check_workers_alive(processes),
+        on_poll=lambda: _check_workers_alive(processes),
     )
 
 

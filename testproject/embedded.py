@@ -18,7 +18,7 @@ from urllib.parse import quote
 
 from django.core.exceptions import ImproperlyConfigured
 
-from testproject.lab.programs import major_version, programs_here
+from testproject.lab.binaries import find_installed_bindir, major_version
 from testproject.lab.servers import (
     Server,
     get_runnable_programs,
@@ -115,7 +115,7 @@ def _find_external_directory(folder: Path) -> Path | None:
 @cache
 def _find_postgres_bindir() -> Path | None:
     """Return the directory of the PostgreSQL binaries, or None if PostgreSQL is not installed."""
-    return programs_here()
+    return find_installed_bindir()
 
 
 def _stop_server_if_unused(folder: Path, pid: int) -> None:

@@ -129,13 +129,13 @@ def worker_process(database_url: str, tmp_path: Path) -> Iterator[Callable[..., 
 
 
 @pytest.fixture
-def stage(database_url: str, tmp_path: Path) -> Iterator[ProcessHarness]:
+def harness(database_url: str, tmp_path: Path) -> Iterator[ProcessHarness]:
     """Yield a ProcessHarness for the test database. Its workers are killed at teardown."""
-    stage = ProcessHarness(database_url, tmp_path / "stage")
+    harness = ProcessHarness(database_url, tmp_path / "stage")
     try:
-        yield stage
+        yield harness
     finally:
-        stage.close()
+        harness.close()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -12,13 +12,13 @@ from django.utils import timezone
 
 from testproject.shop.models import Order
 
-from . import contrast, unfenced
-from .cast import OrderBatch, enqueue_receipts, place_orders, reset_demo_user
-from .facts import verify_unfenced_scenario
+from . import unfenced, unfenced_scenario
+from .cluster import WorkerCluster
+from .fenced_scenario import FencedScenario
 from .limits import DemoFailed, exclusive_demo_lock, time_limit
+from .orders import OrderBatch, enqueue_receipts, place_orders, reset_demo_user
 from .screen import DemoConsole
-from .stage import WorkerCluster
-from .story import FencedScenario
+from .verification import verify_unfenced_scenario
 
 TIME_LIMIT = timedelta(seconds=50)
 
@@ -42,7 +42,7 @@ def run(file: IO[str], *, orders: int) -> None:
 def _run_both_scenarios(orders: list[Order], cluster: WorkerCluster, screen: DemoConsole) -> None:
     """Run the scenario without fencing, then with fencing, and print a comparison."""
     screen.print_heading("1. Without fencing: a hand-written queue with SKIP LOCKED and expiring leases")
-    unfenced_outcome = contrast.run_unfenced_scenario(orders[0], cluster, screen)
+    unfenced_outcome = unfenced_scenario.run_unfenced_scenario(orders[0], cluster, screen)
 
     screen.print_heading(
         "2. With django_pgqueue: a fencing token lets only the latest claim complete the job"

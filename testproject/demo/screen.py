@@ -16,8 +16,8 @@ from rich.table import Table
 
 from testproject.shop.models import Order, Receipt
 
-from .cast import OrderBatch, OrderOutcome
 from .mails import get_delivered_subjects, get_dropped_subjects, get_receipt_subject
+from .orders import OrderBatch, OrderOutcome
 
 PLAIN_WIDTH = 110
 

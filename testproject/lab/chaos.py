@@ -13,11 +13,11 @@ from pathlib import Path
 
 import psycopg
 
-from .points import CLAIM, END
+from .context import ScenarioContext
 from .processes import WorkerProcess
 from .proxy import Proxy
 from .servers import Server
-from .stage import ScenarioContext
+from .sql_markers import CLAIM, END
 from .traps import Trap
 from .waiting import pause
 

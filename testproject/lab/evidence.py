@@ -14,8 +14,8 @@ import psycopg
 
 from django_pgqueue import __version__
 
+from .context import LEASE_SECONDS, LabEnvironment
 from .recorder import ScenarioLog
-from .stage import LEASE_SECONDS, LabEnvironment
 
 FORMAT = 1
 SCHEMA = Path(__file__).with_name("evidence.schema.json")

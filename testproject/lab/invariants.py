@@ -6,8 +6,8 @@ from datetime import timedelta
 
 from django_pgqueue.monitoring.audit import INVARIANTS, Invariant
 
+from .context import ScenarioContext
 from .session import Session
-from .stage import ScenarioContext
 from .waiting import WaitTimeout, until
 
 MAX_REPORTED_IDS = 20

@@ -160,7 +160,7 @@ class Process:
             holds,
             lambda: f"{what}\n{self.last_lines}",
             within=timedelta(seconds=seconds),
-            meanwhile=check_alive,
+            on_poll=check_alive,
         )
 
     def wait_for_output(self, text: str, seconds: float = 30.0) -> None:

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 
-from .darkness import drop_incoming_packets
+from .packet_filter import drop_incoming_packets
 from .target import Target
 from .traps import Trap
 from .wire import FLUSH, RequestParser, TransactionTracker

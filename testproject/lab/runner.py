@@ -18,13 +18,13 @@ from typing import IO, Any
 from django.db import connections
 
 from . import tables
+from .context import LabEnvironment, ScenarioContext
 from .evidence import build_evidence, describe_environment, verdict, write
 from .processes import migrate
 from .recorder import Recorder, ScenarioLog
 from .scenario import Scenario, Skip
 from .scenarios import ALL
 from .servers import embedded
-from .stage import LabEnvironment, ScenarioContext
 from .target import ALIAS, get_configured_target, is_pooled, register_alias, temporary_database
 from .waiting import WaitTimeout
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from .stage import ScenarioContext
+    from .context import ScenarioContext
 
 
 class Skip(Exception):

@@ -21,7 +21,7 @@ from urllib.parse import quote
 
 from psycopg import sql
 
-from .programs import find_programs, major_version
+from .binaries import find_programs, major_version
 from .sockets import folder_for, make_private
 from .target import NoServer, Target
 from .waiting import WaitTimeout, until

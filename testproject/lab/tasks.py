@@ -10,7 +10,7 @@ from django.db import connection
 from django_pgqueue.jobs.context import JobContext
 from django_pgqueue.tasks.base import task
 
-from . import facts
+from . import checkpoints
 from .waiting import pause
 
 MANY_ATTEMPTS = 1000
@@ -53,7 +53,7 @@ def transactional(context: JobContext, gate: str | None = None, seconds: float =
 def mail(context: JobContext, gate: str | None = None, keyed: bool = True, fail_first: bool = False) -> Any:
     """Send an email through once(). With `fail_first`, fail the first attempt after sending."""
     _record_start(context)
-    reply = context.once("mail", facts.send_mail, context.idempotency_key if keyed else None)
+    reply = context.once("mail", checkpoints.send_mail, context.idempotency_key if keyed else None)
     _wait_at_checkpoint(context, "sent", gate, 0.0)
     if fail_first and context.attempt == 1:
         raise IntentionalFailure("after the mail")
@@ -63,9 +63,9 @@ def mail(context: JobContext, gate: str | None = None, keyed: bool = True, fail_
 @task(takes_context=True, max_attempts=MANY_ATTEMPTS)
 def outside(context: JobContext, gate: str | None = None, seconds: float = 0.0) -> str:
     """Wait without using Django's connection, so that a database outage affects only the worker."""
-    facts.record_checkpoint(context.job_id, context.generation, "body")
+    checkpoints.record_checkpoint(context.job_id, context.generation, "body")
     if gate is not None:
-        facts.wait_for_gate(gate)
+        checkpoints.wait_for_gate(gate)
     pause(seconds)
     return "finished"
 
@@ -83,7 +83,7 @@ def flaky(context: JobContext, failures: int = 1) -> int:
 @task(takes_context=True, max_attempts=MANY_ATTEMPTS)
 def polite(context: JobContext) -> None:
     """Call context.check() until it raises because the lease is lost or the job is cancelled."""
-    facts.record_checkpoint(context.job_id, context.generation, "body")
+    checkpoints.record_checkpoint(context.job_id, context.generation, "body")
     while True:
         context.check()
         pause(0.02)
@@ -96,7 +96,7 @@ def bulky(context: JobContext, gate: str | None = None, size: int = 400_000) -> 
     _write_effect(context, "plain")
     if gate is not None and context.generation == 1:
         _wait_at_checkpoint(context, "body", gate, 0.0)
-        facts.record_checkpoint(context.job_id, context.generation, "returns")
+        checkpoints.record_checkpoint(context.job_id, context.generation, "returns")
     return "x" * size
 
 
@@ -105,7 +105,7 @@ def hog(context: JobContext, seconds: int = 8) -> None:
     """Hold the GIL in a C call during the first generation, blocking all other threads."""
     _record_start(context)
     if context.generation == 1:
-        facts.record_checkpoint(context.job_id, context.generation, "body")
+        checkpoints.record_checkpoint(context.job_id, context.generation, "body")
         ctypes.PyDLL(None).sleep(seconds)
     _write_effect(context, "plain")
 
@@ -118,13 +118,13 @@ def filler(context: JobContext, seconds: float) -> None:
 
 
 def _record_start(context: JobContext) -> None:
-    facts.record_start(context.job_id, context.generation, context.claimed_job.lease.worker)
+    checkpoints.record_start(context.job_id, context.generation, context.claimed_job.lease.worker)
 
 
 def _wait_at_checkpoint(context: JobContext, point: str, gate: str | None, seconds: float) -> None:
     if gate is not None:
-        facts.record_checkpoint(context.job_id, context.generation, point)
-        facts.wait_for_gate(gate)
+        checkpoints.record_checkpoint(context.job_id, context.generation, point)
+        checkpoints.wait_for_gate(gate)
     if seconds:
         pause(seconds)
 

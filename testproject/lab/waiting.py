@@ -21,9 +21,9 @@ def until(
     *,
     within: timedelta = DEFAULT_TIMEOUT,
     every: timedelta = POLL_INTERVAL,
-    meanwhile: Callable[[], object] = lambda: None,
+    on_poll: Callable[[], object] = lambda: None,
 ) -> None:
-    """Poll until `condition()` is true, calling `meanwhile` between polls.
+    """Poll until `condition()` is true, calling `on_poll` between polls.
 
     After `within`, raise WaitTimeout with the description `what`.
     """
@@ -32,7 +32,7 @@ def until(
         if time.monotonic() > deadline:
             name = what if isinstance(what, str) else what()
             raise WaitTimeout(f"Timed out after {within.total_seconds():g} s waiting until: {name}")
-        meanwhile()
+        on_poll()
         pause(every.total_seconds())
 
 

@@ -36,14 +36,14 @@ AddColumn = Callable[[], None]
 
 
 @pytest.fixture
-def add_column(stage: ProcessHarness) -> Iterator[AddColumn]:
+def add_column(harness: ProcessHarness) -> Iterator[AddColumn]:
     """Create a table and provide a function that adds a column to it from another connection."""
-    stage.sql("DROP TABLE IF EXISTS pantry")
-    stage.sql("CREATE TABLE pantry (jars int)")
-    stage.sql("INSERT INTO pantry VALUES (3)")
+    harness.sql("DROP TABLE IF EXISTS pantry")
+    harness.sql("CREATE TABLE pantry (jars int)")
+    harness.sql("INSERT INTO pantry VALUES (3)")
     numbers = iter(range(100))
-    yield lambda: stage.sql(f"ALTER TABLE pantry ADD COLUMN c{next(numbers)} int") and None
-    stage.sql("DROP TABLE pantry")
+    yield lambda: harness.sql(f"ALTER TABLE pantry ADD COLUMN c{next(numbers)} int") and None
+    harness.sql("DROP TABLE pantry")
 
 
 def read() -> int:
@@ -160,13 +160,13 @@ SCHEMA_CHANGES = [
 
 
 @pytest.fixture
-def restore_schema(stage: ProcessHarness) -> Iterator[None]:
+def restore_schema(harness: ProcessHarness) -> Iterator[None]:
     """Put the queue's tables back as they were."""
     types = {name: Job._meta.get_field(name).db_type(connection) for name in ("queue", "task")}
     yield
-    stage.sql("DROP INDEX IF EXISTS passing")
-    stage.sql("ALTER TABLE django_pgqueue_worker DROP COLUMN IF EXISTS later")
-    stage.sql(
+    harness.sql("DROP INDEX IF EXISTS passing")
+    harness.sql("ALTER TABLE django_pgqueue_worker DROP COLUMN IF EXISTS later")
+    harness.sql(
         "ALTER TABLE django_pgqueue_job DROP COLUMN IF EXISTS later,"
         f" ALTER COLUMN queue TYPE {types['queue']}, ALTER COLUMN task TYPE {types['task']}"
     )
@@ -205,12 +205,12 @@ def run(prepare_job_statements: None, monkeypatch: pytest.MonkeyPatch) -> Iterat
 def test_running_worker_survives_schema_changes(
     run: Callable[[Task], None],
     add_column: AddColumn,
-    stage: ProcessHarness,
+    harness: ProcessHarness,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     run(read_table)
     for change in SCHEMA_CHANGES:
-        stage.sql(change)
+        harness.sql(change)
         add_column()
         run(read_table)
     assert Job.objects.filter(state="done", attempts=1, generation=1).count() == len(SCHEMA_CHANGES) + 1
@@ -230,15 +230,15 @@ def test_fenced_block_retries_after_schema_change_without_using_attempt(
 
 
 @pytest.mark.slow
-def test_child_process_survives_schema_changes(add_column: AddColumn, stage: ProcessHarness) -> None:
+def test_child_process_survives_schema_changes(add_column: AddColumn, harness: ProcessHarness) -> None:
     settings = {
         "database": {"CONN_MAX_AGE": None},
         "options": {"server_side_binding": True, "prepare_threshold": 0},
     }
-    stage.worker("--pool", "processes", "--concurrency", "1", settings=settings)
+    harness.worker("--pool", "processes", "--concurrency", "1", settings=settings)
     rows = []
     for _ in range(3):
-        rows.append(stage.wait_state(stage.enqueue("read", SELECT_ALL_SQL), "done", seconds=60))
+        rows.append(harness.wait_state(harness.enqueue("read", SELECT_ALL_SQL), "done", seconds=60))
         add_column()
     (_, process), *_ = (row["result"] for row in rows)
     assert [row["result"] for row in rows] == [[1, process], [2, process], [3, process]]

@@ -14,20 +14,20 @@ QUOTED_ROLE = '"pgqueue ""poor"" role"'
 
 
 @pytest.fixture
-def restricted_db(stage: ProcessHarness) -> Iterator[ProcessHarness]:
+def restricted_db(harness: ProcessHarness) -> Iterator[ProcessHarness]:
     """Create a role with all table and sequence privileges, so that a test can revoke some."""
-    stage.sql(f"CREATE ROLE {QUOTED_ROLE} LOGIN")
-    stage.sql(f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {QUOTED_ROLE}")
-    stage.sql(f"GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO {QUOTED_ROLE}")
+    harness.sql(f"CREATE ROLE {QUOTED_ROLE} LOGIN")
+    harness.sql(f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {QUOTED_ROLE}")
+    harness.sql(f"GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO {QUOTED_ROLE}")
     try:
-        yield stage
+        yield harness
     finally:
-        stage.sql(f"DROP OWNED BY {QUOTED_ROLE}")
-        stage.sql(f"DROP ROLE {QUOTED_ROLE}")
+        harness.sql(f"DROP OWNED BY {QUOTED_ROLE}")
+        harness.sql(f"DROP ROLE {QUOTED_ROLE}")
 
 
-def get_role_url(stage: ProcessHarness) -> str:
-    url = urlsplit(stage.url)
+def get_role_url(harness: ProcessHarness) -> str:
+    url = urlsplit(harness.url)
     return url._replace(netloc=f"{quote(ROLE)}@{url.netloc.rpartition('@')[2]}").geturl()
 
 
@@ -60,17 +60,17 @@ def test_missing_privilege_exits_worker_and_prints_grant(
 
 
 @pytest.fixture
-def outdated_db(stage: ProcessHarness) -> Iterator[ProcessHarness]:
+def outdated_db(harness: ProcessHarness) -> Iterator[ProcessHarness]:
     """Simulate an older schema: a table is missing, and only an earlier migration is recorded."""
-    stage.sql("ALTER TABLE django_pgqueue_schedule RENAME TO later")
-    stage.sql(
+    harness.sql("ALTER TABLE django_pgqueue_schedule RENAME TO later")
+    harness.sql(
         "UPDATE django_migrations SET name = '0000_older' WHERE app = 'django_pgqueue' AND name = '0001_initial'"
     )
     try:
-        yield stage
+        yield harness
     finally:
-        stage.sql("ALTER TABLE later RENAME TO django_pgqueue_schedule")
-        stage.sql("UPDATE django_migrations SET name = '0001_initial' WHERE name = '0000_older'")
+        harness.sql("ALTER TABLE later RENAME TO django_pgqueue_schedule")
+        harness.sql("UPDATE django_migrations SET name = '0001_initial' WHERE name = '0000_older'")
 
 
 def test_outdated_schema_exits_worker_and_suggests_migrate(outdated_db: ProcessHarness) -> None:
@@ -83,18 +83,18 @@ def test_outdated_schema_exits_worker_and_suggests_migrate(outdated_db: ProcessH
 
 
 @pytest.mark.slow
-def test_workers_run_and_start_with_newer_schema(stage: ProcessHarness) -> None:
-    running = stage.worker("--concurrency", "1")
-    stage.sql("ALTER TABLE django_pgqueue_job ADD COLUMN later boolean")
-    stage.sql(
+def test_workers_run_and_start_with_newer_schema(harness: ProcessHarness) -> None:
+    running = harness.worker("--concurrency", "1")
+    harness.sql("ALTER TABLE django_pgqueue_job ADD COLUMN later boolean")
+    harness.sql(
         "INSERT INTO django_migrations (app, name, applied) VALUES ('django_pgqueue', '9999_later', now())"
     )
     try:
-        stage.wait_state(stage.enqueue("noop"), "done")
+        harness.wait_state(harness.enqueue("noop"), "done")
         running.stop()
         assert running.wait() == 0
-        stage.worker()
-        stage.wait_state(stage.enqueue("noop"), "done")
+        harness.worker()
+        harness.wait_state(harness.enqueue("noop"), "done")
     finally:
-        stage.sql("ALTER TABLE django_pgqueue_job DROP COLUMN later")
-        stage.sql("DELETE FROM django_migrations WHERE name = '9999_later'")
+        harness.sql("ALTER TABLE django_pgqueue_job DROP COLUMN later")
+        harness.sql("DELETE FROM django_migrations WHERE name = '9999_later'")

@@ -26,14 +26,14 @@ def watched_module(tmp_path: Path) -> Path:
     return watched_module
 
 
-def start_worker(stage: ProcessHarness, watched_module: Path, *flags: str) -> Worker:
+def start_worker(harness: ProcessHarness, watched_module: Path, *flags: str) -> Worker:
     env = {"PYTHONPATH": str(watched_module.parents[1]), "DJANGO_SETTINGS_MODULE": "changing_settings"}
-    worker = stage.worker("--reload", *flags, env=env, wait=False)
-    wait_for_starts(stage, worker, 1)
+    worker = harness.worker("--reload", *flags, env=env, wait=False)
+    wait_for_starts(harness, worker, 1)
     return worker
 
 
-def wait_for_starts(stage: ProcessHarness, worker: Worker, count: int) -> None:
+def wait_for_starts(harness: ProcessHarness, worker: Worker, count: int) -> None:
     """Wait until the worker has started `count` times and the latest process has registered."""
     worker.wait_for(
         lambda: worker.output.count("\nWorker ") + worker.output.startswith("Worker ") == count, 60
@@ -41,41 +41,43 @@ def wait_for_starts(stage: ProcessHarness, worker: Worker, count: int) -> None:
     worker_ids = [
         line.split()[1].rstrip(":") for line in worker.output.splitlines() if line.startswith("Worker ")
     ]
-    stage.wait(
-        lambda: stage.count("django_pgqueue_worker", "id = %s", worker_ids[-1]) == 1, "the worker registers"
+    harness.wait(
+        lambda: harness.count("django_pgqueue_worker", "id = %s", worker_ids[-1]) == 1, "the worker registers"
     )
 
 
-def test_worker_restarts_after_syntax_error_is_fixed(stage: ProcessHarness, watched_module: Path) -> None:
-    worker = start_worker(stage, watched_module)
+def test_worker_restarts_after_syntax_error_is_fixed(harness: ProcessHarness, watched_module: Path) -> None:
+    worker = start_worker(harness, watched_module)
     watched_module.write_text("answer = = 42\n")
     worker.wait_for(lambda: "Waiting for a file change" in worker.output, 60)
     assert "SyntaxError" in worker.output
     watched_module.write_text("answer = 42\n")
-    wait_for_starts(stage, worker, 2)
+    wait_for_starts(harness, worker, 2)
     worker.stop()
     assert worker.wait() == 0, worker.output
 
 
 def test_running_job_finishes_before_restart_and_shutdown(
-    stage: ProcessHarness, watched_module: Path
+    harness: ProcessHarness, watched_module: Path
 ) -> None:
-    first = stage.enqueue("hold", "first")
-    worker = start_worker(stage, watched_module)
-    stage.wait_note("started", first)
+    first = harness.enqueue("hold", "first")
+    worker = start_worker(harness, watched_module)
+    harness.wait_note("started", first)
     watched_module.write_text("answer = 42\n")
-    stage.wait(lambda: stage.count("django_pgqueue_worker", "draining") == 1, "the worker starts draining")
-    stage.open("first")
-    wait_for_starts(stage, worker, 2)
-    second = stage.enqueue("hold", "second")
-    stage.wait_note("started", second)
+    harness.wait(
+        lambda: harness.count("django_pgqueue_worker", "draining") == 1, "the worker starts draining"
+    )
+    harness.open("first")
+    wait_for_starts(harness, worker, 2)
+    second = harness.enqueue("hold", "second")
+    harness.wait_note("started", second)
     worker.stop()
     worker.wait_for(lambda: "Stopping" in worker.output)
-    stage.open("second")
+    harness.open("second")
     assert worker.wait() == 0, worker.output
-    assert [stage.brief(job) for job in (first, second)] == [("done", 1, 1)] * 2
+    assert [harness.brief(job) for job in (first, second)] == [("done", 1, 1)] * 2
 
 
-def test_invalid_option_exits_without_waiting_for_changes(stage: ProcessHarness) -> None:
-    with stage.child("runworker", "--reload", "--concurrency", "0") as process:
+def test_invalid_option_exits_without_waiting_for_changes(harness: ProcessHarness) -> None:
+    with harness.child("runworker", "--reload", "--concurrency", "0") as process:
         assert process.wait(60) == 2

@@ -59,10 +59,10 @@ def test_batch_inside_transaction_suggests_run_jobs() -> None:
 
 
 @pytest.mark.slow
-def test_thread_started_by_job_does_not_block_exit(stage: ProcessHarness) -> None:
-    job = stage.enqueue("tests.worker.tasks.leave_a_thread")
-    worker = stage.worker(wait=False)
-    stage.wait_state(job, "done")
+def test_thread_started_by_job_does_not_block_exit(harness: ProcessHarness) -> None:
+    job = harness.enqueue("tests.worker.tasks.leave_a_thread")
+    worker = harness.worker(wait=False)
+    harness.wait_state(job, "done")
     worker.stop()
     assert worker.wait(10) == 0, worker.output
 
@@ -102,16 +102,16 @@ def test_pgqueue_runworker_runs_jobs() -> None:
 
 
 @pytest.mark.slow
-def test_invalid_configuration_prints_one_error_and_exits_with_2(stage: ProcessHarness) -> None:
+def test_invalid_configuration_prints_one_error_and_exits_with_2(harness: ProcessHarness) -> None:
     for flags in (["--concurrency", "0"], ["--pool", "fibres"], ["--bogus"], ["--lease"]):
-        with stage.child("runworker", *flags) as process:
+        with harness.child("runworker", *flags) as process:
             assert process.wait(60) == 2
             assert process.stdout
             lines = process.stdout.read().decode().splitlines()
         assert len([line for line in lines if "rror" in line]) == 1, lines
         assert "Traceback" not in "".join(lines)
     heartbeat = json.dumps({"tasks": {"HEARTBEAT_INTERVAL": 60}})
-    with stage.child("runworker", PROCESS_SETTINGS=heartbeat) as process:
+    with harness.child("runworker", PROCESS_SETTINGS=heartbeat) as process:
         code = process.wait(60)
         assert process.stdout
         output = process.stdout.read().decode()

@@ -292,14 +292,16 @@ PAGE = ROOT / "docs/howto/monitoring.md"
 
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
-def test_docs_example_exports_child_process_spans_before_exit(stage: ProcessHarness, tmp_path: Path) -> None:
+def test_docs_example_exports_child_process_spans_before_exit(
+    harness: ProcessHarness, tmp_path: Path
+) -> None:
     (example,) = re.findall(r"```python\n(from opentelemetry.*?)```", PAGE.read_text(), re.S)
     (tmp_path / "traced_settings.py").write_text(
         f"from tests.integration.processes.settings import *\n{example}"
     )
     origin = "4bf92f3577b34da6a3ce929d0e0e4736"
-    job = stage.enqueue("noop", headers=json.dumps({"traceparent": f"00-{origin}-00f067aa0ba902b7-01"}))
-    worker = stage.worker(
+    job = harness.enqueue("noop", headers=json.dumps({"traceparent": f"00-{origin}-00f067aa0ba902b7-01"}))
+    worker = harness.worker(
         *("--batch", "--pool", "processes", "--concurrency", "1"),
         wait=False,
         env={

@@ -132,7 +132,7 @@ def test_scan_for_expired_jobs_does_not_advance_queue_rotation(monkeypatch) -> N
 
 
 @pytest.mark.slow
-def test_cursor_is_used_only_while_an_old_snapshot_slows_the_scan(stage: ProcessHarness) -> None:
+def test_cursor_is_used_only_while_an_old_snapshot_slows_the_scan(harness: ProcessHarness) -> None:
     def get_positions_after_claim() -> dict:
         cursor = ClaimCursor(using="default")
         claimed = jobs_claim.claim(worker="A", queues=["default"], after=cursor.begin_claim())
@@ -140,12 +140,12 @@ def test_cursor_is_used_only_while_an_old_snapshot_slows_the_scan(stage: Process
         return cursor.begin_claim()
 
     new_jobs(2, priority=-1)
-    stage.enqueue_many("noop", 100_000)
+    harness.enqueue_many("noop", 100_000)
     assert get_positions_after_claim() == {}
-    with stage.connect() as backup, backup.transaction():
+    with harness.connect() as backup, backup.transaction():
         backup.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         backup.execute("SELECT 1")
-        stage.sql("DELETE FROM django_pgqueue_job WHERE priority = 0")
+        harness.sql("DELETE FROM django_pgqueue_job WHERE priority = 0")
         assert list(get_positions_after_claim()) == ["default"]
-    stage.sql("VACUUM FULL django_pgqueue_job")
+    harness.sql("VACUUM FULL django_pgqueue_job")
     assert get_positions_after_claim() == {}

@@ -18,29 +18,29 @@ def pool(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def start(stage: ProcessHarness, pool: str, effects_table: None) -> StartWorker:
+def start(harness: ProcessHarness, pool: str, effects_table: None) -> StartWorker:
     """Return a function that starts a worker with the pool under test."""
 
     def start(*flags: str, **kwargs: Any) -> Worker:
-        return stage.worker("--pool", pool, *flags, **kwargs)
+        return harness.worker("--pool", pool, *flags, **kwargs)
 
     return start
 
 
 @pytest.fixture
-def effects_table(stage: ProcessHarness) -> None:
+def effects_table(harness: ProcessHarness) -> None:
     """Create the table in which test tasks record their side effects."""
-    stage.sql("DROP TABLE IF EXISTS pool_effect")
-    stage.sql("CREATE TABLE pool_effect (job_id bigint, generation bigint, text text)")
+    harness.sql("DROP TABLE IF EXISTS pool_effect")
+    harness.sql("CREATE TABLE pool_effect (job_id bigint, generation bigint, text text)")
 
 
 @pytest.fixture
-def kill_forked_processes(stage: ProcessHarness) -> Iterator[None]:
+def kill_forked_processes(harness: ProcessHarness) -> Iterator[None]:
     """After the test, kill the forked processes whose PIDs the jobs recorded under `left`."""
     yield
-    for note in stage.notes("started"):
+    for note in harness.notes("started"):
         with suppress(psutil.Error):  # The process has already exited.
             process = psutil.Process(note["left"])
-            if process.environ().get("PROCESS_FILES") == str(stage.folder):  # The PID may have been reused.
+            if process.environ().get("PROCESS_FILES") == str(harness.folder):  # The PID may have been reused.
                 process.kill()
                 process.wait(10)

@@ -12,14 +12,14 @@ IDLE_SECONDS = 3.0
 QUICK_SECONDS = 1.0  # a few milliseconds on an idle machine
 
 
-def measure_pickup_seconds(stage: ProcessHarness, job: int) -> float:
-    row = stage.wait_state(job, "done")
+def measure_pickup_seconds(harness: ProcessHarness, job: int) -> float:
+    row = harness.wait_state(job, "done")
     return (row["started_at"] - row["enqueued_at"]).total_seconds()
 
 
-def let_workers_idle(stage: ProcessHarness) -> None:
-    stage.assert_remains_true(
-        lambda: stage.states().get("running") is None, IDLE_SECONDS, "the workers are idle"
+def wait_for_idle_workers(harness: ProcessHarness) -> None:
+    harness.assert_remains_true(
+        lambda: harness.states().get("running") is None, IDLE_SECONDS, "the workers are idle"
     )
 
 

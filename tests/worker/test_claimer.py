@@ -122,7 +122,7 @@ def test_lease_expiring_soon_after_outage_gets_extended_grace_period(monkeypatch
 
 @pytest.mark.django_db(transaction=True)
 def test_reclaim_grace_period_does_not_elapse_while_table_is_locked(
-    stage: ProcessHarness, monkeypatch, clock
+    harness: ProcessHarness, monkeypatch, clock
 ) -> None:
     """Owners cannot renew during a table lock, such as an index build, so they need time afterwards."""
     job_id = new_job()
@@ -130,7 +130,7 @@ def test_reclaim_grace_period_does_not_elapse_while_table_is_locked(
     expire(job_id)
     claimer = make_claimer(monkeypatch)
     assert not advance_and_reclaim(claimer, clock, after=0)
-    with stage.connect() as other_connection, other_connection.transaction():
+    with harness.connect() as other_connection, other_connection.transaction():
         other_connection.execute("LOCK TABLE django_pgqueue_job IN SHARE MODE")
         for _ in range(5):
             with pytest.raises(OperationalError, match="lock timeout"):

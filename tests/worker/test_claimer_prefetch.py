@@ -82,10 +82,10 @@ def test_no_claim_while_over_half_of_prefetched_jobs_wait():
 
 
 @pytest.mark.slow
-def test_long_jobs_are_shared_evenly_between_workers(stage: ProcessHarness) -> None:
+def test_long_jobs_are_shared_evenly_between_workers(harness: ProcessHarness) -> None:
     """With half-second jobs, neither worker ever holds more leases than it has slots."""
-    workers = [stage.worker("--concurrency", "2", "--lease", "60") for _ in range(2)]
-    stage.sql(
+    workers = [harness.worker("--concurrency", "2", "--lease", "60") for _ in range(2)]
+    harness.sql(
         "INSERT INTO django_pgqueue_job (task, payload)"
         ' SELECT %s, \'{"args": [0.5], "kwargs": {}}\' FROM generate_series(1, 20)',
         f"{TASKS}.naps",
@@ -93,15 +93,15 @@ def test_long_jobs_are_shared_evenly_between_workers(stage: ProcessHarness) -> N
     held = Counter[str]()
 
     def all_done() -> bool:
-        rows = stage.sql("SELECT worker_ids[1] AS id FROM django_pgqueue_job WHERE state = 'running'")
+        rows = harness.sql("SELECT worker_ids[1] AS id FROM django_pgqueue_job WHERE state = 'running'")
         now = Counter(row["id"] for row in rows)
         for worker_id, count in now.items():
             held[worker_id] = max(held[worker_id], count)
-        return stage.states() == {"done": 20}
+        return harness.states() == {"done": 20}
 
-    stage.wait(all_done, lambda: f"{stage.states()}\n{stage.logs()}", 40)
+    harness.wait(all_done, lambda: f"{harness.states()}\n{harness.logs()}", 40)
     assert held == {worker.id: 2 for worker in workers}
-    rows = stage.sql("SELECT worker_ids FROM django_pgqueue_job")
+    rows = harness.sql("SELECT worker_ids FROM django_pgqueue_job")
     shares = Counter(row["worker_ids"][0] for row in rows)
     assert {len(row["worker_ids"]) for row in rows} == {1}
     assert min(shares.values()) >= 7, shares
@@ -109,37 +109,37 @@ def test_long_jobs_are_shared_evenly_between_workers(stage: ProcessHarness) -> N
 
 @pytest.mark.slow
 def test_prefetched_jobs_behind_long_job_are_released_to_other_workers(
-    stage: ProcessHarness,
+    harness: ProcessHarness,
 ) -> None:
     """Short jobs increase the prefetch size, and a long job then occupies the only slot."""
-    first = stage.worker("--concurrency", "1", "--lease", "60", "--interval", "0.2")
-    stage.enqueue_many("noop", 300)
-    stage.wait_all_done(300)
-    long = enqueue(stage, "hold", "end", priority=1)
-    stage.sql(
+    first = harness.worker("--concurrency", "1", "--lease", "60", "--interval", "0.2")
+    harness.enqueue_many("noop", 300)
+    harness.wait_all_done(300)
+    long = enqueue(harness, "hold", "end", priority=1)
+    harness.sql(
         "INSERT INTO django_pgqueue_job (task, payload)"
         ' SELECT %s, \'{"args": [1, 2], "kwargs": {}}\' FROM generate_series(1, 20)',
         f"{TASKS}.add",
     )
-    stage.wait_note("started", long)
+    harness.wait_note("started", long)
     unfinished_sql = (
         "SELECT state, attempts FROM django_pgqueue_job WHERE state <> 'done' ORDER BY state, attempts"
     )
     expected = [("ready", 0)] * 20 + [("running", 1)]
-    stage.wait(
-        lambda: [(row["state"], row["attempts"]) for row in stage.sql(unfinished_sql)] == expected,
+    harness.wait(
+        lambda: [(row["state"], row["attempts"]) for row in harness.sql(unfinished_sql)] == expected,
         "the prefetched jobs are released",
         10,
     )
-    second = stage.worker("--concurrency", "1", "--lease", "60")
-    stage.wait_all_done(320)
-    rows = stage.sql("SELECT * FROM django_pgqueue_job WHERE task LIKE %s", "%.add")
+    second = harness.worker("--concurrency", "1", "--lease", "60")
+    harness.wait_all_done(320)
+    rows = harness.sql("SELECT * FROM django_pgqueue_job WHERE task LIKE %s", "%.add")
     assert {(row["state"], row["attempts"], row["worker_ids"][-1]) for row in rows} == {
         ("done", 1, second.id)
     }
-    assert stage.brief(long)[0] == "running"
+    assert harness.brief(long)[0] == "running"
     assert first.returncode is None
-    stage.open("end")
-    stage.wait_state(long, "done")
-    assert stage.count("django_pgqueue_failure") == stage.count("django_pgqueue_rejection") == 0
-    assert stage.count("django_pgqueue_event") == 0  # Releasing an unstarted job records no event.
+    harness.open("end")
+    harness.wait_state(long, "done")
+    assert harness.count("django_pgqueue_failure") == harness.count("django_pgqueue_rejection") == 0
+    assert harness.count("django_pgqueue_event") == 0  # Releasing an unstarted job records no event.

@@ -20,18 +20,18 @@ ONE_SLOT = ("--concurrency", "1")
 
 
 @pytest.fixture
-def trigger_stage(stage: ProcessHarness) -> Iterator[ProcessHarness]:
+def trigger_harness(harness: ProcessHarness) -> Iterator[ProcessHarness]:
     """Create a trigger function that always raises an error, and drop it after the test."""
-    stage.sql(CREATE_FAILING_FUNCTION)
+    harness.sql(CREATE_FAILING_FUNCTION)
     try:
-        yield stage
+        yield harness
     finally:
-        stage.sql("DROP FUNCTION refuse CASCADE")
+        harness.sql("DROP FUNCTION refuse CASCADE")
 
 
-def fail_job_updates(stage: ProcessHarness, when: str) -> None:
+def fail_job_updates(harness: ProcessHarness, when: str) -> None:
     """Make job updates fail when they match the SQL condition `when`."""
-    stage.sql(
+    harness.sql(
         f"CREATE TRIGGER refuse BEFORE UPDATE ON django_pgqueue_job FOR EACH ROW WHEN ({when})"
         " EXECUTE FUNCTION refuse()"
     )
@@ -39,28 +39,28 @@ def fail_job_updates(stage: ProcessHarness, when: str) -> None:
 
 @pytest.mark.slow
 def test_unsaved_outcome_is_retried_without_blocking_other_jobs(
-    trigger_stage: ProcessHarness,
+    trigger_harness: ProcessHarness,
 ) -> None:
-    bad = trigger_stage.enqueue("noop", priority=10)
-    fail_job_updates(trigger_stage, f"NEW.id = {bad} AND OLD.state = 'running' AND NEW.state <> 'running'")
-    others = [trigger_stage.enqueue("noop") for _ in range(20)]
-    worker = trigger_stage.worker(*ONE_SLOT)
+    bad = trigger_harness.enqueue("noop", priority=10)
+    fail_job_updates(trigger_harness, f"NEW.id = {bad} AND OLD.state = 'running' AND NEW.state <> 'running'")
+    others = [trigger_harness.enqueue("noop") for _ in range(20)]
+    worker = trigger_harness.worker(*ONE_SLOT)
     for job in others:
-        trigger_stage.wait_state(job, "done")
-    assert trigger_stage.brief(bad) == ("running", 1, 1)
+        trigger_harness.wait_state(job, "done")
+    assert trigger_harness.brief(bad) == ("running", 1, 1)
     message = f"Could not save the outcome of job {bad}: database error (not this row)"
     worker.wait_for(lambda: message in worker.output, what="the error is logged")
 
-    trigger_stage.sql("DROP TRIGGER refuse ON django_pgqueue_job")
-    assert trigger_stage.wait_state(bad, "done")["generation"] == 1  # it has run once
+    trigger_harness.sql("DROP TRIGGER refuse ON django_pgqueue_job")
+    assert trigger_harness.wait_state(bad, "done")["generation"] == 1  # it has run once
     assert (worker.output.count(message), "database is unavailable" in worker.output) == (1, False)
     worker.stop()
 
 
-def test_shutdown_does_not_wait_for_outcome_that_cannot_be_saved(trigger_stage: ProcessHarness) -> None:
-    bad = trigger_stage.enqueue("noop")
-    fail_job_updates(trigger_stage, f"NEW.id = {bad} AND OLD.state = 'running' AND NEW.state <> 'running'")
-    worker = trigger_stage.worker("--batch", "--shutdown-timeout", "600", wait=False)
+def test_shutdown_does_not_wait_for_outcome_that_cannot_be_saved(trigger_harness: ProcessHarness) -> None:
+    bad = trigger_harness.enqueue("noop")
+    fail_job_updates(trigger_harness, f"NEW.id = {bad} AND OLD.state = 'running' AND NEW.state <> 'running'")
+    worker = trigger_harness.worker("--batch", "--shutdown-timeout", "600", wait=False)
     assert worker.wait() == 0
     assert f"Could not save the outcome of job {bad}. Its lease will no longer be renewed." in worker.output
 
@@ -88,64 +88,66 @@ KINDS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_row_that_cannot_be_updated_is_skipped_and_logged_once(
-    trigger_stage: ProcessHarness, kind: str
+    trigger_harness: ProcessHarness, kind: str
 ) -> None:
     columns, change, message = KINDS[kind]
-    first, bad, last = [trigger_stage.enqueue("noop", **columns) for _ in range(3)]
-    fail_job_updates(trigger_stage, f"NEW.id = {bad} AND {change}")
-    worker = trigger_stage.worker(*ONE_SLOT)
-    for job in (first, last, trigger_stage.enqueue("noop")):
-        trigger_stage.wait_state(job, "failed" if kind == "exhaust" and job in (first, last) else "done")
-    assert trigger_stage.job(bad)["state"] == columns.get("state", "ready")
+    first, bad, last = [trigger_harness.enqueue("noop", **columns) for _ in range(3)]
+    fail_job_updates(trigger_harness, f"NEW.id = {bad} AND {change}")
+    worker = trigger_harness.worker(*ONE_SLOT)
+    for job in (first, last, trigger_harness.enqueue("noop")):
+        trigger_harness.wait_state(job, "failed" if kind == "exhaust" and job in (first, last) else "done")
+    assert trigger_harness.job(bad)["state"] == columns.get("state", "ready")
     worker.wait_for(lambda: message.format(bad) in worker.output, what="the error is logged")
     for _ in range(3):
-        trigger_stage.wait_state(trigger_stage.enqueue("noop"), "done")
+        trigger_harness.wait_state(trigger_harness.enqueue("noop"), "done")
     assert worker.output.count(f"{message.format(bad)}: database error (not this row)") == 1
     assert "database is unavailable" not in worker.output and "Maintenance failed" not in worker.output
 
 
-def test_failed_lease_renewal_does_not_affect_other_leases(trigger_stage: ProcessHarness) -> None:
-    bad, good = trigger_stage.enqueue("hold", "open"), trigger_stage.enqueue("hold", "open")
+def test_failed_lease_renewal_does_not_affect_other_leases(trigger_harness: ProcessHarness) -> None:
+    bad, good = trigger_harness.enqueue("hold", "open"), trigger_harness.enqueue("hold", "open")
     fail_job_updates(
-        trigger_stage,
+        trigger_harness,
         f"NEW.id = {bad} AND OLD.state = 'running' AND NEW.generation = 1 AND NEW.state = 'running'",
     )
-    worker = trigger_stage.worker("--concurrency", "2", "--lease", "3")
+    worker = trigger_harness.worker("--concurrency", "2", "--lease", "3")
     message = f"The lease of job {bad} cannot be renewed: database error (not this row)"
     worker.wait_for(lambda: message in worker.output, what="the error is logged")
-    before = trigger_stage.job(good)["lease_until"]
-    trigger_stage.wait(lambda: trigger_stage.job(good)["lease_until"] > before, "the other lease is renewed")
-    trigger_stage.open("open")
-    assert trigger_stage.wait_state(good, "done")["generation"] == 1
+    before = trigger_harness.job(good)["lease_until"]
+    trigger_harness.wait(
+        lambda: trigger_harness.job(good)["lease_until"] > before, "the other lease is renewed"
+    )
+    trigger_harness.open("open")
+    assert trigger_harness.wait_state(good, "done")["generation"] == 1
 
 
 @pytest.mark.slow
-def test_heartbeat_keeps_connection_if_worker_row_cannot_be_written(trigger_stage: ProcessHarness) -> None:
-    trigger_stage.sql(
+def test_heartbeat_keeps_connection_if_worker_row_cannot_be_written(trigger_harness: ProcessHarness) -> None:
+    trigger_harness.sql(
         "CREATE TRIGGER refuse BEFORE INSERT ON django_pgqueue_worker FOR EACH ROW EXECUTE FUNCTION refuse()"
     )
-    worker = trigger_stage.worker("--lease", "1", wait=False)
+    worker = trigger_harness.worker("--lease", "1", wait=False)
     message = "The worker's row cannot be written: not this row"
     worker.wait_for(lambda: message in worker.output, what="the error is logged")
-    held = trigger_stage.enqueue("hold", "open")
-    trigger_stage.wait_note("started", held)
-    (before,) = trigger_stage.sessions(worker, "heartbeat")
-    until = trigger_stage.job(held)["lease_until"]
-    trigger_stage.wait(
-        lambda: (trigger_stage.job(held)["lease_until"] - until).total_seconds() > 1,
+    held = trigger_harness.enqueue("hold", "open")
+    trigger_harness.wait_note("started", held)
+    (before,) = trigger_harness.sessions(worker, "heartbeat")
+    until = trigger_harness.job(held)["lease_until"]
+    trigger_harness.wait(
+        lambda: (trigger_harness.job(held)["lease_until"] - until).total_seconds() > 1,
         "several heartbeats have run",
     )
-    assert [session["pid"] for session in trigger_stage.sessions(worker, "heartbeat")] == [before["pid"]]
+    assert [session["pid"] for session in trigger_harness.sessions(worker, "heartbeat")] == [before["pid"]]
     assert (worker.output.count(message), "Heartbeat failed" in worker.output) == (1, False)
-    trigger_stage.open("open")
-    trigger_stage.wait_state(held, "done")
+    trigger_harness.open("open")
+    trigger_harness.wait_state(held, "done")
 
 
-def test_batch_worker_skips_unclaimable_rows_and_exits(trigger_stage: ProcessHarness) -> None:
-    trigger_stage.enqueue_many("noop", 150, priority=7)
-    fail_job_updates(trigger_stage, "NEW.priority = 7")
-    last = trigger_stage.enqueue("noop")
-    worker = trigger_stage.worker("--batch", wait=False)
+def test_batch_worker_skips_unclaimable_rows_and_exits(trigger_harness: ProcessHarness) -> None:
+    trigger_harness.enqueue_many("noop", 150, priority=7)
+    fail_job_updates(trigger_harness, "NEW.priority = 7")
+    last = trigger_harness.enqueue("noop")
+    worker = trigger_harness.worker("--batch", wait=False)
     assert worker.wait(60) == 0
-    assert trigger_stage.job(last)["state"] == "done"
-    assert trigger_stage.states() == {"ready": 150, "done": 1}
+    assert trigger_harness.job(last)["state"] == "done"
+    assert trigger_harness.states() == {"ready": 150, "done": 1}

@@ -17,24 +17,24 @@ from tests.worker.batches import succeed
 from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker, enqueue
 
 
-def test_context_exposes_headers_and_remaining_time(stage: ProcessHarness, start: StartWorker) -> None:
+def test_context_exposes_headers_and_remaining_time(harness: ProcessHarness, start: StartWorker) -> None:
     headers = {"tenant": 42, "trace": ["a", None]}
     jobs = [
-        enqueue(stage, task, headers=json.dumps(headers))
+        enqueue(harness, task, headers=json.dumps(headers))
         for task in ("describe_context", "adescribe_context")
     ]
-    plain = enqueue(stage, "describe_context_without_timeout")
-    late = enqueue(stage, "add", 1, 2, expires_at="2000-01-01T00:00Z")
+    plain = enqueue(harness, "describe_context_without_timeout")
+    late = enqueue(harness, "add", 1, 2, expires_at="2000-01-01T00:00Z")
     start(*LONG_LEASE_FLAGS, "--concurrency", "1")
     for job in jobs:
-        result = stage.wait_state(job, "done")["result"]
+        result = harness.wait_state(job, "done")["result"]
         assert result["headers"] == headers
         assert 300 < result["remaining"] <= 600
         assert result["error"] < 1
-    assert stage.wait_state(plain, "done")["result"] == {"headers": {}, "limits": [None, None]}
-    stage.wait_state(late, "cancelled")
-    assert [what for _, what, *_ in stage.events(late)] == ["expired"]
-    assert (stage.job(late)["attempts"], stage.failures(late)) == (0, [])
+    assert harness.wait_state(plain, "done")["result"] == {"headers": {}, "limits": [None, None]}
+    harness.wait_state(late, "cancelled")
+    assert [what for _, what, *_ in harness.events(late)] == ["expired"]
+    assert (harness.job(late)["attempts"], harness.failures(late)) == (0, [])
 
 
 @pytest.mark.django_db(transaction=True)

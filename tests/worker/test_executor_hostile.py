@@ -24,9 +24,9 @@ RECORDED = {
 }
 
 
-def test_worker_records_and_logs_hostile_exceptions(stage: ProcessHarness, start: StartWorker) -> None:
+def test_worker_records_and_logs_hostile_exceptions(harness: ProcessHarness, start: StartWorker) -> None:
     jobs = {
-        (name, *args): stage.enqueue(f"{hostile.__name__}.{name}", *args, max_attempts=1)
+        (name, *args): harness.enqueue(f"{hostile.__name__}.{name}", *args, max_attempts=1)
         for name, *args in product([*RECORDED, "raise_after_completion"], hostile.MEMBERS, [False, True])
     }
     worker = start(*LONG_LEASE_FLAGS, "--batch", "--concurrency", "2", wait=False)
@@ -35,9 +35,9 @@ def test_worker_records_and_logs_hostile_exceptions(stage: ProcessHarness, start
     for case, job in jobs.items():
         name = case[0]
         assert output.count(f"Job {job} (") == 1, case
-        assert stage.brief(job) == ("failed" if name in RECORDED else "done", 1, 1), case
+        assert harness.brief(job) == ("failed" if name in RECORDED else "done", 1, 1), case
         if name in RECORDED:
-            (failure,) = stage.sql("SELECT * FROM django_pgqueue_failure WHERE job_id = %s", job)
+            (failure,) = harness.sql("SELECT * FROM django_pgqueue_failure WHERE job_id = %s", job)
             assert failure["kind"] == "error", case
             assert failure["exception_class"].endswith(RECORDED[name]), case
             assert RECORDED[name] in failure["traceback"], case
@@ -47,23 +47,23 @@ def test_worker_records_and_logs_hostile_exceptions(stage: ProcessHarness, start
 
 
 def test_hostile_import_error_postpones_the_job(
-    stage: ProcessHarness, start: StartWorker, tmp_path: Path
+    harness: ProcessHarness, start: StartWorker, tmp_path: Path
 ) -> None:
     jobs = []
     (tmp_path / "broken").mkdir()
     for number, member in enumerate(hostile.MEMBERS):
         source = f"from tests.worker.hostile import make_error\nraise make_error({member!r}, True)\n"
         (tmp_path / "broken" / f"hostile_{number}.py").write_text(source)
-        jobs.append(stage.enqueue(f"broken.hostile_{number}.task", max_attempts=1))
+        jobs.append(harness.enqueue(f"broken.hostile_{number}.task", max_attempts=1))
     settings = {"tasks": {"TASK_MODULES": ["broken"]}}
     worker = start(
         *LONG_LEASE_FLAGS, "--concurrency", "1", settings=settings, env={"PYTHONPATH": str(tmp_path)}
     )
     worker.wait_for(
-        lambda: all(stage.events(job) or stage.failures(job) for job in jobs), what="all jobs are tried"
+        lambda: all(harness.events(job) or harness.failures(job) for job in jobs), what="all jobs are tried"
     )
-    assert [stage.failures(job) for job in jobs] == [[]] * len(jobs)
-    assert all("Hostile" in str(stage.events(job)) for job in jobs)
+    assert [harness.failures(job) for job in jobs] == [[]] * len(jobs)
+    assert all("Hostile" in str(harness.events(job)) for job in jobs)
 
 
 @pytest.mark.django_db

@@ -22,7 +22,7 @@ from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.service import ServiceThread
 from tests.support.stage import ProcessHarness
 from tests.support.tools import session
-from tests.worker.latency import QUICK_SECONDS, enqueue_noop, let_workers_idle, measure_pickup_seconds
+from tests.worker.latency import QUICK_SECONDS, enqueue_noop, measure_pickup_seconds, wait_for_idle_workers
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -232,19 +232,19 @@ def test_loop_continues_if_listen_fails(
 
 
 @pytest.mark.slow
-def test_idle_worker_starts_jobs_promptly_after_reconnecting(stage: ProcessHarness) -> None:
-    worker = stage.worker("--interval", "30", "--lease", "120")
-    let_workers_idle(stage)
-    assert measure_pickup_seconds(stage, enqueue_noop()) < QUICK_SECONDS
+def test_idle_worker_starts_jobs_promptly_after_reconnecting(harness: ProcessHarness) -> None:
+    worker = harness.worker("--interval", "30", "--lease", "120")
+    wait_for_idle_workers(harness)
+    assert measure_pickup_seconds(harness, enqueue_noop()) < QUICK_SECONDS
 
-    (before,) = stage.sessions(worker, "loop")
-    stage.terminate(worker, "loop")
-    stage.wait(
-        lambda: [row["pid"] != before["pid"] for row in stage.sessions(worker, "loop")] == [True],
+    (before,) = harness.sessions(worker, "loop")
+    harness.terminate(worker, "loop")
+    harness.wait(
+        lambda: [row["pid"] != before["pid"] for row in harness.sessions(worker, "loop")] == [True],
         "the worker has reconnected",
     )
-    let_workers_idle(stage)
-    assert measure_pickup_seconds(stage, enqueue_noop()) < QUICK_SECONDS
+    wait_for_idle_workers(harness)
+    assert measure_pickup_seconds(harness, enqueue_noop()) < QUICK_SECONDS
     assert worker.output.count("The database is unavailable") == 1
     worker.stop()
     assert worker.wait() == 0

@@ -19,65 +19,65 @@ def cancel(job: int, *, by_force: bool = False) -> None:
     assert transitions.cancel(job, force=by_force).message == "cancellation requested"
 
 
-def assert_worker_healthy(stage: ProcessHarness, worker: Worker) -> None:
+def assert_worker_healthy(harness: ProcessHarness, worker: Worker) -> None:
     """Assert that all slots work, no write was rejected, and the worker stops cleanly."""
-    jobs = [enqueue(stage, "hold", "end") for _ in range(2)]
+    jobs = [enqueue(harness, "hold", "end") for _ in range(2)]
     for job in jobs:
-        stage.wait_note("started", job, seconds=SECONDS)
-    stage.open("end")
+        harness.wait_note("started", job, seconds=SECONDS)
+    harness.open("end")
     for job in jobs:
-        assert stage.wait_state(job, "done", SECONDS)["attempts"] == 1
-        assert stage.failures(job) == []
-    assert stage.count("django_pgqueue_rejection") == 0
+        assert harness.wait_state(job, "done", SECONDS)["attempts"] == 1
+        assert harness.failures(job) == []
+    assert harness.count("django_pgqueue_rejection") == 0
     worker.stop()
     assert worker.wait() == 0, worker.output
 
 
-def test_forced_cancellation_interrupts_job_that_never_checks(stage: ProcessHarness) -> None:
-    worker = stage.worker("--concurrency", "2", *LONG_LEASE_FLAGS)
-    job = enqueue(stage, "spin")
-    stage.wait_note("started", job, seconds=SECONDS)
+def test_forced_cancellation_interrupts_job_that_never_checks(harness: ProcessHarness) -> None:
+    worker = harness.worker("--concurrency", "2", *LONG_LEASE_FLAGS)
+    job = enqueue(harness, "spin")
+    harness.wait_note("started", job, seconds=SECONDS)
     cancel(job)
     worker.wait_for(
         lambda: "will stop at its next check()" in worker.output, what="the cancellation is logged"
     )
-    assert stage.job(job)["state"] == "running"
+    assert harness.job(job)["state"] == "running"
     cancel(job, by_force=True)
-    stage.wait_state(job, "cancelled", SECONDS)
-    assert stage.failures(job) == [(1, "cancelled", JOB_CANCELLED)]
-    assert_worker_healthy(stage, worker)
+    harness.wait_state(job, "cancelled", SECONDS)
+    assert harness.failures(job) == [(1, "cancelled", JOB_CANCELLED)]
+    assert_worker_healthy(harness, worker)
 
 
-def test_an_async_job_is_cancelled_in_its_coroutine(stage: ProcessHarness) -> None:
-    worker = stage.worker("--concurrency", "2", *LONG_LEASE_FLAGS)
-    job = enqueue(stage, "anap_for_long")
-    stage.wait_note("started", job, seconds=SECONDS)
+def test_an_async_job_is_cancelled_in_its_coroutine(harness: ProcessHarness) -> None:
+    worker = harness.worker("--concurrency", "2", *LONG_LEASE_FLAGS)
+    job = enqueue(harness, "anap_for_long")
+    harness.wait_note("started", job, seconds=SECONDS)
     cancel(job)
-    stage.wait_state(job, "cancelled", SECONDS)
-    stage.wait_note("cancelled", job, seconds=SECONDS)
-    assert stage.failures(job) == [(1, "cancelled", "asyncio.exceptions.CancelledError")]
-    assert_worker_healthy(stage, worker)
+    harness.wait_state(job, "cancelled", SECONDS)
+    harness.wait_note("cancelled", job, seconds=SECONDS)
+    assert harness.failures(job) == [(1, "cancelled", "asyncio.exceptions.CancelledError")]
+    assert_worker_healthy(harness, worker)
 
 
-def test_the_child_process_of_a_cancelled_job_is_ended_and_replaced(stage: ProcessHarness) -> None:
-    worker = start_process_worker(stage, *LONG_LEASE_FLAGS)
-    job = enqueue(stage, "spin")
-    pid = stage.wait_note("started", job, seconds=SECONDS)["pid"]
+def test_the_child_process_of_a_cancelled_job_is_ended_and_replaced(harness: ProcessHarness) -> None:
+    worker = start_process_worker(harness, *LONG_LEASE_FLAGS)
+    job = enqueue(harness, "spin")
+    pid = harness.wait_note("started", job, seconds=SECONDS)["pid"]
     cancel(job)
-    stage.wait_state(job, "cancelled", SECONDS)
-    assert stage.failures(job) == [(1, "cancelled", JOB_CANCELLED)]
-    stage.wait(
+    harness.wait_state(job, "cancelled", SECONDS)
+    assert harness.failures(job) == [(1, "cancelled", JOB_CANCELLED)]
+    harness.wait(
         lambda: len({one.pid for one in get_pool_children(worker)} - {pid}) == 2,
         "the child is replaced",
         SECONDS,
     )
-    assert_worker_healthy(stage, worker)
+    assert_worker_healthy(harness, worker)
 
 
-def test_heartbeat_detects_cancellation_when_listen_is_disabled(stage: ProcessHarness) -> None:
-    worker = stage.worker("--concurrency", "2", "--no-listen", "--lease", "3")
-    job = enqueue(stage, "anap_for_long")
-    stage.wait_note("started", job, seconds=SECONDS)
+def test_heartbeat_detects_cancellation_when_listen_is_disabled(harness: ProcessHarness) -> None:
+    worker = harness.worker("--concurrency", "2", "--no-listen", "--lease", "3")
+    job = enqueue(harness, "anap_for_long")
+    harness.wait_note("started", job, seconds=SECONDS)
     cancel(job)
-    stage.wait_state(job, "cancelled", SECONDS)
-    assert_worker_healthy(stage, worker)
+    harness.wait_state(job, "cancelled", SECONDS)
+    assert_worker_healthy(harness, worker)

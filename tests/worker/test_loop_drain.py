@@ -20,123 +20,129 @@ LOCK = "SELECT 1 FROM django_pgqueue_job WHERE id = ANY(%s) FOR UPDATE"
 
 
 @pytest.mark.slow
-def test_shutdown_lets_leases_of_locked_jobs_expire(stage: ProcessHarness, start: StartWorker) -> None:
+def test_shutdown_lets_leases_of_locked_jobs_expire(harness: ProcessHarness, start: StartWorker) -> None:
     """One job is running and one has finished. Neither row can be updated, so both are reclaimed later."""
     worker = start("--lease", "3", "--shutdown-timeout", "1")
-    running, ended = enqueue(stage, "hold", "later"), enqueue(stage, "hold", "now")
+    running, ended = enqueue(harness, "hold", "later"), enqueue(harness, "hold", "now")
     for job in (running, ended):
-        stage.wait_note("started", job)
-    with stage.connect() as session, session.transaction():
+        harness.wait_note("started", job)
+    with harness.connect() as session, session.transaction():
         session.execute(LOCK, [[running, ended]])
-        stage.open("now")
+        harness.open("now")
         worker.send(signal.SIGTERM)
         start_time = time.monotonic()
         assert worker.wait(30) == 0, worker.output
         elapsed = time.monotonic() - start_time
         assert 0.9 < elapsed < 1 + 1 + 5
-        assert {stage.brief(job) for job in (running, ended)} == {("running", 1, 1)}
-        stage.wait(lambda: stage.sessions(worker) == [], "the worker's connections are closed")
-    stage.open("later")
+        assert {harness.brief(job) for job in (running, ended)} == {("running", 1, 1)}
+        harness.wait(lambda: harness.sessions(worker) == [], "the worker's connections are closed")
+    harness.open("later")
     start("--lease", "3")
     for job in (running, ended):
-        stage.wait_state(job, "done")
-        assert stage.brief(job) == ("done", 2, 2)
-        assert stage.failures(job) == [(1, "lease_expired", "")]
-    assert stage.count("django_pgqueue_rejection") == stage.count("django_pgqueue_event") == 0
+        harness.wait_state(job, "done")
+        assert harness.brief(job) == ("done", 2, 2)
+        assert harness.failures(job) == [(1, "lease_expired", "")]
+    assert harness.count("django_pgqueue_rejection") == harness.count("django_pgqueue_event") == 0
 
 
-def test_shutdown_finishes_running_jobs_and_stops_claiming(stage: ProcessHarness, start: StartWorker) -> None:
+def test_shutdown_finishes_running_jobs_and_stops_claiming(
+    harness: ProcessHarness, start: StartWorker
+) -> None:
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "2")
-    job = enqueue(stage, "hold", "end")
-    stage.wait_note("started", job)
+    job = enqueue(harness, "hold", "end")
+    harness.wait_note("started", job)
     worker.stop()
     worker.wait_for(lambda: "Stopping" in worker.output)
-    later = enqueue(stage, "add", 1, 2)
-    stage.assert_remains_true(lambda: stage.brief(job) == ("running", 1, 1), 0.3, "the job keeps running")
-    stage.open("end")
+    later = enqueue(harness, "add", 1, 2)
+    harness.assert_remains_true(lambda: harness.brief(job) == ("running", 1, 1), 0.3, "the job keeps running")
+    harness.open("end")
     assert worker.wait() == 0, worker.output
-    assert (stage.brief(job), stage.brief(later)) == (("done", 1, 1), ("ready", 0, 0))
-    assert stage.count("django_pgqueue_event") == 0
+    assert (harness.brief(job), harness.brief(later)) == (("done", 1, 1), ("ready", 0, 0))
+    assert harness.count("django_pgqueue_event") == 0
 
 
-def test_running_jobs_are_released_after_shutdown_timeout(stage: ProcessHarness, start: StartWorker) -> None:
+def test_running_jobs_are_released_after_shutdown_timeout(
+    harness: ProcessHarness, start: StartWorker
+) -> None:
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "2", "--shutdown-timeout", "0.5")
-    running = [enqueue(stage, "hold", "never") for _ in range(2)]
+    running = [enqueue(harness, "hold", "never") for _ in range(2)]
     for job in running:
-        stage.wait_note("started", job)
+        harness.wait_note("started", job)
     worker.stop()
     assert worker.wait(10) == 0, worker.output
-    assert {stage.brief(job) for job in running} == {("ready", 1, 0)}
-    assert stage.count("django_pgqueue_worker") == 0
+    assert {harness.brief(job) for job in running} == {("ready", 1, 0)}
+    assert harness.count("django_pgqueue_worker") == 0
 
 
 @pytest.mark.slow
-def test_releasing_running_job_at_shutdown_records_event(stage: ProcessHarness, start: StartWorker) -> None:
+def test_releasing_running_job_at_shutdown_records_event(harness: ProcessHarness, start: StartWorker) -> None:
     """There is no failure or rejection, so only the event explains why the job started twice."""
     first = start(*LONG_LEASE_FLAGS, "--shutdown-timeout", "0.5")
-    job = enqueue(stage, "hold", "end")
-    stage.wait_note("started", job)
+    job = enqueue(harness, "hold", "end")
+    harness.wait_note("started", job)
     first.stop()
     assert first.wait(10) == 0, first.output
     second = start(*LONG_LEASE_FLAGS)
-    stage.wait_note("started", job, count=2)
-    stage.open("end")
-    assert stage.wait_state(job, "done")["worker_ids"] == [first.id, second.id]
-    assert stage.failures(job) == stage.rejections(job) == []
-    assert stage.events(job) == [(1, "released", first.id, "still running at the shutdown timeout")]
-    (event,) = stage.sql("SELECT created_at FROM django_pgqueue_event")
-    row = stage.job(job)
+    harness.wait_note("started", job, count=2)
+    harness.open("end")
+    assert harness.wait_state(job, "done")["worker_ids"] == [first.id, second.id]
+    assert harness.failures(job) == harness.rejections(job) == []
+    assert harness.events(job) == [(1, "released", first.id, "still running at the shutdown timeout")]
+    (event,) = harness.sql("SELECT created_at FROM django_pgqueue_event")
+    row = harness.job(job)
     assert row["started_at"] < event["created_at"] < row["last_attempted_at"]
 
 
-def test_unstarted_jobs_are_released_without_event(stage: ProcessHarness, start: StartWorker) -> None:
+def test_unstarted_jobs_are_released_without_event(harness: ProcessHarness, start: StartWorker) -> None:
     """Short jobs enable prefetching, so several claimed jobs are waiting for the only slot at shutdown."""
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "1", "--shutdown-timeout", "30")
-    stage.enqueue_many("noop", 200)
-    stage.wait_all_done(200)
-    stage.sql(
+    harness.enqueue_many("noop", 200)
+    harness.wait_all_done(200)
+    harness.sql(
         "INSERT INTO django_pgqueue_job (task, payload, priority)"
         ' SELECT %s, \'{"args": ["end"], "kwargs": {}}\', -n FROM generate_series(1, 5) AS n',
         f"{TASKS}.hold",
     )
-    stage.wait(lambda: len(stage.notes("started")) == 1, "one of them runs")
+    harness.wait(lambda: len(harness.notes("started")) == 1, "one of them runs")
     worker.stop()
     held = "state IN ('running', 'ready')"
-    stage.wait(
-        lambda: stage.states().get("running") == 1 and stage.count("django_pgqueue_job", held) == 5,
-        lambda: f"only the started job is still claimed; {stage.states()}",
+    harness.wait(
+        lambda: harness.states().get("running") == 1 and harness.count("django_pgqueue_job", held) == 5,
+        lambda: f"only the started job is still claimed; {harness.states()}",
     )
-    stage.open("end")
+    harness.open("end")
     assert worker.wait(10) == 0, worker.output
-    assert stage.states() == {"done": 201, "ready": 4}
-    assert stage.count("django_pgqueue_job", "state = 'ready' AND generation = 1 AND attempts = 0") >= 1
-    assert stage.count("django_pgqueue_event") == 0
+    assert harness.states() == {"done": 201, "ready": 4}
+    assert harness.count("django_pgqueue_job", "state = 'ready' AND generation = 1 AND attempts = 0") >= 1
+    assert harness.count("django_pgqueue_event") == 0
 
 
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
 def test_completed_job_still_running_at_shutdown_stays_done(
-    stage: ProcessHarness, start: StartWorker, pool: str
+    harness: ProcessHarness, start: StartWorker, pool: str
 ) -> None:
     worker = start(*LONG_LEASE_FLAGS, "--pool", pool, "--shutdown-timeout", "0.5")
-    job = stage.enqueue("complete_and_linger", "never")
-    stage.wait_note("completed", job)
+    job = harness.enqueue("complete_and_linger", "never")
+    harness.wait_note("completed", job)
     worker.stop()
     assert worker.wait(10) == 0, worker.output
-    assert stage.brief(job) == ("done", 1, 1)
-    assert stage.rejections(job) == stage.events(job) == []
+    assert harness.brief(job) == ("done", 1, 1)
+    assert harness.rejections(job) == harness.events(job) == []
     assert "released" not in worker.output
 
 
 @pytest.mark.slow
-def test_jobs_waiting_in_child_are_released_without_event(stage: ProcessHarness, start: StartWorker) -> None:
+def test_jobs_waiting_in_child_are_released_without_event(
+    harness: ProcessHarness, start: StartWorker
+) -> None:
     worker = start(*LONG_LEASE_FLAGS, "--pool", "processes", "--concurrency", "1", "--shutdown-timeout", "0")
-    stage.enqueue_many("noop", 300)
-    stage.wait_all_done(300)
-    held = enqueue_with_followers(stage, "hold", ["never"], behind=10)
-    stage.wait_note("started", held)
+    harness.enqueue_many("noop", 300)
+    harness.wait_all_done(300)
+    held = enqueue_with_followers(harness, "hold", ["never"], behind=10)
+    harness.wait_note("started", held)
     worker.stop()
     assert worker.wait(10) == 0, worker.output
-    assert [row["job_id"] for row in stage.sql("SELECT job_id FROM django_pgqueue_event")] == [held]
+    assert [row["job_id"] for row in harness.sql("SELECT job_id FROM django_pgqueue_event")] == [held]
 
 
 def test_deferred_shutdown_timeout_waits_for_jobs_but_not_unsaved_outcomes() -> None:

@@ -11,21 +11,21 @@ import pytest
 
 from django_pgqueue.worker.loop import MIN_POLL_SECONDS, PollBackoff
 from tests.support.stage import ProcessHarness
-from tests.worker.latency import QUICK_SECONDS, enqueue_noop, let_workers_idle, measure_pickup_seconds
+from tests.worker.latency import QUICK_SECONDS, enqueue_noop, measure_pickup_seconds, wait_for_idle_workers
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.mark.slow
-def test_polling_finds_job_without_notification(stage: ProcessHarness) -> None:
+def test_polling_finds_job_without_notification(harness: ProcessHarness) -> None:
     """One worker does not listen. The other listens, but its job is inserted without a notification."""
     flags = ("--interval", "1", "--lease", "120", "--queue-name")
-    polling = stage.worker(*flags, "default", "--no-listen")
-    listening = stage.worker(*flags, "reports")
-    let_workers_idle(stage)
-    polling_job, listening_job = enqueue_noop(), stage.enqueue("noop", queue="reports")
-    assert measure_pickup_seconds(stage, polling_job) < 1 + QUICK_SECONDS
-    assert measure_pickup_seconds(stage, listening_job) < 1 + QUICK_SECONDS
+    polling = harness.worker(*flags, "default", "--no-listen")
+    listening = harness.worker(*flags, "reports")
+    wait_for_idle_workers(harness)
+    polling_job, listening_job = enqueue_noop(), harness.enqueue("noop", queue="reports")
+    assert measure_pickup_seconds(harness, polling_job) < 1 + QUICK_SECONDS
+    assert measure_pickup_seconds(harness, listening_job) < 1 + QUICK_SECONDS
     for worker in (polling, listening):
         worker.stop()
     assert [polling.wait(), listening.wait()] == [0, 0]
@@ -41,13 +41,13 @@ def test_poll_backoff_keeps_minimum_and_recovers_after_zero_limit() -> None:
 
 
 @pytest.mark.slow
-def test_draining_worker_does_not_busy_loop_on_expired_jobs(stage: ProcessHarness) -> None:
-    worker = stage.worker("--lease", "1")
-    held = stage.enqueue("hold", "end")
-    stage.wait_note("started", held)
+def test_draining_worker_does_not_busy_loop_on_expired_jobs(harness: ProcessHarness) -> None:
+    worker = harness.worker("--lease", "1")
+    held = harness.enqueue("hold", "end")
+    harness.wait_note("started", held)
     deadline = time.monotonic() + 2
     while time.monotonic() < deadline:  # Keep at least one job in its reclaim grace period.
-        stage.enqueue("noop", state="running", generation=1, lease_until="2020-01-01")
+        harness.enqueue("noop", state="running", generation=1, lease_until="2020-01-01")
         threading.Event().wait(0.05)
     worker.stop()
     worker.wait_for_output("Stopping")
@@ -56,14 +56,14 @@ def test_draining_worker_does_not_busy_loop_on_expired_jobs(stage: ProcessHarnes
     threading.Event().wait(2)
     after = process.cpu_times()
     assert after.user + after.system - before.user - before.system < 0.2
-    stage.open("end")
+    harness.open("end")
     assert worker.wait() == 0
 
 
-def measure_startup_seconds(stage: ProcessHarness, *flags: str) -> float:
+def measure_startup_seconds(harness: ProcessHarness, *flags: str) -> float:
     """Return a worker's startup time in seconds under the current machine load."""
     start_time = time.monotonic()
-    worker = stage.worker(*flags)
+    worker = harness.worker(*flags)
     elapsed = time.monotonic() - start_time
     worker.stop()
     worker.wait()
@@ -73,19 +73,19 @@ def measure_startup_seconds(stage: ProcessHarness, *flags: str) -> float:
 @pytest.mark.slow
 @pytest.mark.parametrize("listen", [True, False], ids=["listening", "polling"])
 def test_scheduled_jobs_start_on_time_although_the_worker_polls_rarely(
-    stage: ProcessHarness, listen: bool
+    harness: ProcessHarness, listen: bool
 ) -> None:
     """The poll interval is five seconds. A new job that is due before the others also starts on time."""
     flags = ("--interval", "5", "--lease", "120", *([] if listen else ["--no-listen"]))
     if not listen:  # The worker knows only the jobs that existed at its last poll.
-        seconds = measure_startup_seconds(stage, *flags) * 2 + 2
+        seconds = measure_startup_seconds(harness, *flags) * 2 + 2
         jobs = [enqueue_noop(run_after=timedelta(seconds=seconds + step)) for step in (0, 0.3, 0.6)]
-    stage.worker(*flags)
+    harness.worker(*flags)
     if listen:
         jobs = [enqueue_noop(run_after=timedelta(seconds=seconds)) for seconds in (60, 3, 2, 1)][1:]
     late = []
     for job in jobs:
-        row = stage.wait_state(job, "done")
+        row = harness.wait_state(job, "done")
         late.append((row["started_at"] - row["run_after"]).total_seconds())
     assert min(late) >= 0
     assert min(late) < 0.2, late
@@ -93,9 +93,9 @@ def test_scheduled_jobs_start_on_time_although_the_worker_polls_rarely(
 
 
 @pytest.mark.slow
-def test_briefly_snoozed_job_runs_before_next_poll(stage: ProcessHarness) -> None:
-    stage.worker("--interval", "600", "--lease", "120")
-    let_workers_idle(stage)
-    job = stage.enqueue("snooze_once")
-    stage.sql("NOTIFY django_pgqueue_ready")
-    assert stage.wait_state(job, "done")["generation"] == 2
+def test_briefly_snoozed_job_runs_before_next_poll(harness: ProcessHarness) -> None:
+    harness.worker("--interval", "600", "--lease", "120")
+    wait_for_idle_workers(harness)
+    job = harness.enqueue("snooze_once")
+    harness.sql("NOTIFY django_pgqueue_ready")
+    assert harness.wait_state(job, "done")["generation"] == 2

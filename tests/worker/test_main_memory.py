@@ -75,9 +75,9 @@ def test_worker_is_not_recycled_before_its_first_job(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.slow
-def test_a_worker_whose_jobs_leak_ends_with_exit_code_0(stage: ProcessHarness) -> None:
-    job = stage.enqueue("leak", 250)
-    worker = stage.worker("--max-memory", "250", wait=False)
+def test_a_worker_whose_jobs_leak_ends_with_exit_code_0(harness: ProcessHarness) -> None:
+    job = harness.enqueue("leak", 250)
+    worker = harness.worker("--max-memory", "250", wait=False)
     assert worker.wait(60) == 0
     assert "more than --max-memory 250" in worker.output
-    assert stage.brief(job) == ("done", 1, 1)
+    assert harness.brief(job) == ("done", 1, 1)

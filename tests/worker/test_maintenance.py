@@ -45,7 +45,7 @@ def test_worker_prunes_old_rows_automatically(settings):
 
 
 def test_locked_due_job_does_not_cause_maintenance_busy_loop(
-    stage: ProcessHarness, monkeypatch: pytest.MonkeyPatch
+    harness: ProcessHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runs: list[int] = []
     run_once = JobPromoter.run_once
@@ -55,16 +55,16 @@ def test_locked_due_job_does_not_cause_maintenance_busy_loop(
         return runs[-1]
 
     monkeypatch.setattr(JobPromoter, "run_once", counted)
-    job = stage.enqueue("noop", state="scheduled")
+    job = harness.enqueue("noop", state="scheduled")
     step = JobPromoter(using="default")
     timer = StepTimer(step=step, every_seconds=60, get_next_delay=step.get_next_delay)
     runner = MaintenanceRunner(using="default", name="pgqueue test maintenance", timers=[timer])
-    with stage.connect() as other_connection, other_connection.transaction():
+    with harness.connect() as other_connection, other_connection.transaction():
         other_connection.execute("SELECT FROM django_pgqueue_job FOR UPDATE")
         running = DatabaseThread(runner.run)
         threading.Event().wait(1.5)
         assert 2 <= len(runs) < 20
-    stage.wait_state(job, "ready", seconds=5)
+    harness.wait_state(job, "ready", seconds=5)
     runner.stop()
     running.result()
 

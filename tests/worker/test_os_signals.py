@@ -24,7 +24,7 @@ TERM, INT, KILL = signal.SIGTERM, signal.SIGINT, signal.SIGKILL
 
 @pytest.mark.parametrize("thread", ["main", "other"])
 def test_the_command_runs_in_any_thread_and_leaves_the_signal_handlers_alone(
-    stage: ProcessHarness, thread: str
+    harness: ProcessHarness, thread: str
 ) -> None:
     before = {number: signal.getsignal(number) for number in (TERM, INT)}
     job = tasks.noop.enqueue()
@@ -45,20 +45,20 @@ def test_the_command_runs_in_any_thread_and_leaves_the_signal_handlers_alone(
         assert not other.is_alive()
 
     assert outcome == [None]
-    assert stage.brief(int(job.id)) == ("done", 1, 1)
+    assert harness.brief(int(job.id)) == ("done", 1, 1)
     assert {number: signal.getsignal(number) for number in (TERM, INT)} == before
     assert [item.name for item in threading.enumerate() if item.name.startswith("pgqueue")] == []
 
 
-def test_worker_in_thread_does_not_handle_signals(stage: ProcessHarness) -> None:
+def test_worker_in_thread_does_not_handle_signals(harness: ProcessHarness) -> None:
     """Running the command outside the main thread must not make the process ignore SIGTERM."""
-    job = stage.enqueue("hold", "never")
+    job = harness.enqueue("hold", "never")
     code = (
         "import threading; from django.core.management import call_command;"
         "call = threading.Thread(target=call_command, args=['runworker'], daemon=True); call.start(); call.join()"
     )
-    with stage.child("shell", "-v0", "-c", code) as process:
-        stage.wait_note("started", job)
+    with harness.child("shell", "-v0", "-c", code) as process:
+        harness.wait_note("started", job)
         process.send_signal(TERM)
         assert process.wait(10) == -TERM
 
@@ -79,19 +79,21 @@ def full_pipe() -> Iterator[int]:
 
 
 @pytest.mark.slow
-def test_second_signal_stops_worker_blocked_on_logging(stage: ProcessHarness, full_pipe: int) -> None:
+def test_second_signal_stops_worker_blocked_on_logging(harness: ProcessHarness, full_pipe: int) -> None:
     """Logging blocks on the full pipe, but the first signal must still stop new claims."""
-    held = stage.enqueue("hold", "never")
+    held = harness.enqueue("hold", "never")
     worker = subprocess.Popen(
         [sys.executable, str(MANAGE), "runworker", *DEFAULT_FLAGS],
-        env=stage.environment,
+        env=harness.environment,
         stdout=subprocess.DEVNULL,
         stderr=full_pipe,
     )
     try:
-        stage.wait_note("started", held)
+        harness.wait_note("started", held)
         worker.send_signal(TERM)
-        stage.wait(lambda: stage.count("django_pgqueue_worker", "draining") == 1, "the worker is draining")
+        harness.wait(
+            lambda: harness.count("django_pgqueue_worker", "draining") == 1, "the worker is draining"
+        )
         worker.send_signal(TERM)
         assert worker.wait(5) == 128 + TERM
     finally:
@@ -99,18 +101,18 @@ def test_second_signal_stops_worker_blocked_on_logging(stage: ProcessHarness, fu
         worker.wait()
 
 
-def test_duplicate_signal_in_quick_succession_counts_once(stage: ProcessHarness) -> None:
+def test_duplicate_signal_in_quick_succession_counts_once(harness: ProcessHarness) -> None:
     """The `timeout` command signals the worker and then its process group."""
-    held = stage.enqueue("hold", "end")
-    worker = stage.worker("--lease", "30", wait=False)
-    stage.wait_note("started", held)
+    held = harness.enqueue("hold", "end")
+    worker = harness.worker("--lease", "30", wait=False)
+    harness.wait_note("started", held)
     worker.send(TERM)
-    stage.wait(lambda: not is_pending(worker.pid, TERM), "the first signal is delivered", seconds=5)
+    harness.wait(lambda: not is_pending(worker.pid, TERM), "the first signal is delivered", seconds=5)
     worker.send(TERM)
     worker.wait_for_output("Stopping")
-    stage.open("end")
+    harness.open("end")
     assert worker.wait() == 0, worker.output
-    assert stage.brief(held) == ("done", 1, 1)
+    assert harness.brief(held) == ("done", 1, 1)
 
 
 def is_pending(pid: int, number: int) -> bool:
@@ -149,26 +151,28 @@ os.execv(sys.executable, [sys.executable, *sys.argv[1:]])
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["threads", "processes"])
-def test_closing_terminal_shuts_worker_down_gracefully(stage: ProcessHarness, pool: str) -> None:
+def test_closing_terminal_shuts_worker_down_gracefully(harness: ProcessHarness, pool: str) -> None:
     """The kernel sends SIGHUP to the pool's child processes as well."""
-    held = stage.enqueue("hold", "end")
+    held = harness.enqueue("hold", "end")
     ours, theirs = os.openpty()
     command = [str(MANAGE), "runworker", *DEFAULT_FLAGS, "--pool", pool, "--concurrency", "1"]
     worker = subprocess.Popen(
         [sys.executable, "-c", ON_A_TERMINAL, *command],
-        env=stage.environment,
+        env=harness.environment,
         stdin=theirs,
         stdout=theirs,
         stderr=theirs,
     )
     os.close(theirs)
     try:
-        stage.wait_note("started", held)
+        harness.wait_note("started", held)
         os.close(ours)
-        stage.wait(lambda: stage.count("django_pgqueue_worker", "draining") == 1, "the worker is draining")
-        stage.open("end")
+        harness.wait(
+            lambda: harness.count("django_pgqueue_worker", "draining") == 1, "the worker is draining"
+        )
+        harness.open("end")
         assert worker.wait(60) >= 0  # Not killed by a signal. Flushing the output may fail.
-        assert stage.brief(held) == ("done", 1, 1)
+        assert harness.brief(held) == ("done", 1, 1)
     finally:
         worker.kill()
         worker.wait()

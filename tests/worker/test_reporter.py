@@ -9,74 +9,74 @@ from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker, enqueue
 
 
 def test_signals_are_sent_for_jobs_finishing_during_shutdown(
-    stage: ProcessHarness, start: StartWorker, pool: str
+    harness: ProcessHarness, start: StartWorker, pool: str
 ) -> None:
     """Include a slow receiver and a failed job. In the process pool, a child sends the signals."""
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "3", faults="finished")
-    done = [enqueue(stage, "hold", "end") for _ in range(2)]
-    failed = enqueue(stage, "hold_and_fail", "end", max_attempts=1)
+    done = [enqueue(harness, "hold", "end") for _ in range(2)]
+    failed = enqueue(harness, "hold_and_fail", "end", max_attempts=1)
     for job in (*done, failed):
-        stage.wait_note("started", job)
+        harness.wait_note("started", job)
     worker.stop()
     worker.wait_for(lambda: "Stopping" in worker.output)
-    stage.open("end")
+    harness.open("end")
     assert worker.wait() == 0, worker.output
-    received = stage.notes("finished")
+    received = harness.notes("finished")
     assert {note["job"]: note["status"] for note in received} == {
         **dict.fromkeys(done, "SUCCESSFUL"),
         failed: "FAILED",
     }
     assert len(received) == 3
-    assert len(stage.notes("job_failed", failed)) == 1
+    assert len(harness.notes("job_failed", failed)) == 1
     assert {note["pid"] == worker.pid for note in received} == {pool == "threads"}
 
 
-def test_task_finished_is_sent_before_next_job_finishes(stage: ProcessHarness, start: StartWorker) -> None:
+def test_task_finished_is_sent_before_next_job_finishes(harness: ProcessHarness, start: StartWorker) -> None:
     """The next job may run for hours and be released at shutdown, which would lose a delayed signal."""
     worker = start(
         *LONG_LEASE_FLAGS, "--concurrency", "1", "--shutdown-timeout", "0", faults="finished,slow-announcer"
     )
-    first, second = (enqueue(stage, "hold", gate) for gate in ("first", "never"))
-    stage.wait_note("started", first)
-    stage.open("first")
-    stage.wait_note("finished", first)
-    stage.wait_note("started", second)
+    first, second = (enqueue(harness, "hold", gate) for gate in ("first", "never"))
+    harness.wait_note("started", first)
+    harness.open("first")
+    harness.wait_note("finished", first)
+    harness.wait_note("started", second)
     worker.stop()
     assert worker.wait() == 0, worker.output
-    assert stage.brief(second)[0] == "ready"
-    assert [note["job"] for note in stage.notes("finished")] == [first]
+    assert harness.brief(second)[0] == "ready"
+    assert [note["job"] for note in harness.notes("finished")] == [first]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("signal", ["completion_rejected", "lease_lost"])
 def test_blocked_receiver_does_not_delay_jobs_or_lease_renewal(
-    stage: ProcessHarness, start: StartWorker, signal: str
+    harness: ProcessHarness, start: StartWorker, signal: str
 ) -> None:
     start("--lease", "3", "--concurrency", "3", faults=f"block-{signal}")
-    lost, held = (enqueue(stage, "hold", gate) for gate in ("lost", "held"))
+    lost, held = (enqueue(harness, "hold", gate) for gate in ("lost", "held"))
     for job in (lost, held):
-        stage.wait_note("started", job)
-    stage.sql(
+        harness.wait_note("started", job)
+    harness.sql(
         "UPDATE django_pgqueue_job SET generation = 2, worker_ids = worker_ids || 'b'::text,"
         " last_attempted_at = clock_timestamp(), lease_until = clock_timestamp() + interval '1 hour' WHERE id = %s",
         lost,
     )
     if signal == "completion_rejected":
-        stage.open("lost")
-    stage.wait_note("blocks")
-    before = stage.job(held)["lease_until"]
-    stage.wait_state(enqueue(stage, "add", 1, 2), "done")
-    stage.wait(lambda: stage.job(held)["lease_until"] > before, "its lease is renewed")
+        harness.open("lost")
+    harness.wait_note("blocks")
+    before = harness.job(held)["lease_until"]
+    harness.wait_state(enqueue(harness, "add", 1, 2), "done")
+    harness.wait(lambda: harness.job(held)["lease_until"] > before, "its lease is renewed")
     for gate in ("receivers", "lost", "held"):
-        stage.open(gate)
-    stage.wait_state(held, "done")
+        harness.open(gate)
+    harness.wait_state(held, "done")
 
 
 @pytest.mark.slow
 def test_job_failed_is_sent_for_jobs_finalized_during_batch_shutdown(
-    stage: ProcessHarness, start: StartWorker
+    harness: ProcessHarness, start: StartWorker
 ) -> None:
-    stage.sql(
+    harness.sql(
         "INSERT INTO django_pgqueue_job (task, state, generation, attempts, max_attempts, started_at,"
         "                                last_attempted_at, lease_until, worker_ids)"
         " SELECT 'tests.integration.processes.tasks.noop', 'running', 1, 1, 1,"
@@ -85,4 +85,4 @@ def test_job_failed_is_sent_for_jobs_finalized_during_batch_shutdown(
     )
     worker = start("--batch", wait=False)
     assert worker.wait(60) == 0, worker.output
-    assert len(stage.notes("job_failed")) == stage.count("django_pgqueue_job", "state = 'failed'")
+    assert len(harness.notes("job_failed")) == harness.count("django_pgqueue_job", "state = 'failed'")

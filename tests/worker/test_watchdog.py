@@ -52,23 +52,23 @@ def assert_aborted(worker: Worker, task: str, lease: float) -> None:
 
 
 @pytest.mark.slow
-def test_job_holding_gil_aborts_only_its_worker(stage: ProcessHarness) -> None:
+def test_job_holding_gil_aborts_only_its_worker(harness: ProcessHarness) -> None:
     """The second worker fails the job when the lease of its last attempt expires."""
-    first = stage.worker("--queue-name", "bad", "--lease", "3")
+    first = harness.worker("--queue-name", "bad", "--lease", "3")
     watchdog = get_watchdog(first)
-    second = stage.worker("--queue-name", "good,never", "--lease", "3")
-    bad = enqueue(stage, "match_regex_forever", queue="bad", max_attempts=1)
-    stage.wait_note("started", bad)
+    second = harness.worker("--queue-name", "good,never", "--lease", "3")
+    bad = enqueue(harness, "match_regex_forever", queue="bad", max_attempts=1)
+    harness.wait_note("started", bad)
 
-    stage.wait_state(bad, "failed")
-    good = stage.enqueue("mark", queue="good")
+    harness.wait_state(bad, "failed")
+    good = harness.enqueue("mark", queue="good")
 
     assert_aborted(first, "match_regex_forever", 3)
-    stage.wait_state(good, "done")
-    assert stage.failures(bad) == [(1, "lease_expired", "")]
+    harness.wait_state(good, "done")
+    assert harness.failures(bad) == [(1, "lease_expired", "")]
     assert second.returncode is None
-    stage.wait(lambda: not is_running(watchdog.pid), "the watchdog has exited")
-    assert list(stage.folder.glob("core*")) == []
+    harness.wait(lambda: not is_running(watchdog.pid), "the watchdog has exited")
+    assert list(harness.folder.glob("core*")) == []
     second.stop()
     assert second.wait() == 0, second.output
     assert "Fatal Python error" not in second.output
@@ -80,14 +80,14 @@ def test_job_holding_gil_aborts_only_its_worker(stage: ProcessHarness) -> None:
     [("match_regex_forever", ()), ("amatch_regex_forever", ()), ("hold_gil", (60,))],
 )
 def test_stalled_worker_is_aborted_within_two_lease_durations(
-    stage: ProcessHarness, task: str, arguments: tuple[object, ...]
+    harness: ProcessHarness, task: str, arguments: tuple[object, ...]
 ) -> None:
     """Cover CPU-bound calls in sync and async tasks, and a call that sleeps while holding the GIL."""
-    worker = stage.worker("--lease", "6")
-    other = stage.enqueue("nap", 60)
-    stage.wait_note("started", other)
-    job = enqueue(stage, task, *arguments)
-    stage.wait_note("started", job)
+    worker = harness.worker("--lease", "6")
+    other = harness.enqueue("nap", 60)
+    harness.wait_note("started", other)
+    job = enqueue(harness, task, *arguments)
+    harness.wait_note("started", job)
     start_time = time.monotonic()
     worker.stop()  # The signal handler cannot run without the GIL.
     assert_aborted(worker, task, 6)
@@ -95,18 +95,18 @@ def test_stalled_worker_is_aborted_within_two_lease_durations(
 
 
 @pytest.mark.slow
-def test_longest_lease_determines_stall_timeout(stage: ProcessHarness) -> None:
+def test_longest_lease_determines_stall_timeout(harness: ProcessHarness) -> None:
     """Until the longest lease expires, the heartbeat could still renew it."""
-    worker = stage.worker("--lease", "1.5")
-    longer = enqueue(stage, "hold_for_a_longer_lease", "never")
-    stage.wait(
-        lambda: stage.count("django_pgqueue_job", "lease_until > now() + interval '30 s'") == 1,
+    worker = harness.worker("--lease", "1.5")
+    longer = enqueue(harness, "hold_for_a_longer_lease", "never")
+    harness.wait(
+        lambda: harness.count("django_pgqueue_job", "lease_until > now() + interval '30 s'") == 1,
         "the lease is renewed",
     )
     watchdog = get_watchdog(worker)
-    held = enqueue(stage, "hold_gil", MIN_STALL_TIMEOUT.total_seconds() + 2)
-    stage.wait_state(held, "done")
-    assert stage.brief(longer) == ("running", 1, 1)
+    held = enqueue(harness, "hold_gil", MIN_STALL_TIMEOUT.total_seconds() + 2)
+    harness.wait_state(held, "done")
+    assert harness.brief(longer) == ("running", 1, 1)
     assert watchdog.is_running()
     assert worker.returncode is None
     assert "Fatal Python error" not in worker.output
@@ -122,29 +122,29 @@ def test_longest_lease_determines_stall_timeout(stage: ProcessHarness) -> None:
     ],
 )
 def test_suspended_and_resumed_worker_is_not_aborted(
-    stage: ProcessHarness, busy: bool, times: int, seconds: float
+    harness: ProcessHarness, busy: bool, times: int, seconds: float
 ) -> None:
     """The suspension lasts longer than two lease durations and longer than the stall timeout."""
     assert seconds > max(2 * LEASE, MIN_STALL_TIMEOUT.total_seconds() + 1)
-    worker = stage.worker("--concurrency", str(THREADS))
+    worker = harness.worker("--concurrency", str(THREADS))
     lasts = times * (seconds + 2.0)
-    jobs = [stage.enqueue("spin" if busy else "nap", lasts) for _ in range(THREADS)]
+    jobs = [harness.enqueue("spin" if busy else "nap", lasts) for _ in range(THREADS)]
     for job in jobs:
-        stage.wait_note("started", job)
+        harness.wait_note("started", job)
 
     for _ in range(times):
         worker.freeze()
-        stage.assert_remains_true(
+        harness.assert_remains_true(
             lambda: psutil.Process(worker.pid).status() == "stopped", seconds, "the worker stays suspended"
         )
         worker.thaw()
-        stage.wait(
-            lambda: stage.count("django_pgqueue_job", "lease_until > now()") > 0, "the leases are renewed"
+        harness.wait(
+            lambda: harness.count("django_pgqueue_job", "lease_until > now()") > 0, "the leases are renewed"
         )
 
     for job in jobs:
-        stage.wait_state(job, "done", lasts)
-        assert stage.brief(job) == ("done", 1, 1)
+        harness.wait_state(job, "done", lasts)
+        assert harness.brief(job) == ("done", 1, 1)
     assert get_watchdog(worker).is_running()
     worker.stop()
     assert worker.wait() == 0, worker.output
@@ -174,23 +174,23 @@ def freezer() -> Iterator[Path]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("task", [pytest.param("spin", marks=pytest.mark.nightly), "nap"])
-def test_worker_in_frozen_cgroup_is_not_aborted(stage: ProcessHarness, freezer: Path, task: str) -> None:
+def test_worker_in_frozen_cgroup_is_not_aborted(harness: ProcessHarness, freezer: Path, task: str) -> None:
     """The watchdog is not frozen, and sees the worker's threads as sleeping."""
-    worker = stage.worker()
+    worker = harness.worker()
     seconds = MIN_STALL_TIMEOUT.total_seconds() + 3
-    jobs = [stage.enqueue(task, seconds + 3) for _ in range(2)]
+    jobs = [harness.enqueue(task, seconds + 3) for _ in range(2)]
     for job in jobs:
-        stage.wait_note("started", job)
+        harness.wait_note("started", job)
     (freezer / "cgroup.procs").write_text(str(worker.pid))
 
     (freezer / "cgroup.freeze").write_text("1")
-    stage.wait(lambda: "frozen 1" in (freezer / "cgroup.events").read_text(), "the worker is frozen")
-    stage.assert_remains_true(lambda: worker.returncode is None, seconds, "the worker stays alive")
+    harness.wait(lambda: "frozen 1" in (freezer / "cgroup.events").read_text(), "the worker is frozen")
+    harness.assert_remains_true(lambda: worker.returncode is None, seconds, "the worker stays alive")
     (freezer / "cgroup.freeze").write_text("0")
 
     for job in jobs:
-        stage.wait_state(job, "done")
-        assert stage.brief(job) == ("done", 1, 1)
+        harness.wait_state(job, "done")
+        assert harness.brief(job) == ("done", 1, 1)
     assert get_watchdog(worker).is_running()
     assert "Fatal Python error" not in worker.output
 
@@ -222,22 +222,22 @@ def starve_of_cpu(pid: int, *, separate_session: bool = True) -> Iterator[None]:
 
 
 @pytest.mark.nightly
-def test_cpu_starved_worker_is_not_aborted(stage: ProcessHarness) -> None:
+def test_cpu_starved_worker_is_not_aborted(harness: ProcessHarness) -> None:
     """The worker exceeds the stall timeout and its leases expire, but only because it gets no CPU time."""
-    worker = stage.worker("--concurrency", str(THREADS))
-    jobs = [stage.enqueue("spin", 10) for _ in range(THREADS)]
+    worker = harness.worker("--concurrency", str(THREADS))
+    jobs = [harness.enqueue("spin", 10) for _ in range(THREADS)]
     for job in jobs:
-        stage.wait_note("started", job)
+        harness.wait_note("started", job)
 
     with starve_of_cpu(worker.pid):
-        stage.wait(
-            lambda: stage.count("django_pgqueue_job", "lease_until < now()") > 0, "a lease has expired"
+        harness.wait(
+            lambda: harness.count("django_pgqueue_job", "lease_until < now()") > 0, "a lease has expired"
         )
-        stage.assert_remains_true(lambda: worker.returncode is None, 10, "the worker stays alive")
+        harness.assert_remains_true(lambda: worker.returncode is None, 10, "the worker stays alive")
 
     for job in jobs:
-        stage.wait_state(job, "done")
-        assert stage.brief(job) == ("done", 1, 1)
+        harness.wait_state(job, "done")
+        assert harness.brief(job) == ("done", 1, 1)
     assert "Fatal Python error" not in worker.output
 
 
@@ -267,15 +267,15 @@ client.stop()
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("effects_table")
-def test_job_holding_gil_in_child_does_not_block_other_jobs(stage: ProcessHarness) -> None:
-    worker = start_process_worker(stage, "--lease", "1.5")
-    stage.wait(lambda: len(get_pool_children(worker)) == 2, "both children are there")
-    bad = enqueue(stage, "match_regex_forever")
-    stage.wait_note("started", bad)
+def test_job_holding_gil_in_child_does_not_block_other_jobs(harness: ProcessHarness) -> None:
+    worker = start_process_worker(harness, "--lease", "1.5")
+    harness.wait(lambda: len(get_pool_children(worker)) == 2, "both children are there")
+    bad = enqueue(harness, "match_regex_forever")
+    harness.wait_note("started", bad)
     start_time = time.monotonic()
     while time.monotonic() - start_time < MIN_STALL_TIMEOUT.total_seconds() + 2:
-        stage.wait_state(enqueue(stage, "add", 1, 2), "done")
-    assert stage.brief(bad) == ("running", 1, 1)
+        harness.wait_state(enqueue(harness, "add", 1, 2), "done")
+    assert harness.brief(bad) == ("running", 1, 1)
     assert worker.returncode is None
     assert "Fatal Python error" not in worker.output
 
@@ -284,12 +284,12 @@ def test_job_holding_gil_in_child_does_not_block_other_jobs(stage: ProcessHarnes
 
 
 @pytest.mark.slow
-def test_watchdog_exits_whenever_worker_exits(stage: ProcessHarness) -> None:
+def test_watchdog_exits_whenever_worker_exits(harness: ProcessHarness) -> None:
     """Cover a graceful shutdown, a second signal during a job, and SIGKILL."""
-    workers = {how: stage.worker("--queue-name", how, "--lease", "30") for how in ("stop", "leave", "kill")}
+    workers = {how: harness.worker("--queue-name", how, "--lease", "30") for how in ("stop", "leave", "kill")}
     watchdogs = {how: get_watchdog(worker) for how, worker in workers.items()}
-    job = stage.enqueue("hold", "never", queue="leave")
-    stage.wait_note("started", job)
+    job = harness.enqueue("hold", "never", queue="leave")
+    harness.wait_note("started", job)
 
     workers["stop"].stop()
     assert workers["stop"].wait() == 0
@@ -301,55 +301,55 @@ def test_watchdog_exits_whenever_worker_exits(stage: ProcessHarness) -> None:
     assert workers["leave"].wait() == 128 + signal.SIGTERM
     workers["kill"].kill()
     for watchdog in watchdogs.values():
-        stage.wait(lambda watchdog=watchdog: not is_running(watchdog.pid), "the watchdog has exited", 3)
+        harness.wait(lambda watchdog=watchdog: not is_running(watchdog.pid), "the watchdog has exited", 3)
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("kill_forked_processes")
 @pytest.mark.parametrize("dies", [False, True])
-def test_forked_process_does_not_keep_watchdog_alive(stage: ProcessHarness, dies: bool) -> None:
+def test_forked_process_does_not_keep_watchdog_alive(harness: ProcessHarness, dies: bool) -> None:
     """The forked process inherits the ping pipe, which therefore stays open after the worker exits."""
-    worker = stage.worker("--lease", "30")
+    worker = harness.worker("--lease", "30")
     watchdog = get_watchdog(worker)
-    job = enqueue(stage, "leak_forked_process", "end", dies)
-    left = stage.wait_note("started", job)["left"]
+    job = enqueue(harness, "leak_forked_process", "end", dies)
+    left = harness.wait_note("started", job)["left"]
     if not dies:
-        stage.wait_state(job, "done")
+        harness.wait_state(job, "done")
         worker.stop()
     assert worker.wait() == (-signal.SIGKILL if dies else 0), worker.output
-    stage.wait(lambda: not is_running(watchdog.pid), "the watchdog has exited", 3)
+    harness.wait(lambda: not is_running(watchdog.pid), "the watchdog has exited", 3)
     assert is_running(left)
 
 
-def test_watchdog_ignores_shutdown_signals(stage: ProcessHarness) -> None:
+def test_watchdog_ignores_shutdown_signals(harness: ProcessHarness) -> None:
     """Service managers signal all processes, but a job may still hold the GIL while the worker drains."""
-    worker = stage.worker("--lease", "30", "--shutdown-timeout", "60")
+    worker = harness.worker("--lease", "30", "--shutdown-timeout", "60")
     watchdog = get_watchdog(worker)
-    job = stage.enqueue("hold", "end")
-    stage.wait_note("started", job)
+    job = harness.enqueue("hold", "end")
+    harness.wait_note("started", job)
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         watchdog.send_signal(number)
     worker.stop()
     worker.wait_for_output("Stopping")
-    stage.assert_remains_true(lambda: is_running(watchdog.pid), 1.0, "the watchdog keeps running")
-    stage.open("end")
+    harness.assert_remains_true(lambda: is_running(watchdog.pid), 1.0, "the watchdog keeps running")
+    harness.open("end")
     assert worker.wait() == 0, worker.output
     assert not is_running(watchdog.pid)
 
 
 @pytest.mark.slow
-def test_worker_without_watchdog_logs_and_continues(stage: ProcessHarness) -> None:
-    worker = stage.worker()
+def test_worker_without_watchdog_logs_and_continues(harness: ProcessHarness) -> None:
+    worker = harness.worker()
     assert UNAVAILABLE_MESSAGE not in worker.output
     get_watchdog(worker).kill()
     worker.wait_for_output("The watchdog process has exited. Continuing without it.")
-    stage.wait_state(stage.enqueue("noop"), "done")
+    harness.wait_state(harness.enqueue("noop"), "done")
     worker.stop()
     assert worker.wait() == 0, worker.output
 
-    worker = stage.worker(faults="no-watcher")
+    worker = harness.worker(faults="no-watcher")
     assert UNAVAILABLE_MESSAGE in worker.output
-    stage.wait_state(stage.enqueue("noop"), "done")
+    harness.wait_state(harness.enqueue("noop"), "done")
     worker.stop()
     assert worker.wait() == 0, worker.output
 

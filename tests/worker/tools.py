@@ -16,17 +16,17 @@ LONG_LEASE_FLAGS = ("--lease", "60")  # far more than a test takes
 StartWorker = Callable[..., Worker]
 
 
-def enqueue(stage: ProcessHarness, task: str, *args: object, **columns: object) -> int:
+def enqueue(harness: ProcessHarness, task: str, *args: object, **columns: object) -> int:
     """Enqueue a task from the `TASKS` module and return the job ID."""
-    return stage.enqueue(f"{TASKS}.{task}", *args, **columns)
+    return harness.enqueue(f"{TASKS}.{task}", *args, **columns)
 
 
-def enqueue_with_followers(stage: ProcessHarness, task: str, args: list[object], *, behind: int) -> int:
+def enqueue_with_followers(harness: ProcessHarness, task: str, args: list[object], *, behind: int) -> int:
     """Enqueue a job followed by `behind` jobs of the `mark` task, and return the first ID.
 
     All jobs are committed together, so that a single claim can take them.
     """
-    rows = stage.sql(
+    rows = harness.sql(
         "INSERT INTO django_pgqueue_job (task, payload, priority)"
         " SELECT CASE n WHEN 0 THEN %s ELSE %s END,"
         "        jsonb_build_object('args', CASE n WHEN 0 THEN %s::jsonb ELSE '[]' END, 'kwargs', '{}'::jsonb), -n"
@@ -39,15 +39,15 @@ def enqueue_with_followers(stage: ProcessHarness, task: str, args: list[object],
     return min(int(row["id"]) for row in rows)
 
 
-def get_effects(stage: ProcessHarness, job: int) -> list[str]:
+def get_effects(harness: ProcessHarness, job: int) -> list[str]:
     """Return the side effects that the job committed, in order."""
-    rows = stage.sql("SELECT text FROM pool_effect WHERE job_id = %s ORDER BY ctid", job)
+    rows = harness.sql("SELECT text FROM pool_effect WHERE job_id = %s ORDER BY ctid", job)
     return [row["text"] for row in rows]
 
 
-def start_process_worker(stage: ProcessHarness, *flags: str, **kwargs: object) -> Worker:
+def start_process_worker(harness: ProcessHarness, *flags: str, **kwargs: object) -> Worker:
     """Start a worker whose jobs run in two child processes."""
-    return stage.worker("--pool", "processes", "--concurrency", "2", *flags, **kwargs)
+    return harness.worker("--pool", "processes", "--concurrency", "2", *flags, **kwargs)
 
 
 def get_pool_children(worker: Worker) -> list[psutil.Process]:

@@ -8,9 +8,9 @@ from __future__ import annotations
 import threading
 from typing import Any
 
+from ..context import ScenarioContext
 from ..scenario import Scenarios
 from ..session import Session
-from ..stage import ScenarioContext
 from .article_sql import EXPIRE, GENERATION_CLAIM, GENERATION_COMPLETE, GENERATION_SCHEMA, TWO_JOBS, set_up
 
 scenarios = Scenarios("articles")

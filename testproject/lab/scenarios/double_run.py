@@ -12,9 +12,9 @@ import sys
 from pathlib import Path
 
 from .. import article_worker
+from ..context import ScenarioContext
 from ..processes import Process
 from ..scenario import Scenarios
-from ..stage import ScenarioContext
 from .article_sql import ATTEMPT_SCHEMA, ONE_JOB, set_up
 
 scenarios = Scenarios("articles")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from django_pgqueue.operations import transitions
 
-from .. import invariants, points
+from .. import invariants, sql_markers
+from ..context import ScenarioContext
 from ..scenario import Scenarios
-from ..stage import ScenarioContext
 from ..target import ALIAS
 
 scenarios = Scenarios("exactly-once")
@@ -73,7 +73,7 @@ def crash_before_the_record(stage: ScenarioContext) -> None:
     for keyed, mails in ((True, 1), (False, 2)):
         stage.observer.run_unrecorded("TRUNCATE lab_mails")
         (job_id,) = stage.enqueue("mail", keyed=keyed)
-        trap = proxy.set_trap(points.EFFECT, at="request")
+        trap = proxy.set_trap(sql_markers.EFFECT, at="request")
         victim = stage.worker("A", via=proxy.target, wait=False)
         stage.until("the email is sent, and the commit that records it is intercepted", trap.caught.is_set)
         victim.kill()

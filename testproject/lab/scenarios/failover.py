@@ -6,9 +6,9 @@ from contextlib import ExitStack
 from datetime import timedelta
 
 from .. import invariants
+from ..context import ScenarioContext
 from ..scenario import Scenarios
 from ..servers import Server
-from ..stage import ScenarioContext
 from ..waiting import pause
 
 scenarios = Scenarios("failover")

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from .. import invariants, points
+from .. import invariants, sql_markers
+from ..context import ScenarioContext
 from ..processes import Process
 from ..scenario import Scenarios
-from ..stage import ScenarioContext
 
 scenarios = Scenarios("kills")
 
@@ -13,7 +13,7 @@ scenarios = Scenarios("kills")
 @scenarios.add("kill-after-claim", "SIGKILL after a claim commits, before the worker receives the reply")
 def after_claim(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
-    trap = proxy.set_trap(points.CLAIM, at="reply")
+    trap = proxy.set_trap(sql_markers.CLAIM, at="reply")
     stage.enqueue("plain")
     victim = stage.worker("A", via=proxy.target, wait=False)
     stage.until("worker-A's claim is committed and its reply held", trap.caught.is_set)
@@ -63,7 +63,7 @@ def before_completion(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
     for task, effects in (("plain", [["plain", 1], ["plain", 2]]), ("transactional", [["transactional", 2]])):
         (job_id,) = stage.enqueue(task)
-        trap = proxy.set_trap(points.END, at="request")
+        trap = proxy.set_trap(sql_markers.END, at="request")
         victim = stage.worker("A", via=proxy.target, wait=False)
         stage.until(f"the {task} job's completion is intercepted before it commits", trap.caught.is_set)
         stage.check_value(
@@ -83,7 +83,7 @@ def after_completion(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
     for task in ("plain", "transactional"):
         (job_id,) = stage.enqueue(task)
-        trap = proxy.set_trap(points.END, at="reply")
+        trap = proxy.set_trap(sql_markers.END, at="reply")
         victim = stage.worker("A", via=proxy.target, wait=False)
         stage.until(f"the {task} job's completion is committed and its reply held", trap.caught.is_set)
         _kill(stage, victim)

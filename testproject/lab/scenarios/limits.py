@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from .. import invariants, points
+from .. import invariants, sql_markers
+from ..context import LEASE_SECONDS, ScenarioContext
 from ..scenario import Scenarios
-from ..stage import LEASE_SECONDS, ScenarioContext
 
 scenarios = Scenarios("limits")
 
@@ -42,7 +42,7 @@ def killed_holder(stage: ScenarioContext) -> None:
 )
 def crash_before_unblock(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
-    trap = proxy.set_trap(points.END, at="reply", isolate=True)
+    trap = proxy.set_trap(sql_markers.END, at="reply", isolate=True)
     first, *others = stage.enqueue("fenced", 3, concurrency_limit=1)
     victim = stage.worker("A", via=proxy.target, wait=False)
     stage.until("the first job's completion is committed and its reply held", trap.caught.is_set)

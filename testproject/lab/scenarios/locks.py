@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from .. import invariants
+from ..context import ScenarioContext
 from ..scenario import Scenarios
-from ..stage import ScenarioContext
 
 scenarios = Scenarios("locks")
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from .. import invariants, points
+from .. import invariants, sql_markers
+from ..context import ScenarioContext
 from ..scenario import Scenarios
-from ..stage import ScenarioContext
 
 scenarios = Scenarios("network")
 
@@ -18,7 +18,7 @@ LONG_LEASE = 120.0
     "lost-claim-reply", "A claim's reply is lost: the worker recovers the job before the lease expires"
 )
 def lost_claim_reply(stage: ScenarioContext) -> None:
-    _cut_one_commit(stage, points.CLAIM, at="reply", task="plain")
+    _cut_one_commit(stage, sql_markers.CLAIM, at="reply", task="plain")
     stage.wait_for_state(1, "done", 2)
     rows = stage.observer.run("SELECT was, state, generation FROM lab_history WHERE job_id = 1 ORDER BY n")
     stage.check(
@@ -40,7 +40,7 @@ def lost_claim_reply(stage: ScenarioContext) -> None:
 
 @scenarios.add("lost-claim", "The connection closes before a claim commits: the claim is rolled back")
 def lost_claim(stage: ScenarioContext) -> None:
-    _cut_one_commit(stage, points.CLAIM, at="request", task="plain")
+    _cut_one_commit(stage, sql_markers.CLAIM, at="request", task="plain")
     stage.wait_for_state(1, "done", 1)
     _finish(stage)
 
@@ -50,7 +50,7 @@ def lost_claim(stage: ScenarioContext) -> None:
 )
 def lost_completion_reply(stage: ScenarioContext) -> None:
     for task in ("plain", "fenced", "transactional"):
-        job_id = _cut_one_commit(stage, points.END, at="reply", task=task)
+        job_id = _cut_one_commit(stage, sql_markers.END, at="reply", task=task)
         stage.wait_for_state(job_id, "done", 1)
     _finish(stage)
     stage.check_value("no job ran twice", "SELECT max(generation) FROM django_pgqueue_job", 1)
@@ -58,9 +58,9 @@ def lost_completion_reply(stage: ScenarioContext) -> None:
 
 @scenarios.add("lost-completion", "The connection closes before a completion commits: the worker retries")
 def lost_completion(stage: ScenarioContext) -> None:
-    _cut_one_commit(stage, points.END, at="request", task="plain")
+    _cut_one_commit(stage, sql_markers.END, at="request", task="plain")
     stage.wait_for_state(1, "done", 1)
-    job_id = _cut_one_commit(stage, points.END, at="request", task="transactional")
+    job_id = _cut_one_commit(stage, sql_markers.END, at="request", task="transactional")
     stage.wait_for_state(job_id, "done", 2)
     rows = stage.observer.run("SELECT kind, generation FROM lab_effects ORDER BY n")
     stage.check(

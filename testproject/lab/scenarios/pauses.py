@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from .. import invariants, points
+from .. import invariants, sql_markers
+from ..context import ScenarioContext
 from ..processes import Process
 from ..scenario import Scenarios
-from ..stage import ScenarioContext
 
 scenarios = Scenarios("pauses")
 
@@ -59,7 +59,7 @@ def in_transaction(stage: ScenarioContext) -> None:
 @scenarios.add("pause-after-claim", "A worker is paused after a claim commits: its stale writes are rejected")
 def after_claim(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
-    trap = proxy.set_trap(points.CLAIM, at="reply")
+    trap = proxy.set_trap(sql_markers.CLAIM, at="reply")
     stage.enqueue("fenced")
     paused = stage.worker("A", via=proxy.target, wait=False)
     stage.until("worker-A's claim is committed and its reply held", trap.caught.is_set)
@@ -81,7 +81,7 @@ def after_claim(stage: ScenarioContext) -> None:
 )
 def before_completion(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
-    trap = proxy.set_trap(points.END, at="request")
+    trap = proxy.set_trap(sql_markers.END, at="request")
     stage.enqueue("plain")
     paused = stage.worker("A", via=proxy.target, wait=False)
     stage.until("the completion is intercepted before it commits", trap.caught.is_set)
@@ -100,7 +100,7 @@ def before_completion(stage: ScenarioContext) -> None:
 )
 def after_completion(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
-    trap = proxy.set_trap(points.END, at="reply")
+    trap = proxy.set_trap(sql_markers.END, at="reply")
     stage.enqueue("plain")
     paused = stage.worker("A", via=proxy.target, wait=False)
     stage.until("the completion is committed and its reply held", trap.caught.is_set)

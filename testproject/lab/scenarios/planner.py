@@ -9,9 +9,9 @@ from django.db import connections
 
 from django_pgqueue.jobs import claim
 
+from ..context import ScenarioContext
 from ..scenario import Scenarios
 from ..session import Session
-from ..stage import ScenarioContext
 from ..target import ALIAS
 from .article_sql import GENERATION_CLAIM, GENERATION_INDEXES, GENERATION_SCHEMA, set_up
 

@@ -22,11 +22,11 @@ from django_pgqueue.jobs.claim import GRACE_AFTER_OUTAGE_SECONDS
 
 from .. import invariants
 from ..chaos import ABORTED, CONCURRENCY, CONNECTION_ERRORS, MAX_CONNECTIONS, FaultInjector
+from ..context import LEASE_SECONDS, TASKS, ScenarioContext
 from ..scenario import Scenarios
 from ..servers import Server
-from ..stage import LEASE_SECONDS, TASKS, ScenarioContext
 from ..waiting import pause, until
-from .dark import tcp_server
+from .half_open import tcp_server
 
 scenarios = Scenarios("soak")
 
@@ -300,7 +300,7 @@ class SoakRun:
         )
 
     def _wait_until(self, condition: Callable[[], object], description: str) -> None:
-        until(condition, description, within=DRAINS_WITHIN, every=timedelta(0), meanwhile=self._tick)
+        until(condition, description, within=DRAINS_WITHIN, every=timedelta(0), on_poll=self._tick)
 
     def _tick(self) -> None:
         """Refill the backlog, sample connections and row locks, and wait for one tick."""

@@ -26,24 +26,24 @@ def proxy(server: Server) -> Iterator[Proxy]:
 
 
 @pytest.fixture
-def isolated_stage(server: Server, tmp_path: Path) -> Iterator[ProcessHarness]:
+def isolated_harness(server: Server, tmp_path: Path) -> Iterator[ProcessHarness]:
     """Provide a worker test harness with empty tables on the module's dedicated server."""
     server.start()
-    stage = ProcessHarness(server.url, tmp_path / "stage")
-    stage.sql(
+    harness = ProcessHarness(server.url, tmp_path / "stage")
+    harness.sql(
         "TRUNCATE django_pgqueue_job, django_pgqueue_failure, django_pgqueue_rejection, django_pgqueue_worker CASCADE"
     )
     try:
-        yield stage
+        yield harness
     finally:
-        stage.close()
+        harness.close()
         server.thaw()
 
 
 @pytest.fixture
-def audit_table(stage: ProcessHarness) -> None:
+def audit_table(harness: ProcessHarness) -> None:
     """Create a table that records job starts. Its primary key prevents a generation from starting twice."""
-    stage.sql("DROP TABLE IF EXISTS process_audit")
-    stage.sql(
+    harness.sql("DROP TABLE IF EXISTS process_audit")
+    harness.sql(
         "CREATE TABLE process_audit (job_id bigint, generation bigint, pid int, PRIMARY KEY (job_id, generation))"
     )

@@ -12,59 +12,59 @@ SLOW_QUERY_SECONDS = 5.0  # Longer than the stuck-statement threshold of the "im
 
 @pytest.mark.slow
 @pytest.mark.parametrize("block", BLOCKS)
-def test_slow_commit_is_not_interrupted_while_server_is_active(stage: ProcessHarness, block: str) -> None:
+def test_slow_commit_is_not_interrupted_while_server_is_active(harness: ProcessHarness, block: str) -> None:
     """A commit can be slow when it checks the deferred foreign keys of a large import."""
-    stage.sql("DROP TABLE IF EXISTS checked_late")
-    stage.sql("CREATE TABLE checked_late (n int)")
-    stage.sql(
+    harness.sql("DROP TABLE IF EXISTS checked_late")
+    harness.sql("CREATE TABLE checked_late (n int)")
+    harness.sql(
         "CREATE OR REPLACE FUNCTION check_slowly() RETURNS trigger LANGUAGE plpgsql AS"
         f" $$ BEGIN PERFORM pg_sleep({SLOW_QUERY_SECONDS}); RETURN NULL; END $$"
     )
-    stage.sql(
+    harness.sql(
         "CREATE CONSTRAINT TRIGGER late AFTER INSERT ON checked_late DEFERRABLE INITIALLY DEFERRED"
         " FOR EACH ROW EXECUTE FUNCTION check_slowly()"
     )
-    worker = stage.worker("--lease", "30", faults="impatient")
-    job = stage.enqueue("insert_under_a_block", block, "checked_late")
-    stage.wait_state(job, "done")
-    assert stage.brief(job) == ("done", 1, 1)
-    assert stage.count("checked_late") == 1
+    worker = harness.worker("--lease", "30", faults="impatient")
+    job = harness.enqueue("insert_under_a_block", block, "checked_late")
+    harness.wait_state(job, "done")
+    assert harness.brief(job) == ("done", 1, 1)
+    assert harness.count("checked_late") == 1
     assert "no reply to COMMIT" not in worker.output
 
 
 @pytest.mark.slow
-def test_child_killed_by_timeout_during_commit_does_not_fail_job(stage: ProcessHarness) -> None:
+def test_child_killed_by_timeout_during_commit_does_not_fail_job(harness: ProcessHarness) -> None:
     """PostgreSQL finishes the commit, so the job is done."""
-    stage.sql("DROP TABLE IF EXISTS checked_late")
-    stage.sql("CREATE TABLE checked_late (n int)")
-    stage.sql(
+    harness.sql("DROP TABLE IF EXISTS checked_late")
+    harness.sql("CREATE TABLE checked_late (n int)")
+    harness.sql(
         "CREATE OR REPLACE FUNCTION check_slowly() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN"
         " PERFORM set_config('client_connection_check_interval', '0', true), pg_sleep(5); RETURN NULL; END $$"
     )
-    stage.sql(
+    harness.sql(
         "CREATE CONSTRAINT TRIGGER late AFTER INSERT ON checked_late DEFERRABLE INITIALLY DEFERRED"
         " FOR EACH ROW EXECUTE FUNCTION check_slowly()"
     )
     flags = ("--lease", "30", "--pool", "processes", "--concurrency", "1")
-    worker = stage.worker(*flags, settings={"tasks": {"TIMEOUT": 1}})
-    job = stage.enqueue("insert_under_a_block", "complete", "checked_late", max_attempts=1)
-    stage.wait_state(job, "done", seconds=60)
-    hung = stage.enqueue("hold", "never", max_attempts=1)  # A real timeout failure is still logged.
-    stage.wait_state(hung, "failed", seconds=60)
+    worker = harness.worker(*flags, settings={"tasks": {"TIMEOUT": 1}})
+    job = harness.enqueue("insert_under_a_block", "complete", "checked_late", max_attempts=1)
+    harness.wait_state(job, "done", seconds=60)
+    hung = harness.enqueue("hold", "never", max_attempts=1)  # A real timeout failure is still logged.
+    harness.wait_state(hung, "failed", seconds=60)
     worker.wait_for(lambda: f"Job {hung} " in worker.output, what="the failure is logged")
     assert "Killed a child process because job" in worker.output
     assert f"Job {job} " not in worker.output
-    assert stage.failures(job) == []
+    assert harness.failures(job) == []
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("block", BLOCKS)
-def test_slow_query_in_on_commit_callback_is_not_interrupted(stage: ProcessHarness, block: str) -> None:
-    stage.worker("--lease", "30", faults="impatient")
-    job = stage.enqueue("work_after_the_commit", block, SLOW_QUERY_SECONDS)
-    stage.wait_note("through", job)
-    stage.wait_state(job, "done")
-    assert stage.brief(job) == ("done", 1, 1)
+def test_slow_query_in_on_commit_callback_is_not_interrupted(harness: ProcessHarness, block: str) -> None:
+    harness.worker("--lease", "30", faults="impatient")
+    job = harness.enqueue("work_after_the_commit", block, SLOW_QUERY_SECONDS)
+    harness.wait_note("through", job)
+    harness.wait_state(job, "done")
+    assert harness.brief(job) == ("done", 1, 1)
 
 
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
@@ -73,16 +73,16 @@ def test_slow_query_in_on_commit_callback_is_not_interrupted(stage: ProcessHarne
     [("complete", "done"), pytest.param("fence", "failed", marks=pytest.mark.nightly)],
 )
 def test_timeout_frees_slot_of_job_that_hangs_after_commit(
-    stage: ProcessHarness, pool: str, block: str, state: str
+    harness: ProcessHarness, pool: str, block: str, state: str
 ) -> None:
-    worker = stage.worker(
+    worker = harness.worker(
         "--lease", "30", "--concurrency", "1", "--pool", pool, settings={"tasks": {"TIMEOUT": 1}}
     )
-    job = stage.enqueue("hang_after_the_commit", block, "never", max_attempts=1)
-    stage.wait_note("committed", job)
-    stage.wait_state(stage.enqueue("noop"), "done")
-    assert stage.wait_state(job, state)["generation"] == 1
-    assert [kind for _, kind, _ in stage.failures(job)] == (["timeout"] if state == "failed" else [])
-    assert stage.rejections(job) == []
+    job = harness.enqueue("hang_after_the_commit", block, "never", max_attempts=1)
+    harness.wait_note("committed", job)
+    harness.wait_state(harness.enqueue("noop"), "done")
+    assert harness.wait_state(job, state)["generation"] == 1
+    assert [kind for _, kind, _ in harness.failures(job)] == (["timeout"] if state == "failed" else [])
+    assert harness.rejections(job) == []
     worker.stop()
     assert worker.wait() == 0, worker.output

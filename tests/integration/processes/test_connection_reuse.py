@@ -13,62 +13,64 @@ FLAGS = ("--concurrency", "1", "--lease", "60")
 both_pools = pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
 
 
-def run(stage: ProcessHarness, task: str, *args: object) -> Any:
+def run(harness: ProcessHarness, task: str, *args: object) -> Any:
     """Run a job that must succeed on its only attempt, and return its result."""
-    return stage.wait_state(stage.enqueue(task, *args, max_attempts=1), "done")["result"]
+    return harness.wait_state(harness.enqueue(task, *args, max_attempts=1), "done")["result"]
 
 
 @both_pools
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 def test_sync_and_async_jobs_share_connections_and_replace_terminated_ones(
-    stage: ProcessHarness, pool: str
+    harness: ProcessHarness, pool: str
 ) -> None:
-    worker = stage.worker(*FLAGS, "--pool", pool)
+    worker = harness.worker(*FLAGS, "--pool", pool)
     tasks = ["touch_two_databases", "atouch_two_databases"]
-    pids = run(stage, tasks[0])
-    assert [run(stage, task) for task in tasks * 2] == [pids] * 4
+    pids = run(harness, tasks[0])
+    assert [run(harness, task) for task in tasks * 2] == [pids] * 4
     for task in tasks:
-        assert stage.terminate(worker, "job") == 2
-        run(stage, task)
+        assert harness.terminate(worker, "job") == 2
+        run(harness, task)
 
 
-def test_async_job_gets_reset_connection_with_its_own_name(stage: ProcessHarness) -> None:
-    worker = stage.worker(*FLAGS)
-    first = run(stage, "change_search_path")
+def test_async_job_gets_reset_connection_with_its_own_name(harness: ProcessHarness) -> None:
+    worker = harness.worker(*FLAGS)
+    first = run(harness, "change_search_path")
     for how in ("sync_to_async", "to_thread") * 2:
-        assert run(stage, "achange_search_path", how) == {**first, "name": f"pgqueue {worker.id} job"}
-    assert [run(stage, "change_search_path") for _ in range(2)] == [first] * 2
+        assert run(harness, "achange_search_path", how) == {**first, "name": f"pgqueue {worker.id} job"}
+    assert [run(harness, "change_search_path") for _ in range(2)] == [first] * 2
 
 
 @both_pools
-def test_idle_worker_closes_job_connections(stage: ProcessHarness, pool: str) -> None:
+def test_idle_worker_closes_job_connections(harness: ProcessHarness, pool: str) -> None:
     settings = {"database": {"CONN_MAX_AGE": None}}
-    worker = stage.worker(*FLAGS, "--pool", pool, faults="short-idle-timeout", settings=settings)
+    worker = harness.worker(*FLAGS, "--pool", pool, faults="short-idle-timeout", settings=settings)
     for task in ("change_search_path", "achange_search_path"):
-        run(stage, task)
-        stage.wait(lambda: not stage.sessions(worker, "job"), "the idle connection is closed")
+        run(harness, task)
+        harness.wait(lambda: not harness.sessions(worker, "job"), "the idle connection is closed")
 
 
 @both_pools
-def test_reuse_can_be_disabled(stage: ProcessHarness, pool: str) -> None:
-    worker = stage.worker(*FLAGS, "--pool", pool, settings={"tasks": {"REUSE_CONNECTIONS": False}})
-    assert len({run(stage, task)["pid"] for task in ("change_search_path", "achange_search_path") * 2}) == 4
-    stage.wait(lambda: not stage.sessions(worker, "job"), "the last connection is closed")
+def test_reuse_can_be_disabled(harness: ProcessHarness, pool: str) -> None:
+    worker = harness.worker(*FLAGS, "--pool", pool, settings={"tasks": {"REUSE_CONNECTIONS": False}})
+    assert len({run(harness, task)["pid"] for task in ("change_search_path", "achange_search_path") * 2}) == 4
+    harness.wait(lambda: not harness.sessions(worker, "job"), "the last connection is closed")
 
 
-def test_forked_process_does_not_take_idle_connection(stage: ProcessHarness) -> None:
-    stage.worker(*FLAGS)
-    pid = run(stage, "ask")
-    assert run(stage, "query_in_fork") != pid
-    assert run(stage, "ask") == pid
+def test_forked_process_does_not_take_idle_connection(harness: ProcessHarness) -> None:
+    harness.worker(*FLAGS)
+    pid = run(harness, "ask")
+    assert run(harness, "query_in_fork") != pid
+    assert run(harness, "ask") == pid
 
 
 @pytest.mark.slow
-def test_silently_dropped_connection_costs_no_attempt(isolated_stage: ProcessHarness, proxy: Proxy) -> None:
-    worker = start_proxied_worker(isolated_stage, proxy, *FLAGS)
-    pid = run(isolated_stage, "ask")
+def test_silently_dropped_connection_costs_no_attempt(isolated_harness: ProcessHarness, proxy: Proxy) -> None:
+    worker = start_proxied_worker(isolated_harness, proxy, *FLAGS)
+    pid = run(isolated_harness, "ask")
     assert proxy.blackhole("job 0") == 1
-    isolated_stage.assert_remains_true(
-        lambda: bool(isolated_stage.sessions(worker, "job")), PING_AFTER_SECONDS, "the connection stays open"
+    isolated_harness.assert_remains_true(
+        lambda: bool(isolated_harness.sessions(worker, "job")),
+        PING_AFTER_SECONDS,
+        "the connection stays open",
     )
-    assert run(isolated_stage, "ask") != pid
+    assert run(isolated_harness, "ask") != pid

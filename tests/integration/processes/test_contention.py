@@ -24,35 +24,35 @@ TRANSITION_LOG_SQL = """
 
 
 @pytest.fixture
-def transition_log(stage: ProcessHarness) -> Iterator[None]:
+def transition_log(harness: ProcessHarness) -> Iterator[None]:
     """Install a trigger that logs every change of a job's state or generation."""
-    stage.sql("DROP TABLE IF EXISTS process_ledger")
-    stage.sql("DROP FUNCTION IF EXISTS process_ledger_note CASCADE")
-    with stage.connect() as session:
+    harness.sql("DROP TABLE IF EXISTS process_ledger")
+    harness.sql("DROP FUNCTION IF EXISTS process_ledger_note CASCADE")
+    with harness.connect() as session:
         session.execute(TRANSITION_LOG_SQL)
     yield
-    stage.close()
-    stage.sql("DROP FUNCTION process_ledger_note CASCADE")
-    stage.sql("DROP TABLE process_ledger")
+    harness.close()
+    harness.sql("DROP FUNCTION process_ledger_note CASCADE")
+    harness.sql("DROP TABLE process_ledger")
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("audit_table")
-def test_every_job_starts_exactly_once_among_three_workers(stage: ProcessHarness) -> None:
+def test_every_job_starts_exactly_once_among_three_workers(harness: ProcessHarness) -> None:
     settings = {"database": {"CONN_MAX_AGE": None}}
-    workers = [stage.worker("--lease", "30", settings=settings, wait=False) for _ in range(3)]
-    stage.wait_until_registered(*workers)
-    stage.enqueue_many("audit", 3000)
+    workers = [harness.worker("--lease", "30", settings=settings, wait=False) for _ in range(3)]
+    harness.wait_until_registered(*workers)
+    harness.enqueue_many("audit", 3000)
 
-    stage.wait_all_done(3000)
+    harness.wait_all_done(3000)
 
     # Count starts, not generations: a prefetched job that waits too long for a slot is released and claimed
     # again.
-    (starts,) = stage.sql("SELECT count(*) AS all, count(DISTINCT job_id) AS jobs FROM process_audit")
+    (starts,) = harness.sql("SELECT count(*) AS all, count(DISTINCT job_id) AS jobs FROM process_audit")
     assert starts == {"all": 3000, "jobs": 3000}
-    assert stage.count("django_pgqueue_job", "attempts = 1") == 3000
-    assert stage.count("django_pgqueue_failure") == stage.count("django_pgqueue_rejection") == 0
-    jobs_per_worker = stage.sql("SELECT count(*) AS n FROM process_audit GROUP BY pid")
+    assert harness.count("django_pgqueue_job", "attempts = 1") == 3000
+    assert harness.count("django_pgqueue_failure") == harness.count("django_pgqueue_rejection") == 0
+    jobs_per_worker = harness.sql("SELECT count(*) AS n FROM process_audit GROUP BY pid")
     assert len(jobs_per_worker) == 3
     for worker in workers:
         assert len(worker.output.splitlines()) == 1, worker.output  # Only the startup message.
@@ -60,88 +60,90 @@ def test_every_job_starts_exactly_once_among_three_workers(stage: ProcessHarness
 
 @pytest.mark.slow
 @pytest.mark.parametrize("isolation", ["REPEATABLE_READ", "SERIALIZABLE"])
-def test_strict_isolation_level_does_not_lose_or_repeat_jobs(stage: ProcessHarness, isolation: str) -> None:
-    workers = [stage.worker("--lease", "30", settings={"isolation": isolation}, wait=False) for _ in range(2)]
-    stage.wait_until_registered(*workers)
-    stage.enqueue_many("noop", 500)
+def test_strict_isolation_level_does_not_lose_or_repeat_jobs(harness: ProcessHarness, isolation: str) -> None:
+    workers = [
+        harness.worker("--lease", "30", settings={"isolation": isolation}, wait=False) for _ in range(2)
+    ]
+    harness.wait_until_registered(*workers)
+    harness.enqueue_many("noop", 500)
 
-    stage.wait_all_done(500)
+    harness.wait_all_done(500)
 
-    assert stage.count("django_pgqueue_job", "generation = 1 AND attempts = 1") == 500
+    assert harness.count("django_pgqueue_job", "generation = 1 AND attempts = 1") == 500
     for worker in workers:
         assert len(worker.output.splitlines()) == 1, worker.output
 
 
 @pytest.mark.slow
-def test_serialization_conflicts_are_retried_without_using_attempts(stage: ProcessHarness) -> None:
-    stage.sql("DROP TABLE IF EXISTS counted")
-    stage.sql("CREATE TABLE counted AS SELECT 0 AS n")
+def test_serialization_conflicts_are_retried_without_using_attempts(harness: ProcessHarness) -> None:
+    harness.sql("DROP TABLE IF EXISTS counted")
+    harness.sql("CREATE TABLE counted AS SELECT 0 AS n")
     settings = {"options": {"options": "-c default_transaction_isolation=serializable"}}
     for pool in ("threads", "processes"):
-        stage.worker("--lease", "30", "--pool", pool, "--concurrency", "2", settings=settings)
-    stage.enqueue_many("count_up", 40)
-    stage.wait_all_done(40)
-    assert stage.sql("SELECT n FROM counted") == [{"n": 40}]
-    assert stage.count("django_pgqueue_event", "kind = 'conflict'") > 0
-    assert stage.count("django_pgqueue_event", "kind <> 'conflict'") == 0
-    assert stage.count("django_pgqueue_failure") == stage.count("django_pgqueue_rejection") == 0
+        harness.worker("--lease", "30", "--pool", pool, "--concurrency", "2", settings=settings)
+    harness.enqueue_many("count_up", 40)
+    harness.wait_all_done(40)
+    assert harness.sql("SELECT n FROM counted") == [{"n": 40}]
+    assert harness.count("django_pgqueue_event", "kind = 'conflict'") > 0
+    assert harness.count("django_pgqueue_event", "kind <> 'conflict'") == 0
+    assert harness.count("django_pgqueue_failure") == harness.count("django_pgqueue_rejection") == 0
 
 
-def pause_while_running_jobs(stage: ProcessHarness, worker: Worker) -> bool:
+def pause_while_running_jobs(harness: ProcessHarness, worker: Worker) -> bool:
     """Pause the worker while it has running jobs. Return False if all jobs finish first."""
-    while stage.count("django_pgqueue_job", "state <> 'done'"):
+    while harness.count("django_pgqueue_job", "state <> 'done'"):
         worker.freeze()
-        if count_running_jobs(stage, worker):
+        if count_running_jobs(harness, worker):
             return True
         worker.thaw()
     return False
 
 
-def count_running_jobs(stage: ProcessHarness, worker: Worker) -> int:
-    return stage.count("django_pgqueue_job", "state = 'running' AND worker_ids[generation] = %s", worker.id)
+def count_running_jobs(harness: ProcessHarness, worker: Worker) -> int:
+    return harness.count("django_pgqueue_job", "state = 'running' AND worker_ids[generation] = %s", worker.id)
 
 
 @pytest.mark.usefixtures("transition_log")
 @pytest.mark.slow
-def test_every_job_completes_once_despite_repeated_worker_kills(stage: ProcessHarness) -> None:
+def test_every_job_completes_once_despite_repeated_worker_kills(harness: ProcessHarness) -> None:
     batch_size, batches, total = 2500, 4, 0
     flags = ("--concurrency", "20", "--lease", "3")
-    victim, survivor = (stage.worker(*flags, name=name, wait=False) for name in ("victim", "survivor"))
+    victim, survivor = (harness.worker(*flags, name=name, wait=False) for name in ("victim", "survivor"))
     lost = 0
     for kill in range(batches):
-        stage.wait_until_registered(victim, survivor)
-        stage.enqueue_many("noop", batch_size)
+        harness.wait_until_registered(victim, survivor)
+        harness.enqueue_many("noop", batch_size)
         total += batch_size
         if kill == 0:
             continue
-        while not pause_while_running_jobs(stage, victim):
-            stage.enqueue_many("noop", batch_size)
+        while not pause_while_running_jobs(harness, victim):
+            harness.enqueue_many("noop", batch_size)
             total += batch_size
         victim.kill()
-        stage.wait(
-            lambda worker=victim: not stage.sessions(worker), "the killed worker's connections are closed"
+        harness.wait(
+            lambda worker=victim: not harness.sessions(worker), "the killed worker's connections are closed"
         )
-        lost += count_running_jobs(stage, victim)
-        victim = stage.worker(*flags, name="victim", wait=False)
-    stage.wait_all_done(total)
+        lost += count_running_jobs(harness, victim)
+        victim = harness.worker(*flags, name="victim", wait=False)
+    harness.wait_all_done(total)
 
-    assert stage.states() == {"done": total}
+    assert harness.states() == {"done": total}
     # Every job has exactly one accepted completion.
-    completions = stage.sql(
+    completions = harness.sql(
         "SELECT job_id, count(*) AS n FROM process_ledger WHERE new_state = 'done' GROUP BY job_id"
     )
     assert len(completions) == total
     assert {row["n"] for row in completions} == {1}
-    assert stage.count("process_ledger", "new_state IN ('failed', 'cancelled')") == 0
+    assert harness.count("process_ledger", "new_state IN ('failed', 'cancelled')") == 0
     # Each claim adds one generation and one attempt. Only the killed workers' jobs were reclaimed.
     assert lost > 0
-    assert stage.count("process_ledger", "new_generation NOT IN (old_generation, old_generation + 1)") == 0
-    assert stage.count("process_ledger", "new_generation > old_generation") == total + lost
-    assert stage.count("process_ledger", "old_state = 'running' AND new_state = 'running'") == lost
-    totals = stage.sql(
+    assert harness.count("process_ledger", "new_generation NOT IN (old_generation, old_generation + 1)") == 0
+    assert harness.count("process_ledger", "new_generation > old_generation") == total + lost
+    assert harness.count("process_ledger", "old_state = 'running' AND new_state = 'running'") == lost
+    totals = harness.sql(
         "SELECT sum(generation) AS generations, sum(attempts) AS attempts FROM django_pgqueue_job"
     )
     assert totals == [{"generations": total + lost, "attempts": total + lost}]
-    assert stage.count("django_pgqueue_job", "cardinality(worker_ids) <> generation") == 0
-    assert stage.count("django_pgqueue_failure") == lost
-    assert stage.count("django_pgqueue_failure", "kind = 'lease_expired'") == lost
+    assert harness.count("django_pgqueue_job", "cardinality(worker_ids) <> generation") == 0
+    assert harness.count("django_pgqueue_failure") == lost
+    assert harness.count("django_pgqueue_failure", "kind = 'lease_expired'") == lost

@@ -16,53 +16,53 @@ RECOVERY_BOUND = timedelta(seconds=LEASE_SECONDS + 5)
 both_pools = pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
 
 
-def start_worker(stage: ProcessHarness, *flags: str) -> Worker:
-    return stage.worker("--lease", str(LEASE_SECONDS), "--interval", "1", *flags)
+def start_worker(harness: ProcessHarness, *flags: str) -> Worker:
+    return harness.worker("--lease", str(LEASE_SECONDS), "--interval", "1", *flags)
 
 
-def start_prefetching_worker(stage: ProcessHarness, *flags: str) -> Worker:
+def start_prefetching_worker(harness: ProcessHarness, *flags: str) -> Worker:
     """Start a worker and let its prefetch grow on empty jobs."""
-    stage.enqueue_many("noop", 2000)
-    worker = start_worker(stage, *flags)
-    stage.wait_all_done(2000)
+    harness.enqueue_many("noop", 2000)
+    worker = start_worker(harness, *flags)
+    harness.wait_all_done(2000)
     return worker
 
 
-def enqueue(stage: ProcessHarness, count: int, task: str, *args: object, **columns: object) -> None:
-    stage.enqueue_many(task, count, payload=json.dumps({"args": args, "kwargs": {}}), **columns)
+def enqueue(harness: ProcessHarness, count: int, task: str, *args: object, **columns: object) -> None:
+    harness.enqueue_many(task, count, payload=json.dumps({"args": args, "kwargs": {}}), **columns)
 
 
-def count_running(stage: ProcessHarness) -> int:
-    return stage.count(JOBS, "state = 'running'")
+def count_running(harness: ProcessHarness) -> int:
+    return harness.count(JOBS, "state = 'running'")
 
 
 @pytest.mark.slow
 @both_pools
-def test_crash_fails_at_most_one_job_per_slot(stage: ProcessHarness, pool: str) -> None:
-    worker = start_prefetching_worker(stage, "--pool", pool)
-    enqueue(stage, 100, "hold", "gate", max_attempts=1)
-    stage.wait_note("started", count=SLOTS)
-    started_ids = {note["job"] for note in stage.notes("started")}
+def test_crash_fails_at_most_one_job_per_slot(harness: ProcessHarness, pool: str) -> None:
+    worker = start_prefetching_worker(harness, "--pool", pool)
+    enqueue(harness, 100, "hold", "gate", max_attempts=1)
+    harness.wait_note("started", count=SLOTS)
+    started_ids = {note["job"] for note in harness.notes("started")}
     worker.kill()
-    stage.open("gate")
-    start_worker(stage)
-    stage.wait(lambda: set(stage.states()) == {"done", "failed"}, stage.logs)
-    assert {row["id"] for row in stage.sql(f"SELECT id FROM {JOBS} WHERE state = 'failed'")} == started_ids
+    harness.open("gate")
+    start_worker(harness)
+    harness.wait(lambda: set(harness.states()) == {"done", "failed"}, harness.logs)
+    assert {row["id"] for row in harness.sql(f"SELECT id FROM {JOBS} WHERE state = 'failed'")} == started_ids
     assert len(started_ids) == SLOTS
 
 
 @pytest.mark.slow
 @both_pools
-def test_prefetched_jobs_are_all_reclaimed_promptly(stage: ProcessHarness, pool: str) -> None:
-    worker = start_prefetching_worker(stage)
-    enqueue(stage, 400, "hold_first", "never")
-    stage.wait_note("started", count=SLOTS)
+def test_prefetched_jobs_are_all_reclaimed_promptly(harness: ProcessHarness, pool: str) -> None:
+    worker = start_prefetching_worker(harness)
+    enqueue(harness, 400, "hold_first", "never")
+    harness.wait_note("started", count=SLOTS)
     worker.kill()
-    assert count_running(stage) > 10 * SLOTS
-    stage.open("never")
-    start_worker(stage, "--pool", pool)
-    stage.wait_all_done(2400, seconds=40)
-    (row,) = stage.sql(
+    assert count_running(harness) > 10 * SLOTS
+    harness.open("never")
+    start_worker(harness, "--pool", pool)
+    harness.wait_all_done(2400, seconds=40)
+    (row,) = harness.sql(
         "SELECT max(created_at) - min(created_at) AS duration, count(*) FROM django_pgqueue_failure"
     )
     assert row["duration"].total_seconds() < row["count"] / SLOTS / 4  # Several batches per scan, not one.
@@ -70,35 +70,35 @@ def test_prefetched_jobs_are_all_reclaimed_promptly(stage: ProcessHarness, pool:
 
 @both_pools
 @pytest.mark.parametrize("max_attempts", [5, pytest.param(2, marks=pytest.mark.nightly)])
-def test_backlog_does_not_delay_recovery(stage: ProcessHarness, pool: str, max_attempts: int) -> None:
-    job_id = stage.enqueue("hold_first", "never", priority=100, max_attempts=max_attempts)
-    victim = start_worker(stage, "--concurrency", "1")
-    stage.wait_note("started", job_id)
-    enqueue(stage, 10_000, "nap", 0.01)
-    start_worker(stage, "--pool", pool)
-    stage.wait_all_done(50)
+def test_backlog_does_not_delay_recovery(harness: ProcessHarness, pool: str, max_attempts: int) -> None:
+    job_id = harness.enqueue("hold_first", "never", priority=100, max_attempts=max_attempts)
+    victim = start_worker(harness, "--concurrency", "1")
+    harness.wait_note("started", job_id)
+    enqueue(harness, 10_000, "nap", 0.01)
+    start_worker(harness, "--pool", pool)
+    harness.wait_all_done(50)
     victim.kill()
-    killed_at = stage.sql("SELECT now()")[0]["now"]
-    job = stage.wait_state(job_id, "done")
+    killed_at = harness.sql("SELECT now()")[0]["now"]
+    job = harness.wait_state(job_id, "done")
     assert job["last_attempted_at"] - killed_at < RECOVERY_BOUND
-    assert stage.states()["ready"] > 0
+    assert harness.states()["ready"] > 0
 
 
 @pytest.mark.slow
-def test_only_the_job_that_kills_its_worker_fails(stage: ProcessHarness) -> None:
-    first_id = stage.enqueue("nap", 1)
-    crashing_id = stage.enqueue("kill_own_process")
-    healthy_ids = [first_id, stage.enqueue("anap", 1), stage.enqueue("nap", 1)]
-    workers = [stage.worker(wait=False)]
+def test_only_the_job_that_kills_its_worker_fails(harness: ProcessHarness) -> None:
+    first_id = harness.enqueue("nap", 1)
+    crashing_id = harness.enqueue("kill_own_process")
+    healthy_ids = [first_id, harness.enqueue("anap", 1), harness.enqueue("nap", 1)]
+    workers = [harness.worker(wait=False)]
 
     def restart_until_finished() -> bool:
         if workers[-1].returncode is not None:
-            workers.append(stage.worker(wait=False))
-        return set(stage.states()) <= {"done", "failed"}
+            workers.append(harness.worker(wait=False))
+        return set(harness.states()) <= {"done", "failed"}
 
-    stage.wait(restart_until_finished, stage.logs, 100)
-    assert stage.brief(crashing_id) == ("failed", 5, 5)
-    assert [stage.brief(job_id) for job_id in healthy_ids] == [("done", 3, 3)] * 3
+    harness.wait(restart_until_finished, harness.logs, 100)
+    assert harness.brief(crashing_id) == ("failed", 5, 5)
+    assert [harness.brief(job_id) for job_id in healthy_ids] == [("done", 3, 3)] * 3
 
 
 @pytest.mark.slow
@@ -107,59 +107,59 @@ def test_only_the_job_that_kills_its_worker_fails(stage: ProcessHarness) -> None
     ("concurrency", "max_attempts"), [(2, 5), (None, 1), pytest.param(2, 1, marks=pytest.mark.nightly)]
 )
 def test_backlog_does_not_starve_jobs_that_need_a_free_slot(
-    stage: ProcessHarness, pool: str, concurrency: int | None, max_attempts: int
+    harness: ProcessHarness, pool: str, concurrency: int | None, max_attempts: int
 ) -> None:
-    stage.sql("INSERT INTO django_pgqueue_queue (name, concurrency) VALUES ('reports', %s)", concurrency)
-    enqueue(stage, 5000, "nap", 0.01)
-    start_worker(stage, "--pool", pool)
-    stage.wait_all_done(100)
-    enqueue(stage, 20, "nap", 0.01, queue="reports", max_attempts=max_attempts)
-    stage.wait(lambda: stage.count(JOBS, "queue = 'reports' AND state = 'done'") == 20, stage.logs)
-    assert stage.states().get("ready", 0) > 2500
+    harness.sql("INSERT INTO django_pgqueue_queue (name, concurrency) VALUES ('reports', %s)", concurrency)
+    enqueue(harness, 5000, "nap", 0.01)
+    start_worker(harness, "--pool", pool)
+    harness.wait_all_done(100)
+    enqueue(harness, 20, "nap", 0.01, queue="reports", max_attempts=max_attempts)
+    harness.wait(lambda: harness.count(JOBS, "queue = 'reports' AND state = 'done'") == 20, harness.logs)
+    assert harness.states().get("ready", 0) > 2500
 
 
-def test_new_job_with_higher_priority_runs_first(stage: ProcessHarness) -> None:
-    busy_id = stage.enqueue("hold", "gate")
-    stage.worker("--concurrency", "1", "--prefetch", "0", wait=False)
-    stage.wait_note("started", busy_id)
-    low_id, high_id = stage.enqueue("mark"), stage.enqueue("mark", priority=100)
-    stage.open("gate")
-    stage.wait_all_done(3)
-    assert [note["job"] for note in stage.notes("ran")] == [high_id, low_id]
+def test_new_job_with_higher_priority_runs_first(harness: ProcessHarness) -> None:
+    busy_id = harness.enqueue("hold", "gate")
+    harness.worker("--concurrency", "1", "--prefetch", "0", wait=False)
+    harness.wait_note("started", busy_id)
+    low_id, high_id = harness.enqueue("mark"), harness.enqueue("mark", priority=100)
+    harness.open("gate")
+    harness.wait_all_done(3)
+    assert [note["job"] for note in harness.notes("ran")] == [high_id, low_id]
 
 
 @pytest.mark.slow
 @both_pools
 @pytest.mark.parametrize("task", ["hold", pytest.param("ahold", marks=pytest.mark.nightly)])
-def test_resumed_worker_starts_no_prefetched_job(stage: ProcessHarness, pool: str, task: str) -> None:
-    paused = start_prefetching_worker(stage, "--pool", pool, "--lease", "1.5")
-    enqueue(stage, 50, task, "gate")
-    stage.wait_note("started", count=SLOTS)
+def test_resumed_worker_starts_no_prefetched_job(harness: ProcessHarness, pool: str, task: str) -> None:
+    paused = start_prefetching_worker(harness, "--pool", pool, "--lease", "1.5")
+    enqueue(harness, 50, task, "gate")
+    harness.wait_note("started", count=SLOTS)
     paused.freeze()
-    assert count_running(stage) > SLOTS
-    stage.wait(lambda: stage.count(JOBS, "lease_until > now()") == 0, "the leases have expired")
+    assert count_running(harness) > SLOTS
+    harness.wait(lambda: harness.count(JOBS, "lease_until > now()") == 0, "the leases have expired")
     # Child processes are not paused, and could have started jobs before the leases expired.
-    stage.open("gate")
-    replacement = start_worker(stage)
-    stage.wait_all_done(2050)
+    harness.open("gate")
+    replacement = start_worker(harness)
+    harness.wait_all_done(2050)
     # Hold up the loop and the heartbeat, so that the job threads have to notice the expiry themselves.
-    with stage.connect() as blocker, blocker.transaction():
+    with harness.connect() as blocker, blocker.transaction():
         blocker.execute(f"LOCK TABLE {JOBS}")
         paused.thaw()
-        stage.assert_remains_true(
-            lambda: len(stage.notes("started")) == 50 + SLOTS, 0.5, "a stale job was started"
+        harness.assert_remains_true(
+            lambda: len(harness.notes("started")) == 50 + SLOTS, 0.5, "a stale job was started"
         )
     paused.stop()
     assert paused.wait() == 0
-    assert len([note for note in stage.notes("started") if note["pid"] != replacement.pid]) == SLOTS
+    assert len([note for note in harness.notes("started") if note["pid"] != replacement.pid]) == SLOTS
 
 
 @pytest.mark.parametrize("prefetch", [0, 3])
-def test_prefetch_option_bounds_the_claimed_jobs(stage: ProcessHarness, prefetch: int) -> None:
-    start_prefetching_worker(stage, "--prefetch", str(prefetch))
-    enqueue(stage, 50, "hold", "gate")
-    stage.wait_note("started", count=SLOTS)
-    assert count_running(stage) == SLOTS + prefetch
+def test_prefetch_option_bounds_the_claimed_jobs(harness: ProcessHarness, prefetch: int) -> None:
+    start_prefetching_worker(harness, "--prefetch", str(prefetch))
+    enqueue(harness, 50, "hold", "gate")
+    harness.wait_note("started", count=SLOTS)
+    assert count_running(harness) == SLOTS + prefetch
 
 
 @pytest.mark.slow
@@ -174,19 +174,21 @@ def test_prefetch_option_bounds_the_claimed_jobs(stage: ProcessHarness, prefetch
     ],
     ids=lambda columns: columns["state"],
 )
-def test_batch_exits_while_a_due_job_stays_locked(stage: ProcessHarness, columns: dict) -> None:
-    locked_id, other_id = stage.enqueue("noop", **columns), stage.enqueue("noop")
-    with stage.connect() as blocker, blocker.transaction():
+def test_batch_exits_while_a_due_job_stays_locked(harness: ProcessHarness, columns: dict) -> None:
+    locked_id, other_id = harness.enqueue("noop", **columns), harness.enqueue("noop")
+    with harness.connect() as blocker, blocker.transaction():
         blocker.execute(f"SELECT FROM {JOBS} WHERE id = %s FOR UPDATE", [locked_id])
-        with stage.child("runworker", "--batch") as worker:
+        with harness.child("runworker", "--batch") as worker:
             output, _ = worker.communicate(timeout=30)
     assert worker.returncode == 0
     assert output.count(b"Exiting with due jobs left") == 1
-    assert (stage.brief(locked_id), stage.brief(other_id)) == ((columns["state"], 0, 0), ("done", 1, 1))
+    assert (harness.brief(locked_id), harness.brief(other_id)) == ((columns["state"], 0, 0), ("done", 1, 1))
 
 
-def test_batch_fails_if_the_database_does_not_exist(stage: ProcessHarness) -> None:
-    with stage.child("runworker", "--batch", PGQUEUE_DATABASE_URL=build_database_url("misspelled")) as worker:
+def test_batch_fails_if_the_database_does_not_exist(harness: ProcessHarness) -> None:
+    with harness.child(
+        "runworker", "--batch", PGQUEUE_DATABASE_URL=build_database_url("misspelled")
+    ) as worker:
         output, _ = worker.communicate(timeout=30)
     assert worker.returncode == 1
     assert b'database "misspelled" does not exist' in output

@@ -13,17 +13,17 @@ LEASE_FLAGS = ("--lease", str(LEASE_SECONDS))
 
 
 @pytest.mark.slow
-def test_job_holding_gil_aborts_one_worker_per_attempt_and_other_jobs_finish(stage: ProcessHarness) -> None:
-    job = stage.enqueue("hold_gil", "match", max_attempts=2)
-    others = [stage.enqueue("nap", 0.1) for _ in range(20)]
-    workers = [stage.worker(*LEASE_FLAGS, wait=False) for _ in range(2)]
-    survivor = stage.worker(*LEASE_FLAGS, "--queue-name", "default", wait=False)
-    stage.wait_state(job, "failed", seconds=60)
-    assert [kind for _, kind, _ in stage.failures(job)] == ["lease_expired"] * 2
+def test_job_holding_gil_aborts_one_worker_per_attempt_and_other_jobs_finish(harness: ProcessHarness) -> None:
+    job = harness.enqueue("hold_gil", "match", max_attempts=2)
+    others = [harness.enqueue("nap", 0.1) for _ in range(20)]
+    workers = [harness.worker(*LEASE_FLAGS, wait=False) for _ in range(2)]
+    survivor = harness.worker(*LEASE_FLAGS, "--queue-name", "default", wait=False)
+    harness.wait_state(job, "failed", seconds=60)
+    assert [kind for _, kind, _ in harness.failures(job)] == ["lease_expired"] * 2
     for other in others:
-        stage.wait_state(other, "done", seconds=30)
+        harness.wait_state(other, "done", seconds=30)
     workers.append(survivor)
-    stage.wait(
+    harness.wait(
         lambda: sum(worker.returncode is not None for worker in workers) == 2, "two workers have exited"
     )
     assert sorted(worker.returncode or 0 for worker in workers) == [-signal.SIGABRT, -signal.SIGABRT, 0]

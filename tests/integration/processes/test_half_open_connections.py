@@ -9,8 +9,8 @@ from itertools import product
 
 import pytest
 
-from testproject.lab.points import CLAIM, END
 from testproject.lab.proxy import Proxy
+from testproject.lab.sql_markers import CLAIM, END
 from tests.support.stage import ProcessHarness, Worker
 
 ROLES = ("loop", "heartbeat", "maintenance")
@@ -19,11 +19,11 @@ RECOVERY_SECONDS = LEASE_SECONDS + 15
 LONG_LEASE = ("--lease", "60")
 
 
-def start_proxied_worker(stage: ProcessHarness, proxy: Proxy, *flags: str, **kwargs: object) -> Worker:
+def start_proxied_worker(harness: ProcessHarness, proxy: Proxy, *flags: str, **kwargs: object) -> Worker:
     """Start a worker that reaches the server only through the proxy, by TCP."""
     params = proxy.target.params
     url = f"postgres://{params['user']}@127.0.0.1:{params['port']}/{params['dbname']}?sslmode=disable&gssencmode=disable"
-    return stage.worker(*flags, env={"PGQUEUE_DATABASE_URL": url}, **kwargs)
+    return harness.worker(*flags, env={"PGQUEUE_DATABASE_URL": url}, **kwargs)
 
 
 @contextmanager
@@ -43,17 +43,19 @@ def simulate_power_loss(proxy: Proxy, worker: Worker) -> None:
 
 
 @pytest.mark.slow
-def test_jobs_recover_after_power_loss_during_claim(isolated_stage: ProcessHarness, proxy: Proxy) -> None:
+def test_jobs_recover_after_power_loss_during_claim(isolated_harness: ProcessHarness, proxy: Proxy) -> None:
     """The COMMIT never arrives, so the rows stay locked until the server closes the connection."""
-    victim = start_proxied_worker(isolated_stage, proxy, "--lease", str(LEASE_SECONDS), "--concurrency", "32")
+    victim = start_proxied_worker(
+        isolated_harness, proxy, "--lease", str(LEASE_SECONDS), "--concurrency", "32"
+    )
     trap = proxy.set_trap(CLAIM, at="request")
-    isolated_stage.enqueue_many("mark", 32)
+    isolated_harness.enqueue_many("mark", 32)
     assert trap.caught.wait(60)
     simulate_power_loss(proxy, victim)
     with assert_finishes_within(RECOVERY_SECONDS):
-        isolated_stage.worker("--lease", str(LEASE_SECONDS), "--concurrency", "32", name="survivor")
-        isolated_stage.wait_all_done(32, seconds=RECOVERY_SECONDS)
-    assert len(isolated_stage.notes("ran")) == 32
+        isolated_harness.worker("--lease", str(LEASE_SECONDS), "--concurrency", "32", name="survivor")
+        isolated_harness.wait_all_done(32, seconds=RECOVERY_SECONDS)
+    assert len(isolated_harness.notes("ran")) == 32
 
 
 @pytest.mark.slow
@@ -61,19 +63,19 @@ def test_jobs_recover_after_power_loss_during_claim(isolated_stage: ProcessHarne
     "task", ["complete_in_block", pytest.param("transactional_note", marks=pytest.mark.nightly)]
 )
 def test_job_recovers_after_power_loss_during_its_commit(
-    isolated_stage: ProcessHarness, proxy: Proxy, task: str
+    isolated_harness: ProcessHarness, proxy: Proxy, task: str
 ) -> None:
     """A job connection may stay idle in a transaction indefinitely, so the dead host has to be detected."""
-    victim = start_proxied_worker(isolated_stage, proxy, "--lease", str(LEASE_SECONDS))
+    victim = start_proxied_worker(isolated_harness, proxy, "--lease", str(LEASE_SECONDS))
     trap = proxy.set_trap(END, at="request")
-    job = isolated_stage.enqueue(task)
+    job = isolated_harness.enqueue(task)
     assert trap.caught.wait(60)
     simulate_power_loss(proxy, victim)
     with assert_finishes_within(RECOVERY_SECONDS):
-        isolated_stage.worker("--lease", str(LEASE_SECONDS), name="survivor")
-        isolated_stage.wait_state(job, "done", seconds=RECOVERY_SECONDS)
-    assert isolated_stage.brief(job) == ("done", 2, 2)
-    assert isolated_stage.failures(job) == [(1, "lease_expired", "")]
+        isolated_harness.worker("--lease", str(LEASE_SECONDS), name="survivor")
+        isolated_harness.wait_state(job, "done", seconds=RECOVERY_SECONDS)
+    assert isolated_harness.brief(job) == ("done", 2, 2)
+    assert isolated_harness.failures(job) == [(1, "lease_expired", "")]
 
 
 # The worker does not know that the server is unreachable
@@ -83,51 +85,53 @@ def test_job_recovers_after_power_loss_during_its_commit(
 @pytest.mark.parametrize("role", ROLES)
 @pytest.mark.parametrize("direction", ["replies", pytest.param("requests", marks=pytest.mark.nightly)])
 def test_half_open_service_connection_is_replaced_and_terminated(
-    isolated_stage: ProcessHarness, proxy: Proxy, role: str, direction: str
+    isolated_harness: ProcessHarness, proxy: Proxy, role: str, direction: str
 ) -> None:
-    worker = start_proxied_worker(isolated_stage, proxy, *LONG_LEASE, "--interval", "0.3", faults="impatient")
-    running_job = isolated_stage.enqueue("hold", "end")
-    isolated_stage.wait_note("started", running_job)
-    isolated_stage.wait(lambda: len(isolated_stage.sessions(worker, role)) == 1, "the connection is open")
-    (before,) = isolated_stage.sessions(worker, role)
+    worker = start_proxied_worker(
+        isolated_harness, proxy, *LONG_LEASE, "--interval", "0.3", faults="impatient"
+    )
+    running_job = isolated_harness.enqueue("hold", "end")
+    isolated_harness.wait_note("started", running_job)
+    isolated_harness.wait(lambda: len(isolated_harness.sessions(worker, role)) == 1, "the connection is open")
+    (before,) = isolated_harness.sessions(worker, role)
     assert proxy.blackhole(role, requests=direction == "requests", replies=direction == "replies") == 1
-    isolated_stage.wait(
-        lambda: [row["pid"] != before["pid"] for row in isolated_stage.sessions(worker, role)] == [True],
+    isolated_harness.wait(
+        lambda: [row["pid"] != before["pid"] for row in isolated_harness.sessions(worker, role)] == [True],
         lambda: (
-            f"the connection is replaced; {isolated_stage.sessions(worker, role)}\n{isolated_stage.logs()}"
+            f"the connection is replaced; {isolated_harness.sessions(worker, role)}\n{isolated_harness.logs()}"
         ),
         seconds=40,
     )
-    later = isolated_stage.enqueue("noop", state="scheduled")
-    isolated_stage.wait_state(later, "done")
-    isolated_stage.open("end")
-    isolated_stage.wait_state(running_job, "done")
-    assert isolated_stage.brief(running_job) == ("done", 1, 1)
+    later = isolated_harness.enqueue("noop", state="scheduled")
+    isolated_harness.wait_state(later, "done")
+    isolated_harness.open("end")
+    isolated_harness.wait_state(running_job, "done")
+    assert isolated_harness.brief(running_job) == ("done", 1, 1)
     worker.stop()
     assert worker.wait() == 0
 
 
 @pytest.mark.slow
 def test_half_open_heartbeat_connection_does_not_lose_short_lease(
-    isolated_stage: ProcessHarness, proxy: Proxy
+    isolated_harness: ProcessHarness, proxy: Proxy
 ) -> None:
     """A firewall drops one connection. The heartbeat reconnects in time to renew the lease."""
     lease = ("--lease", "9")
-    start_proxied_worker(isolated_stage, proxy, *lease)
-    running_job = isolated_stage.enqueue("hold", "end")
-    isolated_stage.wait_note("started", running_job)
-    isolated_stage.worker(*lease, name="thief")
+    start_proxied_worker(isolated_harness, proxy, *lease)
+    running_job = isolated_harness.enqueue("hold", "end")
+    isolated_harness.wait_note("started", running_job)
+    isolated_harness.worker(*lease, name="thief")
     for _ in range(2):
-        before = isolated_stage.job(running_job)["lease_until"]
+        before = isolated_harness.job(running_job)["lease_until"]
         assert proxy.blackhole("heartbeat") > 0
-        isolated_stage.wait(
-            lambda before=before: isolated_stage.job(running_job)["lease_until"] > before,
+        isolated_harness.wait(
+            lambda before=before: isolated_harness.job(running_job)["lease_until"] > before,
             "the lease is renewed",
             seconds=20,
         )
-    isolated_stage.open("end")
-    isolated_stage.wait_state(running_job, "done")
-    assert isolated_stage.brief(running_job) == ("done", 1, 1)
+    isolated_harness.open("end")
+    isolated_harness.wait_state(running_job, "done")
+    assert isolated_harness.brief(running_job) == ("done", 1, 1)
 
 
 SELF_COMPLETING_TASKS = {
@@ -149,58 +153,58 @@ NON_NIGHTLY_CASES = {("complete_in_block", "none"), ("acomplete_in_block", "time
     ],
 )
 def test_lost_completion_reply_is_resolved_from_job_row_and_frees_slot(
-    isolated_stage: ProcessHarness, proxy: Proxy, task: str, limit: str
+    isolated_harness: ProcessHarness, proxy: Proxy, task: str, limit: str
 ) -> None:
     expected, failures = SELF_COMPLETING_TASKS[task]
     options = {"tasks": {"TIMEOUT": 1}} if limit == "timeout" else {}
     worker = start_proxied_worker(
-        isolated_stage, proxy, *LONG_LEASE, "--concurrency", "1", settings=options, faults="impatient"
+        isolated_harness, proxy, *LONG_LEASE, "--concurrency", "1", settings=options, faults="impatient"
     )
     trap = proxy.set_trap(END, at="reply")
-    job = isolated_stage.enqueue(task)
+    job = isolated_harness.enqueue(task)
     assert trap.caught.wait(60)
     # A sync_to_async() thread sets its application name only after connecting.
     assert proxy.blackhole("" if task == "acomplete_in_block" else "job 0", requests=False) == 1
     trap.forward()
-    later = isolated_stage.enqueue("mark")
-    isolated_stage.wait_state(later, "done", seconds=15)
-    assert isolated_stage.brief(job) == expected
-    assert isolated_stage.failures(job) == failures
-    assert isolated_stage.rejections(job) == []
+    later = isolated_harness.enqueue("mark")
+    isolated_harness.wait_state(later, "done", seconds=15)
+    assert isolated_harness.brief(job) == expected
+    assert isolated_harness.failures(job) == failures
+    assert isolated_harness.rejections(job) == []
     assert worker.output.count("no reply to COMMIT") == 1
-    isolated_stage.wait(
-        lambda: len(isolated_stage.sessions(worker, "job")) <= 2, "the half-open connection is terminated"
+    isolated_harness.wait(
+        lambda: len(isolated_harness.sessions(worker, "job")) <= 2, "the half-open connection is terminated"
     )
 
 
 @pytest.mark.slow
-def test_child_process_resolves_lost_completion_reply(isolated_stage: ProcessHarness, proxy: Proxy) -> None:
+def test_child_process_resolves_lost_completion_reply(isolated_harness: ProcessHarness, proxy: Proxy) -> None:
     worker = start_proxied_worker(
-        isolated_stage, proxy, *LONG_LEASE, "--pool", "processes", "--concurrency", "1", faults="impatient"
+        isolated_harness, proxy, *LONG_LEASE, "--pool", "processes", "--concurrency", "1", faults="impatient"
     )
     trap = proxy.set_trap(END, at="reply")
-    job = isolated_stage.enqueue("complete_in_block")
+    job = isolated_harness.enqueue("complete_in_block")
     assert trap.caught.wait(60)
     assert proxy.blackhole("job", requests=False) == 1
     trap.forward()
-    isolated_stage.wait_state(isolated_stage.enqueue("mark"), "done", seconds=15)
-    assert isolated_stage.brief(job) == ("done", 1, 1)
-    assert (isolated_stage.failures(job), isolated_stage.rejections(job)) == ([], [])
+    isolated_harness.wait_state(isolated_harness.enqueue("mark"), "done", seconds=15)
+    assert isolated_harness.brief(job) == ("done", 1, 1)
+    assert (isolated_harness.failures(job), isolated_harness.rejections(job)) == ([], [])
     assert "no reply to COMMIT" in worker.output
 
 
 @pytest.mark.slow
 def test_lost_reply_to_fence_commit_fails_attempt_and_retries_job(
-    isolated_stage: ProcessHarness, proxy: Proxy
+    isolated_harness: ProcessHarness, proxy: Proxy
 ) -> None:
     """The job's row does not show whether the fence() block was committed."""
-    start_proxied_worker(isolated_stage, proxy, *LONG_LEASE, "--concurrency", "1", faults="impatient")
+    start_proxied_worker(isolated_harness, proxy, *LONG_LEASE, "--concurrency", "1", faults="impatient")
     trap = proxy.set_trap("INSERT INTO fenced_note", at="reply")
-    isolated_stage.sql("CREATE TABLE IF NOT EXISTS fenced_note (job_id bigint)")
-    job = isolated_stage.enqueue("insert_in_fence")
+    isolated_harness.sql("CREATE TABLE IF NOT EXISTS fenced_note (job_id bigint)")
+    job = isolated_harness.enqueue("insert_in_fence")
     assert trap.caught.wait(60)
     proxy.blackhole("job 0", requests=False)
     trap.forward()
-    isolated_stage.wait_state(job, "done", seconds=20)
-    assert isolated_stage.brief(job) == ("done", 2, 2)
-    assert isolated_stage.failures(job) == [(1, "error", "django.db.utils.OperationalError")]
+    isolated_harness.wait_state(job, "done", seconds=20)
+    assert isolated_harness.brief(job) == ("done", 2, 2)
+    assert isolated_harness.failures(job) == [(1, "error", "django.db.utils.OperationalError")]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from testproject.lab.points import CLAIM, END
 from testproject.lab.proxy import Proxy
+from testproject.lab.sql_markers import CLAIM, END
 from tests.integration.processes.test_half_open_connections import start_proxied_worker
 from tests.support.stage import ProcessHarness
 
@@ -26,24 +26,24 @@ INJECTION_POINTS = {
 @pytest.mark.parametrize("point", INJECTION_POINTS)
 @pytest.mark.parametrize("fault", ["cut", pytest.param("half-open", marks=pytest.mark.nightly)])
 def test_connection_loss_during_dispatch_does_not_lose_or_repeat_jobs(
-    isolated_stage: ProcessHarness, proxy: Proxy, point: str, fault: str
+    isolated_harness: ProcessHarness, proxy: Proxy, point: str, fault: str
 ) -> None:
     """The worker saves uncommitted outcomes again with the same generation, and finds its committed claims."""
     marker, at = INJECTION_POINTS[point]
-    start_proxied_worker(isolated_stage, proxy, "--lease", "60", "--interval", "0.3", faults="impatient")
-    isolated_stage.enqueue_many("mark", WARMUP_JOBS)
-    isolated_stage.wait_all_done(WARMUP_JOBS)
+    start_proxied_worker(isolated_harness, proxy, "--lease", "60", "--interval", "0.3", faults="impatient")
+    isolated_harness.enqueue_many("mark", WARMUP_JOBS)
+    isolated_harness.wait_all_done(WARMUP_JOBS)
     trap = proxy.set_trap(marker, at=at, role="loop")
-    isolated_stage.enqueue_many("mark", FAULT_JOBS)
+    isolated_harness.enqueue_many("mark", FAULT_JOBS)
     assert trap.caught.wait(60)
     if fault == "cut":
         trap.drop()
     else:
         trap.blackhole()
-    isolated_stage.wait_all_done(TOTAL_JOBS, seconds=60)
-    assert len(isolated_stage.notes("ran")) == TOTAL_JOBS
+    isolated_harness.wait_all_done(TOTAL_JOBS, seconds=60)
+    assert len(isolated_harness.notes("ran")) == TOTAL_JOBS
     assert (
-        isolated_stage.count("django_pgqueue_failure")
-        == isolated_stage.count("django_pgqueue_rejection")
+        isolated_harness.count("django_pgqueue_failure")
+        == isolated_harness.count("django_pgqueue_rejection")
         == 0
     )

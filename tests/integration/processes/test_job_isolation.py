@@ -53,49 +53,49 @@ def stop_gracefully(worker: Worker) -> None:
     assert worker.wait() == 0, worker.output
 
 
-def test_next_job_gets_healthy_connection_after_misuse(stage: ProcessHarness) -> None:
+def test_next_job_gets_healthy_connection_after_misuse(harness: ProcessHarness) -> None:
     jobs: dict[str, tuple[int, int]] = {}
     for how in CONNECTION_MISUSES:
-        jobs[how] = stage.enqueue("damage", how, max_attempts=2), stage.enqueue("check_health")
-    worker = stage.worker("--concurrency", "1", settings=PERSISTENT_CONNECTIONS)
+        jobs[how] = harness.enqueue("damage", how, max_attempts=2), harness.enqueue("check_health")
+    worker = harness.worker("--concurrency", "1", settings=PERSISTENT_CONNECTIONS)
 
     outcome = {}
     for how, (job, check) in jobs.items():
-        stage.wait(lambda job=job: stage.job(job)["state"] in ("done", "failed"), lambda: stage.logs())
-        stage.wait_state(check, "done")
-        outcome[how] = stage.job(job)["state"], stage.job(check)["result"], stage.brief(job)[1:]
+        harness.wait(lambda job=job: harness.job(job)["state"] in ("done", "failed"), lambda: harness.logs())
+        harness.wait_state(check, "done")
+        outcome[how] = harness.job(job)["state"], harness.job(check)["result"], harness.brief(job)[1:]
     assert outcome == {
         how: (state, "healthy", (2, 2) if state == "failed" else (1, 1))
         for how, state in CONNECTION_MISUSES.items()
     }
-    assert stage.notes("callback") == []
+    assert harness.notes("callback") == []
     stop_gracefully(worker)
 
 
-def test_unusual_exceptions_and_results_fail_job_but_not_worker(stage: ProcessHarness) -> None:
+def test_unusual_exceptions_and_results_fail_job_but_not_worker(harness: ProcessHarness) -> None:
     jobs = {
-        ("leave_with", how): stage.enqueue("leave_with", how, max_attempts=1) for how in EXPECTED_EXCEPTIONS
+        ("leave_with", how): harness.enqueue("leave_with", how, max_attempts=1) for how in EXPECTED_EXCEPTIONS
     }
     jobs |= {
-        ("aleave_with", how): stage.enqueue("aleave_with", how, max_attempts=1)
+        ("aleave_with", how): harness.enqueue("aleave_with", how, max_attempts=1)
         for how in EXPECTED_ASYNC_EXCEPTIONS
     }
-    last = stage.enqueue("noop", priority=-1)
-    worker = stage.worker("--concurrency", "2", "--lease", "30")
+    last = harness.enqueue("noop", priority=-1)
+    worker = harness.worker("--concurrency", "2", "--lease", "30")
 
-    stage.wait_state(last, "done")
+    harness.wait_state(last, "done")
     recorded = {}
     for key, job in jobs.items():
-        stage.wait_state(job, "failed")
+        harness.wait_state(job, "failed")
         # Ignore the generation, because a prefetched job may have been released and claimed again.
-        recorded[key] = [(kind, name) for _, kind, name in stage.failures(job)]
-        state, _, attempts = stage.brief(job)
+        recorded[key] = [(kind, name) for _, kind, name in harness.failures(job)]
+        state, _, attempts = harness.brief(job)
         assert (state, attempts) == ("failed", 1)
     assert recorded == {
         **{("leave_with", how): [("error", name)] for how, name in EXPECTED_EXCEPTIONS.items()},
         **{("aleave_with", how): [("error", name)] for how, name in EXPECTED_ASYNC_EXCEPTIONS.items()},
     }
-    sizes = stage.sql("SELECT max(length(message) + length(traceback)) AS n FROM django_pgqueue_failure")
+    sizes = harness.sql("SELECT max(length(message) + length(traceback)) AS n FROM django_pgqueue_failure")
     assert sizes[0]["n"] < 200_000
     stop_gracefully(worker)
 
@@ -116,7 +116,7 @@ def broken_modules(tmp_path: Path) -> Path:
 
 
 def test_task_that_cannot_be_loaded_fails_with_its_name_in_error(
-    stage: ProcessHarness, broken_modules: Path
+    harness: ProcessHarness, broken_modules: Path
 ) -> None:
     expected = {
         "pgqueue_raises.task": "builtins.ZeroDivisionError",
@@ -129,91 +129,93 @@ def test_task_that_cannot_be_loaded_fails_with_its_name_in_error(
         "tests.integration.processes.tasks.one_argument": "builtins.TypeError",
         "nodots.": "builtins.ImportError",
     }
-    jobs = {path: stage.enqueue(path, max_attempts=1) for path in expected}
-    nameless = stage.enqueue("x.y", max_attempts=1)
-    stage.sql("UPDATE django_pgqueue_job SET task = '' WHERE id = %s", nameless)
-    last = stage.enqueue("mark", priority=-1)
+    jobs = {path: harness.enqueue(path, max_attempts=1) for path in expected}
+    nameless = harness.enqueue("x.y", max_attempts=1)
+    harness.sql("UPDATE django_pgqueue_job SET task = '' WHERE id = %s", nameless)
+    last = harness.enqueue("mark", priority=-1)
     allowed = [f"pgqueue_{name}" for name in ("raises", "syntax", "exits", "interrupts")]
-    worker = stage.worker(
+    worker = harness.worker(
         "--concurrency",
         "1",
         settings={"tasks": {"TASK_MODULES": allowed, "UNKNOWN_TASK_GRACE": 0}},
         env={"PYTHONPATH": str(broken_modules)},
     )
 
-    stage.wait_state(last, "done")
+    harness.wait_state(last, "done")
     recorded = {}
     for path, job in jobs.items():
-        stage.wait_state(job, "failed")
-        recorded[path] = stage.failures(job)[0][2]
-        row = stage.sql("SELECT message, traceback FROM django_pgqueue_failure WHERE job_id = %s", job)[0]
+        harness.wait_state(job, "failed")
+        recorded[path] = harness.failures(job)[0][2]
+        row = harness.sql("SELECT message, traceback FROM django_pgqueue_failure WHERE job_id = %s", job)[0]
         module, _, name = path.rpartition(".")
         assert module in row["traceback"] or (name or module) in row["message"], row
-    stage.wait_state(nameless, "failed")
+    harness.wait_state(nameless, "failed")
     assert recorded == expected
     stop_gracefully(worker)
 
 
-def test_thread_and_connection_state_does_not_leak_to_next_job(stage: ProcessHarness) -> None:
-    before = stage.enqueue("report_traces")
+def test_thread_and_connection_state_does_not_leak_to_next_job(harness: ProcessHarness) -> None:
+    before = harness.enqueue("report_traces")
     after = {}
     for task in ("change_environment", "achange_environment"):
         for how in ("set", "set_config", "commented"):
-            job = stage.enqueue(task, how)
-            after[task, how] = job, stage.enqueue("report_traces")
-    stage.worker("--concurrency", "1", settings=PERSISTENT_CONNECTIONS)
+            job = harness.enqueue(task, how)
+            after[task, how] = job, harness.enqueue("report_traces")
+    harness.worker("--concurrency", "1", settings=PERSISTENT_CONNECTIONS)
 
-    clean = stage.wait_state(before, "done")["result"]
+    clean = harness.wait_state(before, "done")["result"]
     assert clean["time zone"] == "UTC"
     assert clean["context variable"] == "none"
     assert clean["custom setting"] == ""
     environments = {}
     for key, (job, report) in after.items():
-        assert stage.wait_state(job, "done")["attempts"] == 1
-        environments[key] = stage.wait_state(report, "done")["result"]
+        assert harness.wait_state(job, "done")["attempts"] == 1
+        environments[key] = harness.wait_state(report, "done")["result"]
     assert environments == dict.fromkeys(after, clean)
 
 
-def test_errors_in_receivers_and_log_handlers_do_not_change_outcomes(stage: ProcessHarness) -> None:
-    worker = stage.worker("--concurrency", "2", faults="receivers,handler", wait=False)
-    stage.wait_until_registered(worker)
-    good = [stage.enqueue("mark") for _ in range(3)]
-    bad = [stage.enqueue("leave_with", "exit", max_attempts=1) for _ in range(3)]
-    lost = stage.enqueue("hold", "end")
-    stage.wait_note("started", lost)
-    stage.sql(
+def test_errors_in_receivers_and_log_handlers_do_not_change_outcomes(harness: ProcessHarness) -> None:
+    worker = harness.worker("--concurrency", "2", faults="receivers,handler", wait=False)
+    harness.wait_until_registered(worker)
+    good = [harness.enqueue("mark") for _ in range(3)]
+    bad = [harness.enqueue("leave_with", "exit", max_attempts=1) for _ in range(3)]
+    lost = harness.enqueue("hold", "end")
+    harness.wait_note("started", lost)
+    harness.sql(
         "UPDATE django_pgqueue_job SET generation = 2, worker_ids = worker_ids || 'b'::text WHERE id = %s",
         lost,
     )
-    stage.wait_note("lease_lost", lost)
-    stage.terminate(worker)  # every thread has something to log
-    stage.open("end")
+    harness.wait_note("lease_lost", lost)
+    harness.terminate(worker)  # every thread has something to log
+    harness.open("end")
 
     for job in good:
-        stage.wait_state(job, "done")
+        harness.wait_state(job, "done")
     for job in bad:
-        stage.wait_state(job, "failed")
-        stage.wait_note("job_failed", job)  # The second receiver runs although the first raised.
-    stage.wait(lambda: bool(stage.rejections(lost)), lambda: f"the rejection is recorded\n{stage.logs()}")
-    stage.wait_state(stage.enqueue("mark"), "done")
+        harness.wait_state(job, "failed")
+        harness.wait_note("job_failed", job)  # The second receiver runs although the first raised.
+    harness.wait(
+        lambda: bool(harness.rejections(lost)), lambda: f"the rejection is recorded\n{harness.logs()}"
+    )
+    harness.wait_state(harness.enqueue("mark"), "done")
     stop_gracefully(worker)
 
 
-def test_adding_job_column_does_not_break_running_worker(stage: ProcessHarness) -> None:
-    worker = stage.worker("--concurrency", "2", settings={"options": {"prepare_threshold": 1}})
-    held = stage.enqueue("hold", "end")
-    stage.wait_note("started", held)
+def test_adding_job_column_does_not_break_running_worker(harness: ProcessHarness) -> None:
+    worker = harness.worker("--concurrency", "2", settings={"options": {"prepare_threshold": 1}})
+    held = harness.enqueue("hold", "end")
+    harness.wait_note("started", held)
     for _ in range(5):
-        stage.wait_state(stage.enqueue("noop"), "done")
+        harness.wait_state(harness.enqueue("noop"), "done")
     try:
-        stage.sql("ALTER TABLE django_pgqueue_job ADD COLUMN later integer DEFAULT 0")
+        harness.sql("ALTER TABLE django_pgqueue_job ADD COLUMN later integer DEFAULT 0")
         for _ in range(5):
-            job = stage.enqueue("noop")
-            stage.wait_state(job, "done")
-            assert stage.brief(job) == ("done", 1, 1)
+            job = harness.enqueue("noop")
+            harness.wait_state(job, "done")
+            assert harness.brief(job) == ("done", 1, 1)
     finally:
-        stage.sql("ALTER TABLE django_pgqueue_job DROP COLUMN later")
-    stage.open("end")
-    stage.wait_state(held, "done")
-    assert stage.brief(held) == ("done", 1, 1)
+        harness.sql("ALTER TABLE django_pgqueue_job DROP COLUMN later")
+    harness.open("end")
+    harness.wait_state(held, "done")
+    assert harness.brief(held) == ("done", 1, 1)
     stop_gracefully(worker)

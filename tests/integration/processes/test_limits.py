@@ -8,10 +8,10 @@ LIMITED_JOB_FIELDS = {"state": "blocked", "limit_key": "key", "limit_concurrency
 
 
 def enqueue(
-    stage: ProcessHarness, number: int, concurrency: int, *, lock_count: int | None = None, key: str = "key"
+    harness: ProcessHarness, number: int, concurrency: int, *, lock_count: int | None = None, key: str = "key"
 ) -> None:
     """Insert blocked jobs with one limit key. Each job takes one of `lock_count` advisory locks."""
-    stage.sql(
+    harness.sql(
         "INSERT INTO django_pgqueue_job (task, payload, state, limit_key, limit_concurrency)"
         " SELECT 'tests.integration.processes.tasks.hold_advisory_lock',"
         " jsonb_build_object('args', jsonb_build_array(%s::int), 'kwargs', '{}'::jsonb), 'blocked', %s, %s::int"
@@ -25,74 +25,76 @@ def enqueue(
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_twelve_workers_never_exceed_concurrency_limit(stage: ProcessHarness) -> None:
+def test_twelve_workers_never_exceed_concurrency_limit(harness: ProcessHarness) -> None:
     """Each job detects a violation by trying to take one of N advisory locks."""
-    with stage.forks() as forks:
+    with harness.forks() as forks:
         for number in range(12):
             forks.start(f"w{number}", "--concurrency", "4", "--lease", "60")
-        stage.wait(lambda: stage.count("django_pgqueue_worker") == 12, "all workers have registered", 300)
+        harness.wait(lambda: harness.count("django_pgqueue_worker") == 12, "all workers have registered", 300)
         for done, concurrency in enumerate((1, 2, 5), 1):
-            enqueue(stage, 300, concurrency, key=f"key {concurrency}")
-            stage.sql("NOTIFY django_pgqueue_blocked")
-            stage.wait_all_done(done * 300, 300)
-    assert stage.notes("too many") == []
-    assert len(stage.notes("started")) == 900
-    logs = {log.name: log.read_text().splitlines() for log in stage.folder.glob("w*.log")}
+            enqueue(harness, 300, concurrency, key=f"key {concurrency}")
+            harness.sql("NOTIFY django_pgqueue_blocked")
+            harness.wait_all_done(done * 300, 300)
+    assert harness.notes("too many") == []
+    assert len(harness.notes("started")) == 900
+    logs = {log.name: log.read_text().splitlines() for log in harness.folder.glob("w*.log")}
     assert {name: len(lines) for name, lines in logs.items()} == dict.fromkeys(logs, 1), (
         logs
     )  # Only the startup messages.
 
 
 @pytest.mark.slow
-def test_killed_worker_does_not_leak_concurrency_capacity(stage: ProcessHarness) -> None:
+def test_killed_worker_does_not_leak_concurrency_capacity(harness: ProcessHarness) -> None:
     """Usage is counted from the job rows, so there is no counter for a crash to corrupt."""
-    first = stage.worker("--lease", "2")
-    running_job = stage.enqueue("hold_first", "never", **LIMITED_JOB_FIELDS)
-    stage.sql("NOTIFY django_pgqueue_blocked")
-    stage.wait_note("started", running_job)
-    blocked_job = stage.enqueue("mark", **LIMITED_JOB_FIELDS)
-    stage.worker("--lease", "2")
-    assert stage.brief(blocked_job)[0] == "blocked"
+    first = harness.worker("--lease", "2")
+    running_job = harness.enqueue("hold_first", "never", **LIMITED_JOB_FIELDS)
+    harness.sql("NOTIFY django_pgqueue_blocked")
+    harness.wait_note("started", running_job)
+    blocked_job = harness.enqueue("mark", **LIMITED_JOB_FIELDS)
+    harness.worker("--lease", "2")
+    assert harness.brief(blocked_job)[0] == "blocked"
     first.kill()
-    stage.wait_state(blocked_job, "done")
-    assert stage.brief(running_job)[0] == "done"  # It still counted towards the limit, so it ran first.
-    assert stage.notes("ended", running_job)[0]["at"] < stage.notes("ran", blocked_job)[0]["at"]
+    harness.wait_state(blocked_job, "done")
+    assert harness.brief(running_job)[0] == "done"  # It still counted towards the limit, so it ran first.
+    assert harness.notes("ended", running_job)[0]["at"] < harness.notes("ran", blocked_job)[0]["at"]
 
 
-def test_concurrency_override_applies_while_jobs_run(stage: ProcessHarness) -> None:
-    stage.worker("--concurrency", "8", "--lease", "60")
+def test_concurrency_override_applies_while_jobs_run(harness: ProcessHarness) -> None:
+    harness.worker("--concurrency", "8", "--lease", "60")
     for number in range(12):
-        stage.enqueue("hold", f"gate {number}", **{**LIMITED_JOB_FIELDS, "limit_concurrency": 3})
-    stage.sql("NOTIFY django_pgqueue_blocked")
+        harness.enqueue("hold", f"gate {number}", **{**LIMITED_JOB_FIELDS, "limit_concurrency": 3})
+    harness.sql("NOTIFY django_pgqueue_blocked")
 
     def count_active_jobs() -> int:
-        return stage.count("django_pgqueue_job", "state IN ('ready', 'running')")
+        return harness.count("django_pgqueue_job", "state IN ('ready', 'running')")
 
-    stage.wait(lambda: len(stage.notes("started")) == 3, "three jobs have started")
-    stage.sql("UPDATE django_pgqueue_limitstate SET concurrency_override = 6")
-    stage.wait(lambda: len(stage.notes("started")) == 6, "six jobs have started")
-    stage.sql("UPDATE django_pgqueue_limitstate SET concurrency_override = 1")
+    harness.wait(lambda: len(harness.notes("started")) == 3, "three jobs have started")
+    harness.sql("UPDATE django_pgqueue_limitstate SET concurrency_override = 6")
+    harness.wait(lambda: len(harness.notes("started")) == 6, "six jobs have started")
+    harness.sql("UPDATE django_pgqueue_limitstate SET concurrency_override = 1")
     for number in range(5):
-        stage.open(f"gate {number}")
-    stage.wait(lambda: count_active_jobs() == 1, "one job is active")
-    stage.open("gate 5")
-    stage.wait(lambda: len(stage.notes("started")) == 7, "the next job has started")
+        harness.open(f"gate {number}")
+    harness.wait(lambda: count_active_jobs() == 1, "one job is active")
+    harness.open("gate 5")
+    harness.wait(lambda: len(harness.notes("started")) == 7, "the next job has started")
     assert count_active_jobs() == 1
     for number in range(6, 12):
-        stage.open(f"gate {number}")
-    stage.wait_all_done(12)
+        harness.open(f"gate {number}")
+    harness.wait_all_done(12)
 
 
 @pytest.mark.slow
-def test_concurrency_limit_applies_under_repeatable_read(stage: ProcessHarness) -> None:
+def test_concurrency_limit_applies_under_repeatable_read(harness: ProcessHarness) -> None:
     """Workers use READ COMMITTED, because an older snapshot would miss jobs that other workers just
     unblocked.
     """
     flags = ("--concurrency", "4", "--lease", "60")
-    workers = [stage.worker(*flags, settings={"isolation": "REPEATABLE_READ"}, wait=False) for _ in range(3)]
-    stage.wait_until_registered(*workers)
-    enqueue(stage, 300, 2)
-    stage.wait_all_done(300)
-    assert stage.notes("too many") == []
+    workers = [
+        harness.worker(*flags, settings={"isolation": "REPEATABLE_READ"}, wait=False) for _ in range(3)
+    ]
+    harness.wait_until_registered(*workers)
+    enqueue(harness, 300, 2)
+    harness.wait_all_done(300)
+    assert harness.notes("too many") == []
     for worker in workers:
         assert len(worker.output.splitlines()) == 1, worker.output

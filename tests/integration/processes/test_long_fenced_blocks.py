@@ -10,22 +10,22 @@ from tests.support.stage import LEASE, ProcessHarness
 @pytest.mark.parametrize("fencing", ["token", "strict"])
 @pytest.mark.parametrize("block", ["fence", "complete"])
 def test_fenced_block_longer_than_lease_succeeds_without_reclaim(
-    stage: ProcessHarness, block: str, fencing: str, pool: str
+    harness: ProcessHarness, block: str, fencing: str, pool: str
 ) -> None:
     settings = {"tasks": {"FENCING": fencing}}
-    stage.worker("--pool", pool, "--concurrency", "1", name="owner", settings=settings)
-    job = stage.enqueue("outlast_the_lease_in_a_block", block, "first", "last")
-    stage.wait_note("in the block", job, seconds=60)
-    stage.worker(name="other", settings=settings)
+    harness.worker("--pool", pool, "--concurrency", "1", name="owner", settings=settings)
+    job = harness.enqueue("outlast_the_lease_in_a_block", block, "first", "last")
+    harness.wait_note("in the block", job, seconds=60)
+    harness.worker(name="other", settings=settings)
     expired = "id = %s AND lease_until < clock_timestamp() - interval '1 second'"
-    stage.wait(lambda: stage.count("django_pgqueue_job", expired, job) == 1, "the lease has expired")
-    stage.open("first")
-    stage.wait_note("out of the block", job)
+    harness.wait(lambda: harness.count("django_pgqueue_job", expired, job) == 1, "the lease has expired")
+    harness.open("first")
+    harness.wait_note("out of the block", job)
     if block == "fence":
-        stage.assert_remains_true(
-            lambda: stage.brief(job) == ("running", 1, 1), 2 * LEASE, "the job is not reclaimed"
+        harness.assert_remains_true(
+            lambda: harness.brief(job) == ("running", 1, 1), 2 * LEASE, "the job is not reclaimed"
         )
-    stage.open("last")
-    stage.wait_state(job, "done")
-    assert stage.brief(job) == ("done", 1, 1)
-    assert stage.rejections(job) == stage.failures(job) == []
+    harness.open("last")
+    harness.wait_state(job, "done")
+    assert harness.brief(job) == ("done", 1, 1)
+    assert harness.rejections(job) == harness.failures(job) == []

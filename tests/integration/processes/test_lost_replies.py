@@ -10,8 +10,8 @@ import psycopg
 import pytest
 
 from django_pgqueue.jobs import claim
-from testproject.lab.points import CLAIM, END
 from testproject.lab.proxy import Proxy, Trap
+from testproject.lab.sql_markers import CLAIM, END
 from testproject.lab.target import Target
 from tests.support.stage import ProcessHarness, Worker
 
@@ -20,32 +20,32 @@ LONG_LEASE = ("--lease", "60")
 
 
 @pytest.fixture
-def proxy(stage: ProcessHarness) -> Iterator[Proxy]:
-    with psycopg.connect(stage.url) as session:
+def proxy(harness: ProcessHarness) -> Iterator[Proxy]:
+    with psycopg.connect(harness.url) as session:
         parameters = session.info.get_parameters()
     with Proxy(Target(params=parameters)) as tcp_proxy:
         yield tcp_proxy
 
 
-def start_proxied_worker(stage: ProcessHarness, proxy: Proxy, *flags: str) -> Worker:
+def start_proxied_worker(harness: ProcessHarness, proxy: Proxy, *flags: str) -> Worker:
     """Start a worker that reaches the database only through the proxy."""
-    url = urlsplit(stage.url)
+    url = urlsplit(harness.url)
     user = url.username or parse_qs(url.query).get("user", ["postgres"])[0]
     password = f":{url.password}" if url.password else ""
     name = url.path.rpartition("/")[2]
     port = proxy.target.params["port"]
     proxy_url = f"postgres://{user}{password}@127.0.0.1:{port}/{name}?sslmode=disable&gssencmode=disable"
-    return stage.worker(*LONG_LEASE, *flags, env={"PGQUEUE_DATABASE_URL": proxy_url})
+    return harness.worker(*LONG_LEASE, *flags, env={"PGQUEUE_DATABASE_URL": proxy_url})
 
 
 def wait_for_trap(trap: Trap) -> None:
     assert trap.caught.wait(60), "the proxy did not intercept the expected statement"
 
 
-def wait_until_idle(stage: ProcessHarness, worker: Worker) -> None:
+def wait_until_idle(harness: ProcessHarness, worker: Worker) -> None:
     """Wait until the worker reports no running jobs."""
-    stage.wait(
-        lambda: stage.count("django_pgqueue_worker", "id = %s AND running = 0", worker.id) == 1,
+    harness.wait(
+        lambda: harness.count("django_pgqueue_worker", "id = %s AND running = 0", worker.id) == 1,
         "the worker has no running jobs",
     )
 
@@ -53,56 +53,58 @@ def wait_until_idle(stage: ProcessHarness, worker: Worker) -> None:
 # Claims
 
 
-def test_claim_with_lost_reply_is_recovered_before_lease_expires(stage: ProcessHarness, proxy: Proxy) -> None:
+def test_claim_with_lost_reply_is_recovered_before_lease_expires(
+    harness: ProcessHarness, proxy: Proxy
+) -> None:
     """The lost reply covers ten jobs. A job that is already running is not affected."""
-    worker = start_proxied_worker(stage, proxy, "--concurrency", "12", "--interval", "0.3")
-    running_job = stage.enqueue("hold", "end")
-    stage.wait_note("started", running_job)
+    worker = start_proxied_worker(harness, proxy, "--concurrency", "12", "--interval", "0.3")
+    running_job = harness.enqueue("hold", "end")
+    harness.wait_note("started", running_job)
     trap = proxy.set_trap(CLAIM, at="reply")
-    stage.enqueue_many("mark", 10)
+    harness.enqueue_many("mark", 10)
     wait_for_trap(trap)
-    assert stage.states() == {"running": 11}  # committed, and the worker does not know
-    assert stage.notes("ran") == []
+    assert harness.states() == {"running": 11}  # committed, and the worker does not know
+    assert harness.notes("ran") == []
     trap.drop()
 
-    stage.wait_all_done(10, seconds=20)
-    assert stage.brief(running_job) == ("running", 1, 1)
-    rows = stage.sql("SELECT generation, attempts, worker_ids FROM django_pgqueue_job WHERE state = 'done'")
+    harness.wait_all_done(10, seconds=20)
+    assert harness.brief(running_job) == ("running", 1, 1)
+    rows = harness.sql("SELECT generation, attempts, worker_ids FROM django_pgqueue_job WHERE state = 'done'")
     # The jobs were released without using an attempt, and then claimed normally with a new fencing token.
     assert {(row["generation"], row["attempts"]) for row in rows} == {(2, 1)}
     assert {worker_id for row in rows for worker_id in row["worker_ids"]} == {worker.id}
-    assert len(stage.notes("ran")) == 10
+    assert len(harness.notes("ran")) == 10
     assert worker.output.count("its claim was committed") == 10
-    stage.open("end")
-    stage.wait_state(running_job, "done")
-    assert stage.brief(running_job) == ("done", 1, 1)
-    assert stage.count("django_pgqueue_failure") == stage.count("django_pgqueue_rejection") == 0
+    harness.open("end")
+    harness.wait_state(running_job, "done")
+    assert harness.brief(running_job) == ("done", 1, 1)
+    assert harness.count("django_pgqueue_failure") == harness.count("django_pgqueue_rejection") == 0
 
 
 @pytest.mark.slow
 def test_rolled_back_claim_is_not_confused_with_other_workers_claim(
-    stage: ProcessHarness, proxy: Proxy
+    harness: ProcessHarness, proxy: Proxy
 ) -> None:
-    first = start_proxied_worker(stage, proxy)
+    first = start_proxied_worker(harness, proxy)
     trap = proxy.set_trap(CLAIM, at="request")
-    job = stage.enqueue("hold", "end")
+    job = harness.enqueue("hold", "end")
     wait_for_trap(trap)
     proxy.refusing = True
     trap.drop()
-    second = stage.worker(*LONG_LEASE)
-    stage.wait_note("started", job)
-    assert stage.brief(job) == ("running", 1, 1)  # generation 1, as the first worker's would have been
+    second = harness.worker(*LONG_LEASE)
+    harness.wait_note("started", job)
+    assert harness.brief(job) == ("running", 1, 1)  # generation 1, as the first worker's would have been
     proxy.refusing = False
     first.wait_for(lambda: "The database is back" in first.output, what="the worker has reconnected")
-    later = stage.enqueue("noop", queue="later")
-    stage.wait_state(later, "done")
+    later = harness.enqueue("noop", queue="later")
+    harness.wait_state(later, "done")
 
     assert "its claim was committed" not in first.output
-    assert (stage.brief(job), stage.job(job)["worker_ids"]) == (("running", 1, 1), [second.id])
-    stage.open("end")
-    stage.wait_state(job, "done")
-    assert stage.brief(job) == ("done", 1, 1)
-    assert stage.count("django_pgqueue_rejection") == 0
+    assert (harness.brief(job), harness.job(job)["worker_ids"]) == (("running", 1, 1), [second.id])
+    harness.open("end")
+    harness.wait_state(job, "done")
+    assert harness.brief(job) == ("done", 1, 1)
+    assert harness.count("django_pgqueue_rejection") == 0
 
 
 # Outcomes
@@ -119,33 +121,33 @@ OUTCOMES = {
 @pytest.mark.parametrize("at", ["reply", pytest.param("request", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("outcome", OUTCOMES)
 def test_outcome_is_saved_once_when_connection_drops_during_commit(
-    outcome: str, at: str, stage: ProcessHarness, proxy: Proxy
+    outcome: str, at: str, harness: ProcessHarness, proxy: Proxy
 ) -> None:
     """If the reply is lost, the outcome is already saved. If the request is lost, it is resent with the same
     generation.
     """
     task, columns, expected, failures = OUTCOMES[outcome]
-    worker = start_proxied_worker(stage, proxy)
+    worker = start_proxied_worker(harness, proxy)
     trap = proxy.set_trap(END, at=at)
-    job = stage.enqueue(task, **columns)
+    job = harness.enqueue(task, **columns)
     wait_for_trap(trap)
-    before = stage.job(job)
+    before = harness.job(job)
     # One transaction saves outcomes and claims jobs, so it may claim a job that it has just made ready.
     claimed_too = before["generation"] == 2
     assert at == "reply" or not claimed_too
     assert (before["state"] == "running") == (at == "request" or claimed_too)
     trap.drop()
 
-    stage.wait_state(job, expected[0])
-    wait_until_idle(stage, worker)
+    harness.wait_state(job, expected[0])
+    wait_until_idle(harness, worker)
     state, generation, attempts = expected
     generation += claimed_too  # The orphaned claim is released and the job is claimed again.
-    assert stage.brief(job) == (state, generation, attempts)
-    assert len(stage.failures(job)) == failures
-    assert stage.rejections(job) == []
+    assert harness.brief(job) == (state, generation, attempts)
+    assert len(harness.failures(job)) == failures
+    assert harness.rejections(job) == []
     expected_events = [(1, "snoozed", worker.id, "for 0:00:00")] if outcome == "release" else []
-    assert stage.events(job) == expected_events
-    assert stage.job(job)["worker_ids"] == [worker.id] * generation
+    assert harness.events(job) == expected_events
+    assert harness.job(job)["worker_ids"] == [worker.id] * generation
     worker.stop()
     assert worker.wait() == 0
 
@@ -153,11 +155,11 @@ def test_outcome_is_saved_once_when_connection_drops_during_commit(
 @pytest.mark.slow
 @pytest.mark.parametrize("at", ["reply", "request"])
 def test_connection_loss_during_shutdown_release_leaves_job_consistent(
-    at: str, stage: ProcessHarness, proxy: Proxy
+    at: str, harness: ProcessHarness, proxy: Proxy
 ) -> None:
-    worker = start_proxied_worker(stage, proxy, "--shutdown-timeout", "0.5")
-    job = stage.enqueue("hold", "never")
-    stage.wait_note("started", job)
+    worker = start_proxied_worker(harness, proxy, "--shutdown-timeout", "0.5")
+    job = harness.enqueue("hold", "never")
+    harness.wait_note("started", job)
     trap = proxy.set_trap(END, at=at)
     worker.stop()
     wait_for_trap(trap)
@@ -165,36 +167,36 @@ def test_connection_loss_during_shutdown_release_leaves_job_consistent(
     code = worker.wait()
     # If the release cannot be saved before the shutdown timeout, the job stays running until its lease
     # expires.
-    expected = ("ready", 1, 0) if at == "reply" else stage.brief(job)
-    assert len(stage.events(job)) == (expected[0] == "ready")
-    assert (code, stage.brief(job)) == (0, expected)
+    expected = ("ready", 1, 0) if at == "reply" else harness.brief(job)
+    assert len(harness.events(job)) == (expected[0] == "ready")
+    assert (code, harness.brief(job)) == (0, expected)
     assert expected in {("ready", 1, 0), ("running", 1, 1)}
-    assert stage.count("django_pgqueue_rejection") == 0
+    assert harness.count("django_pgqueue_rejection") == 0
 
 
-def test_resent_completion_is_rejected_after_reclaim(stage: ProcessHarness, proxy: Proxy) -> None:
-    worker = start_proxied_worker(stage, proxy)
+def test_resent_completion_is_rejected_after_reclaim(harness: ProcessHarness, proxy: Proxy) -> None:
+    worker = start_proxied_worker(harness, proxy)
     trap = proxy.set_trap(END, at="request")
-    job = stage.enqueue("mark")
+    job = harness.enqueue("mark")
     wait_for_trap(trap)
     proxy.refusing = True
     trap.drop()
-    stage.wait(
-        lambda: try_reclaim(stage, job), "the server has rolled back, and another worker reclaims the job"
+    harness.wait(
+        lambda: try_reclaim(harness, job), "the server has rolled back, and another worker reclaims the job"
     )
     proxy.refusing = False
 
-    stage.wait(
-        lambda: stage.count("django_pgqueue_rejection", "action = 'complete'") == 1,
+    harness.wait(
+        lambda: harness.count("django_pgqueue_rejection", "action = 'complete'") == 1,
         "the completion is rejected",
     )
-    assert (1, 2, "complete", "superseded") in stage.rejections(job)
-    assert stage.brief(job) == ("running", 2, 2)
-    wait_until_idle(stage, worker)
+    assert (1, 2, "complete", "superseded") in harness.rejections(job)
+    assert harness.brief(job) == ("running", 2, 2)
+    wait_until_idle(harness, worker)
 
 
-def try_reclaim(stage: ProcessHarness, job: int) -> bool:
-    with stage.connect() as session:
+def try_reclaim(harness: ProcessHarness, job: int) -> bool:
+    with harness.connect() as session:
         session.execute(
             "UPDATE django_pgqueue_job SET lease_until = clock_timestamp() - interval '1 s' WHERE id ="
             " (SELECT id FROM django_pgqueue_job WHERE id = %s FOR UPDATE SKIP LOCKED)",

@@ -13,13 +13,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
     ("task", "pool"), [("report", "threads"), ("areport", "threads"), ("report", "processes")]
 )
 def test_progress_is_visible_while_running_and_saved_on_completion(
-    stage: ProcessHarness, task: str, pool: str
+    harness: ProcessHarness, task: str, pool: str
 ) -> None:
-    job = stage.enqueue(task, "end")
-    stage.worker("--pool", pool, "--lease", "3")
+    job = harness.enqueue(task, "end")
+    harness.worker("--pool", pool, "--lease", "3")
     expected = {"generation": 1, "fraction": 0.4, "note": "rows read"}
-    stage.wait(lambda: stage.job(job)["progress"] == expected, "the progress is saved", seconds=60)
-    assert stage.job(job)["state"] == "running"
-    stage.open("end")
-    finished_job = stage.wait_state(job, "done", seconds=60)
+    harness.wait(lambda: harness.job(job)["progress"] == expected, "the progress is saved", seconds=60)
+    assert harness.job(job)["state"] == "running"
+    harness.open("end")
+    finished_job = harness.wait_state(job, "done", seconds=60)
     assert finished_job["progress"] == {"generation": 1, "fraction": 1.0, "note": "all read"}

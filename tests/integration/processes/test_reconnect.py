@@ -13,75 +13,77 @@ pools = pytest.mark.parametrize("pool", ["threads", pytest.param("processes", ma
 
 
 @pytest.fixture(autouse=True)
-def written_table(isolated_stage: ProcessHarness) -> None:
-    isolated_stage.sql("DROP TABLE IF EXISTS written; CREATE TABLE written (job_id bigint)")
+def written_table(isolated_harness: ProcessHarness) -> None:
+    isolated_harness.sql("DROP TABLE IF EXISTS written; CREATE TABLE written (job_id bigint)")
 
 
-def enqueue(stage: ProcessHarness, name: str, *args: object) -> int:
-    return stage.enqueue(f"tests.integration.processes.reconnect_tasks.{name}", *args, max_attempts=1)
+def enqueue(harness: ProcessHarness, name: str, *args: object) -> int:
+    return harness.enqueue(f"tests.integration.processes.reconnect_tasks.{name}", *args, max_attempts=1)
 
 
-def start(stage: ProcessHarness, name: str, *args: object) -> int:
-    job = enqueue(stage, name, *args)
-    stage.wait_note("started", job)
+def start(harness: ProcessHarness, name: str, *args: object) -> int:
+    job = enqueue(harness, name, *args)
+    harness.wait_note("started", job)
     return job
 
 
-def start_worker(stage: ProcessHarness, pool: str = "threads", slots: int = 2, **settings: object) -> Worker:
+def start_worker(
+    harness: ProcessHarness, pool: str = "threads", slots: int = 2, **settings: object
+) -> Worker:
     flags = ("--pool", pool, "--concurrency", str(slots), "--lease", "60")
-    worker = stage.worker(*flags, settings={"tasks": {"HEARTBEAT_INTERVAL": 0.2}, **settings})
-    stage.wait(lambda: bool(stage.sessions(worker, "loop")), "the worker loop is connected")
+    worker = harness.worker(*flags, settings={"tasks": {"HEARTBEAT_INTERVAL": 0.2}, **settings})
+    harness.wait(lambda: bool(harness.sessions(worker, "loop")), "the worker loop is connected")
     return worker
 
 
-def enter_blocks(stage: ProcessHarness, worker: Worker, jobs: list[int]) -> None:
-    stage.open("enter")
+def enter_blocks(harness: ProcessHarness, worker: Worker, jobs: list[int]) -> None:
+    harness.open("enter")
     worker.wait_for(
         lambda: worker.output.count("is waiting for the database") >= len(jobs), what="the jobs wait"
     )
 
 
-def assert_done_in_first_attempt(stage: ProcessHarness, jobs: list[int]) -> None:
+def assert_done_in_first_attempt(harness: ProcessHarness, jobs: list[int]) -> None:
     for job in jobs:
-        stage.wait_state(job, "done")
-        assert stage.brief(job) == ("done", 1, 1)
-        assert stage.count("written", "job_id = %s", job) == 1
-    assert stage.count("django_pgqueue_rejection") == 0
+        harness.wait_state(job, "done")
+        assert harness.brief(job) == ("done", 1, 1)
+        assert harness.count("written", "job_id = %s", job) == 1
+    assert harness.count("django_pgqueue_rejection") == 0
 
 
 @contextmanager
-def stopped(stage: ProcessHarness, server: Server) -> Iterator[None]:
+def stopped(harness: ProcessHarness, server: Server) -> Iterator[None]:
     server.stop(immediately=True)
     yield
     server.start()
 
 
 @contextmanager
-def read_only(stage: ProcessHarness, server: Server) -> Iterator[None]:
+def read_only(harness: ProcessHarness, server: Server) -> Iterator[None]:
     """Make new connections read-only for their whole lifetime, like connections to a demoted primary."""
-    stage.sql(f"ALTER DATABASE {server.database} SET default_transaction_read_only = on")
+    harness.sql(f"ALTER DATABASE {server.database} SET default_transaction_read_only = on")
     try:
-        terminate_job_connections(stage)
+        terminate_job_connections(harness)
         yield
     finally:
-        stage.sql(f"ALTER DATABASE {server.database} RESET default_transaction_read_only")
+        harness.sql(f"ALTER DATABASE {server.database} RESET default_transaction_read_only")
 
 
 @contextmanager
-def jobs_disconnected(stage: ProcessHarness, server: Server) -> Iterator[None]:
+def jobs_disconnected(harness: ProcessHarness, server: Server) -> Iterator[None]:
     """Refuse connections from jobs, while the worker keeps its own connections."""
-    url = make_conninfo(stage.url, dbname="postgres")
-    stage.sql(f"ALTER DATABASE {server.database} ALLOW_CONNECTIONS false", url=url)
+    url = make_conninfo(harness.url, dbname="postgres")
+    harness.sql(f"ALTER DATABASE {server.database} ALLOW_CONNECTIONS false", url=url)
     try:
-        terminate_job_connections(stage)
+        terminate_job_connections(harness)
         yield
     finally:
-        stage.sql(f"ALTER DATABASE {server.database} ALLOW_CONNECTIONS true", url=url)
+        harness.sql(f"ALTER DATABASE {server.database} ALLOW_CONNECTIONS true", url=url)
 
 
-def terminate_job_connections(stage: ProcessHarness) -> None:
+def terminate_job_connections(harness: ProcessHarness) -> None:
     """Terminate the connections of jobs, including spare connections in Django's pool, which have no name yet."""
-    stage.sql(
+    harness.sql(
         "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity"
         " WHERE backend_type = 'client backend' AND application_name !~ '(loop|heartbeat|maintenance|the test)$'"
     )
@@ -90,106 +92,108 @@ def terminate_job_connections(stage: ProcessHarness) -> None:
 @pytest.mark.slow
 @pools
 @pytest.mark.parametrize("outage", [stopped, read_only])
-def test_blocks_wait_for_the_database(isolated_stage, server, pool, outage):
-    worker = start_worker(isolated_stage, pool, slots=6)
+def test_blocks_wait_for_the_database(isolated_harness, server, pool, outage):
+    worker = start_worker(isolated_harness, pool, slots=6)
     jobs = [
-        start(isolated_stage, name, block) for name in ("enter", "aenter") for block in ("complete", "fence")
+        start(isolated_harness, name, block)
+        for name in ("enter", "aenter")
+        for block in ("complete", "fence")
     ]
-    jobs += [start(isolated_stage, "save_effect"), start(isolated_stage, "read_effect")]
-    with outage(isolated_stage, server):
-        enter_blocks(isolated_stage, worker, jobs)
-    assert_done_in_first_attempt(isolated_stage, jobs)
-    assert len(isolated_stage.notes("started")) == len(jobs)
+    jobs += [start(isolated_harness, "save_effect"), start(isolated_harness, "read_effect")]
+    with outage(isolated_harness, server):
+        enter_blocks(isolated_harness, worker, jobs)
+    assert_done_in_first_attempt(isolated_harness, jobs)
+    assert len(isolated_harness.notes("started")) == len(jobs)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("outage", [stopped, pytest.param(read_only, marks=pytest.mark.nightly)])
-def test_blocks_wait_with_a_connection_pool(isolated_stage, server, outage):
-    worker = start_worker(isolated_stage, database={"CONN_MAX_AGE": 0}, options={"pool": {"timeout": 3}})
-    jobs = [start(isolated_stage, name, "complete") for name in ("enter", "aenter")]
-    with outage(isolated_stage, server):
-        enter_blocks(isolated_stage, worker, jobs)
-    assert_done_in_first_attempt(isolated_stage, jobs)
+def test_blocks_wait_with_a_connection_pool(isolated_harness, server, outage):
+    worker = start_worker(isolated_harness, database={"CONN_MAX_AGE": 0}, options={"pool": {"timeout": 3}})
+    jobs = [start(isolated_harness, name, "complete") for name in ("enter", "aenter")]
+    with outage(isolated_harness, server):
+        enter_blocks(isolated_harness, worker, jobs)
+    assert_done_in_first_attempt(isolated_harness, jobs)
 
 
-def test_transactional_task_waits_for_the_database(isolated_stage, server):
-    worker = start_worker(isolated_stage)
-    with read_only(isolated_stage, server):
-        jobs = [enqueue(isolated_stage, "transactional")]
-        enter_blocks(isolated_stage, worker, jobs)
-    assert_done_in_first_attempt(isolated_stage, jobs)
+def test_transactional_task_waits_for_the_database(isolated_harness, server):
+    worker = start_worker(isolated_harness)
+    with read_only(isolated_harness, server):
+        jobs = [enqueue(isolated_harness, "transactional")]
+        enter_blocks(isolated_harness, worker, jobs)
+    assert_done_in_first_attempt(isolated_harness, jobs)
 
 
-def test_connection_lost_in_a_transaction_fails_the_attempt(isolated_stage):
-    start_worker(isolated_stage)
-    jobs = [start(isolated_stage, "enter_in_transaction", raw) for raw in (False, True)]
-    terminate_job_connections(isolated_stage)
-    isolated_stage.open("enter")
+def test_connection_lost_in_a_transaction_fails_the_attempt(isolated_harness):
+    start_worker(isolated_harness)
+    jobs = [start(isolated_harness, "enter_in_transaction", raw) for raw in (False, True)]
+    terminate_job_connections(isolated_harness)
+    isolated_harness.open("enter")
     for job in jobs:
-        isolated_stage.wait_state(job, "failed")
-    assert isolated_stage.count("written") == 0
+        isolated_harness.wait_state(job, "failed")
+    assert isolated_harness.count("written") == 0
 
 
 @pytest.mark.slow
 @pools
 @pytest.mark.parametrize("reason", ["shutdown", "cancellation", "lost lease"])
-def test_wait_is_interrupted(isolated_stage, server, pool, reason):
-    worker = start_worker(isolated_stage, pool)
-    jobs = [start(isolated_stage, name, "complete") for name in ("enter", "aenter")]
-    with jobs_disconnected(isolated_stage, server):
-        enter_blocks(isolated_stage, worker, jobs)
+def test_wait_is_interrupted(isolated_harness, server, pool, reason):
+    worker = start_worker(isolated_harness, pool)
+    jobs = [start(isolated_harness, name, "complete") for name in ("enter", "aenter")]
+    with jobs_disconnected(isolated_harness, server):
+        enter_blocks(isolated_harness, worker, jobs)
         if reason == "shutdown":
             worker.stop()
             assert worker.wait() == 0
-            assert [note["exception"] for note in isolated_stage.notes("raised")] == ["Snooze"] * 2
-            assert [isolated_stage.job(job)["attempts"] for job in jobs] == [0, 0]
+            assert [note["exception"] for note in isolated_harness.notes("raised")] == ["Snooze"] * 2
+            assert [isolated_harness.job(job)["attempts"] for job in jobs] == [0, 0]
         elif reason == "cancellation":
-            isolated_stage.sql("UPDATE django_pgqueue_job SET cancel_requested_at = now()")
+            isolated_harness.sql("UPDATE django_pgqueue_job SET cancel_requested_at = now()")
             for job in jobs:
-                isolated_stage.wait_state(job, "cancelled")
+                isolated_harness.wait_state(job, "cancelled")
         else:
-            isolated_stage.sql("UPDATE django_pgqueue_job SET generation = 2")
+            isolated_harness.sql("UPDATE django_pgqueue_job SET generation = 2")
             for job in jobs:
-                assert isolated_stage.wait_note("raised", job)["exception"] == "LeaseLost"
-            isolated_stage.wait(
-                lambda: all(map(isolated_stage.rejections, jobs)), "the rejections are recorded"
+                assert isolated_harness.wait_note("raised", job)["exception"] == "LeaseLost"
+            isolated_harness.wait(
+                lambda: all(map(isolated_harness.rejections, jobs)), "the rejections are recorded"
             )
-    assert isolated_stage.count("written") == 0
+    assert isolated_harness.count("written") == 0
 
 
 @pytest.mark.slow
 @pools
-def test_timeout_stops_the_wait(isolated_stage, server, pool):
-    worker = start_worker(isolated_stage, pool, tasks={"TIMEOUT": 2})
-    with read_only(isolated_stage, server):
-        jobs = [enqueue(isolated_stage, name, "complete") for name in ("enter", "aenter")]
-        enter_blocks(isolated_stage, worker, jobs)
+def test_timeout_stops_the_wait(isolated_harness, server, pool):
+    worker = start_worker(isolated_harness, pool, tasks={"TIMEOUT": 2})
+    with read_only(isolated_harness, server):
+        jobs = [enqueue(isolated_harness, name, "complete") for name in ("enter", "aenter")]
+        enter_blocks(isolated_harness, worker, jobs)
         for job in jobs:
-            isolated_stage.wait_state(job, "failed")
-            assert isolated_stage.failures(job) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
+            isolated_harness.wait_state(job, "failed")
+            assert isolated_harness.failures(job) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
             if pool == "threads":  # A child process is killed instead.
-                isolated_stage.wait_note("raised", job)
+                isolated_harness.wait_note("raised", job)
 
 
 @pytest.mark.slow
 @pools
-def test_asyncio_timeout_stops_the_wait(isolated_stage, server, pool):
-    start_worker(isolated_stage, pool)
-    jobs = [start(isolated_stage, "enter_with_deadline", use_once) for use_once in (False, True)]
-    with jobs_disconnected(isolated_stage, server):
-        isolated_stage.open("enter")
+def test_asyncio_timeout_stops_the_wait(isolated_harness, server, pool):
+    start_worker(isolated_harness, pool)
+    jobs = [start(isolated_harness, "enter_with_deadline", use_once) for use_once in (False, True)]
+    with jobs_disconnected(isolated_harness, server):
+        isolated_harness.open("enter")
         for job in jobs:
-            isolated_stage.wait_state(job, "failed")
-            assert isolated_stage.failures(job)[0][2].endswith("TimeoutError")
+            isolated_harness.wait_state(job, "failed")
+            assert isolated_harness.failures(job)[0][2].endswith("TimeoutError")
 
 
 @pools
-def test_raw_rollback_fails_a_transactional_task(isolated_stage, pool):
-    start_worker(isolated_stage, pool)
+def test_raw_rollback_fails_a_transactional_task(isolated_harness, pool):
+    start_worker(isolated_harness, pool)
     for name in ("roll_back", "aroll_back"):
-        job = enqueue(isolated_stage, name)
-        isolated_stage.wait_state(job, "failed")
-        assert isolated_stage.failures(job) == [
+        job = enqueue(isolated_harness, name)
+        isolated_harness.wait_state(job, "failed")
+        assert isolated_harness.failures(job) == [
             (1, "error", "django.db.transaction.TransactionManagementError")
         ]
-    assert isolated_stage.count("written") == 0
+    assert isolated_harness.count("written") == 0

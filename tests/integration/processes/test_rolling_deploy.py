@@ -17,52 +17,52 @@ VERSIONS = {
 }
 
 
-def start_worker(stage: ProcessHarness, folder: Path, version: str, *flags: str) -> Worker:
+def start_worker(harness: ProcessHarness, folder: Path, version: str, *flags: str) -> Worker:
     """Start a worker that has this version of the code."""
     source_dir = folder / version
     source_dir.mkdir(exist_ok=True)
     (source_dir / "rolling_jobs.py").write_text(VERSIONS[version])
     tasks = {"TASK_MODULES": ["rolling_jobs"]}
-    return stage.worker(*flags, settings={"tasks": tasks}, env={"PYTHONPATH": str(source_dir)})
+    return harness.worker(*flags, settings={"tasks": tasks}, env={"PYTHONPATH": str(source_dir)})
 
 
-def enqueue(stage: ProcessHarness, name: str, number: int = 1) -> list[int]:
-    return [stage.enqueue(f"rolling_jobs.{name}", max_attempts=1) for _ in range(number)]
+def enqueue(harness: ProcessHarness, name: str, number: int = 1) -> list[int]:
+    return [harness.enqueue(f"rolling_jobs.{name}", max_attempts=1) for _ in range(number)]
 
 
-def wait_until_released(stage: ProcessHarness, jobs: list[int]) -> None:
+def wait_until_released(harness: ProcessHarness, jobs: list[int]) -> None:
     """Wait until a worker releases one of the jobs because its task is unknown."""
-    stage.wait(
-        lambda: stage.count("django_pgqueue_event", "job_id = ANY(%s) AND kind = 'unknown_task'", jobs) > 0,
-        lambda: f"a job is released; {stage.states()}\n{stage.logs()}",
+    harness.wait(
+        lambda: harness.count("django_pgqueue_event", "job_id = ANY(%s) AND kind = 'unknown_task'", jobs) > 0,
+        lambda: f"a job is released; {harness.states()}\n{harness.logs()}",
         TIMEOUT_SECONDS,
     )
 
 
-def test_renamed_task_survives_rolling_deploy_and_rollback(stage: ProcessHarness, tmp_path: Path) -> None:
-    new = start_worker(stage, tmp_path, "new")
-    for job in enqueue(stage, "send", 5):  # Enqueued by a web process with the old code.
-        stage.wait_state(job, "done", TIMEOUT_SECONDS)
+def test_renamed_task_survives_rolling_deploy_and_rollback(harness: ProcessHarness, tmp_path: Path) -> None:
+    new = start_worker(harness, tmp_path, "new")
+    for job in enqueue(harness, "send", 5):  # Enqueued by a web process with the old code.
+        harness.wait_state(job, "done", TIMEOUT_SECONDS)
     new.stop()
     new.wait(TIMEOUT_SECONDS)
-    start_worker(stage, tmp_path, "old")  # The worker is rolled back, but the web process has the new code.
-    renamed = enqueue(stage, "send_mail", 20)
-    wait_until_released(stage, renamed)
-    for job in enqueue(stage, "send", 5):
-        stage.wait_state(job, "done", TIMEOUT_SECONDS)
-    assert stage.count("django_pgqueue_job", "state = 'done'") == 10
-    start_worker(stage, tmp_path, "new")
-    stage.wait_all_done(30, TIMEOUT_SECONDS)
-    assert stage.count("django_pgqueue_failure") == 0
-    assert stage.count("django_pgqueue_job", "attempts <> 1") == 0
+    start_worker(harness, tmp_path, "old")  # The worker is rolled back, but the web process has the new code.
+    renamed = enqueue(harness, "send_mail", 20)
+    wait_until_released(harness, renamed)
+    for job in enqueue(harness, "send", 5):
+        harness.wait_state(job, "done", TIMEOUT_SECONDS)
+    assert harness.count("django_pgqueue_job", "state = 'done'") == 10
+    start_worker(harness, tmp_path, "new")
+    harness.wait_all_done(30, TIMEOUT_SECONDS)
+    assert harness.count("django_pgqueue_failure") == 0
+    assert harness.count("django_pgqueue_job", "attempts <> 1") == 0
 
 
-def test_child_processes_report_unknown_tasks_to_parent(stage: ProcessHarness, tmp_path: Path) -> None:
-    unknown = enqueue(stage, "send_mail", 200)
-    known = enqueue(stage, "send", 5)  # Queued after the unknown jobs.
-    worker = start_worker(stage, tmp_path, "old", "--pool", "processes", "--concurrency", "2")
+def test_child_processes_report_unknown_tasks_to_parent(harness: ProcessHarness, tmp_path: Path) -> None:
+    unknown = enqueue(harness, "send_mail", 200)
+    known = enqueue(harness, "send", 5)  # Queued after the unknown jobs.
+    worker = start_worker(harness, tmp_path, "old", "--pool", "processes", "--concurrency", "2")
     for job in known:
-        stage.wait_state(job, "done", TIMEOUT_SECONDS)
+        harness.wait_state(job, "done", TIMEOUT_SECONDS)
     assert worker.log.read_text().count("rolling_jobs.send_mail is unknown to this worker") == 1
-    assert stage.count("django_pgqueue_job", "id = ANY(%s) AND attempts = 0", unknown) >= 190
-    assert stage.count("django_pgqueue_failure") == 0
+    assert harness.count("django_pgqueue_job", "id = ANY(%s) AND attempts = 0", unknown) >= 190
+    assert harness.count("django_pgqueue_failure") == 0

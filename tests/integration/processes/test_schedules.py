@@ -8,19 +8,19 @@ from tests.support.stage import TASKS, ProcessHarness
 
 
 @pytest.mark.slow
-def test_simultaneous_schedules_enqueue_one_job_per_occurrence(stage: ProcessHarness) -> None:
+def test_simultaneous_schedules_enqueue_one_job_per_occurrence(harness: ProcessHarness) -> None:
     """Latency is measured separately by `python -m benchmarks --only schedules`."""
     for _ in range(2):
-        stage.worker("--lease", "30")
-    stage.sql(
+        harness.worker("--lease", "30")
+    harness.sql(
         "INSERT INTO django_pgqueue_schedule (name, task, rule, next_run_at)"
         " SELECT 'schedule ' || n, %s, 'every 4 seconds', date_trunc('second', clock_timestamp()) + interval '4 s'"
         " FROM generate_series(1, 500) AS n",
         f"{TASKS}.noop",
     )
-    stage.wait_all_done(1500)
+    harness.wait_all_done(1500)
     delay_sql = "enqueued_at - (headers ->> 'scheduled_for')::timestamptz"
-    occurrences = stage.sql(
+    occurrences = harness.sql(
         f"SELECT headers ->> 'scheduled_for' AS occurrence, count(*) AS jobs, min({delay_sql}) AS earliest,"
         " count(DISTINCT headers ->> 'schedule') AS schedules FROM django_pgqueue_job GROUP BY 1"
     )

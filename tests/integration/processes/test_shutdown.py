@@ -59,27 +59,27 @@ CASES = [
 
 
 @pytest.mark.slow
-def test_each_signal_gives_expected_exit_code_and_job_state(stage: ProcessHarness) -> None:
+def test_each_signal_gives_expected_exit_code_and_job_state(harness: ProcessHarness) -> None:
     for number, case in enumerate(CASES):
         case.job = 0
         if case.busy != "idle":
             task = "ahold" if case.busy == "async" else "hold"
-            case.job = stage.enqueue(task, f"{case.busy}{number}", queue=f"q{number}")
+            case.job = harness.enqueue(task, f"{case.busy}{number}", queue=f"q{number}")
         # The drain must last long enough for a second signal to interrupt it.
         timeout = "60" if len(case.signals) > 1 or case.busy == "short" else "1"
         flags = ("--queue-name", f"q{number}", "--shutdown-timeout", timeout, "--lease", "30")
-        case.worker = stage.worker(*flags, wait=False)
-    stage.wait_until_registered(*[case.worker for case in CASES])
+        case.worker = harness.worker(*flags, wait=False)
+    harness.wait_until_registered(*[case.worker for case in CASES])
     problems = [
-        problem for number, case in enumerate(CASES) for problem in run_signal_case(stage, number, case)
+        problem for number, case in enumerate(CASES) for problem in run_signal_case(harness, number, case)
     ]
     assert problems == []
 
 
-def run_signal_case(stage: ProcessHarness, number: int, case: SignalCase) -> list[str]:
+def run_signal_case(harness: ProcessHarness, number: int, case: SignalCase) -> list[str]:
     """Send the case's signals and return a description of each unmet expectation."""
     if case.job:
-        stage.wait_note("started", case.job)
+        harness.wait_note("started", case.job)
     for position, item in enumerate(case.signals):
         if position:
             case.worker.wait_for(
@@ -89,59 +89,63 @@ def run_signal_case(stage: ProcessHarness, number: int, case: SignalCase) -> lis
     if case.busy == "short":
         if case.signals != (KILL,):
             case.worker.wait_for(lambda: "Stopping" in case.worker.output, what="the worker is draining")
-        stage.open(f"short{number}")
+        harness.open(f"short{number}")
     started_at = time.monotonic()
     code = case.worker.wait()
     delay = time.monotonic() - started_at
     problems = []
     if code != case.code:
         problems.append(f"{case}: exit code {code}, not {case.code}\n{case.worker.output}")
-    if case.row and stage.brief(case.job) != case.row:
-        problems.append(f"{case}: {stage.brief(case.job)}, not {case.row}")
+    if case.row and harness.brief(case.job) != case.row:
+        problems.append(f"{case}: {harness.brief(case.job)}, not {case.row}")
     if not case.delay[0] <= delay <= case.delay[1]:
         problems.append(f"{case}: exiting took {delay:.1f} s")
-    worker_rows = stage.count("django_pgqueue_worker", "id = %s", case.worker.id)
+    worker_rows = harness.count("django_pgqueue_worker", "id = %s", case.worker.id)
     if worker_rows != (case.code != 0):
         problems.append(f"{case}: {worker_rows} rows of the worker are left")
     return problems
 
 
-def test_job_released_at_shutdown_is_claimed_immediately_without_using_attempt(stage: ProcessHarness) -> None:
-    job = stage.enqueue("hold", "end")
-    first = stage.worker("--shutdown-timeout", "0", "--lease", "60", wait=False)
-    stage.wait_note("started", job)
+def test_job_released_at_shutdown_is_claimed_immediately_without_using_attempt(
+    harness: ProcessHarness,
+) -> None:
+    job = harness.enqueue("hold", "end")
+    first = harness.worker("--shutdown-timeout", "0", "--lease", "60", wait=False)
+    harness.wait_note("started", job)
     first.stop()
     assert first.wait() == 0
 
-    second = stage.worker("--lease", "60")
-    assert stage.wait_note("started", job, count=2)["attempt"] == 1
-    stage.open("end")
-    assert stage.wait_state(job, "done")["worker_ids"] == [first.id, second.id]
-    assert stage.brief(job) == ("done", 2, 1)
-    assert stage.failures(job) == []
+    second = harness.worker("--lease", "60")
+    assert harness.wait_note("started", job, count=2)["attempt"] == 1
+    harness.open("end")
+    assert harness.wait_state(job, "done")["worker_ids"] == [first.id, second.id]
+    assert harness.brief(job) == ("done", 2, 1)
+    assert harness.failures(job) == []
 
 
-def test_job_can_detect_worker_shutdown(stage: ProcessHarness) -> None:
-    job = stage.enqueue("tidy_up_when_stopping")
-    worker = stage.worker(wait=False)
-    stage.wait_note("started", job)
+def test_job_can_detect_worker_shutdown(harness: ProcessHarness) -> None:
+    job = harness.enqueue("tidy_up_when_stopping")
+    worker = harness.worker(wait=False)
+    harness.wait_note("started", job)
     worker.stop()
     assert worker.wait() == 0
-    assert stage.job(job)["result"] == "tidied up"
+    assert harness.job(job)["result"] == "tidied up"
 
 
-def test_draining_worker_claims_no_new_jobs(stage: ProcessHarness) -> None:
-    first = stage.enqueue("hold", "end")
-    worker = stage.worker("--concurrency", "2", wait=False)
-    stage.wait_note("started", first)
+def test_draining_worker_claims_no_new_jobs(harness: ProcessHarness) -> None:
+    first = harness.enqueue("hold", "end")
+    worker = harness.worker("--concurrency", "2", wait=False)
+    harness.wait_note("started", first)
     worker.stop()
     worker.wait_for(lambda: "Stopping" in worker.output)
-    later = stage.enqueue("noop")
-    stage.assert_remains_true(lambda: stage.brief(later) == ("ready", 0, 0), 0.5, "the job is not claimed")
-    stage.open("end")
+    later = harness.enqueue("noop")
+    harness.assert_remains_true(
+        lambda: harness.brief(later) == ("ready", 0, 0), 0.5, "the job is not claimed"
+    )
+    harness.open("end")
     assert worker.wait() == 0
-    assert stage.brief(first) == ("done", 1, 1)
-    assert stage.brief(later) == ("ready", 0, 0)
+    assert harness.brief(first) == ("done", 1, 1)
+    assert harness.brief(later) == ("ready", 0, 0)
 
 
 @pytest.mark.slow
@@ -150,88 +154,89 @@ def test_draining_worker_claims_no_new_jobs(stage: ProcessHarness) -> None:
     "rounds",
     [pytest.param(FEW_ROUNDS, id="few"), pytest.param(MANY_ROUNDS, id="many", marks=pytest.mark.nightly)],
 )
-def test_sigterm_during_claim_leaves_no_job_running(stage: ProcessHarness, rounds: int) -> None:
+def test_sigterm_during_claim_leaves_no_job_running(harness: ProcessHarness, rounds: int) -> None:
     """Send SIGTERM at a random time up to 60 ms after an enqueue. Set PROCESS_ROUNDS for more rounds."""
     seed = random.randrange(2**32)
     rng = random.Random(seed)
-    with stage.forks() as forks:
+    with harness.forks() as forks:
         for number in range(rounds):
             name = f"round{number}"
             pid = forks.start(name, "--lease", "60", "--interval", "0.02", "--worker-id", name)
-            stage.wait(
-                lambda name=name: stage.count("django_pgqueue_worker", "id LIKE %s", f"{name}-%") == 1,
+            harness.wait(
+                lambda name=name: harness.count("django_pgqueue_worker", "id LIKE %s", f"{name}-%") == 1,
                 "the worker has registered",
             )
-            job = stage.enqueue("noop")
+            job = harness.enqueue("noop")
             threading.Event().wait(rng.uniform(0, 0.06))
             os.kill(pid, TERM)
 
-            assert forks.wait(pid) == 0, f"seed {seed}\n{stage.logs()}"
-            row = stage.brief(job)
+            assert forks.wait(pid) == 0, f"seed {seed}\n{harness.logs()}"
+            row = harness.brief(job)
             assert row in {("done", 1, 1), ("ready", 0, 0), ("ready", 1, 0)}, (
-                f"seed {seed}: {row}\n{stage.logs()}"
+                f"seed {seed}: {row}\n{harness.logs()}"
             )
-            assert stage.job(job)["lease_until"] is None
-            stage.sql("DELETE FROM django_pgqueue_job")
+            assert harness.job(job)["lease_until"] is None
+            harness.sql("DELETE FROM django_pgqueue_job")
 
 
 @pytest.mark.slow
-def test_batch_worker_runs_due_jobs_and_exits(stage: ProcessHarness) -> None:
-    ready_jobs = [stage.enqueue("noop", queue="three") for _ in range(3)]
+def test_batch_worker_runs_due_jobs_and_exits(harness: ProcessHarness) -> None:
+    ready_jobs = [harness.enqueue("noop", queue="three") for _ in range(3)]
     future = [
         int(tasks.noop.using(queue_name="reports", run_after=tasks.timedelta(hours=1)).enqueue().id)
         for _ in range(2)
     ]
-    stage.enqueue("enqueue_more", 3, queue="chain")
-    failing = stage.enqueue("leave_with", "exit", queue="failing", max_attempts=1)
+    harness.enqueue("enqueue_more", 3, queue="chain")
+    failing = harness.enqueue("leave_with", "exit", queue="failing", max_attempts=1)
     workers = {
-        queue: stage.worker("--batch", "--queue-name", queue, wait=False)
+        queue: harness.worker("--batch", "--queue-name", queue, wait=False)
         for queue in ("none", "three", "reports", "chain", "failing")
     }
 
     assert {queue: worker.wait() for queue, worker in workers.items()} == dict.fromkeys(workers, 0)
-    assert {stage.brief(job) for job in ready_jobs} == {("done", 1, 1)}
-    assert {stage.brief(job) for job in future} == {("scheduled", 0, 0)}
-    assert stage.count("django_pgqueue_job", "queue = 'chain' AND state = 'done'") == 4
-    assert stage.brief(failing) == ("failed", 1, 1)
+    assert {harness.brief(job) for job in ready_jobs} == {("done", 1, 1)}
+    assert {harness.brief(job) for job in future} == {("scheduled", 0, 0)}
+    assert harness.count("django_pgqueue_job", "queue = 'chain' AND state = 'done'") == 4
+    assert harness.brief(failing) == ("failed", 1, 1)
 
 
-def test_batch_worker_runs_due_scheduled_jobs(stage: ProcessHarness) -> None:
-    job = stage.enqueue("noop", state="scheduled")
-    assert stage.worker("--batch", wait=False).wait() == 0
-    assert stage.brief(job) == ("done", 1, 1)
+def test_batch_worker_runs_due_scheduled_jobs(harness: ProcessHarness) -> None:
+    job = harness.enqueue("noop", state="scheduled")
+    assert harness.worker("--batch", wait=False).wait() == 0
+    assert harness.brief(job) == ("done", 1, 1)
 
 
 @pytest.mark.slow
-def test_batch_worker_fails_orphaned_job_on_last_attempt(stage: ProcessHarness) -> None:
+def test_batch_worker_fails_orphaned_job_on_last_attempt(harness: ProcessHarness) -> None:
     """Otherwise, a deployment that only runs --batch workers would never mark the job as failed."""
-    job = stage.enqueue("hold", "never", max_attempts=1)
-    worker = stage.worker("--lease", "1")
-    stage.wait_note("started", job)
+    job = harness.enqueue("hold", "never", max_attempts=1)
+    worker = harness.worker("--lease", "1")
+    harness.wait_note("started", job)
     worker.kill()
-    stage.wait(
-        lambda: stage.count("django_pgqueue_job", "lease_until < clock_timestamp()") == 1, "the lease expires"
+    harness.wait(
+        lambda: harness.count("django_pgqueue_job", "lease_until < clock_timestamp()") == 1,
+        "the lease expires",
     )
-    assert stage.worker("--batch", wait=False).wait() == 0
-    assert stage.brief(job) == ("failed", 1, 1)
+    assert harness.worker("--batch", wait=False).wait() == 0
+    assert harness.brief(job) == ("failed", 1, 1)
 
 
-def test_max_tasks_is_exact(stage: ProcessHarness) -> None:
-    stage.enqueue_many("noop", 7)
-    assert stage.worker("--max-tasks", "5", wait=False).wait() == 0
-    assert stage.states() == {"done": 5, "ready": 2}
+def test_max_tasks_is_exact(harness: ProcessHarness) -> None:
+    harness.enqueue_many("noop", 7)
+    assert harness.worker("--max-tasks", "5", wait=False).wait() == 0
+    assert harness.states() == {"done": 5, "ready": 2}
 
 
-def test_max_tasks_waits_for_running_jobs_and_ignores_unknown_tasks(stage: ProcessHarness) -> None:
+def test_max_tasks_waits_for_running_jobs_and_ignores_unknown_tasks(harness: ProcessHarness) -> None:
     """If the shutdown timeout applied, each --max-tasks worker would release a long job and it would never
     finish.
     """
-    unknown = stage.enqueue("tests.integration.processes.tasks.of_another_version", priority=1)
-    job = stage.enqueue("hold", "end")
-    worker = stage.worker("--max-tasks", "1", "--concurrency", "1", "--shutdown-timeout", "0", wait=False)
-    stage.wait_note("started", job, seconds=60)
-    stage.assert_remains_true(lambda: stage.brief(job) == ("running", 1, 1), 0.5, "the job keeps running")
-    stage.open("end")
+    unknown = harness.enqueue("tests.integration.processes.tasks.of_another_version", priority=1)
+    job = harness.enqueue("hold", "end")
+    worker = harness.worker("--max-tasks", "1", "--concurrency", "1", "--shutdown-timeout", "0", wait=False)
+    harness.wait_note("started", job, seconds=60)
+    harness.assert_remains_true(lambda: harness.brief(job) == ("running", 1, 1), 0.5, "the job keeps running")
+    harness.open("end")
     assert worker.wait() == 0, worker.output
-    assert stage.brief(job) == ("done", 1, 1)
-    assert stage.job(unknown)["attempts"] == 0
+    assert harness.brief(job) == ("done", 1, 1)
+    assert harness.job(unknown)["attempts"] == 0

@@ -11,23 +11,23 @@ from tests.support.stage import ProcessHarness
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("total", [20_000, pytest.param(100_000, marks=pytest.mark.nightly)])
 def test_statistics_stay_consistent_after_connection_loss_and_worker_kill(
-    stage: ProcessHarness, total: int
+    harness: ProcessHarness, total: int
 ) -> None:
     """Only the killed worker's unflushed counts may be missing, and no job is counted twice."""
     failing = total // 100
-    stage.sql("TRUNCATE django_pgqueue_jobstats, django_pgqueue_statsflush")
-    stage.enqueue_many("noop", total - failing)
+    harness.sql("TRUNCATE django_pgqueue_jobstats, django_pgqueue_statsflush")
+    harness.enqueue_many("noop", total - failing)
     # These fail because the argument is missing.
-    stage.enqueue_many("one_argument", failing, max_attempts=1, priority=1)
-    workers = [stage.worker(faults="quick-flushes") for _ in range(3)]
+    harness.enqueue_many("one_argument", failing, max_attempts=1, priority=1)
+    workers = [harness.worker(faults="quick-flushes") for _ in range(3)]
     killed = workers[0]
 
     def count_active_jobs() -> int:
-        return stage.count("django_pgqueue_job", "state IN ('ready', 'running')")
+        return harness.count("django_pgqueue_job", "state IN ('ready', 'running')")
 
     while (remaining := count_active_jobs()) > 0:
         for worker in workers:
-            stage.terminate(worker, "maintenance")
+            harness.terminate(worker, "maintenance")
         if remaining < total / 2 and killed in workers:
             killed.kill()
             workers.remove(killed)
@@ -36,16 +36,16 @@ def test_statistics_stay_consistent_after_connection_loss_and_worker_kill(
         worker.stop()
         assert worker.wait() == 0
 
-    (totals,) = stage.sql(
+    (totals,) = harness.sql(
         "SELECT sum(done) AS done, sum(failed) AS failed, sum(claimed) AS claimed FROM django_pgqueue_jobstats"
     )
-    unflushed = stage.count(
+    unflushed = harness.count(
         "django_pgqueue_job",
         "worker_ids[cardinality(worker_ids)] = %s AND finished_at > now() - interval '1 s'"
         " - (SELECT now() - flushed_at FROM django_pgqueue_statsflush WHERE worker = %s)",
         *(killed.id, killed.id),
     )
-    assert stage.states() == {"done": total - failing, "failed": failing}
+    assert harness.states() == {"done": total - failing, "failed": failing}
     missing = total - totals["done"] - totals["failed"]
     assert 0 <= missing <= unflushed
     assert totals["failed"] <= failing

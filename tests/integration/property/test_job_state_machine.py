@@ -421,8 +421,10 @@ class JobStateMachine(RuleBasedStateMachine):
     @requires_job(*FINISHED)
     @rule(number=sessions, done=st.booleans(), failed=st.booleans())
     def prune(self, number: int, done: bool, failed: bool) -> None:
-        at_once = timedelta(0)
-        job_pruner = build_job_pruner(at_once if done else None, at_once if failed else None, page=3)
+        no_retention = timedelta(0)
+        job_pruner = build_job_pruner(
+            no_retention if done else None, no_retention if failed else None, page=3
+        )
 
         prunable_ids = {
             job.id

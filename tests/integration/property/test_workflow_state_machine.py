@@ -219,8 +219,8 @@ class WorkflowStateMachine(RuleBasedStateMachine):
 
         self.admin_connection.do(work)
 
-    @rule(at_once=st.booleans())
-    def prune(self, at_once: bool) -> None:
+    @rule(prune_failed=st.booleans())
+    def prune(self, prune_failed: bool) -> None:
         """Check that pruning keeps the prerequisites of unfinished jobs."""
         needed = {
             need.job_id
@@ -231,7 +231,7 @@ class WorkflowStateMachine(RuleBasedStateMachine):
         there = needed & self.before.keys()
         self.admin_connection.do(
             lambda: prune_until_done(
-                build_job_pruner(timedelta(0), timedelta(0) if at_once else HOUR, page=3)
+                build_job_pruner(timedelta(0), timedelta(0) if prune_failed else HOUR, page=3)
             )
         )
         assert there <= self.admin_connection.do(lambda: {*Job.objects.values_list("pk", flat=True)})

@@ -104,26 +104,28 @@ CONNECTIONS = "pg_stat_activity WHERE datname = current_database() AND backend_t
 @pytest.mark.slow
 @pytest.mark.parametrize(("pool", "option", "formula"), ROWS)
 def test_connection_count_matches_documented_formula(
-    stage: ProcessHarness, pool: str, option: str, formula: str
+    harness: ProcessHarness, pool: str, option: str, formula: str
 ) -> None:
     """Count all new connections, because idle pooled connections have no application name."""
     slots = 5
     options = {} if option == "Not set" else {"pool": json.loads(option.strip("`").lower())}
-    before = stage.sql(f"SELECT array_agg(pid) AS pids FROM {CONNECTIONS}")[0]["pids"]
+    before = harness.sql(f"SELECT array_agg(pid) AS pids FROM {CONNECTIONS}")[0]["pids"]
 
     def count() -> int:
-        return int(stage.sql(f"SELECT count(*) AS n FROM {CONNECTIONS} AND pid <> ALL (%s)", before)[0]["n"])
+        return int(
+            harness.sql(f"SELECT count(*) AS n FROM {CONNECTIONS} AND pid <> ALL (%s)", before)[0]["n"]
+        )
 
     flags = ("--pool", pool, "--concurrency", str(slots), "--lease", "30")
-    stage.worker(*flags, settings={"database": {"CONN_MAX_AGE": 0}, "options": options})
-    stage.wait(lambda: count() == 3, "the worker has opened its three connections")
-    for job in [stage.enqueue("ask", "end") for _ in range(slots)]:
-        stage.wait_note("asked", job)
+    harness.worker(*flags, settings={"database": {"CONN_MAX_AGE": 0}, "options": options})
+    harness.wait(lambda: count() == 3, "the worker has opened its three connections")
+    for job in [harness.enqueue("ask", "end") for _ in range(slots)]:
+        harness.wait_note("asked", job)
     limit = eval(formula, {"N": slots, "max": max})
     minimum = limit - 1 if "True" in option and pool == "threads" else limit  # Signal receivers use one.
-    stage.wait(lambda: count() >= minimum, lambda: f"{minimum} connections, not {count()}")
-    stage.assert_remains_true(lambda: count() <= limit, 2, f"no more than {limit}")
-    stage.open("end")
+    harness.wait(lambda: count() >= minimum, lambda: f"{minimum} connections, not {count()}")
+    harness.assert_remains_true(lambda: count() <= limit, 2, f"no more than {limit}")
+    harness.open("end")
 
 
 class Sentry(ThreadingHTTPServer):
@@ -177,7 +179,7 @@ def sentry() -> Iterator[Sentry]:
     ],
 )
 def test_sentry_receives_one_event_per_failure(
-    stage: ProcessHarness, sentry: Sentry, tmp_path: Path, pool: str, level: str, expected: list[str]
+    harness: ProcessHarness, sentry: Sentry, tmp_path: Path, pool: str, level: str, expected: list[str]
 ) -> None:
     """The job fails twice. The first attempt is reported only at the WARNING level."""
     guide = (ROOT / "docs/howto/monitoring.md").read_text()
@@ -187,8 +189,8 @@ def test_sentry_receives_one_event_per_failure(
     (tmp_path / "sentry_settings.py").write_text(
         f"from tests.integration.processes.settings import *\n\n{settings}"
     )
-    job = stage.enqueue("tests.worker.tasks.fail_with_backoff", max_attempts=2)
-    worker = stage.worker(
+    job = harness.enqueue("tests.worker.tasks.fail_with_backoff", max_attempts=2)
+    worker = harness.worker(
         *("--pool", pool, "--concurrency", "1", "--max-tasks", "2"),
         wait=False,
         settings={"tasks": {"TASK_MODULES": ["tests.worker.tasks"]}},
@@ -199,7 +201,7 @@ def test_sentry_receives_one_event_per_failure(
         },
     )
     assert worker.wait() == 0, worker.output
-    assert stage.brief(job) == ("failed", 2, 2)
+    assert harness.brief(job) == ("failed", 2, 2)
     assert "state=FAILED" in worker.output
     assert [event["level"] for event in sentry.events] == expected
     last = sentry.events[-1]["exception"]["values"][-1]

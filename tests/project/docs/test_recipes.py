@@ -32,7 +32,7 @@ ADMINS = ["anna@example.com"] if django.VERSION >= (6, 0) else [("Anna", "anna@e
     ids=["logging", "signal"],
 )
 def test_permanent_failure_sends_one_email_with_traceback(
-    stage: ProcessHarness, tmp_path: Path, settings: str, subject: str
+    harness: ProcessHarness, tmp_path: Path, settings: str, subject: str
 ) -> None:
     app = tmp_path / "shop"
     app.mkdir()
@@ -40,8 +40,8 @@ def test_permanent_failure_sends_one_email_with_traceback(
     (app / "apps.py").write_text(APPS if settings == SIGNAL_SETTINGS else "")
     (app / "receivers.py").write_text(RECEIVERS)
     (tmp_path / "recipe_settings.py").write_text(BASE_SETTINGS + settings)
-    job = stage.enqueue("tests.worker.tasks.fail", max_attempts=2)
-    worker = stage.worker(
+    job = harness.enqueue("tests.worker.tasks.fail", max_attempts=2)
+    worker = harness.worker(
         *("--concurrency", "1", "--max-tasks", "2"),
         wait=False,
         settings={"tasks": {"TASK_MODULES": ["tests.worker.tasks"]}},
@@ -52,7 +52,7 @@ def test_permanent_failure_sends_one_email_with_traceback(
         },
     )
     assert worker.wait() == 0, worker.output
-    assert stage.brief(job) == ("failed", 2, 2)
+    assert harness.brief(job) == ("failed", 2, 2)
     (file,) = (tmp_path / "mails").iterdir()
     mail = message_from_bytes(file.read_bytes(), policy=policy.default)
     assert mail["To"] == "anna@example.com"

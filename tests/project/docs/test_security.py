@@ -297,23 +297,23 @@ def test_operator_role_can_retry_in_admin(roles: Roles, transactional_db: None) 
 
 @pytest.mark.slow
 def test_separate_roles_migrate_enqueue_and_run_job(roles: Roles, scratch: str, tmp_path: Path) -> None:
-    stage = ProcessHarness(scratch, tmp_path)
+    harness = ProcessHarness(scratch, tmp_path)
 
     def migrate(role: str) -> str:
-        with stage.child("migrate", PGQUEUE_DATABASE_URL=roles.address(role, scratch)) as child:
+        with harness.child("migrate", PGQUEUE_DATABASE_URL=roles.address(role, scratch)) as child:
             output, _ = child.communicate()
             return output.decode() if child.returncode else ""
 
     try:
         assert "permission denied for schema public" in migrate("migrate")
-        stage.sql(roles.add_suffix(GRANT_CREATE_SQL))
+        harness.sql(roles.add_suffix(GRANT_CREATE_SQL))
         assert migrate("migrate") == ""
-        stage.sql(roles.add_suffix(GRANTS_SQL), url=roles.address("migrate", scratch))
-        job = stage.enqueue("report_traces", url=roles.address("web", scratch))
-        worker = stage.worker(env={"PGQUEUE_DATABASE_URL": roles.address("worker", scratch)})
-        assert stage.wait_state(job, "done")["result"]["role"] == roles.name("worker")
+        harness.sql(roles.add_suffix(GRANTS_SQL), url=roles.address("migrate", scratch))
+        job = harness.enqueue("report_traces", url=roles.address("web", scratch))
+        worker = harness.worker(env={"PGQUEUE_DATABASE_URL": roles.address("worker", scratch)})
+        assert harness.wait_state(job, "done")["result"]["role"] == roles.name("worker")
         worker.stop()
         assert worker.wait() == 0
         assert "permission denied" not in worker.output
     finally:
-        stage.close()
+        harness.close()

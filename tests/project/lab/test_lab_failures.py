@@ -10,8 +10,8 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from testproject.lab import runner
+from testproject.lab.context import ScenarioContext
 from testproject.lab.scenario import Scenario
-from testproject.lab.stage import ScenarioContext
 from tests.project.lab.helpers import database_exists
 
 pytestmark = pytest.mark.django_db

@@ -47,28 +47,28 @@ def main() -> None:
         TemporaryDirectory(prefix="limits-") as folder,
         temporary_database(Target(params=conninfo_to_dict(server))) as database,
     ):
-        stage = ProcessHarness(urlsplit(server)._replace(path=f"/{database.name}").geturl(), Path(folder))
+        harness = ProcessHarness(urlsplit(server)._replace(path=f"/{database.name}").geturl(), Path(folder))
         try:
             subprocess.run(
-                [sys.executable, MANAGE, "migrate", "--verbosity", "0"], env=stage.environment, check=True
+                [sys.executable, MANAGE, "migrate", "--verbosity", "0"], env=harness.environment, check=True
             )
-            monitor_limits(stage)
+            monitor_limits(harness)
         finally:
-            stage.close()
+            harness.close()
 
 
-def monitor_limits(stage: ProcessHarness) -> None:
+def monitor_limits(harness: ProcessHarness) -> None:
     """Keep each limit key supplied with jobs, and exit with an error if one stalls or exceeds its limit."""
     workers = [
-        stage.worker("--lease", "60", "--interval", "1", faults="no-sweep", wait=False)
+        harness.worker("--lease", "60", "--interval", "1", faults="no-sweep", wait=False)
         for _ in range(WORKERS)
     ]
-    stage.wait_until_registered(*workers)
+    harness.wait_until_registered(*workers)
     stalled_polls = dict.fromkeys(CONCURRENCY_BY_KEY, 0)
     ends_at = time.monotonic() + SECONDS
     while time.monotonic() < ends_at:
         for key, concurrency in CONCURRENCY_BY_KEY.items():
-            (counts,) = stage.sql(COUNT_JOBS, key)
+            (counts,) = harness.sql(COUNT_JOBS, key)
             stalled_polls[key] = stalled_polls[key] + 1 if counts["blocked"] and not counts["held"] else 0
             if counts["held"] > concurrency:
                 sys.exit(
@@ -76,16 +76,16 @@ def monitor_limits(stage: ProcessHarness) -> None:
                 )
             if stalled_polls[key] > MAX_STALLED_POLLS:
                 sys.exit(
-                    f"the key {key!r} has stalled, with {counts['blocked']} jobs blocked\n{stage.logs()}"
+                    f"the key {key!r} has stalled, with {counts['blocked']} jobs blocked\n{harness.logs()}"
                 )
             if counts["blocked"] < REFILL_THRESHOLD:
-                stage.sql(INSERT_BLOCKED_JOBS, key, concurrency, REFILL_SIZE)
-                stage.sql("SELECT pg_notify('django_pgqueue_blocked', %s)", key)
+                harness.sql(INSERT_BLOCKED_JOBS, key, concurrency, REFILL_SIZE)
+                harness.sql("SELECT pg_notify('django_pgqueue_blocked', %s)", key)
         threading.Event().wait(1)
     lines = [line for worker in workers for line in worker.output.splitlines()[1:]]
     if lines:
         sys.exit("\n".join(["the workers logged unexpected output:", *lines[:50]]))
-    done = stage.states()["done"]
+    done = harness.states()["done"]
     sys.stdout.write(f"{done} jobs completed under {len(CONCURRENCY_BY_KEY)} limits, none stalled\n")
 
 

@@ -17,9 +17,9 @@ from django.contrib.auth import authenticate
 from django.contrib.auth.hashers import check_password
 
 from testproject import MANAGE
-from testproject.demo.cast import reset_demo_user
+from testproject.demo.cluster import WorkerCluster
 from testproject.demo.limits import time_limit
-from testproject.demo.stage import WorkerCluster
+from testproject.demo.orders import reset_demo_user
 from testproject.lab.waiting import until
 
 TIMEOUT_SECONDS = 60
@@ -196,8 +196,8 @@ def test_signal_during_worker_startup_does_not_leak_the_process(tmp_path, monkey
                 signal.raise_signal(signal.SIGTERM)
 
     monkeypatch.setattr(subprocess, "Popen", Interrupted)
-    with pytest.raises(SystemExit), time_limit(timedelta(minutes=1)), WorkerCluster(tmp_path) as stage:
-        stage.start_fenced()
+    with pytest.raises(SystemExit), time_limit(timedelta(minutes=1)), WorkerCluster(tmp_path) as cluster:
+        cluster.start_fenced()
     assert [process.returncode for process in started] == [-signal.SIGKILL] * 2
 
 

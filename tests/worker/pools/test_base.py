@@ -11,18 +11,18 @@ from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker, enqueue, get_effec
 @pytest.mark.usefixtures("kill_forked_processes")
 @pytest.mark.parametrize("how", ["returns", "raises"])
 def test_forked_process_exits_when_it_leaves_the_task(
-    stage: ProcessHarness, start: StartWorker, how: str
+    harness: ProcessHarness, start: StartWorker, how: str
 ) -> None:
     """Only the original process records an outcome, and its connection remains usable."""
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "1", settings={"database": {"CONN_MAX_AGE": None}})
     for _ in range(3):
-        job = enqueue(stage, "fork_and_continue", how)
-        row = stage.wait_state(job, "done")
-        note = stage.wait_note("started", job)
+        job = enqueue(harness, "fork_and_continue", how)
+        row = harness.wait_state(job, "done")
+        note = harness.wait_note("started", job)
         assert (row["result"], row["generation"], row["attempts"]) == (note["pid"], 1, 1)
-        assert get_effects(stage, job) == ["before the fork"]
-        stage.wait(lambda note=note: not is_running(note["left"]), "the forked process has exited")
-    assert stage.count("django_pgqueue_failure") == stage.count("django_pgqueue_rejection") == 0
-    assert len({note["pid"] for note in stage.notes("started")}) == 1  # No process was replaced.
+        assert get_effects(harness, job) == ["before the fork"]
+        harness.wait(lambda note=note: not is_running(note["left"]), "the forked process has exited")
+    assert harness.count("django_pgqueue_failure") == harness.count("django_pgqueue_rejection") == 0
+    assert len({note["pid"] for note in harness.notes("started")}) == 1  # No process was replaced.
     worker.stop()
     assert worker.wait() == 0, worker.output

@@ -84,47 +84,47 @@ OUTCOME_CASES = {
 
 
 def test_every_outcome_is_recorded_and_worker_continues(
-    stage: ProcessHarness, start: StartWorker, pool: str
+    harness: ProcessHarness, start: StartWorker, pool: str
 ) -> None:
     jobs = {}
     for name, ((task, *args), expected, _) in OUTCOME_CASES.items():
         columns = {} if expected[1] > 1 else {"max_attempts": 1}
-        jobs[name] = enqueue(stage, task, *args, **columns)
+        jobs[name] = enqueue(harness, task, *args, **columns)
     worker = start(
         *LONG_LEASE_FLAGS, "--concurrency", "2", wait=False, settings={"tasks": {"UNKNOWN_TASK_GRACE": 0}}
     )
     for job in jobs.values():
-        stage.wait(
-            lambda job=job: stage.job(job)["finished_at"] is not None,
-            lambda: f"{stage.states()}\n{stage.logs()}",
+        harness.wait(
+            lambda job=job: harness.job(job)["finished_at"] is not None,
+            lambda: f"{harness.states()}\n{harness.logs()}",
         )
 
     wrong = {
-        name: (stage.brief(job), stage.failures(job))
+        name: (harness.brief(job), harness.failures(job))
         for name, job in jobs.items()
-        if (stage.brief(job), stage.failures(job)) != OUTCOME_CASES[name][1:]
+        if (harness.brief(job), harness.failures(job)) != OUTCOME_CASES[name][1:]
     }
     assert wrong == {}
-    assert stage.job(jobs["add"])["result"]["sum"] == 3
-    assert (stage.job(jobs["add"])["result"]["pid"] == worker.pid) is (pool == "threads")
-    assert stage.job(jobs["completes itself, then fails"])["result"] == "by itself"
-    assert get_effects(stage, jobs["completes itself, then fails"]) == ["once"]
-    assert get_effects(stage, jobs["fails inside a fence"]) == ["kept"]
-    assert get_effects(stage, jobs["transactional"]) == ["attempt 2"]
-    assert len(stage.notes("sent", jobs["sends once"])) == 1
-    assert stage.job(jobs["sends once"])["result"] == "by generation 1"
-    assert stage.count("django_pgqueue_rejection") == 0
+    assert harness.job(jobs["add"])["result"]["sum"] == 3
+    assert (harness.job(jobs["add"])["result"]["pid"] == worker.pid) is (pool == "threads")
+    assert harness.job(jobs["completes itself, then fails"])["result"] == "by itself"
+    assert get_effects(harness, jobs["completes itself, then fails"]) == ["once"]
+    assert get_effects(harness, jobs["fails inside a fence"]) == ["kept"]
+    assert get_effects(harness, jobs["transactional"]) == ["attempt 2"]
+    assert len(harness.notes("sent", jobs["sends once"])) == 1
+    assert harness.job(jobs["sends once"])["result"] == "by generation 1"
+    assert harness.count("django_pgqueue_rejection") == 0
     worker.stop()
     assert worker.wait() == 0, worker.output
 
 
-def test_each_outcome_is_logged_once_in_worker_format(stage: ProcessHarness, start: StartWorker) -> None:
+def test_each_outcome_is_logged_once_in_worker_format(harness: ProcessHarness, start: StartWorker) -> None:
     """This includes failures that a child process logs because only it has the traceback."""
-    done = enqueue(stage, "add", 1, 2)
-    failed = enqueue(stage, "raise_or_return_object", "SystemExit", max_attempts=1)
-    late = enqueue(stage, "spin_until_timeout", max_attempts=1)
+    done = enqueue(harness, "add", 1, 2)
+    failed = enqueue(harness, "raise_or_return_object", "SystemExit", max_attempts=1)
+    late = enqueue(harness, "spin_until_timeout", max_attempts=1)
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "1", "--verbosity", "2", wait=False)
-    stage.wait_state(late, "failed")
+    harness.wait_state(late, "failed")
     worker.stop()
     assert worker.wait() == 0, worker.output
     lines = [line.split(maxsplit=3)[2:] for line in worker.output.splitlines() if " Job " in line]
@@ -138,62 +138,63 @@ def test_each_outcome_is_logged_once_in_worker_format(stage: ProcessHarness, sta
     assert "raise SystemExit(3)" in worker.output
 
 
-def test_running_job_sees_cancellation_at_next_check(stage: ProcessHarness, start: StartWorker) -> None:
+def test_running_job_sees_cancellation_at_next_check(harness: ProcessHarness, start: StartWorker) -> None:
     from django_pgqueue.operations import transitions
 
-    job = enqueue(stage, "check_until_stopped")
+    job = enqueue(harness, "check_until_stopped")
     start("--lease", "1.5")
-    stage.wait_note("started", job)
+    harness.wait_note("started", job)
     assert transitions.cancel(job).message == "cancellation requested"
-    stage.wait_state(job, "cancelled", 5)
-    assert stage.failures(job) == [(1, "cancelled", "django_pgqueue.exceptions.JobCancelled")]
+    harness.wait_state(job, "cancelled", 5)
+    assert harness.failures(job) == [(1, "cancelled", "django_pgqueue.exceptions.JobCancelled")]
 
 
-def test_lost_lease_of_running_job_is_detected(stage: ProcessHarness, start: StartWorker) -> None:
+def test_lost_lease_of_running_job_is_detected(harness: ProcessHarness, start: StartWorker) -> None:
     from django_pgqueue.jobs import claim
 
-    job = enqueue(stage, "check_until_stopped")
+    job = enqueue(harness, "check_until_stopped")
     start("--lease", "1.5")
-    stage.wait_note("started", job)
+    harness.wait_note("started", job)
 
     def try_reclaim() -> bool:  # Fails if the heartbeat renews the lease first.
-        stage.sql("UPDATE django_pgqueue_job SET lease_until = now() - interval '1 s' WHERE id = %s", job)
+        harness.sql("UPDATE django_pgqueue_job SET lease_until = now() - interval '1 s' WHERE id = %s", job)
         return bool(claim.reclaim(worker="another"))
 
-    stage.wait(try_reclaim, "another worker reclaims the job")
-    stage.wait(lambda: len(stage.rejections(job)) >= 1, "the rejection is recorded", 5)
-    assert (1, 2, "renew", "superseded") in stage.rejections(job)
-    assert stage.brief(job)[1] == 2
+    harness.wait(try_reclaim, "another worker reclaims the job")
+    harness.wait(lambda: len(harness.rejections(job)) >= 1, "the rejection is recorded", 5)
+    assert (1, 2, "renew", "superseded") in harness.rejections(job)
+    assert harness.brief(job)[1] == 2
 
 
 def test_timed_out_job_fails_promptly_and_frees_its_slot(
-    stage: ProcessHarness, start: StartWorker, pool: str
+    harness: ProcessHarness, start: StartWorker, pool: str
 ) -> None:
     """Cover a busy loop, a blocking call and a coroutine. Writes after the timeout are rejected."""
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "3")
     tasks = ("spin_too_long", "sleep_too_long", "anap_too_long")
-    late = {task: enqueue(stage, task, max_attempts=1) for task in tasks}
-    rows = [stage.wait_state(job, "failed") for job in late.values()]
+    late = {task: enqueue(harness, task, max_attempts=1) for task in tasks}
+    rows = [harness.wait_state(job, "failed") for job in late.values()]
     for row in rows:
         assert 0.45 <= (row["finished_at"] - row["started_at"]).total_seconds() < 3
-        assert stage.failures(row["id"]) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
+        assert harness.failures(row["id"]) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
 
-    after = [enqueue(stage, "hold", "end") for _ in tasks]
-    stage.wait(
-        lambda: len([note for note in stage.notes("started") if note["job"] in after]) == 3, "all slots work"
+    after = [enqueue(harness, "hold", "end") for _ in tasks]
+    harness.wait(
+        lambda: len([note for note in harness.notes("started") if note["job"] in after]) == 3,
+        "all slots work",
     )
-    stage.open("end")
-    assert {stage.wait_state(job, "done")["generation"] for job in after} == {1}
+    harness.open("end")
+    assert {harness.wait_state(job, "done")["generation"] for job in after} == {1}
     if pool == "threads":  # a child process is dead by then
-        stage.wait_note("late", late["sleep_too_long"])
-    assert get_effects(stage, late["sleep_too_long"]) == []
-    assert {stage.brief(job) for job in late.values()} == {("failed", 1, 1)}
+        harness.wait_note("late", late["sleep_too_long"])
+    assert get_effects(harness, late["sleep_too_long"]) == []
+    assert {harness.brief(job) for job in late.values()} == {("failed", 1, 1)}
     worker.stop()
     assert worker.wait() == 0, worker.output
 
 
 def test_timeout_includes_task_module_import(
-    stage: ProcessHarness, start: StartWorker, tmp_path: Path
+    harness: ProcessHarness, start: StartWorker, tmp_path: Path
 ) -> None:
     """The import blocks, as it would on a request to an unresponsive server."""
     text = (
@@ -202,31 +203,33 @@ def test_timeout_includes_task_module_import(
     (tmp_path / "pgqueue_hangs.py").write_text(text)
     settings = {"tasks": {"TIMEOUT": 0.5, "TASK_MODULES": ["pgqueue_hangs"]}}
     start(*LONG_LEASE_FLAGS, "--concurrency", "1", settings=settings, env={"PYTHONPATH": str(tmp_path)})
-    late = stage.enqueue("pgqueue_hangs.task", max_attempts=1)
-    stage.wait_state(late, "failed")
-    assert stage.failures(late) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
-    stage.wait_note("job_failed", late)  # Sending the signal must not block on the import.
-    stage.wait_state(stage.enqueue("noop"), "done")
+    late = harness.enqueue("pgqueue_hangs.task", max_attempts=1)
+    harness.wait_state(late, "failed")
+    assert harness.failures(late) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
+    harness.wait_note("job_failed", late)  # Sending the signal must not block on the import.
+    harness.wait_state(harness.enqueue("noop"), "done")
 
 
-def test_jobs_run_concurrently_in_all_slots(stage: ProcessHarness, start: StartWorker) -> None:
+def test_jobs_run_concurrently_in_all_slots(harness: ProcessHarness, start: StartWorker) -> None:
     start(*LONG_LEASE_FLAGS, "--concurrency", "3")
-    jobs = [enqueue(stage, "hold", "end") for _ in range(4)]
-    stage.wait(lambda: len(stage.notes("started")) == 3, "three have started")
-    stage.assert_remains_true(lambda: len(stage.notes("started")) == 3, 0.3, "the fourth job does not start")
-    stage.open("end")
-    assert {stage.wait_state(job, "done")["state"] for job in jobs} == {"done"}
+    jobs = [enqueue(harness, "hold", "end") for _ in range(4)]
+    harness.wait(lambda: len(harness.notes("started")) == 3, "three have started")
+    harness.assert_remains_true(
+        lambda: len(harness.notes("started")) == 3, 0.3, "the fourth job does not start"
+    )
+    harness.open("end")
+    assert {harness.wait_state(job, "done")["state"] for job in jobs} == {"done"}
 
 
 @pytest.mark.slow
-def test_job_can_start_and_terminate_subprocesses(stage: ProcessHarness, start: StartWorker) -> None:
+def test_job_can_start_and_terminate_subprocesses(harness: ProcessHarness, start: StartWorker) -> None:
     """The subprocesses must not inherit the worker's handling of SIGTERM."""
     worker = start(
         "--concurrency", "1", *LONG_LEASE_FLAGS
     )  # multiprocessing loses exit codes between threads
-    terminated = [enqueue(stage, "start_and_terminate") for _ in range(4)]
-    pool = enqueue(stage, "compute_in_a_pool")
-    assert {stage.wait_state(job, "done")["result"] for job in terminated} == {-signal.SIGTERM}
-    assert stage.wait_state(pool, "done")["result"] == [2, 4, 6]
+    terminated = [enqueue(harness, "start_and_terminate") for _ in range(4)]
+    pool = enqueue(harness, "compute_in_a_pool")
+    assert {harness.wait_state(job, "done")["result"] for job in terminated} == {-signal.SIGTERM}
+    assert harness.wait_state(pool, "done")["result"] == [2, 4, 6]
     worker.stop()
     assert worker.wait() == 0, worker.output

@@ -17,13 +17,13 @@ CRASHED = "django_pgqueue.exceptions.JobCrashed"
 LARGE = 1_000_000  # Several times the size of the socket buffer.
 
 
-def suspend_child_mid_message(stage: ProcessHarness, worker: Worker, job: int) -> psutil.Process:
+def suspend_child_mid_message(harness: ProcessHarness, worker: Worker, job: int) -> psutil.Process:
     """Suspend the job's child process while it is sending the result, and return the process."""
-    note = stage.wait_note("started", job)
+    note = harness.wait_note("started", job)
     child = psutil.Process(int(note["pid"]))
     worker.freeze()  # Stop the parent from reading.
-    stage.open("return")
-    stage.wait_note("returns", job)
+    harness.open("return")
+    harness.wait_note("returns", job)
     pause(0.5)  # Let the child fill the buffer and block.
     child.suspend()
     worker.thaw()
@@ -32,124 +32,126 @@ def suspend_child_mid_message(stage: ProcessHarness, worker: Worker, job: int) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["resumed", *(end for end in ("killed", "time-out"))])
-def test_child_suspended_mid_message_does_not_block_other_jobs(stage: ProcessHarness, end: str) -> None:
+def test_child_suspended_mid_message_does_not_block_other_jobs(harness: ProcessHarness, end: str) -> None:
     worker = start_process_worker(
-        stage, "--lease", "30", settings={"tasks": {"TIMEOUT": 6}} if end == "time-out" else {}
+        harness, "--lease", "30", settings={"tasks": {"TIMEOUT": 6}} if end == "time-out" else {}
     )
-    job = stage.enqueue("return_behind_gate", "return", LARGE, max_attempts=2)
-    child = suspend_child_mid_message(stage, worker, job)
-    stage.enqueue_many("noop", 200)
-    stage.wait_all_done(200, seconds=5)
+    job = harness.enqueue("return_behind_gate", "return", LARGE, max_attempts=2)
+    child = suspend_child_mid_message(harness, worker, job)
+    harness.enqueue_many("noop", 200)
+    harness.wait_all_done(200, seconds=5)
     if end == "resumed":
         child.resume()
-        row = stage.wait_state(job, "done")
+        row = harness.wait_state(job, "done")
         assert (row["generation"], len(row["result"])) == (1, LARGE)
         return
     if end == "killed":
         child.kill()
-    stage.wait(lambda: len(stage.failures(job)) == 1, "the attempt has failed", seconds=10)
+    harness.wait(lambda: len(harness.failures(job)) == 1, "the attempt has failed", seconds=10)
     kind = ("crashed", CRASHED) if end == "killed" else ("timeout", "django_pgqueue.exceptions.JobTimeout")
-    assert stage.failures(job) == [(1, *kind)]
-    row = stage.wait_state(job, "done", seconds=30)
+    assert harness.failures(job) == [(1, *kind)]
+    row = harness.wait_state(job, "done", seconds=30)
     assert row["generation"] == 2
     assert len(get_pool_children(worker)) == 2
 
 
 @pytest.mark.slow
-def test_shutdown_completes_while_child_is_suspended_mid_message(stage: ProcessHarness) -> None:
-    worker = start_process_worker(stage, "--lease", "30", "--shutdown-timeout", "1")
-    job = stage.enqueue("return_behind_gate", "return", LARGE)
-    child = suspend_child_mid_message(stage, worker, job)
+def test_shutdown_completes_while_child_is_suspended_mid_message(harness: ProcessHarness) -> None:
+    worker = start_process_worker(harness, "--lease", "30", "--shutdown-timeout", "1")
+    job = harness.enqueue("return_behind_gate", "return", LARGE)
+    child = suspend_child_mid_message(harness, worker, job)
     worker.stop()
     assert worker.wait(15) == 0
-    stage.wait(lambda: not child.is_running() or child.status() == psutil.STATUS_ZOMBIE, "the child is gone")
-    assert stage.job(job)["state"] == "ready"
+    harness.wait(
+        lambda: not child.is_running() or child.status() == psutil.STATUS_ZOMBIE, "the child is gone"
+    )
+    assert harness.job(job)["state"] == "ready"
 
 
 @pytest.mark.slow
-def test_resumed_parent_receives_complete_message(stage: ProcessHarness) -> None:
-    worker = start_process_worker(stage, "--lease", "30")
-    job = stage.enqueue("return_behind_gate", "return", LARGE)
-    stage.wait_note("started", job)
+def test_resumed_parent_receives_complete_message(harness: ProcessHarness) -> None:
+    worker = start_process_worker(harness, "--lease", "30")
+    job = harness.enqueue("return_behind_gate", "return", LARGE)
+    harness.wait_note("started", job)
     worker.freeze()
-    stage.open("return")
-    stage.wait_note("returns", job)
+    harness.open("return")
+    harness.wait_note("returns", job)
     pause(1.0)
     worker.thaw()
-    assert len(stage.wait_state(job, "done")["result"]) == LARGE
+    assert len(harness.wait_state(job, "done")["result"]) == LARGE
 
 
 @pytest.mark.slow
-def test_invalid_message_kills_only_the_child_that_sent_it(stage: ProcessHarness) -> None:
+def test_invalid_message_kills_only_the_child_that_sent_it(harness: ProcessHarness) -> None:
     """The sender's job is recorded as crashed, and the other child is unaffected."""
-    worker = start_process_worker(stage, "--lease", "30")
-    other = stage.enqueue("hold", "other")
-    stage.wait_note("started", other)
+    worker = start_process_worker(harness, "--lease", "30")
+    other = harness.enqueue("hold", "other")
+    harness.wait_note("started", other)
     for what in ("junk", "a class that its parent has not", "no message"):
-        job = stage.enqueue("send_invalid_message", what, max_attempts=1)
-        stage.wait_state(job, "failed")
-        ((_, kind, exception),) = stage.failures(job)
+        job = harness.enqueue("send_invalid_message", what, max_attempts=1)
+        harness.wait_state(job, "failed")
+        ((_, kind, exception),) = harness.failures(job)
         assert (kind, exception) == ("crashed", CRASHED)
-        (row,) = stage.sql("SELECT message FROM django_pgqueue_failure WHERE job_id = %s", job)
+        (row,) = harness.sql("SELECT message FROM django_pgqueue_failure WHERE job_id = %s", job)
         assert "communication error" in row["message"]
-    stage.open("other")
-    stage.wait_state(other, "done")
-    assert stage.brief(other) == ("done", 1, 1)
+    harness.open("other")
+    harness.wait_state(other, "done")
+    assert harness.brief(other) == ("done", 1, 1)
     assert worker.returncode is None
 
 
 @pytest.mark.slow
 def test_jobs_rerun_after_communication_error_have_an_event(
-    stage: ProcessHarness,
+    harness: ProcessHarness,
 ) -> None:
-    start_process_worker(stage, "--concurrency", "1", "--lease", "30")
-    stage.enqueue_many("noop", 300)  # Short jobs are assigned in batches.
-    stage.wait_all_done(300)
-    enqueue_with_followers(stage, "send_invalid_message", ["and go on"], behind=10)
-    stage.wait_all_done(311)
-    ran = Counter(note["job"] for note in stage.notes("ran"))
+    start_process_worker(harness, "--concurrency", "1", "--lease", "30")
+    harness.enqueue_many("noop", 300)  # Short jobs are assigned in batches.
+    harness.wait_all_done(300)
+    enqueue_with_followers(harness, "send_invalid_message", ["and go on"], behind=10)
+    harness.wait_all_done(311)
+    ran = Counter(note["job"] for note in harness.notes("ran"))
     again = {job for job, count in ran.items() if count > 1}
-    explained = {row["job_id"] for row in stage.sql("SELECT job_id FROM django_pgqueue_event")}
+    explained = {row["job_id"] for row in harness.sql("SELECT job_id FROM django_pgqueue_event")}
     assert len(ran) == 10
     assert again <= explained
-    assert stage.count("django_pgqueue_rejection") == 0
+    assert harness.count("django_pgqueue_rejection") == 0
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("thread", ["pgqueue-children", "pgqueue-job"])
-def test_pool_thread_crash_stops_worker_and_releases_jobs(stage: ProcessHarness, thread: str) -> None:
+def test_pool_thread_crash_stops_worker_and_releases_jobs(harness: ProcessHarness, thread: str) -> None:
     """Otherwise the worker would keep renewing leases without running any jobs."""
     start = start_process_worker if thread == "pgqueue-children" else ProcessHarness.worker
-    worker = start(stage, "--lease", "30", "--shutdown-timeout", "1", faults=f"break-{thread}")
-    waiting = [stage.enqueue("hold", "never") for _ in range(3)]
+    worker = start(harness, "--lease", "30", "--shutdown-timeout", "1", faults=f"break-{thread}")
+    waiting = [harness.enqueue("hold", "never") for _ in range(3)]
     with suppress(AssertionError):
-        stage.wait_note("started", waiting[0], seconds=2)
-    stage.open("break")
-    stage.enqueue("noop")
+        harness.wait_note("started", waiting[0], seconds=2)
+    harness.open("break")
+    harness.enqueue("noop")
     assert worker.wait(60) == 1
     assert "thread crashed" in worker.output
     assert "broken on purpose" in worker.output
-    assert stage.count("django_pgqueue_job", "state = 'running'") == 0
+    assert harness.count("django_pgqueue_job", "state = 'running'") == 0
 
 
 @pytest.mark.slow
 def test_child_start_is_retried_after_thread_start_failure(
-    stage: ProcessHarness,
+    harness: ProcessHarness,
 ) -> None:
-    worker = start_process_worker(stage, faults="no-thread-for-children", wait=False)
-    stage.wait_note("refused a thread", count=2)
+    worker = start_process_worker(harness, faults="no-thread-for-children", wait=False)
+    harness.wait_note("refused a thread", count=2)
     assert get_pool_children(worker) == []
-    stage.open("threads")
-    stage.wait_state(stage.enqueue("noop"), "done")
+    harness.open("threads")
+    harness.wait_state(harness.enqueue("noop"), "done")
     assert worker.returncode is None
 
 
 @pytest.mark.slow
-def test_child_crash_outside_job_is_logged_and_child_is_replaced(stage: ProcessHarness) -> None:
-    worker = start_process_worker(stage)
-    job = stage.enqueue("break_message_handler", max_attempts=2)
-    stage.wait_state(job, "done", seconds=30)
-    assert stage.failures(job) == [(1, "crashed", CRASHED)]
+def test_child_crash_outside_job_is_logged_and_child_is_replaced(harness: ProcessHarness) -> None:
+    worker = start_process_worker(harness)
+    job = harness.enqueue("break_message_handler", max_attempts=2)
+    harness.wait_state(job, "done", seconds=30)
+    assert harness.failures(job) == [(1, "crashed", CRASHED)]
     assert "A child process of the worker crashed." in worker.output
     assert len(get_pool_children(worker)) == 2
     worker.send(signal.SIGTERM)
@@ -157,10 +159,10 @@ def test_child_crash_outside_job_is_logged_and_child_is_replaced(stage: ProcessH
 
 
 @pytest.mark.slow
-def test_children_killed_for_timeouts_are_replaced_without_backoff(stage: ProcessHarness) -> None:
+def test_children_killed_for_timeouts_are_replaced_without_backoff(harness: ProcessHarness) -> None:
     """Respawn backoff applies only to children that exit unexpectedly soon after starting."""
-    start_process_worker(stage, "--concurrency", "1", settings={"tasks": {"TIMEOUT": 0.3}})
-    jobs = [stage.enqueue("nap", 30.0, max_attempts=1) for _ in range(8)]
+    start_process_worker(harness, "--concurrency", "1", settings={"tasks": {"TIMEOUT": 0.3}})
+    jobs = [harness.enqueue("nap", 30.0, max_attempts=1) for _ in range(8)]
     for job in jobs:
-        stage.wait_state(job, "failed", seconds=15)
-    assert {kind for job in jobs for _, kind, _ in stage.failures(job)} == {"timeout"}
+        harness.wait_state(job, "failed", seconds=15)
+    assert {kind for job in jobs for _, kind, _ in harness.failures(job)} == {"timeout"}

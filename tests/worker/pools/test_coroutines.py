@@ -17,56 +17,56 @@ from tests.worker.tools import enqueue, get_effects
 pytestmark = pytest.mark.usefixtures("effects_table")
 
 
-def test_coroutines_run_concurrently_on_one_event_loop(stage: ProcessHarness) -> None:
-    jobs = [enqueue(stage, "anap", 0.3) for _ in range(30)]
-    worker = stage.worker("--concurrency", "30", "--lease", "60", wait=False)
-    stage.wait_all_done(30)
-    slept = stage.notes("slept")
+def test_coroutines_run_concurrently_on_one_event_loop(harness: ProcessHarness) -> None:
+    jobs = [enqueue(harness, "anap", 0.3) for _ in range(30)]
+    worker = harness.worker("--concurrency", "30", "--lease", "60", wait=False)
+    harness.wait_all_done(30)
+    slept = harness.notes("slept")
     assert max(note["ended"] for note in slept) - min(note["started_at"] for note in slept) < 2.0
-    results = {tuple(stage.job(job)["result"]) for job in jobs}
+    results = {tuple(harness.job(job)["result"]) for job in jobs}
     assert len(results) == 1  # one thread, one loop
-    assert {stage.brief(job) for job in jobs} == {("done", 1, 1)}
+    assert {harness.brief(job) for job in jobs} == {("done", 1, 1)}
     worker.stop()
     assert worker.wait() == 0
 
 
-def test_coroutine_concurrency_is_limited_to_slot_count(stage: ProcessHarness) -> None:
+def test_coroutine_concurrency_is_limited_to_slot_count(harness: ProcessHarness) -> None:
     for _ in range(4):
-        enqueue(stage, "anap", 0.4)
-    stage.worker("--concurrency", "2", "--lease", "60", wait=False)
-    stage.wait_all_done(4)
-    moments = sorted((note["started_at"], note["ended"]) for note in stage.notes("slept"))
+        enqueue(harness, "anap", 0.4)
+    harness.worker("--concurrency", "2", "--lease", "60", wait=False)
+    harness.wait_all_done(4)
+    moments = sorted((note["started_at"], note["ended"]) for note in harness.notes("slept"))
     for started_at, _ in moments:
         assert sum(start <= started_at < end for start, end in moments) <= 2
 
 
 @pytest.mark.slow
-def test_blocking_code_in_a_coroutine_loses_no_lease(stage: ProcessHarness) -> None:
+def test_blocking_code_in_a_coroutine_loses_no_lease(harness: ProcessHarness) -> None:
     """The event loop is blocked for three lease durations while other async and sync jobs run."""
-    worker = stage.worker("--concurrency", "3", "--lease", "0.8")
-    blocking = enqueue(stage, "block_the_loop", 2.4)
-    other_async = enqueue(stage, "anap", 0.1)
-    thread = enqueue(stage, "naps", 2.0)
-    rows = [stage.wait_state(job, "done") for job in (blocking, other_async, thread)]
+    worker = harness.worker("--concurrency", "3", "--lease", "0.8")
+    blocking = enqueue(harness, "block_the_loop", 2.4)
+    other_async = enqueue(harness, "anap", 0.1)
+    thread = enqueue(harness, "naps", 2.0)
+    rows = [harness.wait_state(job, "done") for job in (blocking, other_async, thread)]
     assert {(row["generation"], row["attempts"]) for row in rows} == {(1, 1)}
     assert rows[0]["result"] is False
-    assert stage.count("django_pgqueue_rejection") == 0
+    assert harness.count("django_pgqueue_rejection") == 0
     worker.stop()
     assert worker.wait() == 0
 
 
-def test_concurrent_async_fences_use_separate_transactions(stage: ProcessHarness) -> None:
-    stage.worker("--concurrency", "2", "--lease", "60")
-    good = enqueue(stage, "meet_inside_a_fence", "good", "go", False)
-    bad = enqueue(stage, "meet_inside_a_fence", "bad", "go", True, max_attempts=1)
+def test_concurrent_async_fences_use_separate_transactions(harness: ProcessHarness) -> None:
+    harness.worker("--concurrency", "2", "--lease", "60")
+    good = enqueue(harness, "meet_inside_a_fence", "good", "go", False)
+    bad = enqueue(harness, "meet_inside_a_fence", "bad", "go", True, max_attempts=1)
     for name in ("good", "bad"):
-        stage.wait_note(f"inside {name}")
-    assert stage.count("pool_effect") == 0  # both have written, neither has committed
-    stage.open("go")
-    stage.wait_state(good, "done")
-    stage.wait_state(bad, "failed")
-    assert (get_effects(stage, good), get_effects(stage, bad)) == (["good"], [])
-    assert stage.count("django_pgqueue_rejection") == 0
+        harness.wait_note(f"inside {name}")
+    assert harness.count("pool_effect") == 0  # both have written, neither has committed
+    harness.open("go")
+    harness.wait_state(good, "done")
+    harness.wait_state(bad, "failed")
+    assert (get_effects(harness, good), get_effects(harness, bad)) == (["good"], [])
+    assert harness.count("django_pgqueue_rejection") == 0
 
 
 def test_system_exit_in_asyncio_task_does_not_stop_event_loop(caplog) -> None:

@@ -40,15 +40,15 @@ def suspend_processes(*pids: int) -> Iterator[None]:
                 process.kill()
 
 
-def warm_up_prefetch(stage: ProcessHarness) -> None:
+def warm_up_prefetch(harness: ProcessHarness) -> None:
     """Run short jobs so that the worker prefetches and assigns jobs to children in batches."""
-    stage.enqueue_many("noop", 300)
-    stage.wait_all_done(300)
+    harness.enqueue_many("noop", 300)
+    harness.wait_all_done(300)
 
 
-def enqueue_together(stage: ProcessHarness, *jobs: tuple[object, ...]) -> list[int]:
+def enqueue_together(harness: ProcessHarness, *jobs: tuple[object, ...]) -> list[int]:
     """Enqueue jobs (task, *arguments) in one statement, so that one claim finds them all, in this order."""
-    rows = stage.sql(
+    rows = harness.sql(
         "INSERT INTO django_pgqueue_job (task, payload)"
         " SELECT task, payload FROM unnest(%s::text[], %s::jsonb[]) WITH ORDINALITY AS job (task, payload, place)"
         " ORDER BY place RETURNING id",
@@ -58,14 +58,14 @@ def enqueue_together(stage: ProcessHarness, *jobs: tuple[object, ...]) -> list[i
     return [row["id"] for row in rows]
 
 
-def wait_renewed_twice(stage: ProcessHarness, job: int) -> None:
+def wait_renewed_twice(harness: ProcessHarness, job: int) -> None:
     """Wait for two more renewals of the job's lease."""
     for _ in range(2):
-        before = stage.job(job)["lease_until"]
-        stage.wait(lambda before=before: stage.job(job)["lease_until"] > before, f"job {job} is renewed")
+        before = harness.job(job)["lease_until"]
+        harness.wait(lambda before=before: harness.job(job)["lease_until"] > before, f"job {job} is renewed")
 
 
-def stop_and_assert_no_children(stage: ProcessHarness, worker: Worker) -> float:
+def stop_and_assert_no_children(harness: ProcessHarness, worker: Worker) -> float:
     """Stop the worker, assert that its children exit, and return the shutdown time in seconds."""
     descendants = psutil.Process(worker.pid).children(recursive=True)
     start_time = time.monotonic()
@@ -86,162 +86,162 @@ def seconds_to_stop(worker: Worker) -> float:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("kill_forked_processes")
-def test_child_death_is_detected_while_forked_process_holds_its_pipe(stage: ProcessHarness) -> None:
+def test_child_death_is_detected_while_forked_process_holds_its_pipe(harness: ProcessHarness) -> None:
     """The pipe never reaches EOF, so the parent must monitor the process. Shutdown must not wait for the
     fork.
     """
-    worker = start_process_worker(stage, "--lease", "60")
-    dead = enqueue(stage, "leak_forked_process", "over", True, max_attempts=1)
-    stage.wait_state(dead, "failed")
-    assert stage.failures(dead) == [(1, "crashed", CRASHED)]
-    alive = enqueue(stage, "leak_forked_process", "over", False)
-    stage.wait_state(alive, "done")
-    left = [stage.wait_note("started", job)["left"] for job in (dead, alive)]
-    stage.wait_state(enqueue(stage, "add", 1, 2), "done")
+    worker = start_process_worker(harness, "--lease", "60")
+    dead = enqueue(harness, "leak_forked_process", "over", True, max_attempts=1)
+    harness.wait_state(dead, "failed")
+    assert harness.failures(dead) == [(1, "crashed", CRASHED)]
+    alive = enqueue(harness, "leak_forked_process", "over", False)
+    harness.wait_state(alive, "done")
+    left = [harness.wait_note("started", job)["left"] for job in (dead, alive)]
+    harness.wait_state(enqueue(harness, "add", 1, 2), "done")
 
-    idle = seconds_to_stop(start_process_worker(stage, "--queue-name", "none"))
+    idle = seconds_to_stop(start_process_worker(harness, "--queue-name", "none"))
     assert seconds_to_stop(worker) < idle + 4  # Waiting for the forks would add five seconds.
     assert [is_running(pid) for pid in left] == [True, True]
-    stage.open("over")
-    stage.wait(lambda: not any(is_running(pid) for pid in left), "the forked processes have exited")
+    harness.open("over")
+    harness.wait(lambda: not any(is_running(pid) for pid in left), "the forked processes have exited")
 
 
 @pytest.mark.slow
 def test_suspended_child_keeps_only_its_running_job_and_exits_with_worker(
-    stage: ProcessHarness,
+    harness: ProcessHarness,
 ) -> None:
     """One child is suspended during a job. Another is suspended while idle and is sent a job larger than its
     pipe buffer, which a third child then runs.
     """
-    worker = start_process_worker(stage, "--concurrency", "3", "--shutdown-timeout", "1")
-    held = enqueue(stage, "hold", "never")
-    others = [enqueue(stage, "hold", "go") for _ in range(2)]
-    busy, idle, _ = (stage.wait_note("started", job)["pid"] for job in (held, *others))
-    stage.open("go")
+    worker = start_process_worker(harness, "--concurrency", "3", "--shutdown-timeout", "1")
+    held = enqueue(harness, "hold", "never")
+    others = [enqueue(harness, "hold", "go") for _ in range(2)]
+    busy, idle, _ = (harness.wait_note("started", job)["pid"] for job in (held, *others))
+    harness.open("go")
     for job in others:
-        stage.wait_state(job, "done")
+        harness.wait_state(job, "done")
     with suspend_processes(busy, idle):
-        large = enqueue_together(stage, *[("length", "x" * 900_000)] * 2)
+        large = enqueue_together(harness, *[("length", "x" * 900_000)] * 2)
         for number in range(5):
-            stage.wait_state(enqueue(stage, "add", number, number), "done")
+            harness.wait_state(enqueue(harness, "add", number, number), "done")
         for job in large:
-            stage.wait_state(job, "done")
-            assert stage.brief(job) == ("done", 1, 1)
-        wait_renewed_twice(stage, held)
-        assert stage.brief(held) == ("running", 1, 1)
+            harness.wait_state(job, "done")
+            assert harness.brief(job) == ("done", 1, 1)
+        wait_renewed_twice(harness, held)
+        assert harness.brief(held) == ("running", 1, 1)
 
-        elapsed = stop_and_assert_no_children(stage, worker)
+        elapsed = stop_and_assert_no_children(harness, worker)
         assert 0.9 < elapsed < 1 + 5
-        assert stage.brief(held) == ("ready", 1, 0)
-        assert stage.count("django_pgqueue_failure") == stage.count("django_pgqueue_rejection") == 0
+        assert harness.brief(held) == ("ready", 1, 0)
+        assert harness.count("django_pgqueue_failure") == harness.count("django_pgqueue_rejection") == 0
 
 
 @pytest.mark.slow
-def test_jobs_waiting_behind_long_job_move_to_another_child(stage: ProcessHarness) -> None:
-    worker = start_process_worker(stage, "--lease", "60")
-    warm_up_prefetch(stage)
-    long, *short = enqueue_together(stage, ("hold", "end"), *[("add", 1, 2)] * 30)
+def test_jobs_waiting_behind_long_job_move_to_another_child(harness: ProcessHarness) -> None:
+    worker = start_process_worker(harness, "--lease", "60")
+    warm_up_prefetch(harness)
+    long, *short = enqueue_together(harness, ("hold", "end"), *[("add", 1, 2)] * 30)
     for job in short:
-        stage.wait_state(job, "done")
-    assert stage.brief(long)[0] == "running"
-    rows = [stage.job(job) for job in short]
+        harness.wait_state(job, "done")
+    assert harness.brief(long)[0] == "running"
+    rows = [harness.job(job) for job in short]
     assert {row["attempts"] for row in rows} == {1}
-    assert stage.wait_note("started", long)["pid"] not in {row["result"]["pid"] for row in rows}
-    waited = max(row["finished_at"] for row in rows) - stage.job(long)["started_at"]
+    assert harness.wait_note("started", long)["pid"] not in {row["result"]["pid"] for row in rows}
+    waited = max(row["finished_at"] for row in rows) - harness.job(long)["started_at"]
     assert waited.total_seconds() < 10
-    stage.open("end")
-    assert stage.wait_state(long, "done")["attempts"] == 1
-    assert stage.count("django_pgqueue_failure") == stage.count("django_pgqueue_rejection") == 0
-    stop_and_assert_no_children(stage, worker)
+    harness.open("end")
+    assert harness.wait_state(long, "done")["attempts"] == 1
+    assert harness.count("django_pgqueue_failure") == harness.count("django_pgqueue_rejection") == 0
+    stop_and_assert_no_children(harness, worker)
 
 
 @pytest.mark.slow
-def test_child_crash_does_not_use_attempts_of_unstarted_jobs(stage: ProcessHarness) -> None:
+def test_child_crash_does_not_use_attempts_of_unstarted_jobs(harness: ProcessHarness) -> None:
     """The only child crashes before its waiting jobs can be recalled."""
-    worker = start_process_worker(stage, "--lease", "60", "--concurrency", "1")
-    warm_up_prefetch(stage)
-    stage.open("kill")
-    job, *behind = enqueue_together(stage, ("die_first", "kill"), *[("add", 1, 2)] * 15)
+    worker = start_process_worker(harness, "--lease", "60", "--concurrency", "1")
+    warm_up_prefetch(harness)
+    harness.open("kill")
+    job, *behind = enqueue_together(harness, ("die_first", "kill"), *[("add", 1, 2)] * 15)
     for each in (job, *behind):
-        stage.wait_state(each, "done")
-    assert [kind for _, kind, _ in stage.failures(job)] == ["crashed"]
-    assert stage.brief(job)[2] == 2
-    assert {stage.brief(each)[2] for each in behind} == {1}
-    assert {len(stage.failures(each)) for each in behind} == {0}
-    assert len(stage.notes("started", job)) == 2
-    assert stage.count("django_pgqueue_rejection") == 0
-    stop_and_assert_no_children(stage, worker)
+        harness.wait_state(each, "done")
+    assert [kind for _, kind, _ in harness.failures(job)] == ["crashed"]
+    assert harness.brief(job)[2] == 2
+    assert {harness.brief(each)[2] for each in behind} == {1}
+    assert {len(harness.failures(each)) for each in behind} == {0}
+    assert len(harness.notes("started", job)) == 2
+    assert harness.count("django_pgqueue_rejection") == 0
+    stop_and_assert_no_children(harness, worker)
 
 
 @pytest.mark.slow
 def test_a_job_that_completed_itself_stays_done_when_its_child_dies_right_after(
-    stage: ProcessHarness,
+    harness: ProcessHarness,
 ) -> None:
-    worker = start_process_worker(stage, "--lease", "60", "--concurrency", "1")
-    job = enqueue(stage, "complete_and_die")
-    stage.wait_state(job, "done")
+    worker = start_process_worker(harness, "--lease", "60", "--concurrency", "1")
+    job = enqueue(harness, "complete_and_die")
+    harness.wait_state(job, "done")
     worker.wait_for(lambda: "ended with exit code -9" in worker.output, what="the parent has noticed")
-    stage.wait_state(enqueue(stage, "add", 1, 2), "done")
-    stop_and_assert_no_children(stage, worker)  # Flush any pending writes.
-    assert stage.brief(job) == ("done", 1, 1)
-    assert stage.job(job)["result"] == "by itself"
-    assert get_effects(stage, job) == ["generation 1"]
-    assert len(stage.notes("started", job)) == 1
-    assert stage.count("django_pgqueue_failure") == stage.count("django_pgqueue_rejection") == 0
+    harness.wait_state(enqueue(harness, "add", 1, 2), "done")
+    stop_and_assert_no_children(harness, worker)  # Flush any pending writes.
+    assert harness.brief(job) == ("done", 1, 1)
+    assert harness.job(job)["result"] == "by itself"
+    assert get_effects(harness, job) == ["generation 1"]
+    assert len(harness.notes("started", job)) == 1
+    assert harness.count("django_pgqueue_failure") == harness.count("django_pgqueue_rejection") == 0
 
 
 @pytest.mark.slow
-def test_failed_process_spawn_is_retried_with_backoff(stage: ProcessHarness) -> None:
-    worker = start_process_worker(stage, "--lease", "60", faults="no-children")
-    job = enqueue(stage, "add", 1, 2)
-    stage.wait_note("refused", count=2)
-    moments = [note["at"] for note in stage.notes("refused")]
+def test_failed_process_spawn_is_retried_with_backoff(harness: ProcessHarness) -> None:
+    worker = start_process_worker(harness, "--lease", "60", faults="no-children")
+    job = enqueue(harness, "add", 1, 2)
+    harness.wait_note("refused", count=2)
+    moments = [note["at"] for note in harness.notes("refused")]
     assert min(later - earlier for earlier, later in pairwise(moments)) > 1
     assert "Could not start a child process ([Errno" in worker.output
-    assert stage.brief(job) == ("ready", 0, 0)
-    stage.open("children")
-    stage.wait_state(job, "done")
-    assert stage.brief(job) == ("done", 1, 1)
-    stage.wait(lambda: len(get_pool_children(worker)) == 2, "every child is there")
-    stop_and_assert_no_children(stage, worker)
+    assert harness.brief(job) == ("ready", 0, 0)
+    harness.open("children")
+    harness.wait_state(job, "done")
+    assert harness.brief(job) == ("done", 1, 1)
+    harness.wait(lambda: len(get_pool_children(worker)) == 2, "every child is there")
+    stop_and_assert_no_children(harness, worker)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bad", [("hold_gil", 60), ("suspend_own_process",)], ids=lambda bad: bad[0])
 def test_jobs_waiting_in_unresponsive_child_move_to_another_child(
-    stage: ProcessHarness, bad: tuple[object, ...]
+    harness: ProcessHarness, bad: tuple[object, ...]
 ) -> None:
-    start_process_worker(stage, "--lease", "60")
-    warm_up_prefetch(stage)
-    stuck, *behind = enqueue_together(stage, bad, *[("add", 1, 2)] * 30)
-    stage.wait_note("started", stuck)
+    start_process_worker(harness, "--lease", "60")
+    warm_up_prefetch(harness)
+    stuck, *behind = enqueue_together(harness, bad, *[("add", 1, 2)] * 30)
+    harness.wait_note("started", stuck)
     for job in behind:
-        stage.wait_state(job, "done")
-    assert {stage.brief(job)[2] for job in behind} == {1}
-    assert stage.brief(stuck) == ("running", 1, 1)
-    assert stage.count("django_pgqueue_failure") == stage.count("django_pgqueue_rejection") == 0
+        harness.wait_state(job, "done")
+    assert {harness.brief(job)[2] for job in behind} == {1}
+    assert harness.brief(stuck) == ("running", 1, 1)
+    assert harness.count("django_pgqueue_failure") == harness.count("django_pgqueue_rejection") == 0
 
 
 @pytest.mark.slow
-def test_slow_signal_receivers_do_not_cause_job_timeouts(stage: ProcessHarness) -> None:
+def test_slow_signal_receivers_do_not_cause_job_timeouts(harness: ProcessHarness) -> None:
     """A child running signal receivers appears idle. Timeouts must count from each job's actual start."""
-    start_process_worker(stage, "--lease", "60", faults="finished-late", settings={"tasks": {"TIMEOUT": 2}})
-    jobs = [enqueue(stage, "add", 1, number) for number in range(6)]
+    start_process_worker(harness, "--lease", "60", faults="finished-late", settings={"tasks": {"TIMEOUT": 2}})
+    jobs = [enqueue(harness, "add", 1, number) for number in range(6)]
     for job in jobs:
-        stage.wait_state(job, "done", seconds=60)
-        assert stage.brief(job)[2] == 1
-    assert stage.count("django_pgqueue_failure") == 0
+        harness.wait_state(job, "done", seconds=60)
+        assert harness.brief(job)[2] == 1
+    assert harness.count("django_pgqueue_failure") == 0
 
 
 @pytest.mark.slow
-def test_jobs_that_crash_children_do_not_trigger_respawn_backoff(stage: ProcessHarness) -> None:
+def test_jobs_that_crash_children_do_not_trigger_respawn_backoff(harness: ProcessHarness) -> None:
     """Respawn backoff applies only to children that crash outside a job."""
-    start_process_worker(stage, "--lease", "60")
-    stage.open("kill")
-    crashing = [enqueue(stage, "die_first", "kill", max_attempts=1) for _ in range(10)]
-    last = enqueue(stage, "add", 1, 2)
-    stage.wait_state(last, "done", seconds=60)
-    assert {stage.wait_state(job, "failed")["attempts"] for job in crashing} == {1}
+    start_process_worker(harness, "--lease", "60")
+    harness.open("kill")
+    crashing = [enqueue(harness, "die_first", "kill", max_attempts=1) for _ in range(10)]
+    last = enqueue(harness, "add", 1, 2)
+    harness.wait_state(last, "done", seconds=60)
+    assert {harness.wait_state(job, "failed")["attempts"] for job in crashing} == {1}
 
 
 @pytest.mark.slow
@@ -254,23 +254,23 @@ def test_jobs_that_crash_children_do_not_trigger_respawn_backoff(stage: ProcessH
     ],
 )
 def test_unresponsive_child_or_empty_pool_times_out(
-    stage: ProcessHarness, name: str, fault: str, message: str
+    harness: ProcessHarness, name: str, fault: str, message: str
 ) -> None:
     """With one-second timeouts, cover a suspended child, a child stuck at startup and failing spawns."""
-    worker = start_process_worker(stage, "--lease", "60", faults=f"{fault},hasty-{name}", wait=False)
+    worker = start_process_worker(harness, "--lease", "60", faults=f"{fault},hasty-{name}", wait=False)
     if name == "RESPONSE_TIMEOUT_SECONDS":
-        for job in [enqueue(stage, "hold", "both") for _ in range(2)]:
-            stage.wait_note("started", job)  # so both have started
-        stage.open("both")
-        stage.wait_all_done(2)
+        for job in [enqueue(harness, "hold", "both") for _ in range(2)]:
+            harness.wait_note("started", job)  # so both have started
+        harness.open("both")
+        harness.wait_all_done(2)
         stopped = get_pool_children(worker)
         for child in stopped:
             child.suspend()
-        jobs = [enqueue(stage, "add", 1, 2) for _ in range(4)]
+        jobs = [enqueue(harness, "add", 1, 2) for _ in range(4)]
         for job in jobs:
-            stage.wait_state(job, "done")
-            assert stage.brief(job)[2] == 1
-        stage.wait(
+            harness.wait_state(job, "done")
+            assert harness.brief(job)[2] == 1
+        harness.wait(
             lambda: not any(is_running(child.pid) for child in stopped), "the suspended children are killed"
         )
     worker.wait_for_output(message)

@@ -26,23 +26,23 @@ CRASH_EXIT_CODES = {
 
 
 @pytest.mark.slow
-def test_crashed_child_fails_only_its_attempt_and_is_replaced(stage: ProcessHarness) -> None:
+def test_crashed_child_fails_only_its_attempt_and_is_replaced(harness: ProcessHarness) -> None:
     """The crash is detected long before the lease expires, and the other child's job is unaffected."""
-    worker = start_process_worker(stage, "--lease", "60")
-    other = enqueue(stage, "hold", "end")
-    stage.wait_note("started", other)
+    worker = start_process_worker(harness, "--lease", "60")
+    other = enqueue(harness, "hold", "end")
+    harness.wait_note("started", other)
     for how, code in CRASH_EXIT_CODES.items():
-        job = enqueue(stage, "die_first", how)
-        first = stage.wait_note("started", job)
+        job = enqueue(harness, "die_first", how)
+        first = harness.wait_note("started", job)
         start_time = time.monotonic()
-        stage.open(how)
-        row = stage.wait_state(job, "done")
+        harness.open(how)
+        row = harness.wait_state(job, "done")
         assert time.monotonic() - start_time < 15
         # If the job is prefetched while the new child starts, it may be released once. That increments the
         # generation but does not use an attempt.
         assert row["attempts"] == 2
-        assert stage.failures(job) == [(1, "crashed", "django_pgqueue.exceptions.JobCrashed")]
-        (failure,) = stage.sql("SELECT * FROM django_pgqueue_failure WHERE job_id = %s", job)
+        assert harness.failures(job) == [(1, "crashed", "django_pgqueue.exceptions.JobCrashed")]
+        (failure,) = harness.sql("SELECT * FROM django_pgqueue_failure WHERE job_id = %s", job)
         assert code in failure["message"]
         assert (
             row["started_at"] < row["run_after"] <= failure["created_at"]
@@ -51,85 +51,86 @@ def test_crashed_child_fails_only_its_attempt_and_is_replaced(stage: ProcessHarn
         assert not is_alive(first["pid"])
         assert code in worker.output
 
-    assert stage.brief(other) == ("running", 1, 1)
-    stage.open("end")
-    assert stage.wait_state(other, "done")["generation"] == 1
-    assert stage.count("django_pgqueue_rejection") == 0
+    assert harness.brief(other) == ("running", 1, 1)
+    harness.open("end")
+    assert harness.wait_state(other, "done")["generation"] == 1
+    assert harness.count("django_pgqueue_rejection") == 0
     worker.stop()
     assert worker.wait() == 0
 
 
 @pytest.mark.slow
-def test_killed_idle_child_is_replaced_without_job_failures(stage: ProcessHarness) -> None:
-    worker = start_process_worker(stage, "--lease", "60")
-    stage.wait_state(enqueue(stage, "add", 1, 2), "done")
-    stage.wait(lambda: len(get_pool_children(worker)) == 2, "both children are there")
+def test_killed_idle_child_is_replaced_without_job_failures(harness: ProcessHarness) -> None:
+    worker = start_process_worker(harness, "--lease", "60")
+    harness.wait_state(enqueue(harness, "add", 1, 2), "done")
+    harness.wait(lambda: len(get_pool_children(worker)) == 2, "both children are there")
     before = {child.pid for child in get_pool_children(worker)}
     for pid in before:
         os.kill(pid, signal.SIGKILL)
     worker.wait_for(lambda: worker.output.count("A child process ended") == 2, what="the parent has noticed")
-    job = enqueue(stage, "add", 1, 2)
-    stage.wait_state(job, "done")
-    assert stage.job(job)["attempts"] == 1
-    assert stage.failures(job) == []
-    assert stage.job(job)["result"]["pid"] not in before
+    job = enqueue(harness, "add", 1, 2)
+    harness.wait_state(job, "done")
+    assert harness.job(job)["attempts"] == 1
+    assert harness.failures(job) == []
+    assert harness.job(job)["result"]["pid"] not in before
 
 
 @pytest.mark.slow
-def test_job_that_always_crashes_child_fails_after_last_attempt(stage: ProcessHarness) -> None:
-    start_process_worker(stage, "--lease", "60")
-    job = stage.enqueue("kill_own_process", max_attempts=2)
-    stage.sql("UPDATE django_pgqueue_job SET run_after = now()")
-    stage.wait(
-        lambda: stage.brief(job)[1] == 1 and stage.job(job)["state"] != "running", "the first attempt is over"
+def test_job_that_always_crashes_child_fails_after_last_attempt(harness: ProcessHarness) -> None:
+    start_process_worker(harness, "--lease", "60")
+    job = harness.enqueue("kill_own_process", max_attempts=2)
+    harness.sql("UPDATE django_pgqueue_job SET run_after = now()")
+    harness.wait(
+        lambda: harness.brief(job)[1] == 1 and harness.job(job)["state"] != "running",
+        "the first attempt is over",
     )
-    stage.sql("UPDATE django_pgqueue_job SET state = 'ready' WHERE state = 'scheduled'")
-    stage.wait_state(job, "failed", 15)
-    assert [kind for _, kind, _ in stage.failures(job)] == ["crashed", "crashed"]
+    harness.sql("UPDATE django_pgqueue_job SET state = 'ready' WHERE state = 'scheduled'")
+    harness.wait_state(job, "failed", 15)
+    assert [kind for _, kind, _ in harness.failures(job)] == ["crashed", "crashed"]
 
 
 @pytest.mark.slow
-def test_module_that_exits_on_import_kills_only_the_child(stage: ProcessHarness, tmp_path: Path) -> None:
+def test_module_that_exits_on_import_kills_only_the_child(harness: ProcessHarness, tmp_path: Path) -> None:
     """The parent never imports tasks, even to find the backoff of a crashed job."""
     (tmp_path / "deadly_module.py").write_text("import os\nos._exit(11)\n")
     path = os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
     settings = {"tasks": {"TASK_MODULES": ["deadly_module"]}}
-    worker = start_process_worker(stage, "--lease", "60", env={"PYTHONPATH": path}, settings=settings)
-    job = stage.enqueue("deadly_module.task", max_attempts=1)
-    stage.wait_state(job, "failed")
-    assert stage.failures(job) == [(1, "crashed", "django_pgqueue.exceptions.JobCrashed")]
-    stage.wait_state(enqueue(stage, "add", 1, 2), "done")
+    worker = start_process_worker(harness, "--lease", "60", env={"PYTHONPATH": path}, settings=settings)
+    job = harness.enqueue("deadly_module.task", max_attempts=1)
+    harness.wait_state(job, "failed")
+    assert harness.failures(job) == [(1, "crashed", "django_pgqueue.exceptions.JobCrashed")]
+    harness.wait_state(enqueue(harness, "add", 1, 2), "done")
     assert worker.returncode is None
 
 
 @pytest.mark.slow
-def test_job_holding_gil_in_child_keeps_its_lease(stage: ProcessHarness) -> None:
-    worker = start_process_worker(stage, "--lease", "1")
-    stage.worker("--lease", "1", "--concurrency", "1", "--queue-name", "default", name="thief")
-    job = enqueue(stage, "hold_gil", 3.0, queue="held")
-    stage.wait_note("started", job)
-    quick = enqueue(stage, "add", 1, 2)
-    stage.wait_state(quick, "done", 2)
-    stage.wait_state(job, "done", 10)
-    assert stage.brief(job) == ("done", 1, 1)
-    assert stage.job(job)["worker_ids"] == [worker.id]
-    assert stage.job(job)["result"] == "kept"
-    assert stage.count("django_pgqueue_rejection") == 0
+def test_job_holding_gil_in_child_keeps_its_lease(harness: ProcessHarness) -> None:
+    worker = start_process_worker(harness, "--lease", "1")
+    harness.worker("--lease", "1", "--concurrency", "1", "--queue-name", "default", name="thief")
+    job = enqueue(harness, "hold_gil", 3.0, queue="held")
+    harness.wait_note("started", job)
+    quick = enqueue(harness, "add", 1, 2)
+    harness.wait_state(quick, "done", 2)
+    harness.wait_state(job, "done", 10)
+    assert harness.brief(job) == ("done", 1, 1)
+    assert harness.job(job)["worker_ids"] == [worker.id]
+    assert harness.job(job)["result"] == "kept"
+    assert harness.count("django_pgqueue_rejection") == 0
 
 
 @pytest.mark.slow
-def test_a_stopped_worker_leaves_no_child_and_no_connection(stage: ProcessHarness) -> None:
-    worker = start_process_worker(stage)
-    stage.wait_state(enqueue(stage, "add", 1, 2), "done")
+def test_a_stopped_worker_leaves_no_child_and_no_connection(harness: ProcessHarness) -> None:
+    worker = start_process_worker(harness)
+    harness.wait_state(enqueue(harness, "add", 1, 2), "done")
     descendants = psutil.Process(worker.pid).children(recursive=True)
     worker.stop()
     assert worker.wait() == 0
     assert psutil.wait_procs(descendants, timeout=5)[1] == []
-    stage.wait(lambda: stage.sessions(worker) == [], "the worker's connections are closed")
+    harness.wait(lambda: harness.sessions(worker) == [], "the worker's connections are closed")
 
 
 @pytest.mark.slow
-def test_children_that_crash_at_startup_respawn_with_backoff(stage: ProcessHarness, tmp_path: Path) -> None:
+def test_children_that_crash_at_startup_respawn_with_backoff(harness: ProcessHarness, tmp_path: Path) -> None:
     """Simulate a broken deployment in which an import kills the process. The pool recovers after the fix."""
     broken, log = tmp_path / "broken", tmp_path / "starts"
     (tmp_path / "sitecustomize.py").write_text(
@@ -148,40 +149,40 @@ def test_children_that_crash_at_startup_respawn_with_backoff(stage: ProcessHarne
     path = os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
     # Cap the backoff, which would otherwise exceed the wait for the job below.
     shortened = "hasty-LONGEST_RESPAWN_PAUSE"
-    worker = start_process_worker(stage, "--lease", "60", env={"PYTHONPATH": path}, faults=shortened)
-    job = enqueue(stage, "add", 1, 2)
-    stage.wait(lambda: log.exists() and len(log.read_text()) >= 4, "the children are respawned")
+    worker = start_process_worker(harness, "--lease", "60", env={"PYTHONPATH": path}, faults=shortened)
+    job = enqueue(harness, "add", 1, 2)
+    harness.wait(lambda: log.exists() and len(log.read_text()) >= 4, "the children are respawned")
     start_time, before = time.monotonic(), len(log.read_text())
-    stage.assert_remains_true(
-        lambda: stage.brief(job) == ("ready", 0, 0), 2.0, "without children nothing is claimed"
+    harness.assert_remains_true(
+        lambda: harness.brief(job) == ("ready", 0, 0), 2.0, "without children nothing is claimed"
     )
     rate = (len(log.read_text()) - before) / (time.monotonic() - start_time)
     assert rate < 3, f"{rate:.1f} starts a second"
     assert worker.returncode is None
     broken.unlink()
-    stage.wait_state(job, "done", 20)
-    assert stage.brief(job) == ("done", 1, 1)
+    harness.wait_state(job, "done", 20)
+    assert harness.brief(job) == ("done", 1, 1)
 
 
 @pytest.mark.slow
-def test_child_is_replaced_after_max_tasks_per_child(stage: ProcessHarness) -> None:
-    worker = start_process_worker(stage, "--max-tasks-per-child", "2")
-    jobs = [stage.enqueue("leak", 0) for _ in range(6)]
-    ran_in = Counter(stage.wait_state(job, "done", seconds=60)["result"] for job in jobs)
+def test_child_is_replaced_after_max_tasks_per_child(harness: ProcessHarness) -> None:
+    worker = start_process_worker(harness, "--max-tasks-per-child", "2")
+    jobs = [harness.enqueue("leak", 0) for _ in range(6)]
+    ran_in = Counter(harness.wait_state(job, "done", seconds=60)["result"] for job in jobs)
     assert max(ran_in.values()) <= 2
-    assert [stage.brief(job)[2] for job in jobs] == [1] * 6
+    assert [harness.brief(job)[2] for job in jobs] == [1] * 6
     assert "ended with exit code" not in worker.output
     worker.stop()
     assert worker.wait(60) == 0
 
 
 @pytest.mark.slow
-def test_child_over_memory_limit_is_replaced_after_its_job(stage: ProcessHarness) -> None:
-    worker = start_process_worker(stage, "--max-memory", "250")
-    leaky = stage.wait_state(stage.enqueue("leak", 250), "done", seconds=60)["result"]
-    stage.wait(lambda: not is_running(leaky), "the child has exited", seconds=60)
-    stage.wait(lambda: len(get_pool_children(worker)) == 2, "the child is replaced", seconds=60)
+def test_child_over_memory_limit_is_replaced_after_its_job(harness: ProcessHarness) -> None:
+    worker = start_process_worker(harness, "--max-memory", "250")
+    leaky = harness.wait_state(harness.enqueue("leak", 250), "done", seconds=60)["result"]
+    harness.wait(lambda: not is_running(leaky), "the child has exited", seconds=60)
+    harness.wait(lambda: len(get_pool_children(worker)) == 2, "the child is replaced", seconds=60)
     assert "Replacing a child process" in worker.output
-    stage.wait_state(stage.enqueue("noop"), "done", seconds=60)
+    harness.wait_state(harness.enqueue("noop"), "done", seconds=60)
     worker.stop()
     assert worker.wait(60) == 0

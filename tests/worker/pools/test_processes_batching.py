@@ -125,19 +125,19 @@ def test_child_message_applies_to_its_current_job(child: Callable[[], FakeChild]
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("effects_table")
-def test_jobs_done_before_child_crash_do_not_run_again(stage: ProcessHarness) -> None:
+def test_jobs_done_before_child_crash_do_not_run_again(harness: ProcessHarness) -> None:
     """Only the running job counts as crashed, although the child sent no message about the earlier jobs."""
-    worker = start_process_worker(stage, "--lease", "60", "--concurrency", "1")
-    warm_up_prefetch(stage)
-    stage.open("kill")
+    worker = start_process_worker(harness, "--lease", "60", "--concurrency", "1")
+    warm_up_prefetch(harness)
+    harness.open("kill")
     quiet = [("begin",)] * 8
-    jobs = enqueue_together(stage, *quiet, ("die_first", "kill"), *quiet)
+    jobs = enqueue_together(harness, *quiet, ("die_first", "kill"), *quiet)
     for job in jobs:
-        stage.wait_state(job, "done")
+        harness.wait_state(job, "done")
     crashing = jobs.pop(8)
-    assert [kind for _, kind, _ in stage.failures(crashing)] == ["crashed"]
-    assert {len(stage.notes("started", job)) for job in jobs} == {1}
-    assert {stage.brief(job)[2] for job in jobs} == {1}
-    assert stage.count("django_pgqueue_failure") == 1
-    assert stage.count("django_pgqueue_rejection") == 0
-    stop_and_assert_no_children(stage, worker)
+    assert [kind for _, kind, _ in harness.failures(crashing)] == ["crashed"]
+    assert {len(harness.notes("started", job)) for job in jobs} == {1}
+    assert {harness.brief(job)[2] for job in jobs} == {1}
+    assert harness.count("django_pgqueue_failure") == 1
+    assert harness.count("django_pgqueue_rejection") == 0
+    stop_and_assert_no_children(harness, worker)

@@ -21,21 +21,21 @@ from tests.worker.tools import enqueue, get_pool_children, is_running, start_pro
         "stopped",
     ],
 )
-def test_children_exit_when_worker_is_killed(stage: ProcessHarness, state: str) -> None:
+def test_children_exit_when_worker_is_killed(harness: ProcessHarness, state: str) -> None:
     """An orphaned child could otherwise keep a database connection open forever."""
-    worker = start_process_worker(stage, "--lease", "30")
-    held = [stage.enqueue("hold", "end") for _ in range(2)]
+    worker = start_process_worker(harness, "--lease", "30")
+    held = [harness.enqueue("hold", "end") for _ in range(2)]
     for job in held:
-        stage.wait_note("started", job)
+        harness.wait_note("started", job)
     pids = [child.pid for child in get_pool_children(worker)]
     assert len(pids) == 2
     if state != "in a job":
-        stage.open("end")
-        stage.wait_all_done(2)
+        harness.open("end")
+        harness.wait_all_done(2)
     if state == "in a job that holds the GIL":
-        stage.wait_note("started", enqueue(stage, "match_regex_forever"))
+        harness.wait_note("started", enqueue(harness, "match_regex_forever"))
     elif state == "stopped":
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)
     worker.kill()
-    stage.wait(lambda: not any(map(is_running, pids)), "the children have exited", 5)
+    harness.wait(lambda: not any(map(is_running, pids)), "the children have exited", 5)

@@ -402,40 +402,40 @@ class LockWithReleaseHook:
 
 
 def test_after_twenty_timeouts_in_a_row_every_slot_still_works_and_the_worker_stops(
-    stage: ProcessHarness,
+    harness: ProcessHarness,
 ) -> None:
     """A thread interrupted by JobTimeout must not leave a lock held."""
-    worker = stage.worker("--concurrency", "4", *LONG_LEASE_FLAGS)
-    late = [enqueue(stage, "spin_until_timeout", max_attempts=1) for _ in range(20)]
+    worker = harness.worker("--concurrency", "4", *LONG_LEASE_FLAGS)
+    late = [enqueue(harness, "spin_until_timeout", max_attempts=1) for _ in range(20)]
     for job in late:
-        stage.wait_state(job, "failed")
-        assert stage.failures(job) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
-    after = [enqueue(stage, "hold", "end") for _ in range(4)]
-    stage.wait(lambda: len(stage.notes("started")) == 4, "all slots work")
-    stage.open("end")
+        harness.wait_state(job, "failed")
+        assert harness.failures(job) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
+    after = [enqueue(harness, "hold", "end") for _ in range(4)]
+    harness.wait(lambda: len(harness.notes("started")) == 4, "all slots work")
+    harness.open("end")
     for job in after:
-        assert stage.wait_state(job, "done")["attempts"] == 1
+        assert harness.wait_state(job, "done")["attempts"] == 1
     worker.stop()
     assert worker.wait() == 0, worker.output
 
 
 @pytest.mark.slow
-def test_worker_with_too_many_stuck_threads_drains_and_exits_with_error(stage: ProcessHarness) -> None:
+def test_worker_with_too_many_stuck_threads_drains_and_exits_with_error(harness: ProcessHarness) -> None:
     """The threshold is the number of slots."""
-    worker = stage.worker(*LONG_LEASE_FLAGS, "--concurrency", "12")
-    drained = enqueue(stage, "hold", "end")
-    stage.wait_note("started", drained)
-    lost = [enqueue(stage, "block_forever", max_attempts=1) for _ in range(9)]
-    lost += [enqueue(stage, "ablock_forever", max_attempts=1) for _ in range(2)]
+    worker = harness.worker(*LONG_LEASE_FLAGS, "--concurrency", "12")
+    drained = enqueue(harness, "hold", "end")
+    harness.wait_note("started", drained)
+    lost = [enqueue(harness, "block_forever", max_attempts=1) for _ in range(9)]
+    lost += [enqueue(harness, "ablock_forever", max_attempts=1) for _ in range(2)]
     for job in lost:
-        stage.wait_state(job, "failed")
-    stage.assert_remains_true(
+        harness.wait_state(job, "failed")
+    harness.assert_remains_true(
         lambda: "threads are stuck" not in worker.output, 7, "the worker continues below the threshold"
     )
-    stage.wait_state(enqueue(stage, "block_forever", max_attempts=1), "failed")
-    stage.wait(lambda: "threads are stuck" in worker.output, "the stuck threads are logged")
-    stage.open("end")
-    stage.wait_state(drained, "done")
+    harness.wait_state(enqueue(harness, "block_forever", max_attempts=1), "failed")
+    harness.wait(lambda: "threads are stuck" in worker.output, "the stuck threads are logged")
+    harness.open("end")
+    harness.wait_state(drained, "done")
     assert worker.wait() == 1, worker.output
     lines = [line for line in worker.output.splitlines() if "threads are stuck" in line]
     assert len(lines) == 1
@@ -444,22 +444,22 @@ def test_worker_with_too_many_stuck_threads_drains_and_exits_with_error(stage: P
 
 
 @pytest.mark.slow
-def test_stuck_job_does_not_exhaust_connection_pool(stage: ProcessHarness) -> None:
+def test_stuck_job_does_not_exhaust_connection_pool(harness: ProcessHarness) -> None:
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "max_size": 1}}}
-    stage.worker(*LONG_LEASE_FLAGS, "--concurrency", "1", settings=settings)
-    stage.wait_state(enqueue(stage, "block_forever", max_attempts=1), "failed")
-    after = stage.enqueue("report_traces", max_attempts=1)
-    stage.wait_state(after, "done")
+    harness.worker(*LONG_LEASE_FLAGS, "--concurrency", "1", settings=settings)
+    harness.wait_state(enqueue(harness, "block_forever", max_attempts=1), "failed")
+    after = harness.enqueue("report_traces", max_attempts=1)
+    harness.wait_state(after, "done")
 
 
-def test_abandoned_job_does_not_strand_idle_connection(stage: ProcessHarness) -> None:
-    worker = stage.worker(
+def test_abandoned_job_does_not_strand_idle_connection(harness: ProcessHarness) -> None:
+    worker = harness.worker(
         *LONG_LEASE_FLAGS, "--concurrency", "1", settings={"database": {"CONN_MAX_AGE": None}}
     )
-    stage.wait_state(stage.enqueue("report_traces"), "done")
-    assert len(stage.sessions(worker, "job")) == 1
-    stage.wait_state(enqueue(stage, "ablock_forever", max_attempts=1), "failed")
-    pid = stage.wait_state(stage.enqueue("ask"), "done")["result"]
-    stage.wait_state(enqueue(stage, "sleep_too_long", max_attempts=1), "failed")
-    assert stage.wait_state(stage.enqueue("ask"), "done")["result"] == pid
-    stage.wait(lambda: len(stage.sessions(worker, "job")) == 1, "no other connection is left")
+    harness.wait_state(harness.enqueue("report_traces"), "done")
+    assert len(harness.sessions(worker, "job")) == 1
+    harness.wait_state(enqueue(harness, "ablock_forever", max_attempts=1), "failed")
+    pid = harness.wait_state(harness.enqueue("ask"), "done")["result"]
+    harness.wait_state(enqueue(harness, "sleep_too_long", max_attempts=1), "failed")
+    assert harness.wait_state(harness.enqueue("ask"), "done")["result"] == pid
+    harness.wait(lambda: len(harness.sessions(worker, "job")) == 1, "no other connection is left")

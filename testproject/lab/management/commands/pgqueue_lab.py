@@ -13,7 +13,7 @@ from django_pgqueue.constants import Bound
 from django_pgqueue.db.routing import queue_database
 from django_pgqueue.management.base import PipeSafeCommand, parse_integer, usage_error
 
-from ...keys import wait_for_key
+from ...keypress import wait_for_key
 from ...runner import FAILED, INTERRUPTED, NOTHING_RAN, LabOptions, UnknownScenario, run, select_scenarios
 from ...scenarios import ALL
 from ...target import NoServer

@@ -15,8 +15,8 @@ from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Rejection
 from django_pgqueue.operations import transitions
 
+from ..context import ScenarioContext
 from ..scenario import Scenarios
-from ..stage import ScenarioContext
 from ..target import ALIAS
 
 scenarios = Scenarios("articles")

@@ -78,7 +78,7 @@ class WorkerCluster:
             self._check_workers()
 
         try:
-            until(condition, description, within=within, meanwhile=poll_workers)
+            until(condition, description, within=within, on_poll=poll_workers)
         except WaitTimeout as error:
             raise DemoFailed(f"timed out after {within.seconds} s waiting until {description}") from error
 

@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 
-from .. import invariants, points
+from .. import invariants, sql_markers
+from ..context import LEASE_SECONDS, ScenarioContext
 from ..processes import WorkerProcess
 from ..scenario import Scenarios
 from ..servers import Server
-from ..stage import LEASE_SECONDS, ScenarioContext
 
 scenarios = Scenarios("dark")
 
@@ -27,11 +27,14 @@ SERVICES, SLOTS = 3, 1
 def power_cut(stage: ScenarioContext) -> None:
     with tcp_server(stage):
         proxy = stage.proxy()
-        for letter, marker, task, count in (("A", points.CLAIM, "plain", 32), ("B", points.END, "fenced", 1)):
+        for letter, marker, task, count in (
+            ("A", sql_markers.CLAIM, "plain", 32),
+            ("B", sql_markers.END, "fenced", 1),
+        ):
             trap = proxy.set_trap(marker, at="request")
             worker = stage.worker(letter, via=proxy.target, concurrency=count, listen=False, wait=False)
             stage.enqueue(task, count)
-            what = "the claim" if marker == points.CLAIM else "the job's own completion"
+            what = "the claim" if marker == sql_markers.CLAIM else "the job's own completion"
             stage.until(f"the commit of {what} is intercepted", trap.caught.is_set)
             proxy.blackhole()
             worker.kill()
@@ -73,7 +76,7 @@ def _blackhole_connections(stage: ScenarioContext, *, at: str) -> None:
             "SELECT count(*) = 2 FROM pg_stat_activity WHERE application_name = ANY (%s)",
             [f"pgqueue {worker.id} {role}" for role in ("heartbeat", "maintenance")],
         )
-        trap = proxy.set_trap(points.END, at=at)
+        trap = proxy.set_trap(sql_markers.END, at=at)
         (job,) = stage.enqueue("fenced")
         stage.until("the commit of the job's complete() block is intercepted", trap.caught.is_set)
         dark = proxy.blackhole(requests=at == "request", replies=at == "reply")

@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import timedelta
 
 from .. import invariants
+from ..context import LEASE_SECONDS, ScenarioContext
 from ..scenario import Scenarios, Skip
-from ..stage import LEASE_SECONDS, ScenarioContext
 from ..waiting import pause
 
 scenarios = Scenarios("sessions")

@@ -3,10 +3,10 @@
 from testproject.shop.models import Order
 
 from . import unfenced
-from .cast import OrderOutcome
+from .cluster import STARTUP_TIMEOUT, UNFENCED, WorkerCluster
 from .mails import get_delivered_subjects, get_dropped_subjects, get_receipt_subject
+from .orders import OrderOutcome
 from .screen import DemoConsole
-from .stage import STARTUP_TIMEOUT, UNFENCED, WorkerCluster
 
 
 def run_unfenced_scenario(order: Order, cluster: WorkerCluster, screen: DemoConsole) -> OrderOutcome:

@@ -8,8 +8,8 @@ from datetime import timedelta
 
 from .. import invariants
 from ..chaos import ABORTED, get_child_pids
+from ..context import LEASE_SECONDS, ScenarioContext
 from ..scenario import Scenarios, Skip
-from ..stage import LEASE_SECONDS, ScenarioContext
 from ..waiting import pause
 
 scenarios = Scenarios("frozen")

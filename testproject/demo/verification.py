@@ -5,8 +5,8 @@ from pathlib import Path
 
 from testproject.shop.models import Receipt
 
-from .cast import OrderBatch, OrderOutcome
 from .mails import get_delivered_subjects, get_dropped_subjects, get_receipt_subject
+from .orders import OrderBatch, OrderOutcome
 
 
 def verify_fenced_scenario(

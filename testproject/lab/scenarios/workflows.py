@@ -7,9 +7,9 @@ import json
 from django_pgqueue.jobs.enqueue import EnqueueRequest
 from django_pgqueue.policies.workflows import WorkflowStage, enqueue_workflow
 
-from .. import invariants, points
+from .. import invariants, sql_markers
+from ..context import TASKS, ScenarioContext
 from ..scenario import Scenarios
-from ..stage import TASKS, ScenarioContext
 from ..target import ALIAS
 
 scenarios = Scenarios("flows")
@@ -33,7 +33,7 @@ def killed_at_end(stage: ScenarioContext) -> None:
         stage, [_step("transactional")], [_step("transactional")], [_step("fenced")]
     )
     for letter, at, state in (("A", "request", "running"), ("B", "reply", "done")):
-        trap = proxy.set_trap(points.END, at=at, isolate=True)
+        trap = proxy.set_trap(sql_markers.END, at=at, isolate=True)
         victim = stage.worker(letter, via=proxy.target, wait=False)
         stage.until(f"the first step's completion is intercepted at the commit's {at}", trap.caught.is_set)
         stage.check_value(
@@ -56,7 +56,7 @@ def killed_at_end(stage: ScenarioContext) -> None:
 def killed_after_release(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
     first, second = _enqueue(stage, [_step("plain")], [_step("plain")])
-    trap = proxy.set_trap(points.END, at="reply")
+    trap = proxy.set_trap(sql_markers.END, at="reply")
     victim = stage.worker("A", via=proxy.target, wait=False)
     stage.until("the first step's completion is committed and the reply held", trap.caught.is_set)
     rows = stage.observer.run("SELECT state, generation FROM django_pgqueue_job ORDER BY id")
@@ -85,7 +85,7 @@ def concurrent_completions(stage: ScenarioContext) -> None:
     stage.wait_for_checkpoint(one)
     stage.worker("B")
     stage.wait_for_checkpoint(other)
-    trap = proxy.set_trap(points.END, at="request")
+    trap = proxy.set_trap(sql_markers.END, at="request")
     stage.open_gate("one")
     stage.until("worker-A's commit is held before the server", trap.caught.is_set)
     stage.open_gate("other")
@@ -109,7 +109,7 @@ def killed_after_failure(stage: ScenarioContext) -> None:
     failed, cancelled, cleaned = _enqueue(
         stage, [_step("flaky", max_attempts=1)], [_step("plain")], [_step("plain")], allow_failure=True
     )
-    trap = proxy.set_trap(points.END, at="reply", isolate=True)
+    trap = proxy.set_trap(sql_markers.END, at="reply", isolate=True)
     victim = stage.worker("A", via=proxy.target, wait=False)
     stage.until("the failure is committed and the reply held", trap.caught.is_set)
     victim.kill()
@@ -129,7 +129,7 @@ def killed_after_failure(stage: ScenarioContext) -> None:
 def killed_in_occurrence(stage: ScenarioContext) -> None:
     proxy = stage.proxy()
     for number, at, (victim_letter, letter) in ((1, "request", "AB"), (2, "reply", "CD")):
-        trap = proxy.set_trap(points.ADVANCE, at=at)
+        trap = proxy.set_trap(sql_markers.ADVANCE, at=at)
         victim = stage.worker(victim_letter, via=proxy.target)
         stage.observer.run(
             SCHEDULE if number == 1 else "UPDATE django_pgqueue_schedule SET next_run_at = now()"

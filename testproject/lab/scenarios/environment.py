@@ -13,8 +13,8 @@ from pathlib import Path
 import psycopg
 
 from .. import invariants
+from ..context import LEASE_SECONDS, ScenarioContext
 from ..scenario import Scenarios
-from ..stage import LEASE_SECONDS, ScenarioContext
 from ..target import Target
 
 scenarios = Scenarios("surroundings")

@@ -7,11 +7,11 @@ from django.db import transaction
 
 from django_pgqueue.models import Job
 
-from .cast import OrderBatch
-from .facts import verify_fenced_scenario
+from .cluster import FENCED, LEASE, RECOVERY_TIMEOUT, STARTUP_TIMEOUT, WorkerCluster
 from .limits import DemoFailed
+from .orders import OrderBatch
 from .screen import DemoConsole
-from .stage import FENCED, LEASE, RECOVERY_TIMEOUT, STARTUP_TIMEOUT, WorkerCluster
+from .verification import verify_fenced_scenario
 
 
 class FencedScenario:
