@@ -206,7 +206,7 @@ def create_result(**columns: Any) -> TaskResult:
     [
         "gone.tasks.send",
         f"{__name__}.gone",
-        f"{__name__}.pytestmark",
+        f"{__name__}.pytest",  # Exists, but is not a task.
         "json",
         "",
         ".",
