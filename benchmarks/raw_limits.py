@@ -61,7 +61,7 @@ SCAN_BLOCKED_KEYS = """
                OR (SELECT count(*) FROM (
                        SELECT 1 FROM django_pgqueue_job AS j
                        WHERE j.limit_key = keys.limit_key AND j.state IN ('ready', 'running')
-                       LIMIT l.concurrency) AS c) < l.concurrency AS has_room
+                       LIMIT l.concurrency) AS c) < l.concurrency AS has_capacity
     FROM keys LEFT JOIN django_pgqueue_limitstate AS l ON l.key = keys.limit_key WHERE keys.limit_key IS NOT NULL
 """
 WRITE_RULES = """

@@ -67,7 +67,7 @@ class ScheduleStatus:
             moment: An aware datetime.
 
         Returns:
-            The local time with its UTC offset, such as `"2026-10-25 02:30:00+01:00"`.
+            The local time with its UTC offset, such as ``"2026-10-25 02:30:00+01:00"``.
         """
         return format_time(moment, self.zone)
 

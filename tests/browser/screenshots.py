@@ -35,7 +35,7 @@ def test_take_screenshots(
     for name, address in (
         ("overview", APP),
         ("job", f"{APP}job/{sample_incident.ran_twice}/change/"),
-        ("jobs", f"{APP}job/"),
+        ("jobs", f"{APP}job/?before={sample_incident.ran_twice + 8}"),
     ):
         checker.open(address)
         taken = Image.open(BytesIO(checker.page.screenshot(animations="disabled")))
