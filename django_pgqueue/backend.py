@@ -201,7 +201,7 @@ class PgQueueBackend(BaseTaskBackend):
         return [] if is_covered else check_backend(self.alias)
 
     def build_request(self, task: Task, args: list[Any], kwargs: dict[str, Any]) -> EnqueueRequest:
-        """Build the enqueue request for a validated task, with arguments normalized by `plain_arguments()`."""
+        """Build the enqueue request for a validated task, with arguments normalized by `normalize_arguments()`."""
         request = self._build_base_request(
             task, encode_normalized_payload(args, kwargs, **get_payload_options(task))
         )

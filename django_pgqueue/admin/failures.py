@@ -200,7 +200,7 @@ class FailureQueryRange:
 
     @property
     def query_kwargs(self) -> dict[str, Any]:
-        """The arguments that make `failure_groups()` and `failed_jobs()` read the same failures."""
+        """The arguments that make `fetch_failure_groups()` and `fetch_failed_job_ids()` read the same failures."""
         return {"using": queue_database(), "max_failures": MAX_GROUPED_FAILURES, "before": self.before}
 
 

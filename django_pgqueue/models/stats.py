@@ -17,7 +17,7 @@ class JobStats(models.Model):
         reclaimed: The number of claims of jobs whose lease had expired. They are included in `claimed`.
         released: The number of jobs returned to the queue without using an attempt.
         rejected: The number of rejected completions.
-        wait_histogram: Job counts by wait time. The bucket boundaries are `monitoring.stats.BOUNDS`.
+        wait_histogram: Job counts by wait time. The bucket boundaries are `monitoring.stats.DURATION_BOUNDS`.
         run_histogram: Attempt counts by run time, with the same buckets.
     """
 

@@ -712,7 +712,7 @@ def _check_policies(task: PgTask[..., Any]) -> None:
         try:
             encode_headers(task.headers)
         except InvalidPayload as error:
-            raise InvalidTask(f"{error}.") from None
+            raise InvalidTask(f"{str(error).removesuffix('.')}.") from None
 
 
 def _check_limit(task: PgTask[..., Any]) -> None:
@@ -720,7 +720,7 @@ def _check_limit(task: PgTask[..., Any]) -> None:
     try:
         check_concurrency_and_rate(task.concurrency, task.rate)
     except (TypeError, ValueError) as error:
-        raise InvalidTask(f"{error}.") from None
+        raise InvalidTask(f"{str(error).removesuffix('.')}.") from None
     if task.limit is None or isinstance(task.limit, Limit):
         return
     if not callable(task.limit):

@@ -141,7 +141,7 @@ def test_batch_returns_separate_verdict_for_each_job():
     assert Rejection.objects.count() == 4
 
 
-OUTCOME_WRITES = {
+RESENT_WRITES = {
     "complete": (lambda lease: consumer.complete(lease, 1), "done"),
     "fail": (lambda lease: consumer.fail(lease, ValueError()), "failed"),
     "fail and retry": (lambda lease: consumer.fail(lease, ValueError(), delay=timedelta(0)), "ready"),
@@ -151,11 +151,11 @@ OUTCOME_WRITES = {
 
 
 @pytest.mark.parametrize("at", ["reply", "request"])
-@pytest.mark.parametrize("write", OUTCOME_WRITES)
+@pytest.mark.parametrize("write", RESENT_WRITES)
 def test_write_resent_after_connection_loss_is_applied_once(write: str, at: str) -> None:
     job_id = new_job()
     lease = claim_one("A")
-    send, state = OUTCOME_WRITES[write]
+    send, state = RESENT_WRITES[write]
     with disconnect_at_commit(at=at), pytest.raises(OperationalError):
         send(lease)
     assert row(job_id).state == (state if at == "reply" else "running")
@@ -172,7 +172,7 @@ def test_repeated_outcome_is_already_accepted_after_next_claim(
     """Another claim can happen before the worker resends its outcome. That must not record a rejection."""
     job_id = new_job()
     lease = claim_one("A")
-    send, _ = OUTCOME_WRITES[write]
+    send, _ = RESENT_WRITES[write]
     assert send(lease) == Verdict.ACCEPTED
     newer = claim_one("B")
     assert newer.generation == 2
@@ -183,11 +183,11 @@ def test_repeated_outcome_is_already_accepted_after_next_claim(
     assert consumer.complete(newer) == Verdict.ACCEPTED
 
 
-@pytest.mark.parametrize("write", OUTCOME_WRITES)
+@pytest.mark.parametrize("write", RESENT_WRITES)
 def test_outcome_after_reclaim_is_rejected_as_superseded(write: str) -> None:
     new_job()
     lease = claim_one("A")
     expire_and_reclaim(lease)
-    send, _ = OUTCOME_WRITES[write]
+    send, _ = RESENT_WRITES[write]
     assert send(lease) == Verdict.SUPERSEDED
     assert Rejection.objects.count() == 1

@@ -48,6 +48,11 @@ def test_missing_or_unknown_subcommand_lists_subcommands(args: list[str], status
     assert [name for name in SUBCOMMANDS if name not in output] == []
 
 
+def test_misspelled_subcommand_is_reported_when_an_argument_names_another(capsys: Any) -> None:
+    assert run_from_command_line("job", "list", "--queue-name", "status") == 2
+    assert "invalid choice: 'job'" in capsys.readouterr().err
+
+
 def test_option_before_subcommand_is_usage_error(capsys: Any) -> None:
     assert run_from_command_line("--no-color", "runworker") == 2
     assert "The subcommand must come first" in capsys.readouterr().err

@@ -30,7 +30,7 @@ class Command(PipeSafeCommand):
         """Pass the command line to the subcommand, without importing the other subcommands."""
         program, command_name, *args = argv
         name = next((arg for arg in args if arg in SUBCOMMANDS), None)
-        if name is None:
+        if name is None or not (name == args[0] or args[0].startswith("-")):
             super().run_from_argv(argv)  # Prints the help or a usage error.
         elif name != args[0]:
             self.stderr.write(f"The subcommand must come first: {command_name} {name} [options]")
