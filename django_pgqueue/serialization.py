@@ -187,7 +187,8 @@ def _dump_json(value: Any, label: str) -> str:
     size = len(text.encode())
     if size > MAX_PAYLOAD_BYTES:
         raise InvalidPayload(
-            f"{label}: {size} bytes of JSON exceed the limit of {MAX_PAYLOAD_BYTES}; pass a reference instead"
+            f"{label}: {size} bytes of JSON exceed the limit of {MAX_PAYLOAD_BYTES}; "
+            f"store the data elsewhere and pass its ID"
         )
     return text
 
@@ -290,7 +291,9 @@ def _normalize_value(value: Any, depth: int) -> Any:
             return value
         case Sequence():
             if len(value) > MAX_ITEMS:
-                raise _NormalizationError(f"{{}} has more than {MAX_ITEMS} items; pass a reference instead")
+                raise _NormalizationError(
+                    f"{{}} has more than {MAX_ITEMS} items; store the data elsewhere and pass its ID"
+                )
             return _normalize_list(value, depth)
     raise _NormalizationError(
         f"Unsupported type: {type(value)}: {{}} is a {get_class_path(value)}; {_SUPPORTED_TYPES_HINT}",

@@ -19,7 +19,7 @@ from django_pgqueue.jobs.lease import Lease
 from testproject import MANAGE
 from testproject.lab.processes import WorkerProcess
 from tests.support.databases import build_database_url, get_test_database_names, reserve_process_number
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 from tests.support.tables import empty_tables
 from tests.support.tools import claim_one, new_job
 

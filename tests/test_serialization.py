@@ -279,7 +279,7 @@ def test_payload_size_limit_counts_bytes():
     assert len(encode_payload(["x" * (MAX_PAYLOAD_BYTES - 100)], {})) < MAX_PAYLOAD_BYTES
     for text in ("x" * MAX_PAYLOAD_BYTES, "é" * (MAX_PAYLOAD_BYTES // 2), "🙂" * (MAX_PAYLOAD_BYTES // 4)):
         with pytest.raises(
-            InvalidPayload, match=f"exceed the limit of {MAX_PAYLOAD_BYTES}; pass a reference"
+            InvalidPayload, match=f"exceed the limit of {MAX_PAYLOAD_BYTES}; store the data elsewhere"
         ):
             encode_payload([text], {})
         with pytest.raises(InvalidPayload, match="the return value"):

@@ -254,7 +254,7 @@ def rejected_completions(job: Any) -> str:
     """Show the job's number of rejected completions as a link to the list of rejections."""
     if not job.rejected_completions:
         return "0"
-    url = admin_url("rejection_changelist", job=job.pk, action="endings")
+    url = admin_url("rejection_changelist", job=job.pk, action="completions")
     return render_link(url, str(job.rejected_completions), css_class="pgqueue-count")
 
 

@@ -196,7 +196,7 @@ class JobAdmin(ReadOnlyAdmin):
         if display.can_view("rejection"):
             extra = {
                 "recent_rejected_completions": count_recent_rejected_completions,
-                "rejected_completions_url": display.admin_url("rejection_changelist", action="endings"),
+                "rejected_completions_url": display.admin_url("rejection_changelist", action="completions"),
             }
         return super().changelist_view(request, {**extra, **(extra_context or {})})
 

@@ -124,7 +124,7 @@ def _get_problem_url(problem: Problem, data: Overview) -> str:
                 "",
             )
         case health.REJECTIONS:
-            return admin_url("rejection_changelist", action="endings")
+            return admin_url("rejection_changelist", action="completions")
         case health.DEAD_WORKER:
             return admin_url("worker_change", problem.subject)
         case health.SCHEDULE:

@@ -61,7 +61,7 @@ class ActionFilter(ChoiceFilter):
 
     title = gettext_lazy("action")
     parameter_name = "action"
-    completions = "endings"
+    completions = "completions"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
         """Return the types of write, plus a combined choice for "complete" and "fail"."""

@@ -283,7 +283,7 @@ EXCLUDE_OWN_LEASES = f"""
 # that heartbeats remain HOT updates. RECLAIM also records the lost attempt as a failure. SKIP LOCKED skips
 # jobs that their owner is renewing or finishing. The caller's own leases are excluded, so that its heartbeat
 # can still renew them after the whole process was paused.
-_RECLAIMABLE = f"""
+_FROM_RECLAIMABLE = f"""
         FROM django_pgqueue_job AS j
         WHERE j.state = 'running' AND j.lease_until < statement_timestamp() AND j.attempts < j.max_attempts
           AND j.cancel_requested_at IS NULL AND j.generation < {MAX_GENERATION}
@@ -293,7 +293,7 @@ _RECLAIMABLE = f"""
 RECLAIM = f"""
     WITH candidate AS MATERIALIZED (
         SELECT j.id, j.generation, COALESCE(j.worker_ids[cardinality(j.worker_ids)], '') AS worker, j.lease_until,
-               j.task, j.last_attempted_at {_RECLAIMABLE} {JOB_ID_FILTER}
+               j.task, j.last_attempted_at {_FROM_RECLAIMABLE} {JOB_ID_FILTER}
         ORDER BY j.priority DESC, j.id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
     ), lost AS (
         INSERT INTO django_pgqueue_failure (job_id, generation, claimed_at, kind, task, worker, exception_class,
@@ -343,8 +343,8 @@ def reclaim(
 
 # Selects the jobs that RECLAIM could claim now. FOR SHARE conflicts with every write lock, so rows that are
 # being written are skipped.
-RECLAIMABLE = f"""
-    SELECT j.id, j.generation, {CLAIM_TIME} {_RECLAIMABLE} ORDER BY j.id FOR SHARE OF j SKIP LOCKED
+SELECT_RECLAIMABLE = f"""
+    SELECT j.id, j.generation, {CLAIM_TIME} {_FROM_RECLAIMABLE} ORDER BY j.id FOR SHARE OF j SKIP LOCKED
 """
 
 # A lease owner retries a locked row every 50 ms, and reconnects within 2 seconds after an outage.

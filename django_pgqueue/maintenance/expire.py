@@ -45,7 +45,7 @@ class JobExpirer:
     using: str
     on_limits_freed: Callable[[Sequence[str]], object] = lambda keys: None
     row_errors: RowErrorBackoff[int] = field(
-        default_factory=lambda: RowErrorBackoff("Job %s has expired and cannot be cancelled")
+        default_factory=lambda: RowErrorBackoff("Job %s has expired, but marking it as cancelled failed")
     )
 
     def run_once(self, limit: int = EXPIRE_BATCH) -> int:
@@ -158,7 +158,9 @@ class ExhaustedJobFinalizer:
     on_limits_freed: Callable[[Sequence[str]], object] | None = None
     on_finished: Callable[[Sequence[TerminatedJob]], object] | None = None
     row_errors: RowErrorBackoff[LeaseKey] = field(
-        default_factory=lambda: RowErrorBackoff("Job %s, whose lease has expired, cannot be finalized")
+        default_factory=lambda: RowErrorBackoff(
+            "Job %s, whose lease has expired, could not be marked as failed or cancelled"
+        )
     )
     _grace: ReclaimGracePeriod = field(init=False)
 

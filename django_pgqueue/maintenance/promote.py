@@ -68,7 +68,7 @@ class JobPromoter:
     using: str
     on_blocked: Callable[[Sequence[str]], object] | None = None
     row_errors: RowErrorBackoff[int] = field(
-        default_factory=lambda: RowErrorBackoff("Job %s is due and cannot become ready")
+        default_factory=lambda: RowErrorBackoff("Job %s is due, but marking it as ready failed")
     )
 
     def run_once(self, limit: int = 1000) -> int:

@@ -235,7 +235,7 @@ INVARIANTS = (
     ),
     Invariant(
         name="failure-has-claim",
-        text="Every failure refers to a generation that its job has reached",
+        text="Every recorded failure belongs to an actual claim of its job",
         statement="""
             SELECT f.job_id AS id FROM django_pgqueue_failure AS f
             LEFT JOIN django_pgqueue_job AS j ON j.id = f.job_id
@@ -244,7 +244,7 @@ INVARIANTS = (
     ),
     Invariant(
         name="effect-has-claim",
-        text="Every saved effect refers to a generation that its job has reached",
+        text="Every result saved by once() belongs to an actual claim of its job",
         statement="""
             SELECT e.job_id AS id FROM django_pgqueue_effect AS e
             LEFT JOIN django_pgqueue_job AS j ON j.id = e.job_id
@@ -252,7 +252,7 @@ INVARIANTS = (
     ),
     Invariant(
         name="event-has-claim",
-        text="Every event refers to a generation that its job has reached",
+        text="No event has a higher generation (claim count) than its job",
         statement="""
             SELECT e.job_id AS id FROM django_pgqueue_event AS e JOIN django_pgqueue_job AS j ON j.id = e.job_id
             WHERE e.created_at >= j.enqueued_at  -- ignore an earlier job with the same ID

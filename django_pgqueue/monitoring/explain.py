@@ -204,7 +204,7 @@ def _describe_failed_job(records: JobRecords) -> Sentence:
     if failure is None:
         return _make_sentence(_("Failed at {at}."), at=at)
     if job.attempts >= job.max_attempts:
-        template = _("Failed at {at} in the last of {attempts} attempts ({why}).")
+        template = _("Failed at {at} on attempt {attempts}, with no attempts left ({why}).")
     else:
         template = _("Failed at {at} and will not be retried ({why}).")
     return _make_sentence(template, at=at, attempts=str(job.attempts), why=get_failure_name(failure))
@@ -248,7 +248,7 @@ def _get_last_actor_and_note(records: JobRecords, kind: EventKind) -> tuple[str,
 def _describe_blocking_limit(key: str, using: str) -> Sentence:
     (limit,) = limit_status([key], using=using)
     if not limit.is_known:
-        return _make_sentence(_("blocked: no worker has processed limit {limit} yet"), limit=limit.key)
+        return _make_sentence(_("blocked: waiting for a worker to check the limit {limit}"), limit=limit.key)
     reference = ObjectReference(model_name="limitstate", key=limit.key)
     if limit.concurrency is not None and limit.active >= limit.concurrency:
         active = (
@@ -256,7 +256,9 @@ def _describe_blocking_limit(key: str, using: str) -> Sentence:
             if limit.active <= MAX_COUNTED_PER_LIMIT
             else _("over %(count)s") % {"count": MAX_COUNTED_PER_LIMIT}
         )
-        template = _("blocked: {active} of {concurrency} jobs allowed by limit {limit} are active")
+        template = _(
+            "blocked: the concurrency limit {limit} is reached ({active} of {concurrency} jobs active)"
+        )
         return _make_sentence(template, active=active, concurrency=str(limit.concurrency), limit=reference)
     if limit.next_token_in is not None:
         template = _("blocked: rate limit {limit} allows the next job in {time}")

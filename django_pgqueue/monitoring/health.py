@@ -395,7 +395,7 @@ def find_worker_problems(
         hint = (
             _("check the worker's log and host; its jobs will be reclaimed when their leases expire")
             if has_orphaned_jobs
-            else _("check the worker's log and host; it has no jobs left to reclaim")
+            else _("check the worker's log and host; no running jobs are assigned to this worker")
         )
         yield Problem(
             severity=Severity.WARNING,

@@ -466,7 +466,7 @@ def _build_failure_entry(failure: Any) -> HistoryEntry:
     return HistoryEntry(
         at=failure.created_at,
         category="failed",
-        title=_("Attempt of generation %(generation)s failed: %(kind)s")
+        title=_("Generation %(generation)s failed: %(kind)s")
         % {"generation": failure.generation, "kind": label},
         detail=text,
         worker=failure.worker,

@@ -76,7 +76,7 @@ class WorkerMetrics(Collector):
         )
         rejections = CounterMetricFamily(
             "pgqueue_rejections",
-            "Writes that failed the fencing check.",
+            "Writes that were rejected because the worker no longer owned the job.",
             labels=("action", "verdict"),
         )
         for labels, count in {**INITIAL_REJECTION_COUNTS, **REJECTION_COUNTER.counts()}.items():
@@ -134,7 +134,9 @@ def _build_overview_metrics(queues: Sequence[QueueOverview]) -> Iterator[Metric]
         "pgqueue_expired_running", "Running jobs whose lease has expired.", labels=("queue",)
     )
     health = GaugeMetricFamily(
-        "pgqueue_queue_health", "Always 1; the health label has the status.", labels=("queue", "health")
+        "pgqueue_queue_health",
+        "The health of each queue, in the 'health' label. The value is always 1.",
+        labels=("queue", "health"),
     )
     attempts = GaugeMetricFamily(
         "pgqueue_recent_attempts",

@@ -337,7 +337,7 @@ LOCK_RETRY_DELAYS = (0.0, 0.05, 0.2, 0.5, 1.0, 2.0)
 DELETED = OperationResult(accepted=True, message="deleted")
 JOB_PROTECTED = unchanged_result("a foreign key protects the job from deletion", "")
 JOB_RUNNING = unchanged_result(
-    "the job is running: cancel it, and delete it once it has ended", State.RUNNING
+    "the job is running: cancel it, and delete it after it has finished", State.RUNNING
 )
 
 

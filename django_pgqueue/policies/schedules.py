@@ -85,7 +85,7 @@ ADVANCE_SCHEDULES = f"""
 
 # Store a schedule's error if the row version is unchanged. A permanent error also disables the schedule.
 RECORD_ERROR = """
-    UPDATE django_pgqueue_schedule SET error = %(error)s, enabled = NOT %(is_broken)s
+    UPDATE django_pgqueue_schedule SET error = %(error)s, enabled = NOT %(disable)s
     WHERE id = %(id)s AND xmin::text = %(version)s
 """
 
@@ -239,7 +239,7 @@ class Scheduler:
             "id": schedule.id,
             "version": schedule.version,
             "error": reason,
-            "is_broken": disable,
+            "disable": disable,
         }
         with connections[self.using].cursor() as cursor:
             cursor.execute(RECORD_ERROR, params)

@@ -128,7 +128,7 @@ def check_key_template(option: str, rule: object, task: Task) -> None:
         hint = (
             f"use a function of the job's arguments, such as {option}=lambda order_id: f'order-{{order_id}}'"
         )
-        available = f"available: {', '.join(named)}" if named else "no named parameters were found"
+        available = f"available: {', '.join(named)}" if named else "the task function has no named parameters"
         raise InvalidTask(
             f"{option}={rule!r}: {{{name}}} is not a parameter of {task.name} ({available}). For other keys, {hint}."
         )

@@ -43,11 +43,11 @@ class Rate:
         _check_integer("Rate burst", self.burst, BURST)
         if not isinstance(self.per, timedelta):
             raise TypeError(
-                f"Rate per must be a datetime.timedelta, not {self.per!r}. For example, use timedelta(minutes=1)."
+                f"Rate(per=…) must be a datetime.timedelta, not {self.per!r}. For example, use timedelta(minutes=1)."
             )
         if not RATE_PER.contains(self.per):
             raise ValueError(
-                f"Rate per must be between {RATE_PER.minimum} and {RATE_PER.maximum}, not {self.per}"
+                f"Rate(per=…) must be between {RATE_PER.minimum} and {RATE_PER.maximum}, not {self.per}"
             )
 
     @property

@@ -204,7 +204,7 @@ def _get_rule_and_time_zone(schedule: Cron | Every) -> tuple[str, str]:
     interval = schedule.interval
     if not isinstance(interval, timedelta) or interval % timedelta(seconds=1):
         raise ValueError(
-            f"Every takes a timedelta of whole seconds, such as timedelta(minutes=15), not {interval!r}."
+            f"Every() takes a timedelta of whole seconds, such as timedelta(minutes=15), not {interval!r}."
         )
     return parse_schedule(format_interval_rule(interval)).text, ""
 

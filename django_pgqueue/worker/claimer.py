@@ -22,7 +22,7 @@ from ..db.errors import MAX_TRACKED_ROWS, RowErrorBackoff, bisect_on_error, is_c
 from ..db.notify import notify_after_commit
 from ..jobs.claim import (
     GRACE_AFTER_LOCK_SECONDS,
-    RECLAIMABLE,
+    SELECT_RECLAIMABLE,
     ReclaimGracePeriod,
     find_orphaned_leases,
     reclaim,
@@ -269,7 +269,7 @@ class Reclaimer:
         self._settings = settings
         self._registry = registry
         self._selector = selector
-        self._grace = ReclaimGracePeriod(RECLAIMABLE, using=settings.using)
+        self._grace = ReclaimGracePeriod(SELECT_RECLAIMABLE, using=settings.using)
         self._row_errors: RowErrorBackoff[LeaseKey] = RowErrorBackoff(
             "Job %s, whose lease has expired, cannot be claimed again"
         )

@@ -205,7 +205,8 @@ class Dispatcher:
         if now >= self._log_table_lock_at:
             self._log_table_lock_at = now + TABLE_LOCK_LOG_INTERVAL_SECONDS
             logger.warning(
-                "The failure or event table is locked (%s). Saving failures and reclaiming jobs are delayed.",
+                "The Failure or Event table is locked (%s). "
+                "The worker will record failed attempts and reclaim jobs later.",
                 first_line(error),
                 extra=log_extra("records_locked"),
             )

@@ -481,7 +481,7 @@ class UnknownTasks:
                 del self._pauses[next(iter(self._pauses))]
         if previous is None:
             logger.warning(
-                "The task %s is unknown to this worker, which leaves its jobs to other workers: %s",
+                "The task %s is unknown to this worker, so its jobs are left for other workers: %s",
                 *(task, reason),
                 extra={**log_extra("unknown_task"), "task": escape_unprintable(task)},
             )

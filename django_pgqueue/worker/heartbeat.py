@@ -151,7 +151,7 @@ class Heartbeat:
         if not (self._has_logged_register_error or is_lock_timeout(error)):
             self._has_logged_register_error = True
             logger.warning(
-                "The worker's row cannot be written: %s",
+                "Could not update this worker's row in the Worker table: %s",
                 first_line(error),
                 extra=log_extra("worker_register_failed"),
             )
@@ -246,7 +246,7 @@ class Heartbeat:
                 Worker.objects.using(self._using).filter(pk=self._get_worker_row()["id"]).delete()
         except (DatabaseError, InterfaceError) as error:  # The row is only informational.
             logger.info(
-                "The worker's row could not be deleted: %s",
+                "Could not delete this worker's row from the Worker table: %s",
                 first_line(error),
                 extra=log_extra("worker_deregister_failed"),
             )

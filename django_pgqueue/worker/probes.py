@@ -137,7 +137,9 @@ class HealthCheck:
         """Check that the loop has finished an iteration recently. If it has not, the worker needs a restart."""
         elapsed = timedelta(seconds=time.monotonic() - self._loop.last_attempt_at)
         if elapsed > self._stuck_after:
-            return HealthResult(False, f"the loop has been stuck for {elapsed.total_seconds():.0f} s")
+            return HealthResult(
+                False, f"the worker's main loop has been stuck for {elapsed.total_seconds():.0f} s"
+            )
         ready = self.check_readiness()
         return HealthResult(True, "ok" if ready.is_ok else f"ok, but {ready.text}")
 

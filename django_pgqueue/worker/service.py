@@ -300,4 +300,6 @@ class OutageTracker:
             seconds = time.monotonic() - self._since
             self._since = None
             if self._is_logged:
-                logger.warning("The database is back after %.1f s", seconds, extra=log_extra("outage_over"))
+                logger.warning(
+                    "The database is available again after %.1f s", seconds, extra=log_extra("outage_over")
+                )

@@ -101,7 +101,9 @@ def test_limited_step_waits_for_prerequisite_then_limit(superuser_client: Client
     first, last = chain(fetch.s(), limited.s()).enqueue()
     assert f"blocked: waiting for job {first.id}" in get_page_text(superuser_client.get(get_job_url(last)))
     consumer.complete(claim_one())
-    assert "blocked: no worker has processed limit" in get_page_text(superuser_client.get(get_job_url(last)))
+    assert "blocked: waiting for a worker to check the limit" in get_page_text(
+        superuser_client.get(get_job_url(last))
+    )
 
 
 def test_blocked_step_with_done_prerequisite_shows_pending_recheck(superuser_client: Client) -> None:

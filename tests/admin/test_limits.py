@@ -59,7 +59,7 @@ def test_list_has_the_same_queries_for_any_number_of_limits(
 def test_blocked_job_page_shows_blocking_reason(superuser_client: Client, blocked_job: Job) -> None:
     page = superuser_client.get(f"{JOBS}{blocked_job.pk}/change/")
     assert (
-        "blocked: 2 of 2 jobs allowed by limit shop.tasks.send:tenant/42 &lt;b&gt; are active"
+        "blocked: the concurrency limit shop.tasks.send:tenant/42 &lt;b&gt; is reached (2 of 2 jobs active)"
         in get_page_text(page)
     )
     assert f'href="{PAGE.replace(" ", "%20")}"' in page.content.decode()
@@ -75,7 +75,7 @@ def test_blocked_job_page_shows_blocking_reason(superuser_client: Client, blocke
     )
     LimitState.objects.all().delete()
     assert (
-        "blocked: no worker has processed limit shop.tasks.send:tenant/42 &lt;b&gt; yet"
+        "blocked: waiting for a worker to check the limit shop.tasks.send:tenant/42 &lt;b&gt;"
         in get_job_page_text(superuser_client, blocked_job)
     )
     assert "blocked:" not in get_job_page_text(superuser_client, Job.objects.filter(state="ready")[0])

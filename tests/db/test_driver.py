@@ -26,7 +26,7 @@ from django_pgqueue.worker import executor
 from django_pgqueue.worker.main import Worker
 from django_pgqueue.worker.options import WorkerSettings
 from testproject.lab.waiting import until
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 from tests.support.tools import WAIT_TIMEOUT, DatabaseThread
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]

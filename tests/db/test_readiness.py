@@ -7,7 +7,7 @@ from urllib.parse import quote, urlsplit
 
 import pytest
 
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 
 ROLE = 'pgqueue "poor" role'
 QUOTED_ROLE = '"pgqueue ""poor"" role"'

@@ -13,7 +13,7 @@ from django.core.management import CommandError, call_command
 from django.test import override_settings
 
 from django_pgqueue.management.base import PipeSafeCommand
-from tests.support.stage import MANAGE
+from tests.support.harness import MANAGE
 
 BACKEND = "django_pgqueue.backend.PgQueueBackend"
 COMMANDS = ["runworker", "pgqueue prune", "pgqueue audit"]

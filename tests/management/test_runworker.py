@@ -18,7 +18,7 @@ from django.db import connections
 from django_pgqueue import task
 from django_pgqueue.models import Job
 from testproject.shop.models import Order
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 
 BACKEND = "django_pgqueue.backend.PgQueueBackend"
 IMMEDIATE = (

@@ -44,7 +44,7 @@ def test_blocked_job_names_its_prerequisite_or_its_limit() -> None:
     LimitState.objects.create(key="k", concurrency=1)
     new_job(limit_key="k")
     assert get_history_summary(new_job(state="blocked", limit_key="k")) == [
-        "blocked: 1 of 1 jobs allowed by limit k are active"
+        "blocked: the concurrency limit k is reached (1 of 1 jobs active)"
     ]
 
 
@@ -83,7 +83,7 @@ def test_explanation_of_finished_job_shows_outcome() -> None:
     last, not_retried = new_job(max_attempts=1), new_job()
     consumer.fail(claim_one(), ValueError("no"))
     consumer.fail(claim_one(), ValueError("no"))
-    assert get_history_summary(last) == ["Failed at T in the last of 1 attempts (ValueError)."]
+    assert get_history_summary(last) == ["Failed at T on attempt 1, with no attempts left (ValueError)."]
     assert get_history_summary(not_retried) == ["Failed at T and will not be retried (ValueError)."]
     assert get_history_summary(not_retried, failures=False) == ["Failed at T."]
     cancelled = new_job()

@@ -169,7 +169,7 @@ def test_dead_worker_is_reported_longer_if_it_has_orphaned_jobs() -> None:
     dead = [make_worker(id=str(ago), seen_at=NOW - ago, health=WorkerHealth.DEAD) for ago in ages]
     (problem,) = find_worker_problems(dead, NOW, has_orphaned_jobs=False)
     assert problem.text == "1 worker stopped sending heartbeats 1 min 0 s ago: 0:01:00"
-    assert problem.hint == "check the worker's log and host; it has no jobs left to reclaim"
+    assert problem.hint == "check the worker's log and host; no running jobs are assigned to this worker"
     assert not [*find_worker_problems(dead[1:], NOW, has_orphaned_jobs=False)]
     (problem,) = find_worker_problems(dead[1:], NOW, has_orphaned_jobs=True)
     assert problem.subject == "0:20:00"

@@ -78,7 +78,9 @@ def test_dead_worker_hint_depends_on_unreclaimed_jobs() -> None:
     )
     Job.objects.filter(pk=job.pk).update(worker_ids=["gone", "w"])
     (problem,) = operations.overview().problems
-    assert problem.hint.startswith("check the worker's log and host; it has no jobs left to reclaim")
+    assert problem.hint.startswith(
+        "check the worker's log and host; no running jobs are assigned to this worker"
+    )
 
 
 def test_each_problem_has_hint_and_subject() -> None:

@@ -25,7 +25,7 @@ from django_pgqueue.models import Job, Schedule
 from django_pgqueue.serialization import MAX_HEADERS_BYTES
 from django_pgqueue.testing import run_jobs
 from tests.project.test_package import ROOT, run_python
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 
 pytestmark = pytest.mark.django_db
 

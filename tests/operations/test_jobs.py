@@ -309,7 +309,10 @@ def test_delete_skips_running_locked_and_referenced_jobs(monkeypatch: pytest.Mon
     claim_one(limit=1)
     assert str(operations.delete(ready, by="anna")) == "deleted"
     assert str(operations.delete(ready)) == "the job no longer exists"
-    assert str(operations.delete(running)) == "the job is running: cancel it, and delete it once it has ended"
+    assert (
+        str(operations.delete(running))
+        == "the job is running: cancel it, and delete it after it has finished"
+    )
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [held])
         assert str(operations.delete(held)) == "the job's row is locked; try again"

@@ -6,7 +6,7 @@ import pytest
 
 from django_pgqueue.jobs import claim as jobs_claim
 from django_pgqueue.policies.queues import ClaimCursor, QueueSelector, QueueSettings
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 from tests.support.tools import new_job, new_jobs
 from tests.worker.factories import make_lease_for_queue
 

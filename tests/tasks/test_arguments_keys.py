@@ -76,5 +76,5 @@ def test_key_template_placeholder_must_be_parameter_name(option: str, name: str)
 
 
 def test_key_template_requires_named_parameters() -> None:
-    with pytest.raises(InvalidTask, match=r"no named parameters were found"):
+    with pytest.raises(InvalidTask, match=r"the task function has no named parameters"):
         task(unique_key="{order}")(wrapped)

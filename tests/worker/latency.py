@@ -6,7 +6,7 @@ from typing import Any
 
 from django_pgqueue.db import notify
 from tests.integration.processes.tasks import noop
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 
 IDLE_SECONDS = 3.0
 QUICK_SECONDS = 1.0  # a few milliseconds on an idle machine

@@ -19,7 +19,7 @@ from django_pgqueue.worker.claimer import Claimer, ClaimSize
 from django_pgqueue.worker.executor import UnknownTasks
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.options import WorkerSettings
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 from tests.support.tools import claim_one, expire, new_job, new_jobs
 from tests.worker.factories import make_claimed_job
 

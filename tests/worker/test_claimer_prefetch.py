@@ -8,7 +8,7 @@ import pytest
 
 from django_pgqueue.constants import PREFETCH
 from django_pgqueue.worker.claimer import PREFETCH_SECONDS, Prefetch
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 from tests.worker.tools import TASKS, enqueue
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 
 # psycopg raises OperationalError for this class, as it does for a lost connection.
 STATE = "HV0ZZ"
@@ -75,12 +75,12 @@ KINDS = {
     "exhaust": (
         {**EXPIRED, "attempts": 5},
         "NEW.state = 'failed'",
-        "Job {}, whose lease has expired, cannot be finalized",
+        "Job {}, whose lease has expired, could not be marked as failed or cancelled",
     ),
     "promote": (
         {"state": "scheduled", "run_after": "2020-01-01"},
         "NEW.state = 'ready'",
-        "Job {} is due and cannot become ready",
+        "Job {} is due, but marking it as ready failed",
     ),
 }
 
@@ -127,7 +127,7 @@ def test_heartbeat_keeps_connection_if_worker_row_cannot_be_written(trigger_harn
         "CREATE TRIGGER refuse BEFORE INSERT ON django_pgqueue_worker FOR EACH ROW EXECUTE FUNCTION refuse()"
     )
     worker = trigger_harness.worker("--lease", "1", wait=False)
-    message = "The worker's row cannot be written: not this row"
+    message = "Could not update this worker's row in the Worker table: not this row"
     worker.wait_for(lambda: message in worker.output, what="the error is logged")
     held = trigger_harness.enqueue("hold", "open")
     trigger_harness.wait_note("started", held)

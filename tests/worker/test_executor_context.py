@@ -10,8 +10,8 @@ from django_pgqueue.conf import Options
 from django_pgqueue.jobs.lease import uptime
 from django_pgqueue.models import Event, Job
 from django_pgqueue.worker.executor import JobExecutor
+from tests.support.harness import ProcessHarness
 from tests.support.holding import build_claimed_job
-from tests.support.stage import ProcessHarness
 from tests.support.tools import claim_one, new_job, save_outcome_batch
 from tests.worker.batches import succeed
 from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker, enqueue

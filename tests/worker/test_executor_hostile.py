@@ -7,7 +7,7 @@ import pytest
 
 from django_pgqueue.compat import task_finished
 from django_pgqueue.testing import run_jobs
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 from tests.worker import hostile
 from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker
 

@@ -20,7 +20,7 @@ from django_pgqueue.worker import listener
 from django_pgqueue.worker.listener import NotificationListener
 from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.service import ServiceThread
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 from tests.support.tools import session
 from tests.worker.latency import QUICK_SECONDS, enqueue_noop, measure_pickup_seconds, wait_for_idle_workers
 

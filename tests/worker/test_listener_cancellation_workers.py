@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from django_pgqueue.operations import transitions
-from tests.support.stage import ProcessHarness, Worker
+from tests.support.harness import ProcessHarness, Worker
 from tests.worker.tools import LONG_LEASE_FLAGS, enqueue, get_pool_children, start_process_worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]

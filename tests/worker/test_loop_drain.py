@@ -12,7 +12,7 @@ import pytest
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.loop import GracefulShutdown
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 from tests.worker.factories import make_claimed_job, make_lease_for_queue
 from tests.worker.tools import LONG_LEASE_FLAGS, TASKS, StartWorker, enqueue, enqueue_with_followers
 

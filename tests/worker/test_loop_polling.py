@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from django_pgqueue.worker.loop import MIN_POLL_SECONDS, PollBackoff
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 from tests.worker.latency import QUICK_SECONDS, enqueue_noop, measure_pickup_seconds, wait_for_idle_workers
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -14,7 +14,7 @@ from django_pgqueue.worker import main
 from django_pgqueue.worker.main import MemoryMonitor, Worker
 from django_pgqueue.worker.options import WorkerSettings
 from testproject.lab.waiting import until
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 from tests.support.tools import WAIT_TIMEOUT, DatabaseThread
 
 started, may_end = threading.Event(), threading.Event()

@@ -13,8 +13,8 @@ from django_pgqueue.maintenance.promote import JobPromoter
 from django_pgqueue.models import Event
 from django_pgqueue.worker import maintenance
 from django_pgqueue.worker.maintenance import MaintenanceRunner, StepTimer
+from tests.support.harness import ProcessHarness
 from tests.support.rows import DAY, get_remaining_job_ids, insert_finished_jobs
-from tests.support.stage import ProcessHarness
 from tests.support.tools import DatabaseThread
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -17,7 +17,7 @@ from django.core.management import call_command
 from django_pgqueue.worker.os_signals import ShutdownSignalHandler
 from testproject import MANAGE
 from tests.integration.processes import tasks
-from tests.support.stage import DEFAULT_FLAGS, ProcessHarness
+from tests.support.harness import DEFAULT_FLAGS, ProcessHarness
 
 TERM, INT, KILL = signal.SIGTERM, signal.SIGINT, signal.SIGKILL
 

@@ -91,7 +91,7 @@ def test_documented_probes_detect_stuck_loop(start: Start, tmp_path: Path) -> No
     worker._loop._run_iteration = lambda: resume.wait(WAIT_TIMEOUT.total_seconds())  # type: ignore[method-assign]
     try:
         until(lambda: http_get(live)[0] == 503, "the loop is found stuck", within=WAIT_TIMEOUT)
-        assert re.fullmatch(r"the loop has been stuck for \d+ s\n", http_get(live)[1])
+        assert re.fullmatch(r"the worker's main loop has been stuck for \d+ s\n", http_get(live)[1])
         long_ago = time.time() - 61
         os.utime(file, (long_ago, long_ago))
         threading.Event().wait(0.1)  # Long enough for a healthy worker to touch the file.

@@ -17,7 +17,7 @@ import psutil
 import pytest
 
 from django_pgqueue.worker.watchdog import MIN_STALL_TIMEOUT
-from tests.support.stage import LEASE, ProcessHarness, Worker
+from tests.support.harness import LEASE, ProcessHarness, Worker
 from tests.worker.tools import enqueue, get_pool_children, is_running, start_process_worker
 
 THREADS = 4

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import psutil
 
-from tests.support.stage import ProcessHarness, Worker
+from tests.support.harness import ProcessHarness, Worker
 
 TASKS = "tests.worker.tasks"
 LONG_LEASE_FLAGS = ("--lease", "60")  # far more than a test takes

@@ -200,7 +200,7 @@ def _build_queue_sections(overview: Overview) -> Iterator[Section]:
         ),
     )
     if active:
-        periods = "DONE/MIN covers the last 5 minutes; FAILED, WAIT and RUN the last hour"
+        periods = "DONE/MIN: last 5 minutes; FAILED (% of attempts), WAIT, RUN: last hour"
         header = (
             *("QUEUE", "STATE", "DUE", "RUNNING", "BLOCKED", "SCHEDULED", "EXPIRED"),
             *("OLDEST", "DONE/MIN", "FAILED", "WAIT P50, P95", "RUN P50, P95", "SERVED BY"),

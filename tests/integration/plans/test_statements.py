@@ -23,7 +23,7 @@ from django.db import connection, connections
 from django_pgqueue.conf import Options
 from django_pgqueue.constants import LEASE
 from django_pgqueue.jobs import claim, finish, outcomes, rejections, store
-from django_pgqueue.jobs.claim import RECLAIMABLE, ReclaimGracePeriod
+from django_pgqueue.jobs.claim import SELECT_RECLAIMABLE, ReclaimGracePeriod
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from django_pgqueue.jobs.lease import build_exclusion_params, build_lease_params, to_epoch_microseconds
 from django_pgqueue.jobs.progress import Progress, save_progress
@@ -447,7 +447,7 @@ PROBES = {
     "reclaim of queues": lambda: claim.reclaim(
         worker="w", queues=["rare"], excluded=["x"], limit=10, using=LARGE_DB
     ),
-    "reclaimable": lambda: ReclaimGracePeriod(RECLAIMABLE, using=LARGE_DB).find_leases_past_grace(
+    "reclaimable": lambda: ReclaimGracePeriod(SELECT_RECLAIMABLE, using=LARGE_DB).find_leases_past_grace(
         {"queues": None, "excluded": [], "limit": 10, **build_exclusion_params(())}
     ),
     "exhaust": lambda: maintenance_expire.finalize_exhausted_jobs(using=LARGE_DB),

@@ -7,8 +7,8 @@ import pytest
 
 from testproject.lab.proxy import Proxy
 from testproject.lab.servers import Server
+from tests.support.harness import ProcessHarness
 from tests.support.server import throwaway_server
-from tests.support.stage import ProcessHarness
 
 
 @pytest.fixture(scope="module")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 
 BLOCKS = ["complete", "fence"]
 SLOW_QUERY_SECONDS = 5.0  # Longer than the stuck-statement threshold of the "impatient" fault.

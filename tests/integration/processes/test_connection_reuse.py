@@ -7,7 +7,7 @@ import pytest
 from django_pgqueue.worker.cleanup import PING_AFTER_SECONDS
 from testproject.lab.proxy import Proxy
 from tests.integration.processes.test_half_open_connections import start_proxied_worker
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 
 FLAGS = ("--concurrency", "1", "--lease", "60")
 both_pools = pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from tests.support.stage import ProcessHarness, Worker
+from tests.support.harness import ProcessHarness, Worker
 
 ROLES = ("loop", "heartbeat", "maintenance", "job")
 # Excludes other test runs.

@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 
 from tests.support.databases import build_database_url
-from tests.support.stage import ProcessHarness, Worker
+from tests.support.harness import ProcessHarness, Worker
 
 JOBS = "django_pgqueue_job"
 SLOTS = 4

@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 
 LEASE_SECONDS = 3.0  # Also determines how long a GIL stall is tolerated.
 LEASE_FLAGS = ("--lease", str(LEASE_SECONDS))

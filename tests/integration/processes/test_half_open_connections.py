@@ -11,7 +11,7 @@ import pytest
 
 from testproject.lab.proxy import Proxy
 from testproject.lab.sql_markers import CLAIM, END
-from tests.support.stage import ProcessHarness, Worker
+from tests.support.harness import ProcessHarness, Worker
 
 ROLES = ("loop", "heartbeat", "maintenance")
 LEASE_SECONDS = 2.0

@@ -7,7 +7,7 @@ import pytest
 from testproject.lab.proxy import Proxy
 from testproject.lab.sql_markers import CLAIM, END
 from tests.integration.processes.test_half_open_connections import start_proxied_worker
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 
 WARMUP_JOBS, FAULT_JOBS = 20, 300
 TOTAL_JOBS = WARMUP_JOBS + FAULT_JOBS

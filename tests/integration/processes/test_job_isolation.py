@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.stage import ProcessHarness, Worker
+from tests.support.harness import ProcessHarness, Worker
 
 PERSISTENT_CONNECTIONS = {"database": {"CONN_MAX_AGE": None}}
 CONNECTION_MISUSES = {  # Maps each misuse to the job's final state.

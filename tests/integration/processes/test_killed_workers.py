@@ -6,7 +6,7 @@ import pytest
 
 from django_pgqueue.compat import task_backends
 from tests.integration.processes import tasks
-from tests.support.stage import LEASE, ProcessHarness, Worker, is_alive
+from tests.support.harness import LEASE, ProcessHarness, Worker, is_alive
 
 pytestmark = pytest.mark.compat
 

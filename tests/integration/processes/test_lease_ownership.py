@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.stage import LEASE, ProcessHarness, Worker
+from tests.support.harness import LEASE, ProcessHarness, Worker
 
 
 def start_competing_worker(harness: ProcessHarness) -> Worker:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 
 LIMITED_JOB_FIELDS = {"state": "blocked", "limit_key": "key", "limit_concurrency": 1}
 

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

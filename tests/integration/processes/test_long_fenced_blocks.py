@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.stage import LEASE, ProcessHarness
+from tests.support.harness import LEASE, ProcessHarness
 
 
 @pytest.mark.slow

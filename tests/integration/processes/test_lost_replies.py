@@ -13,7 +13,7 @@ from django_pgqueue.jobs import claim
 from testproject.lab.proxy import Proxy, Trap
 from testproject.lab.sql_markers import CLAIM, END
 from testproject.lab.target import Target
-from tests.support.stage import ProcessHarness, Worker
+from tests.support.harness import ProcessHarness, Worker
 
 # Much longer than a test, so that lease expiry cannot be the cause of a recovery.
 LONG_LEASE = ("--lease", "60")
@@ -95,7 +95,9 @@ def test_rolled_back_claim_is_not_confused_with_other_workers_claim(
     harness.wait_note("started", job)
     assert harness.brief(job) == ("running", 1, 1)  # generation 1, as the first worker's would have been
     proxy.refusing = False
-    first.wait_for(lambda: "The database is back" in first.output, what="the worker has reconnected")
+    first.wait_for(
+        lambda: "The database is available again" in first.output, what="the worker has reconnected"
+    )
     later = harness.enqueue("noop", queue="later")
     harness.wait_state(later, "done")
 

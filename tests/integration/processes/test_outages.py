@@ -12,8 +12,8 @@ import pytest
 
 from django_pgqueue.worker.service import OUTAGE_MAX_RETRY_SECONDS
 from testproject.lab.servers import Server
+from tests.support.harness import ProcessHarness, Worker
 from tests.support.server import throwaway_server
-from tests.support.stage import ProcessHarness, Worker
 
 OUTAGE_SECONDS = 5.0
 ROLES = ("loop", "heartbeat", "maintenance")
@@ -63,7 +63,7 @@ def test_worker_resumes_after_database_outage(
     assert recovery_seconds < min(downtime, OUTAGE_MAX_RETRY_SECONDS) + 2
     assert isolated_harness.count("django_pgqueue_rejection") == 0
     assert len(worker.output.splitlines()) < 20, worker.output
-    assert "The database is back" in worker.output
+    assert "The database is available again" in worker.output
     worker.stop()
     assert worker.wait() == 0
 

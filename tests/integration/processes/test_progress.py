@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 

@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 
 
 def update_queue(harness: ProcessHarness, queue: str, **columns: object) -> None:

@@ -7,7 +7,7 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from testproject.lab.servers import Server
-from tests.support.stage import ProcessHarness, Worker
+from tests.support.harness import ProcessHarness, Worker
 
 pools = pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
 

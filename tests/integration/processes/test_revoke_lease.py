@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from django_pgqueue import operations
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.stage import TASKS, ProcessHarness
+from tests.support.harness import TASKS, ProcessHarness
 
 
 @pytest.mark.slow

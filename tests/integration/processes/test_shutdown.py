@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from tests.integration.processes import tasks
-from tests.support.stage import ProcessHarness, Worker
+from tests.support.harness import ProcessHarness, Worker
 
 TERM, INT, KILL = signal.SIGTERM, signal.SIGINT, signal.SIGKILL
 QUIT, HUP = signal.SIGQUIT, signal.SIGHUP

@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.stage import LEASE, ProcessHarness
+from tests.support.harness import LEASE, ProcessHarness
 
 WORKFLOW_TASKS = "tests.integration.processes.workflow_tasks"
 

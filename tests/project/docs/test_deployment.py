@@ -20,7 +20,7 @@ import pytest
 import yaml
 
 from tests.management.test_worker_options import parse_worker_flags
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 
 from .blocks import ROOT
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 
 PAGE = (Path(__file__).parents[3] / "docs/howto/recipes.md").read_text()
 SECTION = PAGE.partition("## Send an email when a job fails\n")[2].partition("\n## ")[0]

@@ -25,7 +25,7 @@ from pytest_django.plugin import DjangoDbBlocker
 from django_pgqueue import chain, group, operations, task
 from django_pgqueue.db.readiness import find_database_problem
 from django_pgqueue.models import Job, Schedule, Worker
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 from tests.support.tools import session
 
 PAGE = (Path(__file__).parents[3] / "docs/topics/security.md").read_text()

@@ -21,7 +21,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from testproject import MANAGE, embedded
 from testproject.lab.target import Target, temporary_database
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 
 ROOT = Path(__file__).parents[3]
 SECONDS = float(os.environ.get("PGQUEUE_SOAK_SECONDS", "600"))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 from tests.worker.tools import LONG_LEASE_FLAGS, TASKS, StartWorker, enqueue, get_effects
 
 pytestmark = pytest.mark.compat

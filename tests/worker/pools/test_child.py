@@ -8,7 +8,7 @@ import signal
 import psutil
 import pytest
 
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 from tests.worker.tools import enqueue, get_pool_children, start_process_worker
 
 pytestmark = pytest.mark.usefixtures("effects_table")

@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from testproject.lab.waiting import pause
-from tests.support.stage import ProcessHarness, Worker
+from tests.support.harness import ProcessHarness, Worker
 from tests.worker.tools import enqueue_with_followers, get_pool_children, start_process_worker
 
 CRASHED = "django_pgqueue.exceptions.JobCrashed"

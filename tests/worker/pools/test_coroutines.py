@@ -10,7 +10,7 @@ import pytest
 
 from django_pgqueue.jobs.lease import ClaimedJob
 from django_pgqueue.worker.pools.coroutines import AsyncJobRunner
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 from tests.worker.factories import make_claimed_job, make_lease_for_queue
 from tests.worker.tools import enqueue, get_effects
 

@@ -11,7 +11,7 @@ from itertools import pairwise
 import psutil
 import pytest
 
-from tests.support.stage import ProcessHarness, Worker
+from tests.support.harness import ProcessHarness, Worker
 from tests.worker.tools import (
     TASKS,
     enqueue,

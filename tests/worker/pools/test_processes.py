@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.support.stage import ProcessHarness, is_alive
+from tests.support.harness import ProcessHarness, is_alive
 from tests.worker.tools import enqueue, get_pool_children, is_running, start_process_worker
 
 pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("effects_table")]

@@ -13,7 +13,7 @@ from django_pgqueue.worker.pools.ipc import RECALL_AFTER_SECONDS, ControlMessage
 from django_pgqueue.worker.pools.processes import ProcessPool
 from django_pgqueue.worker.pools.spawn import RESULT_BUFFER_SIZE, SharedCounters
 from testproject.lab.waiting import until
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 from tests.worker.factories import make_claimed_job, make_lease_for_queue
 from tests.worker.pools.test_ipc import enqueue_together, stop_and_assert_no_children, warm_up_prefetch
 from tests.worker.pools.test_processes_events import FakeChild, child, make_pool

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 from tests.worker.tools import enqueue, get_pool_children, is_running, start_process_worker
 
 

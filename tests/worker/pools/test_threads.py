@@ -15,7 +15,7 @@ from django_pgqueue.exceptions import JobTimeout
 from django_pgqueue.jobs.lease import ClaimedJob
 from django_pgqueue.worker.pools.threads import ThreadPool
 from testproject.lab.waiting import until
-from tests.support.stage import ProcessHarness
+from tests.support.harness import ProcessHarness
 from tests.worker.factories import make_claimed_job, make_lease
 from tests.worker.tools import LONG_LEASE_FLAGS, enqueue
 
