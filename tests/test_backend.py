@@ -131,13 +131,13 @@ def test_invalid_result_id_raises_does_not_exist(result_id: object) -> None:
 
 
 @pytest.mark.django_db
-def test_the_result_of_the_largest_id_is_found() -> None:
+def test_result_is_found_for_largest_possible_job_id() -> None:
     Job.objects.create(pk=2**63 - 1, task=f"{__name__}.email_users")
     assert email_users.get_result(str(2**63 - 1)).status == TaskResultStatus.READY
 
 
 @pytest.mark.django_db
-def test_result_of_another_task_raises_mismatch() -> None:
+def test_fetching_result_through_the_wrong_task_raises_mismatch_error() -> None:
     with pytest.raises(TaskResultMismatch):
         email_with_options.get_result(email_users.enqueue(**MESSAGE).id)
 

@@ -115,7 +115,7 @@ class CustomBackend(PgQueueBackend):
 
 
 @pytest.mark.skipif(django.VERSION < (6, 0), reason="the backport's own check is not under test")
-def test_a_subclass_is_checked_through_djangos_check(settings) -> None:
+def test_django_system_checks_also_cover_backend_subclasses(settings) -> None:
     settings.TASKS = {"default": {"BACKEND": f"{__name__}.CustomBackend", "OPTIONS": {"LEASE": 1}}}
     assert [message.id for message in run_pgqueue_checks()] == ["django_pgqueue.E001"]
 

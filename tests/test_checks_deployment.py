@@ -77,7 +77,7 @@ def test_very_short_lease_warns(settings: Any) -> None:
     assert "LEASE of TASKS['default'] is 2 s" in message.msg
 
 
-def test_missing_role_settings_warn_only_behind_pooler(
+def test_missing_database_role_settings_warn_only_behind_connection_pooler(
     worker_role: None, override_server_settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     override_server_settings(

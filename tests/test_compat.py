@@ -22,7 +22,7 @@ def total(customer: int, amounts: Sequence[int]) -> None:
 
 
 @pytest.mark.django_db
-def test_annotation_imported_under_type_checking() -> None:
+def test_task_runs_when_its_annotation_is_imported_only_for_type_checking() -> None:
     total.enqueue(1, [2, 3])
     assert_enqueued(total, customer=1, amounts=[2, 3])
     assert len(run_jobs().done) == 1

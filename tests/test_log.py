@@ -18,7 +18,7 @@ from tests.support.tools import new_job
 
 
 @pytest.mark.django_db
-def test_log_extra_identifies_job_and_worker_without_arguments() -> None:
+def test_log_fields_identify_job_and_worker_but_omit_task_arguments() -> None:
     job = new_job()
     (lease,) = claim.claim(worker="me")
     assert log_extra("claimed", lease) == {

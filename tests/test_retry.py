@@ -182,7 +182,7 @@ def test_delay_from_callable_policy_is_clamped(returned, expected):
 
 
 @pytest.mark.parametrize("no_retry_on", [("not a class",), (int,), (None,)])
-def test_invalid_no_retry_on_does_not_prevent_retry(no_retry_on):
+def test_job_is_still_retried_if_list_of_non_retryable_exceptions_is_invalid(no_retry_on):
     assert get_retry_delay(NO_JITTER, no_retry_on=no_retry_on) is not None
 
 
@@ -201,7 +201,7 @@ def test_retry_exception_delay_overrides_policy(policy, after, expected):
     assert get_retry_delay(policy, exception=Retry(after=after), attempt=5) is None  # No attempts remain.
 
 
-def test_retry_without_delay_uses_policy_for_its_cause():
+def test_retry_exception_without_delay_uses_backoff_of_the_causing_exception():
     def caused_by(cause):
         error = Retry()
         error.__cause__ = cause

@@ -83,7 +83,7 @@ def try_render(render: Callable[[], str]) -> str:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_traceback_matches_python_with_cold_and_warm_cache(case: str) -> None:
+def test_rendered_traceback_matches_standard_python_output_cached_or_not(case: str) -> None:
     serialization._stack_cache.clear()
     error = capture_exception(CASES[case])
     expected = try_render(lambda: "".join(traceback.format_exception(error)))

@@ -25,7 +25,7 @@ def test_system_exit_in_receiver_is_suppressed() -> None:
     ("debug", "level", "expected"),
     [(False, logging.INFO, False), (True, logging.INFO, True), (False, logging.ERROR, True)],
 )
-def test_signal_is_sent_only_if_default_logging_would_emit_record(
+def test_signal_without_project_receivers_is_sent_only_if_django_would_log_it(
     settings, monkeypatch, debug: bool, level: int, expected: bool
 ) -> None:
     """Without DEBUG or a project receiver, no signal is sent for a successful job."""
@@ -43,7 +43,7 @@ def test_signal_is_sent_only_if_default_logging_would_emit_record(
     assert signals.should_send_signal(compat.task_finished, level) is expected
 
 
-def test_signal_is_not_needed_without_a_handler_or_receiver(monkeypatch) -> None:
+def test_signal_is_skipped_without_a_log_handler_or_receiver(monkeypatch) -> None:
     """Python's last-resort handler would only repeat the traceback that the worker has printed."""
     monkeypatch.setattr(signals, "_LOGGER", logging.Logger("bare", logging.INFO))
     assert not signals.should_send_signal(compat.task_finished, logging.INFO)

@@ -156,7 +156,7 @@ def test_action_creates_log_entry_only_for_changed_jobs(
 
 @pytest.mark.parametrize("number", [1_500, pytest.param(5_000, marks=pytest.mark.nightly)])
 @pytest.mark.django_db(transaction=True)
-def test_retry_of_thousands_selected_across_pages(
+def test_retry_action_handles_thousands_of_jobs_selected_across_pages(
     number: int,
     superuser_client: Client,
     insert_jobs: Callable[..., None],
@@ -188,7 +188,7 @@ def test_retry_of_thousands_selected_across_pages(
     assert Job.objects.get(pk=running.pk).state == "running"
 
 
-def test_select_across_is_capped_at_listed_rows(
+def test_select_all_action_affects_only_jobs_within_the_list_size_limit(
     superuser_client: Client,
     insert_jobs: Callable[..., None],
     run_action: RunAction,
@@ -318,7 +318,7 @@ def test_resubmitted_confirmation_retries_done_jobs_once(
 
 
 @pytest.mark.parametrize("action", ["cancel_jobs", "run_jobs_now", "revoke_leases"])
-def test_select_across_requires_confirmation_with_job_count(
+def test_action_on_all_pages_requires_confirmation_showing_job_count(
     action: str, superuser_client: Client, make_job: MakeJob
 ) -> None:
     jobs = [make_job("running"), make_job("scheduled")]
@@ -372,7 +372,7 @@ def test_actions_preserve_changelist_filters(
     assert len(back.context["cl"].result_list) == 50
 
 
-def test_lease_is_revoked_only_in_the_generation_that_the_page_showed(
+def test_lease_is_not_revoked_if_job_was_claimed_again_after_page_loaded(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
     job = make_job("running", generation=7)

@@ -16,7 +16,7 @@ MakeJob = Callable[..., Job]
 RunAction = Callable[..., list[str]]
 
 
-def test_one_job_is_deleted_with_its_failures_and_keeps_its_rejections(
+def test_deleting_job_removes_its_failures_but_keeps_rejected_write_records(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
     job, other = make_job("failed"), make_job("failed")

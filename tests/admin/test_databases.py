@@ -25,7 +25,7 @@ class OtherDatabaseRouter:
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-def test_lists_pages_and_actions_use_the_queues_own_database(
+def test_admin_pages_and_actions_use_the_configured_queue_database(
     superuser_client: Client,
     settings: Any,
     insert_jobs: Callable[..., None],
@@ -51,7 +51,7 @@ def test_lists_pages_and_actions_use_the_queues_own_database(
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-def test_schedules_are_written_run_and_deleted_on_the_queues_own_database(
+def test_schedule_admin_uses_the_configured_queue_database(
     superuser_client: Client, settings: Any
 ) -> None:
     settings.DATABASE_ROUTERS = [f"{__name__}.OtherDatabaseRouter"]

@@ -90,7 +90,7 @@ def test_unsuccessful_action_records_no_event(
     assert not Event.objects.exists()
 
 
-def test_actor_is_stored_verbatim_and_displayed_escaped(make_job: MakeJob) -> None:
+def test_event_username_is_stored_verbatim_and_html_escaped_on_display(make_job: MakeJob) -> None:
     name = '"><b>Zoë</b> %s'
     client = Client()
     client.force_login(User.objects.create(username=name, is_staff=True, is_superuser=True))

@@ -76,7 +76,7 @@ def test_failures_are_counted_by_task_and_exception_the_most_frequent_first(
     assert {failure.task for failure in listed.result_list} == {SEND_TASK}
 
 
-def test_group_retry_retries_jobs_that_failed_with_that_cause(
+def test_retrying_failure_group_retries_jobs_with_same_task_and_exception(
     superuser_client: Client, outage: list[Job]
 ) -> None:
     first = get_retry_urls(superuser_client.get(f"{GROUPS}?over=24h"))[0]

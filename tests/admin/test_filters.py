@@ -31,7 +31,7 @@ def test_jobs_whose_lease_has_expired_have_a_filter(superuser_client: Client, ma
     ]
 
 
-def test_queue_filter_offers_configured_ready_and_recent_queues(
+def test_queue_filter_lists_queues_from_settings_ready_jobs_and_recent_jobs(
     superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("django_pgqueue.admin.filters.SAMPLED_ROWS", 1)
@@ -62,7 +62,7 @@ def test_jobs_are_filtered_by_task_and_by_whether_they_ran_again(
     assert "?task=shop.tasks.print" in superuser_client.get(JOBS).content.decode()
 
 
-def test_jobs_are_filtered_by_the_age_that_their_column_shows(
+def test_age_filter_matches_the_age_shown_in_the_job_list(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
     now = timezone.now()
@@ -84,7 +84,7 @@ def test_jobs_are_filtered_by_the_age_that_their_column_shows(
     assert len(listed(superuser_client, "age=what")) == 6
 
 
-def test_running_jobs_are_filtered_by_worker_the_oldest_first(
+def test_worker_filter_lists_running_jobs_oldest_first(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
     """The filter matches only the worker that claimed the job most recently."""

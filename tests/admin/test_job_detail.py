@@ -90,7 +90,7 @@ def test_numbers_too_long_and_nesting_too_deep_do_not_break_the_page(
 
 
 @pytest.mark.slow
-def test_hundreds_of_failures_and_claims_are_shown_in_part_and_linked(
+def test_long_job_history_is_truncated_with_link_to_the_rest(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
     job = make_job("running", generation=400, worker_ids=[f"w{number}" for number in range(1, 401)])
@@ -160,7 +160,7 @@ def test_only_arguments_and_result_can_be_downloaded(
     assert superuser_client.get(f"{JOBS}{make_job().pk}/download/{path}/").status_code == 404
 
 
-def test_absent_result_or_job_is_not_found(superuser_client: Client, make_job: MakeJob) -> None:
+def test_download_returns_404_for_missing_job_or_result(superuser_client: Client, make_job: MakeJob) -> None:
     assert superuser_client.get(f"{JOBS}{make_job().pk}/download/result/").status_code == 404
     assert superuser_client.get(f"{JOBS}999999/download/payload/").status_code == 404
 

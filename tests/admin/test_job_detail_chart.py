@@ -20,7 +20,7 @@ JOBS = "/admin/django_pgqueue/job/"
 
 
 @pytest.mark.django_db(transaction=True)
-def test_reclaimed_job_shows_summary_and_stale_attempt_in_chart(superuser_client: Client) -> None:
+def test_chart_of_reclaimed_job_shows_the_attempt_that_lost_its_lease(superuser_client: Client) -> None:
     job_id = new_job()
     late = claim_one("<box>")
     newer = expire_and_reclaim(late)
@@ -67,7 +67,7 @@ def test_very_short_span_is_widened_and_marked_not_to_scale(
     assert "Not to scale" not in get_page_text(superuser_client.get(f"{JOBS}{job.pk}/change/"))
 
 
-def test_view_job_alone_shows_no_failures_and_no_rejections(
+def test_user_with_only_view_job_permission_sees_no_failures_or_rejected_writes(
     make_staff_client: Callable[..., Client], make_job: Callable[..., Job]
 ) -> None:
     job = make_job("failed", generation=1, worker_ids=["A"])

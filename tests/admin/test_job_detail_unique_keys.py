@@ -47,7 +47,7 @@ def test_search_finds_jobs_by_their_unique_key(superuser_client: Client, make_jo
     assert [job.pk for job in response.context["cl"].result_list] == [wanted.pk]
 
 
-def test_job_that_holds_a_key_is_found_however_old_it_is(
+def test_search_by_unique_key_finds_unfinished_job_of_any_age(
     superuser_client: Client,
     make_job: MakeJob,
     insert_jobs: Callable[..., None],

@@ -91,13 +91,13 @@ def test_cancelled_dependent_shows_unsuccessful_prerequisite(how: str, superuser
     assert "A prerequisite did not succeed" in get_page_text(page)
 
 
-def test_manually_cancelled_step_shows_no_prerequisite_reason(superuser_client: Client) -> None:
+def test_page_of_manually_cancelled_job_does_not_blame_a_prerequisite(superuser_client: Client) -> None:
     _, last = chain(fetch.s(), report.s()).enqueue()
     operations.cancel(last)
     assert "cancelled: " not in get_page_text(superuser_client.get(get_job_url(last)))
 
 
-def test_limited_step_waits_for_prerequisite_then_limit(superuser_client: Client) -> None:
+def test_page_shows_job_waiting_first_for_its_prerequisite_then_for_its_limit(superuser_client: Client) -> None:
     first, last = chain(fetch.s(), limited.s()).enqueue()
     assert f"blocked: waiting for job {first.id}" in get_page_text(superuser_client.get(get_job_url(last)))
     consumer.complete(claim_one())
@@ -106,7 +106,7 @@ def test_limited_step_waits_for_prerequisite_then_limit(superuser_client: Client
     )
 
 
-def test_blocked_step_with_done_prerequisite_shows_pending_recheck(superuser_client: Client) -> None:
+def test_page_says_blocked_job_awaits_recheck_once_its_prerequisite_is_done(superuser_client: Client) -> None:
     first, last = chain(fetch.s(), report.s()).enqueue()
     Job.objects.filter(pk=int(first.id)).update(state="done")
     assert "blocked: waiting for a worker to recheck its prerequisites" in get_page_text(

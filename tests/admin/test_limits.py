@@ -135,7 +135,7 @@ def test_form_rejects_invalid_limit_overrides(
     assert list(response.context["adminform"].form.errors) == list(wrong)
 
 
-def test_form_preserves_concurrent_limit_change(superuser_client: Client, blocked_job: Job) -> None:
+def test_saving_form_does_not_overwrite_concurrent_change_to_limit(superuser_client: Client, blocked_job: Job) -> None:
     operations.set_limit(KEY, concurrency=3)
     shown = get_form_data(superuser_client.get(PAGE))
     operations.set_limit(KEY, concurrency=0, by="anna")
@@ -152,7 +152,7 @@ def test_view_only_user_cannot_change_limits(make_staff_client: Any, blocked_job
     assert make_staff_client("view_job").get(LIMITS).status_code == 403
 
 
-def test_many_jobs_are_counted_up_to_a_bound(superuser_client: Client, blocked_job: Job) -> None:
+def test_job_counts_shown_for_a_limit_are_capped(superuser_client: Client, blocked_job: Job) -> None:
     Job.objects.bulk_create([Job(task="t", state="blocked", limit_key=KEY) for _ in range(1000)])
     assert "over 1000" in get_page_text(superuser_client.get(LIMITS))
     operations.set_limit(KEY, rate=Rate(1, per=timedelta(days=1)))

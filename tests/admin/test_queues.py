@@ -34,7 +34,7 @@ def is_paused(name: str) -> bool:
     return operations.queue_status([name])[0].is_paused
 
 
-def test_queues_without_a_row_are_listed_paused_and_resumed(
+def test_queue_without_database_row_can_be_listed_paused_and_resumed(
     make_staff_client: Staff, make_job: Callable[..., Job]
 ) -> None:
     make_job(queue="emails")
@@ -84,7 +84,7 @@ def test_queue_form_sets_resume_time_and_concurrency(
     assert client.get(f"{QUEUES}nobody's/change/").status_code == 302
 
 
-def test_queue_name_resembling_admin_escape_resolves_correctly(
+def test_queue_name_that_looks_url_escaped_opens_the_right_queue(
     superuser_client: Client, make_job: Callable[..., Job]
 ) -> None:
     """The admin escapes a slash as `_2F` and an underscore as `_5F` in object IDs."""
@@ -102,7 +102,7 @@ def test_queue_name_resembling_admin_escape_resolves_correctly(
     assert not is_paused("a/b")
 
 
-def test_queue_form_preserves_concurrent_pause(
+def test_saving_queue_form_does_not_undo_concurrent_pause(
     make_staff_client: Staff, make_job: Callable[..., Job]
 ) -> None:
     make_job(queue="emails")

@@ -33,7 +33,7 @@ def test_rejected_completions_are_counted_and_linked(superuser_client: Client, m
     assert {row.worker for row in listed.context["cl"].result_list} == {"complete", "fail"}
 
 
-def test_old_rejections_are_not_counted_as_recent(superuser_client: Client, make_job: MakeJob) -> None:
+def test_old_rejected_writes_are_not_counted_as_recent(superuser_client: Client, make_job: MakeJob) -> None:
     Rejection.objects.create(
         job_id=1,
         generation=1,
@@ -44,7 +44,7 @@ def test_old_rejections_are_not_counted_as_recent(superuser_client: Client, make
     assert "0 rejected completions in the last 24 hours" in get_page_text(superuser_client.get(JOBS))
 
 
-def test_rejection_with_reissued_generation_shows_both_claim_times(
+def test_rejected_write_shows_both_claim_times_if_failover_reused_claim_number(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
     """If a failover loses a claim, two claims share a generation and differ only in their timestamps."""

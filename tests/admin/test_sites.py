@@ -107,7 +107,7 @@ def test_every_link_and_form_of_a_second_site_leads_to_its_own_pages(
     assert SECOND_SITE_URL not in superuser_client.get("/admin/django_pgqueue/failure/").content.decode()
 
 
-def test_site_may_show_one_model_only(
+def test_custom_admin_site_works_with_only_one_model_registered(
     superuser_client: Client, incident: Job, second_site: Callable[..., None]
 ) -> None:
     for model in ALL_MODELS:

@@ -14,7 +14,7 @@ from tests.admin.helpers import get_form_data, get_page_text
 BASE = "/admin/django_pgqueue/"
 
 
-def test_workers_are_alive_dead_or_draining(superuser_client: Client, db: None) -> None:
+def test_worker_list_shows_alive_dead_or_draining_status(superuser_client: Client, db: None) -> None:
     old = timezone.now() - timedelta(minutes=10)
     Worker.objects.create(id="fresh", host="h", pid=12345, concurrency=4, running=3)
     Worker.objects.create(id="gone", host="h", pid=1, concurrency=4, seen_at=old, started_at=old)
@@ -35,7 +35,7 @@ def test_dead_worker_shows_no_running_jobs(superuser_client: Client, db: None) -
         assert "2 of 4" in get_page_text(superuser_client.get(BASE + page))
 
 
-def test_drain_requires_permission_and_confirms_select_across(
+def test_draining_workers_needs_permission_and_draining_all_needs_confirmation(
     make_staff_client: Callable[..., Client], superuser_client: Client
 ) -> None:
     for name in ("box/1:7", "box/2:8"):

@@ -89,7 +89,7 @@ def test_duplicate_enqueue_replaces_expired_waiting_job() -> None:
     assert expire.expire() == 0
 
 
-def test_started_job_still_deduplicates_after_expiry_time() -> None:
+def test_started_job_still_prevents_duplicates_after_its_expiry_time() -> None:
     first = write.enqueue("a", "old")
     consumer.fail(claim_one(), ValueError(), delay=timedelta(0))
     Job.objects.update(expires_at=PAST)
@@ -138,7 +138,7 @@ def test_rescheduling_past_expiry_clears_expiry() -> None:
 
 
 @pytest.mark.parametrize("action", ["run_now", "reschedule"])
-def test_running_expired_job_now_prevents_cancellation(action: str) -> None:
+def test_run_now_saves_expired_job_from_being_cancelled(action: str) -> None:
     job_id = new_job(state="scheduled", run_after=timezone.now() + HOUR, expires_at=PAST)
     now = {} if action == "run_now" else {"run_after": timezone.now() - HOUR}
     assert getattr(operations, action)(job_id, **now).state == "ready"

@@ -13,7 +13,7 @@ from tests.support.writes import WRITES, every_write
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def test_lease_expiry_fails_exhausted_jobs_and_applies_cancel_requests():
+def test_expired_lease_ends_job_if_out_of_attempts_or_cancellation_was_requested():
     """Each finished job gets a failure record with the reason."""
     exhausted, cancelled, retryable, healthy = new_jobs(4, max_attempts=2)
     Job.objects.filter(pk=exhausted).update(max_attempts=1)
@@ -42,7 +42,7 @@ def test_lease_expiry_fails_exhausted_jobs_and_applies_cancel_requests():
 
 
 @every_write
-def test_write_after_cancellation_on_lease_expiry_is_rejected(action, lease):
+def test_worker_cannot_write_to_job_cancelled_after_its_lease_expired(action, lease):
     """Maintenance finished the job, so the write does not count as already accepted."""
     transitions.cancel(lease.job_id)
     expire(lease.job_id)

@@ -19,7 +19,7 @@ def noop(*args: object, **kwargs: object) -> None:
 
 
 @pytest.mark.django_db
-def test_scheduled_job_is_promoted_only_when_due() -> None:
+def test_scheduled_job_becomes_ready_only_when_due() -> None:
     noop.using(run_after=timedelta(hours=1)).enqueue("later")
     due = noop.using(run_after=timedelta(hours=1)).enqueue("due")
     assert promote() == 0

@@ -82,7 +82,7 @@ def test_running_and_waiting_jobs_are_never_deleted_however_old():
     assert get_remaining_job_ids() == set(ids)
 
 
-def test_pruning_deletes_only_related_failures_and_effects():
+def test_pruning_job_deletes_only_its_own_failure_and_side_effect_records():
     jobs = new_jobs(2)
     for old in claim.claim(worker="A", limit=2):
         Effect.objects.create(job_id=old.job_id, key="mail", generation=1)
@@ -135,7 +135,7 @@ def test_each_run_prunes_at_most_one_page_of_jobs():
     assert not step.is_scanning
 
 
-def test_scan_stops_at_first_page_with_recent_jobs():
+def test_pruning_stops_at_first_batch_containing_recent_jobs():
     insert_finished_jobs("done", 2 * DAY, 5)
     new_jobs(5)  # Recent jobs end the scan.
     insert_finished_jobs("done", 2 * DAY, 10)  # Old jobs with higher IDs are left for a later scan.
@@ -184,7 +184,7 @@ def test_far_future_scheduled_job_does_not_stop_pruning():
     assert get_remaining_job_ids() == set(far)
 
 
-def test_next_scan_skips_jobs_with_long_retention():
+def test_later_pruning_run_does_not_rescan_jobs_with_long_retention():
     """Jobs with long retention are rescanned only hourly, so that they do not slow down every scan."""
     long = create_finished_in_queue("audit", "done", 2 * DAY, 30)
     soon = create_finished_in_queue("emails", "done", timedelta(minutes=50), 1)
@@ -277,7 +277,7 @@ def lease():
     return claim_one("A")
 
 
-def test_rejection_retention_is_independent_of_job():
+def test_rejected_write_records_are_pruned_independently_of_their_job():
     """A rejection explains why a job ran twice, which is still useful after the job is pruned."""
     pruned, kept, deleted = new_jobs(3)
     leases = claim.claim(worker="A", limit=3)
@@ -344,7 +344,7 @@ def test_each_run_prunes_at_most_one_page_of_events():
     assert remaining_event_ids() == recent
 
 
-def test_scan_stops_at_first_page_with_recent_event():
+def test_pruning_stops_at_first_batch_containing_a_recent_event():
     old = create_events(20 * DAY, 5)
     recent = create_events(DAY, 10)
     behind = create_events(20 * DAY, 5)  # Old events with higher IDs are left for a later scan.

@@ -22,7 +22,7 @@ from tests.support.rows import DAY, get_remaining_job_ids, insert_finished_jobs,
 from tests.support.tools import claim_one, new_job
 
 
-def test_record_retention_equals_longest_failed_job_retention() -> None:
+def test_history_records_are_kept_for_the_longest_failed_job_retention() -> None:
     assert get_record_retention(get_retention_rules(Options())) == 14 * DAY
     assert (
         get_record_retention(get_retention_rules(Options(keep_failed={"emails": DAY, "*": 3 * DAY})))

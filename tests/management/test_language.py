@@ -183,7 +183,7 @@ def test_json_is_english(sample_rows: None) -> None:
     ].isascii()
 
 
-def test_health_prefix_is_english(sample_rows: None) -> None:
+def test_health_command_status_prefix_is_not_translated(sample_rows: None) -> None:
     out = StringIO()
     with pytest.raises(SystemExit) as excinfo:
         call_command("pgqueue", "health", "--timeout", "60", stdout=out)

@@ -48,7 +48,7 @@ def test_missing_or_unknown_subcommand_lists_subcommands(args: list[str], status
     assert [name for name in SUBCOMMANDS if name not in output] == []
 
 
-def test_misspelled_subcommand_is_reported_when_an_argument_names_another(capsys: Any) -> None:
+def test_misspelled_subcommand_is_reported_even_if_followed_by_a_valid_one(capsys: Any) -> None:
     assert run_from_command_line("job", "list", "--queue-name", "status") == 2
     assert "invalid choice: 'job'" in capsys.readouterr().err
 
@@ -59,7 +59,7 @@ def test_option_before_subcommand_is_usage_error(capsys: Any) -> None:
 
 
 @pytest.mark.parametrize("args", ["jobs --traceback list x", "jobs list x --traceback -v 2 --no-color"])
-def test_django_options_apply_before_and_after_action(args: str) -> None:
+def test_django_options_are_accepted_before_and_after_action_name(args: str) -> None:
     with pytest.raises(CommandError, match="'x'"):
         run_from_command_line(*args.split())
 

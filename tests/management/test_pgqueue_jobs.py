@@ -69,7 +69,7 @@ def test_job_must_match_all_filters() -> None:
     assert [job["id"] for job in json.loads(run_command("list", "--json", *args))] == [expected]
 
 
-def test_action_records_actor() -> None:
+def test_job_action_records_who_performed_it() -> None:
     job_id = create_failed_job()
     assert run_command("retry", str(job_id), "--by", "anna") == "1 job changed (1 ready)\n"
     assert Event.objects.get().actor == "anna"

@@ -21,7 +21,7 @@ def run_command(*args: str) -> str:
     return out.getvalue()
 
 
-def test_list_shows_blocked_keys_first_even_without_state_row() -> None:
+def test_list_shows_limits_with_blocked_jobs_first() -> None:
     LimitState.objects.create(key="a", concurrency=2, rate=100 / 60, burst=1, tokens=1)
     new_job(state="blocked", limit_key="z\nz", limit_concurrency=1)
     new_job(limit_key="a")
@@ -44,7 +44,7 @@ def test_set_and_clear_update_overrides_and_record_actor() -> None:
     assert LimitState.objects.get().set_by != ""
 
 
-def test_set_warns_about_unused_key(capsys) -> None:
+def test_setting_limit_warns_if_no_job_uses_its_key(capsys) -> None:
     """A key that mistakenly omits the task's path would limit no jobs."""
     new_job(limit_key="used")
     run_command("set", "used", "--concurrency", "3")

@@ -144,7 +144,7 @@ def test_report_works_without_time_zone_support(incident: None) -> None:
     assert datetime.fromisoformat(json.loads(run_status("--json"))["at"]).tzinfo is None
 
 
-def test_snapshot_is_unknown_without_privilege() -> None:
+def test_oldest_database_snapshot_is_reported_as_unknown_without_privilege() -> None:
     data = operations.overview()
     hidden = OldestSnapshot(holder="", name="", since=None, transactions=0, all_sessions_visible=False)
     assert "SNAPSHOT  unknown (requires pg_read_all_stats)" in render_sections(

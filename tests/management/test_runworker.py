@@ -50,7 +50,7 @@ def test_shutdown_timeout_does_not_exit_calling_process() -> None:
 
 
 @pytest.mark.django_db
-def test_batch_inside_transaction_suggests_run_jobs() -> None:
+def test_batch_worker_inside_transaction_suggests_run_jobs_test_helper() -> None:
     with pytest.raises(
         CommandError, match=r"cannot see the jobs .* django_pgqueue.testing.run_jobs\(\)"
     ) as excinfo:
@@ -121,7 +121,7 @@ def test_invalid_configuration_prints_one_error_and_exits_with_2(harness: Proces
 
 
 @pytest.mark.django_db(databases=["default", "other"], transaction=True)
-def test_batch_does_not_commit_transactions_of_other_threads(
+def test_batch_worker_does_not_commit_transactions_of_other_threads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """With AUTOCOMMIT off, another thread writes and rolls back while the worker runs."""

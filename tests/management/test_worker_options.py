@@ -73,7 +73,7 @@ def test_invalid_value_causes_one_line_error_naming_option(
     assert len(message) < 300
 
 
-def test_invalid_values_cover_every_option() -> None:
+def test_every_worker_option_has_an_invalid_value_test_case() -> None:
     parser = Command().create_parser("manage.py", "runworker")
     options = {
         action.option_strings[-1]

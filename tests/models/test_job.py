@@ -137,7 +137,7 @@ def test_every_check_constraint_has_a_test_case() -> None:
 
 
 @pytest.mark.django_db
-def test_deleting_job_deletes_failures_and_keeps_rejections() -> None:
+def test_deleting_job_removes_its_failures_but_keeps_rejected_write_records() -> None:
     job = Job.objects.create(task="x")
     job_id = job.pk
     Failure.objects.create(job=job, generation=1, kind="error")

@@ -181,7 +181,7 @@ def tables(alias):
 
 
 @pytest.mark.slow
-def test_migrating_another_database_both_ways_twice_touches_only_that_one(
+def test_migrating_and_reverting_second_database_leaves_default_untouched(
     project: Project,
 ) -> None:
     code = LIST_TABLES_CODE + (
@@ -334,7 +334,7 @@ for name in names:
 """
 
 
-def test_importing_everything_and_the_checks_make_no_query(project: Project) -> None:
+def test_imports_and_system_checks_run_no_database_queries(project: Project) -> None:
     code = f"{IMPORT_ALL}\nimport testproject.shop.tasks\ncall_command('check', verbosity=0)\nprint(len(names) > 40)"
     assert project.run(code, before=NO_QUERY) == "True"
 

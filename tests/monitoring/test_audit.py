@@ -312,7 +312,7 @@ def test_audit_ignores_events_of_deleted_jobs():
         ),
     ],
 )
-def test_audit_accepts_full_or_recently_changed_limit(arrange):
+def test_audit_passes_when_limit_is_at_capacity_or_was_recently_changed(arrange):
     arrange()
     assert [finding.invariant.name for finding in audit() if not finding.holds] == []
 
@@ -373,7 +373,7 @@ def test_stalled_workflow_threshold_grows_with_blocked_jobs():
     assert [finding.ids for finding in audit() if not finding.holds] == []
 
 
-def test_audit_accepts_inherited_schedule_headers():
+def test_audit_passes_for_jobs_that_inherit_headers_from_a_scheduled_job():
     Schedule.objects.create(name="nightly", task="shop.tasks.nothing", rule="0 3 * * *")
     for task in ("shop.tasks.nothing", "shop.tasks.other", "shop.tasks.other"):
         create_periodic_job("2026-12-23T03:00:00+00:00", task)
@@ -387,7 +387,7 @@ def test_audit_accepts_expired_lease_in_paused_queue():
     assert [finding.invariant.name for finding in audit() if not finding.holds] == []
 
 
-def test_every_invariant_has_a_violation_case():
+def test_every_audit_invariant_has_a_test_case_that_violates_it():
     assert {name for name, _ in VIOLATIONS} == set(NAMES)
 
 
@@ -487,6 +487,6 @@ def test_audit_uses_one_read_only_snapshot(monkeypatch):
     new_job()  # The connection is writable again.
 
 
-def test_invariant_text_matches_max_worker_ids() -> None:
+def test_invariant_description_states_the_maximum_number_of_stored_worker_ids() -> None:
     texts = {invariant.name: invariant.text for invariant in INVARIANTS}
     assert f"up to {MAX_WORKER_IDS} claims" in texts["generation-counts-claims"]

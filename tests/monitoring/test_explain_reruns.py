@@ -29,7 +29,7 @@ def test_explanation_shows_expired_lease_and_rejected_completion() -> None:
     ]
 
 
-def test_expired_lease_without_rejection_is_reported_as_claimed_twice() -> None:
+def test_explanation_says_claimed_twice_if_lease_expired_with_no_rejected_write() -> None:
     job_id = new_job()
     consumer.complete(expire_and_reclaim(claim_one("box-1")))
     assert get_history_summary(job_id)[0] == "Claimed twice: the lease of generation 1 expired at T."
@@ -75,7 +75,7 @@ def test_explanation_of_released_job_gives_reason(event: EventKind, reason: str)
     assert "; ben requested an immediate run at T." in get_history_summary(job_id)[0]
 
 
-def test_revoked_lease_shows_actor_and_rejected_write() -> None:
+def test_explanation_shows_who_revoked_lease_and_which_write_was_rejected() -> None:
     job_id = new_job()
     lease = claim_one("box-1")
     operations.revoke_lease(job_id, generation=1, by="anna")

@@ -86,7 +86,7 @@ def classify(
         ({"ready": 5, "oldest_due_age": HOUR, "are_all_paused": True}, QueueHealth.PAUSED),
     ],
 )
-def test_health_of_served_queue_follows_job_counts_and_ages(
+def test_health_of_queue_with_workers_depends_on_job_counts_and_ages(
     counts: dict[str, Any], health: QueueHealth
 ) -> None:
     assert classify(make_status(**counts), claimed=SECOND) == health
@@ -109,7 +109,7 @@ def test_queue_is_stuck_once_nothing_is_claimed_from_it_while_jobs_are_due() -> 
         {"health": WorkerHealth.DRAINING},
     ],
 )
-def test_queue_without_matching_alive_worker_is_unserved(other: dict[str, Any]) -> None:
+def test_queue_is_reported_as_unserved_when_no_live_worker_processes_it(other: dict[str, Any]) -> None:
     expired = {"running": 1, "expired": 1, "expired_for": SECOND}
     for waits in ({"ready": 1}, {"scheduled": 1, "overdue": 1}, {"blocked": 1}, expired):
         assert classify(make_status(**waits), workers=[make_worker(**other)]) == QueueHealth.UNSERVED
@@ -124,7 +124,7 @@ def test_capped_count_is_shown_with_plus_sign() -> None:
     assert reason == f"0 due, {MAX_COUNTED_JOBS}+ running"
 
 
-def test_queue_with_only_future_or_draining_jobs_is_not_unserved() -> None:
+def test_missing_worker_is_not_reported_if_queue_has_only_future_or_running_jobs() -> None:
     assert classify(make_status(scheduled=1), workers=[]) == QueueHealth.IDLE
     assert (
         classify(make_status(running=1), workers=[make_worker(health=WorkerHealth.DRAINING)])
@@ -143,7 +143,7 @@ def make_overview(found: QueueStatus, *workers: WorkerStatus) -> QueueOverview:
 
 
 @pytest.mark.parametrize("workers", [[], [make_worker(queues=("reports",))]], ids=["none", "others"])
-def test_unserved_queue_becomes_critical_after_wait_threshold(workers: Any) -> None:
+def test_queue_without_workers_becomes_critical_when_jobs_wait_too_long(workers: Any) -> None:
     """Otherwise, every restart of the only worker would trigger an alert."""
     for waits, severity in ((SECOND, Severity.WARNING), (2 * MINUTE, Severity.CRITICAL)):
         found = make_overview(make_status(ready=2, oldest_due_age=waits), *workers)
@@ -178,7 +178,7 @@ def test_dead_worker_is_reported_longer_if_it_has_orphaned_jobs() -> None:
     )
 
 
-def test_job_that_waits_for_a_slot_is_behind_and_not_stuck() -> None:
+def test_queue_at_full_capacity_is_reported_as_behind_rather_than_stuck() -> None:
     waits = {"ready": 1, "running": 4, "oldest_due_age": 6 * MINUTE}
     full = make_worker(running=4)
     assert classify(make_status(**waits), workers=[full]) == QueueHealth.BEHIND

@@ -32,7 +32,7 @@ def test_attempt_timestamps_match_database_records() -> None:
     assert (done.claimed_at, done.ended_at, done.rejections) == (job.last_attempted_at, job.finished_at, ())
 
 
-def test_retried_job_waits_since_its_retry_and_an_unknown_time_stays_unknown() -> None:
+def test_history_of_retried_job_has_wait_start_but_omits_unrecorded_times() -> None:
     job_id = new_job()
     consumer.complete(claim_one())
     operations.retry(job_id)
@@ -46,7 +46,7 @@ def test_retried_job_waits_since_its_retry_and_an_unknown_time_stays_unknown() -
     assert third.outcome == AttemptStatus.RUNNING
 
 
-def test_rejection_with_reissued_generation_is_excluded_from_attempt() -> None:
+def test_attempt_omits_rejected_write_of_another_claim_with_the_same_number() -> None:
     """A failover can cause a generation to be issued twice."""
     job_id = new_job()
     claim_one()
@@ -57,7 +57,7 @@ def test_rejection_with_reissued_generation_is_excluded_from_attempt() -> None:
     assert attempt.rejections == ()
 
 
-def test_extra_worker_ids_do_not_create_attempts() -> None:
+def test_history_ignores_worker_ids_beyond_the_number_of_claims() -> None:
     job_id = new_job()
     claim_one("newest")
     Job.objects.update(worker_ids=["a", "b", "c", "newest"])

@@ -44,7 +44,7 @@ def test_empty_queue_has_no_problems() -> None:
     assert {queue.health for queue in found.queues} == {"idle"}
 
 
-def test_oldest_due_age_ignores_priority() -> None:
+def test_age_of_oldest_due_job_does_not_depend_on_priority() -> None:
     add_job(ago=MINUTE / 2, priority=-5)
     add_job(ago=SECOND, priority=9)
     add_job(ago=10 * MINUTE, priority=-5)  # A higher ID but an earlier due time.
@@ -67,7 +67,7 @@ def test_without_any_worker_there_is_one_problem_and_not_one_for_each_queue() ->
     assert "a, b" in problem.text
 
 
-def test_dead_worker_hint_depends_on_unreclaimed_jobs() -> None:
+def test_advice_for_dead_worker_depends_on_whether_it_still_holds_jobs() -> None:
     add_worker()
     add_worker("gone", ago=MINUTE)
     held = {"state": "running", "generation": 2, "attempts": 2, "lease_until": Now() + MINUTE}
@@ -141,7 +141,7 @@ def test_failures_are_grouped_by_task_and_exception() -> None:
     ]
 
 
-def test_rerun_with_several_rejections_is_listed_once() -> None:
+def test_job_that_ran_again_is_listed_once_despite_several_rejected_writes() -> None:
     job = add_job(state="done")
     rejection_fields = {
         "generation": 1,
@@ -158,7 +158,7 @@ def test_rerun_with_several_rejections_is_listed_once() -> None:
     assert (known.job_id, known.task, known.late_by) == (job.pk, "t", 4 * SECOND)
 
 
-def test_reclaimed_job_without_rejection_counts_as_rerun() -> None:
+def test_reclaimed_job_counts_as_run_again_even_without_a_rejected_write() -> None:
     again, exhausted = add_job(generation=2, state="done"), add_job(generation=1, state="failed")
     for job in (again, exhausted):
         Failure.objects.create(job=job, generation=1, kind="lease_expired", task="t", worker="w")

@@ -28,7 +28,7 @@ def get_snapshot_holder(server: Server) -> tuple[str | None, str | None]:
 
 
 @pytest.mark.slow
-def test_oldest_snapshot_holder_is_identified() -> None:
+def test_connection_holding_oldest_database_snapshot_is_identified() -> None:
     with throwaway_server() as primary:
         with primary.target().connect() as session:
             session.execute("ALTER SYSTEM SET max_prepared_transactions = 2")
@@ -84,7 +84,7 @@ def test_oldest_snapshot_holder_is_identified() -> None:
         pytest.param(None, OLD_SNAPSHOT_TRANSACTIONS - 1, None, id="below transaction threshold"),
     ],
 )
-def test_snapshot_is_a_problem_once_it_is_old(
+def test_long_held_database_snapshot_is_reported_as_a_problem(
     since: datetime | None, transactions: int, span: str | None
 ) -> None:
     snapshot = OldestSnapshot(
@@ -97,6 +97,6 @@ def test_snapshot_is_a_problem_once_it_is_old(
     )
 
 
-def test_no_problem_is_reported_without_snapshot_holder() -> None:
+def test_no_problem_is_reported_if_no_connection_holds_a_snapshot() -> None:
     no_snapshot = OldestSnapshot(holder="", name="", since=None, transactions=0, all_sessions_visible=True)
     assert list(find_snapshot_problems(no_snapshot, NOW, Thresholds())) == []

@@ -58,7 +58,7 @@ def make_done_result(attempt: int, queue: str = "q", seconds: float = 0.2) -> Wr
 
 
 @pytest.mark.django_db
-def test_only_rejected_completions_are_counted() -> None:
+def test_rejections_metric_counts_rejected_completions_but_not_accepted_ones() -> None:
     def counts() -> tuple[float, float]:
         """Return the number of superseded completions and the total number of rejections."""
         family = worker_metrics()["pgqueue_rejections"]

@@ -19,7 +19,7 @@ def test_bucket_upper_bounds_are_inclusive() -> None:
     ]
 
 
-def test_quantile_lies_within_the_bucket_that_has_it() -> None:
+def test_estimated_quantile_lies_within_the_bounds_of_its_bucket() -> None:
     counts = [0] * BUCKET_COUNT
     counts[get_bucket_index(0.2)] = 90
     counts[get_bucket_index(50.0)] = 10
@@ -29,7 +29,7 @@ def test_quantile_lies_within_the_bucket_that_has_it() -> None:
 
 
 @pytest.mark.parametrize("share", [0.5, 0.95, 1.0])
-def test_beyond_the_last_bound_a_quantile_is_that_bound(share: float) -> None:
+def test_quantile_is_capped_at_the_highest_bucket_bound(share: float) -> None:
     counts = [0] * BUCKET_COUNT
     counts[-1] = 3
     assert quantile(counts, share) == timedelta(seconds=DURATION_BOUNDS[-1])

@@ -95,7 +95,7 @@ def test_reschedule_validates_run_after(time: object, error: type[Exception] | N
         operations.reschedule(job_id, time)  # type: ignore[arg-type]
 
 
-def test_revoked_job_is_ready_and_stale_completion_is_rejected() -> None:
+def test_revoking_lease_requeues_job_and_rejects_completion_by_old_worker() -> None:
     job_id = new_job(max_attempts=3)
     lease = claim_one("A")
     reply = operations.revoke_lease(job_id, generation=lease.generation, by="anna")
@@ -110,7 +110,7 @@ def test_revoked_job_is_ready_and_stale_completion_is_rejected() -> None:
     assert consumer.complete(lease) == Verdict.SUPERSEDED
 
 
-def test_revoke_lease_requires_current_generation() -> None:
+def test_revoke_lease_applies_only_to_the_current_claim() -> None:
     job_id = new_job()
     claim_one("A")
     expire(job_id)
@@ -121,7 +121,7 @@ def test_revoke_lease_requires_current_generation() -> None:
     assert operations.revoke_lease(job_id, generation=2).message == "the job has already finished as done"
 
 
-def test_revoke_lease_on_last_attempt_requires_cancel_request() -> None:
+def test_lease_on_last_attempt_can_be_revoked_only_after_cancel_request() -> None:
     """A job with no attempts left cannot be claimed by another worker."""
     job_id = new_job(max_attempts=1)
     claim_one()

@@ -36,7 +36,7 @@ def test_limit_override_applies_until_cleared() -> None:
     assert operations.limit_status([f"{TASK_PATH}:a"])[0].rule == "concurrency 2"
 
 
-def test_set_limit_keeps_omitted_overrides() -> None:
+def test_set_limit_leaves_unspecified_values_unchanged() -> None:
     operations.set_limit("a", concurrency=5)
     operations.set_limit("a", rate=Rate(20, per=timedelta(minutes=1), burst=3))
     (status,) = operations.limit_status(["a"])
@@ -44,7 +44,7 @@ def test_set_limit_keeps_omitted_overrides() -> None:
     assert status.next_token_in is None  # A new limit starts with a full token bucket.
 
 
-def test_limit_status_counts_jobs_for_key_without_state_row() -> None:
+def test_limit_status_counts_jobs_even_if_limit_has_no_database_row() -> None:
     hold.enqueue("a")
     (status, other) = operations.limit_status([f"{TASK_PATH}:a", "unused"])
     assert (status.is_known, status.blocked, other.blocked) == (False, 1, 0)

@@ -51,7 +51,7 @@ def test_status_lists_configured_nonempty_and_paused_queues() -> None:
     assert Queue.objects.filter(pk="resumed").exists()  # The row is kept for its admin history.
 
 
-def test_blocked_count_includes_limits_and_prerequisites() -> None:
+def test_blocked_count_includes_jobs_waiting_for_limits_or_prerequisites() -> None:
     new_job(queue="emails", state="blocked", limit_key="key")
     new_job(queue="emails", state="blocked", awaits_prerequisites=True)
     new_job(queue="emails", state="blocked", awaits_prerequisites=True, limit_key="key")

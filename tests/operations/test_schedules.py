@@ -51,7 +51,7 @@ def test_schedule_status_has_description_and_next_occurrences() -> None:
     assert operations.schedule_status(["unheard"]) == []
 
 
-def test_overdue_schedule_keeps_due_occurrence_and_cadence() -> None:
+def test_status_of_overdue_schedule_lists_overdue_run_then_regular_runs() -> None:
     Scheduler(using="default").run_once()
     first = datetime.now(UTC).replace(microsecond=0) - timedelta(minutes=100, seconds=5)
     create_schedule(
@@ -143,7 +143,7 @@ def test_reenabled_schedule_skips_missed_occurrences() -> None:
     assert not Job.objects.exists()
 
 
-def test_enabling_enabled_schedule_keeps_due_occurrence() -> None:
+def test_enabling_already_enabled_schedule_does_not_skip_due_run() -> None:
     create_schedule(next_run_at="2026-01-01T03:00Z")
     assert operations.enable_schedule("nightly").is_overdue
 

@@ -190,7 +190,7 @@ def test_actor_name_is_sanitized_and_truncated(name):
     assert actor == name[:MAX_ACTOR].replace("\x00", "\u2400").replace("\ud800", "\ufffd")
 
 
-def test_retry_resets_attempts_and_keeps_generation_and_history():
+def test_retry_resets_attempts_but_keeps_claim_counter_and_history():
     """Resetting the generation would make a stale worker's fencing token valid again."""
     job_id = new_job(max_attempts=2)
     old = claim_one("A")
@@ -291,7 +291,7 @@ def finish_job(state, job_id):
 
 
 @pytest.mark.parametrize("state", ["done", "failed", "cancelled", "exhausted"])
-def test_finished_job_frees_unique_key_and_retry_reports_conflict(state):
+def test_retrying_finished_job_reports_conflict_if_its_unique_key_was_reused(state):
     first = enqueue(UNIQUE_REQUEST)
     assert enqueue(UNIQUE_REQUEST).job_id == first.job_id
     finish_job(state, first.job_id)

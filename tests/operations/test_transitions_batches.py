@@ -44,7 +44,7 @@ def test_bulk_retry_skips_only_jobs_with_key_conflicts() -> None:
     ]  # fmt: skip
 
 
-def test_uncommitted_unique_key_blocks_only_conflicting_retry() -> None:
+def test_bulk_retry_skips_only_job_whose_unique_key_an_open_transaction_holds() -> None:
     keyed = create_failed_job(unique_key="k")
     others = [create_failed_job(unique_key=f"k{number}") for number in range(6)]
     with session() as other:

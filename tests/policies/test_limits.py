@@ -167,7 +167,7 @@ def test_concurrency_override_takes_precedence_and_zero_blocks_all_jobs():
     assert run_unblock("key").jobs == []
 
 
-def test_limit_rule_comes_from_newest_job():
+def test_limit_settings_are_taken_from_the_newest_job():
     (old,) = create_blocked_jobs(concurrency=9, priority=-100)
     create_blocked_jobs(concurrency=1)
     (newest,) = create_blocked_jobs(concurrency=3, priority=50)
@@ -185,7 +185,7 @@ def test_limit_rule_is_updated_after_job_id_sequence_reset():
     assert len(run_unblock("key").jobs) == 1
 
 
-def test_unblock_reports_locked_and_unknown_keys():
+def test_unblocking_jobs_reports_limit_keys_that_are_locked_or_unknown():
     create_blocked_jobs(concurrency=1)
     assert run_unblock("key", "unused", rules=False) == UnblockResult([], {}, [], ["key", "unused"])
     sync_limit_rules(["key"], using="default")
@@ -254,7 +254,7 @@ def test_rate_limit_does_not_drift_over_an_hour():
     assert started == 100 + 6000
 
 
-def test_unclaimed_ready_jobs_never_exceed_burst():
+def test_rate_limit_keeps_number_of_ready_jobs_within_burst_size():
     create_blocked_jobs(20, rate=1000.0, burst=4)
     for _ in range(5):
         run_unblock("key")
@@ -275,7 +275,7 @@ def test_concurrency_and_rate_limits_apply_together():
 # Maintenance
 
 
-def test_paged_scan_finds_only_limit_keys_with_capacity():
+def test_scan_for_blocked_jobs_returns_only_limits_with_free_capacity():
     for number in range(7):
         create_blocked_jobs(2, f"key {number}", concurrency=1)
     keys: list[str] = []
@@ -335,7 +335,7 @@ def test_batch_worker_runs_blocked_jobs_before_exiting():
     assert states() == {"done": 60}
 
 
-def test_promoted_job_updates_limit_rule():
+def test_scheduled_job_updates_stored_limit_settings_when_it_becomes_due():
     by_tenant.enqueue(1)
     run_worker()
     by_tenant.using(run_after=HOUR).enqueue(1)
@@ -364,7 +364,7 @@ def test_batch_worker_exits_when_rate_limited_jobs_are_unclaimable(flags: tuple[
     assert "done" not in states()
 
 
-def test_max_tasks_counts_jobs_under_concurrency_limit():
+def test_concurrency_limited_jobs_count_toward_worker_max_tasks():
     for _ in range(5):
         one_at_a_time.enqueue()
     run_worker("--max-tasks", "3")

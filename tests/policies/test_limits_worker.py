@@ -71,7 +71,7 @@ def test_locked_limit_key_is_retried_until_unlocked(monkeypatch) -> None:
     assert dispatch(unblocker) is None
 
 
-def test_unknown_limit_key_gets_rule_or_is_dropped_if_it_has_no_jobs() -> None:
+def test_new_limit_key_is_initialized_only_if_it_has_jobs() -> None:
     create_blocked_jobs("key")
     unblocker = LimitUnblocker(using="default")
     unblocker.request_unblock(["key", "unused"])
@@ -81,7 +81,7 @@ def test_unknown_limit_key_gets_rule_or_is_dropped_if_it_has_no_jobs() -> None:
     assert dispatch(unblocker) is None
 
 
-def test_limit_key_without_tokens_schedules_one_recheck() -> None:
+def test_exhausted_rate_limit_schedules_a_single_recheck() -> None:
     for _ in range(5):
         new_job(state="blocked", limit_key="key", limit_rate=1 / 3600, limit_burst=1)
     unblocker = LimitUnblocker(using="default")
@@ -138,7 +138,7 @@ def test_locked_limit_key_is_retried_with_backoff(clock: SimpleNamespace) -> Non
     assert unblocker.recheck_in is None
 
 
-def test_rechecks_back_off_and_stop_while_ready_jobs_stay_unclaimed(
+def test_limit_rechecks_slow_down_then_stop_if_nobody_claims_ready_jobs(
     clock: SimpleNamespace,
 ) -> None:
     """A rate-limited key in a paused queue has tokens, but must not keep workers in a busy loop."""
@@ -166,7 +166,7 @@ def test_rechecks_back_off_and_stop_while_ready_jobs_stay_unclaimed(
         (3600, None, [], False),
     ],
 )
-def test_batch_worker_waits_only_for_imminent_rate_token_in_its_queues(
+def test_batch_worker_waits_for_rate_limited_job_only_if_it_can_run_it_soon(
     seconds: int, queues: list[str] | None, excluded: list[str], should_wait: bool
 ) -> None:
     new_job(state="blocked", limit_key="key", limit_rate=1 / seconds, limit_burst=1)

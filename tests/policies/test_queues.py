@@ -103,7 +103,7 @@ def test_claim_from_unlimited_queues_uses_one_query() -> None:
 
 
 @pytest.mark.parametrize("waiting", [{}, {"state": "blocked", "limit_key": "key", "limit_concurrency": 1}])
-def test_batch_worker_exits_when_other_worker_fills_queue_concurrency(waiting: dict[str, object]) -> None:
+def test_batch_worker_exits_when_another_worker_uses_up_queue_concurrency_limit(waiting: dict[str, object]) -> None:
     """Otherwise, batch workers started by cron would pile up behind one long job."""
     new_job(queue="few", task=TASK)
     operations.set_queue_concurrency("few", 1)
@@ -139,7 +139,7 @@ def test_batch_worker_logs_paused_queue_and_exits(
     assert Job.objects.get(pk=expired_id).attempts == 2
 
 
-def test_limited_queue_stops_a_prefetch_only_if_it_has_ready_jobs() -> None:
+def test_concurrency_limited_queue_prevents_prefetching_only_if_it_has_ready_jobs() -> None:
     new_jobs(10, queue="many")
     operations.set_queue_concurrency("few", 1)
     queue_settings = load_queue_settings(ready=False, using="default")

@@ -48,7 +48,7 @@ def test_queue_rotation_is_fair(monkeypatch, looks_up_each_time: bool) -> None:
     assert {name: first.count(name) for name in "abc"} == {"a": 10, "b": 10, "c": 10}
 
 
-def test_queue_lookup_is_deferred_by_one_claim_after_notification(
+def test_notified_worker_claims_once_before_reloading_queue_settings(
     monkeypatch,
 ) -> None:
     lookups = []
@@ -121,7 +121,7 @@ def test_paused_queue_stays_excluded_after_notification(monkeypatch) -> None:
     assert selector.get_next_queues() == []
 
 
-def test_scan_for_expired_jobs_does_not_advance_queue_rotation(monkeypatch) -> None:
+def test_scan_for_expired_jobs_does_not_change_which_queue_is_served_next(monkeypatch) -> None:
     selector = make_selector(monkeypatch, ["a", "b"], [QueueSettings()])
     first_queues = []
     for _ in range(4):
@@ -132,7 +132,7 @@ def test_scan_for_expired_jobs_does_not_advance_queue_rotation(monkeypatch) -> N
 
 
 @pytest.mark.slow
-def test_cursor_is_used_only_while_an_old_snapshot_slows_the_scan(harness: ProcessHarness) -> None:
+def test_claim_resumes_from_last_position_only_while_long_transaction_slows_scan(harness: ProcessHarness) -> None:
     def get_positions_after_claim() -> dict:
         cursor = ClaimCursor(using="default")
         claimed = jobs_claim.claim(worker="A", queues=["default"], after=cursor.begin_claim())

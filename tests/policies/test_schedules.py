@@ -122,7 +122,7 @@ def test_catch_up_policy_controls_missed_occurrences(catch_up: str, jobs: int) -
     assert run_scheduler() == 0
 
 
-def test_slightly_late_occurrence_runs_without_catch_up() -> None:
+def test_slightly_late_scheduled_run_is_enqueued_even_if_catch_up_is_off() -> None:
     """Restarting a worker at 03:00 must not skip the nightly job."""
     occurrence = now() - timedelta(seconds=30)
     create_schedule(next_run_at=occurrence, catch_up="none")
@@ -147,7 +147,7 @@ def test_clock_jump_does_not_duplicate_occurrences(hours: int) -> None:
     assert Schedule.objects.get().next_run_at == occurrences()[-1] + timedelta(minutes=15)
 
 
-def test_overlap_skip_drops_occurrences_while_previous_job_is_unfinished(
+def test_schedule_set_to_skip_overlaps_enqueues_nothing_until_last_job_finishes(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     schedule = create_schedule(overlap="skip", catch_up="all", next_run_at=now() - HOUR)
@@ -270,7 +270,7 @@ def test_schedule_with_mismatched_arguments_is_disabled_only_after_grace_period(
     assert not schedule.enabled
 
 
-def test_reenabled_schedule_gets_new_grace_period() -> None:
+def test_reenabled_failing_schedule_is_not_disabled_again_immediately() -> None:
     """A deploy that restores the task enables the schedule while old workers are still running."""
     schedule = create_schedule(task="testproject.shop.tasks.gone", next_run_at=now())
     old = Scheduler(using="default", grace=timedelta(seconds=0.2))
@@ -393,7 +393,7 @@ def test_repeated_dst_hour_runs_each_occurrence_once_without_use_tz(settings: An
 
 
 @pytest.mark.slow
-def test_unknown_task_grace_period_resets_when_other_worker_runs_schedule() -> None:
+def test_countdown_to_disable_schedule_resets_when_another_worker_runs_it() -> None:
     """A worker from another project on the same database can never import the task."""
     gone = "testproject.shop.tasks.gone"
     create_schedule(task=gone, next_run_at=now())

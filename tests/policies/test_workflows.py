@@ -99,7 +99,7 @@ def test_group_results_are_passed_in_order() -> None:
     assert results.last.return_value == [list(range(1, 21))]
 
 
-def test_step_after_empty_group_waits_for_earlier_step_and_gets_no_results() -> None:
+def test_step_after_empty_group_waits_for_the_step_before_the_group() -> None:
     (alone,) = group([]).then(collect.s()).enqueue()
     first, last = chain(add.s(1), group([]), collect.s()).enqueue()
     assert states() == ["ready", "ready", "blocked"]
@@ -163,7 +163,7 @@ def test_batch_worker_cancels_previously_locked_dependents_before_exiting(
     assert states() == ["failed", "cancelled", "cancelled"]
 
 
-def test_on_failure_run_passes_none_for_unsuccessful_prerequisites() -> None:
+def test_step_set_to_run_on_failure_gets_none_for_unsuccessful_prerequisites() -> None:
     workflow = group(add.s(1), fail.s(), add.s(3)).then(collect.s(), on_failure="run")
     results = workflow.then(collect.s()).enqueue()
     operations.cancel(results[0])
@@ -200,13 +200,13 @@ def test_every_unsuccessful_outcome_cancels_dependents(how: str) -> None:
     assert states()[-2:] == ["cancelled", "cancelled"]
 
 
-def test_consumer_complete_unblocks_dependents() -> None:
+def test_completing_job_through_consumer_api_unblocks_its_dependents() -> None:
     chain(add.s(1), add.s(2)).enqueue()
     assert consumer.complete(claim_one(), 1) == Verdict.ACCEPTED
     assert states() == ["done", "ready"]
 
 
-def test_self_completed_and_snoozed_jobs_unblock_dependents_when_done() -> None:
+def test_dependents_run_after_prerequisite_that_completes_or_postpones_itself() -> None:
     results = chain(complete_itself.s(), snooze_once.s(), collect.s()).enqueue()
     run_worker()
     run_worker()
@@ -269,7 +269,7 @@ def test_existing_job_with_same_unique_key_is_reused_as_step() -> None:
     assert third.return_value == ["k0"]
 
 
-def test_scan_unblocks_dependents_of_job_claimed_before_workflow_commit() -> None:
+def test_periodic_scan_unblocks_dependents_added_to_an_already_running_job() -> None:
     existing = unique.enqueue("k")
     with transaction.atomic():
         _, last = chain(unique.s("k"), collect.s()).enqueue()
@@ -294,7 +294,7 @@ def test_expired_unique_job_is_not_reused_as_step() -> None:
     assert second.return_value == ["k1"]
 
 
-def test_replacing_unique_step_keeps_its_dependencies() -> None:
+def test_replacing_workflow_job_by_unique_key_keeps_its_dependencies() -> None:
     _, second, third = chain(add.s(1), unique.s("k", 1), collect.s()).enqueue()
     replaced = unique.using(on_duplicate="replace").enqueue("k", 2)
     assert replaced.id == second.id
@@ -304,7 +304,7 @@ def test_replacing_unique_step_keeps_its_dependencies() -> None:
     assert third.return_value == ["k2"]
 
 
-def test_scan_resolves_dependents_after_worker_crash() -> None:
+def test_periodic_scan_handles_dependent_jobs_left_blocked_by_worker_crash() -> None:
     """The worker crashed right after committing the prerequisites' outcomes."""
     group(add.s(1), add.s(2)).then(add.s(3)).then(add.s(4)).enqueue()
     chain(fail.s(), add.s(1), add.s(2)).enqueue()

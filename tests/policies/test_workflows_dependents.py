@@ -31,7 +31,7 @@ def states() -> list[str]:
     return list(Job.objects.order_by("pk").values_list("state", flat=True))
 
 
-def test_unblock_result_reports_ready_limited_and_scheduled_jobs() -> None:
+def test_unblocking_dependents_reports_which_are_ready_scheduled_or_held_by_limit() -> None:
     later = plain.using(run_after=timedelta(hours=1))
     steps = group(plain.using(priority=5).s(), limited.s(), later.s())
     first, ready, *_ = chain(plain.s(), steps).enqueue().ids

@@ -29,7 +29,7 @@ def make_stages(*sizes: int) -> list[WorkflowStage]:
     return [WorkflowStage([REQUEST] * size) for size in sizes]
 
 
-def test_stage_depends_on_previous_nonempty_stage() -> None:
+def test_workflow_dependencies_skip_over_empty_groups() -> None:
     dependencies = [
         (stage.indexes, stage.prerequisites, stage.has_results)
         for stage in iter_stage_dependencies(make_stages(2, 1, 0, 0, 3))
@@ -41,7 +41,7 @@ def test_stage_depends_on_previous_nonempty_stage() -> None:
     ]
 
 
-def test_empty_stage_passes_allow_failure_to_next_stage() -> None:
+def test_allow_failure_on_empty_group_carries_over_to_the_following_steps() -> None:
     before, empty, after = make_stages(1, 0, 1)
     assert [stage.allow_failure for stage in iter_stage_dependencies([before, empty, after])] == [
         False,
@@ -64,7 +64,7 @@ def test_too_many_dependencies_between_groups_raises() -> None:
 
 
 @pytest.mark.django_db
-def test_step_with_on_duplicate_replace_raises() -> None:
+def test_workflow_step_that_would_replace_a_duplicate_job_raises() -> None:
     with pytest.raises(InvalidTask, match="cannot be a workflow step"):
         chain(build.s("a"), build.using(on_duplicate="replace").s("b")).enqueue()
     assert not Job.objects.exists()
@@ -84,7 +84,7 @@ def test_dependency_flags_are_set_only_on_steps_with_dependencies() -> None:
 
 
 @pytest.mark.django_db
-def test_prerequisites_store_result_positions() -> None:
+def test_dependency_rows_store_the_order_of_prerequisite_results() -> None:
     results = chain(group(build.s("a"), build.s("b")), build.s("c")).enqueue()
     rows = Prerequisite.objects.order_by("position").values_list(
         "job_id", "depends_on_id", "position", "allow_failure"

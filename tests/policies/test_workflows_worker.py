@@ -50,7 +50,7 @@ def states() -> list[str]:
     return list(Job.objects.order_by("pk").values_list("state", flat=True))
 
 
-def test_jobs_without_dependents_need_no_check(resolver: DependencyResolver, lease: Lease) -> None:
+def test_finishing_job_without_dependents_triggers_no_dependency_check(resolver: DependencyResolver, lease: Lease) -> None:
     assert resolver.get_due_check([]) is resolver.get_due_check([AttemptOutcome.done(lease)]) is None
     assert not resolver.has_pending_checks
 
@@ -83,7 +83,7 @@ def test_dependents_are_unblocked_after_lost_commit_acknowledgement(resolver: De
     assert (resolver.has_pending_checks, states()) == (False, ["done", "ready"])
 
 
-def test_dependents_of_failed_job_are_cancelled_outside_dispatch(resolver: DependencyResolver) -> None:
+def test_dependents_of_failed_job_are_cancelled_after_its_failure_is_saved(resolver: DependencyResolver) -> None:
     chain(plain.s(), plain.s(), plain.s()).enqueue()
     lease = claim_one()
     assert consumer.fail(lease, ValueError("no")) == Verdict.ACCEPTED

@@ -95,7 +95,7 @@ def test_only_core_modules_write_job_state() -> None:
     assert found == []
 
 
-def test_state_writing_statements_are_detected_and_used_by_core_modules() -> None:
+def test_sql_that_changes_job_state_is_detected_and_used_by_core_modules() -> None:
     """The check for state writes would pass trivially if it detected no statements."""
     names = find_state_writing_statements()
     assert names >= {

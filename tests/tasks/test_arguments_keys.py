@@ -60,7 +60,7 @@ def test_key_function_receives_arguments_and_may_return_none() -> None:
         (lambda order: "a\x00b", "without NUL or surrogates"),
     ],
 )
-def test_invalid_key_error_names_option_and_fix(rule: Any, message: str) -> None:
+def test_error_for_invalid_key_names_the_option_and_suggests_a_fix(rule: Any, message: str) -> None:
     with pytest.raises(InvalidTask, match=message):
         build_key(rule, send, (1,), {}, option="limit")
 

@@ -182,7 +182,7 @@ def test_integral_float_priority_is_stored_as_integer() -> None:
 # using()
 
 
-def test_using_keeps_every_other_option() -> None:
+def test_task_using_method_preserves_options_that_are_not_overridden() -> None:
     changed = add.using(priority=5, queue_name="receipts", max_attempts=2, unique_key="k")
     assert (changed.priority, changed.queue_name, changed.max_attempts, changed.unique_key) == (
         5,
@@ -255,7 +255,7 @@ def test_django_decorator_accepts_pgqueue_options() -> None:
         djangos_task(max_attempts=0)(nothing)
 
 
-def test_django_decorator_creates_pgtask() -> None:
+def test_django_task_decorator_creates_pgqueue_task_instance() -> None:
     new_task = djangos_task(nothing)
     assert isinstance(new_task, PgTask)
     assert new_task.using(unique_key="k", run_after=timedelta(hours=1)).unique_key == "k"

@@ -131,7 +131,7 @@ def test_rate_and_limit_validate_arguments(make: Any, message: str) -> None:
         make()
 
 
-def test_using_limit_key_requires_concurrency_or_rate() -> None:
+def test_overriding_limit_key_requires_a_concurrency_or_rate_limit() -> None:
     with pytest.raises(InvalidTask, match="has no effect on its own"):
         plain.using(limit="tenant-42")
 
@@ -152,7 +152,7 @@ def test_task_with_any_option_can_be_hashed_and_pickled() -> None:
         assert pickle.loads(pickle.dumps(declared.using(priority=3))).priority == 3
 
 
-def test_using_copies_headers_dict() -> None:
+def test_task_using_method_copies_the_headers_dict() -> None:
     headers = {"tenant": 1}
     changed = plain.using(headers=headers)
     headers["tenant"] = 2

@@ -73,7 +73,7 @@ def test_schedule_name_defaults_to_task_path() -> None:
         (timedelta(days=3650), "every 3650 days"),
     ],
 )
-def test_interval_round_trips_through_rule_text(interval: timedelta, rule: str) -> None:
+def test_interval_is_unchanged_after_conversion_to_text_and_back(interval: timedelta, rule: str) -> None:
     task(schedule=Every(interval))(clean)
     (declaration,) = get_declared_schedules().values()
     assert declaration.rule == rule

@@ -31,7 +31,7 @@ def get_stage_sizes(workflow: Any) -> list[int]:
     return [len(stage.steps) for stage in workflow.stages]
 
 
-def test_chains_and_groups_flatten_into_stages() -> None:
+def test_nested_chains_and_groups_flatten_into_sequential_stages() -> None:
     one = add.s(1)
     assert get_stage_sizes(chain(one)) == [1]
     assert get_stage_sizes(chain(one, group(one, one), one)) == [1, 2, 1]
@@ -47,7 +47,7 @@ def test_chains_and_groups_flatten_into_stages() -> None:
     assert get_stage_sizes(group([])) == [0]
 
 
-def test_on_failure_applies_only_to_first_appended_stage() -> None:
+def test_on_failure_option_applies_only_to_first_stage_of_appended_workflow() -> None:
     workflow = chain(add.s(1)).then(chain(add.s(2), add.s(3)), on_failure="run")
     assert [stage.allow_failure for stage in workflow.stages] == [False, True, False]
 

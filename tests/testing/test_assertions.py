@@ -18,7 +18,7 @@ HOUR = timedelta(hours=1)
 SHOP = Limit("shop", concurrency=1)
 
 
-def test_enqueued_filters_by_task_queue_and_lookups() -> None:
+def test_enqueued_jobs_can_be_filtered_by_task_queue_and_field_lookups() -> None:
     nothing.enqueue()
     first = order.using(queue_name="receipts", priority=5).enqueue("a")
     order.using(run_after=HOUR).enqueue("b")
@@ -41,7 +41,7 @@ def test_positional_and_keyword_arguments_match_after_json_normalization() -> No
     assert_enqueued(snooze, hours=5)
 
 
-def test_assert_enqueued_matches_using_options() -> None:
+def test_assert_enqueued_matches_options_overridden_at_enqueue() -> None:
     order.using(run_after=HOUR).enqueue("in an hour")
     order.using(run_after=timezone.now() + HOUR, queue_name="receipts").enqueue("at a time")
     for at in (HOUR, timezone.now() + HOUR):

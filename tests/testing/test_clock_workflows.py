@@ -56,7 +56,7 @@ class WorkflowTests(TestCase):
         assert len(run_jobs().done) == 4
         assert results.last.return_value == ["d", ["b", ["a"]], ["c", ["a"]]]
 
-    def test_failure_cancels_dependents_unless_on_failure_is_run(self) -> None:
+    def test_failure_cancels_dependents_unless_they_are_set_to_run_on_failure(self) -> None:
         chain(
             fail_n_times.using(max_attempts=1).s(), echo_results.s("never"), echo_results.s("never")
         ).enqueue()
@@ -79,7 +79,7 @@ class WorkflowTests(TestCase):
         run_jobs()
         assert states() == ["cancelled"] * 3
 
-    def test_until_idle_runs_workflow_enqueued_by_job(self) -> None:
+    def test_running_until_idle_includes_workflow_enqueued_by_a_job(self) -> None:
         enqueue_workflow.enqueue()
         assert len(run_jobs().done) == 1
         assert len(run_jobs(until_idle=True).done) == 2
@@ -92,7 +92,7 @@ class WorkflowTests(TestCase):
         assert len(run_jobs(until_idle=True).done) == 2
         assert results.last.return_value == ["b", 2]
 
-    def test_step_run_after_follows_simulated_time(self) -> None:
+    def test_delayed_workflow_step_becomes_due_in_simulated_time(self) -> None:
         """A timedelta is relative to when the previous step finished. A datetime is absolute."""
         at = timezone.now() + HOUR
         chain(
@@ -121,7 +121,7 @@ class WorkflowTests(TestCase):
         assert len((await arun_jobs()).done) == 2
         assert [result.return_value async for result in results] == [["a"], ["b", ["a"]]]
 
-    def test_empty_run_reports_unfinished_prerequisites(self) -> None:
+    def test_run_jobs_reports_unfinished_prerequisites_when_no_job_can_run(self) -> None:
         results = chain(echo_results.using(queue_name="reports").s("a"), echo_results.s("b")).enqueue()
         assert "1 job(s) waiting for unfinished prerequisites" in str(run_jobs(queue="default"))
         results[0].cancel()

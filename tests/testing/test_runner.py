@@ -51,7 +51,7 @@ class RunJobsTestsMixin:
         result.refresh()
         assert (result.attempts, len(result.errors)) == (3, 2)
 
-    def test_until_idle_runs_child_jobs_retries_and_snoozed_jobs(self) -> None:
+    def test_running_until_idle_includes_child_retried_and_postponed_jobs(self) -> None:
         tasks.enqueue_order.enqueue("followed")
         tasks.fail_n_times.enqueue(9)
         tasks.snooze.enqueue(24)
@@ -97,7 +97,7 @@ class RunJobsTestsMixin:
         assert ([a.value for a in attempts.done], len(attempts.retried)) == (["all"], 2)
         assert orders() == ["all"]
 
-    def test_async_tasks_support_once_fence_and_complete(self) -> None:
+    def test_async_tasks_can_use_run_once_ownership_check_and_completion_helpers(self) -> None:
         tasks.fenced_order_async.enqueue("a")
         tasks.atomic_order_async.enqueue("b")
         tasks.atomic_order_async.enqueue("nothing", error=True)
@@ -105,7 +105,7 @@ class RunJobsTestsMixin:
         assert ([attempt.value for attempt in attempts.done], len(attempts.retried)) == (["a", "b"], 1)
         assert orders() == ["a kept", "a done", "b"]
 
-    def test_rejection_record_survives_rollback(self) -> None:
+    def test_record_of_rejected_write_survives_rollback(self) -> None:
         tasks.write_after_losing_lease.enqueue()
         attempts = run_jobs()
         assert (len(attempts), len(attempts.rejected), orders()) == (1, 1, [])
@@ -171,7 +171,7 @@ class RunJobsInTransactionTests(RunJobsTestsMixin, TestCase):
             _ = 1 / 0
         assert (orders(), states()) == (["a", "b"], ["done", "done"])
 
-    def test_on_commit_enqueue_requires_captured_callbacks(self) -> None:
+    def test_job_enqueued_on_commit_runs_only_if_test_executes_commit_callbacks(self) -> None:
         transaction.on_commit(lambda: tasks.order.enqueue("never"))
         assert "captureOnCommitCallbacks(execute=True)" in str(run_jobs())
         with self.captureOnCommitCallbacks(execute=True):
@@ -225,7 +225,7 @@ def test_run_jobs_raises_for_invalid_arguments_and_timeout() -> None:
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-def test_run_jobs_using_selects_database() -> None:
+def test_using_argument_of_run_jobs_selects_the_database() -> None:
     Job.objects.using("other").create(task=tasks.nothing.module_path)
     assert len(run_jobs()) == 0
     assert len(run_jobs(using="other").done) == 1

@@ -125,7 +125,7 @@ class EmulateAutocommitTests(TestCase):
             assert orders() == ["before", "after"]
         assert orders() == ["before", "after"]
 
-    def test_outside_transaction_writes_survive_rollback(self) -> None:
+    def test_writes_made_outside_the_emulated_transaction_survive_its_rollback(self) -> None:
         for name, error in {"kept": None, "undone": ZeroDivisionError()}.items():
             with emulate_autocommit(), suppress(ZeroDivisionError), transaction.atomic():
                 create_order(name)

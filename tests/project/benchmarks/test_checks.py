@@ -61,7 +61,7 @@ def test_lost_or_duplicated_job_counts_as_incorrect(task: str, changed: dict[str
 
 
 @pytest.mark.usefixtures("note_table")
-def test_pending_check_ignores_preexisting_jobs() -> None:
+def test_check_for_unfinished_jobs_ignores_jobs_from_before_the_benchmark() -> None:
     def has_pending_jobs(mark: int) -> bool:
         with connection.cursor() as cursor:
             cursor.execute(LEFT, {"mark": mark})

@@ -17,11 +17,11 @@ from django_pgqueue.jobs.finish import SAVE_OUTCOMES
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_page_quotes_recorded_results(page: Path) -> None:
+def test_documentation_figures_match_recorded_benchmark_results(page: Path) -> None:
     assert render_page(page) == page.read_text(), "run python -m benchmarks.quoted"
 
 
-def test_related_samples_share_report_row() -> None:
+def test_measurements_of_the_same_benchmark_share_one_report_row() -> None:
     results = Results()
     for value in (100.0, 300.0, 200.0):
         results.add("drain/1 worker, defaults", value, "jobs/s")
@@ -36,7 +36,7 @@ def test_report_marks_missed_target() -> None:
     assert "| ≥ 1.3 × | 1.10 × |  | **not met** |" in markdown(results)
 
 
-def test_samples_are_counted_by_the_last_function_of_a_stack() -> None:
+def test_profiler_samples_are_grouped_by_innermost_function() -> None:
     raw = "run (a.py:1);end (b.py:5) 3\nrun (a.py:2);end (b.py:7) 4\nrun (a.py:3) 1\n"
     assert count_samples_by_function(raw) == {"`end` in `b.py`": 7, "`run` in `a.py`": 1}
 
@@ -44,18 +44,18 @@ def test_samples_are_counted_by_the_last_function_of_a_stack() -> None:
 @pytest.mark.parametrize(
     ("name", "statement"), [("RECLAIM", RECLAIM), ("SAVE_OUTCOMES", SAVE_OUTCOMES), ("RENEW", RENEW)]
 )
-def test_known_statement_is_labelled_with_constant_name(name: str, statement: str) -> None:
+def test_known_sql_statement_is_labelled_with_its_python_constant_name(name: str, statement: str) -> None:
     assert get_statement_name(statement) == name
 
 
 @pytest.mark.django_db
-def test_claim_statement_is_recognized(django_assert_num_queries) -> None:
+def test_profiler_recognizes_the_sql_that_claims_jobs(django_assert_num_queries) -> None:
     with django_assert_num_queries(1) as queries:
         claim(worker="w", queues=["default"])
     assert get_statement_name(queries[0]["sql"]) == "CLAIM"
 
 
-def test_unknown_statement_is_labelled_with_its_prefix() -> None:
+def test_unknown_sql_statement_is_labelled_with_the_start_of_its_text() -> None:
     assert get_statement_name("SELECT set_config($1,\n  $2, $3)") == "SELECT set_config($1, $2, $3)"
 
 

@@ -18,17 +18,17 @@ PAGES_WITH_DEDICATED_TEST = {
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 @pytest.mark.parametrize("name", sorted(set(PAGES) - PAGES_WITH_DEDICATED_TEST))
-def test_examples_run(open_page, name: str) -> None:
+def test_documentation_code_examples_run_without_error(open_page, name: str) -> None:
     with open_page(name) as page:
         page.run()
 
 
 @pytest.mark.parametrize("name", PAGES)
-def test_page_has_no_unchecked_blocks(name: str) -> None:
+def test_every_code_block_on_docs_page_is_checked(name: str) -> None:
     assert find_unchecked_blocks((ROOT / name).read_text()) == []
 
 
-def test_remaining_block_fails_on_exit_with_its_line_number(tmp_path: Path) -> None:
+def test_failing_code_block_is_reported_with_its_line_number_when_page_closes(tmp_path: Path) -> None:
     path = tmp_path / "page.md"
     path.write_text("# A page\n\n```python\nassert 1 == 1\n```\n\n```python\nassert 1 == 2\n```\n")
     with pytest.raises(AssertionError) as error, Page(path, tmp_path):
@@ -36,7 +36,7 @@ def test_remaining_block_fails_on_exit_with_its_line_number(tmp_path: Path) -> N
     assert error.traceback[-1].lineno == 7  # Zero-based.
 
 
-def test_run_stops_after_matching_block(tmp_path: Path) -> None:
+def test_running_docs_page_stops_after_the_requested_code_block(tmp_path: Path) -> None:
     path = tmp_path / "page.md"
     path.write_text("```python\ntotal += 1\n```\n\n```python\ntotal += 2\n```\n")
     with Page(path, tmp_path, total=10) as page:
@@ -45,7 +45,7 @@ def test_run_stops_after_matching_block(tmp_path: Path) -> None:
             page.run(through="+= 1")
 
 
-def test_skipped_block_records_reason(tmp_path: Path) -> None:
+def test_skipped_code_block_records_why_it_was_skipped(tmp_path: Path) -> None:
     path = tmp_path / "page.md"
     path.write_text('<!-- skip: next "needs a cluster" -->\n```sh\nfalse\n```\n\n```yaml\na: 1\n```\n')
     with Page(path, tmp_path) as page:
@@ -69,5 +69,5 @@ def test_skipped_block_records_reason(tmp_path: Path) -> None:
         '<!-- skip: next "has nothing below it" -->\n\nText.\n',
     ],
 )
-def test_unchecked_block_is_reported(text: str) -> None:
+def test_docs_code_block_that_no_test_checks_is_reported(text: str) -> None:
     assert len(find_unchecked_blocks(text)) == 1, find_unchecked_blocks(text)

@@ -36,13 +36,13 @@ def create_job(**fields) -> Job:
     return Job.objects.create(task="shop.tasks.send_receipt", payload={"args": [1], "kwargs": {}}, **fields)
 
 
-def test_readme_creates_one_receipt(open_page) -> None:
+def test_readme_example_creates_exactly_one_receipt(open_page) -> None:
     with open_page("README.md") as page:
         examples = page.run()
         assert Receipt.objects.get().order == examples.order
 
 
-def test_alias_runs_job_with_old_path(open_page) -> None:
+def test_task_alias_example_runs_job_enqueued_under_old_import_path(open_page) -> None:
     with open_page("docs/howto/deployment.md") as page:
         examples = page.run(through="aliases=")
         job = create_job()
@@ -52,7 +52,7 @@ def test_alias_runs_job_with_old_path(open_page) -> None:
     assert Job.objects.get(pk=leftover.pk).state == "cancelled"
 
 
-def test_pgbouncer_role_has_settings_that_check_requires(open_page) -> None:
+def test_documented_pgbouncer_role_settings_satisfy_system_check(open_page) -> None:
     with open_page("docs/howto/pgbouncer.md") as page, transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("CREATE ROLE shop_worker")
         page.run(through="ALTER ROLE")
@@ -62,7 +62,7 @@ def test_pgbouncer_role_has_settings_that_check_requires(open_page) -> None:
         transaction.set_rollback(True)
 
 
-def test_scaling_examples(open_page, rf) -> None:
+def test_scaling_guide_examples_work(open_page, rf) -> None:
     with open_page("docs/howto/scaling.md") as page:
         examples = page.run(through="def request_report")
         assert (examples.slots, examples.workers, examples.connections) == (29, 4, 44)
@@ -93,7 +93,7 @@ def test_monitoring_examples_export_metrics_and_spans(open_page, rf, monkeypatch
         assert run_span.links[0].context.span_id == enqueue_span.context.span_id
 
 
-def test_managing_jobs_examples(open_page, monkeypatch) -> None:
+def test_managing_jobs_guide_examples_work(open_page, monkeypatch) -> None:
     monkeypatch.setitem(admin.site._registry, Job, admin.site.get_model_admin(Job))  # Restored afterwards.
     create_job(pk=42, queue="emails", state="failed", finished_at="2026-01-01T00:00Z")
     with open_page("docs/howto/managing-jobs.md", create_thumbnail=Mock(), delete_thumbnails=Mock()) as page:
@@ -118,7 +118,7 @@ def test_managing_jobs_examples(open_page, monkeypatch) -> None:
         assert redacted["kwargs"] == {"diagnosis": "***", "password": REDACTED, "name": "Ann"}
 
 
-def test_celery_migration_examples(open_page, monkeypatch) -> None:
+def test_celery_migration_guide_examples_work(open_page, monkeypatch) -> None:
     celery = SimpleNamespace(shared_task=lambda **options: lambda function: function)
     monkeypatch.setitem(sys.modules, "celery", celery)
     with open_page("docs/howto/migrating-from-celery.md") as page:
@@ -130,7 +130,7 @@ def test_celery_migration_examples(open_page, monkeypatch) -> None:
         assert_enqueued(examples.email_receipt, 42)
 
 
-def test_recipes(open_page, rf, settings) -> None:
+def test_recipes_page_examples_work(open_page, rf, settings) -> None:
     settings.ADMINS = ["anna@example.com"] if django.VERSION >= (6, 0) else [("Anna", "anna@example.com")]
     with open_page("docs/howto/recipes.md", write_csv="{}.csv".format) as page:
         examples = page.run(through="def export_view")
@@ -168,7 +168,7 @@ def test_troubleshooting_commands_find_and_cancel_running_job(open_page, capsys)
     assert Job.objects.get().cancel_forced
 
 
-def test_signal_receiver_reports_rejection(open_page, capsys, request) -> None:
+def test_signal_receiver_example_reports_rejected_write(open_page, capsys, request) -> None:
     create_job(pk=42)
     [lease] = consumer.claim(worker="web-1")
     operations.revoke_lease(42, generation=lease.generation)
@@ -180,7 +180,7 @@ def test_signal_receiver_reports_rejection(open_page, capsys, request) -> None:
 
 
 @pytest.mark.slow
-def test_lab_example_records_effects_of_both_generations(open_page, tmp_path, monkeypatch) -> None:
+def test_failure_lab_example_records_side_effects_of_both_claims_of_a_job(open_page, tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     with open_page("docs/contributing/lab.md") as page:
         page.run()

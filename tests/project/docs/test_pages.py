@@ -51,7 +51,7 @@ def test_linked_files_exist(name: str) -> None:
         assert (path.parent / target).exists(), target
 
 
-def test_pages_named_in_package_exist(package_source: str) -> None:
+def test_docs_pages_mentioned_in_source_code_exist(package_source: str) -> None:
     assert set(re.findall(r"docs/[\w/-]+\.md", package_source)) <= set(PAGES)
 
 

@@ -229,7 +229,7 @@ def worker_row(transactional_db: None) -> None:
 
 
 @pytest.mark.parametrize("role", OPERATIONS)
-def test_privileges_are_sufficient_and_necessary(roles: Roles, worker_row: None, role: str) -> None:
+def test_documented_database_privileges_are_sufficient_and_necessary(roles: Roles, worker_row: None, role: str) -> None:
     grants = list(get_grants(role))
     assert grants
     unnecessary = []
@@ -267,7 +267,7 @@ FORBIDDEN = {
 @pytest.mark.parametrize(
     ("role", "statement"), [(role, each) for role in FORBIDDEN for each in FORBIDDEN[role]]
 )
-def test_forbidden_statement_is_denied(
+def test_documented_database_role_cannot_run_forbidden_sql(
     roles: Roles, transactional_db: None, role: str, statement: str
 ) -> None:
     with (

@@ -30,7 +30,7 @@ def test_references_to_code_and_tests_are_found() -> None:
 
 
 @pytest.mark.parametrize(("path", "name"), REFERENCES)
-def test_referenced_definition_exists(path: str, name: str) -> None:
+def test_code_definition_referenced_in_docs_exists(path: str, name: str) -> None:
     node: ast.AST = ast.parse((ROOT / path).read_text())
     for part in name.split("."):
         definitions = get_definitions(node)

@@ -19,11 +19,11 @@ IMPORT = re.compile(r"^from (django_pgqueue(?:\.\w+)*) import (.+)$", re.MULTILI
 
 
 @pytest.mark.parametrize("path", PUBLIC_PATHS)
-def test_public_path_exists(path: str) -> None:
+def test_documented_public_import_path_exists(path: str) -> None:
     assert resolve_name(path) is not None
 
 
-def test_public_insert_columns_exist() -> None:
+def test_columns_documented_for_raw_sql_inserts_exist() -> None:
     [(table, column_list)] = re.findall(r"`INSERT INTO (\w+)` with ([^|]+)", PAGE)
     columns = re.findall(r"`(\w+)`", column_list)
     assert Job._meta.db_table == table

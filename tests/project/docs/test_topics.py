@@ -30,26 +30,26 @@ def get_retry_delay(result) -> float:
     return (Job.objects.get(pk=result.id).run_after - failure.created_at).total_seconds()
 
 
-def test_index(open_page) -> None:
+def test_index_page_examples_work(open_page) -> None:
     with open_page("docs/index.md") as page:
         page.run()
     assert Job.objects.get().result == "Hello, Ada!"
 
 
-def test_overview(open_page) -> None:
+def test_overview_page_examples_work(open_page) -> None:
     with open_page("docs/tutorial/overview.md") as page:
         examples = page.run()
     assert Receipt.objects.get().order == examples.order
 
 
-def test_installation(open_page) -> None:
+def test_installation_page_examples_work(open_page) -> None:
     with open_page("docs/tutorial/installation.md") as page:
         assert page.run().result.return_value == "Hello, Ada!"
     with connection.cursor() as cursor, pytest.raises(ProgrammingError):
         cursor.execute("SELECT number FROM shop_order WHERE id IN %s", [(1, 2, 3)])
 
 
-def test_tasks(open_page, order, mailoutbox) -> None:
+def test_tasks_page_examples_work(open_page, order, mailoutbox) -> None:
     with open_page("docs/topics/tasks.md", order=order) as page:
         examples = page.run(through="send_confirmation.enqueue")
         assert examples.result.status == "READY"
@@ -88,7 +88,7 @@ def test_tasks(open_page, order, mailoutbox) -> None:
         assert (imported.progress.fraction, imported.progress.note) == (1, "Imported 2 orders")
 
 
-def test_retries(open_page, order) -> None:
+def test_retries_page_examples_work(open_page, order) -> None:
     warehouse = Mock()
     with open_page("docs/topics/retries.md", warehouse=warehouse) as page:
         examples = page.run(through="def fetch_label")
@@ -117,7 +117,7 @@ def test_retries(open_page, order) -> None:
         assert Job.objects.get(state="ready").pk == int(sync.id)
 
 
-def test_transactions(open_page) -> None:
+def test_transactions_page_examples_work(open_page) -> None:
     render_pdf, payments, warehouse = Mock(side_effect=["old.pdf", "new.pdf"]), Mock(), Mock()
     with open_page(
         "docs/topics/transactions.md", render_pdf=render_pdf, payments=payments, warehouse=warehouse
@@ -145,7 +145,7 @@ def test_transactions(open_page) -> None:
         assert warehouse.ship.call_args.args == (order.pk, "payment-2")
 
 
-def test_leases(open_page, order) -> None:
+def test_leases_page_examples_work(open_page, order) -> None:
     with open_page("docs/topics/leases.md", order=order) as page:
         examples = page.run(through="def convert_video")
         assert examples.convert_video.get_result(examples.result.id).task.lease == timedelta(minutes=10)
@@ -153,7 +153,7 @@ def test_leases(open_page, order) -> None:
         assert Job.objects.values_list("state", "generation").get(pk=examples.result.id) == ("done", 2)
 
 
-def test_workers(open_page, order, monkeypatch, database_url) -> None:
+def test_workers_page_examples_work(open_page, order, monkeypatch, database_url) -> None:
     monkeypatch.setenv("PGQUEUE_DATABASE_URL", database_url)  # For the process pool.
     with open_page("docs/topics/workers.md") as page:
         examples = page.run(through="def create_missing_receipts")
@@ -164,7 +164,7 @@ def test_workers(open_page, order, monkeypatch, database_url) -> None:
         assert Receipt.objects.get().order == order
 
 
-def test_periodic_tasks(open_page, order) -> None:
+def test_periodic_tasks_page_examples_work(open_page, order) -> None:
     with open_page("docs/topics/periodic-tasks.md") as page:
         page.run()
         assert Job.objects.get().task == "shop.tasks.clear_sessions"
@@ -187,14 +187,14 @@ def test_periodic_tasks(open_page, order) -> None:
 
 @pytest.mark.django_db
 @pytest.mark.parametrize(("rule", "only_first_tuesdays"), [("0 9 * * TUE#1", True), ("0 9 1-7 * tue", False)])
-def test_first_tuesday_warning(rule: str, only_first_tuesdays: bool) -> None:
+def test_cron_rules_for_first_tuesday_of_month_behave_as_documented(rule: str, only_first_tuesdays: bool) -> None:
     Schedule.objects.create(name="report", task="shop.tasks.report", rule=rule, time_zone="UTC")
     (status,) = operations.schedule_status(["report"])
     assert status.occurrences
     assert all(time.day <= 7 and time.weekday() == 1 for time in status.occurrences) == only_first_tuesdays
 
 
-def test_limits(open_page) -> None:
+def test_limits_page_examples_work(open_page) -> None:
     with open_page("docs/topics/limits.md") as page:
         examples = page.run(through="PAYMENTS")
         examples.rebuild_index.enqueue()
@@ -228,7 +228,7 @@ def test_limits(open_page) -> None:
         assert Queue.objects.get(name="reports").concurrency == 2
 
 
-def test_debounce_processes_change_made_while_job_runs(open_page, order) -> None:
+def test_debounce_example_does_not_miss_change_made_while_job_runs(open_page, order) -> None:
     indexed = []
 
     def index_and_change(order: Order) -> None:
@@ -248,7 +248,7 @@ def test_debounce_processes_change_made_while_job_runs(open_page, order) -> None
         assert indexed == ["Ada", "Grace"]
 
 
-def test_workflows(open_page) -> None:
+def test_workflows_page_examples_work(open_page) -> None:
     with open_page("docs/topics/workflows.md") as page:
         for expected in ("2026-12.csv.gz", 6, "1 of 3 failed"):
             examples = page.run(through=".enqueue()")
@@ -259,7 +259,7 @@ def test_workflows(open_page) -> None:
         assert [attempt.value for attempt in run_jobs(at=timedelta(hours=2))] == ["2027-01.csv.gz"]
 
 
-def test_testing(open_page) -> None:
+def test_testing_page_examples_work(open_page) -> None:
     with open_page("docs/topics/testing.md") as page:
         examples = page.run(through="class AsyncTests")
         result = unittest.TestResult()
@@ -274,7 +274,7 @@ def test_testing(open_page) -> None:
         assert difference.replace(" 1:", f" {order.pk}:") in str(error.value).splitlines()
 
 
-def test_security(open_page, mailoutbox) -> None:
+def test_security_page_examples_work(open_page, mailoutbox) -> None:
     with open_page("docs/topics/security.md") as page:
         examples = page.run()
         examples.send_reset_token.enqueue(User.objects.create(username="ada", email="ada@example.com").pk)

@@ -38,7 +38,7 @@ def populated_database(server_url: str) -> Iterator[str]:
             session.execute(f"DROP DATABASE {name} WITH (FORCE)")
 
 
-def test_article_scenarios_pass_and_write_evidence(lab: Callable[..., LabResult], server_url: str) -> None:
+def test_failure_scenarios_from_article_pass_and_write_report_files(lab: Callable[..., LabResult], server_url: str) -> None:
     run = lab("--only", QUICK, "--seed", "7")
     assert run.code == 0, run.output
     assert "claim gets job 2 at generation 1" in run.output
@@ -69,7 +69,7 @@ def test_workflows_and_schedules_survive_worker_crashes(lab: Callable[..., LabRe
 
 
 @pytest.mark.nightly
-def test_runs_with_same_seed_differ_only_in_volatile_section(lab: Callable[..., LabResult]) -> None:
+def test_runs_with_same_seed_give_same_report_apart_from_run_specific_data(lab: Callable[..., LabResult]) -> None:
     first, second = (lab("--only", f"{QUICK},double-run", "--seed", "7") for _ in range(2))
     assert first.stable == second.stable
     assert first.evidence["volatile"] != second.evidence["volatile"]
@@ -137,7 +137,7 @@ def test_list_option_prints_each_scenario_once() -> None:
 
 
 @pytest.mark.slow
-def test_new_and_committed_evidence_files_match_schema(lab: Callable[..., LabResult]) -> None:
+def test_generated_and_checked_in_scenario_reports_match_schema(lab: Callable[..., LabResult]) -> None:
     schema = json.loads(SCHEMA.read_text())
     validator = jsonschema.Draft202012Validator
     validator.check_schema(schema)

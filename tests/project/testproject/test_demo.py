@@ -120,7 +120,7 @@ def test_demo_passes_twice_on_the_same_database(scratch, manage):
 
 
 @pytest.mark.nightly
-def test_demo_fails_if_rejections_are_not_recorded(scratch, manage):
+def test_demo_fails_if_rejected_writes_are_not_recorded(scratch, manage):
     assert wait_for_exit(manage("migrate", "--verbosity=0")) == (0, "")
     with psycopg.connect(scratch) as session:
         session.execute(
@@ -141,7 +141,7 @@ def test_demo_fails_if_rejections_are_not_recorded(scratch, manage):
 
 
 @pytest.mark.slow
-def test_demo_fails_if_unfenced_worker_cannot_write_duplicate(scratch, manage):
+def test_demo_fails_if_worker_without_ownership_check_writes_no_duplicate(scratch, manage):
     """A unique index prevents the duplicate receipt that the demo expects without fencing."""
     with psycopg.connect(scratch) as session:
         session.execute(

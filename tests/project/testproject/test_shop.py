@@ -45,7 +45,7 @@ def test_email_without_key_is_not_deduplicated(outbox):
     assert sum(path.read_text().count("Subject: A subject") for path in logs) == 2
 
 
-def test_concurrent_write_once_keeps_one_complete_file(tmp_path):
+def test_concurrent_writes_of_same_file_leave_one_complete_copy(tmp_path):
     contents = [str(number).encode() * 100_000 for number in range(8)]
     with ThreadPoolExecutor(8) as pool:
         won = list(pool.map(lambda content: write_once(tmp_path / "file", content), contents))

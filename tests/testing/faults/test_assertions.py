@@ -44,7 +44,7 @@ def test_idempotent_task_passes(task: Task, order: Order) -> None:
     assert report.faults_injected >= 3
 
 
-def test_assert_idempotent_supports_headers_and_taken_unique_key(order: Order) -> None:
+def test_assert_idempotent_accepts_task_with_headers_and_unique_key_in_use(order: Order) -> None:
     idempotent.reenqueues_itself_with_limit.enqueue(order.pk)
     assert_idempotent(idempotent.reenqueues_itself_with_limit, order.pk)
     assert_idempotent(idempotent.enqueues_unique_work.using(headers={"tenant": 42}), order.pk)
@@ -79,7 +79,7 @@ def test_single_fault_type_does_not_detect_every_bug(order: Order) -> None:
     assert lose_lease(non_idempotent.writes_after_the_commit, order.pk).faults_injected == 1
 
 
-def test_message_names_fault_line_statement_and_difference(order: Order) -> None:
+def test_failure_message_shows_fault_source_line_sql_and_data_difference(order: Order) -> None:
     with pytest.raises(AssertionError) as excinfo:
         crash(non_idempotent.counts, order.pk)
     line = non_idempotent.counts.func.__code__.co_firstlineno + 2
@@ -99,7 +99,7 @@ def test_task_that_always_fails_after_crash_is_reported(order: Order) -> None:
         crash(non_idempotent.violates_unique_constraint_on_retry, order.pk)
 
 
-def test_at_selects_injection_points_by_substring(order: Order) -> None:
+def test_at_argument_selects_fault_injection_points_by_substring(order: Order) -> None:
     report = assert_idempotent(idempotent.updates_or_creates, order.pk, at="INSERT INTO")
     assert report.points_tested == 1 < len(report.points)
     with pytest.raises(
@@ -123,7 +123,7 @@ def test_assert_idempotent_leaves_no_rows(order: Order) -> None:
     assert not Job.objects.exists()
 
 
-def test_observe_with_rows_false_ignores_other_writes(order: Order, settings: Any, tmp_path: Path) -> None:
+def test_disabling_row_comparison_checks_only_the_observe_callback(order: Order, settings: Any, tmp_path: Path) -> None:
     settings.SHOP_FILES = tmp_path
     with pytest.raises(
         AssertionError, match="shop_rendering, unexpected"

@@ -26,13 +26,13 @@ def get_point_labels(inject_fault: Any, task: Task, order: Order) -> list[str]:
         pytest.param(idempotent.is_transactional, "the transactional task", id="transactional"),
     ],
 )
-def test_fenced_block_has_injection_points_at_start_and_end(task: Task, label: str, order: Order) -> None:
+def test_faults_can_be_injected_at_start_and_end_of_ownership_checked_transaction(task: Task, label: str, order: Order) -> None:
     begin, end, *_ = get_point_labels(lose_lease, task, order)
     assert begin == f"when {label.replace('with ', '')} begins"
     assert end == f"before the end of {label}"
 
 
-def test_once_has_injection_points_around_saving_result(order: Order) -> None:
+def test_faults_can_be_injected_before_and_after_run_once_helper_saves_result(order: Order) -> None:
     begin, end, *_ = get_point_labels(crash, idempotent.stores_random_number_with_once, order)
     assert (begin, end) == ("when `context.once()` saves the result", "before the end of `context.once()`")
 

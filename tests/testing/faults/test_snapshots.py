@@ -12,7 +12,7 @@ from testproject.shop.models import Order, Receipt
 from . import external_effects, idempotent
 
 
-def test_rows_are_still_compared_when_observe_is_passed(order: Order) -> None:
+def test_database_rows_are_still_compared_when_observe_callback_is_given(order: Order) -> None:
     task, observe = (
         external_effects.sends_with_the_key_and_writes_two_rows,
         external_effects.pop_received_keys,
@@ -34,7 +34,7 @@ def test_duplicate_email_hint_suggests_idempotency_key(task: Task, order: Order)
     assert "context.complete()" not in hint
 
 
-def test_emails_with_same_key_pass_and_outbox_is_restored(order: Order) -> None:
+def test_emails_with_same_idempotency_key_pass_and_outbox_is_restored(order: Order) -> None:
     mail.EmailMessage("Before", to=["a@example.com"]).send()
     assert_idempotent(
         external_effects.sends_email_inside_complete,
@@ -44,7 +44,7 @@ def test_emails_with_same_key_pass_and_outbox_is_restored(order: Order) -> None:
     assert [message.subject for message in mail.outbox] == ["Before"]
 
 
-def test_observed_database_difference_suggests_context_complete(order: Order) -> None:
+def test_hint_for_duplicate_rows_suggests_writing_in_the_completion_transaction(order: Order) -> None:
     with pytest.raises(AssertionError, match=r"Hint: Put all writes in one `with context.complete\(\):`"):
         crash(
             external_effects.sends_with_the_key_and_writes_two_rows,
@@ -54,7 +54,7 @@ def test_observed_database_difference_suggests_context_complete(order: Order) ->
         )
 
 
-def test_constant_accumulating_or_missing_observe_raises(order: Order) -> None:
+def test_unusable_or_missing_observe_callback_raises(order: Order) -> None:
     with pytest.raises(AssertionError, match=r"`observe` returned 1 both before and after"):
         assert_idempotent(idempotent.completes, order.pk, observe=Order.objects.count)
     with pytest.raises(AssertionError, match="must reset its state on each call"):
@@ -66,7 +66,7 @@ def test_constant_accumulating_or_missing_observe_raises(order: Order) -> None:
         assert_idempotent(idempotent.completes, order.pk, rows=False)
 
 
-def test_nested_queryset_from_observe_is_evaluated_immediately(order: Order) -> None:
+def test_nested_queryset_returned_by_observe_callback_is_evaluated_immediately(order: Order) -> None:
     crash(
         external_effects.sends_with_the_key,
         order.pk,

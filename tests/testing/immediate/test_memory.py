@@ -77,7 +77,7 @@ def test_delayed_child_jobs_run_after_parent() -> None:
     assert RUNS == ["plan", "planned", 1, 2]
 
 
-def test_job_that_only_snoozes_is_left_waiting(caplog: pytest.LogCaptureFixture) -> None:
+def test_job_that_always_postpones_itself_is_left_waiting(caplog: pytest.LogCaptureFixture) -> None:
     result = snooze_forever.enqueue()
     assert (result.status, result.attempts) == (TaskResultStatus.READY, MAX_POSTPONEMENTS)
     assert f"postponed {MAX_POSTPONEMENTS} times" in caplog.text
@@ -119,6 +119,6 @@ def roll_back_in_block(context: JobContext, block: str) -> None:
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("block", ["complete", "fence"])
-def test_raw_rollback_in_a_block_fails_the_job(block: str) -> None:
+def test_raw_sql_rollback_inside_transaction_block_fails_the_job(block: str) -> None:
     (error,) = roll_back_in_block.enqueue(block).errors
     assert error.exception_class is transaction.TransactionManagementError
