@@ -66,7 +66,7 @@ def run_with_prepared_statements(work: Callable[[], Any]) -> Any:
     return DatabaseThread(body).result()
 
 
-def test_stale_statement_outside_transaction_is_prepared_again(add_column: AddColumn) -> None:
+def test_invalidated_prepared_statement_is_prepared_again_outside_transaction(add_column: AddColumn) -> None:
     def work() -> list[int]:
         widths = [read(), read()]
         for _ in range(2):
@@ -77,7 +77,7 @@ def test_stale_statement_outside_transaction_is_prepared_again(add_column: AddCo
     assert run_with_prepared_statements(work) == [1, 1, 2, 2, 3, 3]
 
 
-def test_stale_first_statement_in_transaction_is_prepared_again(add_column: AddColumn) -> None:
+def test_invalidated_prepared_statement_is_prepared_again_at_transaction_start(add_column: AddColumn) -> None:
     def work() -> list[int]:
         widths = [read()]
         add_column()
@@ -88,7 +88,7 @@ def test_stale_first_statement_in_transaction_is_prepared_again(add_column: AddC
     assert run_with_prepared_statements(work) == [1, 2, 2]
 
 
-def test_stale_statement_mid_transaction_is_retried_as_conflict(add_column: AddColumn) -> None:
+def test_prepared_statement_invalidated_mid_transaction_causes_transaction_retry(add_column: AddColumn) -> None:
     runs: list[int] = []
 
     def block() -> int:
@@ -217,7 +217,7 @@ def test_running_worker_survives_schema_changes(
     assert [record.getMessage() for record in caplog.records if record.levelname != "INFO"] == []
 
 
-def test_fenced_block_retries_after_schema_change_without_using_attempt(
+def test_job_transaction_broken_by_schema_change_is_retried_without_using_attempt(
     run: Callable[[Task], None], add_column: AddColumn
 ) -> None:
     for job_task in (read_table_in_fence, read_table_in_transaction):
@@ -313,7 +313,7 @@ def test_connection_is_not_reused_if_psycopg_lacks_a_private_attribute(name: str
         ({"_check": None}, {"_check": driver.check_pooled_connection}),
     ],
 )
-def test_pool_check_is_installed_only_if_supported_and_unset(before: dict, after: dict) -> None:
+def test_connection_pool_health_check_is_added_only_if_supported_and_not_configured(before: dict, after: dict) -> None:
     pool = SimpleNamespace(**before)
     driver.install_pool_check(pool)
     assert vars(pool) == after

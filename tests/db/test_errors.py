@@ -23,7 +23,7 @@ from django_pgqueue.db.errors import MAX_CONFLICT_ATTEMPTS, is_connect_failure, 
         "SELECT * FROM no_such_table",
     ],
 )
-def test_statement_error_is_not_outage(statement: str) -> None:
+def test_error_in_sql_statement_does_not_count_as_database_outage(statement: str) -> None:
     with pytest.raises(DatabaseError) as caught, transaction.atomic(), connection.cursor() as cursor:
         cursor.execute(statement)
     assert not is_outage(caught.value)
@@ -41,7 +41,7 @@ def test_connection_resource_and_conflict_errors_are_outages(state: str) -> None
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("conflict", [psycopg.errors.DeadlockDetected, psycopg.errors.SerializationFailure])
-def test_conflict_retries_are_bounded(conflict):
+def test_transaction_conflict_is_retried_a_limited_number_of_times(conflict):
     runs = []
 
     def always_in_conflict():

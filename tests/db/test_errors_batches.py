@@ -12,7 +12,7 @@ from django_pgqueue.db import errors
 from django_pgqueue.db.errors import RowErrorBackoff, bisect_on_error, is_lock_timeout
 
 
-def test_bisect_isolates_failing_rows_and_processes_others_once() -> None:
+def test_failed_batch_is_split_to_isolate_bad_rows_and_process_the_rest_once() -> None:
     done: list[int] = []
     failed_rows: list[int] = []
     steps = 0
@@ -30,7 +30,7 @@ def test_bisect_isolates_failing_rows_and_processes_others_once() -> None:
     assert steps < 45
 
 
-def test_split_on_selects_the_errors_to_isolate() -> None:
+def test_failed_batch_is_split_only_for_the_specified_errors() -> None:
     locked: list[int] = []
 
     def work(batch: Sequence[int]) -> None:
@@ -44,7 +44,7 @@ def test_split_on_selects_the_errors_to_isolate() -> None:
     assert locked == [2]
 
 
-def test_bisect_propagates_outage() -> None:
+def test_database_outage_is_raised_instead_of_splitting_the_batch() -> None:
     def work(batch: Sequence[int]) -> None:
         raise OperationalError("gone") from psycopg.OperationalError("gone")
 

@@ -171,7 +171,7 @@ def test_threads_of_a_process_share_the_throttle(get_notifications):
 class EnqueueQueryCountTests(TestCase):
     """Query and callback counts in a project's tests must not depend on the throttle."""
 
-    def test_each_enqueue_is_one_query_and_one_callback(self):
+    def test_each_enqueue_runs_one_query_and_registers_one_on_commit_callback(self):
         for _ in range(3):
             with self.captureOnCommitCallbacks() as callbacks, self.assertNumQueries(1):
                 noop.enqueue()

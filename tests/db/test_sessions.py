@@ -48,7 +48,7 @@ def fresh_connection() -> Iterator[None]:
 @pytest.mark.parametrize(
     ("lease", "expected"), [(0.1, 10), (10, 10), (30, 30), (60, 60), (3600, 60), (365 * 86400, 60)]
 )
-def test_client_timeout_is_lease_clamped_between_10_and_60_seconds(lease: float, expected: int) -> None:
+def test_network_timeout_equals_lease_duration_clamped_to_10_to_60_seconds(lease: float, expected: int) -> None:
     assert get_client_timeout(timedelta(seconds=lease)) == timedelta(seconds=expected)
     keepalives = {
         name: int(value) for name, value in get_keepalive_settings(timedelta(seconds=lease)).items()
@@ -59,7 +59,7 @@ def test_client_timeout_is_lease_clamped_between_10_and_60_seconds(lease: float,
     assert min(keepalives.values()) > 0
 
 
-def test_job_connection_gets_name_and_client_check_but_no_idle_timeout() -> None:
+def test_job_connection_has_application_name_and_disconnect_check_but_no_idle_timeout() -> None:
     with configure_worker_connections(lease=LEASE, name="pgqueue w job"):
         assert get_setting("client_connection_check_interval") == "2s"
         assert get_setting("application_name") == "pgqueue w job"
@@ -202,7 +202,7 @@ def is_alive(pid: int) -> bool:
         return bool(cursor.fetchone()[0])
 
 
-def test_terminated_stale_backend_cannot_commit() -> None:
+def test_old_database_session_cannot_commit_after_being_terminated() -> None:
     with open_connection("the same") as before, connection.cursor() as cursor:
         before.execute("SELECT txid_current()")
         cursor.execute("SET application_name = 'the same'")

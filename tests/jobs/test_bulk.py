@@ -52,7 +52,7 @@ def test_results_and_job_ids_follow_input_order():
         assert int(results[index].id) == ids[index]
 
 
-def test_call_can_be_tuple_dict_or_single_argument():
+def test_enqueue_many_item_can_be_tuple_dict_or_single_argument():
     add.enqueue_many([(1, 2), {"one": 3}, 4, "text", [5, 6], None, (), ((7, 8)[0],)])
     assert payloads() == [
         {"args": [1, 2], "kwargs": {}},
@@ -84,7 +84,7 @@ def test_empty_input_creates_no_jobs(calls):
 
 
 @pytest.mark.parametrize("call", ["text", {"text": "a"}])
-def test_single_call_outside_list_raises_type_error(call):
+def test_enqueue_many_raises_type_error_if_arguments_are_not_in_a_list(call):
     with pytest.raises(TypeError, match=r"a list of calls, not a single (str|dict)[.] Wrap it in a list"):
         add.enqueue_many(call)
     assert not Job.objects.exists()
@@ -97,13 +97,13 @@ def test_each_batch_allocates_ids_in_one_query():
     assert len(statements) == 2  # Django does not capture COPY.
 
 
-def test_copy_preserves_special_characters_in_arguments():
+def test_bulk_insert_preserves_special_characters_in_arguments():
     texts = ["a\\b", "\\N", "\\.", "a\tb", "a\nb", "a\r\nb", "\\n", 'say "hi"', "\u2028 é 🐘", "", "\x01\x7f"]
     add.enqueue_many(texts)
     assert [job.payload["args"] for job in Job.objects.order_by("id")] == [[text] for text in texts]
 
 
-def test_copy_preserves_special_characters_in_names():
+def test_bulk_insert_preserves_special_characters_in_names():
     special_text = "a\\t\tb\n\\N"
     request = EnqueueRequest(
         task=special_text,
@@ -142,7 +142,7 @@ def test_constraint_violation_raises_integrity_error_and_rolls_back_batch():
             cursor.execute("ALTER TABLE django_pgqueue_job DROP CONSTRAINT no_seven")
 
 
-def test_invalid_argument_is_reported_and_only_batch_is_rolled_back():
+def test_invalid_argument_rolls_back_bulk_enqueue_but_not_caller_transaction():
     with transaction.atomic():
         Order.objects.create(number="the caller's own", amount=1)
         with pytest.raises(
@@ -207,7 +207,7 @@ def test_task_options_apply_to_every_job():
     }
 
 
-def test_using_overrides_apply_to_every_job():
+def test_options_set_with_task_using_apply_to_every_job():
     then = datetime(2100, 1, 1, tzinfo=UTC)
     with_options.using(priority=-5, queue_name="default", run_after=then, max_attempts=2).enqueue_many([1, 2])
     rows = set(Job.objects.values_list("queue", "priority", "max_attempts", "state", "run_after"))

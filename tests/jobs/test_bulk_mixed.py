@@ -18,7 +18,7 @@ BASE_REQUEST = EnqueueRequest(
 )
 
 
-def test_mixed_jobs_keep_their_options_and_order() -> None:
+def test_jobs_of_different_tasks_enqueued_together_keep_options_and_order() -> None:
     requests = [
         BASE_REQUEST,
         BASE_REQUEST._replace(task="t.b", delay=timedelta(hours=1), priority=-5),

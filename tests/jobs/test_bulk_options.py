@@ -43,7 +43,7 @@ def test_duplicates_return_existing_jobs_in_input_order() -> None:
     assert Job.objects.count() == 1000
 
 
-def test_slices_and_new_distinguish_existing_jobs() -> None:
+def test_bulk_results_distinguish_new_jobs_from_existing_duplicates() -> None:
     results = bill.enqueue_many([1, 1, 2])
     assert [result.existing for result in results[1:]] == [True, False]
     assert [result.id for result in results.new()] == [results[0].id, results[2].id]
@@ -62,14 +62,14 @@ def test_none_unique_key_disables_deduplication() -> None:
     assert Job.objects.filter(unique_key=None).count() == 3
 
 
-def test_job_ids_follow_call_order_not_key_order(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_ids_follow_input_order_not_unique_key_order(monkeypatch: pytest.MonkeyPatch) -> None:
     """ID order determines the claim order of jobs with equal priority."""
     monkeypatch.setattr(bulk, "MAX_BATCH_JOBS", 3)
     ids = list(bill.enqueue_many([9, 1, 8, 2, 7, 3, 6, 4]).ids)
     assert ids == sorted(ids)
 
 
-def test_last_duplicate_replaces_job_unless_running(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_last_item_with_same_unique_key_replaces_job_unless_it_is_running(monkeypatch: pytest.MonkeyPatch) -> None:
     running = bill.enqueue(1, "running")
     claim(worker="A")
     waiting = bill.enqueue(2, "old")
@@ -116,7 +116,7 @@ def test_limits_headers_and_expiry_apply_to_every_job() -> None:
     assert first.expires_at - first.enqueued_at > timedelta(minutes=59)
 
 
-def test_none_limit_key_exempts_job_from_shared_limit() -> None:
+def test_job_whose_limit_key_is_none_is_exempt_from_the_limit() -> None:
     shared = Limit(lambda number: "odd" if number % 2 else None, concurrency=1)
     plain.using(limit=shared).enqueue_many([1, 2])
     assert list(Job.objects.order_by("id").values_list("state", "limit_key", "limit_concurrency")) == [

@@ -135,7 +135,7 @@ def test_reclaim_respects_queue_selection_and_exclusion():
     assert [lease.job_id for lease in claim.reclaim(worker="B", queues=["b"], limit=10)] == [ids["b"]]
 
 
-def test_reclaim_skips_healthy_exhausted_and_cancelling_jobs():
+def test_reclaim_skips_jobs_with_valid_lease_no_attempts_left_or_cancel_request():
     healthy, exhausted, stopping = new_jobs(50), new_jobs(50, max_attempts=1), new_jobs(50)
     orphan = new_job()
     assert len(claim.claim(worker="A", limit=151)) == 151
@@ -181,7 +181,7 @@ def test_expired_lease_is_taken_by_reclaim_but_not_claim():
     assert len(claim.reclaim(worker="B")) == 1
 
 
-def test_job_at_max_generation_is_skipped():
+def test_job_whose_claim_counter_is_at_maximum_is_not_claimed():
     last = new_job(priority=100, generation=MAX_GENERATION)
     last_but_one = new_job(priority=100, generation=MAX_GENERATION - 1)
     usual = new_job()
@@ -200,7 +200,7 @@ def recover_lease(job_id):
     return lease
 
 
-def test_expired_lease_at_max_generation_fails_job():
+def test_job_fails_if_lease_expires_with_claim_counter_at_maximum():
     """A job that can never be claimed again must not stay unfinished."""
     job_id = new_job(generation=MAX_GENERATION - 1, max_attempts=5)
     claim_one()
@@ -219,7 +219,7 @@ def test_attempt_counter_does_not_overflow():
     assert row(edge).state == "failed"
 
 
-def test_ids_and_generations_past_32_bits_work():
+def test_job_ids_and_claim_counters_can_exceed_32_bits():
     job_id = new_job(id=2**31 + 5, generation=2**40)
     lease = claim_one()
     assert (lease.job_id, lease.generation) == (job_id, 2**40 + 1)
@@ -320,7 +320,7 @@ def test_extreme_column_values_do_not_block_other_jobs() -> None:
 
 
 @pytest.mark.django_db
-def test_ids_and_generations_are_64_bits_wide() -> None:
+def test_job_ids_and_claim_counters_are_64_bits_wide() -> None:
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT table_name, column_name FROM information_schema.columns"

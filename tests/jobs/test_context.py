@@ -22,7 +22,7 @@ def get_idempotency_key(lease):
     return build_job_context(lease).idempotency_key
 
 
-def test_context_exposes_job_id_generation_and_attempt():
+def test_context_exposes_job_id_claim_counter_and_attempt_number():
     job_id = new_job()
     first = build_job_context(claim_one())
     assert (first.job_id, first.generation, first.attempt) == (job_id, 1, 1)
@@ -65,7 +65,7 @@ def test_reused_job_id_gets_new_idempotency_key():
     assert get_idempotency_key(again) != before
 
 
-def test_check_raises_after_heartbeat_detects_lost_lease():
+def test_context_check_raises_after_heartbeat_detects_lost_lease():
     new_job()
     context = build_job_context(claim_one("A"))
     with heartbeat_running(context.claimed_job):
@@ -92,7 +92,7 @@ def test_unrenewed_lease_counts_as_lost():
     context.check()
 
 
-def test_check_raises_job_cancelled_without_losing_lease():
+def test_context_check_raises_on_cancellation_and_job_keeps_its_lease():
     new_job()
     context = build_job_context(claim_one())
     with heartbeat_running(context.claimed_job):

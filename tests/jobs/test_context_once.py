@@ -50,7 +50,7 @@ def start_next_attempt(context):
     return build_job_context(claim_one("B"))
 
 
-def test_once_calls_function_and_saves_result(context):
+def test_context_once_calls_function_and_saves_result(context):
     mailer = FakeMailer({"id": 7})
     assert context.once("mail", mailer.send, "a", key=context.idempotency_key) == {"id": 7}
     assert mailer.calls == [(("a",), {"key": context.idempotency_key})]
@@ -63,7 +63,7 @@ def test_once_calls_function_and_saves_result(context):
     )
 
 
-def test_once_returns_saved_result_on_later_attempts(context):
+def test_context_once_returns_saved_result_on_later_attempts(context):
     mailer = FakeMailer("first")
     context.once("mail", mailer.send)
     for _ in range(2):
@@ -74,19 +74,19 @@ def test_once_returns_saved_result_on_later_attempts(context):
     assert Effect.objects.get().generation == 1
 
 
-def test_once_returns_json_normalized_result_on_every_attempt(context):
+def test_context_once_returns_json_normalized_result_on_every_attempt(context):
     first = context.once("x", lambda: {"pair": (1, 2), "none": None})
     assert first == {"pair": [1, 2], "none": None}
     assert start_next_attempt(context).once("x", pytest.fail) == first
 
 
 @pytest.mark.parametrize("falsy_value", [None, False, 0, "", [], {}])
-def test_once_saves_falsy_result(falsy_value, context):
+def test_context_once_saves_falsy_result(falsy_value, context):
     assert context.once("x", lambda: falsy_value) == falsy_value
     assert start_next_attempt(context).once("x", pytest.fail) == falsy_value
 
 
-def test_once_is_scoped_by_name_and_job():
+def test_context_once_saves_a_separate_result_for_each_name_and_job():
     new_jobs(2)
     one, other = (build_job_context(lease) for lease in claim.claim(worker="A", limit=2))
     mailer = FakeMailer()
@@ -95,7 +95,7 @@ def test_once_is_scoped_by_name_and_job():
     assert len(mailer.calls) == Effect.objects.count() == 3
 
 
-def test_once_calls_function_again_after_exception(context):
+def test_context_once_calls_function_again_after_exception(context):
     with pytest.raises(ZeroDivisionError):
         context.once("x", lambda: 1 / 0)
     assert not Effect.objects.exists()
@@ -103,7 +103,7 @@ def test_once_calls_function_again_after_exception(context):
 
 
 @pytest.mark.parametrize("move", LEASE_LOSS_CASES)
-def test_once_raises_and_saves_nothing_if_lease_is_lost_during_call(move, context):
+def test_context_once_raises_and_saves_nothing_if_lease_is_lost_during_call(move, context):
     lose_lease, verdict = LEASE_LOSS_CASES[move]
     with pytest.raises(LeaseLost) as caught:
         context.once("mail", lambda: str(lose_lease(context.claimed_job.lease)))
@@ -125,7 +125,7 @@ def test_stale_attempt_does_not_overwrite_saved_result(context):
 
 
 @pytest.mark.parametrize("saved", [False, True])
-def test_once_in_stale_attempt_raises_without_calling_function(saved, context):
+def test_context_once_in_stale_attempt_raises_without_calling_function(saved, context):
     """The job ID may have been reused, so a stale attempt must not read saved results either."""
     newer = build_job_context(expire_and_reclaim(context.claimed_job.lease))
     if saved:
@@ -136,7 +136,7 @@ def test_once_in_stale_attempt_raises_without_calling_function(saved, context):
 
 
 @pytest.mark.parametrize("end", [lambda lease: consumer.fail(lease, ValueError()), consumer.release])
-def test_once_raises_after_job_is_failed_or_released(end, context):
+def test_context_once_raises_after_job_is_failed_or_released(end, context):
     end(context.claimed_job.lease)
     with pytest.raises(LeaseLost):
         context.once("charge", pytest.fail)
@@ -155,7 +155,7 @@ def test_stale_attempt_cannot_read_result_of_job_with_reused_id(context):
     assert newer.once("render", pytest.fail) == "of the new job"
 
 
-def test_once_returns_saved_result_after_completion(context):
+def test_context_once_returns_saved_result_after_job_is_completed(context):
     context.once("mail", lambda: "sent")
     with context.complete():
         pass
@@ -171,7 +171,7 @@ BLOCKS = {
 
 @pytest.mark.parametrize("block", BLOCKS)
 @pytest.mark.parametrize("once", ["once", "aonce"])
-def test_once_raises_inside_transaction(once, block, context):
+def test_context_once_raises_inside_transaction(once, block, context):
     call = context.once if once == "once" else async_to_sync(context.aonce)
     with (
         pytest.raises(RuntimeError, match=r"once\('mail'\) inside a transaction.*outside complete"),
@@ -183,13 +183,13 @@ def test_once_raises_inside_transaction(once, block, context):
 
 
 @pytest.mark.django_db(transaction=False)
-def test_once_is_allowed_in_test_case_transaction(context):
+def test_context_once_is_allowed_in_test_case_transaction(context):
     assert context.once("mail", lambda: "sent") == "sent"
     with pytest.raises(RuntimeError, match="inside a transaction"), transaction.atomic():
         context.once("another", pytest.fail)
 
 
-def test_nested_once_with_same_name_raises(context):
+def test_nested_context_once_with_same_name_raises(context):
     with pytest.raises(RuntimeError, match=r"once\('mail'\) is already in progress for this job"):
         context.once("mail", lambda: context.once("mail", pytest.fail))
     assert not Effect.objects.exists()
@@ -197,7 +197,7 @@ def test_nested_once_with_same_name_raises(context):
     assert Effect.objects.count() == 2
 
 
-def test_nested_aonce_with_same_name_raises(context):
+def test_nested_async_context_once_with_same_name_raises(context):
     async def nested_once(name, func):
         return await context.aonce(name, func)
 
@@ -208,7 +208,7 @@ def test_nested_aonce_with_same_name_raises(context):
     assert Effect.objects.count() == 2
 
 
-def test_concurrent_once_with_same_name_raises(context):
+def test_concurrent_context_once_with_same_name_raises(context):
     """A second thread gets an error during the first call, and the saved result after it."""
 
     def send():
@@ -227,7 +227,7 @@ def test_different_jobs_can_use_same_once_name_concurrently():
     assert Effect.objects.count() == 2
 
 
-def test_transaction_conflict_on_save_does_not_repeat_call(context):
+def test_conflict_while_saving_result_does_not_call_function_again(context):
     """The result is saved in a separate transaction, which is retried."""
     mailer = FakeMailer()
     with inject_insert_conflicts("django_pgqueue_effect", times=2):
@@ -236,7 +236,7 @@ def test_transaction_conflict_on_save_does_not_repeat_call(context):
 
 
 @pytest.mark.parametrize("value", [object(), float("inf"), "\ud800", {"k\x00": 1}])
-def test_once_raises_and_saves_nothing_for_unserializable_result(value, context):
+def test_context_once_raises_and_saves_nothing_for_unserializable_result(value, context):
     with pytest.raises(InvalidPayload):
         context.once("x", lambda: value)
     assert not Effect.objects.exists()
@@ -244,13 +244,13 @@ def test_once_raises_and_saves_nothing_for_unserializable_result(value, context)
 
 
 @pytest.mark.parametrize("name", ["", "x" * 201])
-def test_once_validates_name_length_before_call(name, context):
+def test_context_once_validates_name_length_before_calling_function(name, context):
     with pytest.raises(ValueError, match="1 to 200 characters"):
         context.once(name, pytest.fail)
     assert context.once("x" * 200, lambda: 1) == 1
 
 
-def test_once_calls_function_outside_transaction(context):
+def test_context_once_calls_function_outside_transaction(context):
     def count_open_transactions():
         with session() as second:
             return second.execute(
@@ -261,7 +261,7 @@ def test_once_calls_function_outside_transaction(context):
     assert context.once("x", count_open_transactions) == 0
 
 
-def test_saved_once_result_survives_manual_retry(context):
+def test_result_saved_by_context_once_survives_manual_retry(context):
     context.once("mail", lambda: "sent")
     consumer.fail(context.claimed_job.lease, ValueError())
     transitions.retry(context.job_id)
@@ -270,7 +270,7 @@ def test_saved_once_result_survives_manual_retry(context):
 
 
 @pytest.mark.parametrize("kind", ["function", "coroutine function"])
-def test_aonce_calls_function_once_and_saves_result(kind, context):
+def test_async_context_once_calls_function_once_and_saves_result(kind, context):
     calls = []
 
     def send(number):
@@ -288,7 +288,7 @@ def test_aonce_calls_function_once_and_saves_result(kind, context):
     assert calls == [7]
 
 
-def test_aonce_raises_if_job_is_reclaimed_during_call(context):
+def test_async_context_once_raises_if_job_is_reclaimed_during_call(context):
     async def send():
         await sync_to_async(expire_and_reclaim)(context.claimed_job.lease)
 
@@ -298,7 +298,7 @@ def test_aonce_raises_if_job_is_reclaimed_during_call(context):
     assert only_rejection(context.job_id).action == "effect"
 
 
-def test_aonce_raises_for_unserializable_result(context):
+def test_async_context_once_raises_for_unserializable_result(context):
     async def send():
         return object()
 
@@ -307,7 +307,7 @@ def test_aonce_raises_for_unserializable_result(context):
     assert not Effect.objects.exists()
 
 
-def test_once_raises_before_call_if_autocommit_is_off(context):
+def test_context_once_raises_before_call_if_autocommit_is_off(context):
     """The result cannot be saved with autocommit off, so the function must not run."""
     transaction.set_autocommit(False)
     try:

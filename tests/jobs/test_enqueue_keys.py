@@ -100,7 +100,7 @@ def test_unique_key_is_scoped_by_task_not_queue() -> None:
 
 
 @pytest.mark.django_db
-def test_unique_until_start_frees_key_on_first_claim() -> None:
+def test_key_that_is_unique_until_start_is_freed_when_job_is_first_claimed() -> None:
     """The key stays free even if the job is later released or retried."""
     index = noop.using(unique_key="k", unique_until="start")
     first = index.enqueue(1)
@@ -117,7 +117,7 @@ def test_unique_until_start_frees_key_on_first_claim() -> None:
 
 
 @pytest.mark.django_db
-def test_running_job_holding_key_deduplicates_unique_until_start_enqueue() -> None:
+def test_enqueue_returns_running_job_that_holds_key_even_with_unique_until_start() -> None:
     first = noop.using(unique_key="k").enqueue()
     claim(worker=WORKER)
     assert noop.using(unique_key="k", unique_until="start").enqueue().id == first.id
@@ -143,7 +143,7 @@ def test_replace_overwrites_arguments_and_options_of_waiting_job() -> None:
 
 
 @pytest.mark.django_db
-def test_replace_between_attempts_resets_attempts_and_saved_effects() -> None:
+def test_replacing_job_that_awaits_retry_resets_attempts_and_saved_results() -> None:
     """Results saved by the first attempt are only valid for the old arguments."""
     replacing = noop.using(unique_key="k", on_duplicate="replace", max_attempts=2)
     first = replacing.enqueue("old")
@@ -163,7 +163,7 @@ def test_replace_between_attempts_resets_attempts_and_saved_effects() -> None:
 
 
 @pytest.mark.django_db
-def test_running_job_is_not_replaced_but_returned() -> None:
+def test_enqueue_in_replace_mode_returns_running_job_unchanged() -> None:
     first = noop.using(unique_key="k").enqueue("old")
     claim(worker=WORKER)
     result = noop.using(unique_key="k", on_duplicate="replace").enqueue("new")
@@ -172,7 +172,7 @@ def test_running_job_is_not_replaced_but_returned() -> None:
 
 
 @pytest.mark.django_db
-def test_result_task_preserves_uniqueness_options() -> None:
+def test_task_attached_to_result_keeps_its_uniqueness_options() -> None:
     task = noop.using(unique_key="k", unique_until="start", headers={"tenant": 42})
     result = task.enqueue()
     result.refresh()

@@ -46,7 +46,7 @@ class IntentionalError(Exception):
 
 
 @for_fence_and_complete
-def test_fenced_block_commits_with_current_lease(block, context):
+def test_context_fence_commits_writes_if_worker_still_owns_job(block, context):
     with getattr(context, block)():
         create_order()
     assert order_numbers() == {"1"}
@@ -56,7 +56,7 @@ def test_fenced_block_commits_with_current_lease(block, context):
 
 @for_fence_and_complete
 @pytest.mark.parametrize("move", LEASE_LOSS_CASES)
-def test_fenced_block_is_not_entered_with_stale_lease(block, move, context):
+def test_context_fence_does_not_run_its_body_if_worker_lost_the_job(block, move, context):
     """The exception gives the reason, and exactly one rejection is recorded."""
     lose_lease, verdict = LEASE_LOSS_CASES[move]
     lose_lease(context.claimed_job.lease)
@@ -74,7 +74,7 @@ def test_fenced_block_is_not_entered_with_stale_lease(block, move, context):
     assert context.lease_lost
 
 
-def test_fence_rejection_record_survives_caller_rollback(context):
+def test_record_of_rejected_write_survives_caller_rollback(context):
     expire_and_reclaim(context.claimed_job.lease)
     with pytest.raises(LeaseLost), transaction.atomic():
         create_order("before")
@@ -96,7 +96,7 @@ def test_catching_lease_lost_keeps_outer_transaction_usable(context):
 
 
 @for_fence_and_complete
-def test_exception_rolls_back_fenced_block_and_leaves_job_running(block, context):
+def test_exception_rolls_back_context_fence_and_leaves_job_running(block, context):
     with pytest.raises(IntentionalError), getattr(context, block)():
         create_order()
         raise IntentionalError
@@ -120,7 +120,7 @@ def test_block_with_swallowed_database_error_commits_nothing(block, context):
 
 
 @for_fence_and_complete
-def test_job_cannot_be_reclaimed_inside_fenced_block(block, context):
+def test_job_cannot_be_reclaimed_inside_context_fence(block, context):
     expire(context.job_id)
     with getattr(context, block)():
         create_order()
@@ -164,7 +164,7 @@ def test_strict_fencing_rejects_expired_unreclaimed_lease(block, context):
     )
 
 
-def test_fence_can_be_nested_in_fence_and_complete(context):
+def test_context_fence_can_be_nested_in_itself_or_in_context_complete(context):
     with context.complete({"ok": True}):
         with context.fence():
             create_order("1")
@@ -177,7 +177,7 @@ def test_fence_can_be_nested_in_fence_and_complete(context):
     assert row(context.job_id).result == {"ok": True}
 
 
-def test_rejection_logs_one_warning_without_traceback(context, caplog):
+def test_rejected_write_logs_one_warning_without_traceback(context, caplog):
     expire_and_reclaim(context.claimed_job.lease)
     with caplog.at_level(logging.DEBUG, "django_pgqueue"), pytest.raises(LeaseLost), context.fence():
         pass
@@ -189,7 +189,7 @@ def test_rejection_logs_one_warning_without_traceback(context, caplog):
 # Interaction with the worker
 
 
-def test_fenced_writes_persist_if_job_fails_later(context):
+def test_writes_committed_by_context_fence_persist_if_job_fails_later(context):
     with context.fence():
         create_order()
     consumer.fail(context.claimed_job.lease, ValueError("later"))
@@ -197,7 +197,7 @@ def test_fenced_writes_persist_if_job_fails_later(context):
     assert row(context.job_id).state == "failed"
 
 
-def test_local_lease_timeout_inside_fence_does_not_mark_lease_lost(context):
+def test_overdue_renewal_does_not_mark_lease_lost_while_job_holds_its_row_lock(context):
     """`check()` raises because no renewal was confirmed in time, but the row lock proves ownership."""
     context.claimed_job.lease_state.deadline = 0.0
     with pytest.raises(LeaseLost) as caught, context.fence():

@@ -38,7 +38,7 @@ def order_numbers():
 
 
 @for_fence_and_complete
-def test_sync_with_on_event_loop_suggests_async_with(block, context):
+def test_plain_with_statement_in_async_code_raises_error_suggesting_async_with(block, context):
     @async_to_sync
     async def body():
         with getattr(context, block)():
@@ -49,7 +49,7 @@ def test_sync_with_on_event_loop_suggests_async_with(block, context):
 
 
 @for_fence_and_complete
-def test_async_fenced_block_commits_with_current_lease(block, context):
+def test_async_context_fence_commits_writes_if_worker_still_owns_job(block, context):
     @async_to_sync
     async def body():
         async with getattr(context, block)():
@@ -73,7 +73,7 @@ def test_result_set_on_completion_object_is_stored(context):
 
 @for_fence_and_complete
 @pytest.mark.parametrize("move", LEASE_LOSS_CASES)
-def test_async_fenced_block_is_not_entered_with_stale_lease(block, move, context):
+def test_async_context_fence_does_not_run_its_body_if_worker_lost_the_job(block, move, context):
     lose_lease, verdict = LEASE_LOSS_CASES[move]
     lose_lease(context.claimed_job.lease)
 
@@ -89,7 +89,7 @@ def test_async_fenced_block_is_not_entered_with_stale_lease(block, move, context
 
 
 @for_fence_and_complete
-def test_exception_rolls_back_async_fenced_block(block, context):
+def test_exception_rolls_back_async_context_fence(block, context):
     @async_to_sync
     async def body():
         async with getattr(context, block)():

@@ -51,14 +51,14 @@ def get_committed_state(job_id):
         return state, second.execute("SELECT count(*) FROM shop_order").fetchone()[0]
 
 
-def test_completion_and_block_writes_commit_atomically(context):
+def test_context_complete_commits_job_state_and_application_writes_atomically(context):
     with context.complete():
         create_order()
         assert get_committed_state(context.job_id) == ("running", 0)
     assert get_committed_state(context.job_id) == ("done", 1)
 
 
-def test_result_set_inside_block_overrides_initial_result(context):
+def test_result_set_inside_context_complete_overrides_initial_result(context):
     with context.complete(result={"from": "the start"}) as completion:
         assert completion.result == {"from": "the start"}
         completion.result = {"from": ["the", "block"]}
@@ -74,7 +74,7 @@ def test_completion_result_defaults_to_none(context):
 
 
 @pytest.mark.parametrize("result", [object(), float("nan"), {"k\x00": 1}, {(1,): 2}])
-def test_result_that_cannot_be_stored_rolls_block_back(result, context):
+def test_result_that_cannot_be_stored_rolls_back_completion_transaction(result, context):
     with pytest.raises(InvalidPayload), context.complete(result):
         create_order()
     assert order_numbers() == set()
@@ -82,7 +82,7 @@ def test_result_that_cannot_be_stored_rolls_block_back(result, context):
     assert not Rejection.objects.exists()
 
 
-def test_second_completion_raises_without_recording_rejection(context):
+def test_completing_job_twice_raises_without_recording_a_rejected_write(context):
     with context.complete(1):
         create_order()
     with pytest.raises(LeaseLost) as caught, context.complete(2):
@@ -92,7 +92,7 @@ def test_second_completion_raises_without_recording_rejection(context):
     assert not Rejection.objects.exists()
 
 
-def test_nested_complete_raises_runtime_error(context):
+def test_nested_context_complete_raises_runtime_error(context):
     with pytest.raises(RuntimeError, match="already completes the job"), context.complete(1):
         create_order()
         with context.complete(2):
@@ -116,7 +116,7 @@ OUTER_BLOCKS = {"atomic()": lambda context: transaction.atomic(), "fence()": lam
 
 @pytest.mark.parametrize("kind", ["sync", "async"])
 @pytest.mark.parametrize("around", OUTER_BLOCKS)
-def test_complete_raises_inside_transaction(around, kind, context):
+def test_context_complete_raises_inside_transaction(around, kind, context):
     def complete():
         with context.complete():
             pytest.fail("the block was entered")
@@ -136,14 +136,14 @@ def test_complete_raises_inside_transaction(around, kind, context):
     assert get_committed_state(context.job_id) == ("done", 1)
 
 
-def test_complete_is_allowed_in_on_commit_callback(context):
+def test_context_complete_is_allowed_in_on_commit_callback(context):
     with transaction.atomic():
         transaction.on_commit(partial(try_complete, context, "late"))
     assert row(context.job_id).result == "late"
 
 
 @pytest.mark.django_db(transaction=False)
-def test_complete_is_allowed_in_test_case_transaction(context):
+def test_context_complete_is_allowed_in_test_case_transaction(context):
     with context.complete(1):
         create_order()
     assert (row(context.job_id).state, order_numbers()) == ("done", {"1"})
@@ -155,7 +155,7 @@ def swallow_an_error():
 
 
 @pytest.mark.parametrize("mark_for_rollback", [partial(transaction.set_rollback, True), swallow_an_error])
-def test_block_marked_for_rollback_does_not_complete_job(mark_for_rollback, context):
+def test_transaction_marked_for_rollback_does_not_complete_job(mark_for_rollback, context):
     with (
         pytest.raises(transaction.TransactionManagementError, match="Cannot complete the job.*set_rollback"),
         context.complete(1),
@@ -346,7 +346,7 @@ def test_lost_commit_response_is_resolved_by_reading_job_row(context):
     assert consumer.complete(context.claimed_job.lease, "once") == Verdict.ALREADY_ACCEPTED
 
 
-def test_lost_commit_request_leaves_job_running(context):
+def test_job_stays_running_if_commit_never_reaches_database(context):
     with disconnect_at_commit(at="request") as trap:
         with pytest.raises(OperationalError), context.complete("never"):
             create_order()
@@ -360,7 +360,7 @@ def test_lost_commit_request_leaves_job_running(context):
 
 
 @pytest.mark.parametrize("abandoned", [False, True])
-def test_commit_check_retries_until_database_responds_or_job_is_abandoned(abandoned, context, monkeypatch):
+def test_unconfirmed_commit_is_rechecked_until_database_responds_or_worker_gives_up(abandoned, context, monkeypatch):
     calls = []
 
     def raise_unavailable(*args, **kwargs):
@@ -401,7 +401,7 @@ def try_complete(context, name):
     return True
 
 
-def test_concurrent_completions_accept_only_current_generation():
+def test_only_current_owner_succeeds_among_concurrent_completions():
     jobs = []
     for _ in range(20):
         jobs.append(new_job())

@@ -53,7 +53,7 @@ def test_cross_database_write_raises_and_rolls_back_block(block, context):
         "SAVEPOINT s",
     ],
 )
-def test_potential_write_to_other_database_raises_before_execution(statement, context):
+def test_sql_that_may_write_to_another_database_raises_before_execution(statement, context):
     with pytest.raises(CrossDatabaseWrite), context.fence(), connections["other"].cursor() as cursor:
         cursor.execute(statement)
 
@@ -65,7 +65,7 @@ def test_reads_of_another_database_are_allowed(context):
     assert order_numbers() == {"far"}
 
 
-def test_fence_on_other_alias_forbids_writes_to_default_database():
+def test_context_fence_forbids_writes_to_default_database_if_queue_uses_another():
     job_id = Job.objects.using("other").create(task="shop.tasks.nothing").pk
     (lease,) = claim.claim(worker="A", using="other")
     context = build_job_context(lease, using="other")

@@ -79,7 +79,7 @@ def charge_slowly(context):
     return "late"
 
 
-def test_strict_transactional_task_that_takes_longer_than_its_lease_succeeds():
+def test_transactional_task_can_outlast_its_lease_even_with_strict_fencing():
     job_id = int(charge_slowly.enqueue().id)
     call_command("runworker", "--batch", "--lease", "1", verbosity=0)
     assert (row(job_id).state, row(job_id).generation, row(job_id).result) == ("done", 1, "late")
@@ -89,7 +89,7 @@ def test_strict_transactional_task_that_takes_longer_than_its_lease_succeeds():
 
 @for_each_fencing_mode
 @pytest.mark.parametrize("kind", ["sync", "async"])
-def test_fence_that_takes_longer_than_lease_keeps_job(kind, fencing):
+def test_worker_keeps_job_if_context_fence_outlasts_the_lease(kind, fencing):
     context = short_lease_context(fencing)
 
     async def afence():
@@ -132,13 +132,13 @@ def test_fence_in_long_outer_transaction_renews_lease_on_commit():
     assert row(context.job_id).lease_until > before + timedelta(seconds=1)
 
 
-def test_slow_once_call_renews_expired_lease():
+def test_slow_context_once_call_renews_expired_lease():
     context = short_lease_context("token")
     context.once("mail", lambda: wait_for_lease_expiry(context))
     assert reclaim_in_thread() == []
 
 
-def test_short_fence_does_not_renew_lease():
+def test_context_fence_that_ends_quickly_does_not_renew_lease():
     new_job()
     context = build_job_context(claim_one("A", lease=LONG))
     with (
@@ -151,7 +151,7 @@ def test_short_fence_does_not_renew_lease():
     assert [query["sql"].split()[0] for query in queries] == ["BEGIN", "WITH", "COMMIT"]
 
 
-def test_heartbeat_keeps_strict_lease_that_expires_inside_fence():
+def test_strict_mode_keeps_lease_that_expires_while_job_holds_its_row_lock():
     """With a process pool, the row lock is the parent's only evidence of the child's fence."""
     context = short_lease_context()
     heartbeat_context = build_job_context(context.claimed_job.lease)
@@ -166,14 +166,14 @@ def test_heartbeat_keeps_strict_lease_that_expires_inside_fence():
     assert not Rejection.objects.exists()
 
 
-def test_renewal_of_expired_unlocked_strict_lease_is_rejected():
+def test_strict_mode_rejects_renewal_of_expired_lease_if_row_is_not_locked():
     context = short_lease_context()
     wait_for_lease_expiry(context)
     assert [reply.verdict for reply in claim.renew([context.claimed_job.lease]).lost] == ["expired"]
 
 
 @pytest.mark.parametrize("block", ["fence", "complete"])
-def test_strict_lease_expiring_during_lock_wait_is_rejected(block):
+def test_strict_mode_rejects_lease_that_expires_while_waiting_for_row_lock(block):
     """The row is unchanged, so PostgreSQL does not recheck conditions evaluated before the wait."""
     context = short_lease_context()
 
@@ -251,7 +251,7 @@ def run_until_finished(job_id):
     ],
     ids=["complete", "fence", "transactional", "async"],
 )
-def test_conflict_in_fenced_block_retries_without_using_attempt(job_task, args, code):
+def test_transaction_conflict_inside_context_fence_retries_without_using_attempt(job_task, args, code):
     job_id = int(job_task.enqueue(*args).id)
     with inject_insert_conflicts("shop_order", times=2, code=code):
         job = run_until_finished(job_id)
@@ -294,7 +294,7 @@ def write_after_the_commit(context):
 @pytest.mark.parametrize(
     "job_task", [write_in_a_plain_transaction, write_after_a_fence, write_after_the_commit]
 )
-def test_conflict_outside_fenced_block_fails_attempt(job_task):
+def test_transaction_conflict_outside_context_fence_fails_the_attempt(job_task):
     """The task may already have had other side effects, so the attempt counts."""
     job_id = int(job_task.enqueue().id)
     with inject_insert_conflicts("shop_order", times=2):
@@ -302,7 +302,7 @@ def test_conflict_outside_fenced_block_fails_attempt(job_task):
     assert (job.state, job.attempts, Event.objects.count()) == ("failed", 1, 0)
 
 
-def test_complete_can_be_reentered_after_conflict():
+def test_context_complete_can_be_used_again_after_transaction_conflict():
     new_job()
     context = build_job_context(claim_one("A"))
     with inject_insert_conflicts("shop_order", times=1):

@@ -42,7 +42,7 @@ def test_retry_delay_uses_database_clock(lease):
     assert (failure.exception_class, failure.message) == ("builtins.ValueError", "wrong")
 
 
-def test_failure_with_zero_delay_is_ready_immediately(lease):
+def test_failed_job_with_zero_retry_delay_is_ready_immediately(lease):
     assert consumer.fail(lease, ValueError(), delay=timedelta(0)) == Verdict.ACCEPTED
     assert claim_one("B").key[:2] == (lease.job_id, 2)
 
@@ -68,7 +68,7 @@ def test_job_that_always_fails_starts_exactly_max_attempts_times(max_attempts):
     assert Failure.objects.count() == max_attempts
 
 
-def test_generation_never_decreases_when_attempts_do():
+def test_claim_counter_never_decreases_even_if_attempt_count_does():
     """The generation is the fencing token, so it must never be reset."""
     job_id = new_job(max_attempts=3)
 
@@ -115,7 +115,7 @@ def test_reclaim_updates_last_attempted_at_but_not_started_at(lease):
 
 
 @pytest.mark.parametrize("outcome", ["fail_and_retry", "release", "snooze"])
-def test_cancel_request_overrides_retry_release_and_snooze(outcome, lease):
+def test_job_with_cancel_request_is_cancelled_instead_of_requeued(outcome, lease):
     assert transitions.cancel(lease.job_id).message == "cancellation requested"
     assert OUTCOME_WRITES[outcome](lease) == Verdict.ACCEPTED
     job = row(lease.job_id)
@@ -132,7 +132,7 @@ def test_completion_or_final_failure_overrides_cancel_request(outcome, state, le
     assert row(lease.job_id).state == state
 
 
-def test_acknowledged_cancellation_records_cancelled_failure(lease):
+def test_job_that_stops_on_cancel_request_gets_a_failure_record_saying_cancelled(lease):
     transitions.cancel(lease.job_id)
     error = serialization.render_exception(ValueError("told to stop"))
     (reply,) = save_outcome_batch([outcomes.AttemptOutcome.failed(lease, error, None, "cancelled")])

@@ -54,7 +54,7 @@ def test_releasing_unstarted_job_records_no_event(lease):
     assert events() == []
 
 
-def test_consumer_release_with_started_records_event(lease):
+def test_releasing_started_job_through_consumer_api_records_event(lease):
     assert consumer.release(lease, started=True) == Verdict.ACCEPTED
     assert events() == [(lease.job_id, 1, "released", "A", "")]
 
@@ -96,7 +96,7 @@ def test_rollback_discards_snooze_event(lease):
     assert (row(lease.job_id).state, events()) == ("running", [])
 
 
-def test_event_insert_error_raises_in_consumer_and_keeps_lease(lease):
+def test_consumer_api_raises_and_keeps_lease_if_event_cannot_be_saved(lease):
     """The outcome and event share a transaction. Unlike a consumer, a worker retries without the event."""
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE django_pgqueue_event ADD CONSTRAINT shut CHECK (kind <> 'snoozed')")

@@ -66,7 +66,7 @@ def test_lease_fields_match_job_columns(job: Job) -> None:
     assert (lease.key, lease.position) == ((job.pk, 12, lease.claimed), (-7, job.pk))
 
 
-def test_claim_reclaim_and_search_for_orphans_return_same_columns(job: Job) -> None:
+def test_all_queries_that_return_leases_return_the_same_columns(job: Job) -> None:
     (claimed,) = claim.claim(worker="me", lease=MINUTE)
     (orphan,) = claim.find_orphaned_leases(worker="me", known=(), lease=MINUTE, using="default")
     assert claimed.waited is not None and orphan.waited is None  # Only a claim measures wait time.

@@ -130,7 +130,7 @@ def test_rejection_log_message_includes_reason(move, reason, lease, caplog):
     assert f"'complete' with fencing token 1 was rejected ({reason})" in caplog.text
 
 
-def test_receiver_that_raises_or_breaks_its_connection_changes_nothing(lease, received_signals, caplog):
+def test_failing_signal_receiver_does_not_affect_rejection_of_write(lease, received_signals, caplog):
     from django.db import connection
 
     def close_and_raise(**kwargs):
@@ -168,7 +168,7 @@ def test_rejection_is_committed_before_signal_is_sent(lease):
     assert counts == [1]
 
 
-def test_rejected_renewal_sends_lease_lost_once(lease, received_signals, caplog):
+def test_rejected_renewal_sends_lease_lost_signal_once(lease, received_signals, caplog):
     lost = []
 
     def receive(**kwargs):
@@ -206,14 +206,14 @@ def backdate(job_id: int, column: str, ago: timedelta) -> None:
     ("move", "column"),
     [("reclaimed", "last_attempted_at"), ("spent", "finished_at"), ("cancelled", "finished_at")],
 )
-def test_late_by_is_time_since_lease_was_lost(move, column, lease):
+def test_rejected_write_records_time_elapsed_since_lease_was_lost(move, column, lease):
     LEASE_LOSS_CASES[move][0](lease)
     backdate(lease.job_id, column, timedelta(minutes=7))
     consumer.complete(lease)
     assert timedelta(minutes=7) <= Rejection.objects.get().late_by < timedelta(minutes=8)
 
 
-def test_late_by_of_an_expired_lease_counts_from_its_end(lease):
+def test_lateness_of_rejected_write_is_measured_from_lease_expiry(lease):
     expire(lease.job_id, ago=timedelta(minutes=7))
     consumer.complete(lease._replace(fencing="strict"))
     rejection = Rejection.objects.get()
@@ -222,27 +222,27 @@ def test_late_by_of_an_expired_lease_counts_from_its_end(lease):
 
 
 @pytest.mark.parametrize("move", ["released", "deleted"])
-def test_late_by_is_none_for_released_or_deleted_job(move, lease):
+def test_lateness_of_rejected_write_is_unknown_for_released_or_deleted_job(move, lease):
     LEASE_LOSS_CASES[move][0](lease)
     consumer.complete(lease)
     assert Rejection.objects.get().late_by is None
 
 
-def test_late_by_is_never_negative(lease):
+def test_lateness_of_rejected_write_is_never_negative(lease):
     expire_and_reclaim(lease)
     backdate(lease.job_id, "last_attempted_at", timedelta(minutes=-5))
     consumer.complete(lease)
     assert Rejection.objects.get().late_by == timedelta(0)
 
 
-def test_late_by_is_measured_from_reclaim(lease):
+def test_lateness_of_rejected_write_is_measured_from_reclaim(lease):
     newer = expire_and_reclaim(lease)
     Job.objects.filter(pk=lease.job_id).update(last_attempted_at=newer.claimed_at - timedelta(minutes=7))
     complete(lease)
     assert timedelta(minutes=7) <= only_rejection(lease.job_id).late_by < timedelta(minutes=8)
 
 
-def test_late_by_is_measured_from_finish_and_unknown_after_release(lease):
+def test_lateness_of_rejected_write_counts_from_job_finish_but_not_from_release(lease):
     exhaust_attempts(lease)
     Job.objects.update(finished_at=row(lease.job_id).finished_at - timedelta(minutes=9))
     complete(lease)
@@ -264,7 +264,7 @@ def test_rejection_record_survives_exception_in_caller_transaction(action, lease
     assert only_rejection(lease.job_id).action == action
 
 
-def test_rejection_is_written_with_autocommit_off_too(lease):
+def test_rejected_write_is_recorded_when_autocommit_is_off(lease):
     expire_and_reclaim(lease)
     transaction.set_autocommit(False)
     try:

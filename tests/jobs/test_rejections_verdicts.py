@@ -103,7 +103,7 @@ def test_second_outcome_is_rejected_unless_equivalent_to_first(first, second, le
 
 
 @pytest.mark.parametrize("outcome", OUTCOME_WRITES)
-def test_renewal_after_outcome_is_rejected_as_not_running(outcome, lease):
+def test_lease_renewal_is_rejected_after_job_outcome_is_saved(outcome, lease):
     OUTCOME_WRITES[outcome](lease)
     assert renew(lease) == Verdict.NOT_RUNNING
     assert only_rejection(lease.job_id).action == "renew"
@@ -117,7 +117,7 @@ def test_completion_for_uncommitted_claim_is_rejected(lease):
     assert complete(lease) == Verdict.ACCEPTED
 
 
-def test_batch_returns_separate_verdict_for_each_job():
+def test_batch_write_accepts_or_rejects_each_job_separately():
     ids = new_jobs(6)
     leases = dict(zip(ids, claim.claim(worker="A", limit=6), strict=True))
     good, twice, moved, late, ended, gone = (leases[job_id] for job_id in ids)
@@ -166,7 +166,7 @@ def test_write_resent_after_connection_loss_is_applied_once(write: str, at: str)
 
 
 @pytest.mark.parametrize("write", ["fail and retry", "release"])
-def test_repeated_outcome_is_already_accepted_after_next_claim(
+def test_resent_outcome_is_recognized_as_saved_even_after_job_is_claimed_again(
     write: str,
 ) -> None:
     """Another claim can happen before the worker resends its outcome. That must not record a rejection."""

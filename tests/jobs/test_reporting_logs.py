@@ -176,7 +176,7 @@ def test_worker_logs_successes_only_with_debug_or_high_verbosity(debug: bool) ->
         assert get_log_levels(0) == (logging.ERROR, logging.ERROR)
 
 
-def test_django_logs_an_expired_last_lease_without_importing_the_task(caplog, monkeypatch) -> None:
+def test_lease_expiry_on_last_attempt_is_logged_by_django_without_importing_task(caplog, monkeypatch) -> None:
     caplog.set_level(logging.ERROR, TASKS_PACKAGE)
     imported: list[str] = []
     monkeypatch.setattr("django_pgqueue.tasks.registry.find_task", imported.append)

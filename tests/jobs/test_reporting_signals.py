@@ -74,7 +74,7 @@ def received_signals(listen: Listen) -> list[tuple[str, type, Any]]:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_signals_of_django_tasks_are_sent_by_backend_class(received_signals) -> None:
+def test_django_task_signals_have_the_backend_class_as_sender(received_signals) -> None:
     result = double.enqueue(21)
     run_worker()
     assert [(name, sender) for name, sender, _ in received_signals] == [
@@ -145,7 +145,7 @@ def failing_receiver(**kwargs: Any) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_receiver_that_raises_changes_nothing(listen: Listen, received_signals) -> None:
+def test_signal_receiver_that_raises_does_not_affect_job_outcome(listen: Listen, received_signals) -> None:
     for signal in (*SIGNALS.values(), job_failed):
         listen(signal, failing_receiver)
     with transaction.atomic():
@@ -160,7 +160,7 @@ def test_receiver_that_raises_changes_nothing(listen: Listen, received_signals) 
 
 
 @pytest.mark.django_db(transaction=True)
-def test_receiver_that_breaks_its_connection_changes_nothing(listen: Listen) -> None:
+def test_signal_receiver_that_breaks_its_connection_does_not_affect_job_outcome(listen: Listen) -> None:
 
     def break_connection(**kwargs: Any) -> None:
         from django.db import connection
@@ -180,7 +180,7 @@ def test_receiver_that_breaks_its_connection_changes_nothing(listen: Listen) -> 
 
 
 @pytest.mark.django_db(transaction=True)
-def test_receiver_may_use_database_also_for_async_task(listen: Listen) -> None:
+def test_signal_receiver_can_query_database_even_for_async_task(listen: Listen) -> None:
     """Django's built-in backend allows this, and monitoring apps rely on it."""
     states = []
 
@@ -196,7 +196,7 @@ def test_receiver_may_use_database_also_for_async_task(listen: Listen) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_logging_handler_that_raises_changes_nothing(listen: Listen) -> None:
+def test_logging_handler_that_raises_does_not_affect_job_outcome(listen: Listen) -> None:
 
     class FailingHandler(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
@@ -232,7 +232,7 @@ def lose_lease(context: JobContext) -> str:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_rejected_completion_sends_completion_rejected_not_task_finished(
+def test_rejected_completion_sends_rejection_signal_instead_of_task_finished(
     listen: Listen, received_signals
 ) -> None:
     rejected: list[dict[str, Any]] = []
@@ -286,7 +286,7 @@ def test_django_logs_successes_and_failures(caplog) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_task_finished_is_sent_when_last_lease_expires():
+def test_task_finished_is_sent_when_lease_of_last_attempt_expires():
     from django_pgqueue.backend import PgQueueBackend
     from django_pgqueue.compat import task_finished
     from django_pgqueue.jobs import claim as jobs_claim

@@ -335,7 +335,7 @@ def test_signal_sender_follows_settings_changes() -> None:
 
 
 @pytest.mark.django_db
-def test_attempts_counts_all_claims_when_worker_ids_are_truncated() -> None:
+def test_attempt_count_stays_correct_when_worker_id_list_is_truncated() -> None:
     result = succeed.enqueue()
     workers = [f"w-{number}" for number in range(1, 104)]
     for name in workers:
@@ -348,7 +348,7 @@ def test_attempts_counts_all_claims_when_worker_ids_are_truncated() -> None:
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("task_exists", [True, False])
-def test_objects_built_without_init_have_every_dataclass_field(task_exists: bool) -> None:
+def test_task_and_result_objects_have_every_field_that_django_defines(task_exists: bool) -> None:
     """This fails if Django adds or renames a field of Task, TaskResult or TaskContext."""
     enqueued = succeed.enqueue()
     if not task_exists:

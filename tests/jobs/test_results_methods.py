@@ -32,7 +32,7 @@ def test_cancel_reports_whether_job_was_cancelled_or_only_requested() -> None:
 
 
 @with_transactional_db
-def test_wait_on_finished_job_returns_refreshed_self() -> None:
+def test_waiting_for_finished_job_refreshes_and_returns_the_same_result_object() -> None:
     result = succeed.enqueue(7)
     run_worker()
     assert result.wait(timeout=0) is result
@@ -99,7 +99,7 @@ def test_wait_in_repeatable_read_transaction_raises() -> None:
 
 
 @with_db
-def test_wait_in_test_case_transaction_suggests_run_jobs() -> None:
+def test_waiting_inside_test_transaction_raises_error_suggesting_run_jobs_helper() -> None:
     result = succeed.enqueue()
     with pytest.raises(RuntimeError, match=r"django_pgqueue\.testing\.run_jobs\(\)"):
         result.wait(timeout=5)
@@ -142,7 +142,7 @@ def test_sync_methods_on_event_loop_suggest_async_variants() -> None:
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("alias", ["removed", "replaced"])
-def test_job_can_be_cancelled_after_its_backend_has_left_settings(alias: str, settings) -> None:
+def test_job_can_be_cancelled_after_its_backend_is_removed_from_settings(alias: str, settings) -> None:
     dummy = TaskResult.__module__.removesuffix(".base") + ".backends.dummy.DummyBackend"
     settings.TASKS = {**settings.TASKS, "replaced": {"BACKEND": dummy}}
     job = Job.objects.create(task="shop.gone", backend=alias)

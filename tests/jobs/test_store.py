@@ -116,7 +116,7 @@ def test_completion_with_one_write_takes_four_round_trips(contexts: list[JobCont
     assert get_outcomes(contexts[:3]) == [DONE] * 3
 
 
-def test_prepared_completion_rejects_stale_lease(contexts: list[JobContext]) -> None:
+def test_completion_using_prepared_statement_rejects_stale_lease(contexts: list[JobContext]) -> None:
     newer = expire_and_reclaim(contexts[1].claimed_job.lease)
     first, _ = run(
         completing_job(contexts[0]),
@@ -164,7 +164,7 @@ def test_result_is_independent_of_client_encoding(contexts: list[JobContext], en
     assert row(contexts[1].job_id).result == "§"
 
 
-def test_terminated_connection_on_fence_entry_counts_as_outage(
+def test_connection_loss_during_job_ownership_check_counts_as_database_outage(
     contexts: list[JobContext],
 ) -> None:
     """This allows the job to be retried, as after any lost connection."""
@@ -228,7 +228,7 @@ def test_completion_is_rejected_if_job_is_reclaimed_after_raw_commit(
 @pytest.mark.parametrize("prepared", [True, False])
 @pytest.mark.parametrize("block", ["fence", "complete", "complete with progress"])
 @pytest.mark.parametrize("statement", ["ROLLBACK", "COMMIT", "ROLLBACK AND CHAIN", "COMMIT AND CHAIN"])
-def test_write_after_raw_transaction_end_is_rolled_back(
+def test_write_after_task_ends_transaction_with_raw_sql_is_rolled_back(
     contexts: list[JobContext], statement: str, block: str, prepared: bool
 ) -> None:
     context = contexts[0]
@@ -259,7 +259,7 @@ def test_raw_rollback_in_nested_fence_commits_nothing(contexts: list[JobContext]
     assert not Order.objects.exists()
 
 
-def test_fence_is_rejected_if_job_is_reclaimed_after_raw_commit(contexts: list[JobContext]) -> None:
+def test_context_fence_fails_if_job_is_reclaimed_after_raw_sql_commit(contexts: list[JobContext]) -> None:
     with pytest.raises(LeaseLost), contexts[0].fence():
         execute_sql("COMMIT")
         DatabaseThread(lambda: expire_and_reclaim(contexts[0].claimed_job.lease)).result()
@@ -268,7 +268,7 @@ def test_fence_is_rejected_if_job_is_reclaimed_after_raw_commit(contexts: list[J
     assert Rejection.objects.get().verdict == "superseded"
 
 
-def test_lost_reply_to_the_row_lock_does_not_block_the_retry(contexts: list[JobContext]) -> None:
+def test_row_lock_left_by_lost_connection_does_not_block_the_retry(contexts: list[JobContext]) -> None:
     contexts[0].claimed_job.connections = ConnectionTracker()
     original_lock_job = store.lock_job
 
@@ -288,7 +288,7 @@ def test_lost_reply_to_the_row_lock_does_not_block_the_retry(contexts: list[JobC
     assert get_outcomes(contexts[:1]) == [DONE]
 
 
-def test_lock_timeout_on_entry_is_not_retried(contexts: list[JobContext]) -> None:
+def test_timeout_while_locking_job_row_is_not_retried(contexts: list[JobContext]) -> None:
     contexts[0].claimed_job.connections = ConnectionTracker()
 
     def job() -> None:
@@ -330,7 +330,7 @@ def alter_job_table() -> None:
         "DEALLOCATE pgqueue_hold",
     ],
 )
-def test_completion_works_after_setting_changes_or_deallocate(
+def test_completion_works_after_settings_change_or_prepared_statements_are_dropped(
     contexts: list[JobContext], before: str
 ) -> None:
     run(completing_job(contexts[0]), completing_job(contexts[1], before=before), completing_job(contexts[2]))
@@ -345,7 +345,7 @@ def test_prepared_statements_survive_rollback_and_alter_table(contexts: list[Job
     assert get_outcomes(contexts[:3]) == [DONE, ("running", False), DONE]
 
 
-def test_deallocate_inside_block_conflicts_once_then_succeeds(
+def test_dropping_prepared_statements_mid_transaction_fails_once_then_succeeds(
     contexts: list[JobContext], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first transaction is rolled back completely."""

@@ -31,7 +31,7 @@ def make_claimer(monkeypatch, worker: str = "A") -> Claimer:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_claim_committed_after_connection_error_is_found_as_orphan(monkeypatch) -> None:
+def test_worker_recovers_job_whose_claim_committed_despite_connection_error(monkeypatch) -> None:
     """Through a pooler a COMMIT may arrive late; on its last attempt the job would fail without having run."""
     job_id = new_job(max_attempts=1)
     claimer = make_claimer(monkeypatch)
@@ -180,7 +180,7 @@ def test_jobs_reclaimed_before_lock_timeout_are_returned(monkeypatch, clock) -> 
 
 
 @pytest.mark.django_db(transaction=True)
-def test_one_scan_supplies_many_reclaims_in_priority_order(monkeypatch, clock) -> None:
+def test_expired_jobs_are_found_in_one_scan_and_reclaimed_in_priority_order(monkeypatch, clock) -> None:
     job_ids, urgent_id = new_jobs(9), new_job(priority=100)
     for lease in claim.claim(worker="gone", limit=10):
         expire(lease.job_id)
@@ -193,7 +193,7 @@ def test_one_scan_supplies_many_reclaims_in_priority_order(monkeypatch, clock) -
 
 
 @pytest.mark.django_db(transaction=True)
-def test_last_attempt_is_reclaimed_only_for_a_free_slot(monkeypatch, clock) -> None:
+def test_job_with_one_attempt_left_is_reclaimed_only_if_it_can_start_immediately(monkeypatch, clock) -> None:
     new_jobs(3, max_attempts=2)
     for lease in claim.claim(worker="gone", limit=3):
         expire(lease.job_id)
@@ -219,7 +219,7 @@ def test_earlier_errors_do_not_count_as_lost_leases(monkeypatch, clock) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_jobs_that_lost_two_leases_are_held_one_at_a_time(clock) -> None:
+def test_worker_reclaims_jobs_whose_lease_expired_twice_one_at_a_time(clock) -> None:
     job_ids = new_jobs(2)
     for take in (claim.claim, claim.reclaim):
         for lease in take(worker="gone", limit=2):

@@ -16,7 +16,7 @@ def make_capacity(free: int, *, max_tasks: int | None = None, jobs: int = 0) -> 
     return Capacity(pool, slots=4, prefetch=500, max_tasks=max_tasks), pool  # type: ignore[arg-type]
 
 
-def test_slot_is_not_free_until_the_outcome_is_saved() -> None:
+def test_job_counts_toward_concurrency_until_its_outcome_is_saved() -> None:
     capacity, _ = make_capacity(4)
     assert [capacity.get_claim_size(held=held).free_slots for held in (0, 3, 4, 9)] == [4, 1, 0, 0]
 
@@ -29,7 +29,7 @@ def test_claim_size_is_limited_by_remaining_max_tasks() -> None:
     assert (capacity.get_claim_size(held=0).limit, capacity.has_reached_max_tasks) == (0, True)
 
 
-def test_outcomes_are_batched_only_if_allowed_and_enough_jobs_are_prefetched() -> None:
+def test_worker_waits_to_batch_outcomes_only_if_enabled_and_it_has_work_queued() -> None:
     capacity, pool = make_capacity(4, jobs=100)
     assert capacity.get_claim_size(held=0).limit == 24
     waits: list[float] = []

@@ -19,7 +19,7 @@ def prefetch_size_after(*samples: tuple[int, float], slots: int = 4) -> int:
     return prefetch.size
 
 
-def test_prefetch_is_zero_without_duration_samples():
+def test_no_jobs_are_prefetched_until_job_durations_are_measured():
     assert prefetch_size_after() == 0
     assert prefetch_size_after((0, 0.0)) == 0
 
@@ -36,7 +36,7 @@ def test_long_jobs_are_never_prefetched(seconds):
     assert prefetch_size_after(*[(4, 4 * seconds)] * 50) == 0
 
 
-def test_prefetch_size_covers_prefetch_seconds_of_work():
+def test_worker_prefetches_enough_jobs_to_stay_busy_for_the_target_duration():
     """With four slots and 20 ms per job, 50 ms of work is ten jobs."""
     assert prefetch_size_after(*[(20, 20 * 0.02)] * 20) == int(4 * PREFETCH_SECONDS / 0.02) == 10
     assert prefetch_size_after(*[(20, 20 * 0.02)] * 20, slots=1) == 2
@@ -63,7 +63,7 @@ def test_prefetch_restarts_from_zero_after_reset():
     assert prefetch.size == 2
 
 
-def test_no_claim_while_over_half_of_prefetched_jobs_wait():
+def test_worker_does_not_claim_until_half_of_prefetched_jobs_have_started():
     prefetch = Prefetch(4)
     assert (prefetch.get_claim_limit(4), prefetch.get_claim_limit(0), prefetch.get_claim_limit(-1)) == (
         4,

@@ -21,7 +21,7 @@ from tests.worker.batches import run_worker
 
 
 @pytest.mark.parametrize("alias", ["default", "tenant"])
-def test_open_transaction_is_cleaned_up_for_existing_and_new_aliases(
+def test_transaction_left_open_by_job_is_closed_on_any_database_alias(
     alias: str, django_db_setup: None, django_db_blocker: Any
 ) -> None:
     left = []
@@ -159,7 +159,7 @@ async def read_state_in_thread() -> list[Any]:
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("name", STATE_CHANGES)
-def test_connection_state_set_in_to_thread_does_not_reach_next_job(name: str) -> None:
+def test_connection_state_set_in_helper_thread_does_not_leak_to_next_job(name: str) -> None:
     call_in_a_thread.using(priority=1).enqueue(name)
     result = read_state_in_thread.enqueue()
     run_worker("--concurrency", "1")

@@ -365,7 +365,7 @@ def test_settings_and_connection_created_receivers_apply_to_every_job(
 # Cost of the reset
 
 
-def test_reset_takes_one_round_trip_only_if_job_used_connection(
+def test_connection_reset_takes_one_round_trip_and_is_skipped_if_unused(
     persistent_connections: None, tmp_path: Path
 ) -> None:
     """Round trips are counted as ReadyForQuery messages in the libpq trace."""
@@ -402,7 +402,7 @@ def test_positive_conn_max_age_limits_reuse(
     assert len(set(run(get_backend_pid, get_backend_pid))) == expected
 
 
-def test_only_read_only_connections_have_short_lifetime(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connections_expire_early_only_if_they_are_read_only(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("django_pgqueue.worker.cleanup.READ_ONLY_MAX_AGE_SECONDS", 0)
     assert len(set(run(get_backend_pid, get_backend_pid))) == 1
     monkeypatch.setitem(
@@ -411,7 +411,7 @@ def test_only_read_only_connections_have_short_lifetime(monkeypatch: pytest.Monk
     assert len(set(run(get_backend_pid, get_backend_pid))) == 2
 
 
-def test_job_that_switches_database_does_not_get_idle_connection(persistent_connections: None) -> None:
+def test_job_that_switches_database_does_not_reuse_connection_to_old_database(persistent_connections: None) -> None:
     def switch() -> object:
         connection.settings_dict["NAME"] = "postgres"
         return fetch_all("SELECT current_database()")
@@ -420,7 +420,7 @@ def test_job_that_switches_database_does_not_get_idle_connection(persistent_conn
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_longest_idle_connection_is_closed_above_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_idle_connection_is_closed_when_too_many_are_idle(monkeypatch: pytest.MonkeyPatch) -> None:
     def connect(alias: str) -> Any:
         connections[alias].ensure_connection()
         opened.append(connections[alias].connection)

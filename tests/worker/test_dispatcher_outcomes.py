@@ -48,7 +48,7 @@ class DispatcherHarness:
         return outcome
 
 
-def test_accepted_outcome_removes_lease_from_registry() -> None:
+def test_worker_stops_tracking_lease_after_job_outcome_is_saved() -> None:
     harness = DispatcherHarness()
     outcomes = [harness.make_outcome(), harness.make_outcome()]
     accepted = finish.save_outcomes(outcomes[:1], using="default")
@@ -56,7 +56,7 @@ def test_accepted_outcome_removes_lease_from_registry() -> None:
     assert harness.registry.keys() == [outcomes[1].lease.key]
 
 
-def test_rejected_outcome_removes_lease_and_is_not_retried() -> None:
+def test_worker_drops_lease_without_retrying_if_job_outcome_is_rejected() -> None:
     harness = DispatcherHarness()
     outcome = harness.make_outcome()
     expire_and_reclaim(outcome.lease)
@@ -65,7 +65,7 @@ def test_rejected_outcome_removes_lease_and_is_not_retried() -> None:
     assert (harness.registry.keys(), harness.registry.take_outcomes()) == ([], [])
 
 
-def test_outcome_for_locked_row_is_retried() -> None:
+def test_saving_outcome_is_retried_if_job_row_is_locked() -> None:
     harness = DispatcherHarness()
     outcome = harness.make_outcome()
     with session() as other:

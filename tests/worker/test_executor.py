@@ -228,7 +228,7 @@ def test_unknown_task_fails_with_its_path_and_other_jobs_run(tmp_path, monkeypat
         assert job.task in failure.message + failure.traceback
 
 
-def test_a_changed_signature_is_an_ordinary_failure() -> None:
+def test_arguments_that_no_longer_match_task_signature_fail_like_any_other_error() -> None:
     once = count_orders.using(max_attempts=1)
     # Simulate a job enqueued by a version of the task that accepted these arguments.
     result = once.get_backend().enqueue(once, ["unexpected"], {"more": 1})

@@ -62,7 +62,7 @@ def test_each_expired_lease_uses_one_attempt(
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_backoff_from_attempt_5000_is_clamped_and_cannot_fail() -> None:
+def test_retry_delay_after_5000_attempts_is_capped_without_overflow() -> None:
     fail_slowly.enqueue()
     Job.objects.update(attempts=5000)
     run_worker()
@@ -77,7 +77,7 @@ def snooze_forever(context: JobContext) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_maximum_snooze_is_clamped() -> None:
+def test_excessive_snooze_delay_is_capped() -> None:
     snooze_forever.enqueue()
     run_worker()
     job = Job.objects.get()
@@ -92,7 +92,7 @@ def test_snooze_with_number_raises_error_suggesting_timedelta() -> None:
 
 
 @pytest.mark.django_db
-def test_maximum_retry_delay_is_clamped() -> None:
+def test_excessive_retry_delay_is_capped() -> None:
     succeed.enqueue()
     (lease,) = claim(worker=WORKER)
     assert fail(lease, ValueError("no"), delay=timedelta.max) == Verdict.ACCEPTED
@@ -201,7 +201,7 @@ def snooze_twice(context: JobContext, key: int) -> str:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_snooze_uses_up_no_attempt() -> None:
+def test_snoozing_a_job_does_not_count_as_an_attempt() -> None:
     result = snooze_twice.enqueue(1)
     run_worker()
     job = Job.objects.get()
@@ -226,7 +226,7 @@ def assert_jobs_finished_or_claimable() -> None:
 
 @pytest.mark.django_db(transaction=True)  # a rejection commits on its own, also inside a test's transaction
 @pytest.mark.parametrize("seed", range(5))
-def test_no_sequence_of_transitions_strands_a_job(seed: int) -> None:
+def test_no_sequence_of_state_changes_leaves_a_job_stuck_forever(seed: int) -> None:
     rng = random.Random(seed)
     for number in range(12):
         succeed.using(max_attempts=rng.randint(1, 3)).enqueue(number)
@@ -268,7 +268,7 @@ def mixed(context: JobContext, key: int, fate: str) -> int:
 
 @pytest.mark.nightly
 @pytest.mark.django_db(transaction=True)
-def test_attempts_equal_the_audited_starts_of_300_mixed_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_attempt_count_matches_number_of_times_each_job_started(monkeypatch: pytest.MonkeyPatch) -> None:
     # On a busy machine, a prefetched job could be released, which adds a claim without a start.
     monkeypatch.setattr("django_pgqueue.worker.claimer.MAX_PREFETCH_WAIT_SECONDS", 60.0)
     fates = ["succeeds", "retries", "fails", "exits", "permanent", "unstorable"]

@@ -39,7 +39,7 @@ def test_context_exposes_headers_and_remaining_time(harness: ProcessHarness, sta
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("attempts", [0, 1])
-def test_job_expired_after_claim_is_cancelled_unless_attempted_before(
+def test_job_that_expires_between_claim_and_start_is_cancelled_only_on_first_attempt(
     attempts: int,
 ) -> None:
     """Expiry uses the monotonic clock, because the worker's wall clock may be wrong."""
@@ -63,7 +63,7 @@ def test_job_expired_after_claim_is_cancelled_unless_attempted_before(
 
 
 @pytest.mark.django_db(transaction=True)
-def test_expiry_sent_to_child_is_adjusted_for_claim_time() -> None:
+def test_job_keeps_same_expiry_time_when_sent_to_child_process() -> None:
     """A child process receives a single reference time for a whole batch of jobs."""
     new_job(expires_at="2999-01-01T00:00Z")
     claimed_job = build_claimed_job(claim_one()._replace(expires_in=5.0))

@@ -24,7 +24,7 @@ RECORDED = {
 }
 
 
-def test_worker_records_and_logs_hostile_exceptions(harness: ProcessHarness, start: StartWorker) -> None:
+def test_worker_records_and_logs_exceptions_that_cannot_be_formatted(harness: ProcessHarness, start: StartWorker) -> None:
     jobs = {
         (name, *args): harness.enqueue(f"{hostile.__name__}.{name}", *args, max_attempts=1)
         for name, *args in product([*RECORDED, "raise_after_completion"], hostile.MEMBERS, [False, True])
@@ -46,7 +46,7 @@ def test_worker_records_and_logs_hostile_exceptions(harness: ProcessHarness, sta
     assert "--- Logging error ---" not in output
 
 
-def test_hostile_import_error_postpones_the_job(
+def test_import_error_that_cannot_be_formatted_postpones_the_job(
     harness: ProcessHarness, start: StartWorker, tmp_path: Path
 ) -> None:
     jobs = []
@@ -69,7 +69,7 @@ def test_hostile_import_error_postpones_the_job(
 @pytest.mark.django_db
 @pytest.mark.parametrize("member", hostile.MEMBERS)
 @pytest.mark.parametrize("task", [hostile.raise_directly, hostile.raise_async], ids=["sync", "async"])
-def test_hostile_exception_is_retried_and_reaches_receivers(member: str, task) -> None:
+def test_exception_that_cannot_be_formatted_still_causes_retry_and_signals(member: str, task) -> None:
     finished = []
 
     def receiver(task_result, **kwargs) -> None:

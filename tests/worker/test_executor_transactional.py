@@ -120,13 +120,13 @@ def test_failed_transactional_task_leaves_no_rows(charge_task):
     assert Failure.objects.get().kind == "error"
 
 
-def test_nested_fence_joins_task_transaction():
+def test_context_fence_in_transactional_task_joins_the_task_transaction():
     job_id = int(charge_and_fence.enqueue("1").id)
     run_batch_worker()
     assert (row(job_id).result, get_order_numbers()) == (True, {"1"})
 
 
-def test_reclaimed_job_is_not_run_and_records_one_rejection():
+def test_previous_owner_does_not_run_reclaimed_job_and_records_one_rejected_write():
     charge.enqueue("1")
     claimed_job = build_claimed_job(claim_one("A"))
     expire(claimed_job.lease.job_id)
@@ -160,7 +160,7 @@ def test_lost_commit_reply_is_resolved_by_reading_job_row():
     assert not Rejection.objects.exists()
 
 
-def test_a_commit_that_never_reached_the_server_is_an_error_of_the_attempt():
+def test_attempt_fails_if_commit_never_reaches_the_database():
     job_id = int(charge.enqueue("1").id)
     claimed_job = build_claimed_job(claim_one("A"))
     with disconnect_at_commit(at="request") as trap:

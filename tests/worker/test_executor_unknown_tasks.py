@@ -115,7 +115,7 @@ def test_import_error_is_logged_with_location_and_jobs_are_postponed(
 # Grace period
 
 
-def test_unknown_task_fails_after_grace_period_and_retry_resets_it() -> None:
+def test_unknown_task_fails_after_grace_period_and_manual_retry_restarts_the_period() -> None:
     job_id = new_job()
     assert try_postpone(claim_one())
     advance_time(0.9 * HOUR)
@@ -130,7 +130,7 @@ def test_unknown_task_fails_after_grace_period_and_retry_resets_it() -> None:
 
 
 @pytest.mark.parametrize("how", ["failed", "snoozed", "released"])
-def test_grace_period_restarts_after_job_has_run(how: str) -> None:
+def test_grace_period_for_unknown_task_restarts_after_job_has_run(how: str) -> None:
     new_job()
     assert try_postpone(claim_one())
     advance_time(2 * HOUR)
@@ -158,7 +158,7 @@ def test_unknown_task_fails_immediately_without_grace_period() -> None:
     assert not try_postpone(claim_one(), grace=timedelta(0))
 
 
-def test_the_delay_grows_with_the_time_for_which_the_task_has_been_unknown(monkeypatch) -> None:
+def test_job_is_postponed_longer_the_longer_its_task_has_been_unknown(monkeypatch) -> None:
     monkeypatch.setattr(executor, "random", SimpleNamespace(uniform=lambda least, most: least))
     new_job()
     delays = []

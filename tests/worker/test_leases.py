@@ -44,7 +44,7 @@ def test_only_one_concurrent_outcome_is_accepted() -> None:
         assert len(registry.take_outcomes()) == 1
 
 
-def test_requeued_outcome_precedes_newer_outcomes() -> None:
+def test_outcome_queued_again_for_saving_comes_before_newer_outcomes() -> None:
     registry = LeaseRegistry(threading.Event())
     first, second = (
         make_claimed_job(make_lease_for_queue("a")),
@@ -58,7 +58,7 @@ def test_requeued_outcome_precedes_newer_outcomes() -> None:
     assert [outcome.lease.queue for outcome in registry.take_outcomes()] == ["a", "b"]
 
 
-def test_lease_stays_registered_until_removed_unless_outcome_is_none() -> None:
+def test_lease_of_finished_job_stays_tracked_only_if_it_has_an_outcome_to_save() -> None:
     registry = LeaseRegistry(threading.Event())
     first, second = (
         make_claimed_job(make_lease_for_queue("a")),

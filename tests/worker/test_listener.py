@@ -104,7 +104,7 @@ def terminate_backend(process: int) -> None:
         other.execute("SELECT pg_terminate_backend(%s, 10000)", [process])
 
 
-def test_new_connection_listens_and_then_triggers_all_checks(start_loop) -> None:
+def test_listener_subscribes_on_new_connection_then_checks_for_missed_notifications(start_loop) -> None:
     loop = start_loop()
     calls = loop.cycle()
     assert sorted(calls) == sorted(["jobs", "blocked", "scheduled", "cancelled", "queues"])
@@ -220,7 +220,7 @@ def test_worker_behind_pooler_falls_back_to_polling_and_logs_once(
     assert [record.event for record in caplog.records] == ["not_listening"]
 
 
-def test_loop_continues_if_listen_fails(
+def test_worker_keeps_running_if_listen_statement_fails(
     start_loop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(listener, "QUEUE_CHANGED", "1 is no name")

@@ -33,7 +33,7 @@ def assert_worker_healthy(harness: ProcessHarness, worker: Worker) -> None:
     assert worker.wait() == 0, worker.output
 
 
-def test_forced_cancellation_interrupts_job_that_never_checks(harness: ProcessHarness) -> None:
+def test_forced_cancellation_interrupts_job_that_never_checks_for_cancellation(harness: ProcessHarness) -> None:
     worker = harness.worker("--concurrency", "2", *LONG_LEASE_FLAGS)
     job = enqueue(harness, "spin")
     harness.wait_note("started", job, seconds=SECONDS)
@@ -48,7 +48,7 @@ def test_forced_cancellation_interrupts_job_that_never_checks(harness: ProcessHa
     assert_worker_healthy(harness, worker)
 
 
-def test_an_async_job_is_cancelled_in_its_coroutine(harness: ProcessHarness) -> None:
+def test_cancelling_async_job_cancels_its_coroutine(harness: ProcessHarness) -> None:
     worker = harness.worker("--concurrency", "2", *LONG_LEASE_FLAGS)
     job = enqueue(harness, "anap_for_long")
     harness.wait_note("started", job, seconds=SECONDS)

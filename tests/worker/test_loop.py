@@ -38,7 +38,7 @@ def test_read_only_error_while_saving_outcome_does_not_fail_job() -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_every_claim_uses_djangos_cursor_and_is_committed_by_atomic() -> None:
+def test_every_claim_runs_through_django_cursor_inside_atomic_block() -> None:
     succeed.enqueue_many(range(200))
     claims: list[tuple[str, bool, TransactionStatus]] = []
     committed_counts: list[int] = []

@@ -93,7 +93,7 @@ def test_releasing_running_job_at_shutdown_records_event(harness: ProcessHarness
     assert row["started_at"] < event["created_at"] < row["last_attempted_at"]
 
 
-def test_unstarted_jobs_are_released_without_event(harness: ProcessHarness, start: StartWorker) -> None:
+def test_shutdown_releases_unstarted_jobs_without_recording_events(harness: ProcessHarness, start: StartWorker) -> None:
     """Short jobs enable prefetching, so several claimed jobs are waiting for the only slot at shutdown."""
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "1", "--shutdown-timeout", "30")
     harness.enqueue_many("noop", 200)
@@ -118,7 +118,7 @@ def test_unstarted_jobs_are_released_without_event(harness: ProcessHarness, star
 
 
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
-def test_completed_job_still_running_at_shutdown_stays_done(
+def test_job_that_committed_completion_stays_done_if_its_code_still_runs_at_shutdown(
     harness: ProcessHarness, start: StartWorker, pool: str
 ) -> None:
     worker = start(*LONG_LEASE_FLAGS, "--pool", pool, "--shutdown-timeout", "0.5")
@@ -132,7 +132,7 @@ def test_completed_job_still_running_at_shutdown_stays_done(
 
 
 @pytest.mark.slow
-def test_jobs_waiting_in_child_are_released_without_event(
+def test_shutdown_releases_jobs_queued_in_child_process_without_recording_events(
     harness: ProcessHarness, start: StartWorker
 ) -> None:
     worker = start(*LONG_LEASE_FLAGS, "--pool", "processes", "--concurrency", "1", "--shutdown-timeout", "0")
@@ -145,7 +145,7 @@ def test_jobs_waiting_in_child_are_released_without_event(
     assert [row["job_id"] for row in harness.sql("SELECT job_id FROM django_pgqueue_event")] == [held]
 
 
-def test_deferred_shutdown_timeout_waits_for_jobs_but_not_unsaved_outcomes() -> None:
+def test_postponed_shutdown_timeout_starts_once_running_jobs_have_finished() -> None:
     registry = LeaseRegistry(threading.Event())
     drain = GracefulShutdown(0.0, registry=registry, pool=Any)
     claimed_job = make_claimed_job(make_lease_for_queue("default"))
@@ -158,7 +158,7 @@ def test_deferred_shutdown_timeout_waits_for_jobs_but_not_unsaved_outcomes() -> 
     assert drain.has_timed_out
 
 
-def test_start_timeout_overrides_deferred_shutdown_timeout() -> None:
+def test_postponed_shutdown_timeout_can_be_started_while_jobs_still_run() -> None:
     registry = LeaseRegistry(threading.Event())
     drain = GracefulShutdown(0.0, registry=registry, pool=Any)
     registry.add([make_claimed_job(make_lease_for_queue("default"))])

@@ -64,7 +64,7 @@ def test_worker_over_memory_limit_finishes_jobs_and_stops_claiming(
     assert line.levelname == "WARNING"
 
 
-def test_worker_is_not_recycled_before_its_first_job(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_limit_does_not_stop_worker_before_its_first_job(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(main, "get_memory_mb", lambda: 500)
     monkeypatch.setattr(main, "MEMORY_CHECK_SECONDS", 0.0)
     monitor = MemoryMonitor(100)
@@ -75,7 +75,7 @@ def test_worker_is_not_recycled_before_its_first_job(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.slow
-def test_a_worker_whose_jobs_leak_ends_with_exit_code_0(harness: ProcessHarness) -> None:
+def test_worker_whose_jobs_leak_memory_exits_with_code_0(harness: ProcessHarness) -> None:
     job = harness.enqueue("leak", 250)
     worker = harness.worker("--max-memory", "250", wait=False)
     assert worker.wait(60) == 0

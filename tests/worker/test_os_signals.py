@@ -23,7 +23,7 @@ TERM, INT, KILL = signal.SIGTERM, signal.SIGINT, signal.SIGKILL
 
 
 @pytest.mark.parametrize("thread", ["main", "other"])
-def test_the_command_runs_in_any_thread_and_leaves_the_signal_handlers_alone(
+def test_worker_command_runs_in_any_thread_and_leaves_signal_handlers_unchanged(
     harness: ProcessHarness, thread: str
 ) -> None:
     before = {number: signal.getsignal(number) for number in (TERM, INT)}
@@ -121,7 +121,7 @@ def is_pending(pid: int, number: int) -> bool:
     return waiting is not None and bool(int(waiting[1], 16) >> (number - 1) & 1)
 
 
-def test_a_signal_ends_a_wait_in_a_process_with_many_open_files(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_signal_wakes_waiting_process_that_has_many_open_files(monkeypatch: pytest.MonkeyPatch) -> None:
     """`select` takes no descriptor above 1,023."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 2048), hard))
@@ -178,7 +178,7 @@ def test_closing_terminal_shuts_worker_down_gracefully(harness: ProcessHarness, 
         worker.wait()
 
 
-def test_under_nohup_a_hangup_stays_ignored() -> None:
+def test_sighup_stays_ignored_under_nohup() -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         with ShutdownSignalHandler() as os_signals:

@@ -79,7 +79,7 @@ def file_probe_passes(path: Path) -> bool:
     return subprocess.run(["sh", "-c", command], stderr=subprocess.DEVNULL).returncode == 0
 
 
-def test_documented_probes_detect_stuck_loop(start: Start, tmp_path: Path) -> None:
+def test_documented_health_probes_detect_stuck_worker_main_loop(start: Start, tmp_path: Path) -> None:
     file, resume = tmp_path / "worker", threading.Event()
     worker = start(health_port=ANY_PORT, health_file=file)
     origin = worker.urls[0].removesuffix("/healthz")
@@ -113,7 +113,7 @@ def test_documented_health_flags_are_valid() -> None:
     assert parse_worker_flags(*by_file).health_file == Path("/tmp/worker")
 
 
-def test_a_worker_without_its_database_is_alive_and_not_ready(
+def test_worker_without_database_passes_liveness_probe_but_fails_readiness_probe(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a database outage would cause all workers to be restarted repeatedly."""

@@ -110,14 +110,14 @@ def test_non_database_error_propagates(service: ServiceThread) -> None:
     assert service.failures == 0
 
 
-def test_a_service_is_busy_during_an_attempt_only(service: ServiceThread) -> None:
+def test_service_thread_reports_busy_only_while_running_an_operation(service: ServiceThread) -> None:
     seen = []
     service.attempt(lambda: seen.append(service.busy_since is not None))
     assert seen == [True]
     assert service.busy_since is None
 
 
-def test_stuck_query_is_disconnected(service: ServiceThread, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connection_with_stuck_query_is_closed(service: ServiceThread, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "STUCK_SECONDS", 0.3)
     finished = threading.Event()
 

@@ -24,7 +24,7 @@ def socket_pair() -> Iterator[tuple[socket.socket, socket.socket]]:
         yield sender, receiver
 
 
-def test_wait_returns_on_set_readable_socket_or_timeout(socket_pair) -> None:
+def test_wait_ends_when_event_is_set_or_socket_is_readable_or_timeout_elapses(socket_pair) -> None:
     sender, receiver = socket_pair
     woken = WakeupEvent()
     start_time = time.monotonic()
@@ -71,7 +71,7 @@ def test_concurrent_wakeups_are_never_lost(socket_pair) -> None:
     assert time.monotonic() - start_time < LONG
 
 
-def test_set_writes_to_pipe_only_during_socket_wait(socket_pair, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_setting_event_writes_to_wakeup_pipe_only_while_a_thread_waits_on_a_socket(socket_pair, monkeypatch: pytest.MonkeyPatch) -> None:
     _, receiver = socket_pair
     written: list[bytes] = []
     write = os.write

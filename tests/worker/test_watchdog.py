@@ -95,7 +95,7 @@ def test_stalled_worker_is_aborted_within_two_lease_durations(
 
 
 @pytest.mark.slow
-def test_longest_lease_determines_stall_timeout(harness: ProcessHarness) -> None:
+def test_watchdog_timeout_is_based_on_longest_lease_duration(harness: ProcessHarness) -> None:
     """Until the longest lease expires, the heartbeat could still renew it."""
     worker = harness.worker("--lease", "1.5")
     longer = enqueue(harness, "hold_for_a_longer_lease", "never")
@@ -354,7 +354,7 @@ def test_worker_without_watchdog_logs_and_continues(harness: ProcessHarness) -> 
     assert worker.wait() == 0, worker.output
 
 
-def test_proc_from_other_pid_namespace_is_detected() -> None:
+def test_watchdog_detects_proc_filesystem_from_another_pid_namespace() -> None:
     """The PIDs would refer to other processes, so a healthy worker could appear stalled."""
     unshare = ["unshare", "--pid", "--fork"]
     if shutil.which("unshare") is None or subprocess.run([*unshare, "true"], capture_output=True).returncode:

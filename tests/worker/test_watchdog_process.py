@@ -52,12 +52,12 @@ def test_time_waiting_for_gil_counts_as_stall(states: str, share: float) -> None
     assert simulate_ticks(5, states=states, share=share).has_timed_out
 
 
-def test_first_sample_adds_no_stall_time() -> None:
+def test_first_measurement_of_worker_does_not_count_toward_stall_timeout() -> None:
     assert simulate_ticks(0).seconds == 0.0
 
 
 @pytest.mark.parametrize("states", [SLEEPS, RUNS, ON_DISK])
-def test_thread_without_wakeups_is_not_considered_stalled(states: str) -> None:
+def test_sleeping_thread_that_is_not_waiting_for_gil_is_not_considered_stalled(states: str) -> None:
     """The process is suspended, or the thread is waiting for something other than the GIL."""
     assert simulate_ticks(1000, wakes=0, states=states, share=1.0).seconds == 0.0
     assert simulate_ticks(1000, wakes=MIN_WAKEUPS_PER_TICK - 1, states=states, share=1.0).seconds == 0.0
@@ -69,18 +69,18 @@ def test_waiting_for_cpu_or_disk_is_not_a_stall(state: str) -> None:
     assert simulate_ticks(1000, states=SLEEPS + state).seconds == 0.0
 
 
-def test_stall_time_counts_fully_from_quarter_of_a_core() -> None:
+def test_stall_timeout_is_extended_if_worker_gets_under_a_quarter_of_a_cpu_core() -> None:
     """With less than a quarter of a core, the timeout is reached later."""
     assert simulate_ticks(5, states=RUNS, share=0.25).has_timed_out
     assert not simulate_ticks(8, states=RUNS, share=0.125).has_timed_out
 
 
-def test_long_gap_between_samples_counts_as_one_tick() -> None:
+def test_long_watchdog_pause_counts_as_only_one_check_interval() -> None:
     """Such a gap occurs when the machine or the watchdog is suspended."""
     assert simulate_ticks(1, wakes=1_000_000, states=RUNS, share=10_000).seconds == TICK_SECONDS
 
 
-def test_worker_is_not_sampled_before_first_ping(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watchdog_does_not_monitor_worker_until_worker_first_pings_it(monkeypatch: pytest.MonkeyPatch) -> None:
     parents = iter([1, 1, 1, 0])
     samples: list[int] = []
     reader, writer = os.pipe()

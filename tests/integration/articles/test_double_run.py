@@ -107,7 +107,7 @@ def get_job_status(worker):
     return worker.conn.execute("SELECT state, attempt, worker FROM lab_article_job").fetchone()
 
 
-def test_lease_expiry_without_fencing_duplicates_effect(a, b):
+def test_job_writes_twice_after_lease_expiry_if_ownership_is_not_checked(a, b):
     assert a.claim() == (1, 1)
     assert b.claim() is None
     expire_lease(b)
@@ -186,7 +186,7 @@ def test_fencing_token_rejects_stale_completion(a, b):
     assert get_effects(a) == [(2, "B")]
 
 
-def test_completion_before_reclaim_leaves_nothing_to_claim(a, b):
+def test_job_completed_before_reclaim_cannot_be_claimed_again(a, b):
     a.claim()
     expire_lease(a)
     with a.conn.transaction():
@@ -195,7 +195,7 @@ def test_completion_before_reclaim_leaves_nothing_to_claim(a, b):
     assert b.claim() is None  # and now it is done
 
 
-def test_token_fencing_accepts_late_completion(a):
+def test_token_fencing_accepts_completion_after_lease_expiry(a):
     a.claim()
     expire_lease(a)
     a.finish_fenced()
@@ -214,7 +214,7 @@ def test_fencing_alone_does_not_prevent_duplicate_email(a, b):
     assert len(get_effects(a)) == 2
 
 
-def test_idempotency_key_per_job_deduplicates_effect(a, b):
+def test_idempotency_key_per_job_prevents_duplicate_side_effect(a, b):
     a.conn.execute(ONE_EFFECT_PER_JOB)
     a.claim()
     expire_lease(b)
@@ -223,7 +223,7 @@ def test_idempotency_key_per_job_deduplicates_effect(a, b):
     assert get_effects(a) == [(1, "A")]
 
 
-def test_idempotency_key_per_attempt_does_not_deduplicate_effect(a, b):
+def test_idempotency_key_per_attempt_allows_duplicate_side_effect(a, b):
     a.conn.execute("ALTER TABLE lab_article_effect ADD UNIQUE (job_id, attempt)")
     insert_sql = f"{EFFECT} ON CONFLICT (job_id, attempt) DO NOTHING"
     a.claim()

@@ -62,7 +62,7 @@ def test_article_sql_gives_documented_results_on_job_table():
     assert changed == [0, 1]
 
 
-def test_only_new_generation_completes_reclaimed_job():
+def test_only_new_owner_can_complete_reclaimed_job():
     job_id = new_job()
     old = claim_one("A")
     assert claim.reclaim(worker="B") == []  # The lease has not expired yet.
@@ -75,7 +75,7 @@ def test_only_new_generation_completes_reclaimed_job():
     assert (row(job_id).state, row(job_id).result) == ("done", "new")
 
 
-def test_batch_completion_accepts_only_current_generation():
+def test_batch_completion_accepts_only_the_latest_claim_of_a_job():
     new_job()
     old = claim_one("A")
     newer = expire_and_reclaim(old)
@@ -94,7 +94,7 @@ def test_claim_updates_only_selected_rows():
     assert Job.objects.filter(state="ready", generation=0, attempts=0).count() == 4
 
 
-def test_claim_sets_generation_lease_and_worker():
+def test_claim_sets_claim_counter_lease_deadline_and_worker():
     job_id = new_job()
     before = database_now()
     lease = claim_one("A", lease=timedelta(seconds=45))
@@ -105,7 +105,7 @@ def test_claim_sets_generation_lease_and_worker():
     assert lease.claimed_at == job.last_attempted_at == job.started_at
 
 
-def test_lease_ignores_transaction_start_time():
+def test_lease_deadline_counts_from_claim_not_from_transaction_start():
     """now() returns the transaction's start time, so a one-second lease based on it would already be expired."""
     new_job()
     duration = timedelta(seconds=1)
@@ -148,7 +148,7 @@ def test_token_fencing_accepts_late_completion_if_not_reclaimed():
     assert not Rejection.objects.exists()
 
 
-def test_strict_fencing_rejects_late_completion():
+def test_strict_fencing_rejects_completion_after_lease_expiry():
     """As in the first article, the check also requires lease_until > clock_timestamp()."""
     new_job()
     lease = claim_one()._replace(fencing="strict")
@@ -162,7 +162,7 @@ def test_strict_fencing_rejects_late_completion():
     assert claim.reclaim(worker="B")[0].generation == 2
 
 
-def test_rejected_write_is_not_retried_with_new_generation():
+def test_rejected_write_is_not_retried_under_the_new_owners_claim():
     """Every repeated completion uses generation 1 and leaves the job unchanged."""
     new_job()
     old = claim_one("A")
@@ -242,7 +242,7 @@ def test_claim_leaves_no_open_transaction_or_row_lock():
         assert len(other.execute("SELECT id FROM django_pgqueue_job FOR UPDATE NOWAIT").fetchall()) == 1
 
 
-def test_claim_with_lost_reply_is_found_only_by_its_worker():
+def test_only_claiming_worker_recovers_job_after_database_reply_is_lost():
     """After an uncertain commit, the worker reads its fencing token from the table instead of guessing it."""
     job_id = new_job()
     claim_one("A")  # The commit succeeds, but A does not receive the reply.

@@ -38,7 +38,7 @@ def immediate(settings) -> None:
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("name", CASES)
-def test_parity_case_passes_with_run_jobs(name: str) -> None:
+def test_shared_backend_scenario_passes_with_run_jobs_helper(name: str) -> None:
     case = start(name)
     run_jobs(until_idle=True, at=timedelta(days=1))
     finish(case)
@@ -47,13 +47,13 @@ def test_parity_case_passes_with_run_jobs(name: str) -> None:
 @pytest.mark.django_db
 @pytest.mark.usefixtures("immediate")
 @pytest.mark.parametrize("name", CASES)
-def test_parity_case_passes_with_immediate_backend(name: str) -> None:
+def test_shared_backend_scenario_passes_with_immediate_backend(name: str) -> None:
     finish(start(name))
     assert not Job.objects.exists()
 
 
 @pytest.mark.slow
-def test_parity_cases_pass_with_real_worker(worker_process: Callable[..., WorkerProcess]) -> None:
+def test_shared_backend_scenarios_pass_with_real_worker(worker_process: Callable[..., WorkerProcess]) -> None:
     """One process runs the jobs of all cases."""
     running: dict[str, Iterator[None]] = {name: start(name) for name in CASES}
     settings = {"DJANGO_SETTINGS_MODULE": "tests.integration.backend_parity.worker_settings"}
@@ -78,7 +78,7 @@ def test_parity_cases_pass_with_real_worker(worker_process: Callable[..., Worker
 
 
 @pytest.mark.slow
-def test_parity_cases_pass_with_immediate_backend_on_sqlite() -> None:
+def test_shared_backend_scenarios_pass_with_immediate_backend_on_sqlite() -> None:
     env = {**os.environ, "DJANGO_SETTINGS_MODULE": "tests.integration.backend_parity.sqlite_settings"}
     done = subprocess.run(
         [sys.executable, "-W", "error", "-m", "tests.integration.backend_parity.on_sqlite"],

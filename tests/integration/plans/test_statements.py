@@ -159,7 +159,7 @@ with_and_without_prepare = pytest.mark.parametrize(
         (250, ["rare", "emails"], 4500),
     ],
 )
-def test_claim_uses_ready_index_within_buffer_budget(limit, queues, budget, prepared, buffer_counts):
+def test_claim_uses_index_of_ready_jobs_and_reads_few_pages(limit, queues, budget, prepared, buffer_counts):
     plan = get_plan(
         lambda: claim.claim(worker="w", queues=queues, limit=limit, using=LARGE_DB), prepared=prepared
     )
@@ -171,7 +171,7 @@ def test_claim_uses_ready_index_within_buffer_budget(limit, queues, budget, prep
 
 
 @with_and_without_prepare
-def test_claim_position_is_used_as_index_condition(prepared, buffer_counts):
+def test_claim_starts_index_scan_at_position_of_previous_claim(prepared, buffer_counts):
     """Index entries before the position are not scanned."""
     after = {"default": (-30, 400_000)}
     plan = get_plan(
@@ -194,7 +194,7 @@ def test_claim_that_skips_a_task_does_not_sort_the_queue(prepared):
 
 
 @with_and_without_prepare
-def test_an_idle_claim_costs_a_few_buffers_per_queue(prepared, buffer_counts):
+def test_claim_on_empty_queues_reads_few_pages_per_queue(prepared, buffer_counts):
     queues = [f"empty-{number}" for number in range(10)]
     plan = get_plan(
         lambda: claim.claim(worker="w", queues=queues, limit=50, using=LARGE_DB), prepared=prepared
@@ -213,7 +213,7 @@ def test_the_names_of_all_queues_come_from_a_loose_index_scan(buffer_counts):
 
 
 @pytest.mark.parametrize("ready", [True, False], ids=["every queue", "a list"])
-def test_queue_settings_lookup_stays_within_buffer_budget(ready, buffer_counts):
+def test_queue_settings_lookup_reads_few_pages(ready, buffer_counts):
     """Every worker runs this query once per second."""
     Queue.objects.using(LARGE_DB).create(name="emails", concurrency=5)
     plan = get_plan(lambda: queues.load_queue_settings(ready=ready, using=LARGE_DB))
@@ -297,7 +297,7 @@ def test_cancellation_poll_finds_rows_by_primary_key(buffer_counts):
     assert not plan.scans_the_table
 
 
-def test_a_fence_finds_its_row_by_primary_key(buffer_counts):
+def test_job_ownership_check_finds_row_by_primary_key(buffer_counts):
     (lease,) = get_running_leases(1)
     plan = get_plan(lambda: store.lock_job_unprepared(lease, using=LARGE_DB))
     buffer_counts["hold"] = plan.buffers
@@ -307,7 +307,7 @@ def test_a_fence_finds_its_row_by_primary_key(buffer_counts):
     assert not plan.scans_the_table
 
 
-def test_in_task_completion_finds_row_by_primary_key(buffer_counts):
+def test_completing_job_from_task_code_finds_row_by_primary_key(buffer_counts):
     (lease,) = get_running_leases(1)
 
     def end() -> None:
@@ -331,7 +331,7 @@ def test_in_task_completion_finds_row_by_primary_key(buffer_counts):
     assert not plan.scans_the_table
 
 
-def test_promotion_without_due_jobs_uses_scheduled_index(buffer_counts):
+def test_search_for_due_jobs_uses_scheduled_job_index_when_none_are_due(buffer_counts):
     plan = get_plan(lambda: promote(using=LARGE_DB))
     buffer_counts["idle promotion"] = plan.buffers
     assert plan.rows == 0
@@ -349,14 +349,14 @@ def test_expiry_check_uses_expires_index(buffer_counts):
     assert not plan.scans_the_table
 
 
-def test_the_next_due_time_is_one_index_entry(buffer_counts):
+def test_finding_next_due_time_reads_one_index_entry(buffer_counts):
     plan = get_plan(lambda: next_due(using=LARGE_DB))
     buffer_counts["next_due"] = plan.buffers
     assert plan.buffers <= 10, plan
     assert plan.indexes == {"pgqueue_job_scheduled"}
 
 
-def test_promotion_reads_only_due_jobs(buffer_counts):
+def test_marking_scheduled_jobs_ready_reads_only_due_jobs(buffer_counts):
     with connections[LARGE_DB].cursor() as cursor:
         cursor.execute(
             "UPDATE django_pgqueue_job SET run_after = now() - interval '1 hour' WHERE id IN "
@@ -403,7 +403,7 @@ def scans_jobs(plan):
     )
 
 
-def test_prune_scan_cost_is_bounded_at_any_position(buffer_counts):
+def test_search_for_old_jobs_to_delete_stays_cheap_anywhere_in_the_table(buffer_counts):
     """The query includes per-queue retention rules."""
     options = Options(keep_done={"emails": HOUR, "*": 24 * HOUR})
     for after in (0, DONE // 2, DONE + RUNNING + READY):  # done, done, scheduled
@@ -484,7 +484,7 @@ REQUEST = EnqueueRequest(
 )
 
 
-def test_an_enqueue_touches_a_handful_of_buffers(buffer_counts):
+def test_enqueue_touches_few_database_pages(buffer_counts):
     plan = get_plan(lambda: enqueue(REQUEST, notify=False, using=LARGE_DB))
     buffer_counts["enqueue"] = plan.buffers
     assert plan.buffers <= 40, plan
@@ -539,7 +539,7 @@ def test_job_table_has_expected_indexes_and_none_on_lease_until():
     assert len(partial) == 9  # A finished job without headers is in no partial index.
 
 
-def test_heartbeats_write_no_index():
+def test_heartbeats_do_not_add_index_entries():
     """Heartbeats are HOT updates, which keep the row on its page and leave the indexes unchanged."""
     batch = get_running_leases(500)
     query = "SELECT n_tup_upd, n_tup_hot_upd FROM pg_stat_xact_all_tables WHERE relid = 'django_pgqueue_job'::regclass"
@@ -555,7 +555,7 @@ def test_heartbeats_write_no_index():
     assert hot >= updated * 0.8
 
 
-def test_a_claim_under_an_old_snapshot_stays_cheap_with_the_position_hint(buffer_counts):
+def test_claim_resuming_from_last_position_stays_cheap_during_long_transaction(buffer_counts):
     """An open snapshot, as held by pg_dump, prevents vacuuming while 5,000 jobs complete."""
     params = connections[LARGE_DB].get_connection_params()
     del params["cursor_factory"]

@@ -70,7 +70,7 @@ def scan_blocked_after(job_id: int) -> None:
 
 
 @pytest.mark.django_db
-def test_completing_step_claims_dependent_with_one_extra_query() -> None:
+def test_next_workflow_step_is_claimed_with_one_extra_query_after_completion() -> None:
     counts = []
     for workflow in (group(nothing.s(), nothing.s()), chain(nothing.s(), nothing.s())):
         *_, last = workflow.enqueue()
@@ -90,7 +90,7 @@ def test_completing_step_claims_dependent_with_one_extra_query() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.django_db
-def test_workflow_and_schedule_queries_stay_within_buffer_budgets() -> None:
+def test_workflow_and_schedule_queries_read_a_bounded_number_of_pages() -> None:
     with connection.cursor() as cursor:
         cursor.execute(FILL)
     last_done = GROUPED + GROUP // 2

@@ -386,7 +386,7 @@ def test_worker_commits_when_autocommit_setting_is_off(
 
 
 @pytest.mark.parametrize("how", ["fence", "complete"])
-def test_fenced_block_raises_if_job_disabled_autocommit(harness: ProcessHarness, how: str) -> None:
+def test_context_fence_raises_if_job_disabled_autocommit(harness: ProcessHarness, how: str) -> None:
     harness.worker()
     job = harness.enqueue("turn_autocommit_off", how, max_attempts=1)
     harness.wait_state(job, "failed")

@@ -38,7 +38,7 @@ def count_running(harness: ProcessHarness) -> int:
 
 @pytest.mark.slow
 @both_pools
-def test_crash_fails_at_most_one_job_per_slot(harness: ProcessHarness, pool: str) -> None:
+def test_worker_crash_fails_no_more_jobs_than_its_concurrency(harness: ProcessHarness, pool: str) -> None:
     worker = start_prefetching_worker(harness, "--pool", pool)
     enqueue(harness, 100, "hold", "gate", max_attempts=1)
     harness.wait_note("started", count=SLOTS)
@@ -70,7 +70,7 @@ def test_prefetched_jobs_are_all_reclaimed_promptly(harness: ProcessHarness, poo
 
 @both_pools
 @pytest.mark.parametrize("max_attempts", [5, pytest.param(2, marks=pytest.mark.nightly)])
-def test_backlog_does_not_delay_recovery(harness: ProcessHarness, pool: str, max_attempts: int) -> None:
+def test_queue_backlog_does_not_delay_recovery_of_crashed_workers_jobs(harness: ProcessHarness, pool: str, max_attempts: int) -> None:
     job_id = harness.enqueue("hold_first", "never", priority=100, max_attempts=max_attempts)
     victim = start_worker(harness, "--concurrency", "1")
     harness.wait_note("started", job_id)
@@ -106,7 +106,7 @@ def test_only_the_job_that_kills_its_worker_fails(harness: ProcessHarness) -> No
 @pytest.mark.parametrize(
     ("concurrency", "max_attempts"), [(2, 5), (None, 1), pytest.param(2, 1, marks=pytest.mark.nightly)]
 )
-def test_backlog_does_not_starve_jobs_that_need_a_free_slot(
+def test_queue_backlog_does_not_starve_jobs_that_cannot_be_prefetched(
     harness: ProcessHarness, pool: str, concurrency: int | None, max_attempts: int
 ) -> None:
     harness.sql("INSERT INTO django_pgqueue_queue (name, concurrency) VALUES ('reports', %s)", concurrency)
@@ -131,7 +131,7 @@ def test_new_job_with_higher_priority_runs_first(harness: ProcessHarness) -> Non
 @pytest.mark.slow
 @both_pools
 @pytest.mark.parametrize("task", ["hold", pytest.param("ahold", marks=pytest.mark.nightly)])
-def test_resumed_worker_starts_no_prefetched_job(harness: ProcessHarness, pool: str, task: str) -> None:
+def test_worker_resumed_after_suspension_does_not_start_its_prefetched_jobs(harness: ProcessHarness, pool: str, task: str) -> None:
     paused = start_prefetching_worker(harness, "--pool", pool, "--lease", "1.5")
     enqueue(harness, 50, task, "gate")
     harness.wait_note("started", count=SLOTS)
@@ -174,7 +174,7 @@ def test_prefetch_option_bounds_the_claimed_jobs(harness: ProcessHarness, prefet
     ],
     ids=lambda columns: columns["state"],
 )
-def test_batch_exits_while_a_due_job_stays_locked(harness: ProcessHarness, columns: dict) -> None:
+def test_batch_worker_exits_even_if_a_due_job_stays_locked(harness: ProcessHarness, columns: dict) -> None:
     locked_id, other_id = harness.enqueue("noop", **columns), harness.enqueue("noop")
     with harness.connect() as blocker, blocker.transaction():
         blocker.execute(f"SELECT FROM {JOBS} WHERE id = %s FOR UPDATE", [locked_id])
@@ -185,7 +185,7 @@ def test_batch_exits_while_a_due_job_stays_locked(harness: ProcessHarness, colum
     assert (harness.brief(locked_id), harness.brief(other_id)) == ((columns["state"], 0, 0), ("done", 1, 1))
 
 
-def test_batch_fails_if_the_database_does_not_exist(harness: ProcessHarness) -> None:
+def test_batch_worker_fails_if_the_database_does_not_exist(harness: ProcessHarness) -> None:
     with harness.child(
         "runworker", "--batch", PGQUEUE_DATABASE_URL=build_database_url("misspelled")
     ) as worker:

@@ -152,7 +152,7 @@ NON_NIGHTLY_CASES = {("complete_in_block", "none"), ("acomplete_in_block", "time
         for each in product(SELF_COMPLETING_TASKS, ("none", "timeout"))
     ],
 )
-def test_lost_completion_reply_is_resolved_from_job_row_and_frees_slot(
+def test_worker_checks_job_row_and_continues_if_completion_gets_no_reply(
     isolated_harness: ProcessHarness, proxy: Proxy, task: str, limit: str
 ) -> None:
     expected, failures = SELF_COMPLETING_TASKS[task]
@@ -178,7 +178,7 @@ def test_lost_completion_reply_is_resolved_from_job_row_and_frees_slot(
 
 
 @pytest.mark.slow
-def test_child_process_resolves_lost_completion_reply(isolated_harness: ProcessHarness, proxy: Proxy) -> None:
+def test_child_process_finds_out_whether_completion_committed_if_reply_is_lost(isolated_harness: ProcessHarness, proxy: Proxy) -> None:
     worker = start_proxied_worker(
         isolated_harness, proxy, *LONG_LEASE, "--pool", "processes", "--concurrency", "1", faults="impatient"
     )
@@ -194,7 +194,7 @@ def test_child_process_resolves_lost_completion_reply(isolated_harness: ProcessH
 
 
 @pytest.mark.slow
-def test_lost_reply_to_fence_commit_fails_attempt_and_retries_job(
+def test_job_is_retried_if_commit_of_context_fence_gets_no_reply(
     isolated_harness: ProcessHarness, proxy: Proxy
 ) -> None:
     """The job's row does not show whether the fence() block was committed."""

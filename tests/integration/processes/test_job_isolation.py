@@ -53,7 +53,7 @@ def stop_gracefully(worker: Worker) -> None:
     assert worker.wait() == 0, worker.output
 
 
-def test_next_job_gets_healthy_connection_after_misuse(harness: ProcessHarness) -> None:
+def test_next_job_gets_healthy_connection_after_previous_job_misused_it(harness: ProcessHarness) -> None:
     jobs: dict[str, tuple[int, int]] = {}
     for how in CONNECTION_MISUSES:
         jobs[how] = harness.enqueue("damage", how, max_attempts=2), harness.enqueue("check_health")

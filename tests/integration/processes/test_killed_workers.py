@@ -52,7 +52,7 @@ def test_restart_with_same_worker_id_does_not_renew_orphaned_lease(harness: Proc
 
 
 @pytest.mark.slow
-def test_orphaned_jobs_do_not_occupy_slots_of_new_worker(harness: ProcessHarness) -> None:
+def test_jobs_of_killed_worker_do_not_reduce_concurrency_of_new_worker(harness: ProcessHarness) -> None:
     orphans = [harness.enqueue("hold_first", "never") for _ in range(2)]
     killed = harness.worker("--concurrency", "2", wait=False)
     for job in orphans:
@@ -119,7 +119,7 @@ def test_job_that_kills_worker_fails_after_last_attempt(harness: ProcessHarness,
     assert len(harness.notes("job_failed", job)) == 1
 
 
-def test_orphaned_job_keeps_unique_key_until_done(harness: ProcessHarness) -> None:
+def test_job_of_killed_worker_keeps_its_unique_key_until_done(harness: ProcessHarness) -> None:
     unique = tasks.hold_first.using(unique_key="one")
     job = int(unique.enqueue("never").id)
     start_and_kill(harness, job)

@@ -135,7 +135,7 @@ def test_completion_is_accepted_after_lease_expired_during_outage(
 
 
 @pytest.mark.slow
-def test_owners_renew_before_reclaim_after_outage_longer_than_lease(
+def test_after_long_outage_workers_can_renew_leases_before_jobs_are_reclaimed(
     isolated_harness: ProcessHarness, server: Server
 ) -> None:
     """This includes jobs on their last attempt, which maintenance would otherwise fail."""

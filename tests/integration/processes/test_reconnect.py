@@ -92,7 +92,7 @@ def terminate_job_connections(harness: ProcessHarness) -> None:
 @pytest.mark.slow
 @pools
 @pytest.mark.parametrize("outage", [stopped, read_only])
-def test_blocks_wait_for_the_database(isolated_harness, server, pool, outage):
+def test_job_context_methods_wait_until_database_outage_ends(isolated_harness, server, pool, outage):
     worker = start_worker(isolated_harness, pool, slots=6)
     jobs = [
         start(isolated_harness, name, block)
@@ -108,7 +108,7 @@ def test_blocks_wait_for_the_database(isolated_harness, server, pool, outage):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("outage", [stopped, pytest.param(read_only, marks=pytest.mark.nightly)])
-def test_blocks_wait_with_a_connection_pool(isolated_harness, server, outage):
+def test_job_context_methods_wait_for_database_when_using_connection_pool(isolated_harness, server, outage):
     worker = start_worker(isolated_harness, database={"CONN_MAX_AGE": 0}, options={"pool": {"timeout": 3}})
     jobs = [start(isolated_harness, name, "complete") for name in ("enter", "aenter")]
     with outage(isolated_harness, server):
@@ -137,7 +137,7 @@ def test_connection_lost_in_a_transaction_fails_the_attempt(isolated_harness):
 @pytest.mark.slow
 @pools
 @pytest.mark.parametrize("reason", ["shutdown", "cancellation", "lost lease"])
-def test_wait_is_interrupted(isolated_harness, server, pool, reason):
+def test_shutdown_cancellation_or_lost_lease_interrupts_wait_for_database(isolated_harness, server, pool, reason):
     worker = start_worker(isolated_harness, pool)
     jobs = [start(isolated_harness, name, "complete") for name in ("enter", "aenter")]
     with jobs_disconnected(isolated_harness, server):
@@ -163,7 +163,7 @@ def test_wait_is_interrupted(isolated_harness, server, pool, reason):
 
 @pytest.mark.slow
 @pools
-def test_timeout_stops_the_wait(isolated_harness, server, pool):
+def test_job_timeout_interrupts_wait_for_database(isolated_harness, server, pool):
     worker = start_worker(isolated_harness, pool, tasks={"TIMEOUT": 2})
     with read_only(isolated_harness, server):
         jobs = [enqueue(isolated_harness, name, "complete") for name in ("enter", "aenter")]
@@ -177,7 +177,7 @@ def test_timeout_stops_the_wait(isolated_harness, server, pool):
 
 @pytest.mark.slow
 @pools
-def test_asyncio_timeout_stops_the_wait(isolated_harness, server, pool):
+def test_asyncio_timeout_interrupts_wait_for_database(isolated_harness, server, pool):
     start_worker(isolated_harness, pool)
     jobs = [start(isolated_harness, "enter_with_deadline", use_once) for use_once in (False, True)]
     with jobs_disconnected(isolated_harness, server):

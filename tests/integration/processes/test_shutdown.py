@@ -207,7 +207,7 @@ def test_batch_worker_runs_due_scheduled_jobs(harness: ProcessHarness) -> None:
 
 
 @pytest.mark.slow
-def test_batch_worker_fails_orphaned_job_on_last_attempt(harness: ProcessHarness) -> None:
+def test_batch_worker_marks_dead_workers_job_failed_if_no_attempts_remain(harness: ProcessHarness) -> None:
     """Otherwise, a deployment that only runs --batch workers would never mark the job as failed."""
     job = harness.enqueue("hold", "never", max_attempts=1)
     worker = harness.worker("--lease", "1")
@@ -221,13 +221,13 @@ def test_batch_worker_fails_orphaned_job_on_last_attempt(harness: ProcessHarness
     assert harness.brief(job) == ("failed", 1, 1)
 
 
-def test_max_tasks_is_exact(harness: ProcessHarness) -> None:
+def test_worker_runs_exactly_max_tasks_jobs(harness: ProcessHarness) -> None:
     harness.enqueue_many("noop", 7)
     assert harness.worker("--max-tasks", "5", wait=False).wait() == 0
     assert harness.states() == {"done": 5, "ready": 2}
 
 
-def test_max_tasks_waits_for_running_jobs_and_ignores_unknown_tasks(harness: ProcessHarness) -> None:
+def test_max_tasks_limit_lets_running_jobs_finish_and_does_not_count_unknown_tasks(harness: ProcessHarness) -> None:
     """If the shutdown timeout applied, each --max-tasks worker would release a long job and it would never
     finish.
     """

@@ -22,7 +22,7 @@ def test_workflow_fans_out_to_ten_thousand_jobs_and_back_in(harness: ProcessHarn
 
 
 @pytest.mark.nightly
-def test_step_after_each_group_runs_once_with_two_workers(harness: ProcessHarness) -> None:
+def test_workflow_step_following_parallel_jobs_runs_once_with_two_workers(harness: ProcessHarness) -> None:
     """The last members of a group often finish concurrently on different workers."""
     workflow_count = 1000
     for _ in range(2):

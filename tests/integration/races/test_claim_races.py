@@ -136,13 +136,13 @@ def test_lease_with_uncommitted_renewal_is_not_reclaimed():
     assert claim.reclaim(worker="B") == []
 
 
-def test_concurrent_promoters_promote_each_due_job_once():
+def test_concurrent_workers_mark_each_due_scheduled_job_ready_once():
     new_jobs(300, state="scheduled")
     assert sum(run_concurrently(*[lambda: promote(limit=200) for _ in range(3)])) == 300
     assert not Job.objects.exclude(state="ready").exists()
 
 
-def test_concurrent_claims_start_each_generation_exactly_once():
+def test_concurrent_workers_never_receive_the_same_claim_of_a_job():
     job_ids = new_jobs(2000)
 
     def work():

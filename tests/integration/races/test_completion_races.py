@@ -45,7 +45,7 @@ def lease():
     ],
     ids=["complete", "fail", "release"],
 )
-def test_outcome_waits_for_uncommitted_reclaim_then_is_rejected(save_outcome, lease):
+def test_saving_outcome_waits_for_concurrent_reclaim_and_is_then_rejected(save_outcome, lease):
     """Worker A's UPDATE waits for B's row lock, re-evaluates its WHERE clause and sees generation 2."""
     expire(lease.job_id)
     with transaction.atomic():
@@ -114,7 +114,7 @@ def test_strict_fencing_checks_expiry_after_lock_wait(changed):
 
 
 @pytest.mark.parametrize("commit", [True, False], ids=["committed", "rolled back"])
-def test_concurrent_completions_of_same_generation_apply_once(lease, commit):
+def test_concurrent_completions_with_same_lease_apply_once(lease, commit):
     with session() as other:
         other.execute(
             "UPDATE django_pgqueue_job SET state = 'done', lease_until = NULL, result = '1', "

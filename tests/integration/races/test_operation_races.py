@@ -72,7 +72,7 @@ def test_concurrent_bulk_cancels_cancel_each_job_once(monkeypatch: pytest.Monkey
     assert Event.objects.count() == 100
 
 
-def test_retry_from_stale_snapshot_skips_job_that_ran_again(
+def test_manual_retry_skips_job_that_ran_again_since_it_was_selected(
     lease: Lease,
 ) -> None:
     consumer.fail(lease, ValueError(), delay=None)

@@ -151,7 +151,7 @@ def test_bulk_enqueues_with_keys_in_opposite_order_do_not_deadlock(
     assert Job.objects.count() == 300
 
 
-def test_duplicate_waits_for_uncommitted_retry_and_returns_existing_job() -> None:
+def test_duplicate_enqueue_waits_for_concurrent_retry_and_returns_retried_job() -> None:
     job_id = int(until_end.enqueue(1).id)
     assert operations.cancel(job_id)
     with transaction.atomic():
@@ -163,7 +163,7 @@ def test_duplicate_waits_for_uncommitted_retry_and_returns_existing_job() -> Non
     assert Job.objects.count() == 1
 
 
-def test_duplicate_creates_new_job_when_retry_rolls_back() -> None:
+def test_duplicate_enqueue_creates_job_if_concurrent_retry_rolls_back() -> None:
     job_id = int(until_end.enqueue(1).id)
     assert operations.cancel(job_id)
     with transaction.atomic():
@@ -175,7 +175,7 @@ def test_duplicate_creates_new_job_when_retry_rolls_back() -> None:
     assert row(job_id).state == "cancelled"
 
 
-def test_replacing_duplicate_does_not_wait_for_locked_running_job() -> None:
+def test_enqueue_in_replace_mode_does_not_wait_for_locked_running_job() -> None:
     first = until_end.enqueue(1)
     (lease,) = claim.claim(worker="A")
     with transaction.atomic():

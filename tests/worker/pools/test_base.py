@@ -10,7 +10,7 @@ from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker, enqueue, get_effec
 
 @pytest.mark.usefixtures("kill_forked_processes")
 @pytest.mark.parametrize("how", ["returns", "raises"])
-def test_forked_process_exits_when_it_leaves_the_task(
+def test_process_forked_by_task_exits_when_task_function_ends(
     harness: ProcessHarness, start: StartWorker, how: str
 ) -> None:
     """Only the original process records an outcome, and its connection remains usable."""

@@ -69,7 +69,7 @@ def test_shutdown_completes_while_child_is_suspended_mid_message(harness: Proces
 
 
 @pytest.mark.slow
-def test_resumed_parent_receives_complete_message(harness: ProcessHarness) -> None:
+def test_parent_process_receives_whole_message_after_being_suspended_and_resumed(harness: ProcessHarness) -> None:
     worker = start_process_worker(harness, "--lease", "30")
     job = harness.enqueue("return_behind_gate", "return", LARGE)
     harness.wait_note("started", job)
@@ -101,7 +101,7 @@ def test_invalid_message_kills_only_the_child_that_sent_it(harness: ProcessHarne
 
 
 @pytest.mark.slow
-def test_jobs_rerun_after_communication_error_have_an_event(
+def test_event_is_recorded_for_jobs_rerun_after_child_communication_error(
     harness: ProcessHarness,
 ) -> None:
     start_process_worker(harness, "--concurrency", "1", "--lease", "30")

@@ -41,7 +41,7 @@ def test_coroutine_concurrency_is_limited_to_slot_count(harness: ProcessHarness)
 
 
 @pytest.mark.slow
-def test_blocking_code_in_a_coroutine_loses_no_lease(harness: ProcessHarness) -> None:
+def test_blocking_call_in_async_job_does_not_stop_lease_renewal(harness: ProcessHarness) -> None:
     """The event loop is blocked for three lease durations while other async and sync jobs run."""
     worker = harness.worker("--concurrency", "3", "--lease", "0.8")
     blocking = enqueue(harness, "block_the_loop", 2.4)
@@ -55,7 +55,7 @@ def test_blocking_code_in_a_coroutine_loses_no_lease(harness: ProcessHarness) ->
     assert worker.wait() == 0
 
 
-def test_concurrent_async_fences_use_separate_transactions(harness: ProcessHarness) -> None:
+def test_concurrent_async_jobs_get_separate_transactions_from_context_fence(harness: ProcessHarness) -> None:
     harness.worker("--concurrency", "2", "--lease", "60")
     good = enqueue(harness, "meet_inside_a_fence", "good", "go", False)
     bad = enqueue(harness, "meet_inside_a_fence", "bad", "go", True, max_attempts=1)

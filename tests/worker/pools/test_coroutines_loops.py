@@ -83,7 +83,7 @@ async def noop() -> None:
     pass
 
 
-def test_waiting_jobs_run_after_job_blocking_event_loop_is_abandoned(
+def test_waiting_jobs_run_after_worker_gives_up_on_job_that_blocks_event_loop(
     harness: RunnerHarness, gate: threading.Event
 ) -> None:
     blocks = threading.Event()
@@ -105,7 +105,7 @@ def test_waiting_jobs_run_after_job_blocking_event_loop_is_abandoned(
     assert harness.finished.empty()
 
 
-def test_event_loop_with_abandoned_job_finishes_its_other_jobs(harness: RunnerHarness) -> None:
+def test_other_jobs_on_event_loop_finish_after_worker_gives_up_on_one(harness: RunnerHarness) -> None:
     end = asyncio.Event()
     loops: queue.SimpleQueue[asyncio.AbstractEventLoop] = queue.SimpleQueue()
 
@@ -185,7 +185,7 @@ def test_unstarted_job_on_blocked_event_loop_moves_to_new_loop(
 
 
 @pytest.mark.parametrize("how", ["on the loop", "in a thread", "in a synchronous part"])
-def test_abandoned_job_counts_as_stuck_until_it_returns(
+def test_job_that_worker_gave_up_on_counts_as_stuck_until_its_code_returns(
     harness: RunnerHarness, gate: threading.Event, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     monkeypatch.setattr(base, "STUCK_AFTER_SECONDS", 0.1)
@@ -221,7 +221,7 @@ def test_abandoned_job_counts_as_stuck_until_it_returns(
     )
 
 
-def test_a_job_that_stops_its_loop_stops_no_other_job(harness: RunnerHarness) -> None:
+def test_job_that_stops_its_event_loop_does_not_stop_other_jobs(harness: RunnerHarness) -> None:
     async def stop() -> None:
         asyncio.get_running_loop().stop()
 
@@ -295,7 +295,7 @@ def test_job_is_postponed_if_event_loop_thread_cannot_start(
     ("has_executor_map", "runs_sync_code", "cleanups"),
     [(True, True, 1), (True, False, 0), (False, True, 1), (False, False, 1)],
 )
-def test_cleanup_is_skipped_only_if_asgiref_shows_that_the_job_has_no_thread(
+def test_connection_cleanup_is_skipped_only_if_async_job_used_no_sync_thread(
     harness: RunnerHarness,
     monkeypatch: pytest.MonkeyPatch,
     has_executor_map: bool,
@@ -321,7 +321,7 @@ def test_cleanup_is_skipped_only_if_asgiref_shows_that_the_job_has_no_thread(
         assert cleanup_threads == job_threads
 
 
-def test_job_moves_to_a_new_loop_if_blocked_while_preparing_its_connections(
+def test_job_moves_to_new_event_loop_if_loop_blocks_during_connection_setup(
     harness: RunnerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     preparing, blocked, finish = threading.Event(), threading.Event(), threading.Event()

@@ -107,7 +107,7 @@ def test_child_death_is_detected_while_forked_process_holds_its_pipe(harness: Pr
 
 
 @pytest.mark.slow
-def test_suspended_child_keeps_only_its_running_job_and_exits_with_worker(
+def test_suspended_child_process_does_not_block_other_jobs_or_outlive_worker(
     harness: ProcessHarness,
 ) -> None:
     """One child is suspended during a job. Another is suspended while idle and is sent a job larger than its
@@ -174,7 +174,7 @@ def test_child_crash_does_not_use_attempts_of_unstarted_jobs(harness: ProcessHar
 
 
 @pytest.mark.slow
-def test_a_job_that_completed_itself_stays_done_when_its_child_dies_right_after(
+def test_job_stays_done_if_child_process_dies_right_after_committing_completion(
     harness: ProcessHarness,
 ) -> None:
     worker = start_process_worker(harness, "--lease", "60", "--concurrency", "1")
@@ -253,7 +253,7 @@ def test_jobs_that_crash_children_do_not_trigger_respawn_backoff(harness: Proces
         ("NO_CHILD_TIMEOUT_SECONDS", "no-children", "no child process has started for 1 s"),
     ],
 )
-def test_unresponsive_child_or_empty_pool_times_out(
+def test_worker_stops_waiting_for_child_processes_that_hang_or_fail_to_start(
     harness: ProcessHarness, name: str, fault: str, message: str
 ) -> None:
     """With one-second timeouts, cover a suspended child, a child stuck at startup and failing spawns."""

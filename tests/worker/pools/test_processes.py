@@ -26,7 +26,7 @@ CRASH_EXIT_CODES = {
 
 
 @pytest.mark.slow
-def test_crashed_child_fails_only_its_attempt_and_is_replaced(harness: ProcessHarness) -> None:
+def test_child_process_crash_fails_only_its_own_job_and_child_is_replaced(harness: ProcessHarness) -> None:
     """The crash is detected long before the lease expires, and the other child's job is unaffected."""
     worker = start_process_worker(harness, "--lease", "60")
     other = enqueue(harness, "hold", "end")

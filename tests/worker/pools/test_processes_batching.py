@@ -42,7 +42,7 @@ def run_next(fake_child: FakeChild, seconds: float = 0.001) -> None:
     assert fake_child.member._counters.record_success(seconds)
 
 
-def test_successful_jobs_are_reported_through_shared_counters(child: Callable[[], FakeChild]) -> None:
+def test_child_process_reports_successful_jobs_through_shared_memory(child: Callable[[], FakeChild]) -> None:
     fake_child = child()
     pool, jobs, ended = assign_short_jobs(fake_child, 5)
     for _ in range(3):
@@ -96,7 +96,7 @@ def test_jobs_behind_blocked_job_move_promptly_to_idle_child(
     assert [claimed_job for claimed_job, _ in ended] == jobs[:1]
 
 
-def test_job_recalled_while_starting_is_not_lost(child: Callable[[], FakeChild]) -> None:
+def test_job_taken_back_from_child_process_just_as_it_starts_is_not_lost(child: Callable[[], FakeChild]) -> None:
     """The parent sees the job as started, but the child then sees the recall and undoes the start."""
     fake_child = child()
     pool, jobs, _ = assign_short_jobs(fake_child, 2)
@@ -112,7 +112,7 @@ def test_job_recalled_while_starting_is_not_lost(child: Callable[[], FakeChild])
     assert jobs[0].run.started is None
 
 
-def test_child_message_applies_to_its_current_job(child: Callable[[], FakeChild]) -> None:
+def test_message_from_child_process_is_attributed_to_the_job_it_is_running(child: Callable[[], FakeChild]) -> None:
     """Earlier jobs in the batch may have finished without a message."""
     fake_child = child()
     pool, jobs, _ = assign_short_jobs(fake_child, 3)

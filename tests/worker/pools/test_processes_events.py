@@ -66,7 +66,7 @@ def simulate_killed_child(
     return ended, pool.take_unstarted()
 
 
-def test_possibly_started_job_of_killed_child_is_released_with_event() -> None:
+def test_killing_child_releases_job_it_may_have_started_and_records_event() -> None:
     before, victim = (
         make_claimed_job(make_lease_for_queue("default")),
         make_claimed_job(make_lease_for_queue("default")),
@@ -126,7 +126,7 @@ def child() -> Iterator[Callable[[], FakeChild]]:
         each.close()
 
 
-def test_stale_job_returned_message_does_not_assign_job_twice(
+def test_outdated_message_from_child_process_does_not_assign_job_twice(
     child: Callable[[], FakeChild], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A resumed child reports a missed start deadline for a job that was since assigned to it again."""
@@ -161,7 +161,7 @@ def test_stale_job_returned_message_does_not_assign_job_twice(
     assert [lease.job_id for lease in other.receive_run_messages()[0].leases] == [2]
 
 
-def test_child_at_recycle_limit_is_stopped_after_its_job(child: Callable[[], FakeChild]) -> None:
+def test_child_process_due_for_replacement_is_stopped_after_its_job(child: Callable[[], FakeChild]) -> None:
     fake_child, limits = child(), RecycleLimits(tasks=1)
     member = fake_child.member
     assert member.jobs_until_recycle(limits) == 1
@@ -177,7 +177,7 @@ def test_child_at_recycle_limit_is_stopped_after_its_job(child: Callable[[], Fak
     assert fake_child.receive_messages()[-1] == ControlMessage.STOP
 
 
-def test_child_rejections_are_added_to_parent_counter(child: Callable[[], FakeChild]) -> None:
+def test_writes_rejected_in_child_process_are_counted_by_parent(child: Callable[[], FakeChild]) -> None:
     """The parent serves the metrics for all processes."""
     pool, member = make_pool(1, ended=lambda claimed_job, outcome: None), child().member
     held = make_claimed_job(make_lease_for_queue("default"))

@@ -122,7 +122,7 @@ def test_each_job_runs_once_within_concurrency_limit(make_harness) -> None:
     assert harness.pool.take_duration_stats() == (0, 0.0)
 
 
-def test_short_jobs_share_one_thread_and_bypass_blocking_jobs(make_harness, monkeypatch) -> None:
+def test_short_jobs_share_one_thread_but_do_not_wait_behind_blocking_jobs(make_harness, monkeypatch) -> None:
     harness = make_harness(4)
     threads: set[int] = set()
     harness.submit(*[lambda: None] * 50)
@@ -146,7 +146,7 @@ def test_short_jobs_share_one_thread_and_bypass_blocking_jobs(make_harness, monk
     harness.wait(lambda: len(harness.ended) == 272, "the blocking jobs have finished")
 
 
-def test_no_thread_is_woken_while_coroutines_fill_all_slots(make_harness) -> None:
+def test_no_thread_is_woken_while_async_jobs_use_all_concurrency(make_harness) -> None:
     harness = make_harness(2)
     harness.submit(*[lambda: None] * 4, task="async")
     harness.wait(lambda: len(harness.coroutines) == 2, "two jobs have started")
@@ -201,7 +201,7 @@ def test_async_jobs_are_postponed_if_event_loop_cannot_start(make_harness, monke
     harness.wait(lambda: harness.pool.free_slots == 1, "the slot is free")
 
 
-def test_thread_is_woken_again_when_reserved_slot_is_released(make_harness, monkeypatch) -> None:
+def test_waiting_job_starts_when_capacity_reserved_for_async_job_is_freed(make_harness, monkeypatch) -> None:
     harness = make_harness(2)
     gate = threading.Event()
     harness.submit(lambda: None, task="async")
@@ -235,7 +235,7 @@ def test_thread_is_woken_again_when_reserved_slot_is_released(make_harness, monk
     gate.set()
 
 
-def test_coroutine_occupies_slot_until_it_finishes(make_harness) -> None:
+def test_async_job_counts_toward_concurrency_until_it_finishes(make_harness) -> None:
     harness = make_harness(1)
     harness.submit(lambda: None, task="async")
     harness.wait(lambda: bool(harness.coroutines), "the coroutine has started")
@@ -248,7 +248,7 @@ def test_coroutine_occupies_slot_until_it_finishes(make_harness) -> None:
     assert not harness.pool.is_busy
 
 
-def test_slot_is_free_before_coroutine_outcome_is_reported(make_harness) -> None:
+def test_async_job_frees_pool_capacity_before_its_outcome_is_reported(make_harness) -> None:
     """The worker loop claims when it receives the outcome, and is not woken a second time."""
     harness = make_harness(1)
     free: queue.SimpleQueue[int] = queue.SimpleQueue()
@@ -271,7 +271,7 @@ def test_coroutine_duration_includes_wait_for_blocked_event_loop(make_harness) -
     )  # The total is three blocking periods with the wait, and two without it.
 
 
-def test_abandoned_job_frees_its_slot_immediately_and_only_once(make_harness) -> None:
+def test_giving_up_on_job_frees_pool_capacity_immediately_and_only_once(make_harness) -> None:
     harness = make_harness(1)
     gate, started, stubborn = threading.Event(), threading.Event(), threading.Event()
 
@@ -302,7 +302,7 @@ def test_abandoned_job_frees_its_slot_immediately_and_only_once(make_harness) ->
     assert harness.ended == [1]
 
 
-def test_a_thread_that_cannot_be_replaced_now_is_replaced_later(make_harness, monkeypatch) -> None:
+def test_replacement_thread_that_fails_to_start_is_started_later(make_harness, monkeypatch) -> None:
     harness = make_harness(1)
     gate, started = threading.Event(), threading.Event()
     (claimed_job,) = harness.submit(lambda: (started.set(), gate.wait()))
@@ -339,7 +339,7 @@ def test_a_pool_without_a_thread_can_be_stopped(make_harness, monkeypatch) -> No
     harness.wait(lambda: not harness.pool.is_busy, "the abandoned job has returned")
 
 
-def test_abandoned_coroutine_frees_slot_even_if_it_ignores_cancellation(make_harness) -> None:
+def test_giving_up_on_async_job_frees_capacity_even_if_it_ignores_cancellation(make_harness) -> None:
     harness = make_harness(1)
     (claimed_job,) = harness.submit(lambda: None, task="async")
     harness.wait(lambda: bool(harness.coroutines), "the coroutine has started")
@@ -353,7 +353,7 @@ def test_abandoned_coroutine_frees_slot_even_if_it_ignores_cancellation(make_har
     harness.wait(lambda: harness.ended == [1], "the slot is used again")
 
 
-def test_jobs_removed_by_take_unstarted_do_not_run(make_harness) -> None:
+def test_unstarted_jobs_removed_from_pool_do_not_run(make_harness) -> None:
     harness = make_harness(1)
     gate, started = threading.Event(), threading.Event()
     harness.submit(lambda: (started.set(), gate.wait()))
@@ -368,7 +368,7 @@ def test_jobs_removed_by_take_unstarted_do_not_run(make_harness) -> None:
     harness.wait(lambda: harness.pool.free_slots == 1, "the slot is free")
 
 
-def test_job_abandoned_while_finishing_keeps_its_thread(make_harness) -> None:
+def test_thread_is_reused_if_worker_gives_up_on_job_just_as_it_finishes(make_harness) -> None:
     """The job is abandoned after it can no longer be interrupted, but before it is counted as finished."""
     harness = make_harness(1)
     gate, started = threading.Event(), threading.Event()
@@ -401,7 +401,7 @@ class LockWithReleaseHook:
             then()
 
 
-def test_after_twenty_timeouts_in_a_row_every_slot_still_works_and_the_worker_stops(
+def test_worker_keeps_full_concurrency_and_can_stop_after_twenty_job_timeouts(
     harness: ProcessHarness,
 ) -> None:
     """A thread interrupted by JobTimeout must not leave a lock held."""
@@ -452,7 +452,7 @@ def test_stuck_job_does_not_exhaust_connection_pool(harness: ProcessHarness) -> 
     harness.wait_state(after, "done")
 
 
-def test_abandoned_job_does_not_strand_idle_connection(harness: ProcessHarness) -> None:
+def test_timed_out_job_does_not_leak_idle_database_connection(harness: ProcessHarness) -> None:
     worker = harness.worker(
         *LONG_LEASE_FLAGS, "--concurrency", "1", settings={"database": {"CONN_MAX_AGE": None}}
     )
