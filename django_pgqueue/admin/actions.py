@@ -32,7 +32,7 @@ from ..models import Failure, Job
 from ..operations import transitions
 from ..operations.base import OperationResult
 from ..operations.jobs import DELETE_BATCH_SIZE, JOB_PROTECTED, delete_batch
-from ..operations.transitions import Operation, apply_in_batches, atomic_with_lock_timeout
+from ..operations.transitions import Operation, apply_operation_in_batches, atomic_with_lock_timeout
 from . import confirmation, display
 from .changelist import MAX_LISTED_ROWS
 from .confirmation import get_confirmed_jobs
@@ -303,7 +303,7 @@ def apply_operation(
     }
     until_deadline = takewhile(lambda _: time.monotonic() < deadline, generations.items())
     results: dict[int, OperationResult] = {}
-    for batch in apply_in_batches(operation, until_deadline, by=by, using=using, within=LOCK_TIMEOUT):
+    for batch in apply_operation_in_batches(operation, until_deadline, by=by, using=using, within=LOCK_TIMEOUT):
         results.update(batch)
     return results, len(generations) - len(results)
 

@@ -19,7 +19,7 @@ from ..constants import MAX_QUEUE_NAME, PRIORITY, State
 from ..db.routing import queue_database
 from ..models import Job
 from ..operations import queue_has_worker, transitions
-from ..operations.jobs import build_validated_move
+from ..operations.jobs import validate_and_build_move_operation
 from ..operations.transitions import Operation
 
 CONFIRM_LABEL = gettext_lazy("Yes, I’m sure")
@@ -73,7 +73,7 @@ class MoveForm(forms.Form):
 
     def get_operation(self) -> Operation:
         """Return the operation that moves the jobs. Invalid input raises TypeError or ValueError."""
-        return build_validated_move(self.cleaned_data["queue"] or None, self.cleaned_data["priority"])
+        return validate_and_build_move_operation(self.cleaned_data["queue"] or None, self.cleaned_data["priority"])
 
     def get_warning(self) -> str:
         """Return a warning if no worker serves the target queue, and an empty string otherwise."""

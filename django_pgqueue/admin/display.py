@@ -30,7 +30,7 @@ from ..constants import WAITING_STATES, State
 from ..formatting import clamp_for_display, format_duration
 from ..jobs.progress import get_job_progress
 from ..monitoring import history
-from ..monitoring.history import ObjectReference, Sentence, SentencePart
+from ..monitoring.history import ModelObjectReference, ExplanationText, ExplanationValue
 
 EMPTY_VALUE = "-"
 MAX_WORKER_NAME_CHARS = 40
@@ -258,9 +258,9 @@ def rejected_completions(job: Any) -> str:
     return render_link(url, str(job.rejected_completions), css_class="pgqueue-count")
 
 
-def render_sentence(part: SentencePart) -> str:
+def render_sentence(part: ExplanationValue) -> str:
     """Render a sentence from a job's history, or one of its placeholder values, as HTML."""
-    if isinstance(part, Sentence):
+    if isinstance(part, ExplanationText):
         placeholders: dict[str, Any] = {name: render_sentence(each) for name, each in part.parts.items()}
         return (
             format_html(part.template, **placeholders) if placeholders else conditional_escape(part.template)
@@ -269,13 +269,13 @@ def render_sentence(part: SentencePart) -> str:
         return format_html_join("; ", "{}", ((render_sentence(each),) for each in part))
     if isinstance(part, datetime):
         return render_time(part, history.format_timestamp(part))
-    if isinstance(part, ObjectReference):
+    if isinstance(part, ModelObjectReference):
         link = render_link(_get_object_url(part), part.key)
         return format_html("{} {}", link, render_badge(part.state, State)) if part.state else link
     return conditional_escape(str(part))
 
 
-def _get_object_url(reference: ObjectReference) -> str:
+def _get_object_url(reference: ModelObjectReference) -> str:
     if reference.model_name == "queue":
         return admin_url("job_changelist", queue=reference.key)
     return admin_url(f"{reference.model_name}_change", reference.key)

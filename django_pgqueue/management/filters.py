@@ -16,7 +16,7 @@ from django.utils.dateparse import parse_datetime
 
 from ..constants import MAX_TASKS, PRIORITY, RUN_AFTER, State, parse_id
 from ..models import Job
-from ..operations.jobs import build_validated_move
+from ..operations.jobs import validate_and_build_move_operation
 from .base import is_storable, parse_integer, parse_queue_names, usage_error
 
 if TYPE_CHECKING:
@@ -120,7 +120,7 @@ def parse_destination(options: dict[str, Any]) -> dict[str, Any]:
         "priority": None if priority is None else parse_integer("--to-priority", priority, PRIORITY),
     }
     try:
-        build_validated_move(**destination)
+        validate_and_build_move_operation(**destination)
     except (TypeError, ValueError) as error:
         raise usage_error(f"--to-queue: {error}") from None
     return destination

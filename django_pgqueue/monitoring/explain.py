@@ -21,20 +21,20 @@ from ..models import Job, Prerequisite, Queue
 from ..models.querysets import IS_PAUSED
 from .history import (
     Attempt,
-    AttemptRejection,
+    RejectedWriteRecord,
     AttemptStatus,
     HistoryEntry,
     JobRecords,
-    ObjectReference,
-    Sentence,
-    SentencePart,
+    ModelObjectReference,
+    ExplanationText,
+    ExplanationValue,
     build_attempts,
     build_history_entries,
     fetch_job_records,
     get_attempt_end_event,
     get_attempt_failure,
-    get_generation_events,
-    get_wait_start,
+    get_events_for_claim,
+    get_job_wait_start_time,
     parse_lease_expiry,
 )
 from .status import MAX_COUNTED_PER_LIMIT, fetch_workers, limit_status
@@ -72,7 +72,7 @@ class JobHistory:
     enqueued_at: datetime
     at: datetime
     waiting_since: datetime | None
-    summary: tuple[Sentence, ...]
+    summary: tuple[ExplanationText, ...]
     attempts: tuple[Attempt, ...]
     entries: tuple[HistoryEntry, ...]
     prerequisites: RelatedJobList | None
@@ -98,7 +98,7 @@ def get_job_history(job: Any, *, failures: bool, rejections: bool, events: bool,
         claims=job.generation,
         enqueued_at=job.enqueued_at,
         at=job.clock,
-        waiting_since=get_wait_start(records, job.generation + 1) if job.state in WAITING_STATES else None,
+        waiting_since=get_job_wait_start_time(records, job.generation + 1) if job.state in WAITING_STATES else None,
         summary=(
             *explain_repeated_claims(records, attempts),
             *explain_current_state(records, prerequisites, using),
@@ -113,19 +113,19 @@ def get_job_history(job: Any, *, failures: bool, rejections: bool, events: bool,
 
 def explain_current_state(
     records: JobRecords, prerequisites: RelatedJobList | None, using: str
-) -> tuple[Sentence, ...]:
+) -> tuple[ExplanationText, ...]:
     """Describe the job's current state, including any prerequisite, limit or pause that delays it."""
     job = records.job
     blocker = describe_blocking_prerequisite(job, prerequisites, records.failures)
     if blocker is None and job.state == State.BLOCKED and job.limit_key is not None:
         blocker = _describe_blocking_limit(job.limit_key, using)
-    sentences = [blocker] if blocker else list(_describe_state(records, using))
+    sentences = [blocker] if blocker else list(_describe_job_state(records, using))
     if job.is_queue_paused and job.state in WAITING_STATES:
         sentences += _describe_queue_pauses(job, using)
     return tuple(sentences)
 
 
-def _describe_state(records: JobRecords, using: str) -> Iterator[Sentence]:
+def _describe_job_state(records: JobRecords, using: str) -> Iterator[ExplanationText]:
     job = records.job
     match job.state:
         case State.SCHEDULED | State.READY:
@@ -134,7 +134,7 @@ def _describe_state(records: JobRecords, using: str) -> Iterator[Sentence]:
             yield from _describe_running_job(records)
         case State.DONE if job.finished_at and job.last_attempted_at:
             duration = format_duration(job.finished_at - job.last_attempted_at)
-            yield _make_sentence(
+            yield _make_explanation(
                 _("Done at {at}, {time} after it was claimed."), at=job.finished_at, time=duration
             )
         case State.FAILED:
@@ -143,101 +143,101 @@ def _describe_state(records: JobRecords, using: str) -> Iterator[Sentence]:
             yield _describe_cancelled_job(records)
 
 
-def _describe_waiting_job(records: JobRecords, using: str) -> Iterator[Sentence]:
+def _describe_waiting_job(records: JobRecords, using: str) -> Iterator[ExplanationText]:
     job = records.job
     last_event = next(
         (event for event in reversed(records.events) if event.generation == job.generation), None
     )
     if last_event is not None and last_event.kind == EventKind.UNKNOWN_TASK:
-        yield _make_sentence(
+        yield _make_explanation(
             _("No worker that claimed the job since {at} could find its task: {note}."),
             at=last_event.created_at,
             note=last_event.note_start,
         )
     if job.run_after > job.clock:
-        yield _make_sentence(
+        yield _make_explanation(
             _("Scheduled for {at}, in {time}."),
             at=job.run_after,
             time=format_duration(job.run_after - job.clock),
         )
     elif job.state == State.SCHEDULED:
-        yield _make_sentence(
+        yield _make_explanation(
             _("Was due at {at}; waiting for a worker to mark it as ready."), at=job.run_after
         )
     else:
         yield _describe_ready_job(job, using)
 
 
-def _describe_ready_job(job: Any, using: str) -> Sentence:
-    queue = ObjectReference(model_name="queue", key=job.queue)
+def _describe_ready_job(job: Any, using: str) -> ExplanationText:
+    queue = ModelObjectReference(model_name="queue", key=job.queue)
     if job.is_queue_paused or job.clock - job.run_after < EXPECTED_CLAIM_DELAY:
-        return _make_sentence(_("Ready: waiting for a worker that serves queue {queue}."), queue=queue)
+        return _make_explanation(_("Ready: waiting for a worker that serves queue {queue}."), queue=queue)
     if any(worker.serves(job.queue) for worker in fetch_workers(using=using)):
         template = _(
             "Ready, and due since {at}: all workers of queue {queue} are busy, or other jobs are ahead of this job."
         )
     else:
         template = _("Ready, and due since {at}: no running worker serves queue {queue}.")
-    return _make_sentence(template, at=job.run_after, queue=queue)
+    return _make_explanation(template, at=job.run_after, queue=queue)
 
 
-def _describe_running_job(records: JobRecords) -> Iterator[Sentence]:
+def _describe_running_job(records: JobRecords) -> Iterator[ExplanationText]:
     job = records.job
     worker = next(reversed(records.workers), "") or _("a worker")
     if job.lease_until < job.clock:
         template = _("Held by {worker}, whose lease expired at {until}; no worker has reclaimed the job yet.")
     else:
         template = _("Running on {worker}, whose lease expires at {until} unless it is renewed.")
-    yield _make_sentence(template, worker=worker, until=job.lease_until)
+    yield _make_explanation(template, worker=worker, until=job.lease_until)
     if job.cancel_requested_at:
-        actor, _note = _get_last_actor_and_note(records, EventKind.CANCEL_REQUESTED)
+        actor, _note = _get_last_event_actor_and_note(records, EventKind.CANCEL_REQUESTED)
         template = _(
             "{who} requested cancellation at {at}. The task will see the request when it next checks."
         )
-        yield _make_sentence(template, who=actor, at=job.cancel_requested_at)
+        yield _make_explanation(template, who=actor, at=job.cancel_requested_at)
 
 
-def _describe_failed_job(records: JobRecords) -> Sentence:
+def _describe_failed_job(records: JobRecords) -> ExplanationText:
     job = records.job
-    at: SentencePart = job.finished_at or _("an unknown time")
+    at: ExplanationValue = job.finished_at or _("an unknown time")
     failure = next((each for each in reversed(records.failures) if each.generation == job.generation), None)
     if failure is None:
-        return _make_sentence(_("Failed at {at}."), at=at)
+        return _make_explanation(_("Failed at {at}."), at=at)
     if job.attempts >= job.max_attempts:
         template = _("Failed at {at} on attempt {attempts}, with no attempts left ({why}).")
     else:
         template = _("Failed at {at} and will not be retried ({why}).")
-    return _make_sentence(template, at=at, attempts=str(job.attempts), why=get_failure_name(failure))
+    return _make_explanation(template, at=at, attempts=str(job.attempts), why=get_failure_name(failure))
 
 
-def _describe_cancelled_job(records: JobRecords) -> Sentence:
+def _describe_cancelled_job(records: JobRecords) -> ExplanationText:
     job = records.job
-    at: SentencePart = job.finished_at or _("an unknown time")
+    at: ExplanationValue = job.finished_at or _("an unknown time")
     if job.cancel_requested_at:
-        actor, _note = _get_last_actor_and_note(records, EventKind.CANCEL_REQUESTED)
-        return _make_sentence(
+        actor, _note = _get_last_event_actor_and_note(records, EventKind.CANCEL_REQUESTED)
+        return _make_explanation(
             _("Cancelled at {at}, as requested by {who} at {asked}."),
             at=at,
             who=actor,
             asked=job.cancel_requested_at,
         )
-    _actor, note = _get_last_actor_and_note(records, EventKind.EXPIRED)
+    _actor, note = _get_last_event_actor_and_note(records, EventKind.EXPIRED)
     if note:
-        return _make_sentence(_("Cancelled at {at}: it had expired ({note})."), at=at, note=note)
+        return _make_explanation(_("Cancelled at {at}: it had expired ({note})."), at=at, note=note)
     if any(failure.kind == FailureKind.PREREQUISITE for failure in records.failures):
-        return _make_sentence(_("Cancelled at {at}: a prerequisite did not succeed."), at=at)
+        return _make_explanation(_("Cancelled at {at}: a prerequisite did not succeed."), at=at)
     if not records.can_view_failures:
-        return _make_sentence(
+        return _make_explanation(
             _("Cancelled at {at}; showing the reason requires permission to view failures."), at=at
         )
     if not records.can_view_events:
-        return _make_sentence(
+        return _make_explanation(
             _("Cancelled at {at}; showing the reason requires permission to view events."), at=at
         )
-    return _make_sentence(_("Cancelled at {at}; the reason was not recorded."), at=at)
+    return _make_explanation(_("Cancelled at {at}; the reason was not recorded."), at=at)
 
 
-def _get_last_actor_and_note(records: JobRecords, kind: EventKind) -> tuple[str, str]:
+def _get_last_event_actor_and_note(records: JobRecords, kind: EventKind) -> tuple[str, str]:
     """Return the actor and note of the job's most recent event of the given kind."""
     for event in reversed(records.events):
         if event.kind == kind:
@@ -245,11 +245,11 @@ def _get_last_actor_and_note(records: JobRecords, kind: EventKind) -> tuple[str,
     return _("an unknown user"), ""
 
 
-def _describe_blocking_limit(key: str, using: str) -> Sentence:
+def _describe_blocking_limit(key: str, using: str) -> ExplanationText:
     (limit,) = limit_status([key], using=using)
     if not limit.is_known:
-        return _make_sentence(_("blocked: waiting for a worker to check the limit {limit}"), limit=limit.key)
-    reference = ObjectReference(model_name="limitstate", key=limit.key)
+        return _make_explanation(_("blocked: waiting for a worker to check the limit {limit}"), limit=limit.key)
+    reference = ModelObjectReference(model_name="limitstate", key=limit.key)
     if limit.concurrency is not None and limit.active >= limit.concurrency:
         active = (
             str(limit.active)
@@ -259,35 +259,35 @@ def _describe_blocking_limit(key: str, using: str) -> Sentence:
         template = _(
             "blocked: the concurrency limit {limit} is reached ({active} of {concurrency} jobs active)"
         )
-        return _make_sentence(template, active=active, concurrency=str(limit.concurrency), limit=reference)
+        return _make_explanation(template, active=active, concurrency=str(limit.concurrency), limit=reference)
     if limit.next_token_in is not None:
         template = _("blocked: rate limit {limit} allows the next job in {time}")
-        return _make_sentence(template, limit=reference, time=format_duration(limit.next_token_in))
-    return _make_sentence(
+        return _make_explanation(template, limit=reference, time=format_duration(limit.next_token_in))
+    return _make_explanation(
         _("blocked: limit {limit} has free capacity and unblocks jobs in priority order"), limit=reference
     )
 
 
-def _describe_queue_pauses(job: Any, using: str) -> Iterator[Sentence]:
+def _describe_queue_pauses(job: Any, using: str) -> Iterator[ExplanationText]:
     rows = Queue.objects.using(using).filter(IS_PAUSED, Q(name=job.queue) | Q(name=ALL_QUEUES))
     for queue in rows.order_by("-name")[:2]:
-        name: SentencePart = ObjectReference(model_name="queue", key=queue.name)
+        name: ExplanationValue = ModelObjectReference(model_name="queue", key=queue.name)
         if queue.name == ALL_QUEUES:
             template = _("All queues were paused by {who} at {at}.")
         else:
             template = _("Queue {queue} was paused by {who} at {at}.")
-        yield _make_sentence(
+        yield _make_explanation(
             template, queue=name, who=queue.paused_by or _("an unknown user"), at=queue.paused_at or "?"
         )
         if queue.resume_at:
-            yield _make_sentence(_("Processing resumes at {at}."), at=queue.resume_at)
+            yield _make_explanation(_("Processing resumes at {at}."), at=queue.resume_at)
 
 
-def _make_sentence(template: str, **parts: SentencePart) -> Sentence:
-    return Sentence(template=template, parts=parts)
+def _make_explanation(template: str, **parts: ExplanationValue) -> ExplanationText:
+    return ExplanationText(template=template, parts=parts)
 
 
-def explain_repeated_claims(records: JobRecords, attempts: Sequence[Attempt]) -> tuple[Sentence, ...]:
+def explain_repeated_claims(records: JobRecords, attempts: Sequence[Attempt]) -> tuple[ExplanationText, ...]:
     """Explain how many times the job was claimed and how each earlier attempt ended.
 
     This is omitted for a job that was claimed only once. A further sentence summarizes any rejected writes
@@ -304,41 +304,41 @@ def explain_repeated_claims(records: JobRecords, attempts: Sequence[Attempt]) ->
             clause for attempt in listed_attempts for clause in _explain_attempt(records, attempt)
         )
         all_started = len(attempts) == claims and all(
-            _task_code_started(records, attempt) for attempt in attempts
+            _has_task_code_started(records, attempt) for attempt in attempts
         )
-        parts: dict[str, SentencePart] = {"count": str(claims), "why": clauses}
+        parts: dict[str, ExplanationValue] = {"count": str(claims), "why": clauses}
         if len(earlier_attempts) > MAX_LISTED_REASONS:
             parts |= {
-                "reasons": _format_reason_counts(records, earlier_attempts),
+                "reasons": _format_attempt_outcome_counts(records, earlier_attempts),
                 "shown": str(len(earlier_attempts)),
             }
         sentences.append(
-            Sentence(template=_get_headline_template(all_started, claims, len(earlier_attempts)), parts=parts)
+            ExplanationText(template=_get_claim_summary_template(all_started, claims, len(earlier_attempts)), parts=parts)
         )
     rejections = [
         (rejection, attempt)
         for attempt in attempts
         for rejection in attempt.rejections
-        if attempt not in listed_attempts or rejection is not _get_main_rejection(attempt)
+        if attempt not in listed_attempts or rejection is not _get_most_relevant_rejected_write(attempt)
     ]
     if rejections:
-        sentences.append(_summarize_rejections(rejections))
+        sentences.append(_summarize_rejected_writes(rejections))
     return tuple(sentences)
 
 
-def explain_requeue(records: JobRecords, attempts: Sequence[Attempt]) -> tuple[Sentence, ...]:
+def explain_requeue(records: JobRecords, attempts: Sequence[Attempt]) -> tuple[ExplanationText, ...]:
     """For a waiting job, describe how its last attempt ended and who has changed the job since."""
     job = records.job
     if job.state not in WAITING_STATES:
         return ()
     if attempts:
         clauses = tuple(_explain_attempt(records, attempts[-1]))
-        return (Sentence(template=_("Waiting to run again: {why}."), parts={"why": clauses}),)
+        return (ExplanationText(template=_("Waiting to run again: {why}."), parts={"why": clauses}),)
     clauses = tuple(_describe_job_changes(records, job.generation))
-    return (Sentence(template="{why}.", parts={"why": clauses}),) if clauses else ()
+    return (ExplanationText(template="{why}.", parts={"why": clauses}),) if clauses else ()
 
 
-def _get_headline_template(all_started: bool, claims: int, earlier_count: int) -> str:
+def _get_claim_summary_template(all_started: bool, claims: int, earlier_count: int) -> str:
     if earlier_count > MAX_LISTED_REASONS and earlier_count < claims - 1:
         return _("Claimed {count} times. Outcomes of the previous {shown} attempts: {reasons}. Last: {why}.")
     if earlier_count > MAX_LISTED_REASONS:
@@ -352,7 +352,7 @@ def _get_headline_template(all_started: bool, claims: int, earlier_count: int) -
     return _("Ran {count} times: {why}.") if all_started else _("Claimed {count} times: {why}.")
 
 
-def _task_code_started(records: JobRecords, attempt: Attempt) -> bool:
+def _has_task_code_started(records: JobRecords, attempt: Attempt) -> bool:
     """Return whether the records show that the task's code started in this attempt.
 
     A failure is not proof: importing the task or binding its arguments may have failed.
@@ -365,12 +365,12 @@ def _task_code_started(records: JobRecords, attempt: Attempt) -> bool:
     )
 
 
-def _format_reason_counts(records: JobRecords, attempts: Sequence[Attempt]) -> str:
-    reasons = Counter(_get_reason_label(records, attempt) for attempt in attempts)
+def _format_attempt_outcome_counts(records: JobRecords, attempts: Sequence[Attempt]) -> str:
+    reasons = Counter(_get_attempt_outcome_label(records, attempt) for attempt in attempts)
     return ", ".join(f"{count} × {reason}" for reason, count in reasons.most_common())
 
 
-def _get_reason_label(records: JobRecords, attempt: Attempt) -> str:
+def _get_attempt_outcome_label(records: JobRecords, attempt: Attempt) -> str:
     failure = get_attempt_failure(records, attempt.generation)
     if failure is not None and failure.kind in FailureKind.values:
         return str(FailureKind(failure.kind).label)
@@ -378,15 +378,15 @@ def _get_reason_label(records: JobRecords, attempt: Attempt) -> str:
     return str(attempt.outcome.label if event is None else EventKind(event.kind).label)
 
 
-def _explain_attempt(records: JobRecords, attempt: Attempt) -> Iterator[Sentence]:
+def _explain_attempt(records: JobRecords, attempt: Attempt) -> Iterator[ExplanationText]:
     """Yield clauses for an attempt's outcome, its main rejected write, and changes before the next claim."""
     yield _describe_attempt_outcome(records, attempt)
-    if rejection := _get_main_rejection(attempt):
-        yield _describe_rejection(rejection, attempt)
+    if rejection := _get_most_relevant_rejected_write(attempt):
+        yield _describe_rejected_write(rejection, attempt)
     yield from _describe_job_changes(records, attempt.generation)
 
 
-def _describe_attempt_outcome(records: JobRecords, attempt: Attempt) -> Sentence:
+def _describe_attempt_outcome(records: JobRecords, attempt: Attempt) -> ExplanationText:
     generation = str(attempt.generation)
     failure, event = (
         get_attempt_failure(records, attempt.generation),
@@ -399,7 +399,7 @@ def _describe_attempt_outcome(records: JobRecords, attempt: Attempt) -> Sentence
             if expired_at
             else _("the lease of generation {generation} was found expired at {at}")
         )
-        return Sentence(
+        return ExplanationText(
             template=template, parts={"generation": generation, "at": expired_at or failure.created_at}
         )
     if failure is not None:
@@ -411,11 +411,11 @@ def _describe_attempt_outcome(records: JobRecords, attempt: Attempt) -> Sentence
             if is_automatic_retry
             else _("generation {generation} failed at {at} ({why})")
         )
-        return Sentence(template=template, parts=parts)
+        return ExplanationText(template=template, parts=parts)
     if event is not None:
-        return Sentence(
-            template=_get_release_template(event),
-            parts={"generation": generation, **_get_event_placeholders(event)},
+        return ExplanationText(
+            template=_get_attempt_end_message_template(event),
+            parts={"generation": generation, **_get_event_template_values(event)},
         )
     templates = {
         AttemptStatus.DONE: _("generation {generation} was done"),
@@ -430,7 +430,7 @@ def _describe_attempt_outcome(records: JobRecords, attempt: Attempt) -> Sentence
         unknown = _(
             "generation {generation} has no recorded outcome (released before starting, or the record was pruned)"
         )
-    return Sentence(template=templates.get(attempt.outcome, unknown), parts={"generation": generation})
+    return ExplanationText(template=templates.get(attempt.outcome, unknown), parts={"generation": generation})
 
 
 def get_failure_name(failure: Any) -> str:
@@ -439,7 +439,7 @@ def get_failure_name(failure: Any) -> str:
     return failure.exception_class.rpartition(".")[2] or kind
 
 
-def _get_release_template(event: Any) -> str:
+def _get_attempt_end_message_template(event: Any) -> str:
     templates = {
         EventKind.RELEASED: _("generation {generation} was released at {at} ({note})"),
         EventKind.SNOOZED: _("generation {generation} snoozed at {at} ({note})"),
@@ -450,7 +450,7 @@ def _get_release_template(event: Any) -> str:
     return templates.get(event.kind, _("generation {generation} did not start before the job expired"))
 
 
-def _describe_job_changes(records: JobRecords, generation: int) -> Iterator[Sentence]:
+def _describe_job_changes(records: JobRecords, generation: int) -> Iterator[ExplanationText]:
     """Yield a clause for each change by an operator or a duplicate enqueue before the job's next claim."""
     templates = {
         EventKind.RETRIED: _("{who} retried it at {at}"),
@@ -459,12 +459,12 @@ def _describe_job_changes(records: JobRecords, generation: int) -> Iterator[Sent
         EventKind.CHANGED: _("{who} moved it at {at} ({note})"),
         EventKind.REPLACED: _("a duplicate replaced it at {at}"),
     }
-    for event in get_generation_events(records, generation):
+    for event in get_events_for_claim(records, generation):
         if event.kind in templates:
-            yield Sentence(template=templates[event.kind], parts=_get_event_placeholders(event))
+            yield ExplanationText(template=templates[event.kind], parts=_get_event_template_values(event))
 
 
-def _get_event_placeholders(event: Any) -> dict[str, str | datetime]:
+def _get_event_template_values(event: Any) -> dict[str, str | datetime]:
     return {
         "who": event.actor or _("an unknown user"),
         "at": event.created_at,
@@ -472,7 +472,7 @@ def _get_event_placeholders(event: Any) -> dict[str, str | datetime]:
     }
 
 
-def _get_main_rejection(attempt: Attempt) -> AttemptRejection | None:
+def _get_most_relevant_rejected_write(attempt: Attempt) -> RejectedWriteRecord | None:
     """Return the attempt's rejected completion or failure, falling back to its first rejected write."""
     rejected_outcomes = [
         rejection for rejection in attempt.rejections if rejection.action in _OUTCOME_ACTIONS
@@ -480,21 +480,21 @@ def _get_main_rejection(attempt: Attempt) -> AttemptRejection | None:
     return next(iter(rejected_outcomes or attempt.rejections), None)
 
 
-def _describe_rejection(rejection: AttemptRejection, attempt: Attempt) -> Sentence:
+def _describe_rejected_write(rejection: RejectedWriteRecord, attempt: Attempt) -> ExplanationText:
     templates: dict[str, str] = {
         Action.COMPLETE: _("its completion by {worker} was rejected {later}"),
         Action.FAIL: _("its failure report by {worker} was rejected {later}"),
     }
     template = templates.get(rejection.action, _("its write by {worker} was rejected {later}"))
-    later: Sentence | str
+    later: ExplanationText | str
     if attempt.ended_at is None:
-        later = Sentence(template=_("at {at}"), parts={"at": rejection.created_at})
+        later = ExplanationText(template=_("at {at}"), parts={"at": rejection.created_at})
     else:
         later = _("%(time)s later") % {"time": format_duration(rejection.created_at - attempt.ended_at)}
-    return Sentence(template=template, parts={"worker": attempt.worker or _("its worker"), "later": later})
+    return ExplanationText(template=template, parts={"worker": attempt.worker or _("its worker"), "later": later})
 
 
-def _summarize_rejections(rejections: Sequence[tuple[AttemptRejection, Attempt]]) -> Sentence:
+def _summarize_rejected_writes(rejections: Sequence[tuple[RejectedWriteRecord, Attempt]]) -> ExplanationText:
     rejection, attempt = max(rejections, key=lambda each: each[0].created_at)
     action = Action(rejection.action).label if rejection.action in Action.values else rejection.action
     template = (
@@ -502,13 +502,13 @@ def _summarize_rejections(rejections: Sequence[tuple[AttemptRejection, Attempt]]
         if len(rejections) == 1
         else _("{count} stale writes were rejected, the last at {at}: {action} by generation {generation}.")
     )
-    parts: dict[str, SentencePart] = {
+    parts: dict[str, ExplanationValue] = {
         "count": str(len(rejections)),
         "at": rejection.created_at,
         "action": str(action),
         "generation": str(attempt.generation),
     }
-    return Sentence(template=template, parts=parts)
+    return ExplanationText(template=template, parts=parts)
 
 
 MAX_SHOWN_RELATED_JOBS = 20
@@ -538,11 +538,11 @@ class RelatedJob:
         return self.state in UNFINISHED_STATES
 
     @property
-    def reference(self) -> SentencePart:
+    def reference(self) -> ExplanationValue:
         """The job's ID and state, as a placeholder value for a `Sentence`."""
         if not self.state:
-            return Sentence(template=_("{job} (deleted)"), parts={"job": str(self.job_id)})
-        return ObjectReference(model_name="job", key=str(self.job_id), state=self.state)
+            return ExplanationText(template=_("{job} (deleted)"), parts={"job": str(self.job_id)})
+        return ModelObjectReference(model_name="job", key=str(self.job_id), state=self.state)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -608,7 +608,7 @@ def _fetch_related_jobs(
 
 def describe_blocking_prerequisite(
     job: Any, prerequisites: RelatedJobList | None, failures: Iterable[Any]
-) -> Sentence | None:
+) -> ExplanationText | None:
     """Describe the prerequisite that blocks the job or caused its cancellation. Return None if neither
     applies.
     """
@@ -616,16 +616,16 @@ def describe_blocking_prerequisite(
         return None
     if job.state == State.BLOCKED:
         if unfinished := [each for each in prerequisites.jobs if each.is_unfinished]:
-            return Sentence(
+            return ExplanationText(
                 template=_("blocked: waiting for job {job}"), parts={"job": unfinished[0].reference}
             )
         if prerequisites.has_more:
-            return Sentence(template=_("blocked: waiting for other jobs"))
-        return Sentence(template=_("blocked: waiting for a worker to recheck its prerequisites"))
+            return ExplanationText(template=_("blocked: waiting for other jobs"))
+        return ExplanationText(template=_("blocked: waiting for a worker to recheck its prerequisites"))
     if job.state == State.CANCELLED and any(failure.kind == FailureKind.PREREQUISITE for failure in failures):
         if failed := [each for each in prerequisites.jobs if each.is_failed_prerequisite]:
-            return Sentence(
+            return ExplanationText(
                 template=_("cancelled: it depends on job {job}"), parts={"job": failed[0].reference}
             )
-        return Sentence(template=_("cancelled: a prerequisite did not succeed"))
+        return ExplanationText(template=_("cancelled: a prerequisite did not succeed"))
     return None

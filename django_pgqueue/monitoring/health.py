@@ -61,7 +61,7 @@ def classify_queue_health(
     apply to all queues.
     """
     if queue.is_paused:
-        return QueueHealth.PAUSED, _describe_pause(queue, wildcard_status)
+        return QueueHealth.PAUSED, _describe_queue_pause(queue, wildcard_status)
     # A job scheduled for later needs no worker yet. A running job already has one, even if it is draining.
     due, due_age = queue.ready + queue.overdue, queue.oldest_due_age or timedelta(0)
     needs_worker = due or queue.expired or queue.blocked
@@ -73,7 +73,7 @@ def classify_queue_health(
         due
         and due_age > thresholds.stuck_after
         and _time_since_last_claim(queue, recent_stats) > thresholds.stuck_after
-        and _has_free_capacity(queue, workers)
+        and _can_queue_start_job(queue, workers)
     ):
         return QueueHealth.STUCK, _(
             "the oldest job has been due for %(time)s, and no job was claimed recently"
@@ -90,7 +90,7 @@ def classify_queue_health(
     return QueueHealth.IDLE, _("no job is due")
 
 
-def _has_free_capacity(queue: QueueStatus, workers: Sequence[WorkerStatus]) -> bool:
+def _can_queue_start_job(queue: QueueStatus, workers: Sequence[WorkerStatus]) -> bool:
     """Return whether a job in the queue could start now. A queue that is waiting for a free slot is not
     stuck.
     """
@@ -106,7 +106,7 @@ def _time_since_last_claim(queue: QueueStatus, recent_stats: RecentStats) -> tim
     return queue.at - recent_stats.claimed_at - timedelta(minutes=1)
 
 
-def _describe_pause(queue: QueueStatus, wildcard_status: QueueStatus | None) -> str:
+def _describe_queue_pause(queue: QueueStatus, wildcard_status: QueueStatus | None) -> str:
     paused_queue, parts = queue, []
     if not queue.has_pause:
         paused_queue, parts = wildcard_status or queue, [_("every queue is paused")]
@@ -285,13 +285,13 @@ def find_queue_problems(
     A queue is briefly unserved while its only worker restarts, so that is critical only after a job has
     waited longer than `thresholds.behind_after`.
     """
-    queues = sorted(queues, key=_get_longest_delay, reverse=True)
+    queues = sorted(queues, key=_get_longest_job_delay, reverse=True)
     unserved = [queue.name for queue in queues if queue.health == QueueHealth.UNSERVED]
     no_worker_alive = not any(worker.health == WorkerHealth.ALIVE for worker in workers)
     if unserved and no_worker_alive:
         text = _("No worker is alive, and there are jobs in: %(queues)s")
         is_late = any(
-            _get_longest_delay(queue) > thresholds.behind_after for queue in queues if queue.name in unserved
+            _get_longest_job_delay(queue) > thresholds.behind_after for queue in queues if queue.name in unserved
         )
         yield Problem(
             severity=Severity.CRITICAL if is_late else Severity.WARNING,
@@ -305,7 +305,7 @@ def find_queue_problems(
             continue
         if queue.health in UNHEALTHY_STATUSES:
             is_late = (
-                queue.health == QueueHealth.UNSERVED and _get_longest_delay(queue) > thresholds.behind_after
+                queue.health == QueueHealth.UNSERVED and _get_longest_job_delay(queue) > thresholds.behind_after
             )
             is_critical = is_late or queue.health == QueueHealth.STUCK
             text = _("Queue %(queue)s: %(health)s, %(reason)s")
@@ -314,7 +314,7 @@ def find_queue_problems(
                 kind=str(queue.health),
                 subject=queue.name,
                 text=text % {"queue": queue.name, "health": queue.health.label, "reason": queue.reason},
-                hint=_get_queue_hint(queue),
+                hint=_suggest_fix_for_queue(queue),
             )
     for queue in queues:
         if rejected := queue.hour.rejected:
@@ -348,12 +348,12 @@ def report_unchecked_queues(checked_count: int) -> Iterator[Problem]:
         )
 
 
-def _get_longest_delay(queue: QueueOverview) -> timedelta:
+def _get_longest_job_delay(queue: QueueOverview) -> timedelta:
     """Return the longest time that any job in the queue has been due or has had an expired lease."""
     return max(queue.status.oldest_due_age or ZERO_DURATION, queue.status.expired_for or ZERO_DURATION)
 
 
-def find_failure_problems(groups: Sequence[FailureGroup], thresholds: Thresholds) -> Iterator[Problem]:
+def find_frequent_failure_problems(groups: Sequence[FailureGroup], thresholds: Thresholds) -> Iterator[Problem]:
     """Yield a warning for each frequent group of failures, unless its jobs have since succeeded.
 
     Cancellations by an operator or a workflow are ignored.
@@ -406,7 +406,7 @@ def find_worker_problems(
         )
 
 
-def find_snapshot_problems(
+def find_old_snapshot_problems(
     snapshot: OldestSnapshot, at: datetime, thresholds: Thresholds
 ) -> Iterator[Problem]:
     """Yield a warning if the oldest database snapshot has been held too long, which slows down claims."""
@@ -440,12 +440,12 @@ def find_schedule_problems(invalid_schedules: Sequence[tuple[str, str]]) -> Iter
         )
 
 
-def sort_by_severity(problems: Iterator[Problem]) -> tuple[Problem, ...]:
+def sort_problems_by_severity(problems: Iterator[Problem]) -> tuple[Problem, ...]:
     """Sort critical problems before warnings, otherwise preserving their order."""
     return tuple(sorted(problems, key=lambda problem: problem.severity != Severity.CRITICAL))
 
 
-def _get_queue_hint(queue: QueueOverview) -> str:
+def _suggest_fix_for_queue(queue: QueueOverview) -> str:
     if queue.health == QueueHealth.BEHIND:
         return _("start more workers, or give them a higher --concurrency")
     return _("start a worker: %(command)s") % {

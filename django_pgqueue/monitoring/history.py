@@ -57,7 +57,7 @@ _LEASE_EXPIRY_PATTERN = re.compile(r"The lease expired at ([^;]+);")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ObjectReference:
+class ModelObjectReference:
     """A reference to a job, limit or queue in a `Sentence`. The admin renders it as a link."""
 
     model_name: str
@@ -68,20 +68,20 @@ class ObjectReference:
         return f"{self.key} ({_(self.state)})" if self.state else self.key
 
 
-SentencePart: TypeAlias = "str | int | datetime | ObjectReference | Sentence | tuple[Sentence, ...]"
+ExplanationValue: TypeAlias = "str | int | datetime | ObjectReference | Sentence | tuple[Sentence, ...]"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Sentence:
+class ExplanationText:
     """A `str.format()` template and its values, which can be rendered as HTML or, with `str()`, as plain
     text.
     """
 
     template: str
-    parts: Mapping[str, SentencePart] = field(default_factory=dict)
+    parts: Mapping[str, ExplanationValue] = field(default_factory=dict)
 
     def __str__(self) -> str:
-        return self.template.format(**{name: format_sentence_part(part) for name, part in self.parts.items()})
+        return self.template.format(**{name: format_explanation_value(part) for name, part in self.parts.items()})
 
 
 class AttemptStatus(TextChoices):
@@ -98,7 +98,7 @@ class AttemptStatus(TextChoices):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AttemptRejection:
+class RejectedWriteRecord:
     """A write that was rejected because the attempt no longer owned the job."""
 
     created_at: datetime
@@ -120,7 +120,7 @@ class Attempt:
     waited_since: datetime | None
     claimed_at: datetime | None
     ended_at: datetime | None
-    rejections: tuple[AttemptRejection, ...] = ()
+    rejections: tuple[RejectedWriteRecord, ...] = ()
 
     @property
     def last_rejected_at(self) -> datetime | None:
@@ -140,7 +140,7 @@ class HistoryEntry:
     traceback: str = ""
 
 
-def format_sentence_part(part: SentencePart) -> str:
+def format_explanation_value(part: ExplanationValue) -> str:
     """Format a placeholder value of a `Sentence` as plain text."""
     if isinstance(part, tuple):
         return "; ".join(map(str, part))
@@ -191,7 +191,7 @@ def fetch_job_records(job: Any, *, failures: bool, rejections: bool, events: boo
     """Fetch the requested kinds of record for a job returned by `fetch_annotated_job()`."""
     rows_by_kind = {
         "failures": _fetch_failures(job.pk, using) if failures else [],
-        "rejections": _fetch_rejections(job.pk, using) if rejections else [],
+        "rejections": _fetch_rejected_writes(job.pk, using) if rejections else [],
         "events": _fetch_events(job.pk, using) if events else [],
     }
     return JobRecords(
@@ -229,7 +229,7 @@ def _fetch_failures(job_id: int, using: str) -> list[Any]:
     )
 
 
-def _fetch_rejections(job_id: int, using: str) -> list[Any]:
+def _fetch_rejected_writes(job_id: int, using: str) -> list[Any]:
     """Fetch the job's rejected writes, excluding those of an earlier job with the same ID."""
     rows = Rejection.objects.using(using).filter(job_id=job_id, created_at__gte=_enqueued_at_subquery(job_id))
     return list(_select_newest_rows(rows, Rejection.objects.using(using)))
@@ -289,14 +289,14 @@ def get_attempt_failure(records: JobRecords, generation: int) -> Any:
     )
 
 
-def get_generation_events(records: JobRecords, generation: int) -> list[Any]:
+def get_events_for_claim(records: JobRecords, generation: int) -> list[Any]:
     """Return the events between this generation's claim and the next claim, oldest first."""
     return [event for event in records.events if event.generation == generation]
 
 
 def get_attempt_end_event(records: JobRecords, generation: int) -> Any:
     """Return the event that ended an attempt, or None if none was recorded."""
-    for event in get_generation_events(records, generation):
+    for event in get_events_for_claim(records, generation):
         # An EXPIRED event has an actor only if a worker had claimed the job.
         if event.kind in (*RELEASE_EVENTS, EventKind.LEASE_REVOKED) or (
             event.kind == EventKind.EXPIRED and event.actor
@@ -317,12 +317,12 @@ def parse_lease_expiry(failure: Any) -> datetime | None:
     return timezone.make_naive(at) if timezone.is_aware(at) else None
 
 
-def get_wait_start(records: JobRecords, generation: int) -> datetime | None:
+def get_job_wait_start_time(records: JobRecords, generation: int) -> datetime | None:
     """Return when the job started waiting for the claim with this generation, or None if unknown."""
     since: datetime | None = records.job.enqueued_at
     if generation > 1:
         since = _get_attempt_outcome(records, generation - 1)[1]
-        for event in get_generation_events(records, generation - 1):
+        for event in get_events_for_claim(records, generation - 1):
             if event.kind in (EventKind.RETRIED, EventKind.REPLACED):
                 since = event.created_at
     return since
@@ -334,11 +334,11 @@ def _build_attempt(records: JobRecords, generation: int, worker: str | None) -> 
         generation=generation,
         worker=worker or "",
         outcome=outcome,
-        waited_since=get_wait_start(records, generation),
+        waited_since=get_job_wait_start_time(records, generation),
         claimed_at=next(filter(None, _iter_candidate_claim_times(records, generation)), None),
         ended_at=ended_at,
         rejections=tuple(
-            AttemptRejection(created_at=item.created_at, action=item.action, verdict=item.verdict)
+            RejectedWriteRecord(created_at=item.created_at, action=item.action, verdict=item.verdict)
             for item in records.rejections
             if item.generation == generation
             # A failover can reuse a generation. Such a rejection belongs to the claim that the failover lost.
@@ -361,7 +361,7 @@ def _iter_candidate_claim_times(records: JobRecords, generation: int) -> Iterato
             yield item.seen_claimed_at
     previous_failure = get_attempt_failure(records, generation - 1)
     is_retried = any(
-        event.kind == EventKind.RETRIED for event in get_generation_events(records, generation - 1)
+        event.kind == EventKind.RETRIED for event in get_events_for_claim(records, generation - 1)
     )
     if previous_failure is not None and previous_failure.kind == FailureKind.LEASE_EXPIRED and not is_retried:
         yield previous_failure.created_at  # The reclaim itself recorded this failure.
@@ -388,7 +388,7 @@ def _get_attempt_outcome(records: JobRecords, generation: int) -> tuple[AttemptS
         return (
             AttemptStatus.REVOKED if event.kind == EventKind.LEASE_REVOKED else AttemptStatus.RELEASED
         ), event.created_at
-    events = get_generation_events(records, generation)
+    events = get_events_for_claim(records, generation)
     for event in events:
         if event.kind == EventKind.RETRIED:
             state = event.note_start.removeprefix("it was ")
@@ -424,7 +424,7 @@ def build_history_entries(records: JobRecords, attempts: Sequence[Attempt]) -> t
         (item.created_at, 2, item.generation, _build_failure_entry(item)) for item in records.failures
     ]
     keyed_entries += [
-        (item.created_at, 5, item.pk, _build_rejection_entry(item)) for item in records.rejections
+        (item.created_at, 5, item.pk, _build_rejected_write_entry(item)) for item in records.rejections
     ]
     keyed_entries += [
         (item.created_at, 2, item.generation, _build_event_entry(item)) for item in records.events
@@ -433,7 +433,7 @@ def build_history_entries(records: JobRecords, attempts: Sequence[Attempt]) -> t
         keyed_entries.append((job.cancel_requested_at, 4, 0, _build_cancel_request_entry(job)))
     if job.state not in UNFINISHED_STATES:
         sort_time = max(sort_time, job.finished_at or sort_time, last_record_at.get(claims, sort_time))
-        keyed_entries.append((sort_time, 4, 1, _build_finish_entry(job)))
+        keyed_entries.append((sort_time, 4, 1, _build_job_finished_entry(job)))
     return tuple(item for *_key, item in sorted(keyed_entries, key=lambda entry: entry[:3]))
 
 
@@ -474,7 +474,7 @@ def _build_failure_entry(failure: Any) -> HistoryEntry:
     )
 
 
-def _build_rejection_entry(rejection: Rejection) -> HistoryEntry:
+def _build_rejected_write_entry(rejection: Rejection) -> HistoryEntry:
     action = Action(rejection.action).label if rejection.action in Action.values else rejection.action
     verdict = Verdict(rejection.verdict).label if rejection.verdict in Verdict.values else rejection.verdict
     detail = []
@@ -524,7 +524,7 @@ def _build_cancel_request_entry(job: Any) -> HistoryEntry:
     return HistoryEntry(at=job.cancel_requested_at, category="cancelled", title=_("Cancellation requested"))
 
 
-def _build_finish_entry(job: Any) -> HistoryEntry:
+def _build_job_finished_entry(job: Any) -> HistoryEntry:
     is_known_state = job.state in State.values
     label = State(job.state).label if is_known_state else job.state
     category = job.state if is_known_state else "plain"

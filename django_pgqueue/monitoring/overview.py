@@ -21,7 +21,7 @@ from .status import (
     MAX_SCANNED_ROWS,
     FailureGroup,
     WorkerStatus,
-    dead_workers_own_jobs,
+    is_any_job_owned_by_dead_worker,
     fetch_failure_groups,
     fetch_workers,
     queue_status,
@@ -118,16 +118,16 @@ def overview(
     invalid_schedules = (
         Schedule.objects.using(using).exclude(error="").order_by("name").values_list("name", "error")
     )
-    has_orphaned_jobs = any(status.expired for status in statuses.values()) or dead_workers_own_jobs(
+    has_orphaned_jobs = any(status.expired for status in statuses.values()) or is_any_job_owned_by_dead_worker(
         worker_statuses, using=using
     )
     problems = chain(
         health.find_queue_problems(queues, worker_statuses, thresholds),
         health.report_unchecked_queues(len(queues) if more_queues else 0),
-        health.find_failure_problems(failures, thresholds),
+        health.find_frequent_failure_problems(failures, thresholds),
         health.find_worker_problems(worker_statuses, at, has_orphaned_jobs=has_orphaned_jobs),
         health.find_schedule_problems(list(invalid_schedules[:MAX_SCANNED_ROWS])),
-        health.find_snapshot_problems(snapshot, at, thresholds),
+        health.find_old_snapshot_problems(snapshot, at, thresholds),
     )
     return Overview(
         at=at,
@@ -136,10 +136,10 @@ def overview(
         workers=tuple(worker_statuses),
         failures=tuple(failures),
         more_failures=scanned_failures >= MAX_SCANNED_ROWS,
-        reruns=tuple(_fetch_reruns(using)),
+        reruns=tuple(_fetch_recently_reclaimed_jobs(using)),
         snapshot=snapshot,
         thresholds=thresholds,
-        problems=health.sort_by_severity(problems),
+        problems=health.sort_problems_by_severity(problems),
     )
 
 
@@ -170,7 +170,7 @@ RECENT_RERUNS = """
 """
 
 
-def _fetch_reruns(using: str) -> Iterator[Rerun]:
+def _fetch_recently_reclaimed_jobs(using: str) -> Iterator[Rerun]:
     params: dict[str, Any] = {"over": HOUR, "most": MAX_SCANNED_ROWS, "jobs": MAX_RERUNS}
     with connections[using].cursor() as cursor:
         cursor.execute(RECENT_RERUNS, params)

@@ -62,8 +62,8 @@ class WorkerMetrics(Collector):
     def collect(self) -> Iterator[Metric]:
         """Yield the worker's metrics, followed by the metrics in the default registry."""
         counts = self._stats.copy_counters()
-        yield from _build_task_metrics(_group_by_labels(counts, ("queue", "task")))
-        yield from _build_queue_metrics(_group_by_labels(counts, ("queue",)))
+        yield from _build_task_metrics(_group_counters_by_labels(counts, ("queue", "task")))
+        yield from _build_queue_metrics(_group_counters_by_labels(counts, ("queue",)))
         yield _build_histogram_metric(
             "pgqueue_claim_latency_seconds",
             "Duration of the queries that claim jobs.",
@@ -99,7 +99,7 @@ class QueueMetrics(Collector):
     def collect(self) -> Iterator[Metric]:
         """Yield gauges for queues, workers, health problems and the oldest snapshot."""
         overview = self._overview
-        yield from _build_overview_metrics(overview.queues)
+        yield from _build_queue_status_gauges(overview.queues)
         workers = GaugeMetricFamily("pgqueue_workers", "Worker processes.", labels=("health",))
         for health in ("alive", "draining", "dead"):
             workers.add_metric((health,), sum(worker.health == health for worker in overview.workers))
@@ -125,7 +125,7 @@ class QueueMetrics(Collector):
         )
 
 
-def _build_overview_metrics(queues: Sequence[QueueOverview]) -> Iterator[Metric]:
+def _build_queue_status_gauges(queues: Sequence[QueueOverview]) -> Iterator[Metric]:
     jobs = GaugeMetricFamily("pgqueue_jobs", "Unfinished jobs.", labels=("queue", "state"))
     age = GaugeMetricFamily(
         "pgqueue_ready_job_age_seconds", "How long the oldest due job has been waiting.", labels=("queue",)
@@ -166,7 +166,7 @@ def _build_overview_metrics(queues: Sequence[QueueOverview]) -> Iterator[Metric]
 CountersByLabels = dict[tuple[str, ...], list[TaskCounters]]
 
 
-def _group_by_labels(counts: CountersByTask, labels: Sequence[str]) -> CountersByLabels:
+def _group_counters_by_labels(counts: CountersByTask, labels: Sequence[str]) -> CountersByLabels:
     """Group the counters by queue, or by queue and task.
 
     The first MAX_LABEL_SETS groups keep their labels and the rest are merged. Choosing them in order of first

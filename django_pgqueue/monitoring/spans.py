@@ -50,17 +50,17 @@ class OpenTelemetryTracer:
 
         No span is created unless the current span is recording.
         """
-        if not args or not self._is_recording():
+        if not args or not self._is_current_span_recording():
             return call(*args, **kwargs)
         target, *rest = args
         with self._start_span(
-            "enqueue", SpanKind.PRODUCER, lambda: {"attributes": _get_enqueue_attributes(target)}
+            "enqueue", SpanKind.PRODUCER, lambda: {"attributes": _get_enqueue_span_attributes(target)}
         ) as span:
             with self._suppress_tracing_errors():
                 target = _inject_trace_context(target, span)
             results = call(target, *rest, **kwargs)
             with self._suppress_tracing_errors():
-                span.set_attributes(_get_result_attributes(results))
+                span.set_attributes(_get_enqueue_result_span_attributes(results))
         return results
 
     def run(
@@ -72,7 +72,7 @@ class OpenTelemetryTracer:
         ) as span:
             outcome = attempt(claimed_job)
             with self._suppress_tracing_errors():
-                _record_outcome(span, outcome, claimed_job)
+                _record_outcome_on_span(span, outcome, claimed_job)
         return outcome
 
     async def arun(
@@ -84,7 +84,7 @@ class OpenTelemetryTracer:
         ) as span:
             outcome = await attempt(claimed_job)
             with self._suppress_tracing_errors():
-                _record_outcome(span, outcome, claimed_job)
+                _record_outcome_on_span(span, outcome, claimed_job)
         return outcome
 
     def flush(self) -> None:
@@ -118,7 +118,7 @@ class OpenTelemetryTracer:
             yield span
         except BaseException as error:
             with self._suppress_tracing_errors():
-                _record_error(span, _get_exception_name(type(error)))
+                _record_error_on_span(span, _get_exception_name(type(error)))
             raise
         finally:
             with self._suppress_tracing_errors():
@@ -126,7 +126,7 @@ class OpenTelemetryTracer:
                     context.detach(token)
                 span.end()
 
-    def _is_recording(self) -> bool:
+    def _is_current_span_recording(self) -> bool:
         with self._suppress_tracing_errors():
             return bool(trace.get_current_span().is_recording())
         return False
@@ -175,15 +175,15 @@ class OpenTelemetryTracer:
                 )
 
 
-def _get_tasks(target: Task | Workflow) -> list[Task]:
+def _get_tasks_to_enqueue(target: Task | Workflow) -> list[Task]:
     if isinstance(target, Workflow):
         return [step.task for stage in target.stages for step in stage.steps]
     return [target]
 
 
-def _get_enqueue_attributes(target: Task | Workflow) -> dict[str, Any]:
+def _get_enqueue_span_attributes(target: Task | Workflow) -> dict[str, Any]:
     """Return the attributes of an enqueue span. A workflow's queue or task is included if all steps share it."""
-    tasks = _get_tasks(target)
+    tasks = _get_tasks_to_enqueue(target)
     queues, paths = {task.queue_name for task in tasks}, {task.module_path for task in tasks}
     attributes = {"messaging.operation.type": "send"}
     if len(queues) == 1:
@@ -200,9 +200,9 @@ def _inject_trace_context(target: Any, span: Span) -> Any:
     carrier: dict[str, str] = {}
     _W3C.inject(carrier)
     traced_tasks: dict[int, Task] = {}
-    for task in _get_tasks(target):
+    for task in _get_tasks_to_enqueue(target):
         if id(task) not in traced_tasks:
-            traced_tasks[id(task)] = _with_headers(task, carrier)
+            traced_tasks[id(task)] = _copy_task_with_trace_headers(task, carrier)
     if not isinstance(target, Workflow):
         return traced_tasks[id(target)]
     return Workflow(
@@ -215,7 +215,7 @@ def _inject_trace_context(target: Any, span: Span) -> Any:
     )
 
 
-def _with_headers(task: Task, carrier: Mapping[str, str]) -> Task:
+def _copy_task_with_trace_headers(task: Task, carrier: Mapping[str, str]) -> Task:
     if isinstance(task, PgTask):
         # Either the headers would be too large, or the task is already invalid, which enqueueing reports.
         with suppress(InvalidTask):
@@ -223,26 +223,26 @@ def _with_headers(task: Task, carrier: Mapping[str, str]) -> Task:
     return task
 
 
-def _get_result_attributes(results: Any) -> dict[str, Any]:
+def _get_enqueue_result_span_attributes(results: Any) -> dict[str, Any]:
     if (job_id := getattr(results, "id", None)) is not None:
         return {"messaging.message.id": job_id, "pgqueue.job.id": int(job_id)}
     return {"messaging.batch.message_count": len(results)}
 
 
-def _record_outcome(span: Span, outcome: AttemptOutcome | None, claimed_job: ClaimedJob) -> None:
+def _record_outcome_on_span(span: Span, outcome: AttemptOutcome | None, claimed_job: ClaimedJob) -> None:
     """Record the job's next state and any error type on the span, as known to the thread that ran the job."""
     if claimed_job.outcome_flags.abandoned:
         if not claimed_job.lease_state.cancel_requested:
-            _record_error(span, _get_exception_name(JobTimeout))
+            _record_error_on_span(span, _get_exception_name(JobTimeout))
     elif outcome is None or claimed_job.lease_state.lost:
-        _record_error(span, _get_exception_name(LeaseLost))
+        _record_error_on_span(span, _get_exception_name(LeaseLost))
     else:
         span.set_attribute("pgqueue.state", str(outcome.state))
         if outcome.error is not None and outcome.kind != FailureKind.CANCELLED:
-            _record_error(span, outcome.error.exception_class.removeprefix("builtins."))
+            _record_error_on_span(span, outcome.error.exception_class.removeprefix("builtins."))
 
 
-def _record_error(span: Span, name: str) -> None:
+def _record_error_on_span(span: Span, name: str) -> None:
     span.set_attribute("error.type", name)
     span.set_status(StatusCode.ERROR)
 

@@ -81,7 +81,7 @@ class TaskCounters:
             setattr(difference, name, [now - then for now, then in pairs])
         return difference
 
-    def record_multiple_attempts(self, attempts: int) -> None:
+    def record_job_finished_after_retries(self, attempts: int) -> None:
         """Count a job that finished after more than one attempt."""
         self.multi_attempt_histogram[min(attempts, MAX_TRACKED_ATTEMPTS) - 2] += 1
         self.multi_attempt_sum += attempts
@@ -92,7 +92,7 @@ class TaskCounters:
         if name is None:
             name = "released" if outcome.refunds_attempt else "retried"
         elif outcome.lease.attempt > 1:
-            self.record_multiple_attempts(outcome.lease.attempt)
+            self.record_job_finished_after_retries(outcome.lease.attempt)
         setattr(self, name, getattr(self, name) + 1)
 
     @property
@@ -138,7 +138,7 @@ class StatsCollector:
         """Count claimed jobs and record how long they waited."""
         with self._lock:
             for lease in leases:
-                count = self._counts.get((lease.queue, lease.task)) or self._get_counters(lease)
+                count = self._counts.get((lease.queue, lease.task)) or self._get_or_create_task_counters(lease)
                 count.claimed += 1
                 if (seconds := lease.waited) is not None:
                     if seconds > 0:
@@ -149,14 +149,14 @@ class StatsCollector:
         """Count jobs that were reclaimed after their previous lease expired."""
         with self._lock:
             for lease in leases:
-                self._get_counters(lease).reclaimed += 1
+                self._get_or_create_task_counters(lease).reclaimed += 1
 
     def record_outcomes(self, results: Iterable[WriteResult]) -> None:
         """Count attempt outcomes, and record run times, after the database has accepted or rejected them."""
         with self._lock:
             for outcome, verdict, state, _finished_at in results:
                 lease = outcome.lease
-                count = self._counts.get((lease.queue, lease.task)) or self._get_counters(lease)
+                count = self._counts.get((lease.queue, lease.task)) or self._get_or_create_task_counters(lease)
                 if state == DONE and lease.attempt == 1:  # The common case skips the checks below.
                     count.done += 1
                 elif verdict is None or verdict.is_rejection:
@@ -174,9 +174,9 @@ class StatsCollector:
         """Count jobs that were failed or cancelled because their final lease expired."""
         with self._lock:
             for job in jobs:
-                count = self._get_counters(job)
+                count = self._get_or_create_task_counters(job)
                 if job.attempt > 1:
-                    count.record_multiple_attempts(job.attempt)
+                    count.record_job_finished_after_retries(job.attempt)
                 if job.state == State.CANCELLED:
                     count.cancelled += 1
                 else:
@@ -185,14 +185,14 @@ class StatsCollector:
     def record_rejection(self, lease: Lease) -> None:
         """Count an attempt that ended because one of its own writes was rejected."""
         with self._lock:
-            self._get_counters(lease).rejected += 1
+            self._get_or_create_task_counters(lease).rejected += 1
 
     def copy_counters(self) -> CountersByTask:
         """Return a copy of all counters accumulated since the worker started."""
         with self._lock:
             return {key: count.subtract(None) for key, count in self._counts.items()}
 
-    def _get_counters(self, job: Lease | TerminatedJob) -> TaskCounters:
+    def _get_or_create_task_counters(self, job: Lease | TerminatedJob) -> TaskCounters:
         key = (job.queue, job.task)
         count = self._counts.get(key)
         if count is None:
@@ -202,7 +202,7 @@ class StatsCollector:
         return count
 
 
-def get_bucket_index(seconds: float) -> int:
+def get_histogram_bucket_index(seconds: float) -> int:
     """Return the zero-based index of the histogram bucket for a duration in seconds."""
     return bisect_left(DURATION_BOUNDS, seconds)
 
@@ -317,7 +317,7 @@ class StatsFlusher:
         if deltas:
             try:
                 with atomic_with_lock_timeout(self.using), connections[self.using].cursor() as cursor:
-                    cursor.execute(FLUSH, self._build_params(deltas))
+                    cursor.execute(FLUSH, self._build_flush_query_params(deltas))
             except DatabaseError as error:
                 if is_outage(error) or is_lock_timeout(error):
                     raise
@@ -325,7 +325,7 @@ class StatsFlusher:
         self._written, self._sent = self._sent, None
         return int(is_resend)
 
-    def _build_params(self, deltas: CountersByTask) -> dict[str, Any]:
+    def _build_flush_query_params(self, deltas: CountersByTask) -> dict[str, Any]:
         return {
             "worker": self.worker,
             "sequence": self._sequence,

@@ -323,7 +323,7 @@ WORKERS_OWN_JOBS = """
 """
 
 
-def dead_workers_own_jobs(workers: Iterable[WorkerStatus], *, using: str) -> bool:
+def is_any_job_owned_by_dead_worker(workers: Iterable[WorkerStatus], *, using: str) -> bool:
     """Return whether a dead worker still owns a running job. Checks up to MAX_SCANNED_RUNNING_JOBS jobs."""
     dead = [worker.id for worker in workers if worker.health == WorkerHealth.DEAD]
     if not dead:

@@ -51,13 +51,13 @@ JOB_NOT_FOUND = OperationResult(accepted=False, message=gettext_noop("the job no
 JOB_LOCKED = OperationResult(accepted=False, message=gettext_noop("the job's row is locked; try again"))
 
 
-def changed_result(state: str) -> OperationResult:
+def build_job_changed_result(state: str) -> OperationResult:
     """Return the result of an accepted operation. The state `running` means that cancellation was requested."""
     message = "cancellation requested" if state == State.RUNNING else str(state)
     return OperationResult(accepted=True, message=message, state=str(state))
 
 
-def unchanged_result(message: str, state: str, *, holder: int | None = None) -> OperationResult:
+def build_job_unchanged_result(message: str, state: str, *, holder: int | None = None) -> OperationResult:
     """Return the result of an operation that left the job unchanged, with the reason in `message`."""
     return OperationResult(accepted=False, message=message, state=state, holder=holder)
 
@@ -73,9 +73,9 @@ _WRONG_STATE_MESSAGES: dict[str, str] = {
 }
 
 
-def wrong_state_result(state: str) -> OperationResult:
+def build_wrong_state_result(state: str) -> OperationResult:
     """Return the result for an operation that does not apply to a job in `state`."""
-    return unchanged_result(_WRONG_STATE_MESSAGES.get(state, f"the job is {state}"), state)
+    return build_job_unchanged_result(_WRONG_STATE_MESSAGES.get(state, f"the job is {state}"), state)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -145,7 +145,7 @@ def get_queryset_database(jobs: QuerySet[Job, Any]) -> str:
     return chosen or queue_database()
 
 
-def validate_time(run_after: datetime | timedelta, *, name: str = "run_after") -> datetime | timedelta:
+def validate_datetime_or_delay(run_after: datetime | timedelta, *, name: str = "run_after") -> datetime | timedelta:
     """Validate a datetime or timedelta, and convert a datetime to UTC. Naive values use the current time
     zone.
 

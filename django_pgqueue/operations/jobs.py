@@ -36,8 +36,8 @@ from .base import (
     get_queryset_database,
     resolve_job_reference,
     summarize_results,
-    unchanged_result,
-    validate_time,
+    build_job_unchanged_result,
+    validate_datetime_or_delay,
 )
 from .queues import validate_queue_name
 from .transitions import (
@@ -47,8 +47,8 @@ from .transitions import (
     REVOKE_LEASE_OPERATION,
     RUN_NOW_OPERATION,
     Operation,
-    apply_in_batches,
-    apply_to_job,
+    apply_operation_in_batches,
+    apply_operation_to_job,
     build_cancel_operation,
     build_move_operation,
     build_reschedule_operation,
@@ -81,7 +81,7 @@ def cancel(
     Example:
         `operations.cancel(42, by="alice")`
     """
-    return _apply_to_reference(build_cancel_operation(force=force), job, by, using)
+    return _resolve_job_and_apply_operation(build_cancel_operation(force=force), job, by, using)
 
 
 def retry(job: JobReference, /, *, by: str = "", using: str | None = None) -> OperationResult:
@@ -104,7 +104,7 @@ def retry(job: JobReference, /, *, by: str = "", using: str | None = None) -> Op
     Example:
         `operations.retry(42, by="alice")`
     """
-    return _apply_to_reference(RETRY_OPERATION, job, by, using)
+    return _resolve_job_and_apply_operation(RETRY_OPERATION, job, by, using)
 
 
 def run_now(job: JobReference, /, *, by: str = "", using: str | None = None) -> OperationResult:
@@ -122,7 +122,7 @@ def run_now(job: JobReference, /, *, by: str = "", using: str | None = None) -> 
     Raises:
         TypeError: If `job` has the wrong type.
     """
-    return _apply_to_reference(RUN_NOW_OPERATION, job, by, using)
+    return _resolve_job_and_apply_operation(RUN_NOW_OPERATION, job, by, using)
 
 
 def reschedule(
@@ -147,7 +147,7 @@ def reschedule(
     Example:
         `operations.reschedule(42, timedelta(hours=1))`
     """
-    return _apply_to_reference(build_reschedule_operation(validate_time(run_after)), job, by, using)
+    return _resolve_job_and_apply_operation(build_reschedule_operation(validate_datetime_or_delay(run_after)), job, by, using)
 
 
 def move(
@@ -179,7 +179,7 @@ def move(
     Example:
         `operations.move(42, queue="urgent", priority=10)`
     """
-    return _apply_to_reference(build_validated_move(queue, priority), job, by, using)
+    return _resolve_job_and_apply_operation(validate_and_build_move_operation(queue, priority), job, by, using)
 
 
 def revoke_lease(
@@ -202,16 +202,16 @@ def revoke_lease(
     Raises:
         TypeError: If `job` has the wrong type.
     """
-    return _apply_to_reference(REVOKE_LEASE_OPERATION, job, by, using, generation)
+    return _resolve_job_and_apply_operation(REVOKE_LEASE_OPERATION, job, by, using, generation)
 
 
-def _apply_to_reference(
+def _resolve_job_and_apply_operation(
     operation: Operation, job: JobReference, by: str, using: str | None, generation: int = ANY_GENERATION
 ) -> OperationResult:
     job_id, using = resolve_job_reference(job, using)
     if job_id is None:
         return JOB_NOT_FOUND
-    return apply_to_job(operation, job_id, generation=generation, by=str(by), within=LOCK_WAIT, using=using)
+    return apply_operation_to_job(operation, job_id, generation=generation, by=str(by), within=LOCK_WAIT, using=using)
 
 
 def cancel_many(jobs: Jobs, /, *, force: bool = False, by: str = "") -> BulkResult:
@@ -228,7 +228,7 @@ def cancel_many(jobs: Jobs, /, *, force: bool = False, by: str = "") -> BulkResu
     Raises:
         TypeError: If `jobs` is not a queryset of `Job`.
     """
-    return _apply_to_queryset(build_cancel_operation(force=force), jobs, by)
+    return _apply_operation_to_queryset(build_cancel_operation(force=force), jobs, by)
 
 
 def retry_many(jobs: Jobs, /, *, by: str = "") -> BulkResult:
@@ -247,7 +247,7 @@ def retry_many(jobs: Jobs, /, *, by: str = "") -> BulkResult:
     Example:
         `operations.retry_many(Job.objects.filter(state="failed", queue="emails"))`
     """
-    return _apply_to_queryset(RETRY_OPERATION, jobs, by)
+    return _apply_operation_to_queryset(RETRY_OPERATION, jobs, by)
 
 
 def run_now_many(jobs: Jobs, /, *, by: str = "") -> BulkResult:
@@ -263,7 +263,7 @@ def run_now_many(jobs: Jobs, /, *, by: str = "") -> BulkResult:
     Raises:
         TypeError: If `jobs` is not a queryset of `Job`.
     """
-    return _apply_to_queryset(RUN_NOW_OPERATION, jobs, by)
+    return _apply_operation_to_queryset(RUN_NOW_OPERATION, jobs, by)
 
 
 def reschedule_many(jobs: Jobs, /, run_after: datetime | timedelta, *, by: str = "") -> BulkResult:
@@ -282,7 +282,7 @@ def reschedule_many(jobs: Jobs, /, run_after: datetime | timedelta, *, by: str =
         TypeError: If `jobs` or `run_after` has the wrong type.
         ValueError: If `run_after` is negative or out of range.
     """
-    return _apply_to_queryset(build_reschedule_operation(validate_time(run_after)), jobs, by)
+    return _apply_operation_to_queryset(build_reschedule_operation(validate_datetime_or_delay(run_after)), jobs, by)
 
 
 def move_many(
@@ -304,7 +304,7 @@ def move_many(
         ValueError: If `priority` is out of range, or `queue` is invalid or not allowed by the `TASKS`
             setting.
     """
-    return _apply_to_queryset(build_validated_move(queue, priority), jobs, by)
+    return _apply_operation_to_queryset(validate_and_build_move_operation(queue, priority), jobs, by)
 
 
 def revoke_lease_many(jobs: Jobs, /, *, by: str = "") -> BulkResult:
@@ -322,12 +322,12 @@ def revoke_lease_many(jobs: Jobs, /, *, by: str = "") -> BulkResult:
     Raises:
         TypeError: If `jobs` is not a queryset of `Job`.
     """
-    return _apply_to_queryset(REVOKE_LEASE_OPERATION, jobs, by)
+    return _apply_operation_to_queryset(REVOKE_LEASE_OPERATION, jobs, by)
 
 
-def _apply_to_queryset(operation: Operation, jobs: Jobs, by: str) -> BulkResult:
+def _apply_operation_to_queryset(operation: Operation, jobs: Jobs, by: str) -> BulkResult:
     using = get_queryset_database(jobs)
-    batches = apply_in_batches(operation, iter_job_generations(jobs, using), by=str(by), using=using)
+    batches = apply_operation_in_batches(operation, iter_job_generations(jobs, using), by=str(by), using=using)
     return summarize_results(result for batch in batches for result in batch.values())
 
 
@@ -335,8 +335,8 @@ DELETE_BATCH_SIZE = 500
 # Seconds to wait before each deletion pass. Later passes retry the rows that were locked.
 LOCK_RETRY_DELAYS = (0.0, 0.05, 0.2, 0.5, 1.0, 2.0)
 DELETED = OperationResult(accepted=True, message="deleted")
-JOB_PROTECTED = unchanged_result("a foreign key protects the job from deletion", "")
-JOB_RUNNING = unchanged_result(
+JOB_PROTECTED = build_job_unchanged_result("a foreign key protects the job from deletion", "")
+JOB_RUNNING = build_job_unchanged_result(
     "the job is running: cancel it, and delete it after it has finished", State.RUNNING
 )
 
@@ -358,7 +358,7 @@ def delete(job: JobReference, /, *, by: str = "", using: str | None = None) -> O
     job_id, using = resolve_job_reference(job, using)
     if job_id is None:
         return JOB_NOT_FOUND
-    (result,) = _delete_and_log([job_id], by, using)
+    (result,) = _delete_jobs_and_log([job_id], by, using)
     return result
 
 
@@ -377,20 +377,20 @@ def delete_many(jobs: Jobs, /, *, by: str = "") -> BulkResult:
     """
     using = get_queryset_database(jobs)
     return summarize_results(
-        _delete_and_log(array("q", (job_id for job_id, _ in iter_job_generations(jobs, using))), by, using)
+        _delete_jobs_and_log(array("q", (job_id for job_id, _ in iter_job_generations(jobs, using))), by, using)
     )
 
 
-def _delete_and_log(ids: Sequence[int], by: str, using: str) -> Iterator[OperationResult]:
+def _delete_jobs_and_log(ids: Sequence[int], by: str, using: str) -> Iterator[OperationResult]:
     count = 0
-    for results in _delete_in_batches(ids, using):
+    for results in _delete_jobs_in_batches(ids, using):
         count += sum(result.accepted for result in results.values())
         yield from results.values()
     if count:  # The jobs' events are deleted too, so the log is the only record.
         logger.info("%s jobs deleted by %s", count, by or "?", extra=log_extra("jobs_deleted"))
 
 
-def _delete_in_batches(ids: Sequence[int], using: str) -> Iterator[Mapping[int, OperationResult]]:
+def _delete_jobs_in_batches(ids: Sequence[int], using: str) -> Iterator[Mapping[int, OperationResult]]:
     for pause in LOCK_RETRY_DELAYS:
         threading.Event().wait(pause)
         locked: list[int] = []
@@ -461,7 +461,7 @@ def delete_batch(
     return results
 
 
-def build_validated_move(queue: str | None, priority: int | None) -> Operation:
+def validate_and_build_move_operation(queue: str | None, priority: int | None) -> Operation:
     """Validate a target queue and priority, and return the operation that moves jobs there.
 
     `None` keeps the current value. Raises `TypeError` or `ValueError` as described in `move()`.

@@ -44,7 +44,7 @@ def set_limit(
     Example:
         `operations.set_limit("shop.tasks.send:tenant-42", concurrency=2)`
     """
-    _check_key(key)
+    _validate_limit_key(key)
     if concurrency is None and rate is None:
         raise ValueError(
             "Specify concurrency, rate, or both. To remove a limit's overrides, use clear_limit(key)."
@@ -99,7 +99,7 @@ def save_limit_overrides(key: str, changes: dict[str, Any], *, by: str, using: s
     notify_after_commit(State.BLOCKED, using=using, key=key)
 
 
-def _check_key(key: object) -> None:
+def _validate_limit_key(key: object) -> None:
     if not isinstance(key, str) or not key:
         raise TypeError(f"The limit key must be a non-empty string, got {key!r:.100}.")
     if len(key) > MAX_LIMIT_KEY or sanitize_text(key, MAX_LIMIT_KEY) != key:

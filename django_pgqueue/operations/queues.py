@@ -18,7 +18,7 @@ from ..db.routing import queue_database
 from ..models import Queue
 from ..monitoring.status import QueueStatus, queue_status
 from ..serialization import sanitize_text
-from .base import validate_time
+from .base import validate_datetime_or_delay
 
 
 def pause_queue(
@@ -39,7 +39,7 @@ def pause_queue(
     Raises:
         TypeError, ValueError: If `queue` or `until` is invalid.
     """
-    end = None if until is None else validate_time(until, name="until")
+    end = None if until is None else validate_datetime_or_delay(until, name="until")
     resume_at = Now() + Value(end, DurationField()) if isinstance(end, timedelta) else end
     actor = sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR)
     return _update_queue(queue, using, paused_at=Now(), resume_at=resume_at, paused_by=actor)

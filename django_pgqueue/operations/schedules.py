@@ -118,7 +118,7 @@ def schedule_status(
     """
     params = {"names": None if names is None else list(names)}
     rows = Schedule.objects.using(queue_database(using)).raw(SCHEDULE_STATUS, params)
-    return [_build_status(row, occurrences) for row in rows]
+    return [_build_schedule_status(row, occurrences) for row in rows]
 
 
 def run_schedule(name: str, /, by: str = "", *, using: str | None = None) -> TaskResult:
@@ -139,7 +139,7 @@ def run_schedule(name: str, /, by: str = "", *, using: str | None = None) -> Tas
         `operations.run_schedule("shop.tasks.send_report", by="alice")`
     """
     using = queue_database(using)
-    task, request = _build_job_request(_get_schedule(name, using))
+    task, request = _build_enqueue_request(_get_schedule(name, using))
     with transaction.atomic(using=using):
         # Lock the schedule before inserting the job, in the same order as workers, to avoid deadlocks.
         rows = Schedule.objects.using(using).filter(name=name)
@@ -179,7 +179,7 @@ def enable_schedule(name: str, /, *, using: str | None = None) -> ScheduleStatus
     row = _get_schedule(name, queue_database(using))
     if not row.enabled:  # Resetting an enabled schedule could drop an occurrence that is due.
         _update_schedule(row, enabled=True, next_run_at=None, error="")
-    return _load_status(row)
+    return _fetch_schedule_status(row)
 
 
 def disable_schedule(name: str, /, *, using: str | None = None) -> ScheduleStatus:
@@ -199,7 +199,7 @@ def disable_schedule(name: str, /, *, using: str | None = None) -> ScheduleStatu
     # Clear the error, or sync_schedules() would treat the schedule as automatically disabled and re-enable
     # it.
     _update_schedule(row, enabled=False, error="")
-    return _load_status(row)
+    return _fetch_schedule_status(row)
 
 
 def change_schedule(row: Schedule, columns: dict[str, Any], /) -> None:
@@ -223,14 +223,14 @@ def change_schedule(row: Schedule, columns: dict[str, Any], /) -> None:
 
 def check_schedule(row: Schedule, /) -> None:
     """Raise `ValueError` if the schedule's task cannot be imported or enqueued with its arguments."""
-    _build_job_request(row)
+    _build_enqueue_request(row)
 
 
 def _update_schedule(row: Schedule, **columns: Any) -> None:
     Schedule.objects.using(row._state.db).filter(pk=row.pk).update(**columns)
 
 
-def _load_status(row: Schedule) -> ScheduleStatus:
+def _fetch_schedule_status(row: Schedule) -> ScheduleStatus:
     (status,) = schedule_status([row.name], using=row._state.db)
     return status
 
@@ -244,7 +244,7 @@ def _get_schedule(name: str, using: str) -> Schedule:
     return row
 
 
-def _build_job_request(row: Schedule) -> tuple[Task, EnqueueRequest]:
+def _build_enqueue_request(row: Schedule) -> tuple[Task, EnqueueRequest]:
     try:
         task = find_task(row.task)
         return task, build_schedule_request(row, task, None)
@@ -254,7 +254,7 @@ def _build_job_request(row: Schedule) -> tuple[Task, EnqueueRequest]:
         raise ValueError(f"Schedule {row.name!r} cannot enqueue a job: {first_line(error)}") from error
 
 
-def _build_status(row: Any, count: int) -> ScheduleStatus:
+def _build_schedule_status(row: Any, count: int) -> ScheduleStatus:
     now = EPOCH + row.now * MICROSECOND
     description = problem = ""
     occurrences: tuple[datetime, ...] = ()
@@ -263,7 +263,7 @@ def _build_status(row: Any, count: int) -> ScheduleStatus:
         rule = parse_schedule(row.rule, row.time_zone)
         description, zone = rule.description, rule.zone
         if row.enabled:
-            occurrences = tuple(islice(_next_occurrences(rule, row.next_at, now), count))
+            occurrences = tuple(islice(_iter_next_due_times(rule, row.next_at, now), count))
     except ValueError as error:
         problem = str(error)
     return ScheduleStatus(
@@ -278,7 +278,7 @@ def _build_status(row: Any, count: int) -> ScheduleStatus:
     )
 
 
-def _next_occurrences(rule: ScheduleRule, next_at: int | None, now: datetime) -> Iterator[datetime]:
+def _iter_next_due_times(rule: ScheduleRule, next_at: int | None, now: datetime) -> Iterator[datetime]:
     """Yield the stored next due time, even if it is overdue, followed by the schedule's future occurrences."""
     last = now
     if next_at is not None:
@@ -344,7 +344,7 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
     # Schedules may be declared in modules that this process has not imported yet.
     all_imported = not discover_tasks(*{task.rpartition(".")[0] for task in known})
     declared_values = {
-        each.name: _get_declared_values(each)
+        each.name: _get_declared_schedule_fields(each)
         for each in get_declared_schedules().values()
         if _get_task_database(each) == using
     }
@@ -369,9 +369,9 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
                 continue  # Another project that shares the database may declare it.
             elif row.declared and row.name not in declared_values and not all_imported:
                 names["kept"].append(row.name)
-            elif changes := _get_sync_changes(row, declared_values.get(row.name)):
+            elif changes := _get_schedule_fields_to_update(row, declared_values.get(row.name)):
                 rows.filter(pk=row.pk).update(**changes)
-                names[_classify_change(changes)].append(row.name)
+                names[_classify_schedule_change(changes)].append(row.name)
     if conflicts:
         details = "; ".join(
             f"{row.name!r} (declared for {declared_values[row.name]['task']}, exists for {row.task})"
@@ -384,7 +384,7 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
     return SyncResult(**{change: tuple(sorted(each)) for change, each in names.items()})
 
 
-def _get_declared_values(declaration: ScheduleDeclaration) -> dict[str, Any]:
+def _get_declared_schedule_fields(declaration: ScheduleDeclaration) -> dict[str, Any]:
     """Return the `Schedule` field values that a declaration in code specifies."""
     return {
         "task": declaration.task,
@@ -402,7 +402,7 @@ def _get_task_database(declaration: ScheduleDeclaration) -> str:
     return queue_database() if task is None else get_job_database(task)
 
 
-def _get_sync_changes(row: Schedule, declared_values: dict[str, Any] | None) -> dict[str, Any]:
+def _get_schedule_fields_to_update(row: Schedule, declared_values: dict[str, Any] | None) -> dict[str, Any]:
     """Return the schedule fields to update since the last sync. `declared_values` is `None` for a removed
     declaration.
     """
@@ -427,7 +427,7 @@ def _get_sync_changes(row: Schedule, declared_values: dict[str, Any] | None) -> 
     return changes
 
 
-def _classify_change(changes: dict[str, Any]) -> str:
+def _classify_schedule_change(changes: dict[str, Any]) -> str:
     if "enabled" in changes:
         return "enabled" if changes["enabled"] else "disabled"
     return "changed"

@@ -39,9 +39,9 @@ from .base import (
     JOB_LOCKED,
     JOB_NOT_FOUND,
     OperationResult,
-    changed_result,
-    unchanged_result,
-    wrong_state_result,
+    build_job_changed_result,
+    build_job_unchanged_result,
+    build_wrong_state_result,
 )
 
 if TYPE_CHECKING:
@@ -252,7 +252,7 @@ def cancel(
     A running job becomes cancelled when its worker stops it or its lease expires. `within` limits the wait
     for the row lock.
     """
-    return apply_to_job(build_cancel_operation(force=force), job_id, by=by, within=within, using=using)
+    return apply_operation_to_job(build_cancel_operation(force=force), job_id, by=by, within=within, using=using)
 
 
 def retry(
@@ -262,17 +262,17 @@ def retry(
 
     The job is not changed if it is unfinished or another unfinished job has its unique key.
     """
-    return apply_to_job(RETRY_OPERATION, job_id, by=by, within=within, using=using)
+    return apply_operation_to_job(RETRY_OPERATION, job_id, by=by, within=within, using=using)
 
 
 def run_now(
     job_id: int, *, by: str = "", within: timedelta | None = None, using: str | None = None
 ) -> OperationResult:
     """Make a scheduled job due immediately, skipping its delay or retry backoff."""
-    return apply_to_job(RUN_NOW_OPERATION, job_id, by=by, within=within, using=using)
+    return apply_operation_to_job(RUN_NOW_OPERATION, job_id, by=by, within=within, using=using)
 
 
-def apply_to_job(
+def apply_operation_to_job(
     operation: Operation,
     job_id: int,
     *,
@@ -336,7 +336,7 @@ def apply_operation(
         }
         if remaining and operation is RETRY_OPERATION:  # These jobs usually have unique keys.
             cursor.execute(
-                RESERVE_UNIQUE_KEYS.format(wait=_get_lock_clause(wait)), _build_job_params(remaining)
+                RESERVE_UNIQUE_KEYS.format(wait=_get_skip_locked_clause(wait)), _build_job_selection_params(remaining)
             )
             params["placeholder_ids"] = [row[0] for row in cursor.fetchall()]
             results |= _execute_transition(cursor, operation, remaining, params, keys, wait=wait)
@@ -374,12 +374,12 @@ def _execute_transition(
     wait: bool,
 ) -> dict[int, OperationResult]:
     cursor.execute(
-        operation.statement.format(wait=_get_lock_clause(wait)), {**params, **_build_job_params(generations)}
+        operation.statement.format(wait=_get_skip_locked_clause(wait)), {**params, **_build_job_selection_params(generations)}
     )
     results = {}
     finished_ids = []
     for job_id, state, key, has_dependents in cursor.fetchall():
-        results[job_id] = changed_result(state)
+        results[job_id] = build_job_changed_result(state)
         if key is not None:
             keys.add(key)
         if has_dependents and state in FINISHED_STATES:
@@ -391,7 +391,7 @@ def _execute_transition(
         rows = {row[0]: row[1:] for row in cursor.fetchall()}
         for job_id in rest:
             result = (
-                _explain_unchanged(operation, generations[job_id], *rows[job_id])
+                _explain_why_job_is_unchanged(operation, generations[job_id], *rows[job_id])
                 if job_id in rows
                 else JOB_NOT_FOUND
             )
@@ -426,15 +426,15 @@ def _get_cancelled_dependents(cursor: Any, results: Mapping[int, OperationResult
     return {row[0]: ANY_GENERATION for row in cursor.fetchall()} if retried else {}
 
 
-def _build_job_params(generations: Mapping[int, int]) -> dict[str, list[int]]:
+def _build_job_selection_params(generations: Mapping[int, int]) -> dict[str, list[int]]:
     return {"ids": list(generations), "generations": list(generations.values())}
 
 
-def _get_lock_clause(wait: bool) -> str:
+def _get_skip_locked_clause(wait: bool) -> str:
     return "" if wait else "SKIP LOCKED"
 
 
-def _explain_unchanged(
+def _explain_why_job_is_unchanged(
     operation: Operation,
     expected_generation: int,
     state: str,
@@ -444,18 +444,18 @@ def _explain_unchanged(
 ) -> OperationResult | None:
     """Return a result that explains why a job was not changed, or `None` if the operation could succeed now."""
     if state not in operation.states:
-        return wrong_state_result(state)
+        return build_wrong_state_result(state)
     if operation in (RETRY_OPERATION, REVOKE_LEASE_OPERATION) and expected_generation not in (
         generation,
         ANY_GENERATION,
     ):
-        return unchanged_result(gettext_noop("the job has been claimed again"), state)
+        return build_job_unchanged_result(gettext_noop("the job has been claimed again"), state)
     if operation is RETRY_OPERATION and holder is not None:
-        return unchanged_result(
+        return build_job_unchanged_result(
             gettext_noop("another unfinished job has the same unique key"), state, holder=holder
         )
     if operation is REVOKE_LEASE_OPERATION and is_last_attempt:
-        return unchanged_result(gettext_noop("the job is in its last attempt; cancel it instead"), state)
+        return build_job_unchanged_result(gettext_noop("the job is in its last attempt; cancel it instead"), state)
     return None
 
 
@@ -481,7 +481,7 @@ def run_with_conflict_retry(
     return work() if connections[using].in_atomic_block else retry_conflicts(work)
 
 
-def is_unique_key_timeout(error: BaseException) -> bool:
+def is_unique_key_lock_timeout(error: BaseException) -> bool:
     """Return whether `error` is a lock timeout caused by another transaction inserting the same unique key."""
     diagnostics = getattr(error.__cause__, "diag", None)
     return is_lock_timeout(error) and "inserting index tuple" in f"{getattr(diagnostics, 'context', '')}"
@@ -520,7 +520,7 @@ def iter_job_generations(queryset: QuerySet[Any, Any], using: str) -> Iterator[t
     yield from zip(numbers, numbers, strict=True)
 
 
-def apply_in_batches(
+def apply_operation_in_batches(
     operation: Operation,
     generations: Iterable[tuple[int, int]],
     *,
@@ -535,7 +535,7 @@ def apply_in_batches(
     waiting: dict[int, int] = {}
     rest = iter(generations)
     while batch := dict(islice(rest, BATCH_SIZE)):
-        results = _apply_to_batch(operation, batch, by, using)
+        results = _apply_operation_to_batch(operation, batch, by, using)
         busy = {job_id: generation for job_id, generation in batch.items() if job_id not in results}
         if len(waiting) < MAX_LOCKED_JOBS:
             waiting |= busy
@@ -548,7 +548,7 @@ def apply_in_batches(
         pause = min(pause * 2, 0.5)
         pending = iter(list(waiting.items()))
         while batch := dict(islice(pending, BATCH_SIZE)):
-            results = _apply_to_batch(operation, batch, by, using)
+            results = _apply_operation_to_batch(operation, batch, by, using)
             for job_id in results:
                 del waiting[job_id]
             yield results
@@ -556,7 +556,7 @@ def apply_in_batches(
         yield dict.fromkeys(waiting, JOB_LOCKED)
 
 
-def _apply_to_batch(
+def _apply_operation_to_batch(
     operation: Operation, batch: Mapping[int, int], by: str, using: str
 ) -> Mapping[int, OperationResult]:
     """Apply an operation to a batch. Jobs that are locked get no result, and the caller retries them.
@@ -576,10 +576,10 @@ def _apply_to_batch(
             results.update(run_with_conflict_retry(lambda: apply(part), using))
         except DatabaseError as error:
             deadline = deadline or time.monotonic() + MAX_BISECT_SECONDS
-            if not is_lock_timeout(error) or (is_unique_key_timeout(error) and time.monotonic() <= deadline):
+            if not is_lock_timeout(error) or (is_unique_key_lock_timeout(error) and time.monotonic() <= deadline):
                 raise
 
     bisect_on_error(
-        apply_unless_locked, list(batch.items()), lambda job, error: None, split_on=is_unique_key_timeout
+        apply_unless_locked, list(batch.items()), lambda job, error: None, split_on=is_unique_key_lock_timeout
     )
     return results

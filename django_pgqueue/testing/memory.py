@@ -35,7 +35,7 @@ from ..jobs.progress import serialize_progress
 from ..jobs.results import JobResult, ResultPoller, get_signal_sender, result_from_job
 from ..jobs.store import JobStore, RowLock, get_transaction_id
 from ..log import log_extra, logger
-from ..operations.base import JOB_NOT_FOUND, OperationResult, changed_result, wrong_state_result
+from ..operations.base import JOB_NOT_FOUND, OperationResult, build_job_changed_result, build_wrong_state_result
 from ..serialization import ErrorText
 from ..worker.executor import JobExecutor
 from .transactions import tolerate_constraint_violations
@@ -299,12 +299,12 @@ class MemoryJob:
     def cancel(self) -> OperationResult:
         """Cancel a waiting job, or request cancellation of a running job."""
         if not self.is_unfinished:
-            return wrong_state_result(self.state)
+            return build_wrong_state_result(self.state)
         if self.state == State.RUNNING and self.lease_state is not None:
             self.lease_state.cancel_requested = True
         else:
             self.state, self.finished_at = State.CANCELLED, timezone.now()
-        return changed_result(self.state)
+        return build_job_changed_result(self.state)
 
     def cancel_for_prerequisite(self, prerequisite: MemoryJob) -> None:
         """Cancel the job with a `PrerequisiteFailed` error, because a prerequisite failed or was cancelled."""

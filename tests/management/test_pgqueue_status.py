@@ -22,7 +22,7 @@ from django_pgqueue.management.subcommands.status import build_sections, render_
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Worker
 from django_pgqueue.monitoring.health import OldestSnapshot
 from django_pgqueue.monitoring.overview import Overview
-from django_pgqueue.monitoring.stats import BUCKET_COUNT, get_bucket_index
+from django_pgqueue.monitoring.stats import BUCKET_COUNT, get_histogram_bucket_index
 from tests.support.tools import new_job, new_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -57,7 +57,7 @@ def incident() -> None:
         for _ in range(70)
     )
     histogram = [0] * BUCKET_COUNT
-    histogram[get_bucket_index(0.05)] = 100
+    histogram[get_histogram_bucket_index(0.05)] = 100
     JobStats.objects.create(
         minute=Now(),
         queue="receipts",
@@ -129,7 +129,7 @@ def test_json_includes_every_overview_field(incident: None) -> None:
 
 def test_numbers_are_not_localized(incident: None) -> None:
     histogram = [0] * BUCKET_COUNT
-    histogram[get_bucket_index(2.0)] = 100
+    histogram[get_histogram_bucket_index(2.0)] = 100
     JobStats.objects.create(
         minute=Now(), queue="news", task="t", claimed=100, wait_histogram=histogram, run_histogram=[]
     )

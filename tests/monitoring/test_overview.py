@@ -12,7 +12,7 @@ from django.db.models.functions import Now
 from django_pgqueue import operations
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Schedule, Worker
 from django_pgqueue.monitoring.health import Severity
-from django_pgqueue.monitoring.stats import BUCKET_COUNT, get_bucket_index
+from django_pgqueue.monitoring.stats import BUCKET_COUNT, get_histogram_bucket_index
 
 pytestmark = pytest.mark.django_db
 SECOND, MINUTE = timedelta(seconds=1), timedelta(minutes=1)
@@ -106,7 +106,7 @@ def test_each_problem_has_hint_and_subject() -> None:
 
 def test_rates_cover_last_hour_and_last_five_minutes() -> None:
     waits = [0] * BUCKET_COUNT
-    waits[get_bucket_index(2.0)] = 60
+    waits[get_histogram_bucket_index(2.0)] = 60
     for ago in (0, 30, 70):
         JobStats.objects.create(
             minute=Now() - ago * MINUTE,

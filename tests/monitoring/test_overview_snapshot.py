@@ -10,7 +10,7 @@ from django_pgqueue.monitoring.health import (
     OLD_SNAPSHOT_TRANSACTIONS,
     OldestSnapshot,
     Thresholds,
-    find_snapshot_problems,
+    find_old_snapshot_problems,
 )
 from django_pgqueue.monitoring.overview import OLDEST_SNAPSHOT
 from testproject.lab.servers import Server
@@ -90,7 +90,7 @@ def test_long_held_database_snapshot_is_reported_as_a_problem(
     snapshot = OldestSnapshot(
         holder="slot", name="left", since=since, transactions=transactions, all_sessions_visible=True
     )
-    found = [(problem.text, problem.hint) for problem in find_snapshot_problems(snapshot, NOW, Thresholds())]
+    found = [(problem.text, problem.hint) for problem in find_old_snapshot_problems(snapshot, NOW, Thresholds())]
     text = f"The slot left has held back VACUUM for {span}, which slows down claims"
     assert found == (
         [(text, "release the snapshot: SELECT pg_drop_replication_slot('left')")] if span else []
@@ -99,4 +99,4 @@ def test_long_held_database_snapshot_is_reported_as_a_problem(
 
 def test_no_problem_is_reported_if_no_connection_holds_a_snapshot() -> None:
     no_snapshot = OldestSnapshot(holder="", name="", since=None, transactions=0, all_sessions_visible=True)
-    assert list(find_snapshot_problems(no_snapshot, NOW, Thresholds())) == []
+    assert list(find_old_snapshot_problems(no_snapshot, NOW, Thresholds())) == []

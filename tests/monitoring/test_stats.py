@@ -25,7 +25,7 @@ from django_pgqueue.monitoring.stats import (
     StatsCollector,
     StatsFlusher,
     StatsPruner,
-    get_bucket_index,
+    get_histogram_bucket_index,
 )
 from django_pgqueue.serialization import ErrorText
 from tests.worker.factories import make_lease_for_queue
@@ -65,7 +65,7 @@ def test_outcomes_are_counted_by_resulting_job_state() -> None:
     (count,) = collector.copy_counters().values()
     assert (count.done, count.failed, count.retried, count.released, count.cancelled) == (1, 2, 1, 2, 1)
     assert count.rejected == 2
-    assert count.run_histogram[get_bucket_index(0.2)] == 1
+    assert count.run_histogram[get_histogram_bucket_index(0.2)] == 1
 
 
 def test_claim_without_wait_time_is_excluded_from_histogram() -> None:
@@ -111,7 +111,7 @@ def test_stats_from_several_workers_are_summed() -> None:
     flushes[0].run_once()
     rows = list(JobStats.objects.all())
     assert sum(row.claimed for row in rows) == 6
-    assert sum(row.wait_histogram[get_bucket_index(0.2)] for row in rows) == 3
+    assert sum(row.wait_histogram[get_histogram_bucket_index(0.2)] for row in rows) == 3
     assert {len(row.wait_histogram) for row in rows} == {BUCKET_COUNT}
 
 

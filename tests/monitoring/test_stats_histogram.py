@@ -6,11 +6,11 @@ from datetime import timedelta
 
 import pytest
 
-from django_pgqueue.monitoring.stats import BUCKET_COUNT, DURATION_BOUNDS, get_bucket_index, quantile
+from django_pgqueue.monitoring.stats import BUCKET_COUNT, DURATION_BOUNDS, get_histogram_bucket_index, quantile
 
 
 def test_bucket_upper_bounds_are_inclusive() -> None:
-    assert [get_bucket_index(seconds) for seconds in (0.0, 0.001, 0.0011, 86400.0, 86401.0)] == [
+    assert [get_histogram_bucket_index(seconds) for seconds in (0.0, 0.001, 0.0011, 86400.0, 86401.0)] == [
         0,
         0,
         1,
@@ -21,8 +21,8 @@ def test_bucket_upper_bounds_are_inclusive() -> None:
 
 def test_estimated_quantile_lies_within_the_bounds_of_its_bucket() -> None:
     counts = [0] * BUCKET_COUNT
-    counts[get_bucket_index(0.2)] = 90
-    counts[get_bucket_index(50.0)] = 10
+    counts[get_histogram_bucket_index(0.2)] = 90
+    counts[get_histogram_bucket_index(50.0)] = 10
     p50, p95 = quantile(counts, 0.5), quantile(counts, 0.95)
     assert p50 is not None and timedelta(seconds=0.1) < p50 <= timedelta(seconds=0.25)
     assert p95 is not None and timedelta(seconds=30) < p95 <= timedelta(seconds=60)

@@ -22,7 +22,7 @@ INSERT = "INSERT INTO django_pgqueue_job (task, unique_key) VALUES ('shop.tasks.
 def apply_to_all_jobs(operation: Operation, within: timedelta = timedelta(0)) -> Counter[str]:
     """Apply the operation to all jobs and count the result messages."""
     job_keys = transitions.iter_job_generations(Job.objects.all(), "default")
-    batches = transitions.apply_in_batches(operation, job_keys, by="", using="default", within=within)
+    batches = transitions.apply_operation_in_batches(operation, job_keys, by="", using="default", within=within)
     return Counter(reply.message for replies in batches for reply in replies.values())
 
 
@@ -71,7 +71,7 @@ def test_locked_rows_are_retried_after_other_rows() -> None:
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [locked])
         batches = iter(
-            transitions.apply_in_batches(
+            transitions.apply_operation_in_batches(
                 build_cancel_operation(),
                 [(job_id, 0) for job_id in (locked, *others)],
                 by="",
@@ -103,7 +103,7 @@ def test_concurrently_pruned_jobs_are_reported_as_missing() -> None:
     job_keys = [(job_id, 0) for job_id in (*old, retained)]
     Job.objects.filter(pk=retained).update(finished_at="2200-01-01T00:00Z")
     prune_until_done(build_job_pruner(timedelta(0), timedelta(0)))
-    (replies,) = transitions.apply_in_batches(RETRY_OPERATION, job_keys, by="", using="default")
+    (replies,) = transitions.apply_operation_in_batches(RETRY_OPERATION, job_keys, by="", using="default")
     assert Counter(map(str, replies.values())) == {"the job no longer exists": 3, "ready": 1}
 
 
@@ -112,7 +112,7 @@ def test_batches_commit_separately_unless_inside_transaction(
 ) -> None:
     monkeypatch.setattr(transitions, "BATCH_SIZE", 2)
     job_keys = [(job_id, 0) for job_id in new_jobs(4)]
-    batches = transitions.apply_in_batches(build_cancel_operation(), job_keys, by="", using="default")
+    batches = transitions.apply_operation_in_batches(build_cancel_operation(), job_keys, by="", using="default")
     next(batches)
     assert DatabaseThread(lambda: Job.objects.filter(state="cancelled").count()).result() == 2
     with transaction.atomic():

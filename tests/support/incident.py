@@ -26,7 +26,7 @@ from django_pgqueue.models import (
     Schedule,
     Worker,
 )
-from django_pgqueue.monitoring.stats import BUCKET_COUNT, get_bucket_index
+from django_pgqueue.monitoring.stats import BUCKET_COUNT, get_histogram_bucket_index
 
 ALIVE, DRAINING, DEAD = "web-1:4021:9f3c", "web-2:3977:51d0", "night-3:1180:c2ee"
 FULL = "night-2:1174:07ab"
@@ -268,8 +268,8 @@ def _build_minute_stats(current_minute: datetime, age: int) -> Iterator[JobStats
             failed=failed,
             wait_seconds=waits * claimed,
             run_seconds=duration * claimed,
-            wait_histogram=_build_single_bucket_histogram(get_bucket_index(waits), claimed),
-            run_histogram=_build_single_bucket_histogram(get_bucket_index(duration), claimed),
+            wait_histogram=_build_single_bucket_histogram(get_histogram_bucket_index(waits), claimed),
+            run_histogram=_build_single_bucket_histogram(get_histogram_bucket_index(duration), claimed),
             rejected=int(queue == BEHIND and age == 40),
         )
 

@@ -13,7 +13,7 @@ from django_pgqueue import consumer, operations
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from django_pgqueue.maintenance.expire import expire
 from django_pgqueue.models import Job as Row
-from django_pgqueue.operations.transitions import apply_to_job, build_reschedule_operation
+from django_pgqueue.operations.transitions import apply_operation_to_job, build_reschedule_operation
 from django_pgqueue.policies import limits
 from tests.integration.property.model import FINISHED, WAITING, Job, claimable
 from tests.integration.property.test_job_state_machine import (
@@ -214,7 +214,7 @@ class PolicyStateMachine(JobStateMachine):
         if job is None:
             return
         operation = build_reschedule_operation(HOUR if later else HOUR * 0)
-        reply = self.run_on(number, lambda: apply_to_job(operation, job.id))
+        reply = self.run_on(number, lambda: apply_operation_to_job(operation, job.id))
         assert reply.accepted is (job.state in WAITING)
         if reply.accepted:
             job.becomes_due(later=later)
