@@ -238,7 +238,7 @@ def _describe_cancelled_job(records: JobRecords) -> ExplanationText:
 
 
 def _get_last_event_actor_and_note(records: JobRecords, kind: EventKind) -> tuple[str, str]:
-    """Return the actor and note of the job's most recent event of the given kind."""
+    """Return who caused the job's most recent event of the given kind, and that event's note."""
     for event in reversed(records.events):
         if event.kind == kind:
             return event.actor or _("an unknown user"), event.note_start
@@ -288,10 +288,10 @@ def _make_explanation(template: str, **parts: ExplanationValue) -> ExplanationTe
 
 
 def explain_repeated_claims(records: JobRecords, attempts: Sequence[Attempt]) -> tuple[ExplanationText, ...]:
-    """Explain how many times the job was claimed and how each earlier attempt ended.
+    """Build sentences that say how often the job was claimed and how each earlier attempt ended.
 
-    This is omitted for a job that was claimed only once. A further sentence summarizes any rejected writes
-    that were not already mentioned.
+    A job that was claimed only once needs no such explanation. A final sentence lists any other writes that
+    were rejected because their worker no longer owned the job.
     """
     claims = records.job.generation
     earlier_attempts = [attempt for attempt in attempts if attempt.generation < claims]
@@ -327,7 +327,10 @@ def explain_repeated_claims(records: JobRecords, attempts: Sequence[Attempt]) ->
 
 
 def explain_requeue(records: JobRecords, attempts: Sequence[Attempt]) -> tuple[ExplanationText, ...]:
-    """For a waiting job, describe how its last attempt ended and who has changed the job since."""
+    """Explain why a job is waiting again: how its last attempt ended, and who changed the job since.
+
+    Return an empty tuple if the job is not waiting or there is nothing to explain.
+    """
     job = records.job
     if job.state not in WAITING_STATES:
         return ()
@@ -379,7 +382,11 @@ def _get_attempt_outcome_label(records: JobRecords, attempt: Attempt) -> str:
 
 
 def _explain_attempt(records: JobRecords, attempt: Attempt) -> Iterator[ExplanationText]:
-    """Yield clauses for an attempt's outcome, its main rejected write, and changes before the next claim."""
+    """Yield phrases that describe one attempt to run the job.
+
+    The phrases cover how the attempt ended, a write that was rejected after its worker lost the job (if any),
+    and changes made to the job before the next claim.
+    """
     yield _describe_attempt_outcome(records, attempt)
     if rejection := _get_most_relevant_rejected_write(attempt):
         yield _describe_rejected_write(rejection, attempt)
@@ -451,7 +458,11 @@ def _get_attempt_end_message_template(event: Any) -> str:
 
 
 def _describe_job_changes(records: JobRecords, generation: int) -> Iterator[ExplanationText]:
-    """Yield a clause for each change by an operator or a duplicate enqueue before the job's next claim."""
+    """Yield a phrase for each change made to the job between one claim and the next.
+
+    `generation` is the number of the earlier claim. Examples of changes are a manual retry, a move to another
+    queue, and replacement by a duplicate job.
+    """
     templates = {
         EventKind.RETRIED: _("{who} retried it at {at}"),
         EventKind.RUN_NOW: _("{who} requested an immediate run at {at}"),
@@ -473,7 +484,11 @@ def _get_event_template_values(event: Any) -> dict[str, str | datetime]:
 
 
 def _get_most_relevant_rejected_write(attempt: Attempt) -> RejectedWriteRecord | None:
-    """Return the attempt's rejected completion or failure, falling back to its first rejected write."""
+    """Choose which of an attempt's rejected database writes to mention in the job's summary.
+
+    Prefer the write that tried to mark the job as done or failed. Otherwise, return the first rejected write,
+    or None if there were none.
+    """
     rejected_outcomes = [
         rejection for rejection in attempt.rejections if rejection.action in _OUTCOME_ACTIONS
     ]
@@ -518,7 +533,10 @@ MAX_FETCHED_RELATED_JOBS = 1_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RelatedJob:
-    """A prerequisite or dependent of a job. `task` and `state` are empty if it has been deleted."""
+    """A job that another job depends on, or that depends on another job.
+
+    `task` and `state` are empty if the related job has been deleted.
+    """
 
     job_id: int
     allow_failure: bool
@@ -527,8 +545,9 @@ class RelatedJob:
 
     @property
     def is_failed_prerequisite(self) -> bool:
-        """Whether this job prevents its dependent from running because it failed, was cancelled or was
-        deleted.
+        """Whether this job did not succeed and so prevents the job that depends on it from running.
+
+        This is true for a failed, cancelled or deleted job, unless the dependency allows failure.
         """
         return self.state not in (*UNFINISHED_STATES, State.DONE) and not self.allow_failure
 
@@ -539,7 +558,7 @@ class RelatedJob:
 
     @property
     def reference(self) -> ExplanationValue:
-        """The job's ID and state, as a placeholder value for a `Sentence`."""
+        """The job's ID and state for use in a message. The admin links to the job if it still exists."""
         if not self.state:
             return ExplanationText(template=_("{job} (deleted)"), parts={"job": str(self.job_id)})
         return ModelObjectReference(model_name="job", key=str(self.job_id), state=self.state)
@@ -609,8 +628,9 @@ def _fetch_related_jobs(
 def describe_blocking_prerequisite(
     job: Any, prerequisites: RelatedJobList | None, failures: Iterable[Any]
 ) -> ExplanationText | None:
-    """Describe the prerequisite that blocks the job or caused its cancellation. Return None if neither
-    applies.
+    """Describe the prerequisite job that this job is waiting for or was cancelled because of.
+
+    Return None if the job was neither blocked nor cancelled by a prerequisite.
     """
     if prerequisites is None or not job.awaits_prerequisites:
         return None

@@ -55,10 +55,10 @@ def classify_queue_health(
     thresholds: Thresholds,
     wildcard_status: QueueStatus | None = None,
 ) -> tuple[QueueHealth, str]:
-    """Return a queue's health and a translated explanation.
+    """Classify a queue as idle, busy, paused, behind, stuck or unserved (without a worker).
 
-    `recent_stats` must cover at least the last hour. `wildcard_status` is the status of "*", whose settings
-    apply to all queues.
+    Return the classification and a translated explanation. `recent_stats` must cover at least the last hour.
+    `wildcard_status` is the status of the special queue name "*", which records a pause of all queues.
     """
     if queue.is_paused:
         return QueueHealth.PAUSED, _describe_queue_pause(queue, wildcard_status)
@@ -91,16 +91,18 @@ def classify_queue_health(
 
 
 def _can_queue_start_job(queue: QueueStatus, workers: Sequence[WorkerStatus]) -> bool:
-    """Return whether a job in the queue could start now. A queue that is waiting for a free slot is not
-    stuck.
-    """
+    """Return whether the queue is below its concurrency limit and a worker can take its jobs."""
     if queue.concurrency is not None and queue.running >= queue.concurrency:
         return False
     return any(worker.running < worker.concurrency for worker in workers if worker.serves(queue.name))
 
 
 def _time_since_last_claim(queue: QueueStatus, recent_stats: RecentStats) -> timedelta:
-    """Return the time since the end of the last minute in which a job was claimed from the queue."""
+    """Estimate how long ago a worker last claimed a job from the queue.
+
+    Statistics are stored per minute, so the time is measured from the end of that minute. Return
+    `timedelta.max` if there was no recent claim.
+    """
     if recent_stats.claimed_at is None:
         return timedelta.max
     return queue.at - recent_stats.claimed_at - timedelta(minutes=1)
@@ -166,10 +168,14 @@ class QueueOverview:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rerun:
-    """A job that was reclaimed after `worker` lost its lease on `generation`.
+    """A job that was claimed again because the previous worker lost its lease.
 
-    If `is_rejected`, that worker's outcome was rejected at time `at`, `late_by` after it lost the job. Otherwise,
-    `at` is when the job was reclaimed. `task` can be empty if the job has been deleted.
+    `worker` is the previous worker, and `generation` is the number of that worker's claim. `task` can be
+    empty if the job has been deleted.
+
+    `is_rejected` is true if the previous worker still tried to save a result. In that case, `at` is when the
+    result was rejected, and `late_by` is how long after losing the job that happened. Otherwise, `at` is when
+    the job was claimed again.
     """
 
     job_id: int
@@ -218,7 +224,7 @@ class OldestSnapshot:
 
     @property
     def kind(self) -> str:
-        """The translated type of the snapshot's holder."""
+        """A translated label for what keeps the database snapshot open, such as "session"."""
         return _(self.holder)
 
 
@@ -280,10 +286,12 @@ OLD_SNAPSHOT_TRANSACTIONS = 1_000_000
 def find_queue_problems(
     queues: Sequence[QueueOverview], workers: Sequence[WorkerStatus], thresholds: Thresholds
 ) -> Iterator[Problem]:
-    """Yield problems for unhealthy queues, most delayed first, then for queues with rejected completions.
+    """Yield a problem for each queue whose jobs are delayed or have no worker, longest delay first.
 
-    A queue is briefly unserved while its only worker restarts, so that is critical only after a job has
-    waited longer than `thresholds.behind_after`.
+    Then yield a warning for each queue in which a worker's result was rejected in the last hour.
+
+    A queue briefly has no worker while its only worker restarts. A missing worker is therefore critical only
+    after a job has waited longer than `thresholds.behind_after`.
     """
     queues = sorted(queues, key=_get_longest_job_delay, reverse=True)
     unserved = [queue.name for queue in queues if queue.health == QueueHealth.UNSERVED]
@@ -335,7 +343,10 @@ def find_queue_problems(
 
 
 def report_unchecked_queues(checked_count: int) -> Iterator[Problem]:
-    """Yield a warning that only `checked_count` queues were checked. Pass 0 if all queues were checked."""
+    """Yield a warning if there were too many queues for the health check to cover.
+
+    `checked_count` is the number of queues at which the check stopped, or 0 if no queue was left out.
+    """
     if checked_count:
         text = _("Only the first %(count)s queues, ordered by name, were checked")
         yield Problem(
@@ -354,9 +365,9 @@ def _get_longest_job_delay(queue: QueueOverview) -> timedelta:
 
 
 def find_frequent_failure_problems(groups: Sequence[FailureGroup], thresholds: Thresholds) -> Iterator[Problem]:
-    """Yield a warning for each frequent group of failures, unless its jobs have since succeeded.
+    """Yield a warning for each task that has often failed with the same cause.
 
-    Cancellations by an operator or a workflow are ignored.
+    Failures are ignored if the affected jobs have since succeeded. Cancellations are ignored too.
     """
     for group in groups:
         if group.count >= thresholds.failures and group.is_open and group.kind not in CANCELLATION_KINDS:

@@ -58,7 +58,7 @@ _LEASE_EXPIRY_PATTERN = re.compile(r"The lease expired at ([^;]+);")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelObjectReference:
-    """A reference to a job, limit or queue in a `Sentence`. The admin renders it as a link."""
+    """A job, limit or queue that is mentioned in a message. The admin renders it as a link."""
 
     model_name: str
     key: str
@@ -68,13 +68,14 @@ class ModelObjectReference:
         return f"{self.key} ({_(self.state)})" if self.state else self.key
 
 
-ExplanationValue: TypeAlias = "str | int | datetime | ObjectReference | Sentence | tuple[Sentence, ...]"
+ExplanationValue: TypeAlias = "str | int | datetime | ModelObjectReference | ExplanationText | tuple[ExplanationText, ...]"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExplanationText:
-    """A `str.format()` template and its values, which can be rendered as HTML or, with `str()`, as plain
-    text.
+    """A message that explains a job's history, stored as a format string and its values.
+
+    The values are kept separate so that the admin can render them as HTML. `str()` returns plain text.
     """
 
     template: str
@@ -99,7 +100,7 @@ class AttemptStatus(TextChoices):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RejectedWriteRecord:
-    """A write that was rejected because the attempt no longer owned the job."""
+    """A worker's database write that was rejected because the worker no longer owned the job."""
 
     created_at: datetime
     action: str
@@ -108,10 +109,11 @@ class RejectedWriteRecord:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Attempt:
-    """One claim of a job. Times that were not recorded are None.
+    """One attempt to run a job, from the worker's claim to the outcome.
 
-    `waited_since` is when the job started waiting for this claim. `ended_at` is when the attempt stopped
-    owning the job. `rejections` are the writes that its worker tried after that.
+    `waited_since` is when the job started waiting for this claim. `ended_at` is when the worker stopped
+    owning the job. `rejections` are the database writes that the worker tried after that. Times that were not
+    recorded are None.
     """
 
     generation: int
@@ -124,7 +126,7 @@ class Attempt:
 
     @property
     def last_rejected_at(self) -> datetime | None:
-        """The time of the last rejected write, which shows that the attempt was still running then."""
+        """When the worker last tried to write to the job after losing ownership, or None."""
         return max((rejection.created_at for rejection in self.rejections), default=None)
 
 
@@ -141,7 +143,7 @@ class HistoryEntry:
 
 
 def format_explanation_value(part: ExplanationValue) -> str:
-    """Format a placeholder value of a `Sentence` as plain text."""
+    """Format a value, such as a datetime or a nested message, for a plain-text job explanation."""
     if isinstance(part, tuple):
         return "; ".join(map(str, part))
     return format_timestamp(part) if isinstance(part, datetime) else str(part)
@@ -188,7 +190,10 @@ class JobRecords:
 
 
 def fetch_job_records(job: Any, *, failures: bool, rejections: bool, events: bool, using: str) -> JobRecords:
-    """Fetch the requested kinds of record for a job returned by `fetch_annotated_job()`."""
+    """Fetch a job's recent failures, rejected writes and events.
+
+    Each boolean argument selects one kind of record. `job` must come from `fetch_annotated_job()`.
+    """
     rows_by_kind = {
         "failures": _fetch_failures(job.pk, using) if failures else [],
         "rejections": _fetch_rejected_writes(job.pk, using) if rejections else [],
@@ -290,7 +295,7 @@ def get_attempt_failure(records: JobRecords, generation: int) -> Any:
 
 
 def get_events_for_claim(records: JobRecords, generation: int) -> list[Any]:
-    """Return the events between this generation's claim and the next claim, oldest first."""
+    """Return the job's events between claim number `generation` and the next claim, oldest first."""
     return [event for event in records.events if event.generation == generation]
 
 
@@ -318,7 +323,7 @@ def parse_lease_expiry(failure: Any) -> datetime | None:
 
 
 def get_job_wait_start_time(records: JobRecords, generation: int) -> datetime | None:
-    """Return when the job started waiting for the claim with this generation, or None if unknown."""
+    """Return when the job started waiting before claim number `generation`, or None if unknown."""
     since: datetime | None = records.job.enqueued_at
     if generation > 1:
         since = _get_attempt_outcome(records, generation - 1)[1]
@@ -400,9 +405,9 @@ def _get_attempt_outcome(records: JobRecords, generation: int) -> tuple[AttemptS
 
 
 def build_history_entries(records: JobRecords, attempts: Sequence[Attempt]) -> tuple[HistoryEntry, ...]:
-    """Build the job's timeline entries, oldest first.
+    """Merge the job's claims, failures, rejected writes and events into a timeline, oldest first.
 
-    A claim with no recorded time is placed after the last failure or event of the previous generation.
+    A claim with no recorded time is placed after the last failure or event of the previous attempt.
     """
     job, claims = records.job, records.job.generation
     last_record_at: dict[int, datetime] = {}

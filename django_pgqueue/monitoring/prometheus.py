@@ -49,9 +49,10 @@ def render_metrics(collector: Collector, *, accept: str) -> tuple[bytes, str]:
 
 
 class WorkerMetrics(Collector):
-    """A Prometheus collector for one worker's statistics since startup, plus the process's default registry.
+    """A Prometheus collector that exports one worker's statistics since the worker started.
 
-    `slots` is the worker's concurrency, and `free` returns the number of idle slots.
+    The metrics in `prometheus_client`'s default registry are included. `slots` is the number of jobs that the
+    worker can run concurrently, and `free` returns how many more it could start now.
     """
 
     def __init__(self, stats: StatsCollector, *, slots: int, free: Callable[[], int]) -> None:
@@ -91,7 +92,10 @@ class WorkerMetrics(Collector):
 
 
 class QueueMetrics(Collector):
-    """A Prometheus collector for the database-wide `Overview`. Every process reports the same values."""
+    """A Prometheus collector that exports the status of all queues and workers.
+
+    The values come from the database, so they do not depend on which process is scraped.
+    """
 
     def __init__(self, overview: Overview) -> None:
         self._overview = overview

@@ -37,7 +37,7 @@ FLUSH_TIMEOUT_MS = 2000
 
 
 class OpenTelemetryTracer:
-    """Create a span for each attempt, and for each enqueue call made within a trace. Keeps no per-job state."""
+    """Create OpenTelemetry spans for job attempts, and for enqueue calls made within a trace."""
 
     def __init__(self, provider: trace.TracerProvider | None, *, same_trace: bool) -> None:
         self._provider = provider
@@ -46,9 +46,10 @@ class OpenTelemetryTracer:
         self._error_logged = False
 
     def enqueue(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Run an enqueue call in a producer span, adding its context to the task or workflow in `args[0]`.
+        """Call the enqueue function inside an OpenTelemetry producer span.
 
-        No span is created unless the current span is recording.
+        `args[0]` is the task or workflow to enqueue. The trace context is added to its headers, so that the
+        worker can link to this span. No span is created unless the caller is being traced.
         """
         if not args or not self._is_current_span_recording():
             return call(*args, **kwargs)
@@ -157,7 +158,9 @@ class OpenTelemetryTracer:
 
     @contextmanager
     def _suppress_tracing_errors(self) -> Iterator[None]:
-        """Suppress OpenTelemetry errors and log only the first. Exceptions that interrupt a job still
+        """Suppress OpenTelemetry errors so that tracing cannot make a job fail.
+
+        Only the first error is logged. Exceptions raised to interrupt a job, such as a timeout, still
         propagate.
         """
         try:
@@ -194,7 +197,10 @@ def _get_enqueue_span_attributes(target: Task | Workflow) -> dict[str, Any]:
 
 
 def _inject_trace_context(target: Any, span: Span) -> Any:
-    """Return the task or workflow with the trace context in its headers, unless they would become too large."""
+    """Return a copy of the task or workflow with the current trace context added to its headers.
+
+    A task is left unchanged if the span is not recording or the headers would exceed their size limit.
+    """
     if not span.is_recording():
         return target
     carrier: dict[str, str] = {}
@@ -230,7 +236,10 @@ def _get_enqueue_result_span_attributes(results: Any) -> dict[str, Any]:
 
 
 def _record_outcome_on_span(span: Span, outcome: AttemptOutcome | None, claimed_job: ClaimedJob) -> None:
-    """Record the job's next state and any error type on the span, as known to the thread that ran the job."""
+    """Record the result of a job attempt on its span: the job's next state and any error type.
+
+    This is the result seen by the thread that ran the job. The database can still reject that result later.
+    """
     if claimed_job.outcome_flags.abandoned:
         if not claimed_job.lease_state.cancel_requested:
             _record_error_on_span(span, _get_exception_name(JobTimeout))

@@ -119,13 +119,11 @@ CountersByTask = dict[tuple[str, str], TaskCounters]
 
 
 class StatsCollector:
-    """Count a worker's claims and attempt outcomes in memory.
+    """Count a worker's claims and attempt outcomes in memory. The methods are thread-safe.
 
-    The methods are thread-safe. The worker loop makes most calls, and takes the lock once per batch.
-
-    Two histograms have a single writer and need no lock. The worker loop records the duration of claim
-    queries, in seconds, in `claims`. The heartbeat records the fraction of each lease that remained in
-    `renewals`.
+    Two histograms need no lock, because each is written by only one thread. The worker's main loop writes
+    `claims`, the duration of claim queries in seconds. The heartbeat writes `renewals`, the fraction of each
+    lease that remained when it was renewed.
     """
 
     def __init__(self) -> None:
@@ -171,7 +169,7 @@ class StatsCollector:
                 count.run_histogram[bisect_left(DURATION_BOUNDS, seconds)] += 1
 
     def record_terminated_jobs(self, jobs: Iterable[TerminatedJob]) -> None:
-        """Count jobs that were failed or cancelled because their final lease expired."""
+        """Count jobs that were marked failed or cancelled, instead of retried, when their lease expired."""
         with self._lock:
             for job in jobs:
                 count = self._get_or_create_task_counters(job)
@@ -183,7 +181,7 @@ class StatsCollector:
                     count.failed += 1
 
     def record_rejection(self, lease: Lease) -> None:
-        """Count an attempt that ended because one of its own writes was rejected."""
+        """Count an attempt that stopped on a write rejected because the worker no longer owned the job."""
         with self._lock:
             self._get_or_create_task_counters(lease).rejected += 1
 
@@ -302,8 +300,10 @@ class StatsFlusher:
     _error_logged: bool = field(default=False, init=False)
 
     def run_once(self) -> int:
-        """Write one batch of counts. Return 1 if it was a resend, so newer counts may remain, and 0
-        otherwise.
+        """Save the worker's unsaved statistics to the database.
+
+        If the previous write was not confirmed, repeat that write instead and return 1, to tell the caller
+        that newer statistics may still be unsaved. Otherwise, return 0.
 
         Raises:
             DatabaseError: If the database is unavailable or another connection has a conflicting lock.
@@ -339,7 +339,7 @@ class StatsFlusher:
         }
 
     def _log_write_error(self, error: DatabaseError) -> None:
-        """Log only the first write error, such as one from a trigger. Jobs do not depend on the statistics."""
+        """Log a warning the first time that saving statistics fails. Later failures are not logged."""
         if not self._error_logged:
             self._error_logged = True
             logger.warning(
@@ -369,7 +369,7 @@ class StatsPruner:
     using: str
 
     def run_once(self) -> int:
-        """Delete one batch of old rows and return the count. Rows that cannot be deleted may remain."""
+        """Delete one batch of old statistics rows, skipping locked rows, and return the number deleted."""
         params: dict[str, Any] = {"keep": STATS_RETENTION, "limit": PRUNE_BATCH_SIZE}
         try:
             with atomic_with_lock_timeout(self.using), connections[self.using].cursor() as cursor:
@@ -494,7 +494,10 @@ TIME_SERIES = """
 
 
 def fetch_time_series(period: timedelta, *, step: timedelta, using: str) -> list[TimeSeriesPoint]:
-    """Return totals for each `step` of the most recent `period`, oldest first. Empty intervals are omitted."""
+    """Return job statistics for the last `period`, summed over intervals of length `step`.
+
+    The oldest interval comes first. Intervals without activity are omitted.
+    """
     with connections[using].cursor() as cursor:
         params: dict[str, Any] = {"over": period, "step": step}
         cursor.execute(TIME_SERIES, params)

@@ -41,12 +41,25 @@ MAX_COUNTED_PER_LIMIT = 1000
 class QueueStatus:
     """A queue's settings and job counts at the database time `at`.
 
+    `name` is the queue's name, or `"*"` for the entry that records a pause of all queues. `concurrency` is
+    the maximum number of the queue's jobs that can run concurrently across all workers, or `None` if unlimited.
+
+    `has_pause` is true if the queue is paused by name, and `are_all_paused` is true if all queues are paused
+    with `"*"`. `paused_at` is when the queue was paused by name, `paused_by` is who paused it, and
+    `resume_at` is when that pause ends automatically. If not set, the times are `None` and `paused_by` is
+    empty. All three keep their values after a timed pause has ended.
+
+    `ready` counts jobs that are waiting for a worker, `running` counts jobs that a worker has claimed,
+    `scheduled` counts jobs that were deferred to a later time, and `blocked` counts jobs that are waiting for
+    a limit or for prerequisite jobs.
+
     Counts are capped: `ready` at 10,001 per queue, `running` and `scheduled` at 10,001 across all queues, and
     `blocked` at 1,001 each for limits and prerequisites across all queues.
 
-    `has_pause` is true if the queue was paused by name. `expired` counts running jobs with an expired lease, the
-    oldest of which expired `expired_for` ago. `overdue` counts scheduled jobs that are already due.
-    `oldest_due_age` is how long the oldest due job has been waiting.
+    `expired` counts running jobs with an expired lease. `expired_for` is how long ago the first of those
+    leases expired, or `None` if there are none. `overdue` counts scheduled jobs that are already due.
+    `oldest_due_age` is how long the oldest ready or overdue job has been waiting, or `None` if there is no
+    such job.
     """
 
     name: str
@@ -188,7 +201,11 @@ def format_capped_count(count: int, cap: int = MAX_COUNTED_JOBS) -> str:
 
 
 class WorkerHealth(TextChoices):
-    """A worker's liveness, based on its last heartbeat. It has no effect on who owns a job."""
+    """Whether a worker is alive, draining (shutting down gracefully) or presumed dead.
+
+    The value is based on the worker's last heartbeat and is only for monitoring. Leases decide who owns a
+    job.
+    """
 
     ALIVE = "alive", gettext_lazy("alive")
     DRAINING = "draining", gettext_lazy("draining")
@@ -227,7 +244,7 @@ class WorkerStatus:
 
     @property
     def is_drain_pending(self) -> bool:
-        """Whether a drain was requested but the worker is not draining yet."""
+        """Whether the worker has been asked to shut down gracefully but has not started to do so."""
         return self.drain_requested_at is not None and self.health != WorkerHealth.DRAINING
 
     def serves(self, queue: str) -> bool:
@@ -277,8 +294,9 @@ WORKERS = """
 
 
 def fetch_workers(worker_id: str | None = None, *, using: str) -> list[WorkerStatus]:
-    """Return up to MAX_LISTED_WORKERS registered workers, most recently seen first, optionally filtered by
-    ID.
+    """Return the status of registered workers, most recently seen first.
+
+    Pass `worker_id` to select one worker. At most MAX_LISTED_WORKERS are returned.
     """
     with connections[using].cursor() as cursor:
         cursor.execute(WORKERS, {"most": MAX_LISTED_WORKERS, "id": worker_id})
@@ -390,9 +408,10 @@ def fetch_failure_groups(
     max_groups: int = MAX_FAILURE_GROUPS,
     before: int = MAX_ID,
 ) -> tuple[list[FailureGroup], int]:
-    """Return the failure groups of the most recent `period`, largest first, and the total number of failures.
+    """Group the failures of the last `period` by task and cause.
 
-    Only the newest `max_failures` failures with an ID below `before` are read.
+    Return the groups, largest first, and the total number of failures. To keep the query fast, only the
+    newest `max_failures` failures with an ID below `before` are read.
     """
     params: dict[str, Any] = {"over": period, "most": max_failures, "groups": max_groups, "before": before}
     with connections[using].cursor() as cursor:
@@ -432,10 +451,16 @@ def fetch_failed_job_ids(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LimitStatus:
-    """A limit's effective settings and job counts. A setting of `None` means unlimited.
+    """The settings and job counts of a concurrency or rate limit, with any operator overrides applied.
 
-    `rate` is in starts per second. `active` (ready or running) and `blocked` are capped at 1,001.
-    `next_token_in` is the time until the rate limit allows another start, or `None` if it does now.
+    `key` identifies the limit, which all jobs with that key share. `concurrency` is the maximum number of
+    those jobs that can be ready or running concurrently. `rate` is the number of job starts allowed per second,
+    and `burst` is how many jobs the rate limit lets start together after an idle period. A setting of `None`
+    means unlimited.
+
+    `active` counts the ready and running jobs, and `blocked` counts the jobs that are waiting for this limit.
+    Both counts are capped at 1,001. `next_token_in` is the time until the rate limit allows another start, or
+    `None` if a start is allowed now or there is no rate limit.
     """
 
     key: str
@@ -471,7 +496,10 @@ _RATE_UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 def format_rate(rate: float) -> str:
-    """Format starts per second in a form such as "100/m", preferring the shortest unit that gives an integer."""
+    """Format a rate limit, given in job starts per second, as text such as "100/m".
+
+    Prefer the shortest time unit (second, minute, hour or day) for which the count is an integer.
+    """
     for unit, seconds in _RATE_UNITS.items():
         count = rate * seconds
         if round(count) >= 1 and abs(count - round(count)) < 1e-6 * count:

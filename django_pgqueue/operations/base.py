@@ -52,7 +52,11 @@ JOB_LOCKED = OperationResult(accepted=False, message=gettext_noop("the job's row
 
 
 def build_job_changed_result(state: str) -> OperationResult:
-    """Return the result of an accepted operation. The state `running` means that cancellation was requested."""
+    """Build the result of an operation that changed a job and left it in `state`.
+
+    Only a cancellation request leaves a job running, so the message for that state is "cancellation
+    requested".
+    """
     message = "cancellation requested" if state == State.RUNNING else str(state)
     return OperationResult(accepted=True, message=message, state=str(state))
 
@@ -146,10 +150,10 @@ def get_queryset_database(jobs: QuerySet[Job, Any]) -> str:
 
 
 def validate_datetime_or_delay(run_after: datetime | timedelta, *, name: str = "run_after") -> datetime | timedelta:
-    """Validate a datetime or timedelta, and convert a datetime to UTC. Naive values use the current time
-    zone.
+    """Validate an argument that is either a datetime or a delay from now.
 
-    Raises `TypeError` for other types and `ValueError` for a value that is out of range.
+    Return a datetime converted to UTC, or a timedelta unchanged. A naive datetime is interpreted in the
+    current time zone. Raise `TypeError` for other types and `ValueError` for a value that is out of range.
     """
     if isinstance(run_after, timedelta):
         if not RUN_AFTER.contains(run_after):

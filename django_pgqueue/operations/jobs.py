@@ -108,8 +108,9 @@ def retry(job: JobReference, /, *, by: str = "", using: str | None = None) -> Op
 
 
 def run_now(job: JobReference, /, *, by: str = "", using: str | None = None) -> OperationResult:
-    """Make a scheduled job due immediately, skipping its delay or retry backoff. Limits and prerequisites
-    still apply.
+    """Make a scheduled job due immediately, skipping its delay or retry backoff.
+
+    The job still waits for any concurrency limit, rate limit or prerequisite jobs.
 
     Args:
         job: A job ID, `TaskResult` or `Job` instance.
@@ -192,7 +193,8 @@ def revoke_lease(
 
     Args:
         job: A job ID, TaskResult or Job instance.
-        generation: The fencing token of the lease to revoke. A job that was claimed again is left unchanged.
+        generation: The job's generation (its claim counter) when you read the job. If the job has been
+            claimed again since then, it is left unchanged.
         by: The name to record in Event.actor.
         using: The database alias. Defaults to the queue's database.
 
@@ -342,7 +344,9 @@ JOB_RUNNING = build_job_unchanged_result(
 
 
 def delete(job: JobReference, /, *, by: str = "", using: str | None = None) -> OperationResult:
-    """Delete a job with its failures, effects, events and rejections. A running job is not deleted.
+    """Delete a job and its related records. A running job is not deleted.
+
+    The related records are the job's failures, events, rejected writes and results saved by `once()`.
 
     Args:
         job: A job ID, `TaskResult` or `Job` instance.
@@ -413,10 +417,11 @@ def delete_batch(
     include_history: bool = True,
     before_delete: Callable[[Jobs], object] = lambda jobs: None,
 ) -> dict[int, OperationResult]:
-    """Delete jobs in one transaction and return the results by ID. Jobs whose rows are locked are omitted.
+    """Delete jobs in one transaction and return a result for each job ID.
 
-    Rows are locked in ID order. `before_delete` is called inside the transaction with the jobs to delete.
-    Without `include_history`, events and rejections are kept, as they are when a job is pruned.
+    Rows are locked in ID order. Jobs that another transaction has locked are skipped and get no result.
+    `before_delete` is called inside the transaction with the jobs to delete. If `include_history` is false,
+    the jobs' `Event` and `Rejection` rows are kept.
     """
     batch, jobs = list(ids), Job.objects.using(using)
     try:

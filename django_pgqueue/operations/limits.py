@@ -27,8 +27,9 @@ def set_limit(
     by: str = "",
     using: str | None = None,
 ) -> None:
-    """Override a concurrency or rate limit until `clear_limit()` is called. Ready and running jobs are not
-    affected.
+    """Override a concurrency or rate limit until `clear_limit()` is called.
+
+    Jobs that are already ready or running are not affected.
 
     Args:
         key: The limit key, as shown by `pgqueue limits list`.
@@ -87,7 +88,11 @@ def clear_limit(key: str, /, *, by: str = "", using: str | None = None) -> bool:
 
 
 def save_limit_overrides(key: str, changes: dict[str, Any], *, by: str, using: str | None = None) -> None:
-    """Save a limit's overrides and notify workers. Columns that workers update concurrently are not written."""
+    """Save an operator's overrides of a concurrency or rate limit, and notify workers.
+
+    For an existing limit, only the overrides and who set them and when are written, because workers update
+    the other columns concurrently.
+    """
     using = queue_database(using)
     actor = sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR)
     LimitState.objects.using(using).update_or_create(

@@ -46,9 +46,14 @@ REMOVED_FROM_CODE_ERROR = "the schedule is no longer declared by any task"
 class ScheduleStatus:
     """A schedule's status at the database time `at`. All times are in UTC.
 
-    `description` is the rule in plain English. If the rule is invalid, it is empty and `problem` has the error.
+    `schedule` is the `Schedule` model instance. `description` is the schedule's rule in plain English, and
+    `zone` is the time zone in which the rule is evaluated. `problem` is normally empty. If the rule is
+    invalid, `problem` has the error, `description` is empty and `zone` is the project's default time zone.
+
     `occurrences` are the next due times, starting with the missed one if the schedule is overdue; a disabled
-    schedule has none. `last_job_state` is `None` if the schedule has not run or its last job was deleted.
+    or invalid schedule has none. `last_run_at` is the latest due time for which a job was enqueued or
+    skipped, or `None` if there has been none. `last_job_state` is the state of the schedule's most recent
+    job, or `None` if the schedule has not run or that job was deleted.
     """
 
     schedule: Schedule
@@ -73,7 +78,7 @@ class ScheduleStatus:
 
     @property
     def is_from_code(self) -> bool:
-        """Whether the schedule was created from a task's declaration, even one that has since been removed."""
+        """Whether the schedule was originally declared in code, rather than created manually."""
         return self.schedule.declared is not None
 
     @property
@@ -83,7 +88,7 @@ class ScheduleStatus:
 
     @property
     def is_overdue(self) -> bool:
-        """Whether the next occurrence was missed, which suggests that no worker can enqueue its job."""
+        """Whether the schedule missed its due time, which suggests that no worker can enqueue its job."""
         return bool(self.occurrences) and self.at - self.occurrences[0] > MISSED_AFTER
 
 
@@ -403,8 +408,11 @@ def _get_task_database(declaration: ScheduleDeclaration) -> str:
 
 
 def _get_schedule_fields_to_update(row: Schedule, declared_values: dict[str, Any] | None) -> dict[str, Any]:
-    """Return the schedule fields to update since the last sync. `declared_values` is `None` for a removed
-    declaration.
+    """Compare a stored schedule with its declaration in code, and return the field values to update.
+
+    A declared field is included only if the code has changed since the last sync, which preserves manual
+    edits. `declared_values` is `None` if the declaration was removed, in which case the schedule is to be
+    disabled.
     """
     before = row.declared or {}
     if declared_values is None:

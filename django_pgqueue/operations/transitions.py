@@ -56,8 +56,9 @@ _MAX_TRIES = 50
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
-    """A job state transition: its SQL statement, the job states it applies to, and the statement's
-    parameters.
+    """A change that an operator can make to jobs, such as cancelling or retrying them.
+
+    Holds the SQL statement, its parameters, and the job states in which the change is allowed.
     """
 
     statement: str
@@ -97,14 +98,19 @@ CANCEL = f"""
 
 
 def build_cancel_operation(*, force: bool = False) -> Operation:
-    """Return the operation that cancels waiting jobs and requests that running jobs stop. `force` interrupts
-    them.
+    """Build the operation that cancels waiting jobs and asks running jobs to stop.
+
+    With `force`, running jobs are interrupted instead of stopping when they next check for cancellation.
     """
     return Operation(statement=CANCEL, states=UNFINISHED_STATES, params={"force": force})
 
 
 def _expires_at_sql(at: str) -> str:
-    """Return the SQL for a job's `expires_at`, cleared if the job would expire by its new due time `at`."""
+    """Return a SQL expression for the expiry time of a job that is rescheduled to `at`.
+
+    The expiry time is kept if it is later than `at`. Otherwise it becomes NULL, so that the job can still
+    run.
+    """
     return f"CASE WHEN j.expires_at > {at} THEN j.expires_at END"
 
 
@@ -151,8 +157,9 @@ MOVE = f"""
 
 
 def build_move_operation(*, queue: str | None = None, priority: int | None = None) -> Operation:
-    """Return the operation that changes the queue or priority of waiting jobs. `None` keeps the current
-    value.
+    """Build the operation that changes the queue or priority of waiting jobs.
+
+    An argument that is `None` leaves the corresponding field unchanged.
     """
     params = {"queue": queue, "priority": priority}
     return Operation(statement=MOVE, states=WAITING_STATES, params=params)
@@ -258,9 +265,9 @@ def cancel(
 def retry(
     job_id: int, *, by: str = "", within: timedelta | None = None, using: str | None = None
 ) -> OperationResult:
-    """Run a finished job again with its attempt count reset, keeping its generation and history.
+    """Make a finished job run again, with its attempt count reset and its history kept.
 
-    The job is not changed if it is unfinished or another unfinished job has its unique key.
+    The job is not changed if it is unfinished or another unfinished job has the same unique key.
     """
     return apply_operation_to_job(RETRY_OPERATION, job_id, by=by, within=within, using=using)
 
@@ -281,9 +288,10 @@ def apply_operation_to_job(
     within: timedelta | None = None,
     using: str | None = None,
 ) -> OperationResult:
-    """Apply an operation to one job, waiting up to `within` for its row lock.
+    """Apply an operation, such as cancel or retry, to one job and return the result.
 
-    Retries and lease revocations apply only if the job still has the given `generation`.
+    `within` is the longest time to wait for the job's row lock. If `generation` (the job's claim counter) is
+    given, a retry or lease revocation is rejected when the job has been claimed again since.
     """
     using = queue_database(using)
     generations = {job_id: generation}
@@ -323,8 +331,9 @@ def apply_operation(
 ) -> dict[int, OperationResult]:
     """Apply an operation to jobs in the caller's transaction, and return the results by job ID.
 
-    `generations` maps job IDs to their expected generations. Without `wait`, locked rows are skipped. A job
-    without a result was locked or changed concurrently, and the caller should retry it.
+    `generations` maps each job ID to the expected value of the job's claim counter. Locked rows are skipped
+    unless `wait` is true. A job that is missing from the results was locked or changed concurrently, so the
+    caller should repeat the operation for that job.
     """
     by = sanitize_text(by[:MAX_ACTOR], MAX_ACTOR)
     params = {**operation.params, "by": by, "placeholder_ids": []}
@@ -419,7 +428,10 @@ CANCELLED_DEPENDENTS = f"""
 
 
 def _get_cancelled_dependents(cursor: Any, results: Mapping[int, OperationResult]) -> dict[int, int]:
-    """Return the dependents that were cancelled because of the retried jobs and must be retried with them."""
+    """Find the jobs that were cancelled because they depend on the jobs now being retried.
+
+    The caller retries these dependent jobs too. Their IDs are the keys of the returned dictionary.
+    """
     retried = [job_id for job_id, result in results.items() if result.accepted]
     if retried:
         cursor.execute(CANCELLED_DEPENDENTS, {"ids": retried})
@@ -442,7 +454,10 @@ def _explain_why_job_is_unchanged(
     is_last_attempt: bool,
     holder: int | None,
 ) -> OperationResult | None:
-    """Return a result that explains why a job was not changed, or `None` if the operation could succeed now."""
+    """Return a result that explains why an operation did not change a job.
+
+    Return `None` if nothing prevents the change now, so that the caller tries again.
+    """
     if state not in operation.states:
         return build_wrong_state_result(state)
     if operation in (RETRY_OPERATION, REVOKE_LEASE_OPERATION) and expected_generation not in (
@@ -477,7 +492,11 @@ def atomic_with_lock_timeout(using: str, timeout: timedelta | None) -> Iterator[
 def run_with_conflict_retry(
     work: Callable[[], Mapping[int, OperationResult]], using: str
 ) -> Mapping[int, OperationResult]:
-    """Call `work`, retrying after a transaction conflict. Inside an outer atomic block, the error propagates."""
+    """Call `work`, and call it again if its transaction conflicts with another, as in a deadlock.
+
+    Inside an outer atomic block, the error is raised instead, because the outer transaction cannot be
+    restarted here.
+    """
     return work() if connections[using].in_atomic_block else retry_conflicts(work)
 
 
@@ -499,10 +518,10 @@ MAX_LOCKED_JOBS = 100_000
 
 
 def iter_job_generations(queryset: QuerySet[Any, Any], using: str) -> Iterator[tuple[int, int]]:
-    """Yield the ID and generation of each job in a queryset, in ID order.
+    """Yield the ID and generation (claim counter) of each job in a queryset, in ID order.
 
-    All rows are read first, normally into 16 bytes per job, because changing jobs could alter what a slice,
-    subquery or window matches later. No cursor stays open.
+    All rows are read before the first is yielded, because the caller's changes to jobs could alter which rows
+    the queryset matches. This normally takes 16 bytes of memory per job and leaves no cursor open.
     """
     rows = queryset.using(using).values_list("pk", "generation")
     if rows.query.is_sliced or rows.query.distinct_fields or rows.query.combinator:
@@ -559,9 +578,11 @@ def apply_operation_in_batches(
 def _apply_operation_to_batch(
     operation: Operation, batch: Mapping[int, int], by: str, using: str
 ) -> Mapping[int, OperationResult]:
-    """Apply an operation to a batch. Jobs that are locked get no result, and the caller retries them.
+    """Apply an operation to a batch of jobs and return the results by job ID.
 
-    A unique key that another transaction is inserting cannot be skipped, so the batch is bisected to isolate its job.
+    Locked jobs get no result, and the caller tries them again later. SKIP LOCKED cannot skip a job whose
+    unique key another transaction is inserting. If such a job causes a lock timeout, the batch is split in
+    half repeatedly so that the other jobs can be changed.
     """
     results: dict[int, OperationResult] = {}
     deadline = None

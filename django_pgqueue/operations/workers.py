@@ -67,7 +67,7 @@ def drain_worker(worker_id: str, /, *, by: str = "", using: str | None = None) -
 
 
 def get_drain_message(worker: WorkerStatus) -> str:
-    """Return a translated message that explains how the worker will respond to a drain request."""
+    """Return a translated message that says how the worker will react to a graceful shutdown request."""
     if worker.health == WorkerHealth.DEAD:
         return _(
             "no recent heartbeat. The worker will drain only if it reconnects. If it has died, its jobs are"
