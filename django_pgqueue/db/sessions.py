@@ -102,7 +102,7 @@ def _record_state_if_reusable(connection: BaseDatabaseWrapper, applied: Mapping[
     connector = getattr(connection, CONNECTOR, None)
     # A transaction pooler sends the reset to any backend, including those that other clients use. Reuse behind a
     # pooler therefore requires an explicit CONN_MAX_AGE.
-    is_reused_by_default = applied is not None and connector is not None and connector.is_reusable
+    is_reused_by_default = applied is not None and connector is not None and connector.has_reusable_connection
     if configured["CONN_MAX_AGE"] == 0 and not (is_pooled or is_reused_by_default):
         return
     settings = {**(applied or {"client_encoding": "UTF8"})}

@@ -127,7 +127,7 @@ class Claimer:
         """Record that there may be new jobs, or that queue settings have changed. Any thread may call this."""
         self._selector.handle_notification(settings_changed=settings_changed)
 
-    def pop_pause_flag(self) -> bool:
+    def consume_queue_paused_flag(self) -> bool:
         """Return whether a queue was paused since the last call. The loop then releases its unstarted jobs."""
         return self._selector.consume_pause_flag()
 
@@ -136,11 +136,11 @@ class Claimer:
         """The seconds until the next claim if the last one found a limited queue locked, otherwise None."""
         return CONTENDED_RETRY_SECONDS if self._is_contended else None
 
-    def record_unblocked(self, jobs: Sequence[tuple[str, QueuePosition]]) -> None:
+    def record_unblocked_jobs(self, jobs: Sequence[tuple[str, QueuePosition]]) -> None:
         """Rewind the claim cursor to include newly ready jobs, given as (queue, position) pairs."""
         self._cursor.rewind(jobs)
 
-    def claim_in_parts(self, free: int) -> list[Lease]:
+    def claim_in_separate_transactions(self, free: int) -> list[Lease]:
         """Claim up to `free` jobs in separate transactions, to find and skip the rows that made `claim()` fail."""
         settings, queues = self._settings, self._selector.get_next_queues()
         return claim_in_parts_within_limits(
@@ -189,9 +189,9 @@ class Claimer:
         if now - since > self._settings.lease.total_seconds():
             self._error_at = None
         self._registry.stats.record_claims(leases)
-        return [self._build_orphan_outcome(lease) for lease in leases]
+        return [self._build_outcome_for_orphaned_claim(lease) for lease in leases]
 
-    def _build_orphan_outcome(self, lease: Lease) -> AttemptOutcome:
+    def _build_outcome_for_orphaned_claim(self, lease: Lease) -> AttemptOutcome:
         has_run = lease.claimed <= self._latest_claim_before_error
         reason = (
             "the database lost its committed outcome"
@@ -278,25 +278,25 @@ class Reclaimer:
         self._scan_at = 0.0
         self._needs_rescan = False  # The latest scan or reclaim failed, so expired jobs may remain.
 
-    def scan_if_due(self) -> None:
+    def scan_for_expired_leases_if_due(self) -> None:
         """Refresh the list of expired jobs. Raises DatabaseError instead of waiting for a table lock."""
         if time.monotonic() < self._scan_at:
             return
-        self._scan_at = time.monotonic() + self._settings.reclaim_seconds * random.uniform(0.8, 1.0)
+        self._scan_at = time.monotonic() + self._settings.reclaim_interval_seconds * random.uniform(0.8, 1.0)
         self._expired, self._needs_rescan = [], True
         skipped = [*self._registry.keys(), *self._row_errors.get_skipped_rows()]
         keys = self._grace.find_leases_past_grace(
             {**self._selector.get_queue_filter(), **build_exclusion_params(skipped)}
         )
         if (seconds := self._grace.seconds_until_next_scan) is not None:
-            self._scan_within(seconds)
+            self._schedule_scan_within(seconds)
         if keys:
-            self._expired = self._classify(keys)
+            self._expired = self._classify_expired_jobs(keys)
         self._needs_rescan = False
 
     def reclaim(self, size: ClaimSize) -> list[Lease]:
         """Reclaim the next batch of expired jobs. Raises DatabaseError instead of waiting for a table lock."""
-        jobs = self._get_next_batch()
+        jobs = self._get_next_reclaim_batch()
         if not jobs:
             return []
         limit = size.limit
@@ -311,14 +311,14 @@ class Reclaimer:
         if len(leases) < min(limit, len(jobs)):
             # The others were renewed, reclaimed by another worker, or locked. The next scan shows which.
             handled_ids = {job.key[0] for job in jobs}
-            self._scan_within(GRACE_AFTER_LOCK_SECONDS)
+            self._schedule_scan_within(GRACE_AFTER_LOCK_SECONDS)
         self._expired = [job for job in self._expired if job.key[0] not in handled_ids]
         if leases and jobs[0].needs_isolation:
             self._isolated_lease = leases[0].key
-        self._report_reclaimed(leases)
+        self._report_reclaimed_jobs(leases)
         return leases
 
-    def record_finished(self, outcomes: Sequence[AttemptOutcome]) -> None:
+    def record_finished_attempts(self, outcomes: Sequence[AttemptOutcome]) -> None:
         """If the job that is suspected of crashing workers has finished, allow the next such job to be
         reclaimed.
         """
@@ -329,28 +329,28 @@ class Reclaimer:
         """Give the owners of expired leases more time, because they could not reach the database either."""
         if self._expired:
             self._expired, self._needs_rescan = [], True
-            self._scan_within(0)
+            self._schedule_scan_within(0)
         self._grace.record_outage()
 
     @property
     def has_reclaimable_jobs(self) -> bool:
         """Whether an expired job is waiting only for this worker to have capacity."""
-        return bool(self._get_next_batch())
+        return bool(self._get_next_reclaim_batch())
 
     @property
     def is_idle(self) -> bool:
         """Whether the latest scan left nothing to reclaim, now or after a grace period."""
-        return not self._expired and not self._needs_rescan and self.grace_seconds is None
+        return not self._expired and not self._needs_rescan and self.seconds_until_grace_period_ends is None
 
     @property
-    def grace_seconds(self) -> float | None:
+    def seconds_until_grace_period_ends(self) -> float | None:
         """The seconds until the next grace period ends, or None if no expired job is in one."""
         return self._grace.seconds_until_next_scan
 
-    def _scan_within(self, seconds: float) -> None:
+    def _schedule_scan_within(self, seconds: float) -> None:
         self._scan_at = min(self._scan_at, time.monotonic() + seconds)
 
-    def _get_next_batch(self) -> list[ExpiredJob]:
+    def _get_next_reclaim_batch(self) -> list[ExpiredJob]:
         """Return the next jobs that may be reclaimed now and that have the same restrictions."""
         jobs = self._expired
         if self._isolated_lease in self._registry:
@@ -359,7 +359,7 @@ class Reclaimer:
         batch = takewhile(lambda job: get_restrictions(job) == get_restrictions(jobs[0]), jobs)
         return list(islice(batch, MAX_RECLAIM_CANDIDATES))
 
-    def _classify(self, keys: Sequence[LeaseKey]) -> list[ExpiredJob]:
+    def _classify_expired_jobs(self, keys: Sequence[LeaseKey]) -> list[ExpiredJob]:
         # Raw, so that the IDs are one parameter and the statement is prepared once. It uses the primary key of the
         # jobs and the foreign key index of the failures, and locks no rows.
         sql = """
@@ -380,7 +380,7 @@ class Reclaimer:
         settings = self._settings
         leases: list[Lease] = []
 
-        def reclaim_part(part: Sequence[LeaseKey]) -> None:
+        def reclaim_subset_of_jobs(part: Sequence[LeaseKey]) -> None:
             with atomic_with_lock_timeout(settings.using):
                 batch = reclaim(
                     **self._selector.get_queue_filter(),
@@ -393,14 +393,14 @@ class Reclaimer:
             leases.extend(batch)
 
         try:
-            bisect_on_error(reclaim_part, keys, self._row_errors.record_error)
+            bisect_on_error(reclaim_subset_of_jobs, keys, self._row_errors.record_error)
         except DatabaseError as error:
             self._expired, self._needs_rescan = [], True  # Ready jobs proceed until the next scan.
             if not (leases and (is_lock_timeout(error) or is_conflict(error))):
                 raise  # After an outage, Claimer.find_orphaned_claims() finds the jobs that were already reclaimed.
         return leases
 
-    def _report_reclaimed(self, leases: Sequence[Lease]) -> None:
+    def _report_reclaimed_jobs(self, leases: Sequence[Lease]) -> None:
         self._registry.stats.record_reclaims(leases)
         for lease in leases:
             logger.warning(
@@ -420,13 +420,13 @@ class ClaimSize(NamedTuple):
     free_slots: int = 0
 
 
-class Capacity:
+class WorkerCapacity:
     """Computes the size of each claim from the free slots, the prefetch and --max-tasks, on the loop thread."""
 
     def __init__(self, pool: Pool, *, slots: int, prefetch: int, max_tasks: int | None) -> None:
         self._pool = pool
         self._slots = slots
-        self._prefetch = Prefetch(slots, prefetch)
+        self._prefetch = PrefetchSizer(slots, prefetch)
         self._max_tasks = max_tasks
         self.claimed = 0  # Excludes jobs that were released without starting. Also read by the main thread.
         self.may_gather = False  # True if no other job was waiting for the last saved outcomes.
@@ -443,7 +443,7 @@ class Capacity:
             limit = min(limit, self._max_tasks - self.claimed)
         return ClaimSize(max(limit, 0), max(min(limit, free, self._slots - held), 0))
 
-    def is_stalled(self) -> bool:
+    def has_stalled_prefetched_jobs(self) -> bool:
         """Whether jobs have waited for a slot for too long."""
         return self._pool.longest_wait() > MAX_PREFETCH_WAIT_SECONDS
 
@@ -465,7 +465,7 @@ class Capacity:
             stopping.wait(min(seconds, MAX_GATHER_SECONDS))
 
 
-class Prefetch:
+class PrefetchSizer:
     """Sizes the prefetch from the measured duration of jobs: many for very short jobs, none for long ones.
 
     The size grows by at most one per finished job, so that a few short jobs do not cause many long ones to be

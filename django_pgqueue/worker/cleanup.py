@@ -64,11 +64,11 @@ class ConnectionCleaner:
         self._reusable: dict[str, ReusableConnection] = {}
         self._non_postgres_aliases: set[str] = set()
         for alias in connections:
-            self._track_alias(alias)
+            self._track_database_alias(alias)
 
     def clean_up_after_job(self) -> None:
         """Release or close every connection that the job used."""
-        if self._is_untouched():
+        if self._can_skip_cleanup():
             return
         close_leaked_atomic_blocks()
         for alias in self._reusable.keys() - set(connections):  # Temporary aliases that a job has removed.
@@ -80,20 +80,20 @@ class ConnectionCleaner:
                 _close_non_postgres_connection(alias)
             else:  # The job added this alias.
                 discard_connection(alias)
-                self._track_alias(alias)
+                self._track_database_alias(alias)
         self._sessions.never_connected = True
 
     def close(self) -> None:
         """Close the thread's connections before the thread exits."""
         close_all_connections()
 
-    def _track_alias(self, alias: str) -> None:
+    def _track_database_alias(self, alias: str) -> None:
         if connections[alias].vendor == "postgresql":
             self._reusable[alias] = ReusableConnection(connections[alias], self._sessions)
         else:
             self._non_postgres_aliases.add(alias)
 
-    def _is_untouched(self) -> bool:
+    def _can_skip_cleanup(self) -> bool:
         """Return whether cleanup can be skipped, because the job opened no connection and changed no alias."""
         if not self._sessions.never_connected or len(connections.settings) != len(self._reusable):
             return False
@@ -143,9 +143,9 @@ def clear_traceback_locals(error: BaseException) -> None:
         pending += get_group_members(current)
 
 
-def enable_reuse(sessions: ConnectionTracker | None) -> None:
+def enable_connection_reuse(sessions: ConnectionTracker | None) -> None:
     """Let the current thread take idle connections, before it runs sync code for the async job with `sessions`."""
-    if sessions is None or not IDLE_CONNECTIONS.is_enabled:
+    if sessions is None or not IDLE_CONNECTIONS.is_reuse_enabled:
         return
     for wrapper in connections.all():
         if wrapper.vendor == "postgresql" and not hasattr(wrapper, CONNECTOR):
@@ -156,7 +156,7 @@ def release_connections() -> None:
     """Release the reusable connections of a thread that ran sync code for an async job."""
     for wrapper in connections.all(initialized_only=True):
         connector = getattr(wrapper, CONNECTOR, None)
-        if connector is not None and connector.is_reusable:
+        if connector is not None and connector.has_reusable_connection:
             connector.release()
 
 
@@ -170,7 +170,7 @@ class ReusableConnection:
         # A third-party backend may store state on the wrapper even without an open connection. For example,
         # django-tenants stores the current schema there.
         self._is_third_party_backend = not type(connection).__module__.startswith("django.")
-        self._initial_state = _copy_state(vars(connection))
+        self._initial_state = _copy_wrapper_attributes(vars(connection))
         self._attribute_count = len(self._initial_state)
 
     @property
@@ -203,13 +203,13 @@ class ReusableConnection:
         for name in vars(wrapper).keys() - self._initial_state.keys():
             if not hasattr(type(wrapper), name):  # Keep cached properties, such as the server version.
                 delattr(wrapper, name)
-        vars(wrapper).update(_copy_state(self._initial_state))
+        vars(wrapper).update(_copy_wrapper_attributes(self._initial_state))
         if wrapper.settings_dict != self._settings:
             wrapper.settings_dict = deepcopy(self._settings)
         self._attribute_count = len(vars(wrapper))
 
 
-def _copy_state(state: dict[str, Any]) -> dict[str, Any]:
+def _copy_wrapper_attributes(state: dict[str, Any]) -> dict[str, Any]:
     return {name: copy(value) if isinstance(value, _COLLECTIONS) else value for name, value in state.items()}
 
 
@@ -230,7 +230,7 @@ class Connector:
         )
 
     @property
-    def is_reusable(self) -> bool:
+    def has_reusable_connection(self) -> bool:
         """Whether the wrapper's current connection is a candidate for reuse."""
         return self._entry is not None and self._entry.raw is self._wrapper.connection
 
@@ -244,7 +244,7 @@ class Connector:
             if wrapper.settings_dict["OPTIONS"].get("pool"):
                 wrapper.close()  # Django's pool calls the reset.
                 return True
-            if entry is None or not self.is_reusable or time.monotonic() >= entry.expires_at:
+            if entry is None or not self.has_reusable_connection or time.monotonic() >= entry.expires_at:
                 return False
             if reset_session(entry.raw) and self._sessions.detach(wrapper):
                 self._entry = None
@@ -259,7 +259,7 @@ class Connector:
         self._server_cursors.clear()
         if self.lost_pid is not None:
             wrapper.settings_dict[STALE_PID_KEY], self.lost_pid = self.lost_pid, None
-        if options.get("pool") or not IDLE_CONNECTIONS.is_enabled:
+        if options.get("pool") or not IDLE_CONNECTIONS.is_reuse_enabled:
             return self._open_connection(params)
         name = str(params.get("application_name"))
         if not name.startswith("pgqueue "):
@@ -267,11 +267,11 @@ class Connector:
         # A job can point an alias at another database. Token authentication changes the password on every call.
         target = {**params, "application_name": None, "password": None}
         key = (wrapper.alias, target, options.get("isolation_level"))
-        self._entry = self._take_idle(key, name) or self._open_new(params, key, name)
+        self._entry = self._take_idle_connection(key, name) or self._open_new_connection(params, key, name)
         wrapper.isolation_level = self._entry.isolation_level  # Django sets this in get_new_connection().
         return self._entry.raw
 
-    def _take_idle(self, key: object, name: str) -> _ConnectionEntry | None:
+    def _take_idle_connection(self, key: object, name: str) -> _ConnectionEntry | None:
         entry = IDLE_CONNECTIONS.take(key, name)
         if entry is None:
             return None
@@ -290,7 +290,7 @@ class Connector:
                 entry.raw.close()
         return entry._replace(name=name) if is_usable else None
 
-    def _open_new(self, params: dict[str, Any], key: object, name: str) -> _ConnectionEntry:
+    def _open_new_connection(self, params: dict[str, Any], key: object, name: str) -> _ConnectionEntry:
         raw = self._open_connection(params)
         max_age = self._wrapper.settings_dict["CONN_MAX_AGE"] or inf
         if "on" in map(raw.info.parameter_status, ("in_hot_standby", "default_transaction_read_only")):
@@ -326,12 +326,12 @@ class IdleConnections:
         self.default_name = ""
 
     @property
-    def is_enabled(self) -> bool:
+    def is_reuse_enabled(self) -> bool:
         """Whether connections are reused. A process forked by a job must not use its parent's sockets."""
         return self._capacity > 0 and self._pid == os.getpid()
 
     @contextmanager
-    def reusing(self, *, name: str, slots: int = 1, enabled: bool = True) -> Iterator[None]:
+    def connection_reuse_scope(self, *, name: str, slots: int = 1, enabled: bool = True) -> Iterator[None]:
         """Reuse job connections inside the block, and close the idle connections on exit.
 
         Args:
@@ -343,7 +343,7 @@ class IdleConnections:
             yield
             return
         stop = threading.Event()
-        closer = threading.Thread(target=self._close_expired, args=(stop,), name="pgqueue-idle", daemon=True)
+        closer = threading.Thread(target=self._close_timed_out_idle_connections, args=(stop,), name="pgqueue-idle", daemon=True)
         closer.start()
         with self._lock:
             self._capacity += slots * MAX_IDLE_PER_SLOT
@@ -354,7 +354,7 @@ class IdleConnections:
             stop.set()
             with self._lock:
                 self._capacity -= slots * MAX_IDLE_PER_SLOT
-                self._close_excess()
+                self._close_excess_connections()
             closer.join()
 
     def take(self, key: object, name: str) -> _ConnectionEntry | None:
@@ -373,13 +373,13 @@ class IdleConnections:
         """Store a connection that has been reset."""
         with self._lock:
             self._entries.append(entry._replace(idle_since=time.monotonic()))
-            self._close_excess()
+            self._close_excess_connections()
 
-    def _close_excess(self) -> None:
+    def _close_excess_connections(self) -> None:
         while len(self._entries) > self._capacity:
             self._entries.pop(0).raw.close()
 
-    def _close_expired(self, stop: threading.Event) -> None:
+    def _close_timed_out_idle_connections(self, stop: threading.Event) -> None:
         delay = IDLE_TIMEOUT_SECONDS
         while not stop.wait(delay):
             with self._lock:

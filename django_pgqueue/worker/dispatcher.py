@@ -83,7 +83,7 @@ class Dispatcher:
             )
         except DatabaseError as error:
             if is_lock_timeout(error) and any(outcome.has_failure_or_event for outcome in outcomes):
-                self.record_table_lock(error)
+                self.record_table_lock_timeout(error)
                 return self.dispatch(outcomes, size)
             if is_outage(error):
                 raise
@@ -116,7 +116,7 @@ class Dispatcher:
                 *(limit_result.jobs if limit_result else ()),
             ]
             if unblocked:
-                self._claimer.record_unblocked(unblocked)
+                self._claimer.record_unblocked_jobs(unblocked)
             leases = self._claimer.claim(size)
             # Notify other workers of the unblocked jobs that this worker did not claim.
             if unblocked and {job_id for _, (_, job_id) in unblocked} - {lease.job_id for lease in leases}:
@@ -141,18 +141,18 @@ class Dispatcher:
             )
             result = DispatchResult([], accepted)
         else:
-            result = DispatchResult(self._claimer.claim_in_parts(size.free_slots), {})
+            result = DispatchResult(self._claimer.claim_in_separate_transactions(size.free_slots), {})
         self._limits.unblock_separately(limit_keys)
         if dependents is not None:
             self._workflows.unblock_separately(dependents)
         return result
 
-    def handle_accepted(self, outcomes: list[AttemptOutcome], accepted: AcceptedWrites) -> int:
+    def handle_accepted_outcomes(self, outcomes: list[AttemptOutcome], accepted: AcceptedWrites) -> int:
         """Report the accepted outcomes, and return how many of these jobs were released without starting."""
         saved = [outcome for outcome in outcomes if outcome.lease.key in accepted]
-        return self._finalize(resolve_write_results(saved, accepted, using=self._using))
+        return self._drop_leases_and_report_outcomes(resolve_write_results(saved, accepted, using=self._using))
 
-    def handle_unaccepted(
+    def handle_unaccepted_outcomes(
         self, outcomes: list[AttemptOutcome], accepted: AcceptedWrites, *, is_stopping: bool
     ) -> int:
         """Resolve the other outcomes, and return how many of these jobs were released without starting.
@@ -167,10 +167,10 @@ class Dispatcher:
             self._registry.requeue_outcomes(unaccepted)
             raise
         unresolved = [result.outcome for result in results if result.busy]
-        self._registry.requeue_outcomes(self._unsaved.set_aside(unresolved, is_stopping=is_stopping))
-        return self._finalize([result for result in results if not result.busy])
+        self._registry.requeue_outcomes(self._unsaved.keep_failed_writes_for_retry(unresolved, is_stopping=is_stopping))
+        return self._drop_leases_and_report_outcomes([result for result in results if not result.busy])
 
-    def _finalize(self, results: Sequence[WriteResult]) -> int:
+    def _drop_leases_and_report_outcomes(self, results: Sequence[WriteResult]) -> int:
         """Drop the leases, report the results, and return how many jobs were released without starting."""
         self._registry.remove([result.outcome.lease for result in results])
         saved_verdicts = (Verdict.ACCEPTED, Verdict.ALREADY_ACCEPTED)
@@ -189,16 +189,16 @@ class Dispatcher:
         """Whether the dependents of a finished job still have to be checked."""
         return self._workflows.has_pending_checks
 
-    def requeue_unsaved(self, *, is_stopping: bool) -> None:
+    def requeue_unsaved_outcomes(self, *, is_stopping: bool) -> None:
         """Return the unsaved outcomes that are due for a retry to the registry."""
         self._unsaved.requeue(is_stopping=is_stopping)
 
     @property
-    def unsaved_count(self) -> int:
+    def unsaved_outcome_count(self) -> int:
         """The number of outcomes that are set aside. Their jobs have a lease but occupy no slot."""
         return len(self._unsaved)
 
-    def record_table_lock(self, error: BaseException) -> None:
+    def record_table_lock_timeout(self, error: BaseException) -> None:
         """After a lock timeout, briefly postpone the outcomes that insert a failure or an event."""
         now = time.monotonic()
         self._table_locked_until = now + TABLE_LOCK_PAUSE_SECONDS
@@ -249,7 +249,7 @@ class UnsavedOutcomes:
             due = due[:UNSAVED_RETRY_BATCH_SIZE]
         self._registry.requeue_outcomes([self._outcomes.pop(key) for key in due])
 
-    def set_aside(self, outcomes: Sequence[AttemptOutcome], *, is_stopping: bool) -> list[AttemptOutcome]:
+    def keep_failed_writes_for_retry(self, outcomes: Sequence[AttemptOutcome], *, is_stopping: bool) -> list[AttemptOutcome]:
         """Keep the outcomes that have an entry in `new_errors`, and return the others."""
         if not self.new_errors:
             return list(outcomes)
@@ -258,12 +258,12 @@ class UnsavedOutcomes:
                 self._backoff.record_error(outcome.lease.key, error)
                 self._outcomes[outcome.lease.key] = outcome
         while len(self._outcomes) > (0 if is_stopping else MAX_TRACKED_ROWS):
-            self._abandon(self._outcomes.pop(next(iter(self._outcomes))))
+            self._abandon_outcome(self._outcomes.pop(next(iter(self._outcomes))))
         others = [outcome for outcome in outcomes if outcome.lease.key not in self.new_errors]
         self.new_errors = {}
         return others
 
-    def _abandon(self, outcome: AttemptOutcome) -> None:
+    def _abandon_outcome(self, outcome: AttemptOutcome) -> None:
         self._registry.remove([outcome.lease])
         logger.warning(
             "Could not save the outcome of job %s. Its lease will no longer be renewed.",

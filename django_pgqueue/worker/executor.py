@@ -236,7 +236,7 @@ class JobExecutor:
         # Any attribute access on the exception, even isinstance(), can run the job's code.
         except BaseException:
             outcome = (
-                None if job.outcome_flags.abandoned else self._build_failure(error, job, FailureKind.ERROR)
+                None if job.outcome_flags.abandoned else self._build_failure_outcome(error, job, FailureKind.ERROR)
             )
         if outcome is None or outcome.state != State.FAILED or job.may_be_lost or job.outcome_flags.decided:
             return outcome  # Logged after the outcome is saved.
@@ -252,7 +252,7 @@ class JobExecutor:
         if job.outcome_flags.abandoned:
             return None  # The worker has already submitted an outcome, such as a timeout.
         if should_wait_for_connection(error, job):
-            return postpone_without_connection(error, lease)
+            return postpone_after_connect_failure(error, lease)
         if isinstance(error, TaskNotFound):
             reason = describe_import_error(error.cause)
             self._on_unknown(lease.task, reason)
@@ -314,9 +314,9 @@ class JobExecutor:
             kind = FailureKind.TIMEOUT
         elif isinstance(error, JobCrashed):
             kind = FailureKind.CRASHED
-        return self._build_failure(error, job, kind)
+        return self._build_failure_outcome(error, job, kind)
 
-    def _build_failure(self, error: BaseException, job: ClaimedJob, kind: FailureKind) -> AttemptOutcome:
+    def _build_failure_outcome(self, error: BaseException, job: ClaimedJob, kind: FailureKind) -> AttemptOutcome:
         """Return a failed outcome with its retry delay. Never raises, whatever `error` overrides."""
         lease = job.lease
         delay = next_delay(
@@ -358,27 +358,27 @@ def _is_transactional(task: Task) -> bool:
 def _call_task(task: Task, job: ClaimedJob) -> Any:
     args, kwargs = _prepare_arguments(task, job)
     if not _is_transactional(task):
-        return _call_sync(task, args, kwargs)
+        return _call_task_synchronously(task, args, kwargs)
     # The task and its fenced completion share one transaction, which locks the job's row throughout.
     with completion_block(job) as completion:
-        completion.result = _call_sync(task, args, kwargs)
+        completion.result = _call_task_synchronously(task, args, kwargs)
     return None
 
 
-def _call_sync(task: Task, args: list[Any], kwargs: dict[str, Any]) -> Any:
+def _call_task_synchronously(task: Task, args: list[Any], kwargs: dict[str, Any]) -> Any:
     """Call a sync or async task from synchronous code."""
     if not iscoroutinefunction(task.func):
         return task.call(*args, **kwargs)
 
     # Task.call() passes the exception through a Future, which tests its truth value. A falsy exception,
     # such as one whose __len__() returns 0, would be dropped and the job recorded as done.
-    async def capture() -> tuple[Any, Exception | None]:
+    async def capture_result_or_exception() -> tuple[Any, Exception | None]:
         try:
             return await task.func(*args, **kwargs), None
         except Exception as error:
             return None, error
 
-    value, error = async_to_sync(capture)()
+    value, error = async_to_sync(capture_result_or_exception)()
     if error is not None:
         raise error
     return value
@@ -573,7 +573,7 @@ def should_wait_for_connection(error: BaseException, job: ClaimedJob) -> bool:
     )
 
 
-def postpone_without_connection(error: BaseException, lease: Lease) -> AttemptOutcome:
+def postpone_after_connect_failure(error: BaseException, lease: Lease) -> AttemptOutcome:
     """Log that no database connection was available, and return an outcome that postpones the job."""
     delay = timedelta(seconds=random.uniform(*NO_CONNECTION_DELAY_SECONDS))
     reason = f"no database connection available: {first_line(error)}"

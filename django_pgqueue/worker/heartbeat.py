@@ -111,7 +111,7 @@ class Heartbeat:
         self.service.stop()
 
     @property
-    def stuck_timeout(self) -> float:
+    def stuck_heartbeat_timeout(self) -> float:
         """The seconds after which a hanging heartbeat is disconnected, leaving time to retry before a lease
         expires.
 
@@ -125,7 +125,7 @@ class Heartbeat:
         jobs = self._get_jobs()
         self._renew_leases(jobs)
         self._write_progress(jobs)
-        self._save_rejections()
+        self._save_rejected_renewals()
         try:
             with atomic_with_lock_timeout(self._using), connections[self._using].cursor() as cursor:
                 cursor.execute(UPSERT_WORKER_SQL, self._get_worker_row())
@@ -133,7 +133,7 @@ class Heartbeat:
         except DatabaseError as error:
             if is_outage(error) and not is_lock_timeout(error):
                 raise
-            self._log_register_error(error)
+            self._log_worker_row_error(error)
             return
         if row is not None and row[0] is not None and not self._drain_requested:
             self._drain_requested = True
@@ -144,7 +144,7 @@ class Heartbeat:
                 extra=log_extra("stopping"),
             )
 
-    def _log_register_error(self, error: DatabaseError) -> None:
+    def _log_worker_row_error(self, error: DatabaseError) -> None:
         """Log once that the worker's row cannot be written. Jobs are unaffected, because the row is
         informational.
         """
@@ -193,7 +193,7 @@ class Heartbeat:
             if rejection.resulting_state == State.DONE:
                 jobs_by_key[rejection.key].record_completion_seen()
         lost = [
-            rejection for rejection in result.lost if not _has_finished(jobs_by_key[rejection.key], rejection)
+            rejection for rejection in result.lost if not _has_job_finished(jobs_by_key[rejection.key], rejection)
         ]
         self._unsaved_rejections += lost
         for rejection in lost:
@@ -210,21 +210,21 @@ class Heartbeat:
         }
         written: set[LeaseKey] = set()
 
-        def write_part(part: Sequence[ProgressReport]) -> None:
+        def write_progress_batch(part: Sequence[ProgressReport]) -> None:
             written.update(save_progress(part, using=self._using))
 
-        def discard_report(report: ProgressReport, error: DatabaseError) -> None:
+        def discard_progress_report(report: ProgressReport, error: DatabaseError) -> None:
             written.add(report[0].key)  # An error, for example in a trigger, must not affect any job.
 
         bisect_on_error(
-            write_part, [(job.lease, progress) for job, progress in unsaved.values()], discard_report
+            write_progress_batch, [(job.lease, progress) for job, progress in unsaved.values()], discard_progress_report
         )
         for job, progress in [unsaved[key] for key in written]:
             job.lease_state.progress = progress
 
-    def _save_rejections(self) -> None:
+    def _save_rejected_renewals(self) -> None:
         """Save the rejected renewals. If the rejection table is locked, keep them for the next heartbeat."""
-        with skip_if_locked():
+        with suppress_lock_timeout():
             record_rejections(self._unsaved_rejections, using=self._using, wait=False)
             self._unsaved_rejections = []
 
@@ -241,8 +241,8 @@ class Heartbeat:
 
     def _deregister_worker(self) -> None:
         try:
-            self._save_rejections()
-            with skip_if_locked(), atomic_with_lock_timeout(self._using):
+            self._save_rejected_renewals()
+            with suppress_lock_timeout(), atomic_with_lock_timeout(self._using):
                 Worker.objects.using(self._using).filter(pk=self._get_worker_row()["id"]).delete()
         except (DatabaseError, InterfaceError) as error:  # The row is only informational.
             logger.info(
@@ -259,13 +259,13 @@ class Heartbeat:
         return (job.lease.duration.total_seconds() for job in self._get_jobs())
 
 
-def _has_finished(job: ClaimedJob, rejection: RejectedWrite) -> bool:
+def _has_job_finished(job: ClaimedJob, rejection: RejectedWrite) -> bool:
     """Return whether a renewal was rejected only because the job's outcome is saved or is about to be saved."""
     return job.is_finishing or rejection.resulting_state == State.DONE
 
 
 @contextmanager
-def skip_if_locked() -> Iterator[None]:
+def suppress_lock_timeout() -> Iterator[None]:
     """Suppress a lock timeout, for work that no lease depends on."""
     try:
         yield

@@ -66,7 +66,7 @@ class NotificationListener:
         # One handler per channel. Each receives the payload, which is a limit key or empty.
         self._handlers: Mapping[str, Callable[[str], object]] = {
             CHANNELS[State.READY]: lambda _: claimer.notify(),
-            CHANNELS[State.BLOCKED]: self._handle_blocked_notification,
+            CHANNELS[State.BLOCKED]: self._handle_blocked_job_notification,
             CHANNELS[State.SCHEDULED]: lambda _: wake_maintenance(State.SCHEDULED),
             CANCELLED: lambda _: cancellations.request_check(),
             QUEUE_CHANGED: lambda _: claimer.notify(settings_changed=True),
@@ -165,7 +165,7 @@ class NotificationListener:
         raw_connection.add_notify_handler(
             self._notifications.append
         )  # For notifications that arrive during a query.
-        raw_connection.add_notice_handler(self._handle_notice)
+        raw_connection.add_notice_handler(self._handle_server_notice)
         try:
             with connection.wrap_database_errors:
                 execute_raw(
@@ -190,11 +190,11 @@ class NotificationListener:
             payload = raw.extra.decode(errors="replace")
             self._notifications.append(psycopg.Notify(raw.relname.decode(), payload, raw.be_pid))
 
-    def _handle_notice(self, notice: psycopg.errors.Diagnostic) -> None:
+    def _handle_server_notice(self, notice: psycopg.errors.Diagnostic) -> None:
         if notice.severity_nonlocalized == "FATAL":  # Between statements, a fatal error arrives as a notice.
             self._fatal_message = notice.message_primary or "the server closed the connection"
 
-    def _handle_blocked_notification(self, key: str) -> None:
+    def _handle_blocked_job_notification(self, key: str) -> None:
         if key:
             self._limits.request_unblock([key], is_new=True)
         self._wake_maintenance(State.BLOCKED)  # Notifications are throttled, so scan for other keys too.
@@ -245,11 +245,11 @@ class CancellationHandler:
                 self._check_requested.set()
                 raise
         for job, forced in list(self._pending.items()):
-            if _has_finished(job) or self._deliver_cancellation(job, forced=forced):
+            if _has_job_finished(job) or self._deliver_cancellation(job, forced=forced):
                 del self._pending[job]
 
     def _fetch_cancel_requests(self) -> None:
-        jobs_by_key = {item.lease.key: item for item in self._registry.get_jobs() if not _has_finished(item)}
+        jobs_by_key = {item.lease.key: item for item in self._registry.get_jobs() if not _has_job_finished(item)}
         self._delivered = {
             item: forced for item, forced in self._delivered.items() if item.lease.key in jobs_by_key
         }
@@ -288,7 +288,7 @@ class CancellationHandler:
         return True
 
 
-def _has_finished(job: ClaimedJob) -> bool:
+def _has_job_finished(job: ClaimedJob) -> bool:
     return job.outcome_flags.decided or job.run.completed
 
 

@@ -28,7 +28,7 @@ from ..maintenance.promote import JobPromoter
 from ..policies.limits import LimitUnblocker
 from ..policies.schedules import Scheduler
 from ..policies.workflows import WorkflowScanner
-from .claimer import MAX_PREFETCH_WAIT_SECONDS, Capacity, Claimer, ClaimSize
+from .claimer import MAX_PREFETCH_WAIT_SECONDS, WorkerCapacity, Claimer, ClaimSize
 from .dispatcher import Dispatcher, DispatchResult
 from .executor import JobExecutor
 from .leases import LeaseRegistry
@@ -85,7 +85,7 @@ class WorkerLoop:
         using = settings.using
         self._limits = LimitUnblocker(using=using)
         self._claimer = Claimer(settings, registry, executor.unknown_tasks)
-        self._capacity = Capacity(
+        self._capacity = WorkerCapacity(
             pool, slots=settings.concurrency, prefetch=settings.prefetch, max_tasks=settings.max_tasks
         )
         self._dispatcher = Dispatcher(
@@ -104,7 +104,7 @@ class WorkerLoop:
         self._poll = PollBackoff(settings.interval.total_seconds())
         self._outage = OutageTracker()
 
-        self._drain = GracefulShutdown(
+        self._graceful_shutdown = GracefulShutdown(
             settings.shutdown_timeout.total_seconds(), registry=registry, pool=pool
         )
         self._batch_exit = BatchExitCheck(
@@ -112,7 +112,7 @@ class WorkerLoop:
             registry=registry,
             claimer=self._claimer,
             limits=self._limits,
-            on_table_lock=self._dispatcher.record_table_lock,
+            on_table_lock=self._dispatcher.record_table_lock_timeout,
         )
 
         self._check_timeouts_at = 0.0
@@ -151,13 +151,13 @@ class WorkerLoop:
 
     def stop(self) -> None:
         """Stop claiming, and wait for running jobs until the shutdown timeout."""
-        self._drain.start_timeout()
+        self._graceful_shutdown.start_timeout()
         self._stopping.set()
         self.service.wakeup.set()
 
     def stop_without_timeout(self) -> None:
         """Stop claiming, and wait for running jobs without a timeout."""
-        self._drain.defer_timeout()
+        self._graceful_shutdown.defer_timeout()
         self._stopping.set()
         self.service.wakeup.set()
 
@@ -168,12 +168,12 @@ class WorkerLoop:
 
     def disconnect_if_stuck(self) -> None:
         """Close the loop's connection if a statement hangs. The limit is shorter after the shutdown timeout."""
-        self.service.disconnect_if_stuck(SHUTDOWN_STATEMENT_SECONDS if self._drain.has_timed_out else None)
+        self.service.disconnect_if_stuck(SHUTDOWN_STATEMENT_SECONDS if self._graceful_shutdown.has_timed_out else None)
 
     # The steps of run(), in order.
 
     def _is_finished(self) -> bool:
-        if not self._stopping.is_set() or not self._drain.is_complete(during_outage=self._outage.is_active):
+        if not self._stopping.is_set() or not self._graceful_shutdown.is_complete(during_outage=self._outage.is_active):
             return False
         # Stay to unblock the jobs that were waiting for this worker's last jobs, if the database is available.
         return self._outage.is_active or not (
@@ -246,10 +246,10 @@ class WorkerLoop:
     def _release_jobs(self) -> None:
         """Release jobs at shutdown, after a queue was paused, or when prefetched jobs have waited too long."""
         if self._stopping.is_set():
-            self._drain.release_jobs()
-        elif self._claimer.pop_pause_flag() or self._capacity.is_stalled():
+            self._graceful_shutdown.release_jobs()
+        elif self._claimer.consume_queue_paused_flag() or self._capacity.has_stalled_prefetched_jobs():
             self._capacity.reset_prefetch()
-            self._drain.release_unstarted_jobs()
+            self._graceful_shutdown.release_unstarted_jobs()
 
     def _recover_lost_claims(self) -> None:
         """Release jobs that the database assigns to this worker but that are missing from the registry."""
@@ -262,18 +262,18 @@ class WorkerLoop:
         if self._stopping.is_set():
             return
         was_recovering = self._claimer.reclaimer.has_reclaimable_jobs
-        with self._skip_if_locked():
-            self._claimer.reclaimer.scan_if_due()
+        with self._suppress_lock_errors():
+            self._claimer.reclaimer.scan_for_expired_leases_if_due()
         if self._claimer.reclaimer.has_reclaimable_jobs and not was_recovering:
             # One of the first jobs may have caused the crash. If it crashes again, few others should lose a lease.
             self._capacity.reset_prefetch()
 
     def _save_outcomes_and_claim(self) -> bool:
         """Run the loop's main transaction and start the new jobs. Return whether any job was saved or claimed."""
-        self._dispatcher.requeue_unsaved(is_stopping=self._stopping.is_set())
+        self._dispatcher.requeue_unsaved_outcomes(is_stopping=self._stopping.is_set())
         sent_at = uptime()
         outcomes = self._registry.take_outcomes()
-        self._claimer.reclaimer.record_finished(outcomes)
+        self._claimer.reclaimer.record_finished_attempts(outcomes)
         try:
             if self._claimer.reclaimer.has_reclaimable_jobs:
                 size = ClaimSize()  # Keep the capacity for the expired jobs.
@@ -293,10 +293,10 @@ class WorkerLoop:
         if any(outcome.delay is not None and outcome.delay < self._settings.interval for outcome in outcomes):
             self._wake_maintenance(State.SCHEDULED)  # A job is due before the next poll for scheduled jobs.
         # Report before starting new jobs, so that signal receivers do not have to wait for those jobs.
-        self._capacity.claimed -= self._dispatcher.handle_accepted(outcomes, result.accepted)
+        self._capacity.claimed -= self._dispatcher.handle_accepted_outcomes(outcomes, result.accepted)
         self._start_jobs(result.leases, sent_at)
         self._claimer.notify_unused_capacity(outcomes, result.leases)
-        self._capacity.claimed -= self._dispatcher.handle_unaccepted(
+        self._capacity.claimed -= self._dispatcher.handle_unaccepted_outcomes(
             outcomes, result.accepted, is_stopping=self._stopping.is_set()
         )
         self._dispatcher.cancel_dependents()
@@ -310,7 +310,7 @@ class WorkerLoop:
             return False
         sent_at = uptime()
         leases: list[Lease] = []
-        with self._skip_if_locked():
+        with self._suppress_lock_errors():
             leases = self._claimer.reclaimer.reclaim(self._get_claim_size())
         self._start_jobs(leases, sent_at)
         if not self._claimer.reclaimer.has_reclaimable_jobs:
@@ -328,11 +328,11 @@ class WorkerLoop:
                 MAX_POLL_SECONDS_WITH_TIMEOUTS if self._has_jobs_with_timeout else None,
                 MAX_PREFETCH_WAIT_SECONDS / 2 if self._pool.free_slots < 0 else None,
                 MAX_POLL_SECONDS_WITH_LOCKED_ROWS if self._registry.has_pending_outcomes else None,
-                self._drain.seconds_left(MIN_POLL_SECONDS),
+                self._graceful_shutdown.get_seconds_until_timeout(MIN_POLL_SECONDS),
                 self._cancellations.retry_delay,
                 self._claimer.retry_delay,
                 self._limits.recheck_in,
-                None if self._stopping.is_set() else self._claimer.reclaimer.grace_seconds,
+                None if self._stopping.is_set() else self._claimer.reclaimer.seconds_until_grace_period_ends,
             )
 
     def _stop_if_work_is_done(self, *, is_busy: bool) -> None:
@@ -356,7 +356,7 @@ class WorkerLoop:
 
     def _count_jobs_in_progress(self) -> int:
         """Return the number of leases held, excluding those whose outcome the dispatcher has set aside."""
-        return len(self._registry) - self._dispatcher.unsaved_count
+        return len(self._registry) - self._dispatcher.unsaved_outcome_count
 
     def _get_claim_size(self, *, finished: int = 0) -> ClaimSize:
         """Return the size of a claim whose transaction also saves the outcomes of `finished` jobs."""
@@ -385,13 +385,13 @@ class WorkerLoop:
         )
 
     @contextmanager
-    def _skip_if_locked(self) -> Iterator[None]:
+    def _suppress_lock_errors(self) -> Iterator[None]:
         """Suppress a lock timeout or a transaction conflict, for a step that a later iteration repeats."""
         try:
             yield
         except DatabaseError as error:
             if is_lock_timeout(error):
-                self._dispatcher.record_table_lock(error)
+                self._dispatcher.record_table_lock_timeout(error)
             elif not is_conflict(error):
                 raise
 
@@ -465,7 +465,7 @@ class GracefulShutdown:
         for job in self._pool.take_unstarted():
             self._registry.submit_outcome(job, AttemptOutcome.released(job.lease))
 
-    def seconds_left(self, minimum: float) -> float | None:
+    def get_seconds_until_timeout(self, minimum: float) -> float | None:
         """Return the seconds until the shutdown timeout, at least `minimum`, or None if no timeout is pending."""
         if self._timeout_at is None or self._exit_at is not None:
             return None
@@ -553,9 +553,9 @@ class BatchExitCheck:
             return False
         if not delays and not self._claimer.has_due_jobs(self._promoter.row_errors.get_skipped_rows()):
             return True
-        return self._is_lock_wait_over()
+        return self._has_wait_for_locked_jobs_timed_out()
 
-    def _is_lock_wait_over(self) -> bool:
+    def _has_wait_for_locked_jobs_timed_out(self) -> bool:
         if self._locked_since is None:
             self._locked_since = time.monotonic()
         if time.monotonic() - self._locked_since < LOCKED_JOBS_WAIT_SECONDS:

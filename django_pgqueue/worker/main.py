@@ -64,7 +64,7 @@ class Worker:
             use_prepared_statements=True,
         )
         self._registry = LeaseRegistry(self._loop_service.wakeup)
-        self._executor = JobExecutor(settings.options, on_options=self._on_task_options)
+        self._executor = JobExecutor(settings.options, on_options=self._on_task_options_applied)
         self._pool, self._reporter = self._create_pool_and_reporter()
         self._loop = WorkerLoop(
             settings,
@@ -133,15 +133,15 @@ class Worker:
         sessions = configure_worker_connections(
             lease=settings.lease, name=settings.get_application_name("job"), slots=slots
         )
-        reuse = IDLE_CONNECTIONS.reusing(
+        reuse = IDLE_CONNECTIONS.connection_reuse_scope(
             name=settings.get_application_name("job"), slots=slots, enabled=settings.options.reuse_connections
         )
         with ShutdownSignalHandler() as os_signals, sessions, reuse:
             on_started()
-            self._endpoints.start(self._run_or_stop_worker)
+            self._endpoints.start(self._run_and_stop_worker_on_error)
             loop_finished = threading.Event()
             if use_watchdog:
-                self._watchdog.start(lambda run: lambda: self._run_or_stop_worker("watchdog", run))
+                self._watchdog.start(lambda run: lambda: self._run_and_stop_worker_on_error("watchdog", run))
             components: list[Heartbeat | MaintenanceRunner | Reporter]
             components = [self._heartbeat, self._maintenance, self._reporter]
             for component in components:
@@ -191,7 +191,7 @@ class Worker:
                 executor=self._executor,
                 on_finished=self._registry.submit_outcome,
                 name=settings.get_application_name("job"),
-                guard=self._run_or_stop_worker,
+                guard=self._run_and_stop_worker_on_error,
             ), Reporter(name=name)
         children = ProcessPool(
             settings.concurrency,
@@ -205,17 +205,17 @@ class Worker:
             ),
             executor=self._executor,
             on_finished=self._registry.submit_outcome,
-            on_options=self._on_task_options,
+            on_options=self._on_task_options_applied,
             wake=self._loop_service.wakeup.set,
             recycle_limits=RecycleLimits(memory=settings.max_memory, tasks=settings.max_tasks_per_child),
-            guard=self._run_or_stop_worker,
+            guard=self._run_and_stop_worker_on_error,
         )
         return children, Reporter(name=name, delegate=children.send_signals)
 
     def _run_loop(self, loop_finished: threading.Event, os_signals: ShutdownSignalHandler) -> None:
         SIGNAL_DISPATCHER.set(self._reporter.send)
         try:
-            self._run_or_stop_worker("loop", self._loop.run)
+            self._run_and_stop_worker_on_error("loop", self._loop.run)
         finally:
             self._loop.first_iteration_done.set()
             loop_finished.set()
@@ -228,11 +228,11 @@ class Worker:
             SIGNAL_DISPATCHER.set(None if role == "reporter" else self._reporter.send)
             self._loop.first_iteration_done.wait()
             if not self.startup_error:
-                self._run_or_stop_worker(role, run)
+                self._run_and_stop_worker_on_error(role, run)
 
         return target
 
-    def _run_or_stop_worker(self, role: str, run: Callable[[], None]) -> None:
+    def _run_and_stop_worker_on_error(self, role: str, run: Callable[[], None]) -> None:
         try:
             run()
         except BaseException:
@@ -248,7 +248,7 @@ class Worker:
     def _supervise(self, loop_finished: threading.Event, os_signals: ShutdownSignalHandler) -> None:
         stop_requested = False
         while not loop_finished.is_set():
-            heartbeat_timeout = self._heartbeat.stuck_timeout
+            heartbeat_timeout = self._heartbeat.stuck_heartbeat_timeout
             os_signals.wait(min(heartbeat_timeout / 4, SUPERVISE_INTERVAL_SECONDS))
             if os_signals.received and not stop_requested:
                 stop_requested = True
@@ -305,7 +305,7 @@ class Worker:
             logging.shutdown()
             os._exit(128 + os_signals.last)
 
-    def _on_task_options(self, job: ClaimedJob) -> None:
+    def _on_task_options_applied(self, job: ClaimedJob) -> None:
         if job.lease.duration != self.settings.lease:
             self._watchdog.wake()
             self._heartbeat.wake()

@@ -71,7 +71,7 @@ class MaintenanceRunner:
             while not self.service.stopping:
                 for timer in self._timers:
                     if time.monotonic() >= timer.next_at and not self.service.stopping:
-                        self._attempt_step(timer)
+                        self._run_step_and_handle_errors(timer)
                 next_at = min(timer.next_at for timer in self._timers)
                 self.service.wait(max(next_at - time.monotonic(), 0.001))
             for timer in self._timers:
@@ -94,13 +94,13 @@ class MaintenanceRunner:
         outage.
         """
         deadline = time.monotonic() + FINAL_RUN_TIMEOUT_SECONDS
-        self._attempt_step(timer)
+        self._run_step_and_handle_errors(timer)
         while (timer.is_locked or timer.next_at <= time.monotonic()) and time.monotonic() < deadline:
             if timer.is_locked:
                 self.service.wait(random.uniform(0.05, 0.25))
-            self._attempt_step(timer)
+            self._run_step_and_handle_errors(timer)
 
-    def _attempt_step(self, timer: StepTimer) -> None:
+    def _run_step_and_handle_errors(self, timer: StepTimer) -> None:
         timer.is_locked = False
         pause = timer.every_seconds * random.uniform(0.85, 1.15)
         timer.next_at = time.monotonic() + pause
@@ -210,7 +210,7 @@ def build_maintenance_steps(
         timers.append(
             StepTimer(
                 step=finalizer,
-                every_seconds=settings.reclaim_seconds,
+                every_seconds=settings.reclaim_interval_seconds,
                 get_next_delay=finalizer.get_next_delay,
                 on_outage=finalizer.record_outage,
             )

@@ -75,7 +75,7 @@ class WorkerSettings:
         return min(self.options.effective_heartbeat_interval, self.lease / 3)
 
     @property
-    def reclaim_seconds(self) -> float:
+    def reclaim_interval_seconds(self) -> float:
         """The interval between scans for expired leases: a quarter of the lease, up to three seconds."""
         return min(self.lease.total_seconds() / 4, MAX_RECLAIM_INTERVAL_SECONDS)
 

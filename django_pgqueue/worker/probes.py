@@ -169,12 +169,12 @@ class HealthFile:
         """Touch the health file periodically until stopped, then delete it."""
         while not self.service.stopping:
             if self._health.check_liveness().is_ok:
-                self._touch(self.path)
+                self._touch_health_file(self.path)
             self.service.wait(TOUCH_SECONDS)
         with suppress(OSError):
             self.path.unlink(missing_ok=True)
 
-    def _touch(self, path: Path) -> None:
+    def _touch_health_file(self, path: Path) -> None:
         try:
             path.touch()
             self._has_logged_error = False
@@ -278,9 +278,9 @@ class ProbeRequestHandler(BaseHTTPRequestHandler):
         """Disable the access log."""
 
 
-def _close_in_child() -> None:
+def _close_server_sockets_after_fork() -> None:
     for server in list(_OPEN_SERVERS):
         server.socket.close()
 
 
-os.register_at_fork(after_in_child=_close_in_child)
+os.register_at_fork(after_in_child=_close_server_sockets_after_fork)

@@ -63,11 +63,11 @@ def test_reclaim_waits_for_grace_period_which_is_longer_after_outage(monkeypatch
         assert reclaim(claimer) == []
         clock.now += seconds - 0.1
         assert reclaim(claimer) == []
-        assert 0 < claimer.reclaimer.grace_seconds <= 0.11
+        assert 0 < claimer.reclaimer.seconds_until_grace_period_ends <= 0.11
         assert claim.renew([lease]).renewed  # The owner renews within the grace period.
         clock.now += 10
         assert reclaim(claimer) == []
-        assert claimer.reclaimer.grace_seconds is None
+        assert claimer.reclaimer.seconds_until_grace_period_ends is None
     expire(job_id)
     clock.now += 10
     assert reclaim(claimer) == []
@@ -83,9 +83,9 @@ def test_expired_job_is_still_reclaimed_after_slow_database_response(monkeypatch
     claimer = make_claimer(monkeypatch)
     assert not advance_and_reclaim(claimer, clock, after=0)
     claimer.reclaimer.record_outage()
-    assert claimer.reclaimer.grace_seconds is not None
+    assert claimer.reclaimer.seconds_until_grace_period_ends is not None
     assert advance_and_reclaim(claimer, clock, after=5) or advance_and_reclaim(claimer, clock, after=5)
-    assert claimer.reclaimer.grace_seconds is None
+    assert claimer.reclaimer.seconds_until_grace_period_ends is None
 
 
 @pytest.fixture
@@ -98,7 +98,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> FakeClock:
 
 
 def reclaim(claimer: Claimer, free_slots: int = 5, limit: int = 5) -> list[Lease]:
-    claimer.reclaimer.scan_if_due()
+    claimer.reclaimer.scan_for_expired_leases_if_due()
     return claimer.reclaimer.reclaim(ClaimSize(limit, free_slots))
 
 
@@ -232,7 +232,7 @@ def test_worker_reclaims_jobs_whose_lease_expired_twice_one_at_a_time(clock) -> 
     registry.add([make_claimed_job(first)])
     assert not reclaim(claimer)
     assert not claimer.reclaimer.has_reclaimable_jobs  # Ready jobs may use the other slots.
-    claimer.reclaimer.record_finished([AttemptOutcome.done(first)])
+    claimer.reclaimer.record_finished_attempts([AttemptOutcome.done(first)])
     assert claimer.reclaimer.has_reclaimable_jobs
     assert [lease.job_id for lease in (first, *reclaim(claimer))] == job_ids
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from django_pgqueue.worker.claimer import MAX_GATHER_SECONDS, Capacity
+from django_pgqueue.worker.claimer import MAX_GATHER_SECONDS, WorkerCapacity
 
 
-def make_capacity(free: int, *, max_tasks: int | None = None, jobs: int = 0) -> tuple[Capacity, Any]:
+def make_capacity(free: int, *, max_tasks: int | None = None, jobs: int = 0) -> tuple[WorkerCapacity, Any]:
     """Return a Capacity and its fake four-slot pool, whose recent jobs took 10 ms each."""
     pool = SimpleNamespace(
         free_slots=free, take_duration_stats=lambda: (jobs, jobs * 0.01), longest_wait=lambda: 0.0
     )
-    return Capacity(pool, slots=4, prefetch=500, max_tasks=max_tasks), pool  # type: ignore[arg-type]
+    return WorkerCapacity(pool, slots=4, prefetch=500, max_tasks=max_tasks), pool  # type: ignore[arg-type]
 
 
 def test_job_counts_toward_concurrency_until_its_outcome_is_saved() -> None:

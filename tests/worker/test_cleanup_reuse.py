@@ -46,7 +46,7 @@ def run(*jobs: Job) -> list[Any]:
 
     with (
         configure_worker_connections(lease=timedelta(seconds=30), name="pgqueue w job"),
-        IDLE_CONNECTIONS.reusing(name="pgqueue w job"),
+        IDLE_CONNECTIONS.connection_reuse_scope(name="pgqueue w job"),
     ):
         thread = threading.Thread(target=body)
         thread.start()

@@ -52,7 +52,7 @@ def test_worker_stops_tracking_lease_after_job_outcome_is_saved() -> None:
     harness = DispatcherHarness()
     outcomes = [harness.make_outcome(), harness.make_outcome()]
     accepted = finish.save_outcomes(outcomes[:1], using="default")
-    assert harness.dispatcher.handle_accepted(outcomes, accepted) == 0
+    assert harness.dispatcher.handle_accepted_outcomes(outcomes, accepted) == 0
     assert harness.registry.keys() == [outcomes[1].lease.key]
 
 
@@ -61,7 +61,7 @@ def test_worker_drops_lease_without_retrying_if_job_outcome_is_rejected() -> Non
     outcome = harness.make_outcome()
     expire_and_reclaim(outcome.lease)
     accepted = finish.save_outcomes([outcome], using="default")
-    assert harness.dispatcher.handle_unaccepted([outcome], accepted, is_stopping=False) == 0
+    assert harness.dispatcher.handle_unaccepted_outcomes([outcome], accepted, is_stopping=False) == 0
     assert (harness.registry.keys(), harness.registry.take_outcomes()) == ([], [])
 
 
@@ -71,6 +71,6 @@ def test_saving_outcome_is_retried_if_job_row_is_locked() -> None:
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [outcome.lease.job_id])
         accepted = finish.save_outcomes([outcome], using="default")
-        harness.dispatcher.handle_unaccepted([outcome], accepted, is_stopping=False)
+        harness.dispatcher.handle_unaccepted_outcomes([outcome], accepted, is_stopping=False)
     assert harness.registry.keys() == [outcome.lease.key]
     assert harness.registry.take_outcomes() == [outcome]

@@ -58,7 +58,7 @@ def main(channel: MessageChannel, counters: SharedCounters, settings: ChildSetti
     for alias, name in settings.database_names.items():
         connections[alias].settings_dict["NAME"] = name
     options = read_options(settings.backend, raw_options(settings.backend))
-    reuse = IDLE_CONNECTIONS.reusing(name=settings.name, enabled=options.reuse_connections)
+    reuse = IDLE_CONNECTIONS.connection_reuse_scope(name=settings.name, enabled=options.reuse_connections)
     with configure_worker_connections(lease=settings.lease, name=settings.name), reuse:
         _run_or_exit(ChildJobRunner(channel, counters, settings).serve)
 

@@ -64,8 +64,8 @@ class SteppedWorker:
     def handle_results(self) -> None:
         """Handle the last dispatch's results, then unblock or cancel the dependents of failed jobs."""
         leases, accepted = self._result.leases, self._result.accepted
-        self.dispatcher.handle_accepted(self._sent, accepted)
+        self.dispatcher.handle_accepted_outcomes(self._sent, accepted)
         self.register_leases(leases)
-        self.dispatcher.handle_unaccepted(self._sent, accepted, is_stopping=False)
+        self.dispatcher.handle_unaccepted_outcomes(self._sent, accepted, is_stopping=False)
         self._sent, self._result = [], DispatchResult([], {})
         self.dispatcher.cancel_dependents()

@@ -338,8 +338,8 @@ def test_job_moves_to_new_event_loop_if_loop_blocks_during_connection_setup(
 
     blocker = harness.start(block_the_loop)
     until(lambda: harness.started == [blocker], "the first job has started")
-    monkeypatch.setattr(coroutines, "enable_reuse", prepare)
-    with coroutines.IDLE_CONNECTIONS.reusing(name="test"):
+    monkeypatch.setattr(coroutines, "enable_connection_reuse", prepare)
+    with coroutines.IDLE_CONNECTIONS.connection_reuse_scope(name="test"):
         other = harness.start(noop)
         assert blocked.wait(60)
         assert harness.coroutines.abandon(blocker)
