@@ -75,7 +75,11 @@ HAS_DUE_JOBS_SQL = (
 
 
 class Claimer:
-    """Claims ready jobs for this worker, and finds claims that were lost in a database error."""
+    """Claims ready jobs for this worker.
+
+    After a database error, it also finds jobs that the database assigns to this worker without the worker
+    knowing.
+    """
 
     def __init__(
         self, settings: WorkerSettings, registry: LeaseRegistry, unknown_tasks: UnknownTasks
@@ -128,16 +132,26 @@ class Claimer:
         self._selector.handle_notification(settings_changed=settings_changed)
 
     def consume_queue_paused_flag(self) -> bool:
-        """Return whether a queue was paused since the last call. The loop then releases its unstarted jobs."""
+        """Return whether a queue was paused since the last call, and reset that flag.
+
+        After a pause, the worker releases the jobs that it has claimed but not started.
+        """
         return self._selector.consume_pause_flag()
 
     @property
     def retry_delay(self) -> float | None:
-        """The seconds until the next claim if the last one found a limited queue locked, otherwise None."""
+        """The seconds to wait before retrying a claim that met a locked queue, or None if it met none.
+
+        Only queues with a concurrency limit are locked during a claim.
+        """
         return CONTENDED_RETRY_SECONDS if self._is_contended else None
 
     def record_unblocked_jobs(self, jobs: Sequence[tuple[str, QueuePosition]]) -> None:
-        """Rewind the claim cursor to include newly ready jobs, given as (queue, position) pairs."""
+        """Make the next claim consider jobs that have just become ready.
+
+        A claim normally continues from the queue position where the previous claim ended, and could miss
+        these jobs. `jobs` contains (queue name, position) pairs.
+        """
         self._cursor.rewind(jobs)
 
     def claim_in_separate_transactions(self, free: int) -> list[Lease]:
@@ -155,19 +169,26 @@ class Claimer:
         )
 
     def record_committed_claims(self, leases: Sequence[Lease]) -> None:
-        """Record claims that are known to have committed."""
+        """Add committed claims to the worker's statistics, and remember the time of the latest claim."""
         if leases:
             self._registry.stats.record_claims(leases)
             self._latest_claim = max(self._latest_claim, *(lease.claimed for lease in leases))
 
     def record_database_error(self) -> None:
-        """After a database error, start checking for orphans and give other workers time to renew their leases."""
+        """Start the recovery that follows a database error.
+
+        A claim may have committed without this worker receiving the response, so start checking for such
+        claims. Also delay reclaiming expired jobs, because other workers may have been unable to renew their
+        leases.
+        """
         self._latest_claim_before_error = self._latest_claim
         self._error_at = self._check_orphans_at = time.monotonic()
         self.reclaimer.record_outage()
 
     def find_orphaned_claims(self) -> list[AttemptOutcome]:
-        """Return outcomes that release jobs which the database assigns to this worker but the registry lacks.
+        """Find jobs that the database assigns to this worker but that the worker is not tracking.
+
+        Return one outcome per job, which releases the job to its queue when saved.
 
         Usually the claim committed but its response was lost, so the job never started. A commit can also
         arrive late, for example through a pooler. The check therefore repeats at growing intervals for one
@@ -234,11 +255,17 @@ class Claimer:
         return self._selector.queue_settings.limited
 
     def requires_free_slot(self, lease: Lease) -> bool:
-        """Return whether the job is of a kind that is never prefetched."""
+        """Return whether the job may be claimed only when the worker can start it immediately.
+
+        This applies to a job's last attempt and to jobs in a queue with a concurrency limit.
+        """
         return lease.is_last_attempt or lease.queue in self.limited_queues
 
     def notify_unused_capacity(self, outcomes: Sequence[AttemptOutcome], claimed: Sequence[Lease]) -> None:
-        """Notify other workers if this worker freed capacity in a limited queue and claimed no job from it."""
+        """Wake other workers if this worker left room in a queue that has a concurrency limit.
+
+        This happens when the worker finishes a job from such a queue and claims no new job from that queue.
+        """
         limited = self._selector.queue_settings.limited
         if not limited:
             return
@@ -248,7 +275,7 @@ class Claimer:
 
 
 class ExpiredJob(NamedTuple):
-    """A job that waits to be reclaimed."""
+    """A job whose lease has expired and that is waiting to be claimed again."""
 
     key: LeaseKey
     needs_isolation: bool  # The job has lost two leases, including the expired one.
@@ -258,7 +285,7 @@ class ExpiredJob(NamedTuple):
 class Reclaimer:
     """Finds jobs whose lease has expired, and reclaims them as the worker has capacity.
 
-    A scan reads all running jobs, so it runs only every few seconds and its result is kept. The loop claims no
+    A scan reads all running jobs, so it runs only every few seconds and its result is kept. The worker claims no
     ready jobs while `has_reclaimable_jobs` is true, so that a full queue cannot delay recovery.
 
     A job that has lost two leases may be what kills its workers, or may only have been running next to such a
@@ -319,14 +346,16 @@ class Reclaimer:
         return leases
 
     def record_finished_attempts(self, outcomes: Sequence[AttemptOutcome]) -> None:
-        """If the job that is suspected of crashing workers has finished, allow the next such job to be
-        reclaimed.
+        """Check whether a job that is suspected of crashing workers is among the finished attempts.
+
+        A worker runs only one suspected job at a time. Once that job has finished, the worker may reclaim
+        another.
         """
         if self._isolated_lease and any(outcome.lease.key == self._isolated_lease for outcome in outcomes):
             self._isolated_lease = None
 
     def record_outage(self) -> None:
-        """Give the owners of expired leases more time, because they could not reach the database either."""
+        """Delay reclaiming jobs after a database outage, so that other workers can renew their leases."""
         if self._expired:
             self._expired, self._needs_rescan = [], True
             self._schedule_scan_within(0)
@@ -334,24 +363,30 @@ class Reclaimer:
 
     @property
     def has_reclaimable_jobs(self) -> bool:
-        """Whether an expired job is waiting only for this worker to have capacity."""
+        """Whether a job with an expired lease can be reclaimed as soon as this worker has capacity."""
         return bool(self._get_next_reclaim_batch())
 
     @property
     def is_idle(self) -> bool:
-        """Whether the latest scan left nothing to reclaim, now or after a grace period."""
+        """Whether the latest scan for expired leases succeeded and left no job to reclaim, now or later."""
         return not self._expired and not self._needs_rescan and self.seconds_until_grace_period_ends is None
 
     @property
     def seconds_until_grace_period_ends(self) -> float | None:
-        """The seconds until the next grace period ends, or None if no expired job is in one."""
+        """The seconds until the next grace period ends, or None if there is none.
+
+        A grace period is extra time for a worker to renew an expired lease before its job is reclaimed.
+        """
         return self._grace.seconds_until_next_scan
 
     def _schedule_scan_within(self, seconds: float) -> None:
         self._scan_at = min(self._scan_at, time.monotonic() + seconds)
 
     def _get_next_reclaim_batch(self) -> list[ExpiredJob]:
-        """Return the next jobs that may be reclaimed now and that have the same restrictions."""
+        """Return the next group of jobs with expired leases that one statement can reclaim.
+
+        All jobs in the group have the same values for `needs_isolation` and `is_last_attempt`.
+        """
         jobs = self._expired
         if self._isolated_lease in self._registry:
             jobs = [job for job in jobs if not job.needs_isolation]
@@ -421,7 +456,11 @@ class ClaimSize(NamedTuple):
 
 
 class WorkerCapacity:
-    """Computes the size of each claim from the free slots, the prefetch and --max-tasks, on the loop thread."""
+    """Computes how many jobs the worker may claim next.
+
+    The number depends on how many jobs can start now, how many may be claimed in advance (prefetched), and
+    the `--max-tasks` option.
+    """
 
     def __init__(self, pool: Pool, *, slots: int, prefetch: int, max_tasks: int | None) -> None:
         self._pool = pool
@@ -432,9 +471,11 @@ class WorkerCapacity:
         self.may_gather = False  # True if no other job was waiting for the last saved outcomes.
 
     def get_claim_size(self, *, held: int) -> ClaimSize:
-        """Return the size of the next claim, if the worker will still hold `held` other leases when it commits.
+        """Return how many jobs the worker may claim next, and how many of them can start immediately.
 
-        A slot is not free until its last job's outcome is saved. Otherwise a crash could fail both jobs.
+        `held` is the number of other leases that the worker will still hold when the claim commits. A
+        finished job counts against the worker's concurrency until its outcome is saved. Otherwise a crash
+        could fail both that job and the next one.
         """
         self._prefetch.record_durations(*self._pool.take_duration_stats())
         free = self._pool.free_slots
@@ -444,20 +485,23 @@ class WorkerCapacity:
         return ClaimSize(max(limit, 0), max(min(limit, free, self._slots - held), 0))
 
     def has_stalled_prefetched_jobs(self) -> bool:
-        """Whether jobs have waited for a slot for too long."""
+        """Return whether a job that was claimed in advance has waited too long to start."""
         return self._pool.longest_wait() > MAX_PREFETCH_WAIT_SECONDS
 
     def reset_prefetch(self) -> None:
-        """Claim only for free slots, until the prefetch has grown again."""
+        """Temporarily stop claiming jobs in advance. Prefetching resumes gradually as jobs finish."""
         self._prefetch.reset()
 
     @property
     def has_reached_max_tasks(self) -> bool:
-        """Whether --max-tasks jobs were claimed."""
+        """Whether the worker has claimed as many jobs as the `--max-tasks` option allows."""
         return self._max_tasks is not None and self.claimed >= self._max_tasks
 
     def wait_for_more_outcomes(self, stopping: threading.Event) -> None:
-        """Wait briefly for more outcomes to save together, while prefetched jobs keep the slots busy."""
+        """Wait briefly for more jobs to finish, so that one transaction can save all their outcomes.
+
+        The worker waits only if it has already claimed enough jobs to stay busy in the meantime.
+        """
         seconds = (
             self._prefetch.estimate_seconds_until_claim(self._pool.free_slots) if self.may_gather else 0.0
         )
@@ -466,10 +510,11 @@ class WorkerCapacity:
 
 
 class PrefetchSizer:
-    """Sizes the prefetch from the measured duration of jobs: many for very short jobs, none for long ones.
+    """Decides how many jobs to claim in advance (prefetch), based on how long recent jobs took.
 
-    The size grows by at most one per finished job, so that a few short jobs do not cause many long ones to be
-    claimed. It never exceeds `maximum`.
+    The worker prefetches many jobs when they are very short, and none when they are long. The number grows by
+    at most one per finished job, so that a few short jobs do not cause many long ones to be claimed. It never
+    exceeds `maximum`.
     """
 
     def __init__(self, slots: int, maximum: int = PREFETCH.default) -> None:
@@ -488,24 +533,33 @@ class PrefetchSizer:
         self._ceiling = min(self._ceiling + jobs, self.maximum)
 
     def reset(self) -> None:
-        """Stop prefetching until one job per slot has finished, then grow from zero."""
+        """Set the number of jobs to claim in advance to zero.
+
+        The number starts to grow again after the worker has finished as many jobs as it can run concurrently.
+        """
         self._ceiling = -self._slots
 
     def get_claim_limit(self, free: int) -> int:
-        """Return how many jobs to claim, given `Pool.free`.
+        """Return how many jobs to claim, including those claimed in advance (prefetched).
 
-        A small claim costs almost as much as a large one, so this is 0 until half of the prefetched jobs started.
+        `free` is the number of jobs that the pool can start now, and is negative if jobs are waiting to
+        start. A small claim costs almost as much as a large one, so the result is 0 until half of the
+        prefetched jobs have started.
         """
         size = self.size
         return 0 if -free * 2 > size else free + size
 
     def estimate_seconds_until_claim(self, free: int) -> float:
-        """Return the estimated seconds until the next claim is needed, given `Pool.free`."""
+        """Estimate the seconds until the worker needs to claim more jobs.
+
+        `free` is the number of jobs that the pool can start now, and is negative if jobs are waiting to
+        start.
+        """
         return max(-free - self.size / 2, 0) * (self._mean or 0.0) / self._slots
 
     @property
     def size(self) -> int:
-        """The number of claimed jobs that may wait for a slot."""
+        """The number of jobs that the worker may claim in addition to those it can start immediately."""
         if self._mean is None or self._ceiling <= 0:
             return 0
         if self._mean * self._ceiling <= PREFETCH_SECONDS * self._slots:

@@ -1,6 +1,6 @@
 """Clean up after each job that a pool runs, and reuse its PostgreSQL connections.
 
-A thread that runs sync jobs calls `ConnectionCleaner.clean_up_after_job()`. Async jobs use `enable_reuse()`
+A thread that runs sync jobs calls `ConnectionCleaner.clean_up_after_job()`. Async jobs use `enable_connection_reuse()`
 and `release_connections()` instead.
 
 After a job, its psycopg connections are reset, detached from Django's wrappers and stored in
@@ -144,7 +144,11 @@ def clear_traceback_locals(error: BaseException) -> None:
 
 
 def enable_connection_reuse(sessions: ConnectionTracker | None) -> None:
-    """Let the current thread take idle connections, before it runs sync code for the async job with `sessions`."""
+    """Make the current thread reuse idle PostgreSQL connections instead of opening new ones.
+
+    Call this before the thread runs synchronous code for an async job. `sessions` tracks that job's
+    connections.
+    """
     if sessions is None or not IDLE_CONNECTIONS.is_reuse_enabled:
         return
     for wrapper in connections.all():
@@ -153,7 +157,10 @@ def enable_connection_reuse(sessions: ConnectionTracker | None) -> None:
 
 
 def release_connections() -> None:
-    """Release the reusable connections of a thread that ran sync code for an async job."""
+    """Make the current thread's reusable database connections available to other jobs.
+
+    Call this after the thread has run synchronous code for an async job.
+    """
     for wrapper in connections.all(initialized_only=True):
         connector = getattr(wrapper, CONNECTOR, None)
         if connector is not None and connector.has_reusable_connection:
@@ -161,7 +168,7 @@ def release_connections() -> None:
 
 
 class ReusableConnection:
-    """A job thread's Django wrapper for one PostgreSQL alias, restored to its initial state after each job."""
+    """Restores a thread's Django database connection object to its initial state after each job."""
 
     def __init__(self, connection: BaseDatabaseWrapper, sessions: ConnectionTracker) -> None:
         self.connection = connection
@@ -175,7 +182,7 @@ class ReusableConnection:
 
     @property
     def is_unused(self) -> bool:
-        """Whether the wrapper has no open connection and appears to be unmodified.
+        """Whether Django's `DatabaseWrapper` has no open connection and appears to be unmodified.
 
         This runs after every job, so it checks only the database name, execute wrappers and attribute count.
         """
@@ -189,7 +196,10 @@ class ReusableConnection:
         )
 
     def reset(self) -> None:
-        """Release or close the connection, and undo the job's changes to the wrapper."""
+        """Undo a job's changes to Django's `DatabaseWrapper`, so that the next job is unaffected.
+
+        An open connection is kept for reuse if possible, and closed otherwise.
+        """
         wrapper, connector = self.connection, self._connector
         current = connections[wrapper.alias]
         if current is not wrapper:  # Replaced by the job, or by a fenced block that lost its connection.
@@ -214,7 +224,11 @@ def _copy_wrapper_attributes(state: dict[str, Any]) -> dict[str, Any]:
 
 
 class Connector:
-    """Make one Django wrapper take its connections from `IDLE_CONNECTIONS`, and return them there."""
+    """Patches a Django `DatabaseWrapper` to reuse this process's idle psycopg connections.
+
+    The wrapper takes a connection from `IDLE_CONNECTIONS` when it connects, and `Connector.release()` puts it
+    back.
+    """
 
     def __init__(self, wrapper: BaseDatabaseWrapper, sessions: ConnectionTracker) -> None:
         self._wrapper: Any = wrapper
@@ -231,7 +245,7 @@ class Connector:
 
     @property
     def has_reusable_connection(self) -> bool:
-        """Whether the wrapper's current connection is a candidate for reuse."""
+        """Whether Django's current database connection may be considered for reuse by another job."""
         return self._entry is not None and self._entry.raw is self._wrapper.connection
 
     def release(self) -> bool:
@@ -316,7 +330,7 @@ class _ConnectionEntry(NamedTuple):
 
 
 class IdleConnections:
-    """The reset connections of this process that no job is using. Thread-safe."""
+    """A thread-safe pool of open database connections that are waiting to be reused by a job."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -327,7 +341,10 @@ class IdleConnections:
 
     @property
     def is_reuse_enabled(self) -> bool:
-        """Whether connections are reused. A process forked by a job must not use its parent's sockets."""
+        """Whether jobs in this process reuse database connections.
+
+        This is false in a process forked by a job, which must not use its parent's sockets.
+        """
         return self._capacity > 0 and self._pid == os.getpid()
 
     @contextmanager
@@ -358,7 +375,11 @@ class IdleConnections:
             closer.join()
 
     def take(self, key: object, name: str) -> _ConnectionEntry | None:
-        """Remove and return a connection for `key`: preferably one called `name`, otherwise the last one used."""
+        """Remove and return an idle connection whose settings match `key`, or None if there is none.
+
+        Prefer a connection whose `application_name` is `name`, and otherwise the most recently used
+        connection.
+        """
         with self._lock:
             fallback_index = None
             for index in reversed(range(len(self._entries))):
@@ -370,7 +391,7 @@ class IdleConnections:
             return None if fallback_index is None else self._entries.pop(fallback_index)
 
     def put(self, entry: _ConnectionEntry) -> None:
-        """Store a connection that has been reset."""
+        """Keep a database connection for reuse. The caller must have reset its session state."""
         with self._lock:
             self._entries.append(entry._replace(idle_since=time.monotonic()))
             self._close_excess_connections()

@@ -1,7 +1,7 @@
 """The transaction in which the worker loop saves outcomes, unblocks jobs and claims new ones.
 
 After the commit, finished jobs are removed from the lease registry and reported. Outcomes that the database
-cannot save are set aside, so that they do not delay other jobs.
+cannot save are kept for a later retry, so that they do not delay other jobs.
 """
 
 from __future__ import annotations
@@ -40,10 +40,11 @@ UNSAVED_RETRY_BATCH_SIZE = 10
 
 
 class Dispatcher:
-    """Saves outcomes and claims the next jobs with a single commit. Used only by the loop thread.
+    """Saves the outcomes of finished jobs and claims the next jobs in a single transaction.
 
-    The loop calls `dispatch()`, `handle_accepted()`, `handle_unaccepted()` and `cancel_dependents()` in that
-    order. It starts the new jobs before the last two steps, which may run queries and therefore fail.
+    Only the worker's main loop uses this class. It calls `dispatch()`, `handle_accepted_outcomes()`,
+    `handle_unaccepted_outcomes()` and `cancel_dependents()` in that order. It starts the new jobs before the
+    last two steps, which may run queries and therefore fail.
     """
 
     def __init__(
@@ -102,7 +103,11 @@ class Dispatcher:
         limit_keys: list[str],
         size: ClaimSize,
     ) -> tuple[DispatchResult, UnblockedJobs | None, UnblockResult | None]:
-        """Return the transaction's result, and the jobs that workflows and limits unblocked in it."""
+        """Save job outcomes, make waiting jobs ready, and claim new jobs, all in one transaction.
+
+        Return three values: the new leases and saved outcomes, the jobs that no longer wait for a dependency,
+        and the jobs that no longer wait for a concurrency or rate limit.
+        """
         with transaction.atomic(using=self._using):
             accepted = save_outcomes(outcomes, using=self._using)
             workflow_result = None
@@ -134,7 +139,10 @@ class Dispatcher:
         limit_keys: list[str],
         size: ClaimSize,
     ) -> DispatchResult:
-        """Isolate the row that made the combined transaction fail. Claim only if there are no outcomes to save."""
+        """Repeat the work of a failed transaction in smaller ones, so that one bad row cannot block the rest.
+
+        New jobs are claimed only if there are no outcomes to save.
+        """
         if outcomes:
             accepted = save_outcomes_individually(
                 outcomes, using=self._using, errors=self._unsaved.new_errors
@@ -148,17 +156,24 @@ class Dispatcher:
         return result
 
     def handle_accepted_outcomes(self, outcomes: list[AttemptOutcome], accepted: AcceptedWrites) -> int:
-        """Report the accepted outcomes, and return how many of these jobs were released without starting."""
+        """Stop tracking the jobs whose outcomes were saved, and queue their log messages and signals.
+
+        Return how many of these jobs went back to the queue without starting, because they do not count
+        towards `--max-tasks`.
+        """
         saved = [outcome for outcome in outcomes if outcome.lease.key in accepted]
         return self._drop_leases_and_report_outcomes(resolve_write_results(saved, accepted, using=self._using))
 
     def handle_unaccepted_outcomes(
         self, outcomes: list[AttemptOutcome], accepted: AcceptedWrites, *, is_stopping: bool
     ) -> int:
-        """Resolve the other outcomes, and return how many of these jobs were released without starting.
+        """Handle the job outcomes that the last transaction did not save.
 
-        The job's row shows whether an outcome was rejected or had already been saved. An outcome that cannot be
-        resolved yet, for example because the row is locked, is retried later.
+        The job's row shows whether the worker had lost the job or the outcome had already been saved. If that
+        cannot be determined yet, for example because the row is locked, the outcome is retried later.
+
+        Return how many of these jobs were released without starting, because they do not count towards
+        `--max-tasks`.
         """
         unaccepted = [outcome for outcome in outcomes if outcome.lease.key not in accepted]
         try:
@@ -171,7 +186,10 @@ class Dispatcher:
         return self._drop_leases_and_report_outcomes([result for result in results if not result.busy])
 
     def _drop_leases_and_report_outcomes(self, results: Sequence[WriteResult]) -> int:
-        """Drop the leases, report the results, and return how many jobs were released without starting."""
+        """Stop renewing the leases of finished jobs, and queue log messages and signals for saved outcomes.
+
+        Return how many of these jobs were released without starting.
+        """
         self._registry.remove([result.outcome.lease for result in results])
         saved_verdicts = (Verdict.ACCEPTED, Verdict.ALREADY_ACCEPTED)
         if saved := [result for result in results if result.verdict in saved_verdicts]:
@@ -181,25 +199,34 @@ class Dispatcher:
         return sum(result.outcome.is_released_unstarted for result in results)
 
     def cancel_dependents(self) -> None:
-        """Cancel the dependents of failed and cancelled jobs, or unblock those that allow a failure."""
+        """Cancel the jobs that depend on a failed or cancelled job.
+
+        A job that is configured to run even if its dependency fails is unblocked instead.
+        """
         self._workflows.resolve_unsuccessful_jobs()
 
     @property
     def has_pending_dependents(self) -> bool:
-        """Whether the dependents of a finished job still have to be checked."""
+        """Whether the worker still has to check if jobs that depend on a finished job can now run."""
         return self._workflows.has_pending_checks
 
     def requeue_unsaved_outcomes(self, *, is_stopping: bool) -> None:
-        """Return the unsaved outcomes that are due for a retry to the registry."""
+        """Queue another attempt to save the job outcomes that previously caused a database error."""
         self._unsaved.requeue(is_stopping=is_stopping)
 
     @property
     def unsaved_outcome_count(self) -> int:
-        """The number of outcomes that are set aside. Their jobs have a lease but occupy no slot."""
+        """The number of finished jobs whose outcome could not be saved and is waiting for a retry.
+
+        These jobs keep their lease, but do not count against the worker's concurrency.
+        """
         return len(self._unsaved)
 
     def record_table_lock_timeout(self, error: BaseException) -> None:
-        """After a lock timeout, briefly postpone the outcomes that insert a failure or an event."""
+        """Record a lock timeout on the Failure or Event table, and log an occasional warning.
+
+        Job outcomes that write to these tables are postponed briefly, so that they do not delay other jobs.
+        """
         now = time.monotonic()
         self._table_locked_until = now + TABLE_LOCK_PAUSE_SECONDS
         if now >= self._log_table_lock_at:
@@ -213,9 +240,10 @@ class Dispatcher:
 
 
 class DispatchResult(NamedTuple):
-    """The new leases and the accepted outcomes of one transaction.
+    """The jobs that one transaction claimed, and the job outcomes that it saved.
 
-    `is_plain` is true if all the jobs succeeded and no limit or workflow was waiting for them.
+    `is_plain` is true if all the finished jobs succeeded and no other job can be waiting for them, whether
+    through a dependency or a limit.
     """
 
     leases: list[Lease]
@@ -224,23 +252,26 @@ class DispatchResult(NamedTuple):
 
 
 class UnsavedOutcomes:
-    """Holds outcomes whose write raised an error, for example in a trigger, and retries them later.
+    """Holds job outcomes that could not be saved, for example because a trigger raised an error.
 
-    The worker keeps renewing their leases, but their slots are free. If the worker is stopping or has too
-    many of these outcomes, it abandons them and lets their leases expire.
+    The worker retries them later and keeps renewing the jobs' leases, while it continues to run other jobs.
+    If the worker is stopping or has too many unsaved outcomes, it discards them and lets the leases expire.
     """
 
     def __init__(self, registry: LeaseRegistry) -> None:
         self._registry = registry
         self._outcomes: dict[LeaseKey, AttemptOutcome] = {}
         self._backoff: RowErrorBackoff[LeaseKey] = RowErrorBackoff("Could not save the outcome of job %s")
-        self.new_errors: dict[LeaseKey, DatabaseError] = {}  # Filled by Dispatcher, consumed by set_aside().
+        self.new_errors: dict[LeaseKey, DatabaseError] = {}  # Filled by Dispatcher.
 
     def __len__(self) -> int:
         return len(self._outcomes)
 
     def requeue(self, *, is_stopping: bool) -> None:
-        """Return a batch of due outcomes to the registry, or all outcomes if the worker is stopping."""
+        """Queue a batch of job outcomes to be saved again, once their retry delay has passed.
+
+        If the worker is stopping, queue all of them immediately.
+        """
         if not self._outcomes:
             return
         waiting = [] if is_stopping else self._backoff.get_skipped_rows()
@@ -250,7 +281,10 @@ class UnsavedOutcomes:
         self._registry.requeue_outcomes([self._outcomes.pop(key) for key in due])
 
     def keep_failed_writes_for_retry(self, outcomes: Sequence[AttemptOutcome], *, is_stopping: bool) -> list[AttemptOutcome]:
-        """Keep the outcomes that have an entry in `new_errors`, and return the others."""
+        """Keep the job outcomes whose write raised a database error, to retry them after a delay.
+
+        Return the remaining outcomes, which the caller can retry immediately.
+        """
         if not self.new_errors:
             return list(outcomes)
         for outcome in outcomes:

@@ -127,11 +127,11 @@ class JobExecutor:
     def run(self, job: ClaimedJob) -> AttemptOutcome | None:
         """Run a claimed job and return its outcome. Never raises.
 
-        Return None if there is no outcome to save, for example because a fenced write was rejected and the
-        rejection is already recorded.
+        Return None if there is no outcome to save, for example because the worker has lost the job's lease
+        and that is already recorded.
 
-        The job runs in a new context, so its language, time zone and context variables do not affect later
-        jobs.
+        The job runs in a new `contextvars` context, so its language, time zone and context variables do not
+        affect later jobs.
         """
         return Context().run(self._run, job)
 
@@ -165,7 +165,7 @@ class JobExecutor:
             return outcome
 
     def is_known_as_async(self, job: ClaimedJob) -> bool:
-        """Return whether the job's task is already cached as async, without importing it."""
+        """Return whether an earlier lookup found the job's task to be async. This never imports the task."""
         return self._is_async_by_path.get(job.lease.task, False)
 
     def is_async(self, job: ClaimedJob) -> bool:
@@ -181,7 +181,7 @@ class JobExecutor:
         return is_coroutine
 
     async def arun(self, job: ClaimedJob) -> AttemptOutcome | None:
-        """Run an async job on the current event loop and return its outcome. See `run()`."""
+        """Run an async job on the current event loop and return its outcome. See `JobExecutor.run()`."""
         if not job.may_start:
             return AttemptOutcome.released(job.lease)
         if job.has_expired:
@@ -245,7 +245,11 @@ class JobExecutor:
         return outcome._replace(is_logged=True)
 
     def _classify_exception(self, error: BaseException, job: ClaimedJob) -> AttemptOutcome | None:
-        """Return the outcome for `error`, or None if there is no outcome to save."""
+        """Decide what happens to a job that raised `error`, such as being retried, postponed or failed.
+
+        Return that outcome, or None if there is nothing to save because the attempt has already been dealt
+        with.
+        """
         lease = job.lease
         if isinstance(error, LeaseLost) and error.verdict and error.job_id == lease.job_id:
             return None  # The rejection is already recorded.
@@ -279,8 +283,9 @@ class JobExecutor:
         return self._build_error_outcome(JobCrashed(reason), job)
 
     def _apply_task_options(self, job: ClaimedJob, task: Task) -> None:
-        """Apply the task's lease, fencing, timeout and retry options. The next heartbeat saves a changed
-        lease.
+        """Apply the task's own options, such as its lease duration, timeout and retry policy, to the job.
+
+        If the lease duration changes, the next heartbeat applies it in the database.
         """
         lease, run = job.lease, job.run
         duration, fencing, timeout = lease.duration, self._options.fencing, self._options.timeout
@@ -317,7 +322,10 @@ class JobExecutor:
         return self._build_failure_outcome(error, job, kind)
 
     def _build_failure_outcome(self, error: BaseException, job: ClaimedJob, kind: FailureKind) -> AttemptOutcome:
-        """Return a failed outcome with its retry delay. Never raises, whatever `error` overrides."""
+        """Build the outcome of a failed attempt, including the delay before the job is retried.
+
+        This never raises, even if the exception's class has broken methods or attributes.
+        """
         lease = job.lease
         delay = next_delay(
             attempt=lease.attempt,
@@ -402,9 +410,10 @@ class TaskNotFound(Exception):
 
 
 class TaskLoader:
-    """Imports and caches tasks. Shared by the threads of a pool.
+    """Imports tasks by their dotted path and caches them. Shared by the threads that run jobs.
 
-    `on_options` is called with the job when the TIMEOUT setting starts to apply to an import.
+    The TIMEOUT setting also limits the duration of an import. If it is set, `on_options` is called with the
+    job before the import, so that the worker can enforce the timeout.
     """
 
     def __init__(self, options: Options, *, on_options: Callable[[ClaimedJob], object]) -> None:
@@ -456,11 +465,10 @@ class TaskLoader:
 
 
 class UnknownTasks:
-    """Tracks the tasks that this worker cannot import, so that the loop temporarily skips their jobs.
-    Thread-safe.
+    """Tracks the tasks that this worker cannot import, so that it temporarily stops claiming their jobs.
 
     Otherwise a backlog of such jobs would delay all other jobs, and would be kept from workers that can run
-    them.
+    them. This class is thread-safe.
     """
 
     def __init__(self) -> None:
@@ -468,7 +476,10 @@ class UnknownTasks:
         self._pauses: dict[str, tuple[float, float]] = {}  # (end time, duration), oldest first.
 
     def record(self, task: str, reason: str) -> None:
-        """Skip the task's jobs with exponential backoff. Log a warning the first time."""
+        """Record that a task could not be imported, and stop claiming its jobs for a while.
+
+        The pause grows exponentially with repeated failures. The first failure logs a warning.
+        """
         with self._lock:
             now, previous = time.monotonic(), self._pauses.get(task)
             until, pause = previous or (0.0, 0.0)
@@ -511,9 +522,10 @@ def describe_import_error(error: BaseException) -> str:
 def postpone_unknown_task(
     lease: Lease, reason: str, *, grace: timedelta, using: str
 ) -> AttemptOutcome | None:
-    """Return an outcome that postpones a job with an unknown task, without using an attempt.
+    """Return an outcome that postpones a job whose task cannot be imported, without using an attempt.
 
-    Return None if the task has been unknown for `grace` or longer. An event records the start of that period.
+    Return None if workers have been unable to import the task for the duration `grace` or longer. The job
+    then fails. An `Event` row records the start of that period.
     """
     if not grace:
         return None
@@ -530,7 +542,10 @@ def postpone_unknown_task(
 
 
 def _get_unknown_task_age(lease: Lease, using: str) -> timedelta | None:
-    """Return how long the job's task has been unknown, or None if not since the job last ran or was retried."""
+    """Return how long workers have been unable to import the job's task.
+
+    Return None if no import failure has been recorded since the job last ran or was retried.
+    """
     failed_since = Failure.objects.filter(job_id=OuterRef("job_id"), generation__gt=OuterRef("generation"))
     age = ExpressionWrapper(ClockTimestamp() - F("created_at"), output_field=DurationField())
     events = Event.objects.using(using).filter(
@@ -562,7 +577,7 @@ def postpone_after_conflict(lease: Lease, error: BaseException) -> AttemptOutcom
 def should_wait_for_connection(error: BaseException, job: ClaimedJob) -> bool:
     """Return whether to postpone the job because it could not open its first database connection.
 
-    The number of releases is limited, so that a permanent problem is eventually reported as a failure.
+    A job is postponed only a limited number of times, so that a permanent problem is eventually reported as a failure.
     """
     lease, sessions = job.lease, job.connections
     return (

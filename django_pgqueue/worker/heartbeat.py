@@ -48,13 +48,13 @@ UPSERT_WORKER_SQL = """
 
 
 class Heartbeat:
-    """Periodically renews the leases in the registry, and detects the leases that were lost.
+    """Periodically renews this worker's leases, and detects the leases that were lost.
 
     A failed heartbeat does not mean that a lease is lost, and is soon retried on a new connection. Each
     claimed job has a monotonic deadline until which its lease is known to be valid.
 
     `on_cancelled` is called by each heartbeat that finds a cancellation request for a running job. `on_drain`
-    is called once, when a drain is requested. `margins` records the fraction of each lease that remained at
+    is called once, when a shutdown is requested. `margins` records the fraction of each lease that remained at
     renewal.
     """
 
@@ -103,7 +103,7 @@ class Heartbeat:
             self._deregister_worker()
 
     def wake(self) -> None:
-        """Send a heartbeat immediately, because a job has a custom lease duration."""
+        """Trigger a heartbeat immediately, so that a job's custom lease duration takes effect."""
         self.service.wakeup.set()
 
     def stop(self) -> None:
@@ -112,11 +112,10 @@ class Heartbeat:
 
     @property
     def stuck_heartbeat_timeout(self) -> float:
-        """The seconds after which a hanging heartbeat is disconnected, leaving time to retry before a lease
-        expires.
+        """The seconds that a heartbeat may hang before its database connection is closed.
 
-        The minimum is one second, which a heartbeat can take on a busy machine. Leases shorter than about
-        three seconds may therefore expire first.
+        The value leaves time to retry before a lease expires. The minimum is one second, which a heartbeat
+        can take on a busy machine. Leases shorter than about three seconds may therefore expire first.
         """
         shortest = min([self._lease_seconds, *self._get_lease_durations()])
         return max((shortest - self._interval) / 3, MIN_STUCK_TIMEOUT_SECONDS)
@@ -145,8 +144,9 @@ class Heartbeat:
             )
 
     def _log_worker_row_error(self, error: DatabaseError) -> None:
-        """Log once that the worker's row cannot be written. Jobs are unaffected, because the row is
-        informational.
+        """Log once that this worker's row in the Worker table cannot be written.
+
+        Jobs are unaffected, because the row is informational.
         """
         if not (self._has_logged_register_error or is_lock_timeout(error)):
             self._has_logged_register_error = True
@@ -157,7 +157,11 @@ class Heartbeat:
             )
 
     def _wait_for_next_heartbeat(self) -> None:
-        """Wait for the next heartbeat, and keep retrying locked leases that would expire before then."""
+        """Wait until the next heartbeat is due.
+
+        Until then, retry the renewals that were skipped because the job's row was locked, if the lease would
+        otherwise expire first.
+        """
         if self.service.failures:
             self.service.wait(self.service.get_retry_delay(min(MAX_RETRY_SECONDS, self._interval_seconds)))
             return
@@ -200,8 +204,9 @@ class Heartbeat:
             self._mark_lease_lost(jobs_by_key[rejection.key])
 
     def _write_progress(self, jobs: list[ClaimedJob]) -> None:
-        """Save the progress that jobs reported since the last heartbeat. Locked rows wait for the next
-        heartbeat.
+        """Save the progress that jobs have reported since the last heartbeat.
+
+        If a job's row is locked, the next heartbeat tries again.
         """
         unsaved = {
             job.lease.key: (job, progress)
@@ -223,7 +228,10 @@ class Heartbeat:
             job.lease_state.progress = progress
 
     def _save_rejected_renewals(self) -> None:
-        """Save the rejected renewals. If the rejection table is locked, keep them for the next heartbeat."""
+        """Write a `Rejection` row for each renewal that failed because the worker had lost the lease.
+
+        If the table is locked, the next heartbeat tries again.
+        """
         with suppress_lock_timeout():
             record_rejections(self._unsaved_rejections, using=self._using, wait=False)
             self._unsaved_rejections = []
@@ -260,13 +268,16 @@ class Heartbeat:
 
 
 def _has_job_finished(job: ClaimedJob, rejection: RejectedWrite) -> bool:
-    """Return whether a renewal was rejected only because the job's outcome is saved or is about to be saved."""
+    """Return whether the job has finished or is finishing.
+
+    A failed lease renewal is expected for such a job, and does not mean that the lease was lost.
+    """
     return job.is_finishing or rejection.resulting_state == State.DONE
 
 
 @contextmanager
 def suppress_lock_timeout() -> Iterator[None]:
-    """Suppress a lock timeout, for work that no lease depends on."""
+    """Ignore a database lock timeout in the block. Use this for writes that can safely be skipped."""
     try:
         yield
     except OperationalError as error:

@@ -12,12 +12,12 @@ from ..monitoring.stats import StatsCollector
 
 
 class LeaseRegistry:
-    """Tracks each lease of this process from its claim until its outcome is accepted or rejected.
-    Thread-safe.
+    """A thread-safe record of the jobs that this worker has claimed, and of their unsaved outcomes.
 
-    Only the first outcome of a lease counts, so the result of a job that the worker has already released is
-    ignored. Every job calls `submit_outcome()` on its own thread, so queueing an outcome takes no registry
-    lock. `stats` collects the worker's statistics.
+    A job is tracked until the database has saved or rejected its outcome. Only the first outcome submitted
+    for a lease counts, so the result of a job that the worker has already released is ignored. Every job
+    calls `submit_outcome()` on its own thread, so queueing an outcome takes no lock. `stats` collects the
+    worker's statistics.
     """
 
     def __init__(self, wake: threading.Event) -> None:
@@ -58,9 +58,10 @@ class LeaseRegistry:
             return list(self._jobs.values())
 
     def submit_outcome(self, job: ClaimedJob, outcome: AttemptOutcome | None) -> bool:
-        """Queue a job's outcome for the loop to save, or drop the lease if `outcome` is None.
+        """Queue a job's outcome for the worker's main loop to save.
 
-        Return False if the job already has an outcome.
+        If `outcome` is None, there is nothing to save and the worker just stops renewing the lease. Return
+        False if an outcome was already submitted for the job.
         """
         try:
             del self._unfinished[job]  # Atomic, so only one of two racing threads succeeds.
@@ -79,11 +80,14 @@ class LeaseRegistry:
         return True
 
     def take_outcomes(self) -> list[AttemptOutcome]:
-        """Remove and return the outcomes that are waiting to be saved. Only the loop thread may call this."""
+        """Remove and return the job outcomes that are waiting to be saved.
+
+        Only the worker's main loop may call this.
+        """
         return [self._outcomes.popleft() for _ in range(len(self._outcomes))]
 
     def requeue_outcomes(self, outcomes: Sequence[AttemptOutcome]) -> None:
-        """Put unsaved outcomes back at the front of the queue, to be retried with the same fencing token."""
+        """Put job outcomes that could not be saved back at the front of the queue, to be retried."""
         self._outcomes.extendleft(reversed(outcomes))
 
     @property

@@ -39,11 +39,11 @@ CANCEL_RETRY_SECONDS = 0.05
 
 
 class NotificationListener:
-    """Routes notifications to the worker's components. A lost notification only delays a job until the next
-    poll.
+    """Receives PostgreSQL notifications and passes them to the worker's components.
 
-    On each new connection, the listener runs LISTEN and then calls every handler, to cover notifications that
-    it missed. It does not listen through a connection pooler, which cannot deliver notifications.
+    A lost notification only delays a job until the next poll. On each new connection, the listener runs
+    LISTEN and then calls every handler, to cover notifications that it missed. It does not listen through a
+    connection pooler, which cannot deliver notifications.
     """
 
     def __init__(
@@ -81,17 +81,20 @@ class NotificationListener:
     # Methods that any thread may call.
 
     def notify_jobs_ready(self) -> None:
-        """Wake the loop to claim ready jobs."""
+        """Wake the worker's main loop to claim ready jobs."""
         self._claimer.notify()
         self._service.wakeup.set()
 
     def notify_cancellation(self) -> None:
-        """Wake the loop to check for requests to cancel running jobs."""
+        """Wake the worker's main loop to check for requests to cancel running jobs."""
         self._cancellations.request_check()
         self._service.wakeup.set()
 
     def notify_limit_capacity(self, keys: Sequence[str], *, is_new: bool = False) -> None:
-        """Wake the loop to check these limits for capacity. `is_new` means that their rules may have changed."""
+        """Wake the worker's main loop to check whether concurrency or rate limits allow more jobs to run.
+
+        `keys` identifies the limits. `is_new` means that their configuration may have changed.
+        """
         self._limits.request_unblock(keys, is_new=is_new)
         self._service.wakeup.set()
 
@@ -118,11 +121,14 @@ class NotificationListener:
         return self._is_readable or bool(self._notifications)
 
     def process_notifications(self) -> bool:
-        """Call the handlers of the received notifications. Call this in `ServiceThread.attempt()`, before
-        polling.
+        """Call the handler of each PostgreSQL notification that has been received.
 
-        Return whether any notification concerns the loop. Senders throttle notifications, so more work may
-        follow without another one.
+        Return whether any notification was for the worker's main loop rather than its maintenance thread. The
+        main loop should then poll again soon, because senders throttle notifications and more work may follow
+        without one.
+
+        Call this before polling for jobs, and inside `ServiceThread.attempt()`, which handles database
+        errors.
         """
         if not self._is_enabled:
             return False
@@ -210,11 +216,11 @@ CANCEL_REQUESTS_SQL = f"""
 
 
 class CancellationHandler:
-    """Fetches cancellation requests for this process's jobs and delivers them through the pool.
+    """Finds requests to cancel this worker's jobs, and tells the thread or process pool to cancel them.
 
-    A notification or a heartbeat triggers the check. A request is delivered once, and again if it is later
-    forced. It applies to one lease, so later jobs on the same thread, event loop or child process are
-    unaffected.
+    A notification or a heartbeat triggers the check. The pool is called once per request, and again if the
+    request is later changed to a forced cancellation. A request applies to one lease, so later jobs on the
+    same thread, event loop or child process are unaffected.
     """
 
     def __init__(self, *, using: str, registry: LeaseRegistry, pool: Pool) -> None:
@@ -227,16 +233,19 @@ class CancellationHandler:
         self._delivered: dict[ClaimedJob, bool] = {}
 
     def request_check(self) -> None:
-        """Check for cancellation requests in the loop's next iteration. Any thread may call this."""
+        """Ask the worker's main loop to check for job cancellation requests. Any thread may call this."""
         self._check_requested.set()
 
     @property
     def retry_delay(self) -> float | None:
-        """The seconds until undelivered cancellations are retried, or None if there are none."""
+        """The seconds until the worker retries cancelling jobs, or None if no cancellation is pending."""
         return CANCEL_RETRY_SECONDS if self._pending else None
 
     def process_cancellations(self) -> None:
-        """Fetch cancellation requests if a check was requested, and deliver the pending requests."""
+        """Try to cancel this worker's jobs that have a pending cancellation request.
+
+        New requests are read from the database only after a call to `CancellationHandler.request_check()`.
+        """
         if self._check_requested.is_set():
             self._check_requested.clear()  # Clear first, so that a request during the query is not lost.
             try:

@@ -124,7 +124,7 @@ class WorkerLoop:
         self.first_iteration_done = threading.Event()  # Set even if the iteration failed.
 
     def run(self) -> None:
-        """Run until the worker has been stopped and has drained."""
+        """Claim jobs and save their outcomes until the worker has stopped and finished shutting down."""
         with self.service.connection_scope():
             while not self._is_finished():
                 self._enforce_timeouts()
@@ -167,12 +167,22 @@ class WorkerLoop:
         return self._capacity.claimed
 
     def disconnect_if_stuck(self) -> None:
-        """Close the loop's connection if a statement hangs. The limit is shorter after the shutdown timeout."""
+        """Close the main loop's database connection if a statement has been running for too long.
+
+        Statements are allowed less time once the shutdown timeout has passed.
+        """
         self.service.disconnect_if_stuck(SHUTDOWN_STATEMENT_SECONDS if self._graceful_shutdown.has_timed_out else None)
 
     # The steps of run(), in order.
 
     def _is_finished(self) -> bool:
+        """Return whether the worker's main loop may exit.
+
+        If the worker is stopping, this also starts the shutdown timeout, so that a worker that stops by
+        itself, as with `--batch`, cannot wait forever. After `WorkerLoop.stop_without_timeout()`, this
+        starts the timeout only once all jobs have finished. It can also start the short period in which a
+        stopping worker still unblocks jobs that wait for a limit.
+        """
         if not self._stopping.is_set() or not self._graceful_shutdown.is_complete(during_outage=self._outage.is_active):
             return False
         # Stay to unblock the jobs that were waiting for this worker's last jobs, if the database is available.
@@ -199,7 +209,10 @@ class WorkerLoop:
                 self._has_jobs_with_timeout = True
 
     def _update_outage_state(self, error: Exception | None) -> None:
-        """Record the iteration's database error, or its success if `error` is None."""
+        """Track whether the database is available, after an iteration of the worker's main loop.
+
+        `error` is the iteration's database error, or None if the iteration succeeded.
+        """
         if error is None:
             self._outage.record_success()
             self._has_succeeded = True
@@ -252,7 +265,10 @@ class WorkerLoop:
             self._graceful_shutdown.release_unstarted_jobs()
 
     def _recover_lost_claims(self) -> None:
-        """Release jobs that the database assigns to this worker but that are missing from the registry."""
+        """Release jobs that the database assigns to this worker but that the worker is not tracking.
+
+        This happens, for example, when a claim commits but the connection fails before the response arrives.
+        """
         sent_at = uptime()
         for outcome in self._claimer.find_orphaned_claims():
             (job,) = self._register_leases([outcome.lease], sent_at)
@@ -269,7 +285,10 @@ class WorkerLoop:
             self._capacity.reset_prefetch()
 
     def _save_outcomes_and_claim(self) -> bool:
-        """Run the loop's main transaction and start the new jobs. Return whether any job was saved or claimed."""
+        """Save the outcomes of finished jobs, claim new jobs in the same transaction, and start them.
+
+        Return whether any outcome was saved or any job was claimed.
+        """
         self._dispatcher.requeue_unsaved_outcomes(is_stopping=self._stopping.is_set())
         sent_at = uptime()
         outcomes = self._registry.take_outcomes()
@@ -289,6 +308,8 @@ class WorkerLoop:
     def _handle_dispatch_result(
         self, outcomes: list[AttemptOutcome], result: DispatchResult, sent_at: float
     ) -> None:
+        # Waiting to save more outcomes per transaction would delay retries, and jobs that wait for a limit
+        # or a dependency. Allow it only if the last batch was plain: all succeeded, with no such waiters.
         self._capacity.may_gather = result.is_plain
         if any(outcome.delay is not None and outcome.delay < self._settings.interval for outcome in outcomes):
             self._wake_maintenance(State.SCHEDULED)  # A job is due before the next poll for scheduled jobs.
@@ -355,11 +376,18 @@ class WorkerLoop:
     # Helpers that several steps use.
 
     def _count_jobs_in_progress(self) -> int:
-        """Return the number of leases held, excluding those whose outcome the dispatcher has set aside."""
+        """Return how many jobs this worker has claimed and is still processing.
+
+        Finished jobs whose outcome caused a database error and is waiting for a retry are not counted.
+        """
         return len(self._registry) - self._dispatcher.unsaved_outcome_count
 
     def _get_claim_size(self, *, finished: int = 0) -> ClaimSize:
-        """Return the size of a claim whose transaction also saves the outcomes of `finished` jobs."""
+        """Return how many jobs the worker may claim next.
+
+        `finished` is the number of jobs whose outcomes the same transaction saves, which makes room for new
+        jobs.
+        """
         if self._stopping.is_set():
             return ClaimSize()
         return self._capacity.get_claim_size(held=self._count_jobs_in_progress() - finished)
@@ -377,7 +405,10 @@ class WorkerLoop:
         self._pool.submit(self._register_leases(leases, sent_at))
 
     def _register_leases(self, leases: Sequence[Lease], sent_at: float) -> list[ClaimedJob]:
-        """Count new leases and add them to the registry. `sent_at` is the `uptime()` before their claim."""
+        """Start tracking newly claimed jobs, so that the heartbeat renews their leases, and return the jobs.
+
+        `sent_at` is the reading of the `uptime()` clock just before the claim query was sent.
+        """
         self._capacity.claimed += len(leases)
         using = self._settings.using
         return self._registry.add(
@@ -386,7 +417,7 @@ class WorkerLoop:
 
     @contextmanager
     def _suppress_lock_errors(self) -> Iterator[None]:
-        """Suppress a lock timeout or a transaction conflict, for a step that a later iteration repeats."""
+        """Ignore a lock timeout or transaction conflict in the block. The worker retries the work later."""
         try:
             yield
         except DatabaseError as error:
@@ -409,11 +440,15 @@ class PollBackoff:
         return self._seconds * random.uniform(0.9, 1.1)
 
     def reset(self) -> None:
-        """Return to the minimum delay."""
+        """Reset the delay between polls to its minimum."""
         self._seconds = MIN_POLL_SECONDS
 
     def increase(self, *limits: float | None) -> None:
-        """Double the delay, up to the poll interval and each of `limits`, but never go below the minimum."""
+        """Double the delay between polls.
+
+        The delay is capped by the poll interval and by each value in `limits` (in seconds), but is never less
+        than `MIN_POLL_SECONDS`.
+        """
         longest = min([self._interval, *(limit for limit in limits if limit is not None)])
         self._seconds = max(min(self._seconds * 2, longest), MIN_POLL_SECONDS)
 
@@ -434,7 +469,10 @@ class GracefulShutdown:
         self._is_timeout_deferred = False
 
     def defer_timeout(self) -> None:
-        """Wait for running jobs indefinitely, unless `start_timeout()` is called. Any thread may call this."""
+        """Let running jobs finish without a time limit during the shutdown.
+
+        A call to `GracefulShutdown.start_timeout()` overrides this. Any thread may call this method.
+        """
         self._is_timeout_deferred = True
 
     def start_timeout(self) -> None:
@@ -443,10 +481,13 @@ class GracefulShutdown:
             self._timeout_at = time.monotonic() + self._shutdown_timeout
 
     def is_complete(self, *, during_outage: bool) -> bool:
-        """Return whether the loop may exit. Also start the shutdown timeout, unless it is deferred.
+        """Return whether the shutdown is complete, which is normally when the worker holds no leases.
 
-        Normally the loop exits when it holds no leases. After the timeout, leases that cannot be released
-        because of an outage or a row lock are left to expire.
+        After the shutdown timeout, leases that cannot be released because of an outage or a row lock are left
+        to expire.
+
+        So that the shutdown cannot wait forever, this also starts the timeout, unless jobs are still running
+        and were allowed to finish without a time limit.
         """
         is_waiting = self._is_timeout_deferred and self._registry.has_unfinished_jobs
         if not is_waiting:  # Saving the remaining outcomes is always subject to the timeout.
@@ -498,9 +539,9 @@ class GracefulShutdown:
 
 
 class BatchExitCheck:
-    """Decides whether a --batch worker may exit.
+    """Decides whether a worker started with `--batch` has run out of jobs and may exit.
 
-    The check runs the maintenance steps that make jobs ready or finish them, so that the decision does not
+    The check first runs maintenance, such as making due scheduled jobs ready, so that the decision does not
     depend on the timing of the maintenance thread.
     """
 
@@ -529,16 +570,27 @@ class BatchExitCheck:
         self._locked_since: float | None = None
 
     def record_outage(self) -> None:
-        """Give the owners of expired leases time to reconnect, and restart the wait for locked jobs."""
+        """Restart the waiting periods of a `--batch` worker after a database outage.
+
+        Other workers get more time to renew expired leases, and jobs whose rows are locked get more time to
+        become available.
+        """
         self._finalizer.record_outage()
         self._locked_since = None
 
     def record_progress(self) -> None:
-        """Restart the wait for locked jobs, because the worker has claimed or finished a job."""
+        """Record that the worker has claimed or finished a job.
+
+        This restarts the period for which a `--batch` worker waits for locked job rows before it exits.
+        """
         self._locked_since = None
 
     def may_exit(self) -> bool:
-        """Return whether the worker may exit: no job of its queues is due, or the due jobs have stayed locked."""
+        """Return whether a `--batch` worker may exit.
+
+        The worker may exit if no job in its queues is due, or if another transaction has kept the due jobs
+        locked for `LOCKED_JOBS_WAIT_SECONDS`.
+        """
         if (
             not self._claimer.reclaimer.is_idle
             or self._run_due_schedules()
@@ -576,9 +628,10 @@ class BatchExitCheck:
         return scheduler is not None and sum(iter(scheduler.run_once, 0)) > 0
 
     def _finish_exhausted_jobs(self) -> bool:
-        """Finish jobs whose lease expired on their last attempt.
+        """Move jobs whose lease expired on their last attempt to a final state.
 
-        Return whether there were any, or whether a grace period or a table lock requires another check.
+        Return True if there were any, or if the check must be repeated because a table is locked or a worker
+        still has time to renew its lease.
         """
         try:
             return self._finalizer.run_once() > 0 or self._finalizer.get_next_delay() is not None

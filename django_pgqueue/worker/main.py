@@ -182,7 +182,11 @@ class Worker:
         return self._endpoints.urls
 
     def _create_pool_and_reporter(self) -> tuple[Pool, Reporter]:
-        """Create the pool that `--pool` selects. In a process pool, children send the signals for finished jobs."""
+        """Create the thread or process pool that runs jobs, and the reporter that logs their outcomes.
+
+        The reporter also sends the Django signals for finished jobs. With a process pool, it delegates that
+        to the child processes.
+        """
         settings = self.settings
         name = settings.get_application_name("reporter")
         if settings.pool != PoolKind.PROCESSES:
@@ -222,7 +226,11 @@ class Worker:
             os_signals.wake()  # Only this thread does so. Others may outlive run(), which closes the pipe.
 
     def _make_thread_target(self, role: str, run: Callable[[], None]) -> Callable[[], None]:
-        """Return a thread target that calls `run` after the loop's first iteration, unless startup failed."""
+        """Wrap `run` for use as the target of a background thread.
+
+        The wrapper waits for the first iteration of the worker's main loop, and then calls `run` unless the
+        worker failed to start.
+        """
 
         def target() -> None:
             SIGNAL_DISPATCHER.set(None if role == "reporter" else self._reporter.send)
@@ -272,8 +280,10 @@ class Worker:
                     self._loop_service.wakeup.set()
 
     def _enforce_abandoned_thread_limit(self) -> None:
-        """Stop with an error if too many threads are stuck in abandoned jobs. Only exiting frees these
-        threads.
+        """Stop the worker with an error if too many threads are stuck in jobs that it has given up on.
+
+        Python cannot kill a thread, for example after a job times out, so only exiting the process frees
+        these threads.
         """
         abandoned = self._pool.clean_up_stuck_jobs()
         limit = max(MIN_ABANDONED_THREAD_LIMIT, self.settings.concurrency)
@@ -334,7 +344,10 @@ class MemoryMonitor:
         self._is_disabled = limit is None
 
     def should_recycle(self, *, jobs: int) -> bool:
-        """Log and return True the first time that the memory limit is exceeded. `jobs` is the number claimed."""
+        """Return whether the worker should exit and be restarted because it uses too much memory.
+
+        This returns True only once, and logs the reason. `jobs` is the number of jobs claimed so far.
+        """
         now = time.monotonic()
         if self._is_disabled or now - self._checked_at < MEMORY_CHECK_SECONDS:
             return False

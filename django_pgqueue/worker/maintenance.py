@@ -66,7 +66,10 @@ class MaintenanceRunner:
         self._timers = timers
 
     def run(self) -> None:
-        """Run the due steps until stopped, then run the steps that are required at shutdown."""
+        """Run each maintenance step when it is due, until the thread is stopped.
+
+        Before returning, run the steps that are required at shutdown, such as saving statistics.
+        """
         with self.service.connection_scope():
             while not self.service.stopping:
                 for timer in self._timers:
@@ -79,19 +82,24 @@ class MaintenanceRunner:
                     self._run_step_at_shutdown(timer)
 
     def stop(self) -> None:
-        """Stop the thread after the current step."""
+        """Stop the maintenance thread after its current operation."""
         self.service.stop()
 
     def wake(self, state: State) -> None:
-        """Bring forward the steps that handle jobs in `state`. Any thread may call this."""
+        """Schedule an early run of the maintenance steps that handle jobs in `state`.
+
+        Any thread may call this.
+        """
         for timer in self._timers:
             if timer.wake_on == state:
                 timer.next_at = min(timer.next_at, time.monotonic() + timer.wake_delay)
         self.service.wakeup.set()
 
     def _run_step_at_shutdown(self, timer: StepTimer) -> None:
-        """Run a step at shutdown, and repeat it while it is locked or has more work. Do not retry in an
-        outage.
+        """Run a maintenance step for the last time before the worker exits.
+
+        For up to `FINAL_RUN_TIMEOUT_SECONDS`, repeat the step if it hits a lock timeout or has more work. Do
+        not retry if the database is unavailable.
         """
         deadline = time.monotonic() + FINAL_RUN_TIMEOUT_SECONDS
         self._run_step_and_handle_errors(timer)

@@ -48,7 +48,10 @@ _forking = threading.local()
 
 
 def _before_fork() -> None:
-    """Block signals until the child has the default handlers, in case the parent terminates it immediately."""
+    """Block shutdown signals during a fork, until the child process has restored the default handlers.
+
+    Otherwise a child that is terminated immediately would run the worker's handler and keep running.
+    """
     _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, SHUTDOWN_SIGNALS)
 
 
@@ -126,17 +129,19 @@ class ShutdownSignalHandler:
         self.wake()
 
     def wait_for_duplicate_signals(self) -> None:
-        """Wait until another signal would no longer be ignored as a duplicate. Call this before logging the
-        first.
+        """Sleep for the short period in which a repeated shutdown signal is ignored as a duplicate.
+
+        Call this before logging that a second signal forces an exit, so that a signal sent in response is not
+        ignored.
         """
         threading.Event().wait(DUPLICATE_SIGNAL_SECONDS)
 
     def wake(self) -> None:
-        """Interrupt `wait()`. Any thread may call this."""
+        """Wake the thread that is blocked in `ShutdownSignalHandler.wait()`. Any thread may call this."""
         with suppress(OSError):  # A full pipe already wakes the reader, and a closed pipe has no reader.
             os.write(self._writer, b"!")
 
     def wait(self, seconds: float) -> None:
-        """Wait up to `seconds` for a signal or a call to `wake()`."""
+        """Wait up to `seconds` for a shutdown signal or a call to `ShutdownSignalHandler.wake()`."""
         if self._poll.poll(seconds * 1000):
             os.read(self._reader, 4096)

@@ -43,7 +43,10 @@ _OPEN_SERVERS: WeakSet[ProbeServer] = WeakSet()
 
 
 class MonitoringEndpoints:
-    """The ports and health file that the worker's options enable. `free` returns the number of idle slots."""
+    """Manages the worker's optional HTTP health and metrics endpoints, and its health file.
+
+    `free` is a callable that returns how many more jobs the worker can start now.
+    """
 
     def __init__(
         self,
@@ -94,18 +97,21 @@ class MonitoringEndpoints:
 
     @property
     def urls(self) -> list[str]:
-        """The URLs of the endpoints. Empty until `open()` succeeds."""
+        """The URLs of the health and metrics endpoints. Empty until their ports have been bound."""
         return [f"http://{server.address}{path}" for server in self._servers for path in server.routes]
 
     def start(self, guard: Callable[[str, Callable[[], None]], None]) -> None:
-        """Start a thread for each port and for the health file. `guard` runs each thread's body."""
+        """Start a thread for each HTTP port and for the health file.
+
+        Each thread runs its function through `guard(role, function)`, which handles uncaught exceptions.
+        """
         probes: list[ProbeServer | HealthFile | None] = [*self._servers, self._file]
         for probe in filter(None, probes):
             probe.service.start(partial(guard, probe.service.role, probe.run))
             self.services.append(probe.service)
 
     def stop(self) -> None:
-        """Ask the threads to stop, without waiting for them."""
+        """Ask the HTTP server threads and the health file thread to stop, without waiting for them."""
         for service in self.services:
             service.stop()
 
@@ -122,7 +128,7 @@ class HealthResult(NamedTuple):
 
 
 class HealthCheck:
-    """Derives the worker's liveness and readiness from the last iteration of its loop.
+    """Derives the worker's liveness and readiness from the last iteration of its main loop.
 
     During a database outage the worker is alive but not ready. It keeps retrying, so a restart would not
     help.
@@ -134,7 +140,7 @@ class HealthCheck:
         self._is_stopping = is_stopping
 
     def check_liveness(self) -> HealthResult:
-        """Check that the loop has finished an iteration recently. If it has not, the worker needs a restart."""
+        """Check that the worker's main loop has run recently. If not, the worker needs a restart."""
         elapsed = timedelta(seconds=time.monotonic() - self._loop.last_attempt_at)
         if elapsed > self._stuck_after:
             return HealthResult(

@@ -38,8 +38,9 @@ class Reporter:
         self._queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
 
     def report_outcomes(self, accepted: Sequence[WriteResult]) -> None:
-        """Queue the log messages and signals for saved outcomes, skipping those without a handler or
-        receiver.
+        """Queue the log messages and Django signals for job outcomes that have been saved.
+
+        Messages that would not be logged and signals that have no receiver are skipped.
         """
         # Checked once, because most jobs succeed.
         log_done, signal_done = is_success_logging_enabled(), needs_finish_signals(State.DONE)

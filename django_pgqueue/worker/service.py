@@ -125,8 +125,9 @@ class ServiceThread:
         return woken
 
     def attempt(self, work: Callable[[], object]) -> Exception | None:
-        """Connect if necessary and call `work`. On a database error, discard the connection and return the
-        error.
+        """Connect to the database if necessary, and call `work`.
+
+        Return None on success. After a database error, discard the connection and return the error.
         """
         self.busy_since = started_at = time.monotonic()
         try:
@@ -145,7 +146,10 @@ class ServiceThread:
         return None
 
     def _ensure_connection(self) -> None:
-        """Open and configure a connection if there is none, and terminate the previous connection's backend."""
+        """Open and configure a database connection if this thread has none.
+
+        Also terminate the PostgreSQL process of the previous connection, which may still hold locks.
+        """
         connection = connections[self._using]
         if connection.connection is not None:
             return
@@ -203,9 +207,10 @@ class ServiceThread:
 
 
 class WakeupEvent(threading.Event):
-    """An Event that one thread at a time can wait for together with a socket.
+    """A `threading.Event` that lets a thread wait until the event is set or a socket has data.
 
-    `set()` writes to a pipe only during `wait_with_socket()`. Otherwise it costs the same as a plain Event.
+    Only one thread at a time may call `wait_with_socket()`. During that call, `set()` writes to a pipe to
+    wake the thread. Otherwise `set()` costs the same as for a plain Event.
     """
 
     def __init__(self) -> None:

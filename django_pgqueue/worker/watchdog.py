@@ -29,11 +29,11 @@ WATCHDOG_SCRIPT = Path(__file__).with_name("watchdog_process.py")
 
 
 class WatchdogClient:
-    """Starts the watchdog process and pings it twice a second with the stall timeout and the sender's thread
-    ID.
+    """Starts and pings the watchdog, a process that aborts the worker if a job holds the GIL too long.
 
-    The thread waits only on a timer, so only a job that holds the GIL can stop the pings. The timeout is the
-    worker's longest lease, because every lease has expired after a stall of that length.
+    A thread sends its thread ID and the timeout twice a second. The thread waits only on a timer, so only a
+    job that holds the GIL can stop the pings. The timeout is the worker's longest lease, because every lease
+    has expired after a stall of that length.
     """
 
     def __init__(self, *, worker: str, lease: timedelta, get_jobs: Callable[[], list[ClaimedJob]]) -> None:
@@ -64,7 +64,11 @@ class WatchdogClient:
             self._stop_process()
 
     def wake(self) -> None:
-        """Send the stall timeout immediately, before a job with a custom lease duration can hold the GIL."""
+        """Ping the watchdog process immediately, to update how long a job may hold the GIL.
+
+        That time limit depends on the longest lease, so it can change when a job with a custom lease duration
+        starts.
+        """
         self.service.wakeup.set()
 
     def stop(self) -> None:

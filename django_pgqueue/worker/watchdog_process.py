@@ -45,7 +45,10 @@ class GilStallTimer:
         self._previous_sample: tuple[int, float] | None = None
 
     def add_sample(self, *, wakeups: int, cpu_seconds: float, states: set[str]) -> None:
-        """Add up to one tick of stall time for the period since the previous sample, if there was one."""
+        """Update the time that the worker has spent waiting for the GIL, from a sample of its statistics.
+
+        Each sample adds at most `TICK_SECONDS`. The first sample only sets the baseline.
+        """
         previous, self._previous_sample = self._previous_sample, (wakeups, cpu_seconds)
         if previous is None or wakeups - previous[0] < MIN_WAKEUPS_PER_TICK:
             return
@@ -55,7 +58,7 @@ class GilStallTimer:
 
     @property
     def has_timed_out(self) -> bool:
-        """Whether the stall has lasted long enough for all the worker's leases to expire."""
+        """Whether a job has held the GIL long enough for all the worker's leases to expire."""
         return self.seconds > self.timeout
 
 

@@ -9,7 +9,7 @@ from django_pgqueue.worker.claimer import MAX_GATHER_SECONDS, WorkerCapacity
 
 
 def make_capacity(free: int, *, max_tasks: int | None = None, jobs: int = 0) -> tuple[WorkerCapacity, Any]:
-    """Return a Capacity and its fake four-slot pool, whose recent jobs took 10 ms each."""
+    """Return a WorkerCapacity and its fake four-slot pool, whose recent jobs took 10 ms each."""
     pool = SimpleNamespace(
         free_slots=free, take_duration_stats=lambda: (jobs, jobs * 0.01), longest_wait=lambda: 0.0
     )
