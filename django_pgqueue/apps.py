@@ -11,7 +11,7 @@ from django.utils.translation import gettext_lazy as _
 
 
 class DjangoPgQueueConfig(AppConfig):
-    """A PostgreSQL job queue with leases and fencing."""
+    """The Django application configuration for the job queue."""
 
     name = "django_pgqueue"
     label = "django_pgqueue"

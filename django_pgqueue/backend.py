@@ -18,7 +18,7 @@ from django.core.checks import CheckMessage
 from django.utils import timezone
 from django.utils.asyncio import async_unsafe
 
-from .checks import check_backend, require_app
+from .checks import check_backend, require_app_installed
 from .compat import BaseTaskBackend, InvalidTask, Task, TaskResult, TaskResultDoesNotExist, TaskResultStatus
 from .conf import Options, backend_aliases, read_options
 from .constants import parse_id
@@ -26,8 +26,8 @@ from .db.routing import routed_database
 from .exceptions import InvalidPayload
 from .monitoring.tracing import traced
 from .serialization import encode_headers, encode_normalized_payload, encode_payload, normalize_arguments
-from .tasks.arguments import build_key, unpack_call
-from .tasks.base import PgTask, check_import_path, check_task, encode_overrides
+from .tasks.arguments import build_unique_or_limit_key, split_into_args_and_kwargs
+from .tasks.base import PgTask, check_import_path, validate_task_options, encode_option_overrides
 from .tasks.limits import get_limit_rule
 
 if TYPE_CHECKING:
@@ -64,8 +64,8 @@ class PgQueueBackend(BaseTaskBackend):
 
     def validate_task(self, task: Task) -> None:
         """Raise InvalidTask if the task's options, queue name or import path are invalid for this backend."""
-        require_app(self.alias)
-        check_task(task)
+        require_app_installed(self.alias)
+        validate_task_options(task)
         if self.queues and task.queue_name not in self.queues:
             raise InvalidTask(
                 f"Queue {task.queue_name!r} is not valid for backend. Add it to QUEUES in TASKS[{self.alias!r}], where "
@@ -138,7 +138,7 @@ class PgQueueBackend(BaseTaskBackend):
         from .jobs.results import EnqueuedMany
 
         self.validate_task(task)
-        request = self._build_base_request(task, "")
+        request = self._build_base_enqueue_request(task, "")
         payload_options = get_payload_options(task)
         results: EnqueuedMany[Any]
         if isinstance(task, PgTask) and not task.has_no_policies:
@@ -146,11 +146,11 @@ class PgQueueBackend(BaseTaskBackend):
             def build_call_request(args: Sequence[Any], kwargs: Mapping[str, Any]) -> EnqueueRequest:
                 args, kwargs = normalize_arguments(args, kwargs)
                 payload = encode_normalized_payload(args, kwargs, **payload_options)
-                return request._replace(payload=payload, **get_policy_fields(task, args, kwargs))
+                return request._replace(payload=payload, **get_unique_limit_and_expiry_fields(task, args, kwargs))
 
-            results = EnqueuedMany(*self._insert_each(_map_calls(calls, build_call_request)), self.get_result)
+            results = EnqueuedMany(*self._insert_each(_convert_call_arguments(calls, build_call_request)), self.get_result)
         else:
-            ids = self._insert_many(request, _map_calls(calls, partial(encode_payload, **payload_options)))
+            ids = self._insert_many(request, _convert_call_arguments(calls, partial(encode_payload, **payload_options)))
             results = EnqueuedMany(ids, (), self.get_result)
         send_task_enqueued(type(self), results.new())
         return results
@@ -162,7 +162,7 @@ class PgQueueBackend(BaseTaskBackend):
         from .jobs.reporting import send_task_enqueued
         from .jobs.results import WorkflowResults
 
-        results = WorkflowResults(*self._insert_workflow(self._build_stages(workflow)), self.get_result)
+        results = WorkflowResults(*self._insert_workflow(self._build_workflow_stages(workflow)), self.get_result)
         send_task_enqueued(type(self), results.new())
         return results
 
@@ -196,20 +196,26 @@ class PgQueueBackend(BaseTaskBackend):
         return cancel(result, force=force, by=by)
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:
-        """Run the system checks for this backend, unless the app's `check_queue()` already covers it."""
+        """Run the system checks for this backend.
+
+        Return an empty list if the app's own system check includes this backend, to avoid duplicate messages.
+        """
         is_covered = apps.is_installed("django_pgqueue") and self.alias in backend_aliases()
         return [] if is_covered else check_backend(self.alias)
 
     def build_request(self, task: Task, args: list[Any], kwargs: dict[str, Any]) -> EnqueueRequest:
-        """Build the enqueue request for a validated task, with arguments normalized by `normalize_arguments()`."""
-        request = self._build_base_request(
+        """Build the `EnqueueRequest` that holds the column values for a new job.
+
+        The caller must already have validated the task and converted the arguments to JSON types.
+        """
+        request = self._build_base_enqueue_request(
             task, encode_normalized_payload(args, kwargs, **get_payload_options(task))
         )
         if isinstance(task, PgTask) and not task.has_no_policies_or_headers:
-            return request._replace(**get_policy_fields(task, args, kwargs))
+            return request._replace(**get_unique_limit_and_expiry_fields(task, args, kwargs))
         return request
 
-    def _build_base_request(self, task: Task, payload: str) -> EnqueueRequest:
+    def _build_base_enqueue_request(self, task: Task, payload: str) -> EnqueueRequest:
         from .jobs.enqueue import EnqueueRequest
 
         pg_task = task if isinstance(task, PgTask) else None
@@ -225,7 +231,7 @@ class PgQueueBackend(BaseTaskBackend):
             headers=encode_headers(pg_task.headers) if pg_task and pg_task.headers else None,
         )
 
-    def _build_stages(self, workflow: Workflow) -> list[WorkflowStage]:
+    def _build_workflow_stages(self, workflow: Workflow) -> list[WorkflowStage]:
         from .policies.workflows import WorkflowStage
 
         backends: dict[Task, PgQueueBackend] = {}
@@ -280,20 +286,23 @@ class PgQueueBackend(BaseTaskBackend):
         return job, Failure.objects.using(self.database).filter(job_id=job.pk).order_by("id")
 
 
-def _map_calls(calls: Iterable[Any], convert: Callable[[Sequence[Any], Mapping[str, Any]], T]) -> Iterator[T]:
-    """Yield `convert(args, kwargs)` for each call, adding the call's index to any validation error."""
+def _convert_call_arguments(calls: Iterable[Any], convert: Callable[[Sequence[Any], Mapping[str, Any]], T]) -> Iterator[T]:
+    """Yield `convert(args, kwargs)` for each item passed to `enqueue_many()`.
+
+    If an item is invalid, add its index to the error message.
+    """
     for index, call in enumerate(calls):
         try:
-            yield convert(*unpack_call(call))
+            yield convert(*split_into_args_and_kwargs(call))
         except (InvalidPayload, InvalidTask) as error:
             raise type(error)(f"calls[{index}]: {error}") from None
 
 
-def get_policy_fields(
+def get_unique_limit_and_expiry_fields(
     task: PgTask[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return the enqueue request fields for a call's unique key, limit and expiry time."""
-    key = None if task.unique_key is None else build_key(task.unique_key, task, args, kwargs)
+    """Compute a new job's unique key, limits and expiry time as fields for its `EnqueueRequest`."""
+    key = None if task.unique_key is None else build_unique_or_limit_key(task.unique_key, task, args, kwargs)
     limit = get_limit_rule(task, args, kwargs)
     return {
         "unique_key": key,
@@ -330,5 +339,5 @@ def get_payload_options(task: Task) -> dict[str, Any]:
     return {
         "run_after": task.run_after,
         "run_in": task.run_in,
-        "using": encode_overrides(task) if task.overridden else None,
+        "using": encode_option_overrides(task) if task.overridden else None,
     }

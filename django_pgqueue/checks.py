@@ -87,7 +87,7 @@ def check_queue(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     for alias in backend_aliases():
         messages += check_backend(alias)
     if is_installed:
-        messages += _check_shared_queues()
+        messages += _check_queues_shared_by_backends()
         messages += _check_foreign_keys_to_jobs()
         messages += _check_runworker_conflict()
     messages += _check_pool_sizes()
@@ -155,7 +155,7 @@ def check_servers(
     app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
     """Check the server settings and the role of each queue database that `check --database` names."""
-    return [message for using in _databases_to_check(databases) for message in _check_server(using)]
+    return [message for using in _databases_to_check(databases) for message in _check_database_server(using)]
 
 
 def _databases_to_check(databases: Sequence[str] | None) -> list[str]:
@@ -173,9 +173,11 @@ def get_tasks_framework_error() -> str | None:
     return None
 
 
-def require_app(alias: str) -> None:
-    """Raise ImproperlyConfigured if the app is not installed and it is too late for a system check to report
-    that.
+def require_app_installed(alias: str) -> None:
+    """Raise ImproperlyConfigured if django_pgqueue is missing from INSTALLED_APPS.
+
+    A system check normally reports this mistake. The exception is raised only if this module was imported too
+    late for that check to run.
     """
     if _IMPORTED_AFTER_SETUP and not apps.is_installed(APP) and not apps.is_installed("django_tasks"):
         params = {"alias": alias, "app": APP}
@@ -189,7 +191,7 @@ def check_backend(alias: str) -> list[CheckMessage]:
     options = read_options(alias, raw_options(alias))
     return [
         *_check_database(alias, queue_database(options.database)),
-        *_check_retention_queues(alias, options),
+        *_check_retention_queue_names(alias, options),
     ]
 
 
@@ -212,7 +214,7 @@ def check_settings(alias: str) -> list[CheckMessage]:
     return messages
 
 
-def _check_retention_queues(alias: str, options: Options) -> Iterator[CheckMessage]:
+def _check_retention_queue_names(alias: str, options: Options) -> Iterator[CheckMessage]:
     known = get_backend_queues(alias)
     if known and (unknown := sorted(options.retention_queue_names - known)):
         text = "TASKS[%(alias)r] sets a retention period for queues that are not in its QUEUES: %(queues)s."
@@ -281,7 +283,7 @@ def _check_routers(alias: str, database: str) -> Iterator[CheckMessage]:
 
 
 def _get_denying_router(database: str, model: type[models.Model]) -> str:
-    """Return the import path of the first router whose `allow_migrate()` decides on this model."""
+    """Return the import path of the database router that forbids migrating `model` on `database`."""
     for candidate in router.routers:
         allow = getattr(candidate, "allow_migrate", None)
         name = model._meta.model_name
@@ -291,7 +293,10 @@ def _get_denying_router(database: str, model: type[models.Model]) -> str:
 
 
 def _check_foreign_keys_to_jobs() -> Iterator[CheckMessage]:
-    """Warn about foreign key constraints that block pruning, which uses raw SQL and bypasses `on_delete`."""
+    """Warn about foreign keys to `Job` whose constraints would prevent the deletion of old jobs.
+
+    Old jobs are deleted with raw SQL, so Django's `on_delete` handlers do not run.
+    """
     job = apps.get_model(APP, "Job")
     for model in apps.get_models(include_auto_created=True):
         if model._meta.app_label == APP or not model._meta.managed:
@@ -310,7 +315,7 @@ def _check_foreign_keys_to_jobs() -> Iterator[CheckMessage]:
                 yield Warning(text, hint=hint, id="django_pgqueue.W004", obj=model)
 
 
-def _check_shared_queues() -> Iterable[CheckMessage]:
+def _check_queues_shared_by_backends() -> Iterable[CheckMessage]:
     owners: dict[tuple[str, str], str] = {}
     for alias in backend_aliases():
         try:
@@ -339,13 +344,16 @@ def _check_runworker_conflict() -> Iterable[CheckMessage]:
 
 
 def _check_task_aliases() -> Iterable[CheckMessage]:
-    """Report aliases that are still the import path of another task. Only imported modules are checked."""
+    """Report each task alias (a renamed task's former import path) that another task still uses.
+
+    Only modules that are already imported are checked.
+    """
     from .tasks.registry import (
-        all_aliases,  # Imported here because the Tasks framework may be missing.
+        iter_task_aliases,  # Imported here because the Tasks framework may be missing.
         find_imported_task,
     )
 
-    for alias, path in all_aliases():
+    for alias, path in iter_task_aliases():
         existing_task = find_imported_task(alias)
         if existing_task is not None and existing_task.module_path == alias:
             text = (
@@ -406,7 +414,7 @@ def _check_pool_sizes() -> Iterable[CheckMessage]:
         )
 
 
-def _check_server(using: str) -> Iterator[CheckMessage]:
+def _check_database_server(using: str) -> Iterator[CheckMessage]:
     database_label = f"DATABASES[{using!r}]"
     if problem := find_database_problem(using):
         yield Warning(

@@ -46,7 +46,7 @@ TASKS_PACKAGE = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
 
 
 def is_task(value: object) -> TypeGuard[Task]:
-    """Return whether `value` is a task, with or without this queue's options."""
+    """Return whether `value` is an instance of Django's `Task` class or a subclass such as `PgTask`."""
     return isinstance(value, cast(type, Task))
 
 

@@ -81,7 +81,7 @@ class Options:
     unknown_task_grace: timedelta = constants.UNKNOWN_TASK_GRACE.default
 
     def __post_init__(self) -> None:
-        for problem in self._iter_errors():
+        for problem in self._iter_validation_errors():
             raise ImproperlyConfigured(problem)
         object.__setattr__(self, "fencing", Fencing(self.fencing))  # Settings contain a plain string.
         for name, bound in _RETENTION_OPTIONS.items():
@@ -101,7 +101,7 @@ class Options:
             ALL_QUEUES
         }
 
-    def _iter_errors(self) -> Iterator[str]:
+    def _iter_validation_errors(self) -> Iterator[str]:
         for name, bound in _DURATIONS.items():
             value = getattr(self, name)
             if value is None and name in _OPTIONAL:
@@ -195,7 +195,7 @@ def _is_pgqueue_backend(path: str | None) -> bool:
 
 def get_backend_queues(alias: str) -> set[str]:
     """Return the QUEUES of one backend; an empty set means that any queue name is allowed."""
-    return set(_raw_queues(alias)) if get_queues_setting_error(alias) is None else set()
+    return set(_get_raw_queues_setting(alias)) if get_queues_setting_error(alias) is None else set()
 
 
 def get_queues_setting_error(alias: str) -> str | None:
@@ -203,14 +203,14 @@ def get_queues_setting_error(alias: str) -> str | None:
 
     A string is invalid because Django would treat each character as a queue name.
     """
-    queues = _raw_queues(alias)
+    queues = _get_raw_queues_setting(alias)
     is_list = isinstance(queues, list | tuple | set | frozenset)
     if is_list and all(isinstance(name, str) and 0 < len(name) <= MAX_QUEUE_NAME for name in queues):
         return None
     return f"TASKS[{alias!r}]['QUEUES'] must be a list of names of 1 to {MAX_QUEUE_NAME} characters, not {queues!r}"
 
 
-def _raw_queues(alias: str) -> Any:
+def _get_raw_queues_setting(alias: str) -> Any:
     return settings.TASKS[alias].get("QUEUES", ["default"])
 
 

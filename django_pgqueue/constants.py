@@ -58,7 +58,7 @@ FINISHED_STATES = (State.DONE, State.FAILED, State.CANCELLED)
 
 
 class Action(TextChoices):
-    """A kind of write that requires a current fencing token."""
+    """A kind of database write that a worker may make only while it still owns the job."""
 
     COMPLETE = "complete", _("complete")
     FAIL = "fail", _("fail")
@@ -69,7 +69,10 @@ class Action(TextChoices):
 
 
 class Verdict(TextChoices):
-    """The result of checking a fencing token: the write was accepted, or the reason why it was rejected."""
+    """Whether a worker's write to a job was accepted and, if not, why it was rejected.
+
+    A write is accepted only while the worker still owns the job.
+    """
 
     ACCEPTED = "accepted", _("accepted")
     ALREADY_ACCEPTED = "already_accepted", _("already accepted")
@@ -113,7 +116,11 @@ class EventKind(TextChoices):
 
 
 class Fencing(TextChoices):
-    """The `FENCING` option. TOKEN requires a current fencing token; STRICT also requires an unexpired lease."""
+    """The values of the `FENCING` option, which decides when a worker may still write to its job.
+
+    With TOKEN, the worker's claim must be the job's current claim. With STRICT, the worker's lease must also
+    be unexpired.
+    """
 
     TOKEN = "token", _("token")
     STRICT = "strict", _("strict")

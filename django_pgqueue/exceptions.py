@@ -10,8 +10,8 @@ class LeaseLost(Exception):
 
     Args:
         job_id: The job's ID.
-        generation: The fencing token of the claim that was lost.
-        verdict: The reason that the fencing check failed, if known.
+        generation: The value of the job's claim counter when this worker claimed the job.
+        verdict: The reason why the worker no longer owns the job, if known.
     """
 
     def __init__(self, job_id: int, generation: int, verdict: str = "") -> None:
@@ -98,7 +98,11 @@ class PrerequisiteFailed(Exception):
 
 
 class CrossDatabaseWrite(RuntimeError):
-    """Raised when a fenced block writes to a database other than the queue's."""
+    """Raised when a task writes to a database other than the queue's inside a fenced block.
+
+    A fenced block, such as `with context.fence()`, commits only if the worker still owns the job. That
+    guarantee cannot cover a second database.
+    """
 
 
 # The worker injects these into a job's thread at an arbitrary point, so they do not indicate an error in the
@@ -109,9 +113,10 @@ CONTROL_EXCEPTIONS = (LeaseLost, JobCancelled, Snooze, Retry, DoNotRetry)
 
 
 def unwrap_control_exception(error: BaseException) -> BaseException:
-    """Return a control exception, such as Snooze, if it is the only member of an exception group.
+    """Extract an exception that sets a job's outcome, such as Retry, from an exception group.
 
-    `asyncio.TaskGroup` wraps exceptions in this way. Any other error is returned unchanged.
+    `asyncio.TaskGroup` wraps a task's exceptions in such groups. Return `error` unchanged unless it is a
+    group whose only member is one of CONTROL_EXCEPTIONS.
     """
     inner = error
     while isinstance(inner, BaseExceptionGroup) and len(inner.exceptions) == 1:

@@ -34,7 +34,7 @@ def format_duration(duration: timedelta) -> str:
     return _("%(days)s d %(hours)s h") % {"days": seconds // _DAY, "hours": seconds % _DAY // _HOUR}
 
 
-def clamp_for_display(moment: datetime) -> datetime:
+def clamp_datetime_for_display(moment: datetime) -> datetime:
     """Return a datetime that can be converted to the current time zone without overflowing.
 
     Values such as `datetime.max`, often used to mean "never", are moved by one day if necessary.

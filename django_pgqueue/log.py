@@ -97,7 +97,10 @@ def _iter_handlers(target: logging.Logger) -> Iterator[logging.Handler]:
 
 
 def _uses_default_traceback_format(target: logging.Logger) -> bool:
-    """Return whether all handlers use Python's default traceback format. A custom formatter may redact data."""
+    """Return whether all of the logger's handlers format tracebacks in Python's default way.
+
+    Only then can an already formatted traceback be reused, because a custom formatter may redact data.
+    """
     return all(
         handler.formatter is None
         or type(handler.formatter).formatException is logging.Formatter.formatException
@@ -115,7 +118,7 @@ def would_be_logged(target: logging.Logger, level: int) -> bool:
         return False
     handler = None
     for handler in _iter_handlers(target):
-        if level >= handler.level and all(map(_filter_may_accept, handler.filters)):
+        if level >= handler.level and all(map(_log_filter_may_accept_records, handler.filters)):
             return True
     return handler is None and level >= logging.WARNING  # logging.lastResort applies.
 
@@ -123,9 +126,10 @@ def would_be_logged(target: logging.Logger, level: int) -> bool:
 _DUMMY_RECORD = logging.makeLogRecord({})  # The DEBUG filters ignore the record.
 
 
-def _filter_may_accept(item: object) -> bool:
-    """Return whether a log filter might accept a record. Only Django's DEBUG filters can be evaluated in
-    advance.
+def _log_filter_may_accept_records(item: object) -> bool:
+    """Return False if a log filter is known to reject every record, otherwise True.
+
+    This is known only for Django's `RequireDebugTrue` and `RequireDebugFalse` filters.
     """
     return not isinstance(item, RequireDebugTrue | RequireDebugFalse) or bool(item.filter(_DUMMY_RECORD))
 

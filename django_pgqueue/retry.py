@@ -118,7 +118,7 @@ def next_delay(
         policy = next(
             (
                 rule
-                for rule in _iter_matching_rules(type(exception), policies)
+                for rule in _iter_matching_retry_rules(type(exception), policies)
                 if may_call or rule is None or isinstance(rule, Backoff)
             ),
             DEFAULT_BACKOFF,
@@ -136,16 +136,16 @@ def next_delay(
 def strip_policy_callables(
     policy: RetryPolicy | None, exception_classes: Sequence[type[BaseException]]
 ) -> Backoff | dict[type[BaseException], Backoff | None] | None:
-    """Return the policy for the given exception classes, omitting user-defined functions.
+    """Return a retry policy without its user-defined functions, for sending to another process.
 
-    A child process sends the result to its parent, and functions cannot be sent.
+    If the policy is a dictionary, keep only the rules that apply to `exception_classes`.
     """
     if not isinstance(policy, Mapping):
         return policy if isinstance(policy, Backoff) else None
     return {
         exception_class: rule
         for exception_class in exception_classes
-        for rule in _iter_matching_rules(exception_class, [policy])
+        for rule in _iter_matching_retry_rules(exception_class, [policy])
         if rule is None or isinstance(rule, Backoff)
     }
 
@@ -169,11 +169,12 @@ def _is_backoff_or_function(value: object) -> bool:
     return isinstance(value, Backoff) or callable(value) and not isinstance(value, type)
 
 
-def _iter_matching_rules(
+def _iter_matching_retry_rules(
     exception_class: type[BaseException], policies: Sequence[RetryPolicy | None]
 ) -> Iterator[RetryRule]:
-    """Yield each policy's rule for an exception class, if it has one. In a dictionary, the closest base class
-    wins.
+    """Yield the retry rule that each of `policies` defines for an exception class, if any.
+
+    If a policy is a dictionary of exception classes, use the entry for the most specific matching class.
     """
     for policy in policies:
         if isinstance(policy, Mapping):

@@ -137,7 +137,7 @@ def load_json_lenient(text: str) -> Any:
         )
 
 
-def get_payload_timing(payload: object) -> dict[str, datetime | timedelta | None] | None:
+def get_requested_start_time(payload: object) -> dict[str, datetime | timedelta | None] | None:
     """Return the `run_after` and `run_in` options stored in a decoded payload, or None if it has neither."""
     parts = payload if isinstance(payload, dict) else {}
     run_after, delay = parts.get("run_after"), parts.get("delay")
@@ -198,10 +198,11 @@ def _to_json(value: Any) -> str:
 
 
 def _mark_large_floats(value: Any) -> Any:
-    """Replace large floats with marked strings, which `_dump_json()` writes in decimal notation.
+    """Mark large floats so that they can be written to JSON without an exponent.
 
-    jsonb turns 1e+23 into an integer, but preserves 100000000000000000000000.0. The marker is a NUL
-    character, which cannot occur in validated text.
+    PostgreSQL's jsonb turns 1e+23 into an integer, but preserves 100000000000000000000000.0. Each large float
+    becomes a decimal string prefixed with NUL, which cannot occur in validated text. `_dump_json()` then
+    removes the prefix and the quotes.
     """
     if isinstance(value, float) and abs(value) >= _LARGE_FLOAT:
         return f"\x00{Decimal(float.__repr__(value)):f}.0"
@@ -233,7 +234,11 @@ _SUPPORTED_TYPES_HINT = (
 
 
 class _NormalizationError(Exception):
-    """An invalid item in a nested value. `path_segments` collects its location as the exception propagates."""
+    """Raised internally when an item in a nested list or dictionary cannot be stored as JSON.
+
+    Each enclosing container adds its index or key to `path_segments`, so that the message can locate the
+    item.
+    """
 
     def __init__(self, text: str, kind: type[InvalidPayload] = InvalidPayload) -> None:
         super().__init__(text)
@@ -242,7 +247,7 @@ class _NormalizationError(Exception):
         self.path_segments: list[str] = []
 
     def to_payload_error(self, path: str) -> InvalidPayload:
-        """Return the public exception, with the full path of the invalid item in its message."""
+        """Convert this error to an `InvalidPayload` that locates the invalid item, such as `args[0]`."""
         full_path = path + "".join(reversed(self.path_segments))
         return self.kind(
             self.text.replace(
@@ -302,7 +307,7 @@ def _normalize_value(value: Any, depth: int) -> Any:
 
 
 def _normalize_list(value: Sequence[Any], depth: int) -> list[Any]:
-    _check_depth(depth)
+    _check_nesting_depth(depth)
     normalized: list[Any] = []
     try:
         for item in value:
@@ -314,7 +319,7 @@ def _normalize_list(value: Sequence[Any], depth: int) -> list[Any]:
 
 
 def _normalize_dict(value: Mapping[Any, Any], depth: int) -> dict[str, Any]:
-    _check_depth(depth)
+    _check_nesting_depth(depth)
     normalized: dict[str, Any] = {}
     for key, item in value.items():
         if type(key) is not str or not key.isascii() or "\x00" in key:
@@ -357,7 +362,7 @@ def _raise_unsupported_key(key: Any, reason: str) -> NoReturn:
     )
 
 
-def _check_depth(depth: int) -> None:
+def _check_nesting_depth(depth: int) -> None:
     if depth > MAX_DEPTH:
         raise _NormalizationError(f"{{}} is nested more than {MAX_DEPTH} levels deep")
 
@@ -442,7 +447,7 @@ MAX_TRACEBACK_CHARS = 40_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ErrorText:
-    """A rendering of an exception that PostgreSQL can store."""
+    """An exception's class name, message and traceback, as text that PostgreSQL can store."""
 
     exception_class: str
     message: str
@@ -451,24 +456,24 @@ class ErrorText:
 
 
 def render_exception(error: BaseException) -> ErrorText:
-    """Return a bounded rendering of an exception that PostgreSQL can store. Never raises.
+    """Convert an exception to length-limited text that PostgreSQL can store. Never raises.
 
     If the traceback cannot be formatted, a plain list of frames is used, without chained exceptions or notes.
     """
     # django.tasks records an unsupported type as a TypeError.
     recorded = TypeError() if issubclass(type(error), UnsupportedType) else error
-    name = _render_safely(lambda: get_class_path(recorded), 500)
-    message = _render_safely(lambda: str(error), MAX_MESSAGE_CHARS)
-    traceback = _render_safely(lambda: format_traceback(error), MAX_TRACEBACK_CHARS)
+    name = _render_text_or_placeholder(lambda: get_class_path(recorded), 500)
+    message = _render_text_or_placeholder(lambda: str(error), MAX_MESSAGE_CHARS)
+    traceback = _render_text_or_placeholder(lambda: format_traceback(error), MAX_TRACEBACK_CHARS)
     is_fallback = UNRENDERABLE in (name, message, traceback)
     if traceback == UNRENDERABLE:
-        traceback = _render_safely(
+        traceback = _render_text_or_placeholder(
             lambda: f"{format_plain_stack(error)}{name}: {message}\n", MAX_TRACEBACK_CHARS
         )
     return ErrorText(exception_class=name, message=message, traceback=traceback, is_fallback=is_fallback)
 
 
-def _render_safely(render: Any, limit: int) -> str:
+def _render_text_or_placeholder(render: Any, limit: int) -> str:
     try:
         return sanitize_text(str.__str__(render()), limit)
     except BaseException:  # A custom __str__() can raise anything, but the outcome must still be saved.
@@ -476,14 +481,15 @@ def _render_safely(render: Any, limit: int) -> str:
 
 
 def get_loggable_exception(error: BaseException | None, text: ErrorText | None) -> BaseException | None:
-    """Return `error`, or a placeholder with the same frames if its rendering `text` needed a fallback.
+    """Return an exception that log handlers can format safely in place of `error`.
 
-    Log handlers format the exception again. They would hit the same error and lose the record.
+    This is normally `error` itself. If `text` shows that formatting `error` has already failed, return a
+    RuntimeError with the same traceback, because a log handler would fail too and lose the record.
     """
     if error is None or text is None or not text.is_fallback:
         return error
     placeholder = RuntimeError(f"{text.exception_class}: {text.message}")
-    return placeholder.with_traceback(get_builtin_attribute(error, "__traceback__"))
+    return placeholder.with_traceback(get_raw_exception_attribute(error, "__traceback__"))
 
 
 def format_traceback(error: BaseException) -> str:
@@ -510,22 +516,29 @@ def _format_with_cached_frames(error: BaseException) -> str:
     return "".join(root.format())
 
 
-def get_builtin_attribute(error: BaseException, name: str) -> Any:
-    """Return `__traceback__`, `__cause__` or `__context__` as Python stored it, bypassing any override."""
+def get_raw_exception_attribute(error: BaseException, name: str) -> Any:
+    """Read an exception's `__traceback__`, `__cause__` or `__context__`, ignoring subclass overrides."""
     return getattr(BaseException, name).__get__(error)
 
 
-def get_group_members(error: BaseException) -> tuple[BaseException, ...]:
-    """Return the members of an exception group, bypassing any override. Other exceptions have none."""
+def get_exception_group_members(error: BaseException) -> tuple[BaseException, ...]:
+    """Return the exceptions in an exception group, or an empty tuple if `error` is not a group.
+
+    A subclass's override of the `exceptions` attribute is ignored, because it could raise an error.
+    """
     descriptor: Any = BaseExceptionGroup.exceptions
     return descriptor.__get__(error) if issubclass(type(error), BaseExceptionGroup) else ()
 
 
 def format_plain_stack(error: BaseException) -> str:
-    """Return the file, line number and function of each frame, without calling the exception or reading source."""
+    """Format a minimal traceback with only the file, line number and function of each frame.
+
+    This is the fallback if normal formatting fails. It reads no source files and calls none of the
+    exception's methods.
+    """
     return "Traceback (most recent call last):\n" + "".join(
         f'  File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}\n'
-        for frame, line in traceback.walk_tb(get_builtin_attribute(error, "__traceback__"))
+        for frame, line in traceback.walk_tb(get_raw_exception_attribute(error, "__traceback__"))
     )
 
 

@@ -54,9 +54,10 @@ def _send_immediately(send: Callable[[], None]) -> None:
 
 
 def should_send_signal(signal: Signal, level: int) -> bool:
-    """Return whether sending a `django.tasks` signal would have any effect.
+    """Return whether anything listens to a `django.tasks` signal, so that it is worth sending.
 
-    Django's own receiver only logs at `level`, so it counts only if a configured handler would get the record.
+    Django's built-in receiver only logs a message at `level`. That receiver is ignored unless a log handler
+    would output the message.
     """
     return (would_be_logged(_LOGGER, level) and _LOGGER.hasHandlers()) or has_receivers(signal)
 

@@ -27,7 +27,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..constants import WAITING_STATES, State
-from ..formatting import clamp_for_display, format_duration
+from ..formatting import clamp_datetime_for_display, format_duration
 from ..jobs.progress import get_job_progress
 from ..monitoring import history
 from ..monitoring.history import ModelObjectReference, ExplanationText, ExplanationValue
@@ -90,7 +90,7 @@ def format_timestamp(at: datetime) -> str:
     if timezone.is_naive(at):  # without USE_TZ
         at = at.replace(tzinfo=timezone.get_default_timezone())
     else:
-        at = timezone.localtime(clamp_for_display(at))
+        at = timezone.localtime(clamp_datetime_for_display(at))
     return f"{at.replace(tzinfo=None).isoformat(sep=' ', timespec='milliseconds')} {at.tzname()}"
 
 

@@ -20,7 +20,7 @@ from django.utils.translation import gettext_lazy
 from ..constants import Action, State, parse_id
 from ..db.errors import is_lock_timeout
 from ..db.routing import queue_database
-from ..formatting import clamp_for_display
+from ..formatting import clamp_datetime_for_display
 from ..models import Job, Rejection, Worker
 from ..models.querysets import count_subquery
 from ..monitoring.history import LastArrayItem
@@ -205,7 +205,7 @@ class JobAdmin(ReadOnlyAdmin):
         job = kwargs.get("obj")
         if job is not None:
             context.update(job_detail.get_context(job, redact=self.redact))
-            job.run_after = clamp_for_display(job.run_after)
+            job.run_after = clamp_datetime_for_display(job.run_after)
             context["job_actions"] = [
                 {
                     "label": job_action.label,

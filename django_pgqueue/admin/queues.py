@@ -19,7 +19,7 @@ from django.utils.translation import gettext_lazy
 
 from ..constants import ALL_QUEUES, LIMIT_CONCURRENCY, State
 from ..db.routing import queue_database
-from ..formatting import clamp_for_display, format_duration
+from ..formatting import clamp_datetime_for_display, format_duration
 from ..models import Queue
 from ..models.querysets import IS_PAUSED
 from ..monitoring.status import (
@@ -104,7 +104,7 @@ def resume_queues(queue_admin: Any, request: HttpRequest, queryset: QuerySet[Any
 
 def queue_from_status(status: QueueStatus) -> Queue:
     """Build an unsaved `Queue` with `status` attached, because most queues have no database row."""
-    resume_at = status.resume_at and clamp_for_display(status.resume_at)
+    resume_at = status.resume_at and clamp_datetime_for_display(status.resume_at)
     queue = Queue(name=status.name, resume_at=resume_at, concurrency=status.concurrency)
     queue.status = status  # type: ignore[attr-defined]
     return queue

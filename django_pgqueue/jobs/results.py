@@ -39,9 +39,9 @@ from ..constants import FINISHED_STATES, State, parse_id
 from ..db.connections import in_test_transaction
 from ..db.routing import queue_database
 from ..models import Failure, Job
-from ..serialization import freeze_headers, get_payload_arguments, get_payload_timing, load_json_lenient
-from ..tasks.arguments import KeyRule, build_key
-from ..tasks.base import PgTask, decode_overrides
+from ..serialization import freeze_headers, get_payload_arguments, get_requested_start_time, load_json_lenient
+from ..tasks.arguments import KeyRule, build_unique_or_limit_key
+from ..tasks.base import PgTask, decode_option_overrides
 from ..tasks.registry import find_imported_task, find_task_or_none, import_allowed_path
 from .lease import Lease
 from .progress import Progress, get_job_progress
@@ -283,8 +283,8 @@ def result_from_lease(lease: Lease, *, task: Task | None = None, **extra_fields:
         "queue_name": lease.queue,
         "backend": lease.backend,
         "headers": None if lease.headers is None else load_json_lenient(lease.headers),
-        **(get_payload_timing(payload) or {}),
-        **decode_overrides(payload),
+        **(get_requested_start_time(payload) or {}),
+        **decode_option_overrides(payload),
     }
     return make_result(
         copy_task_unvalidated(task, **changes)
@@ -318,8 +318,8 @@ def task_from_job(job: Job, *, import_task: bool = True) -> Task:
         "unique_key": _get_unique_key_rule(job, task),
         "unique_until": "start" if job.unique_until_start else "end",
         "headers": job.headers,
-        **(get_payload_timing(job.payload) or {"run_after": run_after, "run_in": None}),
-        **decode_overrides(job.payload),
+        **(get_requested_start_time(job.payload) or {"run_after": run_after, "run_in": None}),
+        **decode_option_overrides(job.payload),
     }
     if not isinstance(task, PgTask) or job.max_attempts != (
         task.max_attempts or _get_backend_max_attempts(job.backend)
@@ -340,7 +340,7 @@ def _get_unique_key_rule(job: Job, task: Task | None) -> KeyRule | None:
     """
     if isinstance(task, PgTask) and isinstance(task.unique_key, str):
         with suppress(InvalidTask):
-            if build_key(task.unique_key, task, *get_payload_arguments(job.payload)) == job.unique_key:
+            if build_unique_or_limit_key(task.unique_key, task, *get_payload_arguments(job.payload)) == job.unique_key:
                 return task.unique_key
     return job.unique_key
 

@@ -33,7 +33,7 @@ from ..checks import check_queue
 from ..constants import MAX_QUEUE_NAME, Bound
 from ..db.errors import first_line, sqlstate
 from ..db.routing import queue_database
-from ..formatting import clamp_for_display
+from ..formatting import clamp_datetime_for_display
 from ..serialization import sanitize_text
 from ..worker.options import Address
 
@@ -321,5 +321,5 @@ def _encode_time(value: Any) -> Any:
 
 def format_datetime(value: datetime) -> str:
     """Format a datetime in the current time zone."""
-    clamped = clamp_for_display(value)
+    clamped = clamp_datetime_for_display(value)
     return f"{timezone.localtime(clamped) if timezone.is_aware(clamped) else clamped:%Y-%m-%d %H:%M:%S}"

@@ -25,7 +25,7 @@ from ..constants import (
     State,
     Verdict,
 )
-from ..formatting import clamp_for_display, format_duration
+from ..formatting import clamp_datetime_for_display, format_duration
 from ..models import Event, Failure, Job, Prerequisite, Queue, Rejection
 from ..models.fields import TextArrayField
 from ..models.querysets import IS_PAUSED
@@ -151,7 +151,7 @@ def format_explanation_value(part: ExplanationValue) -> str:
 
 def format_timestamp(at: datetime) -> str:
     """Format a datetime in the current time zone, including the zone's abbreviation."""
-    at = clamp_for_display(at)
+    at = clamp_datetime_for_display(at)
     return f"{timezone.localtime(at) if timezone.is_aware(at) else at:%Y-%m-%d %H:%M:%S %Z}".rstrip()
 
 

@@ -29,7 +29,7 @@ from ..jobs.lease import EPOCH
 from ..jobs.reporting import send_task_enqueued
 from ..log import log_extra, logger
 from ..serialization import encode_headers, get_payload_arguments, load_json_lenient
-from ..tasks.arguments import check_call
+from ..tasks.arguments import check_task_arguments
 from ..tasks.registry import find_task
 from ..tasks.schedules import last_occurrences, parse_schedule
 
@@ -350,7 +350,7 @@ def build_schedule_request(schedule: Any, task: Task, occurrence: datetime | Non
     if not getattr(backend, "has_workers", False):
         raise InvalidTask(f"{type(backend).__name__}, the backend of {task.name}, has no workers")
     backend.validate_task(task)
-    check_call(task, args, kwargs)
+    check_task_arguments(task, args, kwargs)
     request: EnqueueRequest = backend.build_request(task, args, kwargs)
     return request._replace(headers=add_schedule_headers(request.headers, schedule.name, occurrence))
 

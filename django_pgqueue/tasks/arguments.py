@@ -18,7 +18,7 @@ from ..serialization import sanitize_text
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
 
-def check_call(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+def check_task_arguments(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
     """Raise TypeError, naming the task, if its function does not accept these arguments."""
     try:
         _bind_arguments(task.func, task.takes_context, len(args), tuple(kwargs))
@@ -30,7 +30,10 @@ def check_call(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> No
 def _bind_arguments(
     func: Callable[..., Any], takes_context: bool, arg_count: int, keywords: tuple[str, ...]
 ) -> None:
-    """Bind placeholder values, so that a bulk enqueue checks each shape of call only once."""
+    """Raise TypeError unless `func` accepts this many positional arguments and these keywords.
+
+    The argument values are not needed, so successful checks can be cached for a bulk enqueue.
+    """
     signature = get_task_signature(func, takes_context)
     if signature is None:
         return
@@ -46,9 +49,10 @@ def _bind_arguments(
 
 @lru_cache(maxsize=4096)
 def get_task_signature(func: Callable[..., Any], takes_context: bool = False) -> Signature | None:
-    """Return the signature of `func` without its context parameter, or None if calls cannot be checked.
+    """Return the signature of a task function, without its `context` parameter.
 
-    A decorator may supply arguments itself, so the wrapper's signature is used instead of the wrapped function's.
+    Return None if the signature is unavailable or is only `(*args, **kwargs)`. For a decorated function, use
+    the wrapper's signature, because the decorator may supply some arguments itself.
     """
     try:
         parameters = tuple(get_signature(func, follow_wrapped=False).parameters.values())
@@ -71,13 +75,13 @@ def iter_validated_calls(task: Task, calls: Iterable[Any]) -> Iterator[Any]:
         )
     for index, call in enumerate(calls):
         try:
-            check_call(task, *unpack_call(call))
+            check_task_arguments(task, *split_into_args_and_kwargs(call))
         except TypeError as error:
             raise TypeError(f"calls[{index}]: {error}") from None
         yield call
 
 
-def unpack_call(call: Any) -> tuple[Sequence[Any], Mapping[str, Any]]:
+def split_into_args_and_kwargs(call: Any) -> tuple[Sequence[Any], Mapping[str, Any]]:
     """Convert an `enqueue_many()` item (a tuple, a dictionary or a single argument) to `(args, kwargs)`."""
     if isinstance(call, tuple):
         return call, {}
@@ -95,15 +99,16 @@ _BRACES = re.compile(r"\{([^{}]*)\}")
 _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
-def build_key(
+def build_unique_or_limit_key(
     rule: KeyRule, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], *, option: str = "unique_key"
 ) -> str | None:
-    """Build a unique key or limit key from a call's arguments. Return None if the key function does.
+    """Build a job's unique key or limit key from the job's arguments.
 
-    Raise InvalidTask if the key is invalid or the key function raises an exception.
+    `rule` is a template such as "order-{order_id}", or a function. Return None if that function returns None.
+    Raise InvalidTask if the key is invalid or the function raises an exception.
     """
     if isinstance(rule, str):
-        key: object = rule if "{" not in rule else _fill_template(rule, task, args, kwargs)
+        key: object = rule if "{" not in rule else _fill_key_template(rule, task, args, kwargs)
     else:
         try:
             key = rule(*args, **kwargs)
@@ -114,7 +119,7 @@ def build_key(
             ) from error
         if key is None:
             return None
-    return _validate_key(key, option, task)
+    return _validate_unique_or_limit_key(key, option, task)
 
 
 def check_key_template(option: str, rule: object, task: Task) -> None:
@@ -122,7 +127,7 @@ def check_key_template(option: str, rule: object, task: Task) -> None:
     if not isinstance(rule, str):
         return
     for name in _BRACES.findall(rule):
-        named = _named_parameters(task)
+        named = _get_parameter_names(task)
         if name in named:
             continue
         hint = (
@@ -134,7 +139,7 @@ def check_key_template(option: str, rule: object, task: Task) -> None:
         )
 
 
-def _named_parameters(task: Task) -> list[str]:
+def _get_parameter_names(task: Task) -> list[str]:
     """Return the names of the task's parameters, or an empty list if a decorator hides its signature."""
     signature = get_task_signature(task.func, task.takes_context)
     return (
@@ -148,8 +153,11 @@ def _is_named_parameter(item: Parameter) -> bool:
     return item.kind not in _VARIADIC
 
 
-def _fill_template(rule: str, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-    """Substitute a call's arguments into a key template. Unknown placeholders may be user input and are kept."""
+def _fill_key_template(rule: str, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    """Replace each `{name}` in a key template with the value of the task argument of that name.
+
+    Other text in braces is left unchanged, because the key may contain user input.
+    """
     signature = get_task_signature(task.func, task.takes_context)
     if signature is None:
         return rule
@@ -160,7 +168,7 @@ def _fill_template(rule: str, task: Task, args: Sequence[Any], kwargs: Mapping[s
     return _PLACEHOLDER.sub(lambda match: str(values.get(match[1], match[0])), rule)
 
 
-def _validate_key(key: object, option: str, task: Task) -> str:
+def _validate_unique_or_limit_key(key: object, option: str, task: Task) -> str:
     if not isinstance(key, str):
         raise InvalidTask(f"{option} of {task.name} must return a str, or None for no key, not {key!r:.100}.")
     if not key:

@@ -50,7 +50,7 @@ from ..constants import (
 from ..exceptions import InvalidPayload
 from ..retry import Backoff, RetryPolicy, get_retry_policy_error
 from ..serialization import encode_headers, load_json_lenient, merge_headers, sanitize_text
-from .arguments import KeyRule, check_call, check_key_template, iter_validated_calls
+from .arguments import KeyRule, check_task_arguments, check_key_template, iter_validated_calls
 from .limits import Limit, Rate, check_concurrency_and_rate, register_shared_limit
 from .registry import register_aliases, validate_aliases
 from .schedules import Cron, Every, normalize_schedules, register_schedules
@@ -107,8 +107,9 @@ class PgTask(Task, Generic[P, R_co]):
             raise InvalidTask("Backend does not support run_after.")
 
     def __reduce__(self) -> Any:
-        """Pickle the import path and only the changed options, because the declared options may include
-        lambdas.
+        """Pickle the task as its import path and the options that `using()` changed.
+
+        The options given to `@task` are restored by importing the task, because they may contain lambdas.
         """
         declared = import_string(self.module_path)
         if not isinstance(declared, PgTask):
@@ -252,7 +253,7 @@ class PgTask(Task, Generic[P, R_co]):
                 order = Order.objects.create()
                 result = send_receipt.enqueue(order.pk)
         """
-        check_call(self, args, kwargs)
+        check_task_arguments(self, args, kwargs)
         backend: Any = self.get_backend()
         result: JobResult[R_co] = backend.enqueue(self, args, kwargs)
         return result
@@ -270,7 +271,7 @@ class PgTask(Task, Generic[P, R_co]):
         Raises:
             TypeError, InvalidPayload, InvalidTask: See `enqueue()`.
         """
-        check_call(self, args, kwargs)
+        check_task_arguments(self, args, kwargs)
         backend: Any = self.get_backend()
         result: JobResult[R_co] = await backend.aenqueue(self, args, kwargs)
         return result
@@ -423,16 +424,17 @@ def task(
         if options.get("aliases"):
             register_aliases(new_task.module_path, options["aliases"])
         if isinstance(new_task, PgTask):
-            _validate_and_register(new_task)
+            _validate_and_register_task(new_task)
         return new_task
 
     return wrap(function) if function is not None else wrap
 
 
-def _validate_and_register(new_task: PgTask[..., Any]) -> None:
-    """Run the checks that apply only to `@task`, and register the task's shared limit and schedules.
+def _validate_and_register_task(new_task: PgTask[..., Any]) -> None:
+    """Validate a newly declared task's key templates, and register its shared limit and schedules.
 
-    Key templates are not checked in `using()`, where a key may contain user input with arbitrary braces.
+    Only `@task` calls this function. A key passed to `task.using()` may contain user input with arbitrary
+    braces, so its placeholders are not validated.
     """
     limit = new_task.limit
     check_key_template("unique_key", new_task.unique_key, new_task)
@@ -518,32 +520,36 @@ JOB_OVERRIDES = (*WORKER_OVERRIDES, "expires", "limit", "on_duplicate")
 _BOUNDS = {"lease": LEASE, "timeout": TIMEOUT, "expires": EXPIRES}
 
 
-def encode_overrides(task: Any) -> dict[str, Any] | None:
-    """Return the task's `using()` overrides as JSON values for the payload, or None if there are none.
+def encode_option_overrides(task: Any) -> dict[str, Any] | None:
+    """Convert the options set with `task.using()` to JSON values to store in the job's payload.
 
-    A limit whose key is a function cannot be serialized and is omitted.
+    Return None if there are none. A limit whose key is a function cannot be serialized and is omitted.
     """
     names: tuple[str, ...] = getattr(task, "overridden", ())
     encoded = {name: _encode_option(getattr(task, name)) for name in names}
     return {name: value for name, value in encoded.items() if value is not None} or None
 
 
-def may_have_overrides(payload: str) -> bool:
-    """Return whether a payload might contain `using()` overrides, without the cost of parsing its JSON."""
+def may_have_option_overrides(payload: str) -> bool:
+    """Return whether a job's JSON payload might contain options set with `task.using()`.
+
+    This is a substring search, which is much faster than parsing the JSON.
+    """
     return '"using"' in payload
 
 
 def decode_worker_overrides(payload: str) -> dict[str, Any]:
     """Return the lease, backoff and timeout overrides stored in a payload's JSON text."""
     return (
-        decode_overrides(load_json_lenient(payload), WORKER_OVERRIDES) if may_have_overrides(payload) else {}
+        decode_option_overrides(load_json_lenient(payload), WORKER_OVERRIDES) if may_have_option_overrides(payload) else {}
     )
 
 
-def decode_overrides(payload: object, names: Sequence[str] = JOB_OVERRIDES) -> dict[str, Any]:
-    """Return the `using()` overrides listed in `names` from a decoded payload, as PgTask field values.
+def decode_option_overrides(payload: object, names: Sequence[str] = JOB_OVERRIDES) -> dict[str, Any]:
+    """Read the options that were set with `task.using()` from a job's decoded payload.
 
-    Invalid values, which a newer version or raw SQL may have written, are skipped.
+    Return a dictionary of `PgTask` field values for the options in `names`. Invalid values, which a newer
+    version or raw SQL may have written, are skipped.
     """
     using = payload.get("using") if isinstance(payload, dict) else None
     if not isinstance(using, dict):
@@ -591,11 +597,11 @@ def _decode_limit(key: str, concurrency: int | None, rate: list[Any] | None) -> 
     return Limit(key, concurrency, Rate(count, timedelta(seconds=seconds), burst))
 
 
-def check_task(task: Task) -> None:
+def validate_task_options(task: Task) -> None:
     """Raise InvalidTask if any of the task's options is invalid."""
     _check_priority(task.priority)
     _check_run_after(task.run_after)
-    _check_length("queue_name", task.queue_name, MAX_QUEUE_NAME)
+    _check_string_option("queue_name", task.queue_name, MAX_QUEUE_NAME)
     if isinstance(task, PgTask):
         _check_pgqueue_options(task)
 
@@ -619,7 +625,7 @@ def check_import_path(task: Task) -> None:
             f"The task {task.name} is defined in the main script or in a shell ({task.func.__module__}),"
             " where no worker can import it. Move it to a module, such as the tasks.py of an app, and import it."
         )
-    _check_length("the task's path", task.module_path, MAX_TASK_PATH)
+    _check_string_option("the task's path", task.module_path, MAX_TASK_PATH)
 
 
 def _check_priority(value: object) -> None:
@@ -640,7 +646,7 @@ def _check_run_after(value: object) -> None:
         raise InvalidTask(f"run_after must be an aware datetime or a timedelta, not {value!r}{hint}.")
 
 
-def _check_length(name: str, value: object, limit: int) -> None:
+def _check_string_option(name: str, value: object, limit: int) -> None:
     if not isinstance(value, str) or not value:
         raise InvalidTask(f"{name} must be a non-empty string, not {value!r}.")
     if len(value) > limit or sanitize_text(value, limit) != value:
@@ -668,7 +674,7 @@ def _check_pgqueue_options(task: PgTask[..., Any]) -> None:
     if task.on_duplicate not in ("existing", "replace"):
         raise InvalidTask(f"on_duplicate must be 'existing' or 'replace', not {task.on_duplicate!r:.100}.")
     if not task.has_no_policies_or_headers:
-        _check_policies(task)
+        _check_keys_expiry_and_headers(task)
     if "backoff" in task.overridden and type(task.backoff) is not Backoff:
         raise InvalidTask(
             f"using(backoff=…) takes a Backoff, which can be stored with the job, not {task.backoff!r}."
@@ -697,11 +703,11 @@ def _check_durations(task: PgTask[..., Any]) -> None:
             )
 
 
-def _check_policies(task: PgTask[..., Any]) -> None:
-    """Validate the unique key, limit, expiry time and headers. For speed, tasks without them skip this check."""
+def _check_keys_expiry_and_headers(task: PgTask[..., Any]) -> None:
+    """Raise InvalidTask if the task's unique key, limit, expiry time or headers are invalid."""
     if task.unique_key is not None and not callable(task.unique_key):
-        _check_length("unique_key", task.unique_key, MAX_UNIQUE_KEY)
-    _check_limit(task)
+        _check_string_option("unique_key", task.unique_key, MAX_UNIQUE_KEY)
+    _check_limit_options(task)
     if task.expires is not None and task.run_in is not None and task.run_in >= task.expires:
         raise InvalidTask(
             f"expires ({task.expires}, "
@@ -715,7 +721,7 @@ def _check_policies(task: PgTask[..., Any]) -> None:
             raise InvalidTask(f"{str(error).removesuffix('.')}.") from None
 
 
-def _check_limit(task: PgTask[..., Any]) -> None:
+def _check_limit_options(task: PgTask[..., Any]) -> None:
     """Validate the task's `limit`, `concurrency` and `rate` options. A `Limit` instance validates itself."""
     try:
         check_concurrency_and_rate(task.concurrency, task.rate)
@@ -729,7 +735,7 @@ def _check_limit(task: PgTask[..., Any]) -> None:
                 f"limit must be a string, a function of the arguments or a Limit, not {task.limit!r}."
                 " A task can have only one limit."
             )
-        _check_length("limit", task.limit, MAX_LIMIT_KEY)
+        _check_string_option("limit", task.limit, MAX_LIMIT_KEY)
     if task.concurrency is None and task.rate is None:
         raise InvalidTask(
             f"limit={task.limit!r:.100} has no effect on its own. Also pass concurrency=… or rate=Rate(…)"

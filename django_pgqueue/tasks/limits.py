@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from ..compat import InvalidTask
 from ..constants import BURST, LIMIT_CONCURRENCY, MAX_LIMIT_KEY, RATE_COUNT, RATE_PER, Bound
-from .arguments import KeyRule, build_key
+from .arguments import KeyRule, build_unique_or_limit_key
 
 # The Limit of each task that declares one, by task path.
 _SHARED_LIMITS: dict[str, Limit] = {}
@@ -93,7 +93,10 @@ class Limit:
 
 
 class LimitRule(NamedTuple):
-    """The limit stored with a job: its key, concurrency, rate in starts per second, and burst."""
+    """The concurrency and rate limit stored with a job. Jobs with the same `key` share the limit.
+
+    `rate` is in job starts per second. `burst` is how many jobs can start together after an idle period.
+    """
 
     key: str
     concurrency: int | None = None
@@ -102,17 +105,18 @@ class LimitRule(NamedTuple):
 
 
 def get_limit_rule(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> LimitRule | None:
-    """Return the limit that applies to one call of a task, or None if the call is not limited.
+    """Return the concurrency and rate limit for a job with these arguments, or None if it has none.
 
-    Keys are prefixed with the task's path, unless they come from a shared `Limit`. Without a `limit` option,
-    the path itself is the key. Raise InvalidTask if the key is invalid or too long.
+    Jobs with the same limit key share a limit. The key is the task's import path, followed by the value of
+    the `limit` option if there is one. The key of a `Limit` object has no such prefix, so that several tasks
+    can share it. Raise InvalidTask if the key is invalid or too long.
     """
     limit, concurrency, rate = task.limit, task.concurrency, task.rate
     if isinstance(limit, Limit):
-        key = build_key(limit.key, task, args, kwargs, option="limit")
+        key = build_unique_or_limit_key(limit.key, task, args, kwargs, option="limit")
         concurrency, rate = limit.concurrency, limit.rate
     elif limit is not None:
-        suffix = build_key(limit, task, args, kwargs, option="limit")
+        suffix = build_unique_or_limit_key(limit, task, args, kwargs, option="limit")
         key = None if suffix is None else f"{task.module_path}:{suffix}"
     else:
         key = task.module_path if concurrency is not None or rate is not None else None
@@ -145,7 +149,10 @@ def register_shared_limit(path: str, limit: object) -> None:
 
 
 def find_conflicting_limits() -> Iterator[tuple[str, str, Limit, Limit]]:
-    """Yield both paths and both limits for each pair of tasks that configure the same limit key differently."""
+    """Find pairs of tasks that use the same `Limit` key with a different concurrency or rate.
+
+    Yield `(first task path, second task path, first limit, second limit)` for each pair.
+    """
     first_paths: dict[KeyRule, str] = {}
     for path, limit in sorted(_SHARED_LIMITS.items(), key=lambda item: item[0]):
         other = first_paths.setdefault(limit.key, path)

@@ -165,6 +165,6 @@ def resolve_alias(path: str) -> str | None:
     return _ALIASES.get(path)
 
 
-def all_aliases() -> Iterator[tuple[str, str]]:
+def iter_task_aliases() -> Iterator[tuple[str, str]]:
     """Yield `(alias, current path)` for every registered task alias."""
     yield from sorted(_ALIASES.items())

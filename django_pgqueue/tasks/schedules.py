@@ -22,7 +22,7 @@ from django.utils.timezone import get_default_timezone
 from ..compat import InvalidTask, Task
 from ..constants import MAX_RULE, MAX_SCHEDULE_NAME, SCHEDULE_INTERVAL, CatchUp, Overlap
 from ..serialization import normalize_arguments, sanitize_text
-from .arguments import check_call
+from .arguments import check_task_arguments
 
 _DAY = timedelta(days=1)
 _SECOND = timedelta(seconds=1)
@@ -136,7 +136,7 @@ def register_schedules(task: Task, schedules: tuple[Cron | Every, ...]) -> None:
     """Register a task's schedules, replacing any registered earlier. Raise InvalidTask if one is invalid."""
     declarations: dict[str, ScheduleDeclaration] = {}
     for schedule in schedules:
-        declaration = _build_declaration(task, schedule)
+        declaration = _build_schedule_declaration(task, schedule)
         if declaration.name in declarations:
             raise InvalidTask(
                 f"{task.name} has two schedules with the name {declaration.name!r}. Give each a unique name, such as"
@@ -169,7 +169,7 @@ def find_duplicate_schedule_names() -> Iterator[tuple[str, str, str]]:
                 yield by_name[schedule.name].task, path, schedule.name
 
 
-def _build_declaration(task: Task, schedule: Cron | Every) -> ScheduleDeclaration:
+def _build_schedule_declaration(task: Task, schedule: Cron | Every) -> ScheduleDeclaration:
     name = task.module_path if schedule.name == "" else schedule.name
     if not isinstance(name, str) or len(name) > MAX_SCHEDULE_NAME or sanitize_text(name, len(name)) != name:
         raise InvalidTask(
@@ -188,7 +188,7 @@ def _build_declaration(task: Task, schedule: Cron | Every) -> ScheduleDeclaratio
         rule, time_zone = _get_rule_and_time_zone(schedule)
         if not isinstance(schedule.kwargs, Mapping):
             raise TypeError(f"kwargs must be a dict, not {schedule.kwargs!r:.100}")
-        check_call(task, (), schedule.kwargs)
+        check_task_arguments(task, (), schedule.kwargs)
         _args, kwargs = normalize_arguments((), schedule.kwargs)
     except (TypeError, ValueError) as error:
         raise InvalidTask(f"The schedule {name} is invalid: {str(error).rstrip('.')}.") from None
@@ -285,7 +285,7 @@ class ScheduleRule:
             if self.interval is not None:
                 return start + self.interval
             occurrence = (
-                self._next_fixed_time(start) if self._has_fixed_times else self._next_wall_clock_match(start)
+                self._next_fixed_time_occurrence(start) if self._has_fixed_hour_and_minute else self._next_wildcard_occurrence(start)
             )
         except (OverflowError, ValueError):  # The result is outside the range of datetime.
             occurrence = None
@@ -300,12 +300,20 @@ class ScheduleRule:
             yield moment
 
     @property
-    def _has_fixed_times(self) -> bool:
-        """Whether neither minute nor hour starts with `*`. As in Debian's cron, DST never skips such a rule."""
+    def _has_fixed_hour_and_minute(self) -> bool:
+        """Whether the cron expression names specific times of day, as "30 2 * * *" does.
+
+        This is true if neither the minute nor the hour starts with `*`. As in Debian's cron, such a schedule
+        still runs when a daylight saving change skips its time.
+        """
         return not any(part.startswith("*") for part in self.text.split()[:2])
 
-    def _next_fixed_time(self, start: datetime) -> datetime | None:
-        """Return the next occurrence. A time that DST skips runs after the gap, and a repeated time runs once."""
+    def _next_fixed_time_occurrence(self, start: datetime) -> datetime | None:
+        """Return the next run time after `start` for a cron expression with a fixed hour and minute.
+
+        If a daylight saving change skips that time, the job runs just after the change. If the change repeats
+        that time, the job runs only once.
+        """
         for local in CronSim(self.text, start.astimezone(self.zone)):
             occurrence = local.astimezone(UTC)
             # If `start` is in an hour that DST repeats, cronsim can return a time from the hour's first pass.
@@ -313,11 +321,11 @@ class ScheduleRule:
                 return occurrence
         return None
 
-    def _next_wall_clock_match(self, start: datetime) -> datetime | None:
-        """Return the next instant at which the local time matches the cron expression.
+    def _next_wildcard_occurrence(self, start: datetime) -> datetime | None:
+        """Return the next run time after `start` for a cron expression with a `*` hour or minute.
 
-        Pass cronsim one offset at a time: it steps by whole hours and misses occurrences when clocks shift by 30
-        minutes.
+        The cronsim library misses run times when clocks shift by 30 minutes. This method therefore gives
+        cronsim naive local times and handles changes of the UTC offset itself.
         """
         since, offset = start, self._get_utc_offset(start)
         while since.year < start.year + _SEARCH_YEARS:
@@ -341,10 +349,10 @@ class ScheduleRule:
 
 
 def last_occurrences(rule: ScheduleRule, first: datetime, now: datetime, max_count: int) -> list[datetime]:
-    """Return the latest `max_count` occurrences from `first` to `now`, inclusive, in UTC.
+    """Return a schedule's last `max_count` run times from `first` to `now`, inclusive, in UTC.
 
-    `first` must itself be an occurrence. The search works back from `now`, so an old `first` does not slow it
-    down.
+    `first` must be one of the schedule's run times. The search works back from `now`, so it stays fast even
+    if `first` was long ago.
     """
     if rule.interval is not None:
         count = (now - first) // rule.interval + 1

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from asgiref.sync import sync_to_async
 
 from ..compat import InvalidTask, Task, is_task
-from .arguments import check_call
+from .arguments import check_task_arguments
 
 if TYPE_CHECKING:
     from ..jobs.results import WorkflowResults
@@ -34,7 +34,7 @@ class Step:
             raise TypeError(
                 f"A step requires a task, not {self.task!r:.100}. Decorate the function with @task."
             )
-        check_call(self.task, self.args, self.kwargs)
+        check_task_arguments(self.task, self.args, self.kwargs)
 
     def then(self, *parts: Part, on_failure: OnFailure = "cancel") -> Workflow:
         """Return a workflow that runs this step and then `parts`. See `Workflow.then()` for the arguments."""
@@ -69,7 +69,7 @@ class Workflow:
             TypeError: If a part is not a step or a workflow.
             ValueError: If `on_failure` is invalid.
         """
-        _check_on_failure(on_failure)
+        _validate_on_failure_argument(on_failure)
         stages = [*self.stages]
         for part in parts:
             first, *rest = chain(part).stages
@@ -113,7 +113,7 @@ class Workflow:
         return await sync_to_async(self.enqueue, thread_sensitive=True)()
 
 
-def _check_on_failure(on_failure: object) -> None:
+def _validate_on_failure_argument(on_failure: object) -> None:
     if on_failure not in ("cancel", "run"):
         raise ValueError(f'on_failure must be "cancel" or "run", not {on_failure!r:.100}')
 
@@ -157,7 +157,7 @@ def chain(*parts: Part, on_failure: OnFailure = "cancel") -> Workflow:
 
         chain(charge.s(order.pk), send_receipt.s(order.pk)).enqueue()
     """
-    _check_on_failure(on_failure)
+    _validate_on_failure_argument(on_failure)
     if len(parts) == 1:
         (part,) = parts
         if isinstance(part, Step):

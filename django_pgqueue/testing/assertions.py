@@ -13,9 +13,9 @@ from ..db.routing import queue_database
 from ..jobs.results import result_from_job
 from ..models import Job
 from ..models.querysets import JobQuerySet
-from ..serialization import get_payload_arguments, get_payload_timing, normalize_json
-from ..tasks.arguments import build_key
-from ..tasks.base import JOB_OVERRIDES, PgTask, decode_overrides
+from ..serialization import get_payload_arguments, get_requested_start_time, normalize_json
+from ..tasks.arguments import build_unique_or_limit_key
+from ..tasks.base import JOB_OVERRIDES, PgTask, decode_option_overrides
 from ..tasks.limits import get_limit_rule
 from ..tasks.registry import find_task_or_none
 from .clock import get_on_commit_warning
@@ -114,7 +114,7 @@ def _iter_waiting_jobs(
         jobs = jobs.filter(queue=queue)
     overrides = _get_option_overrides(task)
     for job in jobs.order_by("pk"):
-        if task is None or (job.task == task.module_path and _matches_overrides(job, task, overrides)):
+        if task is None or (job.task == task.module_path and _matches_option_overrides(job, task, overrides)):
             yield job
 
 
@@ -167,7 +167,7 @@ def _get_option_overrides(task: Task | None) -> dict[str, Any]:
     return {name: value for name, value in values.items() if value != getattr(original_task, name, None)}
 
 
-def _matches_overrides(job: Job, task: Any, overrides: dict[str, Any]) -> bool:
+def _matches_option_overrides(job: Job, task: Any, overrides: dict[str, Any]) -> bool:
     for name, value in overrides.items():
         if name in ("run_after", "run_in"):
             if not _matches_run_time(job, value):
@@ -176,33 +176,33 @@ def _matches_overrides(job: Job, task: Any, overrides: dict[str, Any]) -> bool:
             if not _OPTION_MATCHERS[name](job, task):
                 return False
         elif name in JOB_OVERRIDES:
-            if decode_overrides(job.payload).get(name) != value:
+            if decode_option_overrides(job.payload).get(name) != value:
                 return False
         elif getattr(job, "queue" if name == "queue_name" else name) != value:
             return False
     return True
 
 
-def _has_unique_key(job: Job, task: PgTask[..., Any]) -> bool:
+def _matches_unique_key(job: Job, task: PgTask[..., Any]) -> bool:
     assert task.unique_key is not None, "using() cannot set unique_key to None."
-    return job.unique_key == build_key(task.unique_key, task, *get_payload_arguments(job.payload))
+    return job.unique_key == build_unique_or_limit_key(task.unique_key, task, *get_payload_arguments(job.payload))
 
 
-def _has_limit(job: Job, task: PgTask[..., Any]) -> bool:
+def _matches_limit_key(job: Job, task: PgTask[..., Any]) -> bool:
     rule = get_limit_rule(task, *get_payload_arguments(job.payload))
     return job.limit_key == (rule and rule.key)
 
 
-def _has_headers(job: Job, task: PgTask[..., Any]) -> bool:
+def _matches_headers(job: Job, task: PgTask[..., Any]) -> bool:
     expected = normalize_json(task.headers, "headers")
     return bool({**(job.headers or {}), **expected} == job.headers)
 
 
 _OPTION_MATCHERS: dict[str, Callable[[Job, PgTask[..., Any]], bool]] = {
-    "unique_key": _has_unique_key,
+    "unique_key": _matches_unique_key,
     "unique_until": lambda job, task: bool(job.unique_until_start) == (task.unique_until == "start"),
-    "limit": _has_limit,
-    "headers": _has_headers,
+    "limit": _matches_limit_key,
+    "headers": _matches_headers,
     "expires": lambda job, task: (
         job.expires_at is not None and job.expires_at - job.enqueued_at == task.expires
     ),
@@ -210,7 +210,7 @@ _OPTION_MATCHERS: dict[str, Callable[[Job, PgTask[..., Any]], bool]] = {
 
 
 def _matches_run_time(job: Job, expected: datetime | timedelta) -> bool:
-    times = get_payload_timing(job.payload) or {}
+    times = get_requested_start_time(job.payload) or {}
     if expected in times.values():
         return True
     timestamp = job.enqueued_at + expected if isinstance(expected, timedelta) else expected

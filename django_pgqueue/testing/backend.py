@@ -46,8 +46,9 @@ class ImmediateBackend(PgQueueBackend):
 
     @cached_property
     def _options(self) -> Options:
-        """The backend options, with no grace period for unknown tasks, because no other worker could run
-        them.
+        """The backend's options, changed so that a job fails at once if its task cannot be imported.
+
+        Normally such a job waits for another worker, but this backend has no workers.
         """
         return replace(self.conf, unknown_task_grace=timedelta(0))
 

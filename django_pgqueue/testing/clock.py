@@ -36,9 +36,10 @@ NEVER = timedelta.max
 
 
 class DueJob(NamedTuple):
-    """A job and the time until it is due. Instances sort in the order in which a worker would claim them.
+    """A waiting job and the time until it is due to run, sortable in the order of claiming.
 
-    `rank` is the negated priority. `limit_key` is set only if the job's limit has yet to unblock it.
+    `rank` is the negated priority, so that higher priorities sort first. `limit_key` is set only if the job
+    must still pass a concurrency or rate limit.
     """
 
     at: timedelta
@@ -50,13 +51,14 @@ class DueJob(NamedTuple):
 
 @dataclass(slots=True, kw_only=True)
 class DueJobSelector:
-    """Select the jobs that become due within the duration `until`, or that are due now if `until` is None.
+    """Choose the jobs that the `run_jobs()` test helper runs, using a simulated clock.
 
-    With `until_idle`, selection repeats to include new jobs, retries and rate-limited jobs. If `until` is
-    None, retries and rate-limited jobs are included however long their delay is.
+    A job is selected if it is due within the duration `until`, or is due now if `until` is None. With
+    `until_idle`, selection repeats to include new jobs, retries and rate-limited jobs. In that mode, if
+    `until` is None, retries and rate-limited jobs are included however long their delay is.
 
-    Delays count from the simulated time of the attempt that caused them. For example, a job that snoozes for
-    ten minutes is due six times in an hour.
+    Delays count from the simulated time of the attempt that caused them. For example, a job that postpones
+    itself by ten minutes is due six times in an hour.
     """
 
     using: str
@@ -88,7 +90,10 @@ class DueJobSelector:
             self._limits.close()
 
     def iter_due_jobs(self) -> Iterator[DueJob]:
-        """Make each due job ready and yield it. With `until_idle`, repeat until a pass runs no job."""
+        """Move each due job to the ready state and yield it for the caller to run.
+
+        If `until_idle` is set, keep looking for newly due jobs until there are none left to run.
+        """
         self._has_run = True
         while self._has_run:
             with exclude_from_query_count(self.using):
@@ -97,7 +102,7 @@ class DueJobSelector:
             while self._due_heap:
                 due_job = heappop(self._due_heap)
                 with exclude_from_query_count(self.using):
-                    ready = self._make_ready(due_job)
+                    ready = self._make_job_ready(due_job)
                 if ready == due_job:
                     yield due_job
                 elif ready is not None:
@@ -113,7 +118,7 @@ class DueJobSelector:
             force_expire_jobs(expired_ids, using=self.using)
 
     def _load_due_jobs(self) -> None:
-        """Promote scheduled jobs, resolve dependencies and rebuild the heap of due jobs."""
+        """Reload the due jobs from the database, after updating scheduled and dependent jobs' states."""
         while promote(using=self.using):
             pass
         dependents = (
@@ -129,8 +134,9 @@ class DueJobSelector:
         )
 
     def _filter_due_jobs(self, jobs: JobQuerySet, after: timedelta = NOW) -> Iterator[DueJob]:
-        """Yield a `DueJob` for each job that is due in the time window, with `after` as the earliest due
-        time.
+        """Yield a `DueJob` for each of `jobs` that becomes due within the simulated period.
+
+        A job that is due sooner than `after` is treated as due at `after`.
         """
         paused = get_queue_pauses(using=self.using)
         rows = jobs.annotate(left=F("run_after") - Now())
@@ -145,9 +151,10 @@ class DueJobSelector:
                 yield DueJob(at, -priority, job_id, queue, None if state == State.READY else limit_key)
 
     def _is_in_time_window(self, at: timedelta, *, is_postponed: bool) -> bool:
-        """Return whether `at` is inside the simulated time window.
+        """Return whether a job that is due after the delay `at` falls within the simulated period.
 
-        With `until_idle` and no `until`, the window is unlimited for retried, snoozed and rate-limited jobs.
+        If `run_jobs(until_idle=True)` was given no end time, retried, snoozed and rate-limited jobs
+        (`is_postponed`) are included however long their delay is.
         """
         if self.until is None and self.until_idle and is_postponed:
             return at < NEVER
@@ -158,7 +165,7 @@ class DueJobSelector:
         waiting: JobQuerySet = Job.objects.using(self.using).filter(state__in=WAITING_STATES)
         return waiting if self.queue is None else waiting.filter(queue=self.queue)
 
-    def _make_ready(self, due_job: DueJob) -> DueJob | None:
+    def _make_job_ready(self, due_job: DueJob) -> DueJob | None:
         """Make a job ready as if its due time had been reached.
 
         Return `due_job` if the job is ready, a copy with a later time if a rate limit delays it, or None if
@@ -173,7 +180,7 @@ class DueJobSelector:
                 promote(using=self.using)
         if due_job.limit_key is None:
             return due_job
-        at = self._limits.try_unblock(due_job.job_id, due_job.limit_key, due_job.at)
+        at = self._limits.try_unblock_job(due_job.job_id, due_job.limit_key, due_job.at)
         return (
             due_job._replace(at=at)
             if at is not None and self._is_in_time_window(at, is_postponed=True)
@@ -187,8 +194,9 @@ class DueJobSelector:
         }
 
     def record_attempt(self, due_job: DueJob) -> None:
-        """Record an attempt's simulated time as the base for the delays of its retry and the jobs it
-        enqueued.
+        """Record the simulated time at which a job ran.
+
+        The job's retry delay, and the delays of any jobs that it enqueued, are measured from that time.
         """
         self._has_run = True
         if self.until is None or not self.until_idle:
@@ -200,7 +208,10 @@ class DueJobSelector:
         self._last_job_id = newest
 
     def unblock_dependents(self, due_job: DueJob) -> None:
-        """Unblock a finished job's dependents. Dependents that existed when this pass began join the pass."""
+        """Unblock the workflow jobs that were waiting for a job that has just finished.
+
+        Also add them to the due jobs, unless they were enqueued after the due jobs were last loaded.
+        """
         unblocked = resolve_job_dependents([due_job.job_id], using=self.using)
         unblocked_ids = self._dependents.keys() & unblocked.values_list("pk", flat=True)
         if not unblocked_ids:
@@ -270,7 +281,10 @@ def force_expire_jobs(ids: Collection[int], *, using: str) -> None:
 
 
 def resolve_job_dependents(finished_ids: Iterable[int], *, using: str) -> JobQuerySet:
-    """Unblock or cancel the dependents of finished jobs. Return the dependents with no prerequisites left."""
+    """Unblock or cancel the workflow jobs that depend on the given finished jobs.
+
+    Return the dependent jobs that are no longer waiting for any other job.
+    """
     job_ids = list(finished_ids)
     with emulate_autocommit():
         cancelled = resolve_dependents(job_ids, using=using)
@@ -284,10 +298,10 @@ def resolve_job_dependents(finished_ids: Iterable[int], *, using: str) -> JobQue
 
 
 def resolve_all_dependents(using: str) -> bool:
-    """Resolve the dependents of all finished jobs, and return whether any job was awaiting prerequisites.
+    """Unblock or cancel every workflow job that is still waiting for jobs that have finished.
 
-    This covers jobs that finished outside `run_jobs()`, for example in the test's transaction, which never
-    commits.
+    This normally happens after a commit, but a test's transaction never commits. Return whether any job was
+    waiting for another job beforehand.
     """
     waiting = Job.objects.using(using).unfinished().filter(awaits_prerequisites=True)
     prerequisite_query: QuerySet[Prerequisite, int] = (
@@ -324,20 +338,20 @@ class LimitSimulator:
         self._checked_at: dict[str, timedelta] = {}
         self._next_token: dict[str, timedelta] = {}
 
-    def try_unblock(self, job_id: int, key: str, at: timedelta) -> timedelta | None:
-        """Try to unblock a job at the simulated time `at`.
+    def try_unblock_job(self, job_id: int, key: str, at: timedelta) -> timedelta | None:
+        """Unblock a job if its concurrency and rate limits let it start at the simulated time `at`.
 
-        Return `at` on success, the time of the next token if the job is rate-limited, or None if other jobs
-        with the same limit key must finish first.
+        Return `at` on success. Otherwise, return the time at which the rate limit allows the next job, or
+        None if other jobs with the same limit key must finish first.
         """
         if job_id not in self._unblocked_ids and self._next_token.get(key, at) <= at:
-            self._advance_and_unblock(key, at)
+            self._advance_clock_and_unblock_jobs(key, at)
         if job_id in self._unblocked_ids:
             self._unblocked_ids.remove(job_id)
             return at
         return self._next_token.get(key)
 
-    def _advance_and_unblock(self, key: str, at: timedelta) -> None:
+    def _advance_clock_and_unblock_jobs(self, key: str, at: timedelta) -> None:
         previous = self._checked_at.get(key)
         if previous is None:
             with emulate_autocommit():
@@ -356,7 +370,7 @@ class LimitSimulator:
             self._next_token[key] = at + max(timedelta(seconds=remaining), _MIN_TOKEN_DELAY)
 
     def close(self) -> None:
-        """Let the frozen token buckets refill in real time again."""
+        """End the simulation, so that the rate limits follow the real clock again."""
         stopped = LimitState.objects.using(self._using).filter(
             key__in=self._checked_at, refilled_at__gt=Now()
         )

@@ -39,7 +39,7 @@ from ..operations.base import JOB_NOT_FOUND, OperationResult, build_job_changed_
 from ..serialization import ErrorText
 from ..worker.executor import JobExecutor
 from .transactions import tolerate_constraint_violations
-from .worker import report_write_result, run_claimed_job
+from .worker import log_outcome_and_send_signals, run_claimed_job
 
 # A job that snoozes until some condition is met would loop forever, because nothing changes between its
 # attempts.
@@ -51,7 +51,7 @@ WORKER_ID = "immediate"
 
 
 class MemoryQueue:
-    """The jobs of one top-level `enqueue()` call, including the jobs that they enqueue in turn."""
+    """An in-memory queue that runs the jobs of one `enqueue()` call, and any jobs that they enqueue."""
 
     def __init__(self) -> None:
         self._waiting: deque[MemoryJob] = deque()
@@ -67,11 +67,11 @@ class MemoryQueue:
         """
         in_job_transaction = self._running is not None and connections[using].in_atomic_block
         if not in_job_transaction:
-            self._discard_uncommitted()
+            self._discard_uncommitted_jobs()
         duplicate = self._find_duplicate(request)
         if duplicate is not None:
             if request.replaces and duplicate.state != State.RUNNING:
-                duplicate.apply_request(request)
+                duplicate.apply_enqueue_request(request)
             return EnqueuedJob(
                 job_id=duplicate.job_id,
                 state=duplicate.state,
@@ -82,9 +82,9 @@ class MemoryQueue:
         self._unfinished.append(job)
         if in_job_transaction:
             self._uncommitted.append(job)
-            transaction.on_commit(partial(self._commit, job), using=using)
+            transaction.on_commit(partial(self._schedule_committed_job, job), using=using)
         else:
-            self._schedule(job)
+            self._schedule_job(job)
         return EnqueuedJob(job_id=job.job_id, state=job.state, enqueued_at=job.enqueued_at)
 
     def _find_duplicate(self, request: EnqueueRequest) -> MemoryJob | None:
@@ -100,20 +100,20 @@ class MemoryQueue:
             None,
         )
 
-    def _commit(self, job: MemoryJob) -> None:
+    def _schedule_committed_job(self, job: MemoryJob) -> None:
         self._uncommitted.remove(job)
-        self._schedule(job)
+        self._schedule_job(job)
 
-    def _schedule(self, job: MemoryJob) -> None:
+    def _schedule_job(self, job: MemoryJob) -> None:
         if job.expires_before_due:
             job.cancel()
             self._unfinished.remove(job)
         elif job.due_in and job.task in job.ancestor_tasks:
-            self._abandon(job, "its task re-enqueues itself with a delay, which could loop forever")
+            self._abandon_job(job, "its task re-enqueues itself with a delay, which could loop forever")
         else:
             self._waiting.append(job)
 
-    def _abandon(self, job: MemoryJob, reason: str) -> None:
+    def _abandon_job(self, job: MemoryJob, reason: str) -> None:
         job.is_abandoned = True
         self._unfinished.remove(job)
         logger.warning(
@@ -122,7 +122,7 @@ class MemoryQueue:
             extra=log_extra("job_left_waiting", job),
         )
 
-    def _discard_uncommitted(self) -> None:
+    def _discard_uncommitted_jobs(self) -> None:
         """Discard the jobs that were enqueued in a transaction that was rolled back."""
         for job in self._uncommitted:
             self._unfinished.remove(job)
@@ -136,23 +136,23 @@ class MemoryQueue:
             job = self._running = self._waiting.popleft()
             if job.is_unfinished and (prerequisite := job.prerequisites.first_unfinished()):
                 if prerequisite.is_abandoned:
-                    self._abandon(job, f"it depends on job {prerequisite.pk}, which was left waiting")
+                    self._abandon_job(job, f"it depends on job {prerequisite.pk}, which was left waiting")
                 else:
                     self._waiting.append(job)
                 continue
             if job.is_unfinished:  # The job may have been cancelled while it was waiting.
                 if lost := job.prerequisites.first_unsuccessful():
-                    job.cancel_for_prerequisite(lost)
+                    job.cancel_after_prerequisite_failure(lost)
                     _report_cancelled_dependent(job)
                 else:
                     self._run_attempt(job)
-            self._discard_uncommitted()
+            self._discard_uncommitted_jobs()
             if not job.is_unfinished:
                 self._unfinished.remove(job)
             elif job.state == State.RUNNING:
-                self._abandon(job, "its task raised LeaseLost")
+                self._abandon_job(job, "its task raised LeaseLost")
             elif job.postponements >= MAX_POSTPONEMENTS:
-                self._abandon(job, f"it was postponed {MAX_POSTPONEMENTS} times")
+                self._abandon_job(job, f"it was postponed {MAX_POSTPONEMENTS} times")
             else:
                 self._waiting.append(job)
 
@@ -164,10 +164,10 @@ class MemoryQueue:
         job.lease_state = claimed_job.lease_state
         outcome = run_claimed_job(executor, claimed_job)
         if outcome is not None:
-            report_write_result(job.finish_attempt(outcome))
+            log_outcome_and_send_signals(job.finish_attempt(outcome))
 
     def close(self) -> None:
-        """Mark any remaining jobs as abandoned, for example after a KeyboardInterrupt."""
+        """Mark the unfinished jobs as never going to run, for example after a KeyboardInterrupt."""
         for job in self._unfinished:
             job.is_abandoned = True
 
@@ -226,10 +226,14 @@ class MemoryJob:
         self.using = using
         # The tasks that directly or indirectly enqueued this job, used to detect loops.
         self.ancestor_tasks: frozenset[str] = parent.ancestor_tasks | {parent.task} if parent else frozenset()
-        self.apply_request(request)
+        self.apply_enqueue_request(request)
 
-    def apply_request(self, request: EnqueueRequest) -> None:
-        """Set the job's fields from an enqueue request, and reset its attempts, saved effects and progress."""
+    def apply_enqueue_request(self, request: EnqueueRequest) -> None:
+        """Set the job's fields from an enqueue request.
+
+        The request may replace an existing job, so also reset the attempt count, the progress and the results
+        saved by `JobContext.once()`.
+        """
         self.task = request.task
         self.payload = json.loads(request.payload)
         self.queue = request.queue
@@ -306,7 +310,7 @@ class MemoryJob:
             self.state, self.finished_at = State.CANCELLED, timezone.now()
         return build_job_changed_result(self.state)
 
-    def cancel_for_prerequisite(self, prerequisite: MemoryJob) -> None:
+    def cancel_after_prerequisite_failure(self, prerequisite: MemoryJob) -> None:
         """Cancel the job with a `PrerequisiteFailed` error, because a prerequisite failed or was cancelled."""
         status = "has failed" if prerequisite.state == State.FAILED else "was cancelled"
         message = f"Job {prerequisite.pk} ({prerequisite.task}), a prerequisite of this job, {status}."
@@ -415,7 +419,10 @@ class MemoryResult(JobResult[Any]):
 
 
 class MemoryResultPoller(ResultPoller):
-    """A result poller that raises an error for an unfinished in-memory job, because waiting would never end."""
+    """The poller used to wait for the result of an in-memory job.
+
+    It raises RuntimeError if the job is unfinished, because no background worker exists to finish the job.
+    """
 
     def _fetch_state(self) -> tuple[str, str]:
         job = _find_job(self._job_id)
@@ -435,10 +442,13 @@ def _find_job(result_id: object) -> MemoryJob | None:
 
 
 class MemoryJobStore(JobStore):
-    """In-memory storage for `JobContext` operations. Fenced blocks still use real database transactions."""
+    """In-memory replacements for the job table queries that a running task's `JobContext` makes.
+
+    The task's own writes in `with context.fence()` still use a real database transaction.
+    """
 
     def lock_job(self, claimed_job: ClaimedJob, connection: BaseDatabaseWrapper) -> RowLock | None:
-        """Return a lock whose lease never needs renewal, or None if the job is already completed."""
+        """Simulate locking the job's row. Return a dummy lock, or None if the job is already completed."""
         return (
             None if claimed_job.run.completed else RowLock(_UNLIMITED_LEASE, get_transaction_id(connection))
         )
@@ -446,17 +456,25 @@ class MemoryJobStore(JobStore):
     def complete_job(
         self, outcome: AttemptOutcome, connection: BaseDatabaseWrapper, transaction_id: int
     ) -> AcceptedWrites:
-        """Accept the completion, provided that the connection is still in transaction `transaction_id`."""
+        """Simulate marking the job as complete inside the task's own database transaction.
+
+        Return the job's new state and finish time, keyed by its lease. Return an empty dictionary if the
+        connection is no longer in the transaction `transaction_id`.
+        """
         if get_transaction_id(connection) != transaction_id:
             return {}
         return {outcome.lease.key: (str(outcome.state), timezone.now())}
 
     def record_rejection(self, claimed_job: ClaimedJob, action: Action) -> Verdict | None:
-        """Return `NOT_RUNNING` to reject a write if the job is already completed, otherwise None."""
+        """Return the reason for rejecting a task's write, or None if the write is allowed.
+
+        An in-memory job cannot lose its lease, so the only reason is `NOT_RUNNING`, for a job that is already
+        completed. Nothing is stored.
+        """
         return Verdict.NOT_RUNNING if claimed_job.run.completed else None
 
     def get_backend_pid(self, claimed_job: ClaimedJob) -> int:
-        """Return 0, because an in-memory job has no row that identifies the transaction that completed it."""
+        """Return 0 in place of a PostgreSQL server process ID, which in-memory jobs do not need."""
         return 0
 
     def get_prerequisite_results(self, claimed_job: ClaimedJob) -> list[Any]:
@@ -464,14 +482,15 @@ class MemoryJobStore(JobStore):
         return _get_claimed_job(claimed_job).prerequisites.results()
 
     def get_effect(self, claimed_job: ClaimedJob, key: str) -> tuple[bool, Any, bool]:
-        """Look up a `context.once()` key. Return whether it exists, its value, and whether the job is
-        running.
+        """Look up the result that `JobContext.once()` saved under `key` to avoid repeating a side effect.
+
+        Return `(whether a result exists, the result, whether the job is still running)`.
         """
         effects = _get_claimed_job(claimed_job).effects
         return key in effects, effects.get(key), not claimed_job.run.completed
 
     def save_effect(self, claimed_job: ClaimedJob, key: str, result: Any) -> None:
-        """Save the result of a `context.once()` call under its key."""
+        """Save the result of a `JobContext.once()` call, so that a retry does not repeat the call."""
         _get_claimed_job(claimed_job).effects[key] = result
 
 

@@ -54,7 +54,7 @@ def _assert_not_enqueued() -> Callable[..., Any]:
 
 @pytest.fixture(name="assert_idempotent")
 def _assert_idempotent() -> Callable[..., Any]:
-    """Provide `assert_idempotent()`, which fails if a crash or a duplicate run changes a task's effect."""
+    """Provide `assert_idempotent()`, which checks that a task is safe to interrupt and run again."""
     from . import assert_idempotent
 
     return assert_idempotent

@@ -95,7 +95,7 @@ def run_jobs(
                 attempts.append(attempt)
                 if raise_errors:
                     _reraise_task_error(attempt)
-    return Attempts(attempts, why="" if attempts else _explain_no_attempts(selector))
+    return Attempts(attempts, why="" if attempts else _explain_why_no_job_ran(selector))
 
 
 async def arun_jobs(
@@ -176,7 +176,7 @@ def _format_timeout_message(attempts: list[Attempt], timeout: timedelta) -> str:
     )
 
 
-def _explain_no_attempts(selector: DueJobSelector) -> str:
+def _explain_why_no_job_ran(selector: DueJobSelector) -> str:
     """Return a message that explains why `run_jobs()` found no job to run."""
     with exclude_from_query_count(selector.using):
         waiting = selector.get_waiting_jobs().annotate(left=F("run_after") - Now()).order_by("run_after")
@@ -259,12 +259,12 @@ class Attempt:
 
     @classmethod
     def from_write_result(cls, claimed_job: ClaimedJob, write_result: WriteResult | None) -> Attempt:
-        """Build an `Attempt` from the worker's internal records.
+        """Build an `Attempt` from a job that ran and the result of saving its outcome.
 
         Args:
             claimed_job: The job that ran.
-            write_result: The result of saving the outcome, or None if a fenced write in the task was
-                rejected.
+            write_result: The result of saving the outcome, or None if the task stopped because the worker
+                no longer owned the job.
 
         Returns:
             The new `Attempt`.
@@ -365,7 +365,7 @@ class Attempts(Sequence[Attempt]):
 
     @property
     def rejected(self) -> list[Attempt]:
-        """The attempts that failed the fencing check."""
+        """The attempts whose outcome was not saved because the worker no longer owned the job."""
         return self.with_outcome(Outcome.REJECTED)
 
 

@@ -61,8 +61,9 @@ def emulate_autocommit() -> Iterator[None]:
 
 
 def check_deferred_constraints() -> None:
-    """Raise IntegrityError if the test's data violates a deferred constraint, so that no job is blamed for
-    it.
+    """Raise IntegrityError if the test's data already violates a deferred database constraint.
+
+    Without this check, the error would appear later as the failure of an unrelated job.
     """
     for connection in connections.all(initialized_only=True):
         if connection.in_atomic_block and connection.vendor == "postgresql":
@@ -107,7 +108,10 @@ def _reset_connection_on_exit(connection: BaseDatabaseWrapper) -> Iterator[None]
 
 
 def _reset_dirty_connection(alias: str) -> None:
-    """Reset a connection that a job left unusable. Keep the wrapper object, which the test runner closes."""
+    """Reset a database connection that a job left unusable.
+
+    Django's connection object is reset in place, because the test runner closes that object later.
+    """
     connection: Any = connections[alias]
     if not is_dirty_or_broken(connection):
         return
@@ -137,7 +141,10 @@ class _AutocommitEmulator:
 
     @contextmanager
     def patch_connection(self) -> Iterator[None]:
-        """Patch the connection for the duration of the `with` block, then undo the job's session changes."""
+        """Make the connection use savepoints instead of transactions inside the `with` block.
+
+        On exit, restore the PostgreSQL settings that the job changed and drop its temporary tables.
+        """
         connection = self._connection
         patches: dict[str, Any] = {
             "connect": self._connect,
@@ -162,7 +169,7 @@ class _AutocommitEmulator:
                 yield
             finally:
                 self._rollback()
-                self._undo(self._cleanup.pop_job_undo_sql())
+                self._execute_undo_sql(self._cleanup.pop_job_undo_sql())
         connections[connection.alias] = connection  # The job may have replaced the connection.
 
     def _execute_raw(self, *statements: str) -> None:
@@ -172,7 +179,7 @@ class _AutocommitEmulator:
             for statement in batches:
                 self._raw.cursor().execute(statement)
 
-    def _undo(self, statements: list[str]) -> None:
+    def _execute_undo_sql(self, statements: list[str]) -> None:
         if statements:
             self._execute_raw(*statements)
 
@@ -214,7 +221,7 @@ class _AutocommitEmulator:
         elif self._is_open:
             if not getattr(self._connection, _SKIP_CONSTRAINTS_ATTR, False):
                 self.check_constraints()
-            self._undo(self._cleanup.pop_transaction_undo_sql())
+            self._execute_undo_sql(self._cleanup.pop_transaction_undo_sql())
             self._execute_raw(_COMMIT)
             self._is_open = False
             self._replay_deferred_writes()

@@ -66,7 +66,7 @@ class InlineWorker:
     def process_job(self, job_id: int) -> WriteResult | None:
         """Claim and run a job, then save its outcome.
 
-        Return None if the job is not ready, or if a fenced write in the task was rejected.
+        Return None if the job is not ready, or if the task found that this worker no longer owns the job.
         """
         claimed_job = self.claim(job_id)
         if claimed_job is None:
@@ -88,7 +88,7 @@ class InlineWorker:
         return None
 
     def run(self, claimed_job: ClaimedJob) -> AttemptOutcome | None:
-        """Run a claimed job and return its outcome, or None if a fenced write in the task was rejected."""
+        """Run a claimed job and return its outcome, or None if the task found that its lease was lost."""
         return run_claimed_job(
             self._executors.get(claimed_job.lease.backend, self._executors[self._default_alias]), claimed_job
         )
@@ -99,7 +99,7 @@ class InlineWorker:
             (write_result,) = resolve_write_results(
                 [outcome], self._write_outcome(outcome), using=self._using
             )
-        report_write_result(write_result)
+        log_outcome_and_send_signals(write_result)
         return write_result
 
     def _write_outcome(self, outcome: AttemptOutcome) -> AcceptedWrites:
@@ -116,7 +116,7 @@ class InlineWorker:
 
 
 def run_claimed_job(executor: JobExecutor, claimed_job: ClaimedJob) -> AttemptOutcome | None:
-    """Run a job on this thread and return its outcome, or None if a fenced write in the task was rejected.
+    """Run a job on this thread and return its outcome, or None if the task found that its lease was lost.
 
     A job that exceeds its timeout is not interrupted, but its outcome is a timeout, as in a worker.
     """
@@ -134,8 +134,8 @@ def run_claimed_job(executor: JobExecutor, claimed_job: ClaimedJob) -> AttemptOu
     return outcome._replace(progress=claimed_job.unsaved_progress)
 
 
-def report_write_result(write_result: WriteResult) -> None:
-    """Log the result of saving an attempt's outcome, and send the corresponding signals."""
+def log_outcome_and_send_signals(write_result: WriteResult) -> None:
+    """Log how a job's attempt ended, and send signals such as `task_finished` where they apply."""
     with emulate_autocommit():
         if write_result.state is not None and should_log_outcome(write_result):
             log_outcome(write_result)

@@ -41,7 +41,7 @@ from ..db.connections import (
 )
 from ..db.driver import RawConnection, is_closed_or_readable, ping_and_rename, reset_session
 from ..db.sessions import CONNECTOR, STALE_PID_KEY, ConnectionTracker
-from ..serialization import get_builtin_attribute, get_group_members
+from ..serialization import get_raw_exception_attribute, get_exception_group_members
 
 IDLE_TIMEOUT_SECONDS = 60.0
 # A failover or a firewall can drop a connection without closing its socket. Only a round trip detects that.
@@ -135,12 +135,12 @@ def clear_traceback_locals(error: BaseException) -> None:
         if current is None or id(current) in seen:
             continue
         seen.add(id(current))
-        traceback.clear_frames(get_builtin_attribute(current, "__traceback__"))
+        traceback.clear_frames(get_raw_exception_attribute(current, "__traceback__"))
         pending += [
-            get_builtin_attribute(current, "__cause__"),
-            get_builtin_attribute(current, "__context__"),
+            get_raw_exception_attribute(current, "__cause__"),
+            get_raw_exception_attribute(current, "__context__"),
         ]
-        pending += get_group_members(current)
+        pending += get_exception_group_members(current)
 
 
 def enable_connection_reuse(sessions: ConnectionTracker | None) -> None:

@@ -60,12 +60,12 @@ from ..retry import next_delay
 from ..serialization import (
     decode_payload,
     encode_result,
-    get_builtin_attribute,
+    get_raw_exception_attribute,
     get_loggable_exception,
     render_exception,
 )
 from ..tasks import registry
-from ..tasks.base import PgTask, decode_worker_overrides, may_have_overrides
+from ..tasks.base import PgTask, decode_worker_overrides, may_have_option_overrides
 from ..tasks.registry import find_task, is_dotted_path
 from .cleanup import clear_traceback_locals
 
@@ -148,7 +148,7 @@ class JobExecutor:
         lease = job.lease
         try:
             function = None if self.should_report_start is not False else self._functions.get(lease.task)
-            if function is not None and not may_have_overrides(lease.payload):
+            if function is not None and not may_have_option_overrides(lease.payload):
                 CURRENT_TRACKER.set(job.connections)
                 run = job.run
                 run.started = time.monotonic()
@@ -337,7 +337,7 @@ class JobExecutor:
             # block.
             may_call=kind not in (FailureKind.TIMEOUT, FailureKind.CRASHED),
         )
-        cause = get_builtin_attribute(error, "__cause__")
+        cause = get_raw_exception_attribute(error, "__cause__")
         if issubclass(type(error), Retry) and cause is not None:
             error = cause
         outcome = AttemptOutcome.failed(lease, render_exception(error), delay, kind, error)
@@ -508,7 +508,7 @@ class UnknownTasks:
 
 def describe_import_error(error: BaseException) -> str:
     """Return a one-line description of an import error, with its location if the task's module raised it."""
-    stack = extract_tb(get_builtin_attribute(error, "__traceback__"))
+    stack = extract_tb(get_raw_exception_attribute(error, "__traceback__"))
     frames = [frame for frame in stack if not frame.filename.startswith("<frozen")]
     last = frames[-1] if frames else None
     location = (

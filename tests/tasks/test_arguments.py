@@ -11,7 +11,7 @@ from asgiref.sync import async_to_sync
 
 from django_pgqueue import task
 from django_pgqueue.models import Job
-from django_pgqueue.tasks.arguments import check_call, get_task_signature
+from django_pgqueue.tasks.arguments import check_task_arguments, get_task_signature
 
 
 def plain(order_id, copy=False): ...
@@ -69,7 +69,7 @@ INVALID_CALLS: list[tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any], s
 @pytest.mark.parametrize(("function", "args", "kwargs"), VALID_CALLS)
 def test_valid_call_passes_signature_check(function: Any, args: Any, kwargs: Any) -> None:
     function(*args, **kwargs)
-    check_call(task(function), args, kwargs)
+    check_task_arguments(task(function), args, kwargs)
 
 
 @pytest.mark.parametrize(("function", "args", "kwargs", "message"), INVALID_CALLS)
@@ -77,7 +77,7 @@ def test_invalid_call_raises_type_error(function: Any, args: Any, kwargs: Any, m
     with pytest.raises(TypeError):
         function(*args, **kwargs)
     with pytest.raises(TypeError, match=message):
-        check_call(task(function), args, kwargs)
+        check_task_arguments(task(function), args, kwargs)
 
 
 def inject_tenant(function: Callable[..., Any]) -> Callable[..., Any]:

@@ -8,7 +8,7 @@ import pytest
 
 from django_pgqueue import task
 from django_pgqueue.compat import InvalidTask
-from django_pgqueue.tasks.arguments import build_key
+from django_pgqueue.tasks.arguments import build_unique_or_limit_key
 
 
 @task
@@ -32,19 +32,19 @@ def wrapped(*args: Any, **kwargs: Any) -> None: ...
     ],
 )
 def test_key_template_substitutes_arguments(args: tuple[Any, ...], kwargs: Any, key: str) -> None:
-    assert build_key("{order}-{tenant}-{copy}", send, args, kwargs) == key
+    assert build_unique_or_limit_key("{order}-{tenant}-{copy}", send, args, kwargs) == key
 
 
 def test_key_template_substitutes_only_named_parameters() -> None:
     """A key passed to using() may contain untrusted text."""
     for text in ("{ {} {0} {nobody} {order.real} {order!r} {order:>9} %s }", "{rest}{extra}{args}"):
-        assert build_key(text, send, (1,), {}) == text
-    assert build_key("{first}{rest}{extra}{more}", gather, (1, 2, 3), {"more": 4}) == "1{rest}{extra}{more}"
+        assert build_unique_or_limit_key(text, send, (1,), {}) == text
+    assert build_unique_or_limit_key("{first}{rest}{extra}{more}", gather, (1, 2, 3), {"more": 4}) == "1{rest}{extra}{more}"
 
 
 def test_key_function_receives_arguments_and_may_return_none() -> None:
-    assert build_key(lambda order, tenant: f"{order}/{tenant}", send, (1,), {"tenant": "acme"}) == "1/acme"
-    assert build_key(lambda order: None, send, (1,), {}) is None
+    assert build_unique_or_limit_key(lambda order, tenant: f"{order}/{tenant}", send, (1,), {"tenant": "acme"}) == "1/acme"
+    assert build_unique_or_limit_key(lambda order: None, send, (1,), {}) is None
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ def test_key_function_receives_arguments_and_may_return_none() -> None:
 )
 def test_error_for_invalid_key_names_the_option_and_suggests_a_fix(rule: Any, message: str) -> None:
     with pytest.raises(InvalidTask, match=message):
-        build_key(rule, send, (1,), {}, option="limit")
+        build_unique_or_limit_key(rule, send, (1,), {}, option="limit")
 
 
 @pytest.mark.parametrize("option", ["unique_key", "limit"])

@@ -20,7 +20,7 @@ from ...jobs.bulk import enqueue_mixed_jobs
 from ...jobs.enqueue import EnqueueRequest
 from ...log import escape_unprintable
 from ...serialization import decode_headers, encode_headers, normalize_arguments
-from ...tasks.arguments import check_call
+from ...tasks.arguments import check_task_arguments
 from ...tasks.registry import find_task
 from ..base import (
     QueueCommand,
@@ -217,7 +217,7 @@ def _prepare_job(row: dict[str, Any]) -> PreparedJob:
             pass
         case _:
             raise ValueError("args_kwargs must contain an 'args' list and a 'kwargs' dictionary.")
-    check_call(task, args, kwargs)
+    check_task_arguments(task, args, kwargs)
     backend = cast(PgQueueBackend, task.get_backend())
     request = backend.build_request(task, *normalize_arguments(args, kwargs))
     headers = {**decode_headers(request.headers), SOURCE_ID_HEADER: str(row["pk"])}

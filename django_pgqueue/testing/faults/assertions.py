@@ -15,8 +15,8 @@ from ...compat import Task, get_signature, is_task
 from ...constants import State
 from ..worker import InlineWorker, get_options_by_backend
 from .injection import InjectionPoint, SimulatedCrash
-from .runs import ATTEMPTS_PER_RUN, CompetingWorker, FaultFixture
-from .snapshots import EffectDifference, EffectSnapshot, EffectTracker
+from .runs import ATTEMPTS_PER_RUN, CompetingWorker, RepeatableJob
+from .snapshots import SideEffectDifference, SideEffectSnapshot, SideEffectTracker
 
 # Bounds for the default `max_points`. Tasks with many statements are slower, so they are tested at fewer
 # points.
@@ -63,9 +63,9 @@ def assert_idempotent(
     max_points: int | None = None,
     **kwargs: Any,
 ) -> FaultReport:
-    """Assert that a crash, a lost lease or a concurrent run does not change a task's effect.
+    """Assert that a crash, a lost lease or a concurrent run does not change a task's side effects.
 
-    The task first runs normally, then once for each fault at each selected injection point. The database
+    The task first runs normally, then once for each fault at each selected write or commit. The database
     changes of each run are undone.
 
     Args:
@@ -96,13 +96,13 @@ def assert_idempotent(
     _validate_arguments(
         task, faults, {"observe": observe, "rows": rows is not True, "at": at, "max_points": max_points}
     )
-    fixture = FaultFixture(task, args, kwargs, inject_after_writes=observe is not None)
+    fixture = RepeatableJob(task, args, kwargs, inject_after_writes=observe is not None)
     with fixture.activate():
         checker = IdempotencyChecker(fixture, observe=observe, rows=rows)
         points = checker.run_baseline()
         if max_points is None:
             max_points = max(MIN_DEFAULT_POINTS, min(MAX_DEFAULT_POINTS, _POINT_BUDGET // len(points)))
-        points_by_fault = {fault: _select_points(points, fault, at, max_points) for fault in faults}
+        points_by_fault = {fault: _select_injection_points(points, fault, at, max_points) for fault in faults}
         if not any(points_by_fault.values()):
             available = "\n".join(map(str, points))
             raise ValueError(
@@ -117,7 +117,7 @@ def assert_idempotent(
 
 
 def lose_lease(task: Task, /, *args: Any, **kwargs: Any) -> FaultReport:
-    """Assert that a task's effect is unchanged if its worker loses the lease.
+    """Assert that a task's side effects are unchanged if its worker loses the lease.
 
     A second worker reclaims and finishes the job, then the first worker resumes.
 
@@ -138,7 +138,7 @@ def lose_lease(task: Task, /, *args: Any, **kwargs: Any) -> FaultReport:
 
 
 def run_twice(task: Task, /, *args: Any, **kwargs: Any) -> FaultReport:
-    """Assert that a task's effect is unchanged if two workers run the job concurrently.
+    """Assert that a task's side effects are unchanged if two workers run the job concurrently.
 
     A second worker reclaims the job and reaches the same point as the first, then both finish.
 
@@ -159,7 +159,7 @@ def run_twice(task: Task, /, *args: Any, **kwargs: Any) -> FaultReport:
 
 
 def crash(task: Task, /, *args: Any, **kwargs: Any) -> FaultReport:
-    """Assert that a task's effect is unchanged if its worker crashes and the job runs again.
+    """Assert that a task's side effects are unchanged if its worker crashes and the job runs again.
 
     Args:
         task: The task to test.
@@ -177,8 +177,11 @@ def crash(task: Task, /, *args: Any, **kwargs: Any) -> FaultReport:
     return assert_idempotent(task, *args, faults=("crash",), **kwargs)
 
 
-def _select_points(points: Sequence[InjectionPoint], fault: str, at: str, max_points: int) -> list[int]:
-    """Return the 1-based indexes of up to `max_points` evenly spaced points that allow `fault`."""
+def _select_injection_points(points: Sequence[InjectionPoint], fault: str, at: str, max_points: int) -> list[int]:
+    """Choose up to `max_points` evenly spaced places in the task at which to inject `fault`.
+
+    Return their 1-based indexes in `points`. Only points whose description contains `at` are considered.
+    """
     candidates = [
         number
         for number, point in enumerate(points, 1)
@@ -210,27 +213,28 @@ def _validate_arguments(task: object, faults: Collection[str], options: dict[str
 
 
 class IdempotencyChecker:
-    """Run a job without faults as a baseline, then compare the effect of each run with a fault against it."""
+    """Check that a job has the same side effects after a crash or a lost lease as in a normal run."""
 
-    def __init__(self, fixture: FaultFixture, *, observe: Callable[[], Any] | None, rows: bool) -> None:
+    def __init__(self, fixture: RepeatableJob, *, observe: Callable[[], Any] | None, rows: bool) -> None:
         self._fixture = fixture
         self._path = fixture.task.module_path
         self._worker, self._second_worker = (
             InlineWorker(using=fixture.using),
             InlineWorker(using=fixture.using),
         )
-        self._tracker = EffectTracker(fixture.using, job_id=fixture.job_id, observe=observe, rows=rows)
+        self._tracker = SideEffectTracker(fixture.using, job_id=fixture.job_id, observe=observe, rows=rows)
         self._has_observer = observe is not None
         self._expected = self._tracker.initial
 
     def run_baseline(self) -> list[InjectionPoint]:
-        """Record the effect of a run without faults, and return the task's injection points.
+        """Run the job normally and record its side effects, for comparison with runs that have faults.
 
-        Raise AssertionError if the task fails, has no effect, or has a different effect on each run.
+        Return the places in the task where a fault can be injected. Raise AssertionError if the task fails,
+        has no side effects, or has different side effects on each run.
         """
         points: list[InjectionPoint] = []
         self._expected = self._run_without_faults(points)
-        self._assert_has_effect()
+        self._assert_task_has_side_effects()
         if variation := self._rerun_baseline():
             raise AssertionError(
                 f"{self._path} has a different effect on each run, even without faults:\n{variation}\n"
@@ -241,9 +245,10 @@ class IdempotencyChecker:
         return points
 
     def inject_fault(self, fault: str, number: int, point: InjectionPoint) -> None:
-        """Inject a fault at the point with the 1-based index `number`, then run the job until it finishes.
+        """Run the job with a simulated fault, such as a crash, at the given point in the task.
 
-        Raise AssertionError if the job does not succeed or its effect differs from the baseline.
+        `number` is the 1-based index of `point`. Raise AssertionError if the job does not eventually succeed,
+        or if its side effects differ from those of a normal run.
         """
         competitor = CompetingWorker(
             self._fixture, self._second_worker, pause_at=number if fault == "run_twice" else None
@@ -271,7 +276,7 @@ class IdempotencyChecker:
             competitor.abort()
         if competitor.error is not None:
             raise competitor.error
-        self._fixture.run_until_finished(self._worker, _ignore_point)
+        self._fixture.run_until_finished(self._worker, _inject_no_fault)
         state = self._fixture.state
         failure = "" if state == State.DONE else self._fixture.last_failure
         snapshot = self._tracker.capture_and_rollback(self._fixture.rollback)
@@ -282,7 +287,7 @@ class IdempotencyChecker:
         if difference or state != State.DONE:
             raise AssertionError(format_fault_failure(self._path, fault, point, difference, failure))
 
-    def _assert_has_effect(self) -> None:
+    def _assert_task_has_side_effects(self) -> None:
         effect = self._tracker.difference(self._expected, self._tracker.initial)
         if self._has_observer and not effect.value:
             raise AssertionError(
@@ -295,21 +300,22 @@ class IdempotencyChecker:
                 "a change, or pass observe= to check an effect outside the database."
             )
 
-    def _rerun_baseline(self) -> EffectDifference:
-        """Repeat the baseline as a second attempt, ignore the columns that vary, and return any other
-        difference.
+    def _rerun_baseline(self) -> SideEffectDifference:
+        """Run the job without faults again, and return how its side effects differ from the first run.
+
+        Columns that vary between the two runs, such as timestamps, are ignored in this and later comparisons.
         """
         self._fixture.force_claim(self._worker)
         snapshot = self._run_without_faults([])
         self._tracker.ignore_varying_columns(self._expected, snapshot)
         return self._tracker.difference(snapshot, self._expected)
 
-    def _run_without_faults(self, points: list[InjectionPoint]) -> EffectSnapshot:
-        def record_point(point: InjectionPoint) -> bool:
+    def _run_without_faults(self, points: list[InjectionPoint]) -> SideEffectSnapshot:
+        def record_injection_point(point: InjectionPoint) -> bool:
             points.append(point)
             return False
 
-        self._fixture.run_until_finished(self._worker, record_point)
+        self._fixture.run_until_finished(self._worker, record_injection_point)
         if self._fixture.state != State.DONE:
             raise AssertionError(
                 f"{self._path} does not succeed, even without faults: "
@@ -318,7 +324,7 @@ class IdempotencyChecker:
         return self._tracker.capture_and_rollback(self._fixture.rollback)
 
 
-def _ignore_point(_: InjectionPoint) -> bool:
+def _inject_no_fault(_: InjectionPoint) -> bool:
     return False
 
 
@@ -349,9 +355,9 @@ _MISSING_EXTERNAL_HINT = (
 
 
 def format_fault_failure(
-    path: str, fault: str, point: InjectionPoint, difference: EffectDifference, failure: str
+    path: str, fault: str, point: InjectionPoint, difference: SideEffectDifference, failure: str
 ) -> str:
-    """Build the assertion message from the fault, its location, the changed effect and any job failure."""
+    """Build the message for a failed `assert_idempotent()`, with the fault and hints for a fix."""
     lines = [
         f"{path} {_FAILURE_SUMMARIES[bool(difference)]} after the fault {fault!r}.",
         f"At {point}: {FAULTS[fault]}.",
@@ -368,18 +374,18 @@ def format_fault_failure(
 _FAILURE_SUMMARIES = {True: "has a different effect", False: "no longer succeeds"}
 
 
-def _suggest_fixes(difference: EffectDifference, failure: str) -> list[str]:
+def _suggest_fixes(difference: SideEffectDifference, failure: str) -> list[str]:
     hints = []
     if failure:
         hints.append(_FAILING_RETRY_HINT)
     elif not difference.is_external:
-        hints.append(_MISSING_WRITE_HINT if _is_effect_missing(difference) else _DUPLICATE_WRITE_HINT)
+        hints.append(_MISSING_WRITE_HINT if _is_side_effect_missing(difference) else _DUPLICATE_WRITE_HINT)
     if difference.value:
         hints.append(_MISSING_EXTERNAL_HINT if difference.is_smaller else _DUPLICATE_EXTERNAL_HINT)
     return hints
 
 
-def _is_effect_missing(difference: EffectDifference) -> bool:
+def _is_side_effect_missing(difference: SideEffectDifference) -> bool:
     if not difference.rows:
         return difference.is_smaller
     has_missing = any(word in difference.rows for word in (", missing:", ", not deleted:"))

@@ -50,13 +50,13 @@ class SimulatedCrash(BaseException):
 
 
 class FaultInjector:
-    """Intercept the queries of one attempt and call `on_point` at each injection point.
+    """Intercept a running task's queries, so that a test can simulate a crash or a lost lease.
 
-    `on_point` may raise `SimulatedCrash`. It returns whether a competing worker used the connection during
-    the call.
+    The callback `on_point` is called wherever a fault could occur, such as before a write or a commit. The
+    callback may raise `SimulatedCrash`, and returns whether it ran a second worker on the same connection.
 
-    `inject_after_writes` adds a point after each committed write. For the database, this is equivalent to the
-    point before the next statement, but an external effect may occur between the two.
+    With `inject_after_writes`, the callback is also called after each committed write. This matters if the
+    task has an external side effect, such as an HTTP request, before its next query.
     """
 
     def __init__(
@@ -92,7 +92,7 @@ class FaultInjector:
             self._visit_injection_point("before", _COMMIT, can_crash=True)
             self._is_committing, self._locking_block = False, None
             commit()
-            self._after_write(_COMMIT)
+            self._visit_injection_point_after_write(_COMMIT)
 
         with ExitStack() as stack:
             stack.enter_context(patch.object(self._connection, "commit", intercepted_commit))
@@ -105,13 +105,13 @@ class FaultInjector:
             yield
 
     def before_lease_check(self) -> None:
-        """Visit the injection point before a `context.check()` call."""
+        """Let the test inject a fault just before the task checks its lease with `JobContext.check()`."""
         self._raise_if_crashed()
         if self._visit_injection_point("before", "context.check()", can_crash=not self._in_transaction):
             self._claimed_job.lease_state.lost = True  # A real heartbeat would eventually detect this.
 
     def before_outcome_saved(self) -> None:
-        """Visit the final injection point, after the task returns and before its outcome is saved."""
+        """Let the test inject a fault after the task returns and before its outcome is saved."""
         if not self._claimed_job.run.completed:
             last = get_last_line_location(self._task)
             self._on_point(
@@ -149,12 +149,12 @@ class FaultInjector:
         if "advisory" in text and "xact" not in text:
             self._session_locks += -1 if "unlock" in text else 1
         if is_write and not self._in_transaction:
-            self._after_write(summary)
+            self._visit_injection_point_after_write(summary)
         elif is_write and context["cursor"].rowcount:
             self._locking_block = self._connection.atomic_blocks[0]
         return result
 
-    def _after_write(self, operation: str) -> None:
+    def _visit_injection_point_after_write(self, operation: str) -> None:
         if self._inject_after_writes:
             self._visit_injection_point("after", operation, can_crash=True, allow_reclaim=False)
 
@@ -186,9 +186,10 @@ class FaultInjector:
         self._connection.connection.cursor().execute("; ".join(statements))
 
     def _recreate_savepoints(self) -> None:
-        """Recreate the open transaction's savepoints, so that a rollback keeps the competing worker's writes.
+        """Recreate the task's savepoints after a simulated second worker has used the same connection.
 
-        This is safe because the transaction has not changed any rows yet.
+        Otherwise, a rollback in the task would also undo the second worker's writes. This is safe because the
+        task's transaction has not changed any rows yet.
         """
         if self._in_transaction:
             names = [_TRANSACTION_SAVEPOINT, *filter(None, self._connection.savepoint_ids)]
@@ -204,7 +205,7 @@ class FaultInjector:
 
 @contextmanager
 def intercept_lease_checks() -> Iterator[None]:
-    """Patch `JobContext.check()` so that each call is an injection point."""
+    """Patch `JobContext.check()` so that a fault can be injected whenever a task checks its lease."""
     check = JobContext.check
 
     def intercepted_check(context: JobContext) -> None:
@@ -248,15 +249,16 @@ class InjectionPoint:
     can_crash: bool
 
     def __str__(self) -> str:
-        """Return the source location and the adjacent operation."""
+        """Describe the point, for example "shop/tasks.py:12, before the commit"."""
         return f"{self.location}, {self.when}"
 
 
 def get_task_location(task: Task) -> tuple[str, QueueApiCall | None]:
-    """Return the `file:line` of the innermost project frame, and the queue API call that it is making.
+    """Return the `file:line` that the user's task code is executing, for use in a failure message.
 
-    Fall back to the task's first line if the stack has no project frame. This happens for async tasks, whose
-    queries run on another thread.
+    The second item describes the django_pgqueue function that the line is calling, or is None. If the stack
+    has no user code, use the task's first line. This happens for async tasks, whose queries run on another
+    thread.
     """
     frame = sys._getframe(1)
     stack: list[CodeType] = []
@@ -281,7 +283,10 @@ def _format_location(path: str, number: int) -> str:
 
 
 class QueueApiCall(NamedTuple):
-    """Labels for a task's call to the queue API: `start` describes its first query, and `name` the call."""
+    """The phrases that describe a task's call to a django_pgqueue function in a failure message.
+
+    For example, `name` is "with context.fence()" and `start` is "when context.fence() begins".
+    """
 
     start: str
     name: str
@@ -309,7 +314,10 @@ _BLOCKS = {_get_code_object(TransactionBlock.__enter__), _get_code_object(Transa
 
 
 def find_queue_api_call(stack: Sequence[CodeType]) -> QueueApiCall | None:
-    """Return the queue API call in progress on `stack` (innermost frame first), or None."""
+    """Describe the django_pgqueue function, such as `context.once()`, that the task is calling.
+
+    `stack` lists the innermost frame first. Return None if no such call is in progress.
+    """
     package_frames = [
         code
         for code in reversed(stack)

@@ -21,7 +21,7 @@ from ...log import jobs_logger, logger
 from ...models import Failure, Job
 from ...operations.transitions import run_now
 from ...serialization import encode_headers, encode_normalized_payload, normalize_arguments
-from ...tasks.arguments import build_key
+from ...tasks.arguments import build_unique_or_limit_key
 from ...tasks.base import PgTask
 from ..worker import InlineWorker
 from .injection import FaultInjector, InjectionPoint, SimulatedCrash, intercept_lease_checks
@@ -51,11 +51,11 @@ def _disable_logging() -> Iterator[None]:
         yield
 
 
-class FaultFixture:
-    """A job that can be run repeatedly, with the database rolled back between runs.
+class RepeatableJob:
+    """A job that an idempotency test runs repeatedly, with the database rolled back between runs.
 
-    `inject_after_writes` is passed to `FaultInjector`. `state` is the job state that `force_claim()` last
-    read.
+    If `inject_after_writes` is true, faults can be injected after the task's writes as well as before them.
+    `state` is the job's state just before the latest attempt to claim it.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class FaultFixture:
 
     @contextmanager
     def activate(self) -> Iterator[None]:
-        """Enqueue the job, and roll back the job and all of its effects on exit."""
+        """Enqueue the job in a transaction that is rolled back when the `with` block exits."""
         block: Any = transaction.atomic(using=self.using)
         block._from_testcase = True  # Like TestCase's transaction, this must not count as the task's.
         with block, intercept_lease_checks(), _disable_logging():
@@ -86,7 +86,10 @@ class FaultFixture:
                 transaction.set_rollback(True, using=self.using)
 
     def _enqueue(self) -> int:
-        """Insert the job once, so that all runs share an idempotency key. Limits are irrelevant for one job."""
+        """Insert the job under test, without concurrency or rate limits, and return its ID.
+
+        Every run reuses this job, so that the task always sees the same idempotency key.
+        """
         request = EnqueueRequest(
             task=self.task.module_path,
             payload=encode_normalized_payload(self._args, self._kwargs),
@@ -106,13 +109,16 @@ class FaultFixture:
         return enqueue(request, notify=False, using=self.using).job_id
 
     def _get_request_options(self) -> dict[str, Any]:
-        """Return the options that affect the running task: headers, and the unique key if it enqueues itself."""
+        """Return the task's headers and unique key as keyword arguments for `EnqueueRequest`.
+
+        The unique key matters if the task enqueues another job of the same task while it runs.
+        """
         task = self.task
         if not isinstance(task, PgTask):
             return {}
         options: dict[str, Any] = {"headers": encode_headers(task.headers) if task.headers else None}
         if task.unique_key is not None:
-            options["unique_key"] = build_key(task.unique_key, task, self._args, self._kwargs)
+            options["unique_key"] = build_unique_or_limit_key(task.unique_key, task, self._args, self._kwargs)
             options["unique_until_start"] = task.unique_until == "start" or None
         return options
 
@@ -173,13 +179,14 @@ class FaultFixture:
 
 
 class CompetingWorker:
-    """A second worker that runs the job on its own thread, sharing the test's database connection.
+    """A second worker that runs the same job on its own thread, sharing the test's connection.
 
-    The two threads hand over control with events, so only one runs at a time. If `pause_at` is set, this
-    worker pauses once, at the first injection point from that 1-based index onwards at which it has no locks.
+    This thread and the test's thread take turns, so only one runs at a time. If `pause_at` is n, the worker
+    pauses once, at the nth point in the task where a fault can be injected. If the task holds locks there,
+    the worker pauses at the next point without locks.
     """
 
-    def __init__(self, fixture: FaultFixture, worker: InlineWorker, *, pause_at: int | None = None) -> None:
+    def __init__(self, fixture: RepeatableJob, worker: InlineWorker, *, pause_at: int | None = None) -> None:
         self._fixture = fixture
         self._pause_at = pause_at
         self._points_reached = 0
@@ -225,7 +232,7 @@ class CompetingWorker:
         connection.connection, connection.autocommit = self._raw_connection, False
         connection.in_atomic_block, connection.atomic_blocks = True, [block]
         try:
-            self._fixture.run_until_finished(self._worker, self._on_point)
+            self._fixture.run_until_finished(self._worker, self._maybe_pause_at_injection_point)
         except BaseException as error:  # Re-raised on the test's thread.
             self.error = self.error or error
         finally:
@@ -235,7 +242,7 @@ class CompetingWorker:
             self._is_finished = True
             self._has_stopped.set()
 
-    def _on_point(self, point: InjectionPoint) -> bool:
+    def _maybe_pause_at_injection_point(self, point: InjectionPoint) -> bool:
         self._points_reached += 1
         if self._pause_at is None or self._points_reached < self._pause_at or not point.can_reclaim:
             return False

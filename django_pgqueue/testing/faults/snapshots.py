@@ -20,16 +20,16 @@ from ...models import Job
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class EffectSnapshot:
-    """The effect of one run: the changed rows and the value that `observe` returned."""
+class SideEffectSnapshot:
+    """The side effects of one run of a task: changed rows and the test's `observe()` return value."""
 
     rows: TableChanges
     value: Any
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class EffectDifference:
-    """The difference between a run's effect and the baseline.
+class SideEffectDifference:
+    """How a task's side effects after an injected fault differ from those of a normal run.
 
     Attributes:
         rows: A description of the differing rows, or an empty string.
@@ -44,7 +44,7 @@ class EffectDifference:
     is_external: bool
 
     def __bool__(self) -> bool:
-        """Return whether the effects differ."""
+        """Return whether the two runs of the task had different side effects."""
         return bool(self.rows or self.value)
 
     def __str__(self) -> str:
@@ -52,17 +52,21 @@ class EffectDifference:
         return "\n".join(filter(None, [self.rows, self.value]))
 
 
-class EffectTracker:
-    """Capture and compare the effects of a job's runs."""
+class SideEffectTracker:
+    """Record a job's side effects, such as changed rows, and compare them between runs."""
 
     def __init__(self, using: str, *, job_id: int, observe: Callable[[], Any] | None, rows: bool) -> None:
         self._observe = observe
         self._tables = TableChangeTracker(using, job_id=job_id) if rows else None
         self._get_observed_value()  # Let `observe` clear anything that it recorded during test setup.
-        self.initial = EffectSnapshot(rows={}, value=self._get_observed_value())
+        self.initial = SideEffectSnapshot(rows={}, value=self._get_observed_value())
 
-    def capture_and_rollback(self, rollback: Callable[[], object]) -> EffectSnapshot:
-        """Capture the current effect, then call `rollback`. Raise AssertionError if `observe` does not reset."""
+    def capture_and_rollback(self, rollback: Callable[[], object]) -> SideEffectSnapshot:
+        """Return a snapshot of the job's side effects, and call `rollback` to undo them.
+
+        Raise AssertionError if the test's `observe` callback does not return its initial value after the
+        rollback, because one run would then affect the next.
+        """
         value = self._get_observed_value()
         if self._tables is None:
             rows: TableChanges = {}
@@ -75,23 +79,23 @@ class EffectTracker:
                 f"{truncate(repr(self.initial.value))} before the first run. It must reset its state on each "
                 "call, for example by clearing the list of recorded calls."
             )
-        return EffectSnapshot(rows=rows, value=value)
+        return SideEffectSnapshot(rows=rows, value=value)
 
-    def ignore_varying_columns(self, first: EffectSnapshot, other: EffectSnapshot) -> None:
-        """Exclude the columns that differ between two baseline runs from later comparisons."""
+    def ignore_varying_columns(self, first: SideEffectSnapshot, other: SideEffectSnapshot) -> None:
+        """Stop comparing columns, such as timestamps, that differ even between two normal runs of a job."""
         if self._tables is not None:
             self._tables.ignore_varying_columns(first.rows, other.rows)
 
-    def difference(self, actual: EffectSnapshot, expected: EffectSnapshot) -> EffectDifference:
-        """Compare the rows and observed values of two snapshots."""
+    def difference(self, actual: SideEffectSnapshot, expected: SideEffectSnapshot) -> SideEffectDifference:
+        """Compare two runs of a job by their changed rows and the test's `observe()` return values."""
         rows = "" if self._tables is None else self._tables.difference(actual.rows, expected.rows)
         value = ""
         if actual.value != expected.value:
             value = f"`observe` returned {truncate(repr(actual.value))} instead of {truncate(repr(expected.value))}"
-        return EffectDifference(
+        return SideEffectDifference(
             rows=rows,
             value=value,
-            is_smaller=bool(value) and _is_smaller(actual.value, expected.value),
+            is_smaller=bool(value) and _is_smaller_than_expected(actual.value, expected.value),
             is_external=bool(value) and self._tables is not None and not rows,
         )
 
@@ -108,7 +112,7 @@ def _snapshot_value(value: Any) -> Any:
     return value.copy() if isinstance(value, dict | set) else value
 
 
-def _is_smaller(value: Any, expected: Any) -> bool:
+def _is_smaller_than_expected(value: Any, expected: Any) -> bool:
     with suppress(TypeError):
         if len(value) != len(expected):
             return len(value) < len(expected)
@@ -156,7 +160,10 @@ class TableChangeTracker:
         self._write_counts = self._get_write_counts()
 
     def capture_and_rollback(self, rollback: Callable[[], object]) -> TableChanges:
-        """Return the changes to each table, calling `rollback` to restore and read the initial rows."""
+        """Return the rows that the job changed in each table, and call `rollback` to undo the changes.
+
+        The changes are found by comparing each table's rows before and after the rollback.
+        """
         # Rollbacks do not reset the counts.
         before, self._write_counts = self._write_counts, self._get_write_counts()
         written = [name for name, count in self._write_counts.items() if count != before[name]]
@@ -172,7 +179,7 @@ class TableChangeTracker:
         return {name: change for name, change in changes.items() if change.new or change.removed}
 
     def ignore_varying_columns(self, first: TableChanges, other: TableChanges) -> None:
-        """Ignore columns that differ between two baseline runs, such as generated IDs and timestamps."""
+        """Stop comparing columns, such as timestamps, that differ even between two normal runs of a job."""
         for table in first.keys() & other.keys():
             first_columns, second_columns = (
                 _count_column_values(first[table].new),
@@ -206,7 +213,7 @@ class TableChangeTracker:
         return "\n".join(lines)
 
     def _drop_varying_columns(self, table: str, change: TableChange | None) -> TableChange:
-        """Return a change without the columns that vary."""
+        """Return a table's changed rows without the columns that vary between runs, such as timestamps."""
         if change is None:
             return TableChange(new=Counter(), removed=Counter())
         ignored = self._varying_columns.get(table, set())
