@@ -87,7 +87,7 @@ class BinaryCursor(StaleStatementRetryCursor):
         self.format = Format.BINARY
 
 
-class JsonbAsText(Loader):
+class JsonbTextLoader(Loader):
     """A psycopg loader that returns binary jsonb as text, for Django to decode."""
 
     format = Format.BINARY
@@ -114,7 +114,7 @@ def enable_prepared_statements(alias: str) -> bool:
     raw = connection.connection
     # Binary timestamps are always timezone-aware.
     raw.cursor_factory = StaleStatementRetryCursor if connection.timezone is None else BinaryCursor
-    raw.adapters.register_loader("jsonb", JsonbAsText)
+    raw.adapters.register_loader("jsonb", JsonbTextLoader)
     raw.prepare_threshold = 0
     return True
 
@@ -140,7 +140,7 @@ def close_all_connections() -> None:
 def discard_all_connections() -> None:
     """Close and remove the current thread's connections in any state, so that later code gets new ones."""
     for connection in connections.all(initialized_only=True):
-        if is_dirty_or_broken(connection):
+        if connection_needs_replacement(connection):
             force_close_connection(connection)
         else:
             with suppress(Exception):
@@ -158,7 +158,7 @@ def force_close_connection(connection: BaseDatabaseWrapper) -> int | None:
     return lost_pid
 
 
-def is_dirty_or_broken(connection: BaseDatabaseWrapper) -> bool:
+def connection_needs_replacement(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the connection is unusable, or was left in a transaction or without autocommit."""
     return bool(
         connection.in_atomic_block
@@ -166,11 +166,11 @@ def is_dirty_or_broken(connection: BaseDatabaseWrapper) -> bool:
         or connection.needs_rollback
         or connection.closed_in_transaction
         or connection.run_on_commit
-        or (connection.connection is not None and _is_broken(connection))
+        or (connection.connection is not None and _is_connection_unusable(connection))
     )
 
 
-def _is_broken(connection: BaseDatabaseWrapper) -> bool:
+def _is_connection_unusable(connection: BaseDatabaseWrapper) -> bool:
     raw: Any = connection.connection
     if connection.vendor != "postgresql":
         return not connection.get_autocommit()
@@ -182,23 +182,23 @@ def get_atomic_blocks(connection: BaseDatabaseWrapper) -> list[transaction.Atomi
     return connection.atomic_blocks
 
 
-def in_nested_block(connection: BaseDatabaseWrapper) -> bool:
+def in_nested_atomic_block(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the current atomic block is inside another transaction, so that leaving it does not commit."""
     return bool(connection.savepoint_ids)
 
 
 def in_test_transaction(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the connection is inside the transaction in which `TestCase` wraps a test."""
-    return any(map(_is_test_block, get_atomic_blocks(connection)))
+    return any(map(_is_testcase_atomic_block, get_atomic_blocks(connection)))
 
 
 def in_application_transaction(connection: BaseDatabaseWrapper) -> bool:
     """Return whether an atomic block is open, ignoring those of `TestCase` as `atomic(durable=True)` does."""
     blocks = get_atomic_blocks(connection)
-    return bool(blocks) and not _is_test_block(blocks[-1])
+    return bool(blocks) and not _is_testcase_atomic_block(blocks[-1])
 
 
-def _is_test_block(block: transaction.Atomic) -> bool:
+def _is_testcase_atomic_block(block: transaction.Atomic) -> bool:
     return getattr(block, "_from_testcase", False)
 
 
@@ -276,7 +276,7 @@ def atomic_with_statement_timeout(alias: str, limit: timedelta) -> Iterator[None
 
 
 @contextmanager
-def without_jit(alias: str) -> Iterator[None]:
+def atomic_without_jit(alias: str) -> Iterator[None]:
     """Run an atomic block with PostgreSQL's JIT disabled. Compiling a large statement can take seconds."""
     with transaction.atomic(using=alias):
         with connections[alias].cursor() as cursor:

@@ -137,28 +137,28 @@ class _InitialSessionState(NamedTuple):
 _INITIAL_STATES: WeakKeyDictionary[RawConnection, _InitialSessionState] = WeakKeyDictionary()
 
 
-def record_initial_state(
+def record_initial_session_state(
     raw: RawConnection, settings: Mapping[str, str], *, role: str | None, is_direct: bool
 ) -> None:
     """Record the state of an unused connection, and the settings and role that each reset must restore."""
     can_prepare = is_direct and raw.prepare_threshold is None
-    statements = _build_reset_sql(raw, settings, role, can_prepare=can_prepare)
+    statements = _build_session_reset_sql(raw, settings, role, can_prepare=can_prepare)
     _INITIAL_STATES[raw] = _InitialSessionState(
-        _get_attributes(raw),
+        _get_connection_attributes(raw),
         AdaptersMap(raw.adapters),
         statements,
         set() if can_prepare else None,
         settings,
         role,
     )
-    ensure_prepared(raw, _RESET_PREPARED)
+    ensure_statements_prepared(raw, _RESET_PREPARED)
 
 
-def _get_attributes(raw: RawConnection) -> tuple[object, ...]:
+def _get_connection_attributes(raw: RawConnection) -> tuple[object, ...]:
     return tuple(getattr(raw, name) for name in _ATTRIBUTES)
 
 
-def _build_reset_sql(
+def _build_session_reset_sql(
     raw: RawConnection, settings: Mapping[str, str], role: str | None, *, can_prepare: bool
 ) -> bytes:
     parts: list[Composable] = [_RESET_SESSION]
@@ -169,7 +169,7 @@ def _build_reset_sql(
     return SQL("; ").join(parts).as_bytes(raw)
 
 
-def ping_and_rename(raw: RawConnection, name: str, *, timeout: float) -> bool:
+def ping_and_set_application_name(raw: RawConnection, name: str, *, timeout: float) -> bool:
     """Check a reset connection with one round trip, which also sets its `application_name`.
 
     Returns:
@@ -193,7 +193,7 @@ def ping_and_rename(raw: RawConnection, name: str, *, timeout: float) -> bool:
     state = _INITIAL_STATES[raw]
     if state.settings["application_name"] != name:
         settings = {**state.settings, "application_name": name}
-        statements = _build_reset_sql(raw, settings, state.role, can_prepare=state.prepared_names is not None)
+        statements = _build_session_reset_sql(raw, settings, state.role, can_prepare=state.prepared_names is not None)
         _INITIAL_STATES[raw] = state._replace(settings=settings, statements=statements)
     return True
 
@@ -211,7 +211,7 @@ def reset_session(raw: RawConnection) -> bool:
     if not vars(raw).keys() >= _PRIVATE_ATTRIBUTES:
         return False
     state = _INITIAL_STATES.get(raw)
-    if state is None or state.attributes != _get_attributes(raw) or raw.info.pipeline_status:
+    if state is None or state.attributes != _get_connection_attributes(raw) or raw.info.pipeline_status:
         return False
     vars(raw)["_adapters"] = AdaptersMap(state.adapters)
     # Receivers of `connection_created` register their handlers again.
@@ -220,7 +220,7 @@ def reset_session(raw: RawConnection) -> bool:
     try:
         result = execute_raw(raw, state.statements)
     except psycopg.errors.InvalidSqlStatementName:
-        ensure_prepared(raw, _RESET_PREPARED)
+        ensure_statements_prepared(raw, _RESET_PREPARED)
         result = execute_raw(raw, state.statements)
     if state.prepared_names is not None and result.get_value(0, 1) == b"t":
         execute_raw(raw, _DEALLOCATE.as_bytes(raw))
@@ -247,7 +247,7 @@ def reset_pooled_session(raw: RawConnection) -> None:
 _USE_GENERIC_PLANS = "SET LOCAL plan_cache_mode = force_generic_plan; SET LOCAL enable_seqscan = off"
 
 
-def ensure_prepared(raw: RawConnection, statements: Mapping[str, str], *, warmup_sql: str = "") -> bool:
+def ensure_statements_prepared(raw: RawConnection, statements: Mapping[str, str], *, warmup_sql: str = "") -> bool:
     """Prepare named statements for the lifetime of the connection, unless they are already prepared.
 
     Args:
@@ -291,16 +291,16 @@ def execute_raw(raw: RawConnection, statements: bytes) -> PGresult:
     """
     with raw.lock:
         reply = raw.pgconn.exec_(statements)
-    _check_results(raw, [reply])
+    _check_query_results(raw, [reply])
     return reply
 
 
-def execute_raw_all(raw: RawConnection, statements: bytes) -> list[PGresult]:
+def execute_raw_with_all_results(raw: RawConnection, statements: bytes) -> list[PGresult]:
     """Execute statements like `execute_raw()`, but return the result of each one."""
     with raw.lock:
         raw.pgconn.send_query(statements)
         replies = _wait_for_results(raw)
-    _check_results(raw, replies)
+    _check_query_results(raw, replies)
     return replies
 
 
@@ -320,7 +320,7 @@ def raise_on_error(results: Sequence[PGresult]) -> None:
             raise psycopg.errors.error_from_result(result)
 
 
-def _check_results(raw: RawConnection, replies: Sequence[PGresult]) -> None:
+def _check_query_results(raw: RawConnection, replies: Sequence[PGresult]) -> None:
     try:
         raise_on_error(replies)
     except psycopg.errors.InvalidSqlStatementName:
@@ -330,7 +330,7 @@ def _check_results(raw: RawConnection, replies: Sequence[PGresult]) -> None:
         raise
 
 
-def is_closed_or_readable(raw: RawConnection) -> bool:
+def is_idle_connection_lost(raw: RawConnection) -> bool:
     """Return whether an idle connection is closed or has unread data, which usually means a disconnect."""
     if raw.closed:
         return True
@@ -339,7 +339,7 @@ def is_closed_or_readable(raw: RawConnection) -> bool:
     return bool(poll.poll(0))
 
 
-def install_pool_check(pool: Any) -> None:
+def install_pool_health_check(pool: Any) -> None:
     """Make a pool discard connections that the server has closed, unless the pool already has a check.
 
     Django has no option for this. If psycopg-pool drops the private attribute, the pool is left unchanged.
@@ -350,6 +350,6 @@ def install_pool_check(pool: Any) -> None:
 
 def check_pooled_connection(raw: RawConnection) -> None:
     """Raise psycopg.OperationalError if the server has closed a connection, so that its pool replaces it."""
-    if is_closed_or_readable(raw):
+    if is_idle_connection_lost(raw):
         raw.close()
         raise psycopg.OperationalError("The database server has closed this connection.")

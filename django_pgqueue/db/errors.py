@@ -36,7 +36,7 @@ def sqlstate(error: BaseException) -> str | None:
     return getattr(cause, "sqlstate", None) or getattr(getattr(cause, "diag", None), "sqlstate", None)
 
 
-def is_conflict(error: BaseException) -> bool:
+def is_transaction_conflict(error: BaseException) -> bool:
     """Return whether PostgreSQL rolled the transaction back because it conflicted with another one.
 
     This includes a prepared statement that a concurrent schema change has invalidated.
@@ -88,7 +88,7 @@ def is_outage(error: BaseException) -> bool:
     return state[:2] in _OUTAGE_CLASSES or state == LOCK_NOT_AVAILABLE
 
 
-def is_unavailable(error: BaseException) -> bool:
+def is_database_unavailable(error: BaseException) -> bool:
     """Return whether the connection was lost or refused, or the server is read-only.
 
     Unlike `is_outage()`, this excludes errors that a new connection cannot fix, such as lock and statement timeouts.
@@ -118,7 +118,7 @@ def retry_conflicts(work: Callable[[], T]) -> T:
         try:
             return work()
         except (OperationalError, NotSupportedError) as error:
-            if not is_conflict(error) or attempt == MAX_CONFLICT_ATTEMPTS - 1:
+            if not is_transaction_conflict(error) or attempt == MAX_CONFLICT_ATTEMPTS - 1:
                 raise
             threading.Event().wait(random.uniform(0.005, 0.02) * 2**attempt)
     raise AssertionError("unreachable")

@@ -42,7 +42,7 @@ def notify_after_commit(state: str, *, using: str, key: str | None = None) -> No
     if channel is None:
         return
     connection = connections[using]
-    if not connection.in_atomic_block and (_is_throttled(using, channel) or not connection.get_autocommit()):
+    if not connection.in_atomic_block and (_is_channel_throttled(using, channel) or not connection.get_autocommit()):
         return  # on_commit() is unavailable without autocommit. Polling finds the job.
     connection.on_commit(
         _get_commit_callback(channel, using, key if state == State.BLOCKED else None), robust=True
@@ -57,39 +57,39 @@ def notify_cancellation(*, using: str) -> None:
     """
     connection = connections[using]
     if connection.in_atomic_block or connection.get_autocommit():
-        transaction.on_commit(lambda: _send(CANCELLED, connections[using]), using=using, robust=True)
+        transaction.on_commit(lambda: _send_notification(CANCELLED, connections[using]), using=using, robust=True)
 
 
 def notify_queue_changed(*, using: str) -> None:
     """Notify workers that a queue's settings have changed, after the current transaction commits."""
     connection = connections[using]
     if connection.in_atomic_block or connection.get_autocommit():
-        transaction.on_commit(lambda: _send(QUEUE_CHANGED, connections[using]), using=using, robust=True)
+        transaction.on_commit(lambda: _send_notification(QUEUE_CHANGED, connections[using]), using=using, robust=True)
 
 
 @lru_cache(maxsize=32)
 def _get_commit_callback(channel: str, using: str, key: str | None) -> Callable[[], None]:
     """Return the `on_commit()` callback, cached so that all jobs in a large transaction share one object."""
     # Avoid partial(): if it raises, Django 5.2 fails while logging the error and raises into the caller.
-    return lambda: _notify(channel, using, key)
+    return lambda: _notify_unless_throttled(channel, using, key)
 
 
-def _is_throttled(using: str, channel: str) -> bool:
+def _is_channel_throttled(using: str, channel: str) -> bool:
     """Return whether a notification was sent so recently that workers are still polling quickly."""
     return time.monotonic() - _sent_at.get((using, channel), -THROTTLE_SECONDS) < THROTTLE_SECONDS
 
 
-def _notify(channel: str, using: str, key: str | None) -> None:
-    if _is_throttled(using, channel):
+def _notify_unless_throttled(channel: str, using: str, key: str | None) -> None:
+    if _is_channel_throttled(using, channel):
         return
     with _lock:
-        if _is_throttled(using, channel):
+        if _is_channel_throttled(using, channel):
             return
         _sent_at[using, channel] = time.monotonic()
-    _send(channel if key is None else f"{channel}, {Literal(key).as_string()}", connections[using])
+    _send_notification(channel if key is None else f"{channel}, {Literal(key).as_string()}", connections[using])
 
 
-def _send(channel: str, connection: BaseDatabaseWrapper) -> None:
+def _send_notification(channel: str, connection: BaseDatabaseWrapper) -> None:
     """Send `NOTIFY` on a psycopg cursor, so that throttling does not make Django's query counts vary."""
     connection.ensure_connection()
     with connection.wrap_database_errors, connection.connection.cursor() as cursor:

@@ -52,7 +52,7 @@ def find_database_problem(using: str) -> str | None:
             f"The queue's tables in database {using!r} are older than this code"
             f" (missing: {', '.join(missing)}): {migrate}"
         )
-    grants = _build_grants(tables)
+    grants = _build_grant_statements(tables)
     return _format_privilege_error(tables[0].role, using, grants) if grants else None
 
 
@@ -60,7 +60,7 @@ def _format_privilege_error(role: str, using: str, grants: list[str]) -> str:
     return f"The role {role} lacks privileges in database {using!r}. As the table owner, run: {'; '.join(grants)};"
 
 
-def _build_grants(tables: list[TableStatus]) -> list[str]:
+def _build_grant_statements(tables: list[TableInspectionResult]) -> list[str]:
     """Return GRANT statements for the missing privileges, grouping tables that need the same ones."""
     tables_by_privileges: dict[str, list[str]] = defaultdict(list)
     for table in tables:
@@ -75,7 +75,7 @@ def _build_grants(tables: list[TableStatus]) -> list[str]:
     ]
 
 
-class TableStatus(NamedTuple):
+class TableInspectionResult(NamedTuple):
     """The missing columns and privileges of one of the queue's tables, as returned by INSPECT_TABLES."""
 
     name: str
@@ -110,7 +110,7 @@ INSPECT_TABLES = """
 """
 
 
-def _inspect_tables(using: str) -> list[TableStatus]:
+def _inspect_tables(using: str) -> list[TableInspectionResult]:
     expected = [
         {
             "name": model._meta.db_table,
@@ -118,7 +118,7 @@ def _inspect_tables(using: str) -> list[TableStatus]:
         }
         for model in apps.get_app_config(APP).get_models()
     ]
-    return [TableStatus(*row) for row in fetch_all(INSPECT_TABLES, {"tables": json.dumps(expected)}, using)]
+    return [TableInspectionResult(*row) for row in fetch_all(INSPECT_TABLES, {"tables": json.dumps(expected)}, using)]
 
 
 APPLIED_MIGRATIONS = "SELECT name FROM django_migrations WHERE app = 'django_pgqueue'"

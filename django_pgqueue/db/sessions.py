@@ -25,8 +25,8 @@ from ..log import log_extra, logger
 from .driver import (
     RawConnection,
     enable_stale_statement_retry,
-    install_pool_check,
-    record_initial_state,
+    install_pool_health_check,
+    record_initial_session_state,
     reset_pooled_session,
 )
 
@@ -80,7 +80,7 @@ def configure_worker_connections(*, lease: timedelta, name: str, slots: int = 1)
             )
             applied = _set_supported_settings(raw, named_settings)
             enable_stale_statement_retry(raw)
-            _record_state_if_reusable(connection, applied)
+            _record_reusable_connection_state(connection, applied)
             if applied is not None:
                 _BACKEND_PIDS[raw] = raw.info.backend_pid
         if STALE_PID_KEY in connection.settings_dict and raw in _BACKEND_PIDS:
@@ -95,7 +95,7 @@ def configure_worker_connections(*, lease: timedelta, name: str, slots: int = 1)
         connection_created.disconnect(on_connection_created)
 
 
-def _record_state_if_reusable(connection: BaseDatabaseWrapper, applied: Mapping[str, str] | None) -> None:
+def _record_reusable_connection_state(connection: BaseDatabaseWrapper, applied: Mapping[str, str] | None) -> None:
     """Record the initial state of a connection that may be reused. `applied` is None behind a pooler."""
     configured, raw = connection.settings_dict, connection.connection
     is_pooled = bool(configured["OPTIONS"].get("pool"))
@@ -111,7 +111,7 @@ def _record_state_if_reusable(connection: BaseDatabaseWrapper, applied: Mapping[
         settings["TimeZone"] = connection.timezone_name
     # Django does not set the role again when it takes a connection from a pool, so the reset must restore it.
     role = configured["OPTIONS"].get("assume_role") if is_pooled else None
-    record_initial_state(raw, settings, role=role, is_direct=applied is not None)
+    record_initial_session_state(raw, settings, role=role, is_direct=applied is not None)
 
 
 def get_client_timeout(lease: timedelta) -> timedelta:
@@ -142,14 +142,14 @@ def apply_session_settings(connection: BaseDatabaseWrapper, settings: Mapping[st
 def _set_supported_settings(raw: RawConnection, settings: Mapping[str, str]) -> dict[str, str] | None:
     """Apply and return the settings that the server supports. Behind a pooler, set nothing and return None."""
     try:
-        return dict(settings) if _set_config(raw, settings) else None
+        return dict(settings) if _set_session_parameters(raw, settings) else None
     except (psycopg.DataError, psycopg.ProgrammingError, psycopg.NotSupportedError):
         supported = {}
         for name, value in settings.items():
             with suppress(psycopg.DataError, psycopg.ProgrammingError, psycopg.NotSupportedError):
-                if _set_config(raw, {name: value}):
+                if _set_session_parameters(raw, {name: value}):
                     supported[name] = value
-        return supported if _set_config(raw, {}) else None
+        return supported if _set_session_parameters(raw, {}) else None
 
 
 _GET_IDLE_TIMEOUT = """
@@ -171,7 +171,7 @@ def set_idle_timeouts(connection: BaseDatabaseWrapper, lease: timedelta) -> None
     settings = {"idle_session_timeout": "0"}
     if row is None or row[0] > milliseconds:
         settings["idle_in_transaction_session_timeout"] = str(milliseconds)
-    _set_config(raw, settings)
+    _set_session_parameters(raw, settings)
 
 
 # The PID check makes this a no-op behind a pooler, where the backend is shared with other clients. A pooler
@@ -182,7 +182,7 @@ _SET_CONFIG = """
 """
 
 
-def _set_config(raw: RawConnection, settings: Mapping[str, str]) -> bool:
+def _set_session_parameters(raw: RawConnection, settings: Mapping[str, str]) -> bool:
     settings = {"application_name": raw.info.parameter_status("application_name") or "", **settings}
     with raw.cursor() as cursor:
         cursor.execute(
@@ -251,7 +251,7 @@ class ConnectionTracker:
                 connection.connection = None
             return not self._is_abandoned
 
-    def close_abandoned(self) -> None:
+    def close_abandoned_connections(self) -> None:
         """Close an abandoned thread's connections, so that their pools can replace them.
 
         Connections that are in use are skipped. Their sockets have been shut down, so those calls will
@@ -354,7 +354,7 @@ def find_undersized_pools(slots: int) -> Iterator[tuple[str, int]]:
 DEFAULT_POOL_SIZE = 4
 
 
-def with_worker_pool_options(options: Mapping[str, Any], *, slots: int) -> dict[str, Any]:
+def add_connection_pool_options(options: Mapping[str, Any], *, slots: int) -> dict[str, Any]:
     """Return a copy of OPTIONS whose pool, if any, resets connections between jobs and can serve `slots`
     jobs.
 
@@ -368,10 +368,10 @@ def with_worker_pool_options(options: Mapping[str, Any], *, slots: int) -> dict[
         pool_options["max_size"] = max(
             pool_options.get("min_size", DEFAULT_POOL_SIZE), slots + 1
         )  # The extra connection is for signal receivers.
-    return {**options, "pool": {**pool_options, "reset": _chain_reset_callback(pool_options.get("reset"))}}
+    return {**options, "pool": {**pool_options, "reset": _build_pool_reset_callback(pool_options.get("reset"))}}
 
 
-def _chain_reset_callback(
+def _build_pool_reset_callback(
     project_reset: Callable[[RawConnection], None] | None,
 ) -> Callable[[RawConnection], None]:
     if project_reset is None:
@@ -415,11 +415,11 @@ class _DatabaseOptionsOverride:
                     wrapper: Any = connections[alias]
                     with suppress(ImproperlyConfigured):  # Raised again when the database is used.
                         wrapper.close_pool()  # A pool may have been opened during Django's startup.
-                    shared["OPTIONS"] = with_worker_pool_options(
+                    shared["OPTIONS"] = add_connection_pool_options(
                         {**KEEPALIVE_OPTIONS, **shared["OPTIONS"]}, slots=slots
                     )
                     with suppress(ImproperlyConfigured):
-                        install_pool_check(wrapper.copy().pool)
+                        install_pool_health_check(wrapper.copy().pool)
 
     def disable(self) -> None:
         """Restore the original OPTIONS when the last worker in this process stops."""

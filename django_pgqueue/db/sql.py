@@ -48,7 +48,7 @@ def unnest_sql(*arrays: str) -> str:
     return f"ROWS FROM (unnest({', '.join(arrays)}), generate_series(1, cardinality({arrays[0]})))"
 
 
-def due_state_sql(row: str, awaits_prerequisites: str = "") -> str:
+def ready_or_blocked_state_sql(row: str, awaits_prerequisites: str = "") -> str:
     """Return SQL for a due job's new state: blocked if it has a limit or prerequisites, otherwise ready.
 
     `awaits_prerequisites` is an optional SQL expression to use instead of the row's column.

@@ -38,7 +38,7 @@ from ..db.connections import (
     in_application_transaction,
     replace_connection,
 )
-from ..db.errors import first_line, is_conflict, is_unavailable, retry_conflicts, sqlstate
+from ..db.errors import first_line, is_transaction_conflict, is_database_unavailable, retry_conflicts, sqlstate
 from ..db.sessions import terminate_stale_backend
 from ..exceptions import CrossDatabaseWrite, JobCancelled, JobTimeout, LeaseLost, Snooze
 from ..log import log_extra, logger
@@ -90,7 +90,7 @@ def fenced_atomic(claimed_job: ClaimedJob, action: Action) -> Iterator[int]:
             "transactional task. To roll back, raise an exception or use a nested transaction.atomic() block."
         ) from None
     except LeaseLost as error:
-        if error.__cause__ is not None and is_unavailable(error.__cause__):
+        if error.__cause__ is not None and is_database_unavailable(error.__cause__):
             raise  # There is no connection to record a rejection on. The heartbeat has recorded the lost lease.
         if not error.verdict and (error.job_id, error.generation) == claimed_job.lease.key[:2]:
             raise record_rejected_write(claimed_job, action) from None
@@ -175,7 +175,7 @@ def completion_block(claimed_job: ClaimedJob, result: Any = None) -> Iterator[Co
             ((_, finished_at),) = accepted.values()
     except (OperationalError, InterfaceError) as error:
         is_commit_unknown = outcome is not None and not (
-            nested or claimed_job.run.completed or is_conflict(error)
+            nested or claimed_job.run.completed or is_transaction_conflict(error)
         )
         if not is_commit_unknown or not pid or not _was_committed(claimed_job, pid):
             raise
@@ -362,7 +362,7 @@ class FencedTransaction:
 
         After MAX_UNCOUNTED_CONFLICTS consecutive conflicts, the attempt counts as usual.
         """
-        if self._is_nested or self._is_committed or not is_conflict(error):
+        if self._is_nested or self._is_committed or not is_transaction_conflict(error):
             return
         lease, using = self._claimed_job.lease, self._claimed_job.using
         recent_generations = (lease.generation - MAX_UNCOUNTED_CONFLICTS, lease.generation - 1)
@@ -508,7 +508,7 @@ def retry_while_unavailable(claimed_job: ClaimedJob, operation: Callable[[], T])
                 pid = get_backend_pid(claimed_job.using)
             return operation()
         except (DatabaseError, InterfaceError) as error:
-            if not is_unavailable(error) or claimed_job.outcome_flags.abandoned:
+            if not is_database_unavailable(error) or claimed_job.outcome_flags.abandoned:
                 raise
             if pid is not None and sqlstate(error) is None:  # The server did not reply.
                 lost_pid = pid

@@ -21,8 +21,8 @@ from psycopg.pq import Escaping, TransactionStatus
 from psycopg.rows import tuple_row
 
 from ..constants import Action, State, Verdict
-from ..db.connections import get_backend_pid, in_nested_block, outside_transaction
-from ..db.driver import RawConnection, ensure_prepared, execute_raw, execute_raw_all
+from ..db.connections import get_backend_pid, in_nested_atomic_block, outside_transaction
+from ..db.driver import RawConnection, ensure_statements_prepared, execute_raw, execute_raw_with_all_results
 from ..db.sql import claimed_at_sql
 from ..models import Effect, Job, Prerequisite
 from ..models.querysets import ClockTimestamp
@@ -171,7 +171,7 @@ def lock_job(lease: Lease, connection: BaseDatabaseWrapper) -> RowLock | None:
     if not (has_default_options and raw.pgconn.transaction_status == TransactionStatus.IDLE):
         return lock_job_unprepared(lease, using=connection.alias)
     with connection.wrap_database_errors:
-        if ensure_prepared(raw, _PREPARED_STATEMENTS, warmup_sql=_PLAN_PREPARED_STATEMENTS):
+        if ensure_statements_prepared(raw, _PREPARED_STATEMENTS, warmup_sql=_PLAN_PREPARED_STATEMENTS):
             try:
                 row = execute_raw(raw, b"BEGIN; EXECUTE pgqueue_hold(%d, %d, %d)" % lease.key)
                 if row.ntuples:
@@ -207,13 +207,13 @@ def complete_job(
         return finish.save_outcomes([outcome], using=connection.alias, wait=True)
     lease, raw = outcome.lease, connection.connection
     result = outcome.result
-    is_outermost = not in_nested_block(connection)
+    is_outermost = not in_nested_atomic_block(connection)
     is_ascii = result is None or result.isascii()  # ASCII is valid in every client encoding.
     if (
         is_outermost
         and is_ascii
         and lease.task not in _tasks_that_deallocate
-        and ensure_prepared(raw, _PREPARED_STATEMENTS)
+        and ensure_statements_prepared(raw, _PREPARED_STATEMENTS)
     ):
         with connection.wrap_database_errors:
             finished_at = _complete_and_commit(lease, result, raw, transaction_id)
@@ -237,7 +237,7 @@ def _complete_and_commit(
     """Complete the job, commit, and return the finish time. If no row matches, commit nothing and return None."""
     result_literal = b"NULL" if result is None else Escaping(raw.pgconn).escape_literal(result.encode())
     try:
-        update_result, _ = execute_raw_all(
+        update_result, _ = execute_raw_with_all_results(
             raw,
             b"EXECUTE pgqueue_end(%d, %d, %d, %b, %d); COMMIT" % (*lease.key, result_literal, transaction_id),
         )

@@ -53,19 +53,19 @@ class JobExpirer:
         params = {"limit": limit, "skip_ids": self.row_errors.get_skipped_rows(), "among": None}
         cancelled_rows: list[Any] = []
 
-        def cancel(ids: Sequence[int] | None) -> None:
+        def cancel_expired_batch(ids: Sequence[int] | None) -> None:
             with atomic_with_lock_timeout(self.using):
                 rows = fetch_all(EXPIRE, {**params, "among": ids}, self.using)
             cancelled_rows.extend(rows)
 
         try:
-            cancel(None)
+            cancel_expired_batch(None)
         except DatabaseError as error:
             if is_outage(error):
                 raise
             with atomic_with_lock_timeout(self.using):
                 expired_ids = [row[0] for row in fetch_all(SELECT_EXPIRED_JOBS, params, self.using)]
-            bisect_on_error(cancel, expired_ids, self.row_errors.record_error)
+            bisect_on_error(cancel_expired_batch, expired_ids, self.row_errors.record_error)
         if keys := {row[6]: None for row in cancelled_rows if row[6] is not None}:
             self.on_limits_freed(list(keys))
         jobs = [TerminatedJob.from_unstarted_row(row) for row in cancelled_rows]
@@ -172,14 +172,14 @@ class ExhaustedJobFinalizer:
         held = [*self.held(), *self.row_errors.get_skipped_rows()]
         finished: list[TerminatedJob] = []
 
-        def finalize(part: Sequence[LeaseKey]) -> None:
+        def finalize_job_batch(part: Sequence[LeaseKey]) -> None:
             with atomic_with_lock_timeout(self.using):
                 finished.extend(
                     finalize_exhausted_jobs(held=held, job_ids=[key[0] for key in part], using=self.using)
                 )
 
         bisect_on_error(
-            finalize,
+            finalize_job_batch,
             self._grace.find_leases_past_grace({"limit": EXHAUST_BATCH, **build_exclusion_params(held)}),
             self.row_errors.record_error,
         )

@@ -10,7 +10,7 @@ from django.db import DatabaseError
 
 from ..db.errors import RowErrorBackoff, bisect_on_error, is_outage
 from ..db.routing import queue_database
-from ..db.sql import due_state_sql, fetch_all
+from ..db.sql import ready_or_blocked_state_sql, fetch_all
 
 _SCHEDULED = "j.state = 'scheduled'"
 
@@ -23,7 +23,7 @@ SELECT_DUE = f"""
 """
 PROMOTE = f"""
     WITH due AS MATERIALIZED ({SELECT_DUE})
-    UPDATE django_pgqueue_job AS j SET state = {due_state_sql("j")} FROM due WHERE j.id = due.id
+    UPDATE django_pgqueue_job AS j SET state = {ready_or_blocked_state_sql("j")} FROM due WHERE j.id = due.id
     RETURNING j.queue, j.limit_key
 """
 
@@ -44,10 +44,10 @@ def next_due(*, using: str | None = None) -> float | None:
     """Return the seconds until the next scheduled job is due by the database's clock, or None if there is
     none.
     """
-    return _parse_delay(fetch_all(NEXT_DUE, {}, queue_database(using)))
+    return _get_delay_seconds_from_rows(fetch_all(NEXT_DUE, {}, queue_database(using)))
 
 
-def _parse_delay(rows: list[Any]) -> float | None:
+def _get_delay_seconds_from_rows(rows: list[Any]) -> float | None:
     return max(float(rows[0][0]), 0.0) if rows else None
 
 
@@ -80,7 +80,7 @@ class JobPromoter:
         except DatabaseError as error:
             if is_outage(error):
                 raise
-            promoted = self._promote_valid_rows(params)
+            promoted = self._promote_jobs_skipping_errors(params)
         keys = {row[1]: None for row in promoted if row[1] is not None}
         if keys and self.on_blocked is not None:
             self.on_blocked(list(keys))
@@ -90,16 +90,16 @@ class JobPromoter:
         """Return the seconds until the next scheduled job is due, or None if there is none."""
         skipped_ids = self.row_errors.get_skipped_rows()  # Skipped jobs would always appear due.
         statement = NEXT_DUE_EXCLUDING if skipped_ids else NEXT_DUE
-        return _parse_delay(fetch_all(statement, {"skipped_ids": skipped_ids}, self.using))
+        return _get_delay_seconds_from_rows(fetch_all(statement, {"skipped_ids": skipped_ids}, self.using))
 
-    def _promote_valid_rows(self, params: dict[str, Any]) -> list[Any]:
+    def _promote_jobs_skipping_errors(self, params: dict[str, Any]) -> list[Any]:
         """Retry a failed batch, skipping the rows that cannot be updated."""
         promoted: list[Any] = []
 
-        def promote_part(part: Sequence[int]) -> None:
+        def promote_jobs_by_id(part: Sequence[int]) -> None:
             part_params = {"ids": list(part), "limit": len(part)}
             promoted.extend(fetch_all(PROMOTE_BY_ID, part_params, self.using))
 
         due = [row[0] for row in fetch_all(SELECT_DUE_EXCLUDING, params, self.using)]
-        bisect_on_error(promote_part, due, self.row_errors.record_error)
+        bisect_on_error(promote_jobs_by_id, due, self.row_errors.record_error)
         return promoted

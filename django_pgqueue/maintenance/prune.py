@@ -146,9 +146,9 @@ class JobPruner:
             "limit": self.page,
             "shortest": self._shortest_retention,
             "soon": timedelta(seconds=FULL_SCAN_INTERVAL_SECONDS),
-            **rules_to_params(self.rules),
+            **retention_rules_to_sql_params(self.rules),
         }
-        page = self._delete(params)
+        page = self._delete_job_page(params)
         self.is_scanning = page.size == self.page and bool(page.all_old)
         self.after = page.last_id or self.after
         self._nothing_due_soon = self._nothing_due_soon and not page.more_due_soon
@@ -176,11 +176,11 @@ class JobPruner:
             if is_outage(error) and not is_lock_timeout(error):
                 raise
 
-    def _delete(self, params: dict[str, Any]) -> PrunedPage:
+    def _delete_job_page(self, params: dict[str, Any]) -> PagePruneResult:
         try:
             return execute_prune(
                 {**params, "skipped_ids": self.row_errors.get_skipped_rows()},
-                self._build_statement(),
+                self._build_prune_sql(),
                 using=self.using,
                 wait=self.wait,
             )
@@ -188,16 +188,16 @@ class JobPruner:
             if is_outage(error):
                 raise
             self._exclude_referenced_jobs(error)
-        return delete_page(
+        return prune_page_of_rows(
             params,
-            self._build_statement(),
+            self._build_prune_sql(),
             table=JOB_TABLE,
             row_errors=self.row_errors,
             using=self.using,
             wait=self.wait,
         )
 
-    def _build_statement(self) -> str:
+    def _build_prune_sql(self) -> str:
         return PRUNE.format(exclusions=" ".join(self.exclusions.values()))
 
     def _exclude_referenced_jobs(self, error: DatabaseError) -> None:
@@ -258,7 +258,7 @@ PRUNE_RECORDS = f"""
 
 
 @dataclass(slots=True, kw_only=True)
-class RecordPruner:
+class HistoryRecordPruner:
     """Delete events or rejections older than `keep`, scanning by ID until a page contains a newer row.
 
     The state of their job is irrelevant. If `keep` is None, nothing is deleted. Workers can run this
@@ -284,7 +284,7 @@ class RecordPruner:
         params: dict[str, Any] = {"after": self.after, "limit": self.page, "keep": self.keep}
         table = self.records._meta.db_table
         statement = PRUNE_RECORDS.format(records=table)
-        page = delete_page(
+        page = prune_page_of_rows(
             params, statement, table=table, row_errors=self.row_errors, using=self.using, wait=self.wait
         )
         self.after = page.last_id or 0 if page.size == self.page and page.all_old else 0
@@ -314,7 +314,7 @@ def count_prunable_jobs(rules: Sequence[RetentionRule], *, using: str) -> Counte
     after, size = 0, PREVIEW_PAGE
     while size == PREVIEW_PAGE:
         with connections[using].cursor() as cursor:
-            cursor.execute(statement, {"after": after, "limit": PREVIEW_PAGE, **rules_to_params(rules)})
+            cursor.execute(statement, {"after": after, "limit": PREVIEW_PAGE, **retention_rules_to_sql_params(rules)})
             groups = cursor.fetchall()
         counts.update({(state, queue): due for state, queue, due, _, _ in groups if due})
         size = sum(group[3] for group in groups)
@@ -322,7 +322,7 @@ def count_prunable_jobs(rules: Sequence[RetentionRule], *, using: str) -> Counte
     return counts
 
 
-class PrunedPage(NamedTuple):
+class PagePruneResult(NamedTuple):
     """The result of pruning one page of rows.
 
     Attributes:
@@ -348,7 +348,7 @@ class TooManyRowErrors(Exception):
 PAGE_IDS = f"SELECT id FROM {{table}} {_PAGE} ORDER BY id LIMIT %(limit)s"
 
 
-def restrict_to_ids(statement: str) -> str:
+def restrict_prune_sql_to_ids(statement: str) -> str:
     """Rewrite a prune statement to select a list of IDs (the `ids` parameter) instead of a page."""
     return statement.replace(_PAGE, "WHERE id = ANY (%(ids)s::bigint[])")
 
@@ -357,7 +357,7 @@ def restrict_to_ids(statement: str) -> str:
 MAX_ROW_ERRORS = 100
 
 
-def delete_page(
+def prune_page_of_rows(
     params: dict[str, Any],
     statement: str,
     *,
@@ -365,7 +365,7 @@ def delete_page(
     row_errors: RowErrorBackoff[int],
     using: str,
     wait: bool,
-) -> PrunedPage:
+) -> PagePruneResult:
     """Prune one page. After a database error, bisect the page to skip the rows that cannot be deleted.
 
     If MAX_ROW_ERRORS is reached after some rows were deleted, `last_id` does not advance, so the next run
@@ -382,10 +382,10 @@ def delete_page(
         ids = [row[0] for row in cursor.fetchall()]
     deleted, found = 0, 0
 
-    def delete(part: Sequence[int]) -> None:
+    def delete_rows_by_id(part: Sequence[int]) -> None:
         nonlocal deleted
         part_params = {**params, "ids": list(part)}
-        deleted += execute_prune(part_params, restrict_to_ids(statement), using=using, wait=wait)[0]
+        deleted += execute_prune(part_params, restrict_prune_sql_to_ids(statement), using=using, wait=wait)[0]
 
     def record_error(row_id: int, error: DatabaseError) -> None:
         nonlocal found
@@ -395,18 +395,18 @@ def delete_page(
             raise TooManyRowErrors
 
     try:
-        bisect_on_error(delete, ids, record_error)
+        bisect_on_error(delete_rows_by_id, ids, record_error)
     except TooManyRowErrors:
         if deleted:
-            return PrunedPage(deleted, params["after"], len(ids), True, more_due_soon=True)
-    return PrunedPage(deleted, ids[-1] if ids else None, len(ids), True, more_due_soon=True)
+            return PagePruneResult(deleted, params["after"], len(ids), True, more_due_soon=True)
+    return PagePruneResult(deleted, ids[-1] if ids else None, len(ids), True, more_due_soon=True)
 
 
-def execute_prune(params: dict[str, Any], statement: str, *, using: str, wait: bool) -> PrunedPage:
+def execute_prune(params: dict[str, Any], statement: str, *, using: str, wait: bool) -> PagePruneResult:
     """Execute PRUNE or PRUNE_RECORDS in a transaction, with a short lock timeout unless `wait` is true."""
     with atomic_with_lock_timeout(using, wait=wait), connections[using].cursor() as cursor:
         cursor.execute(statement, params)
-        return PrunedPage(*cursor.fetchone())
+        return PagePruneResult(*cursor.fetchone())
 
 
 class RetentionRule(NamedTuple):
@@ -460,7 +460,7 @@ def get_all_retention_rules(worker_options: Options, alias: str, *, lease: timed
     ]
 
 
-def get_record_retention(rules: Sequence[RetentionRule]) -> timedelta | None:
+def get_history_retention_period(rules: Sequence[RetentionRule]) -> timedelta | None:
     """Return the retention of events and rejections: the longest for failed jobs, or None to keep them
     forever.
     """
@@ -468,7 +468,7 @@ def get_record_retention(rules: Sequence[RetentionRule]) -> timedelta | None:
     return None if longest >= FOREVER else longest
 
 
-def rules_to_params(rules: Sequence[RetentionRule]) -> dict[str, Any]:
+def retention_rules_to_sql_params(rules: Sequence[RetentionRule]) -> dict[str, Any]:
     """Convert retention rules to the parallel arrays that the prune statements take as parameters."""
     return {
         "rule_backends": [rule.backend for rule in rules],

@@ -12,7 +12,7 @@ from django.db import connections, transaction
 from django.db.backends.utils import CursorWrapper
 
 from ..constants import MAX_WORKER_IDS
-from ..db.connections import in_nested_block
+from ..db.connections import in_nested_atomic_block
 from ..db.routing import queue_database
 from ..db.sql import HOLDS_UNIQUE_KEY
 from ..policies.limits import KEYS_WITH_CAPACITY
@@ -48,7 +48,7 @@ def audit(*, using: str | None = None) -> list[InvariantResult]:
     """Check every invariant in one read-only snapshot of the queue's database."""
     using = queue_database(using)
     with transaction.atomic(using=using), connections[using].cursor() as cursor:
-        if not in_nested_block(connections[using]):
+        if not in_nested_atomic_block(connections[using]):
             cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
         return [_check_invariant(cursor, invariant) for invariant in INVARIANTS]
 

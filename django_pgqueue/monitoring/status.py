@@ -15,7 +15,7 @@ from django.utils.translation import gettext_lazy
 
 from .. import conf
 from ..constants import ALL_QUEUES, MAX_ID, FailureKind
-from ..db.connections import without_jit
+from ..db.connections import atomic_without_jit
 from ..db.routing import queue_database
 from ..jobs.claim import READY_QUEUES
 from ..policies.limits import ACTIVE_JOB_KEY, BLOCKED_JOB_KEY, EFFECTIVE_LIMITS
@@ -184,7 +184,7 @@ def queue_status(names: Sequence[str] | None = None, /, *, using: str | None = N
         "queues": MAX_LISTED_QUEUES,
     }
     using = queue_database(using)
-    with without_jit(using), connections[using].cursor() as cursor:
+    with atomic_without_jit(using), connections[using].cursor() as cursor:
         cursor.execute(QUEUE_STATUS, params)
         fields = QueueStatus.__dataclass_fields__
         return [QueueStatus(**dict(zip(fields, row, strict=True))) for row in cursor.fetchall()]

@@ -27,7 +27,7 @@ from ..constants import FINISHED_STATES, MAX_ACTOR, UNFINISHED_STATES, WAITING_S
 from ..db.errors import bisect_on_error, is_lock_timeout, retry_conflicts
 from ..db.notify import notify_after_commit, notify_cancellation
 from ..db.routing import queue_database
-from ..db.sql import HOLDS_UNIQUE_KEY, due_state_sql
+from ..db.sql import HOLDS_UNIQUE_KEY, ready_or_blocked_state_sql
 from ..policies.workflows import (
     AWAITS_PREREQUISITES,
     JOIN_DEPENDENTS,
@@ -120,7 +120,7 @@ RESCHEDULE = f"""
         SELECT COALESCE(%(at)s::timestamptz, statement_timestamp() + %(delay)s::interval) AS time
     ), held AS {_LOCK_JOBS.format(may="j.state IN ('scheduled', 'blocked', 'ready')")}, changed AS (
         UPDATE django_pgqueue_job AS j
-        SET state = CASE WHEN due.time > statement_timestamp() THEN 'scheduled' ELSE {due_state_sql("j")} END,
+        SET state = CASE WHEN due.time > statement_timestamp() THEN 'scheduled' ELSE {ready_or_blocked_state_sql("j")} END,
             run_after = due.time, expires_at = {_expires_at_sql("GREATEST(due.time, statement_timestamp())")}
         FROM held, due WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = held.id
         RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents, j.run_after
@@ -193,7 +193,7 @@ RETRY = f"""
            OR place = 1 AND (task, unique_key) IN (SELECT task, unique_key FROM taken)
     ), changed AS (
         UPDATE django_pgqueue_job AS j
-        SET state = {due_state_sql("j", "free.waits")}, awaits_prerequisites = free.waits, attempts = 0,
+        SET state = {ready_or_blocked_state_sql("j", "free.waits")}, awaits_prerequisites = free.waits, attempts = 0,
             run_after = statement_timestamp(), finished_at = NULL,
             cancel_requested_at = NULL, cancel_forced = NULL, result = NULL, expires_at = NULL, progress = NULL
         FROM free WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = free.id
@@ -210,7 +210,7 @@ _IS_DEFERRED = "(j.state = 'scheduled' OR j.state = 'ready' AND j.run_after > st
 RUN_NOW = f"""
     WITH held AS {_LOCK_JOBS.format(may=_IS_DEFERRED)}, changed AS (
         UPDATE django_pgqueue_job AS j
-        SET state = {due_state_sql("j")}, run_after = statement_timestamp(),
+        SET state = {ready_or_blocked_state_sql("j")}, run_after = statement_timestamp(),
             expires_at = {_expires_at_sql("statement_timestamp()")}
         FROM held WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = held.id
         RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents

@@ -17,7 +17,7 @@ from django.db.backends.utils import debug_transaction
 from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 
-from ..db.connections import OUTSIDE_TRANSACTION_HOOK, force_close_connection, is_dirty_or_broken
+from ..db.connections import OUTSIDE_TRANSACTION_HOOK, force_close_connection, connection_needs_replacement
 from ..jobs.fence import is_read_only_sql
 from ..worker.cleanup import close_leaked_atomic_blocks
 
@@ -113,7 +113,7 @@ def _reset_dirty_connection(alias: str) -> None:
     Django's connection object is reset in place, because the test runner closes that object later.
     """
     connection: Any = connections[alias]
-    if not is_dirty_or_broken(connection):
+    if not connection_needs_replacement(connection):
         return
     if connection.vendor == "postgresql":
         force_close_connection(connection)

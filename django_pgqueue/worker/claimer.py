@@ -18,7 +18,7 @@ from django.db import DatabaseError, connections
 
 from ..constants import MAX_GENERATION, PREFETCH, State
 from ..db.connections import atomic_with_lock_timeout
-from ..db.errors import MAX_TRACKED_ROWS, RowErrorBackoff, bisect_on_error, is_conflict, is_lock_timeout
+from ..db.errors import MAX_TRACKED_ROWS, RowErrorBackoff, bisect_on_error, is_transaction_conflict, is_lock_timeout
 from ..db.notify import notify_after_commit
 from ..jobs.claim import (
     GRACE_AFTER_LOCK_SECONDS,
@@ -431,7 +431,7 @@ class Reclaimer:
             bisect_on_error(reclaim_subset_of_jobs, keys, self._row_errors.record_error)
         except DatabaseError as error:
             self._expired, self._needs_rescan = [], True  # Ready jobs proceed until the next scan.
-            if not (leases and (is_lock_timeout(error) or is_conflict(error))):
+            if not (leases and (is_lock_timeout(error) or is_transaction_conflict(error))):
                 raise  # After an outage, Claimer.find_orphaned_claims() finds the jobs that were already reclaimed.
         return leases
 

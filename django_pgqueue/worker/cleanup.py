@@ -37,9 +37,9 @@ from ..db.connections import (
     configure_thread_connections,
     discard_connection,
     force_close_connection,
-    is_dirty_or_broken,
+    connection_needs_replacement,
 )
-from ..db.driver import RawConnection, is_closed_or_readable, ping_and_rename, reset_session
+from ..db.driver import RawConnection, is_idle_connection_lost, ping_and_set_application_name, reset_session
 from ..db.sessions import CONNECTOR, STALE_PID_KEY, ConnectionTracker
 from ..serialization import get_raw_exception_attribute, get_exception_group_members
 
@@ -107,7 +107,7 @@ def _close_non_postgres_connection(alias: str) -> None:
     """Close a connection to a database other than PostgreSQL, because there is no portable way to reset it."""
     connection = connections[alias]
     try:
-        if is_dirty_or_broken(connection):
+        if connection_needs_replacement(connection):
             discard_connection(alias)
         elif connection.connection is not None:
             connection.close()
@@ -253,7 +253,7 @@ class Connector:
         wrapper, entry = self._wrapper, self._entry
         with suppress(Exception):  # A job can break its connection in any way.
             # An iterator that outlives its job would close its cursor inside another job's transaction.
-            if is_dirty_or_broken(wrapper) or any(not cursor.closed for cursor in self._server_cursors):
+            if connection_needs_replacement(wrapper) or any(not cursor.closed for cursor in self._server_cursors):
                 return False
             if wrapper.settings_dict["OPTIONS"].get("pool"):
                 wrapper.close()  # Django's pool calls the reset.
@@ -297,8 +297,8 @@ class Connector:
         )
         is_usable = False
         try:
-            if now < entry.expires_at and not is_closed_or_readable(entry.raw):
-                is_usable = not needs_ping or ping_and_rename(entry.raw, name, timeout=PING_TIMEOUT_SECONDS)
+            if now < entry.expires_at and not is_idle_connection_lost(entry.raw):
+                is_usable = not needs_ping or ping_and_set_application_name(entry.raw, name, timeout=PING_TIMEOUT_SECONDS)
         finally:  # The job's timeout can interrupt the ping.
             if not is_usable:
                 entry.raw.close()

@@ -16,7 +16,7 @@ from functools import partial
 from django.db import DatabaseError, OperationalError
 
 from ..constants import State
-from ..db.errors import first_line, is_conflict, is_lock_timeout
+from ..db.errors import first_line, is_transaction_conflict, is_lock_timeout
 from ..db.readiness import find_database_problem
 from ..jobs.claim import GRACE_AFTER_LOCK_SECONDS
 from ..jobs.lease import ClaimedJob, Lease, uptime
@@ -423,7 +423,7 @@ class WorkerLoop:
         except DatabaseError as error:
             if is_lock_timeout(error):
                 self._dispatcher.record_table_lock_timeout(error)
-            elif not is_conflict(error):
+            elif not is_transaction_conflict(error):
                 raise
 
 

@@ -24,7 +24,7 @@ from ..jobs.lease import LeaseKey
 from ..log import log_extra, logger
 from ..maintenance.expire import ExhaustedJobFinalizer, JobExpirer
 from ..maintenance.promote import JobPromoter
-from ..maintenance.prune import JobPruner, RecordPruner, get_all_retention_rules, get_record_retention
+from ..maintenance.prune import JobPruner, HistoryRecordPruner, get_all_retention_rules, get_history_retention_period
 from ..models import Event, Rejection
 from ..monitoring.stats import FLUSH_SECONDS, StatsCollector, StatsFlusher, StatsPruner
 from ..policies.limits import BlockedJobScanner, LimitStatePruner
@@ -212,7 +212,7 @@ def build_maintenance_steps(
         StepTimer(step=StatsPruner(using=using), every_seconds=PRUNE_STATS_SECONDS),
     ]
     for records in (Event, Rejection):
-        step = RecordPruner(records=records, using=using, keep=get_record_retention(rules))
+        step = HistoryRecordPruner(records=records, using=using, keep=get_history_retention_period(rules))
         timers.append(StepTimer(step=step, every_seconds=PRUNE_SECONDS, pause_factor=PRUNE_PAUSE_FACTOR))
     if not settings.batch:  # With --batch, BatchExitCheck runs these steps.
         timers.append(

@@ -20,7 +20,7 @@ from django_pgqueue.conf import Options
 from django_pgqueue.db import driver
 from django_pgqueue.db.connections import enable_prepared_statements, use_dedicated_connection
 from django_pgqueue.db.driver import is_stale_statement_error
-from django_pgqueue.db.errors import is_conflict, retry_conflicts
+from django_pgqueue.db.errors import is_transaction_conflict, retry_conflicts
 from django_pgqueue.models import Event, Failure, Job
 from django_pgqueue.worker import executor
 from django_pgqueue.worker.main import Worker
@@ -102,7 +102,7 @@ def test_prepared_statement_invalidated_mid_transaction_causes_transaction_retry
         add_column()
         with pytest.raises(NotSupportedError) as caught:
             block()
-        assert is_conflict(caught.value)
+        assert is_transaction_conflict(caught.value)
         read()
         add_column()
         return retry_conflicts(block)
@@ -299,7 +299,7 @@ def test_import_and_enqueue_use_no_private_psycopg_api(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", sorted(driver._PRIVATE_ATTRIBUTES))
 def test_connection_is_not_reused_if_psycopg_lacks_a_private_attribute(name: str) -> None:
     with psycopg.connect(**connection.get_connection_params(), autocommit=True) as raw:
-        driver.record_initial_state(raw, {}, role=None, is_direct=True)
+        driver.record_initial_session_state(raw, {}, role=None, is_direct=True)
         assert driver.reset_session(raw)
         delattr(raw, name)
         assert not driver.reset_session(raw)
@@ -315,5 +315,5 @@ def test_connection_is_not_reused_if_psycopg_lacks_a_private_attribute(name: str
 )
 def test_connection_pool_health_check_is_added_only_if_supported_and_not_configured(before: dict, after: dict) -> None:
     pool = SimpleNamespace(**before)
-    driver.install_pool_check(pool)
+    driver.install_pool_health_check(pool)
     assert vars(pool) == after

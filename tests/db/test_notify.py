@@ -42,14 +42,14 @@ def reset_throttle() -> None:
 def sent(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, bool]]:
     """Record each NOTIFY and whether it was sent inside a transaction."""
     notifications: list[tuple[str, bool]] = []
-    send = notify._send
+    send = notify._send_notification
 
     def record_and_send(channel: str, connection: Any) -> None:
         inside = connection.connection.info.transaction_status != psycopg.pq.TransactionStatus.IDLE
         notifications.append((f"NOTIFY {channel}", inside or connection.in_atomic_block))
         send(channel, connection)
 
-    monkeypatch.setattr(notify, "_send", record_and_send)
+    monkeypatch.setattr(notify, "_send_notification", record_and_send)
     return notifications
 
 
@@ -120,7 +120,7 @@ def test_notification_error_does_not_fail_enqueue(inside, monkeypatch, caplog):
         tried.append(channel)
         raise OperationalError("too many notifications in the queue")
 
-    monkeypatch.setattr(notify, "_send", failing_send)
+    monkeypatch.setattr(notify, "_send_notification", failing_send)
     if inside:
         with transaction.atomic():
             Order.objects.create(number="1", amount=1)

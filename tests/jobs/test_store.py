@@ -16,7 +16,7 @@ from django.db import DataError, IntegrityError, OperationalError, ProgrammingEr
 from django.db.transaction import TransactionManagementError, atomic
 
 from django_pgqueue import LeaseLost
-from django_pgqueue.db.errors import is_conflict, is_outage
+from django_pgqueue.db.errors import is_transaction_conflict, is_outage
 from django_pgqueue.db.sessions import ConnectionTracker
 from django_pgqueue.jobs import store
 from django_pgqueue.jobs.context import JobContext
@@ -355,7 +355,7 @@ def test_dropping_prepared_statements_mid_transaction_fails_once_then_succeeds(
     def interrupted_job() -> bool:
         with pytest.raises(ProgrammingError) as caught:
             deallocating_job()
-        return is_conflict(caught.value) and contexts[1].claimed_job.run.conflict is caught.value
+        return is_transaction_conflict(caught.value) and contexts[1].claimed_job.run.conflict is caught.value
 
     assert run(
         completing_job(contexts[0]), interrupted_job, lambda: get_outcomes(contexts[1:2]), deallocating_job

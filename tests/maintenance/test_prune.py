@@ -13,7 +13,7 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue import consumer
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs import claim
-from django_pgqueue.maintenance.prune import JobPruner, RecordPruner, count_prunable_jobs, get_retention_rules
+from django_pgqueue.maintenance.prune import JobPruner, HistoryRecordPruner, count_prunable_jobs, get_retention_rules
 from django_pgqueue.models import Effect, Event, Failure, Job, Rejection, Worker
 from tests.support.rows import (
     DAY,
@@ -290,7 +290,7 @@ def test_rejected_write_records_are_pruned_independently_of_their_job():
     assert build_job_pruner(timedelta(0), None).run_once() == 1
     assert Rejection.objects.count() == 3
     Rejection.objects.exclude(job_id=kept).update(created_at=Now() - 15 * DAY)
-    assert RecordPruner(records=Rejection, using="default", keep=14 * DAY).run_once() == 2
+    assert HistoryRecordPruner(records=Rejection, using="default", keep=14 * DAY).run_once() == 2
     assert Rejection.objects.get().job_id == kept
 
 
@@ -308,7 +308,7 @@ def remaining_event_ids() -> list[int]:
 
 def prune_events(keep: timedelta | None = 14 * DAY, page: int = 2000) -> int:
     """Run a full pruning scan and return the number of deleted events."""
-    step = RecordPruner(records=Event, using="default", keep=keep, page=page)
+    step = HistoryRecordPruner(records=Event, using="default", keep=keep, page=page)
     deleted = 0
     while (count := step.run_once()) or step.after:
         deleted += count
@@ -336,7 +336,7 @@ def test_none_retention_keeps_all_events_and_zero_prunes_all():
 def test_each_run_prunes_at_most_one_page_of_events():
     old = create_events(20 * DAY, 25)
     recent = create_events(DAY, 30)
-    step = RecordPruner(records=Event, using="default", keep=14 * DAY, page=10)
+    step = HistoryRecordPruner(records=Event, using="default", keep=14 * DAY, page=10)
     assert step.run_once() == 10
     assert step.after == old[9]
     assert [step.run_once() for _ in range(3)] == [10, 5, 0]

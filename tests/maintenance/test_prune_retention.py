@@ -14,7 +14,7 @@ from django_pgqueue.maintenance.prune import (
     MIN_RETENTION,
     JobPruner,
     get_all_retention_rules,
-    get_record_retention,
+    get_history_retention_period,
     get_retention_rules,
 )
 from django_pgqueue.models import Job
@@ -23,12 +23,12 @@ from tests.support.tools import claim_one, new_job
 
 
 def test_history_records_are_kept_for_the_longest_failed_job_retention() -> None:
-    assert get_record_retention(get_retention_rules(Options())) == 14 * DAY
+    assert get_history_retention_period(get_retention_rules(Options())) == 14 * DAY
     assert (
-        get_record_retention(get_retention_rules(Options(keep_failed={"emails": DAY, "*": 3 * DAY})))
+        get_history_retention_period(get_retention_rules(Options(keep_failed={"emails": DAY, "*": 3 * DAY})))
         == 3 * DAY
     )
-    assert get_record_retention(get_retention_rules(Options(keep_failed={"audit": None}))) is None
+    assert get_history_retention_period(get_retention_rules(Options(keep_failed={"audit": None}))) is None
 
 
 @pytest.mark.django_db(transaction=True)

@@ -405,7 +405,7 @@ def test_lease_includes_limit_key():
 def test_freeing_limit_capacity_sends_notification_with_key(monkeypatch):
     """The notification lets workers unblock jobs without waiting for the periodic scan."""
     sent: list[str] = []
-    monkeypatch.setattr(notify, "_send", lambda channel, connection: sent.append(channel))
+    monkeypatch.setattr(notify, "_send_notification", lambda channel, connection: sent.append(channel))
     monkeypatch.setattr(notify, "THROTTLE_SECONDS", 0.0)
     (job, _) = create_blocked_jobs(2, "it's", concurrency=1)
     run_unblock("it's")

@@ -11,11 +11,11 @@ from django.db.models.functions import Now
 from ...db.connections import enable_autocommit
 from ...maintenance.prune import (
     JobPruner,
-    RecordPruner,
+    HistoryRecordPruner,
     RetentionRule,
     count_prunable_jobs,
     get_all_retention_rules,
-    get_record_retention,
+    get_history_retention_period,
 )
 from ...models import Event, Rejection
 from ..base import (
@@ -59,7 +59,7 @@ class Command(QueueCommand):
             jobs = _prune_all(JobPruner(using=using, rules=rules, wait=True))
             events, rejections = (
                 _prune_all(
-                    RecordPruner(records=model, using=using, keep=get_record_retention(rules), wait=True)
+                    HistoryRecordPruner(records=model, using=using, keep=get_history_retention_period(rules), wait=True)
                 )
                 for model in RECORD_MODELS
             )
@@ -71,7 +71,7 @@ class Command(QueueCommand):
         for (state, queue), count in sorted(counts.items()):
             self.stdout.write(f"{count:>10} {state} in queue {queue}")
         events, rejections = (
-            _count_prunable(model, get_record_retention(rules), using) for model in RECORD_MODELS
+            _count_prunable(model, get_history_retention_period(rules), using) for model in RECORD_MODELS
         )
         self.stdout.write(f"Would delete {_format_totals(counts.total(), events, rejections)}.")
 
@@ -88,7 +88,7 @@ def _count_prunable(model: RecordModel, retention: timedelta | None, using: str)
     )
 
 
-def _prune_all(pruner: JobPruner | RecordPruner) -> int:
+def _prune_all(pruner: JobPruner | HistoryRecordPruner) -> int:
     """Run batches until a scan ends with an empty batch. Return the number of deleted rows."""
     deleted = 0
     while (count := pruner.run_once()) or pruner.is_scanning:

@@ -79,7 +79,7 @@ class CancelStatus(Enum):
     INTERRUPTED = "the job was interrupted"
 
 
-class ThreadContext:
+class SyncJobRunner:
     """Run jobs one at a time on the current thread, and clean up its database connections after each job.
 
     `name` is the `application_name` of those connections.
@@ -117,7 +117,7 @@ class ThreadContext:
         self._cleaner.close()
 
 
-def run_unguarded(role: str, body: Callable[[], None]) -> None:
+def run_without_error_handling(role: str, body: Callable[[], None]) -> None:
     """Call `body` without error handling. This is the `ThreadGuard` of a pool that has no worker."""
     body()
 
@@ -132,5 +132,5 @@ def close_stuck_job_connections(abandoned_at: Mapping[ClaimedJob, float]) -> lis
     ]
     for job in stuck_jobs:
         if job.connections is not None:
-            job.connections.close_abandoned()
+            job.connections.close_abandoned_connections()
     return [job.lease.task for job in stuck_jobs]

@@ -32,16 +32,16 @@ from ...retry import strip_policy_callables
 from ..cleanup import IDLE_CONNECTIONS
 from ..executor import JobExecutor
 from ..os_signals import get_handled_signals, ignore_signal
-from .base import ThreadContext
+from .base import SyncJobRunner
 from .ipc import (
     ControlMessage,
     JobCompletedMessage,
-    JobReturnedMessage,
+    JobNotStartedMessage,
     LeaseUpdate,
     OutcomeMessage,
     ProgressMessage,
     RunJobsMessage,
-    SendSignalsMessage,
+    SendDjangoSignalsMessage,
     TaskOptionsMessage,
     UnknownTaskMessage,
 )
@@ -60,7 +60,7 @@ def main(channel: MessageChannel, counters: SharedCounters, settings: ChildSetti
     options = read_options(settings.backend, raw_options(settings.backend))
     reuse = IDLE_CONNECTIONS.connection_reuse_scope(name=settings.name, enabled=options.reuse_connections)
     with configure_worker_connections(lease=settings.lease, name=settings.name), reuse:
-        _run_or_exit(ChildJobRunner(channel, counters, settings).serve)
+        _run_and_exit_on_error(ChildJobRunner(channel, counters, settings).serve)
 
 
 class ChildJobRunner:
@@ -87,23 +87,23 @@ class ChildJobRunner:
         )
         options = read_options(settings.backend, raw_options(settings.backend))
         self._executor = JobExecutor(
-            options, on_options=self._send_options, on_unknown=self._send_unknown_task
+            options, on_options=self._send_task_options, on_unknown=self._report_unknown_task
         )
-        self._thread_context = ThreadContext(self._executor, name=settings.name)
+        self._sync_runner = SyncJobRunner(self._executor, name=settings.name)
 
     def serve(self) -> None:
         """Run jobs until the parent sends STOP."""
         threading.Thread(
-            target=_run_or_exit, args=(self._listen,), name="pgqueue-parent", daemon=True
+            target=_run_and_exit_on_error, args=(self._listen_to_parent,), name="pgqueue-parent", daemon=True
         ).start()
-        self._send(ControlMessage.READY)
+        self._send_to_parent(ControlMessage.READY)
         while (item := self._todo.get()) is not None:
             if isinstance(item, WriteResult):
                 send_finish_signals(item)
-                self._thread_context.clean_connections()
+                self._sync_runner.clean_connections()
             else:
                 self._run_batch(*item)
-        self._thread_context.close()
+        self._sync_runner.close()
 
     def _run_batch(self, jobs: list[ClaimedJob], batch: RunJobsMessage) -> None:
         self._executor.should_report_start = needs_task_started_signal()
@@ -111,7 +111,7 @@ class ChildJobRunner:
             if self._try_start_job(job, position, batch.start_deadline):
                 self._run_job(job)
         if self._nothing_sent:
-            self._send(ControlMessage.READY)
+            self._send_to_parent(ControlMessage.READY)
 
     def _try_start_job(self, job: ClaimedJob, position: int, start_deadline: float) -> bool:
         """Record a job's start and return True, unless the parent has recalled it or its deadline has passed.
@@ -121,41 +121,41 @@ class ChildJobRunner:
         parent with a message, unless the parent had already recalled it.
         """
         counters, key = self._counters, job.lease.key
-        is_recalled = position <= counters.recalled_through
+        is_recalled = position <= counters.last_recalled_job_number
         if not is_recalled and time.monotonic() <= start_deadline:
-            counters.record_start()
-            if position > counters.recalled_through and time.monotonic() <= start_deadline:
+            counters.record_job_start()
+            if position > counters.last_recalled_job_number and time.monotonic() <= start_deadline:
                 return True
-            counters.undo_start()
+            counters.undo_job_start()
         if self._jobs.get(key) is job:  # The same job may have been assigned again.
             del self._jobs[key]
         if not is_recalled:
-            self._send(JobReturnedMessage(key=key, start_deadline=start_deadline))
+            self._send_to_parent(JobNotStartedMessage(key=key, start_deadline=start_deadline))
         return False
 
     def _run_job(self, job: ClaimedJob) -> None:
         self._nothing_sent = True
-        outcome, seconds = self._thread_context.run(job)
+        outcome, seconds = self._sync_runner.run(job)
         self._jobs.pop(job.lease.key, None)
         is_plain_success = (
             outcome == AttemptOutcome.done(job.lease, seconds=seconds) and job.run.progress is None
         )
         nothing_to_report = (
             self._nothing_sent
-            and self._thread_context.cleanup_error is None
+            and self._sync_runner.cleanup_error is None
             and not REJECTION_COUNTER.counts()
         )
         if is_plain_success and nothing_to_report and self._counters.record_success(seconds):
             return
         self._send_progress(job)
-        self._send(
+        self._send_to_parent(
             OutcomeMessage.from_outcome(job.lease.key, outcome, seconds, REJECTION_COUNTER.pop_counts())
         )
         # Exit, so that another child runs the remaining jobs.
-        if self._thread_context.cleanup_error is not None:
-            raise self._thread_context.cleanup_error
+        if self._sync_runner.cleanup_error is not None:
+            raise self._sync_runner.cleanup_error
 
-    def _send(self, message: Any) -> None:
+    def _send_to_parent(self, message: Any) -> None:
         with self._send_lock:
             self._nothing_sent = False
             self._channel.send(message)
@@ -170,7 +170,7 @@ class ChildJobRunner:
                 self._channel.send(ProgressMessage(key=job.lease.key, progress=progress))
                 self._sent_progress = progress
 
-    def _listen(self) -> None:
+    def _listen_to_parent(self) -> None:
         with suppress(EOFError):
             while True:
                 if self._channel.wait(WATCH_SECONDS):
@@ -190,7 +190,7 @@ class ChildJobRunner:
                 )
             case LeaseUpdate():
                 self._apply_lease_update(message)
-            case SendSignalsMessage():
+            case SendDjangoSignalsMessage():
                 self._todo.put(message.write_result)
             case ControlMessage.STOP:
                 self._todo.put(None)
@@ -199,15 +199,15 @@ class ChildJobRunner:
 
     def _register_job(self, lease: Lease, sent_at: float) -> ClaimedJob:
         job = ClaimedJob(lease, sent_at=sent_at, stopping=self._stopping, using=self._using)
-        job.on_completed = self._send_completed
+        job.on_completed = self._send_job_completed_message
         self._jobs[lease.key] = job
         return job
 
-    def _send_completed(self, job: ClaimedJob) -> None:
+    def _send_job_completed_message(self, job: ClaimedJob) -> None:
         if os.getpid() == self._pid:
             with suppress(OSError):  # The parent has exited.
                 run = job.run
-                self._send(
+                self._send_to_parent(
                     JobCompletedMessage(key=job.lease.key, result=run.result, finished_at=run.finished_at)
                 )
 
@@ -220,9 +220,9 @@ class ChildJobRunner:
             job.lease_state.lost = update.lost
             job.lease_state.cancel_requested = update.cancel_requested
 
-    def _send_options(self, job: ClaimedJob) -> None:
+    def _send_task_options(self, job: ClaimedJob) -> None:
         lease = job.lease
-        self._send(
+        self._send_to_parent(
             TaskOptionsMessage(
                 key=lease.key,
                 since=time.monotonic(),
@@ -236,11 +236,11 @@ class ChildJobRunner:
             )
         )
 
-    def _send_unknown_task(self, task: str, reason: str) -> None:
-        self._send(UnknownTaskMessage(task=task, reason=reason))
+    def _report_unknown_task(self, task: str, reason: str) -> None:
+        self._send_to_parent(UnknownTaskMessage(task=task, reason=reason))
 
 
-def _run_or_exit(body: Callable[[], None]) -> None:
+def _run_and_exit_on_error(body: Callable[[], None]) -> None:
     """Call `body`. If it raises, write the traceback to stderr and exit the process with status 1.
 
     This uses `os._exit()`, because a normal exit would wait for any threads that jobs have left running.

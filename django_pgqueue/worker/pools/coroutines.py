@@ -70,7 +70,7 @@ class AsyncJobRunner:
         self._lock = threading.Lock()  # Protects the attributes below.
         self._loop: EventLoopThread | None = None  # The loop that starts new jobs.
         self._loops: list[EventLoopThread] = []  # Includes retired loops that still have threads.
-        self.attempts: dict[ClaimedJob, _AsyncAttempt] = {}  # Jobs with a slot. Job threads read this.
+        self.attempts: dict[ClaimedJob, _AsyncJobState] = {}  # Jobs with a slot. Job threads read this.
         self._reserved = 0  # Slots reserved for jobs that are not in `attempts` yet.
         self._abandoned_at: dict[ClaimedJob, float] = {}
         # Reusing a connection costs a job a thread, so it is skipped for tasks whose jobs have never connected.
@@ -84,7 +84,7 @@ class AsyncJobRunner:
         return self._reserved + len(self.attempts)
 
     @property
-    def abandoned_count(self) -> int:
+    def abandoned_job_count(self) -> int:
         """The number of abandoned jobs that are still running."""
         return len(self._abandoned_at)
 
@@ -109,13 +109,13 @@ class AsyncJobRunner:
     def add(self, job: ClaimedJob, *, is_reserved: bool = False) -> None:
         """Assign a slot to an async job, using an earlier reservation if `is_reserved` is true."""
         with self._lock:
-            self.attempts[job] = _AsyncAttempt()
+            self.attempts[job] = _AsyncJobState()
             self._reserved -= is_reserved
 
     def start(self, job: ClaimedJob) -> None:
         """Submit a job to the event loop. Its duration includes any time spent waiting for a blocked loop."""
         self.attempts[job].submitted_at = time.monotonic()
-        self._submit_to_loop([job])
+        self._submit_jobs_to_event_loop([job])
 
     def abandon(self, job: ClaimedJob) -> bool:
         """Cancel a job's coroutine and free its slot immediately, because the coroutine may ignore
@@ -137,12 +137,12 @@ class AsyncJobRunner:
             ]
             for each in unstarted:  # Includes jobs that the old loop has accepted but may never start.
                 self.attempts[each].is_finished = True
-                self.attempts[each] = _AsyncAttempt(self.attempts[each].submitted_at)
+                self.attempts[each] = _AsyncJobState(self.attempts[each].submitted_at)
         attempt.loop.abandoned_tasks.append(job.lease.task)
         attempt.loop.call_soon(attempt.task.cancel)
         attempt.loop.retire()
         if unstarted:
-            self._submit_to_loop(unstarted)
+            self._submit_jobs_to_event_loop(unstarted)
         # Cancellation does not interrupt sync code that is waiting for the database.
         job.interrupt_connections(permanently=True)
         return True
@@ -165,7 +165,7 @@ class AsyncJobRunner:
             return CancelStatus.INTERRUPTED if self.abandon(job) else CancelStatus.DEFERRED
         if loop is None:
             return CancelStatus.DEFERRED
-        loop.call_soon(_cancel, attempt)
+        loop.call_soon(_cancel_asyncio_task, attempt)
         return CancelStatus.COROUTINE_CANCELLED
 
     def stop(self, timeout: float) -> None:
@@ -178,25 +178,25 @@ class AsyncJobRunner:
         for loop in loops:
             loop.join(max(deadline - time.monotonic(), 0.0))
 
-    def _submit_to_loop(self, jobs: Iterable[ClaimedJob]) -> None:
+    def _submit_jobs_to_event_loop(self, jobs: Iterable[ClaimedJob]) -> None:
         """Schedule the jobs on the current event loop, or postpone them if no loop can be created."""
         try:
-            loop = self._current_loop()
+            loop = self._get_or_create_event_loop()
         except (RuntimeError, OSError) as error:
             for job in jobs:
-                self._postpone(job, error)
+                self._postpone_job(job, error)
             return
         for job in jobs:
-            loop.call_soon(self._start_on_loop, loop, job)
+            loop.call_soon(self._start_job_on_event_loop, loop, job)
 
-    def _current_loop(self) -> EventLoopThread:
+    def _get_or_create_event_loop(self) -> EventLoopThread:
         with self._lock:
             if self._loop is None:
                 self._loop = EventLoopThread()
                 self._loops = [*(each for each in self._loops if each.has_running_threads), self._loop]
             return self._loop
 
-    def _postpone(self, job: ClaimedJob, error: Exception) -> None:
+    def _postpone_job(self, job: ClaimedJob, error: Exception) -> None:
         with self._lock:
             attempt = self.attempts.get(job)
             if attempt is None or attempt.loop is not None:
@@ -210,7 +210,7 @@ class AsyncJobRunner:
         )
         self._on_postponed(job, AttemptOutcome.snoozed(lease, NO_LOOP_DELAY))
 
-    def _start_on_loop(self, loop: EventLoopThread, job: ClaimedJob) -> None:
+    def _start_job_on_event_loop(self, loop: EventLoopThread, job: ClaimedJob) -> None:
         """Start a job on `loop`, unless the job has moved to another loop. This runs on the loop's thread."""
         with self._lock:
             attempt = self.attempts.get(job)
@@ -218,10 +218,10 @@ class AsyncJobRunner:
                 return
             attempt.loop = loop
         attempt.task = loop.create_task(
-            self._run_job(job, attempt), on_done=partial(self._release_if_unstarted, job, attempt)
+            self._run_job(job, attempt), on_done=partial(self._release_job_if_unstarted, job, attempt)
         )
 
-    async def _run_job(self, job: ClaimedJob, attempt: _AsyncAttempt) -> None:
+    async def _run_job(self, job: ClaimedJob, attempt: _AsyncJobState) -> None:
         """Run one job. Its sync code, and therefore its connections, use a thread that no other job shares."""
         task, sessions = job.lease.task, ConnectionTracker()
         outcome: AttemptOutcome | None = None
@@ -242,18 +242,18 @@ class AsyncJobRunner:
                 outcome = await self._executor.arun(job)
                 attempt.is_cleaning_up = True
                 self._uses_database[task] = self._uses_database.get(task) or not sessions.never_connected
-                if _may_have_sync_thread(context):
+                if _may_have_run_sync_code(context):
                     await sync_to_async(_clean_up_sync_thread, thread_sensitive=True)(outcome)
         finally:  # Not in a callback, because another job could block the loop first.
             if attempt.has_started:
                 self._finish_job(job, attempt, outcome)
 
-    def _release_if_unstarted(self, job: ClaimedJob, attempt: _AsyncAttempt) -> None:
+    def _release_job_if_unstarted(self, job: ClaimedJob, attempt: _AsyncJobState) -> None:
         """Release a job whose coroutine was cancelled before it started, and so reported no outcome."""
         if not attempt.is_finished:
             self._finish_job(job, attempt, AttemptOutcome.released(job.lease))
 
-    def _finish_job(self, job: ClaimedJob, attempt: _AsyncAttempt, outcome: AttemptOutcome | None) -> None:
+    def _finish_job(self, job: ClaimedJob, attempt: _AsyncJobState, outcome: AttemptOutcome | None) -> None:
         attempt.is_finished = True
         with self._lock:
             if job in self._abandoned_at:
@@ -265,7 +265,7 @@ class AsyncJobRunner:
         self._on_finished(job, outcome)
 
 
-class _AsyncAttempt:
+class _AsyncJobState:
     """The state of an async job that occupies a slot: its submission time, event loop and asyncio task."""
 
     __slots__ = ("has_started", "is_cleaning_up", "is_finished", "loop", "submitted_at", "task")
@@ -298,7 +298,7 @@ class EventLoopThread:
         self._job_count = 0
         self._is_retired = False
         self._is_stopped = False
-        self._thread = threading.Thread(target=self._run, name="pgqueue-coroutines", daemon=True)
+        self._thread = threading.Thread(target=self._run_event_loop, name="pgqueue-coroutines", daemon=True)
         try:
             self._thread.start()
         except RuntimeError:
@@ -343,11 +343,11 @@ class EventLoopThread:
 
     def retire(self) -> None:
         """Stop the loop after its running jobs finish. Thread-safe. The caller must not submit more jobs."""
-        self.call_soon(self._retire)
+        self.call_soon(self._stop_loop_when_idle)
 
     def stop(self) -> None:
         """Cancel all asyncio tasks and stop the loop shortly afterwards. Thread-safe."""
-        self.call_soon(self._shut_down)
+        self.call_soon(self._cancel_tasks_and_stop_loop)
 
     def join(self, timeout: float) -> None:
         """Wait up to `timeout` seconds for the loop's thread. A blocked thread exits with the process."""
@@ -356,7 +356,7 @@ class EventLoopThread:
     def _count_executor_threads(self) -> int:
         return sum(thread.name.startswith(f"{self._executor_prefix}_") for thread in threading.enumerate())
 
-    def _run(self) -> None:
+    def _run_event_loop(self) -> None:
         while not self._is_stopped:  # Restart the loop if a job has stopped it.
             try:
                 self._loop.run_forever()
@@ -372,15 +372,15 @@ class EventLoopThread:
     def _on_task_done(self, on_done: Callable[[], object], task: asyncio.Task[None]) -> None:
         self._job_count -= 1
         if self._is_retired and not self._job_count:
-            self._shut_down()
+            self._cancel_tasks_and_stop_loop()
         on_done()
 
-    def _retire(self) -> None:
+    def _stop_loop_when_idle(self) -> None:
         self._is_retired = True
         if not self._job_count:
-            self._shut_down()
+            self._cancel_tasks_and_stop_loop()
 
-    def _shut_down(self) -> None:
+    def _cancel_tasks_and_stop_loop(self) -> None:
         pending = asyncio.all_tasks(self._loop)
         for task in pending:
             task.cancel()
@@ -391,13 +391,13 @@ class EventLoopThread:
         self._loop.stop()
 
 
-def _cancel(attempt: _AsyncAttempt) -> None:
+def _cancel_asyncio_task(attempt: _AsyncJobState) -> None:
     """Cancel a job's asyncio task unless it is already cleaning up. This runs on the event loop's thread."""
     if attempt.task is not None and not attempt.is_cleaning_up:
         attempt.task.cancel()
 
 
-def _may_have_sync_thread(context: ThreadSensitiveContext) -> bool:
+def _may_have_run_sync_code(context: ThreadSensitiveContext) -> bool:
     """Return whether a job may have run sync code on a thread, whose connections then need cleaning up.
 
     Only an undocumented attribute of asgiref shows this. If the attribute is missing, always clean up, at the

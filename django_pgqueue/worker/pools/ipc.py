@@ -73,7 +73,7 @@ class ChildProcess:
         self.channel_error: BaseException | None = None
         self._outbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
         try:
-            threading.Thread(target=self._send_loop, name="pgqueue-child-line", daemon=True).start()
+            threading.Thread(target=self._send_queued_messages, name="pgqueue-child-line", daemon=True).start()
         except BaseException:
             self.wait_or_kill(0.0)
             self.channel.close()
@@ -102,19 +102,19 @@ class ChildProcess:
                 self.sent_updates[update.key] = update
                 self.send(update)
 
-    def collect_done_jobs(self) -> None:
+    def collect_successful_jobs(self) -> None:
         """Move jobs whose success is recorded in shared memory from `assigned` to the list of done jobs."""
         while (
-            self.assigned and (seconds := self._counters.get_duration(self._finished_count + 1)) is not None
+            self.assigned and (seconds := self._counters.get_job_duration(self._finished_count + 1)) is not None
         ):
             job = self.assigned.popleft()
             self.sent_updates.pop(job.lease.key, None)
             self._done.append((job, seconds))
             self._finished_count += 1
 
-    def take_done_jobs(self) -> list[tuple[ClaimedJob, float]]:
+    def pop_successful_jobs(self) -> list[tuple[ClaimedJob, float]]:
         """Return `(job, seconds)` for each success recorded in shared memory since the last call."""
-        self.collect_done_jobs()
+        self.collect_successful_jobs()
         done, self._done = self._done, []
         return done
 
@@ -122,8 +122,8 @@ class ChildProcess:
         """Return the assigned jobs that the child has started (usually at most one), and set their start
         times.
         """
-        self.collect_done_jobs()
-        started = list(islice(self.assigned, max(self._counters.started_count - self._finished_count, 0)))
+        self.collect_successful_jobs()
+        started = list(islice(self.assigned, max(self._counters.started_job_count - self._finished_count, 0)))
         for job in started:
             if job.run.started is None:
                 job.run.started = self._counters.last_started_at
@@ -156,19 +156,19 @@ class ChildProcess:
 
         Return the seconds until the pool should check this child again.
         """
-        self.collect_done_jobs()
+        self.collect_successful_jobs()
         if len(self.assigned) < 2:
             return inf
         now = time.monotonic()
         remaining = max(self._assigned_at, self._counters.last_started_at) + RECALL_AFTER_SECONDS - now
         if remaining > 0 or not has_idle_child:
             return remaining if remaining > 0 else inf
-        if self._counters.recalled_through != self._assigned_count:
-            self._counters.recalled_through = self._assigned_count
+        if self._counters.last_recalled_job_number != self._assigned_count:
+            self._counters.last_recalled_job_number = self._assigned_count
             self._reassign_at = now + RECALL_GRACE_SECONDS
         return max(self._reassign_at - now, 0.0)
 
-    def take_overdue_jobs(self) -> list[ClaimedJob]:
+    def unassign_overdue_jobs(self) -> list[ClaimedJob]:
         """Unassign and return the unstarted jobs that were recalled or have missed their start deadline.
 
         A child that is running no job after the deadline is marked as unresponsive.
@@ -185,7 +185,7 @@ class ChildProcess:
                 self.ready, self._silent_since = False, time.monotonic()
         return late
 
-    def take_returned_job(self, message: JobReturnedMessage) -> list[ClaimedJob]:
+    def unassign_declined_job(self, message: JobNotStartedMessage) -> list[ClaimedJob]:
         """Unassign a job that the child declined to start. Return it in a list, unless already reassigned."""
         if message.start_deadline != self._start_deadline:
             return []
@@ -297,7 +297,7 @@ class ChildProcess:
             self.process.kill()
             self.process.join()
 
-    def _send_loop(self) -> None:
+    def _send_queued_messages(self) -> None:
         try:
             while (message := self._outbox.get()) is not None:
                 self.channel.send(message)
@@ -338,14 +338,14 @@ class LeaseUpdate(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SendSignalsMessage:
+class SendDjangoSignalsMessage:
     """A request from the parent to a child to send the Django signals for a job's saved outcome."""
 
     write_result: WriteResult
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class JobReturnedMessage:
+class JobNotStartedMessage:
     """A child's report that it did not start a job, because the job was recalled or its deadline had passed.
 
     `start_deadline` identifies the batch, because the job may have been assigned again since.

@@ -24,15 +24,15 @@ from ...jobs.lease import ClaimedJob, uptime
 from ...jobs.outcomes import AttemptOutcome, WriteResult
 from ...log import log_extra, logger
 from ..executor import JobExecutor
-from .base import CancelStatus, ThreadGuard, run_unguarded
+from .base import CancelStatus, ThreadGuard, run_without_error_handling
 from .ipc import (
     ChildProcess,
     ControlMessage,
     JobCompletedMessage,
-    JobReturnedMessage,
+    JobNotStartedMessage,
     OutcomeMessage,
     ProgressMessage,
-    SendSignalsMessage,
+    SendDjangoSignalsMessage,
     TaskOptionsMessage,
     UnknownTaskMessage,
 )
@@ -71,7 +71,7 @@ class ProcessPool:
         on_options: Callable[[ClaimedJob], object],
         wake: Callable[[], object],
         recycle_limits: RecycleLimits = RecycleLimits(),  # noqa: B008 - immutable
-        guard: ThreadGuard = run_unguarded,
+        guard: ThreadGuard = run_without_error_handling,
     ) -> None:
         self._size = size
         self._child_settings = child
@@ -157,7 +157,7 @@ class ProcessPool:
         """Kill the child that is running the job. The caller has already decided the job's outcome."""
         with self._lock:
             for child in self._children:
-                child.collect_done_jobs()
+                child.collect_successful_jobs()
                 if child.assigned and child.assigned[0] is job:
                     job.outcome_flags.abandoned = True
                     child.killed_for = job
@@ -196,11 +196,11 @@ class ProcessPool:
             with self._lock:
                 self._spawn_missing_children()
                 self._check_children()
-                self._assign_work()
+                self._assign_work_to_idle_children()
                 for child in self._children:
                     child.send_lease_updates()
                 timeout, stopping = self._recall_waiting_jobs(), self._stopping
-            self._report_done_jobs()
+            self._report_successful_jobs()
             if stopping:
                 return self._stop_children()
             self._wait_for_messages(timeout)
@@ -226,12 +226,12 @@ class ProcessPool:
                 logger.error(
                     "Could not start a child process (%s)", error, extra=log_extra("child_start_failed")
                 )
-                self._respawn_backoff.postpone(MIN_LIFETIME_SECONDS)
+                self._respawn_backoff.postpone_respawn(MIN_LIFETIME_SECONDS)
 
     def _check_children(self) -> None:
         """Requeue jobs that were not started in time, and recycle or kill children as needed."""
         for child in self._children:
-            self._waiting.extendleft(reversed(child.take_overdue_jobs()))
+            self._waiting.extendleft(reversed(child.unassign_overdue_jobs()))
             child.recycle_if_needed(self._recycle_limits)
             child.kill_if_unresponsive()
 
@@ -245,10 +245,10 @@ class ProcessPool:
             ]
         )
 
-    def _assign_work(self) -> None:
+    def _assign_work_to_idle_children(self) -> None:
         idle = [child for child in self._children if child.is_idle]
         while self._pending_signals and idle:
-            idle[-1].send(SendSignalsMessage(write_result=self._pending_signals.popleft()))
+            idle[-1].send(SendDjangoSignalsMessage(write_result=self._pending_signals.popleft()))
         for child in idle:
             if not self._waiting:
                 return
@@ -282,7 +282,7 @@ class ProcessPool:
 
     def _handle_message(self, child: ChildProcess, message: Any) -> None:
         with self._lock:
-            child.collect_done_jobs()  # Successes in shared memory precede this message.
+            child.collect_successful_jobs()  # Successes in shared memory precede this message.
             head = child.assigned[0] if child.assigned else None
             if not child.ready:
                 child.mark_responsive()
@@ -292,9 +292,9 @@ class ProcessPool:
                 self._handle_outcome(child, message)
             case UnknownTaskMessage():
                 self._executor.unknown_tasks.record(message.task, message.reason)
-            case JobReturnedMessage():
+            case JobNotStartedMessage():
                 with self._lock:  # Requeue the job, unless it has already been reassigned.
-                    self._waiting.extendleft(child.take_returned_job(message))
+                    self._waiting.extendleft(child.unassign_declined_job(message))
             case JobCompletedMessage() | ProgressMessage() | TaskOptionsMessage():
                 if head is not None and head.lease.key == message.key:
                     self._update_running_job(head, message)
@@ -320,13 +320,13 @@ class ProcessPool:
                 run.backoff, run.no_retry_on = message.backoff, message.no_retry_on
                 self._on_options(job)
 
-    def _report_done_jobs(self) -> None:
+    def _report_successful_jobs(self) -> None:
         """Report the successes that children have recorded in shared memory."""
         for child in self._children:
             with self._lock:
-                done = child.take_done_jobs()
+                done = child.pop_successful_jobs()
                 for _, seconds in done:
-                    self._record_duration(seconds)
+                    self._record_job_duration(seconds)
             for job, seconds in done:
                 self._on_finished(job, AttemptOutcome.done(job.lease, seconds=seconds))
 
@@ -337,7 +337,7 @@ class ProcessPool:
                 return
             job = child.assigned.popleft()
             child.sent_updates.pop(message.key, None)
-            self._record_duration(message.seconds)
+            self._record_job_duration(message.seconds)
         outcome = message.outcome
         if outcome is not None:
             outcome = outcome._replace(lease=job.lease)
@@ -347,20 +347,20 @@ class ProcessPool:
         """Remove a dead child, report the outcomes of its started jobs, and requeue the others."""
         child.wait_or_kill(TICK_SECONDS)
         child.close_channel()
-        self._report_done_jobs()
+        self._report_successful_jobs()
         with self._lock:
             self._children.remove(child)
             started = child.refresh_started_jobs()
             self._waiting.extendleft(reversed([one for one in child.assigned if one not in started]))
-            self._respawn_backoff.record_exit(child, in_a_job=bool(started or child.recycle_reason))
+            self._respawn_backoff.record_child_exit(child, in_a_job=bool(started or child.recycle_reason))
         reason = child.log_exit()
         for index, job in enumerate(started):
-            outcome = self._get_outcome_after_exit(child, job, reason, is_first=index == 0)
+            outcome = self._get_job_outcome_after_child_exit(child, job, reason, is_first=index == 0)
             if outcome is not None:
                 self._on_finished(job, outcome)
         self._wake()
 
-    def _get_outcome_after_exit(
+    def _get_job_outcome_after_child_exit(
         self, child: ChildProcess, job: ClaimedJob, reason: str, *, is_first: bool
     ) -> AttemptOutcome | None:
         """Return the outcome of a job that a dead child had started, or None if it is already decided.
@@ -376,7 +376,7 @@ class ProcessPool:
             return AttemptOutcome.released(job.lease, started=True, note=reason)
         return None if job.outcome_flags.abandoned else self._executor.build_crash_outcome(job, reason)
 
-    def _record_duration(self, seconds: float) -> None:
+    def _record_job_duration(self, seconds: float) -> None:
         """Add a finished job to the statistics. The caller holds the lock."""
         self._finished_jobs += 1
         self._finished_seconds += seconds
@@ -419,15 +419,15 @@ class RespawnBackoff:
         elif time.monotonic() - self._last_ready_at > NO_CHILD_TIMEOUT_SECONDS:
             raise RuntimeError(f"no child process has started for {NO_CHILD_TIMEOUT_SECONDS:.0f} s")
 
-    def postpone(self, seconds: float) -> None:
+    def postpone_respawn(self, seconds: float) -> None:
         """Prevent new children from being started for `seconds`."""
         self._next_at = time.monotonic() + seconds
 
-    def record_exit(self, child: ChildProcess, *, in_a_job: bool) -> None:
+    def record_child_exit(self, child: ChildProcess, *, in_a_job: bool) -> None:
         """Update the backoff after a child exits. An exit during a job does not count as a startup failure."""
         lifetime = time.monotonic() - child.spawned_at
         is_early = not in_a_job and (lifetime < MIN_LIFETIME_SECONDS or not child.has_been_ready)
         self._early_exits = self._early_exits + 1 if is_early else 0
-        self.postpone(
+        self.postpone_respawn(
             min(0.1 * 2**self._early_exits, MAX_RESPAWN_DELAY_SECONDS) if self._early_exits > 1 else 0.0
         )

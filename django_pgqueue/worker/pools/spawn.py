@@ -115,7 +115,7 @@ class SharedCounters:
         self._shared = multiprocessing.get_context("spawn").RawArray("d", 4 + RESULT_BUFFER_SIZE)
 
     @property
-    def started_count(self) -> int:
+    def started_job_count(self) -> int:
         """The number of jobs that the child has started."""
         return int(self._shared[0])
 
@@ -130,15 +130,15 @@ class SharedCounters:
         return int(self._shared[2])
 
     @property
-    def recalled_through(self) -> int:
+    def last_recalled_job_number(self) -> int:
         """The sequence number of the last job that the parent has recalled for another child to run.
 
         The child must not start jobs up to this number. Only the parent writes it.
         """
         return int(self._shared[3])
 
-    @recalled_through.setter
-    def recalled_through(self, position: int) -> None:
+    @last_recalled_job_number.setter
+    def last_recalled_job_number(self, position: int) -> None:
         self._shared[3] = position
 
     def sample_memory(self) -> None:
@@ -147,7 +147,7 @@ class SharedCounters:
         if now - self._memory_sampled_at >= 1.0:
             self._memory_sampled_at, self._shared[2] = now, get_memory_mb()
 
-    def record_start(self) -> None:
+    def record_job_start(self) -> None:
         """Record that the child is starting a job."""
         self._shared[1] = time.monotonic()
         self._shared[0] += 1
@@ -161,14 +161,14 @@ class SharedCounters:
         self._shared[4 + number % RESULT_BUFFER_SIZE] = number * _MAX_MICROSECONDS + int(seconds * 1e6)
         return True
 
-    def get_duration(self, number: int) -> float | None:
+    def get_job_duration(self, number: int) -> float | None:
         """Return the duration in seconds of the child's `number`-th job, or None if no success is recorded."""
         stored_number, microseconds = divmod(
             int(self._shared[4 + number % RESULT_BUFFER_SIZE]), _MAX_MICROSECONDS
         )
         return microseconds / 1e6 if stored_number == number else None
 
-    def undo_start(self) -> None:
+    def undo_job_start(self) -> None:
         """Undo `record_start()` for a job that the child will not run."""
         self._shared[0] -= 1
 

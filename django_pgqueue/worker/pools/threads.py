@@ -26,7 +26,7 @@ from ...jobs.lease import ClaimedJob, uptime
 from ...jobs.outcomes import AttemptOutcome
 from ...log import log_extra, logger
 from ..executor import JobExecutor
-from .base import CancelStatus, ThreadContext, ThreadGuard, close_stuck_job_connections, run_unguarded
+from .base import CancelStatus, SyncJobRunner, ThreadGuard, close_stuck_job_connections, run_without_error_handling
 from .coroutines import AsyncJobRunner
 
 ASYNC_STOP_TIMEOUT_SECONDS = 0.5
@@ -54,7 +54,7 @@ class ThreadPool:
         executor: JobExecutor,
         on_finished: Callable[[ClaimedJob, AttemptOutcome | None], object],
         name: str,
-        guard: ThreadGuard = run_unguarded,
+        guard: ThreadGuard = run_without_error_handling,
     ) -> None:
         self._size = size
         self._guard = guard
@@ -71,11 +71,11 @@ class ThreadPool:
         self._stuck: dict[ClaimedJob, float] = {}  # When each job that still occupies a thread was abandoned.
         self._last_totals = (0, 0.0)
         self._stopping = False  # written by the main thread, read by the job threads
-        self._threads = [ThreadState(number, self._run_job_thread, guard) for number in range(size)]
+        self._threads = [JobThreadState(number, self._run_job_thread, guard) for number in range(size)]
         self._next_thread_number = size
         self._waker = IdleThreadWaker(
             count_finished=lambda: self._finished_count,
-            count_runnable=self._count_runnable,
+            count_runnable=self._count_runnable_jobs,
             wake_threads=self._wake_threads,
         )
 
@@ -128,7 +128,7 @@ class ThreadPool:
     @property
     def is_busy(self) -> bool:
         """Whether any job is running, including abandoned jobs."""
-        return self._busy_slots + len(self._stuck) + self._coroutines.abandoned_count > 0
+        return self._busy_slots + len(self._stuck) + self._coroutines.abandoned_job_count > 0
 
     def clean_up_stuck_jobs(self) -> list[str]:
         """Close the connections of abandoned jobs that still occupy a thread, and return their task paths."""
@@ -144,7 +144,7 @@ class ThreadPool:
             return
         state = self._find_job_thread(job)
         if state is not None:
-            self._interrupt(state, job, JobTimeout)
+            self._interrupt_job_thread(state, job, JobTimeout)
         elif self._coroutines.abandon(job):
             self._wake_threads(1)
 
@@ -165,13 +165,13 @@ class ThreadPool:
         if not forced:
             return CancelStatus.REQUESTED
         return (
-            CancelStatus.INTERRUPTED if self._interrupt(state, job, JobCancelled) else CancelStatus.DEFERRED
+            CancelStatus.INTERRUPTED if self._interrupt_job_thread(state, job, JobCancelled) else CancelStatus.DEFERRED
         )
 
-    def _find_job_thread(self, job: ClaimedJob) -> ThreadState | None:
+    def _find_job_thread(self, job: ClaimedJob) -> JobThreadState | None:
         return next((state for state in self._threads if state.job is job), None)
 
-    def _interrupt(self, state: ThreadState, job: ClaimedJob, error: type[Exception]) -> bool:
+    def _interrupt_job_thread(self, state: JobThreadState, job: ClaimedJob, error: type[Exception]) -> bool:
         """Raise `error` in a job's thread and replace the thread. Return False if the job is no longer
         running.
         """
@@ -199,7 +199,7 @@ class ThreadPool:
         while len(self._threads) < self._size:
             before, state = (
                 self._threads,
-                ThreadState(self._next_thread_number, self._run_job_thread, self._guard),
+                JobThreadState(self._next_thread_number, self._run_job_thread, self._guard),
             )
             self._threads = [*before, state]  # Add it first, because it may take a job immediately.
             try:
@@ -215,10 +215,10 @@ class ThreadPool:
         self._waiting.extend(jobs)
         if not (self._jobs_are_short and any(state.busy for state in self._threads)):
             self._wake_threads(1 if self._jobs_are_short else len(jobs))
-        if self._count_runnable():
-            self._waker.request_check()
+        if self._count_runnable_jobs():
+            self._waker.start_monitoring_waiting_jobs()
 
-    def _count_runnable(self) -> int:
+    def _count_runnable_jobs(self) -> int:
         """Return the number of waiting jobs, or 0 if no slot is free."""
         return len(self._waiting) if self._busy_slots < len(self._threads) else 0
 
@@ -252,8 +252,8 @@ class ThreadPool:
             state.thread.join(timeout / self._size)
         self._coroutines.stop(timeout=max(timeout, ASYNC_STOP_TIMEOUT_SECONDS))
 
-    def _run_job_thread(self, state: ThreadState) -> None:
-        context = ThreadContext(self._executor, name=f"{self._name} {state.number}")
+    def _run_job_thread(self, state: JobThreadState) -> None:
+        context = SyncJobRunner(self._executor, name=f"{self._name} {state.number}")
         job: ClaimedJob | None = None
         try:
             while (job := self._wait_for_job(state)) is not None:
@@ -283,7 +283,7 @@ class ThreadPool:
                 self._stuck.pop(job, None)
             context.close()
 
-    def _wait_for_job(self, state: ThreadState) -> ClaimedJob | None:
+    def _wait_for_job(self, state: JobThreadState) -> ClaimedJob | None:
         """Block until a job is available and return it. Return None when the pool is stopping.
 
         The thread is marked busy before it dequeues the job, so that `free_slots` always counts the job.
@@ -319,13 +319,13 @@ class ThreadPool:
             self._waiting.remove(next_job)
         except ValueError:  # A job thread took the slot or the job first.
             self._coroutines.release_slot()
-            if self._count_runnable():  # The reservation may have sent a thread back to sleep.
+            if self._count_runnable_jobs():  # The reservation may have sent a thread back to sleep.
                 self._wake_threads(1)
         else:
             self._coroutines.add(next_job, is_reserved=True)
             self._coroutines.start(next_job)  # This avoids waking a job thread.
 
-    def _run_sync_job(self, context: ThreadContext, state: ThreadState, job: ClaimedJob) -> bool:
+    def _run_sync_job(self, context: SyncJobRunner, state: JobThreadState, job: ClaimedJob) -> bool:
         """Run a job on this thread. Return False if the job was abandoned, in which case the thread must
         exit.
         """
@@ -344,7 +344,7 @@ class ThreadPool:
         return True
 
 
-class ThreadState:
+class JobThreadState:
     """A job thread, its current job and its counters.
 
     Only the thread itself updates the job and counters, so job threads share no lock. A shared lock would
@@ -365,7 +365,7 @@ class ThreadState:
         "thread",
     )
 
-    def __init__(self, number: int, serve: Callable[[ThreadState], None], guard: ThreadGuard) -> None:
+    def __init__(self, number: int, serve: Callable[[JobThreadState], None], guard: ThreadGuard) -> None:
         self.number = number
         self.lock = threading.Lock()
         self.busy = False
@@ -397,17 +397,17 @@ class IdleThreadWaker:
         wake_threads: Callable[[int], object],
     ) -> None:
         self._count_finished = count_finished
-        self._count_runnable = count_runnable
+        self._count_runnable_jobs = count_runnable
         self._wake_threads = wake_threads
         self._check_requested = threading.Event()
         self._stopping = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="pgqueue-waker", daemon=True)
+        self._thread = threading.Thread(target=self._monitor_waiting_jobs, name="pgqueue-waker", daemon=True)
 
     def start(self) -> None:
         """Start the thread."""
         self._thread.start()
 
-    def request_check(self) -> None:
+    def start_monitoring_waiting_jobs(self) -> None:
         """Start monitoring the waiting jobs, until none is left that an idle thread could take."""
         if not self._check_requested.is_set():
             self._check_requested.set()
@@ -417,14 +417,14 @@ class IdleThreadWaker:
         self._stopping.set()
         self._check_requested.set()
 
-    def _run(self) -> None:
+    def _monitor_waiting_jobs(self) -> None:
         while self._check_requested.wait() and not self._stopping.is_set():
             before = self._count_finished()
             self._stopping.wait(STALL_CHECK_SECONDS)
-            runnable = self._count_runnable()
+            runnable = self._count_runnable_jobs()
             if not runnable:
                 self._check_requested.clear()
-                runnable = self._count_runnable()  # clear() may have erased a concurrent request.
+                runnable = self._count_runnable_jobs()  # clear() may have erased a concurrent request.
             if runnable and self._count_finished() == before:
                 self._wake_threads(runnable)
             elif runnable:

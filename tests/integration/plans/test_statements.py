@@ -380,14 +380,14 @@ def test_a_page_of_events_is_read_and_deleted_by_the_primary_key(buffer_counts):
         )
         cursor.execute("SELECT min(id) - 1 FROM django_pgqueue_event")
         (before,) = cursor.fetchone()
-    old = prune.RecordPruner(records=Event, using=LARGE_DB, keep=14 * 24 * HOUR, page=1000)
+    old = prune.HistoryRecordPruner(records=Event, using=LARGE_DB, keep=14 * 24 * HOUR, page=1000)
     plan = get_plan(old.run_once)
     buffer_counts["prune 1000 events"] = plan.buffers
     assert plan.rows == 1
     assert plan.buffers <= 6000, plan
     assert plan.indexes == {"django_pgqueue_event_pkey"}
     assert not plan.scans_the_table
-    young = prune.RecordPruner(
+    young = prune.HistoryRecordPruner(
         records=Event, using=LARGE_DB, keep=14 * 24 * HOUR, page=1000, after=before + 30000
     )
     plan = get_plan(young.run_once)

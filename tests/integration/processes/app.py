@@ -185,9 +185,9 @@ def break_thread(name: str) -> None:
         return wrapper
 
     if name == "pgqueue-children":
-        processes.ProcessPool._assign_work = fail_after_gate_opens(processes.ProcessPool._assign_work)
+        processes.ProcessPool._assign_work_to_idle_children = fail_after_gate_opens(processes.ProcessPool._assign_work_to_idle_children)
     else:
-        base.ThreadContext.run = fail_after_gate_opens(base.ThreadContext.run)
+        base.SyncJobRunner.run = fail_after_gate_opens(base.SyncJobRunner.run)
 
 
 def fail_child_spawns() -> None:

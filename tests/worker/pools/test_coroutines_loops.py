@@ -98,7 +98,7 @@ def test_waiting_jobs_run_after_worker_gives_up_on_job_that_blocks_event_loop(
     assert harness.coroutines.abandon(blocking)
     later = harness.start(noop)
     assert {harness.next_finished()[0] for _ in range(4)} == {*behind, later}
-    assert (len(harness.coroutines), harness.coroutines.abandoned_count) == (0, 1)
+    assert (len(harness.coroutines), harness.coroutines.abandoned_job_count) == (0, 1)
     gate.set()
     wait_for_loops(1)  # The blocked loop resumes and exits.
     assert harness.started == [blocking, *behind, later]
@@ -137,7 +137,7 @@ def test_timeouts_do_not_leak_event_loops(harness: RunnerHarness) -> None:
         sleeps.get(timeout=60)
         assert harness.coroutines.abandon(claimed_job)
     wait_for_loops(0)
-    assert harness.coroutines.abandoned_count == 0
+    assert harness.coroutines.abandoned_job_count == 0
 
 
 def test_abandoned_jobs_do_not_exhaust_executor_threads(

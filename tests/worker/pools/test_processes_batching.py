@@ -9,7 +9,7 @@ import pytest
 
 from django_pgqueue.jobs.lease import ClaimedJob
 from django_pgqueue.jobs.outcomes import AttemptOutcome
-from django_pgqueue.worker.pools.ipc import RECALL_AFTER_SECONDS, ControlMessage, JobReturnedMessage
+from django_pgqueue.worker.pools.ipc import RECALL_AFTER_SECONDS, ControlMessage, JobNotStartedMessage
 from django_pgqueue.worker.pools.processes import ProcessPool
 from django_pgqueue.worker.pools.spawn import RESULT_BUFFER_SIZE, SharedCounters
 from testproject.lab.waiting import until
@@ -28,17 +28,17 @@ def assign_short_jobs(fake_child: FakeChild, jobs: int) -> tuple[ProcessPool, li
     ended: FinishedJobs = []
     pool = make_pool(1, ended=lambda claimed_job, outcome: ended.append((claimed_job, outcome)))
     pool._children = [fake_child.member]
-    pool._record_duration(0.00001)
+    pool._record_job_duration(0.00001)
     held = [make_claimed_job(make_lease_for_queue("q")._replace(job_id=number)) for number in range(jobs)]
     pool.submit(held)
-    pool._assign_work()
+    pool._assign_work_to_idle_children()
     assert list(fake_child.member.assigned) == held
     return pool, held, ended
 
 
 def run_next(fake_child: FakeChild, seconds: float = 0.001) -> None:
     """Simulate the child starting and completing its next job."""
-    fake_child.member._counters.record_start()
+    fake_child.member._counters.record_job_start()
     assert fake_child.member._counters.record_success(seconds)
 
 
@@ -47,8 +47,8 @@ def test_child_process_reports_successful_jobs_through_shared_memory(child: Call
     pool, jobs, ended = assign_short_jobs(fake_child, 5)
     for _ in range(3):
         run_next(fake_child, 0.25)
-    fake_child.member._counters.record_start()
-    pool._report_done_jobs()
+    fake_child.member._counters.record_job_start()
+    pool._report_successful_jobs()
     assert ended == [(job, AttemptOutcome.done(job.lease, None, 0.25)) for job in jobs[:3]]
     assert list(fake_child.member.assigned) == jobs[3:]
     assert fake_child.member.refresh_started_jobs() == [jobs[3]]
@@ -59,11 +59,11 @@ def test_reused_result_buffer_entry_is_not_attributed_to_wrong_job() -> None:
     """The results are stored in a ring buffer, so an entry may belong to an earlier job."""
     counters = SharedCounters()
     for number in range(1, 2 * RESULT_BUFFER_SIZE):
-        assert counters.get_duration(number) is None
-        counters.record_start()
+        assert counters.get_job_duration(number) is None
+        counters.record_job_start()
         if number % 3:
             assert counters.record_success(number / 1000)
-            assert counters.get_duration(number) == pytest.approx(number / 1000)
+            assert counters.get_job_duration(number) == pytest.approx(number / 1000)
     assert not counters.record_success(60.0)  # Long jobs are reported by message.
 
 
@@ -73,26 +73,26 @@ def test_jobs_behind_blocked_job_move_promptly_to_idle_child(
     fake_child, other = child(), child()
     pool, jobs, ended = assign_short_jobs(fake_child, 5)
     run_next(fake_child)
-    fake_child.member._counters.record_start()
+    fake_child.member._counters.record_job_start()
     until(
         lambda: pool._recall_waiting_jobs() > RECALL_AFTER_SECONDS, "no recall is due without an idle child"
     )
-    assert fake_child.member._counters.recalled_through == 0
+    assert fake_child.member._counters.last_recalled_job_number == 0
     pool._children.append(other.member)
     waits = []
 
     def is_reassigned() -> bool:
         """Run one iteration of the pool's thread."""
         pool._check_children()
-        pool._assign_work()
+        pool._assign_work_to_idle_children()
         waits.append(pool._recall_waiting_jobs())
         return bool(other.member.assigned)
 
     until(is_reassigned, "the jobs are reassigned")
     assert (list(fake_child.member.assigned), list(other.member.assigned)) == (jobs[1:2], jobs[2:])
     assert max(waits[:-1]) <= RECALL_AFTER_SECONDS  # The thread checks again promptly.
-    assert fake_child.member._counters.recalled_through == 5  # The child must not start the recalled jobs.
-    pool._report_done_jobs()
+    assert fake_child.member._counters.last_recalled_job_number == 5  # The child must not start the recalled jobs.
+    pool._report_successful_jobs()
     assert [claimed_job for claimed_job, _ in ended] == jobs[:1]
 
 
@@ -101,12 +101,12 @@ def test_job_taken_back_from_child_process_just_as_it_starts_is_not_lost(child: 
     fake_child = child()
     pool, jobs, _ = assign_short_jobs(fake_child, 2)
     (run,) = fake_child.receive_run_messages()
-    fake_child.member._counters.record_start()
-    fake_child.member._counters.recalled_through = 2
+    fake_child.member._counters.record_job_start()
+    fake_child.member._counters.last_recalled_job_number = 2
     assert fake_child.member.refresh_started_jobs() == jobs[:1]
-    fake_child.member._counters.undo_start()
+    fake_child.member._counters.undo_job_start()
     pool._handle_message(
-        fake_child.member, JobReturnedMessage(key=jobs[0].lease.key, start_deadline=run.start_deadline)
+        fake_child.member, JobNotStartedMessage(key=jobs[0].lease.key, start_deadline=run.start_deadline)
     )
     assert pool._waiting[0] is jobs[0]
     assert jobs[0].run.started is None
@@ -117,7 +117,7 @@ def test_message_from_child_process_is_attributed_to_the_job_it_is_running(child
     fake_child = child()
     pool, jobs, _ = assign_short_jobs(fake_child, 3)
     run_next(fake_child)
-    fake_child.member._counters.record_start()
+    fake_child.member._counters.record_job_start()
     message: Any = ControlMessage.READY
     pool._handle_message(fake_child.member, message)
     assert fake_child.member.assigned[0] is jobs[1]

@@ -17,18 +17,18 @@ def test_cancellation_kills_child_only_when_it_has_no_other_jobs(child: Any) -> 
     killed: list[FakeChild] = []
     fake_child.member.process.kill = lambda: killed.append(fake_child)
     pool._children = [fake_child.member]
-    pool._record_duration(0.001)  # Short jobs are assigned in batches.
+    pool._record_job_duration(0.001)  # Short jobs are assigned in batches.
     first, behind, waiting = (
         make_claimed_job(make_lease_for_queue("q")._replace(job_id=number)) for number in range(3)
     )
     pool.submit([first, behind])
-    pool._assign_work()
+    pool._assign_work_to_idle_children()
     pool.submit([waiting])
 
     assert pool.cancel(waiting, forced=False) == CancelStatus.DEQUEUED
     assert pool.take_unstarted() == []
     assert pool.cancel(first, forced=False) == CancelStatus.DEFERRED  # The job has not started.
-    fake_child.member._counters.record_start()
+    fake_child.member._counters.record_job_start()
     assert pool.cancel(first, forced=True) == CancelStatus.DEFERRED  # The child has another job.
     assert killed == []
 
@@ -45,11 +45,11 @@ def test_child_killed_for_cancellation_receives_no_more_jobs(child: Any) -> None
         make_claimed_job(make_lease_for_queue("q")._replace(job_id=number)) for number in range(2)
     )
     pool.submit([first])
-    pool._assign_work()
-    fake_child.member._counters.record_start()
+    pool._assign_work_to_idle_children()
+    fake_child.member._counters.record_job_start()
     assert pool.cancel(first, forced=False) == CancelStatus.INTERRUPTED
     fake_child.member.assigned.clear()  # The child sent an outcome just before the kill.
     pool.submit([second])
-    pool._assign_work()
+    pool._assign_work_to_idle_children()
     assert not fake_child.member.assigned
     assert pool.take_unstarted() == [second]

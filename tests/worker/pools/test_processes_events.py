@@ -18,7 +18,7 @@ from django_pgqueue.worker.pools import ipc
 from django_pgqueue.worker.pools.ipc import (
     ChildProcess,
     ControlMessage,
-    JobReturnedMessage,
+    JobNotStartedMessage,
     OutcomeMessage,
     RunJobsMessage,
 )
@@ -54,7 +54,7 @@ def simulate_killed_child(
         recycle_reason=None,
         spawned_at=time.monotonic(),
         has_been_ready=True,
-        take_done_jobs=list,
+        pop_successful_jobs=list,
         refresh_started_jobs=lambda: [victim] if victim.run.started else [],
         process=SimpleNamespace(exitcode=-9),
         wait_or_kill=lambda seconds: None,
@@ -132,32 +132,32 @@ def test_outdated_message_from_child_process_does_not_assign_job_twice(
     """A resumed child reports a missed start deadline for a job that was since assigned to it again."""
     monkeypatch.setattr(ipc, "JOB_START_TIMEOUT_SECONDS", 0.0)
     pool = make_pool(1)
-    pool._record_duration(0.001)  # Short jobs are assigned in batches.
+    pool._record_job_duration(0.001)  # Short jobs are assigned in batches.
     fake_child, other = child(), child()
     jobs = [make_claimed_job(make_lease_for_queue("default")._replace(job_id=number)) for number in (1, 2)]
     pool._children = [fake_child.member]
     pool.submit(jobs)
-    pool._assign_work()
+    pool._assign_work_to_idle_children()
     (first,) = fake_child.receive_run_messages()
     pool._check_children()
     assert not fake_child.member.assigned
     monkeypatch.setattr(ipc, "JOB_START_TIMEOUT_SECONDS", 60.0)
     pool._handle_message(
-        fake_child.member, JobReturnedMessage(key=jobs[0].lease.key, start_deadline=first.start_deadline)
+        fake_child.member, JobNotStartedMessage(key=jobs[0].lease.key, start_deadline=first.start_deadline)
     )
-    pool._assign_work()
+    pool._assign_work_to_idle_children()
     (second,) = fake_child.receive_run_messages()
     assert list(fake_child.member.assigned) == jobs
     pool._handle_message(
-        fake_child.member, JobReturnedMessage(key=jobs[1].lease.key, start_deadline=first.start_deadline)
+        fake_child.member, JobNotStartedMessage(key=jobs[1].lease.key, start_deadline=first.start_deadline)
     )
     assert list(fake_child.member.assigned) == jobs
     pool._handle_message(
-        fake_child.member, JobReturnedMessage(key=jobs[1].lease.key, start_deadline=second.start_deadline)
+        fake_child.member, JobNotStartedMessage(key=jobs[1].lease.key, start_deadline=second.start_deadline)
     )
     assert list(fake_child.member.assigned) == jobs[:1]
     pool._children.append(other.member)
-    pool._assign_work()
+    pool._assign_work_to_idle_children()
     assert [lease.job_id for lease in other.receive_run_messages()[0].leases] == [2]
 
 

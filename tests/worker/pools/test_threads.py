@@ -132,7 +132,7 @@ def test_short_jobs_share_one_thread_but_do_not_wait_behind_blocking_jobs(make_h
 
     with monkeypatch.context() as alone:
         alone.setattr(
-            harness.pool._waker, "request_check", lambda: None
+            harness.pool._waker, "start_monitoring_waiting_jobs", lambda: None
         )  # The waker would wake more threads if the first were delayed.
         harness.submit(*[lambda: threads.add(threading.get_ident())] * 200)
         harness.wait(lambda: len(harness.ended) == 250, "all have ended")
@@ -150,7 +150,7 @@ def test_no_thread_is_woken_while_async_jobs_use_all_concurrency(make_harness) -
     harness = make_harness(2)
     harness.submit(*[lambda: None] * 4, task="async")
     harness.wait(lambda: len(harness.coroutines) == 2, "two jobs have started")
-    assert (harness.pool.free_slots, harness.pool._count_runnable()) == (
+    assert (harness.pool.free_slots, harness.pool._count_runnable_jobs()) == (
         -2,
         0,
     )  # Two jobs are waiting, but neither is runnable.
