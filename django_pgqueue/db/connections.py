@@ -24,11 +24,14 @@ from .sessions import STALE_PID_KEY, get_stale_backend_pid, terminate_stale_back
 def use_dedicated_connection(
     alias: str, *, name: str, connect_timeout: int | None = None
 ) -> BaseDatabaseWrapper:
-    """Replace the current thread's connection to `alias` with an unpooled connection, and return it.
+    """Give the current thread its own unpooled connection to the database `alias`, and return it.
 
     Bypassing Django's pool ensures that a heartbeat never waits for a job's connection. Regardless of
-    DATABASES, the connection uses autocommit and READ COMMITTED, which fenced statements rely on. It opens on
-    first use, within `connect_timeout` seconds if given, with `name` as its `application_name`.
+    DATABASES, the connection uses autocommit and READ COMMITTED, because the statements that check whether a
+    worker still owns a job must see the latest committed row.
+
+    The connection opens on first use, within `connect_timeout` seconds if given. `name` becomes its
+    `application_name`.
     """
     wrapper = connections[alias].copy()
     options = {key: value for key, value in wrapper.settings_dict["OPTIONS"].items() if key != "pool"}
@@ -61,10 +64,11 @@ def is_direct_connection(alias: str) -> bool:
 
 
 def has_active_query(alias: str, pids: list[int], names: list[str]) -> bool:
-    """Return whether a backend with one of the given PIDs or application names is running a query.
+    """Return whether any of the given PostgreSQL sessions is currently running a query.
 
-    Call this on a temporary thread: it opens a new connection and then closes all of the thread's
-    connections. Connection errors propagate.
+    Sessions are identified by server process ID (`pids`) or by `application_name` (`names`). Call this
+    function on a temporary thread, because it opens a new connection and afterwards closes all of the
+    thread's connections. Connection errors propagate.
     """
     use_dedicated_connection(alias, name="pgqueue activity check")
     try:
@@ -80,7 +84,10 @@ def has_active_query(alias: str, pids: list[int], names: list[str]) -> bool:
 
 
 class BinaryCursor(StaleStatementRetryCursor):
-    """A cursor that fetches rows in binary format, because parsing text timestamps dominates reading a job."""
+    """A cursor that fetches rows in PostgreSQL's binary format.
+
+    In the text format, parsing timestamps takes most of the time needed to load a job.
+    """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -149,7 +156,11 @@ def discard_all_connections() -> None:
 
 
 def force_close_connection(connection: BaseDatabaseWrapper) -> int | None:
-    """Close a connection in any state. Return the PID of a stale backend to terminate, if there is one."""
+    """Close a database connection, even if it is broken or inside a transaction.
+
+    After a lost connection, the PostgreSQL server process may still be running. Return the PID of that
+    process so that the caller can terminate it, or None if there is no such process.
+    """
     lost_pid = get_stale_backend_pid(connection) or connection.settings_dict.get(STALE_PID_KEY)
     with suppress(Exception):
         connection.connection.close()  # Close this first, or a pool would reuse it in its current state.
@@ -203,9 +214,10 @@ def _is_testcase_atomic_block(block: transaction.Atomic) -> bool:
 
 
 def discard_connection(alias: str) -> None:
-    """Replace the current thread's connection, in any state, with a new one that opens on first use.
+    """Replace the current thread's database connection with a new one that opens on first use.
 
-    If the old connection was lost, the new one terminates its backend when it connects.
+    If the old connection was lost, its PostgreSQL server process may still hold locks. That process is
+    therefore terminated when the new connection opens.
     """
     old = connections[alias]
     lost_pid = force_close_connection(old)
@@ -286,8 +298,9 @@ def atomic_without_jit(alias: str) -> Iterator[None]:
 
 @contextmanager
 def atomic_with_lock_timeout(alias: str, *, wait: bool = False) -> Iterator[None]:
-    """Run an atomic block with a short lock timeout, unless `wait` is true. Use it for work that can be
-    retried.
+    """Run an atomic block whose statements fail quickly instead of waiting for a database lock.
+
+    Use this for work that can be retried later. If `wait` is true, no lock timeout is set.
     """
     with transaction.atomic(using=alias):
         if not wait:

@@ -120,9 +120,10 @@ if psycopg.__version__ not in ("3.2.0", "3.2.1", "3.2.2", "3.2.3"):
 
 
 class _InitialSessionState(NamedTuple):
-    """The state of a connection before its first job, and the SQL that restores it.
+    """The state of a database connection before any job used it, and the SQL to restore that state.
 
-    `prepared_names` holds the statements that the queue has prepared. It is None if psycopg or a pooler could
+    `prepared_names` holds the names of the statements that this package has prepared on the connection. The
+    field is None if this package must not prepare statements, because psycopg or a connection pooler could
     discard them.
     """
 
@@ -140,7 +141,10 @@ _INITIAL_STATES: WeakKeyDictionary[RawConnection, _InitialSessionState] = WeakKe
 def record_initial_session_state(
     raw: RawConnection, settings: Mapping[str, str], *, role: str | None, is_direct: bool
 ) -> None:
-    """Record the state of an unused connection, and the settings and role that each reset must restore."""
+    """Remember a new connection's state, so that `reset_session()` can restore it after each job.
+
+    `settings` and `role` are the PostgreSQL settings and role to apply again after each reset.
+    """
     can_prepare = is_direct and raw.prepare_threshold is None
     statements = _build_session_reset_sql(raw, settings, role, can_prepare=can_prepare)
     _INITIAL_STATES[raw] = _InitialSessionState(
@@ -170,7 +174,7 @@ def _build_session_reset_sql(
 
 
 def ping_and_set_application_name(raw: RawConnection, name: str, *, timeout: float) -> bool:
-    """Check a reset connection with one round trip, which also sets its `application_name`.
+    """Check that an idle connection still works, and set its `application_name` in the same query.
 
     Returns:
         Whether the server replied within `timeout` seconds. If not, the caller must close the connection.
@@ -199,7 +203,7 @@ def ping_and_set_application_name(raw: RawConnection, name: str, *, timeout: flo
 
 
 def reset_session(raw: RawConnection) -> bool:
-    """Reset an idle connection in autocommit mode. This takes one round trip, or two if a job ran `PREPARE`.
+    """Clear the session state that a job left on an idle autocommit connection, so that it can be reused.
 
     Returns:
         False if the caller must close the connection instead: its initial state is unknown, a job changed its
@@ -340,9 +344,10 @@ def is_idle_connection_lost(raw: RawConnection) -> bool:
 
 
 def install_pool_health_check(pool: Any) -> None:
-    """Make a pool discard connections that the server has closed, unless the pool already has a check.
+    """Add a health check to a connection pool, so that it discards connections closed by the server.
 
-    Django has no option for this. If psycopg-pool drops the private attribute, the pool is left unchanged.
+    An existing health check is kept. Django has no option for this, so a private attribute of psycopg-pool is
+    set. If that attribute does not exist, the pool is left unchanged.
     """
     if hasattr(pool, "_check") and pool._check is None:
         pool._check = check_pooled_connection

@@ -184,7 +184,10 @@ class RowErrorBackoff(Generic[RowKey]):
         return len(self._delays)
 
     def record_error(self, key: RowKey, error: BaseException) -> None:
-        """Start or double a row's backoff, and log the error if it is the row's first."""
+        """Record that a row could not be updated, so that the row is skipped for a while.
+
+        The delay doubles with each further error, up to a maximum. Only a row's first error is logged.
+        """
         previous = self._delays.pop(key, None)
         if previous is None:
             job_id = key if isinstance(key, int) else key[0]
@@ -204,7 +207,7 @@ class RowErrorBackoff(Generic[RowKey]):
             del self._delays[next(iter(self._delays))]
 
     def get_skipped_rows(self) -> list[RowKey]:
-        """Return the keys of the rows whose backoff delay has not yet passed."""
+        """Return the keys of the rows that recently failed to update and should not be retried yet."""
         if not self._delays:
             return []
         now = time.monotonic()

@@ -33,10 +33,11 @@ _sent_at: dict[tuple[str, str], float] = {}
 def notify_after_commit(state: str, *, using: str, key: str | None = None) -> None:
     """Notify workers of a ready, blocked or scheduled job after the current transaction commits.
 
-    `key` is the limit key that workers should check, because a job is blocked on it or has freed capacity.
+    For blocked jobs, `key` identifies the concurrency limit or rate limit that workers should check for jobs
+    that can now run.
 
-    Inside a transaction, every call registers a callback regardless of throttling, so that tests that count
-    `on_commit()` callbacks are deterministic.
+    Notifications are throttled. Inside a transaction, every call still registers an `on_commit()` callback,
+    so that tests that count those callbacks are deterministic.
     """
     channel = CHANNELS.get(state)
     if channel is None:
@@ -69,13 +70,19 @@ def notify_queue_changed(*, using: str) -> None:
 
 @lru_cache(maxsize=32)
 def _get_commit_callback(channel: str, using: str, key: str | None) -> Callable[[], None]:
-    """Return the `on_commit()` callback, cached so that all jobs in a large transaction share one object."""
+    """Return an `on_commit()` callback that sends a notification to the workers on `channel`.
+
+    The callback is cached, so that a transaction that enqueues many jobs does not create one per job.
+    """
     # Avoid partial(): if it raises, Django 5.2 fails while logging the error and raises into the caller.
     return lambda: _notify_unless_throttled(channel, using, key)
 
 
 def _is_channel_throttled(using: str, channel: str) -> bool:
-    """Return whether a notification was sent so recently that workers are still polling quickly."""
+    """Return whether this process notified `channel` too recently to send another notification.
+
+    Skipping the notification is safe, because workers poll frequently just after receiving one.
+    """
     return time.monotonic() - _sent_at.get((using, channel), -THROTTLE_SECONDS) < THROTTLE_SECONDS
 
 
@@ -90,7 +97,11 @@ def _notify_unless_throttled(channel: str, using: str, key: str | None) -> None:
 
 
 def _send_notification(channel: str, connection: BaseDatabaseWrapper) -> None:
-    """Send `NOTIFY` on a psycopg cursor, so that throttling does not make Django's query counts vary."""
+    """Send a PostgreSQL `NOTIFY` on the given channel.
+
+    The statement bypasses Django's query log. Whether a notification is sent depends on timing, so logging it
+    would make `assertNumQueries()` unreliable.
+    """
     connection.ensure_connection()
     with connection.wrap_database_errors, connection.connection.cursor() as cursor:
         cursor.execute(f"NOTIFY {channel}")

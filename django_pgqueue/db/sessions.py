@@ -96,7 +96,11 @@ def configure_worker_connections(*, lease: timedelta, name: str, slots: int = 1)
 
 
 def _record_reusable_connection_state(connection: BaseDatabaseWrapper, applied: Mapping[str, str] | None) -> None:
-    """Record the initial state of a connection that may be reused. `applied` is None behind a pooler."""
+    """Remember a new connection's state if later jobs may reuse it, so that it can be reset between jobs.
+
+    `applied` holds the PostgreSQL settings that the worker set on the connection, or None if the connection
+    goes through a pooler such as PgBouncer.
+    """
     configured, raw = connection.settings_dict, connection.connection
     is_pooled = bool(configured["OPTIONS"].get("pool"))
     connector = getattr(connection, CONNECTOR, None)
@@ -135,12 +139,19 @@ def get_keepalive_settings(lease: timedelta) -> dict[str, str]:
 
 
 def apply_session_settings(connection: BaseDatabaseWrapper, settings: Mapping[str, str]) -> bool:
-    """Apply PostgreSQL settings to the session. Behind a pooler, set nothing and return False."""
+    """Apply PostgreSQL settings to the connection's session, and return True.
+
+    If the connection goes through a pooler such as PgBouncer, other clients share the session. In that case,
+    change nothing and return False.
+    """
     return _set_supported_settings(connection.connection, settings) is not None
 
 
 def _set_supported_settings(raw: RawConnection, settings: Mapping[str, str]) -> dict[str, str] | None:
-    """Apply and return the settings that the server supports. Behind a pooler, set nothing and return None."""
+    """Apply the given session settings, skipping any that the server rejects, and return those applied.
+
+    If the connection goes through a pooler such as PgBouncer, change nothing and return None.
+    """
     try:
         return dict(settings) if _set_session_parameters(raw, settings) else None
     except (psycopg.DataError, psycopg.ProgrammingError, psycopg.NotSupportedError):
@@ -205,7 +216,11 @@ class ConnectionTracker:
         self.never_connected = True  # Lets the thread skip cleanup without taking the lock.
 
     def add(self, connection: BaseDatabaseWrapper) -> None:
-        """Track a connection. If the job has been abandoned, shut down the connection's socket immediately."""
+        """Start tracking a database connection that a job has opened.
+
+        If the worker has already given up on the job, after a timeout or forced cancellation, the
+        connection's socket is shut down immediately so that the job cannot run more queries.
+        """
         self.never_connected = False
         with self._lock:
             self._opened.add(connection)
@@ -214,8 +229,10 @@ class ConnectionTracker:
             shut_down_socket(connection)
 
     def get_backend_identifiers(self) -> tuple[list[int], list[str]]:
-        """Return the backend PIDs of open direct connections, and the application names of those behind a
-        pooler.
+        """Return `(pids, application_names)` for finding the tracked connections in `pg_stat_activity`.
+
+        A direct connection is identified by its server process ID. A pooler such as PgBouncer hides that ID,
+        so connections through a pooler are identified by `application_name`.
         """
         with self._lock:
             raws = [connection.connection for connection in self._opened]
@@ -240,11 +257,13 @@ class ConnectionTracker:
                 shut_down_socket(connection)
 
     def detach(self, connection: BaseDatabaseWrapper) -> bool:
-        """Remove the psycopg connection from a wrapper, so that `shut_down_sockets()` cannot affect its next
-        job.
+        """Take the psycopg connection out of its Django wrapper, so that another job can safely reuse it.
+
+        Afterwards, interrupting the current job no longer affects that psycopg connection.
 
         Returns:
-            False, without detaching, if the job was abandoned.
+            True if the connection was detached. False if the worker has already given up on the job, after a
+            timeout or forced cancellation.
         """
         with self._lock:
             if not self._is_abandoned:
@@ -252,10 +271,10 @@ class ConnectionTracker:
             return not self._is_abandoned
 
     def close_abandoned_connections(self) -> None:
-        """Close an abandoned thread's connections, so that their pools can replace them.
+        """Close the database connections of a job that was interrupted but whose thread has not exited.
 
-        Connections that are in use are skipped. Their sockets have been shut down, so those calls will
-        return.
+        This lets connection pools replace them. A connection that is in the middle of a call is skipped. Its
+        socket has already been shut down, so the call will return with an error.
         """
         with self._lock:
             opened = list(self._opened)
@@ -355,10 +374,10 @@ DEFAULT_POOL_SIZE = 4
 
 
 def add_connection_pool_options(options: Mapping[str, Any], *, slots: int) -> dict[str, Any]:
-    """Return a copy of OPTIONS whose pool, if any, resets connections between jobs and can serve `slots`
-    jobs.
+    """Return a copy of a database's OPTIONS, with its connection pool configured for use in a worker.
 
-    An explicit `max_size` is not changed.
+    The pool resets connections between jobs. Unless `max_size` is set explicitly, the pool is also made large
+    enough for `slots` concurrent jobs. OPTIONS without a pool are copied unchanged.
     """
     pool = options.get("pool")
     if not pool:

@@ -49,9 +49,11 @@ def unnest_sql(*arrays: str) -> str:
 
 
 def ready_or_blocked_state_sql(row: str, awaits_prerequisites: str = "") -> str:
-    """Return SQL for a due job's new state: blocked if it has a limit or prerequisites, otherwise ready.
+    """Return an SQL expression for the state that a job enters when its scheduled time arrives.
 
-    `awaits_prerequisites` is an optional SQL expression to use instead of the row's column.
+    The state is "blocked" if the job has a concurrency or rate limit, or waits for other jobs. Otherwise it
+    is "ready". `row` is the job's table alias. `awaits_prerequisites` is an optional SQL expression to use
+    instead of the column of that name.
     """
     awaits_prerequisites = awaits_prerequisites or f"{row}.awaits_prerequisites"
     return f"CASE WHEN {row}.limit_key IS NULL AND {awaits_prerequisites} IS NULL THEN 'ready' ELSE 'blocked' END"

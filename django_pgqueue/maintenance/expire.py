@@ -29,17 +29,16 @@ EXHAUST_BATCH = 500
 
 
 def expire(*, limit: int = EXPIRE_BATCH, using: str | None = None) -> int:
-    """Cancel up to `limit` waiting jobs that have expired by the database's clock. Return the number
-    cancelled.
-    """
+    """Cancel up to `limit` waiting jobs whose `expires_at` time has passed, and return their number."""
     return JobExpirer(using=queue_database(using)).run_once(limit)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobExpirer:
-    """Cancel jobs that did not start before their expiry time, in batches, and send their signals.
+    """Cancel waiting jobs whose expiry time has passed, and send the Django signals for them.
 
-    `on_limits_freed` is called with the limit keys of the cancelled jobs.
+    `on_limits_freed` is called with the keys of the concurrency or rate limits that applied to the cancelled
+    jobs, so that other jobs waiting on those limits can be unblocked.
     """
 
     using: str
@@ -116,11 +115,11 @@ def finalize_exhausted_jobs(
     limit: int = EXHAUST_BATCH,
     using: str | None = None,
 ) -> list[TerminatedJob]:
-    """Finish and return up to `limit` jobs whose lease has expired and that cannot run again.
+    """Mark jobs as failed or cancelled if their lease has expired and they cannot be retried.
 
-    A job is cancelled if cancellation was requested, and fails otherwise. The lease keys in `held` are
-    skipped, because the caller is running those jobs and may still renew them. If `job_ids` is given, only
-    those jobs are considered.
+    A job is cancelled if cancellation was requested, and fails otherwise. At most `limit` jobs are updated
+    and returned. `held` identifies the caller's own leases, which are skipped because the caller may still
+    renew them. If `job_ids` is given, only those jobs are considered.
     """
     params = {
         "limit": limit,
@@ -148,7 +147,7 @@ class ExhaustedJobFinalizer:
     Attributes:
         held: Returns the lease keys of the jobs that this process is running, which are skipped.
         grace: The extra seconds that a worker gets to renew an expired lease.
-        on_limits_freed: Called with the limit keys of the finished jobs.
+        on_limits_freed: Called with the keys of the finished jobs' concurrency or rate limits.
         on_finished: Called with the finished jobs.
     """
 
@@ -168,7 +167,10 @@ class ExhaustedJobFinalizer:
         self._grace = ReclaimGracePeriod(SELECT_EXHAUSTED, using=self.using, seconds=self.grace)
 
     def run_once(self) -> int:
-        """Finalize one batch, and return the number of jobs finished."""
+        """Fail or cancel one batch of jobs whose lease has expired and that cannot be retried.
+
+        Return the number of jobs updated.
+        """
         held = [*self.held(), *self.row_errors.get_skipped_rows()]
         finished: list[TerminatedJob] = []
 
@@ -196,7 +198,11 @@ class ExhaustedJobFinalizer:
         return len(finished)
 
     def get_next_delay(self) -> float | None:
-        """Return the seconds until the next lease's grace period ends, or None if there is none."""
+        """Return the seconds until expired leases should be checked again, or None if no check is pending.
+
+        A worker gets a grace period to renew an expired lease. The next check is due when the earliest grace
+        period ends.
+        """
         return self._grace.seconds_until_next_scan
 
     def record_outage(self) -> None:

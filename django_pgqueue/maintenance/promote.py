@@ -29,7 +29,10 @@ PROMOTE = f"""
 
 
 def promote(*, limit: int = 1000, using: str | None = None) -> int:
-    """Make up to `limit` scheduled jobs ready that are due by the database's clock. Return their number."""
+    """Move up to `limit` scheduled jobs that are due to the ready or blocked state.
+
+    Return the number of jobs updated. Times are compared with the database's clock.
+    """
     return len(fetch_all(PROMOTE, {"limit": limit}, queue_database(using)))
 
 
@@ -41,9 +44,7 @@ NEXT_DUE = f"""
 
 
 def next_due(*, using: str | None = None) -> float | None:
-    """Return the seconds until the next scheduled job is due by the database's clock, or None if there is
-    none.
-    """
+    """Return the seconds until the next scheduled job is due, or None if no job is scheduled."""
     return _get_delay_seconds_from_rows(fetch_all(NEXT_DUE, {}, queue_database(using)))
 
 
@@ -63,7 +64,11 @@ NEXT_DUE_EXCLUDING = NEXT_DUE.replace(_SCHEDULED, _NOT_SKIPPED)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobPromoter:
-    """Move due scheduled jobs to ready or blocked in batches. `on_blocked` is called with their limit keys."""
+    """Move scheduled jobs to the ready state when their scheduled time arrives.
+
+    A job becomes blocked instead if it waits for other jobs or has a concurrency or rate limit. `on_blocked`
+    is called with the keys of those limits, so that the worker can check them for capacity.
+    """
 
     using: str
     on_blocked: Callable[[Sequence[str]], object] | None = None
@@ -72,7 +77,7 @@ class JobPromoter:
     )
 
     def run_once(self, limit: int = 1000) -> int:
-        """Promote one batch of due jobs, and return the number promoted."""
+        """Move up to `limit` due jobs from scheduled to ready or blocked, and return their number."""
         skipped_ids = self.row_errors.get_skipped_rows()
         params = {"limit": limit, "skipped_ids": skipped_ids}
         try:
@@ -93,7 +98,7 @@ class JobPromoter:
         return _get_delay_seconds_from_rows(fetch_all(statement, {"skipped_ids": skipped_ids}, self.using))
 
     def _promote_jobs_skipping_errors(self, params: dict[str, Any]) -> list[Any]:
-        """Retry a failed batch, skipping the rows that cannot be updated."""
+        """Update due jobs in smaller groups after a batch update failed, skipping rows that cause errors."""
         promoted: list[Any] = []
 
         def promote_jobs_by_id(part: Sequence[int]) -> None:

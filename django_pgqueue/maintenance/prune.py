@@ -72,7 +72,7 @@ _IS_NOT_NEEDED = """NOT EXISTS (
 
 # Delete the page's jobs that are past retention, with their related rows. Only those jobs are locked, in id
 # order with SKIP LOCKED. Deleting by ctid saves a second index lookup per row. Returns the columns of
-# PrunedPage. {exclusions} holds any conditions that exclude jobs referenced by other tables.
+# PagePruneResult. {exclusions} holds any conditions that exclude jobs referenced by other tables.
 PRUNE = f"""{_PAGE_WITH_DUE_TIMES}, prunable AS MATERIALIZED (
         SELECT j.ctid AS place, j.id FROM django_pgqueue_job AS j
         WHERE j.id = ANY (ARRAY(SELECT id FROM aged WHERE {_PAST_RETENTION}))
@@ -97,11 +97,14 @@ PRUNE_WORKERS = """
 
 @dataclass(slots=True, kw_only=True)
 class JobPruner:
-    """Delete jobs that are past retention, scanning by ID until a page is too recent for any retention rule.
+    """Delete finished jobs that are older than their retention period.
 
-    A full scan starts from the oldest job every FULL_SCAN_INTERVAL_SECONDS. Other scans start at the first
-    page with jobs due before the next full scan, so that jobs with a long retention are not read repeatedly.
-    Workers scan independently, and skip rows that another worker is deleting.
+    The job table is scanned in ID order, one page of rows at a time. A scan ends when it reaches jobs that
+    are too recent to delete.
+
+    Every FULL_SCAN_INTERVAL_SECONDS, a scan starts from the oldest job. The scans in between skip the leading
+    pages in which nothing can be deleted yet, so that long-lived jobs are not read repeatedly. Each worker
+    scans independently, and skips rows that another worker is deleting.
     """
 
     using: str
@@ -120,7 +123,11 @@ class JobPruner:
     _next_full_scan_at: float = field(default=0.0, init=False)
 
     def run_once(self) -> int:
-        """Scan up to MAX_PAGES_PER_RUN pages, stopping after one with deletions. Return the number deleted."""
+        """Delete the next batch of old finished jobs, and return the number deleted.
+
+        The job table is read one page of rows at a time, until a page has jobs to delete or MAX_PAGES_PER_RUN
+        pages have been read.
+        """
         error_count = len(self.row_errors)  # Isolating failing rows is slow, so a new error ends the run.
         for _ in range(MAX_PAGES_PER_RUN):
             deleted = self._prune_page()
@@ -129,7 +136,11 @@ class JobPruner:
         return 0
 
     def get_next_delay(self) -> float:
-        """Return the seconds until the next run. The delay is short during a scan or if retention is short."""
+        """Return the seconds to wait before deleting old jobs again.
+
+        The delay is minimal while a scan of the job table is unfinished. Otherwise it is a fraction of the
+        shortest retention period.
+        """
         if self.is_scanning:
             return MIN_INTERVAL_SECONDS
         return max(self._shortest_retention.total_seconds() * MAX_DELAY_FRACTION, MIN_INTERVAL_SECONDS)
@@ -201,8 +212,9 @@ class JobPruner:
         return PRUNE.format(exclusions=" ".join(self.exclusions.values()))
 
     def _exclude_referenced_jobs(self, error: DatabaseError) -> None:
-        """Exclude jobs that other tables reference from pruning. This is done in SQL, because there may be
-        many.
+        """Stop trying to delete jobs that the project's own tables reference with a foreign key.
+
+        A condition is added to the delete statement for each such foreign key, and a warning is logged once.
         """
         exclusions = get_foreign_key_exclusions(self.using)
         for name in exclusions.keys() - self.exclusions.keys():
@@ -243,7 +255,7 @@ def get_foreign_key_exclusions(using: str) -> dict[str, str]:
 # Delete old events or rejections from one page in primary key order, regardless of their jobs' state. IDs
 # follow creation time closely enough, and an index on the time would slow every insert. Only old rows are
 # locked, with SKIP LOCKED. They are found by ctid, which is stable within the statement and saves a third of
-# the buffer reads. Returns the first four columns of PrunedPage.
+# the buffer reads. Returns the first four columns of PagePruneResult.
 PRUNE_RECORDS = f"""
     WITH page AS MATERIALIZED (
         SELECT ctid AS place, id, created_at < statement_timestamp() - %(keep)s::interval AS is_old FROM {{records}}
@@ -259,10 +271,10 @@ PRUNE_RECORDS = f"""
 
 @dataclass(slots=True, kw_only=True)
 class HistoryRecordPruner:
-    """Delete events or rejections older than `keep`, scanning by ID until a page contains a newer row.
+    """Delete job history rows (`Event` or `Rejection`) that are older than the duration `keep`.
 
-    The state of their job is irrelevant. If `keep` is None, nothing is deleted. Workers can run this
-    concurrently.
+    The table is scanned in ID order until newer rows are reached. Old rows are deleted even if their job is
+    unfinished. If `keep` is None, nothing is deleted. Several workers can prune at the same time.
     """
 
     records: type[Event] | type[Rejection]
@@ -278,7 +290,7 @@ class HistoryRecordPruner:
     )
 
     def run_once(self) -> int:
-        """Prune one page, and return the number of rows deleted."""
+        """Delete the next batch of old job history rows, and return the number deleted."""
         if self.keep is None:
             return 0
         params: dict[str, Any] = {"after": self.after, "limit": self.page, "keep": self.keep}
@@ -292,7 +304,7 @@ class HistoryRecordPruner:
 
     @property
     def is_scanning(self) -> bool:
-        """Whether the current scan has more pages to read."""
+        """Whether pruning is partway through the table, so that more old rows may remain to be deleted."""
         return self.after > 0
 
 
@@ -349,7 +361,7 @@ PAGE_IDS = f"SELECT id FROM {{table}} {_PAGE} ORDER BY id LIMIT %(limit)s"
 
 
 def restrict_prune_sql_to_ids(statement: str) -> str:
-    """Rewrite a prune statement to select a list of IDs (the `ids` parameter) instead of a page."""
+    """Rewrite SQL that deletes a range of old rows, so that it considers only the IDs in its `ids` parameter."""
     return statement.replace(_PAGE, "WHERE id = ANY (%(ids)s::bigint[])")
 
 
@@ -366,10 +378,11 @@ def prune_page_of_rows(
     using: str,
     wait: bool,
 ) -> PagePruneResult:
-    """Prune one page. After a database error, bisect the page to skip the rows that cannot be deleted.
+    """Delete the old rows in one page (a range of IDs) of a table, skipping rows that cannot be deleted.
 
-    If MAX_ROW_ERRORS is reached after some rows were deleted, `last_id` does not advance, so the next run
-    retries the page.
+    After a database error, the page is split in half repeatedly to find the failing rows. The search stops
+    after MAX_ROW_ERRORS such rows. If it had deleted any rows by then, the result tells the caller to process
+    the same page again.
     """
     params = {**params, "skipped_ids": row_errors.get_skipped_rows()}
     try:
@@ -403,7 +416,10 @@ def prune_page_of_rows(
 
 
 def execute_prune(params: dict[str, Any], statement: str, *, using: str, wait: bool) -> PagePruneResult:
-    """Execute PRUNE or PRUNE_RECORDS in a transaction, with a short lock timeout unless `wait` is true."""
+    """Execute a statement that deletes one batch of old rows, and return a summary of the batch.
+
+    The statement runs in a transaction with a short lock timeout, unless `wait` is true.
+    """
     with atomic_with_lock_timeout(using, wait=wait), connections[using].cursor() as cursor:
         cursor.execute(statement, params)
         return PagePruneResult(*cursor.fetchone())
@@ -461,8 +477,9 @@ def get_all_retention_rules(worker_options: Options, alias: str, *, lease: timed
 
 
 def get_history_retention_period(rules: Sequence[RetentionRule]) -> timedelta | None:
-    """Return the retention of events and rejections: the longest for failed jobs, or None to keep them
-    forever.
+    """Return how long to keep job history rows (`Event` and `Rejection`), or None to keep them forever.
+
+    The period equals the longest retention period configured for failed jobs.
     """
     longest = max(rule.keep for rule in rules if rule.state == State.FAILED)
     return None if longest >= FOREVER else longest

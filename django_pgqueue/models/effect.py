@@ -13,7 +13,7 @@ from .job import Job
 class Effect(models.Model):
     """The saved result of a job's external side effect, such as an API call.
 
-    The row is saved only if the worker's fencing token is current. Later attempts of the job receive the saved
+    The row is saved only if the worker still owns the job. Later attempts of the job receive the saved
     result instead of repeating the call.
     """
 

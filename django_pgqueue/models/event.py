@@ -10,13 +10,13 @@ from ..constants import EventKind
 
 
 class Event(models.Model):
-    """A change to a job, such as a release, a snooze or a manual retry.
+    """An entry in a job's history, such as being returned to the queue, postponed or manually retried.
 
-    Failed attempts and rejected writes have their own models, `Failure` and `Rejection`.
+    Failed attempts and writes rejected after a lost lease are stored in `Failure` and `Rejection`.
 
     Attributes:
         job_id: The job's ID. It is not a foreign key, so the event remains after the job is deleted.
-        generation: The job's generation at the time of the event.
+        generation: The job's generation (its claim counter) at the time of the event.
         actor: The worker or user that made the change.
     """
 

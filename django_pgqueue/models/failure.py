@@ -14,7 +14,7 @@ class Failure(models.Model):
     """A failed attempt of a job, with the reason and any traceback.
 
     Attributes:
-        generation: The fencing token of the attempt.
+        generation: The value of the job's claim counter during the attempt.
         claimed_at: When the job was claimed for the attempt.
         task: A copy of `Job.task`, so that failures can be grouped by task without a join.
     """

@@ -37,7 +37,7 @@ class Job(models.Model):
     Every column except `task` is nullable or has a database default, so raw SQL can enqueue a job.
 
     Attributes:
-        generation: The fencing token. Each claim increments it, and it never decreases.
+        generation: A counter that each claim increments. A worker with an older value cannot update the job.
         attempts: The attempts counted against `max_attempts`. Releasing or manually retrying the job lowers it.
         lease_until: When the current lease expires. It is set only while the job is running.
         last_attempted_at: The time of the latest claim.

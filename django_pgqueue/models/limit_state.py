@@ -13,18 +13,18 @@ from ..constants import MAX_ACTOR, MAX_LIMIT_KEY
 
 
 class LimitState(models.Model):
-    """The current limits and the token bucket of one limit key.
+    """The concurrency limit and rate limit shared by all jobs that have the same `limit_key`.
 
-    Workers copy the rule (`concurrency`, `rate` and `burst`) from the newest job with the key, and prune idle rows.
+    Workers copy `concurrency`, `rate` and `burst` from the newest such job, and delete unused rows.
     An operator can set the `*_override` fields, each of which takes precedence over the copied value.
 
     Attributes:
         concurrency: The maximum number of ready or running jobs.
         rate: The number of job starts allowed per second.
-        burst: The capacity of the token bucket.
+        burst: The capacity of the token bucket that enforces the rate limit.
         tokens: The number of tokens in the bucket at `refilled_at`.
-        job_id: The job from which the rule was copied.
-        rule_changed_at: When the rule was copied.
+        job_id: The job from which the limits were copied.
+        rule_changed_at: When the limits were copied.
         set_by: The user who last changed the overrides.
         set_at: When the overrides were last changed.
     """

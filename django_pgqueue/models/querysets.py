@@ -73,12 +73,15 @@ class JobQuerySet(QuerySet["Job"]):
         return self.filter(state__in=UNFINISHED_STATES)
 
     def with_unique_key(self, task: str, unique_key: str) -> Self:
-        """Filter to the job that reserves `unique_key` for the task path `task` (see pgqueue_job_unique_key)."""
+        """Filter to the unfinished job that prevents enqueuing a duplicate with this task and unique key."""
         reserves_key = Q(unique_until_start__isnull=True) | Q(started_at__isnull=True)
         return self.unfinished().filter(reserves_key, task=task, unique_key=unique_key)
 
     def last_claimed_by(self, lease: Any) -> Self:
-        """Filter to the job whose latest claim created `lease`, whatever its current state."""
+        """Filter to the job that `lease` belongs to, provided that the job has not been claimed again.
+
+        The job matches even if it is no longer running.
+        """
         claimed_at = FromEpochMicroseconds(lease.claimed)
         return self.filter(pk=lease.job_id, generation=lease.generation, last_attempted_at=claimed_at)
 
@@ -91,7 +94,7 @@ class JobQuerySet(QuerySet["Job"]):
         return self.filter(lease_until__gt=ClockTimestamp())
 
     def claimable(self) -> Self:
-        """Return the jobs that a claim may take, in the order of the index pgqueue_job_ready."""
+        """Return the ready jobs that a worker can claim now, ordered by highest priority and then by ID."""
         # A ready job fails these conditions only if its row was edited by hand.
         jobs = self.ready().filter(run_after__lte=Now(), generation__lt=MAX_GENERATION)
         return jobs.order_by(Negated("priority"), "id")
@@ -104,14 +107,20 @@ def count_subquery(queryset: QuerySet[Any]) -> Subquery:
 
 
 class RejectionQuerySet(QuerySet[Any]):
-    """Filters for rejected writes."""
+    """Filters for records of writes that were rejected because the worker had lost the job's lease."""
 
     def completions(self) -> Self:
-        """Return the rejected completions: writes that tried to record an attempt as successful or failed."""
+        """Return the records of workers that tried to report a job's success or failure after losing the
+        lease.
+        """
         return self.filter(action__in=(Action.COMPLETE, Action.FAIL))
 
     def for_outer_job(self) -> Self:
-        """Return the rejections of the outer query's job, excluding those of an earlier job with the same ID."""
+        """Filter to the rejected writes of one job, for use as a subquery inside a `Job` query.
+
+        Rows created before the job was enqueued are excluded, because they belong to an earlier job that had
+        the same ID.
+        """
         return self.filter(job_id=OuterRef("pk"), created_at__gte=OuterRef("enqueued_at"))
 
 

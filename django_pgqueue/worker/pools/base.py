@@ -1,6 +1,6 @@
 """The `Pool` interface that the worker loop uses, and the code that both pools run around each job.
 
-Each thread that runs sync jobs owns one `ThreadContext`, which tracks that thread's database connections and
+Each thread that runs sync jobs owns one `SyncJobRunner`, which tracks that thread's database connections and
 cleans them up after each job. Other threads only touch those connections to interrupt or clean up after a
 stuck job.
 """
@@ -41,10 +41,10 @@ class Pool(Protocol):
 
     @property
     def free_slots(self) -> int:
-        """The number of free slots, which is negative while jobs are waiting for a slot."""
+        """The number of additional jobs that the pool could start now. Negative if jobs are waiting."""
 
     def submit(self, jobs: Sequence[ClaimedJob]) -> None:
-        """Run these jobs as slots become free."""
+        """Queue claimed jobs to run as soon as the pool has a free thread or process."""
 
     def take_unstarted(self) -> list[ClaimedJob]:
         """Remove and return the jobs that have not started."""
@@ -53,19 +53,26 @@ class Pool(Protocol):
         """Return the number and total duration in seconds of the jobs finished since the last call."""
 
     def longest_wait(self) -> float:
-        """Return the seconds that the oldest waiting job has been waiting for a slot."""
+        """Return how many seconds the oldest unstarted job has been waiting for a thread or process."""
 
     def clean_up_stuck_jobs(self) -> list[str]:
-        """Close the connections of abandoned jobs that still occupy a thread, and return their task paths."""
+        """Close the database connections of jobs that were interrupted but are still running.
+
+        Return the dotted paths of those jobs' tasks.
+        """
 
     def abandon(self, job: ClaimedJob) -> None:
-        """Interrupt a job that has timed out and free its slot. The caller has already decided its outcome."""
+        """Interrupt a job that has timed out, and make room in the pool for another job.
+
+        The caller is responsible for recording the job's outcome.
+        """
 
     def cancel(self, job: ClaimedJob, *, forced: bool) -> CancelStatus:
-        """Cancel a job cooperatively where the pool supports that, or interrupt it if `forced` is true.
+        """Try to cancel one job without affecting the others, and return what was done.
 
-        No other job is affected. If the job has already finished, return DEFERRED. The caller must record the
-        outcome of a job that is DEQUEUED or INTERRUPTED.
+        If the pool supports it, a running job is only asked to stop. If `forced` is true, the job is
+        interrupted. After the status DEQUEUED or INTERRUPTED, the caller must record the job's outcome.
+        DEFERRED means that nothing was done, for example because the job has already finished.
         """
 
 
@@ -93,9 +100,9 @@ class SyncJobRunner:
         self.cleanup_error: Exception | None = None  # Once set, this thread must not run more jobs.
 
     def run(self, job: ClaimedJob) -> tuple[AttemptOutcome | None, float]:
-        """Run a job and return its outcome and its duration in seconds.
+        """Run a job on the current thread, and return its outcome and its duration in seconds.
 
-        JobTimeout can propagate if the job is abandoned just as it finishes.
+        JobTimeout can propagate to the caller if the job times out just as it finishes.
         """
         job.connections = self.sessions
         outcome = self._executor.run(job)
@@ -118,14 +125,18 @@ class SyncJobRunner:
 
 
 def run_without_error_handling(role: str, body: Callable[[], None]) -> None:
-    """Call `body` without error handling. This is the `ThreadGuard` of a pool that has no worker."""
+    """Call a thread's main function, `body`, and let any exception propagate.
+
+    Pools use this by default. A worker supplies its own wrapper, which logs exceptions and stops the worker.
+    """
     body()
 
 
 def close_stuck_job_connections(abandoned_at: Mapping[ClaimedJob, float]) -> list[str]:
-    """Close the connections of jobs abandoned over STUCK_AFTER_SECONDS ago, and return their task paths.
+    """Close the database connections of jobs still running STUCK_AFTER_SECONDS after being interrupted.
 
-    `abandoned_at` maps each job to the `time.monotonic()` value at which it was abandoned.
+    `abandoned_at` maps each job to the `time.monotonic()` value at which the worker interrupted it. Return
+    the dotted task paths of the stuck jobs.
     """
     stuck_jobs = [
         job for job, since in list(abandoned_at.items()) if time.monotonic() - since > STUCK_AFTER_SECONDS

@@ -114,11 +114,12 @@ class ChildJobRunner:
             self._send_to_parent(ControlMessage.READY)
 
     def _try_start_job(self, job: ClaimedJob, position: int, start_deadline: float) -> bool:
-        """Record a job's start and return True, unless the parent has recalled it or its deadline has passed.
+        """Mark a job as started in shared memory, and return whether this child process may run it.
 
-        The conditions are checked again after recording the start. The parent may reassign the job if it sees
-        no recorded start after the deadline or shortly after a recall. A skipped job is returned to the
-        parent with a message, unless the parent had already recalled it.
+        The child must skip the job if `start_deadline` has passed, or if the parent process has taken the job
+        back to give it to another child. Both conditions are checked again after marking the start, so that
+        two children never run the same job. The parent is notified about a skipped job, unless the parent had
+        already taken it back.
         """
         counters, key = self._counters, job.lease.key
         is_recalled = position <= counters.last_recalled_job_number

@@ -50,11 +50,11 @@ _EAGER_START: dict[str, Any] = {"eager_start": True} if sys.version_info >= (3, 
 class AsyncJobRunner:
     """Run async jobs on an event loop that is created on first use.
 
-    Outcomes are passed to `on_finished`, or to `on_postponed` if no event loop could be created.
+    Each job's outcome is passed to `on_finished`, or to `on_postponed` if no event loop could be created.
 
-    Blocking code in a coroutine delays other async jobs, but not job threads or the heartbeat. An abandoned
-    job may permanently block its loop or the loop's executor threads. That loop therefore keeps only the jobs
-    it has started, and all other jobs move to a new loop.
+    Blocking code in a coroutine delays other async jobs, but not job threads or the heartbeat. A job that
+    timed out or was forcibly cancelled may block the event loop permanently. Jobs that have not started yet
+    are therefore moved to a new event loop.
     """
 
     def __init__(
@@ -79,17 +79,22 @@ class AsyncJobRunner:
         self.seconds = 0.0
 
     def __len__(self) -> int:
-        """Return the number of slots that async jobs occupy or have reserved."""
+        """Return how many async jobs count against the worker's concurrency, including those about to be
+        added.
+        """
         # Read reservations first, so that one that concurrently becomes an attempt is not missed.
         return self._reserved + len(self.attempts)
 
     @property
     def abandoned_job_count(self) -> int:
-        """The number of abandoned jobs that are still running."""
+        """The number of async jobs that are still running after a timeout or forced cancellation."""
         return len(self._abandoned_at)
 
     def clean_up_stuck_jobs(self) -> list[str]:
-        """Close the connections of abandoned jobs that still occupy a thread, and return their task paths."""
+        """Close the database connections of async jobs that were interrupted but are still running.
+
+        Return the dotted paths of those jobs' tasks.
+        """
         with self._lock:
             abandoned_at, loops = dict(self._abandoned_at), list(self._loops)
         return close_stuck_job_connections(abandoned_at) + [
@@ -97,17 +102,23 @@ class AsyncJobRunner:
         ]
 
     def reserve_slot(self) -> None:
-        """Reserve a slot before trying to take a waiting job, which a job thread may take first."""
+        """Reserve one unit of the worker's concurrency for an async job that is about to be added.
+
+        If another thread takes the job first, undo the reservation with `release_slot()`.
+        """
         with self._lock:
             self._reserved += 1
 
     def release_slot(self) -> None:
-        """Release a reserved slot that was not used."""
+        """Release the capacity that `reserve_slot()` reserved for an async job that was not added."""
         with self._lock:
             self._reserved -= 1
 
     def add(self, job: ClaimedJob, *, is_reserved: bool = False) -> None:
-        """Assign a slot to an async job, using an earlier reservation if `is_reserved` is true."""
+        """Register an async job, so that it counts against the worker's concurrency.
+
+        Pass `is_reserved=True` if `reserve_slot()` has already been called for the job.
+        """
         with self._lock:
             self.attempts[job] = _AsyncJobState()
             self._reserved -= is_reserved
@@ -118,10 +129,10 @@ class AsyncJobRunner:
         self._submit_jobs_to_event_loop([job])
 
     def abandon(self, job: ClaimedJob) -> bool:
-        """Cancel a job's coroutine and free its slot immediately, because the coroutine may ignore
-        cancellation.
+        """Cancel a job's coroutine without waiting for it to exit. Return False if the job is not running.
 
-        Return False if the job is not running.
+        The job stops counting against the worker's concurrency immediately, because a coroutine may ignore
+        cancellation.
         """
         with self._lock:
             job.outcome_flags.abandoned = True
@@ -148,9 +159,10 @@ class AsyncJobRunner:
         return True
 
     def cancel(self, job: ClaimedJob, *, forced: bool) -> CancelStatus:
-        """Cancel a job's coroutine. The job keeps its slot until it exits, unless `forced` abandons it.
+        """Cancel an async job's coroutine, and return what was done.
 
-        A coroutine that catches CancelledError keeps running, like a sync job that never calls `check()`.
+        A coroutine that catches CancelledError keeps running. The job counts against the worker's concurrency
+        until the coroutine exits, unless `forced` is true.
         """
         with self._lock:
             attempt = self.attempts.get(job)
@@ -222,7 +234,10 @@ class AsyncJobRunner:
         )
 
     async def _run_job(self, job: ClaimedJob, attempt: _AsyncJobState) -> None:
-        """Run one job. Its sync code, and therefore its connections, use a thread that no other job shares."""
+        """Run one async job, clean up its database connections, and report its outcome.
+
+        Synchronous code that the job calls, such as ORM queries, runs on a thread that no other job shares.
+        """
         task, sessions = job.lease.task, ConnectionTracker()
         outcome: AttemptOutcome | None = None
         try:
@@ -234,9 +249,9 @@ class AsyncJobRunner:
                         await sync_to_async(enable_connection_reuse)(sessions)
                 with self._lock:
                     if attempt.is_finished or job.lease_state.cancel_requested:
-                        return  # The job has moved to another loop, or _release_if_unstarted() releases it.
+                        return  # The job has moved to another loop, or _release_job_if_unstarted() releases it.
                     attempt.has_started = True
-                    # An eager task gets here before _start_on_loop() has stored it.
+                    # An eager task gets here before _start_job_on_event_loop() has stored it.
                     attempt.task = asyncio.current_task()
                 job.connections = sessions
                 outcome = await self._executor.arun(job)
@@ -249,7 +264,7 @@ class AsyncJobRunner:
                 self._finish_job(job, attempt, outcome)
 
     def _release_job_if_unstarted(self, job: ClaimedJob, attempt: _AsyncJobState) -> None:
-        """Release a job whose coroutine was cancelled before it started, and so reported no outcome."""
+        """Return a job to the queue if its coroutine was cancelled before the job could start."""
         if not attempt.is_finished:
             self._finish_job(job, attempt, AttemptOutcome.released(job.lease))
 
@@ -266,7 +281,7 @@ class AsyncJobRunner:
 
 
 class _AsyncJobState:
-    """The state of an async job that occupies a slot: its submission time, event loop and asyncio task."""
+    """The state of an async job in the pool, including its submission time, event loop and asyncio task."""
 
     __slots__ = ("has_started", "is_cleaning_up", "is_finished", "loop", "submitted_at", "task")
 
@@ -280,7 +295,7 @@ class _AsyncJobState:
 
 
 class EventLoopThread:
-    """An asyncio event loop on its own thread, which runs until it is stopped, or is retired and idle.
+    """An asyncio event loop that runs async jobs on a dedicated thread.
 
     A job cannot terminate the loop, even by calling `loop.stop()` or raising SystemExit. The constructor
     raises RuntimeError or OSError if the system is out of threads or file descriptors.
@@ -307,12 +322,15 @@ class EventLoopThread:
 
     @property
     def has_running_threads(self) -> bool:
-        """Whether the loop's thread is alive, or an abandoned job may still occupy an executor thread."""
+        """Whether the event loop's thread is alive, or an interrupted job may still be using an executor
+        thread.
+        """
         return self._thread.is_alive() or bool(self._count_executor_threads() and self.abandoned_tasks)
 
     def get_stuck_tasks(self, seconds: float) -> list[str]:
-        """Return the task paths of abandoned jobs that occupy executor threads `seconds` after the loop
-        closed.
+        """Return the dotted task paths of interrupted jobs that are still blocking an executor thread.
+
+        The list is empty until the event loop has been closed for longer than `seconds`.
         """
         if (
             not self.abandoned_tasks
@@ -417,7 +435,10 @@ def _clean_up_sync_thread(outcome: AttemptOutcome | None) -> None:
 
 
 class _ConnectionReleasingExecutor(ThreadPoolExecutor):
-    """The loop's default executor. Its threads serve many jobs, so connections are released after each call."""
+    """The event loop's default executor, which releases database connections after each call.
+
+    Its threads are shared by many jobs, and one job must not inherit another's connection state.
+    """
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Run `function` on an executor thread, and release its database connections afterwards."""

@@ -57,7 +57,7 @@ class ChildProcess:
         self.process = process
         self.channel = channel
         self.assigned: deque[ClaimedJob] = deque()
-        self._done: list[tuple[ClaimedJob, float]] = []  # Drained by take_done_jobs().
+        self._done: list[tuple[ClaimedJob, float]] = []  # Drained by pop_successful_jobs().
         self.ready = False  # Whether the child is believed to be responsive.
         self.has_been_ready = False
         self.spawned_at = self._silent_since = time.monotonic()
@@ -103,7 +103,10 @@ class ChildProcess:
                 self.send(update)
 
     def collect_successful_jobs(self) -> None:
-        """Move jobs whose success is recorded in shared memory from `assigned` to the list of done jobs."""
+        """Read from shared memory which jobs the child process has completed successfully.
+
+        Those jobs are removed from `assigned` and kept until `pop_successful_jobs()` is called.
+        """
         while (
             self.assigned and (seconds := self._counters.get_job_duration(self._finished_count + 1)) is not None
         ):
@@ -113,14 +116,18 @@ class ChildProcess:
             self._finished_count += 1
 
     def pop_successful_jobs(self) -> list[tuple[ClaimedJob, float]]:
-        """Return `(job, seconds)` for each success recorded in shared memory since the last call."""
+        """Return `(job, duration in seconds)` for the jobs that the child has newly marked as successful.
+
+        The child process marks them in shared memory. Each job is returned only once.
+        """
         self.collect_successful_jobs()
         done, self._done = self._done, []
         return done
 
     def refresh_started_jobs(self) -> list[ClaimedJob]:
-        """Return the assigned jobs that the child has started (usually at most one), and set their start
-        times.
+        """Return the unfinished jobs that the child process has started (usually at most one).
+
+        Any missing start time on the parent's copies of these jobs is filled in from shared memory.
         """
         self.collect_successful_jobs()
         started = list(islice(self.assigned, max(self._counters.started_job_count - self._finished_count, 0)))
@@ -152,9 +159,10 @@ class ChildProcess:
         self._assigned_count += len(jobs)
 
     def recall_waiting_jobs(self, *, has_idle_child: bool) -> float:
-        """Recall the jobs queued behind a long-running job, if another child is idle and could run them.
+        """Tell this child process not to start jobs that are queued behind a slow job.
 
-        Return the seconds until the pool should check this child again.
+        This happens only if another child is idle and could run those jobs instead. Return the seconds until
+        the pool should check this child again.
         """
         self.collect_successful_jobs()
         if len(self.assigned) < 2:
@@ -169,9 +177,10 @@ class ChildProcess:
         return max(self._reassign_at - now, 0.0)
 
     def unassign_overdue_jobs(self) -> list[ClaimedJob]:
-        """Unassign and return the unstarted jobs that were recalled or have missed their start deadline.
+        """Take back and return the jobs that this child process did not start in time.
 
-        A child that is running no job after the deadline is marked as unresponsive.
+        This includes jobs that the parent has told the child not to start. A child that missed the start
+        deadline without being busy with another job is marked as unresponsive.
         """
         if not self.assigned or time.monotonic() <= self._reassign_at:
             return []
@@ -186,7 +195,10 @@ class ChildProcess:
         return late
 
     def unassign_declined_job(self, message: JobNotStartedMessage) -> list[ClaimedJob]:
-        """Unassign a job that the child declined to start. Return it in a list, unless already reassigned."""
+        """Take back a job that the child process has reported it will not start.
+
+        Return a list containing the job, or an empty list if the job has already been reassigned.
+        """
         if message.start_deadline != self._start_deadline:
             return []
         returned = [job for job in self.assigned if job.lease.key == message.key]
@@ -202,7 +214,11 @@ class ChildProcess:
         self.ready = self.recycle_reason is None
 
     def record_job_finished(self, rejections: RejectionCounts | None = None) -> None:
-        """Count a finished job, and add the child's rejected writes to the worker's statistics."""
+        """Count a job that the child process has finished.
+
+        `rejections` counts the child's writes that were rejected because a lease was lost. Those counts are
+        added to the worker's statistics.
+        """
         self._finished_count += 1
         if rejections:
             REJECTION_COUNTER.add(rejections)
@@ -315,10 +331,11 @@ class ControlMessage(Enum):
 
 
 class RunJobsMessage(NamedTuple):
-    """A request from the parent to run jobs in order. Jobs not started by `start_deadline` are reassigned.
+    """A message that asks a child process to run a batch of jobs in order.
 
-    `position` is the first job's sequence number among all jobs assigned to this child. The child compares it
-    with `SharedCounters.recalled_through`.
+    The parent reassigns jobs that have not started by `start_deadline`. The jobs sent to a child are numbered
+    consecutively, so that the parent can take them back by number. `position` is the number of this batch's
+    first job.
     """
 
     leases: list[Lease]
@@ -346,9 +363,10 @@ class SendDjangoSignalsMessage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobNotStartedMessage:
-    """A child's report that it did not start a job, because the job was recalled or its deadline had passed.
+    """A message from a child process saying that it will not start a job that was assigned to it.
 
-    `start_deadline` identifies the batch, because the job may have been assigned again since.
+    Either the parent took the job back, or the deadline for starting it passed. `start_deadline` identifies
+    the assignment, because the same job may have been assigned again since.
     """
 
     key: LeaseKey
@@ -357,7 +375,10 @@ class JobNotStartedMessage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobCompletedMessage:
-    """A child's report that a job has committed its own completion. `result` is JSON text."""
+    """A message from a child process saying that a job's own code has marked it as done in the database.
+
+    `result` is the job's result as JSON text.
+    """
 
     key: LeaseKey
     result: str | None = field(repr=False)
@@ -374,10 +395,11 @@ class ProgressMessage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TaskOptionsMessage:
-    """A child's report of the options that apply to a job from the time `since`, such as its task's timeout.
+    """A message in which a child process tells the parent a job's timeout, lease and retry options.
 
-    The parent must not run project code, so `backoff` excludes user-defined functions. `no_retry_on` contains
-    only the errors that the parent reports: JobTimeout and JobCrashed.
+    The options apply from the time `since`. The parent must not run project code, so `backoff` excludes
+    user-defined functions. `no_retry_on` is limited to the errors that the parent itself records, which are
+    JobTimeout and JobCrashed.
     """
 
     key: LeaseKey
@@ -398,10 +420,11 @@ class UnknownTaskMessage:
 
 
 class OutcomeMessage(NamedTuple):
-    """A child's report of a job's outcome and duration. Plain successes use `SharedCounters` instead.
+    """A message in which a child process tells the parent a job's outcome and duration.
 
-    `outcome` is None if there is nothing to save. `rejections` counts the child's rejected writes since its
-    previous report.
+    Short successful jobs with nothing else to report are recorded in shared memory instead. `outcome` is None
+    if there is nothing to save. `rejections` counts the writes rejected because of a lost lease since the
+    child's previous report.
     """
 
     key: LeaseKey

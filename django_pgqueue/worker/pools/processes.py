@@ -142,19 +142,20 @@ class ProcessPool:
             return unstarted
 
     def send_signals(self, write_result: WriteResult) -> None:
-        """Have an idle child send the Django signals for a job's saved outcome."""
+        """Ask an idle child process to send the Django signals for a job whose outcome has been saved."""
         with self._lock:
             self._pending_signals.append(write_result)
         self._wake_pool_thread()
 
     def clean_up_stuck_jobs(self) -> list[str]:
-        """Return an empty list. Jobs cannot get stuck in this pool, because abandoning a job kills its
-        process.
+        """Return an empty list, because the process pool has no stuck jobs to clean up.
+
+        A job that times out is stopped by killing its process.
         """
         return []
 
     def abandon(self, job: ClaimedJob) -> None:
-        """Kill the child that is running the job. The caller has already decided the job's outcome."""
+        """Stop a job by killing its child process. The caller is responsible for recording the job's outcome."""
         with self._lock:
             for child in self._children:
                 child.collect_successful_jobs()
@@ -236,7 +237,10 @@ class ProcessPool:
             child.kill_if_unresponsive()
 
     def _recall_waiting_jobs(self) -> float:
-        """Recall jobs queued behind long jobs if a child is idle. Return the seconds until the next check."""
+        """Take back jobs that are waiting behind a slow job, so that an idle child process can run them.
+
+        Return the seconds until the children should be checked again.
+        """
         has_idle_child = any(child.is_idle for child in self._children)
         return min(
             [
@@ -260,7 +264,10 @@ class ProcessPool:
             child.assign_jobs([self._waiting.popleft() for _ in range(count)])
 
     def _get_batch_size(self, idle: int) -> int:
-        """Return the batch size for each of `idle` children, based on recent job durations."""
+        """Return how many jobs to send to a child process per batch, based on recent job durations.
+
+        `idle` is the number of idle children that share the waiting jobs.
+        """
         if self._mean_seconds is None:
             return 1
         max_size = min(MAX_BATCH_SIZE, int(MAX_BATCH_SECONDS / max(self._mean_seconds, 1e-6)))
@@ -321,7 +328,7 @@ class ProcessPool:
                 self._on_options(job)
 
     def _report_successful_jobs(self) -> None:
-        """Report the successes that children have recorded in shared memory."""
+        """Call `on_finished` for each job that a child process has marked as successful in shared memory."""
         for child in self._children:
             with self._lock:
                 done = child.pop_successful_jobs()
@@ -363,9 +370,10 @@ class ProcessPool:
     def _get_job_outcome_after_child_exit(
         self, child: ChildProcess, job: ClaimedJob, reason: str, *, is_first: bool
     ) -> AttemptOutcome | None:
-        """Return the outcome of a job that a dead child had started, or None if it is already decided.
+        """Decide the outcome of a job whose child process exited after starting it.
 
-        `is_first` is true for the earliest job whose outcome the child did not report.
+        Only the earliest unfinished job (`is_first`) can be recorded as crashed. Later jobs are returned to
+        the queue. Return None if the worker has already recorded a timeout or cancellation for the job.
         """
         if job.run.completed:
             return AttemptOutcome.from_completed_job(job)

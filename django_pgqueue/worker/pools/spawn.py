@@ -1,7 +1,7 @@
 """Start a child of the process pool, with its message channel, shared counters and recycling limits.
 
 The pool's thread calls `spawn()`. Each process owns one end of the `MessageChannel`. The child writes the
-`SharedCounters`, except for `recalled_through`, which the parent writes.
+`SharedCounters`, except for `last_recalled_job_number`, which the parent writes.
 
 The child imports this module before Django is set up, so it must not import models.
 """
@@ -61,10 +61,10 @@ def spawn(settings: ChildSettings) -> tuple[BaseProcess, MessageChannel, SharedC
 
 
 def die_with_parent(parent: int) -> None:
-    """Ask Linux to kill this process when the parent thread that started it exits. Do nothing on other
-    systems.
+    """Ask Linux to kill this child process when the parent's thread that started it exits.
 
-    Python code cannot do this while a job holds the GIL or the process is suspended.
+    The kernel does this even while a job holds the GIL or the process is suspended, which Python code could
+    not. Other operating systems are not supported, and the request is skipped there.
     """
     with suppress(OSError, AttributeError):
         ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
@@ -131,9 +131,10 @@ class SharedCounters:
 
     @property
     def last_recalled_job_number(self) -> int:
-        """The sequence number of the last job that the parent has recalled for another child to run.
+        """The sequence number of the last job that the parent has taken back from this child process.
 
-        The child must not start jobs up to this number. Only the parent writes it.
+        Jobs are numbered in the order they were sent to the child. The child must not start any job up to
+        this number, because the parent will reassign those jobs. Only the parent writes this value.
         """
         return int(self._shared[3])
 
@@ -169,7 +170,7 @@ class SharedCounters:
         return microseconds / 1e6 if stored_number == number else None
 
     def undo_job_start(self) -> None:
-        """Undo `record_start()` for a job that the child will not run."""
+        """Undo `record_job_start()` for a job that the child will not run."""
         self._shared[0] -= 1
 
 

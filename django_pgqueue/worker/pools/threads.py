@@ -5,8 +5,8 @@ Job threads pop from the deque without a lock. They run sync jobs themselves and
 `AsyncJobRunner`. When an async job finishes, the event loop's thread may take the next async job from the
 deque directly.
 
-Each job thread owns a `ThreadState` with its current job and counters. Other threads read it and use it to
-wake the thread. `ThreadState.lock` ensures that a timeout or cancellation interrupts only the job that it was
+Each job thread owns a `JobThreadState` with its current job and counters. Other threads read it and use it to
+wake the thread. `JobThreadState.lock` ensures that a timeout or cancellation interrupts only the job that it was
 meant for.
 """
 
@@ -88,7 +88,7 @@ class ThreadPool:
 
     @property
     def free_slots(self) -> int:
-        """The number of free slots, which is negative while jobs are waiting for a slot."""
+        """The number of additional jobs that the pool could start now. Negative if jobs are waiting."""
         # Read this first, so that a job that is moving to a thread may be counted twice but is never missed.
         waiting = len(self._waiting)
         return len(self._threads) - waiting - self._busy_slots
@@ -100,7 +100,8 @@ class ThreadPool:
     def take_duration_stats(self) -> tuple[int, float]:
         """Return the number and total duration in seconds of the jobs finished since the last call.
 
-        The worker loop calls this on every iteration, so it also retries starting any missing threads.
+        This method also retries starting any job threads that previously failed to start. The retry happens
+        here because the worker's main loop calls this method on every iteration.
         """
         if len(self._threads) < self._size:
             self._start_missing_threads()
@@ -119,7 +120,7 @@ class ThreadPool:
         return self._coroutines.finished_count + sum([state.finished_count for state in self._threads])
 
     def longest_wait(self) -> float:
-        """Return the seconds that the oldest waiting job has been waiting for a slot."""
+        """Return how many seconds the oldest unstarted job has been waiting for a thread."""
         try:
             return uptime() - self._waiting[0].held_since
         except IndexError:
@@ -127,18 +128,21 @@ class ThreadPool:
 
     @property
     def is_busy(self) -> bool:
-        """Whether any job is running, including abandoned jobs."""
+        """Whether any job is running, including jobs that were interrupted but have not stopped yet."""
         return self._busy_slots + len(self._stuck) + self._coroutines.abandoned_job_count > 0
 
     def clean_up_stuck_jobs(self) -> list[str]:
-        """Close the connections of abandoned jobs that still occupy a thread, and return their task paths."""
+        """Close the database connections of jobs that were interrupted but are still running.
+
+        Return the dotted paths of those jobs' tasks.
+        """
         return [*close_stuck_job_connections(self._stuck), *self._coroutines.clean_up_stuck_jobs()]
 
     def abandon(self, job: ClaimedJob) -> None:
-        """Interrupt a job that has timed out, and replace its thread.
+        """Interrupt a job that has timed out, and start a new thread in place of the job's thread.
 
         JobTimeout is raised in the old thread when it next runs Python code. A thread that is blocked in a C
-        call stays alive, but its fenced writes are rejected.
+        call stays alive, but can no longer make writes that require owning the job.
         """
         if job.outcome_flags.abandoned:
             return
@@ -172,8 +176,9 @@ class ThreadPool:
         return next((state for state in self._threads if state.job is job), None)
 
     def _interrupt_job_thread(self, state: JobThreadState, job: ClaimedJob, error: type[Exception]) -> bool:
-        """Raise `error` in a job's thread and replace the thread. Return False if the job is no longer
-        running.
+        """Raise `error` in the thread that is running a job, and start a replacement thread.
+
+        Return False if the job is no longer running.
         """
         with state.lock:  # Prevents the thread from moving on to another job.
             if state.job is not job:
@@ -219,13 +224,11 @@ class ThreadPool:
             self._waker.start_monitoring_waiting_jobs()
 
     def _count_runnable_jobs(self) -> int:
-        """Return the number of waiting jobs, or 0 if no slot is free."""
+        """Return the number of jobs waiting to start, or 0 if the pool has no capacity to start any."""
         return len(self._waiting) if self._busy_slots < len(self._threads) else 0
 
     def _wake_threads(self, count: int) -> None:
-        """Wake up to `count` idle threads. The first threads are preferred, because they were used most
-        recently.
-        """
+        """Wake up to `count` idle job threads, preferring those that were used most recently."""
         for state in self._threads:
             if count <= 0:
                 break
@@ -326,8 +329,9 @@ class ThreadPool:
             self._coroutines.start(next_job)  # This avoids waking a job thread.
 
     def _run_sync_job(self, context: SyncJobRunner, state: JobThreadState, job: ClaimedJob) -> bool:
-        """Run a job on this thread. Return False if the job was abandoned, in which case the thread must
-        exit.
+        """Run a synchronous job on this thread, and return whether the thread may run more jobs.
+
+        After a timeout or forced cancellation, the pool replaces the thread, so the thread must exit.
         """
         outcome, seconds = context.run(job)
         with state.lock:
@@ -408,7 +412,10 @@ class IdleThreadWaker:
         self._thread.start()
 
     def start_monitoring_waiting_jobs(self) -> None:
-        """Start monitoring the waiting jobs, until none is left that an idle thread could take."""
+        """Ask the background thread to watch the waiting jobs, and to wake idle job threads if they stall.
+
+        Monitoring ends when no waiting job remains that an idle thread could run.
+        """
         if not self._check_requested.is_set():
             self._check_requested.set()
 
