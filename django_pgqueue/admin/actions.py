@@ -106,25 +106,25 @@ JOB_ACTIONS = {
 @admin.action(permissions=["retry"], description=gettext_lazy("Retry selected finished jobs"))
 def retry_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Make the selected finished jobs ready to run again."""
-    return _run_list_action(job_admin, request, RETRY, queryset, "retry_jobs")
+    return _run_action_on_selected_jobs(job_admin, request, RETRY, queryset, "retry_jobs")
 
 
 @admin.action(permissions=["run_now"], description=gettext_lazy("Run selected scheduled jobs now"))
 def run_jobs_now(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Make the selected scheduled jobs ready immediately."""
-    return _run_list_action(job_admin, request, RUN_NOW, queryset, "run_jobs_now")
+    return _run_action_on_selected_jobs(job_admin, request, RUN_NOW, queryset, "run_jobs_now")
 
 
 @admin.action(permissions=["cancel"], description=gettext_lazy("Cancel selected jobs"))
 def cancel_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Cancel the selected waiting jobs, and request cancellation of the running ones."""
-    return _run_list_action(job_admin, request, CANCEL, queryset, "cancel_jobs")
+    return _run_action_on_selected_jobs(job_admin, request, CANCEL, queryset, "cancel_jobs")
 
 
 @admin.action(permissions=["reschedule"], description=gettext_lazy("Reschedule selected jobs"))
 def reschedule_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Prompt for a time and reschedule the selected waiting jobs."""
-    return _run_list_action(job_admin, request, RESCHEDULE, queryset, "reschedule_jobs")
+    return _run_action_on_selected_jobs(job_admin, request, RESCHEDULE, queryset, "reschedule_jobs")
 
 
 @admin.action(
@@ -132,13 +132,13 @@ def reschedule_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any
 )
 def move_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Prompt for a new queue or priority and apply it to the selected waiting jobs."""
-    return _run_list_action(job_admin, request, MOVE, queryset, "move_jobs")
+    return _run_action_on_selected_jobs(job_admin, request, MOVE, queryset, "move_jobs")
 
 
 @admin.action(permissions=["revoke_lease"], description=gettext_lazy("Revoke the leases of selected jobs"))
 def revoke_leases(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Make the selected running jobs ready again. Later writes under their old leases are rejected."""
-    return _run_list_action(job_admin, request, REVOKE_LEASE, queryset, "revoke_leases")
+    return _run_action_on_selected_jobs(job_admin, request, REVOKE_LEASE, queryset, "revoke_leases")
 
 
 @admin.action(permissions=["delete"], description=gettext_lazy("Delete selected jobs"))
@@ -147,7 +147,7 @@ def delete_selected(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any
 
     This replaces Django's built-in action, whose confirmation page lists every row.
     """
-    ids = get_selected_ids(request, job_admin.get_queryset(request), queryset)
+    ids = get_selected_job_ids(request, job_admin.get_queryset(request), queryset)
     if not confirmation.is_confirmed(request):
         return _render_delete_confirmation(job_admin, request, ids)
     result = delete_jobs(ids, before=partial(job_admin.log_deletions, request))
@@ -161,7 +161,7 @@ def has_action_permission(request: HttpRequest, job_action: JobAction) -> bool:
     return bool(request.user.has_perm(f"django_pgqueue.{job_action.name}_job"))
 
 
-def perform_action(
+def perform_job_action(
     request: HttpRequest, job_action: JobAction, job_ids: list[int], *, operation: Operation | None = None
 ) -> int:
     """Apply an action to the jobs, log and report the results, and return the number of jobs changed."""
@@ -176,11 +176,11 @@ def perform_action(
     )
     changed_ids = [job_id for job_id, result in results.items() if result.accepted]
     log_admin_action(request, job_action, changed_ids)
-    report_results(request, job_action, results, unprocessed)
+    show_action_result_messages(request, job_action, results, unprocessed)
     return len(changed_ids)
 
 
-def job_button_view(
+def job_action_button_view(
     job_admin: Any, request: HttpRequest, job_id: int, *, job_action: JobAction
 ) -> HttpResponse:
     """Handle the POST request from an action button on a job's detail page."""
@@ -190,21 +190,21 @@ def job_button_view(
         raise PermissionDenied
     job_ids = list(job_admin.get_queryset(request).filter(pk=job_id).values_list("pk", flat=True))
     detail_url = job_admin.with_preserved_filters(request, display.admin_url("job_change", job_id))
-    return _confirm_and_perform(
+    return _confirm_and_perform_job_action(
         job_admin, request, job_action, job_ids, back_url=detail_url
     ) or HttpResponseRedirect(detail_url)
 
 
-def _run_list_action(
+def _run_action_on_selected_jobs(
     job_admin: Any, request: HttpRequest, job_action: JobAction, queryset: QuerySet[Any], action: str
 ) -> HttpResponse | None:
-    ids = get_selected_ids(request, job_admin.get_queryset(request), queryset)
-    return _confirm_and_perform(
+    ids = get_selected_job_ids(request, job_admin.get_queryset(request), queryset)
+    return _confirm_and_perform_job_action(
         job_admin, request, job_action, ids, back_url=request.get_full_path(), action=action
     )
 
 
-def _confirm_and_perform(
+def _confirm_and_perform_job_action(
     job_admin: Any,
     request: HttpRequest,
     job_action: JobAction,
@@ -216,7 +216,7 @@ def _confirm_and_perform(
     """Perform the action, or return an intermediate page if it needs parameters or confirmation."""
     question = job_action.question % {"count": len(ids)}
     render_page = partial(
-        confirmation.render_confirmation,
+        confirmation.render_confirmation_page,
         *(job_admin, request, ids),
         title=job_action.label,
         question=question,
@@ -228,16 +228,16 @@ def _confirm_and_perform(
         form = form_class(request.POST if form_class.base_fields.keys() & request.POST.keys() else None)
         if not form.is_valid():
             return render_page(form=form)
-        if perform_action(request, job_action, ids, operation=form.get_operation()) and (
+        if perform_job_action(request, job_action, ids, operation=form.get_operation()) and (
             warning := form.get_warning()
         ):
             messages.warning(request, warning)
         return None
     if not confirmation.is_confirmed(request):
-        note = confirmation.done_jobs_warning(ids) if job_action is RETRY else ""
-        if note or confirmation.is_select_across(request):
+        note = confirmation.get_warning_for_retrying_successful_jobs(ids) if job_action is RETRY else ""
+        if note or confirmation.is_select_all_requested(request):
             return render_page(notes=[note])
-    perform_action(request, job_action, ids)
+    perform_job_action(request, job_action, ids)
     return None
 
 
@@ -248,14 +248,14 @@ def _render_delete_confirmation(job_admin: Any, request: HttpRequest, ids: list[
         "Are you sure you want to delete %(count)s jobs with their failures?",
         len(ids),
     )
-    return confirmation.render_confirmation(
+    return confirmation.render_confirmation_page(
         job_admin,
         request,
         ids,
         title=_("Delete jobs"),
         question=question % {"count": len(ids)},
         notes=[
-            running_jobs_warning(running) if running else "",
+            format_running_job_deletion_warning(running) if running else "",
             _("Related rejections and events will not be deleted."),
         ],
         action="delete_selected",
@@ -264,7 +264,7 @@ def _render_delete_confirmation(job_admin: Any, request: HttpRequest, ids: list[
     )
 
 
-def get_selected_ids(request: HttpRequest, visible: QuerySet[Any], listed: QuerySet[Any]) -> list[int]:
+def get_selected_job_ids(request: HttpRequest, visible: QuerySet[Any], listed: QuerySet[Any]) -> list[int]:
     """Return the sorted IDs of the jobs that an admin action applies to.
 
     The IDs come from the confirmation page, the whole list ("Select all") or the checked rows, in that order
@@ -320,7 +320,7 @@ def log_admin_action(request: HttpRequest, job_action: JobAction, job_ids: Seque
         )
 
 
-def report_results(
+def show_action_result_messages(
     request: HttpRequest, job_action: JobAction, results: Mapping[int, OperationResult], unprocessed: int
 ) -> None:
     """Add a message with the number of jobs for each outcome."""
@@ -416,11 +416,11 @@ def describe_deleted_objects(job: Any) -> list[str]:
     if failures:
         lines.append(ngettext("%(count)s failure", "%(count)s failures", failures) % {"count": count_text})
     if job.state == State.RUNNING:
-        lines.append(running_jobs_warning(1))
+        lines.append(format_running_job_deletion_warning(1))
     return lines
 
 
-def running_jobs_warning(count: int) -> str:
+def format_running_job_deletion_warning(count: int) -> str:
     """Return the warning that is shown before running jobs are deleted."""
     return ngettext(
         "%(count)s job is running. It may keep running after deletion, but its completion will be rejected.",

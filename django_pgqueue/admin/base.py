@@ -101,11 +101,11 @@ class ReadOnlyAdmin(ModelAdmin):
     def get_page_objects(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
         """Fetch the objects for one change list page in a single query, in the order of `ids`."""
         rows_by_pk = {
-            row.pk: row for row in self.annotate_for_list(self.get_queryset(request).filter(pk__in=ids))
+            row.pk: row for row in self.annotate_changelist_queryset(self.get_queryset(request).filter(pk__in=ids))
         }
         return [rows_by_pk[pk] for pk in ids if pk in rows_by_pk]  # Skip rows that were deleted concurrently.
 
-    def annotate_for_list(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
+    def annotate_changelist_queryset(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Add annotations that only the change list needs. Subclasses can override this hook."""
         return queryset
 
@@ -211,7 +211,7 @@ class JobRecordAdmin(ReadOnlyAdmin):
         return (queryset.filter(**{self.search_lookup: term}) if term else queryset), False
 
 
-class HiddenInitialForm(forms.ModelForm):  # type: ignore[type-arg]  # Not subscriptable at runtime.
+class ChangeTrackingModelForm(forms.ModelForm):  # type: ignore[type-arg]  # Not subscriptable at runtime.
     """A form that detects changes against the values originally displayed, kept in hidden inputs.
 
     This avoids overwriting fields that another user changed after the page was loaded. A submission without

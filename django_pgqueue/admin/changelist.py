@@ -22,7 +22,7 @@ from django.utils.translation import gettext_lazy
 
 from ..constants import State
 from ..models.querysets import Negated
-from .filters import BEFORE_PARAM, BeforeIdFilter, StateFilter
+from .filters import BEFORE_PARAM, PaginationCursorFilter, StateFilter
 
 # The maximum number of rows that a list shows, counts and acts on. A link leads to older rows.
 MAX_LISTED_ROWS = 10_000
@@ -67,7 +67,7 @@ class BoundedChangeList(ChangeList):
         """Return the ordering that an index supports, ignoring any ordering in the query string."""
         self.index_scans = (
             self.model_admin.get_index_scans(self._get_active_filters())
-            if self._has_no_search_or_cursor()
+            if self._has_no_search_or_pagination_cursor()
             else ()
         )
         if self.index_scans:
@@ -83,9 +83,9 @@ class BoundedChangeList(ChangeList):
             return queryset
         rows = self.root_queryset
         for spec in self.filter_specs:
-            if isinstance(spec, BeforeIdFilter):
+            if isinstance(spec, PaginationCursorFilter):
                 rows = spec.queryset(request, rows)
-        self.scan_cutoff_id = rows.order_by("-pk").values_list("pk", flat=True)[self._scan_limit :].first()
+        self.scan_cutoff_id = rows.order_by("-pk").values_list("pk", flat=True)[self._max_rows_to_scan :].first()
         return queryset if self.scan_cutoff_id is None else queryset.filter(pk__gt=self.scan_cutoff_id)
 
     def get_results(self, request: HttpRequest) -> None:
@@ -162,16 +162,16 @@ class BoundedChangeList(ChangeList):
             return None
         if self.index_rows_scanned:
             return self.index_rows_scanned
-        return None if self.scan_cutoff_id is None else self._scan_limit
+        return None if self.scan_cutoff_id is None else self._max_rows_to_scan
 
     @property
-    def _scan_limit(self) -> int:
+    def _max_rows_to_scan(self) -> int:
         return MAX_SCANNED_ROWS // int(self.model_admin.row_size_factor)
 
     def _is_newest_first(self) -> bool:
         return not self.index_scans and bool(self.model_admin.ordering[0] == "-pk")
 
-    def _has_no_search_or_cursor(self) -> bool:
+    def _has_no_search_or_pagination_cursor(self) -> bool:
         return BEFORE_PARAM not in self.get_filters_params() and not self.query.strip()
 
     def _get_active_filters(self) -> dict[str, str]:
@@ -190,7 +190,7 @@ class BoundedChangeList(ChangeList):
         condition, has_more, index_rows_scanned = Q(), False, 0
         for scan in self.index_scans:
             max_rows = min(MAX_LISTED_ROWS, scan.max_rows or MAX_LISTED_ROWS)
-            scan_condition, is_longer = scan.first_rows_condition(
+            scan_condition, is_longer = scan.build_first_index_entries_filter(
                 self.root_queryset, self._get_active_filters(), max_rows + (max_rows == MAX_LISTED_ROWS)
             )
             condition |= scan_condition
@@ -230,7 +230,7 @@ class IndexScan:
     max_rows: int | None = None
     ordering_note: Any = gettext_lazy("The jobs that will run next are listed first.")
 
-    def first_rows_condition(
+    def build_first_index_entries_filter(
         self, jobs: QuerySet[Any], active_filters: Mapping[str, str], count: int
     ) -> tuple[Q, bool]:
         """Return a condition that selects the first `count` index entries, and whether more exist.

@@ -44,7 +44,7 @@ class RescheduleForm(forms.Form):
         return ""
 
 
-class MoveForm(forms.Form):
+class MoveJobsForm(forms.Form):
     """The form for moving jobs to another queue or priority."""
 
     queue = forms.CharField(
@@ -86,7 +86,7 @@ class MoveForm(forms.Form):
 
 
 # The forms of the actions that take parameters, by action name.
-ACTION_FORMS: dict[str, type[RescheduleForm | MoveForm]] = {"reschedule": RescheduleForm, "move": MoveForm}
+ACTION_FORMS: dict[str, type[RescheduleForm | MoveJobsForm]] = {"reschedule": RescheduleForm, "move": MoveJobsForm}
 
 
 def is_confirmed(request: HttpRequest) -> bool:
@@ -94,7 +94,7 @@ def is_confirmed(request: HttpRequest) -> bool:
     return request.POST.get("post") == "yes"
 
 
-def is_select_across(request: HttpRequest) -> bool:
+def is_select_all_requested(request: HttpRequest) -> bool:
     """Return whether the user chose "Select all", which includes rows on other pages."""
     return request.POST.get("select_across") == "1"
 
@@ -119,7 +119,7 @@ def _encode_job_generations(generations: Mapping[int, int]) -> str:
     )
 
 
-def done_jobs_warning(job_ids: list[int]) -> str:
+def get_warning_for_retrying_successful_jobs(job_ids: list[int]) -> str:
     """Return a warning if a retry would repeat jobs that succeeded, and an empty string otherwise."""
     count = Job.objects.using(queue_database()).filter(pk__in=job_ids, state=State.DONE).count()
     text = ngettext(
@@ -130,7 +130,7 @@ def done_jobs_warning(job_ids: list[int]) -> str:
     return text % {"count": count} if count else ""
 
 
-def render_confirmation(
+def render_confirmation_page(
     model_admin: Any,
     request: HttpRequest,
     ids: Sequence[Any],
@@ -148,7 +148,7 @@ def render_confirmation(
     `action` is the name of the change list action, or empty for a button. With `include_generations`, the
     form records each job's generation, so that a duplicate submission has no further effect.
     """
-    select_across = is_select_across(request)
+    select_across = is_select_all_requested(request)
     hidden = {"action": action, "seen_generation": request.POST.get("seen_generation", "")}
     if include_generations:
         jobs = Job.objects.using(queue_database()).filter(pk__in=ids).values_list("pk", "generation")

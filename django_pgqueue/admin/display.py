@@ -62,7 +62,7 @@ def admin_url(page: str, *args: Any, **query: Any) -> str:
     if not is_model_registered(model):
         return ""
     row, others = [quote(str(arg)) for arg in args[:1]], [str(arg) for arg in args[1:]]
-    url = reverse(f"admin:django_pgqueue_{page}", args=[*row, *others], current_app=current_site_name())
+    url = reverse(f"admin:django_pgqueue_{page}", args=[*row, *others], current_app=get_current_admin_site_name())
     return f"{url}?{urlencode(query)}" if query else url
 
 
@@ -307,11 +307,11 @@ request_finished.connect(clear_current_request, dispatch_uid="django_pgqueue.adm
 def wrap_url_pattern(pattern: Any, site: str, *, is_valid_pk: Callable[[str], bool]) -> Any:
     """Wrap a URL pattern's view so that it stores the current request and returns 404 for invalid IDs."""
     if isinstance(pattern, URLPattern):
-        pattern.callback = _wrap_view(pattern.callback, site, is_valid_pk)
+        pattern.callback = _wrap_admin_view(pattern.callback, site, is_valid_pk)
     return pattern
 
 
-def _wrap_view(
+def _wrap_admin_view(
     view: Callable[..., HttpResponse], site: str, is_valid_pk: Callable[[str], bool]
 ) -> Callable[..., HttpResponse]:
     @wraps(view)
@@ -326,7 +326,7 @@ def _wrap_view(
     return wrapper
 
 
-def current_site_name() -> str | None:
+def get_current_admin_site_name() -> str | None:
     """Return the name of the current admin site, or None outside an admin request."""
     return getattr(_request.get(), "current_app", None)
 
@@ -342,7 +342,7 @@ def can_view(model: str) -> bool:
 def is_model_registered(model: str) -> bool:
     """Return whether the model is registered with the current admin site."""
     try:
-        reverse(f"admin:django_pgqueue_{model}_changelist", current_app=current_site_name())
+        reverse(f"admin:django_pgqueue_{model}_changelist", current_app=get_current_admin_site_name())
     except NoReverseMatch:
         return False
     return True

@@ -13,7 +13,7 @@ from ..constants import EventKind
 from ..models import Event
 from . import display
 from .base import JobRecordAdmin
-from .filters import BeforeIdFilter, ChoiceFilter, JobFilter, PeriodFilter
+from .filters import PaginationCursorFilter, ChoiceFilter, JobFilter, CreationTimeFilter
 
 MAX_NOTE_CHARS = 200
 
@@ -66,7 +66,7 @@ class EventAdmin(JobRecordAdmin):
         actor,
         note,
     ]
-    list_filter = [PeriodFilter, EventKindFilter, JobFilter, BeforeIdFilter]
+    list_filter = [CreationTimeFilter, EventKindFilter, JobFilter, PaginationCursorFilter]
     search_lookup = "actor__startswith"
     search_help_text = _("Search by job ID or by the start of a user or worker name.")
     fieldsets = [

@@ -28,10 +28,10 @@ from .base import JobRecordAdmin
 from .filters import (
     BEFORE_PARAM,
     PERIODS,
-    BeforeIdFilter,
+    PaginationCursorFilter,
     ChoiceFilter,
     JobFilter,
-    PeriodFilter,
+    CreationTimeFilter,
     RecentValuesFilter,
     TaskFilter,
 )
@@ -119,7 +119,7 @@ class FailureAdmin(JobRecordAdmin):
         message,
         display.worker,
     ]
-    list_filter = [PeriodFilter, TaskFilter, ExceptionFilter, FailureKindFilter, JobFilter, BeforeIdFilter]
+    list_filter = [CreationTimeFilter, TaskFilter, ExceptionFilter, FailureKindFilter, JobFilter, PaginationCursorFilter]
     search_lookup = "exception_class__icontains"
     search_help_text = _("Search by job ID or exception class.")
     fieldsets = [
@@ -141,7 +141,7 @@ class FailureAdmin(JobRecordAdmin):
 
     def get_urls(self) -> list[URLPattern]:
         """Add the URLs for viewing and retrying failure groups."""
-        views = {"groups": ("groups/", failure_groups_view), "retry": ("groups/retry/", retry_group_view)}
+        views = {"groups": ("groups/", failure_groups_view), "retry": ("groups/retry/", retry_failure_group_view)}
         return [
             path(
                 route,
@@ -161,7 +161,7 @@ class FailureAdmin(JobRecordAdmin):
         """Return the failures with their jobs."""
         return super().get_queryset(request).select_related("job")
 
-    def annotate_for_list(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
+    def annotate_changelist_queryset(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Load only the start of each error message, and defer the traceback."""
         deferred = queryset.defer("message", "traceback")
         with_start: QuerySet[Any] = deferred.annotate(message_start=Left("message", 200))
@@ -180,14 +180,14 @@ class FailureGroupRow:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FailureQueryRange:
+class FailureTimeAndIdFilter:
     """The range of failures to group, limited by a time period and an exclusive maximum ID."""
 
     period: str
     before: int
 
     @classmethod
-    def from_request(cls, request: HttpRequest) -> FailureQueryRange:
+    def from_request(cls, request: HttpRequest) -> FailureTimeAndIdFilter:
         """Read the range from the query string. A missing or invalid period defaults to one hour."""
         period = request.GET.get(PERIOD_PARAM, "")
         before = parse_id(request.GET.get(BEFORE_PARAM, "").strip())
@@ -199,7 +199,7 @@ class FailureQueryRange:
         return PERIODS[self.period][0]
 
     @property
-    def query_kwargs(self) -> dict[str, Any]:
+    def failure_query_kwargs(self) -> dict[str, Any]:
         """The arguments that make `fetch_failure_groups()` and `fetch_failed_job_ids()` read the same failures."""
         return {"using": queue_database(), "max_failures": MAX_GROUPED_FAILURES, "before": self.before}
 
@@ -208,17 +208,17 @@ def failure_groups_view(failure_admin: Any, request: HttpRequest) -> HttpRespons
     """Show failures grouped by task and cause, most frequent first, with a retry button per group."""
     if not failure_admin.has_view_permission(request):
         raise PermissionDenied
-    query_range = FailureQueryRange.from_request(request)
+    failure_filter = FailureTimeAndIdFilter.from_request(request)
     groups, count = fetch_failure_groups(
-        query_range.duration, max_groups=MAX_GROUPS, **query_range.query_kwargs
+        failure_filter.duration, max_groups=MAX_GROUPS, **failure_filter.failure_query_kwargs
     )
-    failed = fetch_failed_job_ids(query_range.duration, **query_range.query_kwargs) if groups else {}
+    failed = fetch_failed_job_ids(failure_filter.duration, **failure_filter.failure_query_kwargs) if groups else {}
     clock = Failure.objects.using(queue_database()).order_by("-pk").values_list(Now(), flat=True).first()
     group_filters = {name: request.GET[name] for name in GROUP_FIELDS if name in request.GET}
     rows = [
-        _build_group_row(
+        _build_failure_group_row(
             request,
-            query_range,
+            failure_filter,
             group,
             len(failed.get((group.task, group.exception_class, group.kind), ())),
             clock,
@@ -231,30 +231,30 @@ def failure_groups_view(failure_admin: Any, request: HttpRequest) -> HttpRespons
         "title": gettext("Failures by cause"),
         "rows": rows,
         "periods": [
-            (text, _build_groups_url(request, over=name), name == query_range.period)
+            (text, _build_failure_groups_url(request, over=name), name == failure_filter.period)
             for name, (_s, text) in PERIODS.items()
         ],
-        "all_url": _build_groups_url(request, **dict.fromkeys(GROUP_FIELDS)) if group_filters else "",
-        "older_url": _build_groups_url(request, before=_get_oldest_scanned_id(query_range))
+        "all_url": _build_failure_groups_url(request, **dict.fromkeys(GROUP_FIELDS)) if group_filters else "",
+        "older_url": _build_failure_groups_url(request, before=_get_oldest_grouped_failure_id(failure_filter))
         if count >= MAX_GROUPED_FAILURES
         else "",
         "max_failures": MAX_GROUPED_FAILURES,
-        "can_retry": can_retry(request),
+        "can_retry": user_can_retry_jobs(request),
         "opts": failure_admin.opts,
         "media": failure_admin.media,
     }
     return TemplateResponse(request, "admin/django_pgqueue/failure/groups.html", context)
 
 
-def retry_group_view(failure_admin: Any, request: HttpRequest) -> HttpResponse:
+def retry_failure_group_view(failure_admin: Any, request: HttpRequest) -> HttpResponse:
     """After confirmation, retry the failed jobs whose last failure belongs to the selected group."""
     if request.method != "POST":
         return HttpResponseNotAllowed(["POST"])
-    if not (failure_admin.has_view_permission(request) and can_retry(request)):
+    if not (failure_admin.has_view_permission(request) and user_can_retry_jobs(request)):
         raise PermissionDenied
-    query_range = FailureQueryRange.from_request(request)
+    failure_filter = FailureTimeAndIdFilter.from_request(request)
     task, exception_class, kind = (request.GET.get(name, "") for name in GROUP_FIELDS)
-    ids = fetch_failed_job_ids(query_range.duration, **query_range.query_kwargs).get(
+    ids = fetch_failed_job_ids(failure_filter.duration, **failure_filter.failure_query_kwargs).get(
         (task, exception_class, kind), []
     )
     if confirmed := confirmation.get_confirmed_jobs(request):
@@ -265,7 +265,7 @@ def retry_group_view(failure_admin: Any, request: HttpRequest) -> HttpResponse:
     if not ids:
         messages.warning(request, gettext("This group has no failed jobs left to retry."))
     elif confirmation.is_confirmed(request):
-        actions.perform_action(request, actions.RETRY, ids)
+        actions.perform_job_action(request, actions.RETRY, ids)
     else:
         question = ngettext(
             "Retry %(count)s job of %(task)s that failed with %(cause)s?",
@@ -273,7 +273,7 @@ def retry_group_view(failure_admin: Any, request: HttpRequest) -> HttpResponse:
             len(ids),
         )
         params = {"count": len(ids), "task": task, "cause": format_failure_cause(exception_class, kind)}
-        return confirmation.render_confirmation(
+        return confirmation.render_confirmation_page(
             failure_admin,
             request,
             ids,
@@ -286,17 +286,17 @@ def retry_group_view(failure_admin: Any, request: HttpRequest) -> HttpResponse:
     return HttpResponseRedirect(back_url)
 
 
-def can_retry(request: HttpRequest) -> bool:
+def user_can_retry_jobs(request: HttpRequest) -> bool:
     """Return whether the user has permission to both view and retry jobs."""
     return display.can_view("job") and actions.has_action_permission(request, actions.RETRY)
 
 
-def _build_group_row(
-    request: HttpRequest, query_range: FailureQueryRange, group: FailureGroup, failed: int, clock: Any
+def _build_failure_group_row(
+    request: HttpRequest, failure_filter: FailureTimeAndIdFilter, group: FailureGroup, failed: int, clock: Any
 ) -> FailureGroupRow:
     group_params = {name: getattr(group, name) for name in GROUP_FIELDS}
-    range_params = {PERIOD_PARAM: query_range.period} | (
-        {BEFORE_PARAM: query_range.before} if query_range.before < MAX_ID else {}
+    range_params = {PERIOD_PARAM: failure_filter.period} | (
+        {BEFORE_PARAM: failure_filter.before} if failure_filter.before < MAX_ID else {}
     )
     filters = {name: value for name, value in {**range_params, **group_params}.items() if value}
     return FailureGroupRow(
@@ -315,7 +315,7 @@ def _build_group_row(
     )
 
 
-def _build_groups_url(request: HttpRequest, **changes: Any) -> str:
+def _build_failure_groups_url(request: HttpRequest, **changes: Any) -> str:
     """Return the failure groups URL with changed filters, resetting the `before` cursor by default."""
     query = {**request.GET.dict(), BEFORE_PARAM: None, **changes}
     return display.admin_url(
@@ -323,6 +323,6 @@ def _build_groups_url(request: HttpRequest, **changes: Any) -> str:
     )
 
 
-def _get_oldest_scanned_id(query_range: FailureQueryRange) -> int | None:
-    ids = Failure.objects.using(queue_database()).filter(pk__lt=query_range.before).order_by("-pk")
+def _get_oldest_grouped_failure_id(failure_filter: FailureTimeAndIdFilter) -> int | None:
+    ids = Failure.objects.using(queue_database()).filter(pk__lt=failure_filter.before).order_by("-pk")
     return ids.values_list("pk", flat=True)[MAX_GROUPED_FAILURES - 1 : MAX_GROUPED_FAILURES].first()

@@ -92,7 +92,7 @@ class TaskFilter(RecentValuesFilter):
     parameter_name = "task"
 
 
-class PeriodFilter(ChoiceFilter):
+class CreationTimeFilter(ChoiceFilter):
     """Filter records to those created in the last hour, day or week."""
 
     title = _("time")
@@ -140,7 +140,7 @@ class JobFilter(IdFilter):
         return queryset if pk is None else queryset.filter(job_id=pk)
 
 
-class BeforeIdFilter(IdFilter):
+class PaginationCursorFilter(IdFilter):
     """The keyset pagination cursor, which restricts the list to rows below a given ID."""
 
     title = _("before ID")
@@ -186,7 +186,7 @@ class QueueFilter(RecentValuesFilter):
             return {name for (name,) in cursor.fetchall()}
 
 
-class LimitFilter(ChoiceFilter):
+class LimitKeyFilter(ChoiceFilter):
     """Filter jobs by limit key. The filter is hidden unless the query string contains a key."""
 
     title = _("limit")
@@ -215,7 +215,7 @@ class WorkerFilter(ChoiceFilter):
         return super().queryset(request, queryset.filter(state=State.RUNNING) if self.value() else queryset)
 
 
-class AgeFilter(ChoiceFilter):
+class JobAgeFilter(ChoiceFilter):
     """Filter jobs by how long they have been waiting or running, or how long ago they finished."""
 
     title = _("age")
@@ -249,7 +249,7 @@ class AgeFilter(ChoiceFilter):
         return filtered
 
 
-class MultipleClaimsFilter(ChoiceFilter):
+class ClaimedMoreThanOnceFilter(ChoiceFilter):
     """Filter jobs to those that were claimed more than once."""
 
     title = _("claimed")

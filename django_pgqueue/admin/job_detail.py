@@ -56,14 +56,14 @@ class JsonSection:
     url: str
 
 
-def get_context(job: Any, *, redact: Callable[[Any], Any]) -> dict[str, Any]:
+def build_job_page_context(job: Any, *, redact: Callable[[Any], Any]) -> dict[str, Any]:
     """Return the template context with the job's history, arguments, result and dependencies.
 
     This runs four bounded queries, plus more for a job that is in a workflow or cannot start. The context is
     empty if the job was deleted concurrently.
     """
     using = queue_database()
-    row = fetch_annotated_job(job.pk, using=using, **_get_json_annotations())
+    row = fetch_annotated_job(job.pk, using=using, **_build_json_size_and_text_annotations())
     if row is None:
         return {}
     history = get_job_history(
@@ -87,7 +87,7 @@ def get_context(job: Any, *, redact: Callable[[Any], Any]) -> dict[str, Any]:
         "is_long": len(history.entries) > MAX_EXPANDED_ENTRIES,
         "record_links": [
             (label, admin_url(f"{name.removesuffix('s')}_changelist", job=job.pk))
-            for name, label in _get_record_link_labels().items()
+            for name, label in _get_history_link_labels().items()
             if name in history.has_more
         ],
         "max_records": MAX_HISTORY_ROWS,
@@ -97,7 +97,7 @@ def get_context(job: Any, *, redact: Callable[[Any], Any]) -> dict[str, Any]:
     }
 
 
-def _get_record_link_labels() -> dict[str, str]:
+def _get_history_link_labels() -> dict[str, str]:
     return {"failures": _("All failures"), "rejections": _("All rejections"), "events": _("All events")}
 
 
@@ -129,15 +129,15 @@ def get_json_download(job_id: int, column: str, *, redact: Callable[[Any], Any])
     return None if text is None else _format_redacted_json(text, redact)
 
 
-def _get_json_annotations() -> dict[str, Any]:
+def _build_json_size_and_text_annotations() -> dict[str, Any]:
     """Return annotations for each JSON column's size, and for its text if small enough to display."""
 
-    def text_if_small(column: str) -> Case:
+    def select_json_text_if_small(column: str) -> Case:
         when_small = When(**{f"{column}_size__lte": MAX_DISPLAY_BYTES}, then=Cast(column, TextField()))
         return Case(when_small, default=Value(""), output_field=TextField())
 
     sizes = {f"{column}_size": Length(Cast(column, TextField())) for column in JSON_COLUMNS}
-    return {**sizes, **{f"{column}_text": text_if_small(column) for column in JSON_COLUMNS}}
+    return {**sizes, **{f"{column}_text": select_json_text_if_small(column) for column in JSON_COLUMNS}}
 
 
 def _build_json_section(job: Any, column: str, title: str, redact: Callable[[Any], Any]) -> JsonSection:
@@ -175,14 +175,14 @@ def unique_key(job: Any) -> str:
     html = format_html(
         '<span class="pgqueue-worker">{}</span> <span class="pgqueue-quiet">{}', job.unique_key, until
     )
-    holder = _find_unique_key_holder(job)
+    holder = _find_other_job_with_unique_key(job)
     if holder is not None:
         link = render_link(admin_url("job_change", holder), str(holder))
         html = format_html("{}; {}", html, format_html(_("currently held by job {}"), link))
     return format_html("{}</span>", html)
 
 
-def _find_unique_key_holder(job: Any) -> int | None:
+def _find_other_job_with_unique_key(job: Any) -> int | None:
     """Return the ID of the unfinished job that now holds a finished job's unique key, if any."""
     if job.state not in FINISHED_STATES:
         return None
@@ -235,7 +235,7 @@ class TimelineBar:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TimelineLane:
+class TimelineChartRow:
     """One row of the timeline chart: a label with bars below it.
 
     `top` is the vertical offset in pixels. `marks` holds the x positions of rejected writes.
@@ -267,7 +267,7 @@ class TimelineChart:
     """The data for the SVG chart of a job's most recent attempts."""
 
     height: int
-    lanes: Sequence[TimelineLane]
+    lanes: Sequence[TimelineChartRow]
     start: str
     end: str
     is_to_scale: bool
@@ -324,19 +324,19 @@ def build_timeline_chart(history: JobHistory) -> TimelineChart | None:
     waits = [(each.waited_since, each.claimed_at) for each in attempts]
     waits = [*waits, (history.waiting_since, history.at)]
     waited = [(start, end) for start, end in waits if start and end and start <= end]
-    spans = [span for attempt in attempts if (span := _get_attempt_span(attempt, history))]
+    spans = [span for attempt in attempts if (span := _get_attempt_start_and_end(attempt, history))]
     rejections = [rejection.created_at for attempt in attempts for rejection in attempt.rejections]
     axis = TimeAxis([*rejections, *(at for span in (*spans, *waited) for at in span)], spans)
     if not attempts or axis.is_empty:
         return None
     lanes = [
-        _build_attempt_lane(attempt, history, axis, position)
+        _build_timeline_row_for_attempt(attempt, history, axis, position)
         for position, attempt in enumerate(attempts, start=1)
     ]
     return TimelineChart(
         height=LANE_PIXELS * (len(lanes) + 1),
         lanes=[
-            TimelineLane(
+            TimelineChartRow(
                 label=_("Waiting"), top=0, bars=[axis.build_bar("waiting", *wait) for wait in waited]
             ),
             *lanes,
@@ -348,27 +348,27 @@ def build_timeline_chart(history: JobHistory) -> TimelineChart | None:
     )
 
 
-def _get_attempt_span(attempt: Attempt, history: JobHistory) -> TimeSpan | None:
+def _get_attempt_start_and_end(attempt: Attempt, history: JobHistory) -> TimeSpan | None:
     """Return the attempt's start and end times. If only one is known, it is used for both."""
     end = history.at if attempt.outcome == AttemptStatus.RUNNING else attempt.ended_at
     times = [at for at in (attempt.claimed_at, end) if at]
     return (times[0], max(times)) if times else None
 
 
-def _build_attempt_lane(attempt: Attempt, history: JobHistory, axis: TimeAxis, position: int) -> TimelineLane:
-    span, until = _get_attempt_span(attempt, history), attempt.last_rejected_at
+def _build_timeline_row_for_attempt(attempt: Attempt, history: JobHistory, axis: TimeAxis, position: int) -> TimelineChartRow:
+    span, until = _get_attempt_start_and_end(attempt, history), attempt.last_rejected_at
     bars = [axis.build_bar(attempt.outcome.value, *span)] if span else []
     if span and until and until > span[1]:
         bars.append(axis.build_bar("overrun", span[1], until))
-    return TimelineLane(
-        label=_format_lane_label(attempt, span),
+    return TimelineChartRow(
+        label=_format_timeline_row_label(attempt, span),
         top=LANE_PIXELS * position,
         bars=bars,
         marks=[axis.get_position(rejection.created_at) for rejection in attempt.rejections],
     )
 
 
-def _format_lane_label(attempt: Attempt, span: TimeSpan | None) -> str:
+def _format_timeline_row_label(attempt: Attempt, span: TimeSpan | None) -> str:
     params = {"generation": attempt.generation, "outcome": attempt.outcome.label}
     if span is None or attempt.claimed_at is None or span[0] == span[1]:
         return _("Generation %(generation)s: %(outcome)s") % params

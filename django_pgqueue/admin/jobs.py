@@ -29,10 +29,10 @@ from . import display, job_detail
 from .base import ReadOnlyAdmin
 from .changelist import IndexScan, get_index_scans
 from .filters import (
-    AgeFilter,
-    BeforeIdFilter,
-    LimitFilter,
-    MultipleClaimsFilter,
+    JobAgeFilter,
+    PaginationCursorFilter,
+    LimitKeyFilter,
+    ClaimedMoreThanOnceFilter,
     QueueFilter,
     StateFilter,
     TaskFilter,
@@ -81,11 +81,11 @@ class JobAdmin(ReadOnlyAdmin):
         StateFilter,
         QueueFilter,
         TaskFilter,
-        AgeFilter,
-        MultipleClaimsFilter,
+        JobAgeFilter,
+        ClaimedMoreThanOnceFilter,
         WorkerFilter,
-        LimitFilter,
-        BeforeIdFilter,
+        LimitKeyFilter,
+        PaginationCursorFilter,
     ]
     search_fields = ["task"]
     search_help_text = gettext_lazy("Search by job ID, unique key or task name.")
@@ -153,7 +153,7 @@ class JobAdmin(ReadOnlyAdmin):
             if name is not display.rejected_completions or display.can_view("rejection")
         ]
 
-    def annotate_for_list(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
+    def annotate_changelist_queryset(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Annotate jobs with their number of rejected completions, if the user can view rejections.
 
         The subquery uses the index on `Rejection.job_id`.
@@ -204,7 +204,7 @@ class JobAdmin(ReadOnlyAdmin):
         """Add arguments, result, timeline and the buttons to the page."""
         job = kwargs.get("obj")
         if job is not None:
-            context.update(job_detail.get_context(job, redact=self.redact))
+            context.update(job_detail.build_job_page_context(job, redact=self.redact))
             job.run_after = clamp_datetime_for_display(job.run_after)
             context["job_actions"] = [
                 {
@@ -225,7 +225,7 @@ class JobAdmin(ReadOnlyAdmin):
             path(
                 f"<int:job_id>/{job_action.name}/",
                 self.admin_site.admin_view(
-                    partial(admin_actions.job_button_view, self, job_action=job_action)
+                    partial(admin_actions.job_action_button_view, self, job_action=job_action)
                 ),
                 name=f"django_pgqueue_job_{job_action.name}",
             )

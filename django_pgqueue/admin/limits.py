@@ -19,7 +19,7 @@ from ..models import LimitState
 from ..monitoring.status import MAX_COUNTED_PER_LIMIT, format_limit_rule, limit_status
 from ..operations.limits import save_limit_overrides
 from . import display
-from .base import HiddenInitialForm, ReadOnlyAdmin
+from .base import ChangeTrackingModelForm, ReadOnlyAdmin
 from .filters import ChoiceFilter
 
 
@@ -82,7 +82,7 @@ def next_token(limit: Any) -> str:
     return display.EMPTY_VALUE if due is None else _("in %(time)s") % {"time": format_duration(due)}
 
 
-class OverriddenFilter(ChoiceFilter):
+class HasOverrideFilter(ChoiceFilter):
     """Filter limits to those that have an override."""
 
     title = gettext_lazy("overrides")
@@ -101,7 +101,7 @@ class OverriddenFilter(ChoiceFilter):
         )
 
 
-class LimitForm(HiddenInitialForm):
+class LimitOverrideForm(ChangeTrackingModelForm):
     """The form for a limit's overrides. A blank field uses the value that the task declares."""
 
     concurrency_override = forms.IntegerField(
@@ -137,9 +137,9 @@ class LimitAdmin(ReadOnlyAdmin):
     """Admin for concurrency and rate limits. Only the overrides are editable."""
 
     ordering = ("pk",)
-    form = LimitForm
+    form = LimitOverrideForm
     list_display = [key, active, blocked, effective_limit, declared_limit, set_by]
-    list_filter = [OverriddenFilter]
+    list_filter = [HasOverrideFilter]
     search_fields = ["key"]
     search_help_text = gettext_lazy("Search by any part of the limit key, such as the task path.")
     fieldsets = [
@@ -164,12 +164,12 @@ class LimitAdmin(ReadOnlyAdmin):
 
     def get_page_objects(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
         """Fetch one page of limits with their status attached, in two queries."""
-        return _attach_status(super().get_page_objects(request, ids))
+        return _attach_status_to_limits(super().get_page_objects(request, ids))
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
         """Return the limit with its status attached, or None if it does not exist."""
         limit = super().get_object(request, object_id, from_field)
-        return limit and _attach_status([limit])[0]
+        return limit and _attach_status_to_limits([limit])[0]
 
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
         """Save only the changed overrides, because workers update the other columns concurrently."""
@@ -178,7 +178,7 @@ class LimitAdmin(ReadOnlyAdmin):
             save_limit_overrides(obj.key, changes, by=request.user.get_username())
 
 
-def _attach_status(limits: list[Any]) -> list[Any]:
+def _attach_status_to_limits(limits: list[Any]) -> list[Any]:
     statuses = limit_status([limit.key for limit in limits], using=queue_database())
     for limit, status in zip(limits, statuses, strict=True):
         limit.status = status

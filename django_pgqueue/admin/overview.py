@@ -41,7 +41,7 @@ MODEL_BY_PROBLEM_KIND = {
 CHART_WIDTH, CHART_HEIGHT = 600, 80
 
 
-def get_context(request: HttpRequest) -> dict[str, Any]:
+def build_overview_page_context(request: HttpRequest) -> dict[str, Any]:
     """Return the overview's template context, or an empty dict if the user can view no part of it."""
     display.set_current_request(request)
     can_view = {
@@ -76,7 +76,7 @@ def get_context(request: HttpRequest) -> dict[str, Any]:
                 "running": format_capped_count(queue.status.running),
                 "blocked": format_capped_count(queue.status.blocked, MAX_COUNTED_BLOCKED_JOBS),
                 "scheduled": format_capped_count(queue.status.scheduled),
-                "variant": _get_badge_variant(queue.health),
+                "variant": _get_health_badge_css_suffix(queue.health),
                 "has_problem": queue.health
                 in health.UNHEALTHY_STATUSES,  # The list of problems already shows the reason.
                 "url": admin_url("job_changelist", queue=queue.name),
@@ -98,7 +98,7 @@ def get_context(request: HttpRequest) -> dict[str, Any]:
     }
 
 
-def _get_badge_variant(queue_health: QueueHealth) -> str:
+def _get_health_badge_css_suffix(queue_health: QueueHealth) -> str:
     """Return the CSS class suffix for a queue's health badge."""
     return {
         QueueHealth.IDLE: "plain",

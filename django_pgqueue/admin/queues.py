@@ -31,7 +31,7 @@ from ..monitoring.status import (
 )
 from ..operations.queues import pause_queue, resume_queue, set_queue_concurrency
 from . import display
-from .base import HiddenInitialForm, ReadOnlyAdmin
+from .base import ChangeTrackingModelForm, ReadOnlyAdmin
 from .changelist import BoundedChangeList
 
 # An annotation for Job querysets.
@@ -67,7 +67,7 @@ def concurrency_limit(queue: Any) -> str:
     return str(queue.status.concurrency or display.EMPTY_VALUE)
 
 
-def _job_count_column(job_state: State) -> Any:
+def _build_job_count_column(job_state: State) -> Any:
     @admin.display(description=job_state.label)
     def render_count(queue: Any) -> str:
         if queue.name == ALL_QUEUES:
@@ -86,7 +86,7 @@ def _job_count_column(job_state: State) -> Any:
 
 
 COUNT_COLUMNS = [
-    _job_count_column(job_state) for job_state in (State.READY, State.RUNNING, State.SCHEDULED, State.BLOCKED)
+    _build_job_count_column(job_state) for job_state in (State.READY, State.RUNNING, State.SCHEDULED, State.BLOCKED)
 ]
 
 
@@ -121,7 +121,7 @@ class AccessibleSplitDateTime(AdminSplitDateTime):
         return context
 
 
-class QueueForm(HiddenInitialForm):
+class QueueForm(ChangeTrackingModelForm):
     """The form for pausing a queue and setting its concurrency limit."""
 
     is_paused = forms.BooleanField(
@@ -229,11 +229,11 @@ class QueueAdmin(ReadOnlyAdmin):
         """Apply an operation to each selected queue, showing an error for invalid queue names."""
         for queue in request.POST.getlist(ACTION_CHECKBOX_NAME):
             try:
-                self.report_change(request, operation(queue), label)
+                self.log_and_report_queue_change(request, operation(queue), label)
             except ValueError as error:
                 self.message_user(request, str(error), messages.ERROR)
 
-    def report_change(self, request: HttpRequest, queue: QueueStatus, label: str) -> None:
+    def log_and_report_queue_change(self, request: HttpRequest, queue: QueueStatus, label: str) -> None:
         """Record a change in the queue's admin history and show a message to the user."""
         self.log_change(request, queue_from_status(queue), label)
         message = f"{label}: {name(queue)}."

@@ -15,7 +15,7 @@ from ..formatting import format_duration
 from ..models import Rejection
 from . import display
 from .base import JobRecordAdmin
-from .filters import BeforeIdFilter, ChoiceFilter, JobFilter, PeriodFilter
+from .filters import PaginationCursorFilter, ChoiceFilter, JobFilter, CreationTimeFilter
 
 
 @admin.display(description=gettext_lazy("reason"))
@@ -56,7 +56,7 @@ def seen_state(rejection: Any) -> str:
     return display.render_badge(rejection.seen_state, State) if rejection.seen_state else display.EMPTY_VALUE
 
 
-class ActionFilter(ChoiceFilter):
+class RejectedWriteTypeFilter(ChoiceFilter):
     """Filter rejections by the type of write."""
 
     title = gettext_lazy("action")
@@ -74,7 +74,7 @@ class ActionFilter(ChoiceFilter):
         return super().queryset(request, queryset)
 
 
-class VerdictFilter(ChoiceFilter):
+class RejectionReasonFilter(ChoiceFilter):
     """Filter rejections by the reason why the write was rejected."""
 
     title = gettext_lazy("reason")
@@ -100,7 +100,7 @@ class RejectionAdmin(JobRecordAdmin):
         seen_state,
         display.worker,
     ]
-    list_filter = [PeriodFilter, ActionFilter, VerdictFilter, JobFilter, BeforeIdFilter]
+    list_filter = [CreationTimeFilter, RejectedWriteTypeFilter, RejectionReasonFilter, JobFilter, PaginationCursorFilter]
     search_lookup = "worker__startswith"
     search_help_text = gettext_lazy("Search by job ID or by the start of a worker name.")
     fieldsets = [

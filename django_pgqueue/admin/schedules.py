@@ -25,7 +25,7 @@ from ..operations.schedules import LISTED_OCCURRENCES, change_schedule, check_sc
 from ..serialization import normalize_arguments
 from ..tasks.schedules import parse_schedule
 from . import confirmation, display
-from .base import HiddenInitialForm, ReadOnlyAdmin
+from .base import ChangeTrackingModelForm, ReadOnlyAdmin
 from .filters import ChoiceFilter
 
 # The fields that are editable on every schedule, and on schedules that are not declared in code.
@@ -37,9 +37,9 @@ MANUAL_SCHEDULE_FIELDS = ("name", "task", "arguments", "queue", "rule", "time_zo
 def run_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Enqueue an extra job for each selected schedule. "Select all" requires confirmation."""
     schedules = list(queryset)
-    if confirmation.is_select_across(request) and not confirmation.is_confirmed(request):
+    if confirmation.is_select_all_requested(request) and not confirmation.is_confirmed(request):
         question = ngettext("Run %(count)s schedule now?", "Run %(count)s schedules now?", len(schedules))
-        return confirmation.render_confirmation(
+        return confirmation.render_confirmation_page(
             schedule_admin,
             request,
             [schedule.pk for schedule in schedules],
@@ -49,7 +49,7 @@ def run_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[
             back_url=request.get_full_path(),
         )
     for schedule in schedules:
-        schedule_admin.run_and_report(request, schedule)
+        schedule_admin.run_schedule_and_show_result(request, schedule)
     return None
 
 
@@ -82,7 +82,7 @@ class EnabledFilter(ChoiceFilter):
         return queryset.filter(enabled=self.value() == "enabled") if self.value() else queryset
 
 
-class ScheduleForm(HiddenInitialForm):
+class ScheduleForm(ChangeTrackingModelForm):
     """The form for a schedule, which validates its rule, time zone, task and arguments."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -93,7 +93,7 @@ class ScheduleForm(HiddenInitialForm):
     def clean_time_zone(self) -> str:
         """Validate that the time zone exists."""
         name = str(self.cleaned_data["time_zone"])
-        _normalize_rule("every day", name)
+        _normalize_schedule_rule("every day", name)
         return name
 
     def clean_arguments(self) -> Any:
@@ -117,7 +117,7 @@ class ScheduleForm(HiddenInitialForm):
         data: dict[str, Any] = super().clean() or self.cleaned_data
         if "rule" in data and "time_zone" in data:
             try:
-                data["rule"] = _normalize_rule(data["rule"], data["time_zone"])
+                data["rule"] = _normalize_schedule_rule(data["rule"], data["time_zone"])
             except ValidationError as error:
                 self.add_error("rule", error)
         job_fields = {"task", "arguments", "queue"}
@@ -159,7 +159,7 @@ def description(schedule: Any) -> str:
 def next_run_at(schedule: Any) -> str:
     """Show the next occurrence in the schedule's time zone."""
     return (
-        _render_occurrence(schedule, schedule.status.occurrences[0])
+        _render_scheduled_time(schedule, schedule.status.occurrences[0])
         if schedule.status.occurrences
         else display.EMPTY_VALUE
     )
@@ -169,7 +169,7 @@ def next_run_at(schedule: Any) -> str:
 def last_run_at(schedule: Any) -> str:
     """Show the most recent occurrence, whether it was enqueued or skipped."""
     last = schedule.status.last_run_at
-    return display.EMPTY_VALUE if last is None else _render_occurrence(schedule, last)
+    return display.EMPTY_VALUE if last is None else _render_scheduled_time(schedule, last)
 
 
 @admin.display(description=gettext_lazy("last job"))
@@ -255,13 +255,13 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
     def get_page_objects(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
         """Fetch one page of schedules with their status attached, in two queries."""
-        return attach_status(super().get_page_objects(request, ids))
+        return attach_status_to_schedules(super().get_page_objects(request, ids))
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
         """Return the schedule with its status attached, or None if it does not exist."""
         schedule = super().get_object(request, object_id, from_field)
         # The schedule can be deleted or renamed between the two queries.
-        return next(iter(attach_status([schedule] if schedule else [])), None)
+        return next(iter(attach_status_to_schedules([schedule] if schedule else [])), None)
 
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
         """Create the schedule, or save only its changed fields to preserve concurrent updates by workers."""
@@ -297,7 +297,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         """Return a rule's description and next occurrences as JSON, for the form's live preview."""
         if not (self.has_add_permission(request) or self.has_change_permission(request)):
             raise PermissionDenied
-        return JsonResponse(preview_rule(request.GET.get("rule", ""), request.GET.get("time_zone", "")))
+        return JsonResponse(preview_schedule_rule(request.GET.get("rule", ""), request.GET.get("time_zone", "")))
 
     def run_view(self, request: HttpRequest, schedule_id: int) -> HttpResponse:
         """Handle the POST request from the "Run now" button on a schedule's page."""
@@ -306,12 +306,12 @@ class ScheduleAdmin(ReadOnlyAdmin):
         if not (self.has_view_permission(request) and self.has_run_permission(request)):
             raise PermissionDenied
         for schedule in self.get_queryset(request).filter(pk=schedule_id):
-            self.run_and_report(request, schedule)
+            self.run_schedule_and_show_result(request, schedule)
         return HttpResponseRedirect(
             self.with_preserved_filters(request, display.admin_url("schedule_change", schedule_id))
         )
 
-    def run_and_report(self, request: HttpRequest, schedule: Any) -> None:
+    def run_schedule_and_show_result(self, request: HttpRequest, schedule: Any) -> None:
         """Enqueue a job for the schedule, record it in the admin history, and show the result."""
         try:
             result: Any = run_schedule(schedule.name, request.user.get_username())
@@ -346,7 +346,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         return MANUAL_SCHEDULE_FIELDS if obj.declared is None else ALWAYS_EDITABLE_FIELDS
 
 
-def preview_rule(rule: str, time_zone: str) -> dict[str, Any]:
+def preview_schedule_rule(rule: str, time_zone: str) -> dict[str, Any]:
     """Return a rule's description and next occurrences, or `{"problem": message}` if it is invalid.
 
     The occurrences are based on the web server's clock.
@@ -362,7 +362,7 @@ def preview_rule(rule: str, time_zone: str) -> dict[str, Any]:
     return {"description": parsed_rule.description, "occurrences": occurrences}
 
 
-def _normalize_rule(rule: str, time_zone: str) -> str:
+def _normalize_schedule_rule(rule: str, time_zone: str) -> str:
     """Return the rule in its stored form, raising `ValidationError` if it cannot be parsed."""
     try:
         return parse_schedule(rule, time_zone).text
@@ -370,7 +370,7 @@ def _normalize_rule(rule: str, time_zone: str) -> str:
         raise ValidationError(str(error)) from None
 
 
-def attach_status(schedules: list[Any]) -> list[Any]:
+def attach_status_to_schedules(schedules: list[Any]) -> list[Any]:
     """Attach `status` to each schedule in one query, omitting schedules that no longer exist."""
     statuses = schedule_status([schedule.name for schedule in schedules], using=queue_database())
     by_id = {status.schedule.pk: status for status in statuses}
@@ -380,14 +380,14 @@ def attach_status(schedules: list[Any]) -> list[Any]:
     return existing
 
 
-def _render_occurrence(schedule: Any, moment: Any) -> str:
+def _render_scheduled_time(schedule: Any, moment: Any) -> str:
     return display.render_time(moment, schedule.status.format_time(moment))
 
 
 @admin.display(description=gettext_lazy("next runs"))
 def next_occurrences(schedule: Any) -> str:
     """Show the schedule's next occurrences, one per line."""
-    items = ((_render_occurrence(schedule, occurrence),) for occurrence in schedule.status.occurrences)
+    items = ((_render_scheduled_time(schedule, occurrence),) for occurrence in schedule.status.occurrences)
     return format_html_join("", "<div>{}</div>", items) or display.EMPTY_VALUE
 
 

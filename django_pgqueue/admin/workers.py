@@ -68,9 +68,9 @@ def queues(worker: Any) -> str:
 def drain_workers(worker_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Request a graceful shutdown of the selected workers. "Select all" requires confirmation."""
     ids = list(queryset.values_list("pk", flat=True))
-    if confirmation.is_select_across(request) and not confirmation.is_confirmed(request):
+    if confirmation.is_select_all_requested(request) and not confirmation.is_confirmed(request):
         question = ngettext("Drain %(count)s worker?", "Drain %(count)s workers?", len(ids))
-        return confirmation.render_confirmation(
+        return confirmation.render_confirmation_page(
             worker_admin,
             request,
             ids,

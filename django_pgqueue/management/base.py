@@ -40,7 +40,7 @@ from ..worker.options import Address
 USAGE_EXIT_CODE = 2
 
 
-class PipeSafeCommand(BaseCommand):
+class BrokenPipeSafeCommand(BaseCommand):
     """A command that exits quietly when its output pipe is closed, for example by `| head`."""
 
     def execute(self, *args: Any, **options: Any) -> str | None:
@@ -61,7 +61,7 @@ class ExampleHelpFormatter(DjangoHelpFormatter, RawDescriptionHelpFormatter):
     """A help formatter that preserves the line breaks in examples."""
 
 
-class QueueCommand(PipeSafeCommand):
+class QueueCommand(BrokenPipeSafeCommand):
     """The base class for `runworker` and the subcommands of `pgqueue`.
 
     Attributes:
@@ -81,7 +81,7 @@ class QueueCommand(PipeSafeCommand):
     def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
         """Return the parser, with the examples and exit statuses in its help."""
         parser = super().create_parser(prog_name, subcommand, **kwargs)
-        set_help(parser, self.help, self.examples, self.exit_codes)
+        set_parser_help_text(parser, self.help, self.examples, self.exit_codes)
         return parser
 
     def check(self, *args: Any, **kwargs: Any) -> None:
@@ -179,7 +179,7 @@ def parse_address(option: str, text: str | None) -> Address | None:
     return Address(match["v6"] or match["host"] or DEFAULT_HOST, int(match["port"]))
 
 
-def is_storable(text: str) -> bool:
+def is_valid_postgres_text(text: str) -> bool:
     """Return whether PostgreSQL can store the text.
 
     Command-line arguments that are not valid UTF-8 contain lone surrogates, which PostgreSQL rejects.
@@ -197,7 +197,7 @@ def parse_queue_names(option: str, text: str) -> list[str] | None:
     if names == ["*"]:
         return None
     for name in names:
-        if not name or "*" in name or not is_storable(name) or len(name) > MAX_QUEUE_NAME:
+        if not name or "*" in name or not is_valid_postgres_text(name) or len(name) > MAX_QUEUE_NAME:
             raise usage_error(
                 f"{option} must be * or a comma-separated list of queue names, got {text[:100]!r}."
             )
@@ -223,7 +223,7 @@ def report_database_errors() -> Iterator[None]:
         raise CommandError(format_database_error(error), returncode=1) from error
 
 
-def set_help(
+def set_parser_help_text(
     parser: CommandParser,
     description: str,
     examples: Sequence[str],
@@ -239,7 +239,7 @@ def set_help(
     parser.epilog = "\n".join(lines)
 
 
-class ActionParsers:
+class ActionSubparsers:
     """The subparsers for a subcommand's actions, such as `retry` in `pgqueue jobs retry`."""
 
     def __init__(self, parser: CommandParser) -> None:
@@ -250,7 +250,7 @@ class ActionParsers:
     def add(self, name: str, description: str, *, examples: Sequence[str]) -> CommandParser:
         """Add an action and return its parser, which accepts `--database` and Django's standard options."""
         parser = self._subparsers.add_parser(name, help=description)
-        set_help(parser, description, examples)
+        set_parser_help_text(parser, description, examples)
         add_database_option(parser)
         add_django_options(parser)
         return parser
@@ -263,7 +263,7 @@ def add_database_option(parser: CommandParser) -> None:
     )
 
 
-def add_actor_option(parser: CommandParser) -> None:
+def add_changed_by_option(parser: CommandParser) -> None:
     """Add the `--by` option."""
     parser.add_argument(
         "--by",
@@ -312,10 +312,10 @@ def get_system_user() -> str:
 
 def format_json(value: Any) -> str:
     """Serialize a value as JSON, with datetimes in ISO 8601 format and durations in seconds."""
-    return json.dumps(value, indent=2, default=_encode_time)
+    return json.dumps(value, indent=2, default=_encode_time_for_json)
 
 
-def _encode_time(value: Any) -> Any:
+def _encode_time_for_json(value: Any) -> Any:
     return value.total_seconds() if isinstance(value, timedelta) else value.isoformat()
 
 

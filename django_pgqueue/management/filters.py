@@ -17,7 +17,7 @@ from django.utils.dateparse import parse_datetime
 from ..constants import MAX_TASKS, PRIORITY, RUN_AFTER, State, parse_id
 from ..models import Job
 from ..operations.jobs import validate_and_build_move_operation
-from .base import is_storable, parse_integer, parse_queue_names, usage_error
+from .base import is_valid_postgres_text, parse_integer, parse_queue_names, usage_error
 
 if TYPE_CHECKING:
     from ..models.querysets import JobQuerySet
@@ -26,7 +26,7 @@ FILTER_OPTIONS = ("state", "queue_name", "task", "older_than", "unique_key", "he
 _DURATION_UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 
 
-def add_filter_options(parser: CommandParser, default_states: Sequence[State]) -> None:
+def add_job_filter_options(parser: CommandParser, default_states: Sequence[State]) -> None:
     """Add the arguments that `select_jobs()` and `parse_limit()` read."""
     parser.add_argument("ids", nargs="*", metavar="ID", help="Job IDs.")
     add = parser.add_argument_group("filters", "A job must match all of the given filters.").add_argument
@@ -71,13 +71,13 @@ def select_jobs(options: dict[str, Any], default_states: Sequence[State], *, usi
         jobs = jobs.filter(queue__in=names)
     if (task := options["task"]) is not None:
         # An unset shell variable must not select every task.
-        if not (task.strip() and is_storable(task)):
+        if not (task.strip() and is_valid_postgres_text(task)):
             raise usage_error(f"--task must be a dotted path or its last components, got {task!r}.")
         jobs = jobs.filter(Q(task=task) | Q(task__endswith=f".{task}"))
     if options["older_than"] is not None:
         jobs = jobs.filter(enqueued_at__lt=Now() - parse_duration("--older-than", options["older_than"]))
     if (key := options["unique_key"]) is not None:
-        if not (key and is_storable(key)):
+        if not (key and is_valid_postgres_text(key)):
             raise usage_error(f"--unique-key must be non-empty UTF-8 text, got {key!r}.")
         jobs = jobs.filter(unique_key=key)
     for text in options["header"] or ():
@@ -88,7 +88,7 @@ def select_jobs(options: dict[str, Any], default_states: Sequence[State], *, usi
 def _parse_header_filter(text: str) -> Q:
     """Return the condition for one `--header`. For example, `tenant=42` matches both "42" and 42."""
     name, separator, value = text.partition("=")
-    if not (name and separator and is_storable(text)):
+    if not (name and separator and is_valid_postgres_text(text)):
         raise usage_error(f"--header must be NAME=VALUE, such as tenant=42, got {text!r}.")
     condition = Q(headers__contains={name: value})
     with suppress(ValueError):
@@ -99,7 +99,7 @@ def _parse_header_filter(text: str) -> Q:
     return condition
 
 
-def add_destination_options(parser: CommandParser) -> None:
+def add_new_queue_and_priority_options(parser: CommandParser) -> None:
     """Add the options of `pgqueue jobs move` that set the new queue and priority."""
     add = parser.add_argument_group("destination").add_argument
     add("--to-queue", metavar="QUEUE", help="The queue to move the jobs to.")
@@ -110,7 +110,7 @@ def add_destination_options(parser: CommandParser) -> None:
     )
 
 
-def parse_destination(options: dict[str, Any]) -> dict[str, Any]:
+def parse_new_queue_and_priority(options: dict[str, Any]) -> dict[str, Any]:
     """Return the `queue` and `priority` arguments for `move_many()`, or raise a usage error."""
     queue, priority = options["to_queue"], options["to_priority"]
     if queue is None and priority is None:
@@ -126,7 +126,7 @@ def parse_destination(options: dict[str, Any]) -> dict[str, Any]:
     return destination
 
 
-def parse_limit(options: dict[str, Any], default: int | None = None) -> int | None:
+def parse_limit_option(options: dict[str, Any], default: int | None = None) -> int | None:
     """Return the value of `--limit`, or `default` if it was not given."""
     return default if options["limit"] is None else parse_integer("--limit", options["limit"], MAX_TASKS)
 

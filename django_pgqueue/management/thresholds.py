@@ -27,7 +27,7 @@ _DURATION_OPTIONS = {
 }
 
 
-def add_threshold_options(parser: CommandParser) -> None:
+def add_health_check_options(parser: CommandParser) -> None:
     """Add `--database`, `--timeout` and the thresholds for reporting a problem."""
     add_database_option(parser)
     parser.add_argument(
@@ -40,7 +40,7 @@ def add_threshold_options(parser: CommandParser) -> None:
     add = parser.add_argument_group("thresholds").add_argument
     for name, help_text in _DURATION_OPTIONS.items():
         add(
-            _get_flag(name),
+            _field_name_to_cli_flag(name),
             default=getattr(defaults, name).total_seconds(),
             metavar="SECONDS",
             help=f"{help_text} (default: %(default)g).",
@@ -56,7 +56,7 @@ def add_threshold_options(parser: CommandParser) -> None:
 def parse_thresholds(options: dict[str, Any]) -> Thresholds:
     """Return the thresholds set by the options, or raise a usage error."""
     durations = {
-        name: parse_seconds(_get_flag(name), options[name], HEALTH_THRESHOLD) for name in _DURATION_OPTIONS
+        name: parse_seconds(_field_name_to_cli_flag(name), options[name], HEALTH_THRESHOLD) for name in _DURATION_OPTIONS
     }
     return Thresholds(
         **durations, failures=parse_integer("--failures", options["failures"], FAILURE_THRESHOLD)
@@ -74,7 +74,7 @@ def fetch_overview(
     results: SimpleQueue[Overview | Exception] = SimpleQueue()
     open_connections = []
 
-    def run_queries() -> None:
+    def run_overview_queries() -> None:
         try:
             open_connections.append(
                 use_dedicated_connection(
@@ -89,7 +89,7 @@ def fetch_overview(
         finally:
             close_all_connections()
 
-    Thread(target=run_queries, name="pgqueue-status", daemon=True).start()
+    Thread(target=run_overview_queries, name="pgqueue-status", daemon=True).start()
     try:
         result = results.get(timeout=timeout.total_seconds())
     except Empty:
@@ -101,5 +101,5 @@ def fetch_overview(
     return result
 
 
-def _get_flag(name: str) -> str:
+def _field_name_to_cli_flag(name: str) -> str:
     return f"--{name.replace('_', '-')}"

@@ -132,7 +132,7 @@ def build_worker_settings(options: dict[str, Any]) -> WorkerSettings:
     max_tasks = None
     if options["max_tasks"] is not None:
         max_tasks = parse_integer("--max-tasks", options["max_tasks"], constants.MAX_TASKS)
-    pool = _parse_pool(options["pool"])
+    pool = _parse_pool_option(options["pool"])
     queues, excluded = _select_queues(backend, using, options)
     return WorkerSettings(
         using=using,
@@ -160,7 +160,7 @@ def build_worker_settings(options: dict[str, Any]) -> WorkerSettings:
     )
 
 
-def get_unknown_queues(settings: WorkerSettings) -> list[str]:
+def get_queues_missing_from_settings(settings: WorkerSettings) -> list[str]:
     """Return the worker's queues that are missing from the backend's QUEUES setting.
 
     This is not an error, because a worker may be emptying a queue that was removed from the setting.
@@ -190,7 +190,7 @@ def _parse_metrics_port(value: str | None) -> Address | None:
     return parse_address("--metrics-port", value)
 
 
-def _parse_pool(value: str) -> PoolKind:
+def _parse_pool_option(value: str) -> PoolKind:
     try:
         return PoolKind(value)
     except ValueError:

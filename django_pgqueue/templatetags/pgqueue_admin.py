@@ -18,7 +18,7 @@ register.filter("render_sentence", render_sentence)
 @register.simple_tag
 def queue_overview(request: HttpRequest) -> dict[str, Any]:
     """Return the context for the queue overview, according to the user's permissions."""
-    return overview.get_context(request)
+    return overview.build_overview_page_context(request)
 
 
 @register.filter

@@ -12,7 +12,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.test import override_settings
 
-from django_pgqueue.management.base import PipeSafeCommand
+from django_pgqueue.management.base import BrokenPipeSafeCommand
 from tests.support.harness import MANAGE
 
 BACKEND = "django_pgqueue.backend.PgQueueBackend"
@@ -91,7 +91,7 @@ def test_closed_stdout_pipe_exits_quietly(is_buffered: bool) -> None:
 
 
 def test_unrelated_broken_pipe_error_propagates() -> None:
-    class BrokenPipeCommand(PipeSafeCommand):
+    class BrokenPipeCommand(BrokenPipeSafeCommand):
         def handle(self, *args: Any, **options: Any) -> None:
             raise BrokenPipeError("child pipe")
 

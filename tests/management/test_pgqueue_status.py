@@ -18,7 +18,7 @@ from django.utils import translation
 
 from django_pgqueue import operations
 from django_pgqueue.management.subcommands import status as status_module
-from django_pgqueue.management.subcommands.status import build_sections, render_sections
+from django_pgqueue.management.subcommands.status import build_report_sections, render_sections
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Worker
 from django_pgqueue.monitoring.health import OldestSnapshot
 from django_pgqueue.monitoring.overview import Overview
@@ -148,10 +148,10 @@ def test_oldest_database_snapshot_is_reported_as_unknown_without_privilege() -> 
     data = operations.overview()
     hidden = OldestSnapshot(holder="", name="", since=None, transactions=0, all_sessions_visible=False)
     assert "SNAPSHOT  unknown (requires pg_read_all_stats)" in render_sections(
-        build_sections(replace(data, snapshot=hidden)), 80
+        build_report_sections(replace(data, snapshot=hidden)), 80
     )
     visible = replace(hidden, holder="session", name="42 shop psql", since=data.at - MINUTE, transactions=7)
-    text = render_sections(build_sections(replace(data, snapshot=visible)), 200)
+    text = render_sections(build_report_sections(replace(data, snapshot=visible)), 200)
     assert "session 42 shop psql, for 1 min 0 s, 7 transactions; other roles: unknown" in text
 
 

@@ -7,9 +7,9 @@ import re
 import pytest
 from django.core.management.color import make_style
 
-from django_pgqueue.management.subcommands.status import Section, render_sections
+from django_pgqueue.management.subcommands.status import StatusReportSection, render_sections
 
-TABLE = Section(
+TABLE = StatusReportSection(
     heading="HEADING",
     header=("QUEUE", "STATE", "DUE", "WHAT"),
     rows=[("busy", "stuck", "1", "a long story, told at length"), ("reports", "busy", "12", "a word")],
@@ -49,8 +49,8 @@ def test_colours_do_not_change_the_layout(width: int) -> None:
 
 def test_row_is_coloured_by_its_state_and_not_by_its_name() -> None:
     style = make_style("dark")
-    problems = Section(heading="1 problem", rows=[("warning", "text")])
-    queues = Section(heading="QUEUES", header=("QUEUE", "STATE"), rows=[("stuck", "idle")])
+    problems = StatusReportSection(heading="1 problem", rows=[("warning", "text")])
+    queues = StatusReportSection(heading="QUEUES", header=("QUEUE", "STATE"), rows=[("stuck", "idle")])
     lines = render_sections([problems, queues], 80, style).splitlines()
     assert style.WARNING("warning  text") in lines
     assert "stuck  idle" in lines

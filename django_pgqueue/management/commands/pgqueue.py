@@ -6,11 +6,11 @@ from typing import Any
 
 from django.core.management.base import CommandParser, DjangoHelpFormatter
 
-from ..base import USAGE_EXIT_CODE, PipeSafeCommand, add_django_options, set_help
+from ..base import USAGE_EXIT_CODE, BrokenPipeSafeCommand, add_django_options, set_parser_help_text
 from ..subcommands import SUBCOMMANDS, load_subcommand
 
 
-class Command(PipeSafeCommand):
+class Command(BrokenPipeSafeCommand):
     """Delegate to a subcommand, which runs its own system checks and sets the exit status."""
 
     help = "Runs workers, and monitors and manages the job queue. Use SUBCOMMAND --help for details."
@@ -18,7 +18,7 @@ class Command(PipeSafeCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Declare every subcommand's arguments, so that `call_command()` accepts them as keywords."""
-        set_help(parser, self.help, ["status", "jobs retry 42", "queues pause emails --until 2h"])
+        set_parser_help_text(parser, self.help, ["status", "jobs retry 42", "queues pause emails --until 2h"])
         subparsers = parser.add_subparsers(title="subcommands", dest="subcommand", metavar="SUBCOMMAND")
         for name in SUBCOMMANDS:
             command = load_subcommand(name)

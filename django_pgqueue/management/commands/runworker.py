@@ -26,7 +26,7 @@ from ..base import (
     format_queues,
     usage_error,
 )
-from ..worker_options import add_worker_arguments, build_worker_settings, get_unknown_queues
+from ..worker_options import add_worker_arguments, build_worker_settings, get_queues_missing_from_settings
 
 THREAD_EXIT_TIMEOUT_SECONDS = 3.0
 LOG_LEVELS = {0: logging.ERROR, 1: logging.INFO, 2: logging.INFO, 3: logging.DEBUG}
@@ -87,7 +87,7 @@ class Command(QueueCommand):
                 "django_pgqueue.testing.run_jobs(). Otherwise, call runworker after the commit."
             )
         enable_console_logging(get_log_levels(options["verbosity"]))
-        for name in get_unknown_queues(settings):
+        for name in get_queues_missing_from_settings(settings):
             logger.warning(
                 "Queue %r is not in TASKS[%r]['QUEUES'], so that backend cannot enqueue jobs to it.",
                 *(name, settings.backend),

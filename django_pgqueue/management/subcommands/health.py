@@ -24,7 +24,7 @@ from ..base import (
     parse_queue_names,
     parse_seconds,
 )
-from ..thresholds import add_threshold_options, fetch_overview, parse_thresholds
+from ..thresholds import add_health_check_options, fetch_overview, parse_thresholds
 
 QUEUE_PROBLEM_KINDS = {*QueueHealth.values, NO_WORKER, REJECTIONS}
 
@@ -68,7 +68,7 @@ class Command(QueueCommand):
             action="store_true",
             help="Print warnings, but exit with status 0 for them.",
         )
-        add_threshold_options(parser)
+        add_health_check_options(parser)
         # argparse exits with status 2, which monitoring would read as CRITICAL.
         parser.error = self._exit_with_usage_error  # type: ignore[method-assign]
 
@@ -103,7 +103,7 @@ def _check_health(options: dict[str, Any]) -> tuple[ExitCode, str]:
     problems = [
         problem for problem in overview.problems if names is None or problem.kind in QUEUE_PROBLEM_KINDS
     ]
-    return _summarize_problems(problems) if problems else (ExitCode.OK, _summarize_activity(overview))
+    return _summarize_problems(problems) if problems else (ExitCode.OK, _format_job_and_worker_counts(overview))
 
 
 def _find_unknown_queue(overview: Overview) -> str | None:
@@ -121,7 +121,7 @@ def _summarize_problems(problems: list[Problem]) -> tuple[ExitCode, str]:
     return ExitCode.CRITICAL if worst.severity == Severity.CRITICAL else ExitCode.WARNING, summary
 
 
-def _summarize_activity(overview: Overview) -> str:
+def _format_job_and_worker_counts(overview: Overview) -> str:
     due = sum(queue.status.ready + queue.status.overdue for queue in overview.queues)
     running = sum(queue.status.running for queue in overview.queues)
     alive = sum(worker.health == WorkerHealth.ALIVE for worker in overview.workers)

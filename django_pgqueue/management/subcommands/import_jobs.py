@@ -72,14 +72,14 @@ class Command(QueueCommand):
         if not backend_aliases():
             raise usage_error("No backend in TASKS uses django_pgqueue.backend.PgQueueBackend.")
         try:
-            rows = get_source_rows(names)
+            rows = get_django_tasks_db_rows(names)
         except LookupError:
             text = "django_tasks_db is not in INSTALLED_APPS. Keep it installed until its jobs are moved."
             raise usage_error(text) from None
         with report_database_errors():
-            result = move_rows(rows, dry_run=options["dry_run"])
-            running = count_running(rows)
-            finished = count_finished(rows)
+            result = move_waiting_rows_to_queue(rows, dry_run=options["dry_run"])
+            running = count_running_source_rows(rows)
+            finished = count_finished_source_rows(rows)
         self._print_table(result.moved)
         self.stdout.write(_format_summary(result, options["dry_run"]))
         self._print_table(result.skipped + running)
@@ -88,7 +88,7 @@ class Command(QueueCommand):
         if skipped := result.skipped.total():
             raise CommandError(f"{format_count(skipped, 'waiting job')} cannot be moved.", returncode=1)
 
-    def _print_table(self, counts: Counter[RowGroup]) -> None:
+    def _print_table(self, counts: Counter[ImportReportGroupKey]) -> None:
         if not counts:
             return
         reason_header = "SKIPPED BECAUSE" if any(group.reason for group in counts) else ""
@@ -107,7 +107,7 @@ def _format_summary(result: ImportResult, is_dry_run: bool) -> str:
     return f"Moved {jobs}."
 
 
-class RowGroup(NamedTuple):
+class ImportReportGroupKey(NamedTuple):
     """The key by which rows are counted in the report. `reason` is set only for skipped rows."""
 
     queue: str
@@ -119,26 +119,26 @@ class RowGroup(NamedTuple):
 class ImportResult:
     """Counts of moved and skipped rows. `existing` counts the moved rows that a unique key deduplicated."""
 
-    moved: Counter[RowGroup] = field(default_factory=Counter)
+    moved: Counter[ImportReportGroupKey] = field(default_factory=Counter)
     existing: int = 0
-    skipped: Counter[RowGroup] = field(default_factory=Counter)
+    skipped: Counter[ImportReportGroupKey] = field(default_factory=Counter)
 
 
-class PreparedJob(NamedTuple):
+class JobToImport(NamedTuple):
     """A validated enqueue request and the backend that receives it."""
 
     backend: PgQueueBackend
     request: EnqueueRequest
 
 
-def get_source_rows(queues: Sequence[str] | None) -> models.QuerySet[Any]:
+def get_django_tasks_db_rows(queues: Sequence[str] | None) -> models.QuerySet[Any]:
     """Return the django-tasks-db rows in `queues` (None for all). Raise LookupError if the app is not installed."""
     model = apps.get_model(*SOURCE_MODEL)
     rows: models.QuerySet[Any] = model._default_manager.using(router.db_for_write(model))
     return rows if queues is None else rows.filter(queue_name__in=queues)
 
 
-def move_rows(rows: models.QuerySet[Any], *, dry_run: bool = False) -> ImportResult:
+def move_waiting_rows_to_queue(rows: models.QuerySet[Any], *, dry_run: bool = False) -> ImportResult:
     """Move the waiting rows in enqueue order, with one transaction per batch.
 
     Locked rows and rows added during the import remain for the next run. `dry_run` only validates and counts.
@@ -149,30 +149,30 @@ def move_rows(rows: models.QuerySet[Any], *, dry_run: bool = False) -> ImportRes
     for start in range(0, len(ids), BATCH_SIZE):
         batch = waiting.filter(pk__in=ids[start : start + BATCH_SIZE])
         if dry_run:
-            _prepare_jobs(batch.values(*_COLUMNS), result)
+            _convert_rows_to_jobs(batch.values(*_COLUMNS), result)
         else:
-            _move_batch(batch, result)
+            _move_row_batch_to_queue(batch, result)
     return result
 
 
-def count_running(rows: models.QuerySet[Any]) -> Counter[RowGroup]:
+def count_running_source_rows(rows: models.QuerySet[Any]) -> Counter[ImportReportGroupKey]:
     """Count the rows that django-tasks-db marks as running, by queue and task."""
     reason = "The job is running in django-tasks-db, or its worker crashed."
     running = rows.filter(status=RUNNING_STATUS).order_by().values_list("queue_name", "task_path")
     return Counter(
-        {RowGroup(queue, task, reason): count for queue, task, count in running.annotate(Count("pk"))}
+        {ImportReportGroupKey(queue, task, reason): count for queue, task, count in running.annotate(Count("pk"))}
     )
 
 
-def count_finished(rows: models.QuerySet[Any]) -> int:
+def count_finished_source_rows(rows: models.QuerySet[Any]) -> int:
     """Count the rows that are neither waiting nor running."""
     return rows.exclude(status__in=[*WAITING_STATUSES, RUNNING_STATUS]).count()
 
 
-def _move_batch(batch: models.QuerySet[Any], result: ImportResult) -> None:
+def _move_row_batch_to_queue(batch: models.QuerySet[Any], result: ImportResult) -> None:
     enable_autocommit(batch.db)
     with transaction.atomic(using=batch.db):
-        prepared = _prepare_jobs(batch.select_for_update(skip_locked=True).values(*_COLUMNS), result)
+        prepared = _convert_rows_to_jobs(batch.select_for_update(skip_locked=True).values(*_COLUMNS), result)
         for backend in {job.backend.alias: job.backend for job in prepared.values()}.values():
             requests = [job.request for job in prepared.values() if job.backend is backend]
             enable_autocommit(backend.database)
@@ -184,13 +184,13 @@ def _move_batch(batch: models.QuerySet[Any], result: ImportResult) -> None:
         batch.filter(pk__in=list(prepared)).delete()
 
 
-def _prepare_jobs(rows: Iterable[dict[str, Any]], result: ImportResult) -> dict[Any, PreparedJob]:
+def _convert_rows_to_jobs(rows: Iterable[dict[str, Any]], result: ImportResult) -> dict[Any, JobToImport]:
     """Return a job for each valid row, keyed by row ID, and count each row in `result` as moved or skipped."""
     prepared = {}
     for row in rows:
-        group = RowGroup(row["queue_name"], row["task_path"])
+        group = ImportReportGroupKey(row["queue_name"], row["task_path"])
         try:
-            prepared[row["pk"]] = _prepare_job(row)
+            prepared[row["pk"]] = _convert_row_to_job(row)
         except (Exception, SystemExit) as error:  # Importing a task's module can raise anything.
             result.skipped[group._replace(reason=first_line(error) or type(error).__name__)] += 1
         else:
@@ -198,7 +198,7 @@ def _prepare_jobs(rows: Iterable[dict[str, Any]], result: ImportResult) -> dict[
     return prepared
 
 
-def _prepare_job(row: dict[str, Any]) -> PreparedJob:
+def _convert_row_to_job(row: dict[str, Any]) -> JobToImport:
     """Convert a row to a job, validating it as `enqueue()` does. Errors from importing the task propagate."""
     task = find_task(row["task_path"])
     aliases = backend_aliases()
@@ -221,4 +221,4 @@ def _prepare_job(row: dict[str, Any]) -> PreparedJob:
     backend = cast(PgQueueBackend, task.get_backend())
     request = backend.build_request(task, *normalize_arguments(args, kwargs))
     headers = {**decode_headers(request.headers), SOURCE_ID_HEADER: str(row["pk"])}
-    return PreparedJob(backend, request._replace(headers=encode_headers(headers)))
+    return JobToImport(backend, request._replace(headers=encode_headers(headers)))

@@ -19,9 +19,9 @@ from ...monitoring.explain import JobHistory, get_job_history
 from ...monitoring.history import Attempt, HistoryEntry, fetch_annotated_job, format_timestamp
 from .. import filters
 from ..base import (
-    ActionParsers,
+    ActionSubparsers,
     QueueCommand,
-    add_actor_option,
+    add_changed_by_option,
     format_count,
     format_datetime,
     format_json,
@@ -109,13 +109,13 @@ class Command(QueueCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the actions and their options."""
-        actions = ActionParsers(parser)
+        actions = ActionSubparsers(parser)
         action = actions.add(
             "list",
             f"List jobs, newest first. --limit defaults to {DEFAULT_LIST_LIMIT}.",
             examples=["--state failed", "--queue-name emails --json"],
         )
-        filters.add_filter_options(action, ())
+        filters.add_job_filter_options(action, ())
         action.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
         action.add_argument(
             "--payload",
@@ -134,7 +134,7 @@ class Command(QueueCommand):
         parsers = {}
         for name, bulk_action in BULK_ACTIONS.items():
             parsers[name] = action = actions.add(name, bulk_action.help, examples=bulk_action.examples)
-            filters.add_filter_options(action, bulk_action.default_states)
+            filters.add_job_filter_options(action, bulk_action.default_states)
             action.add_argument(
                 "--all",
                 action="store_true",
@@ -143,7 +143,7 @@ class Command(QueueCommand):
             action.add_argument(
                 "--dry-run", action="store_true", help="List the selected jobs without changing them."
             )
-            add_actor_option(action)
+            add_changed_by_option(action)
         parsers["cancel"].add_argument(
             "--force",
             action="store_true",
@@ -155,7 +155,7 @@ class Command(QueueCommand):
             required=True,
             help="A duration from now, such as 15m, 2h or 3d, or a time, such as 2030-01-31T08:00.",
         )
-        filters.add_destination_options(parsers["move"])
+        filters.add_new_queue_and_priority_options(parsers["move"])
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Run the selected action."""
@@ -163,17 +163,17 @@ class Command(QueueCommand):
         with report_database_errors():
             if options["action"] == "list":
                 jobs = filters.select_jobs(options, (), using=using).order_by("-pk")
-                jobs = jobs[: filters.parse_limit(options, DEFAULT_LIST_LIMIT)]
+                jobs = jobs[: filters.parse_limit_option(options, DEFAULT_LIST_LIMIT)]
                 self._print_json(jobs, options) if options["json"] else self._print_table(
                     jobs, options["payload"]
                 )
             elif options["action"] == "explain":
-                self._explain(using, options)
+                self._print_job_history(using, options)
             else:
-                self._apply_action(BULK_ACTIONS[options["action"]], using, options)
+                self._apply_action_to_jobs(BULK_ACTIONS[options["action"]], using, options)
 
     @translation.override(None)
-    def _explain(self, using: str, options: dict[str, Any]) -> None:
+    def _print_job_history(self, using: str, options: dict[str, Any]) -> None:
         job_id = filters.parse_job_id(options["id"])
         job = fetch_annotated_job(job_id, using=using)
         if job is None:
@@ -187,20 +187,20 @@ class Command(QueueCommand):
         else:
             self.stdout.write("\n".join(format_history(history, tracebacks=options["verbosity"] > 1)))
 
-    def _apply_action(self, action: BulkAction, using: str, options: dict[str, Any]) -> None:
+    def _apply_action_to_jobs(self, action: BulkAction, using: str, options: dict[str, Any]) -> None:
         if not (
             options["all"]
             or options["ids"]
             or any(options[name] is not None for name in filters.FILTER_OPTIONS)
         ):
-            raise _no_selection_error(action)
+            raise _build_no_jobs_selected_error(action)
         jobs = filters.select_jobs(options, action.default_states, using=using).order_by("pk")
-        limit = filters.parse_limit(options)
+        limit = filters.parse_limit_option(options)
         kwargs = {"force": options["force"]} if "force" in options else {}
         if "run_after" in options:
             kwargs["run_after"] = filters.parse_time("--run-after", options["run_after"])
         if "to_queue" in options:
-            kwargs |= filters.parse_destination(options)
+            kwargs |= filters.parse_new_queue_and_priority(options)
         if options["dry_run"]:
             count = jobs[:limit].count()
             self.stdout.write(f"Would apply {options['action']} to {format_count(count, 'job')}:")
@@ -254,7 +254,7 @@ class Command(QueueCommand):
         self.stdout.write(format_json(list(jobs.values(*columns))))
 
 
-def _no_selection_error(action: BulkAction) -> CommandError:
+def _build_no_jobs_selected_error(action: BulkAction) -> CommandError:
     flags = ", ".join(f"--{name.replace('_', '-')}" for name in filters.FILTER_OPTIONS)
     condition = f" that is {' or '.join(action.default_states)}" if action.default_states else ""
     return usage_error(f"Specify job IDs, filters ({flags}), or --all for every job{condition}.")
@@ -269,7 +269,7 @@ def format_history(history: JobHistory, *, tracebacks: bool) -> Iterator[str]:
     for entry in history.entries:
         timestamp = format_timestamp(entry.at) if entry.at else UNKNOWN_TIME
         yield "  ".join(filter(None, (timestamp, entry.title, escape_unprintable(entry.worker))))
-        yield from (f"    {line}" for line in _format_details(entry, tracebacks))
+        yield from (f"    {line}" for line in _format_history_entry_details(entry, tracebacks))
     if history.has_more:
         records = " and ".join(sorted(history.has_more))
         yield f"Only the newest {records} are shown."
@@ -297,7 +297,7 @@ def format_history_json(history: JobHistory) -> str:
     )
 
 
-def _format_details(entry: HistoryEntry, tracebacks: bool) -> Iterator[str]:
+def _format_history_entry_details(entry: HistoryEntry, tracebacks: bool) -> Iterator[str]:
     for text in (entry.detail, entry.traceback if tracebacks else ""):
         yield from map(escape_unprintable, text.splitlines())
 

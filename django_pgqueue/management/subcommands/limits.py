@@ -17,9 +17,9 @@ from ...monitoring.status import MAX_COUNTED_PER_LIMIT, LimitStatus
 from ...policies.limits import get_blocked_keys
 from ...tasks.limits import Rate
 from ..base import (
-    ActionParsers,
+    ActionSubparsers,
     QueueCommand,
-    add_actor_option,
+    add_changed_by_option,
     format_json,
     format_table,
     get_database_alias,
@@ -45,7 +45,7 @@ class Command(QueueCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the actions and their options."""
-        actions = ActionParsers(parser)
+        actions = ActionSubparsers(parser)
         action = actions.add(
             "list", "List limits, starting with those that have blocked jobs.", examples=["--limit 10"]
         )
@@ -64,7 +64,7 @@ class Command(QueueCommand):
             examples=["KEY --concurrency 5", "KEY --rate 100/m --burst 10"],
         )
         action.add_argument("key", metavar="KEY", help="The limit key, as shown by `list`.")
-        add_actor_option(action)
+        add_changed_by_option(action)
         add = action.add_argument_group("overrides").add_argument
         add(
             "--concurrency",
@@ -83,7 +83,7 @@ class Command(QueueCommand):
             "clear", "Remove a limit's overrides, so that the declared values apply again.", examples=["KEY"]
         )
         action.add_argument("key", metavar="KEY", help="The limit key, as shown by `list`.")
-        add_actor_option(action)
+        add_changed_by_option(action)
 
     @translation.override(None)
     def handle(self, *args: Any, **options: Any) -> None:
@@ -97,7 +97,7 @@ class Command(QueueCommand):
             by = options["by"] or get_system_user()
             is_known = LimitState.objects.using(using).filter(pk=options["key"]).exists()
             if options["action"] == "set":
-                _set_override(options, by=by, using=using)
+                _set_limit_override(options, by=by, using=using)
             elif not operations.clear_limit(options["key"], by=by, using=using):
                 raise CommandError(f"Limit {options['key']!r} has no overrides.", returncode=1)
             (status,) = operations.limit_status([options["key"]], using=using)
@@ -110,7 +110,7 @@ class Command(QueueCommand):
 
     def _list_limits(self, using: str, options: dict[str, Any]) -> None:
         max_keys = parse_integer("--limit", options["limit"], MAX_TASKS)
-        keys = options["keys"] or _get_keys(max_keys, using)
+        keys = options["keys"] or _get_limit_keys_to_list(max_keys, using)
         statuses = operations.limit_status(keys, using=using)
         if options["json"]:
             self.stdout.write(format_json([asdict(limit) for limit in statuses]))
@@ -133,14 +133,14 @@ class Command(QueueCommand):
             self.stdout.write(line)
 
 
-def _get_keys(max_keys: int, using: str) -> list[str]:
+def _get_limit_keys_to_list(max_keys: int, using: str) -> list[str]:
     """Return the keys to list. Keys with blocked jobs come first, even if they have no LimitState row yet."""
     blocked = get_blocked_keys(limit=max_keys, using=using)
     other_limits = LimitState.objects.using(using).exclude(pk__in=blocked).order_by("pk")
     return [*blocked, *other_limits.values_list("pk", flat=True)[: max_keys - len(blocked)]]
 
 
-def _set_override(options: dict[str, Any], *, by: str, using: str) -> None:
+def _set_limit_override(options: dict[str, Any], *, by: str, using: str) -> None:
     concurrency, rate = options["concurrency"], options["rate"]
     if concurrency is None and rate is None:
         raise usage_error("Specify --concurrency, --rate, or both.")

@@ -54,33 +54,33 @@ class Command(QueueCommand):
         with report_database_errors():
             enable_autocommit(using)
             if options["dry_run"]:
-                self._print_preview(rules, using)
+                self._print_dry_run_counts(rules, using)
                 return
-            jobs = _prune_all(JobPruner(using=using, rules=rules, wait=True))
+            jobs = _run_pruner_until_done(JobPruner(using=using, rules=rules, wait=True))
             events, rejections = (
-                _prune_all(
+                _run_pruner_until_done(
                     HistoryRecordPruner(records=model, using=using, keep=get_history_retention_period(rules), wait=True)
                 )
                 for model in RECORD_MODELS
             )
         if options["verbosity"]:
-            self.stdout.write(f"Deleted {_format_totals(jobs, events, rejections)}.")
+            self.stdout.write(f"Deleted {_format_deletion_totals(jobs, events, rejections)}.")
 
-    def _print_preview(self, rules: list[RetentionRule], using: str) -> None:
+    def _print_dry_run_counts(self, rules: list[RetentionRule], using: str) -> None:
         counts = count_prunable_jobs(rules, using=using)
         for (state, queue), count in sorted(counts.items()):
             self.stdout.write(f"{count:>10} {state} in queue {queue}")
         events, rejections = (
-            _count_prunable(model, get_history_retention_period(rules), using) for model in RECORD_MODELS
+            _count_records_past_retention(model, get_history_retention_period(rules), using) for model in RECORD_MODELS
         )
-        self.stdout.write(f"Would delete {_format_totals(counts.total(), events, rejections)}.")
+        self.stdout.write(f"Would delete {_format_deletion_totals(counts.total(), events, rejections)}.")
 
 
-def _format_totals(jobs: int, events: int, rejections: int) -> str:
+def _format_deletion_totals(jobs: int, events: int, rejections: int) -> str:
     return f"{format_count(jobs, 'job')}, {format_count(events, 'event')} and {format_count(rejections, 'rejection')}"
 
 
-def _count_prunable(model: RecordModel, retention: timedelta | None, using: str) -> int:
+def _count_records_past_retention(model: RecordModel, retention: timedelta | None, using: str) -> int:
     return (
         0
         if retention is None
@@ -88,7 +88,7 @@ def _count_prunable(model: RecordModel, retention: timedelta | None, using: str)
     )
 
 
-def _prune_all(pruner: JobPruner | HistoryRecordPruner) -> int:
+def _run_pruner_until_done(pruner: JobPruner | HistoryRecordPruner) -> int:
     """Run batches until a scan ends with an empty batch. Return the number of deleted rows."""
     deleted = 0
     while (count := pruner.run_once()) or pruner.is_scanning:

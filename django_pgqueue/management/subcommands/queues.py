@@ -13,9 +13,9 @@ from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...monitoring.status import MAX_COUNTED_BLOCKED_JOBS, QueueStatus, format_capped_count
 from ..base import (
-    ActionParsers,
+    ActionSubparsers,
     QueueCommand,
-    add_actor_option,
+    add_changed_by_option,
     format_datetime,
     format_json,
     format_table,
@@ -38,7 +38,7 @@ class Command(QueueCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the actions and their options."""
-        actions = ActionParsers(parser)
+        actions = ActionSubparsers(parser)
         action = actions.add("list", "List queues with their job counts.", examples=["emails --json"])
         action.add_argument("queues", nargs="*", metavar="QUEUE", help="The queues to list (default: all).")
         action.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
@@ -54,7 +54,7 @@ class Command(QueueCommand):
             metavar="TIME",
             help="Resume after a duration, such as 15m, 2h or 3d, or at a time, such as 2030-01-31T08:00.",
         )
-        add_actor_option(action)
+        add_changed_by_option(action)
 
         action = actions.add("resume", "Resume paused queues.", examples=["emails", "'*'"])
         action.add_argument(
@@ -83,7 +83,7 @@ class Command(QueueCommand):
                 return
             enable_autocommit(using)
             try:
-                statuses = [self._apply_action(action, name, using, options) for name in dict.fromkeys(names)]
+                statuses = [self._apply_action_to_queue(action, name, using, options) for name in dict.fromkeys(names)]
             except (TypeError, ValueError) as error:
                 raise usage_error(str(error)) from None
         self._print_table(statuses)
@@ -96,7 +96,7 @@ class Command(QueueCommand):
                     " Run: manage.py pgqueue queues resume '*'"
                 )
 
-    def _apply_action(self, action: str, name: str, using: str, options: dict[str, Any]) -> QueueStatus:
+    def _apply_action_to_queue(self, action: str, name: str, using: str, options: dict[str, Any]) -> QueueStatus:
         if action == "pause":
             until = None if options["until"] is None else parse_time("--until", options["until"])
             return operations.pause_queue(

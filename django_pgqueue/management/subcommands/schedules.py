@@ -13,13 +13,13 @@ from ...log import escape_unprintable
 from ...models import Schedule
 from ...operations import ScheduleStatus
 from ..base import (
-    ActionParsers,
+    ActionSubparsers,
     QueueCommand,
-    add_actor_option,
+    add_changed_by_option,
     format_json,
     get_database_alias,
     get_system_user,
-    is_storable,
+    is_valid_postgres_text,
     report_database_errors,
     usage_error,
 )
@@ -51,7 +51,7 @@ class Command(QueueCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the actions and their options."""
-        actions = ActionParsers(parser)
+        actions = ActionSubparsers(parser)
         action = actions.add("list", "List schedules and their next run times.", examples=["nightly --json"])
         action.add_argument("names", nargs="*", metavar="NAME", help="The schedules to list (default: all).")
         action.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
@@ -68,7 +68,7 @@ class Command(QueueCommand):
                 help="The schedule's name, or its last dotted components if they are unambiguous.",
             )
             if name == "run":
-                add_actor_option(action)
+                add_changed_by_option(action)
 
         actions.add(
             "sync",
@@ -81,8 +81,8 @@ class Command(QueueCommand):
         using = get_database_alias(options["database"])
         with report_database_errors():
             if options["action"] == "list":
-                statuses = _get_statuses(options["names"], using)
-                self._print_json(statuses) if options["json"] else self._print_text(statuses)
+                statuses = _get_schedule_statuses(options["names"], using)
+                self._print_json(statuses) if options["json"] else self._print_schedules_as_text(statuses)
                 return
             enable_autocommit(using)
             try:
@@ -94,11 +94,11 @@ class Command(QueueCommand):
         if action == "sync":
             self.stdout.write(escape_unprintable(str(operations.sync_schedules(using=using))))
             return
-        name = _get_statuses([options["name"]], using)[0].schedule.name
+        name = _get_schedule_statuses([options["name"]], using)[0].schedule.name
         if action == "enable":
-            self._print_text([operations.enable_schedule(name, using=using)])
+            self._print_schedules_as_text([operations.enable_schedule(name, using=using)])
         elif action == "disable":
-            self._print_text([operations.disable_schedule(name, using=using)])
+            self._print_schedules_as_text([operations.disable_schedule(name, using=using)])
         else:
             result: Any = operations.run_schedule(name, options["by"] or get_system_user(), using=using)
             self.stdout.write(
@@ -107,14 +107,14 @@ class Command(QueueCommand):
                 else f"Enqueued job {result.id}."
             )
 
-    def _print_text(self, statuses: Sequence[ScheduleStatus]) -> None:
+    def _print_schedules_as_text(self, statuses: Sequence[ScheduleStatus]) -> None:
         for status in statuses:
             self.stdout.write(
                 f"{escape_unprintable(status.schedule.name)}: enabled"
                 if status.schedule.enabled
                 else f"{escape_unprintable(status.schedule.name)}: disabled"
             )
-            for line in _format_details(status):
+            for line in _format_schedule_details(status):
                 self.stdout.write(f"    {line}")
         if not statuses:
             self.stdout.write(
@@ -138,19 +138,19 @@ class Command(QueueCommand):
         self.stdout.write(format_json(rows))
 
 
-def _resolve_name(name: str, using: str) -> str:
+def _expand_schedule_name(name: str, using: str) -> str:
     """Expand a suffix such as `clean_up` to `shop.tasks.clean_up`, if exactly one schedule matches."""
-    if not (name and is_storable(name)):
+    if not (name and is_valid_postgres_text(name)):
         return name
     rows = Schedule.objects.using(using)
     matches = [] if rows.filter(name=name).exists() else list(rows.filter(name__endswith=f".{name}")[:2])
     return matches[0].name if len(matches) == 1 else name
 
 
-def _get_statuses(names: list[str], using: str) -> list[ScheduleStatus]:
+def _get_schedule_statuses(names: list[str], using: str) -> list[ScheduleStatus]:
     """Return the status of the named schedules (all if `names` is empty). Raise a usage error for unknown names."""
-    names = list(dict.fromkeys(_resolve_name(name, using) for name in names))
-    statuses = operations.schedule_status([*filter(is_storable, names)] if names else None, using=using)
+    names = list(dict.fromkeys(_expand_schedule_name(name, using) for name in names))
+    statuses = operations.schedule_status([*filter(is_valid_postgres_text, names)] if names else None, using=using)
     existing_names = {status.schedule.name for status in statuses}
     for name in names:
         if name not in existing_names:
@@ -158,7 +158,7 @@ def _get_statuses(names: list[str], using: str) -> list[ScheduleStatus]:
     return statuses
 
 
-def _format_details(status: ScheduleStatus) -> Iterator[str]:
+def _format_schedule_details(status: ScheduleStatus) -> Iterator[str]:
     """Yield the lines that describe a schedule, with times in the schedule's time zone."""
     yield status.description or f"invalid rule: {escape_unprintable(status.problem)}"
     if status.last_run_at is not None:

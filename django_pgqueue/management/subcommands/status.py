@@ -42,7 +42,7 @@ from ..base import (
     parse_seconds,
     usage_error,
 )
-from ..thresholds import add_threshold_options, fetch_overview, parse_thresholds
+from ..thresholds import add_health_check_options, fetch_overview, parse_thresholds
 
 # ANSI escape sequences. Overwriting the previous output avoids the flicker of clearing the screen.
 _CURSOR_HOME, _ERASE_LINE_END, _ERASE_BELOW = "\x1b[H", "\x1b[K", "\x1b[J"
@@ -73,7 +73,7 @@ class Command(QueueCommand):
             metavar="SECONDS",
             help="The time between refreshes with --watch (default: %(default)g).",
         )
-        add_threshold_options(parser)
+        add_health_check_options(parser)
 
     @translation.override(None)
     def handle(self, *args: Any, **options: Any) -> None:
@@ -87,30 +87,30 @@ class Command(QueueCommand):
         if options["watch"]:
             if options["json"]:
                 raise usage_error("--json and --watch cannot be used together.")
-            self._watch(query_options, interval)
+            self._refresh_status_until_interrupted(query_options, interval)
             return
         overview, error_message = _try_fetch_overview(query_options)
         if overview is None:
             raise CommandError(error_message, returncode=1)
-        self.stdout.write(format_json(_serialize(overview)) if options["json"] else self._render(overview))
+        self.stdout.write(format_json(_convert_dataclasses_to_dicts(overview)) if options["json"] else self._render_status_report(overview))
 
-    def _watch(self, query_options: dict[str, Any], interval: timedelta) -> None:
+    def _refresh_status_until_interrupted(self, query_options: dict[str, Any], interval: timedelta) -> None:
         """Refresh until interrupted. If a query fails, show the error above the last known status."""
         last_overview, text = None, ""
         try:
             while True:
                 overview, error_message = _try_fetch_overview(query_options)
                 last_overview = overview or last_overview
-                text = "" if last_overview is None else self._render(last_overview)
+                text = "" if last_overview is None else self._render_status_report(last_overview)
                 if error_message:
                     notice = "Showing the last known status." if text else ""
                     text = f"UNAVAILABLE  {error_message}\n{notice}\n{text}"
-                self._draw(text)
+                self._redraw_terminal(text)
                 Event().wait(interval.total_seconds())
         except KeyboardInterrupt:
             self.stdout.write("")
 
-    def _draw(self, text: str) -> None:
+    def _redraw_terminal(self, text: str) -> None:
         if not self.stdout.isatty():
             self.stdout.write(f"{text}\n")
             return
@@ -120,12 +120,12 @@ class Command(QueueCommand):
         )
         self.stdout.flush()
 
-    def _render(self, overview: Overview) -> str:
+    def _render_status_report(self, overview: Overview) -> str:
         if not self.stdout.isatty():
             return render_sections(
-                build_sections(overview), get_terminal_size((PIPED_OUTPUT_WIDTH, 0)).columns
+                build_report_sections(overview), get_terminal_size((PIPED_OUTPUT_WIDTH, 0)).columns
             )
-        return render_sections(build_sections(overview), get_terminal_size().columns, self.style)
+        return render_sections(build_report_sections(overview), get_terminal_size().columns, self.style)
 
 
 def _try_fetch_overview(query_options: dict[str, Any]) -> tuple[Overview | None, str]:
@@ -138,19 +138,19 @@ def _try_fetch_overview(query_options: dict[str, Any]) -> tuple[Overview | None,
         return None, str(error)
 
 
-def _serialize(value: Any) -> Any:
+def _convert_dataclasses_to_dicts(value: Any) -> Any:
     """Recursively convert dataclasses to dictionaries of their fields and properties."""
     if isinstance(value, tuple):
-        return [_serialize(item) for item in value]
+        return [_convert_dataclasses_to_dicts(item) for item in value]
     if not is_dataclass(value):
         return value
     names = [field.name for field in fields(value)]
     names += [name for name, item in vars(type(value)).items() if isinstance(item, property)]
-    return {name: _serialize(getattr(value, name)) for name in names}
+    return {name: _convert_dataclasses_to_dicts(getattr(value, name)) for name in names}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Section:
+class StatusReportSection:
     """A heading, optionally followed by a table whose column names are in `header`."""
 
     heading: str
@@ -158,16 +158,16 @@ class Section:
     rows: Sequence[Sequence[str]] = ()
 
 
-def build_sections(overview: Overview) -> Iterator[Section]:
+def build_report_sections(overview: Overview) -> Iterator[StatusReportSection]:
     """Yield the sections of the status report in display order."""
     yield _build_problem_section(overview)
     yield from _build_queue_sections(overview)
     yield _build_worker_section(overview.workers, overview.at)
     yield _build_failure_section(overview)
     if overview.reruns:
-        yield _build_rerun_section(overview)
-    yield Section(
-        heading=_format_heading("OLDEST SNAPSHOT", _describe_snapshot(overview.snapshot, overview.at))
+        yield _build_reclaimed_jobs_section(overview)
+    yield StatusReportSection(
+        heading=_format_heading("OLDEST SNAPSHOT", _describe_oldest_database_snapshot(overview.snapshot, overview.at))
     )
 
 
@@ -175,7 +175,7 @@ def _format_heading(title: str, summary: str) -> str:
     return f"{title}  {summary}"
 
 
-def _build_problem_section(overview: Overview) -> Section:
+def _build_problem_section(overview: Overview) -> StatusReportSection:
     rows = [
         (str(problem.severity.label), escape_unprintable(f"{problem.text} -> {problem.hint}"))
         for problem in overview.problems
@@ -186,14 +186,14 @@ def _build_problem_section(overview: Overview) -> Section:
         if queue.health == QueueHealth.PAUSED:
             text = f"Queue {queue.name}: {queue.reason}"
             rows.append((str(queue.health.label), escape_unprintable(text)))
-    return Section(heading=heading, rows=_truncate_rows(rows, MAX_ROWS))
+    return StatusReportSection(heading=heading, rows=_truncate_rows(rows, MAX_ROWS))
 
 
-def _build_queue_sections(overview: Overview) -> Iterator[Section]:
+def _build_queue_sections(overview: Overview) -> Iterator[StatusReportSection]:
     """Yield a table of active queues, least healthy first, and then the names of inactive queues."""
-    inactive = [queue for queue in overview.queues if _is_inactive(queue)]
+    inactive = [queue for queue in overview.queues if _is_queue_inactive(queue)]
     active = sorted(
-        (queue for queue in overview.queues if not _is_inactive(queue)),
+        (queue for queue in overview.queues if not _is_queue_inactive(queue)),
         key=lambda queue: (
             _SEVERITY_ORDER.index(queue.health),
             -(queue.status.oldest_due_age or timedelta(0)),
@@ -206,13 +206,13 @@ def _build_queue_sections(overview: Overview) -> Iterator[Section]:
             *("OLDEST", "DONE/MIN", "FAILED", "WAIT P50, P95", "RUN P50, P95", "SERVED BY"),
         )
         rows = _truncate_rows([_build_queue_row(queue) for queue in active], MAX_ROWS)
-        yield Section(heading=_format_heading("QUEUES", periods), header=header, rows=rows)
+        yield StatusReportSection(heading=_format_heading("QUEUES", periods), header=header, rows=rows)
     if inactive:
         names = [escape_unprintable(queue.name) for queue in inactive]
-        yield Section(heading=_format_heading("INACTIVE QUEUES", _truncate_names(names, MAX_ROWS)))
+        yield StatusReportSection(heading=_format_heading("INACTIVE QUEUES", _truncate_names(names, MAX_ROWS)))
 
 
-def _is_inactive(queue: QueueOverview) -> bool:
+def _is_queue_inactive(queue: QueueOverview) -> bool:
     """Return whether a queue has no unfinished jobs and had no activity in the last hour."""
     status, hour = queue.status, queue.hour
     has_jobs = status.running or status.scheduled or status.blocked
@@ -248,7 +248,7 @@ def _format_durations(*durations: timedelta | None) -> str:
     return ", ".join(format_duration(duration) for duration in durations if duration is not None)
 
 
-def _build_worker_section(workers: Sequence[WorkerStatus], now: datetime) -> Section:
+def _build_worker_section(workers: Sequence[WorkerStatus], now: datetime) -> StatusReportSection:
     counts = Counter(worker.health for worker in workers)
     totals = [f"{counts[health]} {health.label}" for health in WorkerHealth if counts[health]]
     header = ("WORKER", "STATE", "SLOTS", "LAST SEEN", "AGE", "QUEUES")
@@ -264,14 +264,14 @@ def _build_worker_section(workers: Sequence[WorkerStatus], now: datetime) -> Sec
         for worker in workers
     ]
     heading = _format_heading("WORKERS", ", ".join(totals) or "none")
-    return Section(heading=heading, header=header, rows=_truncate_rows(rows, MAX_DETAIL_ROWS))
+    return StatusReportSection(heading=heading, header=header, rows=_truncate_rows(rows, MAX_DETAIL_ROWS))
 
 
 def _format_age(duration: timedelta) -> str:
     return f"{format_duration(duration)} ago"
 
 
-def _build_failure_section(overview: Overview) -> Section:
+def _build_failure_section(overview: Overview) -> StatusReportSection:
     header = ("TASK", "COUNT", "LATEST", "ERROR")
     rows = [
         (
@@ -286,7 +286,7 @@ def _build_failure_section(overview: Overview) -> Section:
     if overview.more_failures or len(rows) == MAX_FAILURE_GROUPS:
         summary = f"{summary} or more"
     heading = _format_heading("FAILURES IN THE LAST HOUR", summary if rows else "none")
-    return Section(heading=heading, header=header, rows=_truncate_rows(rows, MAX_DETAIL_ROWS))
+    return StatusReportSection(heading=heading, header=header, rows=_truncate_rows(rows, MAX_DETAIL_ROWS))
 
 
 def _describe_failure(group: FailureGroup) -> str:
@@ -294,7 +294,7 @@ def _describe_failure(group: FailureGroup) -> str:
     return escape_unprintable(f"{name}: {group.message}" if group.message else name)
 
 
-def _build_rerun_section(overview: Overview) -> Section:
+def _build_reclaimed_jobs_section(overview: Overview) -> StatusReportSection:
     header = ("JOB", "WHEN", "TASK", "REASON")
     rows = [
         (
@@ -305,10 +305,10 @@ def _build_rerun_section(overview: Overview) -> Section:
         )
         for rerun in overview.reruns
     ]
-    return Section(heading="RECLAIMED JOBS", header=header, rows=rows)
+    return StatusReportSection(heading="RECLAIMED JOBS", header=header, rows=rows)
 
 
-def _describe_snapshot(snapshot: OldestSnapshot, now: datetime) -> str:
+def _describe_oldest_database_snapshot(snapshot: OldestSnapshot, now: datetime) -> str:
     unknown = "unknown (requires pg_read_all_stats)"
     if not snapshot.holder:
         return "none" if snapshot.all_sessions_visible else unknown
@@ -351,7 +351,7 @@ STYLE_ROLES = {
 }
 
 
-def render_sections(sections: Iterable[Section], width: int, style: Style | None = None) -> str:
+def render_sections(sections: Iterable[StatusReportSection], width: int, style: Style | None = None) -> str:
     """Render the sections as text wrapped to `width` columns.
 
     If `style` is given, headings and rows that need attention are coloured.
@@ -363,18 +363,18 @@ def render_sections(sections: Iterable[Section], width: int, style: Style | None
             "",
             *map(style.MIGRATE_LABEL, textwrap.wrap(section.heading, width, subsequent_indent="  ")),
         ]
-        for rows in _split_table(section, width):
+        for rows in _split_table_to_fit_width(section, width):
             indent = " " * sum(
                 max(map(len, column)) + COLUMN_GAP for column in [*zip(*rows, strict=True)][:-1]
             )
-            for line, role in zip(format_table(rows), _get_style_roles(section), strict=True):
+            for line, role in zip(format_table(rows), _get_row_color_styles(section), strict=True):
                 # Wrap first, because escape sequences would count towards the width.
                 wrapped = textwrap.wrap(line, width, subsequent_indent=indent, break_on_hyphens=False)
                 lines += map(getattr(style, role), wrapped) if role else wrapped
     return "\n".join(lines[1:])
 
 
-def _get_style_roles(section: Section) -> list[str | None]:
+def _get_row_color_styles(section: StatusReportSection) -> list[str | None]:
     """Return the palette role, if any, for each row of a table, including its header."""
     roles = {str(state.label): role for state, role in STYLE_ROLES.items()}
     if not section.header:  # The list of problems has the severity in its first column.
@@ -383,7 +383,7 @@ def _get_style_roles(section: Section) -> list[str | None]:
     return [None, *map(roles.get, states)]
 
 
-def _split_table(section: Section, width: int) -> Iterator[list[list[str]]]:
+def _split_table_to_fit_width(section: StatusReportSection, width: int) -> Iterator[list[list[str]]]:
     """Split a wide table into tables that fit `width`, repeating the first column in each."""
     if not section.rows:
         return

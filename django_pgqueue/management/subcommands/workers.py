@@ -14,9 +14,9 @@ from ...log import escape_unprintable
 from ...monitoring.status import WorkerStatus
 from ...operations.workers import get_drain_message
 from ..base import (
-    ActionParsers,
+    ActionSubparsers,
     QueueCommand,
-    add_actor_option,
+    add_changed_by_option,
     format_datetime,
     format_json,
     format_queues,
@@ -36,7 +36,7 @@ class Command(QueueCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the actions and their options."""
-        actions = ActionParsers(parser)
+        actions = ActionSubparsers(parser)
         action = actions.add("list", "List the workers seen in the last day.", examples=["--json"])
         action.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
 
@@ -46,7 +46,7 @@ class Command(QueueCommand):
             examples=["WORKER_ID"],
         )
         action.add_argument("workers", nargs="+", metavar="ID", help="Worker IDs, as shown by `list`.")
-        add_actor_option(action)
+        add_changed_by_option(action)
 
     @translation.override(None)
     def handle(self, *args: Any, **options: Any) -> None:
@@ -54,7 +54,7 @@ class Command(QueueCommand):
         using = get_database_alias(options["database"])
         with report_database_errors():
             if options["action"] == "drain":
-                self._drain(using, options)
+                self._request_worker_shutdown(using, options)
                 return
             workers = operations.worker_status(using=using)
         if options["json"]:
@@ -62,7 +62,7 @@ class Command(QueueCommand):
         else:
             self._print_table(workers)
 
-    def _drain(self, using: str, options: dict[str, Any]) -> None:
+    def _request_worker_shutdown(self, using: str, options: dict[str, Any]) -> None:
         enable_autocommit(using)
         errors = []
         for worker_id in dict.fromkeys(options["workers"]):

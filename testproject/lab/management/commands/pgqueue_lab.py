@@ -11,7 +11,7 @@ from django.db import OperationalError, connections
 
 from django_pgqueue.constants import Bound
 from django_pgqueue.db.routing import queue_database
-from django_pgqueue.management.base import PipeSafeCommand, parse_integer, usage_error
+from django_pgqueue.management.base import BrokenPipeSafeCommand, parse_integer, usage_error
 
 from ...keypress import wait_for_key
 from ...runner import FAILED, INTERRUPTED, NOTHING_RAN, LabOptions, UnknownScenario, run, select_scenarios
@@ -25,7 +25,7 @@ EXIT_MESSAGES = {
 }
 
 
-class Command(PipeSafeCommand):
+class Command(BrokenPipeSafeCommand):
     """Runs the lab's scenarios.
 
     Exit codes: 0 passed, 1 failed, 2 usage error or no server, 3 all scenarios skipped, 130 interrupted.
