@@ -47,9 +47,10 @@ MAX_COUNTED_FAILURES = 1_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobAction:
-    """An admin action on jobs, with its label and confirmation question.
+    """The definition of an admin action on jobs: its name, label and confirmation question.
 
-    `operation` is None if the action takes parameters. Its form then builds the operation.
+    `operation` is the change to apply to each job. It is None for actions that need user input, such as a new
+    queue name, because the action's form builds the operation from that input.
     """
 
     name: str
@@ -137,7 +138,10 @@ def move_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> 
 
 @admin.action(permissions=["revoke_lease"], description=gettext_lazy("Revoke the leases of selected jobs"))
 def revoke_leases(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-    """Make the selected running jobs ready again. Later writes under their old leases are rejected."""
+    """Take the selected running jobs away from their workers and make the jobs ready again.
+
+    The previous workers can no longer record results for these jobs.
+    """
     return _run_action_on_selected_jobs(job_admin, request, REVOKE_LEASE, queryset, "revoke_leases")
 
 
@@ -213,7 +217,10 @@ def _confirm_and_perform_job_action(
     back_url: str,
     action: str = "",
 ) -> HttpResponse | None:
-    """Perform the action, or return an intermediate page if it needs parameters or confirmation."""
+    """Perform an admin action on jobs, first asking for confirmation or input if necessary.
+
+    Return the page that asks the user, or None once the action has been performed.
+    """
     question = job_action.question % {"count": len(ids)}
     render_page = partial(
         confirmation.render_confirmation_page,
@@ -287,10 +294,13 @@ def apply_operation(
     expected_generations: Mapping[int, int] | None = None,
     time_limit: timedelta = REQUEST_TIME_LIMIT,
 ) -> tuple[dict[int, OperationResult], int]:
-    """Apply an operation to the jobs on behalf of the user `by`, stopping after `time_limit`.
+    """Apply an operation, such as retry or cancel, to jobs until `time_limit` runs out.
 
-    `expected_generations` maps job IDs to the generations that the page displayed. Other jobs use their
-    current generation. Return the results by job ID and the number of jobs left unprocessed.
+    `by` is the user name to record. `expected_generations` maps job IDs to the generation (claim counter)
+    that each job had when the user loaded the page. This lets the operation detect jobs that a worker has
+    claimed since then.
+
+    Return the results by job ID and the number of jobs left unprocessed.
     """
     using = queue_database()
     deadline = time.monotonic() + time_limit.total_seconds()
@@ -323,7 +333,7 @@ def log_admin_action(request: HttpRequest, job_action: JobAction, job_ids: Seque
 def show_action_result_messages(
     request: HttpRequest, job_action: JobAction, results: Mapping[int, OperationResult], unprocessed: int
 ) -> None:
-    """Add a message with the number of jobs for each outcome."""
+    """Show admin messages that say how many jobs an action changed or skipped, and why."""
     accepted = Counter(result.message for result in results.values() if result.accepted)
     unchanged = Counter(result.message for result in results.values() if not result.accepted)
     for reason, count in sorted(accepted.items()):

@@ -58,7 +58,10 @@ class ReadOnlyAdmin(ModelAdmin):
 
     @property
     def urls(self) -> list[URLPattern]:
-        """The URL patterns, wrapped to validate IDs and to keep generated links on this admin site."""
+        """The admin's URL patterns, with each view wrapped to return 404 for a malformed object ID.
+
+        The wrapper also stores the request, so that list columns can link to pages on the same admin site.
+        """
         site = self.admin_site.name
         return [
             display.wrap_url_pattern(pattern, site, is_valid_pk=self.is_valid_pk) for pattern in super().urls
@@ -93,7 +96,7 @@ class ReadOnlyAdmin(ModelAdmin):
         return redact_secrets(value)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        """Return the rows in the queue's database, without their large columns."""
+        """Return the model's rows from the queue's database, deferring the `large_columns` fields."""
         queryset = super().get_queryset(request).using(queue_database()).defer(*self.large_columns)
         with_clock: QuerySet[Any] = queryset.annotate(clock=Now())
         return with_clock
@@ -110,15 +113,25 @@ class ReadOnlyAdmin(ModelAdmin):
         return queryset
 
     def is_indexed_lookup(self, active_filters: Mapping[str, str], term: str) -> bool:
-        """Return whether an index serves these filters and search term, so no scan limit is needed."""
+        """Return whether a database index can answer the given list filters and search term.
+
+        If not, the change list searches only the newest rows, to avoid scanning the whole table.
+        """
         return parse_id(term.strip()) is not None or "job" in active_filters
 
     def search_by_index(self, term: str) -> list[Any]:
-        """Return matching IDs from an index, as a fallback when searching recent rows finds nothing."""
+        """Return the IDs of rows of any age that match the search term, using a database index.
+
+        The change list calls this hook when a search of the newest rows finds nothing. The default returns no
+        IDs.
+        """
         return []
 
     def get_index_scans(self, active_filters: Mapping[str, str]) -> Sequence[IndexScan]:
-        """Return the index scans that serve these filters. With none, the default ordering applies."""
+        """Return descriptions of the partial database indexes from which to read the filtered rows.
+
+        The default is an empty sequence, which makes the change list use the admin's `ordering`.
+        """
         return ()
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
@@ -186,16 +199,17 @@ class ReadOnlyAdmin(ModelAdmin):
 
 
 class JobRecordAdmin(ReadOnlyAdmin):
-    """Base admin for records that belong to a job: events, failures and rejections.
+    """Base admin for the models that record a job's history: `Event`, `Failure` and `Rejection`.
 
-    A numeric search term is treated as a job ID. Other terms are matched with `search_lookup`.
+    A numeric search term is treated as a job ID. Other terms are matched with the ORM lookup that the
+    subclass names in `search_lookup`.
     """
 
     search_lookup: str
     search_fields: ClassVar[Any] = ("job_id",)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        """Return the records, and whether their jobs still exist."""
+        """Return the rows, each annotated with `has_job`, which is False if its job was deleted."""
         job = Job.objects.using(queue_database()).filter(pk=OuterRef("job_id"))
         with_job: QuerySet[Any] = super().get_queryset(request).annotate(has_job=Exists(job))
         return with_job

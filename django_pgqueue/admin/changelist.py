@@ -75,7 +75,10 @@ class BoundedChangeList(ChangeList):
         return list(self.model_admin.ordering)
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> QuerySet[Any]:
-        """Return the matching rows, restricted to a range that is cheap to scan."""
+        """Return the rows that match the filters and search, without scanning the whole table.
+
+        A filter that has no database index is applied to a limited number of rows only.
+        """
         queryset = super().get_queryset(request, exclude_parameters)
         if self.index_scans:
             return queryset.filter(self._build_index_scan_condition())
@@ -89,7 +92,7 @@ class BoundedChangeList(ChangeList):
         return queryset if self.scan_cutoff_id is None else queryset.filter(pk__gt=self.scan_cutoff_id)
 
     def get_results(self, request: HttpRequest) -> None:
-        """Fetch the ids of the list, and the rows of one page of it."""
+        """Fetch the IDs of the matching rows, paginate them, and load the current page's objects."""
         ids = list(self.queryset.values_list("pk", flat=True)[: MAX_LISTED_ROWS + 1])
         if not ids and self.scan_cutoff_id is not None and not self._get_active_filters():
             ids = self.model_admin.search_by_index(self.query.strip())
@@ -116,7 +119,7 @@ class BoundedChangeList(ChangeList):
 
     @property
     def older_url(self) -> str | None:
-        """The URL that lists the next older rows, or None if there are none."""
+        """The URL of a list that continues with older rows, or None if there are no older rows."""
         if self.older_than is None:
             return None
         return self.get_query_string({BEFORE_PARAM: str(self.older_than)})
@@ -157,7 +160,10 @@ class BoundedChangeList(ChangeList):
 
     @property
     def scanned_row_count(self) -> int | None:
-        """The number of rows scanned if the scan limit ended the search, and None otherwise."""
+        """The number of rows searched, if the search stopped early to avoid reading the whole table.
+
+        None if all rows were searched, or if there were more matches than the list can show.
+        """
         if self.is_truncated:
             return None
         if self.index_rows_scanned:
@@ -183,7 +189,7 @@ class BoundedChangeList(ChangeList):
         }
 
     def _build_index_scan_condition(self) -> Q:
-        """Return a condition that selects the first rows of each index scan.
+        """Build a `Q` filter that limits the job list to the first entries of each database index used.
 
         One row beyond `MAX_LISTED_ROWS` is included to detect whether the list is truncated.
         """
@@ -294,7 +300,10 @@ SECONDARY_FILTERS = {"queue", "task", "age", "ran"}
 
 
 def get_index_scans(active_filters: Mapping[str, str]) -> Sequence[IndexScan]:
-    """Return the index scans that cover the filtered jobs, or an empty list if no index applies."""
+    """Choose the partial database indexes from which to read the jobs that match the list filters.
+
+    Return an `IndexScan` for each index, or an empty list if no index fits the filters.
+    """
     match active_filters.get("state"), sorted(active_filters.keys() - {"state", *SECONDARY_FILTERS}):
         case State.READY, []:
             return [READY_SCAN]

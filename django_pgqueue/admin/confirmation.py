@@ -100,7 +100,11 @@ def is_select_all_requested(request: HttpRequest) -> bool:
 
 
 def get_confirmed_jobs(request: HttpRequest) -> dict[int, int]:
-    """Return `{job_id: generation}` from the submitted confirmation page, or an empty dict."""
+    """Read the jobs that the user confirmed from the confirmation form's signed hidden field.
+
+    Return a dict that maps each job ID to the job's generation (its claim counter) when the form was shown.
+    The dict is empty if the field is missing or invalid.
+    """
     try:
         id_deltas, generations = signing.loads(
             request.POST.get(CONFIRMED_JOBS_FIELD, ""), salt=CONFIRMED_JOBS_FIELD
@@ -111,7 +115,7 @@ def get_confirmed_jobs(request: HttpRequest) -> dict[int, int]:
 
 
 def _encode_job_generations(generations: Mapping[int, int]) -> str:
-    """Encode job IDs and generations as a compact signed string for a hidden form field."""
+    """Encode job IDs and their generations (claim counters) as a signed value for a hidden field."""
     ids = sorted(generations)
     id_deltas = [job_id - previous_id for previous_id, job_id in pairwise([0, *ids])]
     return signing.dumps(
@@ -143,10 +147,11 @@ def render_confirmation_page(
     form: forms.Form | None = None,
     include_generations: bool = False,
 ) -> HttpResponse:
-    """Render the confirmation page, whose form posts back to the current URL.
+    """Render the page that asks the user to confirm an admin action.
 
-    `action` is the name of the change list action, or empty for a button. With `include_generations`, the
-    form records each job's generation, so that a duplicate submission has no further effect.
+    The form posts back to the current URL. `action` is the name of the change list action, or empty if the
+    user clicked a button instead. With `include_generations`, the form stores each job's generation (its
+    claim counter), so that submitting the form twice does not affect jobs that have run again in between.
     """
     select_across = is_select_all_requested(request)
     hidden = {"action": action, "seen_generation": request.POST.get("seen_generation", "")}

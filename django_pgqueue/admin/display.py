@@ -43,7 +43,10 @@ _request: ContextVar[HttpRequest | None] = ContextVar("pgqueue_admin_request", d
 
 
 def render_badge(value: str, choices: Any, *, variant: str = "") -> str:
-    """Render a choice's label as a badge. Unknown values, as from a newer release, are shown as is."""
+    """Render the label of a choice, such as a job state, as a colored HTML badge.
+
+    A value that is not in `choices`, for example one written by a newer release, is displayed unchanged.
+    """
     known = value in choices.values
     label = choices(value).label if known else value
     variant = variant or (value if known else "unknown")
@@ -140,7 +143,7 @@ def generation(row: Any) -> str:
 
 @admin.display(description=gettext_lazy("worker"))
 def worker(row: Any) -> str:
-    """Show the name of the worker that a failure or rejection belongs to."""
+    """Show the name of the worker whose attempt failed or whose write was rejected."""
     return render_worker_name(row.worker)
 
 
@@ -251,7 +254,10 @@ def last_worker(job: Any) -> str:
 
 @admin.display(description=gettext_lazy("rejected completions"))
 def rejected_completions(job: Any) -> str:
-    """Show the job's number of rejected completions as a link to the list of rejections."""
+    """Show how often a worker's result for this job was rejected because it had lost the job.
+
+    A nonzero count links to the list of those rejections.
+    """
     if not job.rejected_completions:
         return "0"
     url = admin_url("rejection_changelist", job=job.pk, action="completions")
@@ -259,7 +265,10 @@ def rejected_completions(job: Any) -> str:
 
 
 def render_sentence(part: ExplanationValue) -> str:
-    """Render a sentence from a job's history, or one of its placeholder values, as HTML."""
+    """Render a message from a job's history as HTML, with links to the objects that it mentions.
+
+    The function calls itself to render the values inside the message, such as timestamps.
+    """
     if isinstance(part, ExplanationText):
         placeholders: dict[str, Any] = {name: render_sentence(each) for name, each in part.parts.items()}
         return (

@@ -70,7 +70,7 @@ def message(failure: Any) -> str:
 
 @admin.display(description=_("traceback"))
 def traceback(failure: Any) -> str:
-    """Show the traceback. The length limit only affects rows that were not written by a worker."""
+    """Show the failure's traceback as preformatted text, truncated to `MAX_TRACEBACK_CHARS`."""
     return format_html(
         '<pre class="pgqueue-pre">{}</pre>', display.truncate(failure.traceback, MAX_TRACEBACK_CHARS)
     )
@@ -140,7 +140,7 @@ class FailureAdmin(JobRecordAdmin):
     ]
 
     def get_urls(self) -> list[URLPattern]:
-        """Add the URLs for viewing and retrying failure groups."""
+        """Add the URLs for viewing failures grouped by cause and for retrying a group's jobs."""
         views = {"groups": ("groups/", failure_groups_view), "retry": ("groups/retry/", retry_failure_group_view)}
         return [
             path(
@@ -181,14 +181,17 @@ class FailureGroupRow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FailureTimeAndIdFilter:
-    """The range of failures to group, limited by a time period and an exclusive maximum ID."""
+    """Selects the failures that the "Failures by cause" page includes.
+
+    A failure is included if it occurred within `period`, such as the last hour, and its ID is below `before`.
+    """
 
     period: str
     before: int
 
     @classmethod
     def from_request(cls, request: HttpRequest) -> FailureTimeAndIdFilter:
-        """Read the range from the query string. A missing or invalid period defaults to one hour."""
+        """Read the time period (default: one hour) and the upper ID bound from the query string."""
         period = request.GET.get(PERIOD_PARAM, "")
         before = parse_id(request.GET.get(BEFORE_PARAM, "").strip())
         return cls(period=period if period in PERIODS else next(iter(PERIODS)), before=before or MAX_ID)
@@ -200,7 +203,10 @@ class FailureTimeAndIdFilter:
 
     @property
     def failure_query_kwargs(self) -> dict[str, Any]:
-        """The arguments that make `fetch_failure_groups()` and `fetch_failed_job_ids()` read the same failures."""
+        """The keyword arguments shared by `fetch_failure_groups()` and `fetch_failed_job_ids()`.
+
+        Passing the same database, row limit and upper ID bound makes both queries read the same failures.
+        """
         return {"using": queue_database(), "max_failures": MAX_GROUPED_FAILURES, "before": self.before}
 
 
@@ -247,7 +253,7 @@ def failure_groups_view(failure_admin: Any, request: HttpRequest) -> HttpRespons
 
 
 def retry_failure_group_view(failure_admin: Any, request: HttpRequest) -> HttpResponse:
-    """After confirmation, retry the failed jobs whose last failure belongs to the selected group."""
+    """Ask for confirmation, then retry a task's failed jobs whose last failure has the given cause."""
     if request.method != "POST":
         return HttpResponseNotAllowed(["POST"])
     if not (failure_admin.has_view_permission(request) and user_can_retry_jobs(request)):
@@ -316,7 +322,10 @@ def _build_failure_group_row(
 
 
 def _build_failure_groups_url(request: HttpRequest, **changes: Any) -> str:
-    """Return the failure groups URL with changed filters, resetting the `before` cursor by default."""
+    """Return the URL of the "Failures by cause" page with `changes` applied to its query string.
+
+    The URL leads to the newest failures unless `changes` includes the pagination parameter `before`.
+    """
     query = {**request.GET.dict(), BEFORE_PARAM: None, **changes}
     return display.admin_url(
         "failure_groups", **{name: value for name, value in query.items() if value is not None}

@@ -45,7 +45,7 @@ class ChoiceFilter(admin.SimpleListFilter):
         return queryset.filter(Q(**{self.column or str(self.parameter_name): value})) if value else queryset
 
     def choices(self, changelist: ChangeList) -> Iterator[Any]:
-        """Yield the filter choices, with the pagination cursor removed from their links."""
+        """Yield the filter's choices, each with a link to the first page of the filtered list."""
         yield {
             "selected": not self.value(),
             "query_string": changelist.get_query_string(remove=[str(self.parameter_name), BEFORE_PARAM]),
@@ -67,7 +67,7 @@ class RecentValuesFilter(ChoiceFilter):
     """
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        """Return up to `MAX_CHOICES` recent values, plus the selected value."""
+        """Return the filter's choices: the column's values in recent rows, plus the selected value."""
         selected: set[Any] = {self.value()} if self.value() else set()
         values = sorted(self.values(request, model_admin) - {""})[:MAX_CHOICES]
         return [(value, value) for value in sorted({*values, *selected})]
@@ -110,7 +110,10 @@ class CreationTimeFilter(ChoiceFilter):
 
 
 class IdFilter(ChoiceFilter):
-    """Base class for filters that take an ID from the query string and are hidden without one."""
+    """Base class for list filters that read an ID from the query string.
+
+    The filter appears in the sidebar only while the query string contains an ID.
+    """
 
     def get_id(self) -> int | None:
         """Return the ID, or None if it is absent. An invalid ID raises `IncorrectLookupParameters`."""
@@ -147,7 +150,7 @@ class PaginationCursorFilter(IdFilter):
     parameter_name = BEFORE_PARAM
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the rows whose ID is lower than the cursor."""
+        """Return the rows whose ID is lower than the `before` query parameter, if it is given."""
         pk = self.get_id()
         return queryset if pk is None else queryset.filter(pk__lt=pk)
 
@@ -177,7 +180,7 @@ class QueueFilter(RecentValuesFilter):
     parameter_name = "queue"
 
     def values(self, request: HttpRequest, model_admin: Any) -> set[str]:
-        """Return the queue names from `TASKS`, recent jobs and ready jobs (one index probe per name)."""
+        """Return the queue names that appear in the `TASKS` setting, in recent jobs or in ready jobs."""
         return super().values(request, model_admin) | configured_queues() | self._get_ready_queue_names()
 
     def _get_ready_queue_names(self) -> set[str]:
@@ -187,7 +190,10 @@ class QueueFilter(RecentValuesFilter):
 
 
 class LimitKeyFilter(ChoiceFilter):
-    """Filter jobs by limit key. The filter is hidden unless the query string contains a key."""
+    """Filter jobs by the key that identifies their concurrency or rate limit.
+
+    The filter appears in the sidebar only while the query string contains a key.
+    """
 
     title = _("limit")
     parameter_name = "limit_key"
@@ -227,7 +233,7 @@ class JobAgeFilter(ChoiceFilter):
     )
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        """Return an "up to" and an "over" choice for each time period."""
+        """Return two filter choices for each time period, such as "up to 1 hour" and "over 1 hour"."""
         younger = [
             (name, gettext("up to %(time)s") % {"time": text}) for name, (_span, text) in PERIODS.items()
         ]

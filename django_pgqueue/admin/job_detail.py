@@ -102,7 +102,7 @@ def _get_history_link_labels() -> dict[str, str]:
 
 
 def get_available_actions(job: Any) -> list[actions.JobAction]:
-    """Return the actions to offer for the job's state. Each operation checks the state again."""
+    """Return the admin actions, such as retry or cancel, that apply to the job's current state."""
     available = []
     if job.state in FINISHED_STATES:
         available.append(actions.RETRY)
@@ -168,7 +168,11 @@ def _format_redacted_json(text: str, redact: Callable[[Any], Any]) -> str:
 
 @admin.display(description=gettext_lazy("unique key"))
 def unique_key(job: Any) -> str:
-    """Show the job's unique key, and link to any other job that holds it and so prevents a retry."""
+    """Show the job's unique key, which prevents duplicate jobs from being enqueued.
+
+    If this job is finished and an unfinished job now uses the same key, link to that job, because it prevents
+    this one from being retried.
+    """
     if job.unique_key is None:
         return EMPTY_VALUE
     until = _("held until the job starts") if job.unique_until_start else _("held until the job finishes")
@@ -183,7 +187,10 @@ def unique_key(job: Any) -> str:
 
 
 def _find_other_job_with_unique_key(job: Any) -> int | None:
-    """Return the ID of the unfinished job that now holds a finished job's unique key, if any."""
+    """Return the ID of an unfinished job with the same task and unique key as this finished job.
+
+    Return None if there is no such job, or if `job` is not finished.
+    """
     if job.state not in FINISHED_STATES:
         return None
     others = Job.objects.using(queue_database()).with_unique_key(job.task, job.unique_key)
@@ -211,7 +218,7 @@ UNIQUE_KEY_HOLDERS_SQL = f"""
 
 
 def find_jobs_by_unique_key(key: str) -> list[int]:
-    """Return the IDs of the unfinished jobs of any task that hold the unique key, newest first."""
+    """Return the IDs of the unfinished jobs that reserve this deduplication key, newest first."""
     with connections[queue_database()].cursor() as cursor:
         cursor.execute(UNIQUE_KEY_HOLDERS_SQL, {"key": key, "limit": MAX_UNIQUE_KEY_MATCHES})
         return [job_id for (job_id,) in cursor.fetchall()]
@@ -236,9 +243,10 @@ class TimelineBar:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TimelineChartRow:
-    """One row of the timeline chart: a label with bars below it.
+    """One row of a job's timeline chart: a label with bars below it.
 
-    `top` is the vertical offset in pixels. `marks` holds the x positions of rejected writes.
+    `top` is the vertical offset in pixels. `marks` holds the x positions of markers that show when a worker
+    tried to update the job after losing ownership of it.
     """
 
     label: str
@@ -258,7 +266,7 @@ class TimelineChartRow:
 
     @property
     def mark_y(self) -> int:
-        """The y coordinate of the rejection markers, which are centered on the bars."""
+        """The y coordinate, in pixels, at which markers are drawn so that they are centered on the bars."""
         return self.top + 26
 
 
@@ -275,7 +283,7 @@ class TimelineChart:
 
     @property
     def has_marks(self) -> bool:
-        """Whether the chart contains a marker for a rejected write."""
+        """Whether the chart marks any write that was rejected because a worker no longer owned the job."""
         return any(lane.marks for lane in self.lanes)
 
 

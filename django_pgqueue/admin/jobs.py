@@ -46,9 +46,10 @@ RECENT_PERIOD = timedelta(hours=24)
 
 
 def count_recent_rejected_completions() -> dict[str, Any]:
-    """Return the number of rejected completions in the last 24 hours, and whether it is a lower bound.
+    """Count the job results rejected in the last 24 hours because the worker had lost the job.
 
-    `created_at` has no index, so this reads only the newest `MAX_COUNTED_REJECTIONS` rows by primary key.
+    `created_at` has no index, so only the newest `MAX_COUNTED_REJECTIONS` rows are read. Return a dict with
+    `count` and `at_least`, which is True if the real number may be higher.
     """
     newest = Rejection.objects.using(queue_database()).order_by("-pk").annotate(clock=Now())
     rows = newest.values_list("action", "created_at", "clock")[:MAX_COUNTED_REJECTIONS]
@@ -135,7 +136,11 @@ class JobAdmin(ReadOnlyAdmin):
     ]
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        """Annotate jobs with their last worker, whether it is registered, and if their queue is paused."""
+        """Return the jobs, annotated with the worker and queue details that the admin displays.
+
+        `last_worker` is the worker that last claimed the job, `has_worker` says whether that worker is still
+        registered, and `is_queue_paused` says whether the job's queue is paused.
+        """
         with_worker: QuerySet[Any] = (
             super()
             .get_queryset(request)
@@ -145,7 +150,7 @@ class JobAdmin(ReadOnlyAdmin):
         return with_worker
 
     def get_list_display(self, request: HttpRequest) -> Any:
-        """Return the columns, omitting rejected completions if the user cannot view rejections."""
+        """Return the list's columns, hiding "rejected completions" if the user lacks permission for it."""
         columns = super().get_list_display(request)
         return [
             name
@@ -154,9 +159,10 @@ class JobAdmin(ReadOnlyAdmin):
         ]
 
     def annotate_changelist_queryset(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Annotate jobs with their number of rejected completions, if the user can view rejections.
+        """Annotate each job with the number of results rejected because a worker no longer owned it.
 
-        The subquery uses the index on `Rejection.job_id`.
+        The annotation is omitted if the user cannot view rejections. The subquery uses the index on
+        `Rejection.job_id`.
         """
         if not display.can_view("rejection"):
             return queryset
@@ -167,7 +173,7 @@ class JobAdmin(ReadOnlyAdmin):
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
     ) -> tuple[QuerySet[Any], bool]:
-        """Find one job by its id, or jobs by their unique key or a part of their task's path."""
+        """Search by job ID if the term is numeric, and otherwise by unique key or part of the task path."""
         job_id = parse_id(search_term.strip())
         if job_id is not None:
             return queryset.filter(pk=job_id), False
@@ -175,7 +181,10 @@ class JobAdmin(ReadOnlyAdmin):
         return (queryset.filter(Q(task__icontains=term) | Q(unique_key=term)) if term else queryset), False
 
     def is_indexed_lookup(self, active_filters: Mapping[str, str], term: str) -> bool:
-        """Return whether the request is for a job ID or for running jobs, both of which are indexed."""
+        """Return whether a database index can answer the given list filters and search term.
+
+        This is the case when searching for a job ID or filtering for running jobs.
+        """
         is_running = "worker" in active_filters or active_filters.get("state") in (
             State.RUNNING,
             StateFilter.expired,
@@ -187,11 +196,11 @@ class JobAdmin(ReadOnlyAdmin):
         return find_jobs_by_unique_key(term)
 
     def get_index_scans(self, active_filters: Mapping[str, str]) -> Sequence[IndexScan]:
-        """Return the scans of the partial indexes on unfinished jobs that serve these filters."""
+        """Choose the partial database indexes from which to read the jobs that match the list filters."""
         return get_index_scans(active_filters)
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
-        """Show the change list, with the number of recent rejected completions above it."""
+        """Show the job list, below a count of recent results rejected because a worker had lost its job."""
         extra = {}
         if display.can_view("rejection"):
             extra = {
@@ -201,7 +210,7 @@ class JobAdmin(ReadOnlyAdmin):
         return super().changelist_view(request, {**extra, **(extra_context or {})})
 
     def render_change_form(self, request: HttpRequest, context: Any, *args: Any, **kwargs: Any) -> Any:
-        """Add arguments, result, timeline and the buttons to the page."""
+        """Render a job's detail page with its arguments, result, timeline and action buttons."""
         job = kwargs.get("obj")
         if job is not None:
             context.update(job_detail.build_job_page_context(job, redact=self.redact))

@@ -34,7 +34,7 @@ def format_capped_count(count: int) -> str:
 
 @admin.display(description=gettext_lazy("key"))
 def key(limit: Any) -> str:
-    """Show the limit key, allowing line breaks at any character."""
+    """Show the key that identifies a concurrency or rate limit, wrapping long keys across lines."""
     return format_html('<span class="pgqueue-worker">{}</span>', limit.key)
 
 
@@ -61,13 +61,16 @@ def effective_limit(limit: Any) -> str:
 
 @admin.display(description=gettext_lazy("declared limit"))
 def declared_limit(limit: Any) -> str:
-    """Show the concurrency and rate declared by the newest job with this limit key."""
+    """Show the concurrency and rate limit as declared in code, ignoring manual overrides.
+
+    The values come from the newest job that uses the limit.
+    """
     return format_limit_rule(limit.concurrency, limit.rate, limit.burst) or display.EMPTY_VALUE
 
 
 @admin.display(description=gettext_lazy("overridden by"))
 def set_by(limit: Any) -> str:
-    """Show who last set or cleared the overrides, and when."""
+    """Show who last overrode the limit's values or removed the override, and when."""
     if limit.set_at is None:
         return display.EMPTY_VALUE
     ago = _("%(age)s ago") % {"age": format_duration(limit.clock - limit.set_at)}
@@ -83,7 +86,7 @@ def next_token(limit: Any) -> str:
 
 
 class HasOverrideFilter(ChoiceFilter):
-    """Filter limits to those that have an override."""
+    """List only the concurrency and rate limits whose values were overridden manually."""
 
     title = gettext_lazy("overrides")
     parameter_name = "numbers"
@@ -163,7 +166,7 @@ class LimitAdmin(ReadOnlyAdmin):
         return bool(request.user.has_perm("django_pgqueue.change_limitstate"))
 
     def get_page_objects(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
-        """Fetch one page of limits with their status attached, in two queries."""
+        """Fetch one page of limits, and set `status` on each to its current job counts and settings."""
         return _attach_status_to_limits(super().get_page_objects(request, ids))
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:

@@ -103,7 +103,10 @@ def resume_queues(queue_admin: Any, request: HttpRequest, queryset: QuerySet[Any
 
 
 def queue_from_status(status: QueueStatus) -> Queue:
-    """Build an unsaved `Queue` with `status` attached, because most queues have no database row."""
+    """Build an unsaved `Queue` instance from a `QueueStatus`, which is stored as its `status`.
+
+    The admin needs model instances to display, but most queues have no database row.
+    """
     resume_at = status.resume_at and clamp_datetime_for_display(status.resume_at)
     queue = Queue(name=status.name, resume_at=resume_at, concurrency=status.concurrency)
     queue.status = status  # type: ignore[attr-defined]
@@ -165,7 +168,7 @@ class QueueChangeList(BoundedChangeList):
     """A change list of every queue that has jobs, is listed in `TASKS` or has stored settings."""
 
     def get_results(self, request: HttpRequest) -> None:
-        """Fetch the status of each queue, always including the wildcard `*`."""
+        """Fill the list with every queue and its status, plus the `*` row that stands for all queues."""
         queues = [queue_from_status(status) for status in queue_status(using=queue_database())]
         if all(queue.name != ALL_QUEUES for queue in queues):
             queues = [
@@ -201,7 +204,10 @@ class QueueAdmin(ReadOnlyAdmin):
         return bool(request.user.has_perm("django_pgqueue.change_queue"))
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
-        """Make the status fields read-only, as well as the concurrency of the wildcard queue `*`."""
+        """Return the read-only fields, which are all except the pause and concurrency settings.
+
+        The concurrency is also read-only for `*`, the entry that stands for all queues.
+        """
         editable = ["is_paused", "resume_at"] + ["concurrency"] * (obj is None or obj.name != ALL_QUEUES)
         return [field for field in super().get_readonly_fields(request, obj) if field not in editable]
 

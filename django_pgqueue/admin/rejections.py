@@ -1,4 +1,4 @@
-"""The admin for rejected completions and other writes that failed the fencing token check."""
+"""The admin for job updates that were rejected because the worker no longer owned the job."""
 
 from __future__ import annotations
 
@@ -20,19 +20,22 @@ from .filters import PaginationCursorFilter, ChoiceFilter, JobFilter, CreationTi
 
 @admin.display(description=gettext_lazy("reason"))
 def verdict(rejection: Any) -> str:
-    """Show the reason why the write was rejected."""
+    """Show why the worker's update to the job was rejected."""
     return display.render_badge(rejection.verdict, Verdict, variant="failed")
 
 
 @admin.display(description=gettext_lazy("rejected write"))
 def action(rejection: Any) -> str:
-    """Show the type of write that was rejected, such as a completion."""
+    """Show what the worker was trying to do when it was rejected, such as completing the job."""
     return display.render_badge(rejection.action, Action, variant="plain")
 
 
 @admin.display(description=gettext_lazy("fencing token"))
 def fencing_token(rejection: Any) -> str:
-    """Show the rejected write's fencing token and the token that was current at the time."""
+    """Show the rejected worker's fencing token next to the job's token at the time of the rejection.
+
+    The token is the job's claim counter, so a higher current value means that the job was claimed again.
+    """
     if rejection.current_generation is None:
         return str(rejection.generation)
     if rejection.verdict == Verdict.SUPERSEDED and rejection.current_generation == rejection.generation:
@@ -57,18 +60,18 @@ def seen_state(rejection: Any) -> str:
 
 
 class RejectedWriteTypeFilter(ChoiceFilter):
-    """Filter rejections by the type of write."""
+    """Filter rejected job updates by what the worker was trying to do, such as completing the job."""
 
     title = gettext_lazy("action")
     parameter_name = "action"
     completions = "completions"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        """Return the types of write, plus a combined choice for "complete" and "fail"."""
+        """Return a filter choice for each type of job update, plus one for "complete or fail"."""
         return [(self.completions, gettext_lazy("complete or fail")), *Action.choices]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the rejections for the selected type of write."""
+        """Return the rejected job updates of the type selected in the filter."""
         if self.value() == self.completions:
             return queryset.completions()  # type: ignore[attr-defined, no-any-return]
         return super().queryset(request, queryset)
@@ -87,7 +90,7 @@ class RejectionReasonFilter(ChoiceFilter):
 
 @admin.register(Rejection)
 class RejectionAdmin(JobRecordAdmin):
-    """Read-only admin for rejected writes, showing the worker, its fencing token and the reason."""
+    """Read-only admin for job updates that were rejected because the worker no longer owned the job."""
 
     list_display = [
         display.row_id,

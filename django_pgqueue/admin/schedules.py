@@ -167,7 +167,7 @@ def next_run_at(schedule: Any) -> str:
 
 @admin.display(description=gettext_lazy("last run"))
 def last_run_at(schedule: Any) -> str:
-    """Show the most recent occurrence, whether it was enqueued or skipped."""
+    """Show when the schedule was last due, even if that run was skipped."""
     last = schedule.status.last_run_at
     return display.EMPTY_VALUE if last is None else _render_scheduled_time(schedule, last)
 
@@ -212,7 +212,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         js = ["django_pgqueue/schedule.js"]
 
     def get_fieldsets(self, request: HttpRequest, obj: Any = None) -> Any:
-        """Return the task and timing fieldsets, preceded by the status for an existing schedule."""
+        """Return the form's task and timing sections, plus a status section for an existing schedule."""
         # Redact the arguments unless the user can edit them.
         arguments = (
             "arguments" if "arguments" in self._get_editable_fields(request, obj) else "redacted_arguments"
@@ -363,7 +363,10 @@ def preview_schedule_rule(rule: str, time_zone: str) -> dict[str, Any]:
 
 
 def _normalize_schedule_rule(rule: str, time_zone: str) -> str:
-    """Return the rule in its stored form, raising `ValidationError` if it cannot be parsed."""
+    """Parse a schedule rule, such as a cron expression, and return the normalized text to store.
+
+    Raise `ValidationError` if the rule or the time zone is invalid.
+    """
     try:
         return parse_schedule(rule, time_zone).text
     except ValueError as error:

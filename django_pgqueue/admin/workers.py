@@ -31,7 +31,7 @@ MAX_LISTED_JOBS = 50
 
 @admin.display(description=gettext_lazy("status"))
 def status(worker: Any) -> str:
-    """Show whether the worker is alive, draining or dead, based on when it last reported its status."""
+    """Show whether the worker is alive, draining (shutting down gracefully) or presumed dead."""
     health = _get_health(worker)
     variant = {WorkerHealth.ALIVE: "done", WorkerHealth.DRAINING: "scheduled", WorkerHealth.DEAD: "failed"}[
         health
@@ -60,7 +60,7 @@ def uptime(worker: Any) -> str:
 
 @admin.display(description=gettext_lazy("queues"))
 def queues(worker: Any) -> str:
-    """The queues the worker serves."""
+    """Show the names of the queues from which the worker takes jobs."""
     return display.truncate(", ".join(map(str, worker.queues or [])), 200) or _("all queues")
 
 
@@ -105,7 +105,10 @@ def current_jobs(worker: Any) -> str:
 
 @admin.register(Worker)
 class WorkerAdmin(ReadOnlyAdmin):
-    """Admin for worker processes. These rows are informational: leases do not depend on them."""
+    """Admin for viewing worker processes and asking them to shut down gracefully.
+
+    Worker rows do not determine which worker owns a job, because each lease is stored on its job.
+    """
 
     ordering = ("-seen_at", "-pk")
     list_display = ["id", status, last_seen, "host", "process_id", queues, "slot_usage", uptime]
@@ -148,7 +151,10 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("running jobs"))
     def slot_usage(self, worker: Worker) -> str:
-        """Show busy and total slots, linked to the running jobs. A dead worker's stale count is hidden."""
+        """Show how many jobs the worker is running out of its maximum, as a link to those jobs.
+
+        A dash is shown for a dead worker, because its last reported count is out of date.
+        """
         if _get_health(worker) == WorkerHealth.DEAD:
             return display.EMPTY_VALUE
         text = _("%(running)s of %(concurrency)s") % {
@@ -160,16 +166,20 @@ class WorkerAdmin(ReadOnlyAdmin):
         )
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        """Return the rows with how long ago each worker was seen, by the database's clock."""
+        """Return the workers, annotated with `unseen_for`, the time since each last reported its status."""
         annotated: QuerySet[Any] = super().get_queryset(request).annotate(unseen_for=Now() - F("seen_at"))
         return annotated
 
     def has_drain_permission(self, request: HttpRequest) -> bool:
-        """Whether the user may drain workers."""
+        """Return whether the user may drain workers, that is, ask them to shut down gracefully."""
         return bool(request.user.has_perm("django_pgqueue.drain_worker"))
 
     def render_change_form(self, request: HttpRequest, context: Any, *args: Any, **kwargs: Any) -> Any:
-        """Add the "Drain" button, unless the worker is draining or a drain was already requested."""
+        """Render a worker's page with a "Drain" button, which requests a graceful shutdown.
+
+        The button is hidden if the user lacks permission, or if a shutdown has already started or been
+        requested.
+        """
         worker = kwargs.get("obj")
         drain_requested = worker is None or worker.draining or worker.drain_requested_at
         if worker is not None and not drain_requested and self.has_drain_permission(request):
@@ -197,7 +207,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         )
 
     def drain(self, request: HttpRequest, ids: Sequence[str]) -> None:
-        """Request that the workers drain, record it in the admin history, and show the results."""
+        """Ask the workers to shut down gracefully, log each request, and show the results to the user."""
         ids_by_message: dict[str, list[str]] = defaultdict(list)
         for worker_id in ids:
             try:

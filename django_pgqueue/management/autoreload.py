@@ -80,9 +80,10 @@ class Reloader:
             self._worker.send_signal(signum)
 
     def _handle_terminal_signal(self, signum: int, frame: object) -> None:
-        """Stop restarting the worker, without forwarding the signal.
+        """Handle a signal from the terminal, such as Ctrl-C, by no longer restarting the worker.
 
-        A terminal signals the whole process group. A second signal would interrupt the worker's running jobs.
+        The signal is not forwarded, because the terminal also sends it to the worker. Receiving it twice
+        would make the worker interrupt its running jobs.
         """
         self._is_stopping = True
 

@@ -264,7 +264,7 @@ def add_database_option(parser: CommandParser) -> None:
 
 
 def add_changed_by_option(parser: CommandParser) -> None:
-    """Add the `--by` option."""
+    """Add the `--by` option, which names the user to record as the author of a change."""
     parser.add_argument(
         "--by",
         metavar="NAME",

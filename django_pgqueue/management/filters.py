@@ -27,7 +27,7 @@ _DURATION_UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 
 
 def add_job_filter_options(parser: CommandParser, default_states: Sequence[State]) -> None:
-    """Add the arguments that `select_jobs()` and `parse_limit()` read."""
+    """Add the arguments that select jobs: job IDs, filters such as `--state`, and `--limit`."""
     parser.add_argument("ids", nargs="*", metavar="ID", help="Job IDs.")
     add = parser.add_argument_group("filters", "A job must match all of the given filters.").add_argument
     default = f"{', '.join(default_states)}, unless IDs are given" if default_states else "all"
@@ -111,7 +111,10 @@ def add_new_queue_and_priority_options(parser: CommandParser) -> None:
 
 
 def parse_new_queue_and_priority(options: dict[str, Any]) -> dict[str, Any]:
-    """Return the `queue` and `priority` arguments for `move_many()`, or raise a usage error."""
+    """Parse `--to-queue` and `--to-priority` into a dict with the keys `queue` and `priority`.
+
+    Raise a usage error if both options are missing or a value is invalid.
+    """
     queue, priority = options["to_queue"], options["to_priority"]
     if queue is None and priority is None:
         raise usage_error("Specify --to-queue, --to-priority, or both.")

@@ -66,10 +66,11 @@ def parse_thresholds(options: dict[str, Any]) -> Thresholds:
 def fetch_overview(
     queues: Sequence[str] | None = None, /, *, thresholds: Thresholds, using: str, timeout: timedelta
 ) -> Overview:
-    """Return the overview of the given queues (by default, all queues), in English.
+    """Fetch a status overview of the given queues (by default, all), waiting at most `timeout`.
 
-    The queries use a separate thread and connection, so an unresponsive server or a locked table cannot block the
-    caller. Raises TimeoutError after `timeout`. Database errors propagate.
+    The queries use a separate thread and connection, so an unresponsive server or a locked table cannot block
+    the caller. Messages are not translated, because commands print English. Raises TimeoutError after
+    `timeout`. Database errors propagate.
     """
     results: SimpleQueue[Overview | Exception] = SimpleQueue()
     open_connections = []

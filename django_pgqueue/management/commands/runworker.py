@@ -33,7 +33,11 @@ LOG_LEVELS = {0: logging.ERROR, 1: logging.INFO, 2: logging.INFO, 3: logging.DEB
 
 
 class Command(QueueCommand):
-    """Run a worker in the current process. Under `call_command()`, the caller's process outlives the worker."""
+    """The `runworker` command, which runs a worker in the current process.
+
+    When run from the command line, the command may force the process to exit after the worker stops. When run
+    with `call_command()`, it returns to the caller instead.
+    """
 
     help = "Starts a worker, which runs jobs until it receives SIGTERM or SIGINT."
     examples = ("-Q emails,reports -c 8", "--pool processes --max-memory 500", "--batch", "--reload")

@@ -17,14 +17,14 @@ from ..base import (
 
 
 class Command(QueueCommand):
-    """Report whether each invariant in `monitoring.audit` is satisfied."""
+    """Run consistency checks on the queue's tables and report whether each one passes."""
 
     help = "Checks the queue's invariants with read-only queries, and lists jobs that violate them."
     examples = ("", "--json")
     exit_codes = {**QueueCommand.exit_codes, 1: "An invariant is violated, or a database error occurred."}
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the options."""
+        """Add the `--json` and `--database` options."""
         parser.add_argument("--json", action="store_true", help="Print one JSON object.")
         add_database_option(parser)
 

@@ -39,7 +39,10 @@ class ExitCode(IntEnum):
 
 
 class Command(QueueCommand):
-    """A health check that reports its own errors as UNKNOWN, to distinguish them from queue problems."""
+    """Check the queue's health and report the result as a Nagios-style exit status.
+
+    If the check itself fails, for example on a database error, the result is UNKNOWN.
+    """
 
     help = "Prints the queue's most severe problem in one line, and sets the exit status for monitoring."
     examples = ("--critical-only", "--queue-name emails --behind-after 300")
@@ -53,7 +56,7 @@ class Command(QueueCommand):
     requires_system_checks = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the options."""
+        """Add the options that select the queues to check and set the thresholds for problems."""
         parser.add_argument(
             "--queue-name",
             default="*",
@@ -74,7 +77,7 @@ class Command(QueueCommand):
 
     @translation.override(None)
     def handle(self, *args: Any, **options: Any) -> None:
-        """Print the result, and raise SystemExit if the exit status is not 0."""
+        """Run the health check, print a one-line result, and exit with the corresponding status."""
         try:
             code, text = _check_health(options)
         except (CommandError, ImproperlyConfigured, TimeoutError) as error:
@@ -107,7 +110,10 @@ def _check_health(options: dict[str, Any]) -> tuple[ExitCode, str]:
 
 
 def _find_unknown_queue(overview: Overview) -> str | None:
-    """Return a probably misspelled queue name: one that has no jobs and that no backend accepts."""
+    """Return the first queue name that has no jobs and is not configured in `TASKS`, or None.
+
+    Such a name is probably misspelled. The check is skipped if a backend accepts any queue name.
+    """
     if not all(conf.get_backend_queues(alias) for alias in conf.backend_aliases()):
         return None
     return next((queue.name for queue in overview.queues if not queue.status.is_known), None)

@@ -44,7 +44,10 @@ _COLUMNS = ("pk", "task_path", "args_kwargs", "queue_name", "priority", "run_aft
 
 
 class Command(QueueCommand):
-    """Enqueue each waiting row as a job and delete the row. Running and finished rows are not changed."""
+    """Move waiting tasks from the django-tasks-db table into this queue.
+
+    Each waiting row is enqueued as a job and then deleted. Running and finished rows are not changed.
+    """
 
     help = "Moves waiting jobs from django-tasks-db into this queue."
     examples = ("--dry-run", "--queue-name emails,reports")
@@ -54,7 +57,7 @@ class Command(QueueCommand):
     }
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the options."""
+        """Add the `--queue-name` and `--dry-run` options."""
         parser.add_argument(
             "--queue-name", metavar="NAMES", help="Comma-separated queues to import (default: all)."
         )
@@ -108,7 +111,7 @@ def _format_summary(result: ImportResult, is_dry_run: bool) -> str:
 
 
 class ImportReportGroupKey(NamedTuple):
-    """The key by which rows are counted in the report. `reason` is set only for skipped rows."""
+    """The queue, task and skip reason (if any) by which the import report groups its row counts."""
 
     queue: str
     task: str
@@ -117,7 +120,11 @@ class ImportReportGroupKey(NamedTuple):
 
 @dataclass(slots=True, kw_only=True)
 class ImportResult:
-    """Counts of moved and skipped rows. `existing` counts the moved rows that a unique key deduplicated."""
+    """The numbers of django-tasks-db rows that an import moved and skipped.
+
+    `existing` counts the moved rows that created no new job, because a job with the same unique key already
+    existed.
+    """
 
     moved: Counter[ImportReportGroupKey] = field(default_factory=Counter)
     existing: int = 0
@@ -139,9 +146,10 @@ def get_django_tasks_db_rows(queues: Sequence[str] | None) -> models.QuerySet[An
 
 
 def move_waiting_rows_to_queue(rows: models.QuerySet[Any], *, dry_run: bool = False) -> ImportResult:
-    """Move the waiting rows in enqueue order, with one transaction per batch.
+    """Move waiting django-tasks-db rows into this queue, oldest first, in one transaction per batch.
 
-    Locked rows and rows added during the import remain for the next run. `dry_run` only validates and counts.
+    Locked rows and rows added during the import remain for the next run. With `dry_run`, the rows are only
+    validated and counted.
     """
     result = ImportResult()
     waiting = rows.filter(status__in=WAITING_STATUSES).order_by("enqueued_at", "pk")
@@ -185,7 +193,10 @@ def _move_row_batch_to_queue(batch: models.QuerySet[Any], result: ImportResult) 
 
 
 def _convert_rows_to_jobs(rows: Iterable[dict[str, Any]], result: ImportResult) -> dict[Any, JobToImport]:
-    """Return a job for each valid row, keyed by row ID, and count each row in `result` as moved or skipped."""
+    """Convert django-tasks-db rows to jobs that can be enqueued, and return the jobs by row ID.
+
+    Valid rows are counted in `result.moved`, and invalid rows in `result.skipped`.
+    """
     prepared = {}
     for row in rows:
         group = ImportReportGroupKey(row["queue_name"], row["task_path"])

@@ -49,7 +49,10 @@ UNKNOWN_TIME = "?"
 
 
 class BulkAction(NamedTuple):
-    """An action that changes jobs. `default_states` applies if neither IDs nor `--state` are given."""
+    """The definition of a `pgqueue jobs` action that changes jobs, such as `retry` or `cancel`.
+
+    The action selects jobs in `default_states` unless the user passes job IDs or `--state`.
+    """
 
     operation: Callable[..., operations.BulkResult]
     default_states: tuple[State, ...]
@@ -108,7 +111,7 @@ class Command(QueueCommand):
     }
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the actions and their options."""
+        """Add a subparser for each action on jobs, such as `list`, `explain` and `retry`."""
         actions = ActionSubparsers(parser)
         action = actions.add(
             "list",
@@ -158,7 +161,7 @@ class Command(QueueCommand):
         filters.add_new_queue_and_priority_options(parsers["move"])
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Run the selected action."""
+        """List, explain or change jobs, depending on the action given on the command line."""
         using = get_database_alias(options["database"])
         with report_database_errors():
             if options["action"] == "list":

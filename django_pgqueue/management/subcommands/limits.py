@@ -34,7 +34,7 @@ DEFAULT_LIST_LIMIT = 50
 
 
 class Command(QueueCommand):
-    """Inspect limits, and override the values that tasks declare without a deployment."""
+    """List concurrency and rate limits, and override them at runtime without changing task code."""
 
     help = "Lists concurrency and rate limits, and sets or clears overrides."
     examples = ("list", "set shop.tasks.send_mail:tenant-42 --rate 100/m")
@@ -44,7 +44,7 @@ class Command(QueueCommand):
     }
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the actions and their options."""
+        """Add the `list`, `set` and `clear` actions and their options."""
         actions = ActionSubparsers(parser)
         action = actions.add(
             "list", "List limits, starting with those that have blocked jobs.", examples=["--limit 10"]
@@ -134,7 +134,10 @@ class Command(QueueCommand):
 
 
 def _get_limit_keys_to_list(max_keys: int, using: str) -> list[str]:
-    """Return the keys to list. Keys with blocked jobs come first, even if they have no LimitState row yet."""
+    """Return the keys of up to `max_keys` limits, starting with the limits that are blocking jobs.
+
+    A limit that is blocking jobs is included even if it has no `LimitState` row yet.
+    """
     blocked = get_blocked_keys(limit=max_keys, using=using)
     other_limits = LimitState.objects.using(using).exclude(pk__in=blocked).order_by("pk")
     return [*blocked, *other_limits.values_list("pk", flat=True)[: max_keys - len(blocked)]]

@@ -30,13 +30,16 @@ RECORD_MODELS: tuple[RecordModel, ...] = (Event, Rejection)
 
 
 class Command(QueueCommand):
-    """Prune on demand. Workers prune automatically, so this is only needed if they rarely run."""
+    """Delete finished jobs and history records that are older than their retention period.
+
+    Workers do this automatically, so the command is only needed if workers rarely run.
+    """
 
     help = "Deletes finished jobs, events and rejections that are older than the KEEP_* options allow."
     examples = ("", "--dry-run")
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the options."""
+        """Add the `--backend` and `--dry-run` options."""
         parser.add_argument(
             "--backend",
             metavar="ALIAS",
@@ -89,7 +92,7 @@ def _count_records_past_retention(model: RecordModel, retention: timedelta | Non
 
 
 def _run_pruner_until_done(pruner: JobPruner | HistoryRecordPruner) -> int:
-    """Run batches until a scan ends with an empty batch. Return the number of deleted rows."""
+    """Delete old rows in batches until the pruner finds no more, and return the number deleted."""
     deleted = 0
     while (count := pruner.run_once()) or pruner.is_scanning:
         deleted += count

@@ -37,7 +37,7 @@ class Command(QueueCommand):
     examples = ("list", "pause emails --until 2h", "resume emails", "limit reports 3")
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the actions and their options."""
+        """Add the `list`, `pause`, `resume` and `limit` actions and their options."""
         actions = ActionSubparsers(parser)
         action = actions.add("list", "List queues with their job counts.", examples=["emails --json"])
         action.add_argument("queues", nargs="*", metavar="QUEUE", help="The queues to list (default: all).")

@@ -50,7 +50,7 @@ class Command(QueueCommand):
     }
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the actions and their options."""
+        """Add the `list`, `run`, `enable`, `disable` and `sync` actions and their options."""
         actions = ActionSubparsers(parser)
         action = actions.add("list", "List schedules and their next run times.", examples=["nightly --json"])
         action.add_argument("names", nargs="*", metavar="NAME", help="The schedules to list (default: all).")
@@ -77,7 +77,7 @@ class Command(QueueCommand):
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Run the selected action."""
+        """List, run, enable, disable or synchronize schedules, as requested on the command line."""
         using = get_database_alias(options["database"])
         with report_database_errors():
             if options["action"] == "list":

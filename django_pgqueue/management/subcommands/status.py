@@ -63,7 +63,7 @@ class Command(QueueCommand):
     examples = ("", "--watch --interval 5", "--json")
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the options."""
+        """Add the options for the output format, automatic refresh and problem thresholds."""
         add = parser.add_argument_group("output").add_argument
         add("--json", action="store_true", help="Print the full status as a JSON object.")
         add("--watch", action="store_true", help="Refresh the status until you press Ctrl-C.")
@@ -129,7 +129,10 @@ class Command(QueueCommand):
 
 
 def _try_fetch_overview(query_options: dict[str, Any]) -> tuple[Overview | None, str]:
-    """Return `(overview, "")`, or `(None, message)` after a database error or a timeout."""
+    """Fetch the queue's status overview, returning an error message instead of raising.
+
+    Return `(overview, "")` on success, or `(None, message)` after a database error or a timeout.
+    """
     try:
         return fetch_overview(**query_options), ""
     except (DatabaseError, InterfaceError) as error:
@@ -375,7 +378,10 @@ def render_sections(sections: Iterable[StatusReportSection], width: int, style: 
 
 
 def _get_row_color_styles(section: StatusReportSection) -> list[str | None]:
-    """Return the palette role, if any, for each row of a table, including its header."""
+    """Return the name of the Django color style, such as "ERROR", for each row of a table.
+
+    The entry is None for the header and for rows that are not colored.
+    """
     roles = {str(state.label): role for state, role in STYLE_ROLES.items()}
     if not section.header:  # The list of problems has the severity in its first column.
         return [roles.get(row[0]) for row in section.rows]

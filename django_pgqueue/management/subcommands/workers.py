@@ -28,14 +28,14 @@ from ..base import (
 
 
 class Command(QueueCommand):
-    """List and drain workers through the workers table."""
+    """List the registered workers, or ask workers to shut down gracefully."""
 
     help = "Lists workers, or shuts them down gracefully."
     examples = ("list", "drain WORKER_ID")
     exit_codes = {**QueueCommand.exit_codes, 1: "A worker was not found, or a database error occurred."}
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the actions and their options."""
+        """Add the `list` and `drain` (graceful shutdown) actions and their options."""
         actions = ActionSubparsers(parser)
         action = actions.add("list", "List the workers seen in the last day.", examples=["--json"])
         action.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
@@ -50,7 +50,7 @@ class Command(QueueCommand):
 
     @translation.override(None)
     def handle(self, *args: Any, **options: Any) -> None:
-        """Run the selected action."""
+        """List workers or request their graceful shutdown, as requested on the command line."""
         using = get_database_alias(options["database"])
         with report_database_errors():
             if options["action"] == "drain":
