@@ -94,7 +94,7 @@ class PgQueueBackend(BaseTaskBackend):
             InvalidPayload: If an argument cannot be stored as JSON. No query has run at that point.
         """
         from .jobs.reporting import send_task_enqueued
-        from .jobs.results import copy_task_unvalidated, make_result, mark_as_existing, result_from_job
+        from .jobs.results import copy_task_unvalidated, make_result, mark_result_as_existing_job, result_from_job
 
         self.validate_task(task)
         normalized_args, normalized_kwargs = normalize_arguments(args, kwargs)
@@ -103,7 +103,7 @@ class PgQueueBackend(BaseTaskBackend):
         while enqueued.existing:
             job_and_failures = self._find_job(enqueued.job_id)
             if job_and_failures is not None:
-                return mark_as_existing(result_from_job(*job_and_failures))
+                return mark_result_as_existing_job(result_from_job(*job_and_failures))
             enqueued = self._insert(request)  # The duplicate finished and was pruned in the meantime.
         result = make_result(
             task if task.backend == self.alias else copy_task_unvalidated(task, backend=self.alias),

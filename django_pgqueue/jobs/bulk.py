@@ -31,7 +31,7 @@ from .enqueue import (
     build_insert_values,
     enqueue,
     find_or_replace_duplicates,
-    make_key_contention_error,
+    make_unique_key_contention_error,
 )
 
 Item = TypeVar("Item")
@@ -145,14 +145,14 @@ def enqueue_each(
         if not ordered:
             return BulkInsertResult(array("q"), bytearray())
         try:
-            return _enqueue_sorted(
+            return _enqueue_sorted_requests(
                 ordered, exclusive=bool(ordered[0].request.replaces), notify=notify, using=using
             )
         except ExclusiveLockRequired:
-            return _enqueue_sorted(ordered, exclusive=True, notify=notify, using=using)
+            return _enqueue_sorted_requests(ordered, exclusive=True, notify=notify, using=using)
 
 
-def _enqueue_sorted(
+def _enqueue_sorted_requests(
     ordered: list[IndexedRequest], *, exclusive: bool, notify: bool, using: str
 ) -> BulkInsertResult:
     """Insert jobs for requests that are sorted by unique key.
@@ -230,7 +230,7 @@ def _enqueue_batch(
                         )
                 return set(inserted.values())
             transaction.set_rollback(True, using=using)
-    raise make_key_contention_error(batch[0].request)
+    raise make_unique_key_contention_error(batch[0].request)
 
 
 INSERT_BATCH = f"""

@@ -30,7 +30,7 @@ from .lease import (
     Lease,
     LeaseKey,
     QueuePosition,
-    build_exclusion_params,
+    build_lease_exclusion_params,
     build_lease_params,
     leases_from_rows,
     sort_by_priority,
@@ -332,7 +332,7 @@ def reclaim(
     params = {
         "queues": None if queues is None else list(queues),
         "excluded": list(excluded),
-        **build_exclusion_params(held),
+        **build_lease_exclusion_params(held),
         "among": None if among is None else list(among),
         "limit": limit,
         "lease": lease,
@@ -377,7 +377,7 @@ class ReclaimGracePeriod:
             self._grace_started_at, self._keys_past_grace = {}, set()
             self._in_outage = True
 
-    def find_leases_past_grace(self, params: dict[str, Any]) -> list[LeaseKey]:
+    def find_leases_past_grace_period(self, params: dict[str, Any]) -> list[LeaseKey]:
         """Scan for expired leases, and return the keys of those whose grace period is over.
 
         Raises OperationalError if a table lock prevents renewals. That counts as an outage.
@@ -397,9 +397,9 @@ class ReclaimGracePeriod:
         if self._in_outage:
             self._outage_grace_until = now + GRACE_AFTER_OUTAGE_SECONDS
             self._in_outage = False
-        found_at = max(now, self._outage_grace_until - self._seconds)
+        grace_starts_at = max(now, self._outage_grace_until - self._seconds)
         found = {
-            key: self._grace_started_at.get(key, found_at) for key in keys if key not in self._keys_past_grace
+            key: self._grace_started_at.get(key, grace_starts_at) for key in keys if key not in self._keys_past_grace
         }
         self._grace_started_at = {key: since for key, since in found.items() if now - since < self._seconds}
         past_grace = [key for key in keys if key not in self._grace_started_at]

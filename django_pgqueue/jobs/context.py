@@ -280,7 +280,7 @@ class JobContext(TaskContext):
 
             charge_id = context.once("charge", charge_card, order_id, key=context.idempotency_key)
         """
-        result: R = run_effect_once(self.claimed_job, name, func, args, kwargs)
+        result: R = run_side_effect_once(self.claimed_job, name, func, args, kwargs)
         return result
 
     @overload
@@ -309,24 +309,24 @@ class JobContext(TaskContext):
             RuntimeError: If a transaction is open, or a call with the same name is in progress.
             ValueError: If `name` is empty or too long.
         """
-        with track_running_effect(self.claimed_job, name) as load_result:
+        with track_running_side_effect(self.claimed_job, name) as load_result:
             is_saved, result = await run_cancellable(load_result)
             if is_saved:
                 return result
             value = func(*args, **kwargs)
             if isawaitable(value):
                 value = await value
-            return await run_cancellable(save_effect_result, self.claimed_job, name, value)
+            return await run_cancellable(save_side_effect_result, self.claimed_job, name, value)
 
 
 @async_unsafe("In an async task write `await context.aonce(...)`, not `context.once(...)`.")
-def run_effect_once(
+def run_side_effect_once(
     claimed_job: ClaimedJob, key: str, func: Callable[..., Any], args: Any, kwargs: Any
 ) -> Any:
     """Return the saved result of `key`, or call `func` outside any transaction and save what it returns."""
-    with track_running_effect(claimed_job, key) as load_result:
+    with track_running_side_effect(claimed_job, key) as load_result:
         is_saved, result = load_result()
-        return result if is_saved else save_effect_result(claimed_job, key, func(*args, **kwargs))
+        return result if is_saved else save_side_effect_result(claimed_job, key, func(*args, **kwargs))
 
 
 # The once() calls in progress in this process, on any thread or event loop.
@@ -335,7 +335,7 @@ _running_effects_lock = threading.Lock()
 
 
 @contextmanager
-def track_running_effect(claimed_job: ClaimedJob, key: str) -> Iterator[Callable[[], tuple[bool, Any]]]:
+def track_running_side_effect(claimed_job: ClaimedJob, key: str) -> Iterator[Callable[[], tuple[bool, Any]]]:
     """Mark a `once()` call as in progress, and yield a function that loads its saved result.
 
     That function raises RuntimeError if no result is saved and the job is already running a call with the
@@ -346,15 +346,15 @@ def track_running_effect(claimed_job: ClaimedJob, key: str) -> Iterator[Callable
         is_first = effect_id not in _running_effects
         _running_effects.add(effect_id)
     try:
-        yield partial(_load_effect_or_reject_reentry, claimed_job, key, is_first=is_first)
+        yield partial(_load_result_or_reject_duplicate_call, claimed_job, key, is_first=is_first)
     finally:
         if is_first:
             with _running_effects_lock:
                 _running_effects.discard(effect_id)
 
 
-def _load_effect_or_reject_reentry(claimed_job: ClaimedJob, key: str, *, is_first: bool) -> tuple[bool, Any]:
-    is_saved, result = retry_while_unavailable(claimed_job, partial(load_effect_result, claimed_job, key))
+def _load_result_or_reject_duplicate_call(claimed_job: ClaimedJob, key: str, *, is_first: bool) -> tuple[bool, Any]:
+    is_saved, result = retry_while_unavailable(claimed_job, partial(load_side_effect_result, claimed_job, key))
     if not is_saved and not is_first:
         raise RuntimeError(
             f"once({key!r}) is already in progress for this job, in an outer call or on another thread, so the "
@@ -363,7 +363,7 @@ def _load_effect_or_reject_reentry(claimed_job: ClaimedJob, key: str, *, is_firs
     return is_saved, result
 
 
-def load_effect_result(claimed_job: ClaimedJob, key: str) -> tuple[bool, Any]:
+def load_side_effect_result(claimed_job: ClaimedJob, key: str) -> tuple[bool, Any]:
     """Return (True, result) if the job has saved a `once()` result under `key`, otherwise (False, None).
 
     Raise LeaseLost and record a Rejection if the worker no longer owns the job, so that the side effect does
@@ -388,7 +388,7 @@ def load_effect_result(claimed_job: ClaimedJob, key: str) -> tuple[bool, Any]:
     return is_saved, result
 
 
-def save_effect_result(claimed_job: ClaimedJob, key: str, value: Any) -> Any:
+def save_side_effect_result(claimed_job: ClaimedJob, key: str, value: Any) -> Any:
     """Save the result of a `once()` call, and return it as later attempts will load it from JSON.
 
     Raise LeaseLost and record a Rejection if the worker no longer owns the job. Raise InvalidPayload if the

@@ -81,7 +81,7 @@ def enqueue(request: EnqueueRequest, *, notify: bool = True, using: str | None =
             return EnqueuedJob(job_id=row[0], state=row[1], enqueued_at=row[2])
         for holder in find_or_replace_duplicates([request], notify=notify, using=using).values():
             return holder
-    raise make_key_contention_error(request)
+    raise make_unique_key_contention_error(request)
 
 
 class EnqueueRequest(NamedTuple):
@@ -300,7 +300,7 @@ def build_batch_params(requests: Sequence[EnqueueRequest]) -> dict[str, Any]:
     return params
 
 
-def make_key_contention_error(request: EnqueueRequest) -> RuntimeError:
+def make_unique_key_contention_error(request: EnqueueRequest) -> RuntimeError:
     """Return the error for an enqueue that ran out of retries because other jobs kept taking its unique key."""
     return RuntimeError(
         f"Could not enqueue {request.task} after {MAX_INSERT_TRIES} tries, because other jobs repeatedly "

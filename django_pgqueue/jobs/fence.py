@@ -47,7 +47,7 @@ from ..serialization import encode_result
 from .lease import ClaimedJob, Lease, LeaseKey, uptime
 from .outcomes import AttemptOutcome
 from .rejections import classify_failed_writes
-from .store import get_job_store, get_transaction_id, renew_locked_lease
+from .store import get_job_store, get_transaction_id, renew_lease_of_locked_job
 
 T = TypeVar("T")
 
@@ -78,7 +78,7 @@ def fenced_atomic(claimed_job: ClaimedJob, action: Action) -> Iterator[int]:
             claimed_job.run.committing_since = time.monotonic()  # Suspends the job's timeout.
             # complete() compares the transaction ID in its UPDATE, and once() runs no task code in the block.
             if action == Action.FENCE:
-                fence.check_transaction()
+                fence.require_same_transaction()
             fence.prepare_commit()
     except TransactionEnded:
         # The row lock was released early, so another worker may have reclaimed the job.
@@ -97,7 +97,7 @@ def fenced_atomic(claimed_job: ClaimedJob, action: Action) -> Iterator[int]:
         raise
     except Exception as error:
         if action != Action.EFFECT:  # The side effect of once() has happened, so that attempt must count.
-            fence.record_conflict(error)
+            fence.record_transaction_conflict(error)
         raise
     finally:
         fence.clean_up()
@@ -132,7 +132,7 @@ def completion_block(claimed_job: ClaimedJob, result: Any = None) -> Iterator[Co
     pid = 0
     store = get_job_store(claimed_job)
     connection = connections[claimed_job.using]
-    nested = connection.in_atomic_block
+    was_in_atomic_block = connection.in_atomic_block
 
     def mark_completed() -> None:
         if outcome is not None:
@@ -175,9 +175,9 @@ def completion_block(claimed_job: ClaimedJob, result: Any = None) -> Iterator[Co
             ((_, finished_at),) = accepted.values()
     except (OperationalError, InterfaceError) as error:
         is_commit_unknown = outcome is not None and not (
-            nested or claimed_job.run.completed or is_transaction_conflict(error)
+            was_in_atomic_block or claimed_job.run.completed or is_transaction_conflict(error)
         )
-        if not is_commit_unknown or not pid or not _was_committed(claimed_job, pid):
+        if not is_commit_unknown or not pid or not _was_completion_committed(claimed_job, pid):
             raise
         mark_completed()
     finally:
@@ -229,7 +229,7 @@ def _make_lease_lost_error(lease: Lease, verdict: str = "") -> LeaseLost:
     return LeaseLost(lease.job_id, lease.generation, verdict)
 
 
-def _was_committed(claimed_job: ClaimedJob, pid: int) -> bool:
+def _was_completion_committed(claimed_job: ClaimedJob, pid: int) -> bool:
     """Return whether the job's completion committed, after the reply to COMMIT was lost.
 
     Make sure that the PostgreSQL backend `pid` has exited, then read the job's row. Retry while the database
@@ -276,8 +276,8 @@ class FencedTransaction:
         self._completes_job = completes_job
         self._connection = connection
         blocks = get_atomic_blocks(self._connection)
-        self._is_inner = any(_BLOCK_CLAIMS.get(block) == claimed_job.lease.key for block in blocks)
-        self._is_nested = bool(blocks)
+        self._outer_block_holds_job_lock = any(_BLOCK_CLAIMS.get(block) == claimed_job.lease.key for block in blocks)
+        self._uses_savepoint = bool(blocks)
         self._is_committed = False
         self.transaction_id = 0  # Set when this block locks the row.
         self._expires: float | None = None  # In `uptime()` seconds. None until the row is locked.
@@ -290,10 +290,10 @@ class FencedTransaction:
 
         Raises LeaseLost if the worker no longer owns the job, or if the lease has expired under strict fencing.
         """
-        if self._is_nested:
-            self._begin()
+        if self._uses_savepoint:
+            self._begin_and_lock_job()
         else:  # Above READ COMMITTED, a concurrent renewal causes a serialization failure.
-            retry_conflicts(self._begin)
+            retry_conflicts(self._begin_and_lock_job)
 
     def __exit__(
         self,
@@ -304,7 +304,7 @@ class FencedTransaction:
         """Commit the transaction, or roll it back if the block raised an exception."""
         self._block.__exit__(exc_type, error, traceback)
 
-    def _begin(self) -> None:
+    def _begin_and_lock_job(self) -> None:
         self._block.__enter__()
         try:
             self._lock_job_row()
@@ -316,7 +316,7 @@ class FencedTransaction:
         # Register this callback first, so that the job's timeout applies again to the task's callbacks, which
         # may block.
         self._connection.on_commit(self._on_commit)
-        if self._is_inner:
+        if self._outer_block_holds_job_lock:
             return
         lease = self._claimed_job.lease
         lock = get_job_store(self._claimed_job).lock_job(self._claimed_job, self._connection)
@@ -326,10 +326,10 @@ class FencedTransaction:
         self._expires = uptime() + lock.lease_remaining.total_seconds()
         self.transaction_id = lock.transaction_id
 
-    def check_transaction(self) -> None:
+    def require_same_transaction(self) -> None:
         """Raise TransactionEnded if the transaction about to commit is not the one that locked the row."""
         # A nested block needs no query: its savepoint cannot be released in another transaction.
-        if self._is_nested or self._connection.needs_rollback:
+        if self._uses_savepoint or self._connection.needs_rollback:
             return
         if get_transaction_id(self._connection) != self.transaction_id:
             raise TransactionEnded
@@ -344,25 +344,25 @@ class FencedTransaction:
                 "generator. Exit it before the end of complete(), fence() or the transactional task."
             )
         if not self._completes_job and not self._connection.needs_rollback:
-            self._renew_if_due()
+            self._renew_lease_if_due()
 
     def clean_up(self) -> None:
         """Reset the job's transaction flags. After a rollback, which undoes any renewal, renew the lease if
         due.
         """
         self._claimed_job.run.committing_since = None
-        if not self._is_inner:
+        if not self._outer_block_holds_job_lock:
             self._claimed_job.run.fenced = False
         if not self._is_committed and not self._connection.in_atomic_block:
             self._renewed_at = None
-            self._renew_after_unlock()
+            self._renew_lease_after_unlock()
 
-    def record_conflict(self, error: BaseException) -> None:
+    def record_transaction_conflict(self, error: BaseException) -> None:
         """Record a deadlock or serialization failure, so that it does not use up one of the job's attempts.
 
         After MAX_UNCOUNTED_CONFLICTS consecutive conflicts, the attempt counts as usual.
         """
-        if self._is_nested or self._is_committed or not is_transaction_conflict(error):
+        if self._uses_savepoint or self._is_committed or not is_transaction_conflict(error):
             return
         lease, using = self._claimed_job.lease, self._claimed_job.using
         recent_generations = (lease.generation - MAX_UNCOUNTED_CONFLICTS, lease.generation - 1)
@@ -376,28 +376,28 @@ class FencedTransaction:
         self._is_committed = True
         if self._renewed_at is not None:
             self._claimed_job.record_renewal(sent_at=self._renewed_at)
-        if self._is_nested and not self._completes_job:
-            self._renew_after_unlock()  # The task's outer transaction may have held the lock much longer.
+        if self._uses_savepoint and not self._completes_job:
+            self._renew_lease_after_unlock()  # The task's outer transaction may have held the lock much longer.
 
-    def _renew_after_unlock(self) -> None:
+    def _renew_lease_after_unlock(self) -> None:
         """Renew the lease after the row lock is released, unless the job has finished or the connection is
         closed.
         """
         is_finished = self._claimed_job.outcome_flags.decided or self._claimed_job.run.completed
         if self._connection.connection is not None and not is_finished:
             with suppress(DatabaseError, InterfaceError):
-                self._renew_if_due()
+                self._renew_lease_if_due()
                 if self._renewed_at is not None:
                     self._claimed_job.record_renewal(sent_at=self._renewed_at)
 
-    def _renew_if_due(self) -> None:
+    def _renew_lease_if_due(self) -> None:
         if self._expires is None:
             return
         duration = self._claimed_job.lease.duration.total_seconds()
         expires = self._expires if self._renewed_at is None else self._renewed_at + duration
         now = uptime()
         if expires - now < duration / 2:
-            renew_locked_lease(self._claimed_job.lease, using=self._claimed_job.using)
+            renew_lease_of_locked_job(self._claimed_job.lease, using=self._claimed_job.using)
             self._renewed_at = now
 
 
@@ -566,11 +566,11 @@ def forbid_cross_database_writes(using: str) -> AbstractContextManager[None]:
     `using`.
     """
     other_aliases = [alias for alias in connections if alias != using]
-    return _reject_writes(other_aliases, using) if other_aliases else nullcontext()
+    return _reject_writes_to_databases(other_aliases, using) if other_aliases else nullcontext()
 
 
 @contextmanager
-def _reject_writes(other_aliases: list[str], using: str) -> Iterator[None]:
+def _reject_writes_to_databases(other_aliases: list[str], using: str) -> Iterator[None]:
     def check_statement(
         execute: Callable[..., Any], statement: Any, params: Any, many: bool, context: dict[str, Any]
     ) -> Any:

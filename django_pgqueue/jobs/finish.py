@@ -120,7 +120,7 @@ def save_outcomes(outcomes: Sequence[AttemptOutcome], *, using: str, wait: bool 
         return accepted
     success_only = all(item.is_simple_success for item in ordered)
     params = (
-        _build_success_params(ordered)
+        _build_successful_job_params(ordered)
         if success_only
         else build_lease_params([item.lease for item in ordered])
     )
@@ -165,7 +165,7 @@ def _clear_expiry_of_started_jobs(
         Job.objects.using(using).filter(pk__in=ids).update(expires_at=None)
 
 
-def _build_success_params(outcomes: Sequence[AttemptOutcome]) -> dict[str, Any]:
+def _build_successful_job_params(outcomes: Sequence[AttemptOutcome]) -> dict[str, Any]:
     """Return the SQL parameters for a batch in which all jobs succeeded."""
     results = [item.result for item in outcomes]
     return {
@@ -202,16 +202,16 @@ def resolve_write_results(
                 write_results.append(WriteResult(outcome=item))
                 continue
             outcome, verdict = item, rejection.verdict
-            if from_worker and rejection.resulting_state == State.DONE:
+            if from_worker and rejection.current_job_state == State.DONE:
                 outcome, verdict = AttemptOutcome.done(item.lease), Verdict.ALREADY_ACCEPTED
             elif verdict.is_rejection:
                 rejections[item.lease.key] = rejection
             finished_at = (
-                rejection.snapshot.finished_at if rejection.resulting_state and rejection.snapshot else None
+                rejection.snapshot.finished_at if rejection.current_job_state and rejection.snapshot else None
             )
             write_results.append(
                 WriteResult(
-                    outcome=outcome, verdict=verdict, state=rejection.resulting_state, finished_at=finished_at
+                    outcome=outcome, verdict=verdict, state=rejection.current_job_state, finished_at=finished_at
                 )
             )
     try:

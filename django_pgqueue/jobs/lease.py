@@ -172,7 +172,7 @@ def build_lease_params(leases: Sequence[Lease]) -> dict[str, Any]:
     }
 
 
-def build_exclusion_params(keys: Collection[LeaseKey]) -> dict[str, Any]:
+def build_lease_exclusion_params(keys: Collection[LeaseKey]) -> dict[str, Any]:
     """Return the SQL array parameters that exclude these leases from a scan for expired leases."""
     return {
         "held_ids": _format_bigint_array([key[0] for key in keys]),
@@ -324,7 +324,7 @@ class ClaimedJob:
         """Return the fraction of the lease that remains at the `uptime()` value `at`. Negative after expiry."""
         return (self.lease_state.renewed_until - at) / self.lease.duration.total_seconds()
 
-    def record_locked_row(self, *, sent_at: float) -> None:
+    def extend_deadline_for_locked_row(self, *, sent_at: float) -> None:
         """Extend the local lease deadline when a row lock prevents renewal, because it also prevents a
         reclaim.
         """
@@ -360,7 +360,7 @@ class ClaimedJob:
         expires_in = self.lease.expires_in
         return expires_in is not None and self.lease.attempt == 1 and uptime() - self.held_since >= expires_in
 
-    def get_lease_relative_to(self, held_since: float) -> Lease:
+    def get_lease_with_adjusted_job_expiry(self, held_since: float) -> Lease:
         """Return the lease with `expires_in` adjusted to count from `held_since`, in `uptime()` seconds."""
         lease = self.lease
         if lease.expires_in is None:
@@ -384,7 +384,7 @@ class ClaimedJob:
         progress = self.run.progress
         return None if progress is self.lease_state.progress else progress
 
-    def record_completion_seen(self) -> None:
+    def record_job_seen_as_done(self) -> None:
         """Record when the heartbeat first saw that the job is already done under this lease."""
         if self.lease_state.completion_seen_at is None:
             self.lease_state.completion_seen_at = time.monotonic()
@@ -410,10 +410,10 @@ class ClaimedJob:
             self.run.committing_since = time.monotonic()
             with suppress(RuntimeError):  # If no thread can be started, try again after STUCK_SECONDS.
                 threading.Thread(
-                    target=self._disconnect_if_stuck, name="pgqueue-commit-check", daemon=True
+                    target=self._disconnect_if_commit_is_stuck, name="pgqueue-commit-check", daemon=True
                 ).start()
 
-    def _disconnect_if_stuck(self) -> None:
+    def _disconnect_if_commit_is_stuck(self) -> None:
         """Disconnect the job if PostgreSQL is no longer executing its COMMIT.
 
         The job's thread then reconnects and checks whether the commit succeeded. If the database is

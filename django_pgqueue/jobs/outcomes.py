@@ -60,7 +60,7 @@ class AttemptOutcome(NamedTuple):
         return not self.refunds_attempt or self.event not in (None, EventKind.UNKNOWN_TASK, EventKind.EXPIRED)
 
     @property
-    def is_released_unstarted(self) -> bool:
+    def is_released_before_start(self) -> bool:
         """Whether the job goes back to its queue without having started."""
         return not self.has_started and self.state != State.CANCELLED
 
@@ -191,7 +191,7 @@ class TerminatedJob(NamedTuple):
     has_dependents: bool | None = None
 
     @classmethod
-    def from_unstarted_row(cls, row: Sequence[Any]) -> TerminatedJob:
+    def from_unstarted_job_row(cls, row: Sequence[Any]) -> TerminatedJob:
         """Build an instance for a job that was cancelled while waiting, from a row without the attempt
         fields.
         """

@@ -36,7 +36,7 @@ def classify_failed_writes(
 
 
 def _build_rejected_write(lease: Lease, action: Action, row: JobSnapshot | None) -> RejectedWrite | None:
-    verdict = determine_verdict(row, lease, action)
+    verdict = determine_failed_write_reason(row, lease, action)
     return (
         None if verdict is None else RejectedWrite(lease=lease, action=action, verdict=verdict, snapshot=row)
     )
@@ -95,7 +95,7 @@ class RejectedWrite:
         return self.lease.key
 
     @property
-    def resulting_state(self) -> str | None:
+    def current_job_state(self) -> str | None:
         """The job's current state, or None if the job was deleted or claimed again."""
         snapshot = self.snapshot
         return snapshot.state if snapshot is not None and snapshot.matches_lease(self.lease) else None
@@ -147,7 +147,7 @@ def fetch_job_snapshots(leases: Sequence[Lease], *, using: str) -> dict[LeaseKey
     return {(row[0], row[1], row[2]): JobSnapshot(row[0], *row[3:]) for row in rows}
 
 
-def determine_verdict(snapshot: JobSnapshot | None, lease: Lease, action: Action) -> Verdict | None:
+def determine_failed_write_reason(snapshot: JobSnapshot | None, lease: Lease, action: Action) -> Verdict | None:
     """Return the reason why a write updated no row, or None if the lease is valid and the row was only
     locked.
 

@@ -50,10 +50,10 @@ def send_task_started(lease: Lease, task: Task) -> None:
 
 def needs_finish_signals(state: str | None) -> bool:
     """Return whether signals need to be sent for a job that has reached `state`."""
-    return _needs_task_finished(state) or (state == State.FAILED and job_failed.has_listeners(Job))
+    return _needs_task_finished_signal(state) or (state == State.FAILED and job_failed.has_listeners(Job))
 
 
-def _needs_task_finished(state: str | None) -> bool:
+def _needs_task_finished_signal(state: str | None) -> bool:
     if state == State.DONE:
         return should_send_signal(task_finished, logging.INFO)
     if state == State.FAILED:
@@ -77,7 +77,7 @@ def send_finish_signals(write_result: WriteResult) -> None:
         else:
             send_signal(task_finished, sender, task_result=result)
         if write_result.state == State.FAILED:
-            _send_job_failed(lease, write_result.outcome.kind)
+            _send_job_failed_signal(lease, write_result.outcome.kind)
     except BaseException:  # Errors from importing the task or loading its backend must not stop the worker.
         _log_signal_error(lease)
 
@@ -85,8 +85,8 @@ def send_finish_signals(write_result: WriteResult) -> None:
 def send_terminated_job_signals(terminated: TerminatedJob, *, using: str) -> None:
     """Send the signals for a job that maintenance has finished. The job may since have been pruned or retried."""
     if terminated.state == State.FAILED:
-        _send_job_failed(terminated, FailureKind.LEASE_EXPIRED)
-    if not _needs_task_finished(terminated.state):
+        _send_job_failed_signal(terminated, FailureKind.LEASE_EXPIRED)
+    if not _needs_task_finished_signal(terminated.state):
         return
     try:
         job = Job.objects.using(using).filter(pk=terminated.job_id, state=terminated.state).first()
@@ -120,7 +120,7 @@ def _build_task_result(write_result: WriteResult) -> TaskResult:
     )
 
 
-def _send_job_failed(job: Lease | TerminatedJob, kind: FailureKind | None) -> None:
+def _send_job_failed_signal(job: Lease | TerminatedJob, kind: FailureKind | None) -> None:
     fields: dict[str, Any] = {
         "job_id": job.job_id,
         "generation": job.generation,
@@ -191,7 +191,7 @@ def log_permanent_failure(outcome: AttemptOutcome) -> None:
     )
 
 
-def log_exhausted_job(terminated: TerminatedJob) -> None:
+def log_job_ended_by_lease_expiry(terminated: TerminatedJob) -> None:
     """Log a job that failed or was cancelled because its last lease expired."""
     log_args = (terminated.job_id, terminated.task, terminated.worker or "?", terminated.attempt)
     if terminated.state == State.CANCELLED:

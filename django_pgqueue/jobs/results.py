@@ -426,7 +426,7 @@ def _create_without_init(cls: type[T], values: Mapping[str, Any]) -> T:
     return instance
 
 
-def mark_as_existing(result: TaskResult) -> TaskResult:
+def mark_result_as_existing_job(result: TaskResult) -> TaskResult:
     """Mark a result as referring to an existing job with the same unique key, and return the result."""
     object.__setattr__(result, "_existing", True)
     return result
@@ -474,7 +474,7 @@ class EnqueuedMany(Sequence[JobResult[R_co]]):
             return EnqueuedMany(self._ids[index], self._existing[index], self._get_result)
         result: JobResult[R_co] = self._get_result(str(self._ids[index]))
         if self._existing and self._existing[index]:
-            mark_as_existing(result)
+            mark_result_as_existing_job(result)
         return result
 
 
@@ -522,7 +522,7 @@ class ResultPoller:
         Raise TimeoutError after the timeout, TaskResultDoesNotExist if the job was deleted, and RuntimeError
         if the current transaction could never see the job finish.
         """
-        state, queue = self._fetch_state()
+        state, queue = self._fetch_job_state_and_queue()
         if state in FINISHED_STATES:
             return None
         remaining = self._deadline - time.monotonic()
@@ -532,7 +532,7 @@ class ResultPoller:
         pause, self._pause = self._pause, min(self._pause * 1.5, MAX_POLL_SECONDS)
         return min(pause, remaining)
 
-    def _fetch_state(self) -> tuple[str, str]:
+    def _fetch_job_state_and_queue(self) -> tuple[str, str]:
         connection = connections[self._using]
         connection.ensure_connection()
         in_transaction = connection.in_atomic_block or not connection.get_autocommit()

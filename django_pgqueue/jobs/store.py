@@ -169,7 +169,7 @@ def lock_job(lease: Lease, connection: BaseDatabaseWrapper) -> RowLock | None:
     raw: Any = connection.connection
     has_default_options = raw is not None and raw.isolation_level is raw.read_only is raw.deferrable is None
     if not (has_default_options and raw.pgconn.transaction_status == TransactionStatus.IDLE):
-        return lock_job_unprepared(lease, using=connection.alias)
+        return lock_job_without_prepared_statement(lease, using=connection.alias)
     with connection.wrap_database_errors:
         if ensure_statements_prepared(raw, _PREPARED_STATEMENTS, warmup_sql=_PLAN_PREPARED_STATEMENTS):
             try:
@@ -181,10 +181,10 @@ def lock_job(lease: Lease, connection: BaseDatabaseWrapper) -> RowLock | None:
                 # snapshot.
             except InvalidSqlStatementName:  # The task deallocated it. The transaction is still empty.
                 raw.rollback()
-    return lock_job_unprepared(lease, using=connection.alias)
+    return lock_job_without_prepared_statement(lease, using=connection.alias)
 
 
-def lock_job_unprepared(lease: Lease, *, using: str) -> RowLock | None:
+def lock_job_without_prepared_statement(lease: Lease, *, using: str) -> RowLock | None:
     """Lock the job's row until the caller commits, waiting if necessary. Return None if the claim is not current."""
     params = {"id": lease.job_id, "generation": lease.generation, "claimed": lease.claimed}
     with connections[using].cursor() as cursor:
@@ -251,7 +251,7 @@ def _complete_and_commit(
     return update_result.get_value(0, 0)
 
 
-def renew_locked_lease(lease: Lease, *, using: str) -> None:
+def renew_lease_of_locked_job(lease: Lease, *, using: str) -> None:
     """Renew the lease of a job whose row the caller has locked or has just unlocked.
 
     Even an expired lease is renewed, because the lock blocked the heartbeat. Do nothing if the lease no

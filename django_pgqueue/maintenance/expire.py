@@ -20,7 +20,7 @@ from ..db.sql import CLAIM_TIME, fetch_all
 from ..jobs import reporting
 from ..jobs.claim import EXCLUDE_OWN_LEASES, JOB_ID_FILTER, ReclaimGracePeriod
 from ..jobs.enqueue import EXPIRE, SELECT_EXPIRED_JOBS
-from ..jobs.lease import LeaseKey, build_exclusion_params
+from ..jobs.lease import LeaseKey, build_lease_exclusion_params
 from ..jobs.outcomes import TerminatedJob
 from ..policies.workflows import resolve_and_report_dependents
 
@@ -67,7 +67,7 @@ class JobExpirer:
             bisect_on_error(cancel_expired_batch, expired_ids, self.row_errors.record_error)
         if keys := {row[6]: None for row in cancelled_rows if row[6] is not None}:
             self.on_limits_freed(list(keys))
-        jobs = [TerminatedJob.from_unstarted_row(row) for row in cancelled_rows]
+        jobs = [TerminatedJob.from_unstarted_job_row(row) for row in cancelled_rows]
         for job in jobs:
             reporting.log_expired_job(job)
             reporting.send_terminated_job_signals(job, using=self.using)
@@ -124,7 +124,7 @@ def finalize_exhausted_jobs(
     params = {
         "limit": limit,
         "among": None if job_ids is None else list(job_ids),
-        **build_exclusion_params(held),
+        **build_lease_exclusion_params(held),
     }
     with connections[queue_database(using)].cursor() as cursor:
         cursor.execute(FINALIZE_EXHAUSTED, params)
@@ -182,11 +182,11 @@ class ExhaustedJobFinalizer:
 
         bisect_on_error(
             finalize_job_batch,
-            self._grace.find_leases_past_grace({"limit": EXHAUST_BATCH, **build_exclusion_params(held)}),
+            self._grace.find_leases_past_grace_period({"limit": EXHAUST_BATCH, **build_lease_exclusion_params(held)}),
             self.row_errors.record_error,
         )
         for job in finished:
-            reporting.log_exhausted_job(job)
+            reporting.log_job_ended_by_lease_expiry(job)
             reporting.send_terminated_job_signals(job, using=self.using)
         resolve_and_report_dependents(finished, using=self.using)
         if self.on_finished is not None and finished:

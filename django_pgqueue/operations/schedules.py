@@ -24,7 +24,7 @@ from ..exceptions import INTERRUPTIONS
 from ..jobs.enqueue import EnqueueRequest, enqueue
 from ..jobs.lease import EPOCH
 from ..jobs.reporting import send_task_enqueued
-from ..jobs.results import get_job_database, mark_as_existing, result_from_job
+from ..jobs.results import get_job_database, mark_result_as_existing_job, result_from_job
 from ..models import Event, Failure, Job, Schedule
 from ..policies.schedules import EPOCH_MICROS, MICROSECOND, MISSED_AFTER, build_schedule_request
 from ..serialization import sanitize_text
@@ -163,7 +163,7 @@ def run_schedule(name: str, /, by: str = "", *, using: str | None = None) -> Tas
             job_row, Failure.objects.using(using).filter(job_id=job_row.pk).order_by("id")
         )
     if job.existing:
-        return mark_as_existing(result)
+        return mark_result_as_existing_job(result)
     send_task_enqueued(type(task.get_backend()), [result])
     return result
 

@@ -179,7 +179,7 @@ BLOCKED_KEYS = f"""
 """
 
 
-def get_blocked_keys(*, after: str = "", limit: int, using: str) -> list[str]:
+def get_limit_keys_with_blocked_jobs(*, after: str = "", limit: int, using: str) -> list[str]:
     """Return up to `limit` sorted limit keys that have blocked jobs, starting at `after` (inclusive)."""
     return [row[0] for row in fetch_all(BLOCKED_KEYS, {"after": after, "limit": limit}, using)]
 
@@ -256,7 +256,7 @@ CAPACITY_DELAYS = f"""
 """
 
 
-def get_capacity_delays(
+def get_seconds_until_limits_have_capacity(
     *, within: float, queues: Sequence[str] | None, excluded: Sequence[str], using: str
 ) -> dict[str, float]:
     """Map limit keys to the seconds until they can unblock a job of these queues, omitting delays over
@@ -313,7 +313,7 @@ class BlockedJobScanner:
         """Return the next page of limit keys after syncing their rules. The last page resets the `after`
         cursor.
         """
-        keys = get_blocked_keys(after=self.after, limit=self.page_size, using=self.using)
+        keys = get_limit_keys_with_blocked_jobs(after=self.after, limit=self.page_size, using=self.using)
         self.after = keys[-1] if len(keys) == self.page_size else ""
         if keys:
             sync_limit_rules(keys, using=self.using)
@@ -410,7 +410,7 @@ class LimitUnblocker:
         """Queue these limit keys for a check. With `is_new`, their rules are synced first. Thread-safe."""
         self._requests.extend((key, is_new) for key in keys)
 
-    def get_due_keys(self, outcomes: Sequence[AttemptOutcome]) -> list[str]:
+    def collect_limit_keys_to_check(self, outcomes: Sequence[AttemptOutcome]) -> list[str]:
         """Return the limit keys to check in the transaction that saves `outcomes`, after syncing any new
         rules.
         """
@@ -431,7 +431,7 @@ class LimitUnblocker:
         unsynced = [key for key in keys if key in self._unsynced_keys]
         locked = sync_limit_rules(unsynced, using=self._using) if unsynced else []
         for key in locked:
-            self._schedule_check(RULE_RETRY_SECONDS, key)
+            self._schedule_limit_check(RULE_RETRY_SECONDS, key)
         return [key for key in keys if key not in locked]
 
     def record_result(self, keys: Sequence[str], result: UnblockResult) -> None:
@@ -448,25 +448,25 @@ class LimitUnblocker:
         for key in (*result.locked, *result.unclaimed):
             waited = now - self._retrying_since.setdefault(key, now)
             if key in result.locked or waited < UNCLAIMED_SECONDS:
-                self._schedule_check(
+                self._schedule_limit_check(
                     min(max(waited / 4, MIN_LOCK_RETRY_SECONDS), MAX_LOCK_RETRY_SECONDS), key
                 )
             else:
                 del self._retrying_since[key]
         for key, seconds in result.recheck_in.items():
-            self._schedule_check(seconds, key)
+            self._schedule_limit_check(seconds, key)
         # A key that is still unknown after a sync has no blocked job to copy a rule from, so it is dropped.
         unknown = set(result.unknown) - self._unsynced_keys
         self._unsynced_keys.difference_update(keys)
         self._unsynced_keys.update(unknown)
         self._due_keys.update(dict.fromkeys(unknown))
 
-    def _schedule_check(self, seconds: float, key: str) -> None:
+    def _schedule_limit_check(self, seconds: float, key: str) -> None:
         self._due_keys.pop(key, None)
         self._check_times[key] = check_at = time.monotonic() + seconds
         heappush(self._check_heap, (check_at, key))
 
-    def unblock_separately(self, keys: Sequence[str]) -> None:
+    def unblock_in_separate_transactions(self, keys: Sequence[str]) -> None:
         """Unblock jobs in separate transactions, to isolate a limit key that may have made the worker's batch
         fail.
         """
@@ -476,16 +476,16 @@ class LimitUnblocker:
                 result = unblock_jobs(batch, using=self._using)
             self.record_result(batch, result)
 
-        bisect_on_error(unblock_batch, keys, self._handle_key_error)
+        bisect_on_error(unblock_batch, keys, self._log_unblock_error_and_retry_later)
 
-    def _handle_key_error(self, key: str, error: DatabaseError) -> None:
+    def _log_unblock_error_and_retry_later(self, key: str, error: DatabaseError) -> None:
         logger.error(
             "Could not unblock jobs with the limit key %s: %s. Retrying in %.0f s.",
             *(key, first_line(error), ERROR_RETRY_SECONDS),
             extra=log_extra("unblock_failed"),
         )
         self._failed_keys.add(key)
-        self._schedule_check(ERROR_RETRY_SECONDS, key)
+        self._schedule_limit_check(ERROR_RETRY_SECONDS, key)
 
     def _get_next_check_time(self) -> float | None:
         while self._check_heap and self._check_times.get(self._check_heap[0][1]) != self._check_heap[0][0]:
@@ -511,12 +511,12 @@ class LimitUnblocker:
         self._shutdown_deadline = self._shutdown_deadline or time.monotonic() + MAX_SHUTDOWN_DELAY_SECONDS
         return time.monotonic() < self._shutdown_deadline
 
-    def get_unblock_delays(self, scope: Mapping[str, Any]) -> list[float]:
+    def schedule_checks_for_blocked_jobs(self, scope: Mapping[str, Any]) -> list[float]:
         """Return the seconds until each limit can unblock a job of these queues, and schedule a check for then.
 
         Limits that stay full for longer than --batch waits are omitted.
         """
-        delays = get_capacity_delays(within=MAX_BATCH_WAIT_SECONDS, **scope, using=self._using)
+        delays = get_seconds_until_limits_have_capacity(within=MAX_BATCH_WAIT_SECONDS, **scope, using=self._using)
         for key in delays.keys() - self._failed_keys - self._check_times.keys():
-            self._schedule_check(delays[key], key)
+            self._schedule_limit_check(delays[key], key)
         return [seconds for key, seconds in delays.items() if key not in self._failed_keys]

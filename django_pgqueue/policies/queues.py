@@ -112,7 +112,7 @@ def claim_within_limits(
     return ClaimResult(claimed, is_contended=len(concurrency) < len(limited))
 
 
-def claim_in_parts_within_limits(
+def claim_within_limits_skipping_bad_rows(
     queues: Sequence[str], queue_settings: QueueSettings, *, limit: int, using: str, **options: Any
 ) -> list[Lease]:
     """Claim up to `limit` jobs in total, keeping each queue within its concurrency limit."""
@@ -167,7 +167,7 @@ def get_queue_capacity(name: str, concurrency: int, *, using: str) -> int:
         return concurrency - int(cursor.fetchone()[0])
 
 
-def get_full_queues(names: Collection[str], *, using: str) -> set[str]:
+def get_queues_at_concurrency_limit(names: Collection[str], *, using: str) -> set[str]:
     """Return the given queues that are at their concurrency limit, omitting queues locked by a concurrent
     claim.
     """
@@ -215,7 +215,7 @@ class QueueSelector:
         """Return the queue names for the next claim, starting with the queue whose turn it is."""
         notified, self._notified = self._notified, False
         repeat, self._repeat_turn = self._repeat_turn, False
-        if self._is_stale:
+        if self._is_queue_cache_stale:
             if (
                 notified
                 and self._last_claimed_queues
@@ -223,26 +223,26 @@ class QueueSelector:
             ):
                 self._skipped_refresh = True
                 return self._last_claimed_queues
-            self._refresh()
+            self._refresh_queue_cache()
         first = (bisect_left if repeat else bisect_right)(self._queues, self._turn)
         names = self._queues[first:] + self._queues[:first]
         if names:
             self._turn = names[0]
         return names
 
-    def repeat_turn(self) -> None:
+    def keep_same_queue_first(self) -> None:
         """Start the next claim with the same queue as the latest one."""
         self._repeat_turn = True
 
     def get_queue_filter(self) -> dict[str, Any]:
         """Return the SQL parameters `queues` and `excluded`, which select the worker's unpaused queues."""
-        if self._is_stale:
-            self._refresh()
+        if self._is_queue_cache_stale:
+            self._refresh_queue_cache()
         names = None if self._names is None else list(self._names)
         paused = self.queue_settings.paused
         return {"queues": [] if ALL_QUEUES in paused else names, "excluded": sorted(self._excluded | paused)}
 
-    def consume_pause_flag(self) -> bool:
+    def pop_newly_paused_flag(self) -> bool:
         """Return whether one of the worker's queues was paused since the last call, so unstarted jobs need
         releasing.
         """
@@ -261,10 +261,10 @@ class QueueSelector:
             self._cache_expires_at = 0.0
 
     @property
-    def _is_stale(self) -> bool:
+    def _is_queue_cache_stale(self) -> bool:
         return self._settings_changed or time.monotonic() >= self._cache_expires_at
 
-    def _refresh(self) -> None:
+    def _refresh_queue_cache(self) -> None:
         self._skipped_refresh = self._settings_changed = False
         queue_settings = load_queue_settings(ready=self._names is None, using=self._using)
         self._record_pause_changes(queue_settings.paused)
@@ -340,7 +340,7 @@ class ClaimCursor:
             self._measure_at = now + CURSOR_SECONDS
             # A cold cache or a busy server can slow down one scan, so confirm it before turning the cursor on.
             samples = 1 if self._is_scan_slow else 3
-            self._is_scan_slow = all(self._measure_scan() > SLOW_SCAN for _ in range(samples))
+            self._is_scan_slow = all(self._measure_index_scan_time() > SLOW_SCAN for _ in range(samples))
         if not self._is_scan_slow:
             self._positions = {}
         return self._positions
@@ -359,7 +359,7 @@ class ClaimCursor:
             if (priority, job_id) <= self._positions.get(queue, QUEUE_START):
                 self._positions[queue] = (priority, job_id - 1)
 
-    def _measure_scan(self) -> timedelta:
+    def _measure_index_scan_time(self) -> timedelta:
         # Timed on the server, to exclude the network and waits for the GIL. Reads pgqueue_job_ready without locks.
         sql = """
             SELECT clock_timestamp(),

@@ -118,13 +118,13 @@ class Scheduler:
             plans = self._plan_due_schedules()
         executed: list[ExecutedPlan] = []
         bisect_on_error(
-            lambda part: executed.extend(self._execute_plans(part)),
+            lambda part: executed.extend(self._enqueue_planned_jobs(part)),
             plans,
             self._postpone_schedule,
             split_on=lambda error: is_lock_timeout(error) or not is_outage(error),
         )
         for plan, jobs in executed:
-            self._report_enqueued(plan, jobs)
+            self._report_enqueued_jobs(plan, jobs)
         return len(executed)
 
     def _plan_due_schedules(self) -> list[SchedulePlan] | None:
@@ -182,7 +182,7 @@ class Scheduler:
             self._record_error(schedule, f"{type(error).__name__}: {first_line(error)}")
         return None
 
-    def _execute_plans(self, plans: Sequence[SchedulePlan]) -> list[ExecutedPlan]:
+    def _enqueue_planned_jobs(self, plans: Sequence[SchedulePlan]) -> list[ExecutedPlan]:
         """Enqueue the planned jobs and advance their schedules in one transaction, skipping locked or changed
         rows.
         """
@@ -253,7 +253,7 @@ class Scheduler:
             extra=log_extra("schedule_invalid") if disable else log_extra("schedule_failed"),
         )
 
-    def _report_enqueued(self, plan: SchedulePlan, jobs: Sequence[EnqueuedJob]) -> None:
+    def _report_enqueued_jobs(self, plan: SchedulePlan, jobs: Sequence[EnqueuedJob]) -> None:
         self._mismatches.pop(plan.schedule.id, None)
         if plan.occurrences and not any(not job.existing for job in jobs):
             reason = (
@@ -267,11 +267,11 @@ class Scheduler:
         if plan.task is not None:
             backend: Any = plan.task.get_backend()
             send_task_enqueued(
-                type(backend), _iter_existing_results(backend, (job for job in jobs if not job.existing))
+                type(backend), _iter_task_results(backend, (job for job in jobs if not job.existing))
             )
 
 
-def _iter_existing_results(backend: Any, jobs: Iterable[EnqueuedJob]) -> Iterator[TaskResult]:
+def _iter_task_results(backend: Any, jobs: Iterable[EnqueuedJob]) -> Iterator[TaskResult]:
     """Yield the `TaskResult` of each job, skipping jobs that have already run and been deleted."""
     for job in jobs:
         with suppress(TaskResultDoesNotExist):

@@ -388,7 +388,7 @@ def cancel_dependents(finished: Iterable[int], *, using: str) -> list[Terminated
     while True:
         with connections[using].cursor() as cursor:
             cursor.execute(CANCEL_DEPENDENTS, {"ids": ids, "limit": CANCEL_BATCH_SIZE})
-            batch = [TerminatedJob.from_unstarted_row(row) for row in cursor.fetchall()]
+            batch = [TerminatedJob.from_unstarted_job_row(row) for row in cursor.fetchall()]
         cancelled += batch
         if len(batch) < CANCEL_BATCH_SIZE:
             return cancelled
@@ -413,10 +413,10 @@ def resolve_dependents_on_commit(finished: Collection[int], *, using: str) -> No
     the jobs.
     """
     if finished:
-        transaction.on_commit(partial(_resolve_and_report, list(finished), using), using=using, robust=True)
+        transaction.on_commit(partial(_resolve_and_report_dependents_by_id, list(finished), using), using=using, robust=True)
 
 
-def _resolve_and_report(finished: list[int], using: str) -> None:
+def _resolve_and_report_dependents_by_id(finished: list[int], using: str) -> None:
     cancelled = resolve_dependents(finished, using=using)
     report_cancelled_dependents(cancelled, using=using)
 
@@ -534,7 +534,7 @@ class DependencyResolver:
         self._recheck_ids: dict[int, None] = {}  # Dependents that need a second check.
         self._unsuccessful_ids: dict[int, None] = {}  # Failed or cancelled prerequisites.
 
-    def get_due_check(self, outcomes: Sequence[AttemptOutcome]) -> DependencyCheck | None:
+    def get_pending_dependency_check(self, outcomes: Sequence[AttemptOutcome]) -> DependencyCheck | None:
         """Return the dependents to check in the transaction that saves `outcomes`, or `None` if there are
         none.
         """
@@ -553,7 +553,7 @@ class DependencyResolver:
             self._recheck_ids.pop(child, None)
         self._recheck_ids.update(dict.fromkeys(unblocked.recheck_ids))
 
-    def unblock_separately(self, check: DependencyCheck) -> None:
+    def unblock_in_separate_transaction(self, check: DependencyCheck) -> None:
         """Unblock dependents in a separate transaction after the worker's batch failed.
 
         If this fails too, the jobs are left to `WorkflowScanner`. Connection errors propagate.
@@ -579,7 +579,7 @@ class DependencyResolver:
                 elif result.state == State.DONE and result.verdict == Verdict.ALREADY_ACCEPTED:
                     self._done_ids[result.outcome.lease.job_id] = None
 
-    def resolve_unsuccessful_jobs(self) -> None:
+    def resolve_dependents_of_unsuccessful_jobs(self) -> None:
         """Cancel the dependents of failed or cancelled jobs, or unblock them if they allow failure."""
         if self._unsuccessful_ids:
             unsuccessful = list(self._unsuccessful_ids)

@@ -70,13 +70,13 @@ class ImmediateBackend(PgQueueBackend):
         Raises:
             InvalidPayload: If `PgQueueBackend` could not store the arguments.
         """
-        from ..jobs.results import mark_as_existing  # imports models
+        from ..jobs.results import mark_result_as_existing_job  # imports models
         from .memory import collect_and_run_jobs  # imports models
 
         with collect_and_run_jobs():
             result = super().enqueue(task, args, kwargs)
         latest = self.get_result(result.id)
-        return mark_as_existing(latest) if getattr(result, "existing", False) else latest
+        return mark_result_as_existing_job(latest) if getattr(result, "existing", False) else latest
 
     def enqueue_many(self, task: Task, calls: Iterable[Any]) -> Sequence[TaskResult]:
         """Validate all calls, then run one job for each call.

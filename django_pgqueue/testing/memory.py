@@ -424,7 +424,7 @@ class MemoryResultPoller(ResultPoller):
     It raises RuntimeError if the job is unfinished, because no background worker exists to finish the job.
     """
 
-    def _fetch_state(self) -> tuple[str, str]:
+    def _fetch_job_state_and_queue(self) -> tuple[str, str]:
         job = _find_job(self._job_id)
         if job is None:
             raise TaskResultDoesNotExist(str(self._job_id))

@@ -27,15 +27,15 @@ from ..jobs.claim import (
     find_orphaned_leases,
     reclaim,
 )
-from ..jobs.lease import Lease, LeaseKey, QueuePosition, build_exclusion_params
+from ..jobs.lease import Lease, LeaseKey, QueuePosition, build_lease_exclusion_params
 from ..jobs.outcomes import AttemptOutcome
 from ..log import log_extra, logger
 from ..policies.queues import (
     ClaimCursor,
     QueueSelector,
-    claim_in_parts_within_limits,
+    claim_within_limits_skipping_bad_rows,
     claim_within_limits,
-    get_full_queues,
+    get_queues_at_concurrency_limit,
 )
 from .executor import UnknownTasks
 from .leases import LeaseRegistry
@@ -124,7 +124,7 @@ class Claimer:
         # slot for that job's queue, or jobs prefetched from other queues would starve it.
         self._prefetch_suspended = not size.free_slots and len(leases) < size.limit
         if self._prefetch_suspended:
-            selector.repeat_turn()
+            selector.keep_same_queue_first()
         return leases
 
     def notify(self, *, settings_changed: bool = False) -> None:
@@ -136,7 +136,7 @@ class Claimer:
 
         After a pause, the worker releases the jobs that it has claimed but not started.
         """
-        return self._selector.consume_pause_flag()
+        return self._selector.pop_newly_paused_flag()
 
     @property
     def retry_delay(self) -> float | None:
@@ -157,7 +157,7 @@ class Claimer:
     def claim_in_separate_transactions(self, free: int) -> list[Lease]:
         """Claim up to `free` jobs in separate transactions, to find and skip the rows that made `claim()` fail."""
         settings, queues = self._settings, self._selector.get_next_queues()
-        return claim_in_parts_within_limits(
+        return claim_within_limits_skipping_bad_rows(
             queues,
             self._selector.queue_settings,
             worker=settings.id,
@@ -231,7 +231,7 @@ class Claimer:
         params, limited = self._selector.get_queue_filter(), self._selector.queue_settings.limited
         if limited:
             params["excluded"] = sorted(
-                {*params["excluded"], *get_full_queues(limited, using=self._settings.using)}
+                {*params["excluded"], *get_queues_at_concurrency_limit(limited, using=self._settings.using)}
             )
         return params
 
@@ -312,8 +312,8 @@ class Reclaimer:
         self._scan_at = time.monotonic() + self._settings.reclaim_interval_seconds * random.uniform(0.8, 1.0)
         self._expired, self._needs_rescan = [], True
         skipped = [*self._registry.keys(), *self._row_errors.get_skipped_rows()]
-        keys = self._grace.find_leases_past_grace(
-            {**self._selector.get_queue_filter(), **build_exclusion_params(skipped)}
+        keys = self._grace.find_leases_past_grace_period(
+            {**self._selector.get_queue_filter(), **build_lease_exclusion_params(skipped)}
         )
         if (seconds := self._grace.seconds_until_next_scan) is not None:
             self._schedule_scan_within(seconds)

@@ -72,8 +72,8 @@ class Dispatcher:
         If a row makes the transaction fail, repeat the work in smaller transactions so that the other jobs proceed.
         Raises DatabaseError if the database is unavailable.
         """
-        limit_keys = self._limits.get_due_keys(outcomes)
-        dependents = self._workflows.get_due_check(outcomes)
+        limit_keys = self._limits.collect_limit_keys_to_check(outcomes)
+        dependents = self._workflows.get_pending_dependency_check(outcomes)
         if not outcomes and not size.limit and not limit_keys and not dependents:
             return DispatchResult([], {})
         if time.monotonic() < self._table_locked_until:
@@ -150,9 +150,9 @@ class Dispatcher:
             result = DispatchResult([], accepted)
         else:
             result = DispatchResult(self._claimer.claim_in_separate_transactions(size.free_slots), {})
-        self._limits.unblock_separately(limit_keys)
+        self._limits.unblock_in_separate_transactions(limit_keys)
         if dependents is not None:
-            self._workflows.unblock_separately(dependents)
+            self._workflows.unblock_in_separate_transaction(dependents)
         return result
 
     def handle_accepted_outcomes(self, outcomes: list[AttemptOutcome], accepted: AcceptedWrites) -> int:
@@ -196,14 +196,14 @@ class Dispatcher:
             self._reporter.report_outcomes(saved)
             self._workflows.record_finished_jobs(saved)
         self._registry.stats.record_outcomes(results)
-        return sum(result.outcome.is_released_unstarted for result in results)
+        return sum(result.outcome.is_released_before_start for result in results)
 
     def cancel_dependents(self) -> None:
         """Cancel the jobs that depend on a failed or cancelled job.
 
         A job that is configured to run even if its dependency fails is unblocked instead.
         """
-        self._workflows.resolve_unsuccessful_jobs()
+        self._workflows.resolve_dependents_of_unsuccessful_jobs()
 
     @property
     def has_pending_dependents(self) -> bool:

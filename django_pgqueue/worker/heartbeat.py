@@ -184,7 +184,7 @@ class Heartbeat:
                 self._margins.add(jobs_by_key[key].lease_fraction_left(sent_at))
             jobs_by_key[key].record_renewal(sent_at=sent_at)
         for key in result.busy:
-            jobs_by_key[key].record_locked_row(sent_at=sent_at)
+            jobs_by_key[key].extend_deadline_for_locked_row(sent_at=sent_at)
         next_renewal_at = sent_at + self._interval + LOCKED_RETRY_SECONDS
         self._expiring_locked_jobs = [
             jobs_by_key[key] for key in result.busy if jobs_by_key[key].lease_expires_before(next_renewal_at)
@@ -194,8 +194,8 @@ class Heartbeat:
         if result.cancel_requested:
             self._on_cancelled()
         for rejection in result.lost:
-            if rejection.resulting_state == State.DONE:
-                jobs_by_key[rejection.key].record_completion_seen()
+            if rejection.current_job_state == State.DONE:
+                jobs_by_key[rejection.key].record_job_seen_as_done()
         lost = [
             rejection for rejection in result.lost if not _has_job_finished(jobs_by_key[rejection.key], rejection)
         ]
@@ -272,7 +272,7 @@ def _has_job_finished(job: ClaimedJob, rejection: RejectedWrite) -> bool:
 
     A failed lease renewal is expected for such a job, and does not mean that the lease was lost.
     """
-    return job.is_finishing or rejection.resulting_state == State.DONE
+    return job.is_finishing or rejection.current_job_state == State.DONE
 
 
 @contextmanager

@@ -599,7 +599,7 @@ class BatchExitCheck:
             or self._workflow_scanner.scan_all()
         ):
             return False
-        delays = self._limits.get_unblock_delays(self._claimer.get_queue_params())
+        delays = self._limits.schedule_checks_for_blocked_jobs(self._claimer.get_queue_params())
         if any(seconds > 0 for seconds in delays):  # A rate limit is about to let a job start.
             self._locked_since = None
             return False

@@ -319,5 +319,5 @@ def test_stale_lease_does_not_renew_reclaimed_job():
     expire(lease.job_id)
     (newer,) = claim.reclaim(worker="B")
     before = row(lease.job_id).lease_until
-    store.renew_locked_lease(lease, using="default")
+    store.renew_lease_of_locked_job(lease, using="default")
     assert row(newer.job_id).lease_until == before

@@ -14,7 +14,7 @@ from django_pgqueue import JobContext, consumer
 from django_pgqueue.compat import TaskResultStatus
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.enqueue import EnqueueRequest
-from django_pgqueue.jobs.lease import Lease, build_exclusion_params, build_lease_params
+from django_pgqueue.jobs.lease import Lease, build_lease_exclusion_params, build_lease_params
 from django_pgqueue.jobs.outcomes import AttemptOutcome, WriteResult
 from django_pgqueue.jobs.results import result_from_lease
 from django_pgqueue.models import Job
@@ -84,12 +84,12 @@ def test_leases_are_encoded_as_array_parameters(job: Job) -> None:
         "generations": "{12,12}",
         "claims": f"{{{lease.claimed},{lease.claimed}}}",
     }
-    assert build_exclusion_params({lease.key}) == {
+    assert build_lease_exclusion_params({lease.key}) == {
         "held_ids": f"{{{job.pk}}}",
         "held_generations": "{12}",
         "held_claims": f"{{{lease.claimed}}}",
     }
-    assert build_exclusion_params([])["held_ids"] == "{}"
+    assert build_lease_exclusion_params([])["held_ids"] == "{}"
 
 
 @pytest.mark.parametrize("zone", ["UTC", "Europe/Berlin"])

@@ -24,7 +24,7 @@ def create_blocked_jobs(*keys: str) -> None:
 
 def dispatch(unblocker: LimitUnblocker, *outcomes: AttemptOutcome) -> UnblockResult | None:
     """Unblock jobs for the due keys, as the dispatcher does. Return None if no key is due."""
-    keys = unblocker.get_due_keys(outcomes)
+    keys = unblocker.collect_limit_keys_to_check(outcomes)
     if not keys:
         return None
     with transaction.atomic():
@@ -36,7 +36,7 @@ def dispatch(unblocker: LimitUnblocker, *outcomes: AttemptOutcome) -> UnblockRes
 def test_jobs_without_limit_need_no_extra_query(lease: Lease, django_assert_num_queries) -> None:
     unblocker = LimitUnblocker(using="default")
     with django_assert_num_queries(0):
-        assert unblocker.get_due_keys([]) == unblocker.get_due_keys([AttemptOutcome.done(lease)]) == []
+        assert unblocker.collect_limit_keys_to_check([]) == unblocker.collect_limit_keys_to_check([AttemptOutcome.done(lease)]) == []
     assert unblocker.recheck_in is None
     assert not unblocker.should_delay_shutdown()
 
@@ -172,7 +172,7 @@ def test_batch_worker_waits_for_rate_limited_job_only_if_it_can_run_it_soon(
     new_job(state="blocked", limit_key="key", limit_rate=1 / seconds, limit_burst=1)
     LimitState.objects.create(key="key", rate=1 / seconds, burst=1, tokens=0)
     unblocker = LimitUnblocker(using="default")
-    assert bool(unblocker.get_unblock_delays({"queues": queues, "excluded": excluded})) is should_wait
+    assert bool(unblocker.schedule_checks_for_blocked_jobs({"queues": queues, "excluded": excluded})) is should_wait
     if should_wait:
         assert seconds - 10 < unblocker.recheck_in <= seconds
 

@@ -88,7 +88,7 @@ def test_paused_queue_is_excluded_from_claim_and_reclaim(monkeypatch, names) -> 
     selector = make_selector(monkeypatch, names, queue_settings)
     assert selector.get_next_queues() == ["b"]
     assert selector.get_queue_filter() == {"queues": names, "excluded": ["a"]}
-    assert selector.consume_pause_flag() and not selector.consume_pause_flag()
+    assert selector.pop_newly_paused_flag() and not selector.pop_newly_paused_flag()
     queue_settings.append(QueueSettings(ready=frozenset("ab"), paused=frozenset("*")))
     selector.handle_notification(settings_changed=True)
     assert selector.get_next_queues() == []

@@ -35,7 +35,7 @@ def resolver() -> DependencyResolver:
 
 def dispatch(resolver: DependencyResolver, *outcomes: AttemptOutcome) -> UnblockedJobs | None:
     """Save the outcomes and unblock dependents, as the dispatcher does. Return None if no check is due."""
-    pending = resolver.get_due_check(outcomes)
+    pending = resolver.get_pending_dependency_check(outcomes)
     with transaction.atomic():
         finish.save_outcomes(outcomes, using="default")
         unblocked = pending and unblock_dependents(
@@ -51,7 +51,7 @@ def states() -> list[str]:
 
 
 def test_finishing_job_without_dependents_triggers_no_dependency_check(resolver: DependencyResolver, lease: Lease) -> None:
-    assert resolver.get_due_check([]) is resolver.get_due_check([AttemptOutcome.done(lease)]) is None
+    assert resolver.get_pending_dependency_check([]) is resolver.get_pending_dependency_check([AttemptOutcome.done(lease)]) is None
     assert not resolver.has_pending_checks
 
 
@@ -67,7 +67,7 @@ def test_blocked_dependent_is_rechecked_after_commit(
         finish.save_outcomes(
             [AttemptOutcome.done(second)], using="default"
         )  # The other worker saves its outcome without checking dependents.
-    assert resolver.get_due_check([]) == DependencyCheck([], [child])
+    assert resolver.get_pending_dependency_check([]) == DependencyCheck([], [child])
     dispatch(resolver)
     assert (resolver.has_pending_checks, states()) == (False, ["done", "done", "ready"])
 
@@ -88,8 +88,8 @@ def test_dependents_of_failed_job_are_cancelled_after_its_failure_is_saved(resol
     lease = claim_one()
     assert consumer.fail(lease, ValueError("no")) == Verdict.ACCEPTED
     outcome = AttemptOutcome.done(lease)._replace(state="failed")
-    assert resolver.get_due_check([outcome]) is None
+    assert resolver.get_pending_dependency_check([outcome]) is None
     resolver.record_finished_jobs([WriteResult(outcome, Verdict.ACCEPTED, "failed")])
     assert resolver.has_pending_checks
-    resolver.resolve_unsuccessful_jobs()
+    resolver.resolve_dependents_of_unsuccessful_jobs()
     assert (resolver.has_pending_checks, states()) == (False, ["failed", "cancelled", "cancelled"])

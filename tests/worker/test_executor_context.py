@@ -67,7 +67,7 @@ def test_job_keeps_same_expiry_time_when_sent_to_child_process() -> None:
     """A child process receives a single reference time for a whole batch of jobs."""
     new_job(expires_at="2999-01-01T00:00Z")
     claimed_job = build_claimed_job(claim_one()._replace(expires_in=5.0))
-    assert claimed_job.get_lease_relative_to(claimed_job.held_since - 3).expires_in == 8.0
+    assert claimed_job.get_lease_with_adjusted_job_expiry(claimed_job.held_since - 3).expires_in == 8.0
     plain = claimed_job.lease._replace(expires_in=None)
     claimed_job.lease = plain
-    assert claimed_job.get_lease_relative_to(0.0) is plain
+    assert claimed_job.get_lease_with_adjusted_job_expiry(0.0) is plain

@@ -14,7 +14,7 @@ from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...models import LimitState
 from ...monitoring.status import MAX_COUNTED_PER_LIMIT, LimitStatus
-from ...policies.limits import get_blocked_keys
+from ...policies.limits import get_limit_keys_with_blocked_jobs
 from ...tasks.limits import Rate
 from ..base import (
     ActionSubparsers,
@@ -138,7 +138,7 @@ def _get_limit_keys_to_list(max_keys: int, using: str) -> list[str]:
 
     A limit that is blocking jobs is included even if it has no `LimitState` row yet.
     """
-    blocked = get_blocked_keys(limit=max_keys, using=using)
+    blocked = get_limit_keys_with_blocked_jobs(limit=max_keys, using=using)
     other_limits = LimitState.objects.using(using).exclude(pk__in=blocked).order_by("pk")
     return [*blocked, *other_limits.values_list("pk", flat=True)[: max_keys - len(blocked)]]
 

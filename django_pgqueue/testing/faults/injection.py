@@ -22,7 +22,7 @@ from psycopg.sql import Composable
 
 from ... import conf
 from ...compat import Task
-from ...jobs.context import JobContext, load_effect_result, save_effect_result
+from ...jobs.context import JobContext, load_side_effect_result, save_side_effect_result
 from ...jobs.fence import TransactionBlock, completion_block, fenced_atomic, is_read_only_sql
 from ...jobs.lease import ClaimedJob
 from ..worker import InlineWorker
@@ -299,10 +299,10 @@ def _get_code_object(function: Any) -> CodeType:
 
 _TRANSACTIONAL = QueueApiCall("when the transactional task begins", "the transactional task")
 _API_CALLS = {
-    _get_code_object(load_effect_result): QueueApiCall(
+    _get_code_object(load_side_effect_result): QueueApiCall(
         "before `context.once()` looks for a saved result", "`context.once()`"
     ),
-    _get_code_object(save_effect_result): QueueApiCall(
+    _get_code_object(save_side_effect_result): QueueApiCall(
         "when `context.once()` saves the result", "`context.once()`"
     ),
     _get_code_object(completion_block): QueueApiCall(

@@ -142,7 +142,7 @@ class ChildProcess:
         self._assigned_at = time.monotonic()
         self._reassign_at = self._start_deadline = self._assigned_at + JOB_START_TIMEOUT_SECONDS
         sent_at = min(job.held_since for job in jobs)
-        leases = [job.get_lease_relative_to(sent_at) for job in jobs]
+        leases = [job.get_lease_with_adjusted_job_expiry(sent_at) for job in jobs]
         for lease in leases:  # The child derives this initial state itself, so it needs no update.
             until = sent_at + lease.duration.total_seconds()
             self.sent_updates[lease.key] = LeaseUpdate(

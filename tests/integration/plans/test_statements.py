@@ -25,7 +25,7 @@ from django_pgqueue.constants import LEASE
 from django_pgqueue.jobs import claim, finish, outcomes, rejections, store
 from django_pgqueue.jobs.claim import SELECT_RECLAIMABLE, ReclaimGracePeriod
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
-from django_pgqueue.jobs.lease import build_exclusion_params, build_lease_params, to_epoch_microseconds
+from django_pgqueue.jobs.lease import build_lease_exclusion_params, build_lease_params, to_epoch_microseconds
 from django_pgqueue.jobs.progress import Progress, save_progress
 from django_pgqueue.jobs.store import COMPLETE_LOCKED_JOB
 from django_pgqueue.maintenance import expire as maintenance_expire
@@ -299,7 +299,7 @@ def test_cancellation_poll_finds_rows_by_primary_key(buffer_counts):
 
 def test_job_ownership_check_finds_row_by_primary_key(buffer_counts):
     (lease,) = get_running_leases(1)
-    plan = get_plan(lambda: store.lock_job_unprepared(lease, using=LARGE_DB))
+    plan = get_plan(lambda: store.lock_job_without_prepared_statement(lease, using=LARGE_DB))
     buffer_counts["hold"] = plan.buffers
     assert plan.rows == 1
     assert plan.buffers <= 10 * get_budget_multiplier(), plan
@@ -447,12 +447,12 @@ PROBES = {
     "reclaim of queues": lambda: claim.reclaim(
         worker="w", queues=["rare"], excluded=["x"], limit=10, using=LARGE_DB
     ),
-    "reclaimable": lambda: ReclaimGracePeriod(SELECT_RECLAIMABLE, using=LARGE_DB).find_leases_past_grace(
-        {"queues": None, "excluded": [], "limit": 10, **build_exclusion_params(())}
+    "reclaimable": lambda: ReclaimGracePeriod(SELECT_RECLAIMABLE, using=LARGE_DB).find_leases_past_grace_period(
+        {"queues": None, "excluded": [], "limit": 10, **build_lease_exclusion_params(())}
     ),
     "exhaust": lambda: maintenance_expire.finalize_exhausted_jobs(using=LARGE_DB),
-    "out of attempts": lambda: ReclaimGracePeriod(SELECT_EXHAUSTED, using=LARGE_DB).find_leases_past_grace(
-        {"limit": 500, **build_exclusion_params(())}
+    "out of attempts": lambda: ReclaimGracePeriod(SELECT_EXHAUSTED, using=LARGE_DB).find_leases_past_grace_period(
+        {"limit": 500, **build_lease_exclusion_params(())}
     ),
     "orphans": lambda: claim.find_orphaned_leases(
         worker="worker-x", known=(), lease=LEASE.default, using=LARGE_DB

@@ -9,7 +9,7 @@ from django_pgqueue.policies.limits import (
     KEYS_WITH_CAPACITY,
     SYNC_LIMIT_RULES,
     UNBLOCK_JOBS,
-    get_blocked_keys,
+    get_limit_keys_with_blocked_jobs,
     sync_limit_rules,
     unblock_jobs,
 )
@@ -54,9 +54,9 @@ def test_million_blocked_jobs_do_not_slow_claiming_or_unblocking() -> None:
         assert claim.buffers <= 40, claim
     assert explain(lambda: jobs_claim.get_ready_queues(using="default"), using="default").buffers <= 12
 
-    keys = get_blocked_keys(limit=500, using="default")
+    keys = get_limit_keys_with_blocked_jobs(limit=500, using="default")
     assert keys[0] == "crowded"
-    scan = explain(lambda: get_blocked_keys(limit=500, using="default"), using="default")
+    scan = explain(lambda: get_limit_keys_with_blocked_jobs(limit=500, using="default"), using="default")
     assert scan.buffers <= 500 * 6, scan
     write = get_plan(SYNC_LIMIT_RULES, keys)
     assert write.buffers <= 500 * 40, write

@@ -7,7 +7,7 @@ import threading
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs.lease import ClaimedJob, Lease, uptime
 from django_pgqueue.jobs.outcomes import AttemptOutcome
-from django_pgqueue.policies.limits import LimitUnblocker, get_blocked_keys
+from django_pgqueue.policies.limits import LimitUnblocker, get_limit_keys_with_blocked_jobs
 from django_pgqueue.worker.claimer import Claimer, ClaimSize
 from django_pgqueue.worker.dispatcher import Dispatcher, DispatchResult
 from django_pgqueue.worker.executor import UnknownTasks
@@ -57,7 +57,7 @@ class SteppedWorker:
     def dispatch(self, free: int) -> None:
         """Save outcomes and claim up to `free` jobs in one transaction, without handling the results."""
         self._claimer.notify(settings_changed=True)
-        self._unblocker.request_unblock(get_blocked_keys(limit=10, using=USING), is_new=True)
+        self._unblocker.request_unblock(get_limit_keys_with_blocked_jobs(limit=10, using=USING), is_new=True)
         self._sent = self.registry.take_outcomes()
         self._result = self.dispatcher.dispatch(self._sent, ClaimSize(free, free))
 

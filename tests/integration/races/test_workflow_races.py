@@ -37,7 +37,7 @@ def make_worker_step(leases: list[Lease]) -> Callable[[int], int]:
     resolver = DependencyResolver(using="default", send=None)  # type: ignore[arg-type]  # nothing is cancelled here
 
     def dispatch(outcomes: list[AttemptOutcome]) -> int:
-        request = resolver.get_due_check(outcomes)
+        request = resolver.get_pending_dependency_check(outcomes)
         if request is None:
             return 0
         with transaction.atomic():
