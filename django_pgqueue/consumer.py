@@ -1,7 +1,7 @@
 """The public API for custom consumers: claim jobs, renew their leases, and finish them.
 
-`complete()`, `fail()` and `release()` return a `Verdict`, which says whether the write passed the fencing
-check.
+`complete()`, `fail()` and `release()` return a `Verdict`, which says whether the write was accepted. A write
+is rejected if the caller no longer owns the job.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def claim(
 ) -> list[Lease]:
     """Claim ready jobs, respecting queue pauses and queue concurrency limits.
 
-    Each job gets a new generation and a lease. Call `renew()` before the lease expires. Locked rows are
+    Each job is leased to the calling worker. Call `renew()` before the lease expires. Locked rows are
     skipped, so jobs are not claimed in strict FIFO order. Queue concurrency limits require READ COMMITTED,
     PostgreSQL's default isolation level.
 
@@ -127,7 +127,7 @@ def complete(lease: Lease, result: Any = None, *, using: str | None = None) -> V
         using: The database alias. Defaults to the queue's database.
 
     Returns:
-        The `Verdict`. Its `is_rejection` is true if the completion failed the fencing check.
+        The `Verdict`. Its `is_rejection` is true if the lease was no longer valid.
 
     Raises:
         InvalidPayload: If `result` is not JSON-serializable.
@@ -156,7 +156,7 @@ def fail(
         using: The database alias. Defaults to the queue's database.
 
     Returns:
-        The `Verdict` of the fencing check.
+        A `Verdict` that says whether the failure was saved, or why it was rejected.
 
     Raises:
         DatabaseError: If the update fails.
@@ -168,7 +168,7 @@ def fail(
 def release(
     lease: Lease, *, delay: timedelta | None = None, started: bool = False, using: str | None = None
 ) -> Verdict:
-    """Return a job to its queue without using up an attempt or changing its generation.
+    """Return a claimed job to its queue without using up one of its attempts.
 
     Args:
         lease: The lease that `claim()` or `reclaim()` returned.
@@ -177,7 +177,7 @@ def release(
         using: The database alias. Defaults to the queue's database.
 
     Returns:
-        The `Verdict` of the fencing check.
+        A `Verdict` that says whether the job was released, or why the release was rejected.
 
     Raises:
         DatabaseError: If the update fails.

@@ -114,7 +114,11 @@ def _escape_copy_text(text: str) -> str:
 
 
 class BulkInsertResult(NamedTuple):
-    """The job IDs in request order. `existing` is 1 at each position where a duplicate job already existed."""
+    """The IDs of the jobs from a bulk insert, in the order in which they were requested.
+
+    `existing` has one flag per ID. The flag is 1 if no job was created because an unfinished job already had
+    the same unique key.
+    """
 
     ids: array[int]
     existing: bytearray
@@ -184,7 +188,11 @@ LOCK_TASK_FOR_BULK_INSERT = """
 def _prepare_bulk_insert(
     ordered: list[IndexedRequest], result: BulkInsertResult, exclusive: bool, using: str
 ) -> str:
-    """Take the task's advisory lock, assign job IDs in the original order, and return the jobs' due time."""
+    """Lock and reserve what a bulk insert needs, and return the time at which its jobs are due.
+
+    This takes a PostgreSQL advisory lock for the task, which prevents deadlocks between bulk inserts. It also
+    reserves one job ID per request and stores the IDs in `result`.
+    """
     with connections[using].cursor() as cursor:
         cursor.execute(LOCK_TASK_FOR_BULK_INSERT, {"alone": exclusive, "task": ordered[0].request.task})
         cursor.execute(SELECT_BULK_DEFAULTS, ordered[0].request._asdict())

@@ -2,7 +2,7 @@
 
 The worker, the consumer API and the test helpers all claim through `claim()`. Its caller, `policies.queues`,
 applies queue pauses and queue concurrency. A claim locks rows with `FOR UPDATE SKIP LOCKED` and increments
-each job's generation, which is the fencing token for later writes.
+each job's generation (its claim counter), so that later writes from a previous owner are rejected.
 """
 
 from __future__ import annotations
@@ -44,7 +44,9 @@ _IN_QUEUE_AFTER_CURSOR = RawSQL(
     (),
     output_field=BooleanField(),
 )
-# COALESCE hides this condition from the planner, which would otherwise expect no rows and sort the whole queue.
+# COALESCE hides this condition from the planner, which would otherwise expect no rows and sort the whole
+# queue. The `%%` here and in _IN_ONLY_IDS is doubled because the SQL is formatted twice: _compile_queryset()
+# reduces `%%(name)s` to `%(name)s`, which psycopg fills in when the claim runs.
 _NOT_SKIPPED = RawSQL(
     "COALESCE(django_pgqueue_job.id <> ALL (%%(skip_ids)s::bigint[])"
     " AND django_pgqueue_job.task <> ALL (%%(skip_tasks)s::text[]), true)",
@@ -74,8 +76,9 @@ LEASE_COLUMNS = f"""j.id, j.generation, {CLAIM_TIME}, j.attempts, j.max_attempts
 # `run_after`.
 SECONDS_WAITED = """CASE WHEN j.generation = 1 OR j.run_after > j.started_at
                    THEN extract(epoch FROM statement_timestamp() - j.run_after)::float8 END"""
-# The assignments that count an attempt and record its worker. Only the last MAX_WORKER_IDS workers are kept: entry i
-# belongs to generation `generation - cardinality(worker_ids) + i`.
+# The assignments that count an attempt and record its worker. 2147483646 is one less than PostgreSQL's
+# largest integer, so adding 1 cannot overflow and fail the claim for the whole batch. Only the last
+# MAX_WORKER_IDS workers are kept: entry i belongs to generation `generation - cardinality(worker_ids) + i`.
 RECORD_ATTEMPT = f"""attempts = LEAST(j.attempts, 2147483646) + 1,
         worker_ids = (j.worker_ids || %(worker)s::text)[GREATEST(cardinality(j.worker_ids) - {MAX_WORKER_IDS - 2}, 1):],
         started_at = COALESCE(j.started_at, statement_timestamp()), last_attempted_at = statement_timestamp()"""
@@ -94,7 +97,7 @@ def claim(
     skip_tasks: Sequence[str] = (),
     using: str | None = None,
 ) -> list[Lease]:
-    """Lock ready jobs, increment their generation and lease them to a worker, in one statement.
+    """Lease ready jobs to a worker and increment each job's generation (its claim counter).
 
     Args:
         worker: The ID of the claiming worker.
@@ -264,7 +267,7 @@ def find_orphaned_leases(
     """Return the leases that the database assigns to this worker but that are missing from `known`.
 
     These come from claims that committed although the reply was lost. Worker IDs are unique per process run,
-    so they cannot belong to another process. Only the worker loop may call this, and only between claims.
+    so they cannot belong to another process. Only the worker's main loop may call this, between claims.
     """
     held = _fetch_leases(SELECT_WORKER_LEASES, {"worker": worker}, worker, lease, using)
     return [item for item in held if item.key not in known]
@@ -370,7 +373,11 @@ class ReclaimGracePeriod:
         self._outage_grace_until = 0.0  # No grace period ends before this monotonic time.
 
     def record_outage(self) -> None:
-        """Restart all grace periods, because a database outage or a table lock has prevented lease renewals."""
+        """Record a database outage or a table lock, during which workers could not renew leases.
+
+        The delay before expired leases are reclaimed starts again, to give their owners time to renew them.
+        This happens at most MAX_GRACE_RESTARTS times in a row.
+        """
         if not self._in_outage and self._outage_count < MAX_GRACE_RESTARTS:
             self._outage_count += 1
             self._needs_rescan = bool(self._grace_started_at or self._keys_past_grace)
@@ -378,9 +385,10 @@ class ReclaimGracePeriod:
             self._in_outage = True
 
     def find_leases_past_grace_period(self, params: dict[str, Any]) -> list[LeaseKey]:
-        """Scan for expired leases, and return the keys of those whose grace period is over.
+        """Find the expired leases that may now be reclaimed, and return their keys.
 
-        Raises OperationalError if a table lock prevents renewals. That counts as an outage.
+        An expired lease first gets a short grace period in which its owner can still renew it. If the job
+        table is locked, owners cannot renew, so this records an outage and raises OperationalError.
         """
         try:
             with atomic_with_lock_timeout(self._using), connections[self._using].cursor() as cursor:
@@ -410,7 +418,7 @@ class ReclaimGracePeriod:
 
     @property
     def seconds_until_next_scan(self) -> float | None:
-        """The seconds until the next grace period may end, or None if no lease is in its grace period."""
+        """The seconds until expired leases should be checked again, or None if none awaits reclaiming."""
         if not self._grace_started_at:
             return self._seconds if self._needs_rescan else None
         return max(min(self._grace_started_at.values()) + self._seconds - time.monotonic(), 0.0)
@@ -424,7 +432,7 @@ class Renewal:
         renewed: The leases that were extended.
         cancel_requested: The renewed leases whose jobs have a cancellation request.
         busy: Leases that are still owned, but were not extended because the job's row is locked.
-        lost: The renewals that failed the fencing check.
+        lost: The renewals that were rejected because the lease is no longer valid.
         errors: The database error for each lease whose row could not be updated. Its ownership is unknown.
     """
 
@@ -458,7 +466,10 @@ def renew(leases: Sequence[Lease], *, using: str | None = None) -> Renewal:
 
 
 def extend_leases(leases: Sequence[Lease], *, using: str) -> Renewal:
-    """Renew leases like `renew()`, but let the caller decide which lost leases to record as rejections."""
+    """Extend leases in the database, and return which were renewed, locked or lost.
+
+    Unlike `renew()`, this saves no `Rejection` rows for the lost leases. The caller decides which to save.
+    """
     ordered = sorted(leases, key=lambda lease: lease.job_id)
     if not ordered:
         return Renewal()
@@ -521,9 +532,10 @@ def _execute_renewal(leases: Sequence[Lease], using: str) -> list[Any]:
 def _treat_locked_rows_as_busy(
     rejections: list[RejectedWrite | None], using: str
 ) -> list[RejectedWrite | None]:
-    """Replace "expired" rejections with None if the job's row is locked.
+    """Avoid reporting an expired lease as lost while its job's row is locked.
 
-    The lock may belong to the job's own fenced transaction, which renews the lease before it commits.
+    Return `rejections` with None in place of each such entry. The lock may belong to the task's own
+    transaction, which renews the lease before it commits.
     """
     expired = [
         rejection.job_id for rejection in rejections if rejection and rejection.verdict == Verdict.EXPIRED

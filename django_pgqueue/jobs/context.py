@@ -66,8 +66,14 @@ class JobContext(TaskContext):
     def __init__(
         self, *, task_result: TaskResult | Callable[[], TaskResult], claimed_job: ClaimedJob
     ) -> None:
-        # The base class is a frozen dataclass. `task_result` may be a factory, because few tasks use the
-        # result and building it takes longer than a small database write.
+        """Create the context for one attempt to run a job.
+
+        Args:
+            task_result: The job's `TaskResult`, or a function without arguments that builds it on first
+                access. Few tasks use the result, and building it takes longer than a small database write.
+            claimed_job: The job's lease, and the state that the worker's threads share for this attempt.
+        """
+        # The base class is a frozen dataclass, so normal assignment is not possible.
         object.__setattr__(self, "_result", task_result)
         object.__setattr__(self, "claimed_job", claimed_job)
 
@@ -91,7 +97,11 @@ class JobContext(TaskContext):
 
     @property
     def generation(self) -> int:
-        """The fencing token of this attempt. It increases each time the job is claimed."""
+        """The value of the job's claim counter for this attempt.
+
+        The counter increases each time the job is claimed. It serves as a fencing token, which means that a
+        write with an older value is rejected.
+        """
         return self.claimed_job.lease.generation
 
     @property
@@ -323,7 +333,11 @@ class JobContext(TaskContext):
 def run_side_effect_once(
     claimed_job: ClaimedJob, key: str, func: Callable[..., Any], args: Any, kwargs: Any
 ) -> Any:
-    """Return the saved result of `key`, or call `func` outside any transaction and save what it returns."""
+    """Call `func` and save its result, unless this job has already saved a result under `key`.
+
+    Return the new or saved result. This implements `JobContext.once()`, which keeps a retried job from
+    repeating a side effect such as a payment.
+    """
     with track_running_side_effect(claimed_job, key) as load_result:
         is_saved, result = load_result()
         return result if is_saved else save_side_effect_result(claimed_job, key, func(*args, **kwargs))
@@ -336,7 +350,7 @@ _running_effects_lock = threading.Lock()
 
 @contextmanager
 def track_running_side_effect(claimed_job: ClaimedJob, key: str) -> Iterator[Callable[[], tuple[bool, Any]]]:
-    """Mark a `once()` call as in progress, and yield a function that loads its saved result.
+    """Mark a `JobContext.once()` call as in progress, and yield a function that loads its saved result.
 
     That function raises RuntimeError if no result is saved and the job is already running a call with the
     same key, recursively or on another thread.
@@ -364,7 +378,7 @@ def _load_result_or_reject_duplicate_call(claimed_job: ClaimedJob, key: str, *, 
 
 
 def load_side_effect_result(claimed_job: ClaimedJob, key: str) -> tuple[bool, Any]:
-    """Return (True, result) if the job has saved a `once()` result under `key`, otherwise (False, None).
+    """Return (True, result) if the job has saved a `JobContext.once()` result under `key`, or (False, None).
 
     Raise LeaseLost and record a Rejection if the worker no longer owns the job, so that the side effect does
     not run. The lookup matches the claim as well as the job ID, because IDs can be reused after a failover.
@@ -389,7 +403,7 @@ def load_side_effect_result(claimed_job: ClaimedJob, key: str) -> tuple[bool, An
 
 
 def save_side_effect_result(claimed_job: ClaimedJob, key: str, value: Any) -> Any:
-    """Save the result of a `once()` call, and return it as later attempts will load it from JSON.
+    """Save the result of a `JobContext.once()` call, and return the result after a JSON round trip.
 
     Raise LeaseLost and record a Rejection if the worker no longer owns the job. Raise InvalidPayload if the
     value is not JSON-serializable, in which case a retry repeats the side effect.

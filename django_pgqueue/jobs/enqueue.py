@@ -39,7 +39,11 @@ def build_insert_values(
     has_dependents: str = "%(has_dependents)s::boolean",
     awaits_prerequisites: str = "%(awaits_prerequisites)s::boolean",
 ) -> str:
-    """Return the SQL expressions for COLUMNS. `field_template` formats the reference to each per-job field."""
+    """Build the SQL expressions for the column values of a new job, in the order of COLUMNS.
+
+    `field_template` is a format string, such as "own.{}", that turns a field name into an SQL reference. It
+    is used for the fields that can differ between the jobs of one insert.
+    """
     payload, *others = map(field_template.format, PER_JOB_FIELDS)
     return f"""%(task)s, %(queue)s, %(priority)s, %(max_attempts)s, %(backend)s, due.at,
                 CASE WHEN due.at > statement_timestamp() THEN 'scheduled'
@@ -64,7 +68,7 @@ ENQUEUE_UNIQUE = ENQUEUE.replace(RETURNING_NEW, f"{SKIP_DUPLICATE_KEY} {RETURNIN
 
 
 def enqueue(request: EnqueueRequest, *, notify: bool = True, using: str | None = None) -> EnqueuedJob:
-    """Insert a job in the caller's transaction. If `hint` is true, notify workers after the commit.
+    """Insert a job in the caller's transaction. If `notify` is true, notify workers after the commit.
 
     If an unfinished job of the same task holds the unique key, return that job instead. It is replaced first if it
     is waiting and `request.replaces` is set. A duplicate key does not abort the caller's transaction.
@@ -137,8 +141,10 @@ class EnqueuedJob(NamedTuple):
 
 
 class ExclusiveLockRequired(Exception):
-    """A bulk insert must restart with the exclusive advisory lock, because it has to replace expired
-    duplicates.
+    """Raised to restart a bulk insert with an exclusive lock instead of a shared one.
+
+    This happens when the insert must overwrite an expired job that has the same unique key. Under the shared
+    lock, that could deadlock with another bulk insert for the same task.
     """
 
 
@@ -283,15 +289,21 @@ EXPIRE = f"""
 
 
 def _cancel_expired_jobs(ids: list[int], using: str) -> None:
-    """Cancel expired duplicates. A workflow step cannot reuse their rows, because other jobs may depend on
-    them.
+    """Cancel jobs that expired before they started, so that new jobs can use their unique keys.
+
+    Enqueueing normally overwrites such a job. A workflow step needs a new row instead, because other jobs may
+    depend on the old one.
     """
     with connections[using].cursor() as cursor:
         cursor.execute(EXPIRE, {"limit": len(ids), "skip_ids": [], "among": ids})
 
 
 def build_batch_params(requests: Sequence[EnqueueRequest]) -> dict[str, Any]:
-    """Return SQL parameters for a batch: the first request's values, with a list for each per-job field."""
+    """Build the SQL parameters for a statement that handles several enqueue requests.
+
+    Each field that can differ between jobs, such as the payload, becomes a list. The other fields are taken
+    from the first request.
+    """
     params = requests[0]._asdict()
     for name in PER_JOB_FIELDS:
         values = [getattr(request, name) for request in requests]

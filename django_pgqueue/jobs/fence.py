@@ -1,4 +1,4 @@
-"""The fenced completion inside a task: the transactions behind `context.complete()` and `context.fence()`.
+"""Transactions inside a task that commit only if the worker still owns the job ("fenced" transactions).
 
 `fenced_atomic()` runs the transaction, `completion_block()` also marks the job as done, and
 `TransactionBlock` adapts both for `async with`. Their SQL is in `jobs.store`. If a task returns or raises
@@ -56,11 +56,11 @@ RECONNECT_INTERVAL_SECONDS = 0.5
 
 @contextmanager
 def fenced_atomic(claimed_job: ClaimedJob, action: Action) -> Iterator[int]:
-    """Run a transaction that first locks the job's row and verifies the claim. Yield the transaction ID.
+    """Run a transaction that commits only if this worker still owns the job. Yield its ID.
 
-    The lock prevents other workers from reclaiming the job, and the lease is renewed before the commit if necessary.
-    If the claim is not current, roll back, record a Rejection and raise LeaseLost. The job's row is always locked
-    before the application's rows.
+    The job's row is locked first, before any application rows, so other workers cannot reclaim the job. The
+    lease is renewed before the commit if necessary. If the worker no longer owns the job, roll back, save a
+    `Rejection` row and raise LeaseLost.
     """
     connection = connections[claimed_job.using]
     fence = FencedTransaction(claimed_job, connection, completes_job=action == Action.COMPLETE)
@@ -81,7 +81,9 @@ def fenced_atomic(claimed_job: ClaimedJob, action: Action) -> Iterator[int]:
                 fence.require_same_transaction()
             fence.prepare_commit()
     except TransactionEnded:
-        # The row lock was released early, so another worker may have reclaimed the job.
+        # The row lock was released early, so another worker may have reclaimed the job. Here, an empty
+        # verdict means "checked, and the lease still owns the job", so the error to report is the task's
+        # misuse of the transaction.
         if (lost := record_rejected_write(claimed_job, action)).verdict:
             raise lost from None
         raise transaction.TransactionManagementError(
@@ -92,6 +94,8 @@ def fenced_atomic(claimed_job: ClaimedJob, action: Action) -> Iterator[int]:
     except LeaseLost as error:
         if error.__cause__ is not None and is_database_unavailable(error.__cause__):
             raise  # There is no connection to record a rejection on. The heartbeat has recorded the lost lease.
+        # Here, an empty verdict means "not checked yet": _lock_job_row() and JobContext.check() raise
+        # LeaseLost without looking up the reason. Look it up and record it, if the error is for this claim.
         if not error.verdict and (error.job_id, error.generation) == claimed_job.lease.key[:2]:
             raise record_rejected_write(claimed_job, action) from None
         raise
@@ -105,7 +109,7 @@ def fenced_atomic(claimed_job: ClaimedJob, action: Action) -> Iterator[int]:
 
 @contextmanager
 def fence_block(claimed_job: ClaimedJob) -> Iterator[None]:
-    """Implement `JobContext.fence()`."""
+    """Run the transaction for `JobContext.fence()`, which commits only if this worker owns the job."""
     with fenced_atomic(claimed_job, Action.FENCE):
         yield
 
@@ -121,7 +125,7 @@ class Completion:
 
 @contextmanager
 def completion_block(claimed_job: ClaimedJob, result: Any = None) -> Iterator[Completion]:
-    """Run a `fenced_atomic()` transaction that also marks the job as done.
+    """Commit the task's writes and mark the job as done together, if this worker still owns the job.
 
     If the reply to COMMIT is lost, the job's row shows whether the transaction committed. Raise RuntimeError inside
     another transaction, and TransactionManagementError if the task ended the transaction or marked it for rollback.
@@ -212,10 +216,11 @@ def _raise_if_marked_for_rollback(connection: BaseDatabaseWrapper) -> None:
 
 
 def record_rejected_write(claimed_job: ClaimedJob, action: Action) -> LeaseLost:
-    """Record a rejected write outside the rolled-back transaction, and return the LeaseLost error to raise.
+    """Record why a task's write was rejected, and return a LeaseLost error for the caller to raise.
 
-    If the lease still owns the job, the task aborted the block itself. Nothing is recorded, and the error has
-    no verdict.
+    The record is saved outside the task's transaction, so that it survives the rollback. If the worker turns
+    out to still own the job, nothing is recorded and the error's `verdict` (the reason for the rejection) is
+    empty.
     """
     lease = claimed_job.lease
     verdict = get_job_store(claimed_job).record_rejection(claimed_job, action)
@@ -250,7 +255,10 @@ def _was_completion_committed(claimed_job: ClaimedJob, pid: int) -> bool:
 
 
 class TransactionEnded(Exception):
-    """The task ended a fenced block's transaction itself. `fenced_atomic()` converts this to a public exception."""
+    """Raised when a task runs its own COMMIT or ROLLBACK in `context.fence()` or `context.complete()`.
+
+    `fenced_atomic()` converts this internal exception to LeaseLost or TransactionManagementError.
+    """
 
 
 # The number of consecutive transaction conflicts that a job may have without using up an attempt.
@@ -327,7 +335,7 @@ class FencedTransaction:
         self.transaction_id = lock.transaction_id
 
     def require_same_transaction(self) -> None:
-        """Raise TransactionEnded if the transaction about to commit is not the one that locked the row."""
+        """Raise TransactionEnded if the task has already ended the transaction that locked the job's row."""
         # A nested block needs no query: its savepoint cannot be released in another transaction.
         if self._uses_savepoint or self._connection.needs_rollback:
             return
@@ -347,8 +355,10 @@ class FencedTransaction:
             self._renew_lease_if_due()
 
     def clean_up(self) -> None:
-        """Reset the job's transaction flags. After a rollback, which undoes any renewal, renew the lease if
-        due.
+        """Record that the task's transaction is over, and renew the lease if needed after a rollback.
+
+        The heartbeat could not renew the lease while the job's row was locked, and a rollback undoes any
+        renewal made inside the transaction.
         """
         self._claimed_job.run.committing_since = None
         if not self._outer_block_holds_job_lock:
@@ -450,7 +460,10 @@ class TransactionBlock(Generic[T]):
             raise
 
     async def _roll_back_after_cancel(self, error: CancelledError) -> None:
-        """Wait for the transaction's thread, then roll back if the block is open, even if cancelled again."""
+        """Roll back the transaction, if it is still open, after the asyncio task was cancelled.
+
+        The rollback runs on the transaction's thread. A second cancellation does not interrupt the rollback.
+        """
         await shield(ensure_future(sync_to_async(self._roll_back, thread_sensitive=True)(error)))
 
     def _roll_back(self, error: CancelledError) -> None:
@@ -464,7 +477,11 @@ _caller_cancelled: ContextVar[threading.Event | None] = ContextVar("django_pgque
 
 
 async def run_cancellable(func: Callable[..., T], *args: Any) -> T:
-    """Call `func` on the job's synchronous thread. Cancelling the caller stops any wait for the database in `func`."""
+    """Call the synchronous function `func` from async code, on the job's thread.
+
+    If the awaiting coroutine is cancelled while `func` is waiting for an unavailable database, `func` stops
+    waiting.
+    """
     cancelled = threading.Event()
 
     def call() -> T:

@@ -1,7 +1,7 @@
-"""Complete, fail or release claimed jobs with an `UPDATE` that checks the fencing token.
+"""Complete, fail or release claimed jobs with an `UPDATE` that applies only if the worker owns the job.
 
 The worker and `consumer` call `save_outcomes()` to save outcomes with their failures and events. They then
-call `resolve_write_results()`, which gives each outcome a verdict and records the rejected ones.
+call `resolve_write_results()`, which reports whether each outcome was saved and records the rejected ones.
 
 For `context.complete()`, which commits a task's own writes with the completion, see `jobs.fence` (the
 transaction) and `jobs.store` (its SQL).
@@ -177,11 +177,14 @@ def _build_successful_job_params(outcomes: Sequence[AttemptOutcome]) -> dict[str
 def resolve_write_results(
     outcomes: Sequence[AttemptOutcome], accepted: AcceptedWrites, *, using: str, from_worker: bool = False
 ) -> list[WriteResult]:
-    """Return a WriteResult for each outcome. Determine why unsaved outcomes were rejected, and record them.
+    """Determine whether each attempt's outcome was saved, and return a WriteResult for each.
 
-    With `from_worker`, a job that is already done under the same claim counts as accepted whatever the
-    outcome, because the task may have called `complete()` without the worker knowing. A worker also does not
-    wait for a locked Rejection table: its rejected outcomes are reported as busy, to be retried.
+    For outcomes that are missing from `accepted`, look up the reason and save a `Rejection` row if the lease
+    was lost.
+
+    `from_worker` changes two things. A job that is already done under the same claim counts as saved, because
+    the task may have called `context.complete()` without the worker knowing. And if the Rejection table is
+    locked, the rejected outcomes are marked for a retry, so that the worker does not wait.
     """
     write_results: list[WriteResult] = []
     unsaved: dict[Action, list[AttemptOutcome]] = {}

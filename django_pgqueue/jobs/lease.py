@@ -45,7 +45,7 @@ class Lease(NamedTuple):
 
     Attributes:
         job_id: The job's ID.
-        generation: The fencing token, which every later write checks.
+        generation: The job's claim counter at this claim. Writes with an outdated value are rejected.
         claimed: The time of this claim on the database clock, in microseconds since 1970.
         attempt: The attempt number, starting at 1.
         max_attempts: The maximum number of attempts.
@@ -240,10 +240,10 @@ class RunState:
         started: The monotonic time at which the task started.
         timeout: The time limit, in seconds from `started`.
         completing: Whether the task is inside a `complete()` block.
-        fenced: Whether one of the task's fenced transactions has locked the job's row.
-        committing_since: The monotonic time at which a fenced transaction began to commit.
+        fenced: Whether a task's transaction, such as `context.fence()`, has locked the job's row.
+        committing_since: The monotonic time at which that transaction began to commit.
         completed: Whether a `complete()` block has committed.
-        conflict: The transaction conflict that rolled back a fenced transaction without using up the attempt.
+        conflict: The transaction conflict that rolled back the task's writes without using up the attempt.
         result: The result that `complete()` saved, as JSON text.
         finished_at: The finish time that `complete()` saved, on the database clock.
         backoff: The task's retry policy once it is imported. None means the backend's policy.
@@ -274,10 +274,10 @@ class RunState:
 
 
 class OutcomeFlags:
-    """Whether the worker has abandoned an attempt, and whether the attempt's outcome has been decided.
+    """Flags that tell a worker's threads whether an attempt to run a job is over.
 
-    The worker loop sets `abandoned`. The first thread to report an outcome to the lease registry sets
-    `decided`.
+    The worker's main loop sets `abandoned` when it stops waiting for a job that has run out of time.
+    `decided` is set by the first thread that reports how the attempt ended.
     """
 
     abandoned = False  # The job has run out of time. Read by the job's thread.
@@ -325,16 +325,18 @@ class ClaimedJob:
         return (self.lease_state.renewed_until - at) / self.lease.duration.total_seconds()
 
     def extend_deadline_for_locked_row(self, *, sent_at: float) -> None:
-        """Extend the local lease deadline when a row lock prevents renewal, because it also prevents a
-        reclaim.
+        """Extend the in-memory lease deadline after a renewal was skipped because the job's row is locked.
+
+        Other workers cannot reclaim a locked job, so this worker does not need to assume that the lease is
+        lost.
         """
         self.lease_state.deadline = sent_at + self.lease.duration.total_seconds()
 
     def lease_expires_before(self, by: float) -> bool:
-        """Return whether the lease expires before the `uptime()` value `by`.
+        """Return whether the lease expires before the time `by`, in seconds since the host booted.
 
-        Return False inside the job's own fenced transaction, which renews the lease before it unlocks the
-        row.
+        Always return False while the task's own transaction has locked the job's row, because that
+        transaction renews the lease itself.
         """
         return self.lease_state.renewed_until < by and not self.run.fenced
 
@@ -345,9 +347,10 @@ class ClaimedJob:
 
     @property
     def may_start(self) -> bool:
-        """Whether the lease is certain not to have expired, as it may have while the process was paused.
+        """Whether the job is safe to start, because its lease is neither lost nor possibly expired.
 
-        Unlike `may_be_lost`, this allows no extra time for a locked row: another worker may be reclaiming it.
+        A lease can expire between the claim and the start, for example while the process is suspended. Only
+        successful renewals count here: if a row lock prevented one, another worker may be reclaiming the job.
         """
         return not self.lease_state.lost and uptime() < self.lease_state.renewed_until
 
@@ -361,7 +364,11 @@ class ClaimedJob:
         return expires_in is not None and self.lease.attempt == 1 and uptime() - self.held_since >= expires_in
 
     def get_lease_with_adjusted_job_expiry(self, held_since: float) -> Lease:
-        """Return the lease with `expires_in` adjusted to count from `held_since`, in `uptime()` seconds."""
+        """Return the lease with the job's start deadline measured from a different point in time.
+
+        `Lease.expires_in` is the number of seconds within which the job must start, counted from the claim.
+        In the returned lease, it is counted from `held_since`, in seconds since the host booted.
+        """
         lease = self.lease
         if lease.expires_in is None:
             return lease
@@ -391,9 +398,7 @@ class ClaimedJob:
 
     @property
     def is_stuck_after_completion(self) -> bool:
-        """Whether the job has long been done in the database while its thread still waits for the reply to
-        COMMIT.
-        """
+        """Whether the job is done in the database, but its thread is stuck waiting for the reply to COMMIT."""
         since = self.lease_state.completion_seen_at
         return (
             since is not None
@@ -443,7 +448,8 @@ class ClaimedJob:
 
     @property
     def is_finishing(self) -> bool:
-        """Whether the attempt is finishing or has finished, in which case a rejected lease renewal is
-        expected.
+        """Whether this attempt is finishing or has finished.
+
+        A finished job's lease cannot be renewed, so a failed renewal is then not a sign of a problem.
         """
         return self.outcome_flags.decided or self.run.completing or self.run.completed

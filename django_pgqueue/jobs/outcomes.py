@@ -66,7 +66,11 @@ class AttemptOutcome(NamedTuple):
 
     @property
     def is_simple_success(self) -> bool:
-        """Whether the job succeeded, has only its result to save, and does not use strict fencing."""
+        """Whether this outcome can be saved with the faster SQL statement for successful jobs.
+
+        That requires a successful job with only a return value to save, and a lease whose expiry time does
+        not need to be checked.
+        """
         return self[3:] == _SUCCESS_DEFAULTS and self.lease.fencing == Fencing.TOKEN
 
     @classmethod
@@ -159,7 +163,11 @@ _SUCCESS_DEFAULTS = tuple(AttemptOutcome._field_defaults.values())[2:]
 
 
 class WriteResult(NamedTuple):
-    """The result of saving an outcome: the fencing verdict and, if it was accepted, the job's new state."""
+    """The result of trying to save how a job's attempt ended.
+
+    `verdict` says whether the write was accepted or why it was rejected. It is None if a lock prevented the
+    write. `state` is the job's state afterwards, if known.
+    """
 
     outcome: AttemptOutcome
     verdict: Verdict | None = None
@@ -192,7 +200,5 @@ class TerminatedJob(NamedTuple):
 
     @classmethod
     def from_unstarted_job_row(cls, row: Sequence[Any]) -> TerminatedJob:
-        """Build an instance for a job that was cancelled while waiting, from a row without the attempt
-        fields.
-        """
+        """Build a TerminatedJob from the database row of a job that was cancelled while waiting to run."""
         return cls(*row[:6])._replace(limit_key=row[6], has_dependents=row[7])

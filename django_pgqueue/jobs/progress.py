@@ -84,8 +84,10 @@ def get_job_progress(job: Job) -> Progress | None:
 
 
 def serialize_progress(lease: Lease, progress: Progress) -> dict[str, Any]:
-    """Return the JSON value for `Job.progress`. It includes the generation, so later attempts do not inherit
-    it.
+    """Convert a progress report to the JSON value that is stored in `Job.progress`.
+
+    The value includes the job's generation (its claim counter), so that a report from an earlier attempt can
+    be recognized and ignored.
     """
     return {
         "generation": lease.generation,

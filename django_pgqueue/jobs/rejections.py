@@ -1,6 +1,7 @@
-"""Determine why a fenced write changed no row, and record it in the `Rejection` table.
+"""Determine why a worker's update of a job was rejected, and record it in the `Rejection` table.
 
-Completions, lease renewals and fenced blocks all use this module.
+Completions, lease renewals and `context.fence()` blocks succeed only while the worker owns the job. They all
+use this module when that check fails.
 """
 
 from __future__ import annotations
@@ -28,7 +29,11 @@ from .lease import Lease, LeaseKey, build_lease_params
 def classify_failed_writes(
     leases: Sequence[Lease], action: Action, *, using: str
 ) -> list[RejectedWrite | None]:
-    """Determine why each lease's write updated no row. An entry is None if the lease still owns its job."""
+    """Look up why a worker's updates to these leased jobs changed no rows.
+
+    Return one entry per lease: a RejectedWrite with the reason, or None if the worker still owns the job and
+    can try again.
+    """
     if not leases:
         return []
     snapshots = fetch_job_snapshots(leases, using=using)
@@ -43,12 +48,12 @@ def _build_rejected_write(lease: Lease, action: Action, row: JobSnapshot | None)
 
 
 class JobSnapshot(NamedTuple):
-    """The state of a job just after a write failed the fencing check. Durations use the database clock.
+    """The state of a job just after a worker failed to update it. Durations use the database clock.
 
     Attributes:
         claimed: The time of the job's latest claim, in epoch microseconds.
         failure_kind: The kind of failure recorded for the writer's claim, if any.
-        claimed_by: The worker that claimed the writer's generation, or None if it is no longer recorded.
+        claimed_by: The worker that claimed the writer's generation (claim number), or None if unknown.
         was_retried: Whether an operator retried the job after it was done in the writer's generation.
     """
 
@@ -72,7 +77,10 @@ class JobSnapshot(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RejectedWrite:
-    """A write that failed the fencing check, with the reason and the state of the job at that time."""
+    """An update to a job that was rejected because the worker's lease was no longer valid.
+
+    `verdict` is the reason, and `snapshot` is the state of the job just after the update was tried.
+    """
 
     lease: Lease
     action: Action
@@ -86,7 +94,7 @@ class RejectedWrite:
 
     @property
     def generation(self) -> int:
-        """The fencing token that the write presented."""
+        """The job's generation (its claim counter) at the time when the rejected worker claimed the job."""
         return self.lease.generation
 
     @property
@@ -148,12 +156,14 @@ def fetch_job_snapshots(leases: Sequence[Lease], *, using: str) -> dict[LeaseKey
 
 
 def determine_failed_write_reason(snapshot: JobSnapshot | None, lease: Lease, action: Action) -> Verdict | None:
-    """Return the reason why a write updated no row, or None if the lease is valid and the row was only
-    locked.
+    """Work out from a job's current state why a worker's update to the job changed no row.
 
-    ALREADY_ACCEPTED means that this claim has already saved the same kind of outcome, so the reply to that
-    commit was lost. A failure caused by lease expiry does not qualify. If a failover lost the claim and its
-    generation was reused, the job belongs to the new claim.
+    Return None if the lease is still valid and the row was only locked. Return ALREADY_ACCEPTED if the worker
+    has already saved the same kind of outcome, as happens when it retries after losing the reply to COMMIT. A
+    failure recorded for lease expiry does not count as such an outcome.
+
+    If a database failover lost the worker's claim and the job was claimed again, the job belongs to the new
+    claim.
     """
     if snapshot is None:
         return Verdict.MISSING
@@ -274,7 +284,7 @@ class RejectionCounter:
             self._counts.update(rejections)
 
     def counts(self) -> RejectionCounts:
-        """Return a copy of the rejection counts by action and verdict."""
+        """Return a copy of the counts of rejected writes, keyed by (attempted action, rejection reason)."""
         with self._lock:
             return dict(self._counts)
 

@@ -83,7 +83,11 @@ def send_finish_signals(write_result: WriteResult) -> None:
 
 
 def send_terminated_job_signals(terminated: TerminatedJob, *, using: str) -> None:
-    """Send the signals for a job that maintenance has finished. The job may since have been pruned or retried."""
+    """Send `task_finished` and `job_failed`, as applicable, for a job that the queue itself ended.
+
+    An example is a job whose last lease expired. `task_finished` is skipped if the job has since been deleted
+    or retried.
+    """
     if terminated.state == State.FAILED:
         _send_job_failed_signal(terminated, FailureKind.LEASE_EXPIRED)
     if not _needs_task_finished_signal(terminated.state):
@@ -151,7 +155,7 @@ def is_success_logging_enabled() -> bool:
 
 
 def log_outcome(write_result: WriteResult) -> None:
-    """Log a saved outcome. Released and snoozed jobs are not logged here."""
+    """Log how a job's attempt ended. Jobs that were only put back in the queue are not logged here."""
     outcome, lease = write_result.outcome, write_result.outcome.lease
     if write_result.state == State.DONE:
         jobs_logger.info(

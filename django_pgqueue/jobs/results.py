@@ -202,7 +202,10 @@ def get_job_database(job: TaskResult | Job) -> str:
 
 
 def _get_queue_backend(alias: str) -> PgQueueBackend:
-    """Return the backend for `alias`, or a default one if the alias was removed or now names another queue."""
+    """Return the PgQueueBackend that is configured under `alias` in the TASKS setting.
+
+    If the alias is missing or uses another backend class, return a PgQueueBackend with default options.
+    """
     backend_class: type[PgQueueBackend] = import_string(BACKEND_PATH)
     if alias in task_backends and isinstance(backend := task_backends[alias], backend_class):
         return backend
@@ -210,8 +213,10 @@ def _get_queue_backend(alias: str) -> PgQueueBackend:
 
 
 class JobError(TaskError):
-    """A TaskError that restricts imports to task modules, because the exception's path comes from the
-    database.
+    """The error of a failed attempt, as listed in a task result's `errors`.
+
+    The exception's dotted path comes from the database and is not trusted. Unlike Django's TaskError, this
+    class therefore imports only modules that TASK_MODULES allows.
     """
 
     __slots__ = ()
@@ -333,10 +338,11 @@ def task_from_job(job: Job, *, import_task: bool = True) -> Task:
 
 
 def _get_unique_key_rule(job: Job, task: Task | None) -> KeyRule | None:
-    """Return the task's `unique_key` template if it produces the job's key, otherwise the stored key.
+    """Choose the `unique_key` option for a Task object that is rebuilt from a stored job.
 
-    With the template, enqueueing the task with other arguments produces a different key. A callable is never
-    evaluated, so that reading a job does not run user code.
+    Use the task's key template if the template produces the job's key, so that enqueueing the task with other
+    arguments gives a different key. Otherwise use the stored key. A key function is never called, so that
+    reading a job does not run user code.
     """
     if isinstance(task, PgTask) and isinstance(task.unique_key, str):
         with suppress(InvalidTask):

@@ -1,7 +1,7 @@
-"""Database access for a running job's context: the job's own row and its saved effects.
+"""Database access for a running job's context: the job's own row and its `context.once()` results.
 
 This is the SQL behind `context.complete()` and `context.fence()`, whose transactions are in `jobs.fence`. The
-fenced `UPDATE` that the worker runs after a task returns is in `jobs.finish`.
+`UPDATE` that the worker runs after a task returns is in `jobs.finish`.
 
 Connections that a worker reuses lock and finish the job with prepared statements, because planning dominates
 their cost. Other connections, such as those behind a pooler, use the equivalent general statements.
@@ -34,7 +34,7 @@ from .rejections import classify_failed_writes, record_rejections
 
 
 def get_job_store(claimed_job: ClaimedJob) -> JobStore:
-    """Return the store for a claimed job, which defaults to the database store."""
+    """Return the JobStore that reads and writes this job's data. By default, it uses the database."""
     return claimed_job.store or _DATABASE_STORE
 
 
@@ -42,7 +42,7 @@ class JobStore:
     """The database operations behind `JobContext`. In-memory jobs provide a subclass as `ClaimedJob.store`."""
 
     def lock_job(self, claimed_job: ClaimedJob, connection: BaseDatabaseWrapper) -> RowLock | None:
-        """Lock the job's row. Return None if the claim is not current."""
+        """Lock the job's row and return the lock, or return None if this worker no longer owns the job."""
         return lock_job(claimed_job.lease, connection)
 
     def complete_job(
@@ -52,9 +52,10 @@ class JobStore:
         return complete_job(outcome, connection, transaction_id)
 
     def record_rejection(self, claimed_job: ClaimedJob, action: Action) -> Verdict | None:
-        """Record a rejected write outside the caller's transaction, and return its verdict.
+        """Look up why a write for this job was rejected, record the rejection, and return the reason.
 
-        Return None if the lease still owns the job.
+        The record is saved outside the caller's transaction, so that it survives a rollback. Return None if
+        the worker still owns the job.
         """
         with outside_transaction(claimed_job.using):
             (rejection,) = classify_failed_writes([claimed_job.lease], action, using=claimed_job.using)
@@ -65,11 +66,19 @@ class JobStore:
             return rejection.verdict
 
     def get_backend_pid(self, claimed_job: ClaimedJob) -> int:
-        """Return the PID of the connection's PostgreSQL backend, or 0 if this store cannot verify a commit."""
+        """Return the process ID of the PostgreSQL backend that serves the job's connection.
+
+        The ID is needed to check whether a commit succeeded after the connection is lost. Subclasses that
+        cannot make that check return 0.
+        """
         return get_backend_pid(claimed_job.using)
 
     def get_effect(self, claimed_job: ClaimedJob, key: str) -> tuple[bool, Any, bool]:
-        """Look up a `once()` result. Return (is saved, result, whether the job still runs under this lease)."""
+        """Look up the result that `JobContext.once()` saved for this job under `key`.
+
+        Return a tuple of three values: whether a result was saved, the result, and whether this worker still
+        owns the job.
+        """
         known = FilteredRelation("effects", condition=Q(effects__key=key))
         job = Job.objects.using(claimed_job.using).last_claimed_by(claimed_job.lease).annotate(known=known)
         found = job.values_list("known__pk", "known__result", "state").first()
@@ -100,7 +109,7 @@ class JobStore:
         return [found[job_id][1] if job_id in found else None for job_id, _ in dependencies]
 
     def save_effect(self, claimed_job: ClaimedJob, key: str, result: Any) -> None:
-        """Save the result of a `once()` call in the current transaction."""
+        """Save the result of a `JobContext.once()` call in the current transaction."""
         lease = claimed_job.lease
         Effect.objects.using(claimed_job.using).create(
             job_id=lease.job_id, key=key, generation=lease.generation, result=result
@@ -165,7 +174,10 @@ _tasks_that_deallocate: set[str] = set()
 
 
 def lock_job(lease: Lease, connection: BaseDatabaseWrapper) -> RowLock | None:
-    """Lock the job's row like `lock_job_unprepared()`, in the same round trip as BEGIN if possible."""
+    """Lock the job's row until the transaction ends. Return None if this worker no longer owns the job.
+
+    When possible, a prepared statement is sent together with BEGIN to save a round trip.
+    """
     raw: Any = connection.connection
     has_default_options = raw is not None and raw.isolation_level is raw.read_only is raw.deferrable is None
     if not (has_default_options and raw.pgconn.transaction_status == TransactionStatus.IDLE):
@@ -185,7 +197,10 @@ def lock_job(lease: Lease, connection: BaseDatabaseWrapper) -> RowLock | None:
 
 
 def lock_job_without_prepared_statement(lease: Lease, *, using: str) -> RowLock | None:
-    """Lock the job's row until the caller commits, waiting if necessary. Return None if the claim is not current."""
+    """Lock the job's row with an ordinary query, waiting for any other lock on the row.
+
+    The lock lasts until the transaction ends. Return None if this worker no longer owns the job.
+    """
     params = {"id": lease.job_id, "generation": lease.generation, "claimed": lease.claimed}
     with connections[using].cursor() as cursor:
         cursor.execute(LOCK_JOB, params)

@@ -1,6 +1,6 @@
 """Enforce concurrency and rate limits by deciding which blocked jobs become ready.
 
-The worker loop tracks the keys to check in `LimitUnblocker`. Maintenance scans for any that were missed.
+Jobs with the same limit key share a limit. `LimitUnblocker` tracks the keys that a worker must check.
 
 Unblocking takes two statements, `LOCK_LIMITS` and `UNBLOCK_JOBS`, in one READ COMMITTED transaction. The
 second sees everything that the previous holder of the lock committed. A single statement or a
@@ -30,7 +30,7 @@ MAX_KEYS_PER_BATCH = 100
 
 
 class UnblockResult(NamedTuple):
-    """The result of trying to unblock the jobs of several limit keys.
+    """The result of trying to unblock jobs that wait for concurrency or rate limits.
 
     Attributes:
         jobs: The queue and position of each job that became ready.
@@ -136,7 +136,7 @@ UNBLOCK_JOBS = f"""
 
 
 def unblock_jobs(keys: Sequence[str], *, using: str) -> UnblockResult:
-    """Make the highest-priority blocked jobs of these limit keys ready, up to each limit's capacity.
+    """Make the highest-priority blocked jobs ready, as far as their concurrency or rate limits allow.
 
     Call this in a READ COMMITTED transaction with at most MAX_KEYS_PER_BATCH keys. The caller must retry keys
     that are reported as locked, or their jobs may stay blocked until the next maintenance scan.
@@ -180,7 +180,10 @@ BLOCKED_KEYS = f"""
 
 
 def get_limit_keys_with_blocked_jobs(*, after: str = "", limit: int, using: str) -> list[str]:
-    """Return up to `limit` sorted limit keys that have blocked jobs, starting at `after` (inclusive)."""
+    """Return the keys of the concurrency or rate limits that have blocked jobs, in sorted order.
+
+    At most `limit` keys are returned, starting at the key `after` (inclusive).
+    """
     return [row[0] for row in fetch_all(BLOCKED_KEYS, {"after": after, "limit": limit}, using)]
 
 
@@ -226,9 +229,11 @@ SYNC_LIMIT_RULES = f"""
 
 
 def sync_limit_rules(keys: Sequence[str], *, using: str) -> list[str]:
-    """Copy each key's limit from its newest blocked job. Call this outside any transaction.
+    """Update the stored settings of these concurrency or rate limits from their newest blocked jobs.
 
-    Return the keys that were skipped because another open transaction is creating their row.
+    Each job carries the limit settings that it was enqueued with, and the newest settings apply. Call this
+    outside any transaction. Return the keys that were skipped because another open transaction is creating
+    their row.
     """
     locked_keys: list[str] = []
 
@@ -259,10 +264,11 @@ CAPACITY_DELAYS = f"""
 def get_seconds_until_limits_have_capacity(
     *, within: float, queues: Sequence[str] | None, excluded: Sequence[str], using: str
 ) -> dict[str, float]:
-    """Map limit keys to the seconds until they can unblock a job of these queues, omitting delays over
-    `within`.
+    """Calculate how soon concurrency or rate limits will let a blocked job in these queues run.
 
-    The scan stops at the first page of keys with a match. `queues=None` selects all queues except `excluded`.
+    Return a mapping from each limit's key to the wait in seconds, omitting waits longer than `within`. Limits
+    are read in pages, and only the first page with a match is returned. `queues=None` selects all queues
+    except `excluded`.
     """
     scanner = BlockedJobScanner(using=using, on_capacity=lambda _: None)
     params = {"within": within, "queues": queues, "excluded": excluded}
@@ -286,9 +292,10 @@ KEYS_WITH_CAPACITY = f"WITH {_CAPACITY} SELECT key FROM capacity WHERE count > 0
 
 @dataclass(slots=True, kw_only=True)
 class BlockedJobScanner:
-    """Scans limit keys with blocked jobs, one page at a time, to find new keys and keys missed after a crash.
+    """Finds jobs that are still blocked although their concurrency or rate limit has free capacity.
 
-    `on_capacity` is called with the keys that have free capacity.
+    This can happen when a limit is new or a worker has crashed. The limits are scanned one page at a time,
+    and `on_capacity` is called with the keys of those that have capacity.
     """
 
     using: str
@@ -298,7 +305,7 @@ class BlockedJobScanner:
     found_capacity: bool = False  # Refers to the latest page.
 
     def run_once(self) -> int:
-        """Scan one page of limit keys and return how many have free capacity."""
+        """Check the next page of limits that have blocked jobs, and return how many have free capacity."""
         self.found_capacity = False
         keys = self.next_page()
         if not keys:
@@ -310,8 +317,10 @@ class BlockedJobScanner:
         return len(available_keys)
 
     def next_page(self) -> list[str]:
-        """Return the next page of limit keys after syncing their rules. The last page resets the `after`
-        cursor.
+        """Fetch the keys of the next page of concurrency or rate limits that have blocked jobs.
+
+        The stored settings of these limits are also updated, so that the caller checks current values. After
+        the last page, the scan starts again from the beginning.
         """
         keys = get_limit_keys_with_blocked_jobs(after=self.after, limit=self.page_size, using=self.using)
         self.after = keys[-1] if len(keys) == self.page_size else ""
@@ -387,10 +396,10 @@ MAX_SHUTDOWN_DELAY_SECONDS = 1.0
 
 
 class LimitUnblocker:
-    """Tracks which limit keys the worker must check for jobs to unblock, and when.
+    """Tracks which concurrency or rate limits the worker must check for jobs to unblock, and when.
 
-    A key stays pending until a check acquires its lock. Only `request_unblock()` may be called outside the loop
-    thread.
+    A limit stays pending until a check succeeds in locking its row. Any thread may call `request_unblock()`.
+    The other methods are only for the worker's main loop.
     """
 
     def __init__(self, *, using: str) -> None:
@@ -407,12 +416,19 @@ class LimitUnblocker:
         self._shutdown_deadline: float | None = None
 
     def request_unblock(self, keys: Iterable[str], *, is_new: bool = False) -> None:
-        """Queue these limit keys for a check. With `is_new`, their rules are synced first. Thread-safe."""
+        """Ask the worker to check whether the limits with these keys now allow blocked jobs to run.
+
+        With `is_new`, each limit's stored settings are first updated from its newest blocked job. Any thread
+        may call this method.
+        """
         self._requests.extend((key, is_new) for key in keys)
 
     def collect_limit_keys_to_check(self, outcomes: Sequence[AttemptOutcome]) -> list[str]:
-        """Return the limit keys to check in the transaction that saves `outcomes`, after syncing any new
-        rules.
+        """Collect the keys of the concurrency or rate limits to check now for jobs to unblock.
+
+        These are the limits of the jobs whose attempts have just ended (`outcomes`), and the limits with a
+        requested or scheduled check. Limit settings that may have changed are saved first, so that the check
+        uses current values.
         """
         for outcome in outcomes:
             if outcome.lease.limit_key is not None:
@@ -435,7 +451,10 @@ class LimitUnblocker:
         return [key for key in keys if key not in locked]
 
     def record_result(self, keys: Sequence[str], result: UnblockResult) -> None:
-        """Schedule the next checks of these limit keys according to `result`. Call this after the commit."""
+        """Decide when to check each of these limits again, after an attempt to unblock their jobs.
+
+        Call this after the transaction that produced `result` has committed.
+        """
         for key in keys:
             self._due_keys.pop(key, None)
             self._check_times.pop(key, None)
@@ -467,8 +486,10 @@ class LimitUnblocker:
         heappush(self._check_heap, (check_at, key))
 
     def unblock_in_separate_transactions(self, keys: Sequence[str]) -> None:
-        """Unblock jobs in separate transactions, to isolate a limit key that may have made the worker's batch
-        fail.
+        """Unblock the jobs of these limits after the worker's combined transaction has failed.
+
+        The limits are retried in smaller and smaller transactions, so that one limit that causes a database
+        error does not hold up the others.
         """
 
         def unblock_batch(batch: Sequence[str]) -> None:
@@ -494,17 +515,17 @@ class LimitUnblocker:
 
     @property
     def recheck_in(self) -> float | None:
-        """The seconds until the next limit key is due for a check, or `None` if no key is pending."""
+        """The seconds until the worker must next check a limit for jobs to unblock, or None if it need not."""
         if self._due_keys or self._requests:
             return 0.0
         check_at = self._get_next_check_time()
         return None if check_at is None else max(check_at - time.monotonic(), 0.0)
 
     def should_delay_shutdown(self) -> bool:
-        """Return whether a stopping worker should wait, for at most one second, to check its pending limit
-        keys.
+        """Return whether a stopping worker should wait, for at most one second, to unblock more jobs.
 
-        The transaction that holds a key's lock may not have seen this worker's last jobs finish.
+        The worker's last jobs may have freed capacity under a concurrency limit. Another worker that was
+        checking the limit at that moment may not have seen those jobs finish.
         """
         if not (self._due_keys or self._locked):
             return False
@@ -512,9 +533,10 @@ class LimitUnblocker:
         return time.monotonic() < self._shutdown_deadline
 
     def schedule_checks_for_blocked_jobs(self, scope: Mapping[str, Any]) -> list[float]:
-        """Return the seconds until each limit can unblock a job of these queues, and schedule a check for then.
+        """Schedule a check of each limit for the time when it will allow a blocked job to run.
 
-        Limits that stay full for longer than --batch waits are omitted.
+        Return the waits in seconds. `scope` selects the queues to consider. Limits that need longer than
+        MAX_BATCH_WAIT_SECONDS, or whose last check failed, are omitted.
         """
         delays = get_seconds_until_limits_have_capacity(within=MAX_BATCH_WAIT_SECONDS, **scope, using=self._using)
         for key in delays.keys() - self._failed_keys - self._check_times.keys():

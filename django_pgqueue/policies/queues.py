@@ -115,7 +115,10 @@ def claim_within_limits(
 def claim_within_limits_skipping_bad_rows(
     queues: Sequence[str], queue_settings: QueueSettings, *, limit: int, using: str, **options: Any
 ) -> list[Lease]:
-    """Claim up to `limit` jobs in total, keeping each queue within its concurrency limit."""
+    """Claim up to `limit` jobs, skipping any job whose row causes a database error when updated.
+
+    Each queue's concurrency limit is respected.
+    """
 
     def get_capacity(name: str) -> int:
         concurrency = lock_limited_queues([name], using=using)
@@ -212,7 +215,7 @@ class QueueSelector:
         self._notified = True
 
     def get_next_queues(self) -> list[str]:
-        """Return the queue names for the next claim, starting with the queue whose turn it is."""
+        """Return the queue names for the next claim, rotating their order so that no queue is starved."""
         notified, self._notified = self._notified, False
         repeat, self._repeat_turn = self._repeat_turn, False
         if self._is_queue_cache_stale:
@@ -231,7 +234,7 @@ class QueueSelector:
         return names
 
     def keep_same_queue_first(self) -> None:
-        """Start the next claim with the same queue as the latest one."""
+        """Make the next claim try the same queue first, instead of rotating to the following queue."""
         self._repeat_turn = True
 
     def get_queue_filter(self) -> dict[str, Any]:
@@ -243,15 +246,18 @@ class QueueSelector:
         return {"queues": [] if ALL_QUEUES in paused else names, "excluded": sorted(self._excluded | paused)}
 
     def pop_newly_paused_flag(self) -> bool:
-        """Return whether one of the worker's queues was paused since the last call, so unstarted jobs need
-        releasing.
+        """Return whether one of the worker's queues was paused since the previous call, and reset the flag.
+
+        After a pause, the worker must release the jobs that it has claimed from that queue but not started.
         """
         newly_paused, self._newly_paused = self._newly_paused, False
         return newly_paused
 
     def record_claim(self, leases: Sequence[Lease], requested: int) -> None:
-        """Record the result of a claim for `requested` jobs. A partial batch invalidates the cached queue
-        names.
+        """Remember which queues the latest claim took jobs from.
+
+        If the claim found fewer jobs than `requested`, a queue may now be empty, so the cached list of queues
+        with ready jobs is discarded. This does nothing for a worker with explicit queue names.
         """
         if self._names is not None:
             return
@@ -317,7 +323,7 @@ class ClaimCursor:
 
     Under an old snapshot, PostgreSQL cannot remove the entries of claimed jobs, and every scan from the start of
     the index reads them all. The cursor avoids that, but it also hides new jobs with a higher priority. It is
-    therefore used only while such scans are slow, and dropped regularly. Used only by the loop thread.
+    therefore used only while such scans are slow, and dropped regularly. Used only by the worker's main loop.
     """
 
     def __init__(self, *, using: str) -> None:
@@ -329,7 +335,11 @@ class ClaimCursor:
         self._measure_at = 0.0
 
     def begin_claim(self) -> dict[str, QueuePosition]:
-        """Return the `after` argument for the next claim. It is empty to scan from the start."""
+        """Return the position in each queue after which the next claim should search for jobs.
+
+        An empty mapping means that the claim searches from the start. The saved positions are used only while
+        searching from the start is slow, and are reset regularly so that no job is overlooked.
+        """
         now = time.monotonic()
         if now >= self._expires_at or self._claims_left <= 0:
             self._positions = {}
@@ -346,7 +356,10 @@ class ClaimCursor:
         return self._positions
 
     def advance(self, leases: Sequence[Lease], limit: int) -> None:
-        """Move past the claimed jobs, or drop the cursor if the claim found fewer than `limit`."""
+        """Save the position of the last claimed job in each queue, so that the next claim starts there.
+
+        If fewer than `limit` jobs were claimed, the next claim starts from the beginning instead.
+        """
         if len(leases) < limit:
             self._expires_at = 0.0
             return
@@ -354,7 +367,10 @@ class ClaimCursor:
             self._positions[queue] = last.position
 
     def rewind(self, jobs: Sequence[tuple[str, QueuePosition]]) -> None:
-        """Move back to include jobs that have just become ready, each given as a queue and a position."""
+        """Move the next claim's starting positions back, so that it finds these newly ready jobs.
+
+        Each job is given as a (queue name, position in the queue) pair.
+        """
         for queue, (priority, job_id) in jobs:
             if (priority, job_id) <= self._positions.get(queue, QUEUE_START):
                 self._positions[queue] = (priority, job_id - 1)

@@ -128,8 +128,10 @@ class Scheduler:
         return len(executed)
 
     def _plan_due_schedules(self) -> list[SchedulePlan] | None:
-        """Plan the jobs of due schedules, most overdue first. Return `None` if a full page failed and more
-        may be due.
+        """Work out which jobs to enqueue for the schedules that are due, most overdue first.
+
+        Return `None` if the maximum number of schedules was fetched and all of them had errors. The caller
+        should then call again to reach the remaining schedules.
         """
         schedules = self._fetch_due_schedules()
         now = EPOCH + schedules[0].now * MICROSECOND if schedules else EPOCH
@@ -147,9 +149,7 @@ class Scheduler:
         return plans if plans or len(schedules) < MAX_DUE_SCHEDULES else None
 
     def get_next_delay(self) -> float | None:
-        """Return the seconds until the next occurrence, or `None` if none is due in the next `within`
-        seconds.
-        """
+        """Return the seconds until a schedule is next due, or `None` if that is over `self.within` seconds."""
         return self._next_delay
 
     def _fetch_due_schedules(self) -> list[DueSchedule]:
@@ -183,8 +183,10 @@ class Scheduler:
         return None
 
     def _enqueue_planned_jobs(self, plans: Sequence[SchedulePlan]) -> list[ExecutedPlan]:
-        """Enqueue the planned jobs and advance their schedules in one transaction, skipping locked or changed
-        rows.
+        """Enqueue the planned jobs and update each schedule's next run time, in one transaction.
+
+        A schedule is skipped if its row is locked or has changed since it was read, because another worker
+        may be handling it.
         """
         with atomic_with_lock_timeout(self.using), transaction.atomic(using=self.using):
             with connections[self.using].cursor() as cursor:
@@ -302,7 +304,7 @@ class DueSchedule(NamedTuple):
 
 
 class SchedulePlan(NamedTuple):
-    """The occurrences to enqueue for a schedule, and the time at which it is next due."""
+    """The due run times for which a schedule needs jobs, and the time at which it is next due."""
 
     schedule: DueSchedule
     next_run_at: datetime
@@ -311,7 +313,7 @@ class SchedulePlan(NamedTuple):
     request: EnqueueRequest | None = None
 
     def build_requests(self) -> list[EnqueueRequest]:
-        """Return an enqueue request for each planned occurrence."""
+        """Build one enqueue request for each of the schedule's due run times."""
         if self.request is None:
             return []
         task_headers = self.request.headers

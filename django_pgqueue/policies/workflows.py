@@ -74,10 +74,11 @@ class WorkflowStage(NamedTuple):
 
 
 class StageDependencies(NamedTuple):
-    """The indexes of a stage's jobs and of their prerequisites, among all requests of a workflow.
+    """Describes which jobs one stage of a workflow (a set of parallel jobs) must wait for.
 
-    The prerequisites are the previous non-empty stage. If an empty group lies between the two, `has_results`
-    is false: the jobs wait for their prerequisites but do not receive their results.
+    `indexes` locates the stage's jobs in the list of all the workflow's jobs. `prerequisites` locates the
+    jobs of the previous non-empty stage. If an empty stage lies between the two, `has_results` is false, and
+    the jobs do not receive their prerequisites' return values.
     """
 
     indexes: range
@@ -100,7 +101,11 @@ def iter_stage_dependencies(stages: Sequence[WorkflowStage]) -> Iterator[StageDe
 
 
 def validate_stages(stages: Sequence[WorkflowStage]) -> None:
-    """Raise `InvalidTask` if a step replaces duplicate jobs or the workflow exceeds MAX_DEPENDENCIES."""
+    """Raise `InvalidTask` if a workflow cannot be enqueued.
+
+    A workflow may have at most MAX_DEPENDENCIES dependencies. No step may use the `on_duplicate` option to
+    replace a waiting job, because other jobs may depend on that job.
+    """
     for request in (request for stage in stages for request in stage.requests):
         if request.replaces:
             raise InvalidTask(
@@ -120,8 +125,10 @@ COPY_THRESHOLD = 100
 
 
 def _insert_jobs(all_requests: Sequence[EnqueueRequest], *, hint: bool, using: str) -> BulkInsertResult:
-    """Insert a workflow's jobs: together if they are few and have no unique keys, otherwise grouped by
-    options.
+    """Insert all the jobs of a workflow, and return their IDs in request order.
+
+    A small workflow without unique keys is inserted as one batch. Otherwise, each group of jobs with the same
+    task and options is inserted separately.
     """
     if len(all_requests) <= COPY_THRESHOLD and not any(request.unique_key for request in all_requests):
         jobs = enqueue_mixed_jobs(all_requests, notify=hint, using=using)
@@ -300,11 +307,11 @@ UNBLOCK_DEPENDENTS = f"""
 def unblock_dependents(
     finished: Iterable[int] = (), *, children: Iterable[int] = (), limit: int = UNBLOCK_BATCH_SIZE, using: str
 ) -> UnblockedJobs:
-    """Unblock up to `limit` jobs whose prerequisites are met, among `children` and the dependents of
-    `finished`.
+    """Unblock waiting workflow jobs whose prerequisites have all been met.
 
-    Concurrent completions are not visible, so a caller that has just finished a job must check again after
-    committing.
+    Up to `limit` jobs are checked. The candidates are the job IDs in `children`, and the jobs that depend on
+    a job ID in `finished`. Other workers' uncommitted completions are not visible, so a caller that has just
+    finished a job must check again after committing.
     """
     ready: list[tuple[str, QueuePosition]] = []
     keys: dict[str, None] = {}
@@ -396,7 +403,10 @@ def cancel_dependents(finished: Iterable[int], *, using: str) -> list[Terminated
 
 
 def resolve_dependents(finished: Collection[int], *, using: str) -> list[TerminatedJob]:
-    """Cancel or unblock the dependents of jobs whose outcomes are committed. Return the cancelled jobs."""
+    """Unblock or cancel the jobs that wait for these finished jobs, and return the cancelled jobs.
+
+    Call this after the final states of the finished jobs have been committed.
+    """
     cancelled = cancel_dependents(finished, using=using)
     unblocked = unblock_dependents(
         [*finished, *(job.job_id for job in cancelled if job.has_dependents)], using=using
@@ -409,8 +419,9 @@ def resolve_dependents(finished: Collection[int], *, using: str) -> list[Termina
 
 
 def resolve_dependents_on_commit(finished: Collection[int], *, using: str) -> None:
-    """Call `resolve_dependents()` after the transaction commits. If that fails, `WorkflowScanner` recovers
-    the jobs.
+    """After the transaction commits, unblock or cancel the jobs that wait for these finished jobs.
+
+    If that fails, the periodic scan by `WorkflowScanner` handles the waiting jobs later.
     """
     if finished:
         transaction.on_commit(partial(_resolve_and_report_dependents_by_id, list(finished), using), using=using, robust=True)
@@ -452,8 +463,10 @@ WAITING_DEPENDENTS = f"""
 
 @dataclass(slots=True, kw_only=True)
 class WorkflowScanner:
-    """Scans dependent jobs, one page at a time, and unblocks or cancels any that a crash or a lock left
-    waiting.
+    """Finds workflow jobs that still wait although their prerequisites have finished.
+
+    A worker crash or a locked row can leave a job in that state. The scanner reads the waiting jobs one page
+    at a time, and unblocks or cancels those that were missed.
     """
 
     using: str
@@ -513,14 +526,18 @@ class WorkflowScanner:
 
 
 class DependencyCheck(NamedTuple):
-    """The jobs to check for unblocking: the dependents of the `finished` IDs, and the IDs in `children`."""
+    """A batch of waiting workflow jobs to check, to see whether their prerequisites are met.
+
+    `children` lists waiting jobs by ID. `finished` lists the IDs of finished jobs, all of whose dependent
+    jobs are checked too.
+    """
 
     finished: list[int]
     children: list[int]
 
 
 class DependencyResolver:
-    """Tracks the dependent jobs that the worker must unblock or cancel. Used only by the loop thread.
+    """Tracks the waiting workflow jobs that the worker's main loop must unblock or cancel.
 
     Dependents are checked in the transaction that finishes a prerequisite, and again in the next one. If two
     workers finish a job's last two prerequisites concurrently, neither sees the other's uncommitted change.
@@ -535,8 +552,10 @@ class DependencyResolver:
         self._unsuccessful_ids: dict[int, None] = {}  # Failed or cancelled prerequisites.
 
     def get_pending_dependency_check(self, outcomes: Sequence[AttemptOutcome]) -> DependencyCheck | None:
-        """Return the dependents to check in the transaction that saves `outcomes`, or `None` if there are
-        none.
+        """Select the waiting workflow jobs whose prerequisites the worker should check next.
+
+        These are the jobs that depend on a successful job in `outcomes`, and any left over from earlier
+        checks. Return `None` if there is nothing to check.
         """
         finished = [
             item.lease.job_id for item in outcomes if item.lease.has_dependents and item.state == State.DONE
@@ -546,7 +565,10 @@ class DependencyResolver:
         return DependencyCheck([*self._done_ids, *finished], [*self._recheck_ids][:UNBLOCK_BATCH_SIZE])
 
     def record_result(self, check: DependencyCheck, unblocked: UnblockedJobs) -> None:
-        """Remove the checked jobs from the pending sets and queue any rechecks. Call this after the commit."""
+        """Record which waiting workflow jobs have been checked, and which need another check.
+
+        Call this after the transaction that checked their prerequisites has committed.
+        """
         for job_id in check.finished:
             self._done_ids.pop(job_id, None)
         for child in check.children:
@@ -569,8 +591,10 @@ class DependencyResolver:
         self.record_result(check, unblocked)
 
     def record_finished_jobs(self, results: Sequence[WriteResult]) -> None:
-        """Queue dependency checks for jobs that failed, were cancelled, or were completed by an
-        unacknowledged commit.
+        """Remember the finished jobs whose dependent jobs still have to be unblocked or cancelled.
+
+        These are the jobs that failed or were cancelled, and the jobs that turned out to be done already, for
+        example because the reply to an earlier COMMIT was lost.
         """
         for result in results:
             if result.outcome.lease.has_dependents:
