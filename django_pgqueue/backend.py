@@ -27,7 +27,7 @@ from .exceptions import InvalidPayload
 from .monitoring.tracing import traced
 from .serialization import encode_headers, encode_normalized_payload, encode_payload, normalize_arguments
 from .tasks.arguments import build_unique_or_limit_key, split_into_args_and_kwargs
-from .tasks.base import PgTask, check_import_path, validate_task_options, encode_option_overrides
+from .tasks.base import PgTask, check_import_path, encode_option_overrides, validate_task_options
 from .tasks.limits import get_limit_rule
 
 if TYPE_CHECKING:
@@ -94,7 +94,12 @@ class PgQueueBackend(BaseTaskBackend):
             InvalidPayload: If an argument cannot be stored as JSON. No query has run at that point.
         """
         from .jobs.reporting import send_task_enqueued
-        from .jobs.results import copy_task_unvalidated, make_result, mark_result_as_existing_job, result_from_job
+        from .jobs.results import (
+            copy_task_unvalidated,
+            make_result,
+            mark_result_as_existing_job,
+            result_from_job,
+        )
 
         self.validate_task(task)
         normalized_args, normalized_kwargs = normalize_arguments(args, kwargs)
@@ -146,11 +151,17 @@ class PgQueueBackend(BaseTaskBackend):
             def build_call_request(args: Sequence[Any], kwargs: Mapping[str, Any]) -> EnqueueRequest:
                 args, kwargs = normalize_arguments(args, kwargs)
                 payload = encode_normalized_payload(args, kwargs, **payload_options)
-                return request._replace(payload=payload, **get_unique_limit_and_expiry_fields(task, args, kwargs))
+                return request._replace(
+                    payload=payload, **get_unique_limit_and_expiry_fields(task, args, kwargs)
+                )
 
-            results = EnqueuedMany(*self._insert_each(_convert_call_arguments(calls, build_call_request)), self.get_result)
+            results = EnqueuedMany(
+                *self._insert_each(_convert_call_arguments(calls, build_call_request)), self.get_result
+            )
         else:
-            ids = self._insert_many(request, _convert_call_arguments(calls, partial(encode_payload, **payload_options)))
+            ids = self._insert_many(
+                request, _convert_call_arguments(calls, partial(encode_payload, **payload_options))
+            )
             results = EnqueuedMany(ids, (), self.get_result)
         send_task_enqueued(type(self), results.new())
         return results
@@ -162,7 +173,9 @@ class PgQueueBackend(BaseTaskBackend):
         from .jobs.reporting import send_task_enqueued
         from .jobs.results import WorkflowResults
 
-        results = WorkflowResults(*self._insert_workflow(self._build_workflow_stages(workflow)), self.get_result)
+        results = WorkflowResults(
+            *self._insert_workflow(self._build_workflow_stages(workflow)), self.get_result
+        )
         send_task_enqueued(type(self), results.new())
         return results
 
@@ -286,7 +299,9 @@ class PgQueueBackend(BaseTaskBackend):
         return job, Failure.objects.using(self.database).filter(job_id=job.pk).order_by("id")
 
 
-def _convert_call_arguments(calls: Iterable[Any], convert: Callable[[Sequence[Any], Mapping[str, Any]], T]) -> Iterator[T]:
+def _convert_call_arguments(
+    calls: Iterable[Any], convert: Callable[[Sequence[Any], Mapping[str, Any]], T]
+) -> Iterator[T]:
     """Yield `convert(args, kwargs)` for each item passed to `enqueue_many()`.
 
     If an item is invalid, add its index to the error message.

@@ -349,8 +349,8 @@ def _check_task_aliases() -> Iterable[CheckMessage]:
     Only modules that are already imported are checked.
     """
     from .tasks.registry import (
-        iter_task_aliases,  # Imported here because the Tasks framework may be missing.
         find_imported_task,
+        iter_task_aliases,  # Imported here because the Tasks framework may be missing.
     )
 
     for alias, path in iter_task_aliases():

@@ -313,7 +313,9 @@ def apply_operation(
     }
     until_deadline = takewhile(lambda _: time.monotonic() < deadline, generations.items())
     results: dict[int, OperationResult] = {}
-    for batch in apply_operation_in_batches(operation, until_deadline, by=by, using=using, within=LOCK_TIMEOUT):
+    for batch in apply_operation_in_batches(
+        operation, until_deadline, by=by, using=using, within=LOCK_TIMEOUT
+    ):
         results.update(batch)
     return results, len(generations) - len(results)
 

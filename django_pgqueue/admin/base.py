@@ -104,7 +104,8 @@ class ReadOnlyAdmin(ModelAdmin):
     def get_page_objects(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
         """Fetch the objects for one change list page in a single query, in the order of `ids`."""
         rows_by_pk = {
-            row.pk: row for row in self.annotate_changelist_queryset(self.get_queryset(request).filter(pk__in=ids))
+            row.pk: row
+            for row in self.annotate_changelist_queryset(self.get_queryset(request).filter(pk__in=ids))
         }
         return [rows_by_pk[pk] for pk in ids if pk in rows_by_pk]  # Skip rows that were deleted concurrently.
 

@@ -88,7 +88,9 @@ class BoundedChangeList(ChangeList):
         for spec in self.filter_specs:
             if isinstance(spec, PaginationCursorFilter):
                 rows = spec.queryset(request, rows)
-        self.scan_cutoff_id = rows.order_by("-pk").values_list("pk", flat=True)[self._max_rows_to_scan :].first()
+        self.scan_cutoff_id = (
+            rows.order_by("-pk").values_list("pk", flat=True)[self._max_rows_to_scan :].first()
+        )
         return queryset if self.scan_cutoff_id is None else queryset.filter(pk__gt=self.scan_cutoff_id)
 
     def get_results(self, request: HttpRequest) -> None:

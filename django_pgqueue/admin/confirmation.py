@@ -73,7 +73,9 @@ class MoveJobsForm(forms.Form):
 
     def get_operation(self) -> Operation:
         """Return the operation that moves the jobs. Invalid input raises TypeError or ValueError."""
-        return validate_and_build_move_operation(self.cleaned_data["queue"] or None, self.cleaned_data["priority"])
+        return validate_and_build_move_operation(
+            self.cleaned_data["queue"] or None, self.cleaned_data["priority"]
+        )
 
     def get_warning(self) -> str:
         """Return a warning if no worker serves the target queue, and an empty string otherwise."""
@@ -86,7 +88,10 @@ class MoveJobsForm(forms.Form):
 
 
 # The forms of the actions that take parameters, by action name.
-ACTION_FORMS: dict[str, type[RescheduleForm | MoveJobsForm]] = {"reschedule": RescheduleForm, "move": MoveJobsForm}
+ACTION_FORMS: dict[str, type[RescheduleForm | MoveJobsForm]] = {
+    "reschedule": RescheduleForm,
+    "move": MoveJobsForm,
+}
 
 
 def is_confirmed(request: HttpRequest) -> bool:

@@ -30,7 +30,7 @@ from ..constants import WAITING_STATES, State
 from ..formatting import clamp_datetime_for_display, format_duration
 from ..jobs.progress import get_job_progress
 from ..monitoring import history
-from ..monitoring.history import ModelObjectReference, ExplanationText, ExplanationValue
+from ..monitoring.history import ExplanationText, ExplanationValue, ModelObjectReference
 
 EMPTY_VALUE = "-"
 MAX_WORKER_NAME_CHARS = 40
@@ -65,7 +65,9 @@ def admin_url(page: str, *args: Any, **query: Any) -> str:
     if not is_model_registered(model):
         return ""
     row, others = [quote(str(arg)) for arg in args[:1]], [str(arg) for arg in args[1:]]
-    url = reverse(f"admin:django_pgqueue_{page}", args=[*row, *others], current_app=get_current_admin_site_name())
+    url = reverse(
+        f"admin:django_pgqueue_{page}", args=[*row, *others], current_app=get_current_admin_site_name()
+    )
     return f"{url}?{urlencode(query)}" if query else url
 
 

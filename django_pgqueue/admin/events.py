@@ -13,7 +13,7 @@ from ..constants import EventKind
 from ..models import Event
 from . import display
 from .base import JobRecordAdmin
-from .filters import PaginationCursorFilter, ChoiceFilter, JobFilter, CreationTimeFilter
+from .filters import ChoiceFilter, CreationTimeFilter, JobFilter, PaginationCursorFilter
 
 MAX_NOTE_CHARS = 200
 

@@ -28,10 +28,10 @@ from .base import JobRecordAdmin
 from .filters import (
     BEFORE_PARAM,
     PERIODS,
-    PaginationCursorFilter,
     ChoiceFilter,
-    JobFilter,
     CreationTimeFilter,
+    JobFilter,
+    PaginationCursorFilter,
     RecentValuesFilter,
     TaskFilter,
 )
@@ -119,7 +119,14 @@ class FailureAdmin(JobRecordAdmin):
         message,
         display.worker,
     ]
-    list_filter = [CreationTimeFilter, TaskFilter, ExceptionFilter, FailureKindFilter, JobFilter, PaginationCursorFilter]
+    list_filter = [
+        CreationTimeFilter,
+        TaskFilter,
+        ExceptionFilter,
+        FailureKindFilter,
+        JobFilter,
+        PaginationCursorFilter,
+    ]
     search_lookup = "exception_class__icontains"
     search_help_text = _("Search by job ID or exception class.")
     fieldsets = [
@@ -141,7 +148,10 @@ class FailureAdmin(JobRecordAdmin):
 
     def get_urls(self) -> list[URLPattern]:
         """Add the URLs for viewing failures grouped by cause and for retrying a group's jobs."""
-        views = {"groups": ("groups/", failure_groups_view), "retry": ("groups/retry/", retry_failure_group_view)}
+        views = {
+            "groups": ("groups/", failure_groups_view),
+            "retry": ("groups/retry/", retry_failure_group_view),
+        }
         return [
             path(
                 route,
@@ -218,7 +228,9 @@ def failure_groups_view(failure_admin: Any, request: HttpRequest) -> HttpRespons
     groups, count = fetch_failure_groups(
         failure_filter.duration, max_groups=MAX_GROUPS, **failure_filter.failure_query_kwargs
     )
-    failed = fetch_failed_job_ids(failure_filter.duration, **failure_filter.failure_query_kwargs) if groups else {}
+    failed = (
+        fetch_failed_job_ids(failure_filter.duration, **failure_filter.failure_query_kwargs) if groups else {}
+    )
     clock = Failure.objects.using(queue_database()).order_by("-pk").values_list(Now(), flat=True).first()
     group_filters = {name: request.GET[name] for name in GROUP_FIELDS if name in request.GET}
     rows = [

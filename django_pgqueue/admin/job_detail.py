@@ -363,7 +363,9 @@ def _get_attempt_start_and_end(attempt: Attempt, history: JobHistory) -> TimeSpa
     return (times[0], max(times)) if times else None
 
 
-def _build_timeline_row_for_attempt(attempt: Attempt, history: JobHistory, axis: TimeAxis, position: int) -> TimelineChartRow:
+def _build_timeline_row_for_attempt(
+    attempt: Attempt, history: JobHistory, axis: TimeAxis, position: int
+) -> TimelineChartRow:
     span, until = _get_attempt_start_and_end(attempt, history), attempt.last_rejected_at
     bars = [axis.build_bar(attempt.outcome.value, *span)] if span else []
     if span and until and until > span[1]:

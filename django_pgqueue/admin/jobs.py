@@ -29,10 +29,10 @@ from . import display, job_detail
 from .base import ReadOnlyAdmin
 from .changelist import IndexScan, get_index_scans
 from .filters import (
-    JobAgeFilter,
-    PaginationCursorFilter,
-    LimitKeyFilter,
     ClaimedMoreThanOnceFilter,
+    JobAgeFilter,
+    LimitKeyFilter,
+    PaginationCursorFilter,
     QueueFilter,
     StateFilter,
     TaskFilter,

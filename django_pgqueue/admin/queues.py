@@ -86,7 +86,8 @@ def _build_job_count_column(job_state: State) -> Any:
 
 
 COUNT_COLUMNS = [
-    _build_job_count_column(job_state) for job_state in (State.READY, State.RUNNING, State.SCHEDULED, State.BLOCKED)
+    _build_job_count_column(job_state)
+    for job_state in (State.READY, State.RUNNING, State.SCHEDULED, State.BLOCKED)
 ]
 
 

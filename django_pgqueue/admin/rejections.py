@@ -15,7 +15,7 @@ from ..formatting import format_duration
 from ..models import Rejection
 from . import display
 from .base import JobRecordAdmin
-from .filters import PaginationCursorFilter, ChoiceFilter, JobFilter, CreationTimeFilter
+from .filters import ChoiceFilter, CreationTimeFilter, JobFilter, PaginationCursorFilter
 
 
 @admin.display(description=gettext_lazy("reason"))
@@ -103,7 +103,13 @@ class RejectionAdmin(JobRecordAdmin):
         seen_state,
         display.worker,
     ]
-    list_filter = [CreationTimeFilter, RejectedWriteTypeFilter, RejectionReasonFilter, JobFilter, PaginationCursorFilter]
+    list_filter = [
+        CreationTimeFilter,
+        RejectedWriteTypeFilter,
+        RejectionReasonFilter,
+        JobFilter,
+        PaginationCursorFilter,
+    ]
     search_lookup = "worker__startswith"
     search_help_text = gettext_lazy("Search by job ID or by the start of a worker name.")
     fieldsets = [

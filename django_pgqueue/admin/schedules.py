@@ -297,7 +297,9 @@ class ScheduleAdmin(ReadOnlyAdmin):
         """Return a rule's description and next occurrences as JSON, for the form's live preview."""
         if not (self.has_add_permission(request) or self.has_change_permission(request)):
             raise PermissionDenied
-        return JsonResponse(preview_schedule_rule(request.GET.get("rule", ""), request.GET.get("time_zone", "")))
+        return JsonResponse(
+            preview_schedule_rule(request.GET.get("rule", ""), request.GET.get("time_zone", ""))
+        )
 
     def run_view(self, request: HttpRequest, schedule_id: int) -> HttpResponse:
         """Handle the POST request from the "Run now" button on a schedule's page."""

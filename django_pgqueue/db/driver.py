@@ -197,7 +197,9 @@ def ping_and_set_application_name(raw: RawConnection, name: str, *, timeout: flo
     state = _INITIAL_STATES[raw]
     if state.settings["application_name"] != name:
         settings = {**state.settings, "application_name": name}
-        statements = _build_session_reset_sql(raw, settings, state.role, can_prepare=state.prepared_names is not None)
+        statements = _build_session_reset_sql(
+            raw, settings, state.role, can_prepare=state.prepared_names is not None
+        )
         _INITIAL_STATES[raw] = state._replace(settings=settings, statements=statements)
     return True
 
@@ -251,7 +253,9 @@ def reset_pooled_session(raw: RawConnection) -> None:
 _USE_GENERIC_PLANS = "SET LOCAL plan_cache_mode = force_generic_plan; SET LOCAL enable_seqscan = off"
 
 
-def ensure_statements_prepared(raw: RawConnection, statements: Mapping[str, str], *, warmup_sql: str = "") -> bool:
+def ensure_statements_prepared(
+    raw: RawConnection, statements: Mapping[str, str], *, warmup_sql: str = ""
+) -> bool:
     """Prepare named statements for the lifetime of the connection, unless they are already prepared.
 
     Args:

@@ -43,7 +43,9 @@ def notify_after_commit(state: str, *, using: str, key: str | None = None) -> No
     if channel is None:
         return
     connection = connections[using]
-    if not connection.in_atomic_block and (_is_channel_throttled(using, channel) or not connection.get_autocommit()):
+    if not connection.in_atomic_block and (
+        _is_channel_throttled(using, channel) or not connection.get_autocommit()
+    ):
         return  # on_commit() is unavailable without autocommit. Polling finds the job.
     connection.on_commit(
         _get_commit_callback(channel, using, key if state == State.BLOCKED else None), robust=True
@@ -58,14 +60,18 @@ def notify_cancellation(*, using: str) -> None:
     """
     connection = connections[using]
     if connection.in_atomic_block or connection.get_autocommit():
-        transaction.on_commit(lambda: _send_notification(CANCELLED, connections[using]), using=using, robust=True)
+        transaction.on_commit(
+            lambda: _send_notification(CANCELLED, connections[using]), using=using, robust=True
+        )
 
 
 def notify_queue_changed(*, using: str) -> None:
     """Notify workers that a queue's settings have changed, after the current transaction commits."""
     connection = connections[using]
     if connection.in_atomic_block or connection.get_autocommit():
-        transaction.on_commit(lambda: _send_notification(QUEUE_CHANGED, connections[using]), using=using, robust=True)
+        transaction.on_commit(
+            lambda: _send_notification(QUEUE_CHANGED, connections[using]), using=using, robust=True
+        )
 
 
 @lru_cache(maxsize=32)
@@ -93,7 +99,9 @@ def _notify_unless_throttled(channel: str, using: str, key: str | None) -> None:
         if _is_channel_throttled(using, channel):
             return
         _sent_at[using, channel] = time.monotonic()
-    _send_notification(channel if key is None else f"{channel}, {Literal(key).as_string()}", connections[using])
+    _send_notification(
+        channel if key is None else f"{channel}, {Literal(key).as_string()}", connections[using]
+    )
 
 
 def _send_notification(channel: str, connection: BaseDatabaseWrapper) -> None:

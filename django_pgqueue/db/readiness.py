@@ -118,7 +118,10 @@ def _inspect_tables(using: str) -> list[TableInspectionResult]:
         }
         for model in apps.get_app_config(APP).get_models()
     ]
-    return [TableInspectionResult(*row) for row in fetch_all(INSPECT_TABLES, {"tables": json.dumps(expected)}, using)]
+    return [
+        TableInspectionResult(*row)
+        for row in fetch_all(INSPECT_TABLES, {"tables": json.dumps(expected)}, using)
+    ]
 
 
 APPLIED_MIGRATIONS = "SELECT name FROM django_migrations WHERE app = 'django_pgqueue'"

@@ -95,7 +95,9 @@ def configure_worker_connections(*, lease: timedelta, name: str, slots: int = 1)
         connection_created.disconnect(on_connection_created)
 
 
-def _record_reusable_connection_state(connection: BaseDatabaseWrapper, applied: Mapping[str, str] | None) -> None:
+def _record_reusable_connection_state(
+    connection: BaseDatabaseWrapper, applied: Mapping[str, str] | None
+) -> None:
     """Remember a new connection's state if later jobs may reuse it, so that it can be reset between jobs.
 
     `applied` holds the PostgreSQL settings that the worker set on the connection, or None if the connection
@@ -387,7 +389,10 @@ def add_connection_pool_options(options: Mapping[str, Any], *, slots: int) -> di
         pool_options["max_size"] = max(
             pool_options.get("min_size", DEFAULT_POOL_SIZE), slots + 1
         )  # The extra connection is for signal receivers.
-    return {**options, "pool": {**pool_options, "reset": _build_pool_reset_callback(pool_options.get("reset"))}}
+    return {
+        **options,
+        "pool": {**pool_options, "reset": _build_pool_reset_callback(pool_options.get("reset"))},
+    }
 
 
 def _build_pool_reset_callback(

@@ -407,7 +407,9 @@ class ReclaimGracePeriod:
             self._in_outage = False
         grace_starts_at = max(now, self._outage_grace_until - self._seconds)
         found = {
-            key: self._grace_started_at.get(key, grace_starts_at) for key in keys if key not in self._keys_past_grace
+            key: self._grace_started_at.get(key, grace_starts_at)
+            for key in keys
+            if key not in self._keys_past_grace
         }
         self._grace_started_at = {key: since for key, since in found.items() if now - since < self._seconds}
         past_grace = [key for key in keys if key not in self._grace_started_at]

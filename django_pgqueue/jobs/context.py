@@ -367,8 +367,12 @@ def track_running_side_effect(claimed_job: ClaimedJob, key: str) -> Iterator[Cal
                 _running_effects.discard(effect_id)
 
 
-def _load_result_or_reject_duplicate_call(claimed_job: ClaimedJob, key: str, *, is_first: bool) -> tuple[bool, Any]:
-    is_saved, result = retry_while_unavailable(claimed_job, partial(load_side_effect_result, claimed_job, key))
+def _load_result_or_reject_duplicate_call(
+    claimed_job: ClaimedJob, key: str, *, is_first: bool
+) -> tuple[bool, Any]:
+    is_saved, result = retry_while_unavailable(
+        claimed_job, partial(load_side_effect_result, claimed_job, key)
+    )
     if not is_saved and not is_first:
         raise RuntimeError(
             f"once({key!r}) is already in progress for this job, in an outer call or on another thread, so the "

@@ -38,7 +38,13 @@ from ..db.connections import (
     in_application_transaction,
     replace_connection,
 )
-from ..db.errors import first_line, is_transaction_conflict, is_database_unavailable, retry_conflicts, sqlstate
+from ..db.errors import (
+    first_line,
+    is_database_unavailable,
+    is_transaction_conflict,
+    retry_conflicts,
+    sqlstate,
+)
 from ..db.sessions import terminate_stale_backend
 from ..exceptions import CrossDatabaseWrite, JobCancelled, JobTimeout, LeaseLost, Snooze
 from ..log import log_extra, logger
@@ -284,7 +290,9 @@ class FencedTransaction:
         self._completes_job = completes_job
         self._connection = connection
         blocks = get_atomic_blocks(self._connection)
-        self._outer_block_holds_job_lock = any(_BLOCK_CLAIMS.get(block) == claimed_job.lease.key for block in blocks)
+        self._outer_block_holds_job_lock = any(
+            _BLOCK_CLAIMS.get(block) == claimed_job.lease.key for block in blocks
+        )
         self._uses_savepoint = bool(blocks)
         self._is_committed = False
         self.transaction_id = 0  # Set when this block locks the row.

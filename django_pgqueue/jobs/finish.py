@@ -214,7 +214,10 @@ def resolve_write_results(
             )
             write_results.append(
                 WriteResult(
-                    outcome=outcome, verdict=verdict, state=rejection.current_job_state, finished_at=finished_at
+                    outcome=outcome,
+                    verdict=verdict,
+                    state=rejection.current_job_state,
+                    finished_at=finished_at,
                 )
             )
     try:

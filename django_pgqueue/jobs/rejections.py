@@ -155,7 +155,9 @@ def fetch_job_snapshots(leases: Sequence[Lease], *, using: str) -> dict[LeaseKey
     return {(row[0], row[1], row[2]): JobSnapshot(row[0], *row[3:]) for row in rows}
 
 
-def determine_failed_write_reason(snapshot: JobSnapshot | None, lease: Lease, action: Action) -> Verdict | None:
+def determine_failed_write_reason(
+    snapshot: JobSnapshot | None, lease: Lease, action: Action
+) -> Verdict | None:
     """Work out from a job's current state why a worker's update to the job changed no row.
 
     Return None if the lease is still valid and the row was only locked. Return ALREADY_ACCEPTED if the worker

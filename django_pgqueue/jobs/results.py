@@ -346,7 +346,10 @@ def _get_unique_key_rule(job: Job, task: Task | None) -> KeyRule | None:
     """
     if isinstance(task, PgTask) and isinstance(task.unique_key, str):
         with suppress(InvalidTask):
-            if build_unique_or_limit_key(task.unique_key, task, *get_payload_arguments(job.payload)) == job.unique_key:
+            if (
+                build_unique_or_limit_key(task.unique_key, task, *get_payload_arguments(job.payload))
+                == job.unique_key
+            ):
                 return task.unique_key
     return job.unique_key
 

@@ -182,7 +182,9 @@ class ExhaustedJobFinalizer:
 
         bisect_on_error(
             finalize_job_batch,
-            self._grace.find_leases_past_grace_period({"limit": EXHAUST_BATCH, **build_lease_exclusion_params(held)}),
+            self._grace.find_leases_past_grace_period(
+                {"limit": EXHAUST_BATCH, **build_lease_exclusion_params(held)}
+            ),
             self.row_errors.record_error,
         )
         for job in finished:

@@ -10,7 +10,7 @@ from django.db import DatabaseError
 
 from ..db.errors import RowErrorBackoff, bisect_on_error, is_outage
 from ..db.routing import queue_database
-from ..db.sql import ready_or_blocked_state_sql, fetch_all
+from ..db.sql import fetch_all, ready_or_blocked_state_sql
 
 _SCHEDULED = "j.state = 'scheduled'"
 

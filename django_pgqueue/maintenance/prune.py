@@ -326,7 +326,9 @@ def count_prunable_jobs(rules: Sequence[RetentionRule], *, using: str) -> Counte
     after, size = 0, PREVIEW_PAGE
     while size == PREVIEW_PAGE:
         with connections[using].cursor() as cursor:
-            cursor.execute(statement, {"after": after, "limit": PREVIEW_PAGE, **retention_rules_to_sql_params(rules)})
+            cursor.execute(
+                statement, {"after": after, "limit": PREVIEW_PAGE, **retention_rules_to_sql_params(rules)}
+            )
             groups = cursor.fetchall()
         counts.update({(state, queue): due for state, queue, due, _, _ in groups if due})
         size = sum(group[3] for group in groups)

@@ -56,7 +56,8 @@ def add_health_check_options(parser: CommandParser) -> None:
 def parse_thresholds(options: dict[str, Any]) -> Thresholds:
     """Return the thresholds set by the options, or raise a usage error."""
     durations = {
-        name: parse_seconds(_field_name_to_cli_flag(name), options[name], HEALTH_THRESHOLD) for name in _DURATION_OPTIONS
+        name: parse_seconds(_field_name_to_cli_flag(name), options[name], HEALTH_THRESHOLD)
+        for name in _DURATION_OPTIONS
     }
     return Thresholds(
         **durations, failures=parse_integer("--failures", options["failures"], FAILURE_THRESHOLD)

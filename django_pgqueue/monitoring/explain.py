@@ -21,13 +21,13 @@ from ..models import Job, Prerequisite, Queue
 from ..models.querysets import IS_PAUSED
 from .history import (
     Attempt,
-    RejectedWriteRecord,
     AttemptStatus,
+    ExplanationText,
+    ExplanationValue,
     HistoryEntry,
     JobRecords,
     ModelObjectReference,
-    ExplanationText,
-    ExplanationValue,
+    RejectedWriteRecord,
     build_attempts,
     build_history_entries,
     fetch_job_records,
@@ -98,7 +98,9 @@ def get_job_history(job: Any, *, failures: bool, rejections: bool, events: bool,
         claims=job.generation,
         enqueued_at=job.enqueued_at,
         at=job.clock,
-        waiting_since=get_job_wait_start_time(records, job.generation + 1) if job.state in WAITING_STATES else None,
+        waiting_since=get_job_wait_start_time(records, job.generation + 1)
+        if job.state in WAITING_STATES
+        else None,
         summary=(
             *explain_repeated_claims(records, attempts),
             *explain_current_state(records, prerequisites, using),
@@ -248,7 +250,9 @@ def _get_last_event_actor_and_note(records: JobRecords, kind: EventKind) -> tupl
 def _describe_blocking_limit(key: str, using: str) -> ExplanationText:
     (limit,) = limit_status([key], using=using)
     if not limit.is_known:
-        return _make_explanation(_("blocked: waiting for a worker to check the limit {limit}"), limit=limit.key)
+        return _make_explanation(
+            _("blocked: waiting for a worker to check the limit {limit}"), limit=limit.key
+        )
     reference = ModelObjectReference(model_name="limitstate", key=limit.key)
     if limit.concurrency is not None and limit.active >= limit.concurrency:
         active = (
@@ -313,7 +317,9 @@ def explain_repeated_claims(records: JobRecords, attempts: Sequence[Attempt]) ->
                 "shown": str(len(earlier_attempts)),
             }
         sentences.append(
-            ExplanationText(template=_get_claim_summary_template(all_started, claims, len(earlier_attempts)), parts=parts)
+            ExplanationText(
+                template=_get_claim_summary_template(all_started, claims, len(earlier_attempts)), parts=parts
+            )
         )
     rejections = [
         (rejection, attempt)
@@ -506,7 +512,9 @@ def _describe_rejected_write(rejection: RejectedWriteRecord, attempt: Attempt) -
         later = ExplanationText(template=_("at {at}"), parts={"at": rejection.created_at})
     else:
         later = _("%(time)s later") % {"time": format_duration(rejection.created_at - attempt.ended_at)}
-    return ExplanationText(template=template, parts={"worker": attempt.worker or _("its worker"), "later": later})
+    return ExplanationText(
+        template=template, parts={"worker": attempt.worker or _("its worker"), "later": later}
+    )
 
 
 def _summarize_rejected_writes(rejections: Sequence[tuple[RejectedWriteRecord, Attempt]]) -> ExplanationText:

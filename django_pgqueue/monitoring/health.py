@@ -299,7 +299,9 @@ def find_queue_problems(
     if unserved and no_worker_alive:
         text = _("No worker is alive, and there are jobs in: %(queues)s")
         is_late = any(
-            _get_longest_job_delay(queue) > thresholds.behind_after for queue in queues if queue.name in unserved
+            _get_longest_job_delay(queue) > thresholds.behind_after
+            for queue in queues
+            if queue.name in unserved
         )
         yield Problem(
             severity=Severity.CRITICAL if is_late else Severity.WARNING,
@@ -313,7 +315,8 @@ def find_queue_problems(
             continue
         if queue.health in UNHEALTHY_STATUSES:
             is_late = (
-                queue.health == QueueHealth.UNSERVED and _get_longest_job_delay(queue) > thresholds.behind_after
+                queue.health == QueueHealth.UNSERVED
+                and _get_longest_job_delay(queue) > thresholds.behind_after
             )
             is_critical = is_late or queue.health == QueueHealth.STUCK
             text = _("Queue %(queue)s: %(health)s, %(reason)s")
@@ -364,7 +367,9 @@ def _get_longest_job_delay(queue: QueueOverview) -> timedelta:
     return max(queue.status.oldest_due_age or ZERO_DURATION, queue.status.expired_for or ZERO_DURATION)
 
 
-def find_frequent_failure_problems(groups: Sequence[FailureGroup], thresholds: Thresholds) -> Iterator[Problem]:
+def find_frequent_failure_problems(
+    groups: Sequence[FailureGroup], thresholds: Thresholds
+) -> Iterator[Problem]:
     """Yield a warning for each task that has often failed with the same cause.
 
     Failures are ignored if the affected jobs have since succeeded. Cancellations are ignored too.

@@ -68,7 +68,9 @@ class ModelObjectReference:
         return f"{self.key} ({_(self.state)})" if self.state else self.key
 
 
-ExplanationValue: TypeAlias = "str | int | datetime | ModelObjectReference | ExplanationText | tuple[ExplanationText, ...]"
+ExplanationValue: TypeAlias = (
+    "str | int | datetime | ModelObjectReference | ExplanationText | tuple[ExplanationText, ...]"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,7 +84,9 @@ class ExplanationText:
     parts: Mapping[str, ExplanationValue] = field(default_factory=dict)
 
     def __str__(self) -> str:
-        return self.template.format(**{name: format_explanation_value(part) for name, part in self.parts.items()})
+        return self.template.format(
+            **{name: format_explanation_value(part) for name, part in self.parts.items()}
+        )
 
 
 class AttemptStatus(TextChoices):

@@ -21,9 +21,9 @@ from .status import (
     MAX_SCANNED_ROWS,
     FailureGroup,
     WorkerStatus,
-    is_any_job_owned_by_dead_worker,
     fetch_failure_groups,
     fetch_workers,
+    is_any_job_owned_by_dead_worker,
     queue_status,
 )
 
@@ -118,9 +118,9 @@ def overview(
     invalid_schedules = (
         Schedule.objects.using(using).exclude(error="").order_by("name").values_list("name", "error")
     )
-    has_orphaned_jobs = any(status.expired for status in statuses.values()) or is_any_job_owned_by_dead_worker(
-        worker_statuses, using=using
-    )
+    has_orphaned_jobs = any(
+        status.expired for status in statuses.values()
+    ) or is_any_job_owned_by_dead_worker(worker_statuses, using=using)
     problems = chain(
         health.find_queue_problems(queues, worker_statuses, thresholds),
         health.report_unchecked_queues(len(queues) if more_queues else 0),

@@ -136,7 +136,9 @@ class StatsCollector:
         """Count claimed jobs and record how long they waited."""
         with self._lock:
             for lease in leases:
-                count = self._counts.get((lease.queue, lease.task)) or self._get_or_create_task_counters(lease)
+                count = self._counts.get((lease.queue, lease.task)) or self._get_or_create_task_counters(
+                    lease
+                )
                 count.claimed += 1
                 if (seconds := lease.waited) is not None:
                     if seconds > 0:
@@ -154,7 +156,9 @@ class StatsCollector:
         with self._lock:
             for outcome, verdict, state, _finished_at in results:
                 lease = outcome.lease
-                count = self._counts.get((lease.queue, lease.task)) or self._get_or_create_task_counters(lease)
+                count = self._counts.get((lease.queue, lease.task)) or self._get_or_create_task_counters(
+                    lease
+                )
                 if state == DONE and lease.attempt == 1:  # The common case skips the checks below.
                     count.done += 1
                 elif verdict is None or verdict.is_rejection:

@@ -149,7 +149,9 @@ def get_queryset_database(jobs: QuerySet[Job, Any]) -> str:
     return chosen or queue_database()
 
 
-def validate_datetime_or_delay(run_after: datetime | timedelta, *, name: str = "run_after") -> datetime | timedelta:
+def validate_datetime_or_delay(
+    run_after: datetime | timedelta, *, name: str = "run_after"
+) -> datetime | timedelta:
     """Validate an argument that is either a datetime or a delay from now.
 
     Return a datetime converted to UTC, or a timedelta unchanged. A naive datetime is interpreted in the

@@ -33,10 +33,10 @@ from .base import (
     BulkResult,
     JobReference,
     OperationResult,
+    build_job_unchanged_result,
     get_queryset_database,
     resolve_job_reference,
     summarize_results,
-    build_job_unchanged_result,
     validate_datetime_or_delay,
 )
 from .queues import validate_queue_name
@@ -148,7 +148,9 @@ def reschedule(
     Example:
         `operations.reschedule(42, timedelta(hours=1))`
     """
-    return _resolve_job_and_apply_operation(build_reschedule_operation(validate_datetime_or_delay(run_after)), job, by, using)
+    return _resolve_job_and_apply_operation(
+        build_reschedule_operation(validate_datetime_or_delay(run_after)), job, by, using
+    )
 
 
 def move(
@@ -180,7 +182,9 @@ def move(
     Example:
         `operations.move(42, queue="urgent", priority=10)`
     """
-    return _resolve_job_and_apply_operation(validate_and_build_move_operation(queue, priority), job, by, using)
+    return _resolve_job_and_apply_operation(
+        validate_and_build_move_operation(queue, priority), job, by, using
+    )
 
 
 def revoke_lease(
@@ -213,7 +217,9 @@ def _resolve_job_and_apply_operation(
     job_id, using = resolve_job_reference(job, using)
     if job_id is None:
         return JOB_NOT_FOUND
-    return apply_operation_to_job(operation, job_id, generation=generation, by=str(by), within=LOCK_WAIT, using=using)
+    return apply_operation_to_job(
+        operation, job_id, generation=generation, by=str(by), within=LOCK_WAIT, using=using
+    )
 
 
 def cancel_many(jobs: Jobs, /, *, force: bool = False, by: str = "") -> BulkResult:
@@ -284,7 +290,9 @@ def reschedule_many(jobs: Jobs, /, run_after: datetime | timedelta, *, by: str =
         TypeError: If `jobs` or `run_after` has the wrong type.
         ValueError: If `run_after` is negative or out of range.
     """
-    return _apply_operation_to_queryset(build_reschedule_operation(validate_datetime_or_delay(run_after)), jobs, by)
+    return _apply_operation_to_queryset(
+        build_reschedule_operation(validate_datetime_or_delay(run_after)), jobs, by
+    )
 
 
 def move_many(
@@ -329,7 +337,9 @@ def revoke_lease_many(jobs: Jobs, /, *, by: str = "") -> BulkResult:
 
 def _apply_operation_to_queryset(operation: Operation, jobs: Jobs, by: str) -> BulkResult:
     using = get_queryset_database(jobs)
-    batches = apply_operation_in_batches(operation, iter_job_generations(jobs, using), by=str(by), using=using)
+    batches = apply_operation_in_batches(
+        operation, iter_job_generations(jobs, using), by=str(by), using=using
+    )
     return summarize_results(result for batch in batches for result in batch.values())
 
 
@@ -381,7 +391,9 @@ def delete_many(jobs: Jobs, /, *, by: str = "") -> BulkResult:
     """
     using = get_queryset_database(jobs)
     return summarize_results(
-        _delete_jobs_and_log(array("q", (job_id for job_id, _ in iter_job_generations(jobs, using))), by, using)
+        _delete_jobs_and_log(
+            array("q", (job_id for job_id, _ in iter_job_generations(jobs, using))), by, using
+        )
     )
 
 

@@ -120,7 +120,8 @@ RESCHEDULE = f"""
         SELECT COALESCE(%(at)s::timestamptz, statement_timestamp() + %(delay)s::interval) AS time
     ), held AS {_LOCK_JOBS.format(may="j.state IN ('scheduled', 'blocked', 'ready')")}, changed AS (
         UPDATE django_pgqueue_job AS j
-        SET state = CASE WHEN due.time > statement_timestamp() THEN 'scheduled' ELSE {ready_or_blocked_state_sql("j")} END,
+        SET state = CASE WHEN due.time > statement_timestamp()
+            THEN 'scheduled' ELSE {ready_or_blocked_state_sql("j")} END,
             run_after = due.time, expires_at = {_expires_at_sql("GREATEST(due.time, statement_timestamp())")}
         FROM held, due WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = held.id
         RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents, j.run_after
@@ -259,7 +260,9 @@ def cancel(
     A running job becomes cancelled when its worker stops it or its lease expires. `within` limits the wait
     for the row lock.
     """
-    return apply_operation_to_job(build_cancel_operation(force=force), job_id, by=by, within=within, using=using)
+    return apply_operation_to_job(
+        build_cancel_operation(force=force), job_id, by=by, within=within, using=using
+    )
 
 
 def retry(
@@ -345,7 +348,8 @@ def apply_operation(
         }
         if remaining and operation is RETRY_OPERATION:  # These jobs usually have unique keys.
             cursor.execute(
-                RESERVE_UNIQUE_KEYS.format(wait=_get_skip_locked_clause(wait)), _build_job_selection_params(remaining)
+                RESERVE_UNIQUE_KEYS.format(wait=_get_skip_locked_clause(wait)),
+                _build_job_selection_params(remaining),
             )
             params["placeholder_ids"] = [row[0] for row in cursor.fetchall()]
             results |= _execute_transition(cursor, operation, remaining, params, keys, wait=wait)
@@ -383,7 +387,8 @@ def _execute_transition(
     wait: bool,
 ) -> dict[int, OperationResult]:
     cursor.execute(
-        operation.statement.format(wait=_get_skip_locked_clause(wait)), {**params, **_build_job_selection_params(generations)}
+        operation.statement.format(wait=_get_skip_locked_clause(wait)),
+        {**params, **_build_job_selection_params(generations)},
     )
     results = {}
     finished_ids = []
@@ -470,7 +475,9 @@ def _explain_why_job_is_unchanged(
             gettext_noop("another unfinished job has the same unique key"), state, holder=holder
         )
     if operation is REVOKE_LEASE_OPERATION and is_last_attempt:
-        return build_job_unchanged_result(gettext_noop("the job is in its last attempt; cancel it instead"), state)
+        return build_job_unchanged_result(
+            gettext_noop("the job is in its last attempt; cancel it instead"), state
+        )
     return None
 
 
@@ -597,7 +604,9 @@ def _apply_operation_to_batch(
             results.update(run_with_conflict_retry(lambda: apply(part), using))
         except DatabaseError as error:
             deadline = deadline or time.monotonic() + MAX_BISECT_SECONDS
-            if not is_lock_timeout(error) or (is_unique_key_lock_timeout(error) and time.monotonic() <= deadline):
+            if not is_lock_timeout(error) or (
+                is_unique_key_lock_timeout(error) and time.monotonic() <= deadline
+            ):
                 raise
 
     bisect_on_error(

@@ -538,7 +538,9 @@ class LimitUnblocker:
         Return the waits in seconds. `scope` selects the queues to consider. Limits that need longer than
         MAX_BATCH_WAIT_SECONDS, or whose last check failed, are omitted.
         """
-        delays = get_seconds_until_limits_have_capacity(within=MAX_BATCH_WAIT_SECONDS, **scope, using=self._using)
+        delays = get_seconds_until_limits_have_capacity(
+            within=MAX_BATCH_WAIT_SECONDS, **scope, using=self._using
+        )
         for key in delays.keys() - self._failed_keys - self._check_times.keys():
             self._schedule_limit_check(delays[key], key)
         return [seconds for key, seconds in delays.items() if key not in self._failed_keys]

@@ -424,7 +424,9 @@ def resolve_dependents_on_commit(finished: Collection[int], *, using: str) -> No
     If that fails, the periodic scan by `WorkflowScanner` handles the waiting jobs later.
     """
     if finished:
-        transaction.on_commit(partial(_resolve_and_report_dependents_by_id, list(finished), using), using=using, robust=True)
+        transaction.on_commit(
+            partial(_resolve_and_report_dependents_by_id, list(finished), using), using=using, robust=True
+        )
 
 
 def _resolve_and_report_dependents_by_id(finished: list[int], using: str) -> None:

@@ -50,7 +50,7 @@ from ..constants import (
 from ..exceptions import InvalidPayload
 from ..retry import Backoff, RetryPolicy, get_retry_policy_error
 from ..serialization import encode_headers, load_json_lenient, merge_headers, sanitize_text
-from .arguments import KeyRule, check_task_arguments, check_key_template, iter_validated_calls
+from .arguments import KeyRule, check_key_template, check_task_arguments, iter_validated_calls
 from .limits import Limit, Rate, check_concurrency_and_rate, register_shared_limit
 from .registry import register_aliases, validate_aliases
 from .schedules import Cron, Every, normalize_schedules, register_schedules
@@ -541,7 +541,9 @@ def may_have_option_overrides(payload: str) -> bool:
 def decode_worker_overrides(payload: str) -> dict[str, Any]:
     """Return the lease, backoff and timeout overrides stored in a payload's JSON text."""
     return (
-        decode_option_overrides(load_json_lenient(payload), WORKER_OVERRIDES) if may_have_option_overrides(payload) else {}
+        decode_option_overrides(load_json_lenient(payload), WORKER_OVERRIDES)
+        if may_have_option_overrides(payload)
+        else {}
     )
 
 

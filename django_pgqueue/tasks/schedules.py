@@ -285,7 +285,9 @@ class ScheduleRule:
             if self.interval is not None:
                 return start + self.interval
             occurrence = (
-                self._next_fixed_time_occurrence(start) if self._has_fixed_hour_and_minute else self._next_wildcard_occurrence(start)
+                self._next_fixed_time_occurrence(start)
+                if self._has_fixed_hour_and_minute
+                else self._next_wildcard_occurrence(start)
             )
         except (OverflowError, ValueError):  # The result is outside the range of datetime.
             occurrence = None

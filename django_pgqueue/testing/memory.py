@@ -35,7 +35,12 @@ from ..jobs.progress import serialize_progress
 from ..jobs.results import JobResult, ResultPoller, get_signal_sender, result_from_job
 from ..jobs.store import JobStore, RowLock, get_transaction_id
 from ..log import log_extra, logger
-from ..operations.base import JOB_NOT_FOUND, OperationResult, build_job_changed_result, build_wrong_state_result
+from ..operations.base import (
+    JOB_NOT_FOUND,
+    OperationResult,
+    build_job_changed_result,
+    build_wrong_state_result,
+)
 from ..serialization import ErrorText
 from ..worker.executor import JobExecutor
 from .transactions import tolerate_constraint_violations

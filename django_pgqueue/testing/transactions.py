@@ -17,7 +17,7 @@ from django.db.backends.utils import debug_transaction
 from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 
-from ..db.connections import OUTSIDE_TRANSACTION_HOOK, force_close_connection, connection_needs_replacement
+from ..db.connections import OUTSIDE_TRANSACTION_HOOK, connection_needs_replacement, force_close_connection
 from ..jobs.fence import is_read_only_sql
 from ..worker.cleanup import close_leaked_atomic_blocks
 

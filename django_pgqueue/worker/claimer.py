@@ -18,7 +18,13 @@ from django.db import DatabaseError, connections
 
 from ..constants import MAX_GENERATION, PREFETCH, State
 from ..db.connections import atomic_with_lock_timeout
-from ..db.errors import MAX_TRACKED_ROWS, RowErrorBackoff, bisect_on_error, is_transaction_conflict, is_lock_timeout
+from ..db.errors import (
+    MAX_TRACKED_ROWS,
+    RowErrorBackoff,
+    bisect_on_error,
+    is_lock_timeout,
+    is_transaction_conflict,
+)
 from ..db.notify import notify_after_commit
 from ..jobs.claim import (
     GRACE_AFTER_LOCK_SECONDS,
@@ -33,8 +39,8 @@ from ..log import log_extra, logger
 from ..policies.queues import (
     ClaimCursor,
     QueueSelector,
-    claim_within_limits_skipping_bad_rows,
     claim_within_limits,
+    claim_within_limits_skipping_bad_rows,
     get_queues_at_concurrency_limit,
 )
 from .executor import UnknownTasks

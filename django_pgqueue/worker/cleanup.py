@@ -35,13 +35,13 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from ..db.connections import (
     close_all_connections,
     configure_thread_connections,
+    connection_needs_replacement,
     discard_connection,
     force_close_connection,
-    connection_needs_replacement,
 )
 from ..db.driver import RawConnection, is_idle_connection_lost, ping_and_set_application_name, reset_session
 from ..db.sessions import CONNECTOR, STALE_PID_KEY, ConnectionTracker
-from ..serialization import get_raw_exception_attribute, get_exception_group_members
+from ..serialization import get_exception_group_members, get_raw_exception_attribute
 
 IDLE_TIMEOUT_SECONDS = 60.0
 # A failover or a firewall can drop a connection without closing its socket. Only a round trip detects that.
@@ -253,7 +253,9 @@ class Connector:
         wrapper, entry = self._wrapper, self._entry
         with suppress(Exception):  # A job can break its connection in any way.
             # An iterator that outlives its job would close its cursor inside another job's transaction.
-            if connection_needs_replacement(wrapper) or any(not cursor.closed for cursor in self._server_cursors):
+            if connection_needs_replacement(wrapper) or any(
+                not cursor.closed for cursor in self._server_cursors
+            ):
                 return False
             if wrapper.settings_dict["OPTIONS"].get("pool"):
                 wrapper.close()  # Django's pool calls the reset.
@@ -298,7 +300,9 @@ class Connector:
         is_usable = False
         try:
             if now < entry.expires_at and not is_idle_connection_lost(entry.raw):
-                is_usable = not needs_ping or ping_and_set_application_name(entry.raw, name, timeout=PING_TIMEOUT_SECONDS)
+                is_usable = not needs_ping or ping_and_set_application_name(
+                    entry.raw, name, timeout=PING_TIMEOUT_SECONDS
+                )
         finally:  # The job's timeout can interrupt the ping.
             if not is_usable:
                 entry.raw.close()
@@ -360,7 +364,9 @@ class IdleConnections:
             yield
             return
         stop = threading.Event()
-        closer = threading.Thread(target=self._close_timed_out_idle_connections, args=(stop,), name="pgqueue-idle", daemon=True)
+        closer = threading.Thread(
+            target=self._close_timed_out_idle_connections, args=(stop,), name="pgqueue-idle", daemon=True
+        )
         closer.start()
         with self._lock:
             self._capacity += slots * MAX_IDLE_PER_SLOT

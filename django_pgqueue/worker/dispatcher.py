@@ -162,7 +162,9 @@ class Dispatcher:
         towards `--max-tasks`.
         """
         saved = [outcome for outcome in outcomes if outcome.lease.key in accepted]
-        return self._drop_leases_and_report_outcomes(resolve_write_results(saved, accepted, using=self._using))
+        return self._drop_leases_and_report_outcomes(
+            resolve_write_results(saved, accepted, using=self._using)
+        )
 
     def handle_unaccepted_outcomes(
         self, outcomes: list[AttemptOutcome], accepted: AcceptedWrites, *, is_stopping: bool
@@ -182,7 +184,9 @@ class Dispatcher:
             self._registry.requeue_outcomes(unaccepted)
             raise
         unresolved = [result.outcome for result in results if result.busy]
-        self._registry.requeue_outcomes(self._unsaved.keep_failed_writes_for_retry(unresolved, is_stopping=is_stopping))
+        self._registry.requeue_outcomes(
+            self._unsaved.keep_failed_writes_for_retry(unresolved, is_stopping=is_stopping)
+        )
         return self._drop_leases_and_report_outcomes([result for result in results if not result.busy])
 
     def _drop_leases_and_report_outcomes(self, results: Sequence[WriteResult]) -> int:
@@ -280,7 +284,9 @@ class UnsavedOutcomes:
             due = due[:UNSAVED_RETRY_BATCH_SIZE]
         self._registry.requeue_outcomes([self._outcomes.pop(key) for key in due])
 
-    def keep_failed_writes_for_retry(self, outcomes: Sequence[AttemptOutcome], *, is_stopping: bool) -> list[AttemptOutcome]:
+    def keep_failed_writes_for_retry(
+        self, outcomes: Sequence[AttemptOutcome], *, is_stopping: bool
+    ) -> list[AttemptOutcome]:
         """Keep the job outcomes whose write raised a database error, to retry them after a delay.
 
         Return the remaining outcomes, which the caller can retry immediately.

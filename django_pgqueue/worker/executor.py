@@ -60,8 +60,8 @@ from ..retry import next_delay
 from ..serialization import (
     decode_payload,
     encode_result,
-    get_raw_exception_attribute,
     get_loggable_exception,
+    get_raw_exception_attribute,
     render_exception,
 )
 from ..tasks import registry
@@ -236,7 +236,9 @@ class JobExecutor:
         # Any attribute access on the exception, even isinstance(), can run the job's code.
         except BaseException:
             outcome = (
-                None if job.outcome_flags.abandoned else self._build_failure_outcome(error, job, FailureKind.ERROR)
+                None
+                if job.outcome_flags.abandoned
+                else self._build_failure_outcome(error, job, FailureKind.ERROR)
             )
         if outcome is None or outcome.state != State.FAILED or job.may_be_lost or job.outcome_flags.decided:
             return outcome  # Logged after the outcome is saved.
@@ -321,7 +323,9 @@ class JobExecutor:
             kind = FailureKind.CRASHED
         return self._build_failure_outcome(error, job, kind)
 
-    def _build_failure_outcome(self, error: BaseException, job: ClaimedJob, kind: FailureKind) -> AttemptOutcome:
+    def _build_failure_outcome(
+        self, error: BaseException, job: ClaimedJob, kind: FailureKind
+    ) -> AttemptOutcome:
         """Build the outcome of a failed attempt, including the delay before the job is retried.
 
         This never raises, even if the exception's class has broken methods or attributes.

@@ -197,7 +197,9 @@ class Heartbeat:
             if rejection.current_job_state == State.DONE:
                 jobs_by_key[rejection.key].record_job_seen_as_done()
         lost = [
-            rejection for rejection in result.lost if not _has_job_finished(jobs_by_key[rejection.key], rejection)
+            rejection
+            for rejection in result.lost
+            if not _has_job_finished(jobs_by_key[rejection.key], rejection)
         ]
         self._unsaved_rejections += lost
         for rejection in lost:
@@ -222,7 +224,9 @@ class Heartbeat:
             written.add(report[0].key)  # An error, for example in a trigger, must not affect any job.
 
         bisect_on_error(
-            write_progress_batch, [(job.lease, progress) for job, progress in unsaved.values()], discard_progress_report
+            write_progress_batch,
+            [(job.lease, progress) for job, progress in unsaved.values()],
+            discard_progress_report,
         )
         for job, progress in [unsaved[key] for key in written]:
             job.lease_state.progress = progress

@@ -258,7 +258,9 @@ class CancellationHandler:
                 del self._pending[job]
 
     def _fetch_cancel_requests(self) -> None:
-        jobs_by_key = {item.lease.key: item for item in self._registry.get_jobs() if not _has_job_finished(item)}
+        jobs_by_key = {
+            item.lease.key: item for item in self._registry.get_jobs() if not _has_job_finished(item)
+        }
         self._delivered = {
             item: forced for item, forced in self._delivered.items() if item.lease.key in jobs_by_key
         }

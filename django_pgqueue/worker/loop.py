@@ -16,7 +16,7 @@ from functools import partial
 from django.db import DatabaseError, OperationalError
 
 from ..constants import State
-from ..db.errors import first_line, is_transaction_conflict, is_lock_timeout
+from ..db.errors import first_line, is_lock_timeout, is_transaction_conflict
 from ..db.readiness import find_database_problem
 from ..jobs.claim import GRACE_AFTER_LOCK_SECONDS
 from ..jobs.lease import ClaimedJob, Lease, uptime
@@ -28,7 +28,7 @@ from ..maintenance.promote import JobPromoter
 from ..policies.limits import LimitUnblocker
 from ..policies.schedules import Scheduler
 from ..policies.workflows import WorkflowScanner
-from .claimer import MAX_PREFETCH_WAIT_SECONDS, WorkerCapacity, Claimer, ClaimSize
+from .claimer import MAX_PREFETCH_WAIT_SECONDS, Claimer, ClaimSize, WorkerCapacity
 from .dispatcher import Dispatcher, DispatchResult
 from .executor import JobExecutor
 from .leases import LeaseRegistry
@@ -171,7 +171,9 @@ class WorkerLoop:
 
         Statements are allowed less time once the shutdown timeout has passed.
         """
-        self.service.disconnect_if_stuck(SHUTDOWN_STATEMENT_SECONDS if self._graceful_shutdown.has_timed_out else None)
+        self.service.disconnect_if_stuck(
+            SHUTDOWN_STATEMENT_SECONDS if self._graceful_shutdown.has_timed_out else None
+        )
 
     # The steps of run(), in order.
 
@@ -183,7 +185,9 @@ class WorkerLoop:
         starts the timeout only once all jobs have finished. It can also start the short period in which a
         stopping worker still unblocks jobs that wait for a limit.
         """
-        if not self._stopping.is_set() or not self._graceful_shutdown.is_complete(during_outage=self._outage.is_active):
+        if not self._stopping.is_set() or not self._graceful_shutdown.is_complete(
+            during_outage=self._outage.is_active
+        ):
             return False
         # Stay to unblock the jobs that were waiting for this worker's last jobs, if the database is available.
         return self._outage.is_active or not (

@@ -24,7 +24,12 @@ from ..jobs.lease import LeaseKey
 from ..log import log_extra, logger
 from ..maintenance.expire import ExhaustedJobFinalizer, JobExpirer
 from ..maintenance.promote import JobPromoter
-from ..maintenance.prune import JobPruner, HistoryRecordPruner, get_all_retention_rules, get_history_retention_period
+from ..maintenance.prune import (
+    HistoryRecordPruner,
+    JobPruner,
+    get_all_retention_rules,
+    get_history_retention_period,
+)
 from ..models import Event, Rejection
 from ..monitoring.stats import FLUSH_SECONDS, StatsCollector, StatsFlusher, StatsPruner
 from ..policies.limits import BlockedJobScanner, LimitStatePruner

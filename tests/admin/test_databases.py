@@ -51,9 +51,7 @@ def test_admin_pages_and_actions_use_the_configured_queue_database(
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-def test_schedule_admin_uses_the_configured_queue_database(
-    superuser_client: Client, settings: Any
-) -> None:
+def test_schedule_admin_uses_the_configured_queue_database(superuser_client: Client, settings: Any) -> None:
     settings.DATABASE_ROUTERS = [f"{__name__}.OtherDatabaseRouter"]
     url = "/admin/django_pgqueue/schedule/"
     form_data = {"name": "nightly", "task": "testproject.shop.tasks.send_receipt", "rule": "0 3 * * *"}

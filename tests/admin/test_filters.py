@@ -84,9 +84,7 @@ def test_age_filter_matches_the_age_shown_in_the_job_list(
     assert len(listed(superuser_client, "age=what")) == 6
 
 
-def test_worker_filter_lists_running_jobs_oldest_first(
-    superuser_client: Client, make_job: MakeJob
-) -> None:
+def test_worker_filter_lists_running_jobs_oldest_first(superuser_client: Client, make_job: MakeJob) -> None:
     """The filter matches only the worker that claimed the job most recently."""
     mine = [make_job("running", worker_ids=["b", "a"]), make_job("running", worker_ids=["a"])]
     make_job("running", worker_ids=["a", "b"])

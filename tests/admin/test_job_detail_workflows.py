@@ -97,7 +97,9 @@ def test_page_of_manually_cancelled_job_does_not_blame_a_prerequisite(superuser_
     assert "cancelled: " not in get_page_text(superuser_client.get(get_job_url(last)))
 
 
-def test_page_shows_job_waiting_first_for_its_prerequisite_then_for_its_limit(superuser_client: Client) -> None:
+def test_page_shows_job_waiting_first_for_its_prerequisite_then_for_its_limit(
+    superuser_client: Client,
+) -> None:
     first, last = chain(fetch.s(), limited.s()).enqueue()
     assert f"blocked: waiting for job {first.id}" in get_page_text(superuser_client.get(get_job_url(last)))
     consumer.complete(claim_one())

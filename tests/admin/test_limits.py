@@ -135,7 +135,9 @@ def test_form_rejects_invalid_limit_overrides(
     assert list(response.context["adminform"].form.errors) == list(wrong)
 
 
-def test_saving_form_does_not_overwrite_concurrent_change_to_limit(superuser_client: Client, blocked_job: Job) -> None:
+def test_saving_form_does_not_overwrite_concurrent_change_to_limit(
+    superuser_client: Client, blocked_job: Job
+) -> None:
     operations.set_limit(KEY, concurrency=3)
     shown = get_form_data(superuser_client.get(PAGE))
     operations.set_limit(KEY, concurrency=0, by="anna")

@@ -59,7 +59,9 @@ def count_buffers(statements: list[str]) -> int:
 
 
 @pytest.mark.slow
-def test_admin_pages_read_few_database_blocks_with_200k_jobs(superuser_client: Client, large_queue: None) -> None:
+def test_admin_pages_read_few_database_blocks_with_200k_jobs(
+    superuser_client: Client, large_queue: None
+) -> None:
     with connection.cursor() as cursor:
         cursor.execute("SELECT min(id), max(id) FROM django_pgqueue_job")
         first, last = cursor.fetchone()

@@ -37,7 +37,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("term", EXPECTED_PAGES)
-def test_docs_search_ranks_expected_guide_in_top_three_results(browser: Browser, site: Path, term: str) -> None:
+def test_docs_search_ranks_expected_guide_in_top_three_results(
+    browser: Browser, site: Path, term: str
+) -> None:
     with browser.new_context() as context:
         page = context.new_page()
         page.goto(f"{(site / 'search.html').as_uri()}?q={term}")

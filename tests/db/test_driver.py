@@ -88,7 +88,9 @@ def test_invalidated_prepared_statement_is_prepared_again_at_transaction_start(a
     assert run_with_prepared_statements(work) == [1, 2, 2]
 
 
-def test_prepared_statement_invalidated_mid_transaction_causes_transaction_retry(add_column: AddColumn) -> None:
+def test_prepared_statement_invalidated_mid_transaction_causes_transaction_retry(
+    add_column: AddColumn,
+) -> None:
     runs: list[int] = []
 
     def block() -> int:
@@ -313,7 +315,9 @@ def test_connection_is_not_reused_if_psycopg_lacks_a_private_attribute(name: str
         ({"_check": None}, {"_check": driver.check_pooled_connection}),
     ],
 )
-def test_connection_pool_health_check_is_added_only_if_supported_and_not_configured(before: dict, after: dict) -> None:
+def test_connection_pool_health_check_is_added_only_if_supported_and_not_configured(
+    before: dict, after: dict
+) -> None:
     pool = SimpleNamespace(**before)
     driver.install_pool_health_check(pool)
     assert vars(pool) == after

@@ -48,7 +48,9 @@ def fresh_connection() -> Iterator[None]:
 @pytest.mark.parametrize(
     ("lease", "expected"), [(0.1, 10), (10, 10), (30, 30), (60, 60), (3600, 60), (365 * 86400, 60)]
 )
-def test_network_timeout_equals_lease_duration_clamped_to_10_to_60_seconds(lease: float, expected: int) -> None:
+def test_network_timeout_equals_lease_duration_clamped_to_10_to_60_seconds(
+    lease: float, expected: int
+) -> None:
     assert get_client_timeout(timedelta(seconds=lease)) == timedelta(seconds=expected)
     keepalives = {
         name: int(value) for name, value in get_keepalive_settings(timedelta(seconds=lease)).items()

@@ -69,7 +69,9 @@ def test_job_ids_follow_input_order_not_unique_key_order(monkeypatch: pytest.Mon
     assert ids == sorted(ids)
 
 
-def test_last_item_with_same_unique_key_replaces_job_unless_it_is_running(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_last_item_with_same_unique_key_replaces_job_unless_it_is_running(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     running = bill.enqueue(1, "running")
     claim(worker="A")
     waiting = bill.enqueue(2, "old")

@@ -360,7 +360,9 @@ def test_job_stays_running_if_commit_never_reaches_database(context):
 
 
 @pytest.mark.parametrize("abandoned", [False, True])
-def test_unconfirmed_commit_is_rechecked_until_database_responds_or_worker_gives_up(abandoned, context, monkeypatch):
+def test_unconfirmed_commit_is_rechecked_until_database_responds_or_worker_gives_up(
+    abandoned, context, monkeypatch
+):
     calls = []
 
     def raise_unavailable(*args, **kwargs):

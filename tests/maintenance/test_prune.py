@@ -13,7 +13,12 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue import consumer
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs import claim
-from django_pgqueue.maintenance.prune import JobPruner, HistoryRecordPruner, count_prunable_jobs, get_retention_rules
+from django_pgqueue.maintenance.prune import (
+    HistoryRecordPruner,
+    JobPruner,
+    count_prunable_jobs,
+    get_retention_rules,
+)
 from django_pgqueue.models import Effect, Event, Failure, Job, Rejection, Worker
 from tests.support.rows import (
     DAY,

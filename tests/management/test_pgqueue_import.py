@@ -263,7 +263,9 @@ def test_rows_with_same_unique_key_are_deduplicated(source_model: Any) -> None:
     assert (source_model.objects.count(), Job.objects.count()) == (0, 1)
 
 
-def test_imported_job_keeps_its_backend_or_falls_back_to_that_of_its_task(source_model: Any, settings: Any) -> None:
+def test_imported_job_keeps_its_backend_or_falls_back_to_that_of_its_task(
+    source_model: Any, settings: Any
+) -> None:
     backend = django_settings.TASKS["default"]
     enqueue_in_source(echo, "a")
     source_model.objects.update(backend_name="second")
@@ -300,7 +302,9 @@ def test_missing_app_or_backend_is_usage_error(settings: Any) -> None:
 
 
 @pytest.mark.slow
-def test_import_while_old_workers_run_neither_loses_nor_duplicates_jobs(source_model: Any, tmp_path: Path) -> None:
+def test_import_while_old_workers_run_neither_loses_nor_duplicates_jobs(
+    source_model: Any, tmp_path: Path
+) -> None:
     """Two `db_worker` processes claim rows while the import runs."""
     (tmp_path / "source_settings.py").write_text(
         f"""

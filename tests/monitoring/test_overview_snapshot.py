@@ -90,7 +90,9 @@ def test_long_held_database_snapshot_is_reported_as_a_problem(
     snapshot = OldestSnapshot(
         holder="slot", name="left", since=since, transactions=transactions, all_sessions_visible=True
     )
-    found = [(problem.text, problem.hint) for problem in find_old_snapshot_problems(snapshot, NOW, Thresholds())]
+    found = [
+        (problem.text, problem.hint) for problem in find_old_snapshot_problems(snapshot, NOW, Thresholds())
+    ]
     text = f"The slot left has held back VACUUM for {span}, which slows down claims"
     assert found == (
         [(text, "release the snapshot: SELECT pg_drop_replication_slot('left')")] if span else []

@@ -6,7 +6,12 @@ from datetime import timedelta
 
 import pytest
 
-from django_pgqueue.monitoring.stats import BUCKET_COUNT, DURATION_BOUNDS, get_histogram_bucket_index, quantile
+from django_pgqueue.monitoring.stats import (
+    BUCKET_COUNT,
+    DURATION_BOUNDS,
+    get_histogram_bucket_index,
+    quantile,
+)
 
 
 def test_bucket_upper_bounds_are_inclusive() -> None:

@@ -217,7 +217,9 @@ def test_lost_lease_or_timeout_sets_span_error_type(traces: SpanRecorder, kind: 
 @pytest.mark.parametrize(
     "headers", [{"traceparent": 42}, {"traceparent": "x"}, {"note": "x" * (MAX_HEADERS_BYTES - 20)}]
 )
-def test_job_with_invalid_or_full_headers_still_runs_without_span_link(traces: SpanRecorder, headers: Any) -> None:
+def test_job_with_invalid_or_full_headers_still_runs_without_span_link(
+    traces: SpanRecorder, headers: Any
+) -> None:
     own = greet.using(headers=headers)
     if "note" in headers:
         with traces.span("request"):

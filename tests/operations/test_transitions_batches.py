@@ -22,7 +22,9 @@ INSERT = "INSERT INTO django_pgqueue_job (task, unique_key) VALUES ('shop.tasks.
 def apply_to_all_jobs(operation: Operation, within: timedelta = timedelta(0)) -> Counter[str]:
     """Apply the operation to all jobs and count the result messages."""
     job_keys = transitions.iter_job_generations(Job.objects.all(), "default")
-    batches = transitions.apply_operation_in_batches(operation, job_keys, by="", using="default", within=within)
+    batches = transitions.apply_operation_in_batches(
+        operation, job_keys, by="", using="default", within=within
+    )
     return Counter(reply.message for replies in batches for reply in replies.values())
 
 
@@ -112,7 +114,9 @@ def test_batches_commit_separately_unless_inside_transaction(
 ) -> None:
     monkeypatch.setattr(transitions, "BATCH_SIZE", 2)
     job_keys = [(job_id, 0) for job_id in new_jobs(4)]
-    batches = transitions.apply_operation_in_batches(build_cancel_operation(), job_keys, by="", using="default")
+    batches = transitions.apply_operation_in_batches(
+        build_cancel_operation(), job_keys, by="", using="default"
+    )
     next(batches)
     assert DatabaseThread(lambda: Job.objects.filter(state="cancelled").count()).result() == 2
     with transaction.atomic():

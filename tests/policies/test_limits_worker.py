@@ -36,7 +36,11 @@ def dispatch(unblocker: LimitUnblocker, *outcomes: AttemptOutcome) -> UnblockRes
 def test_jobs_without_limit_need_no_extra_query(lease: Lease, django_assert_num_queries) -> None:
     unblocker = LimitUnblocker(using="default")
     with django_assert_num_queries(0):
-        assert unblocker.collect_limit_keys_to_check([]) == unblocker.collect_limit_keys_to_check([AttemptOutcome.done(lease)]) == []
+        assert (
+            unblocker.collect_limit_keys_to_check([])
+            == unblocker.collect_limit_keys_to_check([AttemptOutcome.done(lease)])
+            == []
+        )
     assert unblocker.recheck_in is None
     assert not unblocker.should_delay_shutdown()
 
@@ -172,7 +176,10 @@ def test_batch_worker_waits_for_rate_limited_job_only_if_it_can_run_it_soon(
     new_job(state="blocked", limit_key="key", limit_rate=1 / seconds, limit_burst=1)
     LimitState.objects.create(key="key", rate=1 / seconds, burst=1, tokens=0)
     unblocker = LimitUnblocker(using="default")
-    assert bool(unblocker.schedule_checks_for_blocked_jobs({"queues": queues, "excluded": excluded})) is should_wait
+    assert (
+        bool(unblocker.schedule_checks_for_blocked_jobs({"queues": queues, "excluded": excluded}))
+        is should_wait
+    )
     if should_wait:
         assert seconds - 10 < unblocker.recheck_in <= seconds
 

@@ -103,7 +103,9 @@ def test_claim_from_unlimited_queues_uses_one_query() -> None:
 
 
 @pytest.mark.parametrize("waiting", [{}, {"state": "blocked", "limit_key": "key", "limit_concurrency": 1}])
-def test_batch_worker_exits_when_another_worker_uses_up_queue_concurrency_limit(waiting: dict[str, object]) -> None:
+def test_batch_worker_exits_when_another_worker_uses_up_queue_concurrency_limit(
+    waiting: dict[str, object],
+) -> None:
     """Otherwise, batch workers started by cron would pile up behind one long job."""
     new_job(queue="few", task=TASK)
     operations.set_queue_concurrency("few", 1)

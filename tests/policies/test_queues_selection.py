@@ -132,7 +132,9 @@ def test_scan_for_expired_jobs_does_not_change_which_queue_is_served_next(monkey
 
 
 @pytest.mark.slow
-def test_claim_resumes_from_last_position_only_while_long_transaction_slows_scan(harness: ProcessHarness) -> None:
+def test_claim_resumes_from_last_position_only_while_long_transaction_slows_scan(
+    harness: ProcessHarness,
+) -> None:
     def get_positions_after_claim() -> dict:
         cursor = ClaimCursor(using="default")
         claimed = jobs_claim.claim(worker="A", queues=["default"], after=cursor.begin_claim())

@@ -50,8 +50,14 @@ def states() -> list[str]:
     return list(Job.objects.order_by("pk").values_list("state", flat=True))
 
 
-def test_finishing_job_without_dependents_triggers_no_dependency_check(resolver: DependencyResolver, lease: Lease) -> None:
-    assert resolver.get_pending_dependency_check([]) is resolver.get_pending_dependency_check([AttemptOutcome.done(lease)]) is None
+def test_finishing_job_without_dependents_triggers_no_dependency_check(
+    resolver: DependencyResolver, lease: Lease
+) -> None:
+    assert (
+        resolver.get_pending_dependency_check([])
+        is resolver.get_pending_dependency_check([AttemptOutcome.done(lease)])
+        is None
+    )
     assert not resolver.has_pending_checks
 
 
@@ -83,7 +89,9 @@ def test_dependents_are_unblocked_after_lost_commit_acknowledgement(resolver: De
     assert (resolver.has_pending_checks, states()) == (False, ["done", "ready"])
 
 
-def test_dependents_of_failed_job_are_cancelled_after_its_failure_is_saved(resolver: DependencyResolver) -> None:
+def test_dependents_of_failed_job_are_cancelled_after_its_failure_is_saved(
+    resolver: DependencyResolver,
+) -> None:
     chain(plain.s(), plain.s(), plain.s()).enqueue()
     lease = claim_one()
     assert consumer.fail(lease, ValueError("no")) == Verdict.ACCEPTED

@@ -39,11 +39,17 @@ def test_key_template_substitutes_only_named_parameters() -> None:
     """A key passed to using() may contain untrusted text."""
     for text in ("{ {} {0} {nobody} {order.real} {order!r} {order:>9} %s }", "{rest}{extra}{args}"):
         assert build_unique_or_limit_key(text, send, (1,), {}) == text
-    assert build_unique_or_limit_key("{first}{rest}{extra}{more}", gather, (1, 2, 3), {"more": 4}) == "1{rest}{extra}{more}"
+    assert (
+        build_unique_or_limit_key("{first}{rest}{extra}{more}", gather, (1, 2, 3), {"more": 4})
+        == "1{rest}{extra}{more}"
+    )
 
 
 def test_key_function_receives_arguments_and_may_return_none() -> None:
-    assert build_unique_or_limit_key(lambda order, tenant: f"{order}/{tenant}", send, (1,), {"tenant": "acme"}) == "1/acme"
+    assert (
+        build_unique_or_limit_key(lambda order, tenant: f"{order}/{tenant}", send, (1,), {"tenant": "acme"})
+        == "1/acme"
+    )
     assert build_unique_or_limit_key(lambda order: None, send, (1,), {}) is None
 
 

@@ -118,7 +118,10 @@ def test_invalid_limit_raises_at_task_definition(options: Any, message: str) -> 
     [
         (lambda: Rate(0), "^Rate count must be between 1 and"),
         (lambda: Rate(1.5), "^Rate count must be an integer, not 1.5"),  # type: ignore[arg-type]
-        (lambda: Rate(1, per=60), r"^Rate[(]per=…[)] must be a datetime.timedelta, not 60[.] For example, use"),  # type: ignore[arg-type]
+        (
+            lambda: Rate(1, per=60),
+            r"^Rate[(]per=…[)] must be a datetime.timedelta, not 60[.] For example, use",
+        ),  # type: ignore[arg-type]
         (lambda: Rate(1, per=-MINUTE), "^Rate[(]per=…[)] must be between 0:00:00.001000 and"),
         (lambda: Rate(1, burst=0), "^Rate burst must be between 1 and"),
         (lambda: Limit("a"), r"^Limit\('a'\) requires concurrency"),

@@ -129,7 +129,10 @@ def test_redeclaring_task_replaces_its_schedules() -> None:
         ),
         (Cron("0 3 * * *", kwargs={"days": {1}}), r"kwargs\['days'\] is a builtins.set; JSON supports"),
         (Cron("0 3 * * *", kwargs=[1]), r"kwargs must be a dict, not \[1\]"),  # type: ignore[arg-type]
-        (Every(15), r"Every[(][)] takes a timedelta of whole seconds, such as timedelta\(minutes=15\), not 15"),  # type: ignore[arg-type]
+        (
+            Every(15),
+            r"Every[(][)] takes a timedelta of whole seconds, such as timedelta\(minutes=15\), not 15",
+        ),  # type: ignore[arg-type]
         (Every(timedelta(milliseconds=1500)), "Every[(][)] takes a timedelta of whole seconds"),
         (Every(timedelta()), "an interval must be 1 second to 3650 days"),
         (Every(-MINUTES), "is not a valid schedule"),

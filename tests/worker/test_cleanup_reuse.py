@@ -411,7 +411,9 @@ def test_connections_expire_early_only_if_they_are_read_only(monkeypatch: pytest
     assert len(set(run(get_backend_pid, get_backend_pid))) == 2
 
 
-def test_job_that_switches_database_does_not_reuse_connection_to_old_database(persistent_connections: None) -> None:
+def test_job_that_switches_database_does_not_reuse_connection_to_old_database(
+    persistent_connections: None,
+) -> None:
     def switch() -> object:
         connection.settings_dict["NAME"] = "postgres"
         return fetch_all("SELECT current_database()")

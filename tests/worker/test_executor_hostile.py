@@ -24,7 +24,9 @@ RECORDED = {
 }
 
 
-def test_worker_records_and_logs_exceptions_that_cannot_be_formatted(harness: ProcessHarness, start: StartWorker) -> None:
+def test_worker_records_and_logs_exceptions_that_cannot_be_formatted(
+    harness: ProcessHarness, start: StartWorker
+) -> None:
     jobs = {
         (name, *args): harness.enqueue(f"{hostile.__name__}.{name}", *args, max_attempts=1)
         for name, *args in product([*RECORDED, "raise_after_completion"], hostile.MEMBERS, [False, True])

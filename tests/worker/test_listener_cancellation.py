@@ -79,7 +79,9 @@ def test_cancellation_check_runs_no_query_without_jobs(harness: CancellationHarn
     assert harness.process() == 0
 
 
-def test_one_query_finds_all_cancel_requests_and_each_job_is_cancelled_once(harness: CancellationHarness) -> None:
+def test_one_query_finds_all_cancel_requests_and_each_job_is_cancelled_once(
+    harness: CancellationHarness,
+) -> None:
     target, _, other = harness.claim_job(), harness.claim_job(), harness.claim_job()
     request_cancellation(target)
     request_cancellation(other, by_force=True)
@@ -104,7 +106,9 @@ def test_forced_cancellation_is_applied_after_unforced_request(harness: Cancella
     assert harness.calls == [(claimed_job.lease.job_id, False), (claimed_job.lease.job_id, True)]
 
 
-def test_cancellation_that_cannot_be_applied_yet_is_retried_without_another_query(harness: CancellationHarness) -> None:
+def test_cancellation_that_cannot_be_applied_yet_is_retried_without_another_query(
+    harness: CancellationHarness,
+) -> None:
     harness.answers = [CancelStatus.DEFERRED, CancelStatus.DEFERRED]
     request_cancellation(harness.claim_job())
     harness.handler.request_check()
@@ -182,7 +186,9 @@ def test_interrupted_job_is_recorded_as_cancelled(harness: CancellationHarness, 
     )
 
 
-def test_job_cancelled_before_it_starts_records_no_failure_and_uses_no_attempt(harness: CancellationHarness) -> None:
+def test_job_cancelled_before_it_starts_records_no_failure_and_uses_no_attempt(
+    harness: CancellationHarness,
+) -> None:
     claimed_job = harness.claim_job()
     request_cancellation(claimed_job)
     harness.answers = [CancelStatus.DEQUEUED]

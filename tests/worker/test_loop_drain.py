@@ -93,7 +93,9 @@ def test_releasing_running_job_at_shutdown_records_event(harness: ProcessHarness
     assert row["started_at"] < event["created_at"] < row["last_attempted_at"]
 
 
-def test_shutdown_releases_unstarted_jobs_without_recording_events(harness: ProcessHarness, start: StartWorker) -> None:
+def test_shutdown_releases_unstarted_jobs_without_recording_events(
+    harness: ProcessHarness, start: StartWorker
+) -> None:
     """Short jobs enable prefetching, so several claimed jobs are waiting for the only slot at shutdown."""
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "1", "--shutdown-timeout", "30")
     harness.enqueue_many("noop", 200)

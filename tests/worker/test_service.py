@@ -117,7 +117,9 @@ def test_service_thread_reports_busy_only_while_running_an_operation(service: Se
     assert service.busy_since is None
 
 
-def test_connection_with_stuck_query_is_closed(service: ServiceThread, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connection_with_stuck_query_is_closed(
+    service: ServiceThread, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(module, "STUCK_SECONDS", 0.3)
     finished = threading.Event()
 

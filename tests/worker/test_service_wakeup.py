@@ -71,7 +71,9 @@ def test_concurrent_wakeups_are_never_lost(socket_pair) -> None:
     assert time.monotonic() - start_time < LONG
 
 
-def test_setting_event_writes_to_wakeup_pipe_only_while_a_thread_waits_on_a_socket(socket_pair, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_setting_event_writes_to_wakeup_pipe_only_while_a_thread_waits_on_a_socket(
+    socket_pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
     _, receiver = socket_pair
     written: list[bytes] = []
     write = os.write

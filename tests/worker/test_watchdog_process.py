@@ -80,7 +80,9 @@ def test_long_watchdog_pause_counts_as_only_one_check_interval() -> None:
     assert simulate_ticks(1, wakes=1_000_000, states=RUNS, share=10_000).seconds == TICK_SECONDS
 
 
-def test_watchdog_does_not_monitor_worker_until_worker_first_pings_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watchdog_does_not_monitor_worker_until_worker_first_pings_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     parents = iter([1, 1, 1, 0])
     samples: list[int] = []
     reader, writer = os.pipe()

@@ -106,7 +106,9 @@ def _check_health(options: dict[str, Any]) -> tuple[ExitCode, str]:
     problems = [
         problem for problem in overview.problems if names is None or problem.kind in QUEUE_PROBLEM_KINDS
     ]
-    return _summarize_problems(problems) if problems else (ExitCode.OK, _format_job_and_worker_counts(overview))
+    return (
+        _summarize_problems(problems) if problems else (ExitCode.OK, _format_job_and_worker_counts(overview))
+    )
 
 
 def _find_unknown_queue(overview: Overview) -> str | None:

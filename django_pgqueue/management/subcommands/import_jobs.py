@@ -168,7 +168,10 @@ def count_running_source_rows(rows: models.QuerySet[Any]) -> Counter[ImportRepor
     reason = "The job is running in django-tasks-db, or its worker crashed."
     running = rows.filter(status=RUNNING_STATUS).order_by().values_list("queue_name", "task_path")
     return Counter(
-        {ImportReportGroupKey(queue, task, reason): count for queue, task, count in running.annotate(Count("pk"))}
+        {
+            ImportReportGroupKey(queue, task, reason): count
+            for queue, task, count in running.annotate(Count("pk"))
+        }
     )
 
 

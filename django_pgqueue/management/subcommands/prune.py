@@ -10,8 +10,8 @@ from django.db.models.functions import Now
 
 from ...db.connections import enable_autocommit
 from ...maintenance.prune import (
-    JobPruner,
     HistoryRecordPruner,
+    JobPruner,
     RetentionRule,
     count_prunable_jobs,
     get_all_retention_rules,
@@ -62,7 +62,9 @@ class Command(QueueCommand):
             jobs = _run_pruner_until_done(JobPruner(using=using, rules=rules, wait=True))
             events, rejections = (
                 _run_pruner_until_done(
-                    HistoryRecordPruner(records=model, using=using, keep=get_history_retention_period(rules), wait=True)
+                    HistoryRecordPruner(
+                        records=model, using=using, keep=get_history_retention_period(rules), wait=True
+                    )
                 )
                 for model in RECORD_MODELS
             )
@@ -74,7 +76,8 @@ class Command(QueueCommand):
         for (state, queue), count in sorted(counts.items()):
             self.stdout.write(f"{count:>10} {state} in queue {queue}")
         events, rejections = (
-            _count_records_past_retention(model, get_history_retention_period(rules), using) for model in RECORD_MODELS
+            _count_records_past_retention(model, get_history_retention_period(rules), using)
+            for model in RECORD_MODELS
         )
         self.stdout.write(f"Would delete {_format_deletion_totals(counts.total(), events, rejections)}.")
 

@@ -83,7 +83,9 @@ class Command(QueueCommand):
                 return
             enable_autocommit(using)
             try:
-                statuses = [self._apply_action_to_queue(action, name, using, options) for name in dict.fromkeys(names)]
+                statuses = [
+                    self._apply_action_to_queue(action, name, using, options) for name in dict.fromkeys(names)
+                ]
             except (TypeError, ValueError) as error:
                 raise usage_error(str(error)) from None
         self._print_table(statuses)
@@ -96,7 +98,9 @@ class Command(QueueCommand):
                     " Run: manage.py pgqueue queues resume '*'"
                 )
 
-    def _apply_action_to_queue(self, action: str, name: str, using: str, options: dict[str, Any]) -> QueueStatus:
+    def _apply_action_to_queue(
+        self, action: str, name: str, using: str, options: dict[str, Any]
+    ) -> QueueStatus:
         if action == "pause":
             until = None if options["until"] is None else parse_time("--until", options["until"])
             return operations.pause_queue(

@@ -150,7 +150,9 @@ def _expand_schedule_name(name: str, using: str) -> str:
 def _get_schedule_statuses(names: list[str], using: str) -> list[ScheduleStatus]:
     """Return the status of the named schedules (all if `names` is empty). Raise a usage error for unknown names."""
     names = list(dict.fromkeys(_expand_schedule_name(name, using) for name in names))
-    statuses = operations.schedule_status([*filter(is_valid_postgres_text, names)] if names else None, using=using)
+    statuses = operations.schedule_status(
+        [*filter(is_valid_postgres_text, names)] if names else None, using=using
+    )
     existing_names = {status.schedule.name for status in statuses}
     for name in names:
         if name not in existing_names:

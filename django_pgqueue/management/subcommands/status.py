@@ -92,7 +92,11 @@ class Command(QueueCommand):
         overview, error_message = _try_fetch_overview(query_options)
         if overview is None:
             raise CommandError(error_message, returncode=1)
-        self.stdout.write(format_json(_convert_dataclasses_to_dicts(overview)) if options["json"] else self._render_status_report(overview))
+        self.stdout.write(
+            format_json(_convert_dataclasses_to_dicts(overview))
+            if options["json"]
+            else self._render_status_report(overview)
+        )
 
     def _refresh_status_until_interrupted(self, query_options: dict[str, Any], interval: timedelta) -> None:
         """Refresh until interrupted. If a query fails, show the error above the last known status."""
@@ -170,7 +174,9 @@ def build_report_sections(overview: Overview) -> Iterator[StatusReportSection]:
     if overview.reruns:
         yield _build_reclaimed_jobs_section(overview)
     yield StatusReportSection(
-        heading=_format_heading("OLDEST SNAPSHOT", _describe_oldest_database_snapshot(overview.snapshot, overview.at))
+        heading=_format_heading(
+            "OLDEST SNAPSHOT", _describe_oldest_database_snapshot(overview.snapshot, overview.at)
+        )
     )
 
 
@@ -212,7 +218,9 @@ def _build_queue_sections(overview: Overview) -> Iterator[StatusReportSection]:
         yield StatusReportSection(heading=_format_heading("QUEUES", periods), header=header, rows=rows)
     if inactive:
         names = [escape_unprintable(queue.name) for queue in inactive]
-        yield StatusReportSection(heading=_format_heading("INACTIVE QUEUES", _truncate_names(names, MAX_ROWS)))
+        yield StatusReportSection(
+            heading=_format_heading("INACTIVE QUEUES", _truncate_names(names, MAX_ROWS))
+        )
 
 
 def _is_queue_inactive(queue: QueueOverview) -> bool:

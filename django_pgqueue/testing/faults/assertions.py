@@ -177,7 +177,9 @@ def crash(task: Task, /, *args: Any, **kwargs: Any) -> FaultReport:
     return assert_idempotent(task, *args, faults=("crash",), **kwargs)
 
 
-def _select_injection_points(points: Sequence[InjectionPoint], fault: str, at: str, max_points: int) -> list[int]:
+def _select_injection_points(
+    points: Sequence[InjectionPoint], fault: str, at: str, max_points: int
+) -> list[int]:
     """Choose up to `max_points` evenly spaced places in the task at which to inject `fault`.
 
     Return their 1-based indexes in `points`. Only points whose description contains `at` are considered.

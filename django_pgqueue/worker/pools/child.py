@@ -142,9 +142,7 @@ class ChildJobRunner:
             outcome == AttemptOutcome.done(job.lease, seconds=seconds) and job.run.progress is None
         )
         nothing_to_report = (
-            self._nothing_sent
-            and self._sync_runner.cleanup_error is None
-            and not REJECTION_COUNTER.counts()
+            self._nothing_sent and self._sync_runner.cleanup_error is None and not REJECTION_COUNTER.counts()
         )
         if is_plain_success and nothing_to_report and self._counters.record_success(seconds):
             return

@@ -73,7 +73,9 @@ class ChildProcess:
         self.channel_error: BaseException | None = None
         self._outbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
         try:
-            threading.Thread(target=self._send_queued_messages, name="pgqueue-child-line", daemon=True).start()
+            threading.Thread(
+                target=self._send_queued_messages, name="pgqueue-child-line", daemon=True
+            ).start()
         except BaseException:
             self.wait_or_kill(0.0)
             self.channel.close()
@@ -108,7 +110,8 @@ class ChildProcess:
         Those jobs are removed from `assigned` and kept until `pop_successful_jobs()` is called.
         """
         while (
-            self.assigned and (seconds := self._counters.get_job_duration(self._finished_count + 1)) is not None
+            self.assigned
+            and (seconds := self._counters.get_job_duration(self._finished_count + 1)) is not None
         ):
             job = self.assigned.popleft()
             self.sent_updates.pop(job.lease.key, None)

@@ -26,7 +26,13 @@ from ...jobs.lease import ClaimedJob, uptime
 from ...jobs.outcomes import AttemptOutcome
 from ...log import log_extra, logger
 from ..executor import JobExecutor
-from .base import CancelStatus, SyncJobRunner, ThreadGuard, close_stuck_job_connections, run_without_error_handling
+from .base import (
+    CancelStatus,
+    SyncJobRunner,
+    ThreadGuard,
+    close_stuck_job_connections,
+    run_without_error_handling,
+)
 from .coroutines import AsyncJobRunner
 
 ASYNC_STOP_TIMEOUT_SECONDS = 0.5
@@ -169,7 +175,9 @@ class ThreadPool:
         if not forced:
             return CancelStatus.REQUESTED
         return (
-            CancelStatus.INTERRUPTED if self._interrupt_job_thread(state, job, JobCancelled) else CancelStatus.DEFERRED
+            CancelStatus.INTERRUPTED
+            if self._interrupt_job_thread(state, job, JobCancelled)
+            else CancelStatus.DEFERRED
         )
 
     def _find_job_thread(self, job: ClaimedJob) -> JobThreadState | None:

@@ -447,13 +447,15 @@ PROBES = {
     "reclaim of queues": lambda: claim.reclaim(
         worker="w", queues=["rare"], excluded=["x"], limit=10, using=LARGE_DB
     ),
-    "reclaimable": lambda: ReclaimGracePeriod(SELECT_RECLAIMABLE, using=LARGE_DB).find_leases_past_grace_period(
+    "reclaimable": lambda: ReclaimGracePeriod(
+        SELECT_RECLAIMABLE, using=LARGE_DB
+    ).find_leases_past_grace_period(
         {"queues": None, "excluded": [], "limit": 10, **build_lease_exclusion_params(())}
     ),
     "exhaust": lambda: maintenance_expire.finalize_exhausted_jobs(using=LARGE_DB),
-    "out of attempts": lambda: ReclaimGracePeriod(SELECT_EXHAUSTED, using=LARGE_DB).find_leases_past_grace_period(
-        {"limit": 500, **build_lease_exclusion_params(())}
-    ),
+    "out of attempts": lambda: ReclaimGracePeriod(
+        SELECT_EXHAUSTED, using=LARGE_DB
+    ).find_leases_past_grace_period({"limit": 500, **build_lease_exclusion_params(())}),
     "orphans": lambda: claim.find_orphaned_leases(
         worker="worker-x", known=(), lease=LEASE.default, using=LARGE_DB
     ),

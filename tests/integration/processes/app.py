@@ -185,7 +185,9 @@ def break_thread(name: str) -> None:
         return wrapper
 
     if name == "pgqueue-children":
-        processes.ProcessPool._assign_work_to_idle_children = fail_after_gate_opens(processes.ProcessPool._assign_work_to_idle_children)
+        processes.ProcessPool._assign_work_to_idle_children = fail_after_gate_opens(
+            processes.ProcessPool._assign_work_to_idle_children
+        )
     else:
         base.SyncJobRunner.run = fail_after_gate_opens(base.SyncJobRunner.run)
 

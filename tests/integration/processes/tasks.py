@@ -564,7 +564,9 @@ def send_invalid_message(context: JobContext, what: str) -> None:
     if what == "junk":
         child._channel._socket.sendall(b"\xff" * 100)
     else:
-        child._send_to_parent(FailsToUnpickle() if what == "a class that its parent has not" else {"what": "is this?"})
+        child._send_to_parent(
+            FailsToUnpickle() if what == "a class that its parent has not" else {"what": "is this?"}
+        )
     if what == "and go on":
         return
     threading.Event().wait(30)

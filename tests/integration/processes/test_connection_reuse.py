@@ -32,7 +32,9 @@ def test_sync_and_async_jobs_share_connections_and_replace_terminated_ones(
         run(harness, task)
 
 
-def test_connection_reused_by_async_job_is_reset_and_gets_new_application_name(harness: ProcessHarness) -> None:
+def test_connection_reused_by_async_job_is_reset_and_gets_new_application_name(
+    harness: ProcessHarness,
+) -> None:
     worker = harness.worker(*FLAGS)
     first = run(harness, "change_search_path")
     for how in ("sync_to_async", "to_thread") * 2:
@@ -64,7 +66,9 @@ def test_forked_process_does_not_take_idle_connection(harness: ProcessHarness) -
 
 
 @pytest.mark.slow
-def test_silently_dropped_connection_does_not_use_up_a_job_attempt(isolated_harness: ProcessHarness, proxy: Proxy) -> None:
+def test_silently_dropped_connection_does_not_use_up_a_job_attempt(
+    isolated_harness: ProcessHarness, proxy: Proxy
+) -> None:
     worker = start_proxied_worker(isolated_harness, proxy, *FLAGS)
     pid = run(isolated_harness, "ask")
     assert proxy.blackhole("job 0") == 1

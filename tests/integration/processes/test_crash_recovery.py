@@ -70,7 +70,9 @@ def test_prefetched_jobs_are_all_reclaimed_promptly(harness: ProcessHarness, poo
 
 @both_pools
 @pytest.mark.parametrize("max_attempts", [5, pytest.param(2, marks=pytest.mark.nightly)])
-def test_queue_backlog_does_not_delay_recovery_of_crashed_workers_jobs(harness: ProcessHarness, pool: str, max_attempts: int) -> None:
+def test_queue_backlog_does_not_delay_recovery_of_crashed_workers_jobs(
+    harness: ProcessHarness, pool: str, max_attempts: int
+) -> None:
     job_id = harness.enqueue("hold_first", "never", priority=100, max_attempts=max_attempts)
     victim = start_worker(harness, "--concurrency", "1")
     harness.wait_note("started", job_id)
@@ -131,7 +133,9 @@ def test_new_job_with_higher_priority_runs_first(harness: ProcessHarness) -> Non
 @pytest.mark.slow
 @both_pools
 @pytest.mark.parametrize("task", ["hold", pytest.param("ahold", marks=pytest.mark.nightly)])
-def test_worker_resumed_after_suspension_does_not_start_its_prefetched_jobs(harness: ProcessHarness, pool: str, task: str) -> None:
+def test_worker_resumed_after_suspension_does_not_start_its_prefetched_jobs(
+    harness: ProcessHarness, pool: str, task: str
+) -> None:
     paused = start_prefetching_worker(harness, "--pool", pool, "--lease", "1.5")
     enqueue(harness, 50, task, "gate")
     harness.wait_note("started", count=SLOTS)

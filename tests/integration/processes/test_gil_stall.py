@@ -13,7 +13,9 @@ LEASE_FLAGS = ("--lease", str(LEASE_SECONDS))
 
 
 @pytest.mark.slow
-def test_other_jobs_finish_although_job_holding_gil_aborts_a_worker_on_each_attempt(harness: ProcessHarness) -> None:
+def test_other_jobs_finish_although_job_holding_gil_aborts_a_worker_on_each_attempt(
+    harness: ProcessHarness,
+) -> None:
     job = harness.enqueue("hold_gil", "match", max_attempts=2)
     others = [harness.enqueue("nap", 0.1) for _ in range(20)]
     workers = [harness.worker(*LEASE_FLAGS, wait=False) for _ in range(2)]

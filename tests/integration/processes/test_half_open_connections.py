@@ -178,7 +178,9 @@ def test_worker_checks_job_row_and_continues_if_completion_gets_no_reply(
 
 
 @pytest.mark.slow
-def test_child_process_finds_out_whether_completion_committed_if_reply_is_lost(isolated_harness: ProcessHarness, proxy: Proxy) -> None:
+def test_child_process_finds_out_whether_completion_committed_if_reply_is_lost(
+    isolated_harness: ProcessHarness, proxy: Proxy
+) -> None:
     worker = start_proxied_worker(
         isolated_harness, proxy, *LONG_LEASE, "--pool", "processes", "--concurrency", "1", faults="impatient"
     )

@@ -137,7 +137,9 @@ def test_connection_lost_in_a_transaction_fails_the_attempt(isolated_harness):
 @pytest.mark.slow
 @pools
 @pytest.mark.parametrize("reason", ["shutdown", "cancellation", "lost lease"])
-def test_shutdown_cancellation_or_lost_lease_interrupts_wait_for_database(isolated_harness, server, pool, reason):
+def test_shutdown_cancellation_or_lost_lease_interrupts_wait_for_database(
+    isolated_harness, server, pool, reason
+):
     worker = start_worker(isolated_harness, pool)
     jobs = [start(isolated_harness, name, "complete") for name in ("enter", "aenter")]
     with jobs_disconnected(isolated_harness, server):

@@ -227,7 +227,9 @@ def test_worker_runs_exactly_max_tasks_jobs(harness: ProcessHarness) -> None:
     assert harness.states() == {"done": 5, "ready": 2}
 
 
-def test_max_tasks_limit_lets_running_jobs_finish_and_does_not_count_unknown_tasks(harness: ProcessHarness) -> None:
+def test_max_tasks_limit_lets_running_jobs_finish_and_does_not_count_unknown_tasks(
+    harness: ProcessHarness,
+) -> None:
     """If the shutdown timeout applied, each --max-tasks worker would release a long job and it would never
     finish.
     """

@@ -70,7 +70,9 @@ ENVIRONMENTS = {
 
 
 @pytest.mark.parametrize("supervisor", ENVIRONMENTS)
-def test_environment_variable_selects_database_role_for_worker(supervisor: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_variable_selects_database_role_for_worker(
+    supervisor: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (settings,) = re.findall(r"```python\n(# settings.py, below DATABASES\n.*?)```", PAGE, re.DOTALL)
     monkeypatch.setenv("DATABASE_USER", ENVIRONMENTS[supervisor]["DATABASE_USER"])
     monkeypatch.setenv("DATABASE_PASSWORD", "secret")

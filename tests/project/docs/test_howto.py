@@ -180,7 +180,9 @@ def test_signal_receiver_example_reports_rejected_write(open_page, capsys, reque
 
 
 @pytest.mark.slow
-def test_failure_lab_example_records_side_effects_of_both_claims_of_a_job(open_page, tmp_path, monkeypatch) -> None:
+def test_failure_lab_example_records_side_effects_of_both_claims_of_a_job(
+    open_page, tmp_path, monkeypatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     with open_page("docs/contributing/lab.md") as page:
         page.run()

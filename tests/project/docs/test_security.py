@@ -229,7 +229,9 @@ def worker_row(transactional_db: None) -> None:
 
 
 @pytest.mark.parametrize("role", OPERATIONS)
-def test_documented_database_privileges_are_sufficient_and_necessary(roles: Roles, worker_row: None, role: str) -> None:
+def test_documented_database_privileges_are_sufficient_and_necessary(
+    roles: Roles, worker_row: None, role: str
+) -> None:
     grants = list(get_grants(role))
     assert grants
     unnecessary = []

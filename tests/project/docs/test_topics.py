@@ -187,7 +187,9 @@ def test_periodic_tasks_page_examples_work(open_page, order) -> None:
 
 @pytest.mark.django_db
 @pytest.mark.parametrize(("rule", "only_first_tuesdays"), [("0 9 * * TUE#1", True), ("0 9 1-7 * tue", False)])
-def test_cron_rules_for_first_tuesday_of_month_behave_as_documented(rule: str, only_first_tuesdays: bool) -> None:
+def test_cron_rules_for_first_tuesday_of_month_behave_as_documented(
+    rule: str, only_first_tuesdays: bool
+) -> None:
     Schedule.objects.create(name="report", task="shop.tasks.report", rule=rule, time_zone="UTC")
     (status,) = operations.schedule_status(["report"])
     assert status.occurrences

@@ -38,7 +38,9 @@ def populated_database(server_url: str) -> Iterator[str]:
             session.execute(f"DROP DATABASE {name} WITH (FORCE)")
 
 
-def test_failure_scenarios_from_article_pass_and_write_report_files(lab: Callable[..., LabResult], server_url: str) -> None:
+def test_failure_scenarios_from_article_pass_and_write_report_files(
+    lab: Callable[..., LabResult], server_url: str
+) -> None:
     run = lab("--only", QUICK, "--seed", "7")
     assert run.code == 0, run.output
     assert "claim gets job 2 at generation 1" in run.output
@@ -69,7 +71,9 @@ def test_workflows_and_schedules_survive_worker_crashes(lab: Callable[..., LabRe
 
 
 @pytest.mark.nightly
-def test_runs_with_same_seed_give_same_report_apart_from_run_specific_data(lab: Callable[..., LabResult]) -> None:
+def test_runs_with_same_seed_give_same_report_apart_from_run_specific_data(
+    lab: Callable[..., LabResult],
+) -> None:
     first, second = (lab("--only", f"{QUICK},double-run", "--seed", "7") for _ in range(2))
     assert first.stable == second.stable
     assert first.evidence["volatile"] != second.evidence["volatile"]

@@ -123,7 +123,9 @@ def test_assert_idempotent_leaves_no_rows(order: Order) -> None:
     assert not Job.objects.exists()
 
 
-def test_disabling_row_comparison_checks_only_the_observe_callback(order: Order, settings: Any, tmp_path: Path) -> None:
+def test_disabling_row_comparison_checks_only_the_observe_callback(
+    order: Order, settings: Any, tmp_path: Path
+) -> None:
     settings.SHOP_FILES = tmp_path
     with pytest.raises(
         AssertionError, match="shop_rendering, unexpected"

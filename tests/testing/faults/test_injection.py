@@ -26,7 +26,9 @@ def get_point_labels(inject_fault: Any, task: Task, order: Order) -> list[str]:
         pytest.param(idempotent.is_transactional, "the transactional task", id="transactional"),
     ],
 )
-def test_faults_can_be_injected_at_start_and_end_of_ownership_checked_transaction(task: Task, label: str, order: Order) -> None:
+def test_faults_can_be_injected_at_start_and_end_of_ownership_checked_transaction(
+    task: Task, label: str, order: Order
+) -> None:
     begin, end, *_ = get_point_labels(lose_lease, task, order)
     assert begin == f"when {label.replace('with ', '')} begins"
     assert end == f"before the end of {label}"

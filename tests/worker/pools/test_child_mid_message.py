@@ -69,7 +69,9 @@ def test_shutdown_completes_while_child_is_suspended_mid_message(harness: Proces
 
 
 @pytest.mark.slow
-def test_parent_process_receives_whole_message_after_being_suspended_and_resumed(harness: ProcessHarness) -> None:
+def test_parent_process_receives_whole_message_after_being_suspended_and_resumed(
+    harness: ProcessHarness,
+) -> None:
     worker = start_process_worker(harness, "--lease", "30")
     job = harness.enqueue("return_behind_gate", "return", LARGE)
     harness.wait_note("started", job)

@@ -124,7 +124,9 @@ def start_and_cancel(runner_and_outcomes: Any, name: str) -> tuple[AttemptOutcom
 
 
 @pytest.mark.parametrize("name", ["stay_in_a_fence", "stay_in_a_thread"])
-def test_cancellation_rolls_back_job_transaction_and_unlocks_job_row(runner_and_outcomes: Any, name: str) -> None:
+def test_cancellation_rolls_back_job_transaction_and_unlocks_job_row(
+    runner_and_outcomes: Any, name: str
+) -> None:
     _, job = start_and_cancel(runner_and_outcomes, name)
     assert job.state == "cancelled"
     assert [failure.kind for failure in job.failures.all()] == ["cancelled"]

@@ -91,12 +91,16 @@ def test_jobs_behind_blocked_job_move_promptly_to_idle_child(
     until(is_reassigned, "the jobs are reassigned")
     assert (list(fake_child.member.assigned), list(other.member.assigned)) == (jobs[1:2], jobs[2:])
     assert max(waits[:-1]) <= RECALL_AFTER_SECONDS  # The thread checks again promptly.
-    assert fake_child.member._counters.last_recalled_job_number == 5  # The child must not start the recalled jobs.
+    assert (
+        fake_child.member._counters.last_recalled_job_number == 5
+    )  # The child must not start the recalled jobs.
     pool._report_successful_jobs()
     assert [claimed_job for claimed_job, _ in ended] == jobs[:1]
 
 
-def test_job_taken_back_from_child_process_just_as_it_starts_is_not_lost(child: Callable[[], FakeChild]) -> None:
+def test_job_taken_back_from_child_process_just_as_it_starts_is_not_lost(
+    child: Callable[[], FakeChild],
+) -> None:
     """The parent sees the job as started, but the child then sees the recall and undoes the start."""
     fake_child = child()
     pool, jobs, _ = assign_short_jobs(fake_child, 2)
@@ -112,7 +116,9 @@ def test_job_taken_back_from_child_process_just_as_it_starts_is_not_lost(child: 
     assert jobs[0].run.started is None
 
 
-def test_message_from_child_process_is_attributed_to_the_job_it_is_running(child: Callable[[], FakeChild]) -> None:
+def test_message_from_child_process_is_attributed_to_the_job_it_is_running(
+    child: Callable[[], FakeChild],
+) -> None:
     """Earlier jobs in the batch may have finished without a message."""
     fake_child = child()
     pool, jobs, _ = assign_short_jobs(fake_child, 3)
