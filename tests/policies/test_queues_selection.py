@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 import pytest
 
 from django_pgqueue.jobs import claim as jobs_claim
 from django_pgqueue.policies.queues import ClaimCursor, QueueSelector, QueueSettings
+from testproject.lab.waiting import until
 from tests.support.harness import ProcessHarness
 from tests.support.tools import new_job, new_jobs
 from tests.worker.factories import make_lease_for_queue
@@ -149,5 +152,12 @@ def test_claim_resumes_from_last_position_only_while_long_transaction_slows_scan
         backup.execute("SELECT 1")
         harness.sql("DELETE FROM django_pgqueue_job WHERE priority = 0")
         assert list(get_positions_after_claim()) == ["default"]
+    # VACUUM FULL keeps the deleted rows while an older transaction is open, even in another test's database.
+    horizon = harness.sql("SELECT txid_current() AS xid")[0]["xid"]
+    until(
+        lambda: harness.sql("SELECT txid_snapshot_xmin(txid_current_snapshot()) AS xid")[0]["xid"] > horizon,
+        "older transactions have finished",
+        within=timedelta(seconds=90),
+    )
     harness.sql("VACUUM FULL django_pgqueue_job")
     assert get_positions_after_claim() == {}
