@@ -179,7 +179,7 @@ class PolicyStateMachine(JobStateMachine):
         session = self.get_idle_connection(number)
         expected = [
             job_id
-            for job_id, job in sorted(self.jobs.items())
+            for job_id, job in sorted(self.jobs.items(), key=lambda item: (-item[1].priority, item[0]))
             if job.has_expired_lease
             and not (job.is_out_of_attempts or job.cancel_requested or self.is_paused(job))
             and job_id != self.locked
