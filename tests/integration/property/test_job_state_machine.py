@@ -242,7 +242,7 @@ class JobStateMachine(RuleBasedStateMachine):
         left_alone = {(lease.job_id, lease.generation) for lease in held}
         expected = [
             job.id
-            for job in sorted(self.jobs.values(), key=lambda job: job.id)
+            for job in sorted(self.jobs.values(), key=lambda job: (-job.priority, job.id))
             if job.has_expired_lease
             and not job.is_out_of_attempts
             and not job.cancel_requested
