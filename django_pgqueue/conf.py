@@ -23,6 +23,7 @@ _DURATIONS = {
     "heartbeat_interval": constants.HEARTBEAT_INTERVAL,
     "poll_interval": constants.POLL_INTERVAL,
     "timeout": constants.TIMEOUT,
+    "timeout_grace": constants.TIMEOUT_GRACE,
     "unknown_task_grace": constants.UNKNOWN_TASK_GRACE,
 }
 _OPTIONAL = ("heartbeat_interval", "timeout")
@@ -74,6 +75,9 @@ class Options:
     keep_cancelled: RetentionOption = constants.KEEP_CANCELLED.default
     #: The maximum duration of an attempt, or `None` for no limit.
     timeout: timedelta | None = constants.TIMEOUT.default
+    #: How long a job may clean up after its timeout, before the worker terminates it. With zero, the job is
+    #: terminated at the timeout.
+    timeout_grace: timedelta = constants.TIMEOUT_GRACE.default
     #: Modules and packages from which workers may import tasks, in addition to installed apps and the
     #: project's package.
     task_modules: Sequence[str] = ()

@@ -160,6 +160,7 @@ _DAY = timedelta(days=1)
 LEASE = Bound(timedelta(seconds=30), _MIN_DURATION, 365 * _DAY)
 HEARTBEAT_INTERVAL = Bound(None, _MIN_DURATION, 365 * _DAY)  # Also limited to half of the lease.
 TIMEOUT = Bound(None, _MIN_DURATION, 3650 * _DAY)
+TIMEOUT_GRACE = Bound(timedelta(seconds=5), _ZERO, 3650 * _DAY)
 POLL_INTERVAL = Bound(timedelta(seconds=1), timedelta(milliseconds=10), _DAY)
 SHUTDOWN_TIMEOUT = Bound(timedelta(seconds=30), _ZERO, _DAY)
 KEEP_DONE = Bound(_DAY, _ZERO, 36500 * _DAY)

@@ -45,6 +45,7 @@ from ..constants import (
     MAX_UNIQUE_KEY,
     RUN_AFTER,
     TIMEOUT,
+    TIMEOUT_GRACE,
     Fencing,
 )
 from ..exceptions import InvalidPayload
@@ -85,6 +86,7 @@ class PgTask(Task, Generic[P, R_co]):
     backoff: RetryPolicy | None = field(default=None, hash=False)  # May be a dict, which is unhashable.
     no_retry_on: tuple[type[BaseException], ...] = ()
     timeout: timedelta | None = None
+    timeout_grace: timedelta | None = None
     lease: timedelta | None = None
     fencing: str | None = None
     transactional: bool = False
@@ -159,6 +161,7 @@ class PgTask(Task, Generic[P, R_co]):
         expires: timedelta | None = None,
         headers: Mapping[str, Any] | None = None,
         timeout: timedelta | None = None,
+        timeout_grace: timedelta | None = None,
         lease: timedelta | None = None,
         backoff: Backoff | None = None,
     ) -> PgTask[P, R_co]:
@@ -179,6 +182,7 @@ class PgTask(Task, Generic[P, R_co]):
             expires: Cancel the job if it has not started within this `timedelta` after enqueueing.
             headers: Metadata to store with the job, up to 4,096 bytes of JSON. Merged with existing headers.
             timeout: The maximum duration of an attempt, as a `timedelta`.
+            timeout_grace: How long the job may clean up after its timeout, as a `timedelta`.
             lease: How long a claim lasts without a heartbeat, as a `timedelta`.
             backoff: The delay before a retry. Must be a `Backoff`, because it is stored with the job.
 
@@ -204,6 +208,7 @@ class PgTask(Task, Generic[P, R_co]):
             "expires": expires,
             "headers": merge_headers(self.headers, headers),
             "timeout": timeout,
+            "timeout_grace": timeout_grace,
             "lease": lease,
             "backoff": backoff,
         }
@@ -378,8 +383,8 @@ def task(
         queue_name: The queue for the task's jobs.
         backend: The backend's alias in `TASKS`.
         takes_context: Whether to pass a `JobContext` as the first argument, which must be named `context`.
-        **options: Any of `max_attempts`, `backoff`, `no_retry_on`, `timeout`, `lease`, `fencing`,
-            `transactional`, `aliases`, `limit`, `concurrency`, `rate`, `unique_key`, `unique_until`,
+        **options: Any of `max_attempts`, `backoff`, `no_retry_on`, `timeout`, `timeout_grace`, `lease`,
+            `fencing`, `transactional`, `aliases`, `limit`, `concurrency`, `rate`, `unique_key`, `unique_until`,
             `on_duplicate`, `expires` and `schedule`. Durations are `timedelta` objects. See
             :doc:`/reference/settings` for each option.
 
@@ -465,6 +470,8 @@ class TaskOptions(TypedDict, total=False):
     no_retry_on: tuple[type[BaseException], ...]
     #: The maximum duration of an attempt. Defaults to `TIMEOUT`.
     timeout: timedelta | None
+    #: How long a job may clean up after its timeout, before it is terminated. Defaults to `TIMEOUT_GRACE`.
+    timeout_grace: timedelta | None
     #: How long a claim lasts without a heartbeat. Defaults to the worker's lease duration.
     lease: timedelta | None
     #: `"token"` or `"strict"`. Defaults to `FENCING`.
@@ -515,9 +522,9 @@ class ContextTaskDecorator(Protocol):
 
 # The `using()` options that are stored in the payload. Workers read only WORKER_OVERRIDES. The others take
 # effect at enqueue time, and are stored so that a result can reconstruct the task as it was enqueued.
-WORKER_OVERRIDES = ("lease", "backoff", "timeout")
+WORKER_OVERRIDES = ("lease", "backoff", "timeout", "timeout_grace")
 JOB_OVERRIDES = (*WORKER_OVERRIDES, "expires", "limit", "on_duplicate")
-_BOUNDS = {"lease": LEASE, "timeout": TIMEOUT, "expires": EXPIRES}
+_BOUNDS = {"lease": LEASE, "timeout": TIMEOUT, "timeout_grace": TIMEOUT_GRACE, "expires": EXPIRES}
 
 
 def encode_option_overrides(task: Any) -> dict[str, Any] | None:
@@ -663,7 +670,7 @@ def _check_pgqueue_options(task: PgTask[..., Any]) -> None:
         isinstance(attempts, bool) or not isinstance(attempts, int) or not MAX_ATTEMPTS.contains(attempts)
     ):
         raise InvalidTask(f"max_attempts must be between 1 and {MAX_ATTEMPTS.maximum}, not {attempts!r}.")
-    if not (task.lease is task.timeout is task.expires is task.run_in is None):
+    if not (task.lease is task.timeout is task.timeout_grace is task.expires is task.run_in is None):
         _check_durations(task)
     if task.no_retry_on != () and not (
         isinstance(task.no_retry_on, tuple) and all(_is_exception_class(item) for item in task.no_retry_on)
@@ -690,6 +697,7 @@ def _check_durations(task: PgTask[..., Any]) -> None:
     for name, value, bound in (
         ("lease", task.lease, LEASE),
         ("timeout", task.timeout, TIMEOUT),
+        ("timeout_grace", task.timeout_grace, TIMEOUT_GRACE),
         ("expires", task.expires, EXPIRES),
         ("run_after", task.run_in, RUN_AFTER),
     ):
