@@ -25,8 +25,13 @@ from .constants import parse_id
 from .db.routing import routed_database
 from .exceptions import InvalidPayload
 from .monitoring.tracing import traced
-from .serialization import encode_headers, encode_normalized_payload, encode_payload, normalize_arguments
-from .tasks.arguments import build_unique_or_limit_key, split_into_args_and_kwargs
+from .serialization import encode_headers, encode_normalized_payload, encode_payload
+from .tasks.arguments import (
+    allows_extended_types,
+    build_unique_or_limit_key,
+    normalize_task_arguments,
+    split_into_args_and_kwargs,
+)
 from .tasks.base import PgTask, check_import_path, encode_option_overrides, validate_task_options
 from .tasks.limits import get_limit_rule
 
@@ -102,7 +107,7 @@ class PgQueueBackend(BaseTaskBackend):
         )
 
         self.validate_task(task)
-        normalized_args, normalized_kwargs = normalize_arguments(args, kwargs)
+        normalized_args, normalized_kwargs = normalize_task_arguments(task, args, kwargs)
         request = self.build_request(task, normalized_args, normalized_kwargs)
         enqueued = self._insert(request)
         while enqueued.existing:
@@ -149,7 +154,7 @@ class PgQueueBackend(BaseTaskBackend):
         if isinstance(task, PgTask) and not task.has_no_policies:
 
             def build_call_request(args: Sequence[Any], kwargs: Mapping[str, Any]) -> EnqueueRequest:
-                args, kwargs = normalize_arguments(args, kwargs)
+                args, kwargs = normalize_task_arguments(task, args, kwargs)
                 payload = encode_normalized_payload(args, kwargs, **payload_options)
                 return request._replace(
                     payload=payload, **get_unique_limit_and_expiry_fields(task, args, kwargs)
@@ -160,7 +165,11 @@ class PgQueueBackend(BaseTaskBackend):
             )
         else:
             ids = self._insert_many(
-                request, _convert_call_arguments(calls, partial(encode_payload, **payload_options))
+                request,
+                _convert_call_arguments(
+                    calls,
+                    partial(encode_payload, extended_types=allows_extended_types(task), **payload_options),
+                ),
             )
             results = EnqueuedMany(ids, (), self.get_result)
         send_task_enqueued(type(self), results.new())
@@ -219,7 +228,7 @@ class PgQueueBackend(BaseTaskBackend):
     def build_request(self, task: Task, args: list[Any], kwargs: dict[str, Any]) -> EnqueueRequest:
         """Build the `EnqueueRequest` that holds the column values for a new job.
 
-        The caller must already have validated the task and converted the arguments to JSON types.
+        The caller must already have validated the task and normalized the arguments.
         """
         request = self._build_base_enqueue_request(
             task, encode_normalized_payload(args, kwargs, **get_payload_options(task))
@@ -254,7 +263,7 @@ class PgQueueBackend(BaseTaskBackend):
             for step in stage.steps:
                 if step.task not in backends:
                     backends[step.task] = self._get_step_backend(step.task)
-                arguments = normalize_arguments(step.args, step.kwargs)
+                arguments = normalize_task_arguments(step.task, step.args, step.kwargs)
                 requests.append(backends[step.task].build_request(step.task, *arguments))
             stages.append(WorkflowStage(requests, stage.allow_failure))
         return stages

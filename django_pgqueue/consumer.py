@@ -141,7 +141,7 @@ def complete(lease: Lease, result: Any = None, *, using: str | None = None) -> V
             if consumer.complete(lease).is_rejection:
                 transaction.set_rollback(True)
     """
-    return _save_outcome(AttemptOutcome.done(lease, encode_result(result)), using)
+    return _save_outcome(AttemptOutcome.done(lease, encode_result(result, extended_types=True)), using)
 
 
 def fail(

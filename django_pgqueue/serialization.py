@@ -2,6 +2,9 @@
 
 The backend and the worker use this module. Values are normalized as in `django.tasks`, and rejected if
 PostgreSQL cannot store them. Exceptions are always rendered as text that can be stored.
+
+Tasks declared with `django_pgqueue.task` also accept the `EXTENDED_TYPES`, such as UUID and Decimal, which are
+stored as JSON objects with a type tag. Decoding does not depend on the task, so it works without importing one.
 """
 
 from __future__ import annotations
@@ -10,38 +13,47 @@ import json
 import math
 import re
 import traceback
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from types import CodeType, MappingProxyType, TracebackType
 from typing import Any, NoReturn
+from uuid import UUID
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+from django.utils.dateparse import parse_duration
+from django.utils.duration import duration_iso_string
 
 from .exceptions import InvalidPayload, UnsupportedType
 
 MAX_PAYLOAD_BYTES = 1024 * 1024
 
-# Reused because json.dumps() creates a new encoder on every call with non-default options.
-_ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
-
 
 SURROGATE = re.compile("[\ud800-\udfff]")
 
 
-def encode_payload(args: Sequence[Any], kwargs: Mapping[str, Any], **options: Any) -> str:
+def encode_payload(
+    args: Sequence[Any], kwargs: Mapping[str, Any], *, extended_types: bool = False, **options: Any
+) -> str:
     """Normalize a job's arguments and encode them as JSON, with any `run_after`, `run_in` or `using` option.
 
     Raise InvalidPayload if an argument is invalid or the JSON exceeds MAX_PAYLOAD_BYTES. PostgreSQL preserves
     neither the order of dictionary keys nor the sign of -0.0.
     """
-    return encode_normalized_payload(*normalize_arguments(args, kwargs), **options)
+    return encode_normalized_payload(
+        *normalize_arguments(args, kwargs, extended_types=extended_types), **options
+    )
 
 
-def normalize_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+def normalize_arguments(
+    args: Sequence[Any], kwargs: Mapping[str, Any], *, extended_types: bool = False
+) -> tuple[list[Any], dict[str, Any]]:
     """Convert a call's arguments to JSON types, as `django.tasks` does.
 
     Raise InvalidPayload for NUL characters, lone surrogates, NaN and infinity, and UnsupportedType for other
-    types.
+    types. If `extended_types` is true, values of the EXTENDED_TYPES are accepted and left unchanged.
     """
     try:
         keywords = dict(**kwargs)
@@ -52,7 +64,9 @@ def normalize_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple
     for name in keywords:
         if not name.isascii() or "\x00" in name:
             normalize_json(name, f"the name of kwargs[{name!r}]")
-    return normalize_json(args, "args", depth=-1), normalize_json(keywords, "kwargs", depth=-1)
+    return normalize_json(args, "args", depth=-1, extended_types=extended_types), normalize_json(
+        keywords, "kwargs", depth=-1, extended_types=extended_types
+    )
 
 
 def encode_normalized_payload(
@@ -73,7 +87,7 @@ def encode_normalized_payload(
         payload["delay"] = run_in.total_seconds()
     if using is not None:
         payload["using"] = using
-    return _dump_json(payload, "the arguments")
+    return _dump_json(payload, "the arguments", tagged=True)
 
 
 def decode_payload(text: str) -> tuple[list[Any], dict[str, Any]]:
@@ -85,13 +99,10 @@ def decode_payload(text: str) -> tuple[list[Any], dict[str, Any]]:
         payload = json.loads(text)
     except (ValueError, RecursionError) as error:
         raise InvalidPayload(f"the payload cannot be read: {error}") from None
-    args, kwargs = get_payload_arguments(payload)
-    if (
-        type(payload) is dict
-        and payload.get("args", args) is args
-        and payload.get("kwargs", kwargs) is kwargs
-    ):
-        return args, kwargs
+    if type(payload) is dict:
+        args, kwargs = payload.get("args", []), payload.get("kwargs", {})
+        if type(args) is list and type(kwargs) is dict:
+            return get_payload_arguments(payload) if TYPE_TAG in text else (args, kwargs)
     raise InvalidPayload(
         f'the payload must be {{"args": [...], "kwargs": {{...}}}}, not {_describe_payload_types(payload)}'
     )
@@ -154,16 +165,24 @@ def get_requested_start_time(payload: object) -> dict[str, datetime | timedelta 
 def get_payload_arguments(payload: object) -> tuple[list[Any], dict[str, Any]]:
     """Return the args and kwargs of a decoded payload, substituting empty values if they are malformed."""
     parts = payload if isinstance(payload, dict) else {}
-    args, kwargs = parts.get("args"), parts.get("kwargs")
+    args, kwargs = from_tagged_json(parts.get("args")), from_tagged_json(parts.get("kwargs"))
     return args if isinstance(args, list) else [], kwargs if isinstance(kwargs, dict) else {}
 
 
-def encode_result(value: Any) -> str | None:
+def encode_result(value: Any, *, extended_types: bool = False) -> str | None:
     """Encode a task's return value as JSON, or return None if the value is None.
 
     Raise InvalidPayload if the value cannot be stored.
     """
-    return None if value is None else encode(value, "the return value")
+    if value is None:
+        return None
+    label = "the return value"
+    return _dump_json(normalize_json(value, label, extended_types=extended_types), label, tagged=True)
+
+
+def decode_result(text: str | None) -> Any:
+    """Return the value that `encode_result()` encoded."""
+    return None if text is None else from_tagged_json(json.loads(text))
 
 
 def encode(value: Any, label: str) -> str:
@@ -173,13 +192,95 @@ def encode(value: Any, label: str) -> str:
     return _dump_json(normalize_json(value, label), label)
 
 
+TYPE_TAG = "__pgqueue_type__"
+# The class, formatter and parser for each tag. datetime is a subclass of date, so it must come first.
+_CODECS: dict[str, tuple[type, Callable[[Any], str], Callable[[str], Any]]] = {
+    "uuid": (UUID, UUID.__str__, UUID),
+    "decimal": (Decimal, Decimal.__str__, Decimal),
+    "datetime": (datetime, datetime.isoformat, datetime.fromisoformat),
+    "date": (date, date.isoformat, date.fromisoformat),
+    "time": (time, time.isoformat, time.fromisoformat),
+    "timedelta": (timedelta, duration_iso_string, parse_duration),
+}
+EXTENDED_TYPES = tuple(cls for cls, _, _ in _CODECS.values())
+
+
+def to_tagged_json(value: Any) -> Any:
+    """Replace each UUID, Decimal, date, time or duration in normalized data with a dictionary that JSON can store.
+
+    For example, `Decimal("1.50")` becomes `{"__pgqueue_type__": "decimal", "value": "1.50"}`. An underscore is
+    appended to each user key that starts with TYPE_TAG, so that user data is never mistaken for a tag.
+    """
+    if isinstance(value, list):
+        return [to_tagged_json(item) for item in value]
+    if isinstance(value, dict):
+        return {
+            f"{key}_" if key.startswith(TYPE_TAG) else key: to_tagged_json(item)
+            for key, item in value.items()
+        }
+    return _encode_tagged_value(value) if isinstance(value, EXTENDED_TYPES) else value
+
+
+def from_tagged_json(value: Any, depth: int = -1) -> Any:
+    """Restore the Python values in data that `to_tagged_json()` converted. Never raises.
+
+    An unknown or malformed tag, which only raw SQL or a newer version can store, stays a dictionary.
+    """
+    if depth > MAX_DEPTH + 1:  # Only raw SQL can store deeper data, which could exhaust the stack.
+        return value
+    if isinstance(value, list):
+        return [from_tagged_json(item, depth + 1) for item in value]
+    if not isinstance(value, dict):
+        return value
+    if TYPE_TAG in value:
+        return _decode_tagged_value(value)
+    return {
+        key.removesuffix("_") if key.startswith(TYPE_TAG) else key: from_tagged_json(item, depth + 1)
+        for key, item in value.items()
+    }
+
+
+def _encode_tagged_value(value: Any) -> dict[str, Any]:
+    for name, (cls, format_value, _) in _CODECS.items():
+        if isinstance(value, cls):
+            tagged: dict[str, Any] = {TYPE_TAG: name, "value": format_value(value)}
+            # ISO 8601 has only a UTC offset, which is not enough for arithmetic across a DST change.
+            if isinstance(zone := getattr(value, "tzinfo", None), ZoneInfo) and zone.key:
+                tagged["zone"] = zone.key
+            if getattr(value, "fold", 0):
+                tagged["fold"] = 1
+            return tagged
+    raise TypeError(f"Unsupported type: {type(value)}")
+
+
+def _decode_tagged_value(tagged: dict[str, Any]) -> Any:
+    try:
+        _, _, parse = _CODECS[tagged[TYPE_TAG]]
+        value = parse(tagged["value"])
+        if "zone" in tagged:
+            with suppress(ZoneInfoNotFoundError, OSError):  # The UTC offset still identifies the instant.
+                value = value.replace(tzinfo=ZoneInfo(tagged["zone"]))
+        if "fold" in tagged:
+            value = value.replace(fold=tagged["fold"])
+    except (ArithmeticError, AttributeError, KeyError, TypeError, ValueError):
+        return tagged
+    return tagged if value is None else value
+
+
+# Reused because json.dumps() creates a new encoder on every call with non-default options.
+_ENCODER = json.JSONEncoder(
+    ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_encode_tagged_value
+)
 _LARGE_FLOAT = 1e16
 _MARKED_FLOAT = re.compile(r'"\\u0000(-?[0-9]+\.0)"')
 
 
-def _dump_json(value: Any, label: str) -> str:
+def _dump_json(value: Any, label: str, *, tagged: bool = False) -> str:
     try:
         text = _to_json(value)
+        if tagged and TYPE_TAG in text:  # Otherwise there are no user keys to escape.
+            value = to_tagged_json(value)
+            text = _to_json(value)
         if "e+" in text:
             text = _MARKED_FLOAT.sub(r"\1", _to_json(_mark_large_floats(value)))
     except (TypeError, ValueError, RecursionError) as error:
@@ -228,7 +329,8 @@ MAX_DEPTH = 100
 MAX_ITEMS = 1024 * 1024  # Each item takes at least one byte of JSON.
 MAX_ERROR_PATH_CHARS = 200
 _SUPPORTED_TYPES_HINT = (
-    "JSON supports str, int, float, bool, None, list and dict. "
+    "JSON supports str, int, float, bool, None, list and dict. The arguments and results of tasks declared with "
+    "django_pgqueue.task can also contain UUID, Decimal, datetime, date, time and timedelta. "
     "Pass a reference (a primary key) or convert it first"
 )
 
@@ -260,32 +362,33 @@ class _NormalizationError(Exception):
         )
 
 
-def normalize_json(value: Any, path: str, *, depth: int = 0) -> Any:
+def normalize_json(value: Any, path: str, *, depth: int = 0, extended_types: bool = False) -> Any:
     """Convert a value to the types that it would have after a JSON round trip.
 
     Mappings become dictionaries, sequences become lists, and bytes are decoded as UTF-8. `path` identifies
     the value in errors. Raise UnsupportedType for other non-JSON types, and InvalidPayload for NUL
-    characters, lone surrogates, NaN, infinity, excessive nesting and colliding keys.
+    characters, lone surrogates, NaN, infinity, excessive nesting and colliding keys. If `extended_types` is
+    true, values of the EXTENDED_TYPES are accepted and left unchanged.
     """
     try:
-        return _normalize_value(value, depth)
+        return _normalize_value(value, depth, extended_types)
     except _NormalizationError as error:
         raise error.to_payload_error(path) from None
 
 
-def _normalize_value(value: Any, depth: int) -> Any:
+def _normalize_value(value: Any, depth: int, extended_types: bool) -> Any:
     kind = type(value)
     if kind is str:
         return value if value.isascii() and "\x00" not in value else _validate_text(value)
     if kind is int or value is None or kind is bool:
         return value
     if kind is dict:
-        return _normalize_dict(value, depth)
+        return _normalize_dict(value, depth, extended_types)
     if kind is list or kind is tuple:
-        return _normalize_list(value, depth)
+        return _normalize_list(value, depth, extended_types)
     match value:  # The cases are in the same order as in `django.tasks`.
         case Mapping():
-            return _normalize_dict(value, depth)
+            return _normalize_dict(value, depth, extended_types)
         case bytes():
             return _validate_text(_decode_utf8(value))
         case str():
@@ -299,33 +402,35 @@ def _normalize_value(value: Any, depth: int) -> Any:
                 raise _NormalizationError(
                     f"{{}} has more than {MAX_ITEMS} items; store the data elsewhere and pass its ID"
                 )
-            return _normalize_list(value, depth)
+            return _normalize_list(value, depth, extended_types)
+    if extended_types and isinstance(value, EXTENDED_TYPES):
+        return value
     raise _NormalizationError(
         f"Unsupported type: {type(value)}: {{}} is a {get_class_path(value)}; {_SUPPORTED_TYPES_HINT}",
         UnsupportedType,
     )
 
 
-def _normalize_list(value: Sequence[Any], depth: int) -> list[Any]:
+def _normalize_list(value: Sequence[Any], depth: int, extended_types: bool) -> list[Any]:
     _check_nesting_depth(depth)
     normalized: list[Any] = []
     try:
         for item in value:
-            normalized.append(_normalize_value(item, depth + 1))
+            normalized.append(_normalize_value(item, depth + 1, extended_types))
     except _NormalizationError as error:
         error.path_segments.append(f"[{len(normalized)}]")
         raise
     return normalized
 
 
-def _normalize_dict(value: Mapping[Any, Any], depth: int) -> dict[str, Any]:
+def _normalize_dict(value: Mapping[Any, Any], depth: int, extended_types: bool) -> dict[str, Any]:
     _check_nesting_depth(depth)
     normalized: dict[str, Any] = {}
     for key, item in value.items():
         if type(key) is not str or not key.isascii() or "\x00" in key:
             key = _normalize_key(key)
         try:
-            normalized[key] = _normalize_value(item, depth + 1)
+            normalized[key] = _normalize_value(item, depth + 1, extended_types)
         except _NormalizationError as error:
             error.path_segments.append(f"[{key!r}]")
             raise

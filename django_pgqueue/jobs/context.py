@@ -23,7 +23,7 @@ from ..compat import TaskContext, TaskResult
 from ..constants import MAX_EFFECT_KEY, Action
 from ..db.errors import retry_conflicts
 from ..exceptions import JobCancelled, LeaseLost
-from ..serialization import decode_headers, encode_result
+from ..serialization import decode_headers, encode_result, from_tagged_json
 from .fence import (
     Completion,
     TransactionBlock,
@@ -148,7 +148,8 @@ class JobContext(TaskContext):
         Raises:
             LookupError: If a prerequisite that had to succeed was deleted, or was retried and is not done.
         """
-        return get_job_store(self.claimed_job).get_prerequisite_results(self.claimed_job)
+        results = get_job_store(self.claimed_job).get_prerequisite_results(self.claimed_job)
+        return [from_tagged_json(result) for result in results]
 
     async def aresults(self) -> list[Any]:
         """Load `results` from an async task.
@@ -403,7 +404,7 @@ def load_side_effect_result(claimed_job: ClaimedJob, key: str) -> tuple[bool, An
     is_saved, result, is_running = get_job_store(claimed_job).get_effect(claimed_job, key)
     if not is_saved and not is_running:
         raise record_rejected_write(claimed_job, Action.EFFECT)
-    return is_saved, result
+    return is_saved, from_tagged_json(result)
 
 
 def save_side_effect_result(claimed_job: ClaimedJob, key: str, value: Any) -> Any:
@@ -412,7 +413,7 @@ def save_side_effect_result(claimed_job: ClaimedJob, key: str, value: Any) -> An
     Raise LeaseLost and record a Rejection if the worker no longer owns the job. Raise InvalidPayload if the
     value is not JSON-serializable, in which case a retry repeats the side effect.
     """
-    text = encode_result(value)
+    text = encode_result(value, extended_types=claimed_job.run.extended_types)
     result = None if text is None else json.loads(text)
 
     def save() -> None:
@@ -420,4 +421,4 @@ def save_side_effect_result(claimed_job: ClaimedJob, key: str, value: Any) -> An
             get_job_store(claimed_job).save_effect(claimed_job, key, result)
 
     retry_conflicts(save)
-    return result
+    return from_tagged_json(result)

@@ -176,7 +176,9 @@ def completion_block(claimed_job: ClaimedJob, result: Any = None) -> Iterator[Co
             lease = claimed_job.lease
             if lease.is_strict:  # Expiry was checked when the row was locked, and the lock is still held.
                 lease = lease._replace(fencing=Fencing.TOKEN)
-            outcome = AttemptOutcome.done(lease, encode_result(completion.result))
+            outcome = AttemptOutcome.done(
+                lease, encode_result(completion.result, extended_types=claimed_job.run.extended_types)
+            )
             if claimed_job.unsaved_progress is not None:
                 outcome = outcome._replace(progress=claimed_job.unsaved_progress)
             accepted = store.complete_job(outcome, connection, transaction_id)

@@ -243,6 +243,7 @@ class RunState:
         fenced: Whether a task's transaction, such as `context.fence()`, has locked the job's row.
         committing_since: The monotonic time at which that transaction began to commit.
         completed: Whether a `complete()` block has committed.
+        extended_types: Whether the task's result may contain types such as UUID and Decimal.
         conflict: The transaction conflict that rolled back the task's writes without using up the attempt.
         result: The result that `complete()` saved, as JSON text.
         finished_at: The finish time that `complete()` saved, on the database clock.
@@ -259,6 +260,7 @@ class RunState:
     committing_since: float | None = None
     completed = False  # Read by the worker loop and the heartbeat.
     # Read only by the job's thread.
+    extended_types = False
     conflict: BaseException | None = None
     result: str | None = None  # Valid once `completed` is set.
     finished_at: datetime | None = None  # Valid once `completed` is set.

@@ -6,7 +6,6 @@ Each finished attempt has one log record, at level ERROR if the job has failed p
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Iterable
 from datetime import timedelta
@@ -16,7 +15,7 @@ from ..compat import Task, TaskResult, TaskResultStatus, task_enqueued, task_fin
 from ..constants import EventKind, FailureKind, State
 from ..log import jobs_logger, log_extra, logger, would_be_logged
 from ..models import Job
-from ..serialization import get_loggable_exception
+from ..serialization import decode_result, get_loggable_exception
 from ..signals import has_receivers, job_failed, send_signal, should_send_signal
 from ..tasks.registry import find_imported_task, find_task_or_none
 from .lease import Lease
@@ -110,7 +109,7 @@ def _build_task_result(write_result: WriteResult) -> TaskResult:
     return result_from_lease(
         outcome.lease,
         status=TaskResultStatus.SUCCESSFUL if write_result.state == State.DONE else TaskResultStatus.FAILED,
-        value=json.loads(outcome.result) if outcome.result is not None else None,
+        value=decode_result(outcome.result),
         errors=[JobError(exception_class_path=error.exception_class, traceback=error.traceback)]
         if error
         else [],

@@ -39,7 +39,13 @@ from ..constants import FINISHED_STATES, State, parse_id
 from ..db.connections import in_test_transaction
 from ..db.routing import queue_database
 from ..models import Failure, Job
-from ..serialization import freeze_headers, get_payload_arguments, get_requested_start_time, load_json_lenient
+from ..serialization import (
+    freeze_headers,
+    from_tagged_json,
+    get_payload_arguments,
+    get_requested_start_time,
+    load_json_lenient,
+)
 from ..tasks.arguments import KeyRule, build_unique_or_limit_key
 from ..tasks.base import PgTask, decode_option_overrides
 from ..tasks.registry import find_imported_task, find_task_or_none, import_allowed_path
@@ -274,7 +280,7 @@ def result_from_job(
             for failure in failures
         ],
         worker_ids=RecentWorkerIds(job.worker_ids, claims=job.generation, progress=get_job_progress(job)),
-        value=job.result,
+        value=from_tagged_json(job.result),
         result_class=result_class,
     )
 

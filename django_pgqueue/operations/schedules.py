@@ -27,7 +27,7 @@ from ..jobs.reporting import send_task_enqueued
 from ..jobs.results import get_job_database, mark_result_as_existing_job, result_from_job
 from ..models import Event, Failure, Job, Schedule
 from ..policies.schedules import EPOCH_MICROS, MICROSECOND, MISSED_AFTER, build_schedule_request
-from ..serialization import sanitize_text
+from ..serialization import sanitize_text, to_tagged_json
 from ..tasks.registry import discover_tasks, find_task, find_task_or_none, is_outside_project
 from ..tasks.schedules import (
     ScheduleDeclaration,
@@ -393,7 +393,7 @@ def _get_declared_schedule_fields(declaration: ScheduleDeclaration) -> dict[str,
     """Return the `Schedule` field values that a declaration in code specifies."""
     return {
         "task": declaration.task,
-        "arguments": {"args": [], "kwargs": declaration.kwargs},
+        "arguments": to_tagged_json({"args": [], "kwargs": declaration.kwargs}),
         "rule": declaration.rule,
         "time_zone": declaration.time_zone,
         "catch_up": declaration.catch_up,

@@ -6,8 +6,9 @@ Some options given to `using()` apply to a single job. They are stored in its pa
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import FrozenInstanceError, dataclass, field, fields, replace
 from datetime import date, datetime, timedelta
+from inspect import isfunction
 from pickle import PicklingError
 from typing import (
     TYPE_CHECKING,
@@ -21,6 +22,7 @@ from typing import (
     TypedDict,
     TypeVar,
     Unpack,
+    cast,
     overload,
 )
 
@@ -33,6 +35,7 @@ from ..compat import (
     DEFAULT_TASK_QUEUE_NAME,
     InvalidTask,
     Task,
+    TaskContext,
     task_backends,
 )
 from ..constants import (
@@ -59,17 +62,44 @@ from .workflows import Step
 
 if TYPE_CHECKING:
     from ..jobs.context import JobContext
+    from ..jobs.direct_call import DirectCallContext
     from ..jobs.results import EnqueuedMany, JobResult
 
 P = ParamSpec("P")
 R = TypeVar("R")
+T = TypeVar("T")
 R_co = TypeVar("R_co", covariant=True)
 
 # Celery's task methods and their equivalents, which the AttributeError suggests.
 _CELERY_EQUIVALENTS = {"delay": "enqueue(…)", "apply_async": "using(run_after=…, queue_name=…).enqueue(…)"}
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+def _allow_patching_methods(cls: type[T]) -> type[T]:
+    """Let `unittest.mock` replace methods on the instances of a frozen dataclass. Fields stay read-only.
+
+    This is a decorator because a frozen dataclass cannot define `__setattr__()` in its body.
+    """
+
+    def require_method(task: Any, name: str) -> None:
+        if not isfunction(getattr(type(task), name, None)):
+            raise FrozenInstanceError(
+                f"Cannot change {name!r}, because tasks are immutable. Call using() to get a copy with other options."
+            )
+
+    def set_method(task: Any, name: str, value: Any) -> None:
+        require_method(task, name)
+        object.__setattr__(task, name, value)
+
+    def delete_method(task: Any, name: str) -> None:
+        require_method(task, name)
+        object.__delattr__(task, name)
+
+    cls.__setattr__, cls.__delattr__ = set_method, delete_method  # type: ignore[method-assign]
+    return cls
+
+
+@_allow_patching_methods
+@dataclass(frozen=True, kw_only=True)
 class PgTask(Task, Generic[P, R_co]):
     """A `django.tasks` task with this queue's additional options. Create one with the `@task` decorator.
 
@@ -80,6 +110,8 @@ class PgTask(Task, Generic[P, R_co]):
         headers: The metadata set by `using(headers=...)`.
         run_in: The delay set by `using(run_after=timedelta(...))`, measured with the database's clock.
         overridden: The names of the options set by `using()` that are stored in each job's payload.
+        extended_types: Whether arguments and results may contain types such as `UUID` and `Decimal`. False
+            for tasks declared with `django.tasks.task`.
     """
 
     max_attempts: int | None = None
@@ -102,6 +134,9 @@ class PgTask(Task, Generic[P, R_co]):
     aliases: tuple[str, ...] = ()
     schedule: tuple[Cron | Every, ...] = ()
     overridden: tuple[str, ...] = ()
+    extended_types: bool = False
+
+    do_not_call_in_templates = True
 
     def __post_init__(self) -> None:
         Task.__post_init__(self)
@@ -241,8 +276,9 @@ class PgTask(Task, Generic[P, R_co]):
         """Enqueue a job. Inside a transaction, workers see the job only after the commit.
 
         Args:
-            *args: The task's positional arguments, which must be JSON-serializable.
-            **kwargs: The task's keyword arguments, which must be JSON-serializable.
+            *args: The task's positional arguments. They can contain JSON types, `UUID`, `Decimal`,
+                `datetime`, `date`, `time` and `timedelta`.
+            **kwargs: The task's keyword arguments, which can contain the same types.
 
         Returns:
             The `JobResult` of the new job, or of the existing job that holds the same unique key.
@@ -317,14 +353,59 @@ class PgTask(Task, Generic[P, R_co]):
         """
         return await sync_to_async(self.enqueue_many, thread_sensitive=True)(calls)
 
+    def call(self, *args: Any, **kwargs: Any) -> R_co:
+        """Run the task's function now, without creating a job. The task's options have no effect.
+
+        A task that takes a context receives one whose `complete()` and `fence()` are ordinary atomic blocks,
+        unless you pass a `TaskContext` as the first argument.
+
+        Args:
+            *args: The task's positional arguments.
+            **kwargs: The task's keyword arguments.
+
+        Returns:
+            The function's return value, or the result of its `complete()` block. Exceptions propagate.
+        """
+        if context := self._create_missing_context(args, kwargs):
+            return cast(R_co, context.choose_result(super().call(context, *args, **kwargs)))
+        return cast(R_co, super().call(*args, **kwargs))
+
+    async def acall(self, *args: Any, **kwargs: Any) -> R_co:
+        """Run the task's function now from async code. See `call()`.
+
+        Args:
+            *args: The task's positional arguments.
+            **kwargs: The task's keyword arguments.
+
+        Returns:
+            The function's return value, or the result of its `complete()` block. Exceptions propagate.
+        """
+        if context := self._create_missing_context(args, kwargs):
+            return cast(R_co, context.choose_result(await super().acall(context, *args, **kwargs)))
+        return cast(R_co, await super().acall(*args, **kwargs))
+
+    def _create_missing_context(
+        self, args: Sequence[Any], kwargs: dict[str, Any]
+    ) -> DirectCallContext | None:
+        """Return a context for `call()`, or None if the task takes no context or the caller passed one."""
+        if not self.takes_context or (args and isinstance(args[0], TaskContext)) or "context" in kwargs:
+            return None
+        from ..jobs.direct_call import DirectCallContext  # Imports models.
+
+        return DirectCallContext(self, args, kwargs)
+
     if TYPE_CHECKING:  # Inherited methods, redeclared with the function's return type.
 
-        def call(self, *args: Any, **kwargs: Any) -> R_co: ...
-        async def acall(self, *args: Any, **kwargs: Any) -> R_co: ...
         def get_result(self, result_id: str) -> JobResult[R_co]: ...
         async def aget_result(self, result_id: str) -> JobResult[R_co]: ...
 
-    else:  # Hidden from type checkers, which would otherwise accept any attribute name.
+    else:  # Hidden from type checkers, which would otherwise accept a direct call and any attribute name.
+
+        def __call__(self, /, *args, **kwargs):
+            raise TypeError(
+                f"{self.name} is a task and cannot be called directly. Use {self.name}.enqueue() to run it in a "
+                f"worker, or {self.name}.call() to run it now."
+            )
 
         def __getattr__(self, name):
             if name in _CELERY_EQUIVALENTS:
@@ -342,7 +423,7 @@ def _unpickle_task(path: str, changes: dict[str, Any]) -> PgTask[..., Any]:
 _PGQUEUE_OPTIONS = (
     frozenset(item.name for item in fields(PgTask))
     - {item.name for item in fields(Task)}
-    - {"overridden", "headers"}
+    - {"overridden", "extended_types", "headers"}
 )
 
 
@@ -416,7 +497,7 @@ def task(
         task_class = task_backends[backend].task_class
         if task_class is Task:
             task_class = PgTask
-        extra_options = options if issubclass(task_class, PgTask) else {}
+        extra_options = {**options, "extended_types": True} if issubclass(task_class, PgTask) else {}
         new_task = task_class(
             func=function,
             priority=priority,

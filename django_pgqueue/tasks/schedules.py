@@ -21,8 +21,8 @@ from django.utils.timezone import get_default_timezone
 
 from ..compat import InvalidTask, Task
 from ..constants import MAX_RULE, MAX_SCHEDULE_NAME, SCHEDULE_INTERVAL, CatchUp, Overlap
-from ..serialization import normalize_arguments, sanitize_text
-from .arguments import check_task_arguments
+from ..serialization import sanitize_text
+from .arguments import check_task_arguments, normalize_task_arguments
 
 _DAY = timedelta(days=1)
 _SECOND = timedelta(seconds=1)
@@ -189,7 +189,7 @@ def _build_schedule_declaration(task: Task, schedule: Cron | Every) -> ScheduleD
         if not isinstance(schedule.kwargs, Mapping):
             raise TypeError(f"kwargs must be a dict, not {schedule.kwargs!r:.100}")
         check_task_arguments(task, (), schedule.kwargs)
-        _args, kwargs = normalize_arguments((), schedule.kwargs)
+        _args, kwargs = normalize_task_arguments(task, (), schedule.kwargs)
     except (TypeError, ValueError) as error:
         raise InvalidTask(f"The schedule {name} is invalid: {str(error).rstrip('.')}.") from None
     return ScheduleDeclaration(

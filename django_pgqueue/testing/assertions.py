@@ -134,7 +134,7 @@ def _iter_matching_jobs(
 
 
 def _normalize_argument(value: Any) -> Any:
-    return value if value is ANY else normalize_json(value, "an argument")
+    return value if value is ANY else normalize_json(value, "an argument", extended_types=True)
 
 
 def _bind_arguments(task: Task, args: list[Any], kwargs: dict[str, Any]) -> Any:

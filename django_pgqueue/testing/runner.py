@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import time
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -21,7 +20,7 @@ from ..constants import FINISHED_STATES, EventKind, State
 from ..db.routing import queue_database
 from ..jobs.lease import ClaimedJob
 from ..jobs.outcomes import WriteResult
-from ..serialization import get_payload_arguments, load_json_lenient, render_exception
+from ..serialization import decode_result, get_payload_arguments, load_json_lenient, render_exception
 from .clock import (
     DueJob,
     DueJobSelector,
@@ -281,9 +280,7 @@ class Attempt:
             kwargs=kwargs,
             number=lease.attempt,
             outcome=outcome,
-            value=json.loads(attempt_outcome.result)
-            if attempt_outcome is not None and attempt_outcome.result is not None
-            else None,
+            value=decode_result(attempt_outcome.result) if attempt_outcome is not None else None,
             error=attempt_outcome.cause if attempt_outcome is not None else None,
             delay=(attempt_outcome.delay or timedelta(0))
             if attempt_outcome is not None and runs_again

@@ -65,6 +65,7 @@ from ..serialization import (
     render_exception,
 )
 from ..tasks import registry
+from ..tasks.arguments import allows_extended_types
 from ..tasks.base import PgTask, decode_worker_overrides, may_have_option_overrides
 from ..tasks.registry import find_task, is_dotted_path
 from .cleanup import clear_traceback_locals
@@ -156,6 +157,7 @@ class JobExecutor:
                 value = function(*args, **kwargs)
                 if value is None and not run.completed:
                     return AttemptOutcome(lease, time.monotonic() - run.started)
+                run.extended_types = allows_extended_types(self._loader.load_task(job))
                 return _build_success_outcome(job, value)
             task = self._start_attempt(job)
             return _build_success_outcome(job, _call_task(task, job))
@@ -215,7 +217,7 @@ class JobExecutor:
         """Cache the function of a sync task without options, so that later jobs can call it directly."""
         run, lease = job.run, job.lease
         has_options = run.timeout or run.backoff or run.no_retry_on or lease.is_strict
-        is_direct_call = type(task).call is Task.call and not iscoroutinefunction(task.func)
+        is_direct_call = type(task).call in (Task.call, PgTask.call) and not iscoroutinefunction(task.func)
         if is_direct_call and not has_options and getattr(task, "lease", None) is None:
             self._functions[lease.task] = task.func
 
@@ -298,6 +300,7 @@ class JobExecutor:
             if options.fencing is not None and options.fencing in Fencing.values:
                 fencing = Fencing(options.fencing)
             timeout = options.timeout or timeout
+            run.extended_types = task.extended_types
             run.backoff, run.no_retry_on = options.backoff, options.no_retry_on
         run.timeout = timeout.total_seconds() if timeout else None
         if (duration, fencing) != (lease.duration, lease.fencing):
@@ -351,7 +354,9 @@ class JobExecutor:
 def _build_success_outcome(job: ClaimedJob, value: Any) -> AttemptOutcome:
     if job.run.completed:
         return AttemptOutcome.from_completed_job(job)
-    return AttemptOutcome.done(job.lease, encode_result(value), job.run.seconds)
+    return AttemptOutcome.done(
+        job.lease, encode_result(value, extended_types=job.run.extended_types), job.run.seconds
+    )
 
 
 def _prepare_arguments(task: Task, job: ClaimedJob) -> tuple[list[Any], dict[str, Any]]:

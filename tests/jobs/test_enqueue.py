@@ -6,7 +6,6 @@ import uuid
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import closing, contextmanager
 from datetime import UTC, date, datetime, timedelta
-from decimal import Decimal
 from typing import Any, TypeVar
 
 import pytest
@@ -259,10 +258,8 @@ INVALID_ARGUMENTS = [
     pytest.param([float("-inf")], {}, r"args\[0\] is -inf", id="-Infinity"),
     pytest.param(["\ud800"], {}, r"args\[0\] contains a lone surrogate", id="surrogate"),
     pytest.param([{"\udfff": 1}], {}, r"a key of args\[0\] contains a lone surrogate", id="surrogate key"),
-    pytest.param([uuid.UUID(int=0)], {}, r"args\[0\] is a uuid.UUID", id="UUID"),
-    pytest.param([], {"at": datetime(2030, 1, 1)}, r"kwargs\['at'\] is a datetime.datetime", id="datetime"),
-    pytest.param([[date(2030, 1, 1)]], {}, r"args\[0\]\[0\] is a datetime.date", id="date"),
-    pytest.param([Decimal("1.5")], {}, r"args\[0\] is a decimal.Decimal", id="Decimal"),
+    pytest.param([], {"at": 1j}, r"kwargs\['at'\] is a builtins.complex", id="keyword"),
+    pytest.param([[object()]], {}, r"args\[0\]\[0\] is a builtins.object", id="nested"),
     pytest.param([{1}], {}, r"args\[0\] is a builtins.set", id="set"),
     pytest.param([b"\xff"], {}, r"args\[0\] is not UTF-8", id="bytes"),
     pytest.param(

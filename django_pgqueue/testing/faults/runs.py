@@ -20,8 +20,8 @@ from ...jobs.lease import ClaimedJob, uptime
 from ...log import jobs_logger, logger
 from ...models import Failure, Job
 from ...operations.transitions import run_now
-from ...serialization import encode_headers, encode_normalized_payload, normalize_arguments
-from ...tasks.arguments import build_unique_or_limit_key
+from ...serialization import encode_headers, encode_normalized_payload
+from ...tasks.arguments import build_unique_or_limit_key, normalize_task_arguments
 from ...tasks.base import PgTask
 from ..worker import InlineWorker
 from .injection import FaultInjector, InjectionPoint, SimulatedCrash, intercept_lease_checks
@@ -65,7 +65,7 @@ class RepeatableJob:
         self.inject_after_writes = inject_after_writes
         self.state = ""
         self.using = queue_database()
-        self._args, self._kwargs = normalize_arguments(args, kwargs)
+        self._args, self._kwargs = normalize_task_arguments(task, args, kwargs)
         self._raw_connection: Any = None
         self.job_id = 0
         self._initial_outbox_size = len(getattr(mail, "outbox", ()))

@@ -158,7 +158,7 @@ def test_workers_page_examples_work(open_page, order, monkeypatch, database_url)
     with open_page("docs/topics/workers.md") as page:
         examples = page.run(through="def create_missing_receipts")
         with pytest.raises(Snooze):
-            examples.create_missing_receipts.call(Mock(should_stop=True))
+            examples.create_missing_receipts.func(Mock(should_stop=True))
         examples.create_missing_receipts.enqueue()
         page.run(through="runworker")
         assert Receipt.objects.get().order == order

@@ -1,0 +1,108 @@
+"""The context that `PgTask.call()` passes to a task with `takes_context=True`."""
+
+from __future__ import annotations
+
+import math
+import threading
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from inspect import isawaitable
+from typing import Any
+
+from django.db import transaction
+from django.utils import timezone
+
+from ..compat import TaskResultStatus
+from ..constants import Fencing
+from ..serialization import encode_headers
+from ..tasks.base import PgTask
+from .context import JobContext
+from .fence import Completion, TransactionBlock
+from .lease import ClaimedJob, Lease, to_epoch_microseconds
+from .results import get_job_database, make_result
+
+
+class DirectCallContext(JobContext):
+    """A `JobContext` for a task function that is called directly, without a job or a worker.
+
+    No worker can take the job over, so `fence()` and `complete()` are ordinary atomic blocks. Unlike in a
+    worker, they can be nested in the caller's transaction. The queue's tables are never queried.
+    """
+
+    # The base class is a frozen dataclass.
+    __setattr__ = object.__setattr__
+
+    def __init__(self, task: PgTask[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> None:
+        result = make_result(task, 0, list(args), kwargs, status=TaskResultStatus.RUNNING)
+        claimed_job = ClaimedJob(
+            _build_placeholder_lease(task),
+            sent_at=math.inf,
+            stopping=threading.Event(),
+            using=get_job_database(result),
+        )
+        super().__init__(task_result=result, claimed_job=claimed_job)
+        self._idempotency_key = str(uuid.uuid4())
+        self._side_effect_results: dict[str, Any] = {}
+        self._completion: Completion | None = None
+
+    def choose_result(self, return_value: Any) -> Any:
+        """Return the result of the task's `complete()` block if it used one, and otherwise `return_value`."""
+        return return_value if self._completion is None else self._completion.result
+
+    @property
+    def idempotency_key(self) -> str:
+        """A random UUID string that identifies this call."""
+        return self._idempotency_key
+
+    @property
+    def results(self) -> list[Any]:
+        """An empty list, because a direct call is not a step of a workflow."""
+        return []
+
+    def fence(self) -> TransactionBlock[None]:
+        """Return an atomic block on the queue's database."""
+        return TransactionBlock(lambda: transaction.atomic(using=self.claimed_job.using))
+
+    def complete(self, result: Any = None) -> TransactionBlock[Completion]:
+        """Return an atomic block that sets the return value of `call()` if it succeeds."""
+
+        @contextmanager
+        def block() -> Iterator[Completion]:
+            completion = Completion(result)
+            with transaction.atomic(using=self.claimed_job.using):
+                yield completion
+            self._completion = completion
+
+        return TransactionBlock(block)
+
+    def once(self, name: str, func: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call `func`, or return its earlier result if this context has already used `name`."""
+        if name not in self._side_effect_results:
+            self._side_effect_results[name] = func(*args, **kwargs)
+        return self._side_effect_results[name]
+
+    async def aonce(self, name: str, func: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call or await `func`, or return its earlier result if this context has already used `name`."""
+        if name not in self._side_effect_results:
+            value = func(*args, **kwargs)
+            self._side_effect_results[name] = await value if isawaitable(value) else value
+        return self._side_effect_results[name]
+
+
+def _build_placeholder_lease(task: PgTask[..., Any]) -> Lease:
+    now = to_epoch_microseconds(timezone.now())
+    return Lease._make(None for _ in Lease._fields)._replace(
+        job_id=0,
+        generation=1,
+        claimed=now,
+        attempt=1,
+        max_attempts=1,
+        task=task.module_path,
+        queue=task.queue_name,
+        enqueued=now,
+        headers=encode_headers(task.headers or {}),
+        duration=timedelta.max,
+        fencing=Fencing.TOKEN,
+    )
