@@ -1,7 +1,7 @@
 """The `django.tasks` backend, which Django calls to enqueue jobs and fetch their results.
 
 The backend validates each call and turns it into a request, which `jobs.enqueue`, `jobs.bulk` or
-`policies.workflows` inserts. `testing.backend` overrides `_insert*()` and `_find_job()` to keep jobs in memory.
+`policies.workflows` inserts. `testing.backend` overrides `_insert*()` and `_find_jobs()` to keep jobs in memory.
 
 Modules that import models are imported inside methods, so that `@task` works in any `models.py`.
 """
@@ -111,7 +111,7 @@ class PgQueueBackend(BaseTaskBackend):
         request = self.build_request(task, normalized_args, normalized_kwargs)
         enqueued = self._insert(request)
         while enqueued.existing:
-            job_and_failures = self._find_job(enqueued.job_id)
+            job_and_failures = self._find_jobs([enqueued.job_id]).get(enqueued.job_id)
             if job_and_failures is not None:
                 return mark_result_as_existing_job(result_from_job(*job_and_failures))
             enqueued = self._insert(request)  # The duplicate finished and was pruned in the meantime.
@@ -161,7 +161,7 @@ class PgQueueBackend(BaseTaskBackend):
                 )
 
             results = EnqueuedMany(
-                *self._insert_each(_convert_call_arguments(calls, build_call_request)), self.get_result
+                *self._insert_each(_convert_call_arguments(calls, build_call_request)), self._find_jobs
             )
         else:
             ids = self._insert_many(
@@ -171,7 +171,7 @@ class PgQueueBackend(BaseTaskBackend):
                     partial(encode_payload, extended_types=allows_extended_types(task), **payload_options),
                 ),
             )
-            results = EnqueuedMany(ids, (), self.get_result)
+            results = EnqueuedMany(ids, (), self._find_jobs)
         send_task_enqueued(type(self), results.new())
         return results
 
@@ -183,21 +183,18 @@ class PgQueueBackend(BaseTaskBackend):
         from .jobs.results import WorkflowResults
 
         results = WorkflowResults(
-            *self._insert_workflow(self._build_workflow_stages(workflow)), self.get_result
+            self._insert_workflow(self._build_workflow_stages(workflow)), (), self._find_jobs
         )
         send_task_enqueued(type(self), results.new())
         return results
 
-    @async_unsafe(
-        "In async code, use `await task.aget_result(id)` and `await result.arefresh()`, and read the results of "
-        "`aenqueue_many` with `async for`."
-    )
+    @async_unsafe("In async code, use `await task.aget_result(id)` and `await result.arefresh()`.")
     def get_result(self, result_id: str) -> TaskResult:
         """Return the result of the job with this ID, or raise TaskResultDoesNotExist."""
         from .jobs.results import result_from_job
 
         job_id = parse_id(result_id)
-        job_and_failures = None if job_id is None else self._find_job(job_id)
+        job_and_failures = None if job_id is None else self._find_jobs([job_id]).get(job_id)
         if job_and_failures is None:
             raise TaskResultDoesNotExist(result_id)
         return result_from_job(*job_and_failures)
@@ -293,19 +290,20 @@ class PgQueueBackend(BaseTaskBackend):
 
         return enqueue_each(requests, notify=self.conf.listen, using=self.database)
 
-    def _insert_workflow(self, stages: Sequence[WorkflowStage]) -> BulkInsertResult:
+    def _insert_workflow(self, stages: Sequence[WorkflowStage]) -> Sequence[int]:
         from .policies.workflows import enqueue_workflow
 
         return enqueue_workflow(stages, hint=self.conf.listen, using=self.database)
 
-    def _find_job(self, job_id: int) -> tuple[Any, ...] | None:
-        """Return the job and its failures, or None if the job does not exist."""
+    def _find_jobs(self, job_ids: Sequence[int]) -> Mapping[int, tuple[Any, ...]]:
+        """Return a `(job, failures)` tuple for each of these jobs that exists, by job ID."""
         from .models import Failure, Job
 
-        job = Job.objects.using(self.database).filter(pk=job_id).first()
-        if job is None:
-            return None
-        return job, Failure.objects.using(self.database).filter(job_id=job.pk).order_by("id")
+        jobs = Job.objects.using(self.database).filter(pk__in=job_ids)
+        found: dict[int, tuple[Job, list[Failure]]] = {job.pk: (job, []) for job in jobs}
+        for failure in Failure.objects.using(self.database).filter(job_id__in=list(found)).order_by("id"):
+            found[failure.job_id][1].append(failure)
+        return found
 
 
 def _convert_call_arguments(

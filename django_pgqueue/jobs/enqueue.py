@@ -36,8 +36,6 @@ PER_JOB_ARRAYS = """%(payload)s::text[], %(unique_key)s::text[], %(limit_key)s::
 def build_insert_values(
     field_template: str,
     until_start: str = "%(unique_until_start)s::boolean",
-    has_dependents: str = "%(has_dependents)s::boolean",
-    awaits_prerequisites: str = "%(awaits_prerequisites)s::boolean",
 ) -> str:
     """Build the SQL expressions for the column values of a new job, in the order of COLUMNS.
 
@@ -47,10 +45,11 @@ def build_insert_values(
     payload, *others = map(field_template.format, PER_JOB_FIELDS)
     return f"""%(task)s, %(queue)s, %(priority)s, %(max_attempts)s, %(backend)s, due.at,
                 CASE WHEN due.at > statement_timestamp() THEN 'scheduled'
-                     WHEN {field_template.format("limit_key")}::text IS NULL AND {awaits_prerequisites} IS NULL
+                     WHEN {field_template.format("limit_key")}::text IS NULL
+                          AND %(awaits_prerequisites)s::boolean IS NULL
                      THEN 'ready' ELSE 'blocked' END,
                 statement_timestamp() + %(expires_in)s::interval, %(headers)s::jsonb, {until_start},
-                {has_dependents}, {awaits_prerequisites}, {payload}::jsonb, {", ".join(others)}"""
+                %(has_dependents)s::boolean, %(awaits_prerequisites)s::boolean, {payload}::jsonb, {", ".join(others)}"""
 
 
 RETURNING_NEW = "RETURNING id, state, enqueued_at"
@@ -171,7 +170,7 @@ def find_or_replace_duplicates(
 
     The requests may differ only in PER_JOB_FIELDS. If `replaces` is set, the last request for each key
     overwrites a waiting job. An expired job would never run, so the first request for its key overwrites it
-    even without `replaces`. If that request is a workflow step, the expired job is cancelled instead.
+    even without `replaces`.
 
     A key is missing from the result if it is free, or was concurrently taken by a job that must be replaced.
     The caller should then try the insert again. Raise ExclusiveLockRequired if an expired job must be
@@ -190,11 +189,7 @@ def find_or_replace_duplicates(
             cursor.execute(SELECT_KEY_HOLDERS, build_batch_params(remaining))
             rows = cursor.fetchall()
         jobs_by_key |= _map_jobs_by_unique_key(row[:-1] for row in rows if not row[-1])
-        if (remaining[0].awaits_prerequisites or remaining[0].has_dependents) and any(
-            row[-1] for row in rows
-        ):
-            _cancel_expired_jobs([row[1] for row in rows if row[-1]], using)
-        elif expired_keys := {row[0] for row in rows if row[-1]}:
+        if expired_keys := {row[0] for row in rows if row[-1]}:
             if not exclusive:
                 raise ExclusiveLockRequired
             first = {
@@ -217,14 +212,12 @@ def find_or_replace_duplicates(
 _REPLACEMENT_VALUES = build_insert_values(
     "own.{}",
     until_start="CASE WHEN own.started_at IS NULL THEN %(unique_until_start)s::boolean END",
-    has_dependents="own.has_dependents",
-    awaits_prerequisites="own.awaits_prerequisites",
 )
 REPLACE = f"""
     WITH own AS MATERIALIZED (
         SELECT held.*, own.*
         FROM unnest({PER_JOB_ARRAYS}) WITH ORDINALITY AS own ({PER_JOB_COLUMNS}, place) CROSS JOIN LATERAL (
-            SELECT id, generation, started_at, has_dependents, awaits_prerequisites FROM django_pgqueue_job
+            SELECT id, generation, started_at FROM django_pgqueue_job
             WHERE task = %(task)s AND unique_key = own.unique_key AND state IN ('scheduled', 'blocked', 'ready')
               AND {HOLDS_UNIQUE_KEY} AND (%(replaces)s::boolean OR {_IS_EXPIRED})
             FOR UPDATE) AS held
@@ -258,44 +251,6 @@ def _replace_waiting_jobs(
     for state in {holder.state for holder in jobs_by_key.values()} if notify else ():
         notify_after_commit(state, using=using)
     return jobs_by_key
-
-
-# One scan of the partial index pgqueue_job_expires, which reads two buffers if no job has expired. Jobs with
-# an attempt have already started and do not expire. They stay in the index only if their worker died or an
-# operator revoked the lease.
-SELECT_EXPIRED_JOBS = """
-        SELECT j.id FROM django_pgqueue_job AS j
-        WHERE j.expires_at <= statement_timestamp() AND j.state IN ('scheduled', 'blocked', 'ready') AND j.attempts = 0
-          AND NOT j.id = ANY (%(skip_ids)s::bigint[])
-          AND (%(among)s::bigint[] IS NULL OR j.id = ANY (%(among)s::bigint[]))
-        ORDER BY j.expires_at, j.id LIMIT %(limit)s
-"""
-
-# Cancels expired jobs and records an event for each. started_at is cleared, because a claim that was released
-# unstarted is not a start. SKIP LOCKED lets workers share the work, and leaves a job that is being claimed
-# for its worker to check. The rows stay locked until the commit.
-EXPIRE = f"""
-    WITH late AS MATERIALIZED ({SELECT_EXPIRED_JOBS} FOR UPDATE SKIP LOCKED), ended AS (
-        UPDATE django_pgqueue_job AS j SET state = 'cancelled', started_at = NULL, finished_at = clock_timestamp()
-        FROM late WHERE j.id = late.id
-        RETURNING j.id, j.generation, j.state, j.task, j.queue, j.backend, j.limit_key,
-                  j.has_dependents, j.finished_at, j.expires_at
-    ), event AS (
-        INSERT INTO django_pgqueue_event (job_id, generation, created_at, kind, actor, note)
-        SELECT id, generation, finished_at, 'expired', '', 'not started by ' || expires_at FROM ended
-    )
-    SELECT id, generation, state, task, queue, backend, limit_key, has_dependents FROM ended
-"""
-
-
-def _cancel_expired_jobs(ids: list[int], using: str) -> None:
-    """Cancel jobs that expired before they started, so that new jobs can use their unique keys.
-
-    Enqueueing normally overwrites such a job. A workflow step needs a new row instead, because other jobs may
-    depend on the old one.
-    """
-    with connections[using].cursor() as cursor:
-        cursor.execute(EXPIRE, {"limit": len(ids), "skip_ids": [], "among": ids})
 
 
 def build_batch_params(requests: Sequence[EnqueueRequest]) -> dict[str, Any]:

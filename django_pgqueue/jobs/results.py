@@ -447,16 +447,24 @@ def mark_result_as_existing_job(result: TaskResult) -> TaskResult:
     return result
 
 
-class EnqueuedMany(Sequence[JobResult[R_co]]):
-    """The results of a bulk enqueue, in order. Each result is loaded from the database when it is accessed.
+RESULT_CHUNK_SIZE = 500
 
-    In async code, use `async for result in results`.
+
+class EnqueuedMany(Sequence[JobResult[R_co]]):
+    """The results of a bulk enqueue, in order. Results are loaded from the database on each access.
+
+    Iteration loads 500 results at a time. In async code, use `async for result in results`.
     """
 
-    def __init__(self, ids: Sequence[int], existing: Sequence[int], get_result: Callable[[str], Any]) -> None:
+    def __init__(
+        self,
+        ids: Sequence[int],
+        existing: Sequence[int],
+        find_jobs: Callable[[Sequence[int]], Mapping[int, tuple[Any, ...]]],
+    ) -> None:
         self._ids = ids
         self._existing = existing  # 1 for each job that already existed. May be empty if none did.
-        self._get_result = get_result
+        self._find_jobs = find_jobs  # Returns the arguments for result_from_job(), by job ID.
 
     def __len__(self) -> int:
         return len(self._ids)
@@ -472,11 +480,21 @@ class EnqueuedMany(Sequence[JobResult[R_co]]):
         Returns:
             An iterator of results that skips jobs that already existed with the same unique key.
         """
-        return (self[index] for index in range(len(self)) if not (self._existing and self._existing[index]))
+        new_ids = [job_id for index, job_id in enumerate(self._ids) if not self._is_existing(index)]
+        yield from EnqueuedMany(new_ids, (), self._find_jobs)
+
+    def __iter__(self) -> Iterator[JobResult[R_co]]:
+        for start in range(0, len(self), RESULT_CHUNK_SIZE):
+            yield from self._load_results(range(len(self))[start : start + RESULT_CHUNK_SIZE])
+
+    def __reversed__(self) -> Iterator[JobResult[R_co]]:
+        return iter(self[::-1])
 
     async def __aiter__(self) -> AsyncIterator[JobResult[R_co]]:
-        for index in range(len(self)):
-            yield await sync_to_async(self.__getitem__, thread_sensitive=True)(index)
+        for start in range(0, len(self), RESULT_CHUNK_SIZE):
+            indexes = range(len(self))[start : start + RESULT_CHUNK_SIZE]
+            for result in await sync_to_async(self._load_results)(indexes):
+                yield result
 
     @overload
     def __getitem__(self, index: int) -> JobResult[R_co]: ...
@@ -486,11 +504,24 @@ class EnqueuedMany(Sequence[JobResult[R_co]]):
 
     def __getitem__(self, index: int | slice) -> JobResult[R_co] | EnqueuedMany[R_co]:
         if isinstance(index, slice):
-            return EnqueuedMany(self._ids[index], self._existing[index], self._get_result)
-        result: JobResult[R_co] = self._get_result(str(self._ids[index]))
-        if self._existing and self._existing[index]:
-            mark_result_as_existing_job(result)
-        return result
+            return EnqueuedMany(self._ids[index], self._existing[index], self._find_jobs)
+        return self._load_results([index])[0]
+
+    def _is_existing(self, index: int) -> bool:
+        return bool(self._existing and self._existing[index])
+
+    @async_unsafe("In async code, read the results of `aenqueue_many` or of a workflow with `async for`.")
+    def _load_results(self, indexes: Sequence[int]) -> list[JobResult[R_co]]:
+        """Load the results at these positions. Raise TaskResultDoesNotExist if a job has been deleted."""
+        job_ids = [self._ids[index] for index in indexes]
+        jobs = self._find_jobs(job_ids)
+        results: list[Any] = []
+        for index, job_id in zip(indexes, job_ids, strict=True):
+            if job_id not in jobs:
+                raise TaskResultDoesNotExist(str(job_id))
+            result = result_from_job(*jobs[job_id])
+            results.append(mark_result_as_existing_job(result) if self._is_existing(index) else result)
+        return results
 
 
 class WorkflowResults(EnqueuedMany[Any]):
@@ -498,8 +529,10 @@ class WorkflowResults(EnqueuedMany[Any]):
 
     @property
     def last(self) -> JobResult[Any]:
-        """The result of the last step."""
-        return self[len(self) - 1]
+        """The result of the last step. Raises IndexError if the workflow has no steps."""
+        if not self:
+            raise IndexError("The workflow has no steps, so it has no last result.")
+        return self[-1]
 
 
 FIRST_POLL_SECONDS = 0.02

@@ -19,13 +19,39 @@ from ..db.routing import queue_database
 from ..db.sql import CLAIM_TIME, fetch_all
 from ..jobs import reporting
 from ..jobs.claim import EXCLUDE_OWN_LEASES, JOB_ID_FILTER, ReclaimGracePeriod
-from ..jobs.enqueue import EXPIRE, SELECT_EXPIRED_JOBS
 from ..jobs.lease import LeaseKey, build_lease_exclusion_params
 from ..jobs.outcomes import TerminatedJob
 from ..policies.workflows import resolve_and_report_dependents
 
 EXPIRE_BATCH = 500
 EXHAUST_BATCH = 500
+
+# One scan of the partial index pgqueue_job_expires, which reads two buffers if no job has expired. Jobs with
+# an attempt have already started and do not expire. They stay in the index only if their worker died or an
+# operator revoked the lease.
+SELECT_EXPIRED_JOBS = """
+        SELECT j.id FROM django_pgqueue_job AS j
+        WHERE j.expires_at <= statement_timestamp() AND j.state IN ('scheduled', 'blocked', 'ready') AND j.attempts = 0
+          AND NOT j.id = ANY (%(skip_ids)s::bigint[])
+          AND (%(among)s::bigint[] IS NULL OR j.id = ANY (%(among)s::bigint[]))
+        ORDER BY j.expires_at, j.id LIMIT %(limit)s
+"""
+
+# Cancels expired jobs and records an event for each. started_at is cleared, because a claim that was released
+# unstarted is not a start. SKIP LOCKED lets workers share the work, and leaves a job that is being claimed
+# for its worker to check. The rows stay locked until the commit.
+EXPIRE = f"""
+    WITH late AS MATERIALIZED ({SELECT_EXPIRED_JOBS} FOR UPDATE SKIP LOCKED), ended AS (
+        UPDATE django_pgqueue_job AS j SET state = 'cancelled', started_at = NULL, finished_at = clock_timestamp()
+        FROM late WHERE j.id = late.id
+        RETURNING j.id, j.generation, j.state, j.task, j.queue, j.backend, j.limit_key,
+                  j.has_dependents, j.finished_at, j.expires_at
+    ), event AS (
+        INSERT INTO django_pgqueue_event (job_id, generation, created_at, kind, actor, note)
+        SELECT id, generation, finished_at, 'expired', '', 'not started by ' || expires_at FROM ended
+    )
+    SELECT id, generation, state, task, queue, backend, limit_key, has_dependents FROM ended
+"""
 
 
 def expire(*, limit: int = EXPIRE_BATCH, using: str | None = None) -> int:

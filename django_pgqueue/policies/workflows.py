@@ -9,11 +9,9 @@ remaining prerequisites, because every worker that finished one would contend fo
 
 from __future__ import annotations
 
-from array import array
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import groupby
 from typing import Any, NamedTuple
 
 from django.db import DatabaseError, connections, transaction
@@ -25,7 +23,7 @@ from ..db.errors import RowErrorBackoff, bisect_on_error, is_outage
 from ..db.notify import notify_after_commit
 from ..db.routing import queue_database
 from ..jobs import reporting
-from ..jobs.bulk import BulkInsertResult, enqueue_each, enqueue_many, enqueue_mixed_jobs
+from ..jobs.bulk import enqueue_each, enqueue_many, enqueue_mixed_jobs
 from ..jobs.enqueue import PER_JOB_FIELDS, EnqueueRequest, enqueue
 from ..jobs.lease import QueuePosition
 from ..jobs.outcomes import AttemptOutcome, TerminatedJob, WriteResult
@@ -36,11 +34,10 @@ MAX_DEPENDENCIES = 1_000_000
 
 def enqueue_workflow(
     stages: Sequence[WorkflowStage], *, hint: bool = True, using: str | None = None
-) -> BulkInsertResult:
+) -> list[int]:
     """Insert a workflow's jobs and dependencies atomically, and return the job IDs in request order.
 
-    If an unfinished job already has a step's unique key, that job is used for the step. Later steps wait for
-    it, but it gains no prerequisites. Raises `InvalidTask` if `validate_stages()` fails.
+    Raises `InvalidTask` if `validate_stages()` fails.
     """
     validate_stages(stages)
     using = queue_database(using)
@@ -58,9 +55,9 @@ def enqueue_workflow(
                 )
             )
     with transaction.atomic(using=using):
-        inserted = _insert_jobs(all_requests, hint=hint, using=using)
-        _insert_prerequisites(stages, inserted, using)
-    return inserted
+        ids = _insert_jobs(all_requests, hint=hint, using=using)
+        _insert_prerequisites(stages, ids, using)
+    return ids
 
 
 class WorkflowStage(NamedTuple):
@@ -103,14 +100,16 @@ def iter_stage_dependencies(stages: Sequence[WorkflowStage]) -> Iterator[StageDe
 def validate_stages(stages: Sequence[WorkflowStage]) -> None:
     """Raise `InvalidTask` if a workflow cannot be enqueued.
 
-    A workflow may have at most MAX_DEPENDENCIES dependencies. No step may use the `on_duplicate` option to
-    replace a waiting job, because other jobs may depend on that job.
+    A workflow may have at most MAX_DEPENDENCIES dependencies. No step may have a unique key, because an
+    existing job with that key would not wait for the earlier steps.
     """
     for request in (request for stage in stages for request in stage.requests):
-        if request.replaces:
+        if request.unique_key is not None:
+            name = request.task.rpartition(".")[2]
             raise InvalidTask(
-                f"{request.task} cannot be a workflow step, because its on_duplicate option replaces waiting"
-                " jobs that other jobs may depend on."
+                f"{request.task} cannot be a workflow step with a unique_key, because an existing job with the"
+                " same key would not wait for the earlier steps. Clear the key for this step with"
+                f" {name}.using(unique_key=None).s(...)."
             )
     sizes = [len(stage.requests) for stage in stages if stage.requests]
     if sum(before * after for before, after in zip(sizes, sizes[1:], strict=False)) > MAX_DEPENDENCIES:
@@ -122,59 +121,35 @@ def validate_stages(stages: Sequence[WorkflowStage]) -> None:
 
 # COPY takes four statements, so it is only faster above this number of jobs.
 COPY_THRESHOLD = 100
-
-
-def _insert_jobs(all_requests: Sequence[EnqueueRequest], *, hint: bool, using: str) -> BulkInsertResult:
-    """Insert all the jobs of a workflow, and return their IDs in request order.
-
-    A small workflow without unique keys is inserted as one batch. Otherwise, each group of jobs with the same
-    task and options is inserted separately.
-    """
-    if len(all_requests) <= COPY_THRESHOLD and not any(request.unique_key for request in all_requests):
-        jobs = enqueue_mixed_jobs(all_requests, notify=hint, using=using)
-        return BulkInsertResult(array("q", [job.job_id for job in jobs]), bytearray(len(jobs)))
-    inserted = BulkInsertResult(array("q", bytes(8 * len(all_requests))), bytearray(len(all_requests)))
-    for common, indexes in _group_by_shared_options(all_requests):
-        requests = [all_requests[index] for index in indexes]
-        should_notify = hint and not common.awaits_prerequisites
-        if len(requests) == 1:
-            enqueued = enqueue(requests[0], notify=should_notify, using=using)
-            new = BulkInsertResult(array("q", [enqueued.job_id]), bytearray([enqueued.existing]))
-        elif all(request.has_no_options for request in requests):
-            payloads = [request.payload for request in requests]
-            new = BulkInsertResult(
-                enqueue_many(common, payloads, notify=should_notify, using=using), bytearray(len(payloads))
-            )
-        else:
-            new = enqueue_each(requests, notify=should_notify, using=using)
-        for index, job_id, is_existing in zip(indexes, new.ids, new.existing, strict=True):
-            inserted.ids[index], inserted.existing[index] = job_id, is_existing
-    return inserted
-
-
 _BLANK_PER_JOB_FIELDS: dict[str, Any] = {name: "" if name == "payload" else None for name in PER_JOB_FIELDS}
 
 
-def _group_by_shared_options(
-    all_requests: Sequence[EnqueueRequest],
-) -> Iterator[tuple[EnqueueRequest, list[int]]]:
-    """Yield each set of shared job options with the indexes of the requests that use it.
+def _insert_jobs(all_requests: Sequence[EnqueueRequest], *, hint: bool, using: str) -> list[int]:
+    """Insert all the jobs of a workflow, and return their IDs in request order.
 
-    Requests with unique keys are sorted by key across all stages. Otherwise, two workflows that use the same
-    keys in different steps could deadlock.
+    A small workflow is inserted as one batch. Otherwise, each group of jobs with the same task and options is
+    inserted separately.
     """
-    groups: dict[EnqueueRequest, list[int]] = {}
-    keyed: list[tuple[str, str, int]] = []
+    if len(all_requests) <= COPY_THRESHOLD:
+        return [job.job_id for job in enqueue_mixed_jobs(all_requests, notify=hint, using=using)]
+    indexes_by_options: dict[EnqueueRequest, list[int]] = {}
     for index, request in enumerate(all_requests):
-        if request.unique_key is None:
-            groups.setdefault(request._replace(**_BLANK_PER_JOB_FIELDS), []).append(index)
+        indexes_by_options.setdefault(request._replace(**_BLANK_PER_JOB_FIELDS), []).append(index)
+    ids = [0] * len(all_requests)
+    for common, indexes in indexes_by_options.items():
+        requests = [all_requests[index] for index in indexes]
+        notify = hint and not common.awaits_prerequisites
+        new_ids: Sequence[int]
+        if len(requests) == 1:
+            new_ids = [enqueue(requests[0], notify=notify, using=using).job_id]
+        elif all(request.has_no_options for request in requests):
+            payloads = [request.payload for request in requests]
+            new_ids = enqueue_many(common, payloads, notify=notify, using=using)
         else:
-            keyed.append((request.task, request.unique_key, index))
-    yield from groups.items()
-    for common, run in groupby(
-        sorted(keyed), lambda item: all_requests[item[2]]._replace(**_BLANK_PER_JOB_FIELDS)
-    ):
-        yield common, [index for _, _, index in run]
+            new_ids = enqueue_each(requests, notify=notify, using=using).ids
+        for index, job_id in zip(indexes, new_ids, strict=True):
+            ids[index] = job_id
+    return ids
 
 
 # `position` orders the prerequisites of each job.
@@ -182,38 +157,20 @@ INSERT_PREREQUISITES = """
     INSERT INTO django_pgqueue_prerequisite (job_id, depends_on_id, position, allow_failure)
     SELECT * FROM unnest(%(jobs)s::bigint[], %(needs)s::bigint[], %(positions)s::int[], %(allow_failures)s::bool[])
 """
-# Mark existing jobs that have become prerequisites. Waits for their row locks.
-MARK_HAS_DEPENDENTS = """
-    UPDATE django_pgqueue_job SET has_dependents = true WHERE id = ANY (%(ids)s::bigint[]) AND has_dependents IS NULL
-"""
 
 
-def _insert_prerequisites(stages: Sequence[WorkflowStage], inserted: BulkInsertResult, using: str) -> None:
-    """Make each new job depend on all jobs of the previous non-empty stage."""
+def _insert_prerequisites(stages: Sequence[WorkflowStage], ids: Sequence[int], using: str) -> None:
+    """Make each job depend on all jobs of the previous non-empty stage."""
     rows: list[tuple[int, int, int, bool | None]] = []
-    existing_ids: set[int] = set()
     for dependencies in iter_stage_dependencies(stages):
-        existing_ids |= {
-            inserted.ids[prerequisite]
-            for prerequisite in dependencies.prerequisites
-            if inserted.existing[prerequisite]
-        }
         first = 0 if dependencies.has_results else -len(dependencies.prerequisites)
         rows += [
-            (
-                inserted.ids[index],
-                inserted.ids[prerequisite],
-                first + position,
-                True if dependencies.allow_failure else None,
-            )
+            (ids[index], ids[prerequisite], first + position, dependencies.allow_failure or None)
             for index in dependencies.indexes
-            if not inserted.existing[index]
             for position, prerequisite in enumerate(dependencies.prerequisites)
         ]
-    with connections[using].cursor() as cursor:
-        if existing_ids:
-            cursor.execute(MARK_HAS_DEPENDENTS, {"ids": sorted(existing_ids)})
-        if rows:
+    if rows:
+        with connections[using].cursor() as cursor:
             names = ("jobs", "needs", "positions", "allow_failures")
             cursor.execute(
                 INSERT_PREREQUISITES, dict(zip(names, map(list, zip(*rows, strict=True)), strict=True))

@@ -10,6 +10,7 @@ from dataclasses import FrozenInstanceError, dataclass, field, fields, replace
 from datetime import date, datetime, timedelta
 from inspect import isfunction
 from pickle import PicklingError
+from types import EllipsisType
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -189,7 +190,7 @@ class PgTask(Task, Generic[P, R_co]):
         run_after: datetime | timedelta | None = None,
         backend: str | None = None,
         max_attempts: int | None = None,
-        unique_key: KeyRule | None = None,
+        unique_key: KeyRule | None | EllipsisType = ...,
         unique_until: Literal["end", "start"] | None = None,
         on_duplicate: Literal["existing", "replace"] | None = None,
         limit: KeyRule | Limit | None = None,
@@ -210,6 +211,7 @@ class PgTask(Task, Generic[P, R_co]):
             backend: The backend's alias in `TASKS`.
             max_attempts: The maximum number of attempts, including the first.
             unique_key: The key that identifies duplicate jobs, as a template or a function of the arguments.
+                `None` removes the task's key.
             unique_until: Whether the job holds its unique key until its `"end"` or its `"start"`.
             on_duplicate: `"existing"` to leave the existing job unchanged, or `"replace"` to update it if it
                 is waiting.
@@ -236,7 +238,6 @@ class PgTask(Task, Generic[P, R_co]):
             "queue_name": queue_name,
             "backend": backend,
             "max_attempts": max_attempts,
-            "unique_key": unique_key,
             "unique_until": unique_until,
             "on_duplicate": on_duplicate,
             "limit": limit,
@@ -248,6 +249,8 @@ class PgTask(Task, Generic[P, R_co]):
             "backoff": backoff,
         }
         changes: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
+        if unique_key is not ...:
+            changes["unique_key"] = unique_key
         if isinstance(run_after, timedelta):
             changes.update(run_in=run_after, run_after=None)
         elif run_after is not None:

@@ -80,17 +80,19 @@ class Workflow:
         """Enqueue one job per step, atomically and in the caller's transaction.
 
         Returns:
-            The jobs' results in step order. The `last` attribute is the result of the final step.
+            The jobs' results in step order. The `last` attribute is the result of the final step. A workflow
+            without steps enqueues nothing and has no results.
 
         Raises:
-            ValueError: If the workflow has no steps.
-            InvalidTask: If a task is invalid, its backend does not support workflows, or the tasks use
-                different databases or backend classes.
+            InvalidTask: If a task is invalid or has a unique key, its backend does not support workflows, or
+                the tasks use different databases or backend classes.
             InvalidPayload: If an argument cannot be stored as JSON.
         """
+        from ..jobs.results import WorkflowResults  # Imports models.
+
         first = next((step for stage in self.stages for step in stage.steps), None)
         if first is None:
-            raise ValueError("Cannot enqueue a workflow that has no steps.")
+            return WorkflowResults((), (), lambda job_ids: {})
         backend: Any = first.task.get_backend()
         if not hasattr(backend, "enqueue_workflow"):
             raise InvalidTask(
@@ -108,7 +110,7 @@ class Workflow:
             The jobs' results in step order.
 
         Raises:
-            ValueError, InvalidTask, InvalidPayload: See `enqueue()`.
+            InvalidTask, InvalidPayload: See `enqueue()`.
         """
         return await sync_to_async(self.enqueue, thread_sensitive=True)()
 

@@ -184,7 +184,8 @@ def _matches_option_overrides(job: Job, task: Any, overrides: dict[str, Any]) ->
 
 
 def _matches_unique_key(job: Job, task: PgTask[..., Any]) -> bool:
-    assert task.unique_key is not None, "using() cannot set unique_key to None."
+    if task.unique_key is None:
+        return job.unique_key is None
     return job.unique_key == build_unique_or_limit_key(
         task.unique_key, task, *get_payload_arguments(job.payload)
     )

@@ -131,7 +131,7 @@ class ImmediateBackend(PgQueueBackend):
             array("q", [job.job_id for job in jobs]), bytearray(job.existing for job in jobs)
         )
 
-    def _insert_workflow(self, stages: Sequence[WorkflowStage]) -> BulkInsertResult:
+    def _insert_workflow(self, stages: Sequence[WorkflowStage]) -> Sequence[int]:
         from ..policies.workflows import (
             iter_stage_dependencies,  # imports models
             validate_stages,  # imports models
@@ -142,27 +142,21 @@ class ImmediateBackend(PgQueueBackend):
         )
 
         validate_stages(stages)
-        inserted = self._insert_each(request for stage in stages for request in stage.requests)
+        ids = [self._insert(request).job_id for stage in stages for request in stage.requests]
         for dependencies in iter_stage_dependencies(stages):
-            prerequisite_jobs = [
-                job for index in dependencies.prerequisites if (job := JOBS.get(inserted.ids[index]))
-            ]
+            prerequisite_jobs = [job for index in dependencies.prerequisites if (job := JOBS.get(ids[index]))]
             prerequisites = MemoryPrerequisites(
                 prerequisite_jobs, dependencies.allow_failure, dependencies.has_results
             )
             for index in dependencies.indexes:
-                if not inserted.existing[index] and (job := JOBS.get(inserted.ids[index])):
+                if job := JOBS.get(ids[index]):
                     job.prerequisites = prerequisites
-        return inserted
+        return ids
 
-    def _find_job(self, job_id: int) -> tuple[Any, ...] | None:
-        from .memory import (
-            JOBS,  # imports models
-            MemoryResult,  # imports models
-        )
+    def _find_jobs(self, job_ids: Sequence[int]) -> Mapping[int, tuple[Any, ...]]:
+        from .memory import JOBS, MemoryResult  # imports models
 
-        job = JOBS.get(job_id)
-        return None if job is None else (job, job.failures, MemoryResult)
+        return {job.pk: (job, job.failures, MemoryResult) for job in map(JOBS.get, job_ids) if job}
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:
         """Run the system checks for the backend's settings, skipping the database checks.

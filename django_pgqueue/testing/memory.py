@@ -131,7 +131,6 @@ class MemoryQueue:
         """Discard the jobs that were enqueued in a transaction that was rolled back."""
         for job in self._uncommitted:
             self._unfinished.remove(job)
-            job.cancel()  # Dependent jobs must not wait for a discarded job.
             JOBS.discard(job)
         self._uncommitted.clear()
 

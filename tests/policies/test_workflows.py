@@ -58,12 +58,6 @@ def limited() -> None:
     """Do nothing."""
 
 
-@task(unique_key="{key}")
-def unique(key: str, value: int = 0) -> str:
-    """Return the key."""
-    return f"{key}{value}"
-
-
 @task(takes_context=True)
 def snooze_once(context: JobContext) -> int:
     """Run twice."""
@@ -254,54 +248,6 @@ def test_due_step_stays_blocked_until_prerequisite_is_done() -> None:
     assert states() == ["ready", "blocked"]
     run_worker()
     assert states() == ["done", "done"]
-
-
-def test_existing_job_with_same_unique_key_is_reused_as_step() -> None:
-    """Later steps depend on the existing job, which gains no prerequisites of its own."""
-    existing = unique.enqueue("k")
-    first, second, third, fourth = chain(add.s(1), unique.s("k", 7), collect.s(), unique.s("k", 8)).enqueue()
-    assert (second.id, fourth.id) == (existing.id, existing.id)
-    assert second.existing
-    assert not first.existing
-    assert Prerequisite.objects.count() == 1
-    run_worker()
-    third.refresh()
-    assert third.return_value == ["k0"]
-
-
-def test_periodic_scan_unblocks_dependents_added_to_an_already_running_job() -> None:
-    existing = unique.enqueue("k")
-    with transaction.atomic():
-        _, last = chain(unique.s("k"), collect.s()).enqueue()
-        assert last.id
-        with session() as other:  # A worker that read the row before has_dependents was set.
-            other.execute("SELECT 1")
-    lease = claim_one()
-    assert lease.job_id == int(existing.id)
-    assert consumer.complete(lease._replace(has_dependents=None)) == Verdict.ACCEPTED
-    assert states() == ["done", "blocked"]
-    assert run_workflow_scan() == 1
-    assert states() == ["done", "ready"]
-
-
-def test_expired_unique_job_is_not_reused_as_step() -> None:
-    late = unique.using(expires=HOUR).enqueue("k")
-    Job.objects.filter(pk=int(late.id)).update(expires_at="2020-01-01T00:00Z")
-    _, second = chain(unique.s("k", 1), collect.s()).enqueue()
-    assert sorted(states()) == ["blocked", "cancelled", "ready"]
-    run_worker()
-    second.refresh()
-    assert second.return_value == ["k1"]
-
-
-def test_replacing_workflow_job_by_unique_key_keeps_its_dependencies() -> None:
-    _, second, third = chain(add.s(1), unique.s("k", 1), collect.s()).enqueue()
-    replaced = unique.using(on_duplicate="replace").enqueue("k", 2)
-    assert replaced.id == second.id
-    assert states() == ["ready", "blocked", "blocked"]
-    run_worker()
-    third.refresh()
-    assert third.return_value == ["k2"]
 
 
 def test_periodic_scan_handles_dependent_jobs_left_blocked_by_worker_crash() -> None:

@@ -20,9 +20,8 @@ REQUEST = EnqueueRequest(
 )
 
 
-@task(unique_key="{name}")
-def build(name: str) -> None:
-    """Do nothing. Jobs are deduplicated by name."""
+@task
+def build(name: str) -> None: ...
 
 
 def make_stages(*sizes: int) -> list[WorkflowStage]:
@@ -63,11 +62,11 @@ def test_too_many_dependencies_between_groups_raises() -> None:
         validate_stages(make_stages(1000, 0, 1001))
 
 
-@pytest.mark.django_db
-def test_workflow_step_that_would_replace_a_duplicate_job_raises() -> None:
-    with pytest.raises(InvalidTask, match="cannot be a workflow step"):
-        chain(build.s("a"), build.using(on_duplicate="replace").s("b")).enqueue()
-    assert not Job.objects.exists()
+def test_empty_group_enqueues_nothing_and_has_no_results() -> None:
+    results = group(build.s(name) for name in []).enqueue()
+    assert (list(results), list(results.ids), list(results.new())) == ([], [], [])
+    with pytest.raises(IndexError, match="has no steps"):
+        _ = results.last
 
 
 @pytest.mark.django_db
@@ -90,14 +89,3 @@ def test_dependency_rows_store_the_order_of_prerequisite_results() -> None:
         "job_id", "depends_on_id", "position", "allow_failure"
     )
     assert list(rows) == [(results.ids[2], results.ids[position], position, None) for position in (0, 1)]
-
-
-@pytest.mark.django_db
-def test_reused_unique_job_is_marked_as_having_dependents() -> None:
-    existing = build.enqueue("a")
-    results = chain(build.s("b"), build.s("a"), build.s("c")).enqueue()
-    assert results.ids[1] == int(existing.id)
-    assert Job.objects.get(pk=existing.id).has_dependents is True
-    assert list(Prerequisite.objects.values_list("job_id", "depends_on_id")) == [
-        (results.ids[2], results.ids[1])
-    ]

@@ -16,7 +16,7 @@ from django_pgqueue.policies.workflows import cancel_dependents, resolve_depende
 from tests.support.tools import claim_one, session
 from tests.worker.batches import run_worker
 
-from .test_workflows import add, fail, states, unique
+from .test_workflows import add, fail, states
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -50,31 +50,6 @@ def test_dependents_are_not_cancelled_during_concurrent_retry() -> None:
         other.join(20)
         assert not other.is_alive()
     assert states() == ["ready", "blocked"]
-
-
-def test_workflows_with_unique_keys_in_opposite_order_do_not_deadlock() -> None:
-    """Keys are locked in a fixed order, so the waiting workflow holds no key that the other needs."""
-    errors: list[Exception] = []
-    barrier = threading.Barrier(2)
-
-    def enqueue(*keys: str) -> None:
-        try:
-            for number in range(30):
-                barrier.wait(20)
-                chain(*(unique.s(f"{number}{key}") for key in keys)).enqueue()
-        except Exception as error:
-            errors.append(error)
-            barrier.abort()
-        finally:
-            connections.close_all()
-
-    threads = [threading.Thread(target=enqueue, args=keys) for keys in ("abc", "cba")]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(60)
-    assert errors == []
-    assert Job.objects.count() == 90
 
 
 def test_cancelling_step_logs_cancelled_dependents(

@@ -73,7 +73,6 @@ def test_step_accepts_plain_django_task() -> None:
         (lambda: chain(add.s(1), on_failure="go"), ValueError, "not 'go'"),
         (lambda: step(len, []), TypeError, "Decorate the function with @task"),
         (lambda: add.s(), TypeError, r"add\(\) missing a required argument: 'a'"),
-        (lambda: group().enqueue(), ValueError, "has no steps"),
     ],
 )
 def test_invalid_workflow_raises(make: Any, error: type[Exception], message: str) -> None:

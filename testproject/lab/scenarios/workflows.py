@@ -159,7 +159,7 @@ def _enqueue(stage: ScenarioContext, *links: list[EnqueueRequest], allow_failure
     flow = [
         WorkflowStage(link, allow_failure and number == len(links)) for number, link in enumerate(links, 1)
     ]
-    ids = [*enqueue_workflow(flow, using=ALIAS).ids]
+    ids = enqueue_workflow(flow, using=ALIAS)
     stage.record.call(f"enqueue a workflow of {' → '.join(str(len(link)) for link in links)} jobs", ids)
     return ids
 

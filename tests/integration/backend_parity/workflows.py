@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import timedelta
 
+import pytest
+
 from django_pgqueue import chain, group
+from django_pgqueue.compat import InvalidTask
 
 from . import workflow_tasks
 from .registry import DONE, FAILED, case, errors, reload_result
@@ -65,16 +68,16 @@ def an_empty_group_has_no_results(name: str) -> Iterator[None]:
 
 
 @case
-def duplicate_step_reuses_existing_job(name: str) -> Iterator[None]:
-    results = (
-        group(workflow_tasks.build.s(name), workflow_tasks.build.s(name))
-        .then(workflow_tasks.collect_results.s(name, "end"))
-        .enqueue()
-    )
-    existing = [result.existing for result in results]
+def step_with_unique_key_is_rejected_unless_key_is_cleared(name: str) -> Iterator[None]:
+    first, last = (workflow_tasks.collect_results.s(name, label) for label in ("first", "last"))
+    with pytest.raises(InvalidTask, match=r"build\.using\(unique_key=None\)"):
+        chain(first, workflow_tasks.build.s(name), last).enqueue()
+    existing = workflow_tasks.build.enqueue(name)
+    results = chain(first, workflow_tasks.build.using(unique_key=None).s(name), last).enqueue()
     yield
-    assert existing == [False, True, False]
-    assert reload_result(results.last).return_value == ["end", "built", "built"]
+    assert results[1].id != existing.id
+    assert reload_result(results.last).return_value == ["last", "built"]
+    assert get_records(name) == ["first", "last"]
 
 
 @case

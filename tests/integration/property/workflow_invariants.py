@@ -24,7 +24,6 @@ TASKS = {
     "plain": plain,
     "once": plain.using(max_attempts=1),
     "limited": plain.using(limit=Limit("flows", concurrency=1), max_attempts=1),
-    "keyed": plain.using(unique_key="k"),
     "later": plain.using(run_after=HOUR),
     "expires": plain.using(expires=HOUR),
 }

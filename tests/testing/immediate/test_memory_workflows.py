@@ -5,7 +5,6 @@ from __future__ import annotations
 from datetime import timedelta
 
 import pytest
-from django.db import transaction
 
 from django_pgqueue import JobContext, Snooze, chain, group, step, task
 from django_pgqueue.compat import TaskResultStatus, task_finished
@@ -30,24 +29,6 @@ def change_results(context: JobContext) -> object:
 @task(max_attempts=1)
 def fail() -> None:
     raise ValueError
-
-
-@task(unique_key="one")
-def unique() -> str:
-    return "ran"
-
-
-@task
-def enqueue_after_rollback() -> list[str]:
-    """Enqueue a workflow whose first step shares its unique key with a rolled-back job."""
-    with transaction.atomic():
-        try:
-            with transaction.atomic():
-                unique.enqueue()
-                raise ZeroDivisionError
-        except ZeroDivisionError:
-            results = chain(unique.s(), run.s("after")).enqueue()
-    return [result.id for result in results]
 
 
 @pytest.fixture(autouse=True)
@@ -81,12 +62,6 @@ def test_task_finished_is_sent_for_cancelled_dependents() -> None:
     assert [(result.id, result.status) for result in received] == [
         (result.id, CANCELLED) for result in results
     ]
-
-
-@pytest.mark.django_db
-def test_dependent_of_rolled_back_job_is_cancelled() -> None:
-    _, after = enqueue_after_rollback.enqueue().return_value
-    assert run.get_result(after).status == CANCELLED
 
 
 def test_workflow_with_large_groups_runs_every_job() -> None:
