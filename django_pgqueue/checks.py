@@ -90,6 +90,9 @@ def check_queue(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
         messages += _check_queues_shared_by_backends()
         messages += _check_foreign_keys_to_jobs()
         messages += _check_runworker_conflict()
+    if is_installed and not any(message.is_serious() for message in messages):
+        # Declaring a task requires a correctly configured backend.
+        messages += _check_schedules_option()
     messages += _check_pool_sizes()
     messages += _check_task_aliases()
     messages += _check_shared_limits()
@@ -385,8 +388,18 @@ def _check_shared_limits() -> Iterable[CheckMessage]:
         )
 
 
+def _check_schedules_option() -> Iterable[CheckMessage]:
+    """Report each invalid entry in a backend's SCHEDULES option."""
+    # Needs the Tasks framework, which may be missing.
+    from .tasks.schedules import load_schedules_from_settings
+
+    _schedules, errors = load_schedules_from_settings()
+    for message in errors.values():
+        yield Error(message, hint="See docs/topics/periodic-tasks.md for examples.", id="django_pgqueue.E020")
+
+
 def _check_schedule_names() -> Iterable[CheckMessage]:
-    """Report imported tasks whose schedules have the same name."""
+    """Report schedules that have the same name, whether tasks or settings declare them."""
     # Needs the Tasks framework, which may be missing.
     from .tasks.schedules import find_duplicate_schedule_names
 

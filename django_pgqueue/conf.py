@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from datetime import timedelta
 from functools import lru_cache
 from typing import Any
@@ -83,6 +83,12 @@ class Options:
     task_modules: Sequence[str] = ()
     #: How long a job waits for a worker that can import its task before it fails.
     unknown_task_grace: timedelta = constants.UNKNOWN_TASK_GRACE.default
+    #: Periodic tasks by schedule name. Each entry is a dictionary with `"task"` (an import path) and `"schedule"`
+    #: (a cron expression, `timedelta`, `Cron` or `Every`), and optionally `"args"`, `"kwargs"` and `"queue"`.
+    schedules: Mapping[str, Mapping[str, Any]] = field(default_factory=dict, hash=False, repr=False)
+    #: Whether workers enqueue the jobs of schedules. `False` on any backend turns off all of the project's
+    #: schedules, for example on a staging site.
+    schedules_enabled: bool = True
 
     def __post_init__(self) -> None:
         for problem in self._iter_validation_errors():
@@ -127,13 +133,15 @@ class Options:
             yield f"MAX_ATTEMPTS must be between 1 and {constants.MAX_ATTEMPTS.maximum}, not {self.max_attempts}"
         if self.fencing not in Fencing.values:
             yield f"FENCING must be one of {', '.join(Fencing.values)}, not {self.fencing!r}"
-        for name in ("listen", "reuse_connections"):
+        for name in ("listen", "reuse_connections", "schedules_enabled"):
             if not isinstance(value := getattr(self, name), bool):
                 yield f"{name.upper()} must be True or False, not {value!r}"
         if (problem := get_retry_policy_error(self.backoff)) is not None:
             yield f"BACKOFF {problem}"
         if not _is_module_list(self.task_modules):
             yield f"TASK_MODULES must be a tuple of module names, such as ('company.jobs',), not {self.task_modules!r}"
+        if not isinstance(self.schedules, Mapping):  # The entries are validated once tasks can be imported.
+            yield f"SCHEDULES must be a dict with schedule names as keys, not {self.schedules!r:.100}"
         if self.database is not None and self.database not in list(settings.DATABASES):
             yield f"DATABASE must be one of DATABASES ({', '.join(settings.DATABASES)}), not {self.database!r}"
 
@@ -238,6 +246,29 @@ def project_modules() -> set[str]:
         modules = options.get("TASK_MODULES", ()) if isinstance(options, Mapping) else ()
         packages |= set(modules) if _is_module_list(modules) else set()
     return packages
+
+
+def iter_schedule_settings() -> Iterator[tuple[str, str, object]]:
+    """Yield `(backend alias, schedule name, entry)` for each entry in a SCHEDULES option, without validating it."""
+    for alias, schedules in _iter_raw_option_values("SCHEDULES"):
+        if isinstance(schedules, Mapping):
+            yield from ((alias, name, entry) for name, entry in schedules.items())
+
+
+def are_schedules_enabled() -> bool:
+    """Return False if any backend turns off SCHEDULES_ENABLED.
+
+    The option applies to the whole project, because a worker runs the schedules of every backend in its database.
+    """
+    return all(enabled for _alias, enabled in _iter_raw_option_values("SCHEDULES_ENABLED"))
+
+
+def _iter_raw_option_values(name: str) -> Iterator[tuple[str, Any]]:
+    """Yield `(backend alias, unvalidated value)` for each backend that sets the option `name`."""
+    for alias in backend_aliases():
+        options = raw_options(alias)
+        if isinstance(options, Mapping) and name in options:
+            yield alias, options[name]
 
 
 def _is_module_list(value: object) -> bool:

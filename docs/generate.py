@@ -47,7 +47,7 @@ def render_backend_options() -> str:
 
     comments = get_attribute_comments(Options.__module__, Options.__name__)
     rows = [
-        (f"`{option.name.upper()}`", format_default(option.default), comments[option.name])
+        (f"`{option.name.upper()}`", format_default(getattr(Options(), option.name)), comments[option.name])
         for option in fields(Options)
     ]
     return format_table(("Option", "Default", "Description"), rows)

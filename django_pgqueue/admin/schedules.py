@@ -16,6 +16,7 @@ from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
+from ..conf import are_schedules_enabled
 from ..constants import State
 from ..db.routing import queue_database
 from ..exceptions import InvalidPayload
@@ -140,6 +141,8 @@ def state(schedule: Any) -> str:
     """Show whether the schedule is enabled, disabled, overdue or unable to enqueue jobs."""
     if not schedule.enabled:
         variant, text = ("failed", _("disabled")) if schedule.error else ("cancelled", _("disabled"))
+    elif not are_schedules_enabled():
+        variant, text = "cancelled", _("turned off in settings")
     elif schedule.error or schedule.status.problem:
         variant, text = "failed", _("cannot enqueue jobs")
     elif schedule.status.is_overdue:
@@ -408,7 +411,7 @@ def origin(schedule: Any) -> str:
     if schedule.status.is_removed_from_code:
         return _("no longer declared in code")
     if schedule.status.is_from_code:
-        return _("declared in code; edit the task to change the rule or arguments")
+        return _("declared in code; edit the task or the settings to change the rule or arguments")
     return _("created manually")
 
 

@@ -17,6 +17,7 @@ from django.db.models import Q
 from django.utils.timezone import get_default_timezone
 
 from ..compat import Task, TaskResult
+from ..conf import are_schedules_enabled
 from ..constants import MAX_ACTOR, EventKind
 from ..db.errors import first_line
 from ..db.routing import queue_database
@@ -27,7 +28,7 @@ from ..jobs.reporting import send_task_enqueued
 from ..jobs.results import get_job_database, mark_result_as_existing_job, result_from_job
 from ..models import Event, Failure, Job, Schedule
 from ..policies.schedules import EPOCH_MICROS, MICROSECOND, MISSED_AFTER, build_schedule_request
-from ..serialization import sanitize_text, to_tagged_json
+from ..serialization import sanitize_text
 from ..tasks.registry import discover_tasks, find_task, find_task_or_none, is_outside_project
 from ..tasks.schedules import (
     ScheduleDeclaration,
@@ -51,7 +52,8 @@ class ScheduleStatus:
     invalid, `problem` has the error, `description` is empty and `zone` is the project's default time zone.
 
     `occurrences` are the next due times, starting with the missed one if the schedule is overdue; a disabled
-    or invalid schedule has none. `last_run_at` is the latest due time for which a job was enqueued or
+    or invalid schedule has none, and neither has any schedule while `SCHEDULES_ENABLED` is off.
+    `last_run_at` is the latest due time for which a job was enqueued or
     skipped, or `None` if there has been none. `last_job_state` is the state of the schedule's most recent
     job, or `None` if the schedule has not run or that job was deleted.
     """
@@ -267,7 +269,7 @@ def _build_schedule_status(row: Any, count: int) -> ScheduleStatus:
     try:
         rule = parse_schedule(row.rule, row.time_zone)
         description, zone = rule.description, rule.zone
-        if row.enabled:
+        if row.enabled and are_schedules_enabled():
             occurrences = tuple(islice(_iter_next_due_times(rule, row.next_at, now), count))
     except ValueError as error:
         problem = str(error)
@@ -349,7 +351,7 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
     # Schedules may be declared in modules that this process has not imported yet.
     all_imported = not discover_tasks(*{task.rpartition(".")[0] for task in known})
     declared_values = {
-        each.name: _get_declared_schedule_fields(each)
+        each.name: each.field_values
         for each in get_declared_schedules().values()
         if _get_task_database(each) == using
     }
@@ -387,18 +389,6 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
             " Set a different name in the declaration, or delete the existing schedule."
         )
     return SyncResult(**{change: tuple(sorted(each)) for change, each in names.items()})
-
-
-def _get_declared_schedule_fields(declaration: ScheduleDeclaration) -> dict[str, Any]:
-    """Return the `Schedule` field values that a declaration in code specifies."""
-    return {
-        "task": declaration.task,
-        "arguments": to_tagged_json({"args": [], "kwargs": declaration.kwargs}),
-        "rule": declaration.rule,
-        "time_zone": declaration.time_zone,
-        "catch_up": declaration.catch_up,
-        "overlap": declaration.overlap,
-    }
 
 
 def _get_task_database(declaration: ScheduleDeclaration) -> str:

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from django.db import DatabaseError, connections, transaction
 
 from ..compat import InvalidTask, Task, TaskResult, TaskResultDoesNotExist
+from ..conf import are_schedules_enabled
 from ..constants import CatchUp, Overlap
 from ..db.connections import atomic_with_lock_timeout
 from ..db.errors import bisect_on_error, first_line, is_lock_timeout, is_outage
@@ -113,6 +114,8 @@ class Scheduler:
         After MAX_OCCURRENCES jobs, the remaining schedules wait for the next call, so that other maintenance
         can run.
         """
+        if not are_schedules_enabled():
+            return 0
         plans = None
         while plans is None:
             plans = self._plan_due_schedules()

@@ -1,16 +1,18 @@
 """`Cron` and `Every`, which declare periodic tasks, and the parsing of their rules.
 
-`@task(schedule=...)` validates and registers each schedule as a `ScheduleDeclaration`. `parse_schedule()`
-turns the text of a schedule into a `ScheduleRule`, which `policies.schedules` uses to find each occurrence
-and enqueue its job.
+Each schedule from `@task(schedule=...)` or the SCHEDULES option is validated and becomes a `ScheduleDeclaration`.
+`parse_schedule()` turns the text of a schedule into a `ScheduleRule`, which `policies.schedules` uses to find each
+occurrence and enqueue its job.
+
+Settings files import this module, so it must not read settings or import models while it is being imported.
 """
 
 from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import Iterator, Mapping
-from dataclasses import KW_ONLY, dataclass, field
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from itertools import takewhile
 from typing import Any, Literal
@@ -20,14 +22,26 @@ from cronsim import CronSim, CronSimError
 from django.utils.timezone import get_default_timezone
 
 from ..compat import InvalidTask, Task
+from ..conf import iter_schedule_settings
 from ..constants import MAX_RULE, MAX_SCHEDULE_NAME, SCHEDULE_INTERVAL, CatchUp, Overlap
 from ..serialization import sanitize_text
 from .arguments import check_task_arguments, normalize_task_arguments
+from .registry import find_task
 
 _DAY = timedelta(days=1)
 _SECOND = timedelta(seconds=1)
 _UNITS = {"day": _DAY, "hour": 3600 * _SECOND, "minute": 60 * _SECOND, "second": _SECOND}
 _INTERVAL = re.compile(r"every (?:([0-9]{1,9}) )?(second|minute|hour|day)s?", re.IGNORECASE)
+_CRON_NICKNAMES = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+_SETTINGS_ENTRY_KEYS = ("task", "schedule", "args", "kwargs", "queue")
 _SYNTAX_HINT = (
     "Use a cron expression (minute, hour, day, month and weekday), such as '0 3 * * *', or an interval,"
     " such as 'every 15 minutes' or 'every 10 seconds'."
@@ -49,10 +63,12 @@ _SEARCH_YEARS = 50  # The same as cronsim's limit. Even 29 February falls on a g
 class Cron:
     """A schedule that runs a task according to a cron expression.
 
-    `@task` validates the arguments and raises `InvalidTask` if any is invalid.
+    `@task` validates the arguments and raises `InvalidTask` if any is invalid. In the `SCHEDULES` option,
+    a system check validates them.
 
     Args:
-        rule: A cron expression with five fields: minute, hour, day, month and weekday.
+        rule: A cron expression with five fields (minute, hour, day, month and weekday), or a nickname such
+            as `"@daily"`.
         tz: A time zone name, such as `"Europe/Berlin"`. Defaults to `TIME_ZONE`.
         catch_up: How many of the occurrences missed while no worker was running get a job: `"none"`, `"one"`
             or `"all"`.
@@ -79,7 +95,8 @@ class Cron:
 class Every:
     """A schedule that runs a task at a fixed interval.
 
-    `@task` validates the arguments and raises `InvalidTask` if any is invalid.
+    `@task` validates the arguments and raises `InvalidTask` if any is invalid. In the `SCHEDULES` option,
+    a system check validates them.
 
     Args:
         interval: The time between occurrences, as a `timedelta` of one or more whole seconds.
@@ -105,7 +122,7 @@ class Every:
 
 @dataclass(frozen=True, slots=True)
 class ScheduleDeclaration:
-    """A validated schedule from `@task(schedule=...)`, ready to be saved to the Schedule table."""
+    """A validated schedule from `@task` or the SCHEDULES option, ready to be saved to the Schedule table."""
 
     name: str
     task: str
@@ -114,6 +131,21 @@ class ScheduleDeclaration:
     kwargs: dict[str, Any] = field(hash=False, repr=False)
     catch_up: str
     overlap: str
+    args: list[Any] = field(default_factory=list, hash=False, repr=False)
+    queue: str = ""
+
+    @property
+    def field_values(self) -> dict[str, Any]:
+        """The values of the `Schedule` model's fields that this declaration specifies, by field name."""
+        return {
+            "task": self.task,
+            "arguments": {"args": self.args, "kwargs": self.kwargs},
+            "queue": self.queue,
+            "rule": self.rule,
+            "time_zone": self.time_zone,
+            "catch_up": self.catch_up,
+            "overlap": self.overlap,
+        }
 
 
 # The declared schedules by task path.
@@ -149,27 +181,87 @@ def register_schedules(task: Task, schedules: tuple[Cron | Every, ...]) -> None:
 
 
 def get_declared_schedules() -> dict[str, ScheduleDeclaration]:
-    """Return the schedules that the tasks of all imported modules declare, by name."""
+    """Return the schedules of all imported tasks and the valid entries of the SCHEDULES option, by name."""
     by_name: dict[str, ScheduleDeclaration] = {}
-    for _path, declarations in sorted(_DECLARED.items()):
-        for schedule in declarations:
-            by_name.setdefault(schedule.name, schedule)
+    for schedule in _get_all_declarations():
+        by_name.setdefault(schedule.name, schedule)
     return by_name
 
 
 def find_duplicate_schedule_names() -> Iterator[tuple[str, str, str]]:
-    """Yield `(first task path, second task path, name)` for each schedule name that two tasks use.
+    """Yield `(first task path, second task path, name)` for each name that two different schedules use.
 
-    `get_declared_schedules()` keeps only the first task's schedule.
+    `get_declared_schedules()` keeps only the first schedule.
     """
     by_name = get_declared_schedules()
-    for path, declarations in sorted(_DECLARED.items()):
-        for schedule in declarations:
-            if by_name[schedule.name].task != path:
-                yield by_name[schedule.name].task, path, schedule.name
+    for schedule in _get_all_declarations():
+        if by_name[schedule.name] != schedule:
+            yield by_name[schedule.name].task, schedule.task, schedule.name
 
 
-def _build_schedule_declaration(task: Task, schedule: Cron | Every) -> ScheduleDeclaration:
+def get_schedules_of_imported_tasks() -> list[ScheduleDeclaration]:
+    """Return the schedules that `@task` has registered so far, ordered by task path."""
+    return [schedule for _path, schedules in sorted(_DECLARED.copy().items()) for schedule in schedules]
+
+
+def _get_all_declarations() -> list[ScheduleDeclaration]:
+    from_settings, _errors = load_schedules_from_settings()  # First, because this imports more tasks.
+    return [*get_schedules_of_imported_tasks(), *from_settings]
+
+
+def load_schedules_from_settings() -> tuple[list[ScheduleDeclaration], dict[str, str]]:
+    """Validate the entries of every backend's SCHEDULES option, importing their tasks.
+
+    Return the valid schedules, and an error message for each invalid entry by schedule name.
+    """
+    declarations, errors = [], {}
+    for alias, name, entry in iter_schedule_settings():
+        try:
+            declarations.append(_parse_settings_entry(name, entry))
+        except InvalidTask as error:
+            errors[name] = f"TASKS[{alias!r}]['OPTIONS']['SCHEDULES'][{name!r}]: {error}"
+    return declarations, errors
+
+
+def _parse_settings_entry(name: str, entry: object) -> ScheduleDeclaration:
+    """Convert one entry of the SCHEDULES option to a declaration. Raise InvalidTask if the entry is invalid."""
+    if not isinstance(entry, Mapping):
+        raise InvalidTask(f"The entry must be a dict with 'task' and 'schedule', not {entry!r:.100}.")
+    if unknown := [key for key in entry if key not in _SETTINGS_ENTRY_KEYS]:
+        raise InvalidTask(f"Unknown key {unknown[0]!r}. The keys are {', '.join(_SETTINGS_ENTRY_KEYS)}.")
+    path, schedule = entry.get("task"), entry.get("schedule")
+    args, queue = entry.get("args", ()), entry.get("queue", "")
+    if isinstance(schedule, str):
+        schedule = Cron(schedule)
+    elif isinstance(schedule, timedelta):
+        schedule = Every(schedule)
+    elif not isinstance(schedule, Cron | Every):
+        raise InvalidTask(
+            f"'schedule' must be a cron expression, a timedelta, a Cron or an Every, not {schedule!r:.100}."
+        )
+    if schedule.name not in ("", name):
+        raise InvalidTask(f"The entry's key is the name of the schedule. Remove name={schedule.name!r}.")
+    if schedule.kwargs and "kwargs" in entry:
+        raise InvalidTask(f"Both the entry and its {type(schedule).__name__} set kwargs. Remove one of them.")
+    if not isinstance(args, list | tuple):
+        raise InvalidTask(f"'args' must be a list or a tuple, not {args!r:.100}.")
+    if not isinstance(queue, str):
+        raise InvalidTask(f"'queue' must be the name of a queue, not {queue!r:.100}.")
+    if not isinstance(path, str):
+        raise InvalidTask(f"'task' must be an import path, such as 'shop.tasks.clean_up', not {path!r:.100}.")
+    try:
+        task = find_task(path)
+    except (Exception, SystemExit) as error:  # Importing a user's module can raise anything.
+        raise InvalidTask(f"The task {path!r} cannot be imported: {type(error).__name__}: {error}") from error
+    if queue:
+        task = task.using(queue_name=queue)  # Validates the queue name.
+    schedule = replace(schedule, name=name, kwargs=entry.get("kwargs", schedule.kwargs))
+    return _build_schedule_declaration(task, schedule, args, queue)
+
+
+def _build_schedule_declaration(
+    task: Task, schedule: Cron | Every, args: Sequence[Any] = (), queue: str = ""
+) -> ScheduleDeclaration:
     name = task.module_path if schedule.name == "" else schedule.name
     if not isinstance(name, str) or len(name) > MAX_SCHEDULE_NAME or sanitize_text(name, len(name)) != name:
         raise InvalidTask(
@@ -188,12 +280,12 @@ def _build_schedule_declaration(task: Task, schedule: Cron | Every) -> ScheduleD
         rule, time_zone = _get_rule_and_time_zone(schedule)
         if not isinstance(schedule.kwargs, Mapping):
             raise TypeError(f"kwargs must be a dict, not {schedule.kwargs!r:.100}")
-        check_task_arguments(task, (), schedule.kwargs)
-        _args, kwargs = normalize_task_arguments(task, (), schedule.kwargs)
+        check_task_arguments(task, args, schedule.kwargs)
+        args, kwargs = normalize_task_arguments(task, args, schedule.kwargs)
     except (TypeError, ValueError) as error:
         raise InvalidTask(f"The schedule {name} is invalid: {str(error).rstrip('.')}.") from None
     return ScheduleDeclaration(
-        name, task.module_path, rule, time_zone, kwargs, schedule.catch_up, schedule.overlap
+        name, task.module_path, rule, time_zone, kwargs, schedule.catch_up, schedule.overlap, args, queue
     )
 
 
@@ -217,6 +309,12 @@ def parse_schedule(rule: str, time_zone: str = "") -> ScheduleRule:
     """
     zone = _get_time_zone(time_zone)
     text = " ".join(rule.split()) if isinstance(rule, str) else ""
+    if text.startswith("@"):
+        if text.lower() not in _CRON_NICKNAMES:
+            raise ValueError(
+                f"{rule!r:.100} is not a valid schedule. The nicknames are {', '.join(_CRON_NICKNAMES)}."
+            )
+        text = _CRON_NICKNAMES[text.lower()]
     if match := _INTERVAL.fullmatch(text):
         interval = int(match[1] or 1) * _UNITS[match[2].lower()]
         if not SCHEDULE_INTERVAL.contains(interval):

@@ -8,6 +8,7 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from ... import operations
+from ...conf import are_schedules_enabled
 from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...models import Schedule
@@ -169,6 +170,8 @@ def _format_schedule_details(status: ScheduleStatus) -> Iterator[str]:
         yield f"last job: {status.schedule.last_job_id}, {status.last_job_state}"
     if status.occurrences:
         yield f"next runs: {', '.join(map(status.format_time, status.occurrences))}"
+    if status.schedule.enabled and not are_schedules_enabled():
+        yield "will not run: SCHEDULES_ENABLED is False"
     if status.is_overdue:
         yield "overdue: no worker is running, or no worker can enqueue this task"
     if status.is_removed_from_code:

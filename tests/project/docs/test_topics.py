@@ -171,8 +171,9 @@ def test_periodic_tasks_page_examples_work(open_page, order) -> None:
         assert get_outcomes() == ["done"]
 
         operations.sync_schedules()
-        for name, days in {"daily-digest": 1, "weekly-digest": 7, "monthly-digest": 30}.items():
-            operations.run_schedule(name)
+        assert operations.run_schedule("fortnightly-digest").args == [14]
+        for period, days in {"daily": 1, "weekly": 7, "monthly": 30, "yearly": 365}.items():
+            operations.run_schedule(f"{period}-digest")
             assert_enqueued(page.module.send_digest, days=days)
         assert Schedule.objects.get(name="shop.tasks.sync_inventory").overlap == "skip"
 
