@@ -41,13 +41,13 @@ WEIGHTS = {
     "swallow": 2,
     "lose": 2,
     "delay": 2,
-    "dark": 2,
+    "blackhole": 2,
     "hog": 1,
 }
-NEED_A_SERVER = ("crash", "swallow", "dark")
+NEED_A_SERVER = ("crash", "swallow", "blackhole")
 AFFECT_ALL_WORKERS = ("crash", "terminate")
 # These take effect immediately, on one worker. A trap takes effect later, and a killed worker never claims again.
-AFFECT_ONE_WORKER = ("stop", "cut", "freeze", "refuse", "dark")
+AFFECT_ONE_WORKER = ("stop", "cut", "freeze", "refuse", "blackhole")
 ABORTED = -signal.SIGABRT
 
 
@@ -70,17 +70,17 @@ class ProxiedWorker:
 class FaultInjector:
     """Injects random faults and clears them later. The server is crashed only if `server` is given."""
 
-    def __init__(self, stage: ScenarioContext, server: Server | None) -> None:
-        self._stage = stage
+    def __init__(self, lab: ScenarioContext, server: Server | None) -> None:
+        self._stage = lab
         self._server = server
-        self._random = stage.random
+        self._random = lab.random
         self.fault_counts: Counter[str] = Counter()
         self.exit_codes: Counter[int] = Counter()
         # For each worker name, the monotonic times at which a fault that affected the worker began or ended.
         self.fault_times: defaultdict[str, list[float]] = defaultdict(list)
         self.peak_connections = 0
         self.connection_violations: list[str] = []
-        self.workers = [self._start_proxied_worker(letter, stage.proxy()) for letter in LETTERS]
+        self.workers = [self._start_proxied_worker(letter, lab.proxy()) for letter in LETTERS]
 
     def _start_proxied_worker(self, letter: str, proxy: Proxy) -> ProxiedWorker:
         return ProxiedWorker(letter, proxy, self._start_worker(letter, proxy))
@@ -163,7 +163,7 @@ class FaultInjector:
             proxied.proxy.set_trap(self._random.choice((CLAIM, END)), at=at)
             proxied.end_trap, proxied.end_trap_at = end, None
 
-    def _dark(self, proxied: ProxiedWorker) -> None:
+    def _blackhole(self, proxied: ProxiedWorker) -> None:
         role = self._random.choice(("loop", "heartbeat", "maintenance", "job 0", "job 1", "job", None))
         requests, replies = self._random.choice(((True, True), (True, False), (False, True)))
         proxied.proxy.blackhole(role, requests=requests, replies=replies)

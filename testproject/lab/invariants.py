@@ -31,7 +31,7 @@ LAB_INVARIANTS = (
             WHERE (was, state, generation - was_generation) NOT IN ({ALLOWED})""",
     ),
     Invariant(
-        name="one-accepted-ending",
+        name="one-accepted-outcome",
         text="At most one outcome was accepted per job and generation",
         statement="""SELECT job_id AS id FROM lab_history WHERE was = 'running' AND state <> 'running'
             GROUP BY job_id, generation HAVING count(*) > 1""",
@@ -57,7 +57,7 @@ LAB_INVARIANTS = (
             GROUP BY j.id, j.state HAVING count(e.n) <> (j.state = 'done')::int""",
     ),
     Invariant(
-        name="owner-not-refused",
+        name="owner-not-rejected",
         text="No rejected completion came from the generation that completed the job",
         statement="""SELECT r.job_id AS id FROM django_pgqueue_rejection AS r
             JOIN django_pgqueue_job AS j ON j.id = r.job_id
@@ -73,12 +73,12 @@ _BUSY_CONNECTIONS = """
 """
 
 
-def check(stage: ScenarioContext, *, ended: bool = True) -> None:
+def check(lab: ScenarioContext, *, ended: bool = True) -> None:
     """Check all invariants and that no transaction is left open. With `ended`, all jobs must be finished."""
-    facts = stage.observer
+    facts = lab.observer
     for invariant in (*INVARIANTS, *LAB_INVARIANTS):
         broken = _find_violations(facts, invariant)
-        stage.check(
+        lab.check(
             f"{invariant.name}: {invariant.text}",
             not broken,
             {"ids": broken[:MAX_REPORTED_IDS], "count": len(broken)},
@@ -87,7 +87,7 @@ def check(stage: ScenarioContext, *, ended: bool = True) -> None:
         unfinished = facts.value(
             "SELECT count(*) FROM django_pgqueue_job WHERE state IN ('scheduled', 'blocked', 'ready', 'running')"
         )
-        stage.check("every job has finished", unfinished == 0, unfinished)
+        lab.check("every job has finished", unfinished == 0, unfinished)
     try:
         until(
             lambda: facts.value(_BUSY_CONNECTIONS) == 0, "worker connections are idle", within=SETTLE_WITHIN
@@ -95,7 +95,7 @@ def check(stage: ScenarioContext, *, ended: bool = True) -> None:
         settled = True
     except WaitTimeout:
         settled = False
-    stage.check(
+    lab.check(
         "all worker connections are idle, with no open transaction",
         settled,
         None

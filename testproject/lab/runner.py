@@ -130,12 +130,12 @@ def _run_scenario(
     recorder.names[place.target.name] = "<database>"
     recorder.names[str(place.folder)] = "<folder>"
     began = time.monotonic()
-    with ScenarioContext(place, recorder, seed=options.seed) as stage:
+    with ScenarioContext(place, recorder, seed=options.seed) as lab:
         try:
             connections[ALIAS].close()
             with place.target.connect() as session:
                 tables.empty(session)
-            scenario.run(stage)
+            scenario.run(lab)
         except Skip as skip:
             log.verdict, log.reason = "skipped", str(skip)
         except KeyboardInterrupt:
@@ -147,7 +147,7 @@ def _run_scenario(
             recorder.note(traceback.format_exc())
             log.logs["traceback"] = traceback.format_exc()
         if log.verdict == "failed":
-            for process in stage.processes[-LOGS_SHOWN:]:
+            for process in lab.processes[-LOGS_SHOWN:]:
                 log.logs[process.log.stem] = process.last_lines
                 recorder.note(f"--- {process.name}\n{process.last_lines}")
     log.seconds = time.monotonic() - began

@@ -25,47 +25,47 @@ EFFECTS = "SELECT job_id, attempt, worker FROM lab_article_effect ORDER BY attem
 @scenarios.add(
     "double-run", "An unfenced worker whose lease expires in the middle of a job: two effects for one job"
 )
-def double_run(stage: ScenarioContext) -> None:
-    _enqueue(stage)
-    _start(stage, "A")
-    _until(stage, 1, "render")
-    _start(stage, "B")
-    _until(stage, 2, "render", "the lease expires in the middle of the job, and B claims attempt 2")
+def double_run(lab: ScenarioContext) -> None:
+    _enqueue(lab)
+    _start(lab, "A")
+    _until(lab, 1, "render")
+    _start(lab, "B")
+    _until(lab, 2, "render", "the lease expires in the middle of the job, and B claims attempt 2")
     for attempt in (1, 2):
-        _finish(stage, attempt)
-    effects = stage.observer.run(EFFECTS)
-    stage.check(
+        _finish(lab, attempt)
+    effects = lab.observer.run(EFFECTS)
+    lab.check(
         "two side effects for one job: the double run happens", effects == [[1, 1, "A"], [1, 2, "B"]], effects
     )
 
 
 @scenarios.add("heartbeat", "Fix 1: a heartbeat extends the lease of a slow job")
-def heartbeat(stage: ScenarioContext) -> None:
-    _enqueue(stage)
-    _start(stage, "A", "--heartbeat")
-    _until(stage, 1, "render")
-    first_end = stage.observer.value("SELECT lease_until FROM lab_article_job WHERE id = 1")
-    _start(stage, "B", "--heartbeat")
-    stage.wait_for_query(
+def heartbeat(lab: ScenarioContext) -> None:
+    _enqueue(lab)
+    _start(lab, "A", "--heartbeat")
+    _until(lab, 1, "render")
+    first_end = lab.observer.value("SELECT lease_until FROM lab_article_job WHERE id = 1")
+    _start(lab, "B", "--heartbeat")
+    lab.wait_for_query(
         "B has polled since the original lease expiry time",
         "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE application_name = 'article B' AND query_start > %s)",
         first_end,
     )
-    stage.check_value(
+    lab.check_value(
         "the lease was renewed: still attempt 1", "SELECT attempt FROM lab_article_job WHERE id = 1", 1
     )
-    _finish(stage, 1)
-    effects = stage.observer.run(EFFECTS)
-    stage.check("the slow job has finished once", effects == [[1, 1, "A"]], effects)
+    _finish(lab, 1)
+    effects = lab.observer.run(EFFECTS)
+    lab.check("the slow job has finished once", effects == [[1, 1, "A"]], effects)
 
 
 @scenarios.add(
     "heartbeat-is-not-enough", "A heartbeat alone does not stop a paused worker from writing a duplicate"
 )
-def heartbeat_is_not_enough(stage: ScenarioContext) -> None:
-    _paused_after_the_last_check(stage, "--heartbeat")
-    effects = stage.observer.run(EFFECTS)
-    stage.check(
+def heartbeat_is_not_enough(lab: ScenarioContext) -> None:
+    _paused_after_the_last_check(lab, "--heartbeat")
+    effects = lab.observer.run(EFFECTS)
+    lab.check(
         "both the resumed worker and its replacement wrote the effect",
         effects == [[1, 1, "A"], [1, 2, "B"]],
         effects,
@@ -73,12 +73,12 @@ def heartbeat_is_not_enough(stage: ScenarioContext) -> None:
 
 
 @scenarios.add("fencing-token", "Fix 2: a fencing token rejects the paused worker's write")
-def fencing_token(stage: ScenarioContext) -> None:
-    _paused_after_the_last_check(stage, "--heartbeat", "--fence")
-    effects = stage.observer.run(EFFECTS)
-    stage.check("one effect, by the attempt that owns the job", effects == [[1, 2, "B"]], effects)
-    mails = stage.observer.run("SELECT count(*) FROM lab_mails")
-    stage.check(
+def fencing_token(lab: ScenarioContext) -> None:
+    _paused_after_the_last_check(lab, "--heartbeat", "--fence")
+    effects = lab.observer.run(EFFECTS)
+    lab.check("one effect, by the attempt that owns the job", effects == [[1, 2, "B"]], effects)
+    mails = lab.observer.run("SELECT count(*) FROM lab_mails")
+    lab.check(
         "but the mail, outside the transaction and keyed by the attempt, went out twice",
         mails == [[2]],
         mails,
@@ -89,63 +89,63 @@ def fencing_token(stage: ScenarioContext) -> None:
     "idempotency-key",
     "Fix 3: a per-job idempotency key lets the receiver discard the duplicate",
 )
-def idempotency_key(stage: ScenarioContext) -> None:
-    _paused_after_the_last_check(stage, "--heartbeat", "--fence", "--key")
-    mails = stage.observer.run("SELECT key, sent FROM lab_mails")
-    stage.check(
+def idempotency_key(lab: ScenarioContext) -> None:
+    _paused_after_the_last_check(lab, "--heartbeat", "--fence", "--key")
+    mails = lab.observer.run("SELECT key, sent FROM lab_mails")
+    lab.check(
         "two requests reached the mail service, one mail went out", mails == [["receipt-job-1", 2]], mails
     )
-    effects = stage.observer.run(EFFECTS)
-    stage.check("one effect in the database", effects == [[1, 2, "B"]], effects)
+    effects = lab.observer.run(EFFECTS)
+    lab.check("one effect in the database", effects == [[1, 2, "B"]], effects)
 
 
-def _paused_after_the_last_check(stage: ScenarioContext, *flags: str) -> None:
-    _enqueue(stage)
-    paused = _start(stage, "A", *flags)
-    _open(stage, "render 1")
-    _until(stage, 1, "finish", "A has passed its last check of the lease, and is about to finish")
+def _paused_after_the_last_check(lab: ScenarioContext, *flags: str) -> None:
+    _enqueue(lab)
+    paused = _start(lab, "A", *flags)
+    _open(lab, "render 1")
+    _until(lab, 1, "finish", "A has passed its last check of the lease, and is about to finish")
     paused.freeze()
-    stage.record.event("SIGSTOP to A: no heartbeat goes out")
-    _start(stage, "B", *flags)
-    _until(stage, 2, "render", "the lease expires, and B claims attempt 2")
-    _finish(stage, 2)
-    _open(stage, "finish 1")
+    lab.record.event("SIGSTOP to A: no heartbeat goes out")
+    _start(lab, "B", *flags)
+    _until(lab, 2, "render", "the lease expires, and B claims attempt 2")
+    _finish(lab, 2)
+    _open(lab, "finish 1")
     paused.thaw()
-    stage.record.event("SIGCONT to A: the attempt resumes")
-    stage.wait_for_query(
+    lab.record.event("SIGCONT to A: the attempt resumes")
+    lab.wait_for_query(
         "A has finished or abandoned its attempt",
         "SELECT EXISTS (SELECT FROM lab_marks WHERE generation = 1 AND point IN ('finished', 'lost'))",
     )
 
 
-def _enqueue(stage: ScenarioContext) -> None:
-    set_up(stage.observer, ATTEMPT_SCHEMA)
-    stage.observer.run(ONE_JOB)
+def _enqueue(lab: ScenarioContext) -> None:
+    set_up(lab.observer, ATTEMPT_SCHEMA)
+    lab.observer.run(ONE_JOB)
 
 
-def _start(stage: ScenarioContext, name: str, *flags: str) -> Process:
+def _start(lab: ScenarioContext, name: str, *flags: str) -> Process:
     script = Path(article_worker.__file__)
-    env = {**os.environ, "PGQUEUE_LAB_DSN": json.dumps(dict(stage.target.params))}
-    process = stage.process(name, [sys.executable, str(script), name, *flags], env=env)
-    stage.record.event(
+    env = {**os.environ, "PGQUEUE_LAB_DSN": json.dumps(dict(lab.target.params))}
+    process = lab.process(name, [sys.executable, str(script), name, *flags], env=env)
+    lab.record.event(
         f"article_worker.py {' '.join((name, *flags))}: lease {article_worker.LEASE_SECONDS:g} s"
     )
     return process
 
 
-def _until(stage: ScenarioContext, attempt: int, point: str, what: str = "") -> None:
-    stage.wait_for_query(
+def _until(lab: ScenarioContext, attempt: int, point: str, what: str = "") -> None:
+    lab.wait_for_query(
         what or f"attempt {attempt} has reached {point!r}",
         "SELECT EXISTS (SELECT FROM lab_marks WHERE generation = %s AND point = %s)",
         *(attempt, point),
     )
 
 
-def _open(stage: ScenarioContext, gate: str) -> None:
-    stage.observer.run_unrecorded("INSERT INTO lab_gates VALUES (%s)", gate)
+def _open(lab: ScenarioContext, gate: str) -> None:
+    lab.observer.run_unrecorded("INSERT INTO lab_gates VALUES (%s)", gate)
 
 
-def _finish(stage: ScenarioContext, attempt: int) -> None:
-    _open(stage, f"render {attempt}")
-    _open(stage, f"finish {attempt}")
-    _until(stage, attempt, "finished", f"attempt {attempt} has finished")
+def _finish(lab: ScenarioContext, attempt: int) -> None:
+    _open(lab, f"render {attempt}")
+    _open(lab, f"finish {attempt}")
+    _until(lab, attempt, "finished", f"attempt {attempt} has finished")

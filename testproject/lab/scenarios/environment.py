@@ -25,68 +25,66 @@ CLOCK_SKEW = "10m"
 @scenarios.add(
     "clocks", f"Worker clocks are skewed by {CLOCK_SKEW}: leases depend only on the database clock"
 )
-def clocks(stage: ScenarioContext) -> None:
-    faketime = stage.require_program("faketime")
-    stage.enqueue("outside", 2, gate="long")
-    stage.enqueue("plain", 10)
-    stage.worker("A", concurrency=4, env=_get_faketime_env(faketime, f"+{CLOCK_SKEW}"))
-    stage.worker("B", concurrency=4, env=_get_faketime_env(faketime, f"-{CLOCK_SKEW}"))
-    stage.record.event(f"worker-A's clock is {CLOCK_SKEW} ahead, worker-B's {CLOCK_SKEW} behind")
+def clocks(lab: ScenarioContext) -> None:
+    faketime = lab.require_program("faketime")
+    lab.enqueue("outside", 2, gate="long")
+    lab.enqueue("plain", 10)
+    lab.worker("A", concurrency=4, env=_get_faketime_env(faketime, f"+{CLOCK_SKEW}"))
+    lab.worker("B", concurrency=4, env=_get_faketime_env(faketime, f"-{CLOCK_SKEW}"))
+    lab.record.event(f"worker-A's clock is {CLOCK_SKEW} ahead, worker-B's {CLOCK_SKEW} behind")
     for job_id in (1, 2):
-        stage.wait_for_checkpoint(job_id)
-    stage.wait_for_query(
+        lab.wait_for_checkpoint(job_id)
+    lab.wait_for_query(
         "the long jobs have outlasted their first lease twice",
         "SELECT clock_timestamp() > max(started_at) + %s * interval '1 second' FROM django_pgqueue_job WHERE id <= 2",
         3 * LEASE_SECONDS,
     )
     # The generation does not show this: it also increases after a worker releases a prefetched job.
-    stage.check_value("nothing was reclaimed", "SELECT count(*) FROM django_pgqueue_failure", 0)
-    stage.check_value("no write was rejected", "SELECT count(*) FROM django_pgqueue_rejection", 0)
-    (orphan,) = stage.enqueue("outside", gate="orphan")
-    stage.wait_for_checkpoint(orphan)
-    stage.record.measurement("the wrong clock of", _owner(stage, orphan))
-    for process in stage.processes:
-        if _owner(stage, orphan) == process.name:
+    lab.check_value("nothing was reclaimed", "SELECT count(*) FROM django_pgqueue_failure", 0)
+    lab.check_value("no write was rejected", "SELECT count(*) FROM django_pgqueue_rejection", 0)
+    (orphan,) = lab.enqueue("outside", gate="orphan")
+    lab.wait_for_checkpoint(orphan)
+    lab.record.measurement("the wrong clock of", _owner(lab, orphan))
+    for process in lab.processes:
+        if _owner(lab, orphan) == process.name:
             process.kill()
         else:
-            stage.record.names[process.name] = "the other worker"
-    stage.record.event("SIGKILL to the worker that runs the newest job, so that the other worker reclaims it")
-    stage.open_gate("orphan")
-    stage.open_gate("long")
-    stage.wait_for_all_jobs()
-    stage.check_value(
+            lab.record.names[process.name] = "the other worker"
+    lab.record.event("SIGKILL to the worker that runs the newest job, so that the other worker reclaims it")
+    lab.open_gate("orphan")
+    lab.open_gate("long")
+    lab.wait_for_all_jobs()
+    lab.check_value(
         "the orphan was reclaimed once, when its lease had expired",
         f"SELECT generation FROM django_pgqueue_job WHERE id = {orphan}",
         2,
     )
-    early = stage.observer.value(
+    early = lab.observer.value(
         "SELECT count(*) FROM django_pgqueue_failure WHERE kind = 'lease_expired'"
         " AND created_at < substring(message from "
         "'expired at (.+?);')::timestamptz"
     )
-    stage.check("no job was reclaimed before its lease expired on the database clock", early == 0, early)
-    stage.stop_workers()
-    invariants.check(stage)
+    lab.check("no job was reclaimed before its lease expired on the database clock", early == 0, early)
+    lab.stop_workers()
+    invariants.check(lab)
 
 
 @scenarios.add("pgbouncer", "A worker is killed behind PgBouncer in transaction mode: no job is lost")
-def pgbouncer(stage: ScenarioContext) -> None:
-    pooled = _start_pgbouncer(stage, stage.require_program("pgbouncer"))
+def pgbouncer(lab: ScenarioContext) -> None:
+    pooled = _start_pgbouncer(lab, lab.require_program("pgbouncer"))
     for task in ("plain", "fenced", "transactional"):
-        stage.enqueue(task, 40, seconds=0.02)
-    victim = stage.worker("A", via=pooled, concurrency=4, listen=False)
-    stage.wait_for_query(
+        lab.enqueue(task, 40, seconds=0.02)
+    victim = lab.worker("A", via=pooled, concurrency=4, listen=False)
+    lab.wait_for_query(
         "some jobs are done", "SELECT count(*) >= 10 FROM django_pgqueue_job WHERE state = 'done'"
     )
     victim.kill()
-    stage.record.event("SIGKILL to worker-A")
-    stage.worker("B", via=pooled, concurrency=4, listen=False)
-    stage.wait_for_all_jobs(within=timedelta(minutes=1))
-    stage.stop_workers()
-    stage.check_value(
-        "every job is done", "SELECT count(*) FROM django_pgqueue_job WHERE state = 'done'", 120
-    )
-    invariants.check(stage)
+    lab.record.event("SIGKILL to worker-A")
+    lab.worker("B", via=pooled, concurrency=4, listen=False)
+    lab.wait_for_all_jobs(within=timedelta(minutes=1))
+    lab.stop_workers()
+    lab.check_value("every job is done", "SELECT count(*) FROM django_pgqueue_job WHERE state = 'done'", 120)
+    invariants.check(lab)
 
 
 def _get_faketime_env(faketime: str, offset: str) -> dict[str, str]:
@@ -99,17 +97,17 @@ def _get_faketime_env(faketime: str, offset: str) -> dict[str, str]:
     return {**env, "FAKETIME_DONT_FAKE_MONOTONIC": "1", "DONT_FAKE_MONOTONIC": "1"}
 
 
-def _owner(stage: ScenarioContext, job_id: int) -> str:
-    worker = str(stage.observer.value("SELECT worker_ids[1] FROM django_pgqueue_job WHERE id = %s", job_id))
+def _owner(lab: ScenarioContext, job_id: int) -> str:
+    worker = str(lab.observer.value("SELECT worker_ids[1] FROM django_pgqueue_job WHERE id = %s", job_id))
     return worker.rpartition("-")[0]
 
 
-def _start_pgbouncer(stage: ScenarioContext, program: str) -> Target:
+def _start_pgbouncer(lab: ScenarioContext, program: str) -> Target:
     """Start PgBouncer in front of the temporary database, and return its connection parameters."""
     port = _free_port()
     passed_on = ("host", "port", "user", "password")
-    server = " ".join(f"{key}='{value}'" for key, value in stage.target.params.items() if key in passed_on)
-    settings = stage.folder / "pgbouncer.ini"
+    server = " ".join(f"{key}='{value}'" for key, value in lab.target.params.items() if key in passed_on)
+    settings = lab.folder / "pgbouncer.ini"
     settings.touch(mode=0o600)
     settings.write_text(
         f"[databases]\n* = {server}\n"
@@ -118,17 +116,15 @@ def _start_pgbouncer(stage: ScenarioContext, program: str) -> Target:
     )
     user = None
     if os.geteuid() == 0:  # PgBouncer cannot run as root.
-        user = _get_socket_owner(stage.target)
-        for path in (stage.place.folder, stage.folder):
+        user = _get_socket_owner(lab.target)
+        for path in (lab.place.folder, lab.folder):
             path.chmod(0o711)
         os.chown(settings, pwd.getpwnam(user).pw_uid, -1)
-    process = stage.process("pgbouncer", [program, str(settings)], env=dict(os.environ), user=user)
-    stage.record.event("pgbouncer started: pool_mode = transaction, 4 server connections")
+    process = lab.process("pgbouncer", [program, str(settings)], env=dict(os.environ), user=user)
+    lab.record.event("pgbouncer started: pool_mode = transaction, 4 server connections")
     changes = {"host": "127.0.0.1", "port": str(port), "sslmode": "disable"}
-    target = stage.target.without("hostaddr").with_params(**changes)
-    stage.until(
-        "pgbouncer accepts connections", lambda: _can_connect(target) or process.returncode is not None
-    )
+    target = lab.target.without("hostaddr").with_params(**changes)
+    lab.until("pgbouncer accepts connections", lambda: _can_connect(target) or process.returncode is not None)
     return target
 
 

@@ -17,84 +17,82 @@ scenarios = Scenarios("failover")
 @scenarios.add(
     "server-restart", "The server is stopped while a job runs and started again: the job is completed once"
 )
-def server_restart(stage: ScenarioContext) -> None:
-    server = stage.require_server()
-    stage.enqueue("outside", seconds=1.5)
-    worker = stage.worker("A", lease=60)
-    stage.wait_for_checkpoint(1)
+def server_restart(lab: ScenarioContext) -> None:
+    server = lab.require_server()
+    lab.enqueue("outside", seconds=1.5)
+    worker = lab.worker("A", lease=60)
+    lab.wait_for_checkpoint(1)
     with ExitStack() as stack:
         stack.callback(server.start)
         server.stop()
-        stage.record.event("the server is stopped (fast) while the task finishes")
+        lab.record.event("the server is stopped (fast) while the task finishes")
         worker.wait_for_output("database is unavailable")
-    stage.record.event("the server is started")
-    stage.observer.reconnect()
-    stage.wait_for_state(1, "done", 1)
-    stage.stop_workers()
-    invariants.check(stage)
+    lab.record.event("the server is started")
+    lab.observer.reconnect()
+    lab.wait_for_state(1, "done", 1)
+    lab.stop_workers()
+    invariants.check(lab)
 
 
 @scenarios.add("server-crash", "The server crashes three times under load: nothing is lost or done twice")
-def server_crash(stage: ScenarioContext) -> None:
-    server = stage.require_server()
-    _start_load(stage)
+def server_crash(lab: ScenarioContext) -> None:
+    server = lab.require_server()
+    _start_load(lab)
     with ExitStack() as stack:
         stack.callback(server.start)
         for _ in range(3):
-            pause(0.5 + stage.random.random())
+            pause(0.5 + lab.random.random())
             server.stop(immediately=True)
-            stage.record.event("the server crashes (immediate stop), and is started again")
+            lab.record.event("the server crashes (immediate stop), and is started again")
             server.start()
-    stage.observer.reconnect()
-    stage.wait_for_all_jobs(within=timedelta(minutes=1))
-    stage.stop_workers()
-    stage.check_value(
-        "every job is done", "SELECT count(*) FROM django_pgqueue_job WHERE state = 'done'", 150
-    )
-    invariants.check(stage)
+    lab.observer.reconnect()
+    lab.wait_for_all_jobs(within=timedelta(minutes=1))
+    lab.stop_workers()
+    lab.check_value("every job is done", "SELECT count(*) FROM django_pgqueue_job WHERE state = 'done'", 150)
+    invariants.check(lab)
 
 
 @scenarios.add("failover", "Failover to a synchronous standby preserves all committed work")
-def failover(stage: ScenarioContext) -> None:
-    primary = stage.require_server().sibling("primary")
+def failover(lab: ScenarioContext) -> None:
+    primary = lab.require_server().sibling("primary")
     with ExitStack() as stack:
         stack.callback(primary.close)
         primary.start()
         standby = primary.standby("standby")
         stack.callback(standby.close)
         standby.start()
-        _enable_synchronous_replication(stage, primary)
-        target = stage.create_database(primary)
+        _enable_synchronous_replication(lab, primary)
+        target = lab.create_database(primary)
         both = target.with_params(
             host=f"{primary.sockets},{standby.sockets}", port="5432,5432", target_session_attrs="read-write"
         )
-        stage.target = both
-        _start_load(stage)
-        stage.wait_for_query(
+        lab.target = both
+        _start_load(lab)
+        lab.wait_for_query(
             "some jobs are done", "SELECT count(*) >= 10 FROM django_pgqueue_job WHERE state = 'done'"
         )
-        known = stage.observer.run_unrecorded("SELECT id FROM django_pgqueue_job WHERE state = 'done'")
+        known = lab.observer.run_unrecorded("SELECT id FROM django_pgqueue_job WHERE state = 'done'")
         primary.stop(immediately=True)
-        stage.record.event("the primary crashes")
+        lab.record.event("the primary crashes")
         standby.promote()
-        stage.record.event("the standby is promoted; the workers' DSN names both")
-        stage.observer.reconnect()
-        stage.wait_for_all_jobs(within=timedelta(minutes=1))
-        stage.stop_workers()
-        stage.check_value(
+        lab.record.event("the standby is promoted; the workers' DSN names both")
+        lab.observer.reconnect()
+        lab.wait_for_all_jobs(within=timedelta(minutes=1))
+        lab.stop_workers()
+        lab.check_value(
             "every job is done", "SELECT count(*) FROM django_pgqueue_job WHERE state = 'done'", 150
         )
-        still_done = stage.observer.value(
+        still_done = lab.observer.value(
             "SELECT count(*) FROM django_pgqueue_job WHERE state = 'done' AND id = ANY (%s)",
             [row[0] for row in known],
         )
-        stage.check(
+        lab.check(
             "jobs completed before the failover are still done",
             still_done == len(known),
             [still_done, len(known)],
         )
-        stage.record.measurement("jobs done before the failover", len(known))
-        invariants.check(stage)
+        lab.record.measurement("jobs done before the failover", len(known))
+        invariants.check(lab)
 
 
 @scenarios.add(
@@ -102,74 +100,74 @@ def failover(stage: ScenarioContext) -> None:
     "Failover to an asynchronous standby loses claims and reuses their generations,"
     " but writes from the lost claims are rejected",
 )
-def async_failover(stage: ScenarioContext) -> None:
-    primary = stage.require_server().sibling("async-primary")
+def async_failover(lab: ScenarioContext) -> None:
+    primary = lab.require_server().sibling("async-primary")
     with ExitStack() as stack:
         stack.callback(primary.close)
         primary.start()
-        target = stage.create_database(primary)
+        target = lab.create_database(primary)
         standby = primary.standby("async-standby")
         stack.callback(standby.close)
         standby.start()
-        stage.target = target.with_params(
+        lab.target = target.with_params(
             host=f"{primary.sockets},{standby.sockets}", port="5432,5432", target_session_attrs="read-write"
         )
-        known = stage.enqueue("fenced", 3, gate="old")
-        lost = _enqueue_unreplicated_jobs(stage, primary, standby)
-        late = stage.worker("A", concurrency=len(known) + len(lost))
+        known = lab.enqueue("fenced", 3, gate="old")
+        lost = _enqueue_unreplicated_jobs(lab, primary, standby)
+        late = lab.worker("A", concurrency=len(known) + len(lost))
         for job_id in (*known, *lost):
-            stage.wait_for_checkpoint(job_id)
+            lab.wait_for_checkpoint(job_id)
         late.freeze()  # Otherwise worker A could check its jobs before worker B has claimed them.
-        stage.record.event("worker-A is stopped")
+        lab.record.event("worker-A is stopped")
         primary.stop(immediately=True)
-        stage.record.event("the primary crashes; its standby has none of these claims, nor the last jobs")
+        lab.record.event("the primary crashes; its standby has none of these claims, nor the last jobs")
         standby.promote()
-        stage.record.event("the standby is promoted; the workers' DSN names both")
-        stage.observer.reconnect()
-        new = stage.enqueue("fenced", 12, gate="new")
+        lab.record.event("the standby is promoted; the workers' DSN names both")
+        lab.observer.reconnect()
+        new = lab.enqueue("fenced", 12, gate="new")
         reused_ids = sorted(set(new) & set(lost))
-        stage.check("the lost job IDs were reused for new jobs", reused_ids == lost, [reused_ids, lost])
-        stage.worker("B", concurrency=len(known) + len(new))
+        lab.check("the lost job IDs were reused for new jobs", reused_ids == lost, [reused_ids, lost])
+        lab.worker("B", concurrency=len(known) + len(new))
         for job_id in (*known, *new):
-            stage.wait_for_checkpoint(job_id)
+            lab.wait_for_checkpoint(job_id)
         late.thaw()
-        stage.record.event("worker-A resumes")
+        lab.record.event("worker-A resumes")
         for action in ("renew", "fence"):
             if action == "fence":
-                stage.open_gate("old")
-            stage.wait_for_query(
+                lab.open_gate("old")
+            lab.wait_for_query(
                 f"each {action} by worker-A is rejected as superseded by a claim with the same generation",
                 "SELECT count(DISTINCT job_id) = %s FROM django_pgqueue_rejection WHERE action = %s"
                 " AND verdict = 'superseded' AND generation = current_generation AND claimed_at < seen_claimed_at"
                 " AND worker LIKE 'worker-A-%%'",
                 *(len(known) + len(lost), action),
             )
-        stage.check_value(
+        lab.check_value(
             "all new jobs are still running",
             f"SELECT count(*) FROM django_pgqueue_job WHERE id >= {min(new)} AND state <> 'running'",
             0,
         )
-        stage.open_gate("new")
-        stage.wait_for_all_jobs()
-        stage.stop_workers()
-        stage.check_value(
+        lab.open_gate("new")
+        lab.wait_for_all_jobs()
+        lab.stop_workers()
+        lab.check_value(
             "no fenced effect is worker-A's",
             "SELECT count(*) FROM lab_effects WHERE worker LIKE 'worker-A-%'",
             0,
         )
-        stage.check_value(
+        lab.check_value(
             "every job on the new primary is done",
             "SELECT count(*) FROM django_pgqueue_job WHERE state = 'done'",
             len(known) + len(new),
         )
-        invariants.check(stage)
+        invariants.check(lab)
 
 
-def _enqueue_unreplicated_jobs(stage: ScenarioContext, primary: Server, standby: Server) -> list[int]:
+def _enqueue_unreplicated_jobs(lab: ScenarioContext, primary: Server, standby: Server) -> list[int]:
     """Disconnect the standby, enqueue jobs on the primary only, and return their IDs."""
-    on_primary = stage.session("primary", primary.target())
-    on_standby = stage.session("standby", standby.target())
-    stage.until(
+    on_primary = lab.session("primary", primary.target())
+    on_standby = lab.session("standby", standby.target())
+    lab.until(
         "the standby has caught up",
         lambda: (
             on_standby.value("SELECT pg_last_wal_replay_lsn()")
@@ -178,30 +176,30 @@ def _enqueue_unreplicated_jobs(stage: ScenarioContext, primary: Server, standby:
     )
     on_standby.run("ALTER SYSTEM SET primary_conninfo = ''")
     on_standby.run_unrecorded("SELECT pg_reload_conf()")
-    stage.until(
+    lab.until(
         "the standby is disconnected",
         lambda: on_primary.value("SELECT count(*) = 0 FROM pg_stat_replication"),
     )
     # PostgreSQL logs sequences 32 values ahead. Skip those values, because the standby will not reuse them.
-    stage.observer.run_unrecorded(
+    lab.observer.run_unrecorded(
         "SELECT nextval(pg_get_serial_sequence('django_pgqueue_job', 'id')) FROM generate_series(1, 32)"
     )
-    return stage.enqueue("fenced", 5, gate="old")
+    return lab.enqueue("fenced", 5, gate="old")
 
 
-def _start_load(stage: ScenarioContext) -> None:
+def _start_load(lab: ScenarioContext) -> None:
     for task in ("plain", "fenced", "transactional"):
-        stage.enqueue(task, 50, seconds=0.1)
+        lab.enqueue(task, 50, seconds=0.1)
     for letter in "AB":
-        stage.worker(letter, concurrency=2)
+        lab.worker(letter, concurrency=2)
 
 
-def _enable_synchronous_replication(stage: ScenarioContext, primary: Server) -> None:
+def _enable_synchronous_replication(lab: ScenarioContext, primary: Server) -> None:
     """Make the primary wait for its standby at every commit."""
-    session = stage.session("primary", primary.target())
+    session = lab.session("primary", primary.target())
     session.run("ALTER SYSTEM SET synchronous_standby_names = '*'")
     session.run_unrecorded("SELECT pg_reload_conf()")
-    stage.until(
+    lab.until(
         "the standby is synchronous",
         lambda: session.value("SELECT EXISTS (SELECT FROM pg_stat_replication WHERE sync_state = 'sync')"),
     )

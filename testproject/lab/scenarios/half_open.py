@@ -14,7 +14,7 @@ from ..processes import WorkerProcess
 from ..scenario import Scenarios
 from ..servers import Server
 
-scenarios = Scenarios("dark")
+scenarios = Scenarios("half-open")
 
 # The jobs of an unreachable host must be recovered within the lease plus this time.
 GRACE = timedelta(seconds=15)
@@ -24,105 +24,105 @@ SERVICES, SLOTS = 3, 1
 
 
 @scenarios.add("power-cut", "A worker's host loses power while committing a claim, then a completion")
-def power_cut(stage: ScenarioContext) -> None:
-    with tcp_server(stage):
-        proxy = stage.proxy()
+def power_cut(lab: ScenarioContext) -> None:
+    with tcp_server(lab):
+        proxy = lab.proxy()
         for letter, marker, task, count in (
             ("A", sql_markers.CLAIM, "plain", 32),
             ("B", sql_markers.END, "fenced", 1),
         ):
             trap = proxy.set_trap(marker, at="request")
-            worker = stage.worker(letter, via=proxy.target, concurrency=count, listen=False, wait=False)
-            stage.enqueue(task, count)
+            worker = lab.worker(letter, via=proxy.target, concurrency=count, listen=False, wait=False)
+            lab.enqueue(task, count)
             what = "the claim" if marker == sql_markers.CLAIM else "the job's own completion"
-            stage.until(f"the commit of {what} is intercepted", trap.caught.is_set)
+            lab.until(f"the commit of {what} is intercepted", trap.caught.is_set)
             proxy.blackhole()
             worker.kill()
-            stage.record.event(f"the host of worker-{letter} is unreachable: all packets are dropped")
+            lab.record.event(f"the host of worker-{letter} is unreachable: all packets are dropped")
             gone_at = time.monotonic()
-            survivor = stage.worker("C" if letter == "A" else "D", concurrency=4)
+            survivor = lab.worker("C" if letter == "A" else "D", concurrency=4)
             limit = timedelta(seconds=LEASE_SECONDS) + GRACE
-            stage.wait_for_all_jobs(within=limit + timedelta(seconds=10))
+            lab.wait_for_all_jobs(within=limit + timedelta(seconds=10))
             elapsed = time.monotonic() - gone_at
-            stage.check(
+            lab.check(
                 f"the worker's jobs finished within the lease + {GRACE.seconds} s",
                 elapsed < limit.total_seconds(),
             )
-            stage.record.measurement(f"seconds after the power cut in {what}", round(elapsed, 1))
+            lab.record.measurement(f"seconds after the power cut in {what}", round(elapsed, 1))
             survivor.stop()
             survivor.wait()
-        _finish(stage, 33)
+        _finish(lab, 33)
 
 
-@scenarios.add("dark-requests", "A worker recovers when its requests are dropped on all connections")
-def dark_requests(stage: ScenarioContext) -> None:
-    _blackhole_connections(stage, at="request")
+@scenarios.add("dropped-requests", "A worker recovers when its requests are dropped on all connections")
+def dark_requests(lab: ScenarioContext) -> None:
+    _blackhole_connections(lab, at="request")
 
 
-@scenarios.add("dark-replies", "A worker recovers when the server's replies are dropped on all connections")
-def dark_replies(stage: ScenarioContext) -> None:
-    _blackhole_connections(stage, at="reply")
+@scenarios.add(
+    "dropped-replies", "A worker recovers when the server's replies are dropped on all connections"
+)
+def dark_replies(lab: ScenarioContext) -> None:
+    _blackhole_connections(lab, at="reply")
 
 
-def _blackhole_connections(stage: ScenarioContext, *, at: str) -> None:
+def _blackhole_connections(lab: ScenarioContext, *, at: str) -> None:
     """Discard traffic in one direction on all of a worker's connections while a job commits its completion."""
-    with tcp_server(stage):
-        proxy = stage.proxy()
-        worker = stage.worker("A", via=proxy.target, concurrency=SLOTS, lease=LONG_LEASE)
-        (warm,) = stage.enqueue("fenced")
-        stage.wait_for_state(warm, "done", 1)
-        stage.wait_for_query(
+    with tcp_server(lab):
+        proxy = lab.proxy()
+        worker = lab.worker("A", via=proxy.target, concurrency=SLOTS, lease=LONG_LEASE)
+        (warm,) = lab.enqueue("fenced")
+        lab.wait_for_state(warm, "done", 1)
+        lab.wait_for_query(
             "the heartbeat and maintenance threads have connected",
             "SELECT count(*) = 2 FROM pg_stat_activity WHERE application_name = ANY (%s)",
             [f"pgqueue {worker.id} {role}" for role in ("heartbeat", "maintenance")],
         )
         trap = proxy.set_trap(sql_markers.END, at=at)
-        (job,) = stage.enqueue("fenced")
-        stage.until("the commit of the job's complete() block is intercepted", trap.caught.is_set)
-        dark = proxy.blackhole(requests=at == "request", replies=at == "reply")
+        (job,) = lab.enqueue("fenced")
+        lab.until("the commit of the job's complete() block is intercepted", trap.caught.is_set)
+        affected = proxy.blackhole(requests=at == "request", replies=at == "reply")
         trap.forward()
-        stage.record.event(f"every {at} is now dropped on {dark} connections")
-        stage.check("each thread had its own connection", dark >= SERVICES + SLOTS - 1, dark)
+        lab.record.event(f"every {at} is now dropped on {affected} connections")
+        lab.check("each thread had its own connection", affected >= SERVICES + SLOTS - 1, affected)
         # The worker reads the row to resolve the uncertain commit. If the commit was lost, the job is
         # retried.
-        stage.wait_for_state(job, "done", 1 if at == "reply" else 2, within=timedelta(seconds=60))
-        (later,) = stage.enqueue("plain")
-        stage.wait_for_state(later, "done", 1, within=timedelta(seconds=60))
-        stage.until(
+        lab.wait_for_state(job, "done", 1 if at == "reply" else 2, within=timedelta(seconds=60))
+        (later,) = lab.enqueue("plain")
+        lab.wait_for_state(later, "done", 1, within=timedelta(seconds=60))
+        lab.until(
             "the half-open connections are closed",
-            lambda: _count_connections(stage, worker) <= SERVICES + SLOTS,
+            lambda: _count_connections(lab, worker) <= SERVICES + SLOTS,
             within=timedelta(seconds=30),
         )
-        rejections = stage.observer.value("SELECT count(*) FROM django_pgqueue_rejection")
-        stage.check("no write was rejected", rejections == 0, rejections)
-        _finish(stage, 3)
+        rejections = lab.observer.value("SELECT count(*) FROM django_pgqueue_rejection")
+        lab.check("no write was rejected", rejections == 0, rejections)
+        _finish(lab, 3)
 
 
-def _count_connections(stage: ScenarioContext, worker: WorkerProcess) -> int:
+def _count_connections(lab: ScenarioContext, worker: WorkerProcess) -> int:
     return int(
-        stage.observer.value(
+        lab.observer.value(
             "SELECT count(*) FROM pg_stat_activity WHERE application_name LIKE %s", f"pgqueue {worker.id}%"
         )
     )
 
 
-def _finish(stage: ScenarioContext, jobs: int) -> None:
-    stage.stop_workers()
-    stage.check_value(
-        "every job is done", "SELECT count(*) FROM django_pgqueue_job WHERE state = 'done'", jobs
-    )
-    invariants.check(stage)
+def _finish(lab: ScenarioContext, jobs: int) -> None:
+    lab.stop_workers()
+    lab.check_value("every job is done", "SELECT count(*) FROM django_pgqueue_job WHERE state = 'done'", jobs)
+    invariants.check(lab)
 
 
 @contextmanager
-def tcp_server(stage: ScenarioContext) -> Iterator[Server]:
+def tcp_server(lab: ScenarioContext) -> Iterator[Server]:
     """Run a separate server over TCP, because Unix sockets have no keepalives or acknowledgements."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    server = stage.require_server().sibling(f"far-{port}", tcp=port)
+    server = lab.require_server().sibling(f"far-{port}", tcp=port)
     try:
         server.start()
-        stage.target = stage.create_database(server)
+        lab.target = lab.create_database(server)
         yield server
     finally:
         server.close()

@@ -11,115 +11,115 @@ scenarios = Scenarios("kills")
 
 
 @scenarios.add("kill-after-claim", "SIGKILL after a claim commits, before the worker receives the reply")
-def after_claim(stage: ScenarioContext) -> None:
-    proxy = stage.proxy()
+def after_claim(lab: ScenarioContext) -> None:
+    proxy = lab.proxy()
     trap = proxy.set_trap(sql_markers.CLAIM, at="reply")
-    stage.enqueue("plain")
-    victim = stage.worker("A", via=proxy.target, wait=False)
-    stage.until("worker-A's claim is committed and its reply held", trap.caught.is_set)
-    stage.check_value(
+    lab.enqueue("plain")
+    victim = lab.worker("A", via=proxy.target, wait=False)
+    lab.until("worker-A's claim is committed and its reply held", trap.caught.is_set)
+    lab.check_value(
         "other connections see the job running", "SELECT state FROM django_pgqueue_job", "running"
     )
-    _kill(stage, victim)
+    _kill(lab, victim)
     trap.drop()
-    _reclaim_on_new_worker(stage)
-    _check_effects(stage, [["plain", 2]])
-    _check_lost_attempt(stage)
-    invariants.check(stage)
+    _reclaim_on_new_worker(lab)
+    _check_effects(lab, [["plain", 2]])
+    _check_lost_attempt(lab)
+    invariants.check(lab)
 
 
 @scenarios.add("kill-in-body", "SIGKILL in the middle of a job's body: another worker runs it again")
-def in_body(stage: ScenarioContext) -> None:
-    stage.enqueue("plain", gate="go")
-    victim = stage.worker("A")
-    stage.wait_for_checkpoint(1)
-    _kill(stage, victim)
-    stage.open_gate("go")
-    _reclaim_on_new_worker(stage)
-    _check_effects(stage, [["plain", 2]])
-    _check_lost_attempt(stage)
-    invariants.check(stage)
+def in_body(lab: ScenarioContext) -> None:
+    lab.enqueue("plain", gate="go")
+    victim = lab.worker("A")
+    lab.wait_for_checkpoint(1)
+    _kill(lab, victim)
+    lab.open_gate("go")
+    _reclaim_on_new_worker(lab)
+    _check_effects(lab, [["plain", 2]])
+    _check_lost_attempt(lab)
+    invariants.check(lab)
 
 
 @scenarios.add(
     "kill-in-transaction", "SIGKILL in a transactional task: its writes are rolled back and retried"
 )
-def in_transaction(stage: ScenarioContext) -> None:
-    stage.enqueue("transactional", gate="go")
-    victim = stage.worker("A")
-    stage.wait_for_checkpoint(1)
-    _kill(stage, victim)
-    _check_effects(stage, [])
-    stage.open_gate("go")
-    _reclaim_on_new_worker(stage)
-    _check_effects(stage, [["transactional", 2]])
-    invariants.check(stage)
+def in_transaction(lab: ScenarioContext) -> None:
+    lab.enqueue("transactional", gate="go")
+    victim = lab.worker("A")
+    lab.wait_for_checkpoint(1)
+    _kill(lab, victim)
+    _check_effects(lab, [])
+    lab.open_gate("go")
+    _reclaim_on_new_worker(lab)
+    _check_effects(lab, [["transactional", 2]])
+    invariants.check(lab)
 
 
 @scenarios.add(
     "kill-before-completion", "SIGKILL with the completion sent but not committed: the attempt is lost"
 )
-def before_completion(stage: ScenarioContext) -> None:
-    proxy = stage.proxy()
+def before_completion(lab: ScenarioContext) -> None:
+    proxy = lab.proxy()
     for task, effects in (("plain", [["plain", 1], ["plain", 2]]), ("transactional", [["transactional", 2]])):
-        (job_id,) = stage.enqueue(task)
+        (job_id,) = lab.enqueue(task)
         trap = proxy.set_trap(sql_markers.END, at="request")
-        victim = stage.worker("A", via=proxy.target, wait=False)
-        stage.until(f"the {task} job's completion is intercepted before it commits", trap.caught.is_set)
-        stage.check_value(
+        victim = lab.worker("A", via=proxy.target, wait=False)
+        lab.until(f"the {task} job's completion is intercepted before it commits", trap.caught.is_set)
+        lab.check_value(
             "other connections still see the job as running",
             f"SELECT state FROM django_pgqueue_job WHERE id = {job_id}",
             "running",
         )
-        _kill(stage, victim)
+        _kill(lab, victim)
         trap.drop()
-        _reclaim_on_new_worker(stage, job_id)
-        _check_effects(stage, effects, job_id)
-    invariants.check(stage)
+        _reclaim_on_new_worker(lab, job_id)
+        _check_effects(lab, effects, job_id)
+    invariants.check(lab)
 
 
 @scenarios.add("kill-after-completion", "SIGKILL after the completion commits: the job does not run again")
-def after_completion(stage: ScenarioContext) -> None:
-    proxy = stage.proxy()
+def after_completion(lab: ScenarioContext) -> None:
+    proxy = lab.proxy()
     for task in ("plain", "transactional"):
-        (job_id,) = stage.enqueue(task)
+        (job_id,) = lab.enqueue(task)
         trap = proxy.set_trap(sql_markers.END, at="reply")
-        victim = stage.worker("A", via=proxy.target, wait=False)
-        stage.until(f"the {task} job's completion is committed and its reply held", trap.caught.is_set)
-        _kill(stage, victim)
+        victim = lab.worker("A", via=proxy.target, wait=False)
+        lab.until(f"the {task} job's completion is committed and its reply held", trap.caught.is_set)
+        _kill(lab, victim)
         trap.drop()
-        stage.wait_for_state(job_id, "done", 1)
-        _check_effects(stage, [[task, 1]], job_id)
-    (last,) = stage.enqueue("plain")
-    stage.worker("B")
-    stage.wait_for_state(last, "done", 1)
-    stage.stop_workers()
-    stage.check_value(
+        lab.wait_for_state(job_id, "done", 1)
+        _check_effects(lab, [[task, 1]], job_id)
+    (last,) = lab.enqueue("plain")
+    lab.worker("B")
+    lab.wait_for_state(last, "done", 1)
+    lab.stop_workers()
+    lab.check_value(
         "worker-B found nothing else to run",
         "SELECT count(*) FROM django_pgqueue_job WHERE generation > 1",
         0,
     )
-    invariants.check(stage)
+    invariants.check(lab)
 
 
-def _kill(stage: ScenarioContext, process: Process) -> None:
+def _kill(lab: ScenarioContext, process: Process) -> None:
     process.kill()
-    stage.record.event(f"SIGKILL to {process.name}")
+    lab.record.event(f"SIGKILL to {process.name}")
 
 
-def _reclaim_on_new_worker(stage: ScenarioContext, job_id: int = 1) -> None:
-    stage.worker("B")
-    stage.wait_for_state(job_id, "done", 2)
-    stage.stop_workers()
+def _reclaim_on_new_worker(lab: ScenarioContext, job_id: int = 1) -> None:
+    lab.worker("B")
+    lab.wait_for_state(job_id, "done", 2)
+    lab.stop_workers()
 
 
-def _check_effects(stage: ScenarioContext, expected: list[list[object]], job_id: int = 1) -> None:
-    rows = stage.observer.run(
+def _check_effects(lab: ScenarioContext, expected: list[list[object]], job_id: int = 1) -> None:
+    rows = lab.observer.run(
         f"SELECT kind, generation FROM lab_effects WHERE job_id = {job_id} ORDER BY generation"
     )
-    stage.check(f"the effects, with their generations, are {expected}", rows == expected, rows)
+    lab.check(f"the effects, with their generations, are {expected}", rows == expected, rows)
 
 
-def _check_lost_attempt(stage: ScenarioContext) -> None:
-    rows = stage.observer.run("SELECT kind, generation FROM django_pgqueue_failure")
-    stage.check("the lost attempt is on record", rows == [["lease_expired", 1]], rows)
+def _check_lost_attempt(lab: ScenarioContext) -> None:
+    rows = lab.observer.run("SELECT kind, generation FROM django_pgqueue_failure")
+    lab.check("the lost attempt is on record", rows == [["lease_expired", 1]], rows)

@@ -20,89 +20,87 @@ PEAK_ACTIVE_JOBS = """
 @scenarios.add(
     "limit-killed-holder", "SIGKILL under a concurrency limit of 1: the job is reclaimed before others start"
 )
-def killed_holder(stage: ScenarioContext) -> None:
-    held, *others = stage.enqueue("plain", 3, concurrency_limit=1, gate="go")
-    victim = stage.worker("A")
-    stage.wait_for_checkpoint(held)
+def killed_holder(lab: ScenarioContext) -> None:
+    held, *others = lab.enqueue("plain", 3, concurrency_limit=1, gate="go")
+    victim = lab.worker("A")
+    lab.wait_for_checkpoint(held)
     victim.kill()
-    stage.record.event("SIGKILL to worker-A, which runs the limit's only active job")
-    stage.worker("B")
-    stage.wait_for_checkpoint(held, 2)
-    _check_blocked(stage, others)
-    stage.open_gate("go")
-    stage.wait_for_all_jobs()
-    stage.stop_workers()
-    _check_one_at_a_time(stage)
-    invariants.check(stage)
+    lab.record.event("SIGKILL to worker-A, which runs the limit's only active job")
+    lab.worker("B")
+    lab.wait_for_checkpoint(held, 2)
+    _check_blocked(lab, others)
+    lab.open_gate("go")
+    lab.wait_for_all_jobs()
+    lab.stop_workers()
+    _check_one_at_a_time(lab)
+    invariants.check(lab)
 
 
 @scenarios.add(
     "limit-crash-before-admission",
     "SIGKILL between completing a job and unblocking the next: another worker unblocks it",
 )
-def crash_before_unblock(stage: ScenarioContext) -> None:
-    proxy = stage.proxy()
+def crash_before_unblock(lab: ScenarioContext) -> None:
+    proxy = lab.proxy()
     trap = proxy.set_trap(sql_markers.END, at="reply", isolate=True)
-    first, *others = stage.enqueue("fenced", 3, concurrency_limit=1)
-    victim = stage.worker("A", via=proxy.target, wait=False)
-    stage.until("the first job's completion is committed and its reply held", trap.caught.is_set)
+    first, *others = lab.enqueue("fenced", 3, concurrency_limit=1)
+    victim = lab.worker("A", via=proxy.target, wait=False)
+    lab.until("the first job's completion is committed and its reply held", trap.caught.is_set)
     victim.kill()
-    stage.record.event("SIGKILL to worker-A before it unblocks the next job")
+    lab.record.event("SIGKILL to worker-A before it unblocks the next job")
     trap.drop()
-    stage.wait_for_state(first, "done", 1)
-    _check_blocked(stage, others)
-    stage.worker("B")
-    stage.wait_for_all_jobs()
-    stage.stop_workers()
-    _check_one_at_a_time(stage)
-    invariants.check(stage)
+    lab.wait_for_state(first, "done", 1)
+    _check_blocked(lab, others)
+    lab.worker("B")
+    lab.wait_for_all_jobs()
+    lab.stop_workers()
+    _check_one_at_a_time(lab)
+    invariants.check(lab)
 
 
 @scenarios.add(
     "paused-queue", "In a paused queue, jobs are not claimed or reclaimed, but expires_at still applies"
 )
-def paused_queue(stage: ScenarioContext) -> None:
-    (lost,) = stage.enqueue("plain", gate="go")
-    victim = stage.worker("A")
-    stage.wait_for_checkpoint(lost)
-    stage.observer.run(
+def paused_queue(lab: ScenarioContext) -> None:
+    (lost,) = lab.enqueue("plain", gate="go")
+    victim = lab.worker("A")
+    lab.wait_for_checkpoint(lost)
+    lab.observer.run(
         "INSERT INTO django_pgqueue_queue (name, paused_at) VALUES ('default', statement_timestamp())"
     )
     victim.kill()
-    stage.record.event("SIGKILL to worker-A; the queue of its job is paused")
-    (waiting,), (late,) = stage.enqueue("plain"), stage.enqueue("plain")
-    stage.observer.run(
+    lab.record.event("SIGKILL to worker-A; the queue of its job is paused")
+    (waiting,), (late,) = lab.enqueue("plain"), lab.enqueue("plain")
+    lab.observer.run(
         "UPDATE django_pgqueue_job SET expires_at = statement_timestamp() + interval '1 second' WHERE id = %s",
         late,
     )
-    stage.worker("B")
-    stage.wait_for_state(late, "cancelled", 0)
-    stage.wait_for_query(
+    lab.worker("B")
+    lab.wait_for_state(late, "cancelled", 0)
+    lab.wait_for_query(
         "the lease has been expired for a full lease period",
         f"SELECT lease_until + interval '{LEASE_SECONDS} seconds' < clock_timestamp() FROM django_pgqueue_job"
         " WHERE id = %s",
         lost,
     )
-    rows = stage.observer.run(
+    rows = lab.observer.run(
         "SELECT id, state, generation FROM django_pgqueue_job WHERE id <> %s ORDER BY id", late
     )
-    stage.check(
-        "no worker claimed the other jobs", rows == [[lost, "running", 1], [waiting, "ready", 0]], rows
-    )
-    stage.observer.run("UPDATE django_pgqueue_queue SET paused_at = NULL")
-    stage.open_gate("go")
-    stage.wait_for_state(lost, "done", 2)
-    stage.wait_for_state(waiting, "done", 1)
-    stage.stop_workers()
-    invariants.check(stage)
+    lab.check("no worker claimed the other jobs", rows == [[lost, "running", 1], [waiting, "ready", 0]], rows)
+    lab.observer.run("UPDATE django_pgqueue_queue SET paused_at = NULL")
+    lab.open_gate("go")
+    lab.wait_for_state(lost, "done", 2)
+    lab.wait_for_state(waiting, "done", 1)
+    lab.stop_workers()
+    invariants.check(lab)
 
 
-def _check_blocked(stage: ScenarioContext, job_ids: list[int]) -> None:
-    rows = stage.observer.run(
+def _check_blocked(lab: ScenarioContext, job_ids: list[int]) -> None:
+    rows = lab.observer.run(
         "SELECT state, generation FROM django_pgqueue_job WHERE id = ANY (%s::bigint[])", job_ids
     )
-    stage.check("the other jobs are still blocked", rows == [["blocked", 0]] * len(job_ids), rows)
+    lab.check("the other jobs are still blocked", rows == [["blocked", 0]] * len(job_ids), rows)
 
 
-def _check_one_at_a_time(stage: ScenarioContext) -> None:
-    stage.check_value("at most one job was ready or running at any time", PEAK_ACTIVE_JOBS, 1)
+def _check_one_at_a_time(lab: ScenarioContext) -> None:
+    lab.check_value("at most one job was ready or running at any time", PEAK_ACTIVE_JOBS, 1)

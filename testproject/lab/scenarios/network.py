@@ -17,11 +17,11 @@ LONG_LEASE = 120.0
 @scenarios.add(
     "lost-claim-reply", "A claim's reply is lost: the worker recovers the job before the lease expires"
 )
-def lost_claim_reply(stage: ScenarioContext) -> None:
-    _cut_one_commit(stage, sql_markers.CLAIM, at="reply", task="plain")
-    stage.wait_for_state(1, "done", 2)
-    rows = stage.observer.run("SELECT was, state, generation FROM lab_history WHERE job_id = 1 ORDER BY n")
-    stage.check(
+def lost_claim_reply(lab: ScenarioContext) -> None:
+    _cut_one_commit(lab, sql_markers.CLAIM, at="reply", task="plain")
+    lab.wait_for_state(1, "done", 2)
+    rows = lab.observer.run("SELECT was, state, generation FROM lab_history WHERE job_id = 1 ORDER BY n")
+    lab.check(
         "the claim was released by its own generation, then claimed again",
         rows
         == [
@@ -32,106 +32,102 @@ def lost_claim_reply(stage: ScenarioContext) -> None:
         ],
         rows,
     )
-    stage.check_value(
-        "the released claim did not use an attempt", "SELECT attempts FROM django_pgqueue_job", 1
-    )
-    _finish(stage)
+    lab.check_value("the released claim did not use an attempt", "SELECT attempts FROM django_pgqueue_job", 1)
+    _finish(lab)
 
 
 @scenarios.add("lost-claim", "The connection closes before a claim commits: the claim is rolled back")
-def lost_claim(stage: ScenarioContext) -> None:
-    _cut_one_commit(stage, sql_markers.CLAIM, at="request", task="plain")
-    stage.wait_for_state(1, "done", 1)
-    _finish(stage)
+def lost_claim(lab: ScenarioContext) -> None:
+    _cut_one_commit(lab, sql_markers.CLAIM, at="request", task="plain")
+    lab.wait_for_state(1, "done", 1)
+    _finish(lab)
 
 
 @scenarios.add(
     "lost-completion-reply", "A completion's reply is lost: the job is done and does not run again"
 )
-def lost_completion_reply(stage: ScenarioContext) -> None:
+def lost_completion_reply(lab: ScenarioContext) -> None:
     for task in ("plain", "fenced", "transactional"):
-        job_id = _cut_one_commit(stage, sql_markers.END, at="reply", task=task)
-        stage.wait_for_state(job_id, "done", 1)
-    _finish(stage)
-    stage.check_value("no job ran twice", "SELECT max(generation) FROM django_pgqueue_job", 1)
+        job_id = _cut_one_commit(lab, sql_markers.END, at="reply", task=task)
+        lab.wait_for_state(job_id, "done", 1)
+    _finish(lab)
+    lab.check_value("no job ran twice", "SELECT max(generation) FROM django_pgqueue_job", 1)
 
 
 @scenarios.add("lost-completion", "The connection closes before a completion commits: the worker retries")
-def lost_completion(stage: ScenarioContext) -> None:
-    _cut_one_commit(stage, sql_markers.END, at="request", task="plain")
-    stage.wait_for_state(1, "done", 1)
-    job_id = _cut_one_commit(stage, sql_markers.END, at="request", task="transactional")
-    stage.wait_for_state(job_id, "done", 2)
-    rows = stage.observer.run("SELECT kind, generation FROM lab_effects ORDER BY n")
-    stage.check(
+def lost_completion(lab: ScenarioContext) -> None:
+    _cut_one_commit(lab, sql_markers.END, at="request", task="plain")
+    lab.wait_for_state(1, "done", 1)
+    job_id = _cut_one_commit(lab, sql_markers.END, at="request", task="transactional")
+    lab.wait_for_state(job_id, "done", 2)
+    rows = lab.observer.run("SELECT kind, generation FROM lab_effects ORDER BY n")
+    lab.check(
         "a transactional body that was rolled back ran again, and its effect is there once",
         rows == [["plain", 1], ["transactional", 2]],
         rows,
     )
-    _finish(stage)
+    _finish(lab)
 
 
 @scenarios.add("partition", "A job is reclaimed during a network partition: the stale completion is rejected")
-def partition(stage: ScenarioContext) -> None:
-    proxy = stage.proxy()
-    stage.enqueue("plain", gate="go")
-    stage.worker("A", via=proxy.target)
-    stage.wait_for_checkpoint(1)
+def partition(lab: ScenarioContext) -> None:
+    proxy = lab.proxy()
+    lab.enqueue("plain", gate="go")
+    lab.worker("A", via=proxy.target)
+    lab.wait_for_checkpoint(1)
     proxy.freeze()
-    stage.record.event("traffic is blocked between worker-A and the server; its connections stay open")
-    stage.worker("B")
-    stage.wait_for_checkpoint(1, 2)
-    stage.open_gate("go")
-    stage.wait_for_state(1, "done", 2)
+    lab.record.event("traffic is blocked between worker-A and the server; its connections stay open")
+    lab.worker("B")
+    lab.wait_for_checkpoint(1, 2)
+    lab.open_gate("go")
+    lab.wait_for_state(1, "done", 2)
     proxy.thaw()
-    stage.record.event("the network partition ends")
-    stage.wait_for_query(
+    lab.record.event("the network partition ends")
+    lab.wait_for_query(
         "worker-A's completion is rejected as superseded and recorded",
         "SELECT EXISTS (SELECT FROM django_pgqueue_rejection WHERE action = 'complete' AND verdict = 'superseded'"
         " AND worker LIKE 'worker-A-%%')",
         within=timedelta(seconds=40),
     )
-    _finish(stage)
+    _finish(lab)
 
 
 @scenarios.add(
     "refused", "The server refuses connections while a job runs: the worker waits, and completes it"
 )
-def refused(stage: ScenarioContext) -> None:
-    proxy = stage.proxy()
-    stage.enqueue("outside", gate="go")
-    worker = stage.worker("A", via=proxy.target, lease=LONG_LEASE)
-    stage.wait_for_checkpoint(1)
+def refused(lab: ScenarioContext) -> None:
+    proxy = lab.proxy()
+    lab.enqueue("outside", gate="go")
+    worker = lab.worker("A", via=proxy.target, lease=LONG_LEASE)
+    lab.wait_for_checkpoint(1)
     proxy.refusing = True
     proxy.cut()
-    stage.record.event("every connection is reset, and new ones are refused")
-    stage.open_gate("go")
+    lab.record.event("every connection is reset, and new ones are refused")
+    lab.open_gate("go")
     worker.wait_for_output("database is unavailable")
     proxy.refusing = False
-    stage.record.event("connections are accepted again")
-    stage.wait_for_state(1, "done", 1)
-    stage.check_value(
-        "the job's result was saved", "SELECT result::text FROM django_pgqueue_job", '"finished"'
-    )
-    _finish(stage)
+    lab.record.event("connections are accepted again")
+    lab.wait_for_state(1, "done", 1)
+    lab.check_value("the job's result was saved", "SELECT result::text FROM django_pgqueue_job", '"finished"')
+    _finish(lab)
 
 
-def _cut_one_commit(stage: ScenarioContext, marker: str, *, at: str, task: str) -> int:
-    (job_id,) = stage.enqueue(task)
-    proxy = stage.proxy()
+def _cut_one_commit(lab: ScenarioContext, marker: str, *, at: str, task: str) -> int:
+    (job_id,) = lab.enqueue(task)
+    proxy = lab.proxy()
     trap = proxy.set_trap(marker, at=at)
-    worker = stage.worker("A", via=proxy.target, lease=LONG_LEASE, wait=False)
+    worker = lab.worker("A", via=proxy.target, lease=LONG_LEASE, wait=False)
     where = "before the server has seen it" if at == "request" else "after the server has committed it"
-    stage.until(f"a commit of the {task} job is held {where}", trap.caught.is_set)
+    lab.until(f"a commit of the {task} job is held {where}", trap.caught.is_set)
     trap.drop()
-    stage.record.event("the intercepted connection is closed")
-    stage.wait_for_state(job_id, "done")
+    lab.record.event("the intercepted connection is closed")
+    lab.wait_for_state(job_id, "done")
     worker.stop()
     code = worker.wait()
-    stage.check("worker-A stopped gracefully", code == 0, code)
+    lab.check("worker-A stopped gracefully", code == 0, code)
     return job_id
 
 
-def _finish(stage: ScenarioContext) -> None:
-    stage.stop_workers()
-    invariants.check(stage)
+def _finish(lab: ScenarioContext) -> None:
+    lab.stop_workers()
+    invariants.check(lab)

@@ -24,8 +24,8 @@ BUDGET = 30
 @scenarios.add(
     "claim-plan", f"The articles' claim scans {DONE:,} finished jobs; ours reads at most {BUDGET} pages"
 )
-def claim_plan(stage: ScenarioContext) -> None:
-    session = stage.observer
+def claim_plan(lab: ScenarioContext) -> None:
+    session = lab.observer
     set_up(session, GENERATION_SCHEMA)
     payload = """'{"order_id": 42}'"""
     session.run(
@@ -42,19 +42,17 @@ def claim_plan(stage: ScenarioContext) -> None:
     )
     session.run("VACUUM (ANALYZE) lab_article_job")
     session.run("VACUUM (ANALYZE) django_pgqueue_job")
-    combined, combined_nodes = _plan(stage, session, "the articles' combined claim", GENERATION_CLAIM)
-    ours, our_nodes = _plan(stage, session, "the package's claim", _our_claim(session))
-    stage.check(
+    combined, combined_nodes = _plan(lab, session, "the articles' combined claim", GENERATION_CLAIM)
+    ours, our_nodes = _plan(lab, session, "the package's claim", _our_claim(session))
+    lab.check(
         "the combined claim uses neither partial index",
         not GENERATION_INDEXES & set(combined_nodes),
         combined_nodes,
     )
-    stage.check("the package's claim uses pgqueue_job_ready", "pgqueue_job_ready" in our_nodes, our_nodes)
-    stage.check(f"the package's claim touches at most {BUDGET} buffers", ours <= BUDGET, ours)
-    stage.check(
-        "the combined claim touches more than 50 times as many", combined > 50 * ours, [combined, ours]
-    )
-    stage.check_value(
+    lab.check("the package's claim uses pgqueue_job_ready", "pgqueue_job_ready" in our_nodes, our_nodes)
+    lab.check(f"the package's claim touches at most {BUDGET} buffers", ours <= BUDGET, ours)
+    lab.check("the combined claim touches more than 50 times as many", combined > 50 * ours, [combined, ours])
+    lab.check_value(
         "both plans were rolled back", "SELECT count(*) FROM lab_article_job WHERE state = 'running'", 0
     )
 
@@ -81,19 +79,19 @@ def _mogrified(cursor: Any, statement: str, parameters: Any) -> str:
         return client.mogrify(statement, parameters)
 
 
-def _plan(stage: ScenarioContext, session: Session, name: str, statement: str) -> tuple[int, list[str]]:
+def _plan(lab: ScenarioContext, session: Session, name: str, statement: str) -> tuple[int, list[str]]:
     session.run_unrecorded("BEGIN")
     text = f"EXPLAIN (ANALYZE, BUFFERS, COSTS OFF, FORMAT JSON) {statement}"
-    stage.record.announce_statement("facts", text)
+    lab.record.announce_statement("facts", text)
     reply = session.run_unrecorded(text)
     session.run_unrecorded("ROLLBACK")
     plan = reply[0][0] if isinstance(reply[0][0], list) else json.loads(reply[0][0])
     top = plan[0]["Plan"]
     buffers = top["Shared Hit Blocks"] + top["Shared Read Blocks"]
     indexes = sorted(set(_indexes(top)))
-    stage.record.statement("facts", text, {"indexes": indexes})
-    stage.record.measurement(f"{name}: buffers", buffers)
-    stage.record.measurement(f"{name}: milliseconds", plan[0]["Execution Time"])
+    lab.record.statement("facts", text, {"indexes": indexes})
+    lab.record.measurement(f"{name}: buffers", buffers)
+    lab.record.measurement(f"{name}: milliseconds", plan[0]["Execution Time"])
     return buffers, indexes
 
 

@@ -141,47 +141,47 @@ class LostLease:
     "One random worker, network or server fault per second, for several minutes",
     by_default=False,
 )
-def soak(stage: ScenarioContext) -> None:
+def soak(lab: ScenarioContext) -> None:
     with ExitStack() as stack:
         server = None
-        if stage.place.server is not None:
-            server = stack.enter_context(tcp_server(stage))
-        _soak(stage, server)
+        if lab.place.server is not None:
+            server = stack.enter_context(tcp_server(lab))
+        _soak(lab, server)
 
 
-def _soak(stage: ScenarioContext, server: Server | None) -> None:
+def _soak(lab: ScenarioContext, server: Server | None) -> None:
     seconds = float(os.environ.get("PGQUEUE_SOAK_SECONDS", "600"))
     jobs = int(os.environ.get("PGQUEUE_SOAK_JOBS", "20000"))
-    stage.record.event("PGQUEUE_SOAK_SECONDS and PGQUEUE_SOAK_JOBS set the duration and the number of jobs")
-    chaos = FaultInjector(stage, server)
-    run = SoakRun(stage, chaos)
+    lab.record.event("PGQUEUE_SOAK_SECONDS and PGQUEUE_SOAK_JOBS set the duration and the number of jobs")
+    chaos = FaultInjector(lab, server)
+    run = SoakRun(lab, chaos)
     began = time.monotonic()
     rounds = max(round(seconds / ROUND_SECONDS), 2)
     for number in range(rounds):
         run.inject_faults(seconds / rounds, jobs // rounds)
         run.wait_for_healthy_workers()
         run.crash_worker(single_attempts=number % 2 == 1)
-        stage.record.note(
+        lab.record.note(
             f"{time.monotonic() - began:6.0f} s: round {number + 1} of {rounds}, {run.enqueued} jobs enqueued,"
             f" {chaos.fault_counts.total()} faults"
         )
-    stage.wait_for_all_jobs(within=DRAINS_WITHIN)
+    lab.wait_for_all_jobs(within=DRAINS_WITHIN)
     chaos.clear_faults()
-    stage.record.measurement("seconds", round(time.monotonic() - began, 1))
-    stage.record.measurement("faults", dict(chaos.fault_counts))
+    lab.record.measurement("seconds", round(time.monotonic() - began, 1))
+    lab.record.measurement("faults", dict(chaos.fault_counts))
     chaos.stop()
     run.check_recovery()
-    _check_results(stage, run.enqueued, chaos)
-    invariants.check(stage)
+    _check_results(lab, run.enqueued, chaos)
+    invariants.check(lab)
 
 
 class SoakRun:
     """Drives the load and the faults, and collects the observations that the recovery checks need."""
 
-    def __init__(self, stage: ScenarioContext, chaos: FaultInjector) -> None:
-        self._stage = stage
+    def __init__(self, lab: ScenarioContext, chaos: FaultInjector) -> None:
+        self._stage = lab
         self._chaos = chaos
-        self._clock_offset: float = stage.observer.value(NOW) - time.monotonic()
+        self._clock_offset: float = lab.observer.value(NOW) - time.monotonic()
         self._last_locked_at: dict[tuple[int, int], float] = {}  # By job ID and generation.
         self._crashed_at: dict[str, float] = {}  # By worker ID.
         self.enqueued = 0
@@ -248,17 +248,17 @@ class SoakRun:
 
     def check_recovery(self) -> None:
         """Assert the recovery bound, and that no crash failed more than one job per slot."""
-        stage = self._stage
-        lost = [LostLease(*row) for row in stage.observer.raw.execute(LOST_LEASES)]
+        lab = self._stage
+        lost = [LostLease(*row) for row in lab.observer.raw.execute(LOST_LEASES)]
         bounded = [lease for lease in lost if not lease.is_isolated]
-        stage.record.measurement("lost leases", len(lost))
-        stage.record.measurement("lost leases of isolated jobs", len(lost) - len(bounded))
+        lab.record.measurement("lost leases", len(lost))
+        lab.record.measurement("lost leases of isolated jobs", len(lost) - len(bounded))
         self._check_controlled_crashes(bounded)
         self._check_reclaim_delays([lease for lease in bounded if not lease.is_failed])
         failures = count_failures_per_crash(lost)
-        stage.record.measurement("most jobs failed by one crash", max(failures.values(), default=0))
+        lab.record.measurement("most jobs failed by one crash", max(failures.values(), default=0))
         excessive = {worker: count for worker, count in failures.items() if count > CONCURRENCY}
-        stage.check("no crash failed more than one job per slot", not excessive, excessive)
+        lab.check("no crash failed more than one job per slot", not excessive, excessive)
 
     def _check_controlled_crashes(self, leases: Sequence[LostLease]) -> None:
         durations: dict[str, float] = {}
@@ -277,8 +277,8 @@ class SoakRun:
         )
 
     def _check_reclaim_delays(self, leases: Sequence[LostLease]) -> None:
-        stage = self._stage
-        claim_times = dict(stage.observer.raw.execute(READY_CLAIM_TIMES).fetchall())
+        lab = self._stage
+        claim_times = dict(lab.observer.raw.execute(READY_CLAIM_TIMES).fetchall())
         fault_times = {
             worker: [at + self._clock_offset for at in self._chaos.fault_times[worker.rpartition("-")[0]]]
             for worker in claim_times
@@ -288,12 +288,12 @@ class SoakRun:
             locked_at = self._last_locked_at.get((lease.job_id, lease.generation), 0.0)
             delays[lease.job_id] = round(measure_reclaim_delay(lease, claim_times, fault_times, locked_at), 2)
         longest = max((lease.recovered_at - lease.expired_at for lease in leases), default=0.0)
-        stage.record.measurement("most seconds from expiry to reclaim, including outages", round(longest, 2))
-        stage.record.measurement(
+        lab.record.measurement("most seconds from expiry to reclaim, including outages", round(longest, 2))
+        lab.record.measurement(
             "most seconds that a healthy worker skipped an expired job", max(delays.values(), default=0)
         )
         late = [(job_id, delay) for job_id, delay in delays.items() if delay > RECOVERY_SECONDS]
-        stage.check(
+        lab.check(
             f"no healthy worker claimed ready jobs for more than {RECOVERY_SECONDS:g} s while an expired job waited",
             not late,
             {"count": len(late), "ids and seconds": late[:20]},
@@ -396,30 +396,30 @@ def _build_job(task: str, kwargs: dict[str, Any], *, priority: int, max_attempts
     return {"task": f"{TASKS}.{task}", "payload": payload, "priority": priority, "max_attempts": max_attempts}
 
 
-def _check_results(stage: ScenarioContext, enqueued: int, chaos: FaultInjector) -> None:
-    facts = stage.observer
+def _check_results(lab: ScenarioContext, enqueued: int, chaos: FaultInjector) -> None:
+    facts = lab.observer
     job_count = facts.value("SELECT count(*) FROM django_pgqueue_job")
-    stage.check("no successfully enqueued job was lost", job_count >= enqueued, [job_count, enqueued])
+    lab.check("no successfully enqueued job was lost", job_count >= enqueued, [job_count, enqueued])
     not_done = [job_id for (job_id,) in facts.raw.execute(UNEXPLAINED_OUTCOMES)]
-    stage.check(
+    lab.check(
         "every job is done, or reached a low attempt limit with a recorded failure for each attempt",
         not not_done,
         {"ids": not_done[:20], "count": len(not_done)},
     )
-    stage.check(
+    lab.check(
         "every stopped worker exited with status 0, unless it was aborted for a GIL stall",
         set(chaos.exit_codes) <= {0, ABORTED} and chaos.exit_codes[ABORTED] <= chaos.fault_counts["hog"],
         dict(chaos.exit_codes),
     )
-    stage.check(
+    lab.check(
         f"no worker exceeded {MAX_CONNECTIONS} connections for longer than the dead connection timeout",
         not chaos.connection_violations,
         chaos.connection_violations,
     )
-    stage.record.measurement("most sessions of one worker", chaos.peak_connections)
+    lab.record.measurement("most sessions of one worker", chaos.peak_connections)
     for text, statement in STARTS.items():
         found = [row[0] for row in facts.raw.execute(statement).fetchall()]
-        stage.check(text, not found, {"ids": found[:20], "count": len(found)})
+        lab.check(text, not found, {"ids": found[:20], "count": len(found)})
     figures = {
         "starts": "SELECT count(*) FROM lab_starts",
         "jobs started more than once": "SELECT count(*) FROM (SELECT FROM lab_starts GROUP BY job_id"
@@ -428,8 +428,8 @@ def _check_results(stage: ScenarioContext, enqueued: int, chaos: FaultInjector) 
         "failed jobs": "SELECT count(*) FROM django_pgqueue_job WHERE state = 'failed'",
         "claims": "SELECT sum(generation)::bigint FROM django_pgqueue_job",
         "most claims of one job": "SELECT max(generation) FROM django_pgqueue_job",
-        "double endings": "SELECT count(*) FROM (SELECT FROM lab_history WHERE was = 'running' AND state <> 'running'"
-        " GROUP BY job_id, generation HAVING count(*) > 1) AS d",
+        "duplicate outcomes": "SELECT count(*) FROM (SELECT FROM lab_history WHERE was = 'running'"
+        " AND state <> 'running' GROUP BY job_id, generation HAVING count(*) > 1) AS d",
         "transactional effects": "SELECT count(*) FROM lab_effects WHERE kind IN ('transactional', 'completing')",
         "double transactional effects": "SELECT count(*) FROM (SELECT FROM lab_effects"
         " WHERE kind IN ('transactional', 'completing') GROUP BY job_id HAVING count(*) > 1) AS d",
@@ -443,4 +443,4 @@ def _check_results(stage: ScenarioContext, enqueued: int, chaos: FaultInjector) 
         " FROM django_pgqueue_failure GROUP BY 1) AS f",
     }
     for name, statement in figures.items():
-        stage.record.measurement(name, facts.value(statement))
+        lab.record.measurement(name, facts.value(statement))

@@ -13,7 +13,7 @@ PROCESS_FAULTS is a comma-separated list of these names:
 - `slow-announcer`: Delay every report of outcomes.
 - `break-pgqueue-children`, `break-pgqueue-job`: Crash that thread once the gate `break` opens.
 - `no-watcher`: Prevent the watchdog process from starting.
-- `hasty-NAME`: Set the process pool's timeout constant NAME to one second.
+- `shorten-NAME`: Set the process pool's timeout constant NAME to one second.
 - `no-sweep`: Disable the periodic scan for blocked jobs.
 - `quick-flushes`: Flush statistics several times a second.
 - `short-idle-timeout`: Close idle job connections after half a second.
@@ -83,11 +83,11 @@ class ProcessesConfig(AppConfig):
         if "no-birth" in FAULTS and multiprocessing.parent_process() is not None:
             threading.Event().wait()
         for fault in FAULTS:
-            if fault.startswith("hasty-"):
+            if fault.startswith("shorten-"):
                 from django_pgqueue.worker.pools import ipc
                 from django_pgqueue.worker.pools import processes as pools_processes
 
-                name = fault.removeprefix("hasty-")
+                name = fault.removeprefix("shorten-")
                 replace_attribute(pools_processes if hasattr(pools_processes, name) else ipc, name, 1.0)
         if "slow-announcer" in FAULTS:
             slow_down_reporter()

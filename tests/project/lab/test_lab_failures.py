@@ -17,17 +17,17 @@ from tests.project.lab.helpers import database_exists
 pytestmark = pytest.mark.django_db
 
 
-def _fail_assertion(stage: ScenarioContext) -> None:
-    stage.check("one is two", False, {"one": 1})
-    stage.check("the scenario continues after a failed assertion", True)
+def _fail_assertion(lab: ScenarioContext) -> None:
+    lab.check("one is two", False, {"one": 1})
+    lab.check("the scenario continues after a failed assertion", True)
 
 
-def _raise_error(stage: ScenarioContext) -> None:
-    stage.session("A").raw.execute("SELECT pg_sleep(0); this is no statement")
+def _raise_error(lab: ScenarioContext) -> None:
+    lab.session("A").raw.execute("SELECT pg_sleep(0); this is no statement")
 
 
-def _time_out(stage: ScenarioContext) -> None:
-    stage.wait_for_query("pigs fly", "SELECT false", within=timedelta(milliseconds=100))
+def _time_out(lab: ScenarioContext) -> None:
+    lab.wait_for_query("pigs fly", "SELECT false", within=timedelta(milliseconds=100))
 
 
 @pytest.mark.slow

@@ -257,7 +257,7 @@ def test_worker_stops_waiting_for_child_processes_that_hang_or_fail_to_start(
     harness: ProcessHarness, name: str, fault: str, message: str
 ) -> None:
     """With one-second timeouts, cover a suspended child, a child stuck at startup and failing spawns."""
-    worker = start_process_worker(harness, "--lease", "60", faults=f"{fault},hasty-{name}", wait=False)
+    worker = start_process_worker(harness, "--lease", "60", faults=f"{fault},shorten-{name}", wait=False)
     if name == "RESPONSE_TIMEOUT_SECONDS":
         for job in [enqueue(harness, "hold", "both") for _ in range(2)]:
             harness.wait_note("started", job)  # so both have started

@@ -148,7 +148,7 @@ def test_children_that_crash_at_startup_respawn_with_backoff(harness: ProcessHar
     broken.touch()
     path = os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
     # Cap the backoff, which would otherwise exceed the wait for the job below.
-    shortened = "hasty-MAX_RESPAWN_DELAY_SECONDS"
+    shortened = "shorten-MAX_RESPAWN_DELAY_SECONDS"
     worker = start_process_worker(harness, "--lease", "60", env={"PYTHONPATH": path}, faults=shortened)
     job = enqueue(harness, "add", 1, 2)
     harness.wait(lambda: log.exists() and len(log.read_text()) >= 4, "the children are respawned")
