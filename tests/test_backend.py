@@ -20,6 +20,8 @@ from django_pgqueue.consumer import complete
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.models import Job
 
+pytestmark = pytest.mark.compat
+
 if django.VERSION >= (6, 0):
     from django.tasks import default_task_backend, task
     from django.tasks.exceptions import TaskResultMismatch

@@ -28,6 +28,8 @@ from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.models import Job
 from testproject.shop.models import Order
 
+pytestmark = pytest.mark.compat
+
 PGQUEUE_BACKEND = "django_pgqueue.backend.PgQueueBackend"
 IMMEDIATE = f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend"
 NUL = chr(0)

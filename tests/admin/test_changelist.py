@@ -10,6 +10,8 @@ from django_pgqueue.admin import changelist
 from django_pgqueue.models import Event, Failure, Job, Rejection, Worker
 from tests.admin.helpers import capture_queries, get_page_text
 
+pytestmark = pytest.mark.compat
+
 BASE = "/admin/django_pgqueue/"
 JOBS = f"{BASE}job/"
 LISTS = ["job", "rejection", "event", "failure", "worker"]

@@ -22,7 +22,7 @@ from tests.support.tools import LONG, claim_one, expire, expire_and_reclaim, new
 from tests.support.writes import renew
 from tests.worker.batches import run_worker, succeed
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
 
 MAX_INT32 = 2**31 - 1
 

@@ -24,6 +24,8 @@ from django_pgqueue.models import Job
 from django_pgqueue.signals import completion_rejected, job_failed
 from testproject.shop.models import Order
 
+pytestmark = pytest.mark.compat
+
 SIGNALS = {"enqueued": task_enqueued, "started": task_started, "finished": task_finished}
 NO_BACKOFF = Backoff(base=timedelta(0), cap=timedelta(0))
 Listen = Callable[[Signal, Callable[..., None]], None]

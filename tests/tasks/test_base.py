@@ -17,6 +17,8 @@ from django_pgqueue import Backoff, PgTask, task
 from django_pgqueue.compat import InvalidTask, Task, TaskResultStatus, task_backends
 from django_pgqueue.models import Job
 
+pytestmark = pytest.mark.compat
+
 if django.VERSION >= (6, 0):
     from django.tasks import task as djangos_task
 

@@ -14,6 +14,8 @@ from django_pgqueue import JobContext, task
 from django_pgqueue.compat import TASKS_PACKAGE
 from django_pgqueue.models import Job
 
+pytestmark = pytest.mark.compat
+
 
 @task
 def send(order_id): ...

@@ -18,6 +18,8 @@ from django_pgqueue.models import Job
 from django_pgqueue.serialization import TYPE_TAG, decode_payload, decode_result, encode_payload
 from django_pgqueue.testing import assert_enqueued, run_jobs
 
+pytestmark = pytest.mark.compat
+
 BERLIN = ZoneInfo("Europe/Berlin")
 LOOKS_LIKE_TAG = {TYPE_TAG: "decimal", "value": "1"}
 VALUES = [

@@ -21,7 +21,7 @@ from django_pgqueue.db.sessions import CURRENT_TRACKER, ConnectionTracker, confi
 from django_pgqueue.worker.cleanup import IDLE_CONNECTIONS, ConnectionCleaner
 from testproject.shop.models import Order
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
 
 Job = Callable[[], Any]
 
