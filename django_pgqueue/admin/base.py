@@ -72,13 +72,14 @@ class ReadOnlyAdmin(ModelAdmin):
         return parse_id(text) is not None if isinstance(self.opts.pk, IntegerField) else "\x00" not in text
 
     def redact(self, value: Any) -> Any:
-        """Hide secrets in arguments, headers or a result before they are displayed or downloaded.
+        """Hide secrets in arguments, headers or a result before they are displayed, searched or downloaded.
 
         By default, this hides passwords in URLs and the values of keys that look sensitive, such as
         "password" or "token". Override it to hide more.
 
         Args:
             value: The parsed JSON value. Arguments have the form `{"args": [...], "kwargs": {...}}`.
+                UUIDs, decimals, dates and durations have been converted to strings.
 
         Returns:
             A JSON-serializable copy of the value, with secrets replaced by asterisks.
@@ -119,14 +120,6 @@ class ReadOnlyAdmin(ModelAdmin):
         If not, the change list searches only the newest rows, to avoid scanning the whole table.
         """
         return parse_id(term.strip()) is not None or "job" in active_filters
-
-    def search_by_index(self, term: str) -> list[Any]:
-        """Return the IDs of rows of any age that match the search term, using a database index.
-
-        The change list calls this hook when a search of the newest rows finds nothing. The default returns no
-        IDs.
-        """
-        return []
 
     def get_index_scans(self, active_filters: Mapping[str, str]) -> Sequence[IndexScan]:
         """Return descriptions of the partial database indexes from which to read the filtered rows.

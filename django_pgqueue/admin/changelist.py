@@ -96,8 +96,6 @@ class BoundedChangeList(ChangeList):
     def get_results(self, request: HttpRequest) -> None:
         """Fetch the IDs of the matching rows, paginate them, and load the current page's objects."""
         ids = list(self.queryset.values_list("pk", flat=True)[: MAX_LISTED_ROWS + 1])
-        if not ids and self.scan_cutoff_id is not None and not self._get_active_filters():
-            ids = self.model_admin.search_by_index(self.query.strip())
         self.is_truncated = len(ids) > MAX_LISTED_ROWS
         ids = ids[:MAX_LISTED_ROWS]
         if self._is_newest_first():

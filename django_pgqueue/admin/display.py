@@ -31,12 +31,14 @@ from ..formatting import clamp_datetime_for_display, format_duration
 from ..jobs.progress import get_job_progress
 from ..monitoring import history
 from ..monitoring.history import ExplanationText, ExplanationValue, ModelObjectReference
+from ..serialization import TYPE_TAG, from_tagged_json
 
 EMPTY_VALUE = "-"
 MAX_WORKER_NAME_CHARS = 40
 
 # Python limits the number of digits that int() parses. Longer numbers are displayed as strings.
 MAX_INT_DIGITS = 4000
+
 
 # Django renders templates after the view returns, so this stays set until the request has finished.
 _request: ContextVar[HttpRequest | None] = ContextVar("pgqueue_admin_request", default=None)
@@ -100,15 +102,11 @@ def format_timestamp(at: datetime) -> str:
 
 
 def timestamp_field(model: type[Model], name: str) -> Callable[[Any], str]:
-    """Return a read-only admin field that shows a model's datetime field with millisecond precision."""
+    """Return a read-only admin field that shows a datetime field, with milliseconds in its tooltip."""
 
     def render_field(row: Any) -> str:
         at = getattr(row, name)
-        return (
-            EMPTY_VALUE
-            if at is None
-            else format_html('<time dir="ltr" datetime="{}">{}</time>', at.isoformat(), format_timestamp(at))
-        )
+        return EMPTY_VALUE if at is None else render_time(at, history.format_timestamp(at))
 
     render_field.__name__ = name
     field: Any = model._meta.get_field(name)
@@ -167,7 +165,7 @@ def created_ago(row: Any) -> str:
 
 @admin.display(description=gettext_lazy("task"))
 def task(job: Any) -> str:
-    """Show the task's function name above its module path, which can wrap after each dot."""
+    """Show the task's function name and its module path, which can wrap after each dot."""
     *modules, name = job.task.split(".")
     html = format_html('<span title="{}">{}</span>', job.task, name)
     if not modules:
@@ -292,9 +290,23 @@ def _get_object_url(reference: ModelObjectReference) -> str:
     return admin_url(f"{reference.model_name}_change", reference.key)
 
 
+def _format_tagged_value(value: dict[str, Any]) -> Any:
+    decoded = from_tagged_json(value) if TYPE_TAG in value else value
+    return decoded if isinstance(decoded, dict) else str(decoded)
+
+
+_JSON_DECODER = json.JSONDecoder(
+    object_hook=_format_tagged_value,
+    parse_int=lambda digits: int(digits) if len(digits) <= MAX_INT_DIGITS else digits,
+)
+
+
 def parse_json(text: str) -> Any:
-    """Parse JSON text from the database. Deeply nested input raises RecursionError."""
-    return json.loads(text, parse_int=lambda digits: int(digits) if len(digits) <= MAX_INT_DIGITS else digits)
+    """Parse stored JSON for display, converting values such as UUIDs, decimals and dates to strings.
+
+    Deeply nested input raises RecursionError.
+    """
+    return _JSON_DECODER.decode(text)
 
 
 def format_json(value: Any) -> str:

@@ -33,8 +33,11 @@ from ..monitoring.history import (
     fetch_annotated_job,
     format_timestamp,
 )
+from ..monitoring.workflows import StageProgress, get_workflow_progress
 from . import actions, display
-from .display import EMPTY_VALUE, admin_url, render_link, render_sentence, truncate
+from .arguments import format_value
+from .changelist import format_number
+from .display import EMPTY_VALUE, admin_url, render_link, truncate
 
 # JSON up to this size is displayed, possibly truncated. Larger values can only be downloaded.
 MAX_DISPLAY_BYTES = 1024 * 1024
@@ -73,15 +76,21 @@ def build_job_page_context(job: Any, *, redact: Callable[[Any], Any]) -> dict[st
         events=display.can_view("event"),
         using=using,
     )
-    json_sections = [
-        _build_json_section(row, "payload", _("Arguments"), redact),
-        _build_json_section(row, "result", _("Result"), redact),
-    ]
-    if row.headers_size is not None:  # Most jobs have no headers.
-        json_sections.insert(1, _build_json_section(row, "headers", _("Headers"), redact))
+    titles = {"payload": _("Arguments"), "result": _("Result"), "headers": _("Headers")}
+    is_in_workflow = row.has_needs or job.has_dependents
+    workflow = get_workflow_progress(job.pk, using=using) if is_in_workflow else None
     return {
-        "json_sections": json_sections,
-        "summary": [render_sentence(sentence) for sentence in history.summary],
+        "state_badge": display.state(job),
+        "state_summary": history.state_summary,
+        "attempt_summary": history.attempt_summary,
+        "json_sections": {
+            column: _build_json_section(row, column, title, redact)
+            for column, title in titles.items()
+            if getattr(row, f"{column}_size") is not None and getattr(row, f"{column}_text") != "null"
+        },
+        "last_failure": None if row.state == State.DONE else history.last_failure,
+        "workflow": workflow,
+        "stages": [(stage, _render_stage_states(stage)) for stage in workflow.stages] if workflow else [],
         "chart": build_timeline_chart(history),
         "timeline": history.entries,
         "is_long": len(history.entries) > MAX_EXPANDED_ENTRIES,
@@ -95,6 +104,19 @@ def build_job_page_context(job: Any, *, redact: Callable[[Any], Any]) -> dict[st
             group for group in (history.prerequisites, get_dependents(job, using)) if group is not None
         ],
     }
+
+
+def _render_stage_states(stage: StageProgress) -> list[str]:
+    """Render a badge such as "3 failed" for each state in a workflow stage, linked to one of those jobs."""
+    return [
+        render_link(
+            admin_url("job_change", stage.example_job_ids[state]),
+            f"{format_number(stage.counts[state])} {state.label}",
+            css_class=f"pgqueue-badge pgqueue-{state.value}",
+        )
+        for state in State
+        if state in stage.counts
+    ]
 
 
 def _get_history_link_labels() -> dict[str, str]:
@@ -126,7 +148,7 @@ def get_json_download(job_id: int, column: str, *, redact: Callable[[Any], Any])
         .values_list("text", flat=True)
         .first()
     )
-    return None if text is None else _format_redacted_json(text, redact)
+    return None if text is None else _format_redacted_json(text, redact, display.format_json)
 
 
 def _build_json_size_and_text_annotations() -> dict[str, Any]:
@@ -142,15 +164,14 @@ def _build_json_size_and_text_annotations() -> dict[str, Any]:
 
 def _build_json_section(job: Any, column: str, title: str, redact: Callable[[Any], Any]) -> JsonSection:
     size = getattr(job, f"{column}_size")
-    if size is None:
-        return JsonSection(title=title, text="", note=pgettext("document", "None"), url="")
     url = admin_url("job_download", job.pk, column)
     if size > MAX_DISPLAY_BYTES:
         return JsonSection(
             title=title, text="", note=_("Too large to show: %(size)s bytes.") % {"size": size}, url=url
         )
-    text = _format_redacted_json(getattr(job, f"{column}_text"), redact)
-    note = ""
+    formatter = _format_payload if column == "payload" else display.format_json
+    text = _format_redacted_json(getattr(job, f"{column}_text"), redact, formatter)
+    note = "" if text else pgettext("document", "None")
     if len(text) > MAX_DISPLAY_CHARS:
         note = _("Showing the first %(shown)s of %(all)s characters.") % {
             "shown": MAX_DISPLAY_CHARS,
@@ -159,11 +180,30 @@ def _build_json_section(job: Any, column: str, title: str, redact: Callable[[Any
     return JsonSection(title=title, text=truncate(text, MAX_DISPLAY_CHARS), note=note, url=url)
 
 
-def _format_redacted_json(text: str, redact: Callable[[Any], Any]) -> str:
+def _format_payload(payload: Any) -> str:
+    """Format each argument on its own line, followed by any per-job options that the payload stores."""
+    match payload:
+        case {"args": list(args), "kwargs": dict(kwargs), **options}:
+            lines = [display.format_json(value) for value in args]
+            lines += [f"{name}={display.format_json(value)}" for name, value in kwargs.items()]
+            lines += [f"# {name}: {format_value(value)}" for name, value in options.items()]
+            return "\n".join(lines)
+    return display.format_json(payload)
+
+
+def _format_redacted_json(text: str, redact: Callable[[Any], Any], formatter: Callable[[Any], str]) -> str:
     try:
-        return display.format_json(redact(display.parse_json(text)))
+        return formatter(redact(display.parse_json(text)))
     except RecursionError:
         return _("This value is too deeply nested to display.")
+
+
+@admin.display(description=gettext_lazy("limit"))
+def limit(job: Any) -> str:
+    """Show the key of the job's concurrency or rate limit, as a link to the jobs with the same key."""
+    if job.limit_key is None:
+        return EMPTY_VALUE
+    return render_link(admin_url("job_changelist", limit_key=job.limit_key), job.limit_key)
 
 
 @admin.display(description=gettext_lazy("unique key"))
@@ -383,7 +423,4 @@ def _format_timeline_row_label(attempt: Attempt, span: TimeSpan | None) -> str:
     if span is None or attempt.claimed_at is None or span[0] == span[1]:
         return _("Generation %(generation)s: %(outcome)s") % params
     params["time"] = format_duration(span[1] - span[0])
-    if attempt.last_rejected_at and attempt.last_rejected_at > span[1]:
-        params["more"] = format_duration(attempt.last_rejected_at - span[1])
-        return _("Generation %(generation)s: %(outcome)s, %(time)s + %(more)s") % params
     return _("Generation %(generation)s: %(outcome)s, %(time)s") % params

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 from django.contrib import admin, messages
+from django.contrib.admin.views.main import ChangeList
 from django.core.exceptions import PermissionDenied
 from django.db import IntegrityError, OperationalError
 from django.db.models import Exists, F, OuterRef, Q, QuerySet
@@ -25,7 +26,8 @@ from ..models import Job, Rejection, Worker
 from ..models.querysets import count_subquery
 from ..monitoring.history import LastArrayItem
 from . import actions as admin_actions
-from . import display, job_detail
+from . import display, job_detail, job_list
+from .arguments import select_payload_text
 from .base import ReadOnlyAdmin
 from .changelist import IndexScan, get_index_scans
 from .filters import (
@@ -38,11 +40,12 @@ from .filters import (
     TaskFilter,
     WorkerFilter,
 )
-from .job_detail import find_jobs_by_unique_key, unique_key
+from .job_detail import unique_key
 from .queues import JOB_QUEUE_IS_PAUSED
 
 MAX_COUNTED_REJECTIONS = 1_000
 RECENT_PERIOD = timedelta(hours=24)
+REJECTED_COMPLETIONS_COLUMN = job_list.with_inline_label(display.rejected_completions)
 
 
 def count_recent_rejected_completions() -> dict[str, Any]:
@@ -62,21 +65,23 @@ def count_recent_rejected_completions() -> dict[str, Any]:
 
 @admin.register(Job)
 class JobAdmin(ReadOnlyAdmin):
-    """Admin for jobs. Fields are read-only, and each action requires its own permission."""
+    """Admin for jobs. Fields are read-only, and each action requires its own permission.
+
+    Attributes:
+        search_time_limit: How long a search runs before it shows the jobs that it has found so far.
+    """
 
     deletable = True
     large_columns = ("payload", "headers", "result", "worker_ids")
     list_display = [
         display.row_id,
         display.state,
-        display.task,
-        display.queue,
+        job_list.task_summary,
+        job_list.with_inline_label(display.queue),
         display.age,
-        display.generation,
-        display.attempts,
-        display.rejected_completions,
-        display.lease,
-        display.last_worker,
+        job_list.with_inline_label(display.attempts),
+        job_list.with_inline_label(display.generation),
+        REJECTED_COMPLETIONS_COLUMN,
     ]
     list_filter = [
         StateFilter,
@@ -89,7 +94,8 @@ class JobAdmin(ReadOnlyAdmin):
         PaginationCursorFilter,
     ]
     search_fields = ["task"]
-    search_help_text = gettext_lazy("Search by job ID, unique key or task name.")
+    search_help_text = gettext_lazy("Search by argument, error, task, unique key or job ID.")
+    search_time_limit = timedelta(seconds=3)
     actions = [
         admin_actions.retry_jobs,
         admin_actions.run_jobs_now,
@@ -101,39 +107,38 @@ class JobAdmin(ReadOnlyAdmin):
     ]
     fieldsets = [
         (
-            None,
+            gettext_lazy("Details"),
             {
                 "fields": [
-                    (display.row_id, display.state, display.age),
                     "task",
-                    (display.queue, "priority"),
-                    (unique_key, "backend"),
-                    "limit_key",
+                    display.queue,
+                    "priority",
+                    display.age,
                     display.progress,
-                ]
-            },
-        ),
-        (
-            gettext_lazy("Lease"),
-            {
-                "fields": [
-                    (display.generation, display.attempts, display.lease),
+                    display.attempts,
+                    display.generation,
                     display.last_worker,
+                    display.lease,
+                    unique_key,
+                    job_detail.limit,
+                    "backend",
                 ]
             },
         ),
         (
             gettext_lazy("Times"),
             {
-                "classes": ["collapse"],
                 "fields": [
-                    display.timestamp_fields(Job, "enqueued_at", "run_after", "expires_at"),
-                    display.timestamp_fields(Job, "started_at", "last_attempted_at"),
-                    display.timestamp_fields(Job, "lease_until", "cancel_requested_at", "finished_at"),
+                    *display.timestamp_fields(Job, "enqueued_at", "run_after", "expires_at"),
+                    *display.timestamp_fields(Job, "started_at", "last_attempted_at"),
+                    *display.timestamp_fields(Job, "lease_until", "cancel_requested_at", "finished_at"),
                 ],
             },
         ),
     ]
+
+    class Media:
+        css = {"all": ["django_pgqueue/admin.css", "django_pgqueue/jobs.css"]}
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         """Return the jobs, annotated with the worker and queue details that the admin displays.
@@ -155,45 +160,41 @@ class JobAdmin(ReadOnlyAdmin):
         return [
             name
             for name in columns
-            if name is not display.rejected_completions or display.can_view("rejection")
+            if name is not REJECTED_COMPLETIONS_COLUMN or display.can_view("rejection")
         ]
 
     def annotate_changelist_queryset(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Annotate each job with the number of results rejected because a worker no longer owned it.
+        """Annotate each job with its arguments, last error and number of rejected completions.
 
-        The annotation is omitted if the user cannot view rejections. The subquery uses the index on
-        `Rejection.job_id`.
+        Failures and rejections are read, through their indexes on the job ID, only if the user can view them.
         """
-        if not display.can_view("rejection"):
-            return queryset
-        rejected = count_subquery(Rejection.objects.completions().for_outer_job())
-        with_count: QuerySet[Any] = queryset.annotate(rejected_completions=rejected)
-        return with_count
+        queryset = queryset.annotate(payload_text=select_payload_text(job_list.MAX_LISTED_PAYLOAD_CHARS))
+        if display.can_view("failure"):
+            queryset = queryset.annotate(last_error=job_list.select_last_error())
+        if display.can_view("rejection"):
+            rejected = count_subquery(Rejection.objects.completions().for_outer_job())
+            queryset = queryset.annotate(rejected_completions=rejected)
+        return queryset
+
+    def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
+        """Return the change list class that provides the state tabs and the search."""
+        return job_list.JobChangeList
 
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
     ) -> tuple[QuerySet[Any], bool]:
-        """Search by job ID if the term is numeric, and otherwise by unique key or part of the task path."""
-        job_id = parse_id(search_term.strip())
-        if job_id is not None:
-            return queryset.filter(pk=job_id), False
+        """Search by job ID, unique key or task for autocomplete fields. The job list has its own search."""
         term = search_term.strip()
+        if (job_id := parse_id(term)) is not None:
+            return queryset.filter(pk=job_id), False
         return (queryset.filter(Q(task__icontains=term) | Q(unique_key=term)) if term else queryset), False
 
     def is_indexed_lookup(self, active_filters: Mapping[str, str], term: str) -> bool:
-        """Return whether a database index can answer the given list filters and search term.
-
-        This is the case when searching for a job ID or filtering for running jobs.
-        """
-        is_running = "worker" in active_filters or active_filters.get("state") in (
+        """Return whether the list filters select only running jobs, which have a small database index."""
+        return "worker" in active_filters or active_filters.get("state") in (
             State.RUNNING,
             StateFilter.expired,
         )
-        return parse_id(term.strip()) is not None or is_running
-
-    def search_by_index(self, term: str) -> list[Any]:
-        """Return the IDs of the unfinished jobs whose unique key equals the search term."""
-        return find_jobs_by_unique_key(term)
 
     def get_index_scans(self, active_filters: Mapping[str, str]) -> Sequence[IndexScan]:
         """Choose the partial database indexes from which to read the jobs that match the list filters."""
@@ -214,6 +215,8 @@ class JobAdmin(ReadOnlyAdmin):
         job = kwargs.get("obj")
         if job is not None:
             context.update(job_detail.build_job_page_context(job, redact=self.redact))
+            context["title"] = f"{job.task.rpartition('.')[2]} #{job.pk}"
+            context["subtitle"] = None
             job.run_after = clamp_datetime_for_display(job.run_after)
             context["job_actions"] = [
                 {

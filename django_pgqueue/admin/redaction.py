@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from typing import Any
 
 from django.views.debug import SafeExceptionReporterFilter
@@ -29,6 +30,7 @@ WORD_BOUNDARY_RE = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])|
 URL_PASSWORD_RE = re.compile(r"(?<=://)([^\s/:@]*):[^\s/]*@")
 
 
+@lru_cache(maxsize=1024)  # A search checks the same few names in thousands of jobs.
 def is_secret(name: str) -> bool:
     """Return whether a key name suggests a secret. Supports snake_case, camelCase and kebab-case."""
     words = f"_{WORD_BOUNDARY_RE.sub('_', name).strip('_').lower()}_"
@@ -47,4 +49,6 @@ def redact_secrets(value: Any) -> Any:
         }
     if isinstance(value, list):
         return [redact_secrets(item) for item in value]
-    return URL_PASSWORD_RE.sub(rf"\1:{REDACTED}@", value) if isinstance(value, str) else value
+    if isinstance(value, str) and "://" in value:
+        return URL_PASSWORD_RE.sub(rf"\1:{REDACTED}@", value)
+    return value

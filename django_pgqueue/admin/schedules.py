@@ -229,7 +229,8 @@ class ScheduleAdmin(ReadOnlyAdmin):
     @admin.display(description=gettext_lazy("arguments"))
     def redacted_arguments(self, schedule: Any) -> str:
         """Show the schedule's arguments with secrets hidden by `redact()`."""
-        text = display.format_json(self.redact(schedule.arguments))
+        arguments = display.parse_json(display.format_json(schedule.arguments))  # Removes type tags.
+        text = display.format_json(self.redact(arguments))
         return format_html('<pre class="pgqueue-pre" dir="ltr">{}</pre>', text)
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:

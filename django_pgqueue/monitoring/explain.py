@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any
 
-from django.db.models import Q, QuerySet
+from django.db.models import Case, Q, QuerySet, When
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
@@ -29,7 +29,9 @@ from .history import (
     ModelObjectReference,
     RejectedWriteRecord,
     build_attempts,
+    build_failure_entry,
     build_history_entries,
+    describe_rejection_delay,
     fetch_job_records,
     get_attempt_end_event,
     get_attempt_failure,
@@ -44,6 +46,7 @@ EXPECTED_CLAIM_DELAY = timedelta(seconds=10)
 
 # With more earlier attempts than this, count them by reason and describe only the last.
 MAX_LISTED_REASONS = 3
+MAX_SHOWN_BLOCKING_JOBS = 5
 _OUTCOME_ACTIONS = (Action.COMPLETE, Action.FAIL)
 # A worker can make these writes before the task's code has started.
 _ACTIONS_POSSIBLE_BEFORE_START = (Action.RENEW, Action.RELEASE, Action.FAIL)
@@ -58,7 +61,9 @@ class JobHistory:
         claims: The total number of claims, including any omitted from `attempts`.
         at: The database time when the job was read.
         waiting_since: When the job started waiting, or None if it is not waiting or the time is unknown.
-        summary: Why the job was claimed more than once, followed by its current state.
+        state_summary: The job's current state, and what the job is waiting for.
+        attempt_summary: Why the job was claimed more than once, or why it is waiting to run again.
+        last_failure: The timeline entry of the most recent failure, if any.
         attempts: The most recent attempts, oldest first.
         entries: The most recent timeline entries, oldest first.
         prerequisites: The jobs that this job depends on, if any.
@@ -72,11 +77,18 @@ class JobHistory:
     enqueued_at: datetime
     at: datetime
     waiting_since: datetime | None
-    summary: tuple[ExplanationText, ...]
+    state_summary: tuple[ExplanationText, ...]
+    attempt_summary: tuple[ExplanationText, ...]
+    last_failure: HistoryEntry | None
     attempts: tuple[Attempt, ...]
     entries: tuple[HistoryEntry, ...]
     prerequisites: RelatedJobList | None
     has_more: frozenset[str]
+
+    @property
+    def summary(self) -> tuple[ExplanationText, ...]:
+        """The sentences about the job's current state, followed by those about its earlier attempts."""
+        return (*self.state_summary, *self.attempt_summary)
 
 
 def get_job_history(job: Any, *, failures: bool, rejections: bool, events: bool, using: str) -> JobHistory:
@@ -85,8 +97,8 @@ def get_job_history(job: Any, *, failures: bool, rejections: bool, events: bool,
     Pass False for `failures`, `rejections` or `events` if the user lacks permission to view those records.
     They are then neither queried nor described.
 
-    Runs three queries, two more if the job has prerequisites, and one each to describe a limit, a pause or
-    the workers that the job is waiting for.
+    Runs three queries, two more if the job has prerequisites, and up to three to describe the limit, pause or
+    workers that the job is waiting for.
     """
     records = fetch_job_records(job, failures=failures, rejections=rejections, events=events, using=using)
     attempts = build_attempts(records)
@@ -101,11 +113,9 @@ def get_job_history(job: Any, *, failures: bool, rejections: bool, events: bool,
         waiting_since=get_job_wait_start_time(records, job.generation + 1)
         if job.state in WAITING_STATES
         else None,
-        summary=(
-            *explain_repeated_claims(records, attempts),
-            *explain_current_state(records, prerequisites, using),
-            *explain_requeue(records, attempts),
-        ),
+        state_summary=explain_current_state(records, prerequisites, using),
+        attempt_summary=(*explain_repeated_claims(records, attempts), *explain_requeue(records, attempts)),
+        last_failure=build_failure_entry(records.failures[-1]) if records.failures else None,
         attempts=attempts,
         entries=build_history_entries(records, attempts),
         prerequisites=prerequisites,
@@ -119,9 +129,12 @@ def explain_current_state(
     """Describe the job's current state, including any prerequisite, limit or pause that delays it."""
     job = records.job
     blocker = describe_blocking_prerequisite(job, prerequisites, records.failures)
-    if blocker is None and job.state == State.BLOCKED and job.limit_key is not None:
-        blocker = _describe_blocking_limit(job.limit_key, using)
-    sentences = [blocker] if blocker else list(_describe_job_state(records, using))
+    if blocker is not None:
+        sentences = [blocker]
+    elif job.state == State.BLOCKED and job.limit_key is not None:
+        sentences = list(_describe_blocking_limit(job, using))
+    else:
+        sentences = list(_describe_job_state(records, using))
     if job.is_queue_paused and job.state in WAITING_STATES:
         sentences += _describe_queue_pauses(job, using)
     return tuple(sentences)
@@ -167,7 +180,20 @@ def _describe_waiting_job(records: JobRecords, using: str) -> Iterator[Explanati
             _("Was due at {at}; waiting for a worker to mark it as ready."), at=job.run_after
         )
     else:
-        yield _describe_ready_job(job, using)
+        yield from _describe_full_queue(job, using) or [_describe_ready_job(job, using)]
+
+
+def _describe_full_queue(job: Any, using: str) -> list[ExplanationText]:
+    """Name the running jobs that occupy the queue's concurrency limit, or return [] if it is not reached."""
+    running = Job.objects.using(using).running().filter(queue=job.queue)
+    if job.queue_concurrency is None or running.count() < job.queue_concurrency:
+        return []
+    sentence = _make_explanation(
+        _("Ready, but queue {queue} has reached its concurrency limit of {concurrency}."),
+        queue=ModelObjectReference(model_name="queue", key=job.queue),
+        concurrency=str(job.queue_concurrency),
+    )
+    return [sentence, *_describe_blocking_jobs(running, job.clock)]
 
 
 def _describe_ready_job(job: Any, using: str) -> ExplanationText:
@@ -247,14 +273,14 @@ def _get_last_event_actor_and_note(records: JobRecords, kind: EventKind) -> tupl
     return _("an unknown user"), ""
 
 
-def _describe_blocking_limit(key: str, using: str) -> ExplanationText:
-    (limit,) = limit_status([key], using=using)
+def _describe_blocking_limit(job: Any, using: str) -> Iterator[ExplanationText]:
+    (limit,) = limit_status([job.limit_key], using=using)
+    reference = ModelObjectReference(model_name="limitstate", key=limit.key)
     if not limit.is_known:
-        return _make_explanation(
+        yield _make_explanation(
             _("blocked: waiting for a worker to check the limit {limit}"), limit=limit.key
         )
-    reference = ModelObjectReference(model_name="limitstate", key=limit.key)
-    if limit.concurrency is not None and limit.active >= limit.concurrency:
+    elif limit.concurrency is not None and limit.active >= limit.concurrency:
         active = (
             str(limit.active)
             if limit.active <= MAX_COUNTED_PER_LIMIT
@@ -263,13 +289,38 @@ def _describe_blocking_limit(key: str, using: str) -> ExplanationText:
         template = _(
             "blocked: the concurrency limit {limit} is reached ({active} of {concurrency} jobs active)"
         )
-        return _make_explanation(template, active=active, concurrency=str(limit.concurrency), limit=reference)
-    if limit.next_token_in is not None:
+        yield _make_explanation(template, active=active, concurrency=str(limit.concurrency), limit=reference)
+        # This condition matches the index pgqueue_job_limited.
+        active_jobs = Job.objects.using(using).filter(
+            limit_key=limit.key, state__in=(State.READY, State.RUNNING)
+        )
+        yield from _describe_blocking_jobs(active_jobs, job.clock)
+    elif limit.next_token_in is not None:
         template = _("blocked: rate limit {limit} allows the next job in {time}")
-        return _make_explanation(template, limit=reference, time=format_duration(limit.next_token_in))
-    return _make_explanation(
-        _("blocked: limit {limit} has free capacity and unblocks jobs in priority order"), limit=reference
-    )
+        yield _make_explanation(template, limit=reference, time=format_duration(limit.next_token_in))
+    else:
+        yield _make_explanation(
+            _("blocked: limit {limit} has free capacity and unblocks jobs in priority order"), limit=reference
+        )
+
+
+def _describe_blocking_jobs(jobs: QuerySet[Any], now: datetime) -> Iterator[ExplanationText]:
+    """Yield a sentence that names the jobs that occupy a concurrency limit, longest-running first."""
+    claimed_at = Case(When(state=State.RUNNING, then="last_attempted_at"))
+    rows = jobs.values_list("pk", "state", claimed_at)[:MAX_FETCHED_RELATED_JOBS]
+    run_times = [(now - (since or now), job_id, state) for job_id, state, since in rows]
+    clauses = [
+        _make_explanation(
+            _("job {job} for {time}") if run_time else _("job {job}"),
+            job=ModelObjectReference(model_name="job", key=str(job_id), state=state),
+            time=format_duration(run_time),
+        )
+        for run_time, job_id, state in sorted(run_times, reverse=True)[:MAX_SHOWN_BLOCKING_JOBS]
+    ]
+    if len(run_times) > MAX_SHOWN_BLOCKING_JOBS:
+        clauses.append(_make_explanation(_("and others")))
+    if clauses:
+        yield _make_explanation(_("The limit is occupied by {jobs}."), jobs=tuple(clauses))
 
 
 def _describe_queue_pauses(job: Any, using: str) -> Iterator[ExplanationText]:
@@ -508,10 +559,10 @@ def _describe_rejected_write(rejection: RejectedWriteRecord, attempt: Attempt) -
     }
     template = templates.get(rejection.action, _("its write by {worker} was rejected {later}"))
     later: ExplanationText | str
-    if attempt.ended_at is None:
+    if rejection.late_by is None:
         later = ExplanationText(template=_("at {at}"), parts={"at": rejection.created_at})
     else:
-        later = _("%(time)s later") % {"time": format_duration(rejection.created_at - attempt.ended_at)}
+        later = describe_rejection_delay(rejection.verdict, rejection.late_by)
     return ExplanationText(
         template=template, parts={"worker": attempt.worker or _("its worker"), "later": later}
     )

@@ -109,6 +109,7 @@ class RejectedWriteRecord:
     created_at: datetime
     action: str
     verdict: str
+    late_by: timedelta | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -222,6 +223,7 @@ def fetch_annotated_job(job_id: int, *, using: str, **extra_annotations: Any) ->
         clock=Now(),
         last_workers=LastArrayItems(F("worker_ids")),
         is_queue_paused=Exists(pauses),
+        queue_concurrency=Queue.objects.filter(name=OuterRef("queue")).values("concurrency"),
         has_needs=Exists(Prerequisite.objects.using(using).filter(job_id=OuterRef("pk"))),
     ).first()
 
@@ -347,7 +349,9 @@ def _build_attempt(records: JobRecords, generation: int, worker: str | None) -> 
         claimed_at=next(filter(None, _iter_candidate_claim_times(records, generation)), None),
         ended_at=ended_at,
         rejections=tuple(
-            RejectedWriteRecord(created_at=item.created_at, action=item.action, verdict=item.verdict)
+            RejectedWriteRecord(
+                created_at=item.created_at, action=item.action, verdict=item.verdict, late_by=item.late_by
+            )
             for item in records.rejections
             if item.generation == generation
             # A failover can reuse a generation. Such a rejection belongs to the claim that the failover lost.
@@ -430,7 +434,7 @@ def build_history_entries(records: JobRecords, attempts: Sequence[Attempt]) -> t
         sort_time = max(sort_time, attempt.claimed_at or last_record_at.get(generation - 1, sort_time))
         keyed_entries.append((sort_time, 3, generation, _build_claim_entry(attempt)))
     keyed_entries += [
-        (item.created_at, 2, item.generation, _build_failure_entry(item)) for item in records.failures
+        (item.created_at, 2, item.generation, build_failure_entry(item)) for item in records.failures
     ]
     keyed_entries += [
         (item.created_at, 5, item.pk, _build_rejected_write_entry(item)) for item in records.rejections
@@ -462,7 +466,8 @@ def _build_claim_entry(attempt: Attempt) -> HistoryEntry:
     return HistoryEntry(at=attempt.claimed_at, category="running", title=title, worker=attempt.worker)
 
 
-def _build_failure_entry(failure: Any) -> HistoryEntry:
+def build_failure_entry(failure: Any) -> HistoryEntry:
+    """Build the timeline entry for a failure, with its error message and traceback."""
     if failure.kind == FailureKind.PREREQUISITE:  # there was no attempt
         return HistoryEntry(
             at=failure.created_at,
@@ -471,7 +476,10 @@ def _build_failure_entry(failure: Any) -> HistoryEntry:
             detail=failure.message_start,
         )
     label = FailureKind(failure.kind).label if failure.kind in FailureKind.values else failure.kind
-    text = ": ".join(filter(None, (failure.exception_class, failure.message_start)))
+    message = failure.message_start
+    if expired_at := parse_lease_expiry(failure):  # Use the same time zone and precision as other entries.
+        message = _LEASE_EXPIRY_PATTERN.sub(f"The lease expired at {format_timestamp(expired_at)};", message)
+    text = ": ".join(filter(None, (failure.exception_class, message)))
     return HistoryEntry(
         at=failure.created_at,
         category="failed",
@@ -483,6 +491,16 @@ def _build_failure_entry(failure: Any) -> HistoryEntry:
     )
 
 
+def describe_rejection_delay(verdict: str, late_by: timedelta) -> str:
+    """Describe how late a rejected write was, naming the moment from which `Rejection.late_by` is measured."""
+    templates: dict[str, str] = {
+        Verdict.SUPERSEDED: _("%(time)s after the job was claimed again"),
+        Verdict.EXPIRED: _("%(time)s after the lease expired"),
+        Verdict.NOT_RUNNING: _("%(time)s after the job finished"),
+    }
+    return templates.get(verdict, _("%(time)s too late")) % {"time": format_duration(late_by)}
+
+
 def _build_rejected_write_entry(rejection: Rejection) -> HistoryEntry:
     action = Action(rejection.action).label if rejection.action in Action.values else rejection.action
     verdict = Verdict(rejection.verdict).label if rejection.verdict in Verdict.values else rejection.verdict
@@ -492,7 +510,7 @@ def _build_rejected_write_entry(rejection: Rejection) -> HistoryEntry:
     elif rejection.current_generation is not None:
         detail.append(_("the job was at generation %(current)s") % {"current": rejection.current_generation})
     if rejection.late_by is not None:
-        detail.append(_("%(time)s too late") % {"time": format_duration(rejection.late_by)})
+        detail.append(describe_rejection_delay(rejection.verdict, rejection.late_by))
     return HistoryEntry(
         at=rejection.created_at,
         category="rejected",

@@ -62,7 +62,7 @@ def test_changelist_runs_no_count_or_distinct_query(
 def test_large_columns_are_not_read_for_a_list(superuser_client: Client, make_job: MakeJob) -> None:
     make_job(payload={"args": ["large"], "kwargs": {}}, result={"large": True})
     for statement in capture_queries(superuser_client, JOBS):
-        assert not re.search(r'"(payload|result|traceback)"', statement)
+        assert not re.search(r'"(headers|result|traceback)"|"payload",', statement)
 
 
 @pytest.mark.parametrize("order", ["1", "-3.2", "5", "x"])
@@ -141,7 +141,7 @@ def test_unindexed_filter_scans_bounded_number_of_rows(
     assert [job.pk for job in superuser_client.get(f"{JOBS}?state=ready").context["cl"].result_list] == [
         waiting.pk
     ]
-    assert [job.pk for job in superuser_client.get(f"{JOBS}?q={old.pk}").context["cl"].result_list] == [
+    assert [job.pk for job in superuser_client.get(f"{JOBS}?q=%23{old.pk}").context["cl"].result_list] == [
         old.pk
     ]
 

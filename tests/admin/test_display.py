@@ -43,10 +43,10 @@ def test_job_list_shows_attempts_claim_count_lease_and_last_worker(
         worker_ids=["a:1", "b:2"],
     )
     page = superuser_client.get(JOBS)
-    assert re.fullmatch(r"2\d s left", get_row_cells(page, held)["lease"])
+    assert re.search(r"lease: 2\d s left$", get_row_cells(page, held)["task_summary"])
     row = get_row_cells(page, lost)
-    assert re.fullmatch(r"expired 4\d s ago", row["lease"])
-    assert (row["attempts"], row["generation"], row["last_worker"]) == ("2 of 5", "7", "b:2")
+    assert re.search(r" b:2 lease: expired 4\d s ago$", row["task_summary"])
+    assert (row["attempts"], row["generation"]) == ("2 of 5", "7")
 
 
 def test_lease_column_uses_database_clock(
@@ -58,7 +58,7 @@ def test_lease_column_uses_database_clock(
     client = Client()
     client.force_login(superuser_client.get(JOBS).wsgi_request.user)
     row = get_row_cells(client.get(JOBS), job)
-    assert row["lease"].endswith("s left")
+    assert row["task_summary"].endswith("s left")
     assert row["age"].startswith("running")
 
 

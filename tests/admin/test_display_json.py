@@ -46,9 +46,3 @@ def test_redact_method_can_be_overridden(
     page = superuser_client.get(f"{JOBS}{job.pk}/change/").content.decode()
     assert "iban-marker" not in page
     assert "nothing to see" in page
-
-
-def test_null_result_is_displayed_as_none(superuser_client: Client, make_job: MakeJob) -> None:
-    job = make_job("done", result=None)
-    page = superuser_client.get(f"{JOBS}{job.pk}/change/")
-    assert page.context["json_sections"][1].note == "None"

@@ -14,6 +14,7 @@ from django.utils import timezone
 
 from django_pgqueue.admin import job_detail
 from django_pgqueue.models import Event, Failure, Job, Rejection
+from tests.admin.helpers import get_page_text
 
 BASE = "/admin/django_pgqueue/"
 JOBS = f"{BASE}job/"
@@ -172,11 +173,25 @@ def test_pages_have_nothing_to_edit_or_save(superuser_client: Client, make_job: 
     assert not re.search(r'<(input|select|textarea)[^>]*name="(state|task|queue|generation)', page)
 
 
-def test_detail_page_explains_priority_order(superuser_client: Client, make_job: MakeJob) -> None:
-    assert (
-        "Higher priorities run first"
-        in superuser_client.get(f"{JOBS}{make_job().pk}/change/").content.decode()
-    )
+def test_failed_job_page_starts_with_state_arguments_and_last_traceback(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
+    payload = {"args": [], "kwargs": {"order": 4711}}
+    job = make_job("failed", generation=2, attempts=2, max_attempts=2, worker_ids=["a", "b"], payload=payload)
+    for number in (1, 2):
+        Failure.objects.create(job=job, generation=number, kind="error", traceback=f"traceback-{number}")
+    text = get_page_text(superuser_client.get(f"{JOBS}{job.pk}/change/"))
+    parts = [
+        "no attempts left",
+        "order=4711",
+        "traceback-2",
+        "Timeline",
+        "retried",
+        "traceback-1",
+        "Priority",
+    ]
+    assert sorted(parts, key=text.index) == parts
+    assert not re.search(r"Unique key|Expires at|Result|Higher priorities|:\d\d\.\d", text)
 
 
 def test_list_and_detail_pages_show_job_progress(superuser_client: Client, make_job: MakeJob) -> None:
@@ -190,4 +205,4 @@ def test_list_and_detail_pages_show_job_progress(superuser_client: Client, make_
 
 def test_detail_page_shows_expiry_time(superuser_client: Client, make_job: MakeJob) -> None:
     job = make_job(expires_at="2096-02-29T12:00Z")
-    assert "2096-02-29 12:00:00.000 UTC" in superuser_client.get(f"{JOBS}{job.pk}/change/").content.decode()
+    assert "2096-02-29 12:00:00 UTC" in superuser_client.get(f"{JOBS}{job.pk}/change/").content.decode()

@@ -31,10 +31,7 @@ def test_chart_of_reclaimed_job_shows_the_attempt_that_lost_its_lease(superuser_
     assert "Ran twice: the lease of generation 1 expired at" in get_page_text(page)
     assert "its completion by &lt;box&gt; was rejected" in get_page_text(page)
     assert (
-        html.index("Ran twice")
-        < html.index("<figure")
-        < html.index("pgqueue-timeline")
-        < html.index("<fieldset")
+        html.index("Ran twice") < html.index("<figure") < html.index("pgqueue-timeline") < html.index("<dl>")
     )
     span_styles = re.findall(r"pgqueue-span-(\w+)", html)
     assert span_styles == ["waiting", "waiting", "lost", "overrun", "done"]

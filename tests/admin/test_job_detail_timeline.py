@@ -55,7 +55,12 @@ def test_timeline_orders_claims_failures_and_rejected_completion(
         traceback="Traceback (most recent call last): ...",
     )
     Failure.objects.create(
-        job=job, generation=2, kind="lease_expired", worker="box-2:2", created_at=after(65)
+        job=job,
+        generation=2,
+        kind="lease_expired",
+        worker="box-2:2",
+        created_at=after(65),
+        message=f"The lease expired at {after(50)}; the job was claimed again.",
     )
     Rejection.objects.create(
         job_id=job.pk,
@@ -79,7 +84,9 @@ def test_timeline_orders_claims_failures_and_rejected_completion(
         "Rejected: complete by generation 2, superseded",
     ]
     html = page.content.decode()
-    assert "the job was at generation 3, 3 min 20 s too late" in html
+    assert "the job was at generation 3, 3 min 20 s after the job was claimed again" in html
+    assert "was rejected 3 min 20 s after the job was claimed again" in html
+    assert "3 min 35 s" not in html  # The same delay, measured from the lease's expiry.
     assert "builtins.ValueError: no such order" in html
     assert re.search(r"<details><summary>Traceback</summary><pre[^>]*>Traceback \(most recent", html)
     assert html.count("time not recorded") == 1  # The time of the second claim is not stored.

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import count
 
 import pytest
 from django.test import Client
 
-from django_pgqueue.admin import changelist
+from django_pgqueue.admin import search
 from django_pgqueue.models import Job
 from tests.admin.conftest import JOBS
 
@@ -53,7 +54,7 @@ def test_search_by_unique_key_finds_unfinished_job_of_any_age(
     insert_jobs: Callable[..., None],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(changelist, "MAX_SCANNED_ROWS", 20)
+    monkeypatch.setattr(search, "monotonic", count(step=3600).__next__)  # Time out after the newest job.
     make_job("done", unique_key="order-42")
     first, second = (make_job("scheduled", unique_key="order-42", task=f"shop.tasks.{name}") for name in "ab")
     make_job("ready", unique_key="order-43", task="shop.tasks.a")

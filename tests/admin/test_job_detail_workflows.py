@@ -9,7 +9,7 @@ from django.test import Client
 
 from django_pgqueue import chain, consumer, group, operations, task
 from django_pgqueue.models import Job
-from django_pgqueue.monitoring import explain
+from django_pgqueue.monitoring import explain, workflows
 from tests.admin.helpers import capture_queries, get_page_text
 from tests.support.tools import claim_one
 
@@ -116,9 +116,41 @@ def test_page_says_blocked_job_awaits_recheck_once_its_prerequisite_is_done(supe
     )
 
 
-def test_prerequisites_and_dependents_each_add_two_queries(superuser_client: Client) -> None:
+def test_prerequisites_and_dependents_each_add_two_queries_and_stages_add_one(
+    superuser_client: Client,
+) -> None:
     alone, (first, middle, _) = fetch.enqueue(), chain(fetch.s(), fetch.s(), report.s()).enqueue()
     assert get_dependency_groups(superuser_client, alone) == {}
     plain = capture_queries(superuser_client, get_job_url(alone))
-    assert len(capture_queries(superuser_client, get_job_url(first))) == len(plain) + 2
-    assert len(capture_queries(superuser_client, get_job_url(middle))) == len(plain) + 4
+    assert len(capture_queries(superuser_client, get_job_url(first))) == len(plain) + 3
+    assert len(capture_queries(superuser_client, get_job_url(middle))) == len(plain) + 5
+
+
+def test_every_job_of_a_workflow_shows_the_progress_of_all_stages(superuser_client: Client) -> None:
+    results = chain(fetch.s(), group(fetch.s(n) for n in range(3)), group([report.s(), report.s()])).enqueue()
+    consumer.complete(claim_one())
+    consumer.complete(claim_one())
+    for index, current_stage in ((0, 0), (2, 1), (5, 2)):
+        page = superuser_client.get(get_job_url(results[index]))
+        stages = page.context["workflow"].stages
+        assert [(stage.tasks, stage.counts) for stage in stages] == [
+            (["fetch"], {"done": 1}),
+            (["fetch"], {"done": 1, "ready": 2}),
+            (["report"], {"blocked": 2}),
+        ]
+        assert [stage for stage in stages if stage.is_current] == [stages[current_stage]]
+        assert "1 of 3 done 2 ready 1 done" in get_page_text(page)
+    operations.delete(results[1])
+    assert "2 ready 1 deleted" in get_page_text(superuser_client.get(get_job_url(results.last)))
+
+
+def test_large_workflow_says_that_stages_and_jobs_are_omitted(
+    superuser_client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(workflows, "MAX_ADJACENT_STAGES", 1)
+    monkeypatch.setattr(workflows, "MAX_COUNTED_JOBS_PER_STAGE", 2)
+    results = chain(fetch.s(), group(fetch.s(n) for n in range(3)), report.s()).enqueue()
+    first, last = (get_page_text(superuser_client.get(get_job_url(results[index]))) for index in (0, 4))
+    assert "0 of the first 2 done" in first
+    assert "Later stages are not shown" in first and "Earlier stages" not in first
+    assert "Earlier stages are not shown" in last and "Later stages" not in last

@@ -63,6 +63,8 @@ def test_blocked_job_page_shows_blocking_reason(superuser_client: Client, blocke
         in get_page_text(page)
     )
     assert f'href="{PAGE.replace(" ", "%20")}"' in page.content.decode()
+    blockers = Job.objects.filter(state__in=["ready", "running"])
+    assert [f'href="{JOBS}{job.pk}/change/"' in page.content.decode() for job in blockers] == [True, True]
     assert superuser_client.get(PAGE).status_code == 200
     LimitState.objects.update(concurrency=9, rate=0.001, tokens=0, refilled_at=timezone.now())
     assert (

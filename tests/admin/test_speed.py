@@ -77,9 +77,7 @@ def test_admin_pages_read_few_database_blocks_with_200k_jobs(
         "?state=expired",
         "?queue=queue-3",
         "?queue=nowhere",
-        f"?q={first}",
-        "?q=t3",
-        "?q=nowhere",
+        f"?q=%23{first}",
         "?task=nowhere",
         "?ran=more-than-once",
         "?age=over-7d",
@@ -106,4 +104,4 @@ def test_admin_pages_read_few_database_blocks_with_200k_jobs(
     # A selective filter scans at most MAX_SCANNED_ROWS rows. An unfiltered list scans only the rows that it
     # lists.
     assert max(cost.values()) <= 20_000, cost
-    assert max(cost[query] for query in ("", "?p=200", "?state=running", f"?q={first}")) <= 1_000, cost
+    assert max(cost[query] for query in ("", "?p=200", "?state=running", f"?q=%23{first}")) <= 1_000, cost

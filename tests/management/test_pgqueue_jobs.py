@@ -247,14 +247,14 @@ def test_explain_prints_summary_then_timeline() -> None:
     stale_claim = claim_one("box-1")
     consumer.complete(expire_and_reclaim(stale_claim, "box-2"))
     consumer.complete(stale_claim)
-    title, cause, outcome, _, *timeline = run_command("explain", str(job_id)).splitlines()
+    title, outcome, cause, _, *timeline = run_command("explain", str(job_id)).splitlines()
     assert title == rf"Job {job_id}: evil\ntask, done"
     assert cause.startswith("Ran twice: the lease of generation 1 expired at ")
     assert outcome.startswith("Done at ")
     assert any(line.endswith("Claimed as generation 2  box-2") for line in timeline)
     data = json.loads(run_command("explain", str(job_id), "--json"))
     assert [attempt["outcome"] for attempt in data["attempts"]] == ["lost", "done"]
-    assert data["summary"] == [cause, outcome]
+    assert data["summary"] == [outcome, cause]
     assert len(data["timeline"]) == 6
 
 

@@ -10,7 +10,7 @@ from django.utils import timezone
 from django_pgqueue import chain, consumer, operations, task
 from django_pgqueue.constants import EventKind
 from django_pgqueue.jobs.outcomes import AttemptOutcome
-from django_pgqueue.models import Event, Failure, LimitState, Worker
+from django_pgqueue.models import Event, Failure, LimitState, Queue, Worker
 from tests.support.history import get_history_summary
 from tests.support.tools import claim_one, expire, new_job, save_outcome_batch
 
@@ -42,9 +42,20 @@ def test_blocked_job_names_its_prerequisite_or_its_limit() -> None:
     first, second = chain(step.s(), step.s()).enqueue()
     assert get_history_summary(int(second.id)) == [f"blocked: waiting for job {first.id} (ready)"]
     LimitState.objects.create(key="k", concurrency=1)
-    new_job(limit_key="k")
+    blocker = new_job(limit_key="k")
     assert get_history_summary(new_job(state="blocked", limit_key="k")) == [
-        "blocked: the concurrency limit k is reached (1 of 1 jobs active)"
+        "blocked: the concurrency limit k is reached (1 of 1 jobs active)",
+        f"The limit is occupied by job {blocker} (ready).",
+    ]
+
+
+def test_job_in_full_queue_names_the_running_jobs() -> None:
+    running, waiting = new_job(), new_job()
+    claim_one()
+    Queue.objects.create(name="default", concurrency=1)
+    assert get_history_summary(waiting) == [
+        "Ready, but queue default has reached its concurrency limit of 1.",
+        f"The limit is occupied by job {running} (running) for N s.",
     ]
 
 

@@ -24,18 +24,19 @@ def test_explanation_shows_expired_lease_and_rejected_completion() -> None:
     consumer.complete(late)
     consumer.complete(newer)
     assert get_history_summary(job_id) == [
-        "Ran twice: the lease of generation 1 expired at T; its completion by box-1 was rejected N s later.",
         "Done at T, N s after it was claimed.",
+        "Ran twice: the lease of generation 1 expired at T;"
+        " its completion by box-1 was rejected N s after the job was claimed again.",
     ]
 
 
 def test_explanation_says_claimed_twice_if_lease_expired_with_no_rejected_write() -> None:
     job_id = new_job()
     consumer.complete(expire_and_reclaim(claim_one("box-1")))
-    assert get_history_summary(job_id)[0] == "Claimed twice: the lease of generation 1 expired at T."
+    assert get_history_summary(job_id)[1] == "Claimed twice: the lease of generation 1 expired at T."
     Failure.objects.update(message="")  # the record of an older version, or in another language
     assert (
-        get_history_summary(job_id)[0] == "Claimed twice: the lease of generation 1 was found expired at T."
+        get_history_summary(job_id)[1] == "Claimed twice: the lease of generation 1 was found expired at T."
     )
 
 
@@ -45,13 +46,13 @@ def test_explanation_distinguishes_automatic_and_manual_retries() -> None:
     consumer.fail(claim_one(), KeyError("no"))
     operations.retry(job_id, by="anna")
     claim_one()
-    assert get_history_summary(job_id)[0] == (
+    assert get_history_summary(job_id)[1] == (
         "Claimed 3 times: generation 1 failed at T (ValueError); generation 2 failed at T (KeyError);"
         " anna retried it at T."
     )
     Event.objects.all().delete()
     Job.objects.update(attempts=3)  # As if no manual retry had reset the counter.
-    assert get_history_summary(job_id)[0] == (
+    assert get_history_summary(job_id)[1] == (
         "Claimed 3 times: generation 1 failed at T (ValueError) and was retried automatically;"
         " generation 2 failed at T (KeyError) and was retried automatically."
     )
@@ -71,8 +72,8 @@ def test_explanation_of_released_job_gives_reason(event: EventKind, reason: str)
     save_outcome_batch([AttemptOutcome.postponed(claim_one(), timedelta(hours=1), "why", event)])
     operations.run_now(job_id, by="ben")
     claim_one()
-    assert reason in get_history_summary(job_id)[0]
-    assert "; ben requested an immediate run at T." in get_history_summary(job_id)[0]
+    assert reason in get_history_summary(job_id)[1]
+    assert "; ben requested an immediate run at T." in get_history_summary(job_id)[1]
 
 
 def test_explanation_shows_who_revoked_lease_and_which_write_was_rejected() -> None:
@@ -81,21 +82,21 @@ def test_explanation_shows_who_revoked_lease_and_which_write_was_rejected() -> N
     operations.revoke_lease(job_id, generation=1, by="anna")
     newer = claim_one("box-2")
     consumer.fail(lease, ValueError("late"))
-    assert get_history_summary(job_id)[0] == (
+    assert get_history_summary(job_id)[1] == (
         "Claimed twice: anna revoked the lease of generation 1 at T; "
-        "its failure report by box-1 was rejected N s later."
+        "its failure report by box-1 was rejected N s after the job was claimed again."
     )
     consumer.complete(newer)
     operations.retry(job_id, by="cleo")
     claim_one("box-3")
-    assert "generation 2 was done; cleo retried it at T." in get_history_summary(job_id)[0]
+    assert "generation 2 was done; cleo retried it at T." in get_history_summary(job_id)[1]
 
 
 def test_explanation_reports_unrecorded_outcome() -> None:
     job_id = new_job()
     consumer.release(claim_one())  # Releasing an unstarted job records no event.
     claim_one()
-    assert get_history_summary(job_id)[0].startswith("Claimed twice: generation 1 has no recorded outcome")
+    assert get_history_summary(job_id)[1].startswith("Claimed twice: generation 1 has no recorded outcome")
 
 
 def test_many_attempts_are_summarized_with_last_outcome() -> None:
@@ -105,15 +106,15 @@ def test_many_attempts_are_summarized_with_last_outcome() -> None:
     lost = claim_one("box-1")
     newer = expire_and_reclaim(lost)
     consumer.complete(lost)
-    assert get_history_summary(job_id)[0] == (
+    assert get_history_summary(job_id)[1] == (
         "Claimed 6 times. Earlier outcomes: 4 × error, 1 × lease expired. Last: the lease of generation 5 expired at T;"
-        " its completion by box-1 was rejected N s later."
+        " its completion by box-1 was rejected N s after the job was claimed again."
     )
     consumer.fail(newer, ValueError("no"), delay=NO_DELAY)
     claim_one()
-    assert get_history_summary(job_id)[1] == "A stale write was rejected: complete by generation 5 at T."
+    assert get_history_summary(job_id)[2] == "A stale write was rejected: complete by generation 5 at T."
     Job.objects.update(generation=60)  # More generations than stored worker IDs.
-    assert get_history_summary(job_id)[0].startswith(
+    assert get_history_summary(job_id)[1].startswith(
         "Claimed 60 times. Outcomes of the previous 6 attempts: "
     )
 
@@ -124,8 +125,8 @@ def test_explanation_hides_failures_and_rejections_without_permission() -> None:
     consumer.fail(expire_and_reclaim(late), ValueError("secret"), delay=NO_DELAY)
     consumer.complete(late)
     claim_one()
-    (first, _running) = get_history_summary(job_id, failures=False, rejections=False)
-    assert first == (
+    (_running, attempts) = get_history_summary(job_id, failures=False, rejections=False)
+    assert attempts == (
         "Claimed 3 times: showing the outcome of generation 1 requires permission to view failures;"
         " showing the outcome of generation 2 requires permission to view failures."
     )

@@ -1,0 +1,57 @@
+"""Read a job's arguments and format them as one line of redacted text, for the job list and its search."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from django.db.models import Case, Func, IntegerField, TextField, When
+from django.db.models.functions import Cast, Length
+from django.db.models.lookups import LessThanOrEqual
+
+from .display import parse_json, truncate
+
+
+def select_payload_text(max_size: int) -> Case:
+    """Return an expression for a job's payload as JSON text, which is NULL above `max_size` characters.
+
+    The stored size is checked first, so that PostgreSQL does not read a large value only to measure it.
+    """
+    text = Cast("payload", TextField())
+    stored_size = Func("payload", function="pg_column_size", output_field=IntegerField())
+    text_if_short = Case(When(LessThanOrEqual(Length(text), max_size), then=text))
+    return Case(When(LessThanOrEqual(stored_size, max_size), then=text_if_short))
+
+
+def format_arguments(
+    payload_text: str, redact: Callable[[Any], Any], *, max_value_chars: int = sys.maxsize
+) -> str:
+    """Format a JSON payload like the arguments of a call, such as `42, email="ada@example.com"`.
+
+    Each argument is redacted and then shortened to `max_value_chars`. Strings are not escaped, so that a
+    search finds text that contains quotes or backslashes.
+    """
+    try:
+        match redact(parse_json(payload_text)):
+            case {"args": list(args), "kwargs": dict(kwargs)}:
+                parts = [truncate(format_value(value), max_value_chars) for value in args]
+                for name, value in kwargs.items():
+                    parts.append(f"{name}={truncate(format_value(value), max_value_chars)}")
+                return ", ".join(parts)
+            case payload:  # Raw SQL or a custom redact() can produce any JSON value.
+                return format_value(payload)
+    except RecursionError:
+        return "…"
+
+
+def format_value(value: Any) -> str:
+    """Format a parsed JSON value on one line, without escaping its strings."""
+    if isinstance(value, str):
+        return f'"{value}"'
+    if isinstance(value, list):
+        return f"[{', '.join([format_value(item) for item in value])}]"
+    if isinstance(value, dict):
+        items = [f'"{name}": {format_value(item)}' for name, item in value.items()]
+        return f"{{{', '.join(items)}}}"
+    return str(value)

@@ -1,0 +1,244 @@
+"""The admin's job list: its state tabs, filter menus, search results and the summary of each job."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import wraps
+from typing import Any
+
+from django.contrib import admin
+from django.contrib.admin.views.main import ChangeList
+from django.db import connections
+from django.db.models import Case, F, OuterRef, Q, QuerySet, Subquery, When
+from django.db.models.functions import JSONObject, Left
+from django.http import HttpRequest
+from django.utils.html import format_html, format_html_join
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
+
+from ..constants import FINISHED_STATES, FailureKind, State, parse_id
+from ..db.routing import queue_database
+from ..models import Failure
+from . import changelist, display
+from .arguments import format_arguments
+from .changelist import BoundedChangeList, format_number
+from .filters import BEFORE_PARAM, ChoiceFilter, StateFilter
+from .job_detail import find_jobs_by_unique_key
+from .search import JobSearch, SearchResult
+
+# A payload must be read completely to be redacted, so the list omits larger ones.
+MAX_LISTED_PAYLOAD_CHARS = 64_000
+MAX_ARGUMENT_CHARS = 60
+MAX_LINE_CHARS = 200
+# The number of entries that the tabs count in each partial index, in addition to the newest jobs.
+MAX_COUNTED_OLDER_JOBS = 100
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StateTab:
+    """A link above the job list that filters by state. `count` is text such as "12" or "100+", or empty."""
+
+    label: str
+    url: str
+    count: str
+    is_selected: bool
+
+
+class JobChangeList(BoundedChangeList):
+    """The change list for jobs, which adds state tabs and a time-limited search of arguments and errors."""
+
+    search_result: SearchResult | None = None
+    # The jobs whose ID or reserved unique key is the search term. Indexes find these jobs at any age.
+    exact_match_ids: tuple[int, ...] = ()
+
+    def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> QuerySet[Any]:
+        """Return the jobs that match the filters and the search term."""
+        term = self.query.strip()
+        if not term:
+            return super().get_queryset(request, exclude_parameters)
+        # Apply only the filters. A search is limited by time, so skip BoundedChangeList's limit on rows.
+        self.query = ""
+        jobs = ChangeList.get_queryset(self, request, exclude_parameters).order_by("-pk")
+        self.query, self.index_scans = term, ()
+        job_id = parse_id(term.removeprefix("#"))
+        if job_id is not None and term.startswith("#"):
+            return jobs.filter(pk=job_id)
+        if self.search_result is None:  # Django calls this method again to run an action.
+            self.exact_match_ids = (*find_jobs_by_unique_key(term), *([] if job_id is None else [job_id]))
+            search = JobSearch(
+                jobs, term, redact=self.model_admin.redact, include_errors=display.can_view("failure")
+            )
+            self.search_result = search.run(
+                before_id=parse_id(request.GET.get(BEFORE_PARAM, "").strip()),
+                time_limit=self.model_admin.search_time_limit,
+                max_matches=changelist.MAX_LISTED_ROWS + 1,
+            )
+        matches = jobs.filter(pk__in=[*self.exact_match_ids, *self.search_result.job_ids])
+        return (
+            matches if job_id is None else matches.order_by(Case(When(pk=job_id, then=0), default=1), "-pk")
+        )
+
+    def get_results(self, request: HttpRequest) -> None:
+        """Load the current page's jobs, and format their redacted arguments as `arguments_text`."""
+        super().get_results(request)
+        if self.search_result is not None and self.has_search_timed_out():
+            self.older_than = self.search_result.oldest_searched_id
+        for job in self.result_list:
+            job.arguments_text = (
+                _("The arguments are too large to list.")
+                if job.payload_text is None
+                else format_arguments(
+                    job.payload_text, self.model_admin.redact, max_value_chars=MAX_ARGUMENT_CHARS
+                )
+            )
+
+    @property
+    def truncation_notice(self) -> str:
+        """A notice that the list or the search is incomplete, or an empty string if all matches are listed."""
+        if not self.has_search_timed_out():
+            return super().truncation_notice
+        return _(
+            "The search is incomplete: it reached its time limit before the oldest jobs."
+            " Choose a state, queue or task to search further back."
+        )
+
+    def get_state_tabs(self) -> list[StateTab]:
+        """Return a tab for each state. Counts are omitted for a search or a filter that they cannot reflect."""
+        filters = self._get_active_filters()
+        selected = filters.pop("state", "")
+        is_countable = filters.keys() <= {"queue", "task"} and not self.query.strip()
+        counts = count_jobs_by_state(**filters) if is_countable else {}
+        choices = [("", _("All")), *State.choices, (StateFilter.expired, _("lease expired"))]
+        return [
+            StateTab(
+                label=str(label),
+                url=self.get_query_string({"state": state or None}, remove=[BEFORE_PARAM]),
+                count=counts.get(state, ""),
+                is_selected=state == selected,
+            )
+            for state, label in choices
+        ]
+
+    def get_filter_menus(self) -> list[tuple[Any, list[Any]]]:
+        """Return the title and choices of each filter, for the menus that replace the filter sidebar.
+
+        The list is empty if a subclass has added another type of filter, whose template needs the sidebar.
+        """
+        if not all(isinstance(spec, ChoiceFilter) for spec in self.filter_specs):
+            return []
+        return [
+            (spec.title, list(spec.choices(self)))
+            for spec in self.filter_specs
+            if not isinstance(spec, StateFilter)
+        ]
+
+    def has_search_timed_out(self) -> bool:
+        """Return whether the time limit stopped the search before it had read all the filtered jobs."""
+        return not (self.search_result is None or self.search_result.is_complete or self.is_truncated)
+
+
+_OLDER_UNFINISHED_JOBS = " UNION ALL ".join(
+    f"""(SELECT state, queue, task, true FROM django_pgqueue_job
+         WHERE {predicate} AND id < (SELECT min(id) FROM newest) ORDER BY {scan.columns} LIMIT %(older)s)"""
+    for predicate, scan in (
+        ("state = 'ready'", changelist.READY_SCAN),
+        ("state = 'scheduled'", changelist.SCHEDULED_SCAN),
+        ("state = 'running'", changelist.RUNNING_SCAN),
+        ("state = 'blocked' AND awaits_prerequisites IS NOT NULL", changelist.DEPENDENCY_BLOCKED_SCAN),
+        (
+            "state = 'blocked' AND awaits_prerequisites IS NULL AND limit_key IS NOT NULL",
+            changelist.LIMIT_BLOCKED_SCAN,
+        ),
+    )
+)
+# Count the newest jobs through the primary key, because finished states have no index, and add older
+# unfinished jobs from the partial index of each state. Takes no row locks.
+COUNT_JOBS_BY_STATE = f"""
+    WITH newest AS MATERIALIZED (
+        SELECT id, state, queue, task FROM django_pgqueue_job ORDER BY id DESC LIMIT %(newest)s
+    )
+    SELECT state,
+           count(*) FILTER (WHERE queue = COALESCE(%(queue)s, queue) AND task = COALESCE(%(task)s, task)),
+           count(*) FILTER (WHERE is_older) >= %(older)s,
+           (SELECT count(*) FROM newest) >= %(newest)s
+    FROM (SELECT state, queue, task, false AS is_older FROM newest UNION ALL {_OLDER_UNFINISHED_JOBS}) AS jobs
+    GROUP BY state
+"""
+
+
+def count_jobs_by_state(queue: str | None = None, task: str | None = None) -> dict[str, str]:
+    """Return the formatted number of jobs in each state, reading a limited number of rows.
+
+    A count that may be too low ends with "+". A state is omitted if its count would be "0+".
+    """
+    params = {
+        "queue": queue,
+        "task": task,
+        "newest": changelist.MAX_LISTED_ROWS,
+        "older": MAX_COUNTED_OLDER_JOBS,
+    }
+    with connections[queue_database()].cursor() as cursor:
+        cursor.execute(COUNT_JOBS_BY_STATE, params)
+        rows = cursor.fetchall()
+    counts = dict.fromkeys(State.values, 0)
+    capped_states: set[str] = set()
+    for state, count, is_index_capped, is_table_capped in rows:
+        counts[state] = count
+        if is_index_capped:
+            capped_states.add(state)
+        if is_table_capped:
+            capped_states.update(FINISHED_STATES)
+    return {
+        state: format_number(count) + ("+" if state in capped_states else "")
+        for state, count in counts.items()
+        if count or state not in capped_states
+    }
+
+
+def select_last_error() -> Case:
+    """Return an expression for the kind, class and message of a job's latest failure. It is NULL for done jobs."""
+    # Ordering by `id + 0` makes PostgreSQL use the index on the job ID instead of the primary key.
+    failures = Failure.objects.filter(job_id=OuterRef("pk")).order_by((F("id") + 0).desc())
+    error = JSONObject(
+        kind="kind", exception_class="exception_class", message=Left("message", MAX_LINE_CHARS)
+    )
+    return Case(When(~Q(state=State.DONE), then=Subquery(failures.values_list(error)[:1])))
+
+
+@admin.display(description=gettext_lazy("task"))
+def task_summary(job: Any) -> str:
+    """Show the job's task, shortened arguments and last error, and a running job's worker and lease."""
+    return format_html_join("", '<div class="pgqueue-job-{}">{}</div>', _iter_summary_lines(job))
+
+
+def _iter_summary_lines(job: Any) -> Iterator[tuple[str, str]]:
+    yield "task", display.task(job)
+    if job.arguments_text:
+        yield "arguments", _render_shortened_line(job.arguments_text)
+    if error := getattr(job, "last_error", None):
+        yield "error", _render_shortened_line(_format_error(**error))
+    if job.state == State.RUNNING:
+        lease = format_html(_("lease: {}"), display.lease(job))
+        yield "lease", format_html("<bdi>{}</bdi> <bdi>{}</bdi>", display.last_worker(job), lease)
+
+
+def _render_shortened_line(text: str) -> str:
+    return format_html('<span dir="ltr" title="{0}">{0}</span>', display.truncate(text, MAX_LINE_CHARS))
+
+
+def _format_error(kind: str, exception_class: str, message: str) -> str:
+    label = str(dict(FailureKind.choices).get(kind, kind))
+    if kind == FailureKind.LEASE_EXPIRED:  # The message adds only a timestamp.
+        return label
+    return ": ".join(filter(None, (exception_class.rpartition(".")[2] or label, message)))
+
+
+def with_inline_label(column: Any) -> Any:
+    """Wrap a list column so that CSS can show its heading next to the value on narrow screens."""
+
+    @wraps(column)
+    def render_cell(job: Any) -> str:
+        return format_html('<span data-pgqueue-label="{}">{}</span>', column.short_description, column(job))
+
+    return render_cell

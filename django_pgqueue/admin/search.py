@@ -1,0 +1,127 @@
+"""Search jobs by task, unique key, arguments and error text, for the admin's job list.
+
+No index covers these values, so the search reads the filtered jobs, newest first, until a time limit.
+
+Arguments are compared in Python, after redaction. Preselecting rows with LIKE would be faster, but the
+duration and extent of a search would then show whether the term is part of a redacted value.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from datetime import timedelta
+from time import monotonic
+from typing import Any
+
+from django.db import OperationalError
+from django.db.models import QuerySet, TextField, Value
+from django.db.models.functions import Cast, Concat
+from psycopg.errors import QueryCanceled
+
+from ..db.connections import atomic_with_statement_timeout
+from ..db.errors import sqlstate
+from ..models import Failure, Job
+from .arguments import format_arguments, select_payload_text
+
+# One statement applies the list filters to at most this many rows, so a rare filter still makes progress.
+MAX_ROWS_PER_STATEMENT = 50_000
+BATCH_SIZE = 2_000
+# Larger payloads are fetched one at a time, to limit the memory that a batch uses.
+MAX_BATCHED_PAYLOAD_CHARS = 16_000
+
+
+@dataclass(slots=True, kw_only=True)
+class SearchResult:
+    """The jobs that a search found, and where the search stopped.
+
+    Attributes:
+        job_ids: The matching jobs, newest first.
+        is_complete: Whether every job that matches the list filters was searched.
+        oldest_searched_id: The job ID below which an incomplete search can continue, if it made progress.
+    """
+
+    job_ids: list[int] = field(default_factory=list)
+    is_complete: bool = False
+    oldest_searched_id: int | None = None
+
+
+class JobSearch:
+    """A case-insensitive search for a phrase in a queryset of jobs.
+
+    A number matches only as a whole word, so 42 does not match 1425. Pass `include_errors=False` if the user
+    lacks permission to view failures.
+    """
+
+    def __init__(
+        self, jobs: QuerySet[Any], term: str, *, redact: Callable[[Any], Any], include_errors: bool
+    ) -> None:
+        self._jobs = jobs.order_by("-pk")
+        self._term = term
+        self._redact = redact
+        self._include_errors = include_errors
+        self._is_number = term.isascii() and term.isdigit()
+        self._pattern = re.compile(
+            rf"(?<![0-9a-z]){term}(?![0-9a-z])" if self._is_number else re.escape(term.casefold())
+        )
+
+    def run(self, *, before_id: int | None, time_limit: timedelta, max_matches: int) -> SearchResult:
+        """Search the jobs below `before_id` until none are left, or until one of the limits is reached."""
+        result = SearchResult()
+        deadline = monotonic() + time_limit.total_seconds()
+        try:
+            with atomic_with_statement_timeout(self._jobs.db, time_limit):
+                for job_id, is_match in self._scan_table(before_id):
+                    result.oldest_searched_id = job_id
+                    if is_match:
+                        result.job_ids.append(job_id)
+                    if len(result.job_ids) >= max_matches or monotonic() > deadline:
+                        break
+                else:
+                    result.is_complete = True
+        except OperationalError as error:
+            if sqlstate(error) != QueryCanceled.sqlstate:
+                raise
+        return result
+
+    def _scan_table(self, before_id: int | None) -> Iterator[tuple[int, bool]]:
+        """Yield `(job ID, is_match)` pairs in descending order, reading one range of IDs at a time."""
+        all_ids = Job.objects.using(self._jobs.db).order_by("-pk").values_list("pk", flat=True)
+        while True:
+            below = {} if before_id is None else {"pk__lt": before_id}
+            lowest_id = all_ids.filter(**below)[MAX_ROWS_PER_STATEMENT - 1 :].first()
+            yield from self._scan_range(self._jobs.filter(**below, pk__gte=lowest_id or 0))
+            if lowest_id is None:
+                return
+            yield lowest_id, False  # Report progress even if the filters excluded the whole range.
+            before_id = lowest_id
+
+    def _scan_range(self, jobs: QuerySet[Any]) -> Iterator[tuple[int, bool]]:
+        rows = jobs.values_list("pk", "task", "unique_key", select_payload_text(MAX_BATCHED_PAYLOAD_CHARS))
+        batch = list(rows[:BATCH_SIZE])
+        while batch:
+            lowest_id, highest_id = batch[-1][0], batch[0][0]
+            error_matches = self._find_jobs_with_matching_error(lowest_id, highest_id)
+            for job_id, task, unique_key, payload_text in batch:
+                arguments = format_arguments(payload_text or self._fetch_payload_text(job_id), self._redact)
+                has_term = self._pattern.search(f"{task}\n{arguments}".casefold()) is not None
+                yield job_id, has_term or unique_key == self._term or job_id in error_matches
+            batch = list(rows.filter(pk__lt=lowest_id)[:BATCH_SIZE]) if len(batch) == BATCH_SIZE else []
+
+    def _fetch_payload_text(self, job_id: int) -> str:
+        job = Job.objects.using(self._jobs.db).filter(pk=job_id)
+        return job.values_list(Cast("payload", TextField()), flat=True).first() or "{}"
+
+    def _find_jobs_with_matching_error(self, lowest_id: int, highest_id: int) -> set[int]:
+        if not self._include_errors:
+            return set()
+        failures = (
+            Failure.objects.using(self._jobs.db)
+            .filter(job_id__gte=lowest_id, job_id__lte=highest_id)
+            .alias(text=Concat("exception_class", Value(": "), "message", output_field=TextField()))
+        )
+        lookup = (
+            {"text__iregex": self._pattern.pattern} if self._is_number else {"text__icontains": self._term}
+        )
+        return set(failures.filter(**lookup).values_list("job_id", flat=True))

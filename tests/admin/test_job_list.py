@@ -1,0 +1,166 @@
+"""Tests for the job list's arguments, errors, state tabs and search."""
+
+from collections.abc import Callable
+from datetime import date, timedelta
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+import pytest
+from django.db.models import BooleanField
+from django.db.models.expressions import RawSQL
+from django.test import Client
+
+from django_pgqueue.admin import JobAdmin, changelist, job_list, search
+from django_pgqueue.admin.redaction import REDACTED, redact_secrets
+from django_pgqueue.models import Failure, Job
+from django_pgqueue.serialization import to_tagged_json
+from tests.admin.conftest import JOBS
+from tests.admin.helpers import capture_queries, get_page_text, get_row_cells
+
+MakeJob = Callable[..., Job]
+
+
+def payload(*args: Any, **kwargs: Any) -> Any:
+    return to_tagged_json({"args": list(args), "kwargs": kwargs})
+
+
+def find(client: Client, term: str, **filters: str) -> list[int]:
+    """Return the IDs of the jobs that a search lists."""
+    return [job.pk for job in client.get(JOBS, {"q": term, **filters}).context["cl"].result_list]
+
+
+def get_tab_counts(client: Client, **filters: str) -> dict[str, str]:
+    """Return the counts on the state tabs, omitting those that are zero."""
+    tabs = client.get(JOBS, filters).context["cl"].get_state_tabs()
+    return {tab.label: tab.count for tab in tabs if tab.count not in ("", "0")}
+
+
+def test_list_shows_shortened_and_redacted_arguments(superuser_client: Client, make_job: MakeJob) -> None:
+    job = make_job(payload=payload(42, "x" * 500, to=[None], token="hunter2"))
+    cell = get_row_cells(superuser_client.get(JOBS), job)["task_summary"].replace("&quot;", '"')
+    assert cell.endswith(f'42, "{"x" * 59}…, to=[None], token="{REDACTED}"')
+
+
+def test_large_arguments_are_searched_but_not_listed(superuser_client: Client, make_job: MakeJob) -> None:
+    make_job(payload=payload("x" * 100_000, "ada@example.com"))
+    page = superuser_client.get(JOBS, {"q": "ada@example.com"})
+    assert [job.payload_text for job in page.context["cl"].result_list] == [None]
+    assert "too large to list" in get_page_text(page)
+
+
+def test_uuid_decimal_and_date_are_shown_without_type_tags(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
+    values = [UUID(int=7), Decimal("19.90"), date(2031, 5, 4)]
+    job = make_job("done", payload=payload(*values), result=to_tagged_json(values))
+    for url in (f"{JOBS}?q={values[0]}", f"{JOBS}{job.pk}/change/"):
+        text = get_page_text(superuser_client.get(url))
+        assert all(str(value) in text for value in values)
+        assert "pgqueue_type" not in text
+
+
+def test_errors_are_listed_and_searched_only_with_permission(
+    make_staff_client: Callable[..., Client], make_job: MakeJob
+) -> None:
+    job, _other = make_job("failed"), make_job("failed")
+    for message in ("code 987654321", "mailbox full"):
+        Failure.objects.create(
+            job=job, generation=1, kind="error", exception_class="a.Bounce", message=message
+        )
+    allowed, denied = make_staff_client("view_job", "view_failure"), make_staff_client("view_job")
+    assert get_row_cells(allowed.get(JOBS), job)["task_summary"].endswith(" Bounce: mailbox full")
+    assert "mailbox" not in denied.get(JOBS).content.decode()
+    for term in ("bounce: Mailbox", "987654321"):
+        assert (find(allowed, term), find(denied, term)) == ([job.pk], [])
+
+
+def test_search_finds_nested_and_escaped_arguments(superuser_client: Client, make_job: MakeJob) -> None:
+    job = make_job("failed", payload=payload({"to": ["Ada@example.com"]}, 'C:\\new "Ärger"', order=5))
+    make_job(payload=payload("bob@example.com"))
+    for term in ("ada@EXAMPLE.com", 'c:\\new "ärger', "order=5"):
+        assert find(superuser_client, term) == [job.pk]
+    assert find(superuser_client, "example.com", state="failed") == [job.pk]
+    assert find(superuser_client, "kwargs") == []
+
+
+def test_number_matches_job_id_and_whole_arguments(superuser_client: Client, make_job: MakeJob) -> None:
+    job = make_job()
+    with_argument = make_job(payload=payload(order=job.pk))
+    make_job(payload=payload(order=job.pk * 10))
+    assert find(superuser_client, str(job.pk)) == [job.pk, with_argument.pk]
+    assert find(superuser_client, f"#{job.pk}") == [job.pk]
+
+
+def test_search_does_not_reveal_redacted_values(
+    make_staff_client: Callable[..., Client], make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = make_staff_client("view_job")
+    job = make_job(payload=payload("flu", url="redis://:hunter2@host", options={"password": ["hunter2"]}))
+    assert find(client, "hunter") == []
+    # Identical queries for a right and a wrong guess rule out a difference in timing.
+    right, wrong = (
+        [sql.replace(guess, "") for sql in capture_queries(client, f"{JOBS}?q={guess}") if "payload" in sql]
+        for guess in ("hunter", "wrong")
+    )
+    assert right == wrong and "LIKE" not in "".join(right)
+    assert find(client, "flu") == [job.pk]
+    monkeypatch.setattr(JobAdmin, "redact", lambda self, value: {**value, "args": []})
+    assert find(client, "flu") == []
+
+
+def test_select_all_applies_only_to_search_results(
+    superuser_client: Client, make_job: MakeJob, run_action: Callable[..., list[str]]
+) -> None:
+    job = make_job(payload=payload("ada"))
+    make_job(payload=payload(password="ada"))
+    run_action(superuser_client, "cancel_jobs", job, across=True, query="?q=ada", post="yes")
+    assert Job.objects.get(state="cancelled") == job
+
+
+def test_search_reads_every_batch_and_range(
+    superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(search, "MAX_ROWS_PER_STATEMENT", 3)
+    monkeypatch.setattr(search, "BATCH_SIZE", 2)
+    monkeypatch.setattr(changelist, "MAX_SCANNED_ROWS", 2)
+    ids = [make_job("failed", payload=payload("ada")).pk for _ in range(8)]
+    assert find(superuser_client, "ada", state="failed") == ids[::-1]
+
+
+def test_search_that_runs_out_of_time_says_so_and_can_be_continued(
+    superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, new = make_job(payload=payload("ada")), make_job(payload=payload("ada"))
+    with monkeypatch.context() as patch:
+        patch.setattr(search, "monotonic", iter([0, 3600]).__next__)
+        page = superuser_client.get(JOBS, {"q": "ada"})
+    assert page.context["cl"].result_list == [new]
+    assert "The search is incomplete" in get_page_text(page)
+    page = superuser_client.get(JOBS + page.context["cl"].older_url)
+    assert page.context["cl"].result_list == [old]
+    assert "The search is incomplete" not in get_page_text(page)
+
+
+def test_statement_timeout_ends_search_without_breaking_transaction(make_job: MakeJob) -> None:
+    make_job()
+    slow_jobs = Job.objects.filter(RawSQL("pg_sleep(30) IS NULL", [], output_field=BooleanField()))
+    job_search = search.JobSearch(slow_jobs, "ada", redact=redact_secrets, include_errors=True)
+    assert not job_search.run(
+        before_id=None, time_limit=timedelta(milliseconds=20), max_matches=1
+    ).is_complete
+    assert Job.objects.count() == 1
+
+
+def test_state_tabs_mark_counts_that_may_be_too_low(
+    superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make_job("running", queue="mail")
+    for state in ("failed", "ready", "ready", "ready", "ready", "done"):
+        make_job(state)
+    assert get_tab_counts(superuser_client) == {"running": "1", "failed": "1", "ready": "4", "done": "1"}
+    assert get_tab_counts(superuser_client, queue="mail", state="done") == {"running": "1"}
+    assert get_tab_counts(superuser_client, q="ada") == {}
+    monkeypatch.setattr(changelist, "MAX_LISTED_ROWS", 2)
+    monkeypatch.setattr(job_list, "MAX_COUNTED_OLDER_JOBS", 2)
+    assert get_tab_counts(superuser_client) == {"running": "1", "ready": "3+", "done": "1+"}

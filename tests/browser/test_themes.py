@@ -1,0 +1,117 @@
+"""Tests that the admin pages work with Django's own theme, Jazzmin and Unfold."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from django.contrib import admin
+from django.contrib.staticfiles import finders
+from django.test import Client
+from django.urls import path
+
+from django_pgqueue.models import Job, Schedule, Worker
+from tests.support.incident import ALIVE, Incident
+
+from .pages import MODELS
+
+if TYPE_CHECKING:
+    from playwright.sync_api import Browser, Page
+
+pytestmark = pytest.mark.browser
+GUIDE = Path(__file__).parents[2] / "docs/howto/admin-themes.md"
+
+
+@pytest.fixture(params=["django", "jazzmin", "unfold"])
+def theme(request: pytest.FixtureRequest, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Install an admin theme, and configure it with the code from the guide."""
+    default_site = admin.site
+    for module in (admin, admin.sites):  # Unfold replaces the default site, so restore it afterwards.
+        monkeypatch.setattr(module, "site", default_site)
+    if request.param != "django":
+        settings.INSTALLED_APPS = [request.param, *settings.INSTALLED_APPS]
+    if request.param == "unfold":
+        for model in MODELS:
+            admin.site.register(model, type(default_site.get_model_admin(model)))
+        (example,) = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
+        exec(example, {"__name__": __name__})
+        settings.ROOT_URLCONF = (path("admin/", admin.site.urls),)
+    finders.get_finder.cache_clear()
+    yield
+    finders.get_finder.cache_clear()
+
+
+@pytest.fixture
+def page(
+    strict_csp: None, browser: Browser, live_server: Any, superuser_client: Client, settings: Any, theme: None
+) -> Iterator[Page]:
+    """Yield a logged-in page that ignores the Content Security Policy, because the themes use inline code."""
+    with browser.new_context(base_url=f"{live_server.url}/admin/django_pgqueue/", bypass_csp=True) as context:
+        name = settings.SESSION_COOKIE_NAME
+        context.add_cookies(
+            [{"name": name, "value": superuser_client.cookies[name].value, "url": live_server.url}]
+        )
+        context.route(re.compile("^https:"), lambda route: route.abort())  # Web fonts.
+        yield context.new_page()
+
+
+def submit(page: Page, selector: str) -> None:
+    """Click a button and wait for the next page."""
+    with page.expect_navigation() as navigation:
+        page.click(selector)
+    assert navigation.value.status == 200
+
+
+def test_buttons_and_list_actions_work(sample_incident: Incident, page: Page) -> None:
+    job = Job.objects.filter(pk=sample_incident.one_of_the_failed)
+    job.update(payload={"args": ["themed@example.com"], "kwargs": {}})
+    page.goto(f"job/{sample_incident.one_of_the_failed}/change/")
+    submit(page, "button:text-is('Retry')")
+    assert job.get().state == "ready"
+
+    page.goto("job/?q=themed@example.com")
+    page.check("[name=_selected_action]")
+    page.select_option("select[name=action]", "move_jobs", force=True)
+    submit(page, "button[name=index]")
+    page.fill("[name=priority]", "7")
+    submit(page, "input[value=Move]")
+    assert job.get().priority == 7
+
+    schedule = Schedule.objects.get(name="nightly summary")
+    jobs_before = Job.objects.count()
+    page.goto(f"schedule/{schedule.pk}/change/")
+    submit(page, "button:text-is('Run now')")
+    assert Job.objects.count() == jobs_before + 1
+
+    page.goto(f"worker/{ALIVE}/change/")
+    submit(page, "button:text-is('Drain')")
+    assert Worker.objects.get(pk=ALIVE).drain_requested_at is not None
+
+
+def test_age_generation_and_rejected_completions_are_visible_at_every_width(
+    sample_incident: Incident, page: Page
+) -> None:
+    job_id = sample_incident.ran_twice
+    Job.objects.filter(pk=job_id).update(task="long." * 40, payload={"args": ["x" * 99] * 9, "kwargs": {}})
+    page.goto(f"job/?q=%23{job_id}")
+    page.add_style_tag(content="* { transition: none !important }")
+    for width in (320, 375, 768, 1024, 1280, 1920):
+        page.set_viewport_size({"width": width, "height": 800})
+        assert page.locator(".field-age time").evaluate("time => time.getClientRects().length") == 1
+        for column in ("age", "generation", "rejected_completions"):
+            box = page.locator(f".field-{column} > *").bounding_box()
+            assert box is not None and 0 <= box["x"] < box["x"] + box["width"] <= width, (column, width)
+
+
+def test_every_colour_variable_is_defined(page: Page) -> None:
+    """A chart that is filled with an undefined variable is black."""
+    folder = Path(finders.find("django_pgqueue/admin.css")).parent
+    css = "".join(file.read_text() for file in folder.glob("*.css"))
+    names = sorted(set(re.findall(r"var\((--(?!pgqueue)[\w-]+)\)", css)))
+    assert "--link-fg" in names
+    page.goto("./")
+    find_undefined = "names => names.filter(name => !getComputedStyle(document.body).getPropertyValue(name))"
+    assert page.evaluate(find_undefined, names) == []
