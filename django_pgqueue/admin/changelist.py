@@ -116,6 +116,8 @@ class BoundedChangeList(ChangeList):
         self.show_full_result_count = False
         self.show_admin_actions = True
         self.can_show_all = False
+        # The search form resubmits these parameters. A new search must start at the newest rows.
+        self.params.pop(BEFORE_PARAM, None)
 
     @property
     def older_url(self) -> str | None:

@@ -109,7 +109,9 @@ class JobChangeList(BoundedChangeList):
         selected = filters.pop("state", "")
         is_countable = filters.keys() <= {"queue", "task"} and not self.query.strip()
         counts = count_jobs_by_state(**filters) if is_countable else {}
-        choices = [("", _("All")), *State.choices, (StateFilter.expired, _("lease expired"))]
+        choices = [("", _("All")), *State.choices]
+        if selected in (State.RUNNING, StateFilter.expired):
+            choices.append((StateFilter.expired, _("lease expired")))
         return [
             StateTab(
                 label=str(label),

@@ -15,6 +15,7 @@ from django.db.models import Exists, F, OuterRef, Q, QuerySet
 from django.db.models.functions import Now
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import URLPattern, path
+from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
@@ -202,9 +203,9 @@ class JobAdmin(ReadOnlyAdmin):
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
         """Show the job list, below a count of recent results rejected because a worker had lost its job."""
-        extra = {}
+        extra: dict[str, Any] = {"title": capfirst(self.opts.verbose_name_plural)}
         if display.can_view("rejection"):
-            extra = {
+            extra |= {
                 "recent_rejected_completions": count_recent_rejected_completions,
                 "rejected_completions_url": display.admin_url("rejection_changelist", action="completions"),
             }

@@ -8,7 +8,7 @@ from typing import Any
 
 from django.views.debug import SafeExceptionReporterFilter
 
-REDACTED = "********************"
+REDACTED = "********"
 
 # Names are normalized to `_word_word_` before matching, so that `auth` does not match `author`.
 SECRET_NAME_RE = re.compile(

@@ -139,6 +139,7 @@ def test_search_that_runs_out_of_time_says_so_and_can_be_continued(
     assert "The search is incomplete" in get_page_text(page)
     page = superuser_client.get(JOBS + page.context["cl"].older_url)
     assert page.context["cl"].result_list == [old]
+    assert 'name="before"' not in page.content.decode()  # The next search starts at the newest job.
     assert "The search is incomplete" not in get_page_text(page)
 
 
