@@ -20,6 +20,7 @@ from .measures import enqueueing, measure_baselines, measure_server_cost, measur
 from .memory import memory
 from .pickup import pickup, polling
 from .pruning import pruning
+from .rate import measure_rate_limit
 from .report import markdown
 from .scaling import measure_large_tables, measure_scaling
 from .server import WORK, server_url
@@ -48,6 +49,7 @@ BENCHMARKS = {
     "growth": Benchmark(measure_scaling, 2),
     "limits": Benchmark(limits, 1),
     "handover": Benchmark(handover, 1),
+    "rate": Benchmark(measure_rate_limit, 1),
     "floors": Benchmark(measure_baselines, 1),
     "cost": Benchmark(measure_server_cost, 1),
     "snapshot": Benchmark(snapshot, 1),

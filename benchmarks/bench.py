@@ -30,6 +30,7 @@ class WorkloadSizes:
     pickups: int = 50
     polls: int = 40
     handovers: int = 1_000
+    rate_seconds: int = 10
     others_pickups: int = 15
     memory_jobs: int = 100_000
     flow_jobs: int = 20_000
@@ -51,6 +52,7 @@ QUICK = WorkloadSizes(
     pickups=15,
     polls=8,
     handovers=300,
+    rate_seconds=3,
     others_pickups=5,
     memory_jobs=10_000,
     flow_jobs=2_000,

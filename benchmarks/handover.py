@@ -21,21 +21,26 @@ JOBS = """
 LEFT = "SELECT EXISTS (SELECT FROM django_pgqueue_job WHERE state <> 'done')"
 
 
-def handover(bench: BenchmarkRun) -> None:
-    """Measure the gap between jobs when several workers share one key with a concurrency of 1."""
+def record_job_times(bench: BenchmarkRun, insert_sql: str, params: list[object], workers: int) -> list:
+    """Run the jobs that `insert_sql` creates, and return their (start, end) times in order."""
     queue = bench.main
     with connect(queue.url) as session:
         session.execute(f"TRUNCATE {', '.join(queue.tables)} RESTART IDENTITY CASCADE")
         TIMESTAMP_FILE.write_text("")
-        session.execute(JOBS, [bench.sizes.handovers])
-        with queue.run_workers(queue.configurations["defaults"], WORKERS):
+        session.execute(insert_sql, params)
+        with queue.run_workers(queue.configurations["defaults"], workers):
             until(
                 lambda: not session.execute(LEFT).fetchone()[0],
                 "all jobs are done",
                 within=DRAIN_TIMEOUT,
                 every=POLL_INTERVAL,
             )
-    times = sorted(read_timestamps())
+    return sorted(read_timestamps())
+
+
+def handover(bench: BenchmarkRun) -> None:
+    """Measure the gap between jobs when several workers share one key with a concurrency of 1."""
+    times = record_job_times(bench, JOBS, [bench.sizes.handovers], WORKERS)
     record_percentiles(
         bench, "handover/4 workers", [(next_[0] - last[1]) * 1000 for last, next_ in pairwise(times)]
     )

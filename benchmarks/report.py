@@ -27,6 +27,7 @@ GROUPS = {
     "other": "Failing jobs and logging",
     "limits": "Concurrency limits, compared with raw SQL",
     "handover": "Delay between jobs with a concurrency limit of 1",
+    "rate": "Job starts under a rate limit",
     "enqueue": "Enqueue",
     "pickup": "Start latency on an idle worker",
     "beside": "No-op jobs in a table with a million other rows",

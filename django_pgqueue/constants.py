@@ -178,7 +178,7 @@ LIMIT_CONCURRENCY = Bound(None, 1, 2**31 - 1)  # For one limit key or queue.
 RATE_COUNT = Bound(None, 1, 2**31 - 1)
 RATE_PER = Bound(timedelta(seconds=1), timedelta(milliseconds=1), 3650 * _DAY)
 SCHEDULE_INTERVAL = Bound(None, timedelta(seconds=1), 3650 * _DAY)
-BURST = Bound(1, 1, 2**31 - 1)
+BURST = Bound(None, 1, 2**31 - 1)
 MAX_TASKS = Bound(None, 1, 2**31)
 HEALTH_THRESHOLD = Bound(None, _ZERO, 365 * _DAY)  # The age at which a health check reports a problem.
 FAILURE_THRESHOLD = Bound(None, 1, 2**31 - 1)  # Failures per hour with the same task and exception.

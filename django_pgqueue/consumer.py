@@ -21,6 +21,7 @@ from .jobs.claim import reclaim as reclaim_expired
 from .jobs.finish import resolve_write_results, save_outcomes
 from .jobs.lease import Lease, LeaseKey
 from .jobs.outcomes import AttemptOutcome
+from .policies.limits import get_rate_limit_keys
 from .policies.queues import claim_within_limits, load_queue_settings
 from .policies.workflows import resolve_dependents_on_commit
 from .serialization import encode_result, render_exception
@@ -69,9 +70,12 @@ def claim(
     names = queue_settings.exclude_paused(sorted(queue_settings.ready) if queues is None else queues)
     if not names or limit < 1:
         return []
-    return claim_within_limits(
+    leases = claim_within_limits(
         names, queue_settings, limit=limit, free_slots=limit, worker=worker, lease=lease, using=using
     ).leases
+    for key in get_rate_limit_keys(leases):
+        notify_after_commit(State.BLOCKED, using=using, key=key)
+    return leases
 
 
 def reclaim(
@@ -85,7 +89,8 @@ def reclaim(
 ) -> list[Lease]:
     """Claim jobs whose lease has expired and that have attempts left. Paused queues are skipped.
 
-    Each lost attempt is recorded as a failure of kind `lease_expired`.
+    Each lost attempt is recorded as a failure of kind `lease_expired`. A rate-limited job is not returned. It is
+    blocked until its limit allows another start, and `claim()` then returns it.
 
     Args:
         worker: The ID of the claiming worker.
@@ -105,15 +110,24 @@ def reclaim(
     queue_settings = load_queue_settings(ready=False, using=using)
     if ALL_QUEUES in queue_settings.paused:
         return []
-    return reclaim_expired(
-        worker=worker,
-        queues=queues,
-        excluded=sorted(queue_settings.paused),
-        held=held,
-        limit=limit,
-        lease=lease,
-        using=using,
-    )
+    leases: list[Lease] = []
+    while True:
+        batch = reclaim_expired(
+            worker=worker,
+            queues=queues,
+            excluded=sorted(queue_settings.paused),
+            held=held,
+            limit=limit - len(leases),
+            lease=lease,
+            using=using,
+        )
+        for reclaimed in batch:
+            if reclaimed.rate_limited:
+                release(reclaimed, using=using)
+            else:
+                leases.append(reclaimed)
+        if not any(reclaimed.rate_limited for reclaimed in batch):
+            return leases
 
 
 def complete(lease: Lease, result: Any = None, *, using: str | None = None) -> Verdict:

@@ -70,7 +70,7 @@ _TIMESTAMP_COLUMNS = ", ".join(
 LEASE_COLUMNS = f"""j.id, j.generation, {CLAIM_TIME}, j.attempts, j.max_attempts, j.task, j.queue,
     j.priority, j.backend,
               j.payload::text, CASE WHEN cardinality(j.worker_ids) > 1 THEN j.worker_ids END, {_TIMESTAMP_COLUMNS},
-              j.limit_key, j.headers::text,
+              j.limit_key, j.rate_limited, j.headers::text,
               date_part('epoch', j.expires_at - statement_timestamp()), j.has_dependents"""
 # The seconds between the job's due time and this claim. NULL if the job may already have run since
 # `run_after`.
@@ -105,6 +105,7 @@ def claim(
         limit: The maximum number of jobs.
         free_slots: How many jobs can start immediately. Defaults to `limit`. Beyond this number, the claim stops
             before the first job on its last attempt, because a crash would fail that job without running it.
+            It also stops before a rate-limited job, because such jobs could accumulate and then start together.
         lease: The lease duration, counted on the database clock.
         after: The claim cursor: for each queue, the index position after which the scan starts.
         only_ids: Consider only these job IDs.
@@ -146,13 +147,15 @@ def claim(
         if cache_key not in _candidates_sql:
             jobs = Job.objects.using(using).claimable().filter(*conditions)
             jobs = jobs.select_for_update(skip_locked=True)
-            _candidates_sql[cache_key] = _compile_queryset(jobs.values("id", "attempts", "max_attempts"))
+            _candidates_sql[cache_key] = _compile_queryset(
+                jobs.values("id", "attempts", "max_attempts", "rate_limited")
+            )
         # LATERAL scans the index pgqueue_job_ready once per queue. Without MATERIALIZED, a plan based on stale
         # statistics can repeat the scan and exceed the limit. ARRAY() makes the UPDATE use the primary key.
-        # The WHERE clause keeps the candidates before any job that is on its last attempt and has no free slot.
+        # The WHERE clause keeps the candidates before any job that needs a free slot and has none.
         sql = f"""
             WITH candidate AS MATERIALIZED (
-                SELECT id, attempts >= max_attempts - 1 AS is_last_attempt, row_number() OVER () AS number
+                SELECT id, attempts >= max_attempts - 1 OR rate_limited AS needs_slot, row_number() OVER () AS number
                 FROM (
                     SELECT job.*
                     FROM unnest(%(queues)s::text[], %(after_priorities)s::smallint[], %(after_ids)s::bigint[])
@@ -166,7 +169,7 @@ def claim(
                 lease_until = clock_timestamp() + %(lease)s::interval, {RECORD_ATTEMPT}
             WHERE j.id = ANY (ARRAY(
                 SELECT id FROM candidate
-                WHERE number < ALL (SELECT number FROM candidate WHERE is_last_attempt AND number > %(free_slots)s)
+                WHERE number < ALL (SELECT number FROM candidate WHERE needs_slot AND number > %(free_slots)s)
             ))
             RETURNING {LEASE_COLUMNS}, {SECONDS_WAITED}
         """

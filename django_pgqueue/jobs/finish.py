@@ -36,6 +36,7 @@ _NEXT_STATE = """CASE WHEN e.state NOT IN ('ready', 'scheduled') THEN e.state
                      WHEN j.cancel_requested_at IS NOT NULL THEN 'cancelled'
                      WHEN j.attempts - e.refunds_attempt::int >= j.max_attempts THEN 'failed'
                      WHEN e.state = 'ready' AND NOT e.refunds_attempt AND j.limit_key IS NOT NULL THEN 'blocked'
+                     WHEN e.state = 'ready' AND j.rate_limited THEN 'blocked'
                      ELSE e.state END"""
 
 # Saves the outcome of each claim (ID, generation, claim time) that still owns its job.
@@ -47,8 +48,8 @@ _NEXT_STATE = """CASE WHEN e.state NOT IN ('ready', 'scheduled') THEN e.state
 #
 # A job that would run again is cancelled if that was requested, and fails if it is out of attempts. A delay,
 # even of zero, sets the due time relative to now; NULL keeps it. A job with a limit is blocked again before
-# an immediate retry, but not when it is released. A cancellation that refunds the attempt means that the job
-# expired before it started, so started_at is cleared.
+# an immediate retry. A released job is blocked again only if it needs a new rate limit token. A cancellation
+# that refunds the attempt means that the job expired before it started, so started_at is cleared.
 #
 # {outcomes} is OUTCOME_ROWS, or SUCCESS_ROWS for the common batch in which all jobs succeeded. That needs
 # fewer parameters and lets the planner drop the other branches. A short or empty results array is padded with

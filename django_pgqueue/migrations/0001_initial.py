@@ -404,6 +404,10 @@ class Migration(migrations.Migration):
                 ),
                 ("limit_burst", models.FloatField(blank=True, null=True, verbose_name="limit burst")),
                 (
+                    "rate_limited",
+                    models.BooleanField(blank=True, editable=False, null=True, verbose_name="rate limited"),
+                ),
+                (
                     "unique_until_start",
                     models.BooleanField(blank=True, null=True, verbose_name="unique until start"),
                 ),
@@ -642,6 +646,12 @@ class Migration(migrations.Migration):
                 ("rate", models.FloatField(blank=True, editable=False, null=True, verbose_name="rate")),
                 ("burst", models.FloatField(blank=True, editable=False, null=True, verbose_name="burst")),
                 ("tokens", models.FloatField(db_default=0, default=0, editable=False, verbose_name="tokens")),
+                (
+                    "reserved_tokens",
+                    models.IntegerField(
+                        db_default=0, default=0, editable=False, verbose_name="reserved tokens"
+                    ),
+                ),
                 (
                     "refilled_at",
                     models.DateTimeField(

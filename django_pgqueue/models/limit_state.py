@@ -22,7 +22,8 @@ class LimitState(models.Model):
         concurrency: The maximum number of ready or running jobs.
         rate: The number of job starts allowed per second.
         burst: The capacity of the token bucket that enforces the rate limit.
-        tokens: The number of tokens in the bucket at `refilled_at`.
+        tokens: The number of unreserved tokens in the bucket at `refilled_at`.
+        reserved_tokens: The number of tokens reserved for jobs that were ready at `refilled_at`.
         job_id: The job from which the limits were copied.
         rule_changed_at: When the limits were copied.
         set_by: The user who last changed the overrides.
@@ -36,6 +37,7 @@ class LimitState(models.Model):
     rate = models.FloatField(_("rate"), null=True, blank=True, editable=False)
     burst = models.FloatField(_("burst"), null=True, blank=True, editable=False)
     tokens = models.FloatField(_("tokens"), default=0, db_default=0, editable=False)
+    reserved_tokens = models.IntegerField(_("reserved tokens"), default=0, db_default=0, editable=False)
     refilled_at = models.DateTimeField(_("refilled at"), db_default=Now(), editable=False)
     job_id = models.BigIntegerField(_("job id"), null=True, blank=True, editable=False)
     rule_changed_at = models.DateTimeField(_("rule changed at"), db_default=Now(), editable=False)

@@ -193,7 +193,8 @@ def revoke_lease(
     """Revoke the lease of a running job and make the job ready immediately.
 
     The worker is not stopped, but its later writes for the job are rejected. The attempt still counts, so a job on
-    its last attempt is left unchanged. A job whose cancellation was requested is cancelled instead.
+    its last attempt is left unchanged. A job whose cancellation was requested is cancelled instead. A
+    rate-limited job is blocked until its limit allows another start.
 
     Args:
         job: A job ID, TaskResult or Job instance.

@@ -64,7 +64,7 @@ def set_limit(
             raise TypeError(
                 f"rate must be a Rate, not {rate!r:.100}: write Rate(100, per=timedelta(minutes=1))"
             )
-        changes |= {"rate_override": rate.per_second, "burst_override": float(rate.burst)}
+        changes |= {"rate_override": rate.per_second, "burst_override": rate.burst}
     save_limit_overrides(key, changes, by=by, using=using)
 
 

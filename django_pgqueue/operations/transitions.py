@@ -232,8 +232,9 @@ _REVOCABLE = (
 REVOKE_LEASE = f"""
     WITH held AS {_LOCK_JOBS.format(may=_REVOCABLE)}, changed AS (
         UPDATE django_pgqueue_job AS j
-        SET state = CASE WHEN j.cancel_requested_at IS NULL THEN 'ready' ELSE 'cancelled' END, lease_until = NULL,
-            run_after = statement_timestamp(),
+        SET state = CASE WHEN j.cancel_requested_at IS NOT NULL THEN 'cancelled'
+                         WHEN j.rate_limited THEN 'blocked' ELSE 'ready' END,
+            lease_until = NULL, run_after = statement_timestamp(),
             finished_at = CASE WHEN j.cancel_requested_at IS NULL THEN NULL ELSE clock_timestamp() END
         FROM held WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = held.id
         RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents,

@@ -5,6 +5,11 @@ Jobs with the same limit key share a limit. `LimitUnblocker` tracks the keys tha
 Unblocking takes two statements, `LOCK_LIMITS` and `UNBLOCK_JOBS`, in one READ COMMITTED transaction. The
 second sees everything that the previous holder of the lock committed. A single statement or a
 transaction-wide snapshot could exceed the limit.
+
+A rate limit is a token bucket. Unblocking a job reserves a token, which keeps its place in the bucket until a
+later check finds that the job is no longer ready. The bucket therefore does not refill behind jobs that wait
+for a worker, and a claim never has to lock the limit. A reservation pays for one claim, so a job that is
+released or loses its lease is blocked again.
 """
 
 from __future__ import annotations
@@ -21,7 +26,7 @@ from django.db import DatabaseError, connections, transaction
 from ..db.connections import atomic_with_lock_timeout
 from ..db.errors import bisect_on_error, first_line, is_lock_timeout
 from ..db.sql import fetch_all
-from ..jobs.lease import QueuePosition
+from ..jobs.lease import Lease, QueuePosition
 from ..jobs.outcomes import AttemptOutcome
 from ..log import log_extra, logger
 
@@ -37,14 +42,12 @@ class UnblockResult(NamedTuple):
         recheck_in: The seconds after which to check a key again, by key.
         locked: Keys locked by another transaction, which may not see the caller's changes.
         unknown: Keys that have no stored rule yet. See `sync_limit_rules()`.
-        unclaimed: Keys with a full burst of ready jobs. Claiming a job frees capacity.
     """
 
     jobs: list[tuple[str, QueuePosition]]
     recheck_in: dict[str, float]
     locked: list[str]
     unknown: list[str]
-    unclaimed: tuple[str, ...] = ()
 
 
 # Lock the limit rows by primary key, in key order, skipping locked rows. For each key that has a rule, return
@@ -67,12 +70,12 @@ ACTIVE_JOB_KEY = "j.state IN ('ready', 'running') AND j.limit_key"
 
 _SECONDS_SINCE_REFILL = "GREATEST(extract(epoch FROM statement_timestamp() - l.refilled_at), 0)"
 
-# The limits of the given keys with overrides applied, and their current tokens. Without a concurrency limit,
-# the burst caps the number of ready jobs. NULL means "no limit", and LEAST ignores it.
+# The limits of the given keys with overrides applied, and their unreserved tokens. NULL means "no limit", and
+# LEAST ignores it.
 EFFECTIVE_LIMITS = f"""
     rule AS MATERIALIZED (
-        SELECT l.key, r.concurrency, r.rate, r.burst, COALESCE(r.concurrency, r.burst) AS places,
-               LEAST(r.burst, l.tokens + r.rate * {_SECONDS_SINCE_REFILL}) AS tokens
+        SELECT l.key, r.concurrency, r.rate, r.burst, l.reserved_tokens,
+               LEAST(r.burst - LEAST(l.reserved_tokens, r.burst), l.tokens + r.rate * {_SECONDS_SINCE_REFILL}) AS tokens
         FROM django_pgqueue_limitstate AS l
         CROSS JOIN LATERAL (SELECT COALESCE(l.concurrency_override, l.concurrency), COALESCE(l.rate_override, l.rate),
                                    COALESCE(l.burst_override, l.burst, 1)) AS given (concurrency, rate, burst)
@@ -82,47 +85,54 @@ EFFECTIVE_LIMITS = f"""
     )
 """
 
-# How many jobs of each key may become ready. Active jobs are counted with pgqueue_job_limited, up to the
-# limit.
+# How many jobs of each key may become ready. `places` ignores the tokens: the concurrency caps the active jobs,
+# and the burst caps the ready jobs. Both are counted with pgqueue_job_limited, only if the key has that limit.
 _CAPACITY = f"""
     {EFFECTIVE_LIMITS}, capacity AS MATERIALIZED (
-        SELECT rule.key, rule.concurrency, rule.rate, rule.tokens, rule.places - held.count AS places,
-               GREATEST(LEAST(rule.places - held.count, floor(rule.tokens + 0.000001), {MAX_UNBLOCKED_PER_KEY}), 0)::int
-                   AS count
+        SELECT rule.key, rule.rate, rule.tokens, rule.reserved_tokens, ready.count AS ready, free.places,
+               rule.concurrency - active.count AS free_concurrency,
+               GREATEST(LEAST(free.places, floor(rule.tokens + 0.000001), {MAX_UNBLOCKED_PER_KEY}), 0)::int AS count
         FROM rule CROSS JOIN LATERAL (
             SELECT count(*) FROM (
-                SELECT FROM django_pgqueue_job AS j
-                WHERE {ACTIVE_JOB_KEY} = rule.key AND (rule.concurrency IS NOT NULL OR j.state = 'ready')
-                LIMIT LEAST(GREATEST(rule.places, 0), 1000000000)::bigint) AS counted
-        ) AS held
+                SELECT FROM django_pgqueue_job AS j WHERE {ACTIVE_JOB_KEY} = rule.key
+                LIMIT GREATEST(rule.concurrency, 0)) AS counted
+        ) AS active CROSS JOIN LATERAL (
+            SELECT count(*) FILTER (WHERE j.state = 'ready') FROM django_pgqueue_job AS j
+            WHERE {ACTIVE_JOB_KEY} = rule.key AND rule.rate IS NOT NULL
+        ) AS ready CROSS JOIN LATERAL (
+            SELECT LEAST(rule.concurrency - active.count, floor(rule.burst) - ready.count) AS places
+        ) AS free
     )
 """
 
-# Make the highest-priority blocked jobs ready and consume their tokens. LOCK_LIMITS must have locked the
+# Make the highest-priority blocked jobs ready and reserve their tokens. LOCK_LIMITS must have locked the
 # keys. Reads pgqueue_job_blocked in index order and locks the jobs with SKIP LOCKED.
 #
 # Returns one row per unblocked job, or one for a key without any. The second column is the seconds until the
-# key's next check, normally when its next token is due. It is 0 if MAX_UNBLOCKED_PER_KEY was reached or a
-# full burst is still unclaimed. It is NULL if no blocked jobs remain, an active job must finish first, or the
-# candidate jobs are locked.
+# key's next check, normally when its next token is due. It is 0 if MAX_UNBLOCKED_PER_KEY was reached. It is
+# NULL if no blocked jobs remain, an active job must first finish or be claimed, or the candidate jobs are locked.
 UNBLOCK_JOBS = f"""
     WITH {_CAPACITY}, picked AS MATERIALIZED (
         SELECT best.id, capacity.key FROM capacity CROSS JOIN LATERAL (
             SELECT j.id FROM django_pgqueue_job AS j WHERE {BLOCKED_JOB_KEY} = capacity.key
             ORDER BY (-j.priority), j.id LIMIT capacity.count FOR UPDATE SKIP LOCKED) AS best
         WHERE capacity.count > 0
-    ), spent AS (
-        UPDATE django_pgqueue_limitstate AS l SET tokens = capacity.tokens - p.count,
+    ), reserved AS (
+        UPDATE django_pgqueue_limitstate AS l
+        SET tokens = capacity.tokens - COALESCE(p.count, 0), reserved_tokens = capacity.ready + COALESCE(p.count, 0),
             refilled_at = statement_timestamp()
-        FROM (SELECT key, count(*) FROM picked GROUP BY key) AS p JOIN capacity ON capacity.key = p.key
-        WHERE l.key = p.key AND capacity.rate IS NOT NULL
+        FROM capacity LEFT JOIN (SELECT key, count(*) FROM picked GROUP BY key) AS p ON capacity.key = p.key
+        WHERE l.key = capacity.key AND capacity.rate IS NOT NULL
+          AND (p.count > 0 OR capacity.reserved_tokens <> capacity.ready)
     ), unblocked AS (
-        UPDATE django_pgqueue_job AS j SET state = 'ready'
+        UPDATE django_pgqueue_job AS j
+        SET state = 'ready',
+            rate_limited = NULLIF(j.limit_key = ANY (ARRAY(SELECT key FROM rule WHERE rate IS NOT NULL)), false)
         WHERE j.id = ANY (ARRAY(SELECT id FROM picked)) AND j.state = 'blocked'
         RETURNING j.id, j.priority, j.queue, j.limit_key
     )
     SELECT capacity.key,
-           CASE WHEN capacity.concurrency IS NOT NULL AND capacity.places <= capacity.count
+           CASE WHEN capacity.places <= 0 OR capacity.free_concurrency <= capacity.count
                      OR capacity.count > 0 AND unblocked.id IS NULL OR NOT EXISTS (
                          SELECT FROM django_pgqueue_job AS j
                              WHERE {BLOCKED_JOB_KEY} = capacity.key OFFSET capacity.count) THEN NULL
@@ -146,13 +156,9 @@ def unblock_jobs(keys: Sequence[str], *, using: str) -> UnblockResult:
     rows = fetch_all(UNBLOCK_JOBS, {"keys": acquired_keys}, using) if acquired_keys else []
     jobs: list[tuple[str, QueuePosition]] = []
     recheck_in: dict[str, float] = {}
-    unclaimed: list[str] = []
     for key, seconds, queue, priority, job_id in rows:
         if job_id is not None:
             jobs.append((queue, (priority, job_id)))
-        elif seconds == 0:
-            unclaimed.append(key)
-            continue
         if seconds is not None:
             recheck_in[key] = seconds
     return UnblockResult(
@@ -160,8 +166,12 @@ def unblock_jobs(keys: Sequence[str], *, using: str) -> UnblockResult:
         recheck_in=recheck_in,
         locked=[key for key, is_acquired in lock_results.items() if not is_acquired],
         unknown=[key for key in keys if key not in lock_results],
-        unclaimed=tuple(unclaimed),
     )
+
+
+def get_rate_limit_keys(leases: Iterable[Lease]) -> set[str]:
+    """Return the keys of the rate limits to check after claiming these jobs, so that their buckets refill."""
+    return {lease.limit_key for lease in leases if lease.rate_limited and lease.limit_key is not None}
 
 
 # The next keys with blocked jobs. A loose index scan of pgqueue_job_blocked, with one probe per key and no
@@ -286,8 +296,11 @@ PAGE_SIZE = 500
 PAUSE_SECONDS = 0.05
 FULL_PAUSE_SECONDS = 0.2
 
-# The given keys that have capacity. Takes no locks, so UNBLOCK_JOBS checks again.
-KEYS_WITH_CAPACITY = f"WITH {_CAPACITY} SELECT key FROM capacity WHERE count > 0"
+# The given keys that have capacity, or reservations that keep their bucket from refilling although the jobs
+# are no longer ready. Takes no locks, so UNBLOCK_JOBS checks again.
+KEYS_WITH_CAPACITY = f"""
+    WITH {_CAPACITY} SELECT key FROM capacity WHERE count > 0 OR rate IS NOT NULL AND reserved_tokens > ready
+"""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -384,9 +397,6 @@ class LimitStatePruner:
 # The backoff range for retrying a locked key. The delay grows because other clients may hold long locks.
 MIN_LOCK_RETRY_SECONDS = 0.005
 MAX_LOCK_RETRY_SECONDS = 0.5
-# How long to keep polling a key whose burst is unclaimed. No worker may serve its queue, so BlockedJobScanner
-# handles it after that.
-UNCLAIMED_SECONDS = 2.0
 RULE_RETRY_SECONDS = 0.25
 ERROR_RETRY_SECONDS = 60.0
 # With --batch, the worker waits this long for a rate limit token. Jobs that need longer count as scheduled.
@@ -410,7 +420,7 @@ class LimitUnblocker:
         # A heap over `_check_times`. Entries that no longer match it are stale.
         self._check_heap: list[tuple[float, str]] = []
         self._locked: set[str] = set()  # Keys that were locked at their last check.
-        self._retrying_since: dict[str, float] = {}  # When each key was first found locked or unclaimed.
+        self._retrying_since: dict[str, float] = {}  # When each key was first found locked.
         self._failed_keys: set[str] = set()  # Keys whose last check raised a database error.
         self._unsynced_keys: set[str] = set()  # Keys whose rule may have changed.
         self._shutdown_deadline: float | None = None
@@ -461,17 +471,14 @@ class LimitUnblocker:
         self._locked.difference_update(keys)
         self._locked.update(result.locked)
         self._failed_keys.difference_update(keys)
-        for key in set(keys).difference(result.locked, result.unclaimed):
+        for key in set(keys).difference(result.locked):
             self._retrying_since.pop(key, None)
         now = time.monotonic()
-        for key in (*result.locked, *result.unclaimed):
+        for key in result.locked:
             waited = now - self._retrying_since.setdefault(key, now)
-            if key in result.locked or waited < UNCLAIMED_SECONDS:
-                self._schedule_limit_check(
-                    min(max(waited / 4, MIN_LOCK_RETRY_SECONDS), MAX_LOCK_RETRY_SECONDS), key
-                )
-            else:
-                del self._retrying_since[key]
+            self._schedule_limit_check(
+                min(max(waited / 4, MIN_LOCK_RETRY_SECONDS), MAX_LOCK_RETRY_SECONDS), key
+            )
         for key, seconds in result.recheck_in.items():
             self._schedule_limit_check(seconds, key)
         # A key that is still unknown after a sync has no blocked job to copy a rule from, so it is dropped.

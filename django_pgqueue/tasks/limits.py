@@ -5,11 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
+from math import ceil
 from typing import Any, NamedTuple
 
 from ..compat import InvalidTask
 from ..constants import BURST, LIMIT_CONCURRENCY, MAX_LIMIT_KEY, RATE_COUNT, RATE_PER, Bound
 from .arguments import KeyRule, build_unique_or_limit_key
+
+# The default burst covers this period, so that a worker that checks a limit slightly late loses no starts.
+DEFAULT_BURST_PERIOD = timedelta(milliseconds=50)
 
 # The Limit of each task that declares one, by task path.
 _SHARED_LIMITS: dict[str, Limit] = {}
@@ -22,7 +26,8 @@ class Rate:
     Args:
         count: The number of jobs that can start per period. Must be at least 1.
         per: The length of the period, as a `timedelta`.
-        burst: The number of jobs that can start together after an idle period.
+        burst: The number of jobs that can start together after an idle period. Defaults to the number that
+            the rate allows in 50 milliseconds, rounded up, which is 1 for rates up to 20 per second.
 
     Raises:
         TypeError: If `count` or `burst` is not an integer, or `per` is not a `timedelta`.
@@ -36,11 +41,10 @@ class Rate:
 
     count: int
     per: timedelta = timedelta(seconds=1)
-    burst: int = 1
+    burst: int | None = None
 
     def __post_init__(self) -> None:
         _check_integer("Rate count", self.count, RATE_COUNT)
-        _check_integer("Rate burst", self.burst, BURST)
         if not isinstance(self.per, timedelta):
             raise TypeError(
                 f"Rate(per=…) must be a datetime.timedelta, not {self.per!r}. For example, use timedelta(minutes=1)."
@@ -49,6 +53,10 @@ class Rate:
             raise ValueError(
                 f"Rate(per=…) must be between {RATE_PER.minimum} and {RATE_PER.maximum}, not {self.per}"
             )
+        if self.burst is None:
+            burst = ceil(self.count * DEFAULT_BURST_PERIOD / self.per)
+            object.__setattr__(self, "burst", min(burst, BURST.maximum))
+        _check_integer("Rate burst", self.burst, BURST)
 
     @property
     def per_second(self) -> float:
@@ -127,7 +135,7 @@ def get_limit_rule(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) ->
             f"The limit key of {task.name}, {key[:60]!r}…, has {len(key)} characters including the task's path."
             f" The maximum is {MAX_LIMIT_KEY}. Shorten the key, or use limit=Limit(…), which does not add the path."
         )
-    return LimitRule(key, concurrency, rate and rate.per_second, rate and float(rate.burst))
+    return LimitRule(key, concurrency, rate and rate.per_second, rate and rate.burst)
 
 
 def check_concurrency_and_rate(concurrency: object, rate: object) -> None:

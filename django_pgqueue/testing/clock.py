@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Self
 
 from django.db import connections, transaction
 from django.db.models import F, Max, QuerySet
-from django.db.models.functions import Now
+from django.db.models.functions import Least, Now
 from django.utils import timezone
 
 from ..conf import backend_aliases, get_backend_queues
@@ -318,12 +318,14 @@ def resolve_all_dependents(using: str) -> bool:
 
 
 # Add tokens for the simulated time, and freeze the token bucket by moving `refilled_at` into the future.
-# Otherwise, the number of jobs that a rate limit allows would depend on the speed of the machine.
+# Otherwise, the number of jobs that a rate limit allows would depend on the speed of the machine. Jobs start
+# at the simulated time at which they are unblocked, so no tokens stay reserved.
 _ADVANCE_RATE_CLOCK_SQL = """
     UPDATE django_pgqueue_limitstate
     SET refilled_at = statement_timestamp() + interval '1 year', tokens = tokens + COALESCE(rate_override, rate) * (
         %(seconds)s + CASE WHEN %(is_first)s
-            THEN GREATEST(extract(epoch FROM statement_timestamp() - refilled_at), 0) ELSE 0 END)
+            THEN GREATEST(extract(epoch FROM statement_timestamp() - refilled_at), 0) ELSE 0 END),
+        reserved_tokens = 0
     WHERE key = %(key)s AND COALESCE(rate_override, rate) IS NOT NULL
 """
 _MIN_TOKEN_DELAY = timedelta(microseconds=1)
@@ -371,10 +373,8 @@ class LimitSimulator:
 
     def close(self) -> None:
         """End the simulation, so that the rate limits follow the real clock again."""
-        stopped = LimitState.objects.using(self._using).filter(
-            key__in=self._checked_at, refilled_at__gt=Now()
-        )
-        stopped.update(refilled_at=Now())
+        limits = LimitState.objects.using(self._using).filter(key__in=self._checked_at)
+        limits.update(refilled_at=Least("refilled_at", Now()), reserved_tokens=0)
 
 
 def get_queue_pauses(*, using: str) -> QueuePauses:

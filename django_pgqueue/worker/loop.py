@@ -25,7 +25,7 @@ from ..jobs.reporting import needs_task_started_signal
 from ..log import log_extra, logger
 from ..maintenance.expire import ExhaustedJobFinalizer
 from ..maintenance.promote import JobPromoter
-from ..policies.limits import LimitUnblocker
+from ..policies.limits import LimitUnblocker, get_rate_limit_keys
 from ..policies.schedules import Scheduler
 from ..policies.workflows import WorkflowScanner
 from .claimer import MAX_PREFETCH_WAIT_SECONDS, Claimer, ClaimSize, WorkerCapacity
@@ -40,6 +40,7 @@ from .service import OutageTracker, ServiceThread
 
 # Bounds on the wait between iterations.
 MIN_POLL_SECONDS = 0.005
+MIN_LIMIT_WAIT_SECONDS = 0.001
 MAX_POLL_SECONDS_WITH_TIMEOUTS = 0.25
 MAX_POLL_SECONDS_WITH_LOCKED_ROWS = 0.25
 
@@ -240,7 +241,11 @@ class WorkerLoop:
         self._capacity.wait_for_more_outcomes(self._stopping)
         if self._is_finished():
             return
-        if self.listener.wait(self._poll.seconds) and not self.listener.has_pending_input:
+        seconds = self._poll.seconds
+        if not self._outage.is_active and (recheck_in := self._limits.recheck_in) is not None:
+            # No jitter applies, because a late check lowers the rate that a small token bucket delivers.
+            seconds = min(seconds, max(recheck_in, MIN_LIMIT_WAIT_SECONDS))
+        if self.listener.wait(seconds) and not self.listener.has_pending_input:
             self._poll.reset()  # Another thread woke the loop, and may soon have more work.
 
     # The steps of _run_iteration(), in order.
@@ -337,7 +342,12 @@ class WorkerLoop:
         leases: list[Lease] = []
         with self._suppress_lock_errors():
             leases = self._claimer.reclaimer.reclaim(self._get_claim_size())
-        self._start_jobs(leases, sent_at)
+        self._start_jobs([lease for lease in leases if not lease.rate_limited], sent_at)
+        # Releasing a rate-limited job blocks it until its limit allows another start.
+        rate_limited = [lease for lease in leases if lease.rate_limited]
+        self._claimer.record_committed_claims(rate_limited)
+        for job in self._register_leases(rate_limited, sent_at):
+            self._registry.submit_outcome(job, AttemptOutcome.released(job.lease))
         if not self._claimer.reclaimer.has_reclaimable_jobs:
             self.service.wakeup.set()  # Ready jobs can be claimed again.
         return bool(leases)
@@ -356,7 +366,6 @@ class WorkerLoop:
                 self._graceful_shutdown.get_seconds_until_timeout(MIN_POLL_SECONDS),
                 self._cancellations.retry_delay,
                 self._claimer.retry_delay,
-                self._limits.recheck_in,
                 None if self._stopping.is_set() else self._claimer.reclaimer.seconds_until_grace_period_ends,
             )
 
@@ -400,10 +409,11 @@ class WorkerLoop:
         if not leases:
             return
         if any(map(self._claimer.requires_free_slot, leases)):
-            # Last attempts and jobs of limited queues start first. They usually come in runs, during which a large
+            # Jobs that were claimed for a free slot start first. They usually come in runs, during which a large
             # prefetch would lock many rows only to leave them unclaimed.
             leases = sorted(leases, key=self._claimer.requires_free_slot, reverse=True)
             self._capacity.reset_prefetch()
+            self._limits.request_unblock(get_rate_limit_keys(leases))
         self._claimer.record_committed_claims(leases)
         self._executor.should_report_start = needs_task_started_signal()
         self._pool.submit(self._register_leases(leases, sent_at))

@@ -232,6 +232,7 @@ def test_rate_limit_allows_burst_then_one_job_per_token():
         advance_time(HOUR)
         assert len(run_unblock("key").jobs) == 1
     Job.objects.filter(state="ready").update(state="done")
+    assert run_unblock("key").jobs == []
     advance_time(1000 * HOUR)
     assert len(run_unblock("key").jobs) == 3  # Tokens never exceed the burst size.
 
@@ -248,18 +249,67 @@ def test_rate_limit_does_not_drift_over_an_hour():
     started = len(run_unblock("key").jobs)
     assert started == 100
     for _ in range(60):
-        claim.claim(worker="A", limit=100)  # Unclaimed ready jobs count toward the burst.
+        claim.claim(worker="A", limit=100)
+        started += len(run_unblock("key", rules=False).jobs)  # Workers check a rate limit after each claim.
         advance_time(MINUTE)
         started += len(run_unblock("key", rules=False).jobs)
     assert started == 100 + 6000
 
 
-def test_rate_limit_keeps_number_of_ready_jobs_within_burst_size():
-    create_blocked_jobs(20, rate=1000.0, burst=4)
+@pytest.mark.parametrize("concurrency", [None, 10])
+def test_only_one_burst_starts_after_ready_jobs_have_waited_for_a_worker(concurrency):
+    create_blocked_jobs(20, concurrency=concurrency, rate=1 / 3600, burst=4)
     for _ in range(5):
         run_unblock("key")
-        advance_time(HOUR)
-    assert len(get_ready_ids()) == 4
+        advance_time(10 * HOUR)
+    assert len(claim.claim(worker="A", limit=20)) == 4
+    assert run_unblock("key").jobs == []
+    advance_time(HOUR)
+    assert len(run_unblock("key").jobs) == 1
+
+
+@pytest.mark.parametrize("is_override", [False, True])
+def test_rate_limited_jobs_are_not_prefetched(is_override):
+    if is_override:
+        operations.set_limit("key", rate=Rate(1, burst=5))
+    create_blocked_jobs(5, concurrency=5, rate=None if is_override else 1, burst=5)
+    run_unblock("key")
+    assert len(claim.claim(worker="A", limit=5, free_slots=2)) == 2
+
+
+@pytest.mark.parametrize(
+    ("end_claim", "attempts"),
+    [
+        pytest.param(lambda lease: consumer.release(lease, started=True), 0, id="release"),
+        pytest.param(lambda lease: consumer.fail(lease, ValueError(), delay=timedelta(0)), 1, id="retry"),
+        pytest.param(lambda lease: operations.revoke_lease(lease.job_id, generation=1), 1, id="revoke"),
+        pytest.param(lambda lease: consumer.reclaim(worker="B"), 1, id="consumer reclaim"),
+        pytest.param(lambda lease: run_worker(), 1, id="worker reclaim"),
+    ],
+)
+def test_rate_limited_job_needs_a_new_token_to_start_again(end_claim, attempts):
+    (job_id,) = create_blocked_jobs(rate=1 / 3600, burst=1, task=rated.module_path)
+    run_unblock("key")
+    lease = claim_one()
+    expire(job_id)
+    end_claim(lease)
+    run_unblock("key")
+    assert Job.objects.values_list("state", "attempts").get() == ("blocked", attempts)
+    advance_time(HOUR)
+    assert len(run_unblock("key").jobs) == 1
+
+
+def test_scan_finds_rate_limit_that_was_not_checked_after_a_claim():
+    create_blocked_jobs(2, rate=1 / 3600, burst=1)
+    run_unblock("key")
+    scanner = BlockedJobScanner(using="default", on_capacity=lambda keys: None)
+    assert scanner.run_once() == 0
+    claim_one()
+    assert scanner.run_once() == 1
+
+
+def test_default_burst_is_50_milliseconds_of_the_rate_rounded_up():
+    assert [Rate(count).burst for count in (1, 20, 21, 100)] == [1, 1, 2, 5]
 
 
 def test_concurrency_and_rate_limits_apply_together():
@@ -316,6 +366,7 @@ def test_rate_limit_recovers_after_clock_is_set_back():
     create_blocked_jobs(2, rate=1 / 60, burst=1)
     assert len(run_unblock("key").jobs) == 1
     claim.claim(worker="A")
+    assert run_unblock("key").jobs == []
     advance_time(-2 * HOUR)
     LimitStatePruner(using="default").run_once()
     advance_time(MINUTE)

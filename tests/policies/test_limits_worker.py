@@ -92,9 +92,9 @@ def test_exhausted_rate_limit_schedules_a_single_recheck() -> None:
     for _ in range(4):
         unblocker.request_unblock(["key"], is_new=True)
         dispatch(unblocker)
+        Job.objects.filter(state="ready").update(state="done")
     assert 3000 < unblocker.recheck_in <= 3600
     LimitState.objects.update(tokens=1)
-    Job.objects.filter(state="ready").update(state="done")
     Job.objects.filter(state="blocked").update(state="cancelled")
     unblocker.request_unblock(["key"])
     dispatch(unblocker)
@@ -142,7 +142,7 @@ def test_locked_limit_key_is_retried_with_backoff(clock: SimpleNamespace) -> Non
     assert unblocker.recheck_in is None
 
 
-def test_limit_rechecks_slow_down_then_stop_if_nobody_claims_ready_jobs(
+def test_limit_rechecks_stop_if_nobody_claims_ready_jobs(
     clock: SimpleNamespace,
 ) -> None:
     """A rate-limited key in a paused queue has tokens, but must not keep workers in a busy loop."""
@@ -151,12 +151,12 @@ def test_limit_rechecks_slow_down_then_stop_if_nobody_claims_ready_jobs(
     unblocker = LimitUnblocker(using="default")
     unblocker.request_unblock(["key"], is_new=True)
     assert len(dispatch(unblocker).jobs) == 1
-    LimitState.objects.update(tokens=1)
-    pauses = collect_retry_delays(unblocker, clock, 50)
-    assert len(pauses) < 50
-    assert sum(pauses) > limits.UNCLAIMED_SECONDS
+    assert len(collect_retry_delays(unblocker, clock, 50)) == 1
     claim_one()
     unblocker.request_unblock(["key"])
+    dispatch(unblocker)
+    clock.now += unblocker.recheck_in
+    LimitState.objects.update(tokens=1)
     assert len(dispatch(unblocker).jobs) == 1
 
 

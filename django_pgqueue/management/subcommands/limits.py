@@ -74,9 +74,8 @@ class Command(QueueCommand):
         add("--rate", metavar="N/PERIOD", help="The maximum start rate, such as 100/m, 5/s or 20/15m.")
         add(
             "--burst",
-            default=1,
             metavar="N",
-            help="With --rate, the number of jobs that may start together (default: 1).",
+            help="With --rate, the number of jobs that may start together (default: 50 ms of the rate, rounded up).",
         )
 
         action = actions.add(
@@ -161,14 +160,14 @@ def _set_limit_override(options: dict[str, Any], *, by: str, using: str) -> None
         raise usage_error(str(error)) from None
 
 
-def _parse_rate(text: str, burst: str) -> Rate:
+def _parse_rate(text: str, burst: str | None) -> Rate:
     count, slash, period = text.partition("/")
     if not slash or not count.isdecimal():
         raise usage_error(f"--rate must be N/PERIOD, such as 100/m, 5/s or 20/15m, got {text!r}.")
     return Rate(
         int(count),
         per=parse_duration("--rate", period if period[:1].isdecimal() else f"1{period}"),
-        burst=parse_integer("--burst", burst, BURST),
+        burst=None if burst is None else parse_integer("--burst", burst, BURST),
     )
 
 
