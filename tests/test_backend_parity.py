@@ -13,6 +13,7 @@ import pathlib
 import types
 import uuid
 from collections.abc import Callable
+from importlib import import_module
 from typing import Any
 
 import pytest
@@ -22,7 +23,6 @@ from django.db import connections, models, transaction
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy
 
-from django_pgqueue import task
 from django_pgqueue.compat import TASKS_PACKAGE, TaskResultStatus
 from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.models import Job
@@ -32,6 +32,7 @@ pytestmark = pytest.mark.compat
 
 PGQUEUE_BACKEND = "django_pgqueue.backend.PgQueueBackend"
 IMMEDIATE = f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend"
+task = import_module(TASKS_PACKAGE).task  # django_pgqueue.task accepts more types than Django does.
 NUL = chr(0)
 Point = collections.namedtuple("Point", "x y")
 
@@ -93,7 +94,7 @@ VALUES: dict[str, Callable[[], Any]] = {
 }
 
 
-@task(max_attempts=1)
+@task
 def accept_anything(*args: Any, **kwargs: Any) -> None:
     """Accept any arguments and do nothing."""
 

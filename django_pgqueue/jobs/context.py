@@ -5,7 +5,6 @@ Its `once()` method saves the result of an external side effect, so that later a
 
 from __future__ import annotations
 
-import json
 import threading
 import uuid
 from collections.abc import Callable, Coroutine, Iterator, Mapping
@@ -23,7 +22,7 @@ from ..compat import TaskContext, TaskResult
 from ..constants import MAX_EFFECT_KEY, Action
 from ..db.errors import retry_conflicts
 from ..exceptions import JobCancelled, LeaseLost
-from ..serialization import decode_headers, encode_result, from_tagged_json
+from ..serialization import decode_headers, decode_result, encode_result, from_tagged_json
 from .fence import (
     Completion,
     TransactionBlock,
@@ -414,11 +413,10 @@ def save_side_effect_result(claimed_job: ClaimedJob, key: str, value: Any) -> An
     value is not JSON-serializable, in which case a retry repeats the side effect.
     """
     text = encode_result(value, extended_types=claimed_job.run.extended_types)
-    result = None if text is None else json.loads(text)
 
     def save() -> None:
         with fenced_atomic(claimed_job, Action.EFFECT):
-            get_job_store(claimed_job).save_effect(claimed_job, key, result)
+            get_job_store(claimed_job).save_effect(claimed_job, key, text)
 
     retry_conflicts(save)
-    return from_tagged_json(result)
+    return decode_result(text)

@@ -15,7 +15,8 @@ from typing import Any
 
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.models import DurationField, FilteredRelation, Q, Value
+from django.db.models import DurationField, FilteredRelation, JSONField, Q, Value
+from django.db.models.functions import Cast
 from psycopg.errors import DivisionByZero, InvalidSqlStatementName
 from psycopg.pq import Escaping, TransactionStatus
 from psycopg.rows import tuple_row
@@ -108,11 +109,14 @@ class JobStore:
                 )
         return [found[job_id][1] if job_id in found else None for job_id, _ in dependencies]
 
-    def save_effect(self, claimed_job: ClaimedJob, key: str, result: Any) -> None:
+    def save_effect(self, claimed_job: ClaimedJob, key: str, result_json: str | None) -> None:
         """Save the result of a `JobContext.once()` call in the current transaction."""
         lease = claimed_job.lease
         Effect.objects.using(claimed_job.using).create(
-            job_id=lease.job_id, key=key, generation=lease.generation, result=result
+            job_id=lease.job_id,
+            key=key,
+            generation=lease.generation,
+            result=Cast(Value(result_json), JSONField()),
         )
 
 

@@ -494,9 +494,9 @@ class MemoryJobStore(JobStore):
         effects = _get_claimed_job(claimed_job).effects
         return key in effects, effects.get(key), not claimed_job.run.completed
 
-    def save_effect(self, claimed_job: ClaimedJob, key: str, result: Any) -> None:
+    def save_effect(self, claimed_job: ClaimedJob, key: str, result_json: str | None) -> None:
         """Save the result of a `JobContext.once()` call, so that a retry does not repeat the call."""
-        _get_claimed_job(claimed_job).effects[key] = result
+        _get_claimed_job(claimed_job).effects[key] = json.loads(result_json or "null")
 
 
 def _get_claimed_job(claimed_job: ClaimedJob) -> MemoryJob:
