@@ -20,9 +20,9 @@ from wagtail.documents.models import Document  # noqa: E402
 from wagtail.images.models import Image  # noqa: E402
 from wagtail.models import Page, ReferenceIndex  # noqa: E402
 from wagtail.test.utils.form_data import querydict_from_html  # noqa: E402
+from waiting import until  # noqa: E402  # A copy of testproject.lab.waiting.
 
 from django_pgqueue.models import Failure, Job, Rejection  # noqa: E402
-from testproject.lab.waiting import until  # noqa: E402
 
 DELETES_FILE = "wagtail.tasks.delete_file_from_storage_task"
 UNFINISHED_STATES = ("scheduled", "ready", "running")
