@@ -38,6 +38,34 @@ RetentionOption = timedelta | None | Mapping[str, timedelta | None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Thresholds:
+    """The thresholds at which `overview()` reports a problem.
+
+    Args:
+        behind_after: How long a job can be due before its queue is `behind`, or before an `unserved` queue
+            becomes critical. A queue is `stuck` if a lease has been expired for this long.
+        stuck_after: A queue is `stuck` if a job has been due for this long and no job was claimed in that
+            time, although a worker has free slots.
+        running_after: How long one attempt of a job can run before it causes a warning.
+        blocked_after: How long a job can wait for a concurrency limit without a warning, if the same jobs
+            occupy the limit throughout that time.
+        overdue_after: How long a schedule can be overdue before it causes a critical problem.
+        failed_run_after: How long after a schedule's latest job has failed permanently the warning starts.
+        snapshot_after: How long a database snapshot can be held before it causes a warning.
+        failures: The number of failures in one hour, with the same task and cause, that causes a warning.
+    """
+
+    behind_after: timedelta = timedelta(minutes=1)
+    stuck_after: timedelta = timedelta(minutes=5)
+    running_after: timedelta = timedelta(hours=1)
+    blocked_after: timedelta = timedelta(minutes=10)
+    overdue_after: timedelta = timedelta(minutes=1)
+    failed_run_after: timedelta = timedelta(0)
+    snapshot_after: timedelta = timedelta(minutes=10)
+    failures: int = 10
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
     """The validated contents of `TASKS[alias]["OPTIONS"]`, with lowercase names.
 
@@ -73,6 +101,9 @@ class Options:
     keep_failed: RetentionOption = constants.KEEP_FAILED.default
     #: Like `KEEP_DONE`, for cancelled jobs, including jobs that expired before starting.
     keep_cancelled: RetentionOption = constants.KEEP_CANCELLED.default
+    #: When the admin, the commands and the metrics report a problem: a dictionary of `Thresholds` arguments, such
+    #: as `{"running_after": timedelta(hours=6)}`. The first backend that sets this option decides for all backends.
+    health_thresholds: Mapping[str, Any] | None = None
     #: The maximum duration of an attempt, or `None` for no limit.
     timeout: timedelta | None = constants.TIMEOUT.default
     #: How long a job may clean up after its timeout, before the worker terminates it. With zero, the job is
@@ -122,6 +153,8 @@ class Options:
                 yield from _iter_duration_errors(name.upper(), value, bound)
         for name, bound in _RETENTION_OPTIONS.items():
             yield from _iter_retention_errors(name.upper(), getattr(self, name), bound)
+        if self.health_thresholds is not None:
+            yield from _iter_threshold_errors(self.health_thresholds)
         if self.heartbeat_interval is not None and self.heartbeat_interval * 2 > self.lease:
             yield (
                 f"HEARTBEAT_INTERVAL ({self.heartbeat_interval}) must be at most half of LEASE ({self.lease}), "
@@ -164,6 +197,42 @@ def _iter_retention_errors(name: str, value: object, bound: constants.Bound) -> 
             yield from _iter_duration_errors(
                 f"{name}[{queue!r}]" if by_queue is value else name, retention, bound
             )
+
+
+def _iter_threshold_errors(thresholds: object) -> Iterator[str]:
+    if not isinstance(thresholds, Mapping):
+        yield f"HEALTH_THRESHOLDS must be a dict, not {thresholds!r}"
+        return
+    names = [item.name for item in fields(Thresholds)]
+    for name, value in thresholds.items():
+        if name not in names:
+            yield f"HEALTH_THRESHOLDS has the unknown key {name!r}; the keys are {', '.join(names)}"
+        elif name != "failures":
+            yield from _iter_duration_errors(
+                f"HEALTH_THRESHOLDS[{name!r}]", value, constants.HEALTH_THRESHOLD
+            )
+        elif type(value) is not int or value < 1:
+            yield f"HEALTH_THRESHOLDS['failures'] must be a positive integer, not {value!r}"
+
+
+def iter_valid_backend_options() -> Iterator[Options]:
+    """Yield the options of each queue backend, skipping invalid ones so that monitoring remains available.
+
+    A system check reports the invalid options.
+    """
+    for alias in backend_aliases():
+        try:
+            yield read_options(alias, raw_options(alias))
+        except ImproperlyConfigured:
+            continue
+
+
+def get_health_thresholds() -> Thresholds:
+    """Return the thresholds of the first backend that sets HEALTH_THRESHOLDS, or the default thresholds."""
+    for options in iter_valid_backend_options():
+        if options.health_thresholds is not None:
+            return Thresholds(**options.health_thresholds)
+    return Thresholds()
 
 
 def read_options(alias: str, raw: Mapping[str, Any]) -> Options:

@@ -21,7 +21,7 @@ from ..db.routing import queue_database
 from ..formatting import format_duration
 from ..models import Job, Worker
 from ..monitoring.history import LastArrayItem
-from ..monitoring.status import WorkerHealth, classify_worker_health
+from ..monitoring.status import WorkerHealth, classify_worker_health, describe_served_queues
 from ..operations.workers import drain_worker, get_drain_message
 from . import confirmation, display
 from .base import ReadOnlyAdmin
@@ -61,7 +61,7 @@ def uptime(worker: Any) -> str:
 @admin.display(description=gettext_lazy("queues"))
 def queues(worker: Any) -> str:
     """Show the names of the queues from which the worker takes jobs."""
-    return display.truncate(", ".join(map(str, worker.queues or [])), 200) or _("all queues")
+    return display.truncate(describe_served_queues(worker.queues or (), worker.excluded or ()), 200)
 
 
 @admin.action(permissions=["drain"], description=gettext_lazy("Drain selected workers"))

@@ -266,25 +266,27 @@ def set_short_lock_timeout(alias: str) -> None:
         cursor.execute("SELECT set_config('lock_timeout', %s, true)", [LOCK_TIMEOUT_MILLISECONDS])
 
 
-# Also disable JIT, because compiling a large statement can take longer than the timeout.
-_SET_STATEMENT_TIMEOUT = "SELECT set_config('statement_timeout', %s, true), set_config('jit', 'off', true)"
+_SET_STATEMENT_TIMEOUT = "SELECT set_config('statement_timeout', %s, true), set_config('jit', %s, true)"
 
 
 @contextmanager
 def atomic_with_statement_timeout(alias: str, limit: timedelta) -> Iterator[None]:
     """Run an atomic block in which each statement, including its lock waits, times out after `limit`.
 
-    A stricter existing timeout is kept. The previous timeout is restored for any enclosing transaction.
+    A stricter existing timeout is kept. JIT is disabled, because compiling a large statement can take longer
+    than the timeout. Both settings are restored for any enclosing transaction.
     """
     milliseconds = max(int(limit / timedelta(milliseconds=1)), 1)
     with transaction.atomic(using=alias):
         with connections[alias].cursor() as cursor:
-            cursor.execute("SELECT setting::int FROM pg_settings WHERE name = 'statement_timeout'")
-            (before,) = cursor.fetchone()
-            cursor.execute(_SET_STATEMENT_TIMEOUT, [str(min(before or milliseconds, milliseconds))])
+            cursor.execute(
+                "SELECT setting::int, current_setting('jit') FROM pg_settings WHERE name = 'statement_timeout'"
+            )
+            timeout, jit = cursor.fetchone()
+            cursor.execute(_SET_STATEMENT_TIMEOUT, [str(min(timeout or milliseconds, milliseconds)), "off"])
         yield
         with connections[alias].cursor() as cursor:  # After an error, the rollback restores the setting.
-            cursor.execute(_SET_STATEMENT_TIMEOUT, [str(before)])
+            cursor.execute(_SET_STATEMENT_TIMEOUT, [str(timeout), jit])
 
 
 @contextmanager
@@ -292,8 +294,14 @@ def atomic_without_jit(alias: str) -> Iterator[None]:
     """Run an atomic block with PostgreSQL's JIT disabled. Compiling a large statement can take seconds."""
     with transaction.atomic(using=alias):
         with connections[alias].cursor() as cursor:
-            cursor.execute("SELECT set_config('jit', 'off', true)")
+            cursor.execute("SHOW jit")
+            (jit,) = cursor.fetchone()
+            if jit == "on":
+                cursor.execute("SELECT set_config('jit', 'off', true)")
         yield
+        if jit == "on":  # Otherwise, JIT would stay disabled in an enclosing transaction.
+            with connections[alias].cursor() as cursor:
+                cursor.execute("SELECT set_config('jit', 'on', true)")
 
 
 @contextmanager

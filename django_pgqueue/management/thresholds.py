@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import timedelta
 from queue import Empty, SimpleQueue
 from threading import Thread
@@ -12,10 +13,10 @@ from typing import Any
 from django.core.management.base import CommandParser
 from django.utils import translation
 
+from ..conf import Thresholds, get_health_thresholds
 from ..constants import FAILURE_THRESHOLD, HEALTH_THRESHOLD, STATUS_TIMEOUT
 from ..db.connections import atomic_with_statement_timeout, close_all_connections, use_dedicated_connection
 from ..db.sessions import shut_down_socket
-from ..monitoring.health import Thresholds
 from ..monitoring.overview import Overview, overview
 from .base import add_database_option, parse_integer, parse_seconds
 
@@ -23,6 +24,10 @@ from .base import add_database_option, parse_integer, parse_seconds
 _DURATION_OPTIONS = {
     "behind_after": "Report a queue as behind when a job has been due for this long",
     "stuck_after": "Report a queue as stuck when a job has been due, and none has been claimed, for this long",
+    "running_after": "Warn when one attempt of a job has been running for this long",
+    "blocked_after": "Warn when a job has been blocked, and the same jobs have occupied its limit, for this long",
+    "overdue_after": "Report a critical problem when a schedule has been overdue for this long",
+    "failed_run_after": "Warn when a schedule's latest job failed at least this long ago",
     "snapshot_after": "Warn when a database snapshot has held back VACUUM for this long",
 }
 
@@ -37,31 +42,32 @@ def add_health_check_options(parser: CommandParser) -> None:
         help="The maximum time to wait for the database (default: %(default)g).",
     )
     defaults = Thresholds()
-    add = parser.add_argument_group("thresholds").add_argument
+    add = parser.add_argument_group(
+        "thresholds", "These options override HEALTH_THRESHOLDS in the settings."
+    ).add_argument
     for name, help_text in _DURATION_OPTIONS.items():
         add(
             _field_name_to_cli_flag(name),
-            default=getattr(defaults, name).total_seconds(),
             metavar="SECONDS",
-            help=f"{help_text} (default: %(default)g).",
+            help=f"{help_text} (default: {getattr(defaults, name).total_seconds():g}).",
         )
     add(
         "--failures",
-        default=defaults.failures,
         metavar="N",
-        help="Warn when a task fails N times in an hour with the same type of error (default: %(default)s).",
+        help=f"Warn when a task fails N times in an hour with the same type of error (default: {defaults.failures}).",
     )
 
 
 def parse_thresholds(options: dict[str, Any]) -> Thresholds:
-    """Return the thresholds set by the options, or raise a usage error."""
-    durations = {
+    """Return the configured thresholds with the command's options applied, or raise a usage error."""
+    overrides: dict[str, Any] = {
         name: parse_seconds(_field_name_to_cli_flag(name), options[name], HEALTH_THRESHOLD)
         for name in _DURATION_OPTIONS
+        if options[name] is not None
     }
-    return Thresholds(
-        **durations, failures=parse_integer("--failures", options["failures"], FAILURE_THRESHOLD)
-    )
+    if options["failures"] is not None:
+        overrides["failures"] = parse_integer("--failures", options["failures"], FAILURE_THRESHOLD)
+    return replace(get_health_thresholds(), **overrides)
 
 
 def fetch_overview(

@@ -44,6 +44,8 @@ class Migration(migrations.Migration):
                 ("rejected", models.BigIntegerField(db_default=0, default=0, verbose_name="rejected")),
                 ("wait_seconds", models.FloatField(db_default=0.0, default=0.0, verbose_name="wait seconds")),
                 ("run_seconds", models.FloatField(db_default=0.0, default=0.0, verbose_name="run seconds")),
+                ("wait_max", models.FloatField(db_default=0.0, default=0.0, verbose_name="longest wait")),
+                ("run_max", models.FloatField(db_default=0.0, default=0.0, verbose_name="longest run")),
                 (
                     "wait_histogram",
                     django_pgqueue.models.fields.IntegerArrayField(

@@ -16,7 +16,9 @@ class JobStats(models.Model):
     Attributes:
         reclaimed: The number of claims of jobs whose lease had expired. They are included in `claimed`.
         released: The number of jobs returned to the queue without using an attempt.
-        rejected: The number of rejected completions.
+        rejected: The number of attempts whose outcome was discarded because the worker had lost the lease.
+        wait_max: The longest wait time in seconds.
+        run_max: The longest run time in seconds.
         wait_histogram: Job counts by wait time. The bucket boundaries are `monitoring.stats.DURATION_BOUNDS`.
         run_histogram: Attempt counts by run time, with the same buckets.
     """
@@ -35,6 +37,8 @@ class JobStats(models.Model):
     rejected = models.BigIntegerField(_("rejected"), default=0, db_default=0)
     wait_seconds = models.FloatField(_("wait seconds"), default=0.0, db_default=0.0)
     run_seconds = models.FloatField(_("run seconds"), default=0.0, db_default=0.0)
+    wait_max = models.FloatField(_("longest wait"), default=0.0, db_default=0.0)
+    run_max = models.FloatField(_("longest run"), default=0.0, db_default=0.0)
     wait_histogram = IntegerArrayField(_("wait histogram"), default=list, blank=True)
     run_histogram = IntegerArrayField(_("run histogram"), default=list, blank=True)
 

@@ -68,13 +68,15 @@ _NOT_PAUSED = f"""NOT EXISTS (
 # recent job was unblocked, all of the key's other active jobs were counted. Active jobs can therefore exceed
 # the limit only if the limit was lowered afterwards. A job was certainly unblocked after the change if it was
 # enqueued, or first became due, after the change. The run_after of a released job is ignored, because
-# releasing resets it while the job stays active.
+# releasing resets it while the job stays active. Unblocking also sets run_after, so one second is allowed for a
+# change that was waiting for the limit's row lock at that moment.
 OVER_LIMIT = """
             SELECT max(j.id) AS id FROM django_pgqueue_job AS j
             JOIN django_pgqueue_limitstate AS l ON l.key = j.limit_key
             WHERE j.state IN ('ready', 'running')
             GROUP BY l.key HAVING count(*) > COALESCE(l.concurrency_override, l.concurrency)
-                AND max(GREATEST(j.enqueued_at, CASE WHEN j.run_after > j.started_at THEN NULL ELSE j.run_after END))
+                AND max(GREATEST(j.enqueued_at, CASE WHEN j.run_after > j.started_at THEN NULL
+                                                    ELSE j.run_after - interval '1 second' END))
                     > GREATEST(l.rule_changed_at, l.set_at)"""
 
 

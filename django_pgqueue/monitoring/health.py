@@ -11,10 +11,19 @@ from django.db.models import TextChoices
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, gettext_noop, ngettext
 
+from ..conf import Thresholds
 from ..constants import FailureKind
 from ..formatting import format_duration
+from .stalls import JobAge, ScheduleHealth, StalledLimit
 from .stats import RecentStats
-from .status import FailureGroup, QueueStatus, WorkerHealth, WorkerStatus, format_capped_count
+from .status import (
+    MAX_COUNTED_BLOCKED_JOBS,
+    FailureGroup,
+    QueueStatus,
+    WorkerHealth,
+    WorkerStatus,
+    format_capped_count,
+)
 
 
 class QueueHealth(TextChoices):
@@ -26,25 +35,6 @@ class QueueHealth(TextChoices):
     BEHIND = "behind", gettext_lazy("behind")
     STUCK = "stuck", gettext_lazy("stuck")
     UNSERVED = "unserved", gettext_lazy("unserved")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Thresholds:
-    """The thresholds at which `overview()` reports a problem.
-
-    Args:
-        behind_after: How long a job can be due before its queue is `behind`, or before an `unserved` queue
-            becomes critical. A queue is `stuck` if a lease has been expired for this long.
-        stuck_after: A queue is `stuck` if a job has been due for this long and no job was claimed in that
-            time, although a worker has free slots.
-        snapshot_after: How long a database snapshot can be held before it causes a warning.
-        failures: The number of failures in one hour, with the same task and cause, that causes a warning.
-    """
-
-    behind_after: timedelta = timedelta(minutes=1)
-    stuck_after: timedelta = timedelta(minutes=5)
-    snapshot_after: timedelta = timedelta(minutes=10)
-    failures: int = 10
 
 
 def classify_queue_health(
@@ -151,7 +141,11 @@ def _describe_expired_leases(queue: QueueStatus) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QueueOverview:
-    """A queue's job counts, recent statistics, workers and health. `reason` explains `health`."""
+    """A queue's job counts, recent statistics, workers and health. `reason` explains `health`.
+
+    `failed` counts the jobs that are in the failed state. `longest_running` and `oldest_blocked` are None if
+    the queue has no such job.
+    """
 
     status: QueueStatus
     five_minutes: RecentStats
@@ -159,6 +153,9 @@ class QueueOverview:
     served_by: tuple[str, ...]
     health: QueueHealth
     reason: str
+    failed: int = 0
+    longest_running: JobAge | None = None
+    oldest_blocked: JobAge | None = None
 
     @property
     def name(self) -> str:
@@ -251,9 +248,10 @@ class Problem:
     Attributes:
         severity: `critical` or `warning`.
         kind: A stable identifier for scripts, such as `no_worker` or `behind`.
-        subject: The affected queue, task, worker, schedule or snapshot holder, if any.
-        text: A description of the problem.
+        subject: The affected queue, task, worker, limit, schedule or snapshot holder, if any.
+        text: A description of the problem in one line.
         hint: A suggested fix.
+        job_id: The job that causes the problem, if there is one.
     """
 
     severity: Severity
@@ -261,17 +259,42 @@ class Problem:
     subject: str
     text: str
     hint: str
+    job_id: int | None = None
+
+    @property
+    def title(self) -> str:
+        """A short, translated heading for this kind of problem."""
+        return str(PROBLEM_TITLES[self.kind])
 
 
 # Values of `Problem.kind`, in addition to the `QueueHealth` values.
-NO_WORKER, TOO_MANY_QUEUES = "no_worker", "too_many_queues"
-FAILURES, DEAD_WORKER, REJECTIONS, SNAPSHOT, SCHEDULE = (
-    "failures",
-    "dead_worker",
-    "rejections",
-    "snapshot",
-    "schedule",
-)
+NO_WORKER = "no_worker"
+TOO_MANY_QUEUES = "too_many_queues"
+STALLED_LIMIT = "stalled_limit"
+LONG_RUNNING = "long_running"
+FAILURES = "failures"
+DEAD_WORKER = "dead_worker"
+REJECTIONS = "rejections"
+SNAPSHOT = "snapshot"
+SCHEDULE = "schedule"
+SCHEDULE_OVERDUE = "schedule_overdue"
+SCHEDULE_FAILED = "schedule_failed"
+PROBLEM_TITLES = {
+    QueueHealth.UNSERVED.value: gettext_lazy("Queue has no worker"),
+    QueueHealth.STUCK.value: gettext_lazy("Queue is stuck"),
+    QueueHealth.BEHIND.value: gettext_lazy("Queue is behind"),
+    NO_WORKER: gettext_lazy("No workers"),
+    TOO_MANY_QUEUES: gettext_lazy("Too many queues"),
+    STALLED_LIMIT: gettext_lazy("Limit is stalled"),
+    LONG_RUNNING: gettext_lazy("Long-running job"),
+    FAILURES: gettext_lazy("Repeated failures"),
+    DEAD_WORKER: gettext_lazy("Worker is not responding"),
+    REJECTIONS: gettext_lazy("Attempts lost their lease"),
+    SNAPSHOT: gettext_lazy("Old database snapshot"),
+    SCHEDULE: gettext_lazy("Schedule has an error"),
+    SCHEDULE_OVERDUE: gettext_lazy("Schedule is overdue"),
+    SCHEDULE_FAILED: gettext_lazy("Scheduled run failed"),
+}
 MAX_LISTED_NAMES = 5
 HOUR = timedelta(hours=1)
 CANCELLATION_KINDS = (FailureKind.CANCELLED, FailureKind.PREREQUISITE)
@@ -330,8 +353,8 @@ def find_queue_problems(
     for queue in queues:
         if rejected := queue.hour.rejected:
             text = ngettext(
-                "Queue %(queue)s: %(count)s rejected completion in the last hour",
-                "Queue %(queue)s: %(count)s rejected completions in the last hour",
+                "Queue %(queue)s: %(count)s attempt was rejected in the last hour after losing its lease",
+                "Queue %(queue)s: %(count)s attempts were rejected in the last hour after losing their lease",
                 rejected,
             )
             yield Problem(
@@ -342,6 +365,45 @@ def find_queue_problems(
                 hint=_(
                     "check the job's admin page for the cause: a short lease, a stalled worker or a revoked lease"
                 ),
+            )
+
+
+def find_hung_job_problems(
+    queues: Sequence[QueueOverview], stalled_limits: Sequence[StalledLimit], thresholds: Thresholds
+) -> Iterator[Problem]:
+    """Yield a warning for each stalled limit, and for each queue in which another job has run for too long."""
+    hint = _("if the job is hung, cancel it and set a timeout for its task")
+    for limit in stalled_limits:
+        text = ngettext(
+            "Job %(job)s has occupied the limit %(key)s for %(time)s, blocking %(count)s job",
+            "Job %(job)s has occupied the limit %(key)s for %(time)s, blocking %(count)s jobs",
+            limit.blocked,
+        ) % {
+            "job": limit.longest_running.job_id,
+            "key": limit.key,
+            "time": format_duration(limit.longest_running.age),
+            "count": format_capped_count(limit.blocked, MAX_COUNTED_BLOCKED_JOBS),
+        }
+        yield Problem(
+            severity=Severity.WARNING,
+            kind=STALLED_LIMIT,
+            subject=limit.key,
+            text=text,
+            hint=hint,
+            job_id=limit.longest_running.job_id,
+        )
+    reported_ids = {limit.longest_running.job_id for limit in stalled_limits}
+    for queue in queues:
+        job = queue.longest_running
+        if job and job.age > thresholds.running_after and job.job_id not in reported_ids:
+            text = _("Job %(job)s (%(task)s) has been running for %(time)s")
+            yield Problem(
+                severity=Severity.WARNING,
+                kind=LONG_RUNNING,
+                subject=queue.name,
+                text=text % {"job": job.job_id, "task": job.task, "time": format_duration(job.age)},
+                hint=hint,
+                job_id=job.job_id,
             )
 
 
@@ -443,17 +505,56 @@ def find_old_snapshot_problems(
         )
 
 
-def find_schedule_problems(invalid_schedules: Sequence[tuple[str, str]]) -> Iterator[Problem]:
-    """Yield a warning for each `(name, error)` pair of a schedule that was disabled because it is invalid."""
-    for name, error in invalid_schedules:
-        text = _("Schedule %(name)s is not enqueueing jobs: %(error)s")
-        yield Problem(
-            severity=Severity.WARNING,
-            kind=SCHEDULE,
-            subject=name,
-            text=text % {"name": name, "error": error},
-            hint=_("fix the error, then enable the schedule"),
-        )
+def find_schedule_problems(schedules: Sequence[ScheduleHealth], thresholds: Thresholds) -> Iterator[Problem]:
+    """Yield a warning for each schedule that cannot enqueue jobs, or whose latest job has failed."""
+    for schedule in schedules:
+        if schedule.error:
+            text = _("Schedule %(name)s is not enqueueing jobs: %(error)s")
+            yield Problem(
+                severity=Severity.WARNING,
+                kind=SCHEDULE,
+                subject=schedule.name,
+                text=text % {"name": schedule.name, "error": schedule.error},
+                hint=_("fix the error, then enable the schedule"),
+            )
+        if schedule.failed_for is not None and schedule.failed_for >= thresholds.failed_run_after:
+            text = _("The latest run of schedule %(name)s (job %(job)s) failed %(time)s ago") % {
+                "name": schedule.name,
+                "job": schedule.last_job_id,
+                "time": format_duration(schedule.failed_for),
+            }
+            yield Problem(
+                severity=Severity.WARNING,
+                kind=SCHEDULE_FAILED,
+                subject=schedule.name,
+                text=text,
+                hint=_("fix the cause, then retry the job"),
+                job_id=schedule.last_job_id,
+            )
+
+
+def find_overdue_schedule_problems(
+    schedules: Sequence[ScheduleHealth], workers: Sequence[WorkerStatus], thresholds: Thresholds
+) -> Iterator[Problem]:
+    """Yield a single critical problem for all schedules that are overdue although they have no error."""
+    delays = {
+        schedule.name: schedule.overdue_by
+        for schedule in schedules
+        if schedule.overdue_by and schedule.overdue_by > thresholds.overdue_after and not schedule.error
+    }
+    if not delays:
+        return
+    names = sorted(delays, key=lambda name: delays[name], reverse=True)
+    text = ngettext(
+        "%(count)s schedule is overdue by %(time)s: %(names)s",
+        "%(count)s schedules are overdue by up to %(time)s: %(names)s",
+        len(names),
+    ) % {"count": len(names), "time": format_duration(delays[names[0]]), "names": _format_name_list(names)}
+    if any(worker.health == WorkerHealth.ALIVE for worker in workers):
+        hint = _("check the workers' logs, and look for a transaction that locks the schedule")
+    else:
+        hint = _("start a worker: %(command)s") % {"command": "manage.py runworker"}
+    yield Problem(severity=Severity.CRITICAL, kind=SCHEDULE_OVERDUE, subject=names[0], text=text, hint=hint)
 
 
 def sort_problems_by_severity(problems: Iterator[Problem]) -> tuple[Problem, ...]:

@@ -452,7 +452,9 @@ def build_history_entries(records: JobRecords, attempts: Sequence[Attempt]) -> t
 
 def _build_enqueue_entry(job: Any) -> HistoryEntry:
     delay = job.run_after - job.enqueued_at
-    is_delayed = delay > timedelta(seconds=1) and not job.generation
+    # Unblocking a job and retrying it both overwrite run_after.
+    was_unblocked = job.limit_key is not None and job.state == State.READY
+    is_delayed = delay > timedelta(seconds=1) and not job.generation and not was_unblocked
     return HistoryEntry(
         at=job.enqueued_at,
         category="plain",

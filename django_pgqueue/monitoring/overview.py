@@ -2,29 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from itertools import chain
 from typing import Any
 
 from django.db import connections
+from django.db.models.functions import Now
 
+from .. import conf
+from ..conf import Thresholds
 from ..constants import ALL_QUEUES
 from ..db.routing import queue_database
-from ..models import Schedule
-from . import health
-from .health import OldestSnapshot, Problem, QueueOverview, Rerun, Thresholds, classify_queue_health
+from ..models import Failure, Rejection
+from . import health, stalls
+from .health import OldestSnapshot, Problem, QueueOverview, Rerun, classify_queue_health
+from .stalls import JobAge, ScheduleHealth, StalledLimit
 from .stats import RecentStats, fetch_recent_stats
 from .status import (
     MAX_LISTED_QUEUES,
     MAX_SCANNED_ROWS,
     FailureGroup,
+    QueueStatus,
     WorkerStatus,
+    count_failed_jobs,
     fetch_failure_groups,
+    fetch_queue_statuses,
     fetch_workers,
     is_any_job_owned_by_dead_worker,
-    queue_status,
 )
 
 HOUR = timedelta(hours=1)
@@ -39,7 +45,14 @@ class Overview:
     Attributes:
         at: The database time when the overview was built.
         queues: The job counts, statistics and health of each queue, ordered by name.
-        more_queues: Whether the limit of 500 queues was reached, so that others may be missing.
+        more_queues: Whether queues were omitted because there are more than 500.
+        more_failed_jobs: Whether the queues may have more failed jobs than were counted. Failed jobs are found
+            through the newest 2,000 failures.
+        longest_running: The job whose current attempt has run for the longest time, if any.
+        oldest_blocked: The job that has waited longest for a limit or for prerequisites, if any.
+        stalled_limits: Up to 20 concurrency limits that long-running jobs occupy while other jobs wait.
+        schedules: The schedules that are overdue, have an error or whose latest job has failed.
+        rejected_completions: The last hour's rejected completions, among the newest 2,000 rejections.
         workers: The registered workers, most recently seen first.
         failures: The last hour's failures, grouped by task and cause.
         more_failures: Whether `failures` covers only the newest 2,000 failures.
@@ -52,6 +65,12 @@ class Overview:
     at: datetime
     queues: tuple[QueueOverview, ...]
     more_queues: bool
+    more_failed_jobs: bool
+    longest_running: JobAge | None
+    oldest_blocked: JobAge | None
+    stalled_limits: tuple[StalledLimit, ...]
+    schedules: tuple[ScheduleHealth, ...]
+    rejected_completions: int
     workers: tuple[WorkerStatus, ...]
     failures: tuple[FailureGroup, ...]
     more_failures: bool
@@ -71,7 +90,7 @@ def overview(
     Args:
         names: The queues to include. Defaults to all queues. Workers, failures, schedules and the oldest
             snapshot are not filtered by queue.
-        thresholds: When to report a problem. Defaults to `Thresholds()`.
+        thresholds: When to report a problem. Defaults to the HEALTH_THRESHOLDS option.
         using: The database alias. Defaults to the queue's database.
 
     Returns:
@@ -83,18 +102,29 @@ def overview(
             for problem in operations.overview().problems:
                 print(problem.severity, problem.text, problem.hint)
     """
-    using, thresholds = queue_database(using), thresholds or Thresholds()
+    using, thresholds = queue_database(using), thresholds or conf.get_health_thresholds()
     hour, five_minutes = fetch_recent_stats(HOUR, using=using), fetch_recent_stats(FIVE_MINUTES, using=using)
-    requested_names = None if names is None else [*names, ALL_QUEUES]
-    statuses = {status.name: status for status in queue_status(requested_names, using=using)}
+    schedules = stalls.fetch_unhealthy_schedules(schedules_enabled=True, using=using)
+    failed_counts = count_failed_jobs(
+        known_ids=[schedule.last_job_id for schedule in schedules if schedule.last_job_id], using=using
+    )
+    statuses = _fetch_statuses_by_name(names, recently_used={*hour, *failed_counts} - {""}, using=using)
     wildcard_status = statuses.pop(ALL_QUEUES, None)
-    if names is None and (emptied_queues := sorted(hour.keys() - statuses.keys() - {""})):
-        statuses |= {status.name: status for status in queue_status(emptied_queues, using=using)}
+    more_queues = len(statuses) > MAX_LISTED_QUEUES
     at = _fetch_database_time(using)
     worker_statuses = fetch_workers(using=using)
-    more_queues = names is None and len(statuses) >= MAX_LISTED_QUEUES
+    longest_running = stalls.fetch_longest_running_jobs(using=using)
+    oldest_blocked = stalls.fetch_oldest_blocked_jobs(using=using)
+    stalled_limits = [
+        limit
+        for limit in stalls.fetch_stalled_limits(thresholds.blocked_after, using=using)
+        if names is None or limit.oldest_blocked.queue in names or limit.longest_running.queue in names
+    ]
     queues = []
-    for _name, status in sorted(statuses.items()):
+    for name, status in sorted(statuses.items())[:MAX_LISTED_QUEUES]:
+        stalled_jobs = [
+            limit.oldest_blocked for limit in stalled_limits if limit.oldest_blocked.queue == name
+        ]
         hour_stats = hour.get(status.name, RecentStats(period=HOUR))
         queue_health, reason = classify_queue_health(
             status,
@@ -111,28 +141,36 @@ def overview(
                 served_by=tuple(worker.id for worker in worker_statuses if worker.serves(status.name)),
                 health=queue_health,
                 reason=reason,
+                failed=failed_counts.get(name, 0),
+                longest_running=longest_running.get(name),
+                oldest_blocked=_get_oldest_job([oldest_blocked.get(name), *stalled_jobs]),
             )
         )
     failures, scanned_failures = fetch_failure_groups(HOUR, using=using)
     snapshot = _fetch_oldest_snapshot(using)
-    invalid_schedules = (
-        Schedule.objects.using(using).exclude(error="").order_by("name").values_list("name", "error")
-    )
     has_orphaned_jobs = any(
         status.expired for status in statuses.values()
     ) or is_any_job_owned_by_dead_worker(worker_statuses, using=using)
     problems = chain(
         health.find_queue_problems(queues, worker_statuses, thresholds),
+        health.find_overdue_schedule_problems(schedules, worker_statuses, thresholds),
+        health.find_hung_job_problems(queues, stalled_limits, thresholds),
         health.report_unchecked_queues(len(queues) if more_queues else 0),
         health.find_frequent_failure_problems(failures, thresholds),
         health.find_worker_problems(worker_statuses, at, has_orphaned_jobs=has_orphaned_jobs),
-        health.find_schedule_problems(list(invalid_schedules[:MAX_SCANNED_ROWS])),
+        health.find_schedule_problems(schedules, thresholds),
         health.find_old_snapshot_problems(snapshot, at, thresholds),
     )
     return Overview(
         at=at,
         queues=tuple(queues),
         more_queues=more_queues,
+        more_failed_jobs=Failure.objects.using(using).order_by("-pk")[MAX_SCANNED_ROWS:].exists(),
+        longest_running=_get_oldest_job(queue.longest_running for queue in queues),
+        oldest_blocked=_get_oldest_job(queue.oldest_blocked for queue in queues),
+        stalled_limits=tuple(stalled_limits),
+        schedules=tuple(schedules),
+        rejected_completions=_count_recent_rejected_completions(using),
         workers=tuple(worker_statuses),
         failures=tuple(failures),
         more_failures=scanned_failures >= MAX_SCANNED_ROWS,
@@ -141,6 +179,27 @@ def overview(
         thresholds=thresholds,
         problems=health.sort_problems_by_severity(problems),
     )
+
+
+def _fetch_statuses_by_name(
+    names: Sequence[str] | None, *, recently_used: set[str], using: str
+) -> dict[str, QueueStatus]:
+    """Return the status of the named queues or, by default, of all current and `recently_used` queues."""
+    limit = MAX_LISTED_QUEUES + 2  # One row may be "*", and another shows whether there are more queues.
+    statuses = fetch_queue_statuses(None if names is None else [*names, ALL_QUEUES], limit=limit, using=using)
+    if names is None and (emptied_queues := recently_used - {status.name for status in statuses}):
+        statuses += fetch_queue_statuses(sorted(emptied_queues), limit=limit, using=using)
+    return {status.name: status for status in statuses}
+
+
+def _get_oldest_job(jobs: Iterable[JobAge | None]) -> JobAge | None:
+    return max((job for job in jobs if job is not None), key=lambda job: job.age, default=None)
+
+
+def _count_recent_rejected_completions(using: str) -> int:
+    rejections = Rejection.objects.using(using)
+    newest_ids = rejections.order_by("-pk").values("pk")[:MAX_SCANNED_ROWS]
+    return rejections.completions().filter(pk__in=newest_ids, created_at__gt=Now() - HOUR).count()
 
 
 # Select the most recent jobs that were reclaimed after their worker lost its lease. The evidence is either

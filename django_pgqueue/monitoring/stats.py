@@ -59,12 +59,13 @@ class TaskCounters:
         *("wait_seconds", "run_seconds"),
     )
     HISTOGRAMS = ("wait_histogram", "run_histogram")
-    __slots__ = (*SCALARS, *HISTOGRAMS, "multi_attempt_histogram", "multi_attempt_sum")
+    MAXIMA = ("wait_max", "run_max")  # These cover only the time since the last flush.
+    __slots__ = (*SCALARS, *MAXIMA, *HISTOGRAMS, "multi_attempt_histogram", "multi_attempt_sum")
 
     def __init__(self) -> None:
         self.claimed = self.reclaimed = 0
         self.done = self.failed = self.cancelled = self.retried = self.released = self.rejected = 0
-        self.wait_seconds = self.run_seconds = 0.0
+        self.wait_seconds = self.run_seconds = self.wait_max = self.run_max = 0.0
         self.wait_histogram = [0] * BUCKET_COUNT
         self.run_histogram = [0] * BUCKET_COUNT
         self.multi_attempt_histogram = [0] * (MAX_TRACKED_ATTEMPTS - 1)
@@ -79,6 +80,7 @@ class TaskCounters:
         for name in (*self.HISTOGRAMS, "multi_attempt_histogram"):
             pairs = zip(getattr(self, name), getattr(other, name), strict=True)
             setattr(difference, name, [now - then for now, then in pairs])
+        difference.wait_max, difference.run_max = self.wait_max, self.run_max
         return difference
 
     def record_job_finished_after_retries(self, attempts: int) -> None:
@@ -143,6 +145,7 @@ class StatsCollector:
                 if (seconds := lease.waited) is not None:
                     if seconds > 0:
                         count.wait_seconds += seconds
+                        count.wait_max = max(count.wait_max, seconds)
                     count.wait_histogram[bisect_left(DURATION_BOUNDS, seconds)] += 1
 
     def record_reclaims(self, leases: Sequence[Lease]) -> None:
@@ -170,6 +173,7 @@ class StatsCollector:
                         continue
                 seconds = outcome.seconds
                 count.run_seconds += seconds
+                count.run_max = max(count.run_max, seconds)
                 count.run_histogram[bisect_left(DURATION_BOUNDS, seconds)] += 1
 
     def record_terminated_jobs(self, jobs: Iterable[TerminatedJob]) -> None:
@@ -189,10 +193,17 @@ class StatsCollector:
         with self._lock:
             self._get_or_create_task_counters(lease).rejected += 1
 
-    def copy_counters(self) -> CountersByTask:
-        """Return a copy of all counters accumulated since the worker started."""
+    def copy_counters(self, *, reset_maxima: bool = False) -> CountersByTask:
+        """Return a copy of all counters accumulated since the worker started.
+
+        With `reset_maxima`, the longest wait time and run time start again from zero after they are copied.
+        """
         with self._lock:
-            return {key: count.subtract(None) for key, count in self._counts.items()}
+            copies = {key: count.subtract(None) for key, count in self._counts.items()}
+            if reset_maxima:
+                for count in self._counts.values():
+                    count.wait_max = count.run_max = 0.0
+            return copies
 
     def _get_or_create_task_counters(self, job: Lease | TerminatedJob) -> TaskCounters:
         key = (job.queue, job.task)
@@ -225,10 +236,11 @@ class Histogram:
         self.total += value
 
 
-def quantile(counts: Sequence[int], fraction: float) -> timedelta | None:
+def quantile(counts: Sequence[int], fraction: float, maximum: float = 0.0) -> timedelta | None:
     """Estimate a quantile (0.5 for the median) of a duration histogram. Return None if it is empty.
 
-    The result is interpolated linearly within its bucket, and capped at the highest bound.
+    The result is interpolated linearly within its bucket, and capped at the highest bound. It never exceeds
+    `maximum`, which is the longest observed duration in seconds, or 0 if that is unknown.
     """
     total = sum(counts)
     if not total:
@@ -240,14 +252,33 @@ def quantile(counts: Sequence[int], fraction: float) -> timedelta | None:
                 break
             lower = DURATION_BOUNDS[index - 1] if index else 0.0
             part = (rank - (cumulative - count)) / count
-            return timedelta(seconds=lower + (DURATION_BOUNDS[index] - lower) * part)
+            upper = min(DURATION_BOUNDS[index], maximum) if maximum > lower else DURATION_BOUNDS[index]
+            return timedelta(seconds=lower + (upper - lower) * part)
     return timedelta(seconds=DURATION_BOUNDS[-1])
 
 
 _COUNT_COLUMNS = ("claimed", "reclaimed", "done", "failed", "cancelled", "retried", "released", "rejected")
 _DURATION_COLUMNS = ("wait_seconds", "run_seconds")
 _HISTOGRAM_COLUMNS = ("wait_histogram", "run_histogram")
-_COLUMNS = (*_COUNT_COLUMNS, *_DURATION_COLUMNS, *_HISTOGRAM_COLUMNS)
+_COLUMNS = ", ".join((*TaskCounters.SCALARS, *TaskCounters.MAXIMA, *_HISTOGRAM_COLUMNS))
+# Histograms are passed as text, because unnest() would flatten an array of arrays.
+_FLUSH_ARRAYS = ", ".join(
+    [f"%({name})s::bigint[]" for name in _COUNT_COLUMNS]
+    + [f"%({name})s::float8[]" for name in (*_DURATION_COLUMNS, *TaskCounters.MAXIMA)]
+    + [f"%({name})s::text[]" for name in _HISTOGRAM_COLUMNS]
+)
+_FLUSH_VALUES = ", ".join(
+    [*TaskCounters.SCALARS, *TaskCounters.MAXIMA, *(f"{name}::int[]" for name in _HISTOGRAM_COLUMNS)]
+)
+_FLUSH_ASSIGNMENTS = ", ".join(
+    [f"{name} = m.{name} + EXCLUDED.{name}" for name in TaskCounters.SCALARS]
+    + [f"{name} = GREATEST(m.{name}, EXCLUDED.{name})" for name in TaskCounters.MAXIMA]
+    + [
+        f"{name} = ARRAY(SELECT COALESCE(o, 0) + COALESCE(n, 0) FROM unnest(m.{name}, EXCLUDED.{name})"
+        " WITH ORDINALITY AS z (o, n, i) ORDER BY i)"
+        for name in _HISTOGRAM_COLUMNS
+    ]
+)
 
 # Add a worker's counts to the rows for the current minute, by the database clock. The sequence number makes
 # this idempotent, because the worker resends a batch if the reply to its commit is lost. The worker's
@@ -260,30 +291,11 @@ FLUSH = f"""
         WHERE f.sequence < EXCLUDED.sequence
         RETURNING f.worker
     )
-    INSERT INTO django_pgqueue_jobstats AS m (minute, queue, task, {", ".join(_COLUMNS)})
-    SELECT date_trunc('minute', statement_timestamp()), n.queue, n.task, {
-    ", ".join(f"n.{name}" for name in _COUNT_COLUMNS)
-},
-           {", ".join(f"n.{name}" for name in _DURATION_COLUMNS)}, {
-    ", ".join(f"n.{name}::int[]" for name in _HISTOGRAM_COLUMNS)
-}
-    FROM unnest(%(queue)s::text[], %(task)s::text[], {
-    ", ".join(f"%({name})s::bigint[]" for name in _COUNT_COLUMNS)
-},
-                {", ".join(f"%({name})s::float8[]" for name in _DURATION_COLUMNS)},
-                {", ".join(f"%({name})s::text[]" for name in _HISTOGRAM_COLUMNS)}) AS n (queue, task, {
-    ", ".join(_COLUMNS)
-})
+    INSERT INTO django_pgqueue_jobstats AS m (minute, queue, task, {_COLUMNS})
+    SELECT date_trunc('minute', statement_timestamp()), n.queue, n.task, {_FLUSH_VALUES}
+    FROM unnest(%(queue)s::text[], %(task)s::text[], {_FLUSH_ARRAYS}) AS n (queue, task, {_COLUMNS})
     WHERE EXISTS (SELECT FROM new_batch) ORDER BY n.queue, n.task
-    ON CONFLICT (minute, queue, task) DO UPDATE
-    SET {", ".join(f"{name} = m.{name} + EXCLUDED.{name}" for name in (*_COUNT_COLUMNS, *_DURATION_COLUMNS))},
-        {
-    ", ".join(
-        f"{name} = ARRAY(SELECT COALESCE(o, 0) + COALESCE(n, 0) FROM unnest(m.{name}, EXCLUDED.{name})"
-        " WITH ORDINALITY AS z (o, n, i) ORDER BY i)"
-        for name in _HISTOGRAM_COLUMNS
-    )
-}
+    ON CONFLICT (minute, queue, task) DO UPDATE SET {_FLUSH_ASSIGNMENTS}
 """
 
 
@@ -314,7 +326,7 @@ class StatsFlusher:
         """
         is_resend = self._sent is not None
         if self._sent is None:
-            self._sent = self.stats.copy_counters()
+            self._sent = self.stats.copy_counters(reset_maxima=True)
             self._sequence += 1
         deltas = {key: count.subtract(self._written.get(key)) for key, count in self._sent.items()}
         deltas = {key: count for key, count in deltas.items() if not count.is_empty}
@@ -335,7 +347,10 @@ class StatsFlusher:
             "sequence": self._sequence,
             "queue": [queue for queue, _ in deltas],
             "task": [task for _, task in deltas],
-            **{name: [getattr(count, name) for count in deltas.values()] for name in TaskCounters.SCALARS},
+            **{
+                name: [getattr(count, name) for count in deltas.values()]
+                for name in (*TaskCounters.SCALARS, *TaskCounters.MAXIMA)
+            },
             **{
                 name: [f"{{{','.join(map(str, getattr(count, name)))}}}" for count in deltas.values()]
                 for name in TaskCounters.HISTOGRAMS
@@ -397,7 +412,7 @@ def build_queue_totals_sql(buckets: int) -> str:
     )
     return f"""
         SELECT queue, {", ".join(f"sum({name})::bigint" for name in _COUNT_COLUMNS)},
-               {", ".join(f"sum({name})" for name in _DURATION_COLUMNS)}, {", ".join(histograms)},
+               max(wait_max), max(run_max), {", ".join(histograms)},
                max(minute) FILTER (WHERE claimed > 0)
         FROM django_pgqueue_jobstats
         WHERE minute > statement_timestamp() - %(over)s::interval GROUP BY queue
@@ -452,7 +467,15 @@ def fetch_recent_stats(period: timedelta, *, using: str) -> dict[str, RecentStat
         params: dict[str, Any] = {"over": period}
         cursor.execute(_QUEUE_TOTALS, params)
         stats_by_queue = {}
-        for queue, *counters, _waited, _ran, wait_histogram, run_histogram, claimed_at in cursor.fetchall():
+        for (
+            queue,
+            *counters,
+            wait_max,
+            run_max,
+            wait_histogram,
+            run_histogram,
+            claimed_at,
+        ) in cursor.fetchall():
             claimed, reclaimed, done, failed, cancelled, retried, released, rejected = counters
             stats_by_queue[queue] = RecentStats(
                 period=period,
@@ -464,10 +487,10 @@ def fetch_recent_stats(period: timedelta, *, using: str) -> dict[str, RecentStat
                 retried=retried,
                 released=released,
                 rejected=rejected,
-                wait_p50=quantile(wait_histogram, 0.5),
-                wait_p95=quantile(wait_histogram, 0.95),
-                run_p50=quantile(run_histogram, 0.5),
-                run_p95=quantile(run_histogram, 0.95),
+                wait_p50=quantile(wait_histogram, 0.5, wait_max),
+                wait_p95=quantile(wait_histogram, 0.95, wait_max),
+                run_p50=quantile(run_histogram, 0.5, run_max),
+                run_p95=quantile(run_histogram, 0.95, run_max),
                 claimed_at=claimed_at,
             )
         return stats_by_queue

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any
 
-from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 from django.db.models import TextChoices
 from django.utils.translation import gettext as _
@@ -17,6 +16,7 @@ from .. import conf
 from ..constants import ALL_QUEUES, MAX_ID, FailureKind
 from ..db.connections import atomic_without_jit
 from ..db.routing import queue_database
+from ..db.sql import fetch_all
 from ..jobs.claim import READY_QUEUES
 from ..policies.limits import ACTIVE_JOB_KEY, BLOCKED_JOB_KEY, EFFECTIVE_LIMITS
 from ..policies.queues import IS_PAUSED
@@ -176,14 +176,18 @@ def queue_status(names: Sequence[str] | None = None, /, *, using: str | None = N
             (status,) = operations.queue_status(["emails"])
             print(status.ready)
     """
+    return fetch_queue_statuses(names, limit=MAX_LISTED_QUEUES, using=queue_database(using))
+
+
+def fetch_queue_statuses(names: Sequence[str] | None, *, limit: int, using: str) -> list[QueueStatus]:
+    """Return the status of the first `limit` queues by name. If `names` is None, all queues are considered."""
     params = {
         "names": None if names is None else list(names),
         "configured": sorted(configured_queues()),
         "most": MAX_COUNTED_JOBS + 1,
         "few": MAX_COUNTED_BLOCKED_JOBS + 1,
-        "queues": MAX_LISTED_QUEUES,
+        "queues": limit,
     }
-    using = queue_database(using)
     with atomic_without_jit(using), connections[using].cursor() as cursor:
         cursor.execute(QUEUE_STATUS, params)
         fields = QueueStatus.__dataclass_fields__
@@ -247,6 +251,11 @@ class WorkerStatus:
         """Whether the worker has been asked to shut down gracefully but has not started to do so."""
         return self.drain_requested_at is not None and self.health != WorkerHealth.DRAINING
 
+    @property
+    def queues_label(self) -> str:
+        """A translated description of the queues that the worker serves, such as "all queues except media"."""
+        return describe_served_queues(self.queues, self.excluded)
+
     def serves(self, queue: str) -> bool:
         """Check whether this worker claims jobs from a queue.
 
@@ -258,6 +267,15 @@ class WorkerStatus:
         """
         is_selected = queue in self.queues or ALL_QUEUES in self.queues or not self.queues
         return is_selected and queue not in self.excluded and self.health == WorkerHealth.ALIVE
+
+
+def describe_served_queues(queues: Sequence[str], excluded: Sequence[str]) -> str:
+    """Return a translated description of a worker's queues, taking its excluded queues into account."""
+    if queues and ALL_QUEUES not in queues:
+        return ", ".join(str(name) for name in queues if name not in excluded)
+    if excluded:
+        return _("all queues except %(queues)s") % {"queues": ", ".join(map(str, excluded))}
+    return _("all queues")
 
 
 def classify_worker_health(*, unseen_for: timedelta, draining: bool) -> WorkerHealth:
@@ -276,13 +294,7 @@ def get_dead_worker_timeout() -> timedelta:
 
     This is the longest lease in TASKS, and at least the default lease.
     """
-    leases = [conf.Options().lease]
-    for alias in conf.backend_aliases():
-        try:
-            leases.append(conf.read_options(alias, conf.raw_options(alias)).lease)
-        except ImproperlyConfigured:
-            continue  # A system check reports the error. The status must remain available.
-    return max(leases)
+    return max(options.lease for options in (conf.Options(), *conf.iter_valid_backend_options()))
 
 
 # Select the self-reported status of all workers, or of one, most recently seen first. The table is small.
@@ -447,6 +459,23 @@ def fetch_failed_job_ids(
     with connections[using].cursor() as cursor:
         cursor.execute(FAILED_JOBS, params)
         return {(task, exception, kind): ids for task, exception, kind, ids in cursor.fetchall()}
+
+
+# No index covers failed jobs, so they are found through the newest %(most)s failures, by scanning the primary
+# key backwards. The jobs are then looked up by primary key. OFFSET 0 keeps the planner from scanning the table.
+FAILED_JOB_COUNTS = """
+    SELECT j.queue, count(*) FROM (
+        (SELECT job_id FROM django_pgqueue_failure ORDER BY id DESC LIMIT %(most)s)
+        UNION SELECT unnest(%(known_ids)s::bigint[])
+    ) AS recent CROSS JOIN LATERAL (
+        SELECT queue FROM django_pgqueue_job WHERE id = recent.job_id AND state = 'failed' OFFSET 0) AS j
+    GROUP BY j.queue
+"""
+
+
+def count_failed_jobs(*, known_ids: Sequence[int], using: str) -> dict[str, int]:
+    """Count each queue's failed jobs, among `known_ids` and the jobs of the newest MAX_SCANNED_ROWS failures."""
+    return dict(fetch_all(FAILED_JOB_COUNTS, {"most": MAX_SCANNED_ROWS, "known_ids": list(known_ids)}, using))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -5,7 +5,7 @@ raise an exception: the result explains why it was not changed. Every change to 
 an event with the actor's name.
 """
 
-from ..monitoring.health import Thresholds
+from ..conf import Thresholds
 from ..monitoring.overview import Overview, overview
 from ..monitoring.status import LimitStatus, QueueStatus, WorkerStatus, limit_status, queue_status
 from .base import BulkResult, OperationResult

@@ -106,7 +106,8 @@ _CAPACITY = f"""
 """
 
 # Make the highest-priority blocked jobs ready and reserve their tokens. LOCK_LIMITS must have locked the
-# keys. Reads pgqueue_job_blocked in index order and locks the jobs with SKIP LOCKED.
+# keys. Reads pgqueue_job_blocked in index order and locks the jobs with SKIP LOCKED. run_after is advanced so
+# that monitoring does not count the time spent blocked as waiting for a worker.
 #
 # Returns one row per unblocked job, or one for a key without any. The second column is the seconds until the
 # key's next check, normally when its next token is due. It is 0 if MAX_UNBLOCKED_PER_KEY was reached. It is
@@ -126,7 +127,7 @@ UNBLOCK_JOBS = f"""
           AND (p.count > 0 OR capacity.reserved_tokens <> capacity.ready)
     ), unblocked AS (
         UPDATE django_pgqueue_job AS j
-        SET state = 'ready',
+        SET state = 'ready', run_after = GREATEST(j.run_after, statement_timestamp()),
             rate_limited = NULLIF(j.limit_key = ANY (ARRAY(SELECT key FROM rule WHERE rate IS NOT NULL)), false)
         WHERE j.id = ANY (ARRAY(SELECT id FROM picked)) AND j.state = 'blocked'
         RETURNING j.id, j.priority, j.queue, j.limit_key

@@ -102,8 +102,8 @@ def test_report_shows_incident_within_terminal_width(
     )
     assert get_cells(text, "INACTIVE", "QUEUES") == ["default"]
     if columns == 200:
-        assert get_cells(text, "reports")[:7] == ["unserved", "3", "0", "0", "0", "0", "41"]
-        receipts = "idle 0 0 0 0 0 6.0 70% 38 ms, 49 ms 38 ms, 49 ms alive-1"
+        assert get_cells(text, "reports")[:8] == ["unserved", "3", "0", "0", "0", "0", "0", "41"]
+        receipts = "idle 0 0 0 0 0 1 6.0 70% 38 ms, 49 ms 38 ms, 49 ms alive-1"
         assert get_cells(text, "receipts") == receipts.split()
         assert get_cells(text, "news")[:5] == ["idle", "0", "0", "0", "1"]
 

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from django_pgqueue.conf import Thresholds
 from django_pgqueue.monitoring.health import (
     QueueHealth,
     QueueOverview,
     Severity,
-    Thresholds,
     classify_queue_health,
     find_queue_problems,
     find_worker_problems,

@@ -6,10 +6,10 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from django_pgqueue.conf import Thresholds
 from django_pgqueue.monitoring.health import (
     OLD_SNAPSHOT_TRANSACTIONS,
     OldestSnapshot,
-    Thresholds,
     find_old_snapshot_problems,
 )
 from django_pgqueue.monitoring.overview import OLDEST_SNAPSHOT

@@ -13,7 +13,15 @@ from django.utils import translation
 from ... import conf
 from ...constants import STATUS_TIMEOUT
 from ...log import escape_unprintable
-from ...monitoring.health import NO_WORKER, REJECTIONS, Problem, QueueHealth, Severity
+from ...monitoring.health import (
+    LONG_RUNNING,
+    NO_WORKER,
+    REJECTIONS,
+    STALLED_LIMIT,
+    Problem,
+    QueueHealth,
+    Severity,
+)
 from ...monitoring.overview import Overview
 from ...monitoring.status import WorkerHealth, format_capped_count
 from ..base import (
@@ -26,7 +34,7 @@ from ..base import (
 )
 from ..thresholds import add_health_check_options, fetch_overview, parse_thresholds
 
-QUEUE_PROBLEM_KINDS = {*QueueHealth.values, NO_WORKER, REJECTIONS}
+QUEUE_PROBLEM_KINDS = {*QueueHealth.values, NO_WORKER, REJECTIONS, STALLED_LIMIT, LONG_RUNNING}
 
 
 class ExitCode(IntEnum):

@@ -169,6 +169,13 @@ def build_report_sections(overview: Overview) -> Iterator[StatusReportSection]:
     """Yield the sections of the status report in display order."""
     yield _build_problem_section(overview)
     yield from _build_queue_sections(overview)
+    for title, job in (
+        ("LONGEST RUNNING", overview.longest_running),
+        ("OLDEST BLOCKED", overview.oldest_blocked),
+    ):
+        if job is not None:
+            summary = f"job {job.job_id} ({job.task}) in queue {job.queue}, for {format_duration(job.age)}"
+            yield StatusReportSection(heading=_format_heading(title, escape_unprintable(summary)))
     yield _build_worker_section(overview.workers, overview.at)
     yield _build_failure_section(overview)
     if overview.reruns:
@@ -209,12 +216,14 @@ def _build_queue_sections(overview: Overview) -> Iterator[StatusReportSection]:
         ),
     )
     if active:
-        periods = "DONE/MIN: last 5 minutes; FAILED (% of attempts), WAIT, RUN: last hour"
+        periods = "DONE/MIN: last 5 minutes; ERRORS (% of attempts), WAIT, RUN: last hour"
         header = (
-            *("QUEUE", "STATE", "DUE", "RUNNING", "BLOCKED", "SCHEDULED", "EXPIRED"),
-            *("OLDEST", "DONE/MIN", "FAILED", "WAIT P50, P95", "RUN P50, P95", "SERVED BY"),
+            *("QUEUE", "STATE", "DUE", "RUNNING", "BLOCKED", "SCHEDULED", "EXPIRED", "FAILED"),
+            *("OLDEST", "DONE/MIN", "ERRORS", "WAIT P50, P95", "RUN P50, P95", "SERVED BY"),
         )
-        rows = _truncate_rows([_build_queue_row(queue) for queue in active], MAX_ROWS)
+        rows = _truncate_rows(
+            [_build_queue_row(queue, overview.more_failed_jobs) for queue in active], MAX_ROWS
+        )
         yield StatusReportSection(heading=_format_heading("QUEUES", periods), header=header, rows=rows)
     if inactive:
         names = [escape_unprintable(queue.name) for queue in inactive]
@@ -224,13 +233,13 @@ def _build_queue_sections(overview: Overview) -> Iterator[StatusReportSection]:
 
 
 def _is_queue_inactive(queue: QueueOverview) -> bool:
-    """Return whether a queue has no unfinished jobs and had no activity in the last hour."""
+    """Return whether a queue has no unfinished or failed jobs and had no activity in the last hour."""
     status, hour = queue.status, queue.hour
-    has_jobs = status.running or status.scheduled or status.blocked
+    has_jobs = status.running or status.scheduled or status.blocked or queue.failed
     return queue.health == QueueHealth.IDLE and not (has_jobs or hour.claimed or hour.failed_attempts)
 
 
-def _build_queue_row(queue: QueueOverview) -> tuple[str, ...]:
+def _build_queue_row(queue: QueueOverview, more_failed_jobs: bool) -> tuple[str, ...]:
     status, hour = queue.status, queue.hour
     return (
         escape_unprintable(queue.name),
@@ -240,6 +249,7 @@ def _build_queue_row(queue: QueueOverview) -> tuple[str, ...]:
         format_capped_count(status.blocked, MAX_COUNTED_BLOCKED_JOBS),
         format_capped_count(status.scheduled - status.overdue),
         format_capped_count(status.expired),
+        f"{queue.failed}+" if more_failed_jobs else str(queue.failed),
         "" if status.oldest_due_age is None else format_duration(status.oldest_due_age),
         number_format(queue.five_minutes.per_minute, 1, use_l10n=True),
         "" if hour.failure_rate is None else _format_percent(hour.failure_rate),
