@@ -19,6 +19,7 @@ from django.views import View
 
 from .db.connections import atomic_with_statement_timeout
 from .db.routing import queue_database
+from .monitoring.demand import fetch_demand
 from .operations import Overview, overview
 
 TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
@@ -45,7 +46,7 @@ class MetricsView(View):
     http_method_names = ["get", "head", "options"]
     token: str | None = None
     using: str | None = None
-    _cache: ClassVar[dict[str, tuple[float, Overview]]] = {}
+    _cache: ClassVar[dict[str, tuple[float, tuple[Overview, dict[str, int]]]]] = {}
     _locks: ClassVar[dict[str, threading.Lock]] = {}  # Per database, so an outage does not block the others.
 
     @classonlymethod
@@ -89,10 +90,10 @@ class MetricsView(View):
         from .monitoring.prometheus import QueueMetrics, render_metrics
 
         try:
-            snapshot = self._get_cached_overview()
+            snapshot = self._get_cached_snapshot()
         except (DatabaseError, InterfaceError, TimeoutError):
             return HttpResponse("The database is unavailable.\n", status=503, content_type=TEXT_CONTENT_TYPE)
-        body, content_type = render_metrics(QueueMetrics(snapshot), accept=request.headers.get("Accept", ""))
+        body, content_type = render_metrics(QueueMetrics(*snapshot), accept=request.headers.get("Accept", ""))
         return HttpResponse(body, content_type=content_type, headers={"Cache-Control": "no-store"})
 
     def _is_authorized(self, request: HttpRequest) -> bool:
@@ -104,8 +105,8 @@ class MetricsView(View):
         user = getattr(request, "user", None)
         return user is not None and user.is_active and user.is_staff and user.has_perm(PERMISSION)
 
-    def _get_cached_overview(self) -> Overview:
-        """Return the cached queue overview, refreshing it if it is stale.
+    def _get_cached_snapshot(self) -> tuple[Overview, dict[str, int]]:
+        """Return the cached queue overview and demand for workers, refreshing them if they are stale.
 
         Raise TimeoutError if another request's refresh takes too long. Otherwise, repeated scrapes during a
         database outage would occupy all of the web server's threads.
@@ -118,7 +119,7 @@ class MetricsView(View):
             cached_at, snapshot = self._cache.get(using, (None, None))
             if cached_at is None or snapshot is None or time.monotonic() - cached_at > CACHE_SECONDS:
                 with atomic_with_statement_timeout(using, timedelta(seconds=CACHE_SECONDS)):
-                    snapshot = overview(using=using)
+                    snapshot = overview(using=using), fetch_demand(using=using)
                 self._cache[using] = time.monotonic(), snapshot
             return snapshot
         finally:

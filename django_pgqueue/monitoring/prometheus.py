@@ -6,7 +6,7 @@ load.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from itertools import accumulate
 
@@ -17,7 +17,8 @@ from prometheus_client.registry import Collector
 
 from ..constants import Action, Verdict
 from ..jobs.rejections import REJECTION_COUNTER
-from .health import QueueOverview
+from .demand import ANY_QUEUE
+from .health import PROBLEM_TITLES, QueueOverview
 from .overview import Overview
 from .stats import (
     DURATION_BOUNDS,
@@ -94,16 +95,24 @@ class WorkerMetrics(Collector):
 class QueueMetrics(Collector):
     """A Prometheus collector that exports the status of all queues and workers.
 
-    The values come from the database, so they do not depend on which process is scraped.
+    The values come from the database, so they do not depend on which process is scraped. `demand` is the
+    number of jobs that have or need a worker, by queue name.
     """
 
-    def __init__(self, overview: Overview) -> None:
+    def __init__(self, overview: Overview, demand: Mapping[str, int]) -> None:
+        self._demand = demand
         self._overview = overview
 
     def collect(self) -> Iterator[Metric]:
         """Yield gauges for queues, workers, health problems and the oldest snapshot."""
         overview = self._overview
         yield from _build_queue_status_gauges(overview.queues)
+        yield from _build_job_age_gauges(overview.queues)
+        yield from _build_schedule_gauges(overview)
+        demand = GaugeMetricFamily("pgqueue_demand", "Jobs that have or need a worker.", labels=("queue",))
+        for name in sorted({ANY_QUEUE, *self._demand, *(queue.name for queue in overview.queues)}):
+            demand.add_metric((name,), self._demand.get(name, 0))
+        yield demand
         workers = GaugeMetricFamily("pgqueue_workers", "Worker processes.", labels=("health",))
         for health in ("alive", "draining", "dead"):
             workers.add_metric((health,), sum(worker.health == health for worker in overview.workers))
@@ -116,6 +125,13 @@ class QueueMetrics(Collector):
                 (severity,), sum(problem.severity == severity for problem in overview.problems)
             )
         yield problems
+        # A problem's subject is not a label, because a limit key can contain a job's arguments.
+        kinds = GaugeMetricFamily(
+            "pgqueue_problems_by_kind", "Problems reported by the health check, by kind.", labels=("kind",)
+        )
+        for kind in PROBLEM_TITLES:
+            kinds.add_metric((kind,), sum(problem.kind == kind for problem in overview.problems))
+        yield kinds
         since = overview.snapshot.since
         yield GaugeMetricFamily(
             "pgqueue_oldest_snapshot_seconds",
@@ -129,8 +145,36 @@ class QueueMetrics(Collector):
         )
 
 
+def _build_job_age_gauges(queues: Sequence[QueueOverview]) -> Iterator[Metric]:
+    running = GaugeMetricFamily(
+        "pgqueue_running_job_age_seconds", "Duration of the longest-running attempt.", labels=("queue",)
+    )
+    blocked = GaugeMetricFamily(
+        "pgqueue_blocked_job_age_seconds", "How long the oldest blocked job has waited.", labels=("queue",)
+    )
+    for queue in queues:
+        for gauge, job in ((running, queue.longest_running), (blocked, queue.oldest_blocked)):
+            gauge.add_metric((queue.name,), job.age.total_seconds() if job else 0.0)
+    yield from (running, blocked)
+
+
+def _build_schedule_gauges(overview: Overview) -> Iterator[Metric]:
+    delays = [schedule.overdue_by.total_seconds() for schedule in overview.schedules if schedule.overdue_by]
+    yield GaugeMetricFamily(
+        "pgqueue_schedule_overdue_seconds",
+        "The delay of the most overdue schedule.",
+        value=max(delays, default=0.0),
+    )
+    yield GaugeMetricFamily(
+        "pgqueue_failed_schedules",
+        "Enabled schedules whose latest job has failed permanently.",
+        value=sum(schedule.failed_for is not None for schedule in overview.schedules),
+    )
+
+
 def _build_queue_status_gauges(queues: Sequence[QueueOverview]) -> Iterator[Metric]:
     jobs = GaugeMetricFamily("pgqueue_jobs", "Unfinished jobs.", labels=("queue", "state"))
+    failed = GaugeMetricFamily("pgqueue_failed_jobs", "Permanently failed jobs.", labels=("queue",))
     age = GaugeMetricFamily(
         "pgqueue_ready_job_age_seconds", "How long the oldest due job has been waiting.", labels=("queue",)
     )
@@ -156,6 +200,7 @@ def _build_queue_status_gauges(queues: Sequence[QueueOverview]) -> Iterator[Metr
         status, recent_stats = queue.status, queue.five_minutes
         for state in ("ready", "running", "scheduled", "blocked"):
             jobs.add_metric((queue.name, state), getattr(status, state))
+        failed.add_metric((queue.name,), queue.failed)
         age.add_metric((queue.name,), (status.oldest_due_age or timedelta(0)).total_seconds())
         expired.add_metric((queue.name,), status.expired)
         health.add_metric((queue.name, str(queue.health)), 1)
@@ -164,7 +209,7 @@ def _build_queue_status_gauges(queues: Sequence[QueueOverview]) -> Iterator[Metr
         for quantile, wait in (("0.5", recent_stats.wait_p50), ("0.95", recent_stats.wait_p95)):
             if wait is not None:
                 waits.add_metric((queue.name, quantile), wait.total_seconds())
-    yield from (jobs, age, expired, health, attempts, waits)
+    yield from (jobs, failed, age, expired, health, attempts, waits)
 
 
 CountersByLabels = dict[tuple[str, ...], list[TaskCounters]]

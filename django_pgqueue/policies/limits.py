@@ -87,7 +87,7 @@ EFFECTIVE_LIMITS = f"""
 
 # How many jobs of each key may become ready. `places` ignores the tokens: the concurrency caps the active jobs,
 # and the burst caps the ready jobs. Both are counted with pgqueue_job_limited, only if the key has that limit.
-_CAPACITY = f"""
+LIMIT_CAPACITY = f"""
     {EFFECTIVE_LIMITS}, capacity AS MATERIALIZED (
         SELECT rule.key, rule.rate, rule.tokens, rule.reserved_tokens, ready.count AS ready, free.places,
                rule.concurrency - active.count AS free_concurrency,
@@ -113,7 +113,7 @@ _CAPACITY = f"""
 # key's next check, normally when its next token is due. It is 0 if MAX_UNBLOCKED_PER_KEY was reached. It is
 # NULL if no blocked jobs remain, an active job must first finish or be claimed, or the candidate jobs are locked.
 UNBLOCK_JOBS = f"""
-    WITH {_CAPACITY}, picked AS MATERIALIZED (
+    WITH {LIMIT_CAPACITY}, picked AS MATERIALIZED (
         SELECT best.id, capacity.key FROM capacity CROSS JOIN LATERAL (
             SELECT j.id FROM django_pgqueue_job AS j WHERE {BLOCKED_JOB_KEY} = capacity.key
             ORDER BY (-j.priority), j.id LIMIT capacity.count FOR UPDATE SKIP LOCKED) AS best
@@ -260,7 +260,7 @@ def sync_limit_rules(keys: Sequence[str], *, using: str) -> list[str]:
 # delay. Assumes that no other job uses the capacity. Reads pgqueue_job_blocked up to the first match, without
 # locks.
 CAPACITY_DELAYS = f"""
-    WITH {_CAPACITY}, soon AS (
+    WITH {LIMIT_CAPACITY}, soon AS (
         SELECT key, CASE WHEN count > 0 THEN 0
                          WHEN places > 0 THEN GREATEST(1 - tokens, 0) / rate END::float8 AS seconds
         FROM capacity
@@ -300,7 +300,7 @@ FULL_PAUSE_SECONDS = 0.2
 # The given keys that have capacity, or reservations that keep their bucket from refilling although the jobs
 # are no longer ready. Takes no locks, so UNBLOCK_JOBS checks again.
 KEYS_WITH_CAPACITY = f"""
-    WITH {_CAPACITY} SELECT key FROM capacity WHERE count > 0 OR rate IS NOT NULL AND reserved_tokens > ready
+    WITH {LIMIT_CAPACITY} SELECT key FROM capacity WHERE count > 0 OR rate IS NOT NULL AND reserved_tokens > ready
 """
 
 

@@ -159,6 +159,10 @@ def test_documented_thresholds_match_defaults() -> None:
         "--timeout": "5",
         "--behind-after": "60",
         "--stuck-after": "300",
+        "--running-after": "3600",
+        "--blocked-after": "600",
+        "--overdue-after": "60",
+        "--failed-run-after": "0",
         "--snapshot-after": "600",
         "--failures": "10",
     }

@@ -10,6 +10,8 @@ from django.db import connection
 from django.db.models.functions import Now
 
 from django_pgqueue import operations
+from django_pgqueue.db.connections import atomic_with_statement_timeout, atomic_without_jit
+from django_pgqueue.db.sql import fetch_all
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Schedule, Worker
 from django_pgqueue.monitoring.health import Severity
 from django_pgqueue.monitoring.stats import BUCKET_COUNT, get_histogram_bucket_index
@@ -177,13 +179,61 @@ def test_cancellations_and_failures_of_done_jobs_are_not_problems() -> None:
     assert problem_kinds() == []
 
 
-def test_truncated_queue_list_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("are_all_paused", [False, True])
+def test_queue_list_is_reported_as_truncated_only_if_a_queue_is_omitted(
+    monkeypatch: pytest.MonkeyPatch, are_all_paused: bool
+) -> None:
     add_worker()
-    monkeypatch.setattr("django_pgqueue.monitoring.status.MAX_LISTED_QUEUES", 2)
-    monkeypatch.setattr("django_pgqueue.monitoring.overview.MAX_LISTED_QUEUES", 2)
-    for name in ("a", "b", "c"):
-        add_job(queue=name)
+    if are_all_paused:
+        operations.pause_queue("*")
+    add_job(queue="a")
+    count = len(operations.overview().queues)
+    monkeypatch.setattr("django_pgqueue.monitoring.overview.MAX_LISTED_QUEUES", count)
+    assert problem_kinds() == []
+    add_job(queue="b")
     assert problem_kinds() == ["too_many_queues"]
+    assert len(operations.overview().queues) == count
+
+
+def test_failed_jobs_are_counted_once_until_they_are_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+    jobs = [add_job(state="failed") for _ in range(2)]
+    for job in jobs * 2:
+        Failure.objects.create(job=job, generation=1, kind="error", created_at=Now() - 120 * MINUTE)
+    assert get_queue_overview("q").failed == 2
+    operations.retry(jobs[0].pk)
+    assert get_queue_overview("q").failed == 1
+    for scanned_rows, is_incomplete in ((4, False), (3, True)):
+        monkeypatch.setattr("django_pgqueue.monitoring.overview.MAX_SCANNED_ROWS", scanned_rows)
+        assert operations.overview().more_failed_jobs is is_incomplete
+
+
+def test_rejected_attempts_are_not_all_reported_as_rejected_completions() -> None:
+    JobStats.objects.create(minute=Now(), queue="q", task="t", rejected=2)
+    for action, minutes in (("complete", 61), ("complete", 0), ("renew", 0)):
+        Rejection.objects.create(
+            job_id=1, generation=1, action=action, verdict="superseded", created_at=Now() - minutes * MINUTE
+        )
+    found = operations.overview()
+    assert found.rejected_completions == 1
+    assert found.problems[0].text.startswith("Queue q: 2 attempts were rejected")
+
+
+@pytest.mark.parametrize("queues, label", [(["*"], "all queues except media"), (["mail", "media"], "mail")])
+def test_worker_is_not_shown_as_serving_excluded_queue(
+    admin_client: Any, queues: list[str], label: str
+) -> None:
+    add_worker(queues=queues, excluded=["media"])
+    assert operations.overview().workers[0].queues_label == label
+    assert f">{label}<" in admin_client.get("/admin/django_pgqueue/worker/").content.decode()
+
+
+@pytest.mark.parametrize("jit", ["on", "off"])
+def test_status_queries_restore_jit_setting_of_enclosing_transaction(jit: str) -> None:
+    fetch_all("SELECT set_config('jit', %(jit)s, true)", {"jit": jit}, "default")
+    for block in (atomic_without_jit("default"), atomic_with_statement_timeout("default", MINUTE)):
+        with block:
+            assert fetch_all("SHOW jit", None, "default") == [("off",)]
+        assert fetch_all("SHOW jit", None, "default") == [(jit,)]
 
 
 def test_overview_detects_role_that_cannot_see_all_connections() -> None:

@@ -25,7 +25,7 @@ from tests.worker.factories import make_lease_for_queue
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = (DOCS / "reference/logs-and-metrics.md").read_text()
-GUIDE = (DOCS / "howto/monitoring.md").read_text()
+ALERT_RULES = (DOCS / "alerts.yml").read_text()
 
 
 def scrape(collector: Any) -> dict[str, Metric]:
@@ -129,7 +129,7 @@ def queue_metrics(transactional_db: None) -> dict[str, Metric]:
     claim.claim(worker="A")
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
     Job.objects.create(task="shop.tasks.send", queue="emails")
-    return scrape(QueueMetrics(overview()))
+    return scrape(QueueMetrics(overview(), {}))
 
 
 def test_queue_metrics_match_overview(queue_metrics: dict[str, Metric]) -> None:
@@ -180,7 +180,7 @@ def test_dashboard_and_alerts_use_only_exported_metrics(
     exported: dict[str, tuple[str, set[str]]],
 ) -> None:
     dashboard = json.loads((DOCS / "grafana.json").read_text())
-    expressions = [*queries(dashboard), *re.findall(r"expr: (.*)", GUIDE)]
+    expressions = [*queries(dashboard), *re.findall(r"expr: (.*)", ALERT_RULES)]
     assert len(expressions) > 20
     for query in expressions:
         names = re.findall(r"pgqueue_\w+", query)

@@ -28,6 +28,7 @@ from django_pgqueue.monitoring.stats import (
     get_histogram_bucket_index,
 )
 from django_pgqueue.serialization import ErrorText
+from tests.support.tools import claim_one, new_job
 from tests.worker.factories import make_lease_for_queue
 
 ERROR = ErrorText(exception_class="builtins.ValueError", message="", traceback="")
@@ -160,3 +161,29 @@ def test_stats_are_pruned_after_two_days() -> None:
     assert StatsPruner(using="default").run_once() == 1
     assert totals()["claimed"] == 47
     assert StatsFlush.objects.get().worker == "47"
+
+
+@pytest.mark.django_db
+def test_p95_does_not_exceed_longest_duration_in_its_period() -> None:
+    collector = StatsCollector()
+    flusher = make_flusher(collector)
+
+    def record_job(seconds: float) -> None:
+        lease = make_lease_for_queue("q")._replace(waited=seconds)
+        collector.record_claims([lease])
+        collector.record_outcomes([accepted(AttemptOutcome.done(lease, seconds=seconds), State.DONE)])
+        flusher.run_once()
+
+    record_job(1700.0)
+    JobStats.objects.update(minute=Now() - timedelta(hours=2))
+    record_job(700.0)
+    record_job(610.0)
+    recent = stats.fetch_recent_stats(timedelta(hours=1), using="default")["q"]
+    assert recent.wait_p95 == recent.run_p95 == timedelta(seconds=695)
+
+
+@pytest.mark.django_db
+def test_wait_time_does_not_start_before_job_was_enqueued() -> None:
+    new_job(run_after=Now() - timedelta(days=1))
+    waited = claim_one().waited
+    assert waited is not None and waited < 3600

@@ -39,9 +39,10 @@ def test_site_builds_without_warnings(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_generated_sections_are_current() -> None:
-    render_page = runpy.run_path(str(ROOT / "docs/generate.py"))["render_page"]
+    generator = runpy.run_path(str(ROOT / "docs/generate.py"))
+    assert (ROOT / "docs/demand.sql").read_text() == generator["render_demand_query"]()
     for path in REFERENCE.glob("*.md"):
-        assert path.read_text() == render_page(path), "Run python docs/generate.py."
+        assert path.read_text() == generator["render_page"](path), "Run python docs/generate.py."
 
 
 @pytest.mark.parametrize("name", [*PAGES, "CONTRIBUTING.md", "CHANGELOG.md"])

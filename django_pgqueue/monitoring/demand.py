@@ -1,0 +1,82 @@
+"""Count the work that needs a worker, for autoscalers.
+
+Workers are what make delayed jobs ready, unblock jobs and enqueue the jobs of schedules. That work is counted
+too, so that a fleet that was scaled to zero starts again. `MetricsView` exports the counts, and
+`docs/generate.py` publishes the query for autoscalers that connect to PostgreSQL.
+"""
+
+from __future__ import annotations
+
+from ..db.sql import fetch_all
+from ..jobs.claim import READY_QUEUES
+from ..policies.limits import BLOCKED_JOB_KEY, BLOCKED_KEYS, LIMIT_CAPACITY
+from ..policies.queues import IS_PAUSED
+from .status import MAX_COUNTED_JOBS, MAX_LISTED_QUEUES
+
+# The queue name under which work is counted if any worker can do it.
+ANY_QUEUE = ""
+MAX_CHECKED_LIMITS = 500
+MAX_CHECKED_DEPENDENTS = 500
+MAX_CHECKED_PREREQUISITES = 20
+
+_BLOCKED_KEYS = BLOCKED_KEYS % {"after": "''", "limit": MAX_CHECKED_LIMITS}
+_LIMIT_CAPACITY = LIMIT_CAPACITY % {"keys": "ARRAY(SELECT key FROM blocked_keys)"}
+
+# Each kind of job is read from its own partial index, up to a cap. Takes no row locks. The comments are inside
+# the statement because users copy it.
+DEMAND = f"""
+    WITH paused AS MATERIALIZED (
+        SELECT name FROM django_pgqueue_queue AS q
+        WHERE {IS_PAUSED}
+    ), due AS MATERIALIZED (
+        SELECT queue FROM django_pgqueue_job WHERE state = 'scheduled' AND run_after <= statement_timestamp()
+        ORDER BY run_after, id LIMIT {MAX_COUNTED_JOBS}
+    ), blocked_keys AS MATERIALIZED ({_BLOCKED_KEYS}), {_LIMIT_CAPACITY}, work AS (
+        -- Ready jobs.
+        SELECT names.queue FROM ({READY_QUEUES} LIMIT {MAX_LISTED_QUEUES}) AS names CROSS JOIN LATERAL (
+            SELECT FROM django_pgqueue_job AS j WHERE j.state = 'ready' AND j.queue = names.queue
+            ORDER BY (-j.priority), j.id LIMIT {MAX_COUNTED_JOBS}) AS ready
+        UNION ALL
+        -- Running jobs, which must keep their worker or be reclaimed.
+        (SELECT queue FROM django_pgqueue_job WHERE state = 'running' ORDER BY id LIMIT {MAX_COUNTED_JOBS})
+        UNION ALL
+        -- Delayed jobs and retries that are due. Beyond the cap their queues are unknown, so ask for any worker.
+        SELECT queue FROM due
+        UNION ALL
+        SELECT '{ANY_QUEUE}' FROM due HAVING count(*) = {MAX_COUNTED_JOBS}
+        UNION ALL
+        -- Jobs for which a limit has capacity. A limit that no worker has stored yet allows at least one job.
+        (SELECT allowed.queue FROM blocked_keys LEFT JOIN capacity USING (key) CROSS JOIN LATERAL (
+            SELECT j.queue FROM django_pgqueue_job AS j
+            WHERE {BLOCKED_JOB_KEY} = blocked_keys.key
+            ORDER BY (-j.priority), j.id LIMIT COALESCE(capacity.count, 1)) AS allowed
+         LIMIT {MAX_COUNTED_JOBS})
+        UNION ALL
+        -- Workflow jobs whose last prerequisites have finished.
+        SELECT dependent.queue FROM (
+            SELECT id, queue FROM django_pgqueue_job WHERE state = 'blocked' AND awaits_prerequisites IS NOT NULL
+            ORDER BY id LIMIT {MAX_CHECKED_DEPENDENTS}) AS dependent
+        WHERE NOT EXISTS (
+            SELECT FROM (SELECT depends_on_id FROM django_pgqueue_prerequisite WHERE job_id = dependent.id
+                         ORDER BY position DESC LIMIT {MAX_CHECKED_PREREQUISITES}) AS p
+            WHERE (SELECT state FROM django_pgqueue_job WHERE id = p.depends_on_id)
+                IN ('scheduled', 'blocked', 'ready', 'running'))
+        UNION ALL
+        -- Schedules that are due or need their first run time. Any worker can handle them.
+        (SELECT '{ANY_QUEUE}' FROM django_pgqueue_schedule
+         WHERE %(schedules_enabled)s -- The value of the SCHEDULES_ENABLED option.
+           AND enabled AND (next_run_at IS NULL OR next_run_at <= statement_timestamp())
+           AND queue NOT IN (SELECT name FROM paused)
+         LIMIT {MAX_COUNTED_JOBS})
+    )
+    SELECT queue, LEAST(count(*), (SELECT concurrency FROM django_pgqueue_queue WHERE name = work.queue)) AS jobs
+    FROM work GROUP BY queue HAVING NOT EXISTS (SELECT FROM paused WHERE name IN (work.queue, '*'))
+"""
+
+
+def fetch_demand(*, using: str) -> dict[str, int]:
+    """Return the number of jobs that have or need a worker, by queue. Due schedules are counted in ANY_QUEUE.
+
+    Paused queues and queues without work are omitted. A count never exceeds its queue's concurrency limit.
+    """
+    return dict(fetch_all(DEMAND, {"schedules_enabled": True}, using))

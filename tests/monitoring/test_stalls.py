@@ -1,0 +1,206 @@
+"""Tests that incidents without a backlog reach the commands, the metrics and the Prometheus alerts."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from datetime import timedelta
+
+import pytest
+import yaml
+from django.core.exceptions import ImproperlyConfigured
+from django.db.models.functions import Now
+
+from django_pgqueue import operations
+from django_pgqueue.conf import read_options
+from django_pgqueue.models import Job, LimitState, Schedule
+from django_pgqueue.monitoring.prometheus import QueueMetrics, render_metrics
+from django_pgqueue.policies.limits import unblock_jobs
+from tests.management.test_pgqueue_health import run_health
+from tests.management.test_pgqueue_status import run_status
+from tests.monitoring.test_overview import add_worker, problem_kinds
+from tests.project.docs.blocks import ROOT
+from tests.support.tools import claim_one, new_job, new_jobs
+
+pytestmark = pytest.mark.django_db
+MINUTE, HOUR = timedelta(minutes=1), timedelta(hours=1)
+
+
+def add_running_job(age, **columns):
+    return new_job(state="running", lease_until=Now() + HOUR, last_attempted_at=Now() - age, **columns)
+
+
+def add_blocked_jobs(count, key):
+    since = Now() - 20 * MINUTE
+    return new_jobs(count, state="blocked", limit_key=key, enqueued_at=since, run_after=since)
+
+
+def stage_stalled_limit():
+    add_worker(ago=-HOUR)  # The worker stays alive however long the test takes.
+    LimitState.objects.create(key="export", concurrency=1)
+    add_blocked_jobs(40, "export")
+    return add_running_job(24 * MINUTE, limit_key="export")
+
+
+def stage_long_running_job():
+    return add_running_job(2 * HOUR)
+
+
+def stage_overdue_schedule():
+    Schedule.objects.create(name="hourly", task="t", rule="0 * * * *", next_run_at=Now() - 20 * MINUTE)
+
+
+def stage_failed_schedule():
+    job_id = new_job(state="failed", finished_at=Now() - 2 * HOUR)
+    Schedule.objects.create(
+        name="nightly", task="t", rule="0 3 * * *", next_run_at=Now() + HOUR, last_job_id=job_id
+    )
+    return job_id
+
+
+def set_options(settings, **options):
+    settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": options}}
+
+
+def get_metrics_text():
+    return render_metrics(QueueMetrics(operations.overview(), {}), accept="")[0].decode()
+
+
+def get_samples():
+    return dict(line.rsplit(" ", 1) for line in get_metrics_text().splitlines() if not line.startswith("#"))
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize(
+    "stage, kind, threshold, exit_status, text",
+    [
+        (stage_stalled_limit, "stalled_limit", "blocked_after", 1, "blocking 40 jobs"),
+        (stage_long_running_job, "long_running", "running_after", 1, "has been running for 2 h"),
+        (stage_overdue_schedule, "schedule_overdue", "overdue_after", 2, "1 schedule is overdue"),
+        (stage_failed_schedule, "schedule_failed", "failed_run_after", 1, "latest run of schedule nightly"),
+    ],
+)
+def test_incident_is_reported_unless_its_threshold_is_raised(
+    settings, stage, kind, threshold, exit_status, text
+):
+    job_id = stage()
+    (problem,) = operations.overview().problems
+    assert (problem.kind, problem.job_id) == (kind, job_id)
+    assert text in " ".join(run_status().split())
+    assert get_samples()[f'pgqueue_problems_by_kind{{kind="{kind}"}}'] == "1.0"
+
+    set_options(settings, HEALTH_THRESHOLDS={threshold: 3 * HOUR})
+    assert problem_kinds() == []
+    assert run_health()[0] == 0
+    status, line = run_health(f"--{threshold.replace('_', '-')}", "60")
+    assert status == exit_status and text in line
+
+
+@pytest.mark.django_db(transaction=True)
+def test_status_and_metrics_show_job_ages_and_failed_jobs():
+    job_id = stage_stalled_limit()
+    add_running_job(MINUTE)
+    stage_overdue_schedule()
+    stage_failed_schedule()
+    report = run_status()
+    assert f"LONGEST RUNNING  job {job_id} " in report
+    assert f"OLDEST BLOCKED  job {Job.objects.earliest('pk').pk} " in report
+    samples = get_samples()
+    assert samples['pgqueue_failed_jobs{queue="default"}'] == samples["pgqueue_failed_schedules"] == "1.0"
+    for name, minutes in {
+        'pgqueue_running_job_age_seconds{queue="default"}': 24,
+        'pgqueue_blocked_job_age_seconds{queue="default"}': 20,
+        "pgqueue_schedule_overdue_seconds": 20,
+    }.items():
+        assert minutes <= float(samples[name]) / 60 < minutes + 3
+
+
+def test_stalled_limit_is_found_behind_large_backlog_of_another_limit():
+    stage_stalled_limit()
+    add_blocked_jobs(1002, "api")
+    assert problem_kinds() == ["stalled_limit"]
+    assert operations.overview(["unrelated"]).problems == ()
+
+
+def test_limit_is_not_stalled_while_one_of_its_slots_makes_progress():
+    stage_stalled_limit()
+    LimitState.objects.update(concurrency_override=2)
+    add_running_job(MINUTE, limit_key="export")
+    assert problem_kinds() == []
+
+
+@pytest.mark.parametrize(
+    "hold_jobs",
+    [lambda: operations.pause_queue("default"), lambda: LimitState.objects.update(concurrency_override=0)],
+    ids=["paused queue", "concurrency of zero"],
+)
+def test_limit_is_not_stalled_while_operator_holds_its_jobs(hold_jobs):
+    stage_stalled_limit()
+    hold_jobs()
+    assert problem_kinds() == []
+
+
+def test_time_spent_blocked_does_not_count_as_waiting_for_worker():
+    Job.objects.filter(pk=stage_stalled_limit()).delete()
+    unblock_jobs(["export"], using="default")
+    assert problem_kinds() == []
+    assert claim_one().waited < 600
+
+
+def test_retrying_job_clears_warning_about_failed_schedule():
+    add_worker(ago=-HOUR)
+    operations.retry(stage_failed_schedule())
+    assert problem_kinds() == []
+
+
+def test_disabled_schedule_is_not_reported_as_overdue_or_failed():
+    stage_overdue_schedule()
+    stage_failed_schedule()
+    Schedule.objects.update(enabled=False)
+    assert problem_kinds() == []
+
+
+@pytest.mark.parametrize(
+    "thresholds, message",
+    [
+        (60, "must be a dict, not 60"),
+        ({"late": HOUR}, "unknown key 'late'"),
+        ({"blocked_after": 60}, "must be a datetime.timedelta, not 60"),
+        ({"failures": 0}, "must be a positive integer, not 0"),
+    ],
+)
+def test_invalid_health_thresholds_are_rejected(thresholds, message):
+    with pytest.raises(ImproperlyConfigured, match=message):
+        read_options("default", {"HEALTH_THRESHOLDS": thresholds})
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool")
+def test_prometheus_fires_exactly_the_alerts_for_staged_incidents(tmp_path):
+    def build_case(samples, alerts):
+        expected = [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in alerts]
+        query = 'count by (alertname) (ALERTS{alertstate="firing"})'
+        return {
+            "interval": "1m",
+            "input_series": [{"series": name, "values": f"{value}+0x10"} for name, value in samples.items()],
+            "promql_expr_test": [{"expr": query, "eval_time": "10m", "exp_samples": expected}],
+        }
+
+    new_job(queue="paused", enqueued_at=Now() - HOUR, run_after=Now() - HOUR)
+    operations.pause_queue("paused")
+    cases = [build_case({}, ["QueueMetricsMissing"]), build_case(get_samples(), [])]
+    alerts = []
+    for alert, stage in {
+        "ScheduleOverdue": stage_overdue_schedule,
+        "ScheduledRunFailed": stage_failed_schedule,
+        "LimitStalled": stage_stalled_limit,
+        "JobRunningTooLong": stage_long_running_job,
+        "QueueStuck": lambda: operations.resume_queue("paused"),
+    }.items():
+        stage()
+        alerts.append(alert)
+        cases.append(build_case(get_samples(), alerts))
+    rules, test_file = ROOT / "docs/alerts.yml", tmp_path / "test.yml"
+    test_file.write_text(yaml.safe_dump({"rule_files": [str(rules)], "tests": cases}))
+    subprocess.run(["promtool", "check", "rules", rules], check=True)
+    subprocess.run(["promtool", "test", "rules", test_file], check=True)
