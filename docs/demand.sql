@@ -19,8 +19,8 @@ SELECT COALESCE(sum(jobs), 0)::bigint FROM (
     SELECT key FROM keys WHERE key IS NOT NULL
 ),
     rule AS MATERIALIZED (
-        SELECT l.key, r.concurrency, r.rate, r.burst, COALESCE(r.concurrency, r.burst) AS places,
-               LEAST(r.burst, l.tokens + r.rate * GREATEST(extract(epoch FROM statement_timestamp() - l.refilled_at), 0)) AS tokens
+        SELECT l.key, r.concurrency, r.rate, r.burst, l.reserved_tokens,
+               LEAST(r.burst - LEAST(l.reserved_tokens, r.burst), l.tokens + r.rate * GREATEST(extract(epoch FROM statement_timestamp() - l.refilled_at), 0)) AS tokens
         FROM django_pgqueue_limitstate AS l
         CROSS JOIN LATERAL (SELECT COALESCE(l.concurrency_override, l.concurrency), COALESCE(l.rate_override, l.rate),
                                    COALESCE(l.burst_override, l.burst, 1)) AS given (concurrency, rate, burst)
@@ -29,15 +29,19 @@ SELECT COALESCE(sum(jobs), 0)::bigint FROM (
         WHERE l.key = ANY (ARRAY(SELECT key FROM blocked_keys)::text[])
     )
 , capacity AS MATERIALIZED (
-        SELECT rule.key, rule.concurrency, rule.rate, rule.tokens, rule.places - held.count AS places,
-               GREATEST(LEAST(rule.places - held.count, floor(rule.tokens + 0.000001), 1000), 0)::int
-                   AS count
+        SELECT rule.key, rule.rate, rule.tokens, rule.reserved_tokens, ready.count AS ready, free.places,
+               rule.concurrency - active.count AS free_concurrency,
+               GREATEST(LEAST(free.places, floor(rule.tokens + 0.000001), 1000), 0)::int AS count
         FROM rule CROSS JOIN LATERAL (
             SELECT count(*) FROM (
-                SELECT FROM django_pgqueue_job AS j
-                WHERE j.state IN ('ready', 'running') AND j.limit_key = rule.key AND (rule.concurrency IS NOT NULL OR j.state = 'ready')
-                LIMIT LEAST(GREATEST(rule.places, 0), 1000000000)::bigint) AS counted
-        ) AS held
+                SELECT FROM django_pgqueue_job AS j WHERE j.state IN ('ready', 'running') AND j.limit_key = rule.key
+                LIMIT GREATEST(rule.concurrency, 0)) AS counted
+        ) AS active CROSS JOIN LATERAL (
+            SELECT count(*) FILTER (WHERE j.state = 'ready') FROM django_pgqueue_job AS j
+            WHERE j.state IN ('ready', 'running') AND j.limit_key = rule.key AND rule.rate IS NOT NULL
+        ) AS ready CROSS JOIN LATERAL (
+            SELECT LEAST(rule.concurrency - active.count, floor(rule.burst) - ready.count) AS places
+        ) AS free
     )
 , work AS (
         -- Ready jobs.
@@ -62,11 +66,14 @@ SELECT COALESCE(sum(jobs), 0)::bigint FROM (
         UNION ALL
         SELECT '' FROM due HAVING count(*) = 10000
         UNION ALL
-        -- Jobs for which a limit has capacity. A limit that no worker has stored yet allows at least one job.
+        -- Jobs for which a limit has capacity. A worker must also store a new limit, and release tokens that are
+        -- reserved for jobs that are no longer ready.
         (SELECT allowed.queue FROM blocked_keys LEFT JOIN capacity USING (key) CROSS JOIN LATERAL (
             SELECT j.queue FROM django_pgqueue_job AS j
             WHERE j.state = 'blocked' AND j.awaits_prerequisites IS NULL AND j.limit_key = blocked_keys.key
-            ORDER BY (-j.priority), j.id LIMIT COALESCE(capacity.count, 1)) AS allowed
+            ORDER BY (-j.priority), j.id
+            LIMIT GREATEST(COALESCE(capacity.count, 1),
+                           (capacity.rate IS NOT NULL AND capacity.reserved_tokens > capacity.ready)::int)) AS allowed
          LIMIT 10000)
         UNION ALL
         -- Workflow jobs whose last prerequisites have finished.

@@ -7,6 +7,7 @@ too, so that a fleet that was scaled to zero starts again. `MetricsView` exports
 
 from __future__ import annotations
 
+from ..conf import are_schedules_enabled
 from ..db.sql import fetch_all
 from ..jobs.claim import READY_QUEUES
 from ..policies.limits import BLOCKED_JOB_KEY, BLOCKED_KEYS, LIMIT_CAPACITY
@@ -45,11 +46,14 @@ DEMAND = f"""
         UNION ALL
         SELECT '{ANY_QUEUE}' FROM due HAVING count(*) = {MAX_COUNTED_JOBS}
         UNION ALL
-        -- Jobs for which a limit has capacity. A limit that no worker has stored yet allows at least one job.
+        -- Jobs for which a limit has capacity. A worker must also store a new limit, and release tokens that are
+        -- reserved for jobs that are no longer ready.
         (SELECT allowed.queue FROM blocked_keys LEFT JOIN capacity USING (key) CROSS JOIN LATERAL (
             SELECT j.queue FROM django_pgqueue_job AS j
             WHERE {BLOCKED_JOB_KEY} = blocked_keys.key
-            ORDER BY (-j.priority), j.id LIMIT COALESCE(capacity.count, 1)) AS allowed
+            ORDER BY (-j.priority), j.id
+            LIMIT GREATEST(COALESCE(capacity.count, 1),
+                           (capacity.rate IS NOT NULL AND capacity.reserved_tokens > capacity.ready)::int)) AS allowed
          LIMIT {MAX_COUNTED_JOBS})
         UNION ALL
         -- Workflow jobs whose last prerequisites have finished.
@@ -79,4 +83,4 @@ def fetch_demand(*, using: str) -> dict[str, int]:
 
     Paused queues and queues without work are omitted. A count never exceeds its queue's concurrency limit.
     """
-    return dict(fetch_all(DEMAND, {"schedules_enabled": True}, using))
+    return dict(fetch_all(DEMAND, {"schedules_enabled": are_schedules_enabled()}, using))

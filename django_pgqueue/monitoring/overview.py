@@ -104,7 +104,7 @@ def overview(
     """
     using, thresholds = queue_database(using), thresholds or conf.get_health_thresholds()
     hour, five_minutes = fetch_recent_stats(HOUR, using=using), fetch_recent_stats(FIVE_MINUTES, using=using)
-    schedules = stalls.fetch_unhealthy_schedules(schedules_enabled=True, using=using)
+    schedules = stalls.fetch_unhealthy_schedules(schedules_enabled=conf.are_schedules_enabled(), using=using)
     failed_counts = count_failed_jobs(
         known_ids=[schedule.last_job_id for schedule in schedules if schedule.last_job_id], using=using
     )

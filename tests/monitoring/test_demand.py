@@ -71,6 +71,12 @@ def test_blocked_jobs_count_only_as_far_as_their_limit_has_capacity():
     assert get_demand() == {"default": 1, "new": 1, "concurrency": 2, "refilled": 4}
 
 
+def test_stale_token_reservation_needs_a_worker():
+    new_jobs(2, state="blocked", limit_key="api")
+    LimitState.objects.create(key="api", rate=1, burst=1, reserved_tokens=1)
+    assert get_demand() == {"default": 1}
+
+
 def test_workflow_job_counts_once_its_prerequisite_has_finished():
     prerequisite = new_job(state="scheduled", run_after=Now() + HOUR)
     dependent = new_job(state="blocked", awaits_prerequisites=True)

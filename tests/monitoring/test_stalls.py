@@ -14,6 +14,7 @@ from django.db.models.functions import Now
 from django_pgqueue import operations
 from django_pgqueue.conf import read_options
 from django_pgqueue.models import Job, LimitState, Schedule
+from django_pgqueue.monitoring.demand import fetch_demand
 from django_pgqueue.monitoring.prometheus import QueueMetrics, render_metrics
 from django_pgqueue.policies.limits import unblock_jobs
 from tests.management.test_pgqueue_health import run_health
@@ -151,6 +152,13 @@ def test_retrying_job_clears_warning_about_failed_schedule():
     add_worker(ago=-HOUR)
     operations.retry(stage_failed_schedule())
     assert problem_kinds() == []
+
+
+def test_schedule_is_not_overdue_and_needs_no_worker_while_schedules_are_turned_off(settings):
+    stage_overdue_schedule()
+    set_options(settings, SCHEDULES_ENABLED=False)
+    assert problem_kinds() == []
+    assert fetch_demand(using="default") == {}
 
 
 def test_disabled_schedule_is_not_reported_as_overdue_or_failed():
