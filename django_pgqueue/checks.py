@@ -18,7 +18,7 @@ from django.apps import apps
 from django.core.checks import CheckMessage, Error, Tags, Warning, register
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import find_commands
-from django.db import connections, models, router
+from django.db import DatabaseError, connections, models, router
 
 from . import constants
 from .conf import (
@@ -71,7 +71,7 @@ _ISOLATION = "default_transaction_isolation"
 
 @register
 def check_queue(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
-    """Check the backends in TASKS, related settings and the imported tasks, without querying the database."""
+    """Check the backends in TASKS, related settings and the task modules, without querying the database."""
     if problem := get_tasks_framework_error():
         return [
             Error(
@@ -92,6 +92,7 @@ def check_queue(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
         messages += _check_runworker_conflict()
     if is_installed and not any(message.is_serious() for message in messages):
         # Declaring a task requires a correctly configured backend.
+        messages += _check_task_modules()
         messages += _check_schedules_option()
     messages += _check_pool_sizes()
     messages += _check_task_aliases()
@@ -344,6 +345,25 @@ def _check_runworker_conflict() -> Iterable[CheckMessage]:
                 id="django_pgqueue.W001",
                 obj=config.label,
             )
+
+
+def _check_task_modules() -> Iterable[CheckMessage]:
+    """Import each installed app's `tasks` module and TASK_MODULES, and report the modules that fail."""
+    # Needs the Tasks framework, which may be missing.
+    from .tasks.registry import describe_import_error, discover_tasks
+
+    for module, error in discover_tasks(log_errors=False).items():
+        text = f"The task module {module} cannot be imported: {describe_import_error(error)}"
+        # An error would block every command. Third-party apps often have an optional `tasks` module that needs
+        # Celery, and a module that queries a missing table can be imported only after `migrate` has run.
+        lacks_package = isinstance(error, ModuleNotFoundError) and "." not in (error.name or "")
+        if lacks_package or isinstance(error, DatabaseError):
+            remedy = "Install the missing package" if lacks_package else "Avoid queries at import time"
+            hint = f"{remedy}, or silence this check if you do not use the module's tasks."
+            yield Warning(text, hint=hint, id="django_pgqueue.W021")
+        else:
+            hint = f'To see the traceback, run manage.py shell -c "import {module}".'
+            yield Error(text, hint=hint, id="django_pgqueue.E021")
 
 
 def _check_task_aliases() -> Iterable[CheckMessage]:

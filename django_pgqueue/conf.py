@@ -110,9 +110,10 @@ class Options:
     #: terminated at the timeout.
     timeout_grace: timedelta = constants.TIMEOUT_GRACE.default
     #: Modules and packages from which workers may import tasks, in addition to installed apps and the
-    #: project's package.
+    #: project's package. Each is imported at startup, like an app's `tasks` module, so that its schedules are found.
     task_modules: Sequence[str] = ()
-    #: How long a job waits for a worker that can import its task before it fails.
+    #: How long a job waits for a worker that has its task, and whose version of the task accepts the job's
+    #: arguments, before it fails.
     unknown_task_grace: timedelta = constants.UNKNOWN_TASK_GRACE.default
     #: Periodic tasks by schedule name. Each entry is a dictionary with `"task"` (an import path) and `"schedule"`
     #: (a cron expression, `timedelta`, `Cron` or `Every`), and optionally `"args"`, `"kwargs"` and `"queue"`.
@@ -310,11 +311,18 @@ def project_modules() -> set[str]:
     module_paths = [getattr(settings, name, None) for name in ("SETTINGS_MODULE", "ROOT_URLCONF")]
     module_paths.append(os.environ.get(ENVIRONMENT_VARIABLE))  # override_settings() hides SETTINGS_MODULE.
     packages = {name.partition(".")[0] for name in module_paths if isinstance(name, str) and name}
-    for alias in backend_aliases():
-        options = raw_options(alias)
-        modules = options.get("TASK_MODULES", ()) if isinstance(options, Mapping) else ()
-        packages |= set(modules) if _is_module_list(modules) else set()
-    return packages
+    return packages | {*get_task_modules()}
+
+
+def get_settings_module_name() -> str | None:
+    """Return the name of the settings module, or None if the settings were configured without one."""
+    return getattr(settings, "SETTINGS_MODULE", None) or os.environ.get(ENVIRONMENT_VARIABLE)
+
+
+def get_task_modules() -> list[str]:
+    """Return the module names in every backend's TASK_MODULES option, ignoring invalid options."""
+    options = _iter_raw_option_values("TASK_MODULES")
+    return [name for _alias, modules in options if _is_module_list(modules) for name in modules]
 
 
 def iter_schedule_settings() -> Iterator[tuple[str, str, object]]:

@@ -49,6 +49,7 @@ from ..serialization import (
 from ..tasks.arguments import KeyRule, build_unique_or_limit_key
 from ..tasks.base import PgTask, decode_option_overrides
 from ..tasks.registry import find_imported_task, find_task_or_none, import_allowed_path
+from ..tasks.schedules import ScheduleDeclaration
 from .lease import Lease
 from .progress import Progress, get_job_progress
 
@@ -201,8 +202,8 @@ class RecentWorkerIds(list[str]):
         self.progress = progress
 
 
-def get_job_database(job: TaskResult | Job) -> str:
-    """Return the database alias that the job's task backend uses."""
+def get_job_database(job: TaskResult | Job | ScheduleDeclaration) -> str:
+    """Return the database alias that the task backend of a job or a declared schedule uses."""
     is_configured = job.backend in task_backends
     return queue_database(getattr(task_backends[job.backend], "database", None) if is_configured else None)
 

@@ -885,6 +885,12 @@ class Migration(migrations.Migration):
                     "declared",
                     models.JSONField(blank=True, editable=False, null=True, verbose_name="declared"),
                 ),
+                (
+                    "disabled_by_sync",
+                    models.BooleanField(
+                        db_default=False, default=False, editable=False, verbose_name="disabled by sync"
+                    ),
+                ),
             ],
             options={
                 "verbose_name": "schedule",

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from django.db import models
+from typing import Any
+
+from django.db import models, router
 from django.db.models import Q, Value
 from django.utils.translation import gettext_lazy as _
 
@@ -23,12 +25,14 @@ class Schedule(models.Model):
     """A cron expression or interval. Workers enqueue a job of the task for each occurrence.
 
     Attributes:
-        next_run_at: The next occurrence, or None until a worker computes it from the database clock. Reset it to
-            None when changing the rule or enabling the schedule, so that an outdated occurrence does not run.
+        next_run_at: The next occurrence, or None until a worker computes it from the database clock. `save()`
+            resets it when necessary. With `QuerySet.update()`, set it to None when you change the timing.
         last_run_at: The latest occurrence for which a job was enqueued or skipped.
         error: The reason why the schedule could not enqueue a job, if any.
-        declared: The values declared in `@task` at the last sync. Empty if the declaration has been removed, and
-            None if the schedule was created manually.
+        declared: The field values declared in code at the last sync, with the task's aliases and the name of the
+            settings module. Empty if the declaration has been removed, and None if the schedule was created manually.
+        disabled_by_sync: Whether the schedule is disabled only because its declaration was removed. If so, it is
+            enabled again when the declaration returns.
     """
 
     id = models.BigAutoField(_("id"), primary_key=True)
@@ -85,6 +89,9 @@ class Schedule(models.Model):
     last_job_id = models.BigIntegerField(_("last job id"), null=True, blank=True, editable=False)
     error = models.TextField(_("error"), blank=True, default="", db_default="", editable=False)
     declared = models.JSONField(_("declared"), null=True, blank=True, editable=False)
+    disabled_by_sync = models.BooleanField(
+        _("disabled by sync"), default=False, db_default=False, editable=False
+    )
 
     class Meta:
         required_db_vendor = "postgresql"
@@ -97,3 +104,24 @@ class Schedule(models.Model):
 
     def __str__(self) -> str:
         return self.name
+
+    def save(self, **kwargs: Any) -> None:
+        """Save the schedule, discarding its next run time if the rule or time zone changed or it was re-enabled.
+
+        A worker computes the new time at its next poll.
+
+        Args:
+            **kwargs: The arguments of `Model.save()`.
+        """
+        fields = {"rule", "time_zone", "enabled"} if self.enabled else {"rule", "time_zone"}
+        if (update_fields := kwargs.get("update_fields")) is not None:
+            update_fields = kwargs["update_fields"] = set(update_fields)
+            fields &= update_fields
+        if self.pk is not None and fields:
+            using = kwargs.get("using") or router.db_for_write(type(self), instance=self)
+            timing = {name: getattr(self, name) for name in fields}
+            if Schedule.objects.using(using).filter(pk=self.pk).exclude(**timing).exists():
+                self.next_run_at = None
+                if update_fields is not None:
+                    update_fields.add("next_run_at")
+        super().save(**kwargs)

@@ -6,6 +6,7 @@ processes cannot overwrite each other's schedules during a rolling deployment.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, tzinfo
@@ -17,7 +18,7 @@ from django.db.models import Q
 from django.utils.timezone import get_default_timezone
 
 from ..compat import Task, TaskResult
-from ..conf import are_schedules_enabled
+from ..conf import are_schedules_enabled, get_settings_module_name
 from ..constants import MAX_ACTOR, EventKind
 from ..db.errors import first_line
 from ..db.routing import queue_database
@@ -29,18 +30,22 @@ from ..jobs.results import get_job_database, mark_result_as_existing_job, result
 from ..models import Event, Failure, Job, Schedule
 from ..policies.schedules import EPOCH_MICROS, MICROSECOND, MISSED_AFTER, build_schedule_request
 from ..serialization import sanitize_text
-from ..tasks.registry import discover_tasks, find_task, find_task_or_none, is_outside_project
+from ..tasks.registry import (
+    discover_tasks,
+    find_task,
+    is_outside_project,
+    iter_task_aliases,
+)
 from ..tasks.schedules import (
     ScheduleDeclaration,
     ScheduleRule,
     get_declared_schedules,
     last_occurrences,
+    load_schedules_from_settings,
     parse_schedule,
 )
 
 LISTED_OCCURRENCES = 5
-# Stored in Schedule.error when a schedule's declaration has been removed.
-REMOVED_FROM_CODE_ERROR = "the schedule is no longer declared by any task"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,7 +90,7 @@ class ScheduleStatus:
 
     @property
     def is_removed_from_code(self) -> bool:
-        """Whether the schedule's declaration has been removed from its task."""
+        """Whether the schedule's declaration has been removed from the code."""
         return isinstance(self.schedule.declared, dict) and not self.schedule.declared
 
     @property
@@ -185,7 +190,7 @@ def enable_schedule(name: str, /, *, using: str | None = None) -> ScheduleStatus
     """
     row = _get_schedule(name, queue_database(using))
     if not row.enabled:  # Resetting an enabled schedule could drop an occurrence that is due.
-        _update_schedule(row, enabled=True, next_run_at=None, error="")
+        _update_schedule(row, enabled=True, next_run_at=None, error="", disabled_by_sync=False)
     return _fetch_schedule_status(row)
 
 
@@ -203,9 +208,8 @@ def disable_schedule(name: str, /, *, using: str | None = None) -> ScheduleStatu
         ValueError: If the schedule does not exist.
     """
     row = _get_schedule(name, queue_database(using))
-    # Clear the error, or sync_schedules() would treat the schedule as automatically disabled and re-enable
-    # it.
-    _update_schedule(row, enabled=False, error="")
+    # Clear the reasons for which sync_schedules() would enable the schedule again.
+    _update_schedule(row, enabled=False, error="", disabled_by_sync=False)
     return _fetch_schedule_status(row)
 
 
@@ -225,6 +229,8 @@ def change_schedule(row: Schedule, columns: dict[str, Any], /) -> None:
             columns = {**columns, "next_run_at": None}
         if columns.keys() - {"name", "catch_up", "overlap"}:  # Changing these fields cannot fix an error.
             columns = {**columns, "error": ""}
+        if "enabled" in columns:
+            columns = {**columns, "disabled_by_sync": False}
         rows.update(**columns)
 
 
@@ -297,13 +303,15 @@ def _iter_next_due_times(rule: ScheduleRule, next_at: int | None, now: datetime)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncResult:
-    """The names of the schedules that `sync_schedules()` added, changed, disabled or enabled.
+    """The names of the schedules that `sync_schedules()` added, changed, renamed, disabled or enabled.
 
-    `kept` lists schedules that were left unchanged because a module that might declare them failed to import.
+    `renamed` has the new names. `kept` lists schedules that were left unchanged because their task's module
+    failed to import.
     """
 
     added: tuple[str, ...] = ()
     changed: tuple[str, ...] = ()
+    renamed: tuple[str, ...] = ()
     disabled: tuple[str, ...] = ()
     enabled: tuple[str, ...] = ()
     kept: tuple[str, ...] = ()
@@ -319,6 +327,7 @@ class SyncResult:
         for names, text in (
             (self.added, "added: %(names)s"),
             (self.changed, "changed: %(names)s"),
+            (self.renamed, "renamed to: %(names)s"),
             (self.disabled, "disabled: %(names)s"),
             (self.enabled, "enabled: %(names)s"),
             (self.kept, "unchanged because a task module cannot be imported: %(names)s"),
@@ -332,8 +341,8 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
 
     A field is written only when its declaration changes, so an operator's edits last until then. A schedule
     whose declaration was removed is disabled, and re-enabled if the declaration returns. A declared schedule
-    that was disabled by an error is re-enabled too, because new code may have fixed it. Schedules of other
-    projects that share the database are not changed.
+    that was disabled by an error is re-enabled too, because new code may have fixed it. A renamed schedule
+    keeps its state. Schedules of other projects that share the database are not changed.
 
     Args:
         using: The database alias. Defaults to the queue's database.
@@ -342,90 +351,125 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
         The names of the affected schedules, grouped by type of change.
 
     Raises:
-        ValueError: If a declared schedule has the same name as a manually created one. The other schedules
-            are still saved.
+        ValueError: If a declared schedule has the same name as a manually created one, or an entry in
+            `SCHEDULES` is invalid. The other schedules are still saved.
     """
     using = queue_database(using)
     rows = Schedule.objects.using(using)
     known = {*rows.filter(declared__isnull=False).values_list("task", flat=True)}
     # Schedules may be declared in modules that this process has not imported yet.
-    all_imported = not discover_tasks(*{task.rpartition(".")[0] for task in known})
-    declared_values = {
-        each.name: each.field_values
-        for each in get_declared_schedules().values()
-        if _get_task_database(each) == using
+    import_errors = discover_tasks(*{task.rpartition(".")[0] for task in known})
+    _valid_entries, invalid_entries = load_schedules_from_settings()
+    errors = [*invalid_entries.values()]
+    declarations = {
+        name: each for name, each in get_declared_schedules().items() if get_job_database(each) == using
     }
-    if not (known or declared_values):
+    if not (known or declarations or errors):
         return SyncResult()
-    names: dict[str, list[str]] = {"added": [], "changed": [], "disabled": [], "enabled": [], "kept": []}
-    conflicts = []
+    names: dict[str, list[str]] = defaultdict(list)
     with transaction.atomic(using=using):
-        queryset = rows.filter(Q(declared__isnull=False) | Q(name__in=declared_values)).order_by("pk")
-        existing = {row.name: row for row in queryset.select_for_update(no_key=True)}
+        queryset = rows.filter(Q(declared__isnull=False) | Q(name__in=declarations)).order_by("pk")
+        matched, undeclared = {}, []
+        for row in queryset.select_for_update(no_key=True):
+            if row.name in declarations:
+                matched[row.name] = row
+            elif _was_declared_by_this_project(row) and row.name not in invalid_entries:
+                if row.task.rpartition(".")[0] in import_errors:
+                    names["kept"].append(row.name)
+                else:
+                    undeclared.append(row)
+        matched |= _find_renamed_schedules(
+            undeclared, [each for name, each in declarations.items() if name not in matched]
+        )
         new = [
-            Schedule(name=name, declared=declared_values[name], **declared_values[name])
-            for name in declared_values
-            if name not in existing
+            Schedule(name=name, declared=_serialize_declaration(each), **each.field_values)
+            for name, each in declarations.items()
+            if name not in matched
         ]
         rows.bulk_create(new, ignore_conflicts=True)  # A concurrent sync may insert the same rows.
-        names["added"] += [row.name for row in new]
-        for row in existing.values():
+        names["added"] = [row.name for row in new]
+        for name, row in matched.items():
             if row.declared is None:
-                conflicts.append(row)
-            elif row.declared and row.name not in declared_values and is_outside_project(row.task):
-                continue  # Another project that shares the database may declare it.
-            elif row.declared and row.name not in declared_values and not all_imported:
-                names["kept"].append(row.name)
-            elif changes := _get_schedule_fields_to_update(row, declared_values.get(row.name)):
-                rows.filter(pk=row.pk).update(**changes)
-                names[_classify_schedule_change(changes)].append(row.name)
-    if conflicts:
-        details = "; ".join(
-            f"{row.name!r} (declared for {declared_values[row.name]['task']}, exists for {row.task})"
-            for row in conflicts
-        )
-        raise ValueError(
-            f"Schedule names declared in code conflict with manually created schedules: {details}."
-            " Set a different name in the declaration, or delete the existing schedule."
-        )
+                errors.append(
+                    f"The schedule name {name!r} (declared for {declarations[name].task}, exists for {row.task})"
+                    " conflicts with a manually created schedule. Set a different name in the declaration, or"
+                    " delete the existing schedule."
+                )
+            elif changes := _apply_declaration(row, declarations[name]):
+                names[_classify_schedule_change(changes)].append(name)
+        for row in {*undeclared} - {*matched.values()}:
+            # A schedule disabled by an operator has no error. It must stay disabled if the declaration returns.
+            _update_schedule(
+                row, declared={}, enabled=False, error="", disabled_by_sync=row.enabled or bool(row.error)
+            )
+            names["disabled"].append(row.name)
+    if errors:
+        raise ValueError(" ".join(errors))
     return SyncResult(**{change: tuple(sorted(each)) for change, each in names.items()})
 
 
-def _get_task_database(declaration: ScheduleDeclaration) -> str:
-    """Return the alias of the database that stores the declared task's jobs."""
-    task: Any = find_task_or_none(declaration.task)
-    return queue_database() if task is None else get_job_database(task)
+def _serialize_declaration(declaration: ScheduleDeclaration) -> dict[str, Any]:
+    """Return the value to store in `Schedule.declared`, which the next sync compares with its own code."""
+    return {
+        **declaration.field_values,
+        "aliases": [alias for alias, path in iter_task_aliases() if path == declaration.task],
+        "settings_module": get_settings_module_name() or "",
+    }
 
 
-def _get_schedule_fields_to_update(row: Schedule, declared_values: dict[str, Any] | None) -> dict[str, Any]:
-    """Compare a stored schedule with its declaration in code, and return the field values to update.
+def _was_declared_by_this_project(row: Schedule) -> bool:
+    """Return whether the last sync of a schedule came from this project, not another that shares the database.
 
-    A declared field is included only if the code has changed since the last sync, which preserves manual
-    edits. `declared_values` is `None` if the declaration was removed, in which case the schedule is to be
-    disabled.
+    The name of the settings module identifies the project even after the task's app has been removed.
     """
-    before = row.declared or {}
-    if declared_values is None:
-        if not before:
-            return {}
-        # A schedule disabled by an operator has no error. It must stay disabled if the declaration returns.
-        manually_disabled = not row.enabled and not row.error
-        return (
-            {"declared": {}}
-            if manually_disabled
-            else {"declared": {}, "enabled": False, "error": REMOVED_FROM_CODE_ERROR}
-        )
-    changes = {name: value for name, value in declared_values.items() if before.get(name) != value}
-    if changes:
-        changes["declared"] = declared_values
-    if not row.enabled and row.error:
-        changes |= {"enabled": True, "error": ""}
+    if not row.declared:
+        return False
+    has_same_settings = row.declared.get("settings_module", "") == get_settings_module_name()
+    return has_same_settings or not is_outside_project(row.task)
+
+
+def _find_renamed_schedules(
+    rows: Sequence[Schedule], declarations: Sequence[ScheduleDeclaration]
+) -> dict[str, Schedule]:
+    """Pair rows that are no longer declared with new declarations, and return the paired rows by new name.
+
+    A pair has the same task and arguments. Pairs that also have the same rule take precedence.
+    """
+    pairs = [(row, each) for row in rows for each in declarations if _has_same_task_and_arguments(row, each)]
+    renamed: dict[str, Schedule] = {}
+    for row, declaration in sorted(pairs, key=lambda pair: pair[0].rule != pair[1].rule):
+        if row not in renamed.values():
+            renamed.setdefault(declaration.name, row)
+    return renamed
+
+
+def _has_same_task_and_arguments(row: Schedule, declaration: ScheduleDeclaration) -> bool:
+    """Return whether a stored schedule and a declaration enqueue the same call, allowing for task aliases."""
+    saved, current = row.declared or {}, _serialize_declaration(declaration)
+    # After a rollback, only the saved aliases connect the two paths of a renamed task.
+    shared_paths = {row.task, *saved.get("aliases", ())} & {declaration.task, *current["aliases"]}
+    return bool(shared_paths) and saved.get("arguments") == current["arguments"]
+
+
+def _apply_declaration(row: Schedule, declaration: ScheduleDeclaration) -> dict[str, Any]:
+    """Update a stored schedule from its declaration in code, and return the field values that changed.
+
+    A declared field is written only if the code has changed since the last sync, which preserves manual edits.
+    """
+    changes = declaration.get_changes_since(row.declared)
+    if row.name != declaration.name:
+        changes["name"] = declaration.name
+    if not row.enabled and (row.error or row.disabled_by_sync):
+        changes["enabled"] = True
     if changes.keys() & {"rule", "time_zone", "enabled"}:
         changes["next_run_at"] = None
+    declared = _serialize_declaration(declaration)
+    if changes or declared != row.declared:
+        _update_schedule(row, **changes, declared=declared, error="", disabled_by_sync=False)
     return changes
 
 
 def _classify_schedule_change(changes: dict[str, Any]) -> str:
-    if "enabled" in changes:
-        return "enabled" if changes["enabled"] else "disabled"
-    return "changed"
+    if "name" in changes:
+        return "renamed"
+    return "enabled" if "enabled" in changes else "changed"

@@ -28,11 +28,18 @@ from ..jobs.bulk import enqueue_mixed_jobs
 from ..jobs.enqueue import EnqueuedJob, EnqueueRequest
 from ..jobs.lease import EPOCH
 from ..jobs.reporting import send_task_enqueued
+from ..jobs.results import get_job_database
 from ..log import log_extra, logger
+from ..models import Schedule
 from ..serialization import encode_headers, get_payload_arguments, load_json_lenient
 from ..tasks.arguments import check_task_arguments
 from ..tasks.registry import find_task
-from ..tasks.schedules import last_occurrences, parse_schedule
+from ..tasks.schedules import (
+    get_declared_schedules,
+    get_schedules_of_imported_tasks,
+    last_occurrences,
+    parse_schedule,
+)
 
 MAX_OCCURRENCES = 1000
 # An occurrence counts as missed only after this delay, so that a worker restart does not skip it.
@@ -95,17 +102,15 @@ RECORD_ERROR = """
 class Scheduler:
     """Enqueues jobs for the due occurrences of periodic tasks.
 
-    `within` is how many seconds ahead to search for the next occurrence. `grace` is how long to wait for a
-    worker that can enqueue the task before disabling the schedule.
+    `within` is how many seconds ahead to search for the next occurrence.
+
+    A schedule whose task this worker cannot enqueue stays enabled and due, so that it recovers as soon as a
+    worker with matching code starts.
     """
 
     using: str
     within: float = 2.0
-    grace: timedelta = timedelta(hours=1)
     _skip_until: dict[int, float] = field(default_factory=dict)  # Monotonic times, by schedule ID.
-    # When this worker first failed to enqueue each schedule's task and occurrence. If the occurrence changes,
-    # a worker with other code enqueued the job, or an operator fixed or enabled the schedule.
-    _mismatches: dict[int, tuple[tuple[str, int | None], float]] = field(default_factory=dict)
     _next_delay: float | None = None
 
     def run_once(self) -> int:
@@ -174,12 +179,7 @@ class Scheduler:
         except InvalidSchedule as error:
             self._record_error(schedule, str(error), disable=True)
         except ScheduleTaskMismatch as error:
-            pending, since = (schedule.task, schedule.next_run_at), time.monotonic()
-            if (known := self._mismatches.get(schedule.id)) is not None and known[0] == pending:
-                since = known[1]
-            self._mismatches[schedule.id] = pending, since
-            grace_expired = time.monotonic() - since > self.grace.total_seconds()
-            self._record_error(schedule, str(error), disable=grace_expired)
+            self._record_error(schedule, str(error))
         except (Exception, SystemExit) as error:
             # Raised by project code, such as a task module or a key function.
             self._record_error(schedule, f"{type(error).__name__}: {first_line(error)}")
@@ -259,7 +259,6 @@ class Scheduler:
         )
 
     def _report_enqueued_jobs(self, plan: SchedulePlan, jobs: Sequence[EnqueuedJob]) -> None:
-        self._mismatches.pop(plan.schedule.id, None)
         if plan.occurrences and not any(not job.existing for job in jobs):
             reason = (
                 f"job {jobs[-1].job_id} holds its unique key" if jobs else "the previous job has not finished"
@@ -274,6 +273,54 @@ class Scheduler:
             send_task_enqueued(
                 type(backend), _iter_task_results(backend, (job for job in jobs if not job.existing))
             )
+
+
+@dataclass(slots=True, kw_only=True)
+class ScheduleSyncChecker:
+    """Warns about schedules in this worker's code that `migrate` has not saved to the database.
+
+    Each schedule is checked once. The check runs repeatedly because a job can import further task modules, but
+    queries the database only if there are new schedules.
+    """
+
+    using: str
+    _checked_names: set[str] | None = None
+
+    def run_once(self) -> int:
+        """Log a warning for each new declaration whose row is missing or differs. Return the number of warnings."""
+        if not are_schedules_enabled():
+            return 0
+        if self._checked_names is None:
+            new = get_declared_schedules()
+        else:
+            new = {
+                each.name: each
+                for each in get_schedules_of_imported_tasks()
+                if each.name not in self._checked_names
+            }
+        saved = {}
+        if new:
+            saved = dict(
+                Schedule.objects.using(self.using).filter(name__in=new).values_list("name", "declared")
+            )
+        self._checked_names = {*(self._checked_names or ()), *new}
+        unsaved = [
+            declaration
+            for name, declaration in new.items()
+            if get_job_database(declaration) == self.using and declaration.get_changes_since(saved.get(name))
+        ]
+        for declaration in unsaved:
+            logger.warning(
+                "Schedule %s %s. Run `manage.py pgqueue schedules sync` with the current code. If that does not"
+                " help, add %r to TASK_MODULES first.",
+                declaration.name,
+                "was saved to the database by different code, and runs as saved"
+                if saved.get(declaration.name)
+                else "has not been saved to the database, so it will not run",
+                declaration.task.rpartition(".")[0],
+                extra=log_extra("schedule_out_of_sync"),
+            )
+        return len(unsaved)
 
 
 def _iter_task_results(backend: Any, jobs: Iterable[EnqueuedJob]) -> Iterator[TaskResult]:

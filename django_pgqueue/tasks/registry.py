@@ -9,16 +9,19 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from importlib import import_module
-from typing import Any
+from traceback import extract_tb
+from typing import Any, cast
 
 from django.apps import apps
+from django.db import DatabaseError
 from django.utils.module_loading import import_string
 
 from ..compat import InvalidTask, Task, is_task
-from ..conf import project_modules
+from ..conf import get_task_modules, project_modules
 from ..db.errors import first_line
 from ..exceptions import INTERRUPTIONS
 from ..log import log_extra, logger
+from ..serialization import get_raw_exception_attribute
 
 _ALIASES: dict[str, str] = {}
 
@@ -73,44 +76,65 @@ def is_outside_project(path: str) -> bool:
 
 
 def _is_project_module(module: str) -> bool:
+    return f"{module}.".startswith(_get_project_prefixes())
+
+
+def _get_project_prefixes() -> tuple[str, ...]:
+    """Return the names of the installed apps and the project's other packages, each followed by a dot."""
     roots = {*(config.name for config in apps.get_app_configs()), *project_modules()}
-    return any(module == root or module.startswith(f"{root}.") for root in roots)
+    return tuple(f"{root}." for root in roots)
 
 
-# The modules that discover_tasks() has tried to import, each with its error message or an empty string.
-_IMPORT_RESULTS: dict[str, str] = {}
+# The modules that discover_tasks() has tried to import, each with the exception that it raised, if any.
+_IMPORT_RESULTS: dict[str, BaseException | None] = {}
 
 
-def discover_tasks(*extra_modules: str) -> dict[str, str]:
-    """Import each installed app's `tasks` module once, which registers its aliases and schedules.
+def discover_tasks(*extra_modules: str, log_errors: bool = True) -> dict[str, BaseException]:
+    """Import each installed app's `tasks` module and TASK_MODULES, which registers aliases and schedules.
 
-    Also import any `extra_modules` that belong to the project. Log import errors, and return their messages
-    by module name.
+    Also import any `extra_modules` that belong to the project. Return the import errors by module name. A failed
+    import is repeated only after a database error, which `migrate` may have fixed in the meantime.
     """
     app_modules = [f"{config.name}.tasks" for config in apps.get_app_configs()]
-    for name in (*app_modules, *filter(_is_project_module, extra_modules)):
-        if name not in _IMPORT_RESULTS:
-            _IMPORT_RESULTS[name] = _try_import(name)
-    return {name: problem for name, problem in _IMPORT_RESULTS.items() if problem}
+    for name in (*app_modules, *get_task_modules(), *filter(_is_project_module, extra_modules)):
+        if name not in _IMPORT_RESULTS or isinstance(_IMPORT_RESULTS[name], DatabaseError):
+            error = _IMPORT_RESULTS[name] = _try_import(name)
+            if error is not None and log_errors:
+                logger.warning(
+                    "%s cannot be imported, so its tasks are unavailable in this process: %s",
+                    *(name, describe_import_error(error)),
+                    extra=log_extra("tasks_not_imported"),
+                )
+    return {name: error for name, error in _IMPORT_RESULTS.copy().items() if error is not None}
 
 
-def _try_import(name: str) -> str:
-    """Import a module and return the error message, or an empty string if it was imported or does not exist."""
+def _try_import(name: str) -> BaseException | None:
+    """Import a module and return the exception, or None if the module was imported or does not exist."""
     try:
         import_module(name)
     except INTERRUPTIONS:
         raise
     except (Exception, SystemExit) as error:
-        if isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(f"{error.name}."):
-            return ""
-        problem = f"{type(error).__name__}: {first_line(error)}"
-        logger.warning(
-            "%s cannot be imported, so its tasks are unavailable in this process: %s",
-            *(name, problem),
-            extra=log_extra("tasks_not_imported"),
-        )
-        return problem
-    return ""
+        is_missing = isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(f"{error.name}.")
+        return None if is_missing else error
+    return None
+
+
+def describe_import_error(error: BaseException) -> str:
+    """Return a one-line description of an import error, with the module-level statement that caused it, if any."""
+    stack = extract_tb(get_raw_exception_attribute(error, "__traceback__"))
+    frames = [frame for frame in stack if frame.name == "<module>"]
+    location = f" ({frames[-1].filename}, line {frames[-1].lineno})" if frames else ""
+    return f"{type(error).__name__}: {first_line(error)}{location}"
+
+
+def get_imported_task_paths() -> list[str]:
+    """Return the sorted paths of the tasks in those modules of the project that are already imported."""
+    prefixes = _get_project_prefixes()
+    modules = [module for name, module in sys.modules.copy().items() if f"{name}.".startswith(prefixes)]
+    values = [value for module in modules for value in getattr(module, "__dict__", {}).copy().values()]
+    # isinstance() would evaluate lazy objects, such as `default_storage`.
+    return sorted({value.module_path for value in values if issubclass(type(value), cast(type, Task))})
 
 
 def find_task_or_none(path: str) -> Task | None:

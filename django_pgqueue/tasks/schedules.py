@@ -21,7 +21,7 @@ from zoneinfo import ZoneInfo
 from cronsim import CronSim, CronSimError
 from django.utils.timezone import get_default_timezone
 
-from ..compat import InvalidTask, Task
+from ..compat import DEFAULT_TASK_BACKEND_ALIAS, InvalidTask, Task
 from ..conf import iter_schedule_settings
 from ..constants import MAX_RULE, MAX_SCHEDULE_NAME, SCHEDULE_INTERVAL, CatchUp, Overlap
 from ..serialization import sanitize_text
@@ -133,6 +133,7 @@ class ScheduleDeclaration:
     overlap: str
     args: list[Any] = field(default_factory=list, hash=False, repr=False)
     queue: str = ""
+    backend: str = DEFAULT_TASK_BACKEND_ALIAS
 
     @property
     def field_values(self) -> dict[str, Any]:
@@ -145,6 +146,12 @@ class ScheduleDeclaration:
             "time_zone": self.time_zone,
             "catch_up": self.catch_up,
             "overlap": self.overlap,
+        }
+
+    def get_changes_since(self, previous: Mapping[str, Any] | None) -> dict[str, Any]:
+        """Return the field values that differ from `previous`, the declaration stored in `Schedule.declared`."""
+        return {
+            name: value for name, value in self.field_values.items() if (previous or {}).get(name) != value
         }
 
 
@@ -178,6 +185,12 @@ def register_schedules(task: Task, schedules: tuple[Cron | Every, ...]) -> None:
     _DECLARED.pop(task.module_path, None)
     if declarations:
         _DECLARED[task.module_path] = tuple(declarations.values())
+
+
+def register_schedules_from_child_process(declarations: Sequence[ScheduleDeclaration]) -> None:
+    """Register the schedules of tasks that a worker's child process has imported, without importing the tasks."""
+    for path in {declaration.task for declaration in declarations}:
+        _DECLARED[path] = tuple(declaration for declaration in declarations if declaration.task == path)
 
 
 def get_declared_schedules() -> dict[str, ScheduleDeclaration]:
@@ -285,7 +298,16 @@ def _build_schedule_declaration(
     except (TypeError, ValueError) as error:
         raise InvalidTask(f"The schedule {name} is invalid: {str(error).rstrip('.')}.") from None
     return ScheduleDeclaration(
-        name, task.module_path, rule, time_zone, kwargs, schedule.catch_up, schedule.overlap, args, queue
+        name,
+        task.module_path,
+        rule,
+        time_zone,
+        kwargs,
+        schedule.catch_up,
+        schedule.overlap,
+        args,
+        queue,
+        task.backend,
     )
 
 

@@ -10,7 +10,6 @@ no lock, because a race only repeats a lookup. `UnknownTasks`, which the worker 
 
 from __future__ import annotations
 
-import importlib
 import random
 import sys
 import threading
@@ -22,14 +21,12 @@ from contextvars import Context
 from datetime import timedelta
 from functools import partial
 from inspect import iscoroutinefunction
-from traceback import extract_tb
 from typing import Any
 
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import Error
 from django.db.models import Exists, ExpressionWrapper, F, OuterRef
 from django.db.models.fields import DurationField
-from django.utils import module_loading
 
 from ..compat import Task, TaskResultStatus
 from ..conf import Options
@@ -64,10 +61,9 @@ from ..serialization import (
     get_raw_exception_attribute,
     render_exception,
 )
-from ..tasks import registry
 from ..tasks.arguments import allows_extended_types
 from ..tasks.base import PgTask, decode_worker_overrides, may_have_option_overrides
-from ..tasks.registry import find_task, is_dotted_path
+from ..tasks.registry import describe_import_error, find_task, is_dotted_path
 from .cleanup import clear_traceback_locals
 
 # Import failures are cached, so that a broken module is not executed again for every job.
@@ -84,9 +80,6 @@ UNKNOWN_TASK_MAX_DELAY = timedelta(minutes=1)
 
 # These events show that a worker was able to import the job's task.
 _STARTED_EVENT_KINDS = (EventKind.RELEASED, EventKind.SNOOZED, EventKind.CONFLICT, EventKind.LEASE_REVOKED)
-
-# An error raised in these files comes from the task lookup, not from the task's module.
-_IMPORT_MACHINERY_FILES = {registry.__file__, module_loading.__file__, importlib.__file__}
 
 # A job that cannot open its first connection is postponed by a delay in this range, without using an attempt.
 # This applies only until the job has been released MAX_NO_CONNECTION_RELEASES times, for any reason.
@@ -513,19 +506,6 @@ class UnknownTasks:
         with self._lock:
             now = time.monotonic()
             return [task for task, (until, _) in self._pauses.items() if until > now]
-
-
-def describe_import_error(error: BaseException) -> str:
-    """Return a one-line description of an import error, with its location if the task's module raised it."""
-    stack = extract_tb(get_raw_exception_attribute(error, "__traceback__"))
-    frames = [frame for frame in stack if not frame.filename.startswith("<frozen")]
-    last = frames[-1] if frames else None
-    location = (
-        f" ({last.filename}, line {last.lineno})"
-        if last and last.filename not in _IMPORT_MACHINERY_FILES
-        else ""
-    )
-    return f"{type(error).__name__}: {first_line(error)}{location}"
 
 
 def postpone_unknown_task(

@@ -33,7 +33,7 @@ from ..maintenance.prune import (
 from ..models import Event, Rejection
 from ..monitoring.stats import FLUSH_SECONDS, StatsCollector, StatsFlusher, StatsPruner
 from ..policies.limits import BlockedJobScanner, LimitStatePruner
-from ..policies.schedules import Scheduler
+from ..policies.schedules import Scheduler, ScheduleSyncChecker
 from ..policies.workflows import WorkflowScanner
 from .options import WorkerSettings
 from .service import ServiceThread
@@ -44,6 +44,7 @@ EXPIRE_SECONDS = 5.0  # Workers also check the expiry of each job that they clai
 # queries.
 PRUNE_PAUSE_FACTOR = 4.0
 PRUNE_STATS_SECONDS = 600.0
+SCHEDULE_SYNC_CHECK_SECONDS = 5.0
 WORKFLOW_SCAN_SECONDS = 5.0  # The scan only finds work that a crash left unfinished.
 # Delay the scan after a notification, so that a burst of notifications causes only one scan.
 BLOCKED_SCAN_DELAY_SECONDS = 0.1
@@ -214,6 +215,11 @@ def build_maintenance_steps(
             every_seconds=FLUSH_SECONDS,
             run_at_shutdown=True,
         ),
+        StepTimer(
+            step=ScheduleSyncChecker(using=using),
+            every_seconds=SCHEDULE_SYNC_CHECK_SECONDS,
+            run_at_shutdown=True,
+        ),
         StepTimer(step=StatsPruner(using=using), every_seconds=PRUNE_STATS_SECONDS),
     ]
     for records in (Event, Rejection):
@@ -229,7 +235,7 @@ def build_maintenance_steps(
             )
         )
         poll = settings.interval.total_seconds()
-        scheduler = Scheduler(using=using, within=2 * poll, grace=options.unknown_task_grace)
+        scheduler = Scheduler(using=using, within=2 * poll)
         timers.append(
             StepTimer(
                 step=scheduler,

@@ -11,11 +11,13 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 from django.db import connections
 
-from ...conf import is_debug
+from ...conf import are_schedules_enabled, is_debug
 from ...db.sessions import find_undersized_pools
+from ...jobs.results import get_job_database
 from ...log import LogLevels, enable_console_logging, log_extra, logger
 from ...monitoring import tracing
-from ...tasks.registry import discover_tasks
+from ...tasks.registry import discover_tasks, get_imported_task_paths
+from ...tasks.schedules import ScheduleDeclaration, get_declared_schedules
 from ...worker.executor import are_threads_greenlets
 from ...worker.main import Worker
 from ...worker.options import PoolKind
@@ -24,11 +26,13 @@ from ..autoreload import Reloader
 from ..base import (
     QueueCommand,
     format_queues,
+    format_table,
     usage_error,
 )
 from ..worker_options import add_worker_arguments, build_worker_settings, get_queues_missing_from_settings
 
 THREAD_EXIT_TIMEOUT_SECONDS = 3.0
+MAX_BANNER_ITEMS = 10
 LOG_LEVELS = {0: logging.ERROR, 1: logging.INFO, 2: logging.INFO, 3: logging.DEBUG}
 
 
@@ -59,13 +63,18 @@ class Command(QueueCommand):
             build_worker_settings(options)  # Fail now, because reloading cannot fix an invalid option.
             sys.exit(Reloader().run())
         worker = self.make_worker(options)
-        if worker.settings.pool == PoolKind.THREADS:  # Child processes import tasks themselves.
-            discover_tasks()
+        discover_tasks()
+        schedules = [
+            each
+            for each in get_declared_schedules().values()
+            if get_job_database(each) == worker.settings.using
+        ]
         owns_process = getattr(self, "_called_from_command_line", False)
         if owns_process:
             gc.freeze()  # Exclude objects created at startup from future garbage collections.
         exit_code = worker.run(
-            use_watchdog=owns_process, on_started=lambda: self._print_banner(worker, options)
+            use_watchdog=owns_process,
+            on_started=lambda: self._print_banner(worker, schedules, options["verbosity"]),
         )
         if owns_process:
             # Non-daemon threads started by jobs would otherwise keep the process alive.
@@ -119,24 +128,48 @@ class Command(QueueCommand):
             )
         return Worker(settings)
 
-    def _print_banner(self, worker: Worker, options: dict[str, Any]) -> None:
-        """Print the worker's ID and main settings at startup."""
-        if not options["verbosity"]:
+    def _print_banner(self, worker: Worker, schedules: list[ScheduleDeclaration], verbosity: int) -> None:
+        """Print the worker's ID, main settings, tasks and declared schedules, without querying the database."""
+        if not verbosity:
             return
-        settings = worker.settings
-        queues = format_queues(settings.queues, settings.excluded)
-        text = (
-            f"Worker {settings.id}: queues {queues}; concurrency {settings.concurrency};"
-            f" lease {settings.lease.total_seconds():g} s; database {settings.using!r}"
+        settings, tasks = worker.settings, get_imported_task_paths()
+        rules = sorted(f"{each.name}: {each.rule} {each.time_zone}" for each in schedules)
+        sections = {
+            "Pool": [f"{settings.pool}, concurrency {settings.concurrency}"],
+            "Queues": [format_queues(settings.queues, settings.excluded)],
+            "Tasks": _shorten_banner_list(tasks, verbosity) or ["none found in the apps' tasks modules"],
+            "Schedules": _shorten_banner_list(rules, verbosity) or ["none declared in code"],
+            "Logging": [
+                "every job" if should_log_every_job(verbosity) else "problems only; use -v 2 to log every job"
+            ],
+        }
+        if not are_schedules_enabled():
+            sections["Schedules"] = ["off, because SCHEDULES_ENABLED is False"]
+        rows = [
+            ("", "" if index else f"{label}:", line)
+            for label, lines in sections.items()
+            for index, line in enumerate(lines)
+        ]
+        heading = (
+            f"Worker {settings.id}: database {settings.using!r}; lease {settings.lease.total_seconds():g} s"
         )
-        self.stdout.write("; ".join([text, *worker.urls]))
+        self.stdout.write("\n".join(["; ".join([heading, *worker.urls]), *format_table(rows)]))
         self.stdout.flush()
 
 
-def get_log_levels(verbosity: int) -> LogLevels:
-    """Return the console log levels for the worker and for jobs.
+def _shorten_banner_list(items: list[str], verbosity: int) -> list[str]:
+    """Replace the end of a long list with a count, unless the verbosity is at least 2."""
+    if verbosity > 1 or len(items) <= MAX_BANNER_ITEMS:
+        return items
+    return [*items[:MAX_BANNER_ITEMS], f"and {len(items) - MAX_BANNER_ITEMS} more; use -v 2 to list them"]
 
-    Successful jobs are logged only if DEBUG is on or the verbosity is at least 2.
-    """
+
+def should_log_every_job(verbosity: int) -> bool:
+    """Return whether the console also shows successful jobs, which requires DEBUG or a verbosity of 2."""
+    return verbosity > 1 or is_debug()
+
+
+def get_log_levels(verbosity: int) -> LogLevels:
+    """Return the console log levels for the worker and for jobs."""
     level = LOG_LEVELS.get(verbosity, logging.DEBUG)
-    return LogLevels(level, level if verbosity > 1 or is_debug() else max(level, logging.WARNING))
+    return LogLevels(level, level if should_log_every_job(verbosity) else max(level, logging.WARNING))

@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import queue
 import signal
+import sys
 import threading
 import time
 import traceback
@@ -29,12 +30,14 @@ from ...jobs.progress import Progress
 from ...jobs.rejections import REJECTION_COUNTER
 from ...jobs.reporting import needs_task_started_signal, send_finish_signals
 from ...retry import strip_policy_callables
+from ...tasks.schedules import get_schedules_of_imported_tasks
 from ..cleanup import IDLE_CONNECTIONS
 from ..executor import JobExecutor
 from ..os_signals import get_handled_signals, ignore_signal
 from .base import SyncJobRunner
 from .ipc import (
     ControlMessage,
+    DeclaredSchedulesMessage,
     JobCompletedMessage,
     JobNotStartedMessage,
     LeaseUpdate,
@@ -75,6 +78,7 @@ class ChildJobRunner:
         self._counters = counters
         self._send_lock = threading.Lock()
         self._nothing_sent = False  # True if no message was sent since the last job started.
+        self._module_count = 0  # The size of sys.modules when the declared schedules were last sent.
         self._pid = os.getpid()
         self._using = settings.using
         self._stopping = threading.Event()
@@ -138,6 +142,8 @@ class ChildJobRunner:
         self._nothing_sent = True
         outcome, seconds = self._sync_runner.run(job)
         self._jobs.pop(job.lease.key, None)
+        if len(sys.modules) != self._module_count:
+            self._send_declared_schedules()
         is_plain_success = (
             outcome == AttemptOutcome.done(job.lease, seconds=seconds) and job.run.progress is None
         )
@@ -234,6 +240,11 @@ class ChildJobRunner:
                 ),
             )
         )
+
+    def _send_declared_schedules(self) -> None:
+        self._module_count = len(sys.modules)
+        if declarations := get_schedules_of_imported_tasks():
+            self._send_to_parent(DeclaredSchedulesMessage(declarations=declarations))
 
     def _report_unknown_task(self, task: str, reason: str) -> None:
         self._send_to_parent(UnknownTaskMessage(task=task, reason=reason))

@@ -31,6 +31,7 @@ from ...jobs.progress import Progress
 from ...jobs.rejections import REJECTION_COUNTER, RejectionCounts
 from ...log import log_extra, logger
 from ...retry import Backoff
+from ...tasks.schedules import ScheduleDeclaration
 from .spawn import MessageChannel, RecycleLimits, SharedCounters
 
 # A job that its child has not started within this time is reassigned. It may be queued behind a long job, or
@@ -420,6 +421,13 @@ class UnknownTaskMessage:
 
     task: str
     reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeclaredSchedulesMessage:
+    """The schedules of the tasks that a child has imported, which the parent compares with the database."""
+
+    declarations: list[ScheduleDeclaration]
 
 
 class OutcomeMessage(NamedTuple):

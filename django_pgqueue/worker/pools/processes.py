@@ -23,11 +23,13 @@ from typing import Any
 from ...jobs.lease import ClaimedJob, uptime
 from ...jobs.outcomes import AttemptOutcome, WriteResult
 from ...log import log_extra, logger
+from ...tasks.schedules import register_schedules_from_child_process
 from ..executor import JobExecutor
 from .base import CancelStatus, ThreadGuard, run_without_error_handling
 from .ipc import (
     ChildProcess,
     ControlMessage,
+    DeclaredSchedulesMessage,
     JobCompletedMessage,
     JobNotStartedMessage,
     OutcomeMessage,
@@ -297,6 +299,8 @@ class ProcessPool:
         match message:
             case OutcomeMessage():
                 self._handle_outcome(child, message)
+            case DeclaredSchedulesMessage():
+                register_schedules_from_child_process(message.declarations)
             case UnknownTaskMessage():
                 self._executor.unknown_tasks.record(message.task, message.reason)
             case JobNotStartedMessage():
