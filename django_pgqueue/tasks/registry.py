@@ -96,7 +96,8 @@ def discover_tasks(*extra_modules: str, log_errors: bool = True) -> dict[str, Ba
     import is repeated only after a database error, which `migrate` may have fixed in the meantime.
     """
     app_modules = [f"{config.name}.tasks" for config in apps.get_app_configs()]
-    for name in (*app_modules, *get_task_modules(), *filter(_is_project_module, extra_modules)):
+    names = [*app_modules, *get_task_modules(), *filter(_is_project_module, extra_modules)]
+    for name in names:
         if name not in _IMPORT_RESULTS or isinstance(_IMPORT_RESULTS[name], DatabaseError):
             error = _IMPORT_RESULTS[name] = _try_import(name)
             if error is not None and log_errors:
@@ -105,7 +106,7 @@ def discover_tasks(*extra_modules: str, log_errors: bool = True) -> dict[str, Ba
                     *(name, describe_import_error(error)),
                     extra=log_extra("tasks_not_imported"),
                 )
-    return {name: error for name, error in _IMPORT_RESULTS.copy().items() if error is not None}
+    return {name: error for name in names if (error := _IMPORT_RESULTS[name]) is not None}
 
 
 def _try_import(name: str) -> BaseException | None:

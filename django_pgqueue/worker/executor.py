@@ -2,7 +2,7 @@
 
 The pools and the test helpers use `JobExecutor`, which catches everything that a task raises. A job can be
 released without using an attempt after a transaction conflict, when no connection is available, or when its
-task is unknown. During a deployment, another worker may know that task.
+task is unknown or does not accept its arguments. During a deployment, another worker may have matching code.
 
 A pool's threads share one `JobExecutor`. The state of an attempt is on its `ClaimedJob`. The task caches need
 no lock, because a race only repeats a lookup. `UnknownTasks`, which the worker loop reads, has its own lock.
@@ -35,6 +35,7 @@ from ..db.errors import first_line, is_connect_failure
 from ..db.sessions import CURRENT_TRACKER
 from ..exceptions import (
     INTERRUPTIONS,
+    InvalidPayload,
     JobCancelled,
     JobCrashed,
     JobTimeout,
@@ -61,7 +62,7 @@ from ..serialization import (
     get_raw_exception_attribute,
     render_exception,
 )
-from ..tasks.arguments import allows_extended_types
+from ..tasks.arguments import allows_extended_types, check_task_arguments
 from ..tasks.base import PgTask, decode_worker_overrides, may_have_option_overrides
 from ..tasks.registry import describe_import_error, find_task, is_dotted_path
 from .cleanup import clear_traceback_locals
@@ -147,7 +148,11 @@ class JobExecutor:
                 run = job.run
                 run.started = time.monotonic()
                 args, kwargs = decode_payload(lease.payload)
-                value = function(*args, **kwargs)
+                try:
+                    value = function(*args, **kwargs)
+                except TypeError:  # Bind the arguments only now, so that successful jobs do not pay for it.
+                    _check_job_arguments(self._loader.load_task(job), lease)
+                    raise
                 if value is None and not run.completed:
                     return AttemptOutcome(lease, time.monotonic() - run.started)
                 run.extended_types = allows_extended_types(self._loader.load_task(job))
@@ -188,10 +193,13 @@ class JobExecutor:
     async def _arun_attempt(self, job: ClaimedJob) -> AttemptOutcome | None:
         try:
             # A signal receiver may query the database, which Django forbids on an event loop.
-            if has_task_started_receivers():
-                task = await sync_to_async(self._start_attempt)(job)
-            else:
-                task = self._start_attempt(job)
+            try:
+                if has_task_started_receivers():
+                    task = await sync_to_async(self._start_attempt)(job)
+                else:
+                    task = self._start_attempt(job)
+            except ArgumentMismatch as mismatch:  # Postponing the job also queries the database.
+                return await sync_to_async(self._handle_exception)(mismatch, job)
             return _build_success_outcome(job, await _acall_task(task, job))
         except BaseException as error:
             return self._handle_exception(error, job)
@@ -199,6 +207,7 @@ class JobExecutor:
     def _start_attempt(self, job: ClaimedJob) -> Task:
         CURRENT_TRACKER.set(job.connections)
         task = self._loader.load_task(job)
+        _check_job_arguments(task, job.lease)
         self._apply_task_options(job, task)
         if self.should_report_start is not False:
             send_task_started(job.lease, task)
@@ -255,10 +264,19 @@ class JobExecutor:
         if should_wait_for_connection(error, job):
             return postpone_after_connect_failure(error, lease)
         if isinstance(error, TaskNotFound):
-            reason = describe_import_error(error.cause)
-            self._on_unknown(lease.task, reason)
+            if isinstance(error, ArgumentMismatch):  # The worker keeps claiming the task's other jobs.
+                reason = f"the worker's version of the task has different parameters: {first_line(error.cause)}"
+            else:
+                reason = describe_import_error(error.cause)
+                self._on_unknown(lease.task, reason)
             grace = self._options.unknown_task_grace
             if outcome := postpone_unknown_task(lease, reason, grace=grace, using=job.using):
+                if isinstance(error, ArgumentMismatch) and outcome.event is not None:
+                    logger.warning(
+                        "Job %s (%s): postponed, because %s",
+                        *(lease.job_id, lease.task, reason),
+                        extra=log_extra("argument_mismatch", lease),
+                    )
                 return outcome
             error, job.run.no_retry_on = error.cause, (BaseException,)
         return self._build_error_outcome(error, job)
@@ -411,6 +429,20 @@ class TaskNotFound(Exception):
         self.__cause__ = self.cause = cause
 
 
+class ArgumentMismatch(TaskNotFound):
+    """This process has a version of the task that does not accept the job's arguments. `cause` is a TypeError."""
+
+
+def _check_job_arguments(task: Task, lease: Lease) -> None:
+    """Raise ArgumentMismatch if the job's arguments cannot be bound to the task's parameters."""
+    with suppress(InvalidPayload):  # Raised again when the task is called, as an ordinary failure.
+        args, kwargs = lease.arguments()
+        try:
+            check_task_arguments(task, args, kwargs)
+        except TypeError as error:
+            raise ArgumentMismatch(error) from error
+
+
 class TaskLoader:
     """Imports tasks by their dotted path and caches them. Shared by the threads that run jobs.
 
@@ -511,9 +543,9 @@ class UnknownTasks:
 def postpone_unknown_task(
     lease: Lease, reason: str, *, grace: timedelta, using: str
 ) -> AttemptOutcome | None:
-    """Return an outcome that postpones a job whose task cannot be imported, without using an attempt.
+    """Return an outcome that postpones a job for which this worker has no matching task, without using an attempt.
 
-    Return None if workers have been unable to import the task for the duration `grace` or longer. The job
+    Return None if workers have lacked a matching task for the duration `grace` or longer. The job
     then fails. An `Event` row records the start of that period.
     """
     if not grace:

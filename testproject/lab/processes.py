@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -168,6 +169,11 @@ class Process:
         self.wait_for(lambda: text in self.output, seconds, f"the output contains {text!r}")
 
 
+def remove_banner(output: str) -> str:
+    """Return a worker's output without the startup line and the indented lines that follow it."""
+    return re.sub(r"^Worker .*\n(  .*\n)*", "", output, count=1, flags=re.MULTILINE)
+
+
 class WorkerProcess(Process):
     """A `runworker` subprocess, started through the `manage` script or with `python -m django`."""
 
@@ -182,6 +188,11 @@ class WorkerProcess(Process):
     ) -> None:
         django = ["-m", "django"] if manage is None else [str(manage)]
         super().__init__(name, [sys.executable, *django, "runworker", *flags], log=log, env=env, cwd=cwd)
+
+    @property
+    def log_lines(self) -> list[str]:
+        """The lines of the worker's output, without the startup banner."""
+        return remove_banner(self.output).splitlines()
 
     @property
     def has_printed_id(self) -> bool:

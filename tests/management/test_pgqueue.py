@@ -83,3 +83,9 @@ def test_call_command_accepts_keyword_options() -> None:
     assert Job.objects.get().state == "scheduled"
     with pytest.raises(CommandError, match="--concurrency must be between"):
         call_command("pgqueue", "runworker", concurrency=0)
+
+
+@pytest.mark.parametrize("args", ["queues pause emails", "jobs list", "status"])
+def test_call_command_rejects_keyword_of_another_subcommand_or_action(args: str) -> None:
+    with pytest.raises(TypeError, match=r"Unknown option\(s\) for pgqueue [a-z ]+: dry_run\."):
+        call_command("pgqueue", *args.split(), dry_run=True)

@@ -133,6 +133,6 @@ def test_unknown_schedule_or_task_fails_without_enqueueing(args: list[str], code
 
 def test_sync_fails_on_name_conflict(declared_schedule: None) -> None:
     create_schedule("weekly")
-    with pytest.raises(CommandError, match="conflict with manually created schedules") as excinfo:
+    with pytest.raises(CommandError, match="conflicts with a manually created schedule") as excinfo:
         run_command("sync")
     assert excinfo.value.returncode == 1

@@ -173,3 +173,18 @@ def test_gevent_logs_warning_and_fails_async_tasks(gevent: None, caplog: pytest.
     call_command("runworker", batch=True, verbosity=0)
     assert "async tasks fail in this worker" in caplog.messages[0]
     assert "is async and cannot run under gevent" in Job.objects.get().failures.get().message
+
+
+@pytest.mark.django_db(transaction=True)
+def test_banner_shows_pool_queues_tasks_schedules_and_logging(settings, monkeypatch, capsys) -> None:
+    monkeypatch.setattr("django_pgqueue.management.commands.runworker.MAX_BANNER_ITEMS", 1000)
+    entry = {"task": uppercase.module_path, "schedule": "@daily", "args": ["x"]}
+    settings.TASKS = {
+        "default": {"BACKEND": BACKEND, "QUEUES": [], "OPTIONS": {"SCHEDULES": {"shout": entry}}}
+    }
+    call_command("runworker", "--batch", "--exclude-queues", "reports")
+    banner = " ".join(capsys.readouterr().out.split())
+    assert "Pool: threads, concurrency 4 Queues: * except reports Tasks:" in banner
+    assert "testproject.shop.tasks." in banner
+    assert "shout: 0 0 * * *" in banner
+    assert "use -v 2 to log every job" in banner

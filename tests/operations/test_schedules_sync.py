@@ -12,7 +12,8 @@ from django.db import connection, connections
 
 from django_pgqueue import operations, task
 from django_pgqueue.models import Schedule
-from django_pgqueue.operations.schedules import REMOVED_FROM_CODE_ERROR, SyncResult, sync_schedules
+from django_pgqueue.operations.schedules import SyncResult, sync_schedules
+from django_pgqueue.policies.schedules import ScheduleSyncChecker
 from django_pgqueue.tasks import registry
 from django_pgqueue.tasks import schedules as tasks_schedules
 from django_pgqueue.tasks.schedules import Cron, Every
@@ -79,11 +80,8 @@ def test_removed_schedule_is_disabled_until_declared_again(declare: Declare) -> 
     sync_schedules()
     declare()
     assert sync_schedules() == SyncResult(disabled=("nightly",))
-    assert (get_schedule().enabled, get_schedule().error, get_schedule().declared) == (
-        False,
-        REMOVED_FROM_CODE_ERROR,
-        {},
-    )
+    assert (get_schedule().enabled, get_schedule().error, get_schedule().declared) == (False, "", {})
+    assert "nightly" not in [problem.subject for problem in operations.overview().problems]
     assert not sync_schedules()
     declare(nightly())
     assert sync_schedules() == SyncResult(enabled=("nightly",))
@@ -130,11 +128,14 @@ def test_sync_ignores_schedules_of_other_projects(declare: Declare) -> None:
     assert Schedule.objects.get(name="invoices").enabled
 
 
-def test_sync_disables_nothing_after_import_error(declare: Declare, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sync_keeps_schedule_whose_module_fails_to_import(
+    declare: Declare, monkeypatch: pytest.MonkeyPatch
+) -> None:
     declare(nightly())
     sync_schedules()
     declare()
-    monkeypatch.setitem(registry._IMPORT_RESULTS, "shop.tasks", "ImportError: no such name")
+    monkeypatch.setitem(registry._IMPORT_RESULTS, __name__, ImportError("no such name"))
+    monkeypatch.setattr(registry, "get_task_modules", lambda: [__name__])
     synced = sync_schedules()
     assert synced == SyncResult(kept=("nightly",))
     assert "a task module cannot be imported: nightly" in str(synced)
@@ -160,3 +161,74 @@ def test_sync_skips_tasks_that_use_another_database(declare: Declare, settings: 
     settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"DATABASE": "other"}}}
     assert not sync_schedules(using="default")
     assert connection.alias == "default" and not Schedule.objects.exists()
+
+
+def test_import_error_in_another_app_does_not_keep_removed_schedule_running(
+    declare: Declare, monkeypatch
+) -> None:
+    declare(nightly())
+    sync_schedules()
+    declare()
+    monkeypatch.setitem(registry._IMPORT_RESULTS, "django.contrib.auth.tasks", ImportError("celery"))
+    assert sync_schedules() == SyncResult(disabled=("nightly",))
+
+
+def test_schedule_of_removed_app_is_disabled_and_its_error_cleared(declare: Declare) -> None:
+    declare(nightly())
+    sync_schedules()
+    Schedule.objects.update(task="removed_app.tasks.clean", error="the task could not be imported")
+    declare()
+    assert sync_schedules() == SyncResult(disabled=("nightly",))
+    assert (get_schedule().enabled, get_schedule().error) == (False, "")
+
+
+def test_invalid_settings_entry_raises_and_keeps_its_schedule(declare: Declare, settings: Any) -> None:
+    entry = {"task": clean.module_path, "schedule": "@daily"}
+    settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"SCHEDULES": {"nightly": entry}}}}
+    sync_schedules()
+    entry["schedule"] = "0 24 * * *"
+    with pytest.raises(ValueError, match="the hour must be"):
+        sync_schedules()
+    assert get_schedule().enabled
+
+
+def test_renamed_schedules_keep_their_rows(declare: Declare) -> None:
+    declare(nightly(name="a"), nightly("0 9 * * *", name="b"), nightly(name="c", kwargs={"what": "old"}))
+    sync_schedules()
+    before = dict(Schedule.objects.values_list("name", "pk"))
+    declare(nightly("0 9 * * *", name="x"), nightly(name="y"), nightly(name="z", kwargs={"what": "new"}))
+    assert sync_schedules() == SyncResult(renamed=("x", "y"), added=("z",), disabled=("c",))
+    after = dict(Schedule.objects.values_list("name", "pk"))
+    assert (after["x"], after["y"]) == (before["b"], before["a"])
+
+
+@task
+def tidy() -> None: ...
+
+
+def test_schedule_keeps_its_state_through_task_rename_and_rollback(declare: Declare, monkeypatch) -> None:
+    declare(Cron("@daily"))
+    sync_schedules()
+    Schedule.objects.update(enabled=False, next_run_at="2100-01-01T00:00Z", last_job_id=7)
+    state = Schedule.objects.values("pk", "enabled", "next_run_at", "last_job_id").get()
+    for version, aliases in [(tidy, {clean.module_path: tidy.module_path}), (clean, {})]:
+        monkeypatch.setattr(registry, "_ALIASES", aliases)
+        monkeypatch.setattr(tasks_schedules, "_DECLARED", {})
+        tasks_schedules.register_schedules(version, (Cron("@daily"),))
+        assert sync_schedules() == SyncResult(renamed=(version.module_path,))
+        assert Schedule.objects.get(**state).task == version.module_path
+
+
+def test_worker_warns_once_about_each_unsaved_schedule(
+    declare: Declare, caplog, django_assert_num_queries
+) -> None:
+    declare(nightly(), nightly(name="changed"))
+    sync_schedules()
+    Schedule.objects.update(overlap="skip")  # An operator's edit is not a reason to warn.
+    declare(nightly(), nightly("@hourly", name="changed"), nightly(name="new"))
+    checker = ScheduleSyncChecker(using="default")
+    assert checker.run_once() == 2
+    assert "Schedule changed was saved to the database by different code" in caplog.text
+    assert "Schedule new has not been saved" in caplog.text
+    with django_assert_num_queries(0):
+        assert checker.run_once() == 0

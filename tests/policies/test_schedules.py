@@ -7,7 +7,6 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
-from threading import Event
 from typing import Any
 
 import pytest
@@ -233,7 +232,7 @@ def test_invalid_schedule_is_disabled_without_affecting_others(
     assert occurrences() == [occurrence]
 
 
-def test_schedule_with_unknown_task_is_disabled_only_after_grace_period() -> None:
+def test_schedule_with_unknown_task_recovers_when_a_worker_knows_the_task() -> None:
     """During a rolling deploy, another worker may be able to import the task and enqueue the job."""
     occurrence = now()
     schedule = create_schedule(task="tests.worker.batches.gone", next_run_at=occurrence)
@@ -252,38 +251,15 @@ def test_schedule_with_unknown_task_is_disabled_only_after_grace_period() -> Non
         del module.gone  # type: ignore[attr-defined]
     schedule.refresh_from_db()
     assert (schedule.error, schedule.last_run_at) == ("", occurrence)
-    Schedule.objects.filter(name="s").update(next_run_at=now())
-    assert run_scheduler(grace=timedelta(0)) == 0
-    schedule.refresh_from_db()
-    assert not schedule.enabled
 
 
-def test_schedule_with_mismatched_arguments_is_disabled_only_after_grace_period() -> None:
+def test_schedule_with_mismatched_arguments_records_error_and_stays_enabled() -> None:
     """A rolling deploy may add an argument to both a task and its schedule."""
     schedule = create_schedule(next_run_at=now(), arguments={"args": [], "kwargs": {"hwat": 1}})
     assert run_scheduler() == 0
     schedule.refresh_from_db()
     assert schedule.enabled
     assert "hwat" in schedule.error
-    assert run_scheduler(grace=timedelta(0)) == 0
-    schedule.refresh_from_db()
-    assert not schedule.enabled
-
-
-def test_reenabled_failing_schedule_is_not_disabled_again_immediately() -> None:
-    """A deploy that restores the task enables the schedule while old workers are still running."""
-    schedule = create_schedule(task="testproject.shop.tasks.gone", next_run_at=now())
-    old = Scheduler(using="default", grace=timedelta(seconds=0.2))
-    for _ in range(2):
-        old.run_once()
-        old._skip_until.clear()
-        Event().wait(0.3)
-    schedule.refresh_from_db()
-    assert not schedule.enabled
-    Schedule.objects.update(enabled=True, error="", next_run_at=now())
-    old.run_once()
-    schedule.refresh_from_db()
-    assert schedule.enabled
 
 
 def test_system_exit_during_task_import_does_not_stop_scheduler(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -392,19 +368,21 @@ def test_repeated_dst_hour_runs_each_occurrence_once_without_use_tz(settings: An
     assert occurrences() == [first + number * timedelta(minutes=30) for number in range(5)]
 
 
-@pytest.mark.slow
-def test_countdown_to_disable_schedule_resets_when_another_worker_runs_it() -> None:
-    """A worker from another project on the same database can never import the task."""
-    gone = "testproject.shop.tasks.gone"
-    create_schedule(task=gone, next_run_at=now())
-    scheduler_without_task = Scheduler(using="default", grace=timedelta(seconds=1))
-    scheduler_without_task.run_once()
-    Schedule.objects.update(task=NIGHTLY)
-    assert run_scheduler() == 1  # A worker that can import the task.
-    Event().wait(1.1)
-    Schedule.objects.update(task=gone, next_run_at=now())
-    for is_enabled in (True, False):  # No worker enqueues the second occurrence.
-        scheduler_without_task._skip_until.clear()
-        scheduler_without_task.run_once()
-        assert Schedule.objects.get().enabled == is_enabled
-        Event().wait(1.1)
+@pytest.mark.parametrize("partial", [False, True], ids=["all fields", "update_fields"])
+@pytest.mark.parametrize(
+    ("field", "value", "is_reset"),
+    [
+        ("rule", "@daily", True),
+        ("time_zone", "Asia/Tokyo", True),
+        ("enabled", True, True),
+        ("name", "t", False),
+    ],
+)
+def test_save_recomputes_next_run_only_if_timing_changed(
+    field: str, value: Any, is_reset: bool, partial: bool
+) -> None:
+    schedule = create_schedule(next_run_at=now() + 9 * DAY, enabled=field != "enabled")
+    setattr(schedule, field, value)
+    schedule.save(update_fields=[field] if partial else None)
+    run_scheduler()
+    assert (Schedule.objects.get().next_run_at < now() + 2 * DAY) == is_reset

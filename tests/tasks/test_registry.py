@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from django_pgqueue.checks import check_queue
 from django_pgqueue.compat import TaskResultDoesNotExist
 from django_pgqueue.conf import Options
 from django_pgqueue.exceptions import INTERRUPTIONS
@@ -124,3 +125,29 @@ def test_tasks_module_import_error_is_logged_once(tmp_path: Path, monkeypatch, c
     (line,) = [record for record in caplog.records if record.name == "django_pgqueue"]
     assert "broken_app.tasks" in line.getMessage() and "not_installed" in line.getMessage()
     assert (tmp_path / "sound_app" / "tasks.imported").exists()
+
+
+@pytest.mark.parametrize(
+    ("source", "check_id", "text"),
+    [
+        (
+            "import django_pgqueue as q\n@q.task(schedule=q.Cron('0 24 * * *'))\ndef f(): ...",
+            "E021",
+            "0 to 23",
+        ),
+        ("def broken(:", "E021", "SyntaxError"),
+        ("import testproject.typo", "E021", "unchecked_jobs.py, line 1"),
+        ("import not_installed", "W021", "not_installed"),
+        ("import django.db\nraise django.db.ProgrammingError('no table')", "W021", "no table"),
+    ],
+)
+def test_system_check_reports_task_module_that_fails_to_import(
+    source, check_id, text, tmp_path, monkeypatch, settings
+) -> None:
+    (tmp_path / "unchecked_jobs.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(registry, "_IMPORT_RESULTS", {})
+    allow_task_modules(settings, "unchecked_jobs")
+    (message,) = check_queue()
+    assert message.id == f"django_pgqueue.{check_id}"
+    assert "unchecked_jobs cannot be imported" in message.msg and text in message.msg

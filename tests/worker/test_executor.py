@@ -226,12 +226,3 @@ def test_unknown_task_fails_with_its_path_and_other_jobs_run(tmp_path, monkeypat
         assert job.state == State.FAILED, job.task
         failure = job.failures.get()
         assert job.task in failure.message + failure.traceback
-
-
-def test_arguments_that_no_longer_match_task_signature_fail_like_any_other_error() -> None:
-    once = count_orders.using(max_attempts=1)
-    # Simulate a job enqueued by a version of the task that accepted these arguments.
-    result = once.get_backend().enqueue(once, ["unexpected"], {"more": 1})
-    run_worker()
-    result.refresh()
-    assert result.errors[0].exception_class is TypeError

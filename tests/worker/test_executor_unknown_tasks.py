@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 from django.db.models import F
 
+from django_pgqueue import task
 from django_pgqueue.constants import UNFINISHED_STATES, EventKind, State
 from django_pgqueue.consumer import complete, fail, release
 from django_pgqueue.jobs import claim
@@ -110,6 +111,42 @@ def test_import_error_is_logged_with_location_and_jobs_are_postponed(
     failure = Failure.objects.filter(job_id=jobs[0]).get()
     assert failure.exception_class == "builtins.ZeroDivisionError"
     assert Job.objects.get(pk=jobs[0]).state == State.FAILED
+
+
+@task(max_attempts=1)
+def negate(number):
+    return -number
+
+
+@task(max_attempts=1)
+async def anegate(number):
+    return -number
+
+
+@task(max_attempts=1, takes_context=True, transactional=True)
+def negate_in_transaction(context, number):
+    return -number
+
+
+@pytest.mark.parametrize("old_task", [negate, anegate, negate_in_transaction], ids=lambda each: each.name)
+def test_only_job_with_mismatched_arguments_is_postponed_until_grace_period_ends(old_task, caplog) -> None:
+    old_task.enqueue(1)
+    job = Job.objects.create(task=old_task.module_path, payload={"args": [2], "kwargs": {"language": "de"}})
+    old_task.enqueue("raises TypeError inside the task")
+    old_task.enqueue(3)
+    run_worker("--concurrency", "1")
+    job.refresh_from_db()
+    assert job.state in UNFINISHED_STATES and job.attempts == 0
+    others = Job.objects.exclude(pk=job.pk).order_by("pk")
+    assert [other.state for other in others] == ["done", "failed", "done"]
+    assert [getattr(record, "event", "") for record in caplog.records].count("argument_mismatch") == 1
+
+    advance_time(HOUR)
+    run_worker()
+    job.refresh_from_db()
+    failure = job.failures.get()
+    assert (job.state, failure.exception_class) == (State.FAILED, "builtins.TypeError")
+    assert "'language'" in failure.message
 
 
 # Grace period

@@ -4,10 +4,20 @@ from __future__ import annotations
 
 from typing import Any
 
-from django.core.management.base import CommandParser, DjangoHelpFormatter
+from django.core.management.base import BaseCommand, CommandParser, DjangoHelpFormatter
 
 from ..base import USAGE_EXIT_CODE, BrokenPipeSafeCommand, add_django_options, set_parser_help_text
 from ..subcommands import SUBCOMMANDS, load_subcommand
+
+
+class SubcommandParser(CommandParser):
+    """A parser that adds `subcommand_options`, the option names of the chosen subcommand and action, to its result."""
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        """Parse the arguments, and record the name of every option that has a value or a default."""
+        namespace, remaining = super().parse_known_args(args, namespace)
+        namespace.subcommand_options = vars(namespace).keys() - {"subcommand_options"}
+        return namespace, remaining
 
 
 class Command(BrokenPipeSafeCommand):
@@ -19,7 +29,9 @@ class Command(BrokenPipeSafeCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         """Declare every subcommand's arguments, so that `call_command()` accepts them as keywords."""
         set_parser_help_text(parser, self.help, ["status", "jobs retry 42", "queues pause emails --until 2h"])
-        subparsers = parser.add_subparsers(title="subcommands", dest="subcommand", metavar="SUBCOMMAND")
+        subparsers = parser.add_subparsers(
+            title="subcommands", dest="subcommand", metavar="SUBCOMMAND", parser_class=SubcommandParser
+        )
         for name in SUBCOMMANDS:
             command = load_subcommand(name)
             subparser = subparsers.add_parser(name, help=command.help, description=command.help)
@@ -41,8 +53,19 @@ class Command(BrokenPipeSafeCommand):
     def execute(self, *args: Any, **options: Any) -> str | None:
         """Run the subcommand for `call_command()`, or print the help if there is no subcommand."""
         if name := options.pop("subcommand"):
+            self._reject_unknown_options(name, options.pop("subcommand_options"), options)
             return load_subcommand(name).execute(*args, **options)
         return super().execute(*args, **{**options, "skip_checks": True})
+
+    def _reject_unknown_options(self, subcommand: str, valid: set[str], options: dict[str, Any]) -> None:
+        """Raise TypeError for keywords of another subcommand or action, which `call_command()` lets through."""
+        standard = vars(BaseCommand().create_parser("", subcommand).parse_args([]))
+        if unknown := options.keys() - {*valid, *standard, *self.base_stealth_options}:
+            command = f"pgqueue {subcommand} {options.get('action', '')}".rstrip()
+            raise TypeError(
+                f"Unknown option(s) for {command}: {', '.join(sorted(unknown))}. "
+                f"Valid options are: {', '.join(sorted(valid - {'action'}))}."
+            )
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Print the help."""

@@ -55,7 +55,7 @@ def test_every_job_starts_exactly_once_among_three_workers(harness: ProcessHarne
     jobs_per_worker = harness.sql("SELECT count(*) AS n FROM process_audit GROUP BY pid")
     assert len(jobs_per_worker) == 3
     for worker in workers:
-        assert len(worker.output.splitlines()) == 1, worker.output  # Only the startup message.
+        assert worker.log_lines == []
 
 
 @pytest.mark.slow
@@ -71,7 +71,7 @@ def test_strict_isolation_level_does_not_lose_or_repeat_jobs(harness: ProcessHar
 
     assert harness.count("django_pgqueue_job", "generation = 1 AND attempts = 1") == 500
     for worker in workers:
-        assert len(worker.output.splitlines()) == 1, worker.output
+        assert worker.log_lines == []
 
 
 @pytest.mark.slow

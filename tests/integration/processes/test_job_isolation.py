@@ -104,14 +104,14 @@ def test_unusual_exceptions_and_results_fail_job_but_not_worker(harness: Process
 def broken_modules(tmp_path: Path) -> Path:
     """Create task modules that fail to import. They are generated so that linters do not see them."""
     folder = tmp_path / "modules"
-    folder.mkdir()
+    (folder / "broken").mkdir(parents=True)
     for name, text in {
         "raises": "1 / 0",
         "syntax": "def broken(:\n    pass",
         "exits": "raise SystemExit(3)",
         "interrupts": "raise KeyboardInterrupt",
     }.items():
-        (folder / f"pgqueue_{name}.py").write_text(f"{text}\n")
+        (folder / "broken" / f"{name}.py").write_text(f"{text}\n")
     return folder
 
 
@@ -119,10 +119,10 @@ def test_task_that_cannot_be_loaded_fails_with_its_name_in_error(
     harness: ProcessHarness, broken_modules: Path
 ) -> None:
     expected = {
-        "pgqueue_raises.task": "builtins.ZeroDivisionError",
-        "pgqueue_syntax.task": "builtins.SyntaxError",
-        "pgqueue_exits.task": "builtins.SystemExit",
-        "pgqueue_interrupts.task": "builtins.KeyboardInterrupt",
+        "broken.raises.task": "builtins.ZeroDivisionError",
+        "broken.syntax.task": "builtins.SyntaxError",
+        "broken.exits.task": "builtins.SystemExit",
+        "broken.interrupts.task": "builtins.KeyboardInterrupt",
         "pgqueue_missing.task": "builtins.ImportError",
         "tests.integration.processes.tasks.missing": "builtins.ImportError",
         "tests.integration.processes.tasks.no_task": "builtins.TypeError",
@@ -133,11 +133,10 @@ def test_task_that_cannot_be_loaded_fails_with_its_name_in_error(
     nameless = harness.enqueue("x.y", max_attempts=1)
     harness.sql("UPDATE django_pgqueue_job SET task = '' WHERE id = %s", nameless)
     last = harness.enqueue("mark", priority=-1)
-    allowed = [f"pgqueue_{name}" for name in ("raises", "syntax", "exits", "interrupts")]
     worker = harness.worker(
         "--concurrency",
         "1",
-        settings={"tasks": {"TASK_MODULES": allowed, "UNKNOWN_TASK_GRACE": 0}},
+        settings={"tasks": {"TASK_MODULES": ["broken"], "UNKNOWN_TASK_GRACE": 0}},
         env={"PYTHONPATH": str(broken_modules)},
     )
 

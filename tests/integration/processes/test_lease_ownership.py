@@ -113,7 +113,7 @@ def test_connection_loss_does_not_lose_lease(harness: ProcessHarness) -> None:
     assert harness.brief(job) == ("done", 1, 1)
     assert harness.notes("ended", job)[0]["lease_lost"] is False
     assert harness.count("django_pgqueue_rejection") == 0
-    assert len(worker.output.splitlines()) < 20
+    assert len(worker.log_lines) < 19
 
 
 @pytest.mark.slow

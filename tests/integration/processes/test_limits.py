@@ -2,6 +2,7 @@
 
 import pytest
 
+from testproject.lab.processes import remove_banner
 from tests.support.harness import ProcessHarness
 
 LIMITED_JOB_FIELDS = {"state": "blocked", "limit_key": "key", "limit_concurrency": 1}
@@ -37,10 +38,8 @@ def test_twelve_workers_never_exceed_concurrency_limit(harness: ProcessHarness) 
             harness.wait_all_done(done * 300, 300)
     assert harness.notes("too many") == []
     assert len(harness.notes("started")) == 900
-    logs = {log.name: log.read_text().splitlines() for log in harness.folder.glob("w*.log")}
-    assert {name: len(lines) for name, lines in logs.items()} == dict.fromkeys(logs, 1), (
-        logs
-    )  # Only the startup messages.
+    logs = {log.name: remove_banner(log.read_text()) for log in harness.folder.glob("w*.log")}
+    assert logs == dict.fromkeys(logs, "")
 
 
 @pytest.mark.slow
@@ -97,4 +96,4 @@ def test_concurrency_limit_applies_under_repeatable_read(harness: ProcessHarness
     harness.wait_all_done(300)
     assert harness.notes("too many") == []
     for worker in workers:
-        assert len(worker.output.splitlines()) == 1, worker.output
+        assert worker.log_lines == []

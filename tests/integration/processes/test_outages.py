@@ -62,7 +62,7 @@ def test_worker_resumes_after_database_outage(
     # The retry delay grows with the outage, up to five seconds.
     assert recovery_seconds < min(downtime, OUTAGE_MAX_RETRY_SECONDS) + 2
     assert isolated_harness.count("django_pgqueue_rejection") == 0
-    assert len(worker.output.splitlines()) < 20, worker.output
+    assert len(worker.log_lines) < 19, worker.output
     assert "The database is available again" in worker.output
     worker.stop()
     assert worker.wait() == 0
@@ -194,7 +194,7 @@ def test_worker_started_before_database_logs_and_waits(
     isolated_harness.wait_state(job, "done")
     for each in (worker, stopped):
         assert "Traceback" not in each.output
-        assert len(each.output.splitlines()) <= 12, each.output
+        assert len(each.log_lines) <= 11, each.output
 
 
 def test_worker_started_before_migrate_exits_with_one_line_error(
@@ -206,8 +206,8 @@ def test_worker_started_before_migrate_exits_with_one_line_error(
         wait=False, env={"PGQUEUE_DATABASE_URL": server.url.replace("/shop?", "/fresh?")}
     )
     assert worker.wait() == 1
-    startup_line, error_line = worker.output.splitlines()
-    assert startup_line.startswith("Worker ")
+    (error_line,) = worker.log_lines
+    assert worker.output.startswith("Worker ")
     missing = "CommandError: The queue's tables are missing in database 'default': run manage.py migrate"
     assert error_line.startswith(missing)
 
@@ -313,5 +313,5 @@ def test_worker_resumes_after_database_was_read_only(isolated_harness: ProcessHa
     isolated_harness.wait_state(job, "done")
     assert isolated_harness.brief(job) == ("done", 1, 1)
     isolated_harness.wait_state(isolated_harness.enqueue("noop"), "done")
-    assert len(worker.output.splitlines()) < 20, worker.output
+    assert len(worker.log_lines) < 19, worker.output
     assert worker.returncode is None

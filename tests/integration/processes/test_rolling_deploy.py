@@ -14,6 +14,7 @@ TIMEOUT_SECONDS = 60
 VERSIONS = {
     "old": "from django_pgqueue import task\n\n@task\ndef send(): ...\n",
     "new": "from django_pgqueue import task\n\n@task(aliases=['rolling_jobs.send'])\ndef send_mail(): ...\n",
+    "new_argument": "from django_pgqueue import task\n\n@task\ndef send(language='en'): ...\n",
 }
 
 
@@ -65,4 +66,17 @@ def test_child_processes_report_unknown_tasks_to_parent(harness: ProcessHarness,
         harness.wait_state(job, "done", TIMEOUT_SECONDS)
     assert worker.log.read_text().count("rolling_jobs.send_mail is unknown to this worker") == 1
     assert harness.count("django_pgqueue_job", "id = ANY(%s) AND attempts = 0", unknown) >= 190
+    assert harness.count("django_pgqueue_failure") == 0
+
+
+def test_job_with_new_argument_waits_for_worker_with_new_code(
+    harness: ProcessHarness, tmp_path: Path
+) -> None:
+    job = harness.enqueue("rolling_jobs.send", "de", max_attempts=1)
+    old = start_worker(harness, tmp_path, "old", "--pool", "processes", "--concurrency", "1")
+    wait_until_released(harness, [job])
+    harness.wait_state(enqueue(harness, "send")[0], "done", TIMEOUT_SECONDS)
+    old.stop()
+    start_worker(harness, tmp_path, "new_argument")
+    harness.wait_all_done(2, TIMEOUT_SECONDS)
     assert harness.count("django_pgqueue_failure") == 0

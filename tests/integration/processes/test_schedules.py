@@ -27,3 +27,23 @@ def test_simultaneous_schedules_enqueue_one_job_per_occurrence(harness: ProcessH
     assert len(occurrences) >= 3
     assert all(occurrence["jobs"] == occurrence["schedules"] for occurrence in occurrences)
     assert all(occurrence["earliest"].total_seconds() >= 0 for occurrence in occurrences)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["threads", "processes"])
+def test_worker_warns_about_schedule_in_module_that_only_a_job_imports(
+    harness: ProcessHarness, tmp_path, pool: str
+) -> None:
+    (tmp_path / "reports").mkdir()
+    (tmp_path / "reports" / "jobs.py").write_text(
+        "from django_pgqueue import Cron, task\n@task(schedule=Cron('@daily'))\ndef send(): ...\n"
+    )
+    harness.enqueue("reports.jobs.send")
+    worker = harness.worker(
+        *("--batch", "--pool", pool, "--concurrency", "1"),
+        wait=False,
+        settings={"tasks": {"TASK_MODULES": ["reports"]}},
+        env={"PYTHONPATH": str(tmp_path)},
+    )
+    assert worker.wait(60) == 0
+    assert worker.output.count("Schedule reports.jobs.send has not been saved") == 1, worker.output

@@ -82,7 +82,7 @@ def monitor_limits(harness: ProcessHarness) -> None:
                 harness.sql(INSERT_BLOCKED_JOBS, key, concurrency, REFILL_SIZE)
                 harness.sql("SELECT pg_notify('django_pgqueue_blocked', %s)", key)
         threading.Event().wait(1)
-    lines = [line for worker in workers for line in worker.output.splitlines()[1:]]
+    lines = [line for worker in workers for line in worker.log_lines]
     if lines:
         sys.exit("\n".join(["the workers logged unexpected output:", *lines[:50]]))
     done = harness.states()["done"]

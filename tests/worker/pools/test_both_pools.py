@@ -200,10 +200,11 @@ def test_timeout_includes_task_module_import(
     text = (
         "from tests.integration.processes.notes import wait_for_gate\nwait_for_gate('import', seconds=60)\n"
     )
-    (tmp_path / "pgqueue_hangs.py").write_text(text)
+    (tmp_path / "pgqueue_hangs").mkdir()
+    (tmp_path / "pgqueue_hangs" / "jobs.py").write_text(text)
     settings = {"tasks": {"TIMEOUT": 0.5, "TASK_MODULES": ["pgqueue_hangs"]}}
     start(*LONG_LEASE_FLAGS, "--concurrency", "1", settings=settings, env={"PYTHONPATH": str(tmp_path)})
-    late = harness.enqueue("pgqueue_hangs.task", max_attempts=1)
+    late = harness.enqueue("pgqueue_hangs.jobs.task", max_attempts=1)
     harness.wait_state(late, "failed")
     assert harness.failures(late) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
     harness.wait_note("job_failed", late)  # Sending the signal must not block on the import.

@@ -91,12 +91,13 @@ def test_job_that_always_crashes_child_fails_after_last_attempt(harness: Process
 
 @pytest.mark.slow
 def test_module_that_exits_on_import_kills_only_the_child(harness: ProcessHarness, tmp_path: Path) -> None:
-    """The parent never imports tasks, even to find the backoff of a crashed job."""
-    (tmp_path / "deadly_module.py").write_text("import os\nos._exit(11)\n")
+    """The parent never imports a task because of a job, even to find the backoff of a crashed job."""
+    (tmp_path / "deadly").mkdir()
+    (tmp_path / "deadly" / "jobs.py").write_text("import os\nos._exit(11)\n")
     path = os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
-    settings = {"tasks": {"TASK_MODULES": ["deadly_module"]}}
+    settings = {"tasks": {"TASK_MODULES": ["deadly"]}}
     worker = start_process_worker(harness, "--lease", "60", env={"PYTHONPATH": path}, settings=settings)
-    job = harness.enqueue("deadly_module.task", max_attempts=1)
+    job = harness.enqueue("deadly.jobs.task", max_attempts=1)
     harness.wait_state(job, "failed")
     assert harness.failures(job) == [(1, "crashed", "django_pgqueue.exceptions.JobCrashed")]
     harness.wait_state(enqueue(harness, "add", 1, 2), "done")
