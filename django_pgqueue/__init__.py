@@ -18,15 +18,18 @@ if TYPE_CHECKING:
     from .retry import Backoff
     from .tasks.base import PgTask, task
     from .tasks.limits import Limit, Rate
+    from .tasks.middleware import Attempt, EnqueueCall, Middleware
     from .tasks.schedules import Cron, Every
     from .tasks.workflows import chain, group, step
 
 __version__ = "0.1.0"
 
 _EXPORT_MODULES = {
+    "Attempt": ".tasks.middleware",
     "Backoff": ".retry",
     "Cron": ".tasks.schedules",
     "DoNotRetry": ".exceptions",
+    "EnqueueCall": ".tasks.middleware",
     "Every": ".tasks.schedules",
     "InvalidPayload": ".exceptions",
     "JobCancelled": ".exceptions",
@@ -35,6 +38,7 @@ _EXPORT_MODULES = {
     "JobTimeout": ".exceptions",
     "LeaseLost": ".exceptions",
     "Limit": ".tasks.limits",
+    "Middleware": ".tasks.middleware",
     "PgQueueInstrumentor": ".monitoring.tracing",
     "PgTask": ".tasks.base",
     "Rate": ".tasks.limits",
@@ -48,9 +52,11 @@ _EXPORT_MODULES = {
 }
 
 __all__ = [
+    "Attempt",
     "Backoff",
     "Cron",
     "DoNotRetry",
+    "EnqueueCall",
     "Every",
     "InvalidPayload",
     "JobCancelled",
@@ -59,6 +65,7 @@ __all__ = [
     "JobTimeout",
     "LeaseLost",
     "Limit",
+    "Middleware",
     "PgQueueInstrumentor",
     "PgTask",
     "Rate",

@@ -9,6 +9,7 @@ Modules that import models are imported inside methods, so that `@task` works in
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -24,8 +25,7 @@ from .conf import Options, backend_aliases, read_options
 from .constants import parse_id
 from .db.routing import routed_database
 from .exceptions import InvalidPayload
-from .monitoring.tracing import traced
-from .serialization import encode_headers, encode_normalized_payload, encode_payload
+from .serialization import decode_headers, encode_normalized_payload, encode_payload
 from .tasks.arguments import (
     allows_extended_types,
     build_unique_or_limit_key,
@@ -34,6 +34,7 @@ from .tasks.arguments import (
 )
 from .tasks.base import PgTask, check_import_path, encode_option_overrides, validate_task_options
 from .tasks.limits import get_limit_rule
+from .tasks.middleware import EnqueueCall, build_headers, get_middleware, has_middleware
 
 if TYPE_CHECKING:
     from .jobs.bulk import BulkInsertResult
@@ -80,7 +81,6 @@ class PgQueueBackend(BaseTaskBackend):
         check_import_path(task)
 
     @async_unsafe("In async code, use `await task.aenqueue(...)`, not `task.enqueue(...)`.")
-    @traced
     def enqueue(  # type: ignore[override]  # Accepts a task with any signature.
         self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> TaskResult:
@@ -98,6 +98,11 @@ class PgQueueBackend(BaseTaskBackend):
             InvalidTask: If the task's options are invalid.
             InvalidPayload: If an argument cannot be stored as JSON. No query has run at that point.
         """
+        if not has_middleware(self.conf.middleware, task):
+            return self._enqueue(task, args, kwargs)
+        return self._enqueue_with_middleware([task], partial(self._enqueue, task, args, kwargs))
+
+    def _enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
         from .jobs.reporting import send_task_enqueued
         from .jobs.results import (
             copy_task_unvalidated,
@@ -115,6 +120,8 @@ class PgQueueBackend(BaseTaskBackend):
             if job_and_failures is not None:
                 return mark_result_as_existing_job(result_from_job(*job_and_failures))
             enqueued = self._insert(request)  # The duplicate finished and was pruned in the meantime.
+        if request.headers is not None and has_middleware(self.conf.middleware, task):
+            task = copy_task_unvalidated(task, headers=dict(decode_headers(request.headers)))
         result = make_result(
             task if task.backend == self.alias else copy_task_unvalidated(task, backend=self.alias),
             enqueued.job_id,
@@ -127,7 +134,6 @@ class PgQueueBackend(BaseTaskBackend):
         return result
 
     @async_unsafe("In async code, use `await task.aenqueue_many(...)`, not `task.enqueue_many(...)`.")
-    @traced
     def enqueue_many(self, task: Task, calls: Iterable[Any]) -> Sequence[TaskResult]:
         """Atomically insert one job per call on behalf of `PgTask.enqueue_many()`.
 
@@ -144,12 +150,15 @@ class PgQueueBackend(BaseTaskBackend):
             InvalidTask: If the task's options or a call's key are invalid.
             InvalidPayload: If an argument cannot be stored as JSON.
         """
+        return self._enqueue_with_middleware([task], partial(self._enqueue_many, task, calls))
+
+    def _enqueue_many(self, task: Task, calls: Iterable[Any]) -> Sequence[TaskResult]:
         from .jobs.reporting import send_task_enqueued
         from .jobs.results import EnqueuedMany
 
         self.validate_task(task)
         request = self._build_base_enqueue_request(task, "")
-        payload_options = get_payload_options(task)
+        payload_options = self._get_payload_options(task)
         results: EnqueuedMany[Any]
         if isinstance(task, PgTask) and not task.has_no_policies:
 
@@ -176,9 +185,12 @@ class PgQueueBackend(BaseTaskBackend):
         return results
 
     @async_unsafe("In async code, use `await workflow.aenqueue()`, not `workflow.enqueue()`.")
-    @traced
     def enqueue_workflow(self, workflow: Workflow) -> WorkflowResults:
         """Insert a workflow's jobs on behalf of `Workflow.enqueue()`."""
+        tasks = [step.task for stage in workflow.stages for step in stage.steps]
+        return self._enqueue_with_middleware(tasks, partial(self._enqueue_workflow, workflow))
+
+    def _enqueue_workflow(self, workflow: Workflow) -> WorkflowResults:
         from .jobs.reporting import send_task_enqueued
         from .jobs.results import WorkflowResults
 
@@ -228,11 +240,22 @@ class PgQueueBackend(BaseTaskBackend):
         The caller must already have validated the task and normalized the arguments.
         """
         request = self._build_base_enqueue_request(
-            task, encode_normalized_payload(args, kwargs, **get_payload_options(task))
+            task, encode_normalized_payload(args, kwargs, **self._get_payload_options(task))
         )
         if isinstance(task, PgTask) and not task.has_no_policies_or_headers:
             return request._replace(**get_unique_limit_and_expiry_fields(task, args, kwargs))
         return request
+
+    def _enqueue_with_middleware(self, tasks: Sequence[Task], enqueue: Callable[[], T]) -> T:
+        """Call `enqueue` inside `wrap_enqueue()` of each middleware that applies to any of the tasks."""
+        call = EnqueueCall(tasks)
+        distinct = {id(item): item for task in tasks for item in get_middleware(self.conf.middleware, task)}
+        with ExitStack() as stack:
+            for middleware in distinct.values():
+                stack.enter_context(middleware.wrap_enqueue(call))
+            call.result = result = enqueue()
+            return result
+        raise RuntimeError("Enqueueing failed, and a middleware's wrap_enqueue() suppressed the exception.")
 
     def _build_base_enqueue_request(self, task: Task, payload: str) -> EnqueueRequest:
         from .jobs.enqueue import EnqueueRequest
@@ -247,8 +270,31 @@ class PgQueueBackend(BaseTaskBackend):
             backend=self.alias,
             run_after=run_after_to_utc(task.run_after),
             delay=max(pg_task.run_in, timedelta(0)) if pg_task and pg_task.run_in is not None else None,
-            headers=encode_headers(pg_task.headers) if pg_task and pg_task.headers else None,
+            headers=build_headers(self.conf.middleware, task),
         )
+
+    def _get_payload_options(self, task: Task) -> dict[str, Any]:
+        """Return the start time, `using()` overrides and failure callback to store in a job's payload."""
+        if not isinstance(task, PgTask):
+            return {"run_after": task.run_after}
+        return {
+            "run_after": task.run_after,
+            "run_in": task.run_in,
+            "using": encode_option_overrides(task) if task.overridden else None,
+            "on_failure": task.on_failure and self._build_failure_callback(task.on_failure, task.headers),
+        }
+
+    def _build_failure_callback(
+        self, callback: Task, inherited_headers: Mapping[str, Any] | None
+    ) -> dict[str, Any]:
+        """Resolve the options and headers of an `on_failure` task, and return them as JSON values."""
+        from .jobs.callbacks import encode_failure_callback
+
+        backend = self._get_compatible_backend(callback, "the on_failure callback of")
+        if inherited_headers and isinstance(callback, PgTask):
+            callback = callback.using(headers={**inherited_headers, **(callback.headers or {})})
+        # The job's ID replaces the empty argument when the job fails.
+        return encode_failure_callback(backend.build_request(callback, [""], {}))
 
     def _build_workflow_stages(self, workflow: Workflow) -> list[WorkflowStage]:
         from .policies.workflows import WorkflowStage
@@ -259,17 +305,21 @@ class PgQueueBackend(BaseTaskBackend):
             requests = []
             for step in stage.steps:
                 if step.task not in backends:
-                    backends[step.task] = self._get_step_backend(step.task)
+                    backends[step.task] = self._get_compatible_backend(step.task, "in a workflow with")
                 arguments = normalize_task_arguments(step.task, step.args, step.kwargs)
                 requests.append(backends[step.task].build_request(step.task, *arguments))
             stages.append(WorkflowStage(requests, stage.allow_failure))
         return stages
 
-    def _get_step_backend(self, task: Task) -> PgQueueBackend:
+    def _get_compatible_backend(self, task: Task, relation: str) -> PgQueueBackend:
+        """Validate a task and return its backend, which must be able to share a transaction with this one.
+
+        `relation` says in the error message how the task relates to this backend's tasks.
+        """
         backend = task.get_backend()
         if type(backend) is not type(self) or backend.database != self.database:
             raise InvalidTask(
-                f"{task.name} cannot be in a workflow with tasks of the backend {self.alias!r}, because"
+                f"{task.name} cannot be {relation} tasks of the backend {self.alias!r}, because"
                 f" its backend {task.backend!r} has a different class or database."
             )
         backend.validate_task(task)
@@ -350,16 +400,3 @@ def run_after_to_utc(value: datetime | None) -> datetime | None:
         return instant.astimezone(UTC)
     except OverflowError:
         raise InvalidTask(f"run_after must be within the years 1 to 9999 in UTC, not {value!r}.") from None
-
-
-def get_payload_options(task: Task) -> dict[str, Any]:
-    """Return the options stored in a job's payload: the requested start time and the overrides from
-    `using()`.
-    """
-    if not isinstance(task, PgTask):
-        return {"run_after": task.run_after}
-    return {
-        "run_after": task.run_after,
-        "run_in": task.run_in,
-        "using": encode_option_overrides(task) if task.overridden else None,
-    }

@@ -208,7 +208,10 @@ def check_settings(alias: str) -> list[CheckMessage]:
             Error(_APP_MISSING_MESSAGE % params, hint=_APP_MISSING_HINT % params, id="django_pgqueue.E005")
         )
     try:
-        read_options(alias, raw_options(alias))
+        for path in read_options(alias, raw_options(alias)).middleware:
+            from .tasks.middleware import import_middleware  # Requires the Tasks framework.
+
+            import_middleware(path)
     except ImproperlyConfigured as error:
         hint = "See docs/reference/settings.md for the available options."
         return [*messages, Error(str(error), hint=hint, id="django_pgqueue.E001")]

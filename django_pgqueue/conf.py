@@ -109,6 +109,8 @@ class Options:
     #: How long a job may clean up after its timeout, before the worker terminates it. With zero, the job is
     #: terminated at the timeout.
     timeout_grace: timedelta = constants.TIMEOUT_GRACE.default
+    #: The dotted paths of `Middleware` subclasses that apply to all of the backend's jobs, outermost first.
+    middleware: Sequence[str] = ()
     #: Modules and packages from which workers may import tasks, in addition to installed apps and the
     #: project's package. Each is imported at startup, like an app's `tasks` module, so that its schedules are found.
     task_modules: Sequence[str] = ()
@@ -172,6 +174,8 @@ class Options:
                 yield f"{name.upper()} must be True or False, not {value!r}"
         if (problem := get_retry_policy_error(self.backoff)) is not None:
             yield f"BACKOFF {problem}"
+        if not _is_module_list(self.middleware):
+            yield f"MIDDLEWARE must be a list of dotted paths to Middleware subclasses, not {self.middleware!r}"
         if not _is_module_list(self.task_modules):
             yield f"TASK_MODULES must be a tuple of module names, such as ('company.jobs',), not {self.task_modules!r}"
         if not isinstance(self.schedules, Mapping):  # The entries are validated once tasks can be imported.
@@ -301,6 +305,11 @@ def raw_options(alias: str) -> Mapping[str, Any]:
     params: Mapping[str, Any] = settings.TASKS[alias]
     options: Mapping[str, Any] = params.get("OPTIONS", {})
     return options
+
+
+def get_middleware_by_backend() -> dict[str, Sequence[str]]:
+    """Return the MIDDLEWARE option of each backend whose jobs are run by workers, by alias."""
+    return {alias: raw_options(alias).get("MIDDLEWARE", ()) for alias in backend_aliases()}
 
 
 def project_modules() -> set[str]:

@@ -76,6 +76,7 @@ def encode_normalized_payload(
     run_after: datetime | None = None,
     run_in: timedelta | None = None,
     using: dict[str, Any] | None = None,
+    on_failure: dict[str, Any] | None = None,
 ) -> str:
     """Encode a job's payload as JSON from arguments that are already normalized."""
     payload: dict[str, Any] = {"args": args, "kwargs": kwargs}
@@ -87,6 +88,8 @@ def encode_normalized_payload(
         payload["delay"] = run_in.total_seconds()
     if using is not None:
         payload["using"] = using
+    if on_failure is not None:
+        payload["on_failure"] = on_failure
     return _dump_json(payload, "the arguments", tagged=True)
 
 

@@ -23,6 +23,7 @@ from ..db.sql import CLAIM_ARRAYS, claimed_at_sql, unnest_sql
 from ..log import log_extra, logger
 from ..models import Event, Job
 from ..serialization import ErrorText
+from .callbacks import enqueue_failure_callbacks
 from .lease import LeaseKey, build_lease_params
 from .outcomes import AttemptOutcome, WriteResult
 from .progress import save_progress
@@ -101,8 +102,7 @@ _SAVE_STATEMENTS = {
 
 
 def save_outcomes(outcomes: Sequence[AttemptOutcome], *, using: str, wait: bool = False) -> AcceptedWrites:
-    """Save attempt outcomes in one statement, record their failures and events, and return the accepted
-    writes.
+    """Save attempt outcomes with their failures, events and failure callbacks. Return the accepted writes.
 
     With `wait`, wait for locked job rows. Otherwise skip them, and raise a lock error if the failure or event
     table is locked. Pass at most one outcome per lease. The caller must open a transaction if any outcome has
@@ -142,7 +142,10 @@ def save_outcomes(outcomes: Sequence[AttemptOutcome], *, using: str, wait: bool 
         return accepted
     if not wait and any(item.has_failure_or_event for item in ordered):
         set_short_lock_timeout(using)
-    save_failures_and_events([item for item in ordered if item.lease.key in accepted], using=using)
+    saved = [item for item in ordered if item.lease.key in accepted]
+    save_failures_and_events(saved, using=using)
+    failed = [item.lease for item in saved if accepted[item.lease.key][0] == State.FAILED]
+    enqueue_failure_callbacks([(lease.job_id, lease.payload) for lease in failed], using=using)
     _clear_expiry_of_started_jobs(ordered, accepted, using)
     return accepted
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from django.db import DatabaseError, connections
+from django.db import DatabaseError, transaction
 
 from ..constants import MAX_GENERATION
 from ..db.connections import atomic_with_lock_timeout
@@ -18,6 +18,7 @@ from ..db.errors import RowErrorBackoff, bisect_on_error, is_outage
 from ..db.routing import queue_database
 from ..db.sql import CLAIM_TIME, fetch_all
 from ..jobs import reporting
+from ..jobs.callbacks import enqueue_failure_callbacks
 from ..jobs.claim import EXCLUDE_OWN_LEASES, JOB_ID_FILTER, ReclaimGracePeriod
 from ..jobs.lease import LeaseKey, build_lease_exclusion_params
 from ..jobs.outcomes import TerminatedJob
@@ -130,7 +131,8 @@ FINALIZE_EXHAUSTED = f"""
         lease_until = NULL, finished_at = clock_timestamp()
     FROM exhausted WHERE j.id = exhausted.id
     RETURNING j.id, j.generation, j.state, j.task, j.queue, j.backend, exhausted.worker, j.attempts,
-              extract(epoch FROM j.finished_at - exhausted.last_attempted_at)::float8, j.limit_key, j.has_dependents
+              extract(epoch FROM j.finished_at - exhausted.last_attempted_at)::float8, j.limit_key, j.has_dependents,
+              CASE WHEN j.state = 'failed' AND j.payload ? 'on_failure' THEN j.payload::text END
 """
 
 
@@ -152,9 +154,11 @@ def finalize_exhausted_jobs(
         "among": None if job_ids is None else list(job_ids),
         **build_lease_exclusion_params(held),
     }
-    with connections[queue_database(using)].cursor() as cursor:
-        cursor.execute(FINALIZE_EXHAUSTED, params)
-        return [TerminatedJob(*row) for row in cursor.fetchall()]
+    using = queue_database(using)
+    with transaction.atomic(using=using, savepoint=False):
+        rows = fetch_all(FINALIZE_EXHAUSTED, params, using)
+        enqueue_failure_callbacks([(job_id, payload) for job_id, *_, payload in rows if payload], using=using)
+    return [TerminatedJob(*row[:-1]) for row in rows]
 
 
 # The jobs that FINALIZE_EXHAUSTED would finish. The locks are the same as for finding reclaimable jobs in

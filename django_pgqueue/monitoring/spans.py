@@ -1,23 +1,30 @@
-"""OpenTelemetry spans that follow the messaging conventions, installed by `PgQueueInstrumentor`.
+"""The middleware that `PgQueueInstrumentor` installs to create OpenTelemetry spans.
 
-An error in tracing never affects a job.
+The spans follow the messaging conventions. An error in tracing never affects a job.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
-from dataclasses import replace
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ..compat import InvalidTask, Task
-from ..constants import FailureKind
+from ..compat import Task
+from ..constants import State
 from ..db.errors import first_line
-from ..exceptions import INTERRUPTIONS, JobTimeout, LeaseLost
+from ..exceptions import (
+    INTERRUPTIONS,
+    InvalidPayload,
+    JobTimeout,
+    LeaseLost,
+    Retry,
+    Snooze,
+    unwrap_control_exception,
+)
 from ..log import log_extra, logger
-from ..serialization import decode_headers
-from ..tasks.base import PgTask
-from ..tasks.workflows import Workflow
+from ..serialization import decode_headers, encode_headers
+from ..tasks.middleware import Attempt, EnqueueCall, Middleware
 
 try:
     from opentelemetry import context, trace
@@ -30,13 +37,12 @@ else:
     _W3C = TraceContextTextMapPropagator()
 
 if TYPE_CHECKING:
-    from ..jobs.lease import ClaimedJob, Lease
-    from ..jobs.outcomes import AttemptOutcome
+    from ..jobs.lease import Lease
 
 FLUSH_TIMEOUT_MS = 2000
 
 
-class OpenTelemetryTracer:
+class TracingMiddleware(Middleware):
     """Create OpenTelemetry spans for job attempts, and for enqueue calls made within a trace."""
 
     def __init__(self, provider: trace.TracerProvider | None, *, same_trace: bool) -> None:
@@ -45,48 +51,34 @@ class OpenTelemetryTracer:
         self._same_trace = same_trace
         self._error_logged = False
 
-    def enqueue(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Call the enqueue function inside an OpenTelemetry producer span.
+    def add_headers(self, task: Task, headers: dict[str, Any]) -> None:
+        """Add the current trace context to a job's headers, unless they would exceed their size limit."""
+        if self._is_current_span_recording():
+            with self._suppress_tracing_errors(), suppress(InvalidPayload):
+                carrier: dict[str, str] = {}
+                _W3C.inject(carrier)
+                encode_headers(headers | carrier)
+                headers.update(carrier)
 
-        `args[0]` is the task or workflow to enqueue. The trace context is added to its headers, so that the
-        worker can link to this span. No span is created unless the caller is being traced.
-        """
-        if not args or not self._is_current_span_recording():
-            return call(*args, **kwargs)
-        target, *rest = args
-        with self._start_span(
-            "enqueue", SpanKind.PRODUCER, lambda: {"attributes": _get_enqueue_span_attributes(target)}
-        ) as span:
-            with self._suppress_tracing_errors():
-                target = _inject_trace_context(target, span)
-            results = call(target, *rest, **kwargs)
-            with self._suppress_tracing_errors():
-                span.set_attributes(_get_enqueue_result_span_attributes(results))
-        return results
+    def wrap_enqueue(self, call: EnqueueCall) -> ExitStack:
+        """Wrap an enqueue call in a producer span, if the caller is being traced."""
+        if not self._is_current_span_recording():
+            return ExitStack()
+        return self._start_span(
+            "enqueue",
+            SpanKind.PRODUCER,
+            lambda: {"attributes": _get_enqueue_span_attributes(call.tasks)},
+            partial(_record_enqueue_on_span, call),
+        )
 
-    def run(
-        self, attempt: Callable[[ClaimedJob], AttemptOutcome | None], claimed_job: ClaimedJob
-    ) -> AttemptOutcome | None:
-        """Run an attempt in a consumer span, which is the current span for the task's code."""
-        with self._start_span(
-            "run", SpanKind.CONSUMER, lambda: self._get_attempt_span_options(claimed_job.lease)
-        ) as span:
-            outcome = attempt(claimed_job)
-            with self._suppress_tracing_errors():
-                _record_outcome_on_span(span, outcome, claimed_job)
-        return outcome
-
-    async def arun(
-        self, attempt: Callable[[ClaimedJob], Awaitable[AttemptOutcome | None]], claimed_job: ClaimedJob
-    ) -> AttemptOutcome | None:
-        """Run an attempt of an async task in a consumer span."""
-        with self._start_span(
-            "run", SpanKind.CONSUMER, lambda: self._get_attempt_span_options(claimed_job.lease)
-        ) as span:
-            outcome = await attempt(claimed_job)
-            with self._suppress_tracing_errors():
-                _record_outcome_on_span(span, outcome, claimed_job)
-        return outcome
+    def wrap_attempt(self, attempt: Attempt) -> ExitStack:
+        """Wrap an attempt in a consumer span, which is the current span for the task's code."""
+        return self._start_span(
+            "run",
+            SpanKind.CONSUMER,
+            partial(self._get_attempt_span_options, attempt.context.claimed_job.lease),
+            partial(_record_attempt_on_span, attempt),
+        )
 
     def flush(self) -> None:
         """Export buffered spans, waiting up to FLUSH_TIMEOUT_MS milliseconds."""
@@ -95,13 +87,16 @@ class OpenTelemetryTracer:
             if (force_flush := getattr(provider, "force_flush", None)) is not None:
                 force_flush(FLUSH_TIMEOUT_MS)
 
-    @contextmanager
     def _start_span(
-        self, operation: str, kind: SpanKind, get_options: Callable[[], dict[str, Any]]
-    ) -> Iterator[Span]:
-        """Start a span and make it current for the block. Yield a no-op span if it cannot be created.
+        self,
+        operation: str,
+        kind: SpanKind,
+        get_options: Callable[[], dict[str, Any]],
+        record_result: Callable[[Span, BaseException | None], None],
+    ) -> ExitStack:
+        """Start a span, make it current, and return a context manager that calls `record_result` and ends it.
 
-        Only an exception's type is recorded, because its message and traceback can contain task arguments.
+        A `@contextmanager` would assign to the task's exception, which fails if that is a frozen dataclass.
         """
         span: Span = INVALID_SPAN
         token = None
@@ -114,18 +109,20 @@ class OpenTelemetryTracer:
             }
             name = " ".join(filter(None, (operation, attributes.get("messaging.destination.name"))))
             span = self._tracer.start_span(name, kind=kind, attributes=attributes, **options)
+        with self._suppress_tracing_errors():
             token = context.attach(trace.set_span_in_context(span))
-        try:
-            yield span
-        except BaseException as error:
+
+        def end_span(error_class: object, error: BaseException | None, traceback: object) -> None:
             with self._suppress_tracing_errors():
-                _record_error_on_span(span, _get_exception_name(type(error)))
-            raise
-        finally:
+                record_result(span, error)
             with self._suppress_tracing_errors():
                 if token is not None:
                     context.detach(token)
                 span.end()
+
+        stack = ExitStack()
+        stack.push(end_span)
+        return stack
 
     def _is_current_span_recording(self) -> bool:
         with self._suppress_tracing_errors():
@@ -178,15 +175,8 @@ class OpenTelemetryTracer:
                 )
 
 
-def _get_tasks_to_enqueue(target: Task | Workflow) -> list[Task]:
-    if isinstance(target, Workflow):
-        return [step.task for stage in target.stages for step in stage.steps]
-    return [target]
-
-
-def _get_enqueue_span_attributes(target: Task | Workflow) -> dict[str, Any]:
+def _get_enqueue_span_attributes(tasks: Sequence[Task]) -> dict[str, Any]:
     """Return the attributes of an enqueue span. A workflow's queue or task is included if all steps share it."""
-    tasks = _get_tasks_to_enqueue(target)
     queues, paths = {task.queue_name for task in tasks}, {task.module_path for task in tasks}
     attributes = {"messaging.operation.type": "send"}
     if len(queues) == 1:
@@ -196,69 +186,39 @@ def _get_enqueue_span_attributes(target: Task | Workflow) -> dict[str, Any]:
     return attributes
 
 
-def _inject_trace_context(target: Any, span: Span) -> Any:
-    """Return a copy of the task or workflow with the current trace context added to its headers.
-
-    A task is left unchanged if the span is not recording or the headers would exceed their size limit.
-    """
-    if not span.is_recording():
-        return target
-    carrier: dict[str, str] = {}
-    _W3C.inject(carrier)
-    traced_tasks: dict[int, Task] = {}
-    for task in _get_tasks_to_enqueue(target):
-        if id(task) not in traced_tasks:
-            traced_tasks[id(task)] = _copy_task_with_trace_headers(task, carrier)
-    if not isinstance(target, Workflow):
-        return traced_tasks[id(target)]
-    return Workflow(
-        tuple(
-            stage._replace(
-                steps=tuple(replace(step, task=traced_tasks[id(step.task)]) for step in stage.steps)
-            )
-            for stage in target.stages
-        )
-    )
+def _record_enqueue_on_span(call: EnqueueCall, span: Span, error: BaseException | None) -> None:
+    """Record the result of an enqueue call on its span: the job's ID, the number of jobs or the error type."""
+    if error is not None:
+        _record_error_on_span(span, type(error))
+    elif (job_id := getattr(call.result, "id", None)) is not None:
+        span.set_attributes({"messaging.message.id": job_id, "pgqueue.job.id": int(job_id)})
+    else:
+        span.set_attribute("messaging.batch.message_count", len(call.result))
 
 
-def _copy_task_with_trace_headers(task: Task, carrier: Mapping[str, str]) -> Task:
-    if isinstance(task, PgTask):
-        # Either the headers would be too large, or the task is already invalid, which enqueueing reports.
-        with suppress(InvalidTask):
-            return task.using(headers=carrier)
-    return task
-
-
-def _get_enqueue_result_span_attributes(results: Any) -> dict[str, Any]:
-    if (job_id := getattr(results, "id", None)) is not None:
-        return {"messaging.message.id": job_id, "pgqueue.job.id": int(job_id)}
-    return {"messaging.batch.message_count": len(results)}
-
-
-def _record_outcome_on_span(span: Span, outcome: AttemptOutcome | None, claimed_job: ClaimedJob) -> None:
+def _record_attempt_on_span(attempt: Attempt, span: Span, error: BaseException | None) -> None:
     """Record the result of a job attempt on its span: the job's next state and any error type.
 
     This is the result seen by the thread that ran the job. The database can still reject that result later.
     """
-    if claimed_job.outcome_flags.abandoned:
-        if not claimed_job.lease_state.cancel_requested:
-            _record_error_on_span(span, _get_exception_name(JobTimeout))
-    elif outcome is None or claimed_job.lease_state.lost:
-        _record_error_on_span(span, _get_exception_name(LeaseLost))
+    job = attempt.context.claimed_job
+    state = str(State.DONE) if error is None else attempt.get_next_state(error)
+    if job.outcome_flags.abandoned:
+        if not job.lease_state.cancel_requested:
+            _record_error_on_span(span, JobTimeout)
+    elif state is None or job.lease_state.lost:
+        _record_error_on_span(span, LeaseLost)
     else:
-        span.set_attribute("pgqueue.state", str(outcome.state))
-        if outcome.error is not None and outcome.kind != FailureKind.CANCELLED:
-            _record_error_on_span(span, outcome.error.exception_class.removeprefix("builtins."))
+        span.set_attribute("pgqueue.state", state)
+        error = None if error is None else unwrap_control_exception(error)
+        if isinstance(error, Retry) and error.__cause__ is not None:
+            error = error.__cause__
+        if not (error is None or isinstance(error, Snooze) or state in (State.DONE, State.CANCELLED)):
+            _record_error_on_span(span, type(error))
 
 
-def _record_error_on_span(span: Span, name: str) -> None:
-    span.set_attribute("error.type", name)
+def _record_error_on_span(span: Span, error_class: type[BaseException]) -> None:
+    """Mark a span as failed. The message and traceback are omitted, because they can contain task arguments."""
+    name = f"{error_class.__module__}.{error_class.__qualname__}"
+    span.set_attribute("error.type", name.removeprefix("builtins."))
     span.set_status(StatusCode.ERROR)
-
-
-def _get_exception_name(exception_class: type[BaseException]) -> str:
-    return (
-        exception_class.__qualname__
-        if exception_class.__module__ == "builtins"
-        else f"{exception_class.__module__}.{exception_class.__qualname__}"
-    )

@@ -1,24 +1,23 @@
-"""The tracing hook that the backend calls around enqueueing and the worker calls around each attempt.
+"""`PgQueueInstrumentor`, which enables OpenTelemetry tracing by installing the middleware in `spans`.
 
-The hook does nothing until `PgQueueInstrumentor` installs a tracer. OpenTelemetry (the `otel` extra) is
-imported only then.
+OpenTelemetry (the `otel` extra) is imported only when tracing is enabled.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from functools import partial, wraps
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib.util import find_spec
-from inspect import signature
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any
+
+from ..tasks.middleware import process_middleware
 
 if TYPE_CHECKING:
     from opentelemetry.trace import TracerProvider
 
-    from ..jobs.lease import ClaimedJob
-    from ..jobs.outcomes import AttemptOutcome
+    from .spans import TracingMiddleware
 
-Method = TypeVar("Method", bound=Callable[..., Any])
+_installed: TracingMiddleware | None = None
 
 
 class PgQueueInstrumentor:
@@ -52,9 +51,9 @@ class PgQueueInstrumentor:
                 "Tracing requires OpenTelemetry: pip install 'django-pgqueue-leases[otel]'",
                 name="opentelemetry",
             )
-        from .spans import OpenTelemetryTracer  # imports OpenTelemetry
+        from .spans import TracingMiddleware  # imports OpenTelemetry
 
-        set_tracer(OpenTelemetryTracer(tracer_provider, same_trace=same_trace))
+        _replace_middleware(TracingMiddleware(tracer_provider, same_trace=same_trace))
 
     def uninstrument(self, **others: Any) -> None:
         """Stop creating spans.
@@ -62,55 +61,35 @@ class PgQueueInstrumentor:
         Args:
             **others: Ignored. Accepted for compatibility with other OpenTelemetry instrumentors.
         """
-        set_tracer(None)
+        _replace_middleware(None)
 
 
-class Tracer(Protocol):
-    """The interface for tracing enqueue calls and attempts.
+def _replace_middleware(middleware: TracingMiddleware | None) -> None:
+    global _installed
+    if _installed is not None:
+        process_middleware.remove(_installed)
+    if middleware is not None:
+        process_middleware.append(middleware)
+    _installed = middleware
 
-    A tracer must call the wrapped function exactly once, and propagate its return value or exception.
+
+def flush_spans() -> None:
+    """Export buffered spans, if tracing is enabled. Call this before exiting without running exit handlers."""
+    if _installed is not None:
+        _installed.flush()
+
+
+@contextmanager
+def suppress_query_spans() -> Iterator[None]:
+    """Disable OpenTelemetry's automatic instrumentation in the block, if tracing of jobs is enabled.
+
+    Under the psycopg instrumentation, each of a worker's polls and heartbeats would otherwise start a trace.
+    Jobs are unaffected, because each runs in a new context.
     """
+    if _installed is None or find_spec("opentelemetry.instrumentation") is None:
+        yield
+        return
+    from opentelemetry.instrumentation.utils import suppress_instrumentation
 
-    def enqueue(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Trace an enqueue call, adding the trace context to the task or workflow in `args[0]`."""
-
-    def run(
-        self, attempt: Callable[[ClaimedJob], AttemptOutcome | None], claimed_job: ClaimedJob
-    ) -> AttemptOutcome | None:
-        """Run and trace one attempt of a synchronous task."""
-
-    async def arun(
-        self, attempt: Callable[[ClaimedJob], Awaitable[AttemptOutcome | None]], claimed_job: ClaimedJob
-    ) -> AttemptOutcome | None:
-        """Run and trace one attempt of an async task."""
-
-    def flush(self) -> None:
-        """Export buffered spans before the process exits."""
-
-
-active_tracer: Tracer | None = None
-
-
-def set_tracer(tracer: Tracer | None) -> None:
-    """Set the tracer for this process. Pass None to disable tracing."""
-    global active_tracer
-    active_tracer = tracer
-
-
-def traced(method: Method) -> Method:
-    """Decorate a backend's enqueue method so that the active tracer, if any, wraps each call.
-
-    Django's `aenqueue()` passes all arguments by keyword. The tracer always receives the task or workflow as
-    the first positional argument.
-    """
-    _backend, target_parameter, *_others = signature(method).parameters
-
-    @wraps(method)
-    def wrapper(backend: Any, *args: Any, **kwargs: Any) -> Any:
-        if active_tracer is None:
-            return method(backend, *args, **kwargs)
-        if target_parameter in kwargs:
-            args = (kwargs.pop(target_parameter), *args)
-        return active_tracer.enqueue(partial(method, backend), *args, **kwargs)
-
-    return cast(Method, wrapper)
+    with suppress_instrumentation():
+        yield

@@ -37,6 +37,7 @@ from ..compat import (
     InvalidTask,
     Task,
     TaskContext,
+    is_task,
     task_backends,
 )
 from ..constants import (
@@ -57,6 +58,7 @@ from ..retry import Backoff, RetryPolicy, get_retry_policy_error
 from ..serialization import encode_headers, load_json_lenient, merge_headers, sanitize_text
 from .arguments import KeyRule, check_key_template, check_task_arguments, iter_validated_calls
 from .limits import Limit, Rate, check_concurrency_and_rate, register_shared_limit
+from .middleware import MiddlewareEntry, validate_middleware
 from .registry import register_aliases, validate_aliases
 from .schedules import Cron, Every, normalize_schedules, register_schedules
 from .workflows import Step
@@ -134,6 +136,8 @@ class PgTask(Task, Generic[P, R_co]):
     run_in: timedelta | None = None
     aliases: tuple[str, ...] = ()
     schedule: tuple[Cron | Every, ...] = ()
+    middleware: tuple[MiddlewareEntry, ...] = field(default=(), hash=False)
+    on_failure: Task | None = None
     overridden: tuple[str, ...] = ()
     extended_types: bool = False
 
@@ -200,6 +204,7 @@ class PgTask(Task, Generic[P, R_co]):
         timeout_grace: timedelta | None = None,
         lease: timedelta | None = None,
         backoff: Backoff | None = None,
+        on_failure: Task | None = None,
     ) -> PgTask[P, R_co]:
         """Create a copy of the task with different options. Omitted options keep their values.
 
@@ -222,6 +227,7 @@ class PgTask(Task, Generic[P, R_co]):
             timeout_grace: How long the job may clean up after its timeout, as a `timedelta`.
             lease: How long a claim lasts without a heartbeat, as a `timedelta`.
             backoff: The delay before a retry. Must be a `Backoff`, because it is stored with the job.
+            on_failure: A task to enqueue with the job's ID if the job fails permanently.
 
         Returns:
             The new task.
@@ -247,6 +253,7 @@ class PgTask(Task, Generic[P, R_co]):
             "timeout_grace": timeout_grace,
             "lease": lease,
             "backoff": backoff,
+            "on_failure": on_failure,
         }
         changes: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
         if unique_key is not ...:
@@ -469,8 +476,8 @@ def task(
         takes_context: Whether to pass a `JobContext` as the first argument, which must be named `context`.
         **options: Any of `max_attempts`, `backoff`, `no_retry_on`, `timeout`, `timeout_grace`, `lease`,
             `fencing`, `transactional`, `aliases`, `limit`, `concurrency`, `rate`, `unique_key`, `unique_until`,
-            `on_duplicate`, `expires` and `schedule`. Durations are `timedelta` objects. See
-            :doc:`/reference/settings` for each option.
+            `on_duplicate`, `expires`, `schedule`, `middleware` and `on_failure`. Durations are `timedelta`
+            objects. See :doc:`/reference/settings` for each option.
 
     Returns:
         A `PgTask`, or a decorator that creates one if `function` is omitted.
@@ -493,6 +500,8 @@ def task(
 
     if "aliases" in options:
         options["aliases"] = validate_aliases(options["aliases"])
+    if "middleware" in options:
+        options["middleware"] = validate_middleware(options["middleware"])
     if "schedule" in options:
         options["schedule"] = normalize_schedules(options["schedule"])
 
@@ -582,6 +591,10 @@ class TaskOptions(TypedDict, total=False):
     expires: timedelta | None
     #: Run the task periodically. Accepts a `Cron`, an `Every`, or a list of them.
     schedule: Cron | Every | Sequence[Cron | Every] | None
+    #: `Middleware` subclasses, instances or dotted paths. They run inside those of the `MIDDLEWARE` option.
+    middleware: Sequence[MiddlewareEntry]
+    #: A task to enqueue with the job's ID, as a string, if the job fails permanently.
+    on_failure: Task | None
 
 
 class TaskDecorator(Protocol):
@@ -775,6 +788,33 @@ def _check_pgqueue_options(task: PgTask[..., Any]) -> None:
         )
     if task.backoff is not None and (problem := get_retry_policy_error(task.backoff)) is not None:
         raise InvalidTask(f"backoff {problem}.")
+    if task.on_failure is not None:
+        _check_failure_callback(task.on_failure)
+
+
+def _check_failure_callback(callback: object) -> None:
+    """Raise InvalidTask unless a worker can enqueue `callback` with a job ID, without running project code."""
+    if not is_task(callback):
+        raise InvalidTask(f"on_failure must be a function decorated with @task, not {callback!r:.100}.")
+    try:
+        check_task_arguments(callback, ["1"], {})
+    except TypeError as error:
+        raise InvalidTask(
+            f"on_failure must accept the failed job's ID as its only argument: {error}."
+        ) from None
+    if not isinstance(callback, PgTask):
+        return
+    if callback.unique_key is not None:
+        raise InvalidTask(
+            f"{callback.name} cannot be used for on_failure, because its unique_key could discard the callback"
+            " as a duplicate. Use a task without a unique key."
+        )
+    key = callback.limit.key if isinstance(callback.limit, Limit) else callback.limit
+    if callable(key) or (key is not None and "{" in key):
+        raise InvalidTask(
+            f"{callback.name} cannot be used for on_failure, because its limit key {key!r:.100} depends on its"
+            " arguments, which are not known in advance. Use a constant limit key."
+        )
 
 
 def _check_durations(task: PgTask[..., Any]) -> None:

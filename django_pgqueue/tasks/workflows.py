@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from asgiref.sync import sync_to_async
 
@@ -17,8 +17,6 @@ from .arguments import check_task_arguments
 
 if TYPE_CHECKING:
     from ..jobs.results import WorkflowResults
-
-OnFailure = Literal["cancel", "run"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,9 +34,9 @@ class Step:
             )
         check_task_arguments(self.task, self.args, self.kwargs)
 
-    def then(self, *parts: Part, on_failure: OnFailure = "cancel") -> Workflow:
+    def then(self, *parts: Part, allow_failure: bool = False) -> Workflow:
         """Return a workflow that runs this step and then `parts`. See `Workflow.then()` for the arguments."""
-        return chain(self).then(*parts, on_failure=on_failure)
+        return chain(self).then(*parts, allow_failure=allow_failure)
 
 
 class WorkflowStage(NamedTuple):
@@ -54,26 +52,24 @@ class Workflow:
 
     stages: tuple[WorkflowStage, ...]
 
-    def then(self, *parts: Part, on_failure: OnFailure = "cancel") -> Workflow:
+    def then(self, *parts: Part, allow_failure: bool = False) -> Workflow:
         """Create a workflow that continues this one with more steps or groups.
 
         Args:
             *parts: The steps, groups or chains to run in order. Each waits for the previous part.
-            on_failure: What happens to a part if a job that it waits for fails, is cancelled or is deleted.
-                `"cancel"` cancels the part, and `"run"` runs it anyway.
+            allow_failure: Whether a part also runs if a job that it waits for fails, is cancelled or is
+                deleted. By default, the part is then cancelled.
 
         Returns:
             A new `Workflow`. The original is unchanged.
 
         Raises:
             TypeError: If a part is not a step or a workflow.
-            ValueError: If `on_failure` is invalid.
         """
-        _validate_on_failure_argument(on_failure)
         stages = [*self.stages]
         for part in parts:
             first, *rest = chain(part).stages
-            stages += [first._replace(allow_failure=on_failure == "run"), *rest]
+            stages += [first._replace(allow_failure=allow_failure), *rest]
         return Workflow(tuple(stages))
 
     def enqueue(self) -> WorkflowResults:
@@ -115,11 +111,6 @@ class Workflow:
         return await sync_to_async(self.enqueue, thread_sensitive=True)()
 
 
-def _validate_on_failure_argument(on_failure: object) -> None:
-    if on_failure not in ("cancel", "run"):
-        raise ValueError(f'on_failure must be "cancel" or "run", not {on_failure!r:.100}')
-
-
 Part = Step | Workflow
 
 
@@ -140,26 +131,25 @@ def step(task: Task, /, *args: Any, **kwargs: Any) -> Step:
     return Step(task, args, kwargs)
 
 
-def chain(*parts: Part, on_failure: OnFailure = "cancel") -> Workflow:
+def chain(*parts: Part, allow_failure: bool = False) -> Workflow:
     """Create a workflow whose parts run one after another.
 
     Args:
         *parts: The steps, groups or chains to run in order.
-        on_failure: What happens to a part if a job that it waits for fails, is cancelled or is deleted.
-            `"cancel"` cancels the part, and `"run"` runs it anyway.
+        allow_failure: Whether a part also runs if a job that it waits for fails, is cancelled or is
+            deleted. By default, the part is then cancelled.
 
     Returns:
         A `Workflow`. Call its `enqueue()` method to create the jobs.
 
     Raises:
         TypeError: If a part is not a step or a workflow.
-        ValueError: If there are no parts or `on_failure` is invalid.
+        ValueError: If there are no parts.
 
     Example::
 
         chain(charge.s(order.pk), send_receipt.s(order.pk)).enqueue()
     """
-    _validate_on_failure_argument(on_failure)
     if len(parts) == 1:
         (part,) = parts
         if isinstance(part, Step):
@@ -171,7 +161,7 @@ def chain(*parts: Part, on_failure: OnFailure = "cancel") -> Workflow:
         )
     if not parts:
         raise ValueError("a chain needs at least one step")
-    return chain(parts[0]).then(*parts[1:], on_failure=on_failure)
+    return chain(parts[0]).then(*parts[1:], allow_failure=allow_failure)
 
 
 def group(*steps: Step | Iterable[Step]) -> Workflow:

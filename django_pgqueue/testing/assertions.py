@@ -201,11 +201,18 @@ def _matches_headers(job: Job, task: PgTask[..., Any]) -> bool:
     return bool({**(job.headers or {}), **expected} == job.headers)
 
 
+def _matches_failure_callback(job: Job, task: PgTask[..., Any]) -> bool:
+    return bool(
+        job.payload.get("on_failure", {}).get("task") == (task.on_failure and task.on_failure.module_path)
+    )
+
+
 _OPTION_MATCHERS: dict[str, Callable[[Job, PgTask[..., Any]], bool]] = {
     "unique_key": _matches_unique_key,
     "unique_until": lambda job, task: bool(job.unique_until_start) == (task.unique_until == "start"),
     "limit": _matches_limit_key,
     "headers": _matches_headers,
+    "on_failure": _matches_failure_callback,
     "expires": lambda job, task: (
         job.expires_at is not None and job.expires_at - job.enqueued_at == task.expires
     ),

@@ -45,12 +45,12 @@ class ImmediateBackend(PgQueueBackend):
     has_workers = False
 
     @cached_property
-    def _options(self) -> Options:
+    def conf(self) -> Options:
         """The backend's options, changed so that a job fails at once if its task cannot be imported.
 
         Normally such a job waits for another worker, but this backend has no workers.
         """
-        return replace(self.conf, unknown_task_grace=timedelta(0))
+        return replace(super().conf, unknown_task_grace=timedelta(0))
 
     def enqueue(  # type: ignore[override]  # Accepts any task type.
         self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]
@@ -118,7 +118,7 @@ class ImmediateBackend(PgQueueBackend):
         from .memory import collect_and_run_jobs  # imports models
 
         with collect_and_run_jobs() as queue:
-            return queue.insert(request, options=self._options, using=self.database)
+            return queue.insert(request, options=self.conf, using=self.database)
 
     def _insert_many(self, request: EnqueueRequest, payloads: Iterable[str]) -> Sequence[int]:
         return array("q", [self._insert(request._replace(payload=payload)).job_id for payload in [*payloads]])

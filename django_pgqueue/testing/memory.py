@@ -23,10 +23,11 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils import timezone
 
 from .. import signals
-from ..compat import TaskResultDoesNotExist, task_finished
+from ..compat import TaskResultDoesNotExist, task_backends, task_finished
 from ..conf import Options
 from ..constants import MAX_WORKER_IDS, UNFINISHED_STATES, Action, State, Verdict, parse_id
 from ..jobs import reporting
+from ..jobs.callbacks import decode_failure_callback
 from ..jobs.enqueue import EnqueuedJob, EnqueueRequest
 from ..jobs.finish import AcceptedWrites
 from ..jobs.lease import ClaimedJob, Lease, LeaseState, to_epoch_microseconds
@@ -169,6 +170,13 @@ class MemoryQueue:
         outcome = run_claimed_job(executor, claimed_job)
         if outcome is not None:
             log_outcome_and_send_signals(job.finish_attempt(outcome))
+        if job.state == State.FAILED and (
+            request := decode_failure_callback(job.pk, claimed_job.lease.payload)
+        ):
+            backend: Any = task_backends[request.backend]
+            callback = JOBS.add(request, options=backend.conf, using=job.using, parent=job)
+            self._unfinished.append(callback)
+            self._schedule_job(callback)
 
     def close(self) -> None:
         """Mark the unfinished jobs as never going to run, for example after a KeyboardInterrupt."""

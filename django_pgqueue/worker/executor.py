@@ -15,9 +15,9 @@ import sys
 import threading
 import time
 from asyncio import CancelledError
-from collections.abc import Callable
-from contextlib import suppress
-from contextvars import Context
+from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack, ExitStack, suppress
+from contextvars import Context, copy_context
 from datetime import timedelta
 from functools import partial
 from inspect import iscoroutinefunction
@@ -29,7 +29,7 @@ from django.db.models import Exists, ExpressionWrapper, F, OuterRef
 from django.db.models.fields import DurationField
 
 from ..compat import Task, TaskResultStatus
-from ..conf import Options
+from ..conf import Options, get_middleware_by_backend
 from ..constants import EventKind, FailureKind, Fencing, State
 from ..db.errors import first_line, is_connect_failure
 from ..db.sessions import CURRENT_TRACKER
@@ -53,17 +53,18 @@ from ..jobs.results import copy_task_unvalidated, result_from_lease
 from ..log import escape_unprintable, log_extra, logger
 from ..models import Event, Failure, Job
 from ..models.querysets import ClockTimestamp
-from ..monitoring import tracing
 from ..retry import next_delay
 from ..serialization import (
     decode_payload,
     encode_result,
     get_loggable_exception,
     get_raw_exception_attribute,
+    load_json_lenient,
     render_exception,
 )
 from ..tasks.arguments import allows_extended_types, check_task_arguments
 from ..tasks.base import PgTask, decode_worker_overrides, may_have_option_overrides
+from ..tasks.middleware import Attempt, Middleware, get_middleware, has_middleware, process_middleware
 from ..tasks.registry import describe_import_error, find_task, is_dotted_path
 from .cleanup import clear_traceback_locals
 
@@ -111,6 +112,8 @@ class JobExecutor:
         self._options = options
         self._on_options = on_options
         self._loader = TaskLoader(options, on_options=on_options)
+        # A worker also runs the jobs that other backends put in its queues, and they need their own middleware.
+        self._middleware_by_backend = get_middleware_by_backend()
         self._is_async_by_path: dict[str, bool] = {}
         # The functions of tasks whose jobs need nothing but a call, by path. Without this cache, empty jobs
         # measured 34 instead of 30 microseconds of worker CPU, and the worker has no margin over plain psycopg.
@@ -135,15 +138,10 @@ class JobExecutor:
             return AttemptOutcome.released(job.lease)
         if job.has_expired:
             return AttemptOutcome.expired(job.lease)
-        if tracing.active_tracer is not None:
-            return tracing.active_tracer.run(self._run_attempt, job)
-        return self._run_attempt(job)
-
-    def _run_attempt(self, job: ClaimedJob) -> AttemptOutcome | None:
         lease = job.lease
         try:
             function = None if self.should_report_start is not False else self._functions.get(lease.task)
-            if function is not None and not may_have_option_overrides(lease.payload):
+            if function is not None and not (process_middleware or may_have_option_overrides(lease.payload)):
                 CURRENT_TRACKER.set(job.connections)
                 run = job.run
                 run.started = time.monotonic()
@@ -158,6 +156,8 @@ class JobExecutor:
                 run.extended_types = allows_extended_types(self._loader.load_task(job))
                 return _build_success_outcome(job, value)
             task = self._start_attempt(job)
+            if runner := self._get_middleware_runner(task, job):
+                return async_to_sync(runner.arun)() if iscoroutinefunction(task.func) else runner.run()
             return _build_success_outcome(job, _call_task(task, job))
         except BaseException as error:  # SystemExit and CancelledError must not stop the worker.
             outcome = self._handle_exception(error, job)
@@ -186,11 +186,6 @@ class JobExecutor:
             return AttemptOutcome.released(job.lease)
         if job.has_expired:
             return AttemptOutcome.expired(job.lease)
-        if tracing.active_tracer is not None:
-            return await tracing.active_tracer.arun(self._arun_attempt, job)
-        return await self._arun_attempt(job)
-
-    async def _arun_attempt(self, job: ClaimedJob) -> AttemptOutcome | None:
         try:
             # A signal receiver may query the database, which Django forbids on an event loop.
             try:
@@ -200,6 +195,8 @@ class JobExecutor:
                     task = self._start_attempt(job)
             except ArgumentMismatch as mismatch:  # Postponing the job also queries the database.
                 return await sync_to_async(self._handle_exception)(mismatch, job)
+            if runner := self._get_middleware_runner(task, job):
+                return await runner.arun()
             return _build_success_outcome(job, await _acall_task(task, job))
         except BaseException as error:
             return self._handle_exception(error, job)
@@ -213,10 +210,20 @@ class JobExecutor:
             send_task_started(job.lease, task)
         if not (task.takes_context or _is_transactional(task) or self._functions.get(job.lease.task)):
             self._cache_task_function(job, task)
+        job.run.started = time.monotonic()
         return task
+
+    def _get_middleware_runner(self, task: Task, job: ClaimedJob) -> MiddlewareRunner | None:
+        """Return an object that runs the job inside its middleware, or None if the job has no middleware."""
+        paths = self._middleware_by_backend.get(job.lease.backend, self._options.middleware)
+        if not has_middleware(paths, task):
+            return None
+        return MiddlewareRunner(get_middleware(paths, task), task, job, self._get_exception_outcome)
 
     def _cache_task_function(self, job: ClaimedJob, task: Task) -> None:
         """Cache the function of a sync task without options, so that later jobs can call it directly."""
+        if has_middleware(self._options.middleware, task) or any(self._middleware_by_backend.values()):
+            return
         run, lease = job.run, job.lease
         has_options = run.timeout or run.backoff or run.no_retry_on or lease.is_strict
         is_direct_call = type(task).call in (Task.call, PgTask.call) and not iscoroutinefunction(task.func)
@@ -225,6 +232,10 @@ class JobExecutor:
 
     def _handle_exception(self, error: BaseException, job: ClaimedJob) -> AttemptOutcome | None:
         """Return the outcome of an attempt that raised `error`, and log it if the failure is permanent."""
+        return _log_if_permanent_failure(self._get_exception_outcome(error, job), job)
+
+    def _get_exception_outcome(self, error: BaseException, job: ClaimedJob) -> AttemptOutcome | None:
+        """Return the outcome of an attempt that raised `error`. Never raises."""
         lease = job.lease
         if job.run.completed:  # The job has already committed its completion.
             text = render_exception(error)
@@ -244,11 +255,7 @@ class JobExecutor:
                 if job.outcome_flags.abandoned
                 else self._build_failure_outcome(error, job, FailureKind.ERROR)
             )
-        if outcome is None or outcome.state != State.FAILED or job.may_be_lost or job.outcome_flags.decided:
-            return outcome  # Logged after the outcome is saved.
-        # Logged here, where the context that the job gave to a tool like Sentry still applies.
-        log_permanent_failure(outcome)
-        return outcome._replace(is_logged=True)
+        return outcome
 
     def _classify_exception(self, error: BaseException, job: ClaimedJob) -> AttemptOutcome | None:
         """Decide what happens to a job that raised `error`, such as being retried, postponed or failed.
@@ -362,6 +369,90 @@ class JobExecutor:
         return outcome._replace(seconds=job.run.seconds)
 
 
+class MiddlewareRunner:
+    """Runs one attempt of a job inside its middleware, and returns the attempt's outcome.
+
+    Middleware can replace or suppress an exception, so a failure is logged only after all middleware has
+    exited. The context variables of the task are restored for that, so that the log record still gets the
+    request ID or the Sentry tags that the middleware had set.
+    """
+
+    def __init__(
+        self,
+        middleware: Sequence[Middleware],
+        task: Task,
+        job: ClaimedJob,
+        get_exception_outcome: Callable[[BaseException, ClaimedJob], AttemptOutcome | None],
+    ) -> None:
+        self._middleware = middleware
+        self._task = task
+        self._job = job
+        self._get_exception_outcome = get_exception_outcome
+        self._variables = copy_context()
+        self._success: AttemptOutcome | None = None
+        self._last_error: tuple[BaseException, AttemptOutcome | None] | None = None
+
+    def run(self) -> AttemptOutcome | None:
+        """Run the attempt on this thread, inside each middleware's `wrap_attempt()`."""
+        attempt = self._create_attempt()
+        try:
+            with ExitStack() as stack:
+                try:
+                    for middleware in self._middleware:
+                        stack.enter_context(middleware.wrap_attempt(attempt))
+                    self._record_result(attempt, _call_task(self._task, self._job))
+                finally:
+                    self._variables = copy_context()
+        except BaseException as error:
+            outcome = self._variables.run(self._handle_exception, error)
+            clear_traceback_locals(error)
+            return outcome
+        return self._success or _build_success_outcome(self._job, None)
+
+    async def arun(self) -> AttemptOutcome | None:
+        """Run the attempt on the current event loop, inside each middleware's `awrap_attempt()`."""
+        attempt = self._create_attempt()
+        try:
+            async with AsyncExitStack() as stack:
+                try:
+                    for middleware in self._middleware:
+                        await stack.enter_async_context(middleware.awrap_attempt(attempt))
+                    self._record_result(attempt, await _acall_task(self._task, self._job))
+                finally:
+                    self._variables = copy_context()
+        except BaseException as error:
+            return self._variables.run(self._handle_exception, error)
+        return self._success or _build_success_outcome(self._job, None)
+
+    def _create_attempt(self) -> Attempt:
+        return Attempt(self._task, _create_context(self._task, self._job), self._get_cached_outcome)
+
+    def _record_result(self, attempt: Attempt, value: Any) -> None:
+        self._success = _build_success_outcome(self._job, value)
+        if not self._job.run.completed:
+            attempt.result = value
+        elif self._success.result is not None:
+            attempt.result = load_json_lenient(self._success.result)
+
+    def _get_cached_outcome(self, error: BaseException) -> AttemptOutcome | None:
+        """Return the outcome for an exception, calling the retry policy only once even if middleware asks too."""
+        if self._last_error is None or self._last_error[0] is not error:
+            self._last_error = error, self._get_exception_outcome(error, self._job)
+        return self._last_error[1]
+
+    def _handle_exception(self, error: BaseException) -> AttemptOutcome | None:
+        return _log_if_permanent_failure(self._get_cached_outcome(error), self._job)
+
+
+def _log_if_permanent_failure(outcome: AttemptOutcome | None, job: ClaimedJob) -> AttemptOutcome | None:
+    """Log a permanent failure and return its outcome marked as logged. Return other outcomes unchanged."""
+    if outcome is None or outcome.state != State.FAILED or job.may_be_lost or job.outcome_flags.decided:
+        return outcome  # Logged after the outcome is saved.
+    # Logged here, where the context that the job gave to a tool like Sentry still applies.
+    log_permanent_failure(outcome)
+    return outcome._replace(is_logged=True)
+
+
 def _build_success_outcome(job: ClaimedJob, value: Any) -> AttemptOutcome:
     if job.run.completed:
         return AttemptOutcome.from_completed_job(job)
@@ -371,12 +462,15 @@ def _build_success_outcome(job: ClaimedJob, value: Any) -> AttemptOutcome:
 
 
 def _prepare_arguments(task: Task, job: ClaimedJob) -> tuple[list[Any], dict[str, Any]]:
-    job.run.started = time.monotonic()
     args, kwargs = job.lease.arguments()
     if task.takes_context:
-        result = partial(result_from_lease, job.lease, status=TaskResultStatus.RUNNING, task=task)
-        args = [JobContext(task_result=result, claimed_job=job), *args]
+        args = [_create_context(task, job), *args]
     return args, kwargs
+
+
+def _create_context(task: Task, job: ClaimedJob) -> JobContext:
+    result = partial(result_from_lease, job.lease, status=TaskResultStatus.RUNNING, task=task)
+    return JobContext(task_result=result, claimed_job=job)
 
 
 def _is_transactional(task: Task) -> bool:

@@ -14,7 +14,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
 
 import psycopg
@@ -38,6 +38,7 @@ from ..db.sessions import (
     terminate_stale_backend,
 )
 from ..log import log_extra, logger
+from ..monitoring.tracing import suppress_query_spans
 
 # A statement that takes longer than this is considered stuck. The worker's statements are normally far
 # faster.
@@ -114,7 +115,9 @@ class ServiceThread:
                 self._using, name=self._name, connect_timeout=self._connect_timeout
             )
         try:
-            yield
+            # Without a dedicated connection, any queries come from project code, such as a signal receiver.
+            with suppress_query_spans() if self._using else nullcontext():
+                yield
         finally:
             close_all_connections()
 

@@ -189,12 +189,12 @@ def test_enqueue_outside_trace_adds_no_headers_or_span(traces: SpanRecorder) -> 
     assert traces("enqueue default") == []
 
 
-def test_manually_run_schedule_has_no_span_link(traces: SpanRecorder) -> None:
+def test_manually_run_schedule_links_to_the_current_span(traces: SpanRecorder) -> None:
     Schedule.objects.create(name="nightly", task=greet.module_path, rule="0 3 * * *")
     with traces.span("request"):
         operations.run_schedule("nightly")
     run_jobs()
-    assert get_linked_span_ids(traces("run default")) == [[]]
+    assert get_linked_span_ids(traces("run default")) == [[traces("request")[0].context.span_id]]
 
 
 def test_same_trace_option_makes_run_child_of_enqueue_span(traces: SpanRecorder) -> None:

@@ -158,7 +158,7 @@ def test_batch_worker_cancels_previously_locked_dependents_before_exiting(
 
 
 def test_step_set_to_run_on_failure_gets_none_for_unsuccessful_prerequisites() -> None:
-    workflow = group(add.s(1), fail.s(), add.s(3)).then(collect.s(), on_failure="run")
+    workflow = group(add.s(1), fail.s(), add.s(3)).then(collect.s(), allow_failure=True)
     results = workflow.then(collect.s()).enqueue()
     operations.cancel(results[0])
     assert states() == ["cancelled", "ready", "ready", "blocked", "blocked"]

@@ -57,7 +57,7 @@ def test_dependent_with_unfinished_prerequisite_is_rechecked_once() -> None:
 
 def test_failed_job_cancels_dependents_transitively() -> None:
     first, second, third, _ = (
-        chain(plain.s(), plain.s(), plain.s()).then(plain.s(), on_failure="run").enqueue().ids
+        chain(plain.s(), plain.s(), plain.s()).then(plain.s(), allow_failure=True).enqueue().ids
     )
     assert cancel_dependents([first], using="default") == []  # The job can still succeed.
     finish_jobs(first, state="failed")
@@ -67,7 +67,7 @@ def test_failed_job_cancels_dependents_transitively() -> None:
 
 
 def test_cancelled_job_unblocks_dependents_that_allow_failure() -> None:
-    first, second, _ = chain(plain.s(), plain.s()).then(plain.s(), on_failure="run").enqueue().ids
+    first, second, _ = chain(plain.s(), plain.s()).then(plain.s(), allow_failure=True).enqueue().ids
     finish_jobs(first, state="cancelled")
     assert [job.job_id for job in resolve_dependents([first], using="default")] == [second]
     assert states() == ["cancelled", "cancelled", "ready"]

@@ -47,8 +47,8 @@ def test_nested_chains_and_groups_flatten_into_sequential_stages() -> None:
     assert get_stage_sizes(group([])) == [0]
 
 
-def test_on_failure_option_applies_only_to_first_stage_of_appended_workflow() -> None:
-    workflow = chain(add.s(1)).then(chain(add.s(2), add.s(3)), on_failure="run")
+def test_allow_failure_applies_only_to_first_stage_of_appended_workflow() -> None:
+    workflow = chain(add.s(1)).then(chain(add.s(2), add.s(3)), allow_failure=True)
     assert [stage.allow_failure for stage in workflow.stages] == [False, True, False]
 
 
@@ -69,8 +69,6 @@ def test_step_accepts_plain_django_task() -> None:
         (lambda: chain(1), TypeError, "and workflows, not 1"),
         (lambda: group(chain(add.s(1))), TypeError, "Put the group inside a chain"),
         (lambda: group([group(add.s(1))]), TypeError, "Put the group inside a chain"),
-        (lambda: add.s(1).then(add.s(2), on_failure="go"), ValueError, "not 'go'"),
-        (lambda: chain(add.s(1), on_failure="go"), ValueError, "not 'go'"),
         (lambda: step(len, []), TypeError, "Decorate the function with @task"),
         (lambda: add.s(), TypeError, r"add\(\) missing a required argument: 'a'"),
     ],

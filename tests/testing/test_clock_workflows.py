@@ -62,7 +62,7 @@ class WorkflowTests(TestCase):
         ).enqueue()
         anyway = (
             chain(fail_n_times.using(max_attempts=1).s())
-            .then(echo_results.s("anyway"), on_failure="run")
+            .then(echo_results.s("anyway"), allow_failure=True)
             .enqueue()
         )
         attempts = run_jobs()

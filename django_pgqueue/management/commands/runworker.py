@@ -83,8 +83,7 @@ class Command(QueueCommand):
             raise CommandError(worker.startup_error, returncode=exit_code)
         if worker.has_running_jobs and owns_process:
             # A released job is still running in a thread. Exit without waiting for it.
-            if tracing.active_tracer is not None:
-                tracing.active_tracer.flush()
+            tracing.flush_spans()
             logging.shutdown()
             sys.stdout.flush()
             os._exit(exit_code)

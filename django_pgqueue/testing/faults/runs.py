@@ -12,6 +12,7 @@ from django.core import mail
 from django.db import connections, transaction
 
 from ...compat import Task
+from ...conf import get_middleware_by_backend
 from ...constants import LEASE, UNFINISHED_STATES, State
 from ...db.routing import queue_database
 from ...jobs.claim import reclaim
@@ -20,9 +21,10 @@ from ...jobs.lease import ClaimedJob, uptime
 from ...log import jobs_logger, logger
 from ...models import Failure, Job
 from ...operations.transitions import run_now
-from ...serialization import encode_headers, encode_normalized_payload
+from ...serialization import encode_normalized_payload
 from ...tasks.arguments import build_unique_or_limit_key, normalize_task_arguments
 from ...tasks.base import PgTask
+from ...tasks.middleware import build_headers
 from ..worker import InlineWorker
 from .injection import FaultInjector, InjectionPoint, SimulatedCrash, intercept_lease_checks
 
@@ -116,7 +118,8 @@ class RepeatableJob:
         task = self.task
         if not isinstance(task, PgTask):
             return {}
-        options: dict[str, Any] = {"headers": encode_headers(task.headers) if task.headers else None}
+        middleware_paths = get_middleware_by_backend().get(task.backend, ())
+        options: dict[str, Any] = {"headers": build_headers(middleware_paths, task)}
         if task.unique_key is not None:
             options["unique_key"] = build_unique_or_limit_key(task.unique_key, task, self._args, self._kwargs)
             options["unique_until_start"] = task.unique_until == "start" or None

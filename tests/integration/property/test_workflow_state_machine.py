@@ -53,7 +53,7 @@ from tests.support.rows import build_job_pruner, prune_until_done
 ENDED = ("done", "failed", "cancelled")
 links = st.tuples(
     st.lists(st.sampled_from([*TASKS, "plain", "plain"]), min_size=0, max_size=3),
-    st.sampled_from(["cancel", "cancel", "run"]),
+    st.sampled_from([False, False, True]),
 )
 workers = st.integers(0, 1)
 
@@ -111,17 +111,17 @@ class WorkflowStateMachine(RuleBasedStateMachine):
     # Enqueueing
 
     @initialize(given=st.lists(links, min_size=2, max_size=4), may_crash=st.booleans())
-    def begin(self, given: list[tuple[list[str], str]], may_crash: bool) -> None:
+    def begin(self, given: list[tuple[list[str], bool]], may_crash: bool) -> None:
         self.may_crash = may_crash
         self.enqueue(given)
 
     @precondition(lambda self: self.open is None)
     @rule(given=st.lists(links, min_size=1, max_size=4))
-    def enqueue(self, given: list[tuple[list[str], str]]) -> None:
+    def enqueue(self, given: list[tuple[list[str], bool]]) -> None:
         workflow: Workflow | None = None
-        for names, on_failure in given:
+        for names, allow_failure in given:
             steps = group(TASKS[name].s() for name in names)
-            workflow = steps if workflow is None else workflow.then(steps, on_failure=on_failure)
+            workflow = steps if workflow is None else workflow.then(steps, allow_failure=allow_failure)
         if workflow is not None and any(names for names, _ in given):
             self.admin_connection.do(workflow.enqueue)
 
