@@ -18,14 +18,13 @@ if TYPE_CHECKING:
     from .retry import Backoff
     from .tasks.base import PgTask, task
     from .tasks.limits import Limit, Rate
-    from .tasks.middleware import Attempt, EnqueueCall, Middleware
+    from .tasks.middleware import EnqueueCall, Middleware, RunningAttempt
     from .tasks.schedules import Cron, Every
     from .tasks.workflows import chain, group, step
 
 __version__ = "0.1.0"
 
 _EXPORT_MODULES = {
-    "Attempt": ".tasks.middleware",
     "Backoff": ".retry",
     "Cron": ".tasks.schedules",
     "DoNotRetry": ".exceptions",
@@ -43,6 +42,7 @@ _EXPORT_MODULES = {
     "PgTask": ".tasks.base",
     "Rate": ".tasks.limits",
     "Retry": ".exceptions",
+    "RunningAttempt": ".tasks.middleware",
     "Snooze": ".exceptions",
     "chain": ".tasks.workflows",
     "group": ".tasks.workflows",
@@ -52,7 +52,6 @@ _EXPORT_MODULES = {
 }
 
 __all__ = [
-    "Attempt",
     "Backoff",
     "Cron",
     "DoNotRetry",
@@ -70,6 +69,7 @@ __all__ = [
     "PgTask",
     "Rate",
     "Retry",
+    "RunningAttempt",
     "Snooze",
     "chain",
     "group",

@@ -13,7 +13,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from ..log import log_extra, logger
-from ..serialization import load_json_lenient
+from ..serialization import from_tagged_json, load_json_lenient
 from .bulk import enqueue_mixed_jobs
 from .enqueue import EnqueueRequest
 
@@ -45,7 +45,7 @@ def decode_failure_callback(job_id: int, payload: str) -> EnqueueRequest | None:
     A malformed callback, which raw SQL may have written, is logged and ignored.
     """
     decoded = load_json_lenient(payload) if '"on_failure"' in payload else None
-    if not isinstance(decoded, dict) or (callback := decoded.get("on_failure")) is None:
+    if not isinstance(decoded, dict) or (callback := from_tagged_json(decoded.get("on_failure"))) is None:
         return None
     try:
         callback["payload"]["args"] = [str(job_id)]

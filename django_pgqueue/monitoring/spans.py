@@ -24,7 +24,7 @@ from ..exceptions import (
 )
 from ..log import log_extra, logger
 from ..serialization import decode_headers, encode_headers
-from ..tasks.middleware import Attempt, EnqueueCall, Middleware
+from ..tasks.middleware import EnqueueCall, Middleware, RunningAttempt
 
 try:
     from opentelemetry import context, trace
@@ -71,7 +71,7 @@ class TracingMiddleware(Middleware):
             partial(_record_enqueue_on_span, call),
         )
 
-    def wrap_attempt(self, attempt: Attempt) -> ExitStack:
+    def wrap_attempt(self, attempt: RunningAttempt) -> ExitStack:
         """Wrap an attempt in a consumer span, which is the current span for the task's code."""
         return self._start_span(
             "run",
@@ -196,7 +196,7 @@ def _record_enqueue_on_span(call: EnqueueCall, span: Span, error: BaseException 
         span.set_attribute("messaging.batch.message_count", len(call.result))
 
 
-def _record_attempt_on_span(attempt: Attempt, span: Span, error: BaseException | None) -> None:
+def _record_attempt_on_span(attempt: RunningAttempt, span: Span, error: BaseException | None) -> None:
     """Record the result of a job attempt on its span: the job's next state and any error type.
 
     This is the result seen by the thread that ran the job. The database can still reject that result later.

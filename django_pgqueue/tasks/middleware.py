@@ -61,7 +61,7 @@ class Middleware:
         """
         return nullcontext()
 
-    def wrap_attempt(self, attempt: Attempt) -> AbstractContextManager[object]:
+    def wrap_attempt(self, attempt: RunningAttempt) -> AbstractContextManager[object]:
         """Wrap an attempt to run a job, in the job's own thread or coroutine.
 
         Args:
@@ -73,7 +73,7 @@ class Middleware:
         """
         return nullcontext()
 
-    def awrap_attempt(self, attempt: Attempt) -> AbstractAsyncContextManager[object]:
+    def awrap_attempt(self, attempt: RunningAttempt) -> AbstractAsyncContextManager[object]:
         """Wrap an attempt to run an async task. By default, this uses `wrap_attempt()` on the event loop.
 
         Override this method if `wrap_attempt()` blocks or uses a database connection.
@@ -103,7 +103,7 @@ class EnqueueCall:
 
 
 @dataclass(slots=True, repr=False)
-class Attempt:
+class RunningAttempt:
     """An attempt to run a job, as passed to `Middleware.wrap_attempt()`.
 
     Attributes:

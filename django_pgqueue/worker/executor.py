@@ -56,15 +56,15 @@ from ..models.querysets import ClockTimestamp
 from ..retry import next_delay
 from ..serialization import (
     decode_payload,
+    decode_result,
     encode_result,
     get_loggable_exception,
     get_raw_exception_attribute,
-    load_json_lenient,
     render_exception,
 )
 from ..tasks.arguments import allows_extended_types, check_task_arguments
 from ..tasks.base import PgTask, decode_worker_overrides, may_have_option_overrides
-from ..tasks.middleware import Attempt, Middleware, get_middleware, has_middleware, process_middleware
+from ..tasks.middleware import Middleware, RunningAttempt, get_middleware, has_middleware, process_middleware
 from ..tasks.registry import describe_import_error, find_task, is_dotted_path
 from .cleanup import clear_traceback_locals
 
@@ -272,7 +272,9 @@ class JobExecutor:
             return postpone_after_connect_failure(error, lease)
         if isinstance(error, TaskNotFound):
             if isinstance(error, ArgumentMismatch):  # The worker keeps claiming the task's other jobs.
-                reason = f"the worker's version of the task has different parameters: {first_line(error.cause)}"
+                reason = (
+                    f"the worker's version of the task has different parameters: {first_line(error.cause)}"
+                )
             else:
                 reason = describe_import_error(error.cause)
                 self._on_unknown(lease.task, reason)
@@ -424,15 +426,12 @@ class MiddlewareRunner:
             return self._variables.run(self._handle_exception, error)
         return self._success or _build_success_outcome(self._job, None)
 
-    def _create_attempt(self) -> Attempt:
-        return Attempt(self._task, _create_context(self._task, self._job), self._get_cached_outcome)
+    def _create_attempt(self) -> RunningAttempt:
+        return RunningAttempt(self._task, _create_context(self._task, self._job), self._get_cached_outcome)
 
-    def _record_result(self, attempt: Attempt, value: Any) -> None:
+    def _record_result(self, attempt: RunningAttempt, value: Any) -> None:
         self._success = _build_success_outcome(self._job, value)
-        if not self._job.run.completed:
-            attempt.result = value
-        elif self._success.result is not None:
-            attempt.result = load_json_lenient(self._success.result)
+        attempt.result = decode_result(self._success.result) if self._job.run.completed else value
 
     def _get_cached_outcome(self, error: BaseException) -> AttemptOutcome | None:
         """Return the outcome for an exception, calling the retry policy only once even if middleware asks too."""

@@ -6,6 +6,7 @@ import json
 import re
 import sys
 from collections.abc import Iterator
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -315,3 +316,38 @@ def test_docs_example_exports_child_process_spans_before_exit(
     assert worker.wait() == 0, worker.output
     assert '"name": "run default"' in worker.output
     assert f'"messaging.message.id": "{job}"' in worker.output and origin in worker.output
+
+
+PSYCOPG_SETTINGS = """
+from opentelemetry.instrumentation.psycopg import PsycopgInstrumentor
+
+exporter.formatter = lambda span: f"span: {span.name}, is root: {span.parent is None}\\n"
+PsycopgInstrumentor().instrument(skip_dep_check=True)
+"""
+
+
+@task
+def count_jobs() -> int:
+    return Job.objects.count()
+
+
+@pytest.mark.slow
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
+def test_psycopg_instrumentation_traces_the_queries_of_jobs_but_not_of_the_worker(
+    harness: ProcessHarness, tmp_path: Path, pool: str
+) -> None:
+    (example,) = re.findall(r"```python\n(from opentelemetry.*?)```", PAGE.read_text(), re.S)
+    (tmp_path / "traced_settings.py").write_text(
+        f"from tests.integration.processes.settings import *\n{example}{PSYCOPG_SETTINGS}"
+    )
+    count_jobs.enqueue()
+    worker = harness.worker(
+        *("--pool", pool, "--concurrency", "1", "--max-tasks", "2"),
+        env={"DJANGO_SETTINGS_MODULE": "traced_settings", "PYTHONPATH": f"{tmp_path}:{ROOT}"},
+    )
+    harness.wait_all_done(1)
+    count_jobs.using(run_after=timedelta(seconds=1)).enqueue()  # The worker is idle until this job is due.
+    assert worker.wait() == 0, worker.output
+    assert re.findall(r"span: (.*), is root: True", worker.output) == ["run default"] * 2
+    assert "span: SELECT, is root: False" in worker.output

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 from asgiref.sync import async_to_sync
 
-from django_pgqueue import Attempt, DoNotRetry, JobContext, Middleware, chain, operations, task
+from django_pgqueue import DoNotRetry, JobContext, Middleware, RunningAttempt, chain, operations, task
 from django_pgqueue.checks import check_settings
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.models import Failure, Job, Schedule
@@ -32,7 +32,7 @@ class Recorder(Middleware):
         headers[self.name] = task.name
 
     @contextmanager
-    def wrap_attempt(self, attempt: Attempt) -> Iterator[None]:
+    def wrap_attempt(self, attempt: RunningAttempt) -> Iterator[None]:
         events.append((self.name, attempt.context.headers[self.name]))
         try:
             yield
@@ -50,7 +50,7 @@ class Faulty(Middleware):
             raise LookupError
 
     @contextmanager
-    def wrap_attempt(self, attempt: Attempt) -> Iterator[None]:
+    def wrap_attempt(self, attempt: RunningAttempt) -> Iterator[None]:
         fault = attempt.context.headers.get("fault")
         while fault == "hang":
             threading.Event().wait(0.01)
@@ -62,7 +62,7 @@ class Faulty(Middleware):
             raise DoNotRetry
 
     @asynccontextmanager
-    async def awrap_attempt(self, attempt: Attempt) -> AsyncIterator[None]:
+    async def awrap_attempt(self, attempt: RunningAttempt) -> AsyncIterator[None]:
         yield
         raise TimeoutError
 
@@ -142,7 +142,7 @@ def test_backend_middleware_wraps_task_middleware_and_both_see_the_result(
 
 
 def test_assert_idempotent_applies_middleware() -> None:
-    assert_idempotent(plain, observe=lambda: bool(events))
+    assert_idempotent(plain)
     assert ("backend", "plain") in events
 
 
