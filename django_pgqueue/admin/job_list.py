@@ -31,7 +31,8 @@ from .search import JobSearch, SearchResult
 MAX_LISTED_PAYLOAD_CHARS = 64_000
 MAX_ARGUMENT_CHARS = 60
 MAX_LINE_CHARS = 200
-# The number of entries that the tabs count in each partial index, in addition to the newest jobs.
+# The tabs count the newest jobs, and older unfinished jobs up to a limit for each partial index.
+MAX_COUNTED_NEWEST_JOBS = 2_000
 MAX_COUNTED_OLDER_JOBS = 100
 
 
@@ -177,7 +178,7 @@ def count_jobs_by_state(queue: str | None = None, task: str | None = None) -> di
     params = {
         "queue": queue,
         "task": task,
-        "newest": changelist.MAX_LISTED_ROWS,
+        "newest": MAX_COUNTED_NEWEST_JOBS,
         "older": MAX_COUNTED_OLDER_JOBS,
     }
     with connections[queue_database()].cursor() as cursor:

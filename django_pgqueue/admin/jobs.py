@@ -96,7 +96,7 @@ class JobAdmin(ReadOnlyAdmin):
     ]
     search_fields = ["task"]
     search_help_text = gettext_lazy("Search by argument, error, task, unique key or job ID.")
-    search_time_limit = timedelta(seconds=3)
+    search_time_limit = timedelta(seconds=5)
     actions = [
         admin_actions.retry_jobs,
         admin_actions.run_jobs_now,

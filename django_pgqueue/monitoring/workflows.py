@@ -15,7 +15,7 @@ from ..constants import State
 
 # The number of stages that are read before the job's own stage, and the number read after it.
 MAX_ADJACENT_STAGES = 10
-MAX_COUNTED_JOBS_PER_STAGE = 5_000
+MAX_COUNTED_JOBS_PER_STAGE = 2_000
 
 
 @dataclass(slots=True, kw_only=True)

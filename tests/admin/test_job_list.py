@@ -162,6 +162,6 @@ def test_state_tabs_mark_counts_that_may_be_too_low(
     assert get_tab_counts(superuser_client) == {"running": "1", "failed": "1", "ready": "4", "done": "1"}
     assert get_tab_counts(superuser_client, queue="mail", state="done") == {"running": "1"}
     assert get_tab_counts(superuser_client, q="ada") == {}
-    monkeypatch.setattr(changelist, "MAX_LISTED_ROWS", 2)
+    monkeypatch.setattr(job_list, "MAX_COUNTED_NEWEST_JOBS", 2)
     monkeypatch.setattr(job_list, "MAX_COUNTED_OLDER_JOBS", 2)
     assert get_tab_counts(superuser_client) == {"running": "1", "ready": "3+", "done": "1+"}
