@@ -17,7 +17,7 @@ from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from ..constants import FINISHED_STATES, FailureKind, State, parse_id
+from ..constants import FINISHED_STATES, WAITING_STATES, FailureKind, State, parse_id
 from ..db.routing import queue_database
 from ..models import Failure
 from . import changelist, display
@@ -206,7 +206,8 @@ def select_last_error() -> Case:
     error = JSONObject(
         kind="kind", exception_class="exception_class", message=Left("message", MAX_LINE_CHARS)
     )
-    return Case(When(~Q(state=State.DONE), then=Subquery(failures.values_list(error)[:1])))
+    has_never_run = Q(state__in=WAITING_STATES, last_attempted_at__isnull=True)
+    return Case(When(~Q(state=State.DONE) & ~has_never_run, then=Subquery(failures.values_list(error)[:1])))
 
 
 @admin.display(description=gettext_lazy("task"))
