@@ -220,7 +220,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         arguments = (
             "arguments" if "arguments" in self._get_editable_fields(request, obj) else "redacted_arguments"
         )
-        task_fieldset = (None, {"fields": ["name", "task", arguments, "queue"]})
+        task_fieldset = (gettext_lazy("Task"), {"fields": ["name", "task", arguments, "queue"]})
         timing_fieldset = (gettext_lazy("When"), {"fields": ["rule", "time_zone", *ALWAYS_EDITABLE_FIELDS]})
         if obj is None:
             return [task_fieldset, timing_fieldset]
