@@ -146,7 +146,7 @@ class LimitAdmin(ReadOnlyAdmin):
     search_fields = ["key"]
     search_help_text = gettext_lazy("Search by any part of the limit key, such as the task path.")
     fieldsets = [
-        (None, {"fields": [(active, blocked, next_token), effective_limit, declared_limit]}),
+        (None, {"fields": [active, blocked, next_token, effective_limit, declared_limit]}),
         (
             gettext_lazy("Overrides"),
             {"fields": [*LimitState.OVERRIDE_FIELDS, set_by]},

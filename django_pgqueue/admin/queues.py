@@ -192,7 +192,7 @@ class QueueAdmin(ReadOnlyAdmin):
     list_display = [name, state, concurrency_limit, *COUNT_COLUMNS]
     actions = [pause_queues, resume_queues]
     fieldsets = [
-        (None, {"fields": [name, state, tuple(COUNT_COLUMNS)]}),
+        (None, {"fields": [name, state, *COUNT_COLUMNS]}),
         (gettext_lazy("Settings"), {"fields": ["is_paused", "resume_at", "concurrency"]}),
     ]
 
