@@ -52,6 +52,7 @@ def make_site(bin_dir: Path, folder: Path) -> Path:
     subprocess.run([bin_dir / "wagtail", "start", "cms", "."], cwd=folder, check=True)
     for name in ("queue_settings.py", "editor.py"):
         shutil.copy(HERE / name, folder)
+    shutil.copy(ROOT / "testproject/lab/waiting.py", folder)
     return folder
 
 
