@@ -204,6 +204,39 @@ def ping_and_set_application_name(raw: RawConnection, name: str, *, timeout: flo
     return True
 
 
+CANCEL_TIMEOUT_SECONDS = 1.0
+CANCEL_RETRY_SECONDS = 0.25
+
+
+def cancel_running_query(raw: RawConnection) -> None:
+    """Ask the server to cancel the connection's query, if one is running. Any thread may call this."""
+    with suppress(psycopg.Error):
+        if raw.pgconn.transaction_status == TransactionStatus.ACTIVE:
+            raw.cancel_safe(timeout=CANCEL_TIMEOUT_SECONDS)
+
+
+def discard_running_query(raw: RawConnection) -> None:
+    """Wait for an interrupted query to end and discard its results, so that the connection accepts another.
+
+    A slow query is cancelled. Only the thread that sent the query may call this.
+    """
+    pgconn, poll = raw.pgconn, select.poll()
+    with suppress(psycopg.Error):
+        poll.register(pgconn.socket, select.POLLIN)
+        while pgconn.transaction_status == TransactionStatus.ACTIVE and not pgconn.pipeline_status:
+            while pgconn.is_busy():
+                if not poll.poll(CANCEL_RETRY_SECONDS * 1000):
+                    cancel_running_query(raw)
+                pgconn.consume_input()
+            reply = pgconn.get_result()
+            if reply is None or reply.status in (
+                ExecStatus.COPY_IN,
+                ExecStatus.COPY_OUT,
+                ExecStatus.COPY_BOTH,
+            ):
+                return  # psycopg ends a COPY, like a pipeline, when its block exits.
+
+
 def reset_session(raw: RawConnection) -> bool:
     """Clear the session state that a job left on an idle autocommit connection, so that it can be reused.
 

@@ -24,6 +24,7 @@ from django.db.backends.signals import connection_created
 from ..log import log_extra, logger
 from .driver import (
     RawConnection,
+    cancel_running_query,
     enable_stale_statement_retry,
     install_pool_health_check,
     record_initial_session_state,
@@ -246,6 +247,14 @@ class ConnectionTracker:
             if raw not in _BACKEND_PIDS
         ]
         return pids, [name for name in names if name]
+
+    def cancel_queries(self) -> None:
+        """Cancel the queries that are running on the tracked connections, and keep the connections open."""
+        with self._lock:
+            opened = list(self._opened)
+        for connection in opened:
+            if (raw := connection.connection) is not None:
+                cancel_running_query(raw)
 
     def shut_down_sockets(self, *, permanently: bool = False) -> None:
         """Shut down the sockets of the open connections, so that blocked calls return with an error.

@@ -46,7 +46,7 @@ from ..db.errors import (
     sqlstate,
 )
 from ..db.sessions import terminate_stale_backend
-from ..exceptions import CrossDatabaseWrite, JobCancelled, JobTimeout, LeaseLost, Snooze
+from ..exceptions import CrossDatabaseWrite, JobCancelled, LeaseLost, Snooze
 from ..log import log_extra, logger
 from ..models import Event
 from ..serialization import encode_result
@@ -151,6 +151,7 @@ def completion_block(claimed_job: ClaimedJob, result: Any = None) -> Iterator[Co
             if claimed_job.on_completed is not None:
                 claimed_job.on_completed(claimed_job)
 
+    claimed_job.raise_if_timed_out()
     if claimed_job.run.completing:
         raise RuntimeError(
             "complete() cannot be used inside a transactional task or another complete() block, which already "
@@ -172,6 +173,7 @@ def completion_block(claimed_job: ClaimedJob, result: Any = None) -> Iterator[Co
             pid = store.get_backend_pid(claimed_job)
             yield completion
             claimed_job.run.committing_since = time.monotonic()
+            claimed_job.raise_if_timed_out()
             _raise_if_marked_for_rollback(connection)
             lease = claimed_job.lease
             if lease.is_strict:  # Expiry was checked when the row was locked, and the lock is still held.
@@ -576,9 +578,7 @@ def _wait_before_retry(claimed_job: ClaimedJob, error: Exception) -> None:
     if claimed_job.lease_state.lost:
         raise _make_lease_lost_error(claimed_job.lease) from error
     if claimed_job.has_timed_out:
-        raise JobTimeout(
-            f"the job ran for longer than its timeout of {claimed_job.run.timeout:g} s"
-        ) from error
+        raise claimed_job.build_timeout_error() from error
     if claimed_job.stopping.is_set():
         raise Snooze(timedelta(0)) from error
 

@@ -21,6 +21,7 @@ from django.utils import timezone
 from ..constants import Fencing
 from ..db.connections import has_active_query
 from ..db.sessions import ConnectionTracker
+from ..exceptions import JobTimeout
 from ..log import log_extra, logger
 from ..retry import RetryPolicy
 from ..serialization import decode_payload
@@ -241,6 +242,8 @@ class RunState:
     Attributes:
         started: The monotonic time at which the task started.
         timeout: The time limit, in seconds from `started`.
+        timeout_grace: The seconds for which the task may clean up after its timeout.
+        interrupt: A function that interrupts the task. Set while a task with a grace period is running.
         completing: Whether the task is inside a `complete()` block.
         fenced: Whether a task's transaction, such as `context.fence()`, has locked the job's row.
         committing_since: The monotonic time at which that transaction began to commit.
@@ -256,6 +259,8 @@ class RunState:
 
     started: float | None = None  # Read by the worker loop.
     timeout: float | None = None  # Read by the worker loop.
+    timeout_grace = 0.0  # Read by the worker loop.
+    interrupt: Callable[[], None] | None = None  # Called on another thread.
     completing = False  # Read by the heartbeat.
     fenced = False  # Read by the heartbeat.
     # The worker loop does not enforce the timeout while this is set. `check_for_stuck_commit()` advances it.
@@ -280,10 +285,11 @@ class RunState:
 class OutcomeFlags:
     """Flags that tell a worker's threads whether an attempt to run a job is over.
 
-    The worker's main loop sets `abandoned` when it stops waiting for a job that has run out of time.
-    `decided` is set by the first thread that reports how the attempt ended.
+    The worker's main loop sets `timed_out_at` when a job's grace period starts, and `abandoned` when it stops
+    waiting for the job. `decided` is set by the first thread that reports how the attempt ended.
     """
 
+    timed_out_at: float | None = None  # A monotonic time. Read by the job's thread.
     abandoned = False  # The job has run out of time. Read by the job's thread.
     decided = False  # An outcome is waiting to be saved. Read by the worker loop and the heartbeat.
 
@@ -388,6 +394,15 @@ class ClaimedJob:
             and not (self.outcome_flags.decided or run.committing_since is not None)
             and time.monotonic() - run.started > run.timeout
         )
+
+    def build_timeout_error(self) -> JobTimeout:
+        """Return the exception that reports the job's timeout."""
+        return JobTimeout(f"the job ran for longer than its timeout of {self.run.timeout:g} s")
+
+    def raise_if_timed_out(self) -> None:
+        """Raise JobTimeout if the worker has started the grace period that follows the job's timeout."""
+        if self.outcome_flags.timed_out_at is not None:
+            raise self.build_timeout_error()
 
     @property
     def unsaved_progress(self) -> Progress | None:

@@ -14,9 +14,9 @@ import random
 import sys
 import threading
 import time
-from asyncio import CancelledError
+from asyncio import CancelledError, current_task
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, ExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack, nullcontext, suppress
 from contextvars import Context, copy_context
 from datetime import timedelta
 from functools import partial
@@ -67,6 +67,7 @@ from ..tasks.base import PgTask, decode_worker_overrides, may_have_option_overri
 from ..tasks.middleware import Middleware, RunningAttempt, get_middleware, has_middleware, process_middleware
 from ..tasks.registry import describe_import_error, find_task, is_dotted_path
 from .cleanup import clear_traceback_locals
+from .timeouts import TimeoutScope, cancel_current_task_on_timeout
 
 # Import failures are cached, so that a broken module is not executed again for every job.
 IMPORT_RETRY_SECONDS = 5.0
@@ -89,6 +90,8 @@ NO_CONNECTION_DELAY_SECONDS = (1.0, 5.0)
 MAX_NO_CONNECTION_RELEASES = 20
 # A random delay keeps the job from conflicting with the same transaction again.
 CONFLICT_DELAY_SECONDS = (0.5, 1.0)
+
+_NO_TIMEOUT_SCOPE = nullcontext()
 
 
 class JobExecutor:
@@ -299,8 +302,7 @@ class JobExecutor:
                 extra=log_extra("timed_out_after_completion", job.lease),
             )
             return AttemptOutcome.from_completed_job(job)
-        error = JobTimeout(f"the job ran for longer than its timeout of {job.run.timeout:g} s")
-        return self._build_error_outcome(error, job)
+        return self._build_error_outcome(job.build_timeout_error(), job)
 
     def build_crash_outcome(self, job: ClaimedJob, reason: str) -> AttemptOutcome:
         """Return a failed outcome for a job whose process died, with `reason` as the error message."""
@@ -313,6 +315,7 @@ class JobExecutor:
         """
         lease, run = job.lease, job.run
         duration, fencing, timeout = lease.duration, self._options.fencing, self._options.timeout
+        grace = self._options.timeout_grace
         if isinstance(task, PgTask):
             overrides = decode_worker_overrides(lease.payload)  # Empty for almost every job.
             options: Any = copy_task_unvalidated(task, **overrides) if overrides else task
@@ -320,9 +323,12 @@ class JobExecutor:
             if options.fencing is not None and options.fencing in Fencing.values:
                 fencing = Fencing(options.fencing)
             timeout = options.timeout or timeout
+            grace = grace if options.timeout_grace is None else options.timeout_grace
             run.extended_types = task.extended_types
             run.backoff, run.no_retry_on = options.backoff, options.no_retry_on
         run.timeout = timeout.total_seconds() if timeout else None
+        if timeout:
+            run.timeout_grace = grace.total_seconds()
         if (duration, fencing) != (lease.duration, lease.fencing):
             job.lease = lease._replace(duration=duration, fencing=fencing)
         elif not (run.timeout or run.backoff or run.no_retry_on):
@@ -447,6 +453,8 @@ def _log_if_permanent_failure(outcome: AttemptOutcome | None, job: ClaimedJob) -
     """Log a permanent failure and return its outcome marked as logged. Return other outcomes unchanged."""
     if outcome is None or outcome.state != State.FAILED or job.may_be_lost or job.outcome_flags.decided:
         return outcome  # Logged after the outcome is saved.
+    if job.outcome_flags.timed_out_at is not None:
+        return outcome  # Also logged later, because a child process is killed before it flushes its log.
     # Logged here, where the context that the job gave to a tool like Sentry still applies.
     log_permanent_failure(outcome)
     return outcome._replace(is_logged=True)
@@ -478,11 +486,12 @@ def _is_transactional(task: Task) -> bool:
 
 def _call_task(task: Task, job: ClaimedJob) -> Any:
     args, kwargs = _prepare_arguments(task, job)
-    if not _is_transactional(task):
-        return _call_task_synchronously(task, args, kwargs)
-    # The task and its fenced completion share one transaction, which locks the job's row throughout.
-    with completion_block(job) as completion:
-        completion.result = _call_task_synchronously(task, args, kwargs)
+    with TimeoutScope(job) if job.run.timeout_grace else _NO_TIMEOUT_SCOPE:
+        if not _is_transactional(task):
+            return _call_task_synchronously(task, args, kwargs)
+        # The task and its fenced completion share one transaction, which locks the job's row throughout.
+        with completion_block(job) as completion:
+            completion.result = _call_task_synchronously(task, args, kwargs)
     return None
 
 
@@ -494,6 +503,7 @@ def _call_task_synchronously(task: Task, args: list[Any], kwargs: dict[str, Any]
     # Task.call() passes the exception through a Future, which tests its truth value. A falsy exception,
     # such as one whose __len__() returns 0, would be dropped and the job recorded as done.
     async def capture_result_or_exception() -> tuple[Any, Exception | None]:
+        cancel_current_task_on_timeout()
         try:
             return await task.func(*args, **kwargs), None
         except Exception as error:
@@ -507,10 +517,11 @@ def _call_task_synchronously(task: Task, args: list[Any], kwargs: dict[str, Any]
 
 async def _acall_task(task: Task, job: ClaimedJob) -> Any:
     args, kwargs = _prepare_arguments(task, job)
-    if not _is_transactional(task):
-        return await task.func(*args, **kwargs)
-    async with TransactionBlock(lambda: completion_block(job)) as completion:
-        completion.result = await task.func(*args, **kwargs)
+    with TimeoutScope(job, current_task()) if job.run.timeout_grace else _NO_TIMEOUT_SCOPE:
+        if not _is_transactional(task):
+            return await task.func(*args, **kwargs)
+        async with TransactionBlock(lambda: completion_block(job)) as completion:
+            completion.result = await task.func(*args, **kwargs)
     return None
 
 

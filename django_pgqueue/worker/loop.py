@@ -196,22 +196,34 @@ class WorkerLoop:
         )
 
     def _enforce_timeouts(self) -> None:
-        """Abandon jobs that have exceeded their timeout. This runs no query, so it also works during an outage."""
+        """Stop jobs that have exceeded their timeout. This runs no query, so it also works during an outage."""
         now = time.monotonic()
-        if now < self._check_timeouts_at:
+        if now < self._check_timeouts_at and not self._graceful_shutdown.has_timed_out:
             return
         self._check_timeouts_at = now + TIMEOUT_CHECK_SECONDS
         self._has_jobs_with_timeout = False
         for job in self._registry.get_jobs():
             if job.has_timed_out:
-                self._registry.submit_outcome(job, self._executor.build_timeout_outcome(job))
-                self._pool.abandon(job)
+                self._stop_timed_out_job(job)
             elif job.is_stuck_after_completion:
                 # The job committed its own completion, but its thread is still waiting for the response.
                 self._registry.submit_outcome(job, AttemptOutcome.done(job.lease))
                 self._pool.abandon(job)
             if job.run.timeout is not None:
                 self._has_jobs_with_timeout = True
+
+    def _stop_timed_out_job(self, job: ClaimedJob) -> None:
+        """Interrupt a job that has timed out, or abandon it if its grace period is over.
+
+        During the grace period, the job has no outcome, so it keeps its lease, its slot and its concurrency limit.
+        """
+        timed_out_at = job.outcome_flags.timed_out_at
+        elapsed = 0.0 if timed_out_at is None else time.monotonic() - timed_out_at
+        if elapsed >= job.run.timeout_grace or self._graceful_shutdown.has_timed_out:
+            self._registry.submit_outcome(job, self._executor.build_timeout_outcome(job))
+            self._pool.abandon(job)
+        elif timed_out_at is None:
+            self._pool.start_grace_period(job)
 
     def _update_outage_state(self, error: Exception | None) -> None:
         """Track whether the database is available, after an iteration of the worker's main loop.

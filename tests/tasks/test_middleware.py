@@ -201,7 +201,9 @@ def test_faulty_middleware_fails_attempts_but_not_the_worker(harness: ProcessHar
     once.enqueue()  # Later jobs of the same task must not bypass the middleware.
     once.using(headers={"fault": "before"}).enqueue()
     answer_async.using(max_attempts=1).enqueue()
-    once.using(headers={"fault": "hang"}, timeout=timedelta(seconds=0.2)).enqueue()
+    once.using(
+        headers={"fault": "hang"}, timeout=timedelta(seconds=0.2), timeout_grace=timedelta(seconds=0.1)
+    ).enqueue()
     once.enqueue()
     harness.worker(
         "--pool", pool, "--concurrency", "1", settings={"tasks": {"MIDDLEWARE": [f"{__name__}.Faulty"]}}

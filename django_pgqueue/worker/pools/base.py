@@ -61,8 +61,11 @@ class Pool(Protocol):
         Return the dotted paths of those jobs' tasks.
         """
 
+    def start_grace_period(self, job: ClaimedJob) -> None:
+        """Mark a job as timed out and interrupt it. The job keeps its slot and connections while it cleans up."""
+
     def abandon(self, job: ClaimedJob) -> None:
-        """Interrupt a job that has timed out, and make room in the pool for another job.
+        """Terminate a timed-out job whose grace period is over, and make room in the pool for another job.
 
         The caller is responsible for recording the job's outcome.
         """

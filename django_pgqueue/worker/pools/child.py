@@ -34,6 +34,7 @@ from ...tasks.schedules import get_schedules_of_imported_tasks
 from ..cleanup import IDLE_CONNECTIONS
 from ..executor import JobExecutor
 from ..os_signals import get_handled_signals, ignore_signal
+from ..timeouts import start_grace_period
 from .base import SyncJobRunner
 from .ipc import (
     ControlMessage,
@@ -114,6 +115,8 @@ class ChildJobRunner:
         for position, job in enumerate(jobs, batch.position):
             if self._try_start_job(job, position, batch.start_deadline):
                 self._run_job(job)
+                if job.outcome_flags.timed_out_at is not None:
+                    return  # The parent now kills this process and reassigns the remaining jobs.
         if self._nothing_sent:
             self._send_to_parent(ControlMessage.READY)
 
@@ -224,6 +227,8 @@ class ChildJobRunner:
             job.lease_state.deadline = update.deadline
             job.lease_state.lost = update.lost
             job.lease_state.cancel_requested = update.cancel_requested
+            if update.timed_out and job.outcome_flags.timed_out_at is None:
+                start_grace_period(job)
 
     def _send_task_options(self, job: ClaimedJob) -> None:
         lease = job.lease
@@ -234,6 +239,7 @@ class ChildJobRunner:
                 duration=lease.duration,
                 fencing=lease.fencing,
                 timeout=job.run.timeout,
+                timeout_grace=job.run.timeout_grace,
                 backoff=strip_policy_callables(job.run.backoff, PARENT_REPORTED_ERRORS),
                 no_retry_on=tuple(
                     kind for kind in PARENT_REPORTED_ERRORS if issubclass(kind, job.run.no_retry_on)

@@ -100,6 +100,7 @@ class ChildProcess:
                 lost=job.lease_state.lost,
                 cancel_requested=job.lease_state.cancel_requested,
                 stopping=job.stopping.is_set(),
+                timed_out=job.outcome_flags.timed_out_at is not None,
             )
             if update != self.sent_updates.get(update.key):
                 self.sent_updates[update.key] = update
@@ -305,7 +306,7 @@ class ChildProcess:
         return f"the process that ran the job was killed after a communication error ({detail})"
 
     def wait_or_kill(self, seconds: float) -> None:
-        """Wait up to `seconds` for the process to exit, then kill it if it is still running.
+        """Wait up to `seconds` for the process to exit, then kill whatever remains of its process group.
 
         This polls, because `join(timeout)` relies on a pipe. A job's subprocess can keep that pipe open, and
         if a job closes it, `join()` waits for the process without a timeout.
@@ -313,8 +314,8 @@ class ChildProcess:
         until = time.monotonic() + seconds
         while self.process.exitcode is None and time.monotonic() < until:
             threading.Event().wait(EXIT_POLL_SECONDS)
+        self.process.kill()
         if self.process.exitcode is None:
-            self.process.kill()
             self.process.join()
 
     def _send_queued_messages(self) -> None:
@@ -356,6 +357,7 @@ class LeaseUpdate(NamedTuple):
     lost: bool
     cancel_requested: bool
     stopping: bool
+    timed_out: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -411,6 +413,7 @@ class TaskOptionsMessage:
     duration: timedelta
     fencing: Fencing
     timeout: float | None
+    timeout_grace: float
     backoff: Backoff | dict[type[BaseException], Backoff | None] | None
     no_retry_on: tuple[type[BaseException], ...]
 

@@ -106,8 +106,8 @@ class ProcessPool:
     def free_slots(self) -> int:
         """The number of ready children minus the number of assigned and waiting jobs."""
         with self._lock:
-            ready = sum(child.ready for child in self._children)
-            return ready - sum(len(child.assigned) for child in self._children) - len(self._waiting)
+            free = sum(child.ready - len(child.assigned) for child in self._children if not child.killed_for)
+            return free - len(self._waiting)
 
     @property
     def is_busy(self) -> bool:
@@ -155,6 +155,11 @@ class ProcessPool:
         A job that times out is stopped by killing its process.
         """
         return []
+
+    def start_grace_period(self, job: ClaimedJob) -> None:
+        """Mark a job as timed out. The next `LeaseUpdate` tells its child process to interrupt the job."""
+        job.outcome_flags.timed_out_at = time.monotonic()
+        self._wake_pool_thread()
 
     def abandon(self, job: ClaimedJob) -> None:
         """Stop a job by killing its child process. The caller is responsible for recording the job's outcome."""
@@ -327,6 +332,7 @@ class ProcessPool:
                 run.progress = message.progress
             case TaskOptionsMessage():
                 job.lease = job.lease._replace(duration=message.duration, fencing=message.fencing)
+                run.timeout_grace = message.timeout_grace
                 run.started, run.timeout = message.since, message.timeout
                 run.backoff, run.no_retry_on = message.backoff, message.no_retry_on
                 self._on_options(job)
@@ -349,6 +355,10 @@ class ProcessPool:
             job = child.assigned.popleft()
             child.sent_updates.pop(message.key, None)
             self._record_job_duration(message.seconds)
+            if job.outcome_flags.timed_out_at is not None:
+                # Kill the job's subprocesses before its outcome allows a retry.
+                child.killed_for = job
+                child.process.kill()
         outcome = message.outcome
         if outcome is not None:
             outcome = outcome._replace(lease=job.lease)
@@ -363,7 +373,9 @@ class ProcessPool:
             self._children.remove(child)
             started = child.refresh_started_jobs()
             self._waiting.extendleft(reversed([one for one in child.assigned if one not in started]))
-            self._respawn_backoff.record_child_exit(child, in_a_job=bool(started or child.recycle_reason))
+            self._respawn_backoff.record_child_exit(
+                child, in_a_job=bool(started or child.killed_for or child.recycle_reason)
+            )
         reason = child.log_exit()
         for index, job in enumerate(started):
             outcome = self._get_job_outcome_after_child_exit(child, job, reason, is_first=index == 0)

@@ -9,6 +9,7 @@ The child imports this module before Django is set up, so it must not import mod
 from __future__ import annotations
 
 import ctypes
+import fcntl
 import multiprocessing
 import os
 import pickle
@@ -24,6 +25,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from importlib import import_module
+from multiprocessing.context import SpawnProcess
 from multiprocessing.process import BaseProcess
 from typing import Any
 
@@ -46,11 +48,10 @@ _MEGABYTE = 1 << 20
 
 def spawn(settings: ChildSettings) -> tuple[BaseProcess, MessageChannel, SharedCounters]:
     """Start a child process in a new interpreter, so that it inherits no threads or database connections."""
-    context = multiprocessing.get_context("spawn")
     counters = SharedCounters()
     parent_socket, child_socket = socket.socketpair()
     args = (os.getpid(), child_socket, counters, asdict(settings))
-    process = context.Process(target=_bootstrap_child, args=args, name="pgqueue-child")
+    process = ProcessGroupLeader(target=_bootstrap_child, args=args, name="pgqueue-child")
     with child_socket:
         try:
             process.start()
@@ -58,6 +59,39 @@ def spawn(settings: ChildSettings) -> tuple[BaseProcess, MessageChannel, SharedC
             parent_socket.close()
             raise
     return process, MessageChannel(parent_socket), counters
+
+
+class ProcessGroupLeader(SpawnProcess):
+    """A child process whose process group contains the subprocesses that its jobs start."""
+
+    def kill(self) -> None:
+        """Kill the process and its process group, even if the process itself has already exited."""
+        super().kill()
+        if self.pid is not None:
+            with suppress(ProcessLookupError, PermissionError):  # The group is empty or does not exist yet.
+                os.killpg(self.pid, signal.SIGKILL)
+
+
+def _kill_process_group_on_exit() -> None:
+    """Ask Linux to kill this process's group when the process exits, even if the parent is dead by then.
+
+    Closing one end of an O_ASYNC pipe sends a signal to the owner of the other end. Only this process holds the
+    pipe, so the kernel sends the signal however the process exits.
+    """
+    if sys.platform != "linux":
+        return
+    pipe_ends = list(os.pipe())
+    with suppress(OSError):  # A sandbox may not support these calls.
+        for end in pipe_ends:
+            fcntl.fcntl(end, fcntl.F_SETOWN, -os.getpid())
+            fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
+            fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
+
+    def close_inherited_pipe() -> None:
+        while pipe_ends:
+            os.close(pipe_ends.pop())
+
+    os.register_at_fork(after_in_child=close_inherited_pipe)
 
 
 def die_with_parent(parent: int) -> None:
@@ -76,6 +110,9 @@ def _bootstrap_child(
     parent: int, sock: socket.socket, counters: SharedCounters, settings: dict[str, Any]
 ) -> None:
     die_with_parent(parent)
+    # Start a session, not only a group. A terminal suspends a background group when a program such as ffmpeg uses it.
+    os.setsid()
+    _kill_process_group_on_exit()
     # Restore the default start method for any processes that jobs start.
     multiprocessing.set_start_method(None, force=True)
     django.setup()

@@ -12,7 +12,6 @@ meant for.
 
 from __future__ import annotations
 
-import ctypes
 import threading
 import time
 from collections import deque
@@ -26,6 +25,7 @@ from ...jobs.lease import ClaimedJob, uptime
 from ...jobs.outcomes import AttemptOutcome
 from ...log import log_extra, logger
 from ..executor import JobExecutor
+from ..timeouts import raise_in_thread, start_grace_period
 from .base import (
     CancelStatus,
     SyncJobRunner,
@@ -144,8 +144,12 @@ class ThreadPool:
         """
         return [*close_stuck_job_connections(self._stuck), *self._coroutines.clean_up_stuck_jobs()]
 
+    def start_grace_period(self, job: ClaimedJob) -> None:
+        """Raise JobTimeout in a job's thread or cancel its coroutine, and let the job clean up."""
+        start_grace_period(job)
+
     def abandon(self, job: ClaimedJob) -> None:
-        """Interrupt a job that has timed out, and start a new thread in place of the job's thread.
+        """Disconnect a job that has timed out, and start a new thread in place of the job's thread.
 
         JobTimeout is raised in the old thread when it next runs Python code. A thread that is blocked in a C
         call stays alive, but can no longer make writes that require owning the job.
@@ -193,9 +197,7 @@ class ThreadPool:
                 return False
             job.outcome_flags.abandoned = True
             self._stuck[job] = time.monotonic()
-            ctypes.pythonapi.PyThreadState_SetAsyncExc(
-                ctypes.c_ulong(state.thread.ident or 0), ctypes.py_object(error)
-            )
+            raise_in_thread(state.thread, error)
             # The exception cannot interrupt a database call, which would keep the thread and connection busy.
             job.interrupt_connections(permanently=True)
         self._threads = [each for each in self._threads if each is not state]

@@ -39,6 +39,7 @@ for _config in DATABASES.values():
 TASKS["default"]["QUEUES"] = []
 # Tests wait for retries in real time, and the default delays reach minutes.
 TASKS["default"]["OPTIONS"]["BACKOFF"] = Backoff(base=timedelta(seconds=2), factor=2)
+TASKS["default"]["OPTIONS"]["TIMEOUT_GRACE"] = timedelta(seconds=0.2)
 TASKS["default"]["OPTIONS"].update(
     {
         name: timedelta(seconds=value) if type(value) in (int, float) and name != "MAX_ATTEMPTS" else value

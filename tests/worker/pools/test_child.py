@@ -30,7 +30,7 @@ def test_killing_the_parent_leaves_no_child_behind(harness: ProcessHarness) -> N
 
 @pytest.mark.slow
 def test_sigint_to_process_group_shuts_down_gracefully(harness: ProcessHarness) -> None:
-    """Ctrl-C also signals the children, which ignore it and let the parent shut them down."""
+    """Ctrl-C reaches only the parent, which lets the children finish their jobs."""
     worker = start_process_worker(harness, "--lease", "60")
     job = enqueue(harness, "hold", "end")
     harness.wait_note("started", job)

@@ -1,0 +1,79 @@
+"""Tasks that time out and clean up, or that leave subprocesses running."""
+
+import asyncio
+import os
+import subprocess
+import time
+from contextlib import suppress
+from datetime import timedelta
+
+from asgiref.sync import sync_to_async
+from django.db import connection, transaction
+
+from django_pgqueue import JobContext, JobTimeout, task
+from tests.integration.processes.notes import note, wait_for_gate
+from tests.worker.tasks import insert_effect
+
+OPTIONS = {"takes_context": True, "timeout": timedelta(seconds=0.7), "timeout_grace": timedelta(minutes=5)}
+
+
+def run_query(seconds: float = 300) -> None:
+    connection.cursor().execute("SELECT pg_sleep(%s)", [seconds])
+
+
+ACTIVITIES = {
+    "python": lambda: time.sleep(0.01),
+    "system call": lambda: time.sleep(300),
+    "query": run_query,
+    "short queries": lambda: run_query(0),
+    "transaction": transaction.atomic(run_query),
+}
+
+
+@task(**OPTIONS)
+def clean_up(context: JobContext, activity: str) -> None:
+    try:
+        while True:
+            ACTIVITIES[activity]()
+    except JobTimeout:
+        with context.fence():
+            insert_effect(context, "cleanup")
+        with suppress(JobTimeout), context.complete():
+            insert_effect(context, "completion")
+
+
+@task(**OPTIONS)
+async def aclean_up(context: JobContext, activity: str) -> None:
+    try:
+        await (sync_to_async(run_query)() if activity == "query" else asyncio.sleep(300))
+    except asyncio.CancelledError:
+        await sync_to_async(insert_effect)(context, "cleanup")
+
+
+@task(**OPTIONS, transactional=True)
+def ignore_timeout_in_transaction(context: JobContext) -> None:
+    with suppress(JobTimeout):
+        wait_for_gate("never")
+    insert_effect(context, "completion")
+
+
+@task(**OPTIONS)
+def clean_up_slowly(context: JobContext) -> None:
+    try:
+        wait_for_gate("never")
+    finally:
+        note("cleaning up", job=context.job_id)
+        wait_for_gate("never")
+
+
+@task
+def start_subprocesses(ignores_timeout: bool) -> None:
+    program = subprocess.Popen(["sleep", "120"])
+    if not (fork := os.fork()):
+        time.sleep(120)
+        os._exit(0)
+    note("started", subprocesses=[program.pid, fork])
+    if ignores_timeout:
+        with suppress(JobTimeout):
+            program.wait()
+    program.wait()
