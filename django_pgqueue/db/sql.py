@@ -62,3 +62,10 @@ def ready_or_blocked_state_sql(row: str, awaits_prerequisites: str = "") -> str:
 # The predicate of the partial index pgqueue_job_unique_key, with unqualified column names.
 HOLDS_UNIQUE_KEY = """unique_key IS NOT NULL AND state IN ('scheduled', 'blocked', 'ready', 'running')
                AND (unique_until_start IS NULL OR started_at IS NULL)"""
+
+# Whether the current transaction wrote the selected row. `xmin` is a 32-bit transaction ID, so its epoch is
+# derived from the current snapshot.
+_XMIN_OFFSET = "(xmin::text::bigint - newest + 2147483648 & 4294967295) - 2147483648"
+ROW_IS_UNCOMMITTED = f"""(
+    SELECT COALESCE(pg_xact_status((newest + {_XMIN_OFFSET})::text::xid8) = 'in progress', false)
+    FROM (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS newest) AS snapshot)"""

@@ -1,19 +1,24 @@
 """Insert one job in the caller's transaction, on behalf of the backend.
 
-If an unfinished job already holds the same unique key, that job is returned instead.
+If an unfinished job already holds the same unique key, that job is returned instead. The duplicate
+request is enqueued after all if that job starts too early or expires before the caller commits.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
 
 from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 
+from ..compat import task_backends
 from ..db.notify import notify_after_commit
 from ..db.routing import queue_database
-from ..db.sql import HOLDS_UNIQUE_KEY
+from ..db.sql import HOLDS_UNIQUE_KEY, ROW_IS_UNCOMMITTED, fetch_all
+from .reporting import send_task_enqueued
 
 # The job that holds a unique key can finish between the conflicting insert and the lookup. The insert is then
 # retried.
@@ -151,12 +156,31 @@ class ExclusiveLockRequired(Exception):
 _IS_EXPIRED = """state IN ('scheduled', 'blocked', 'ready') AND attempts = 0
               AND expires_at <= statement_timestamp()"""
 
-# Selects the unfinished jobs that hold these unique keys, and whether each has expired. If the request
-# replaces waiting jobs, only running jobs are selected. Takes no lock.
+_REQUEST_EXPIRES_AT = "statement_timestamp() + %(expires_in)s::interval"
+_EXPIRES_BEFORE_REQUEST = f"expires_at < COALESCE({_REQUEST_EXPIRES_AT}, 'infinity')"
+
+
+class KeyHolder(NamedTuple):
+    """An unfinished job that has the same unique key as an enqueue request."""
+
+    unique_key: str
+    job_id: int
+    state: str
+    enqueued_at: datetime
+    unique_until_start: bool | None
+    is_expired: bool | None
+    expires_before_request: bool | None
+    is_uncommitted: bool | None  # The current transaction enqueued the job, so no worker can claim it yet.
+
+
+# Selects a KeyHolder for each of these unique keys that is in use. If the request replaces waiting jobs, only
+# running jobs are selected. Takes no lock.
 SELECT_KEY_HOLDERS = f"""
     SELECT own.unique_key, held.*
     FROM unnest(%(unique_key)s::text[]) AS own (unique_key) CROSS JOIN LATERAL (
-        SELECT id, state, enqueued_at, COALESCE({_IS_EXPIRED}, false) FROM django_pgqueue_job
+        SELECT id, state, enqueued_at, unique_until_start, {_IS_EXPIRED}, {_EXPIRES_BEFORE_REQUEST},
+               CASE WHEN enqueued_at >= transaction_timestamp() THEN {ROW_IS_UNCOMMITTED} END
+        FROM django_pgqueue_job
         WHERE task = %(task)s AND unique_key = own.unique_key AND {HOLDS_UNIQUE_KEY}
           AND (state = 'running' OR %(replaces)s IS NOT TRUE)
         LIMIT 1) AS held
@@ -183,22 +207,112 @@ def find_or_replace_duplicates(
     if requests[0].replaces:
         last = {request.unique_key: request for request in requests}
         jobs_by_key = _replace_waiting_jobs([*last.values()], notify=notify, using=using)
-    remaining = [request for request in requests if request.unique_key not in jobs_by_key]
-    if remaining:
-        with connections[using].cursor() as cursor:
-            cursor.execute(SELECT_KEY_HOLDERS, build_batch_params(remaining))
-            rows = cursor.fetchall()
-        jobs_by_key |= _map_jobs_by_unique_key(row[:-1] for row in rows if not row[-1])
-        if expired_keys := {row[0] for row in rows if row[-1]}:
-            if not exclusive:
-                raise ExclusiveLockRequired
-            first = {
-                request.unique_key: request
-                for request in reversed(remaining)
-                if request.unique_key in expired_keys
-            }
-            jobs_by_key |= _replace_waiting_jobs([*reversed(first.values())], notify=notify, using=using)
-    return jobs_by_key
+    remaining: dict[str | None, EnqueueRequest] = {}
+    for request in requests:
+        if request.unique_key not in jobs_by_key:
+            remaining.setdefault(request.unique_key, request)
+    if not remaining:
+        return jobs_by_key
+    rows = fetch_all(SELECT_KEY_HOLDERS, build_batch_params([*remaining.values()]), using)
+    holders = [KeyHolder(*row) for row in rows]
+    if expired_keys := {holder.unique_key for holder in holders if holder.is_expired}:
+        if not exclusive:
+            raise ExclusiveLockRequired
+        replacements = [request for key, request in remaining.items() if key in expired_keys]
+        jobs_by_key |= _replace_waiting_jobs(replacements, notify=notify, using=using)
+    duplicates = {holder: remaining[holder.unique_key] for holder in holders if not holder.is_expired}
+    _protect_duplicate_requests(duplicates, notify=notify, using=using)
+    return jobs_by_key | _map_jobs_by_unique_key(holder[:4] for holder in duplicates)
+
+
+def _protect_duplicate_requests(
+    duplicates: Mapping[KeyHolder, EnqueueRequest], *, notify: bool, using: str
+) -> None:
+    """Ensure that requests are not lost when existing jobs with the same unique keys take their place.
+
+    An existing job might expire sooner than the request, or start before the caller's changes are visible. In
+    a transaction, both cases are handled after the commit. Locking the job until then would let overlapping
+    transactions keep it from ever starting.
+    """
+    in_transaction = connections[using].in_atomic_block
+    now, after_commit = {}, {}
+    for holder, request in duplicates.items():
+        if in_transaction and not holder.is_uncommitted:
+            if holder.expires_before_request or holder.unique_until_start:
+                after_commit[holder.job_id] = request
+        elif holder.expires_before_request:
+            now[holder.job_id] = request
+    if now:
+        _recheck_duplicates(now, notify=notify, using=using)
+    if after_commit:
+        _recheck_duplicates_on_commit(after_commit, notify=notify, using=using)
+
+
+# The job IDs and requested lifetimes that each connection has yet to recheck. A transaction may repeat a
+# request many times, and must add at most one job for it. Only the on_commit() callbacks keep a set alive.
+_pending_rechecks: WeakValueDictionary[BaseDatabaseWrapper, set[tuple[int, timedelta | None]]] = (
+    WeakValueDictionary()
+)
+
+
+def _recheck_duplicates_on_commit(
+    requests: Mapping[int, EnqueueRequest], *, notify: bool, using: str
+) -> None:
+    rechecks = {(job_id, request.expires_in) for job_id, request in requests.items()}
+    pending = _pending_rechecks.setdefault(connections[using], set())
+    pending.update(rechecks)
+
+    def recheck_duplicate_jobs() -> None:
+        if unchecked := {job_id: requests[job_id] for job_id, _ in sorted(rechecks & pending)}:
+            _recheck_duplicates(unchecked, notify=notify, using=using)
+            pending.difference_update(rechecks)
+
+    connections[using].on_commit(recheck_duplicate_jobs, robust=True)
+
+
+# Gives jobs the expiry time of a duplicate request, if that is later. Waiting jobs are locked in key order, like
+# inserts. A running job is included because its worker may release it unstarted, but is skipped if it is locked,
+# because a fenced transaction can be long. Index: primary key.
+_SELECT_EXPIRING = (
+    f"SELECT id FROM django_pgqueue_job WHERE id = ANY (%(ids)s::bigint[]) AND {_EXPIRES_BEFORE_REQUEST}"
+)
+EXTEND_EXPIRY = f"""
+    WITH waiting AS MATERIALIZED (
+        {_SELECT_EXPIRING} AND state IN ('scheduled', 'blocked', 'ready') ORDER BY unique_key COLLATE "C" FOR UPDATE
+    ), claimed AS MATERIALIZED (
+        {_SELECT_EXPIRING} AND state = 'running' AND unique_until_start IS NULL FOR UPDATE SKIP LOCKED
+    )
+    UPDATE django_pgqueue_job SET expires_at = {_REQUEST_EXPIRES_AT}
+    WHERE id = ANY (ARRAY(SELECT id FROM waiting UNION ALL SELECT id FROM claimed))
+"""
+
+# Selects the jobs that can still take the place of a duplicate request: those that have neither been cancelled
+# by expiry nor freed their key by starting. Takes no lock. Index: primary key.
+SELECT_VALID_DUPLICATES = """
+    SELECT id FROM django_pgqueue_job
+    WHERE id = ANY (%(ids)s::bigint[])
+      AND CASE WHEN started_at IS NULL THEN (expires_at <= finished_at) IS NOT TRUE ELSE unique_until_start IS NULL END
+"""
+
+
+def _recheck_duplicates(requests: Mapping[int, EnqueueRequest], *, notify: bool, using: str) -> None:
+    """Extend the expiry times of existing jobs, and enqueue the requests whose job has started or expired.
+
+    `requests` maps the ID of each existing job to the request that was found to be its duplicate.
+    """
+    first = next(iter(requests.values()))
+    params = {"ids": list(requests), "expires_in": first.expires_in}
+    with connections[using].cursor() as cursor:
+        cursor.execute(EXTEND_EXPIRY, params)
+    valid_ids = {row[0] for row in fetch_all(SELECT_VALID_DUPLICATES, params, using)}
+    jobs = [
+        enqueue(request, notify=notify, using=using)
+        for job_id, request in requests.items()
+        if job_id not in valid_ids
+    ]
+    if new_ids := [str(job.job_id) for job in jobs if not job.existing]:
+        backend = task_backends[first.backend]
+        send_task_enqueued(type(backend), map(backend.get_result, new_ids))
 
 
 # Overwrites the waiting jobs that hold these unique keys, keeping their IDs. Without `replaces`, only expired

@@ -38,6 +38,7 @@ from ..conf import BACKEND_PATH, raw_options, read_options
 from ..constants import FINISHED_STATES, State, parse_id
 from ..db.connections import in_test_transaction
 from ..db.routing import queue_database
+from ..db.sql import ROW_IS_UNCOMMITTED
 from ..models import Failure, Job
 from ..serialization import (
     freeze_headers,
@@ -384,6 +385,8 @@ def copy_task_unvalidated(task: Task | None, **changes: Any) -> Task:
         else:
             value = None if item.default is MISSING else item.default
         values[item.name] = value
+    if values.get("on_duplicate") == "replace":
+        values["unique_until"] = "start"
     return _create_without_init(cls, values)
 
 
@@ -543,14 +546,12 @@ MAX_POLL_SECONDS = 1.0
 POLL_STATE = "SELECT state, queue FROM django_pgqueue_job WHERE id = %(id)s"
 
 # Also returns whether the current transaction wrote the row, which is then invisible to workers, and whether
-# the transaction can see other commits. `xmin` is a 32-bit transaction ID, so its epoch is derived from the
-# current snapshot.
-_XMIN_OFFSET = "(xmin::text::bigint - newest + 2147483648 & 4294967295) - 2147483648"
+# the transaction can see other commits.
 POLL_STATE_IN_TRANSACTION = f"""
-    SELECT state, queue, CASE WHEN state IN ('scheduled', 'blocked', 'ready', 'running') THEN
-               COALESCE(pg_xact_status((newest + {_XMIN_OFFSET})::text::xid8) = 'in progress', false) ELSE false END,
+    SELECT state, queue,
+           CASE WHEN state IN ('scheduled', 'blocked', 'ready', 'running') THEN {ROW_IS_UNCOMMITTED} ELSE false END,
            current_setting('transaction_isolation') = 'read committed'
-    FROM django_pgqueue_job, LATERAL (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS newest) AS present
+    FROM django_pgqueue_job
     WHERE id = %(id)s
 """
 

@@ -6,9 +6,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from typing import Any, TypeAlias, cast
+from typing import TypeAlias, cast
 
-from django.db.models import QuerySet
 from django.utils import timezone
 from django.utils.translation import gettext_noop
 
@@ -84,7 +83,7 @@ def build_wrong_state_result(state: str) -> OperationResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BulkResult:
-    """The result of an operation on a queryset of jobs.
+    """The result of an operation on several jobs.
 
     Attributes:
         changed: The number of changed jobs.
@@ -136,17 +135,6 @@ def resolve_job_reference(job: JobReference, using: str | None) -> tuple[int | N
     if isinstance(job, int | str):
         return parse_id(job), queue_database(using)
     return parse_id(job.id), using or get_job_database(job)
-
-
-def get_queryset_database(jobs: QuerySet[Job, Any]) -> str:
-    """Return the database alias for writing to a queryset of jobs. Raise `TypeError` for any other value."""
-    if not (isinstance(jobs, QuerySet) and issubclass(jobs.model, Job)):
-        raise TypeError(
-            f"Expected a queryset of jobs, such as Job.objects.filter(queue='emails'), got {jobs!r:.100}."
-            " For a single job, use the function without the _many suffix."
-        )
-    chosen: str | None = getattr(jobs, "_db", None)  # `jobs.db` could be a read replica.
-    return chosen or queue_database()
 
 
 def validate_datetime_or_delay(

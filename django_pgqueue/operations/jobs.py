@@ -3,7 +3,7 @@
 A single job is identified by its id, result or model instance. If its row stays locked, the result reports
 that it is locked. `by` names the actor in the job's events, and `using` is the alias of the queue's database.
 
-The `*_many()` functions process a queryset in id order, with one transaction per batch unless the caller has
+The `*_many()` functions process jobs in id order, with one transaction per batch unless the caller has
 opened one. Committed batches remain if a later batch fails. Locked rows are skipped, then retried for up to
 ten seconds.
 
@@ -24,6 +24,7 @@ from django.db.models import ProtectedError, QuerySet, RestrictedError
 
 from .. import conf
 from ..constants import ALL_QUEUES, PRIORITY, State
+from ..db.routing import queue_database
 from ..log import log_extra, logger
 from ..models import Event, Job, Prerequisite, Rejection
 from ..policies.workflows import resolve_dependents_on_commit
@@ -34,7 +35,6 @@ from .base import (
     JobReference,
     OperationResult,
     build_job_unchanged_result,
-    get_queryset_database,
     resolve_job_reference,
     summarize_results,
     validate_datetime_or_delay,
@@ -42,6 +42,7 @@ from .base import (
 from .queues import validate_queue_name
 from .transitions import (
     ANY_GENERATION,
+    FETCH_SIZE,
     LOCK_WAIT,
     RETRY_OPERATION,
     REVOKE_LEASE_OPERATION,
@@ -56,7 +57,7 @@ from .transitions import (
 )
 
 if TYPE_CHECKING:
-    Jobs = QuerySet[Job, Any]
+    Jobs = QuerySet[Job, Any] | Iterable[JobReference]
 
 
 def cancel(
@@ -223,66 +224,72 @@ def _resolve_job_and_apply_operation(
     )
 
 
-def cancel_many(jobs: Jobs, /, *, force: bool = False, by: str = "") -> BulkResult:
-    """Cancel the waiting jobs in a queryset, and request that the running jobs stop.
+def cancel_many(jobs: Jobs, /, *, force: bool = False, by: str = "", using: str | None = None) -> BulkResult:
+    """Cancel the waiting jobs in a queryset or list, and request that the running jobs stop.
 
     Args:
-        jobs: A queryset of `Job`.
+        jobs: A queryset of `Job`, or an iterable of job IDs, results or `Job` instances.
         force: Whether to interrupt running jobs. See `cancel()`.
         by: The name to record in `Event.actor`.
+        using: The database alias. Defaults to the queue's database.
 
     Returns:
         The number of changed jobs, and the number of skipped jobs by reason.
 
     Raises:
-        TypeError: If `jobs` is not a queryset of `Job`.
+        TypeError: If `jobs` has the wrong type.
     """
-    return _apply_operation_to_queryset(build_cancel_operation(force=force), jobs, by)
+    return _apply_operation_to_jobs(build_cancel_operation(force=force), jobs, by, using)
 
 
-def retry_many(jobs: Jobs, /, *, by: str = "") -> BulkResult:
-    """Retry the finished jobs in a queryset. If several share a unique key, only the first is retried.
+def retry_many(jobs: Jobs, /, *, by: str = "", using: str | None = None) -> BulkResult:
+    """Retry the finished jobs in a queryset or list. If several share a unique key, only the first is retried.
 
     Args:
-        jobs: A queryset of `Job`.
+        jobs: A queryset of `Job`, or an iterable of job IDs, results or `Job` instances.
         by: The name to record in `Event.actor`.
+        using: The database alias. Defaults to the queue's database.
 
     Returns:
         The number of changed jobs, and the number of skipped jobs by reason.
 
     Raises:
-        TypeError: If `jobs` is not a queryset of `Job`.
+        TypeError: If `jobs` has the wrong type.
 
     Example:
         `operations.retry_many(Job.objects.filter(state="failed", queue="emails"))`
     """
-    return _apply_operation_to_queryset(RETRY_OPERATION, jobs, by)
+    return _apply_operation_to_jobs(RETRY_OPERATION, jobs, by, using)
 
 
-def run_now_many(jobs: Jobs, /, *, by: str = "") -> BulkResult:
-    """Make the scheduled jobs in a queryset due immediately. See `run_now()`.
+def run_now_many(jobs: Jobs, /, *, by: str = "", using: str | None = None) -> BulkResult:
+    """Make the scheduled jobs in a queryset or list due immediately. See `run_now()`.
 
     Args:
-        jobs: A queryset of `Job`.
+        jobs: A queryset of `Job`, or an iterable of job IDs, results or `Job` instances.
         by: The name to record in `Event.actor`.
+        using: The database alias. Defaults to the queue's database.
 
     Returns:
         The number of changed jobs, and the number of skipped jobs by reason.
 
     Raises:
-        TypeError: If `jobs` is not a queryset of `Job`.
+        TypeError: If `jobs` has the wrong type.
     """
-    return _apply_operation_to_queryset(RUN_NOW_OPERATION, jobs, by)
+    return _apply_operation_to_jobs(RUN_NOW_OPERATION, jobs, by, using)
 
 
-def reschedule_many(jobs: Jobs, /, run_after: datetime | timedelta, *, by: str = "") -> BulkResult:
-    """Change when the scheduled, blocked and ready jobs in a queryset are due.
+def reschedule_many(
+    jobs: Jobs, /, run_after: datetime | timedelta, *, by: str = "", using: str | None = None
+) -> BulkResult:
+    """Change when the scheduled, blocked and ready jobs in a queryset or list are due.
 
     Args:
-        jobs: A queryset of `Job`.
+        jobs: A queryset of `Job`, or an iterable of job IDs, results or `Job` instances.
         run_after: A datetime, or a timedelta from now. A past datetime means immediately. A naive datetime
             uses the current time zone.
         by: The name to record in `Event.actor`.
+        using: The database alias. Defaults to the queue's database.
 
     Returns:
         The number of changed jobs, and the number of skipped jobs by reason.
@@ -291,21 +298,28 @@ def reschedule_many(jobs: Jobs, /, run_after: datetime | timedelta, *, by: str =
         TypeError: If `jobs` or `run_after` has the wrong type.
         ValueError: If `run_after` is negative or out of range.
     """
-    return _apply_operation_to_queryset(
-        build_reschedule_operation(validate_datetime_or_delay(run_after)), jobs, by
+    return _apply_operation_to_jobs(
+        build_reschedule_operation(validate_datetime_or_delay(run_after)), jobs, by, using
     )
 
 
 def move_many(
-    jobs: Jobs, /, *, queue: str | None = None, priority: int | None = None, by: str = ""
+    jobs: Jobs,
+    /,
+    *,
+    queue: str | None = None,
+    priority: int | None = None,
+    by: str = "",
+    using: str | None = None,
 ) -> BulkResult:
-    """Change the queue or priority of the scheduled, blocked and ready jobs in a queryset.
+    """Change the queue or priority of the scheduled, blocked and ready jobs in a queryset or list.
 
     Args:
-        jobs: A queryset of `Job`.
+        jobs: A queryset of `Job`, or an iterable of job IDs, results or `Job` instances.
         queue: The new queue name. `None` keeps the current queue.
         priority: The new priority, from -100 to 100. Higher runs first. `None` keeps the current priority.
         by: The name to record in `Event.actor`.
+        using: The database alias. Defaults to the queue's database.
 
     Returns:
         The number of changed jobs, and the number of skipped jobs by reason.
@@ -315,33 +329,57 @@ def move_many(
         ValueError: If `priority` is out of range, or `queue` is invalid or not allowed by the `TASKS`
             setting.
     """
-    return _apply_operation_to_queryset(validate_and_build_move_operation(queue, priority), jobs, by)
+    return _apply_operation_to_jobs(validate_and_build_move_operation(queue, priority), jobs, by, using)
 
 
-def revoke_lease_many(jobs: Jobs, /, *, by: str = "") -> BulkResult:
-    """Revoke the leases of the running jobs in a queryset. See `revoke_lease()`.
+def revoke_lease_many(jobs: Jobs, /, *, by: str = "", using: str | None = None) -> BulkResult:
+    """Revoke the leases of the running jobs in a queryset or list. See `revoke_lease()`.
 
-    A job that is claimed again after the queryset is evaluated is skipped.
+    A job that is claimed again after this function has read it is skipped.
 
     Args:
-        jobs: A queryset of `Job`.
+        jobs: A queryset of `Job`, or an iterable of job IDs, results or `Job` instances.
         by: The name to record in `Event.actor`.
+        using: The database alias. Defaults to the queue's database.
 
     Returns:
         The number of changed jobs, and the number of skipped jobs by reason.
 
     Raises:
-        TypeError: If `jobs` is not a queryset of `Job`.
+        TypeError: If `jobs` has the wrong type.
     """
-    return _apply_operation_to_queryset(REVOKE_LEASE_OPERATION, jobs, by)
+    return _apply_operation_to_jobs(REVOKE_LEASE_OPERATION, jobs, by, using)
 
 
-def _apply_operation_to_queryset(operation: Operation, jobs: Jobs, by: str) -> BulkResult:
-    using = get_queryset_database(jobs)
-    batches = apply_operation_in_batches(
-        operation, iter_job_generations(jobs, using), by=str(by), using=using
-    )
+def _apply_operation_to_jobs(operation: Operation, jobs: Jobs, by: str, using: str | None) -> BulkResult:
+    generations, using = _resolve_jobs(jobs, using)
+    batches = apply_operation_in_batches(operation, generations, by=str(by), using=using)
     return summarize_results(result for batch in batches for result in batch.values())
+
+
+def _resolve_jobs(jobs: Jobs, using: str | None) -> tuple[Iterable[tuple[int, int]], str]:
+    """Return the `(ID, generation)` pairs of a bulk operation's jobs in ID order, and their database alias.
+
+    Unknown IDs are included, so that the operation reports them as skipped. Malformed IDs become 0.
+    """
+    if isinstance(jobs, QuerySet) and issubclass(jobs.model, Job):
+        using = queue_database(using or getattr(jobs, "_db", None))  # `jobs.db` could be a read replica.
+        return iter_job_generations(jobs, using), using
+    if isinstance(jobs, (QuerySet, str, bytes)) or not isinstance(jobs, Iterable):
+        raise TypeError(
+            f"Expected a queryset of jobs or a list of job IDs, got {jobs!r:.100}."
+            " For a single job, use the function without the _many suffix."
+        )
+    references = [resolve_job_reference(job, using) for job in jobs]
+    aliases = sorted({alias for _, alias in references}) or [queue_database(using)]
+    if len(aliases) > 1:
+        raise ValueError(f"The jobs are in different databases, {aliases}. Make one call for each database.")
+    ids = sorted({job_id or 0 for job_id, _ in references})
+    generations = dict.fromkeys(ids, 0)
+    for start in range(0, len(ids), FETCH_SIZE):
+        batch = Job.objects.using(aliases[0]).filter(pk__in=ids[start : start + FETCH_SIZE])
+        generations.update(batch.values_list("pk", "generation"))
+    return generations.items(), aliases[0]
 
 
 DELETE_BATCH_SIZE = 500
@@ -377,24 +415,23 @@ def delete(job: JobReference, /, *, by: str = "", using: str | None = None) -> O
     return result
 
 
-def delete_many(jobs: Jobs, /, *, by: str = "") -> BulkResult:
-    """Delete the jobs in a queryset with their related records, skipping running jobs. See `delete()`.
+def delete_many(jobs: Jobs, /, *, by: str = "", using: str | None = None) -> BulkResult:
+    """Delete the jobs in a queryset or list, skipping running jobs. See `delete()`.
 
     Args:
-        jobs: A queryset of `Job`.
+        jobs: A queryset of `Job`, or an iterable of job IDs, results or `Job` instances.
         by: The name to include in the log message.
+        using: The database alias. Defaults to the queue's database.
 
     Returns:
         The number of changed jobs, and the number of skipped jobs by reason.
 
     Raises:
-        TypeError: If `jobs` is not a queryset of `Job`.
+        TypeError: If `jobs` has the wrong type.
     """
-    using = get_queryset_database(jobs)
+    generations, using = _resolve_jobs(jobs, using)
     return summarize_results(
-        _delete_jobs_and_log(
-            array("q", (job_id for job_id, _ in iter_job_generations(jobs, using))), by, using
-        )
+        _delete_jobs_and_log(array("q", (job_id for job_id, _ in generations)), by, using)
     )
 
 
@@ -428,7 +465,7 @@ def delete_batch(
     using: str,
     include_running: bool = False,
     include_history: bool = True,
-    before_delete: Callable[[Jobs], object] = lambda jobs: None,
+    before_delete: Callable[[QuerySet[Job, Any]], object] = lambda jobs: None,
 ) -> dict[int, OperationResult]:
     """Delete jobs in one transaction and return a result for each job ID.
 

@@ -9,6 +9,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from inspect import Parameter, Signature
+from itertools import chain
 from typing import Any
 
 from ..compat import InvalidTask, Task, get_signature
@@ -120,7 +121,14 @@ def build_unique_or_limit_key(
     Raise InvalidTask if the key is invalid or the function raises an exception.
     """
     if isinstance(rule, str):
-        key: object = rule if "{" not in rule else _fill_key_template(rule, task, args, kwargs)
+        try:
+            key: object = rule if "{" not in rule else _fill_key_template(rule, task, args, kwargs)
+        except TypeError as error:
+            raise InvalidTask(
+                f"{option}={rule!r} cannot be filled in, because the job's arguments do not match the parameters"
+                f" of {task.name} ({error}). If a decorator changes the arguments, use a key function, such as"
+                f" {option}=lambda order_id: f'order-{{order_id}}'."
+            ) from None
     else:
         try:
             key = rule(*args, **kwargs)
@@ -139,7 +147,7 @@ def check_key_template(option: str, rule: object, task: Task) -> None:
     if not isinstance(rule, str):
         return
     for name in _BRACES.findall(rule):
-        named = _get_parameter_names(task)
+        named = _get_parameter_names(task.func, task.takes_context)
         if name in named:
             continue
         hint = (
@@ -151,32 +159,45 @@ def check_key_template(option: str, rule: object, task: Task) -> None:
         )
 
 
-def _get_parameter_names(task: Task) -> list[str]:
-    """Return the names of the task's parameters, or an empty list if a decorator hides its signature."""
-    signature = get_task_signature(task.func, task.takes_context)
-    return (
-        []
-        if signature is None
-        else [item.name for item in signature.parameters.values() if _is_named_parameter(item)]
+@lru_cache(maxsize=4096)
+def _get_parameters_by_function(
+    func: Callable[..., Any], takes_context: bool
+) -> dict[Callable[..., Any], list[Parameter]]:
+    """Return the named parameters of a task function and of each function that it wraps, outermost first."""
+    signature = get_task_signature(func, takes_context)
+    named = (
+        [item for item in signature.parameters.values() if item.kind not in _VARIADIC] if signature else []
     )
+    wrapped = getattr(func, "__wrapped__", None)
+    return {func: named} | (_get_parameters_by_function(wrapped, takes_context) if wrapped else {})
 
 
-def _is_named_parameter(item: Parameter) -> bool:
-    return item.kind not in _VARIADIC
+@lru_cache(maxsize=4096)
+def _get_parameter_names(func: Callable[..., Any], takes_context: bool) -> tuple[str, ...]:
+    """Return the parameter names that a key template can use, including those behind decorators."""
+    parameters = chain.from_iterable(_get_parameters_by_function(func, takes_context).values())
+    return tuple(dict.fromkeys(item.name for item in parameters))
 
 
 def _fill_key_template(rule: str, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
     """Replace each `{name}` in a key template with the value of the task argument of that name.
 
-    Other text in braces is left unchanged, because the key may contain user input.
+    Other text in braces is left unchanged, because the key may contain user input. A decorator's wrapper is
+    assumed to pass on the arguments that it does not name. Raise TypeError if the signatures contradict that.
     """
-    signature = get_task_signature(task.func, task.takes_context)
-    if signature is None:
-        return rule
-    parameters = [item for item in signature.parameters.values() if _is_named_parameter(item)]
-    values = {item.name: item.default for item in parameters if item.default is not item.empty}
-    values |= zip((item.name for item in parameters), args, strict=False)
-    values |= {item.name: kwargs[item.name] for item in parameters if item.name in kwargs}
+    names = set(_PLACEHOLDER.findall(rule)).intersection(_get_parameter_names(task.func, task.takes_context))
+    values: dict[str, Any] = {}
+    outer_positional: list[str] = []
+    for func, parameters in _get_parameters_by_function(task.func, task.takes_context).items():
+        if names <= values.keys():
+            break
+        _bind_arguments(func, task.takes_context, len(args), tuple(kwargs))
+        positional = [item.name for item in parameters if item.kind in _POSITIONAL]
+        if any(outer != inner for outer, inner in zip(outer_positional, positional, strict=False)):
+            raise TypeError("a decorator has different positional parameters")
+        outer_positional = positional or outer_positional
+        by_keyword = {item.name: kwargs.get(item.name, item.default) for item in parameters}
+        values = by_keyword | dict(zip(positional, args, strict=False)) | values
     return _PLACEHOLDER.sub(lambda match: str(values.get(match[1], match[0])), rule)
 
 

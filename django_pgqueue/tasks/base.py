@@ -126,7 +126,7 @@ class PgTask(Task, Generic[P, R_co]):
     fencing: str | None = None
     transactional: bool = False
     unique_key: KeyRule | None = None
-    unique_until: Literal["end", "start"] = "end"
+    unique_until: Literal["end", "start"] | None = None  # The default depends on `on_duplicate`.
     on_duplicate: Literal["existing", "replace"] = "existing"
     limit: KeyRule | Limit | None = None
     concurrency: int | None = None
@@ -144,6 +144,8 @@ class PgTask(Task, Generic[P, R_co]):
     do_not_call_in_templates = True
 
     def __post_init__(self) -> None:
+        if self.unique_until is None:
+            object.__setattr__(self, "unique_until", "start" if self.on_duplicate == "replace" else "end")
         Task.__post_init__(self)
         if self.run_in is not None and not self.get_backend().supports_defer:
             raise InvalidTask("Backend does not support run_after.")
@@ -219,7 +221,7 @@ class PgTask(Task, Generic[P, R_co]):
                 `None` removes the task's key.
             unique_until: Whether the job holds its unique key until its `"end"` or its `"start"`.
             on_duplicate: `"existing"` to leave the existing job unchanged, or `"replace"` to update it if it
-                is waiting.
+                is waiting. `"replace"` implies `unique_until="start"`.
             limit: The key for the task's concurrency and rate limits, or a shared `Limit`.
             expires: Cancel the job if it has not started within this `timedelta` after enqueueing.
             headers: Metadata to store with the job, up to 4,096 bytes of JSON. Merged with existing headers.
@@ -256,6 +258,8 @@ class PgTask(Task, Generic[P, R_co]):
             "on_failure": on_failure,
         }
         changes: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
+        if on_duplicate == "replace":
+            changes.setdefault("unique_until", "start")
         if unique_key is not ...:
             changes["unique_key"] = unique_key
         if isinstance(run_after, timedelta):
@@ -585,7 +589,7 @@ class TaskOptions(TypedDict, total=False):
     #: Whether a job holds its unique key until it finishes (`"end"`, the default) or until it starts.
     unique_until: Literal["end", "start"]
     #: Whether a duplicate returns the existing job unchanged (`"existing"`, the default) or updates a waiting
-    #: job. Use `"replace"` together with `unique_until="start"`.
+    #: job. `"replace"` implies `unique_until="start"`.
     on_duplicate: Literal["existing", "replace"]
     #: Cancel the job if it has not started within this time after it was enqueued.
     expires: timedelta | None
@@ -779,6 +783,12 @@ def _check_pgqueue_options(task: PgTask[..., Any]) -> None:
         raise InvalidTask(f"unique_until must be 'end' or 'start', not {task.unique_until!r:.100}.")
     if task.on_duplicate not in ("existing", "replace"):
         raise InvalidTask(f"on_duplicate must be 'existing' or 'replace', not {task.on_duplicate!r:.100}.")
+    if task.on_duplicate == "replace" and task.unique_until == "end":
+        raise InvalidTask(
+            "on_duplicate='replace' cannot be combined with unique_until='end', because a duplicate of a running"
+            " job would be lost. Remove unique_until. To keep jobs from overlapping, set limit to the same key"
+            " and concurrency=1."
+        )
     if not task.has_no_policies_or_headers:
         _check_keys_expiry_and_headers(task)
     if "backoff" in task.overridden and type(task.backoff) is not Backoff:

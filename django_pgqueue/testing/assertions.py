@@ -213,9 +213,6 @@ _OPTION_MATCHERS: dict[str, Callable[[Job, PgTask[..., Any]], bool]] = {
     "limit": _matches_limit_key,
     "headers": _matches_headers,
     "on_failure": _matches_failure_callback,
-    "expires": lambda job, task: (
-        job.expires_at is not None and job.expires_at - job.enqueued_at == task.expires
-    ),
 }
 
 

@@ -78,6 +78,8 @@ class MemoryQueue:
         if duplicate is not None:
             if request.replaces and duplicate.state != State.RUNNING:
                 duplicate.apply_enqueue_request(request)
+            elif duplicate.expires_in is not None:
+                duplicate.expires_in = request.expires_in and max(duplicate.expires_in, request.expires_in)
             return EnqueuedJob(
                 job_id=duplicate.job_id,
                 state=duplicate.state,

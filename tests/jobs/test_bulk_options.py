@@ -6,6 +6,7 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from asgiref.sync import async_to_sync
 from django.db import transaction
 
 from django_pgqueue import task
@@ -14,7 +15,7 @@ from django_pgqueue.jobs import bulk
 from django_pgqueue.jobs.bulk import MAX_BATCH_JOBS, enqueue_each, enqueue_many
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.jobs.enqueue import EnqueueRequest
-from django_pgqueue.models import Event, Job
+from django_pgqueue.models import Event, Failure, Job
 from django_pgqueue.tasks.limits import Limit, Rate
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -147,3 +148,17 @@ def test_copy_insert_raises_for_unsupported_options() -> None:
     with pytest.raises(ValueError, match="has options that enqueue_many"):
         enqueue_many(request, ["{}"])
     assert enqueue_each([request]).existing == b"\0"
+
+
+async def collect_async(results: Any) -> list[Any]:
+    return [result async for result in results]
+
+
+@pytest.mark.parametrize("collect", [list, async_to_sync(collect_async), lambda results: list(results.new())])
+def test_results_are_loaded_in_chunks(collect: Any, django_assert_num_queries: Any) -> None:
+    results = plain.enqueue_many(range(501))
+    Failure.objects.create(job_id=results.ids[7], generation=1, kind="lease_expired")
+    with django_assert_num_queries(4):
+        loaded = collect(results)
+    assert [result.args[0] for result in loaded] == list(range(501))
+    assert [result.args for result in loaded if result.errors] == [[7]]

@@ -82,7 +82,7 @@ def test_unique_key_is_held_until_job_finishes() -> None:
 def test_none_unique_key_disables_deduplication() -> None:
     for _ in range(3):
         noop.enqueue()
-        noop.using(unique_key=None).enqueue()
+        other_task.using(unique_key=None).enqueue()
     assert Job.objects.filter(unique_key=None).count() == 6
 
 
@@ -146,7 +146,7 @@ def test_replace_overwrites_arguments_and_options_of_waiting_job() -> None:
 def test_replacing_job_that_awaits_retry_resets_attempts_and_saved_results() -> None:
     """Results saved by the first attempt are only valid for the old arguments."""
     replacing = noop.using(unique_key="k", on_duplicate="replace", max_attempts=2)
-    first = replacing.enqueue("old")
+    first = noop.using(unique_key="k", max_attempts=2).enqueue("old")
     (lease,) = claim(worker=WORKER)
     Effect.objects.create(job_id=lease.job_id, key="mail", generation=1, result="sent to old")
     fail(lease, ValueError(), delay=timedelta(0))

@@ -297,8 +297,39 @@ def test_earlier_batches_do_not_change_which_jobs_are_selected(
     assert set(Job.objects.ready().values_list("pk", flat=True)) == set(ids[count:])
 
 
-def test_bulk_operation_requires_job_queryset() -> None:
-    for wrong in ([1, 2], Event.objects.all()):
+@pytest.mark.parametrize(
+    ("operation", "options", "columns"),
+    [
+        (operations.cancel_many, {}, {}),
+        (operations.delete_many, {}, {}),
+        (operations.move_many, {"priority": 5}, {}),
+        (operations.reschedule_many, {"run_after": HOUR}, {}),
+        (operations.retry_many, {}, {"state": "failed"}),
+        (operations.run_now_many, {}, {"state": "scheduled"}),
+        (
+            operations.revoke_lease_many,
+            {},
+            {"state": "running", "generation": 3, "lease_until": timezone.now()},
+        ),
+    ],
+)
+def test_bulk_operation_accepts_list_and_reports_unknown_ids(
+    operation: Any, options: Any, columns: Any
+) -> None:
+    first, second, third, unselected = new_jobs(4, **columns)
+    assert operation([], **options).changed == 0
+    summary = operation([row(third), str(second), first, first, unselected + 1000, "x"], **options)
+    assert (summary.changed, summary.skipped) == (3, {"no longer exists": 2})
+
+
+def test_bulk_operation_accepts_results_of_bulk_enqueue() -> None:
+    results = succeed.enqueue_many([(), ()])
+    assert operations.cancel_many(results).changed == 2
+    assert operations.retry_many(results.ids, using="default").changed == 2
+
+
+def test_bulk_operation_rejects_single_id_and_other_querysets() -> None:
+    for wrong in (12, "12", Event.objects.all()):
         with pytest.raises(TypeError, match="Expected a queryset of jobs"):
             operations.cancel_many(wrong)  # type: ignore[arg-type]
 

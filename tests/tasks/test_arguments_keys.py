@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from functools import wraps
 from typing import Any
 
 import pytest
+from django.db import transaction
 
 from django_pgqueue import task
 from django_pgqueue.compat import InvalidTask
@@ -84,3 +86,36 @@ def test_key_template_placeholder_must_be_parameter_name(option: str, name: str)
 def test_key_template_requires_named_parameters() -> None:
     with pytest.raises(InvalidTask, match=r"the task function has no named parameters"):
         task(unique_key="{order}")(wrapped)
+
+
+@task(takes_context=True, unique_key="{order}", limit="{tenant}", concurrency=1)
+@transaction.atomic
+@transaction.atomic
+def decorated(context: Any, order: int, *rest: int, tenant: str = "none") -> None: ...
+
+
+def test_key_template_uses_parameters_of_decorated_function() -> None:
+    assert build_unique_or_limit_key("{order}-{tenant}", decorated, (1, 2), {}) == "1-none"
+    assert build_unique_or_limit_key("{order}-{tenant}", decorated, (), {"order": 2, "tenant": "a"}) == "2-a"
+
+
+def charge(client: object, order: int) -> None: ...
+
+
+def test_key_template_prefers_parameters_of_decorator() -> None:
+    with_client = task(wraps(charge)(lambda order: charge("client", order)))
+    assert build_unique_or_limit_key("{order}", with_client, (1,), {}) == "1"
+
+
+@pytest.mark.parametrize(
+    ("wrapper", "args"),
+    [
+        (wraps(charge)(lambda *args, **kwargs: charge("client", *args, **kwargs)), (1,)),
+        (wraps(send.func)(lambda language, *args: send.func(*args)), ("de", 1)),
+    ],
+    ids=["adds an argument", "removes an argument"],
+)
+def test_key_template_is_rejected_if_decorator_changes_arguments(wrapper: Any, args: Any) -> None:
+    with pytest.raises(InvalidTask, match="use a key function"):
+        build_unique_or_limit_key("{order}", task(wrapper), args, {})
+    assert build_unique_or_limit_key("{text}", task(wrapper), args, {}) == "{text}"

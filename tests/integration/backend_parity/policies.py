@@ -129,10 +129,13 @@ def a_duplicate_may_replace_the_job_that_waits(name: str) -> Iterator[None]:
 
 
 @case
-def a_duplicate_replaces_no_running_job(name: str) -> Iterator[None]:
+def replacing_a_running_job_enqueues_another(name: str) -> Iterator[None]:
     result = policy_tasks.replace_itself.enqueue(name)
     yield
-    assert (reload_result(result).return_value, get_records(name)) == ([True, [name]], ["first"])
+    assert (reload_result(result).return_value, get_records(name)) == (
+        [False, [name, "second"]],
+        ["first", "second"],
+    )
 
 
 # Attempts

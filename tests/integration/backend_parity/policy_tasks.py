@@ -101,6 +101,8 @@ def enqueue_and_replace(case: str) -> list[Any]:
 @task(unique_key="{case}", on_duplicate="replace")
 def replace_itself(case: str, label: str = "first") -> list[Any]:
     record(case, label)
+    if label == "second":
+        return []
     other = replace_itself.enqueue(case, "second")
     return [other.existing, other.args]
 

@@ -102,6 +102,8 @@ class PolicyStateMachine(JobStateMachine):
             holder = self.jobs[new.job_id] = Job(new.job_id, "", 0, 0, key, "")
         elif not (request.replaces or holder.is_late) or holder.state == "running":
             assert holder.state == new.state
+            if holder.expires:
+                holder.expires = "later" if drawn["expires"] else None
             return
         holder.queue, holder.priority, holder.max_attempts = (
             request.queue,

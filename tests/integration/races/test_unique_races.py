@@ -12,6 +12,7 @@ import pytest
 from django.db import IntegrityError, connection, transaction
 
 from django_pgqueue import consumer, operations, task
+from django_pgqueue.compat import task_enqueued
 from django_pgqueue.constants import State
 from django_pgqueue.jobs import bulk, claim
 from django_pgqueue.maintenance import expire, promote
@@ -117,7 +118,14 @@ def run_random_operation() -> None:
 
 
 @pytest.mark.slow
-def test_random_concurrent_operations_never_violate_unique_keys() -> None:
+def test_random_concurrent_operations_never_violate_unique_keys(request: pytest.FixtureRequest) -> None:
+    created: list[int] = []  # Includes the jobs that are enqueued for duplicates after a commit.
+
+    def record_job(task_result: Any, **kwargs: Any) -> None:
+        created.append(int(task_result.id))
+
+    task_enqueued.connect(record_job)
+    request.addfinalizer(lambda: task_enqueued.disconnect(record_job))
     replies = run_concurrently(
         repeat_randomly(70, enqueue_one, enqueue_batch),
         repeat_randomly(71, enqueue_one, enqueue_batch),
@@ -129,9 +137,9 @@ def test_random_concurrent_operations_never_violate_unique_keys() -> None:
     enqueued = [each for thread in replies[:2] for results in thread for each in results]
     new = [job_id for job_id, existing in enqueued if not existing]
     assert len(new) == len(set(new))
-    assert {job_id for job_id, _ in enqueued} == set(new)
+    assert {job_id for job_id, _ in enqueued} <= set(created)
     # No placeholder rows remain.
-    assert set(Job.objects.values_list("pk", flat=True)) == set(new)
+    assert sorted(Job.objects.values_list("pk", flat=True)) == sorted(created)
     assert Event.objects.filter(kind="replaced").exists() and Event.objects.filter(kind="retried").exists()
 
 

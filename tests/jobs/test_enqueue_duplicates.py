@@ -1,0 +1,167 @@
+"""A request is not lost when an existing job with the same unique key takes its place."""
+
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.db import connection, transaction
+from django.db.models.functions import Now
+
+from django_pgqueue import consumer, task
+from django_pgqueue.compat import InvalidTask, task_enqueued
+from django_pgqueue.jobs.claim import claim
+from django_pgqueue.jobs.results import result_from_lease
+from django_pgqueue.maintenance.expire import expire
+from django_pgqueue.models import Job
+from django_pgqueue.testing import assert_enqueued, run_jobs
+from tests.support.tools import DatabaseThread, claim_one
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+MINUTE = timedelta(minutes=1)
+HOUR = timedelta(hours=1)
+Enqueue = Callable[[Any], Any]
+
+each_enqueue_method = pytest.mark.parametrize(
+    "enqueue",
+    [
+        pytest.param(lambda task: task.enqueue(1), id="enqueue"),
+        pytest.param(lambda task: async_to_sync(task.aenqueue)(1), id="aenqueue"),
+        pytest.param(lambda task: task.enqueue_many([1, 1])[0], id="enqueue_many"),
+    ],
+)
+
+
+@task(unique_key="{order_id}")
+def invoice(order_id: int) -> None: ...
+
+
+@task(unique_key="{order_id}", unique_until="start")
+def index(order_id: int) -> None: ...
+
+
+def get_states() -> list[str]:
+    return list(Job.objects.order_by("pk").values_list("state", flat=True))
+
+
+@each_enqueue_method
+@pytest.mark.parametrize("expires", [None, HOUR])
+def test_duplicate_gets_new_job_if_existing_job_starts_before_commit(
+    enqueue: Enqueue, expires: timedelta | None, request: pytest.FixtureRequest
+) -> None:
+    enqueue(index.using(expires=expires))
+    receiver = Mock(spec=lambda **kwargs: None)
+    task_enqueued.connect(receiver)
+    request.addfinalizer(lambda: task_enqueued.disconnect(receiver))
+    with transaction.atomic():
+        assert enqueue(index.using(expires=expires)).existing
+        DatabaseThread(claim_one).result()  # Fails if the duplicate has locked the job.
+    assert get_states() == ["running", "ready"]
+    announced = [int(call.kwargs["task_result"].id) for call in receiver.call_args_list]
+    assert announced == [Job.objects.ready().get().pk]
+
+
+def test_duplicate_gets_no_job_if_existing_job_still_waits_at_commit() -> None:
+    index.enqueue(1)
+    with transaction.atomic():
+        index.enqueue(1)
+    assert get_states() == ["ready"]
+
+
+def test_cancelled_duplicate_is_not_enqueued_again_after_commit() -> None:
+    index.enqueue(1)
+    with transaction.atomic():
+        index.enqueue(1).cancel()
+    assert get_states() == ["cancelled"]
+
+
+def test_duplicate_gets_no_job_if_job_that_is_unique_until_end_completes_before_commit() -> None:
+    invoice.using(expires=MINUTE).enqueue(1)
+    with transaction.atomic():
+        invoice.enqueue(1)
+        DatabaseThread(lambda: consumer.complete(claim_one())).result()
+    assert get_states() == ["done"]
+
+
+@pytest.mark.parametrize("earlier_jobs", [0, 1])
+def test_repeated_duplicates_in_one_transaction_add_one_job(earlier_jobs: int) -> None:
+    index.enqueue_many([1] * earlier_jobs)
+    with transaction.atomic():
+        for _ in range(5):
+            transaction.on_commit(lambda: claim(worker="A"))
+            index.enqueue(1)
+    assert get_states() == ["running"] * (earlier_jobs + 1)
+
+
+def test_savepoint_rollback_discards_only_its_own_duplicates() -> None:
+    index.enqueue_many([1, 2])
+    with transaction.atomic():
+        with transaction.atomic():
+            index.enqueue_many([1, 2])
+            transaction.set_rollback(True)
+        index.enqueue(1)
+        DatabaseThread(lambda: claim(worker="A", limit=2)).result()
+    assert Job.objects.ready().get().unique_key == "1"
+
+
+@each_enqueue_method
+@pytest.mark.parametrize(
+    ("first", "second"), [(MINUTE, HOUR), (HOUR, MINUTE), (MINUTE, None), (None, MINUTE)]
+)
+def test_job_keeps_the_later_expiry_time_of_two_requests(enqueue: Enqueue, first: Any, second: Any) -> None:
+    enqueue(invoice.using(expires=first))
+    assert enqueue(invoice.using(expires=second)).existing
+    job = Job.objects.get()
+    if None in (first, second):
+        assert job.expires_at is None
+    else:
+        assert job.expires_at >= job.enqueued_at + HOUR
+
+
+@pytest.mark.django_db
+def test_duplicate_extends_expiry_inside_test_transaction() -> None:
+    assert connection.in_atomic_block
+    invoice.using(expires=MINUTE).enqueue(1)
+    invoice.using(expires=HOUR).enqueue(1)
+    assert_enqueued(invoice.using(expires=MINUTE), 1)
+    run_jobs(at=2 * MINUTE)
+    assert get_states() == ["done"]
+
+
+def test_duplicate_extends_expiry_of_claimed_job_unless_it_is_locked() -> None:
+    invoice.using(expires=MINUTE).enqueue(1)
+    claim_one()
+    with transaction.atomic():
+        Job.objects.select_for_update().get()
+        assert DatabaseThread(lambda: invoice.enqueue(1)).result().existing
+    invoice.enqueue(1)
+    assert Job.objects.get().expires_at is None
+
+
+@each_enqueue_method
+def test_duplicate_gets_new_job_if_existing_job_expires_before_commit(enqueue: Enqueue) -> None:
+    invoice.using(expires=MINUTE).enqueue(1)
+    with transaction.atomic():
+        assert enqueue(invoice.using(expires=HOUR)).existing
+        DatabaseThread(lambda: (Job.objects.update(expires_at=Now()), expire())).result()
+    assert get_states() == ["cancelled", "ready"]
+
+
+def test_replace_implies_unique_until_start() -> None:
+    result = invoice.using(on_duplicate="replace").enqueue(1)
+    running_task = result_from_lease(claim_one(), task=invoice, status=result.status).task
+    assert not running_task.enqueue(1).existing
+    assert get_states() == ["running", "ready"]
+
+
+def test_replace_with_unique_until_end_is_rejected() -> None:
+    for declare in (
+        lambda: task(on_duplicate="replace", unique_until="end")(invoice.func),
+        lambda: invoice.using(on_duplicate="replace", unique_until="end"),
+        lambda: invoice.using(on_duplicate="replace").using(unique_until="end"),
+    ):
+        with pytest.raises(InvalidTask, match="cannot be combined with unique_until='end'"):
+            declare()
