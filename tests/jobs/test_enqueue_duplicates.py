@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -53,14 +52,17 @@ def test_duplicate_gets_new_job_if_existing_job_starts_before_commit(
     enqueue: Enqueue, expires: timedelta | None, request: pytest.FixtureRequest
 ) -> None:
     enqueue(index.using(expires=expires))
-    receiver = Mock(spec=lambda **kwargs: None)
+    announced = []
+
+    def receiver(task_result: Any, **kwargs: Any) -> None:
+        announced.append(int(task_result.id))
+
     task_enqueued.connect(receiver)
     request.addfinalizer(lambda: task_enqueued.disconnect(receiver))
     with transaction.atomic():
         assert enqueue(index.using(expires=expires)).existing
         DatabaseThread(claim_one).result()  # Fails if the duplicate has locked the job.
     assert get_states() == ["running", "ready"]
-    announced = [int(call.kwargs["task_result"].id) for call in receiver.call_args_list]
     assert announced == [Job.objects.ready().get().pk]
 
 
