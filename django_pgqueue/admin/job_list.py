@@ -33,7 +33,7 @@ MAX_ARGUMENT_CHARS = 60
 MAX_LINE_CHARS = 200
 # The tabs count the newest jobs, and older unfinished jobs up to a limit for each partial index.
 MAX_COUNTED_NEWEST_JOBS = 2_000
-MAX_COUNTED_OLDER_JOBS = 100
+MAX_COUNTED_OLDER_JOBS = 50
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
