@@ -46,10 +46,18 @@ def find_task(path: str) -> Task:
 
 
 def _import_task(path: str) -> Task:
-    candidate = import_allowed_path(path)
+    candidate = _unwrap_task(import_allowed_path(path))
     if not is_task(candidate):
         raise TypeError(f"{path} is a {type(candidate).__name__}, not a task; was @task removed?")
     return candidate
+
+
+def _unwrap_task(value: Any) -> Any:
+    """Return the task inside a wrapper whose class defines `native_task`. Return other values unchanged.
+
+    This lets a decorator give a task a different interface without changing the task's import path.
+    """
+    return value.native_task if hasattr(type(value), "native_task") else value
 
 
 def import_allowed_path(path: str) -> Any:
@@ -152,7 +160,7 @@ def find_imported_task(path: str) -> Task | None:
         module_name, _, name = (task_path or "").rpartition(".")
         module = sys.modules.get(module_name)
         if module is not None and not getattr(module.__spec__, "_initializing", False):
-            candidate = getattr(module, name, None)
+            candidate = _unwrap_task(getattr(module, name, None))
             if is_task(candidate):
                 return candidate
     return None

@@ -20,7 +20,7 @@ from django_pgqueue.admin.redaction import REDACTED
 from django_pgqueue.checks import _ISOLATION, _ROLE_TCP_TIMEOUTS, _ROLE_TIMEOUTS
 from django_pgqueue.models import Job
 from django_pgqueue.signals import completion_rejected, job_failed
-from django_pgqueue.testing import assert_enqueued, run_jobs
+from django_pgqueue.testing import assert_enqueued, assert_idempotent, run_jobs
 from django_pgqueue.views import MetricsView
 from testproject.shop.models import Receipt
 
@@ -93,7 +93,7 @@ def test_monitoring_examples_export_metrics_and_spans(open_page, rf, monkeypatch
         assert run_span.links[0].context.span_id == enqueue_span.context.span_id
 
 
-def test_managing_jobs_guide_examples_work(open_page, monkeypatch) -> None:
+def test_managing_jobs_guide_examples_work(open_page, order, monkeypatch) -> None:
     monkeypatch.setitem(admin.site._registry, Job, admin.site.get_model_admin(Job))  # Restored afterwards.
     create_job(pk=42, queue="emails", state="failed", finished_at="2026-01-01T00:00Z")
     with open_page("docs/howto/managing-jobs.md", create_thumbnail=Mock(), delete_thumbnails=Mock()) as page:
@@ -118,16 +118,19 @@ def test_managing_jobs_guide_examples_work(open_page, monkeypatch) -> None:
         assert redacted["kwargs"] == {"diagnosis": "***", "password": REDACTED, "name": "Ann"}
 
 
-def test_celery_migration_guide_examples_work(open_page, monkeypatch) -> None:
+def test_celery_migration_guide_examples_work(open_page, order, monkeypatch) -> None:
     celery = SimpleNamespace(shared_task=lambda **options: lambda function: function)
     monkeypatch.setitem(sys.modules, "celery", celery)
     with open_page("docs/howto/migrating-from-celery.md") as page:
         examples = page.run()
-        run_jobs(until_idle=True)
-        assert examples.results.last.return_value == 30
-        assert examples.invoice.wait(5).return_value == "de"
-        examples.send_receipt(42)
-        assert_enqueued(examples.email_receipt, 42)
+        assert len(run_jobs(until_idle=True).done) == 4
+        assert_idempotent(examples.create_receipt.native_task, order.pk)
+        result = examples.create_receipt.delay(order.pk)
+        run_jobs()
+        assert result.get(5) == Receipt.objects.get().pk
+        assert examples.create_receipt(order.pk) == Receipt.objects.latest("pk").pk
+        examples.forward_email_receipt(42)
+        assert_enqueued(examples.email_receipt.native_task, 42)
 
 
 def test_recipes_page_examples_work(open_page, rf, settings) -> None:

@@ -1,0 +1,1 @@
+"""Optional integrations. The rest of the package does not import them."""

@@ -1,0 +1,38 @@
+"""The native failure callback that calls a failed job's `link_error` signatures."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Any
+
+from ... import JobContext, task
+from ...compat import DEFAULT_TASK_BACKEND_ALIAS, task_backends
+from ...serialization import decode_payload
+from ...tasks.registry import find_task
+from .options import RETRY_ONLY_CRASHES
+from .request import Request
+from .result import format_task_id, rebuild_exception
+
+ERROR_CALLBACKS_HEADER = "celery_link_error"
+
+# Each callback uses the failed job's queue, but the declaration needs a name that QUEUES allows.
+_ANY_ALLOWED_QUEUE = min(task_backends[DEFAULT_TASK_BACKEND_ALIAS].queues, default="default")
+
+
+@task(takes_context=True, backoff=RETRY_ONLY_CRASHES, queue_name=_ANY_ALLOWED_QUEUE)
+def run_error_callbacks(context: JobContext, failed_job_id: int | str) -> None:
+    """Call each `link_error` signature in this job's headers, even if an earlier signature raises."""
+    job: Any = context.task_result.task.get_backend().get_result(str(failed_job_id))
+    request = Request(
+        id=format_task_id(job.id, job.headers), task=job.task.module_path, args=job.args, kwargs=job.kwargs
+    )
+    error = job.errors[-1]
+    calls, _kwargs = decode_payload(context.headers[ERROR_CALLBACKS_HEADER])
+    with ExitStack() as stack:
+        for path, args, kwargs, options, immutable in reversed(calls):
+            celery_task = vars(find_task(path).func)["celery_task"]
+            callback = celery_task.signature(args, kwargs, options, immutable=immutable)
+            if celery_task.takes_error_details:
+                stack.callback(callback, request, rebuild_exception(error), error.traceback)
+            else:
+                stack.callback(callback.delay, request.id)

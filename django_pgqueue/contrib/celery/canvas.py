@@ -1,0 +1,332 @@
+"""Celery's signatures, chains, groups and chords, and the code that enqueues them as native workflows.
+
+A workflow is flattened to a list of stages, each of which is one signature or one group.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterable, Mapping, Sequence
+from copy import copy
+from typing import TYPE_CHECKING, Any, Self
+
+import django_pgqueue
+
+from ...serialization import encode_payload
+from .blocking import allow_in_coroutine
+from .config import celery_settings
+from .options import (
+    CALL_OPTIONS,
+    reject_unsupported_options,
+    to_list,
+    translate_start_and_expiry,
+    translate_time_limits,
+)
+from .request import INPUT_HEADER
+from .result import ID_PREFIX_HEADER, AsyncResult, GroupResult, format_task_id
+
+if TYPE_CHECKING:
+    from ... import PgTask
+    from ...tasks.workflows import Step
+    from .task import Task
+
+
+class Canvas:
+    """The methods that a signature, a chain, a group and a chord have in common."""
+
+    options: dict[str, Any]
+
+    def __or__(self, other: Canvas) -> chain:
+        return chain(self, other)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return self.apply_async(args, kwargs)
+
+    def set(self, **options: Any) -> Self:
+        """Store options for `apply_async()`, and return this object."""
+        self.options.update(options)
+        return self
+
+    def on_error(self, callback: Signature) -> Self:
+        """Add a signature to call if a task fails permanently, and return this object."""
+        self.options = _merge_options(self.options, {"link_error": callback})
+        return self
+
+    def link_error(self, callback: Signature) -> Signature:
+        """Add a signature to call if a task fails permanently, and return that signature."""
+        self.on_error(callback)
+        return callback
+
+    def delay(self, *args: Any, **kwargs: Any) -> Any:
+        """Call `apply_async()` with these task arguments and no options."""
+        return self.apply_async(args, kwargs)
+
+    def apply_async(
+        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> Any:
+        """Enqueue all tasks atomically.
+
+        Args:
+            args: Positional arguments to put before those of the first step.
+            kwargs: Additional keyword arguments for the first step.
+            **options: The options of `Task.apply_async()`.
+
+        Returns:
+            The last step's `AsyncResult`, or a `GroupResult` if the last step is a group.
+
+        Raises:
+            TypeError: If an option is unsupported, or a task does not accept its arguments.
+        """
+        if celery_settings.task_always_eager:
+            return self.apply(args, kwargs, **options)
+        return enqueue_stages(self.clone(args, kwargs, **options).get_stages())
+
+    def apply(
+        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> Any:
+        """Run the tasks now, without jobs. See `apply_async()` for the arguments and the return value."""
+        previous: Any = None
+        for stage in self.clone(args, kwargs, **options).get_stages():
+            inputs = () if previous is None else (previous.get(),)
+            results = [signature.apply(inputs) for signature in stage.tasks]
+            previous = _build_stage_result(stage, results, previous)
+        return previous
+
+    def clone(
+        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> Canvas:
+        """Return a copy with additional arguments and options, as described in `apply_async()`."""
+        raise NotImplementedError
+
+    def get_stages(self) -> list[Signature | group]:
+        """Return the signatures and groups that run one after another, with all options on the signatures."""
+        raise NotImplementedError
+
+
+class Signature(Canvas):
+    """A task with arguments and options, created by the task's `s()`, `si()` or `signature()` method."""
+
+    def __init__(
+        self,
+        task: Task,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        options: Mapping[str, Any] | None = None,
+        *,
+        immutable: bool = False,
+        **extra_options: Any,
+    ) -> None:
+        self.type, self.task = task, task.name
+        self.args, self.kwargs = tuple(args or ()), dict(kwargs or {})
+        self.options = {**(options or {}), **extra_options}
+        self.immutable = immutable
+
+    def __eq__(self, other: object) -> bool:
+        return vars(self) == vars(other) if isinstance(other, Signature) else NotImplemented
+
+    def __repr__(self) -> str:
+        return f"<Signature of {self.task}>"
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        call = self.clone(args, kwargs)
+        return self.type(*call.args, **call.kwargs)
+
+    @property
+    def tasks(self) -> list[Signature]:
+        """A list that contains only this signature, so that it can be handled like a group."""
+        return [self]
+
+    def set(self, immutable: bool | None = None, **options: Any) -> Self:
+        self.immutable = self.immutable if immutable is None else immutable
+        return super().set(**options)
+
+    def apply_async(
+        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> Any:
+        call = self.clone(args, kwargs, **options)
+        return self.type.apply_async(call.args, call.kwargs, **call.options)
+
+    def apply(
+        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> Any:
+        call = self.clone(args, kwargs, **options)
+        return self.type.apply(call.args, call.kwargs, **call.options)
+
+    def clone(
+        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> Signature:
+        call = copy(self)
+        call.options = _merge_options(self.options, options)
+        if not self.immutable:
+            call.args, call.kwargs = (*(args or ()), *self.args), {**self.kwargs, **(kwargs or {})}
+        return call
+
+    def get_stages(self) -> list[Signature | group]:
+        return [self]
+
+
+class group(Canvas):
+    """Tasks that can run concurrently. The next step of a chain receives a list of their results.
+
+    Args:
+        *tasks: The signatures, as separate arguments or as one iterable.
+        **options: The options of `Task.apply_async()`, for every task.
+
+    Raises:
+        TypeError: If a member is not a signature. A group cannot contain chains or other groups.
+    """
+
+    def __init__(self, *tasks: Signature | Iterable[Signature], **options: Any) -> None:
+        self.tasks: list[Signature] = to_list(tasks[0] if len(tasks) == 1 else tasks)
+        self.options = options
+        for member in self.tasks:
+            if not isinstance(member, Signature):
+                raise TypeError(
+                    f"Expected a signature, such as task.s(1), not a {type(member).__name__}. Workflows cannot be "
+                    "nested. Start the inner workflow from a task instead."
+                )
+
+    def clone(
+        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> group:
+        return group(task.clone(args, kwargs, **_merge_options(self.options, options)) for task in self.tasks)
+
+    def get_stages(self) -> list[Signature | group]:
+        return [self.clone()]
+
+
+class chain(Canvas):
+    """Steps that run one after another. Each receives the previous result, unless it was created by `si()`.
+
+    Args:
+        *tasks: The signatures, groups or chains, as separate arguments or as one iterable.
+        **options: The options of `Task.apply_async()`. `link_error` applies to every step, and the others to
+            the first step.
+    """
+
+    def __init__(self, *tasks: Canvas | Iterable[Canvas], **options: Any) -> None:
+        self.tasks: list[Canvas] = to_list(tasks[0] if len(tasks) == 1 else tasks)
+        self.options = options
+
+    def clone(
+        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> chain:
+        options = _merge_options(self.options, options)
+        return chain(
+            task.clone(link_error=options.get("link_error")) if index else task.clone(args, kwargs, **options)
+            for index, task in enumerate(self.tasks)
+        )
+
+    def get_stages(self) -> list[Signature | group]:
+        return [stage for task in self.clone().tasks for stage in task.get_stages()]
+
+
+class chord(Canvas):
+    """A group, followed by a task that receives the list of the group's results.
+
+    Args:
+        header: A group, or an iterable of signatures.
+        body: The final signature. You can instead pass it when enqueueing, as in `chord(header)(body)`.
+        **options: The options of `Task.apply_async()`, for the group. `link_error` also applies to the body.
+    """
+
+    def __init__(
+        self, header: group | Iterable[Signature], body: Canvas | None = None, **options: Any
+    ) -> None:
+        self.header = header if isinstance(header, group) else group(header)
+        self.body, self.options = body, options
+
+    def __call__(self, body: Canvas | None = None, **options: Any) -> Any:
+        return chord(self.header, body or self.body, **self.options).apply_async(**options)
+
+    def clone(
+        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> chain:
+        if self.body is None:
+            raise TypeError("The chord has no body. Use chord(header, body) or chord(header)(body).")
+        header = self.header.clone(link_error=self.body.options.get("link_error"))
+        return chain(header, self.body, **self.options).clone(args, kwargs, **options)
+
+    def get_stages(self) -> list[Signature | group]:
+        return self.clone().get_stages()
+
+
+def _merge_options(options: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Combine two sets of call options, keeping the `link_error` callbacks of both."""
+    merged = {**options, **overrides}
+    if "link_error" in merged:
+        merged["link_error"] = to_list(options.get("link_error")) + to_list(overrides.get("link_error"))
+    return merged
+
+
+@allow_in_coroutine
+def enqueue_stages(stages: Sequence[Signature | group]) -> Any:
+    """Create the jobs of signatures and groups that run one after another. Return the last stage's result."""
+    headers = {ID_PREFIX_HEADER: secrets.token_hex(8)}
+    steps_by_stage = [
+        [_build_native_step(signature, previous, headers) for signature in stage.tasks]
+        for previous, stage in zip([None, *stages], stages, strict=False)
+    ]
+    steps = [step for stage_steps in steps_by_stage for step in stage_steps]
+    if len(steps) == 1:  # With a unique key, this can return an existing job that has another ID prefix.
+        job: Any = steps[0].task.enqueue(*steps[0].args, **steps[0].kwargs)
+        task_ids = [format_task_id(job.id, job.headers)]
+    else:
+        job_ids = (
+            django_pgqueue.chain(*map(django_pgqueue.group, steps_by_stage)).enqueue().ids if steps else ()
+        )
+        task_ids = [format_task_id(job_id, headers) for job_id in job_ids]
+    results = map(AsyncResult, task_ids)
+    result = None
+    for stage in stages:
+        result = _build_stage_result(stage, [next(results) for _ in stage.tasks], result)
+    return result
+
+
+def _build_stage_result(
+    stage: Signature | group, results: list[AsyncResult], parent: AsyncResult | GroupResult | None
+) -> AsyncResult | GroupResult:
+    for result in results:
+        result.parent = parent
+    return GroupResult(results, parent) if isinstance(stage, group) else results[0]
+
+
+def _build_native_step(
+    signature: Signature, previous: Signature | group | None, headers: Mapping[str, Any]
+) -> Step:
+    """Translate a signature to a native task and arguments. `previous` is the stage that it waits for."""
+    task, args = signature.type, signature.args
+    options = {name: value for name, value in signature.options.items() if value is not None}
+    reject_unsupported_options(f"A workflow step of {task.name}", options, CALL_OPTIONS - {"link"})
+    headers = {**options.get("headers", {}), **headers}
+    if previous is not None and not signature.immutable:
+        args = (None, *args)
+        headers[INPUT_HEADER] = "results" if isinstance(previous, group) else "result"
+    overrides = translate_start_and_expiry({"expires": task.expires, **options})
+    if options.keys() & {"soft_time_limit", "time_limit"}:
+        overrides |= translate_time_limits(*task.get_time_limits(options))
+    queue = options.get("queue") or task.native_task.queue_name
+    if callbacks := group(to_list(options.get("link_error"))).tasks:
+        overrides["on_failure"] = _build_error_callback_task(callbacks, queue)
+    return task.native_task.using(
+        queue_name=queue, priority=options.get("priority"), headers=headers, **overrides
+    ).s(*args, **signature.kwargs)
+
+
+def _build_error_callback_task(callbacks: list[Signature], queue: str) -> PgTask[..., Any]:
+    """Return a native `on_failure` task whose headers contain the `link_error` signatures."""
+    from .callbacks import ERROR_CALLBACKS_HEADER, run_error_callbacks  # Declaring a task needs the settings.
+
+    calls = [
+        [
+            callback.type.native_task.module_path,
+            callback.args,
+            callback.kwargs,
+            callback.options,
+            callback.immutable,
+        ]
+        for callback in callbacks
+    ]
+    return run_error_callbacks.using(
+        queue_name=queue, headers={ERROR_CALLBACKS_HEADER: encode_payload(calls, {}, extended_types=True)}
+    )

@@ -1,0 +1,88 @@
+"""The Celery settings that the adapter reads. All `Celery` objects in a process share them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from fnmatch import fnmatchcase
+from pkgutil import resolve_name
+from typing import Any
+
+from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
+
+_OLD_SETTING_NAMES = {
+    "beat_schedule": "CELERYBEAT_SCHEDULE",
+    "task_always_eager": "CELERY_ALWAYS_EAGER",
+    "task_default_queue": "CELERY_DEFAULT_QUEUE",
+    "task_eager_propagates": "CELERY_EAGER_PROPAGATES_EXCEPTIONS",
+    "task_routes": "CELERY_ROUTES",
+    "task_soft_time_limit": "CELERYD_TASK_SOFT_TIME_LIMIT",
+    "task_time_limit": "CELERYD_TASK_TIME_LIMIT",
+}
+
+
+class CelerySettings:
+    """The object at `app.conf`, with an attribute for each lowercase Celery setting. Unset values are None.
+
+    Values that were not assigned are read from the settings source on every access, so that
+    `override_settings()` applies.
+    """
+
+    def __init__(self) -> None:
+        self.set_source("django.conf:settings", "CELERY")
+
+    def set_source(self, source: object, namespace: str | None) -> None:
+        """Read settings from an object, a mapping or an import path, with `namespace` as the names' prefix."""
+        self._source, self._namespace = source, namespace
+
+    def update(self, *args: Any, **values: Any) -> None:
+        """Assign settings, with the same arguments as `dict.update()`."""
+        vars(self).update(*args, **values)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        source = resolve_name(self._source) if isinstance(self._source, str) else self._source
+        for key in (
+            f"{self._namespace}_{name}".upper() if self._namespace else name,
+            _OLD_SETTING_NAMES.get(name, name),
+        ):
+            value = source.get(key) if isinstance(source, Mapping) else getattr(source, key, None)
+            if (value := vars(self).get(key, value)) is not None:
+                return value
+        return None
+
+
+celery_settings = CelerySettings()
+
+
+def get_routed_queue(task_name: str) -> str | None:
+    """Return the queue that `task_routes` or `task_default_queue` selects for a task, if any."""
+    setting = celery_settings.task_routes or ()
+    for router in setting if isinstance(setting, list | tuple) else [setting]:
+        if not isinstance(router, Mapping | list | tuple):
+            raise ImproperlyConfigured(
+                f"task_routes must map task names to queues, but contains {router!r}. "
+                "Replace the router with a dict, or set queue= on the tasks."
+            )
+        routes = dict(router)
+        for pattern in sorted(routes, key=lambda pattern: pattern != task_name):  # An exact name wins.
+            if fnmatchcase(task_name, pattern) if isinstance(pattern, str) else pattern.match(task_name):
+                route = routes[pattern]
+                if queue := route if isinstance(route, str) else route.get("queue"):
+                    return str(queue)
+    return celery_settings.task_default_queue or None
+
+
+@checks.register
+def check_beat_schedule(**kwargs: Any) -> list[checks.CheckMessage]:
+    """Warn about periodic tasks that would stop running when Celery beat is turned off."""
+    if not celery_settings.beat_schedule:
+        return []
+    return [
+        checks.Warning(
+            f"Workers do not run the entries in Celery's beat_schedule: {', '.join(celery_settings.beat_schedule)}.",
+            hint="Move the entries to SCHEDULES in the OPTIONS of the TASKS setting.",
+            id="django_pgqueue.W030",
+        )
+    ]

@@ -1,0 +1,89 @@
+"""`Request`, which describes the current call of a task, and its construction from a running job."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+from .exceptions import Retry
+from .result import ID_PREFIX_HEADER, format_task_id
+
+if TYPE_CHECKING:
+    from ... import JobContext
+
+# Marks a job whose first argument is a placeholder for the previous step's "result", or a group's "results".
+INPUT_HEADER = "celery_input"
+
+_CRASH_EXCEPTIONS = ("django_pgqueue.exceptions.JobCrashed", "django_pgqueue.exceptions.LeaseLost")
+
+
+class Request(SimpleNamespace):
+    """The current call of a task, available as `self.request`. Custom headers are also attributes.
+
+    Attributes:
+        id: The task ID, or None in a direct call.
+        retries: The number of earlier retries. Attempts that ended in a worker crash are not counted.
+        context: The `JobContext`. Outside a job, its `complete()` is an ordinary transaction.
+        called_directly: Whether the task was called as a function, instead of by a worker or `apply()`.
+        is_eager: Whether the task was called by `apply()`.
+    """
+
+    id: str | None = None
+    task: str | None = None
+    args: Sequence[Any] = ()
+    kwargs: Any = None
+    retries = 0
+    headers: dict[str, Any] | None = None
+    delivery_info: dict[str, Any] | None = None
+    hostname: str | None = None
+    context: Any = None
+    called_directly = True
+    is_eager = False
+    # The remaining attributes are private to the adapter.
+    has_started = False
+    is_last_attempt = False
+    pending_retry: Retry | None = None
+
+    def __getattr__(self, name: str) -> Any:
+        if self.headers and name in self.headers:
+            return self.headers[name]
+        raise AttributeError(f"The request has no attribute or header {name!r}.")
+
+    def __repr__(self) -> str:
+        """Identify the call without exposing its arguments."""
+        return f"<Request {self.id}: {self.task}>"
+
+    def get(self, name: str, default: Any = None) -> Any:
+        """Return an attribute or a header, or `default` if neither exists."""
+        return getattr(self, name, default)
+
+
+def count_crashes(context: JobContext) -> int:
+    """Return how many of a job's earlier attempts ended because their process died or lost its lease."""
+    if context.attempt == 1:
+        return 0
+    errors = context.task_result.task.get_backend().get_result(str(context.job_id)).errors
+    # An operator's retry resets the attempt number but keeps the older errors.
+    return sum(error.exception_class_path in _CRASH_EXCEPTIONS for error in errors[1 - context.attempt :])
+
+
+def build_job_request(context: JobContext, args: Sequence[Any], **attributes: Any) -> Request:
+    """Create the request for a running job. In a chain, load the previous result as the first argument."""
+    headers = dict(context.headers)
+    task_id = format_task_id(context.job_id, headers)
+    headers.pop(ID_PREFIX_HEADER, None)
+    if input_kind := headers.pop(INPUT_HEADER, None):
+        args = (context.results if input_kind == "results" else context.results[0], *args[1:])
+    task = context.task_result.task
+    return Request(
+        id=task_id,
+        args=list(args),
+        headers=headers or None,
+        delivery_info={"routing_key": task.queue_name, "priority": task.priority},
+        hostname=socket.gethostname(),
+        context=context,
+        called_directly=False,
+        **attributes,
+    )

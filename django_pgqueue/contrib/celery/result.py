@@ -1,0 +1,253 @@
+"""Celery's result classes, and the conversion between job IDs and Celery's UUID task IDs.
+
+A task ID is a random UUID whose last 62 bits are replaced by the job ID. The job's headers store the random half.
+The ID therefore fits a `UUIDField`, is found by primary key, and cannot be guessed from another job's ID.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, NamedTuple
+from uuid import UUID
+
+from ...compat import (
+    DEFAULT_TASK_BACKEND_ALIAS,
+    TaskError,
+    TaskResultDoesNotExist,
+    TaskResultStatus,
+    task_backends,
+)
+from ...constants import State
+from .blocking import allow_in_coroutine
+from .exceptions import ChordError, TaskRevokedError
+
+if TYPE_CHECKING:
+    from ... import JobResult
+
+ID_PREFIX_HEADER = "celery_id_prefix"
+
+
+def format_task_id(job_id: int | str, headers: Mapping[str, Any]) -> str:
+    """Return a job's UUID. It starts with zeros unless the adapter enqueued the job."""
+    prefix = headers.get(ID_PREFIX_HEADER)
+    return str(UUID(f"{prefix}{int(job_id):016x}", version=4) if prefix else UUID(int=int(job_id)))
+
+
+def rebuild_exception(error: TaskError) -> BaseException:
+    """Create an exception with the class and message of a recorded failure. Other attributes are not stored."""
+    _stack, found, rest = error.traceback.rpartition(
+        f"\n{error.exception_class_path.removeprefix('builtins.')}"
+    )
+    message = rest.removeprefix(": ").removesuffix("\n") if found else error.traceback
+    try:
+        exception_class = error.exception_class
+    except (ImportError, ValueError):
+        return Exception(f"{error.exception_class_path}: {message}")
+    try:
+        return exception_class(message)
+    except Exception:  # The constructor needs arguments that were not stored.
+        return Exception(f"{error.exception_class_path}: {message}")
+
+
+class TaskOutcome(NamedTuple):
+    """A task's Celery state, with its return value or its exception and traceback."""
+
+    state: str
+    value: Any = None
+    traceback: str | None = None
+
+
+class AsyncResult:
+    """A reference to a job. Every property reads the job's current state from the database.
+
+    Args:
+        id: The task ID, as a string or a `UUID`. An unknown ID has the state `"PENDING"`.
+        app: Ignored.
+        parent: The result of the previous step in a chain.
+    """
+
+    def __init__(
+        self, id: str | UUID | None, *, app: object = None, parent: AsyncResult | GroupResult | None = None
+    ) -> None:
+        self.id = self.task_id = str(id)
+        self.parent = parent
+
+    def __str__(self) -> str:
+        return self.id
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__}: {self.id}>"
+
+    def __eq__(self, other: object) -> bool:
+        return self.id == str(other) if isinstance(other, AsyncResult | str) else NotImplemented
+
+    def __hash__(self) -> int:
+        return hash(self.id)
+
+    @property
+    @allow_in_coroutine
+    def native_result(self) -> JobResult[Any] | None:
+        """The job's `JobResult`, whose `id` appears in the admin and logs. None if the job does not exist."""
+        try:
+            task_id = UUID(self.id)
+            job: Any = task_backends[DEFAULT_TASK_BACKEND_ALIAS].get_result(str(task_id.int % 2**62))
+        except (ValueError, TaskResultDoesNotExist):
+            return None
+        return job if format_task_id(job.id, job.headers) == str(task_id) else None
+
+    @property
+    def state(self) -> str:
+        """`"PENDING"`, `"STARTED"`, `"RETRY"`, `"SUCCESS"`, `"FAILURE"` or `"REVOKED"`."""
+        return self._load_outcome().state
+
+    @property
+    def result(self) -> Any:
+        """The task's return value, or its exception if it failed. None if there is neither yet."""
+        return self._load_outcome().value
+
+    status = state
+    info = result
+
+    @property
+    def traceback(self) -> str | None:
+        """The formatted traceback if the task failed, otherwise None."""
+        return self._load_outcome().traceback
+
+    def ready(self) -> bool:
+        """Return whether the task succeeded, failed permanently or was revoked."""
+        return self.state in ("SUCCESS", "FAILURE", "REVOKED")
+
+    def successful(self) -> bool:
+        """Return whether the task succeeded."""
+        return self.state == "SUCCESS"
+
+    def failed(self) -> bool:
+        """Return whether the task failed permanently."""
+        return self.state == "FAILURE"
+
+    @allow_in_coroutine
+    def get(self, timeout: float | None = None, propagate: bool = True, **options: Any) -> Any:
+        """Wait for the task to finish.
+
+        Args:
+            timeout: The maximum time to wait, in seconds. By default, wait indefinitely.
+            propagate: Whether to raise the task's exception instead of returning it.
+            **options: Celery's polling options, which are ignored.
+
+        Returns:
+            The task's return value.
+
+        Raises:
+            TimeoutError: If the task has not finished within `timeout`.
+            TaskRevokedError: If the task was revoked or expired.
+            TaskResultDoesNotExist: If the ID is unknown or the job was pruned.
+        """
+        self._wait(timeout)
+        outcome = self._load_outcome()
+        if propagate and outcome.state in ("FAILURE", "REVOKED"):
+            raise outcome.value
+        return outcome.value
+
+    @allow_in_coroutine
+    def revoke(self, *, terminate: bool = False, **options: Any) -> None:
+        """Cancel the job. Do nothing if the job has finished or does not exist.
+
+        Args:
+            terminate: Whether to interrupt the job if it is running.
+            **options: Celery's options, such as `signal`, which are ignored.
+        """
+        if job := self.native_result:
+            job.cancel(force=terminate)
+
+    def _wait(self, timeout: float | None) -> None:
+        if (job := self.native_result) is None:
+            raise TaskResultDoesNotExist(f"No job has the task ID {self.id!r}. The job may have been pruned.")
+        job.wait(timeout)
+
+    @allow_in_coroutine
+    def _load_outcome(self) -> TaskOutcome:
+        job = self.native_result
+        if job is None or (job.status == TaskResultStatus.READY and not job.errors):
+            return TaskOutcome("PENDING")
+        if job.status == TaskResultStatus.RUNNING:
+            return TaskOutcome("STARTED")
+        if job.status == TaskResultStatus.SUCCESSFUL:
+            return TaskOutcome("SUCCESS", job.return_value)
+        error = rebuild_exception(job.errors[-1]) if job.errors else None
+        if isinstance(error, ChordError):
+            if isinstance(self.parent, AsyncResult) and self.parent.ready():
+                return self.parent._load_outcome()
+        elif error is None or _is_cancelled(job):
+            return TaskOutcome("REVOKED", TaskRevokedError(int(job.id)))
+        return TaskOutcome("FAILURE" if job.is_finished else "RETRY", error, job.errors[-1].traceback)
+
+
+def _is_cancelled(job: JobResult[Any]) -> bool:
+    """Query whether a job was cancelled. A `JobResult` reports both cancelled and failed jobs as FAILED."""
+    from ...models import Job  # Settings files import this module, before models can be loaded.
+
+    backend: Any = job.task.get_backend()
+    return bool(
+        backend.has_workers
+        and Job.objects.using(backend.database).filter(pk=job.id, state=State.CANCELLED).exists()
+    )
+
+
+class EagerResult(AsyncResult):
+    """The result of a task that ran in the calling process, without a job."""
+
+    def __init__(self, id: str | None, ret_value: Any, state: str, traceback: str | None = None) -> None:
+        super().__init__(id)
+        self._outcome = TaskOutcome(state, ret_value, traceback)
+
+    @property
+    def native_result(self) -> None:
+        """Always None, because the task has no job."""
+
+    def _wait(self, timeout: float | None) -> None:
+        pass
+
+    def _load_outcome(self) -> TaskOutcome:
+        return self._outcome
+
+
+@dataclass
+class GroupResult:
+    """The results of a group's tasks, in order. A group has no ID of its own."""
+
+    results: list[AsyncResult]
+    parent: AsyncResult | GroupResult | None = None
+
+    def __iter__(self) -> Iterator[AsyncResult]:
+        return iter(self.results)
+
+    def __len__(self) -> int:
+        return len(self.results)
+
+    def ready(self) -> bool:
+        """Return whether every task has finished."""
+        return all(result.ready() for result in self)
+
+    def successful(self) -> bool:
+        """Return whether every task succeeded."""
+        return all(result.successful() for result in self)
+
+    def failed(self) -> bool:
+        """Return whether any task failed permanently."""
+        return any(result.failed() for result in self)
+
+    def get(self, timeout: float | None = None, propagate: bool = True, **options: Any) -> list[Any]:
+        """Wait up to `timeout` seconds in total, and return each task's value. See `AsyncResult.get()`."""
+        start = time.monotonic()
+        return [
+            result.get(timeout and max(start + timeout - time.monotonic(), 0), propagate) for result in self
+        ]
+
+    join = get
+
+    def revoke(self, **options: Any) -> None:
+        """Cancel every task. See `AsyncResult.revoke()`."""
+        for result in self:
+            result.revoke(**options)

@@ -1,0 +1,479 @@
+"""`Task`, the base class of Celery-style tasks, which implements calling, retries and hook methods.
+
+Each `Task` wraps a native task with the same import path, which workers find through `native_task`. A worker's
+threads share the `Task` instance, so the state of a call is kept in a `Request` in a context variable.
+"""
+
+from __future__ import annotations
+
+import inspect
+import random
+import traceback
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from contextvars import ContextVar
+from datetime import datetime, timedelta
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any
+from uuid import uuid4
+
+from django.db import transaction
+from django.utils.functional import SimpleLazyObject
+
+import django_pgqueue
+
+from ...compat import DEFAULT_TASK_BACKEND_ALIAS, DEFAULT_TASK_QUEUE_NAME, get_signature, task_backends
+from ...constants import MAX_ATTEMPTS
+from ...exceptions import INTERRUPTIONS, DoNotRetry, JobCancelled, LeaseLost, Snooze
+from ...log import log_extra, logger
+from ...serialization import decode_payload, encode_payload
+from .blocking import allow_in_coroutine
+from .canvas import Signature, enqueue_stages, group
+from .config import celery_settings, get_routed_queue
+from .exceptions import MaxRetriesExceededError, Retry
+from .options import (
+    CALL_OPTIONS,
+    RETRY_ONLY_CRASHES,
+    reject_unsupported_options,
+    to_list,
+    to_timedelta,
+    translate_time_limits,
+)
+from .request import Request, build_job_request, count_crashes
+from .result import AsyncResult, EagerResult
+
+if TYPE_CHECKING:
+    from ... import JobContext, PgTask
+
+# The worker handles these exceptions. They trigger neither `autoretry_for` nor a hook method.
+_WORKER_EXCEPTIONS = (JobCancelled, LeaseLost, Snooze, django_pgqueue.Retry)
+
+# The calls in progress in the current thread, innermost last.
+_requests: ContextVar[tuple[tuple[Task, Request], ...]] = ContextVar("celery_requests", default=())
+
+
+class ExceptionInfo:
+    """The `einfo` argument of hook methods, with the `exception`, its `type` and its formatted `traceback`."""
+
+    def __init__(self, exception: BaseException) -> None:
+        self.exception, self.type, self.tb = exception, type(exception), exception.__traceback__
+        self.exc_info = (self.type, exception, self.tb)
+        self.traceback = "".join(traceback.format_exception(exception))
+
+    def __str__(self) -> str:
+        return self.traceback
+
+
+class Task:
+    """A task with Celery's interface. Create one with `shared_task()`.
+
+    To override the hook methods or the default options, pass a subclass as the decorator's `base` argument.
+    """
+
+    name: str
+    app: Any
+    run: Callable[..., Any]
+    __wrapped__: Callable[..., Any]
+
+    bind = False
+    typing = True
+    queue: str | None = None
+    priority: int | None = None
+    expires: float | timedelta | datetime | None = None
+    time_limit: float | None = None
+    soft_time_limit: float | None = None
+    max_retries: int | None = 3
+    default_retry_delay: float = 180
+    autoretry_for: Sequence[type[BaseException]] = ()
+    dont_autoretry_for: Sequence[type[BaseException]] = ()
+    retry_kwargs: Mapping[str, Any] = {}
+    retry_backoff: float = False
+    retry_backoff_max: float = 600
+    retry_jitter = True
+    throws: Sequence[type[BaseException]] = ()
+    native_options: Mapping[str, Any] = {}
+
+    def __repr__(self) -> str:
+        return f"<Task {self.name}>"
+
+    def __reduce__(self) -> str:
+        """Pickle and copy the task by reference, like a function."""
+        return self.__wrapped__.__qualname__
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Call the task's function. Workers also use this method, so a subclass can wrap every call."""
+        request = self.request
+        if not (request.called_directly or request.has_started):
+            request.has_started = True
+            return self.run(*args, **kwargs)
+        self.push_request(args=args, kwargs=kwargs, context=self._create_direct_context(args, kwargs))
+        try:
+            return self.run(*args, **kwargs)
+        finally:
+            self.pop_request()
+
+    @property
+    def request(self) -> Request:
+        """The task's current call in this thread, or an empty request if the task is not running."""
+        return next(
+            (request for task, request in reversed(_requests.get()) if task is self), self._idle_request
+        )
+
+    @cached_property
+    def _idle_request(self) -> Request:
+        return Request()
+
+    def push_request(self, **attributes: Any) -> None:
+        """Replace `request` with a request that has these attributes, until `pop_request()` is called."""
+        _requests.set((*_requests.get(), (self, Request(**attributes))))
+
+    def pop_request(self) -> None:
+        """Undo the latest `push_request()` call."""
+        _requests.set(_requests.get()[:-1])
+
+    def delay(self, /, *args: Any, **kwargs: Any) -> AsyncResult:
+        """Call `apply_async()` with these task arguments and no options."""
+        return self.apply_async(args, kwargs)
+
+    @allow_in_coroutine
+    def delay_on_commit(self, /, *args: Any, **kwargs: Any) -> None:
+        """Call `delay()` after the default database's transaction commits."""
+        transaction.on_commit(partial(self.delay, *args, **kwargs))
+
+    @allow_in_coroutine
+    def apply_async_on_commit(self, *args: Any, **options: Any) -> None:
+        """Call `apply_async()` after the default database's transaction commits."""
+        transaction.on_commit(partial(self.apply_async, *args, **options))
+
+    def apply_async(
+        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> AsyncResult:
+        """Enqueue a job in the current transaction. With `task_always_eager`, run the task now instead.
+
+        Args:
+            args: The task's positional arguments.
+            kwargs: The task's keyword arguments.
+            **options: Any of `queue`, `priority`, `headers`, `link`, `link_error`, `eta`, `countdown`,
+                `expires`, `time_limit` and `soft_time_limit`. Durations are in seconds.
+
+        Returns:
+            The job's result.
+
+        Raises:
+            TypeError: If an option is unsupported, or the function does not accept the arguments.
+            InvalidPayload: If an argument cannot be stored as JSON.
+        """
+        reject_unsupported_options(f"{self.name}.apply_async()", options, CALL_OPTIONS)
+        args, kwargs = tuple(args or ()), kwargs or {}
+        if self.typing:
+            try:
+                self._function_signature.bind(*args, **kwargs)
+            except TypeError as error:
+                raise TypeError(f"{self.name}() {error}") from None
+        if celery_settings.task_always_eager:
+            return self.apply(*decode_payload(encode_payload(args, kwargs, extended_types=True)), **options)
+        success_callbacks = group(to_list(options.pop("link", None)))
+        result: AsyncResult = enqueue_stages(
+            [Signature(self, args, kwargs, options), success_callbacks]
+        ).parent
+        return result
+
+    def apply(
+        self,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        *,
+        throw: bool | None = None,
+        task_id: str | None = None,
+        retries: int = 0,
+        **options: Any,
+    ) -> EagerResult:
+        """Run the task now, with its hook methods and retries, but without a job, delays or time limits.
+
+        Args:
+            args: The task's positional arguments.
+            kwargs: The task's keyword arguments.
+            throw: Whether to raise the task's exception, including `Retry`, instead of handling it. Defaults
+                to the `task_eager_propagates` setting.
+            task_id: The value of `request.id`. Defaults to a random UUID.
+            retries: The initial value of `request.retries`.
+            **options: The options of `apply_async()`. Only `headers`, `link` and `link_error` have an effect.
+
+        Returns:
+            The result of the last attempt.
+        """
+        throw = bool(celery_settings.task_eager_propagates) if throw is None else throw
+        task_id, args, kwargs = task_id or str(uuid4()), args or (), dict(kwargs or {})
+        while True:
+            request = Request(
+                id=task_id,
+                task=self.name,
+                args=args,
+                kwargs=kwargs,
+                retries=retries,
+                headers=options.get("headers"),
+                delivery_info={"is_eager": True},
+                context=self._create_direct_context(args, kwargs),
+                called_directly=False,
+                is_eager=True,
+            )
+            try:
+                value = self._run_attempt(request, call_error_hooks=not throw)
+            except Exception as error:
+                if throw or isinstance(error, INTERRUPTIONS):
+                    raise
+                if error is request.pending_retry:
+                    retries += 1
+                    continue
+                if isinstance(error, Retry):  # For example, a test has replaced retry().
+                    return EagerResult(task_id, error, "RETRY")
+                for callback in to_list(options.get("link_error")):
+                    if callback.type.takes_error_details:
+                        callback(request, error, traceback.format_exc())
+                    else:
+                        callback.apply((task_id,))
+                return EagerResult(task_id, error, "FAILURE", traceback.format_exc())
+            group(to_list(options.get("link"))).apply((value,))
+            return EagerResult(task_id, value, "SUCCESS")
+
+    def signature(self, *args: Any, **options: Any) -> Signature:
+        """Return a signature, given a tuple of arguments, a dict of keyword arguments and call options."""
+        return Signature(self, *args, **options)
+
+    def s(self, /, *args: Any, **kwargs: Any) -> Signature:
+        """Return a signature. In a chain, the previous result is inserted before these arguments."""
+        return Signature(self, args, kwargs)
+
+    def si(self, /, *args: Any, **kwargs: Any) -> Signature:
+        """Return an immutable signature, which does not receive the previous result in a chain."""
+        return Signature(self, args, kwargs, immutable=True)
+
+    def retry(
+        self,
+        *,
+        exc: BaseException | None = None,
+        countdown: float | None = None,
+        eta: datetime | None = None,
+        max_retries: int | None = None,
+        throw: bool = True,
+        **options: Any,
+    ) -> Retry:
+        """Run the job again later, with the same arguments.
+
+        Args:
+            exc: The exception to record. It is raised if no retries are left or the task was called directly.
+            countdown: The delay in seconds. Defaults to `default_retry_delay`.
+            eta: The time of the next attempt, instead of `countdown`.
+            max_retries: The retry limit. Defaults to the task's `max_retries`.
+            throw: Whether to raise `Retry` instead of returning it.
+            **options: Options that have no effect on this queue, such as `compression`.
+
+        Returns:
+            The `Retry` exception, if `throw` is false.
+
+        Raises:
+            Retry: To end the current attempt.
+            MaxRetriesExceededError: If no retries are left and `exc` is None.
+            TypeError: If an option would change the job, such as `args` or `queue`.
+        """
+        reject_unsupported_options("retry()", options, (), "Call apply_async() to enqueue a different job.")
+        request = self.request
+        if request.called_directly:
+            raise exc or Retry(f"{self.name} cannot be retried, because it was called directly.")
+        limit = self.max_retries if max_retries is None else max_retries
+        if request.is_last_attempt or (limit is not None and request.retries >= limit):
+            raise exc or MaxRetriesExceededError(
+                f"{self.name} has used all of its {request.retries} retries."
+            )
+        request.pending_retry = Retry(
+            exc=exc, when=eta or (self.default_retry_delay if countdown is None else countdown)
+        )
+        if throw:
+            raise request.pending_retry
+        return request.pending_retry
+
+    def update_state(self, *, state: str | None = None, meta: object = None) -> None:
+        """Show `state` and `meta` as the job's progress note in the admin. `AsyncResult` is not affected."""
+        if not (self.request.called_directly or self.request.is_eager):
+            self.request.context.progress(0, " ".join(str(part) for part in (state, meta) if part))
+
+    def before_start(self, task_id: Any, args: Any, kwargs: Any) -> None:
+        """Override this method to run code before each attempt. An exception fails the task."""
+
+    def on_success(self, retval: Any, task_id: Any, args: Any, kwargs: Any) -> None:
+        """Override this method to run code after the function has returned `retval`."""
+
+    def on_retry(self, exc: Any, task_id: Any, args: Any, kwargs: Any, einfo: Any) -> None:
+        """Override this method to run code after an attempt that will be retried."""
+
+    def on_failure(self, exc: Any, task_id: Any, args: Any, kwargs: Any, einfo: Any) -> None:
+        """Override this method to run code after an exception that will not be retried."""
+
+    def after_return(
+        self, status: str, retval: Any, task_id: Any, args: Any, kwargs: Any, einfo: Any
+    ) -> None:
+        """Override this method to run code after `on_success()` or `on_failure()`."""
+
+    @cached_property
+    def native_task(self) -> PgTask[..., Any]:
+        """The native task that workers run. Use it for `enqueue_many()` and the test helpers."""
+
+        def run_job(context: JobContext, /, *args: Any, **kwargs: Any) -> Any:
+            return self._run_job(context, args, kwargs)
+
+        for name in ("__module__", "__name__", "__qualname__", "__doc__"):
+            setattr(run_job, name, getattr(self.__wrapped__, name))
+        vars(run_job).update(celery_task=self, __signature__=self._build_native_signature())
+        options: dict[str, Any] = {
+            "queue_name": self.queue or get_routed_queue(self.name) or DEFAULT_TASK_QUEUE_NAME,
+            "priority": self.priority or 0,
+            "max_attempts": self._get_max_attempts(),
+            "backoff": RETRY_ONLY_CRASHES,
+            **translate_time_limits(*self.get_time_limits({})),
+            **self.native_options,
+        }
+        return django_pgqueue.task(takes_context=True, **options)(run_job)
+
+    def get_time_limits(self, call_options: Mapping[str, Any]) -> tuple[float | None, float | None]:
+        """Return the soft and hard time limits in seconds, from the call, the task or the settings.
+
+        :meta private:
+        """
+        return (
+            call_options.get("soft_time_limit")
+            or self.soft_time_limit
+            or celery_settings.task_soft_time_limit,
+            call_options.get("time_limit") or self.time_limit or celery_settings.task_time_limit,
+        )
+
+    @property
+    def takes_error_details(self) -> bool:
+        """Whether `link_error` passes this task `(request, exc, traceback)` instead of only the task ID.
+
+        :meta private:
+        """
+        kinds = [parameter.kind for parameter in self._function_signature.parameters.values()]
+        return not self.bind and (
+            inspect.Parameter.VAR_POSITIONAL in kinds
+            or kinds.count(inspect.Parameter.POSITIONAL_OR_KEYWORD) > 1
+        )
+
+    @cached_property
+    def _function_signature(self) -> inspect.Signature:
+        return get_signature(self.__wrapped__, follow_wrapped=False)
+
+    def _build_native_signature(self) -> inspect.Signature:
+        """Return the function's signature with a leading `context`, for argument checks and key templates."""
+        generic = inspect.signature(lambda context, *args, **kwargs: None)
+        if self.typing:
+            with suppress(
+                ValueError
+            ):  # The function has a positional-only parameter, or one named "context".
+                return inspect.Signature(
+                    [generic.parameters["context"], *self._function_signature.parameters.values()]
+                )
+        return generic
+
+    def _get_max_attempts(self) -> int:
+        """Return an attempt limit that is high enough for both the task's retries and crash recovery."""
+        retries = self.retry_kwargs.get("max_retries") or self.max_retries
+        if self.bind or retries is None:  # A bound task can pass any limit to retry() while it runs.
+            return int(MAX_ATTEMPTS.maximum)
+        return int(min(retries + _get_crash_limit(), MAX_ATTEMPTS.maximum))
+
+    def _create_direct_context(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        """Return a lazy replacement for `JobContext`, for a call that has no job."""
+
+        def create_context() -> Any:
+            from ...jobs.direct_call import DirectCallContext  # Imports models.
+
+            return DirectCallContext(self.native_task, args, kwargs)
+
+        return SimpleLazyObject(create_context)
+
+    def _run_job(self, context: JobContext, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        """Run one attempt of a job, and convert a requested retry to the worker's `Retry` exception."""
+        crashes = count_crashes(context)
+        if crashes and crashes >= _get_crash_limit():
+            raise DoNotRetry(
+                f"The job crashed or lost its lease {crashes} times, which is the MAX_ATTEMPTS limit."
+            )
+        request = build_job_request(
+            context,
+            args,
+            kwargs=kwargs,
+            task=self.name,
+            retries=context.attempt - 1 - crashes,
+            is_last_attempt=context.attempt == self.native_task.max_attempts,
+        )
+        try:
+            return self._run_attempt(request)
+        except Retry as retry:
+            if retry is not request.pending_retry:  # For example, from another task that was called directly.
+                raise
+            raise django_pgqueue.Retry(after=to_timedelta(retry.when or 0)) from retry.exc or retry
+
+    def _run_attempt(self, request: Request, *, call_error_hooks: bool = True) -> Any:
+        """Call the task and its hook methods in Celery's order. The task's exception propagates."""
+        call = (request.id, request.args, request.kwargs)
+        token = _requests.set((*_requests.get(), (self, request)))
+        try:
+            self.before_start(*call)
+            value = self(*request.args, **request.kwargs)
+            if request.pending_retry:  # Celery retries even if the function catches the Retry exception.
+                raise request.pending_retry
+        except _WORKER_EXCEPTIONS:
+            raise
+        except Exception as error:
+            if call_error_hooks:
+                info = ExceptionInfo(error)
+                if request.pending_retry is error:
+                    self._call_hook("on_retry", request.pending_retry.exc, *call, info)
+                else:
+                    self._call_hook("on_failure", error, *call, info)
+                    self._call_hook("after_return", "FAILURE", error, *call, info)
+            raise
+        else:
+            self._call_hook("on_success", value, *call)
+            self._call_hook("after_return", "SUCCESS", value, *call, None)
+            return value
+        finally:
+            _requests.reset(token)
+
+    def _call_hook(self, name: str, *args: Any) -> None:
+        """Call a hook method. In a job, log its exception so that the attempt's outcome does not change."""
+        try:
+            getattr(self, name)(*args)
+        except Exception as error:
+            if self.request.is_eager or isinstance(error, INTERRUPTIONS):
+                raise
+            logger.exception(
+                "Job %s (%s): the %s() method raised an exception",
+                *(self.request.context.job_id, self.name, name),
+                extra=log_extra("celery_hook_failed"),
+            )
+
+    AsyncResult = AsyncResult
+    MaxRetriesExceededError = MaxRetriesExceededError
+
+
+def call_with_autoretry(task: Task, /, *args: Any, **kwargs: Any) -> Any:
+    """Call a task's function, and request a retry if it raises an exception listed in `autoretry_for`."""
+    try:
+        return task.__wrapped__(*args, **kwargs)
+    except (Retry, DoNotRetry, *_WORKER_EXCEPTIONS, *task.dont_autoretry_for):
+        raise
+    except tuple(task.autoretry_for) as error:
+        options = dict(task.retry_kwargs)
+        if task.retry_backoff:
+            seconds = int(
+                min(max(int(task.retry_backoff), 1) * 2**task.request.retries, task.retry_backoff_max)
+            )
+            options["countdown"] = random.randint(0, seconds) if task.retry_jitter else seconds
+        raise task.retry(exc=error, **options) from error
+
+
+def _get_crash_limit() -> int:
+    """Return the number of crashes after which a job fails, which is the backend's MAX_ATTEMPTS."""
+    backend: Any = task_backends[DEFAULT_TASK_BACKEND_ALIAS]
+    return int(backend.conf.max_attempts if hasattr(backend, "conf") else MAX_ATTEMPTS.default)
