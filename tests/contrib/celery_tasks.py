@@ -106,6 +106,12 @@ def run_forever():
     echo.delay("cleaned up")
 
 
+@shared_task(soft_time_limit=0.2, autoretry_for=(Exception,), max_retries=1, default_retry_delay=0)
+def retry_timeout():
+    while True:
+        time.sleep(0.01)
+
+
 @task(takes_context=True)
 def read_context(context, attribute):
     return getattr(context, attribute)

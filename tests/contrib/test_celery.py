@@ -178,8 +178,10 @@ def test_countdown_and_eta_delay_the_job():
 @covers_row("expires")
 def test_job_that_expires_before_it_starts_is_revoked():
     for options in ({"expires": 60, "countdown": 120}, {"expires": datetime.now(UTC) - MINUTE}):
+        result = echo.apply_async(**options)
+        run_jobs(at=10 * MINUTE)
         with pytest.raises(TaskRevokedError):
-            finish(echo.apply_async(**options))
+            result.get(0)
     result = echo.apply_async(expires=3600)
     assert result.native_result.task.expires == 60 * MINUTE
     assert finish(result) == []
@@ -298,7 +300,7 @@ def test_lost_leases_count_toward_max_attempts_instead_of_retries(crashes, state
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
-def test_real_worker_recovers_a_crash_but_does_not_retry_a_timeout(worker_process, pool, tmp_path):
+def test_real_worker_recovers_a_crash_and_retries_a_timeout_only_on_request(worker_process, pool, tmp_path):
     (tmp_path / "adapter_settings.py").write_text(
         "from testproject.settings import *\nTASKS['default']['OPTIONS']['TASK_MODULES'] = ['tests']"
     )
@@ -315,6 +317,9 @@ def test_real_worker_recovers_a_crash_but_does_not_retry_a_timeout(worker_proces
         result.get(60)
     assert result.native_result.attempts == 1
     assert Job.objects.filter(payload__args=["cleaned up"]).exists()
+    result = tasks.retry_timeout.delay()
+    assert isinstance(result.get(60, propagate=False), SoftTimeLimitExceeded)
+    assert result.native_result.attempts == 2
 
 
 @covers_row("soft_time_limit")

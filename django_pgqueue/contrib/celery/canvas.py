@@ -227,7 +227,7 @@ class chord(Canvas):
     Args:
         header: A group, or an iterable of signatures.
         body: The final signature. You can instead pass it when enqueueing, as in `chord(header)(body)`.
-        **options: The options of `Task.apply_async()`, for the group. `link_error` also applies to the body.
+        **options: The options of `Task.apply_async()`, for every task.
     """
 
     def __init__(
@@ -245,7 +245,8 @@ class chord(Canvas):
         if self.body is None:
             raise TypeError("The chord has no body. Use chord(header, body) or chord(header)(body).")
         header = self.header.clone(link_error=self.body.options.get("link_error"))
-        return chain(header, self.body, **self.options).clone(args, kwargs, **options)
+        options = _merge_options(self.options, options)
+        return chain(header.clone(args, kwargs, **options), self.body.clone(**options))
 
     def get_stages(self) -> list[Signature | group]:
         return self.clone().get_stages()

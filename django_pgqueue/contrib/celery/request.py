@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Sequence
+from datetime import timedelta
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
@@ -54,6 +55,11 @@ class Request(SimpleNamespace):
     def __repr__(self) -> str:
         """Identify the call without exposing its arguments."""
         return f"<Request {self.id}: {self.task}>"
+
+    @property
+    def has_timed_out(self) -> bool:
+        """Whether the task is running as a job that has exceeded its time limit."""
+        return not self.is_eager and getattr(self.context, "remaining", None) == timedelta(0)
 
     def get(self, name: str, default: Any = None) -> Any:
         """Return an attribute or a header, or `default` if neither exists."""

@@ -24,7 +24,7 @@ import django_pgqueue
 
 from ...compat import DEFAULT_TASK_BACKEND_ALIAS, DEFAULT_TASK_QUEUE_NAME, get_signature, task_backends
 from ...constants import MAX_ATTEMPTS
-from ...exceptions import INTERRUPTIONS, DoNotRetry, JobCancelled, LeaseLost, Snooze
+from ...exceptions import INTERRUPTIONS, DoNotRetry, JobCancelled, JobTimeout, LeaseLost, Snooze
 from ...log import log_extra, logger
 from ...serialization import decode_payload, encode_payload
 from .blocking import allow_in_coroutine
@@ -281,9 +281,10 @@ class Task:
         if request.called_directly:
             raise exc or Retry(f"{self.name} cannot be retried, because it was called directly.")
         limit = self.max_retries if max_retries is None else max_retries
-        if request.is_last_attempt or (limit is not None and request.retries >= limit):
+        is_final_timeout = request.has_timed_out and not self._retries_timeouts
+        if is_final_timeout or request.is_last_attempt or (limit is not None and request.retries >= limit):
             raise exc or MaxRetriesExceededError(
-                f"{self.name} has used all of its {request.retries} retries."
+                f"{self.name} cannot be retried again after {request.retries} retries."
             )
         request.pending_retry = Retry(
             exc=exc, when=eta or (self.default_retry_delay if countdown is None else countdown)
@@ -327,8 +328,7 @@ class Task:
         options: dict[str, Any] = {
             "queue_name": self.queue or get_routed_queue(self.name) or DEFAULT_TASK_QUEUE_NAME,
             "priority": self.priority or 0,
-            "max_attempts": self._get_max_attempts(),
-            "backoff": RETRY_ONLY_CRASHES,
+            **self._build_retry_options(),
             **translate_time_limits(*self.get_time_limits({})),
             **self.native_options,
         }
@@ -374,12 +374,39 @@ class Task:
                 )
         return generic
 
-    def _get_max_attempts(self) -> int:
-        """Return an attempt limit that is high enough for both the task's retries and crash recovery."""
-        retries = self.retry_kwargs.get("max_retries") or self.max_retries
-        if self.bind or retries is None:  # A bound task can pass any limit to retry() while it runs.
-            return int(MAX_ATTEMPTS.maximum)
-        return int(min(retries + _get_crash_limit(), MAX_ATTEMPTS.maximum))
+    @property
+    def _autoretry_limit(self) -> int:
+        limit = self.retry_kwargs.get("max_retries")
+        limit = self.max_retries if limit is None else limit
+        return int(MAX_ATTEMPTS.maximum if limit is None else limit)
+
+    @property
+    def _retries_timeouts(self) -> bool:
+        """Whether the task has a soft time limit whose exception `autoretry_for` retries."""
+        soft_limit, _hard_limit = self.get_time_limits({})
+        return bool(
+            soft_limit
+            and self._autoretry_limit
+            and issubclass(JobTimeout, tuple(self.autoretry_for))
+            and not issubclass(JobTimeout, tuple(self.dont_autoretry_for))
+        )
+
+    def _build_retry_options(self) -> dict[str, Any]:
+        """Return the native `backoff` and `max_attempts`, which allow for both retries and crash recovery."""
+        policy, attempts = RETRY_ONLY_CRASHES, self._autoretry_limit + _get_crash_limit()
+        if self._retries_timeouts:
+            # The worker ignores what a task raises after a timeout, so the native policy must do these retries.
+            delay = self.retry_backoff or self.retry_kwargs.get("countdown", self.default_retry_delay)
+            cap = to_timedelta(self.retry_backoff_max if self.retry_backoff else delay)
+            backoff = django_pgqueue.Backoff(
+                base=min(to_timedelta(delay), cap),
+                cap=cap,
+                jitter=1 if self.retry_backoff and self.retry_jitter else 0,
+            )
+            policy, attempts = {**policy, JobTimeout: backoff}, self._autoretry_limit + 1
+        elif self.bind:  # A bound task can pass any limit to retry() while it runs.
+            attempts = MAX_ATTEMPTS.maximum
+        return {"backoff": policy, "max_attempts": min(attempts, MAX_ATTEMPTS.maximum)}
 
     def _create_direct_context(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """Return a lazy replacement for `JobContext`, for a call that has no job."""
@@ -422,6 +449,8 @@ class Task:
             value = self(*request.args, **request.kwargs)
             if request.pending_retry:  # Celery retries even if the function catches the Retry exception.
                 raise request.pending_retry
+            if request.has_timed_out:  # The worker discards the value, so on_success() must not run.
+                raise JobTimeout("The task returned after its time limit.")
         except _WORKER_EXCEPTIONS:
             raise
         except Exception as error:

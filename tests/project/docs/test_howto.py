@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from datetime import timedelta
 from types import SimpleNamespace
 from unittest.mock import Mock, patch
 
@@ -123,7 +124,7 @@ def test_celery_migration_guide_examples_work(open_page, order, monkeypatch) -> 
     monkeypatch.setitem(sys.modules, "celery", celery)
     with open_page("docs/howto/migrating-from-celery.md") as page:
         examples = page.run()
-        assert len(run_jobs(until_idle=True).done) == 4
+        assert len(run_jobs(at=timedelta(minutes=2)).done) == 4
         assert_idempotent(examples.create_receipt.native_task, order.pk)
         result = examples.create_receipt.delay(order.pk)
         run_jobs()

@@ -66,6 +66,7 @@ WORKER_SCENARIOS = {
     "failed chord": lambda: celery.chord([echo.s(), fail.s()], echo.s()).delay(),
     "expired": lambda: subtract.apply_async((1, 1), countdown=2, expires=1),
     "revoked": revoke_by_uuid,
+    "retried soft time limit": tasks.retry_timeout.delay,
     "soft time limit": tasks.exceed_time_limit.delay,
 }
 CRONTABS = [

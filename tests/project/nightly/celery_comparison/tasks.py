@@ -128,6 +128,11 @@ def exceed_time_limit():
         raise
 
 
+@app.task(soft_time_limit=1, autoretry_for=(Exception,), max_retries=1, default_retry_delay=0)
+def retry_timeout():
+    exceed_time_limit()
+
+
 @app.task
 def report_error(request, exc, traceback, label):
     record("error callback", len(request.id), exc, label)
