@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from importlib import import_module
 from traceback import extract_tb
 from typing import Any, cast
@@ -142,8 +143,14 @@ def get_imported_task_paths() -> list[str]:
     prefixes = _get_project_prefixes()
     modules = [module for name, module in sys.modules.copy().items() if f"{name}.".startswith(prefixes)]
     values = [value for module in modules for value in getattr(module, "__dict__", {}).copy().values()]
-    # isinstance() would evaluate lazy objects, such as `default_storage`.
-    return sorted({value.module_path for value in values if issubclass(type(value), cast(type, Task))})
+    paths = set()
+    for value in values:
+        with suppress(InvalidTask):  # A wrapper may create its task on first use.
+            task = _unwrap_task(value)
+            # isinstance() would evaluate lazy objects, such as `default_storage`.
+            if issubclass(type(task), cast(type, Task)):
+                paths.add(task.module_path)
+    return sorted(paths)
 
 
 def find_task_or_none(path: str) -> Task | None:

@@ -37,6 +37,7 @@ from django_pgqueue.contrib.celery.exceptions import (
 )
 from django_pgqueue.contrib.celery.options import IGNORED_OPTIONS
 from django_pgqueue.models import Failure, Job
+from django_pgqueue.tasks.registry import get_imported_task_paths
 from django_pgqueue.tasks.schedules import get_declared_schedules, parse_schedule
 from django_pgqueue.testing import run_jobs
 
@@ -400,15 +401,17 @@ def test_native_workflow_reads_results_of_adapter_tasks():
 
 
 @pytest.mark.parametrize(
-    ("workflow", "error"),
+    "workflow",
     [
-        (chain(echo.s(), fail.s(), record.s()).on_error(record.si("failed")), ValueError),
-        (chord([echo.s(), fail.s()], record.s().on_error(record.si("failed"))), ChordError),
+        chain(echo.s(), fail.s(), record.s()).on_error(record.si("failed")),
+        chord([echo.s(), fail.s()], record.s().on_error(record.si("failed"))),
     ],
 )
-def test_failed_step_stops_the_workflow_and_runs_the_error_callback(workflow, error):
-    with pytest.raises(error):
-        finish(workflow.delay())
+def test_failed_step_stops_the_workflow_and_runs_the_error_callback(workflow):
+    result = workflow.delay()
+    with pytest.raises(ValueError):
+        finish(result)
+    assert isinstance(AsyncResult(result.id).result, ChordError)
     assert events == ["failed"]
 
 
@@ -479,6 +482,11 @@ def test_rate_limit_is_replaced_by_native_options():
 def test_unsupported_use_names_the_alternative(call, message):
     with pytest.raises((AttributeError, TypeError, ValueError), match=message):
         call()
+
+
+def test_adapter_tasks_are_listed_with_the_imported_tasks(settings):
+    settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"TASK_MODULES": [tasks.__name__]}}}
+    assert echo.name in get_imported_task_paths()
 
 
 def test_leftover_beat_schedule_causes_a_warning(settings):

@@ -112,5 +112,5 @@ def translate_start_and_expiry(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def to_list(value: Any) -> list[Any]:
-    """Convert an option that accepts None, one signature or several signatures to a list."""
+    """Convert None, a single object or an iterable to a list."""
     return [] if value is None else list(value) if isinstance(value, Iterable) else [value]

@@ -22,6 +22,7 @@ from ...compat import (
 from ...constants import State
 from .blocking import allow_in_coroutine
 from .exceptions import ChordError, TaskRevokedError
+from .options import to_list
 
 if TYPE_CHECKING:
     from ... import JobResult
@@ -177,8 +178,10 @@ class AsyncResult:
             return TaskOutcome("SUCCESS", job.return_value)
         error = rebuild_exception(job.errors[-1]) if job.errors else None
         if isinstance(error, ChordError):
-            if isinstance(self.parent, AsyncResult) and self.parent.ready():
-                return self.parent._load_outcome()
+            for previous in to_list(self.parent):  # Report the earlier step's error, as Celery does.
+                outcome: TaskOutcome = previous._load_outcome()
+                if outcome.state in ("FAILURE", "REVOKED"):
+                    return outcome
         elif error is None or _is_cancelled(job):
             return TaskOutcome("REVOKED", TaskRevokedError(int(job.id)))
         return TaskOutcome("FAILURE" if job.is_finished else "RETRY", error, job.errors[-1].traceback)

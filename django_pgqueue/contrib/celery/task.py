@@ -490,9 +490,9 @@ def call_with_autoretry(task: Task, /, *args: Any, **kwargs: Any) -> Any:
     """Call a task's function, and request a retry if it raises an exception listed in `autoretry_for`."""
     try:
         return task.__wrapped__(*args, **kwargs)
-    except (Retry, DoNotRetry, *_WORKER_EXCEPTIONS, *task.dont_autoretry_for):
-        raise
     except tuple(task.autoretry_for) as error:
+        if isinstance(error, (Retry, DoNotRetry, *_WORKER_EXCEPTIONS, *task.dont_autoretry_for)):
+            raise
         options = dict(task.retry_kwargs)
         if task.retry_backoff:
             seconds = int(

@@ -129,7 +129,8 @@ def test_celery_migration_guide_examples_work(open_page, order, monkeypatch) -> 
         result = examples.create_receipt.delay(order.pk)
         run_jobs()
         assert result.get(5) == Receipt.objects.get().pk
-        assert examples.create_receipt(order.pk) == Receipt.objects.latest("pk").pk
+        Receipt.objects.all().delete()
+        assert examples.create_receipt(order.pk) == Receipt.objects.get().pk
         examples.forward_email_receipt(42)
         assert_enqueued(examples.email_receipt.native_task, 42)
 

@@ -25,6 +25,13 @@ def revoke_by_uuid():
     return result
 
 
+def fail_in_chord():
+    result = celery.chord([echo.s(), fail.s()], echo.s()).delay()
+    # Celery raises the member's exception only if it has already received the member's result.
+    result.parent.get(timeout=TIMEOUT_SECONDS, propagate=False)
+    return result
+
+
 SCENARIOS = {
     "success": lambda: subtract.delay(5, right=3),
     "argument types": lambda: echo.delay(UUID(int=1), Decimal("1.50"), date(2027, 1, 2), (1, 2)),
@@ -63,7 +70,7 @@ WORKER_SCENARIOS = {
     ),
     "immutable link_error": lambda: fail.apply_async(link_error=[tasks.report_length.si("abc")]),
     "failed chain": lambda: (fail.s() | subtract.s(1)).on_error(tasks.report_length.s()).delay(),
-    "failed chord": lambda: celery.chord([echo.s(), fail.s()], echo.s()).delay(),
+    "failed chord": fail_in_chord,
     "expired": lambda: subtract.apply_async((1, 1), countdown=2, expires=1),
     "revoked": revoke_by_uuid,
     "retried soft time limit": tasks.retry_timeout.delay,
