@@ -104,6 +104,7 @@ def render_models() -> str:
     rows = [
         (f"`{model.__name__}`", get_summary(model), format_names(field.name for field in model._meta.fields))
         for model in apps.get_app_config("django_pgqueue").get_models()
+        if not model._meta.proxy
     ]
     return format_table(("Model", "Description", "Fields"), sorted(rows))
 

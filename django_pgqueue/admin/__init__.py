@@ -1,5 +1,6 @@
 """Django admin integration. Jobs are read-only and can be changed only through admin actions."""
 
+from .dashboard import DashboardAdmin
 from .events import EventAdmin
 from .failures import FailureAdmin
 from .jobs import JobAdmin
@@ -10,6 +11,7 @@ from .schedules import ScheduleAdmin
 from .workers import WorkerAdmin
 
 __all__ = [
+    "DashboardAdmin",
     "EventAdmin",
     "FailureAdmin",
     "JobAdmin",

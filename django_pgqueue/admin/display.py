@@ -357,8 +357,11 @@ def get_current_admin_site_name() -> str | None:
 def can_view(model: str) -> bool:
     """Return whether the current user can view a model, such as "job". True outside a request."""
     request = _request.get()
-    if request is None:
-        return True
+    return request is None or has_view_permission(request, model)
+
+
+def has_view_permission(request: HttpRequest, model: str) -> bool:
+    """Return whether the request's user has the view or change permission for a model, such as "job"."""
     return any(request.user.has_perm(f"django_pgqueue.{action}_{model}") for action in ("view", "change"))
 
 

@@ -117,6 +117,7 @@ def _inspect_tables(using: str) -> list[TableInspectionResult]:
             "columns": [field.column for field in model._meta.local_concrete_fields],
         }
         for model in apps.get_app_config(APP).get_models()
+        if not model._meta.proxy
     ]
     return [
         TableInspectionResult(*row)

@@ -1,5 +1,6 @@
 """The queue's models. Query them freely, but change jobs through `django_pgqueue.operations`."""
 
+from .dashboard import Dashboard
 from .effect import Effect
 from .event import Event
 from .failure import Failure
@@ -13,6 +14,7 @@ from .stats import JobStats, StatsFlush
 from .worker import Worker
 
 __all__ = [
+    "Dashboard",
     "Effect",
     "Event",
     "Failure",

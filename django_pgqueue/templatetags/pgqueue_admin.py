@@ -7,18 +7,28 @@ from typing import Any
 from django import template
 from django.http import HttpRequest
 
-from ..admin import overview
-from ..admin.display import render_sentence
+from ..admin.dashboard import build_dashboard_context
+from ..admin.navigation import build_navigation_links
+from ..admin.display import render_link, render_sentence
 from ..formatting import format_duration
 
 register = template.Library()
+register.filter("link", render_link)
 register.filter("render_sentence", render_sentence)
 
 
 @register.simple_tag
-def queue_overview(request: HttpRequest) -> dict[str, Any]:
-    """Return the context for the queue overview, according to the user's permissions."""
-    return overview.build_overview_page_context(request)
+def queue_dashboard(request: HttpRequest) -> dict[str, Any]:
+    """Return the context for the dashboard, according to the user's permissions."""
+    return build_dashboard_context(request)
+
+
+@register.inclusion_tag("admin/django_pgqueue/navigation.html", takes_context=True)
+def queue_navigation(context: template.RequestContext) -> dict[str, Any]:
+    """Render the navigation bar that links the queue's admin pages, except in a popup window."""
+    if context.get("is_popup"):
+        return {}
+    return {"links": build_navigation_links(context.get("available_apps") or (), context.request.path)}
 
 
 @register.filter

@@ -13,7 +13,7 @@ from django.test import Client
 from django.urls import URLPattern, URLResolver, reverse
 
 APP = "django_pgqueue"
-MODELS = [model for model in admin.site._registry if model._meta.app_label == APP]
+MODELS = [model for model in admin.site._registry if model._meta.app_label == APP and not model._meta.proxy]
 
 
 def get_page_urls(model: type[Model], row: Any, client: Client) -> list[str]:

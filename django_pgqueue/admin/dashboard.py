@@ -1,0 +1,248 @@
+"""The dashboard, which presents `monitoring.overview` on the app's admin index page, and its menu entry."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+from django.contrib import admin
+from django.db import DatabaseError
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.urls import URLPattern, path, reverse
+from django.utils.translation import gettext as _
+
+from ..db.connections import atomic_with_statement_timeout
+from ..db.errors import first_line
+from ..db.routing import queue_database
+from ..formatting import format_duration
+from ..models import Dashboard
+from ..monitoring import health
+from ..monitoring.health import Problem, QueueHealth, QueueOverview
+from ..monitoring.overview import Overview, overview
+from ..monitoring.stats import fetch_time_series
+from ..monitoring.status import MAX_COUNTED_BLOCKED_JOBS, FailureGroup, WorkerHealth, format_capped_count
+from . import display
+from .base import ReadOnlyAdmin
+from .charts import PERIODS, build_charts
+from .display import admin_url
+
+# Every open browser tab polls this page. Without a timeout, a locked table would tie up web server threads.
+STATEMENT_TIMEOUT = timedelta(seconds=3)
+# Each part of the dashboard requires the permission to view one of these models.
+DISPLAYED_MODELS = ("job", "failure", "rejection", "worker", "schedule")
+# The model that a user must be allowed to view to see each kind of problem. Defaults to "job".
+MODEL_BY_PROBLEM_KIND = {
+    health.FAILURES: "failure",
+    health.REJECTIONS: "rejection",
+    health.DEAD_WORKER: "worker",
+    health.SCHEDULE: "schedule",
+    health.SCHEDULE_OVERDUE: "schedule",
+    health.SCHEDULE_FAILED: "schedule",
+}
+
+
+@admin.register(Dashboard)
+class DashboardAdmin(ReadOnlyAdmin):
+    """Add a link to the dashboard to the admin's menu."""
+
+    def get_urls(self) -> list[URLPattern]:
+        """Return only the change list URL, which is the target of the menu entry."""
+        view = self.admin_site.admin_view(self.changelist_view)
+        return [path("", view, name="django_pgqueue_dashboard_changelist")]
+
+    def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
+        """Redirect to the app's index page, which shows the dashboard."""
+        url = reverse("admin:app_list", args=[self.opts.app_label], current_app=self.admin_site.name)
+        return HttpResponseRedirect(url)
+
+    def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:
+        """Show the menu entry to users who can view any part of the dashboard."""
+        return any(display.has_view_permission(request, model) for model in DISPLAYED_MODELS)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SummaryFigure:
+    """A total at the top of the dashboard. `severity` is "warning" or "critical" if it needs attention."""
+
+    label: str
+    value: str
+    note: str
+    url: str
+    severity: str = ""
+
+
+def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
+    """Return the dashboard's template context, or an empty dict if the user can view no part of it."""
+    display.set_current_request(request)
+    can_view = {model: display.can_view(model) for model in DISPLAYED_MODELS}
+    if not any(can_view.values()):
+        return {}
+    period = PERIODS.get(request.GET.get("period", ""), PERIODS["hour"])
+    using = queue_database()
+    try:
+        # This is an atomic block, so a failed query does not break the request's transaction.
+        with atomic_with_statement_timeout(using, STATEMENT_TIMEOUT):
+            data = overview(using=using)
+            points = fetch_time_series(period.length, step=period.step, using=using)
+    except DatabaseError as error:
+        return {"error": first_line(error), "period": period}
+    return {
+        "overview": data,
+        "can_view": can_view,
+        "can_view_all": all(can_view.values()),
+        "period": period,
+        "periods": PERIODS,
+        "figures": [
+            *(_build_job_figures(data) if can_view["job"] else ()),
+            *([_build_rejection_figure(data)] if can_view["rejection"] else ()),
+            *([_build_worker_figure(data)] if can_view["worker"] else ()),
+        ],
+        "problems": [
+            (problem, *_get_problem_link(problem, data))
+            for problem in data.problems
+            if can_view[MODEL_BY_PROBLEM_KIND.get(problem.kind, "job")]
+        ],
+        "charts": build_charts(points, period, until=data.at),
+        "queues": [
+            _build_queue_row(queue, data)
+            for queue in sorted(data.queues, key=lambda queue: queue.health not in health.UNHEALTHY_STATUSES)
+        ],
+        "oldest_jobs": [
+            (label, job, admin_url("job_change", job.job_id))
+            for label, job in (
+                (_("Longest running"), data.longest_running),
+                (_("Oldest blocked"), data.oldest_blocked),
+            )
+            if job is not None
+        ],
+        "workers": [
+            (worker, admin_url("worker_change", worker.id))
+            for worker in sorted(data.workers, key=lambda worker: (worker.health == WorkerHealth.DEAD, worker.id))
+        ],
+        "failures": [(group, _get_failure_group_url(group)) for group in data.failures],
+        "reruns": [(rerun, admin_url("job_change", rerun.job_id)) for rerun in data.reruns],
+    }
+
+
+def _build_job_figures(data: Overview) -> Iterator[SummaryFigure]:
+    statuses = [queue.status for queue in data.queues]
+    blocked = format_capped_count(sum(status.blocked for status in statuses), MAX_COUNTED_BLOCKED_JOBS)
+    yield SummaryFigure(
+        label=_("Ready"),
+        value=format_capped_count(sum(status.ready + status.overdue for status in statuses)),
+        note=_("%(scheduled)s scheduled, %(blocked)s blocked")
+        % {"scheduled": format_capped_count(sum(status.scheduled for status in statuses)), "blocked": blocked},
+        url=admin_url("job_changelist", state="ready"),
+    )
+    longest = data.longest_running
+    yield SummaryFigure(
+        label=_("Running"),
+        value=format_capped_count(sum(status.running for status in statuses)),
+        note=_("longest for %(time)s") % {"time": format_duration(longest.age)} if longest else "",
+        url=admin_url("job_changelist", state="running"),
+    )
+    failed = sum(queue.failed for queue in data.queues)
+    yield SummaryFigure(
+        label=_("Failed"),
+        value=_format_failed_count(failed, data),
+        note=_("no further retries") if failed else "",
+        url=admin_url("job_changelist", state="failed"),
+        severity="critical" if failed else "",
+    )
+    yield _build_oldest_wait_figure(data)
+
+
+def _build_oldest_wait_figure(data: Overview) -> SummaryFigure:
+    waits = [(queue.status.oldest_due_age, queue) for queue in data.queues if queue.status.oldest_due_age]
+    if not waits:
+        return SummaryFigure(label=_("Oldest wait"), value=display.EMPTY_VALUE, note=_("no job is due"), url="")
+    age, queue = max(waits, key=lambda pair: pair[0])
+    note = _("in paused queue %(queue)s") if queue.status.is_paused else _("in queue %(queue)s")
+    return SummaryFigure(
+        label=_("Oldest wait"),
+        value=format_duration(age),
+        note=note % {"queue": queue.name},
+        url=admin_url("job_changelist", queue=queue.name),
+        severity="warning" if queue.health in health.UNHEALTHY_STATUSES else "",
+    )
+
+
+def _build_rejection_figure(data: Overview) -> SummaryFigure:
+    return SummaryFigure(
+        label=_("Rejected completions"),
+        value=str(data.rejected_completions),
+        note=_("in the last hour"),
+        url=admin_url("rejection_changelist", action="completions"),
+        severity="warning" if data.rejected_completions else "",
+    )
+
+
+def _build_worker_figure(data: Overview) -> SummaryFigure:
+    counts = Counter(worker.health for worker in data.workers)
+    return SummaryFigure(
+        label=_("Workers"),
+        value=str(counts[WorkerHealth.ALIVE]),
+        note=", ".join(f"{counts[state]} {state.label}" for state in WorkerHealth if counts[state]),
+        url=admin_url("worker_changelist"),
+        severity="" if counts[WorkerHealth.ALIVE] else "critical",
+    )
+
+
+def _build_queue_row(queue: QueueOverview, data: Overview) -> dict[str, Any]:
+    status = queue.status
+    counts_by_state = {
+        "ready": format_capped_count(status.ready + status.overdue),
+        "running": format_capped_count(status.running),
+        "blocked": format_capped_count(status.blocked, MAX_COUNTED_BLOCKED_JOBS),
+        "scheduled": format_capped_count(status.scheduled),
+        "failed": _format_failed_count(queue.failed, data),
+    }
+    return {
+        "queue": queue,
+        "url": admin_url("job_changelist", queue=queue.name),
+        "counts": [
+            (count, "" if count == "0" else admin_url("job_changelist", queue=queue.name, state=state))
+            for state, count in counts_by_state.items()
+        ],
+    }
+
+
+def _format_failed_count(count: int, data: Overview) -> str:
+    return f"{count}+" if data.more_failed_jobs else str(count)
+
+
+def _get_problem_link(problem: Problem, data: Overview) -> tuple[str, str]:
+    """Return the URL and text of the link for investigating a problem. The URL is empty if there is no page."""
+    if problem.job_id is not None and (url := admin_url("job_change", problem.job_id)):
+        return url, _("View job")
+    match problem.kind:
+        case QueueHealth.STUCK:
+            expired = any(queue.name == problem.subject and queue.status.expired for queue in data.queues)
+            state = "expired" if expired else "ready"
+            return admin_url("job_changelist", queue=problem.subject, state=state), _("View jobs")
+        case QueueHealth.UNSERVED | QueueHealth.BEHIND:
+            return admin_url("job_changelist", queue=problem.subject), _("View jobs")
+        case health.STALLED_LIMIT:
+            return admin_url("job_changelist", state="blocked"), _("View jobs")
+        case health.NO_WORKER:
+            return admin_url("worker_changelist"), _("View workers")
+        case health.TOO_MANY_QUEUES:
+            return admin_url("queue_changelist"), _("View queues")
+        case health.FAILURES:
+            return admin_url("failure_groups", task=problem.subject), _("View failures")
+        case health.REJECTIONS:
+            return admin_url("rejection_changelist"), _("View rejections")
+        case health.DEAD_WORKER:
+            return admin_url("worker_change", problem.subject), _("View worker")
+        case health.SCHEDULE | health.SCHEDULE_FAILED:
+            return admin_url("schedule_changelist", q=problem.subject), _("View schedule")
+        case health.SCHEDULE_OVERDUE:
+            return admin_url("schedule_changelist"), _("View schedules")
+    return "", ""
+
+
+def _get_failure_group_url(group: FailureGroup) -> str:
+    return admin_url("failure_groups", task=group.task, exception_class=group.exception_class)

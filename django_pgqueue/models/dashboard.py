@@ -1,0 +1,18 @@
+"""The `Dashboard` proxy model, which exists because the admin's menu can list only models."""
+
+from __future__ import annotations
+
+from django.utils.translation import gettext_lazy as _
+
+from .queue import Queue
+
+
+class Dashboard(Queue):
+    """A placeholder for the dashboard's entry in the admin's menu. It has no table or permissions of its own."""
+
+    class Meta:
+        proxy = True
+        default_permissions = ()
+        required_db_vendor = "postgresql"
+        verbose_name = _("dashboard")
+        verbose_name_plural = _("dashboard")
