@@ -1,4 +1,4 @@
-"""Manage the demo's worker processes: two for the queue without fencing and two for django_pgqueue."""
+"""Manage the demo's subprocesses: the workers of both queues and, with `--serve`, the web server."""
 
 import os
 import subprocess
@@ -56,6 +56,18 @@ class WorkerCluster:
         for name in FENCED:
             self._start(_start_fenced_worker, name)
 
+    def start_command(self, name: str, arguments: str) -> None:
+        """Start a management command, whose output goes to the log file called `name`."""
+        command = [sys.executable, str(MANAGE), *arguments.split()]
+        self._start(lambda name, folder: Process(name, command, log=folder / f"{name}.log", env=os.environ), name)
+
+    def stop_gracefully(self) -> None:
+        """Send SIGTERM to every process and wait for them to exit."""
+        for worker in self.workers.values():
+            worker.stop()
+        for worker in self.workers.values():
+            worker.wait()
+
     @defer_signals()
     def _start(self, start: Callable[[str, Path], Process], name: str) -> None:
         self.workers[name] = worker = start(name, self.folder)
@@ -75,14 +87,15 @@ class WorkerCluster:
 
         def poll_workers() -> None:
             on_poll()
-            self._check_workers()
+            self.check_workers()
 
         try:
             until(condition, description, within=within, on_poll=poll_workers)
         except WaitTimeout as error:
             raise DemoFailed(f"timed out after {within.seconds} s waiting until {description}") from error
 
-    def _check_workers(self) -> None:
+    def check_workers(self) -> None:
+        """Raise DemoFailed if a process has exited with an error."""
         for name, worker in self.workers.items():
             if worker.returncode not in (None, 0):
                 last = " / ".join(worker.output.splitlines()[-3:])

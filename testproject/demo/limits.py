@@ -15,18 +15,20 @@ class DemoFailed(Exception):
 
 
 @contextmanager
-def time_limit(limit: timedelta) -> Iterator[None]:
-    """Raise DemoFailed after `limit`, and SystemExit on SIGTERM or SIGHUP, so that cleanup code runs."""
+def time_limit(limit: timedelta | None) -> Iterator[None]:
+    """Raise DemoFailed after `limit`, if any, and SystemExit on SIGTERM or SIGHUP, so that cleanup runs."""
+
+    seconds = limit.total_seconds() if limit else 0
 
     def on_timeout(signum: int, frame: FrameType | None) -> None:
-        raise DemoFailed(f"exceeded the time limit of {limit.total_seconds():.0f} s")
+        raise DemoFailed(f"exceeded the time limit of {seconds:.0f} s")
 
     def on_terminate(signum: int, frame: FrameType | None) -> None:
         raise SystemExit(128 + signum)
 
     handlers = {signal.SIGALRM: on_timeout, signal.SIGTERM: on_terminate, signal.SIGHUP: on_terminate}
     previous_handlers = {signum: signal.signal(signum, handler) for signum, handler in handlers.items()}
-    signal.setitimer(signal.ITIMER_REAL, limit.total_seconds())
+    signal.setitimer(signal.ITIMER_REAL, seconds)
     try:
         yield
     finally:

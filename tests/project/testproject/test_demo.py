@@ -3,6 +3,7 @@
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -10,11 +11,13 @@ from contextlib import ExitStack, suppress
 from datetime import timedelta
 from itertools import islice
 from pathlib import Path
+from urllib.request import urlopen
 
 import psycopg
 import pytest
 from django.contrib.auth import authenticate
 from django.contrib.auth.hashers import check_password
+from django.core.management import CommandError, call_command
 
 from testproject import MANAGE
 from testproject.demo.cluster import WorkerCluster
@@ -227,3 +230,36 @@ def test_unrelated_user_named_demo_is_unchanged(django_user_model):
     user = django_user_model.objects.create_user("demo", "someone@example.org")
     assert reset_demo_user() is None
     assert django_user_model.objects.values_list("password", "is_superuser").get() == (user.password, False)
+
+
+@pytest.mark.nightly
+def test_serve_runs_workload_and_admin_until_interrupted(scratch, manage):
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        port = unused.getsockname()[1]
+    process = manage("demo", "--serve", "--orders=2", f"--port={port}")
+    output = ""
+    while "Press Ctrl-C" not in output:
+        line = process.stdout.readline()
+        assert line, output
+        output += line
+    with urlopen(re.search(r"http://\S+", output)[0]) as response:
+        assert response.url.endswith("/admin/login/?next=/admin/django_pgqueue/")
+    with psycopg.connect(scratch, autocommit=True) as session:
+        query = "SELECT DISTINCT state FROM django_pgqueue_job WHERE task LIKE '%.workload.%'"
+        until(
+            lambda: {state for (state,) in session.execute(query)} >= {"done", "failed", "blocked", "scheduled"},
+            "the workload has jobs in several states",
+            within=timedelta(seconds=TIMEOUT_SECONDS),
+        )
+        process.send_signal(signal.SIGINT)
+        assert wait_for_exit(process) == (0, "")
+        for table in ("django_pgqueue_worker", "django_pgqueue_schedule"):
+            assert session.execute(f"SELECT count(*) FROM {table}").fetchone() == (0,)
+    wait_until_no_process_is_left(scratch)
+
+
+@pytest.mark.parametrize("debug, remedy", [(True, "Choose another one with --port"), (False, "Set DEBUG=true")])
+def test_serve_requires_debug_mode_and_a_free_port(settings, debug, remedy):
+    settings.DEBUG = debug
+    with socket.create_server(("127.0.0.1", 0)) as server, pytest.raises(CommandError, match=remedy):
+        call_command("demo", serve=True, port=server.getsockname()[1])

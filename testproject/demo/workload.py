@@ -1,0 +1,81 @@
+"""The simulated shop traffic of `demo --serve`: quick, slow, unreliable, limited and dependent jobs."""
+
+import asyncio
+import math
+import random
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+
+from django.utils import timezone
+
+from django_pgqueue import Backoff, JobContext, group, task
+from django_pgqueue.models import Schedule
+from testproject.shop.tasks import summarize_orders
+
+from .orders import CUSTOMERS
+
+REGIONS = ["north", "east", "south", "west"]
+
+
+@task(queue_name="receipts", no_retry_on=[LookupError])
+def send_confirmation(email: str, order: int) -> None:
+    time.sleep(random.uniform(0.2, 0.9))
+    if email.endswith(".invalid"):
+        raise LookupError(f"No mail server was found for {email}")
+
+
+@task(backoff=Backoff(base=timedelta(seconds=3)))
+async def sync_stock(sku: str) -> int:
+    await asyncio.sleep(random.uniform(0.1, 0.6))
+    if random.random() < 0.15:
+        raise TimeoutError("The warehouse did not respond")
+    return random.randrange(200)
+
+
+@task(takes_context=True, limit="supplier-{supplier}", concurrency=1)
+def import_catalog(context: JobContext, supplier: str, pages: int) -> None:
+    for page in range(1, pages + 1):
+        time.sleep(1)
+        context.progress(page / pages, f"page {page} of {pages}")
+
+
+@task(queue_name="reports")
+def count_sales(region: str) -> int:
+    time.sleep(random.uniform(2, 6))
+    return random.randrange(1000)
+
+
+@task(queue_name="reports", takes_context=True)
+def publish_report(context: JobContext) -> int:
+    return sum(context.results)
+
+
+def enqueue_traffic(second: int) -> None:
+    """Enqueue the jobs for one second of the demo. The number of orders rises and falls every few minutes."""
+    email, order = f"{random.choice(CUSTOMERS).lower()}@example.com", 1000 + 10 * second
+    for number in range(round(3 + 2 * math.sin(second / 60))):
+        send_confirmation.enqueue(email=email, order=order + number)
+    sync_stock.enqueue(sku=f"SKU-{random.randrange(1000):03}")
+    if second % 30 == 0:
+        group(count_sales.s(region=region) for region in REGIONS).then(publish_report.s()).enqueue()
+        delayed = send_confirmation.using(run_after=timezone.now() + timedelta(minutes=2))
+        delayed.enqueue(email=email, order=order)
+    if second % 60 == 0:
+        for pages in (12, 15, 20):
+            import_catalog.enqueue(supplier="acme", pages=pages)
+    if second % 300 == 0:
+        send_confirmation.enqueue(email="grace@example.invalid", order=order)
+
+
+@contextmanager
+def temporary_schedule() -> Iterator[None]:
+    """Schedule a periodic task until the block exits."""
+    schedule, _ = Schedule.objects.get_or_create(
+        name="demo order summary", defaults={"task": summarize_orders.module_path, "rule": "* * * * *"}
+    )
+    try:
+        yield
+    finally:
+        schedule.delete()
