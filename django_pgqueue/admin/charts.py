@@ -145,7 +145,9 @@ class TimeAxis:
     ) -> list[Column]:
         """Return every column with its formatted values, for the tooltips and the data table."""
         return [
-            Column(since=start, values=list(zip(series, map(format_value, values.get(index, ())), strict=False)))
+            Column(
+                since=start, values=list(zip(series, map(format_value, values.get(index, ())), strict=False))
+            )
             for index, start in enumerate(self.starts)
         ]
 

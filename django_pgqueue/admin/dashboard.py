@@ -120,7 +120,9 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
         ],
         "workers": [
             (worker, admin_url("worker_change", worker.id))
-            for worker in sorted(data.workers, key=lambda worker: (worker.health == WorkerHealth.DEAD, worker.id))
+            for worker in sorted(
+                data.workers, key=lambda worker: (worker.health == WorkerHealth.DEAD, worker.id)
+            )
         ],
         "failures": [(group, _get_failure_group_url(group)) for group in data.failures],
         "reruns": [(rerun, admin_url("job_change", rerun.job_id)) for rerun in data.reruns],
@@ -134,7 +136,10 @@ def _build_job_figures(data: Overview) -> Iterator[SummaryFigure]:
         label=_("Ready"),
         value=format_capped_count(sum(status.ready + status.overdue for status in statuses)),
         note=_("%(scheduled)s scheduled, %(blocked)s blocked")
-        % {"scheduled": format_capped_count(sum(status.scheduled for status in statuses)), "blocked": blocked},
+        % {
+            "scheduled": format_capped_count(sum(status.scheduled for status in statuses)),
+            "blocked": blocked,
+        },
         url=admin_url("job_changelist", state="ready"),
     )
     longest = data.longest_running
@@ -158,7 +163,9 @@ def _build_job_figures(data: Overview) -> Iterator[SummaryFigure]:
 def _build_oldest_wait_figure(data: Overview) -> SummaryFigure:
     waits = [(queue.status.oldest_due_age, queue) for queue in data.queues if queue.status.oldest_due_age]
     if not waits:
-        return SummaryFigure(label=_("Oldest wait"), value=display.EMPTY_VALUE, note=_("no job is due"), url="")
+        return SummaryFigure(
+            label=_("Oldest wait"), value=display.EMPTY_VALUE, note=_("no job is due"), url=""
+        )
     age, queue = max(waits, key=lambda pair: pair[0])
     note = _("in paused queue %(queue)s") if queue.status.is_paused else _("in queue %(queue)s")
     return SummaryFigure(

@@ -8,8 +8,8 @@ from django import template
 from django.http import HttpRequest
 
 from ..admin.dashboard import build_dashboard_context
-from ..admin.navigation import build_navigation_links
 from ..admin.display import render_link, render_sentence
+from ..admin.navigation import build_navigation_links
 from ..formatting import format_duration
 
 register = template.Library()

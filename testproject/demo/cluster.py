@@ -59,7 +59,9 @@ class WorkerCluster:
     def start_command(self, name: str, arguments: str) -> None:
         """Start a management command, whose output goes to the log file called `name`."""
         command = [sys.executable, str(MANAGE), *arguments.split()]
-        self._start(lambda name, folder: Process(name, command, log=folder / f"{name}.log", env=os.environ), name)
+        self._start(
+            lambda name, folder: Process(name, command, log=folder / f"{name}.log", env=os.environ), name
+        )
 
     def stop_gracefully(self) -> None:
         """Send SIGTERM to every process and wait for them to exit."""

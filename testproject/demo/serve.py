@@ -45,7 +45,10 @@ def serve(file: IO[str], *, orders: int, port: int) -> None:
             cluster.start_command(name, f"runworker --worker-id {name} --shutdown-timeout 1 {flags}")
         cluster.wait(lambda: _is_port_in_use(port), "the web server starts", within=STARTUP_TIMEOUT)
         with temporary_schedule(), suppress(KeyboardInterrupt):
-            print(f"\nDashboard  http://{HOST}:{port}{reverse('admin:app_list', args=['django_pgqueue'])}", file=file)
+            print(
+                f"\nDashboard  http://{HOST}:{port}{reverse('admin:app_list', args=['django_pgqueue'])}",
+                file=file,
+            )
             if password := reset_demo_user():
                 print(f"Login      user demo, password {password}", file=file)
             print(f"Logs       {folder}/*.log\nPress Ctrl-C to stop.", file=file, flush=True)

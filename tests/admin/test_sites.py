@@ -93,7 +93,7 @@ def crawl(client: Client, start: str) -> set[str]:
 
 def get_linked_models(urls: set[str]) -> set[str]:
     """Return the names of this app's models that appear in the URLs."""
-    return {found[1] for each in urls if (found := re.search(r"/django_pgqueue/(\w+)/", each))}
+    return {found[1] for each in urls if (found := re.search(r"/django_pgqueue/(?!dashboard)(\w+)/", each))}
 
 
 def test_every_link_and_form_of_a_second_site_leads_to_its_own_pages(

@@ -96,6 +96,7 @@ def test_admin_pages_read_few_database_blocks_with_200k_jobs(
         cost[query] = count_buffers([each["sql"] for each in captured.captured_queries])
     for url in (
         "/admin/django_pgqueue/",
+        "/admin/django_pgqueue/?period=day",
         f"{FAILURES}groups/?over=7d",
         f"{FAILURES}?task=nowhere",
         f"{FAILURES}?over=1h",

@@ -3,40 +3,94 @@
 Pytest collects this file only if it is named explicitly:
 
 `python -m pytest -n0 -m browser tests/browser/screenshots.py`
+
+The admin uses the system font. The committed images were taken with Roboto.
 """
 
 from __future__ import annotations
 
+import math
+from datetime import datetime
 from io import BytesIO
 from pathlib import Path
+from random import Random
 
 import pytest
 from PIL import Image
 
 from django_pgqueue.admin.base import ReadOnlyAdmin
-from tests.support.incident import Incident
+from django_pgqueue.models import Failure, Job, JobStats, Rejection, Worker
+from django_pgqueue.monitoring.stats import Histogram
+from tests.support.incident import BEHIND, DEAD, STUCK, SYNC, UNSERVED, Incident, minutes
 
-from .checker import DESKTOP, PageChecker
+from .checker import PageChecker
 
 pytestmark = pytest.mark.browser
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
-COLOURS = 64  # This palette is sufficient and reduces the files to a third of their size.
 APP = "/admin/django_pgqueue/"
+
+
+def resolve_outages(at: datetime) -> None:
+    """Reduce the sample incident to one backlog, a few failures and one rejected completion."""
+    Job.objects.filter(queue=UNSERVED).delete()
+    Job.objects.filter(queue=STUCK, lease_until__lt=at).delete()
+    Job.objects.filter(queue=STUCK).update(last_attempted_at=at - minutes(4))
+    Job.objects.filter(state="ready", run_after__lt=at - minutes(2.5)).delete()
+    Job.objects.filter(task=SYNC, finished_at__lt=at - minutes(4)).delete()
+    Worker.objects.filter(pk=DEAD).delete()
+
+
+def simulate_hour_of_traffic(at: datetime) -> None:
+    """Replace the backlogged queue's uniform statistics with varying throughput and growing wait times."""
+    random = Random(1)
+    JobStats.objects.filter(minute__lt=at - minutes(4)).update(failed=0)
+    for age, stats in enumerate(JobStats.objects.filter(queue=BEHIND).order_by("-minute")[:61]):
+        stats.done = round(85 + 25 * math.cos(age / 6) + random.uniform(-9, 9))
+        stats.retried = random.randrange(12 if 33 < age < 42 else 3)
+        stats.claimed = stats.done + stats.retried
+        stats.wait_max = max(6, 135 - 10 * age, 50 - 8 * abs(age - 37)) + random.uniform(0, 12)
+        waits = Histogram()
+        for _ in range(stats.claimed):
+            waits.add(random.uniform(0, stats.wait_max))
+        stats.wait_seconds, stats.wait_histogram = waits.total, waits.counts
+        stats.save()
+
+
+def copy_varied_jobs_to_top_of_list(incident: Incident) -> int:
+    """Copy jobs in different states and give them distinct arguments. Return the ID of the job that ran twice."""
+    for lookup, kwargs in (
+        ({"state": "done", "generation": 1}, {"email": "joan@example.com"}),
+        ({"state": "failed", "task": SYNC}, {"sku": "TEA-204"}),
+        ({"state": "running", "queue": STUCK}, {"supplier": "acme"}),
+        ({"pk": incident.ran_twice}, {"order": 4711, "amount": "59.90"}),
+        ({"state": "scheduled"}, {"cart": 918}),
+        ({"state": "running", "queue": BEHIND}, {"email": "grace@example.com"}),
+        ({"state": "ready"}, {"email": "ada@example.com"}),
+    ):
+        job = Job.objects.filter(**lookup).earliest("pk")
+        original_id, job.pk, job.payload = job.pk, None, {"args": [], "kwargs": kwargs}
+        job.save(force_insert=True)
+        for model in (Failure, Rejection):
+            model.objects.filter(job_id=original_id).update(job_id=job.pk)
+        Job.objects.filter(pk=original_id).delete()
+    return Rejection.objects.get().job_id
 
 
 def test_take_screenshots(
     sample_incident: Incident, checker: PageChecker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Take the screenshots in light mode with the navigation sidebar closed."""
-    monkeypatch.setattr(ReadOnlyAdmin, "list_per_page", 12)
-    checker.page.set_viewport_size({"width": DESKTOP[0], "height": DESKTOP[1]})
+    resolve_outages(sample_incident.at)
+    simulate_hour_of_traffic(sample_incident.at)
+    ran_twice = copy_varied_jobs_to_top_of_list(sample_incident)
+    monkeypatch.setattr(ReadOnlyAdmin, "list_per_page", 7)
     checker.page.add_init_script("localStorage.setItem('django.admin.navSidebarIsOpen', 'false')")
-    IMAGES.mkdir(exist_ok=True)
-    for name, address in (
-        ("overview", APP),
-        ("job", f"{APP}job/{sample_incident.ran_twice}/change/"),
-        ("jobs", f"{APP}job/?before={sample_incident.ran_twice + 8}"),
+    for name, address, height in (
+        ("dashboard", APP, 940),
+        ("jobs", f"{APP}job/", 860),
+        ("job", f"{APP}job/{ran_twice}/change/", 860),
     ):
+        checker.page.set_viewport_size({"width": 1280, "height": height})
         checker.open(address)
-        taken = Image.open(BytesIO(checker.page.screenshot(animations="disabled")))
-        taken.convert("RGB").quantize(COLOURS).save(IMAGES / f"{name}.png", optimize=True)
+        image = Image.open(BytesIO(checker.page.screenshot(animations="disabled")))
+        image.convert("RGB").save(IMAGES / f"{name}.png", optimize=True)

@@ -247,7 +247,9 @@ def test_serve_runs_workload_and_admin_until_interrupted(scratch, manage):
     with psycopg.connect(scratch, autocommit=True) as session:
         query = "SELECT DISTINCT state FROM django_pgqueue_job WHERE task LIKE '%.workload.%'"
         until(
-            lambda: {state for (state,) in session.execute(query)} >= {"done", "failed", "blocked", "scheduled"},
+            lambda: (
+                {state for (state,) in session.execute(query)} >= {"done", "failed", "blocked", "scheduled"}
+            ),
             "the workload has jobs in several states",
             within=timedelta(seconds=TIMEOUT_SECONDS),
         )
@@ -258,7 +260,9 @@ def test_serve_runs_workload_and_admin_until_interrupted(scratch, manage):
     wait_until_no_process_is_left(scratch)
 
 
-@pytest.mark.parametrize("debug, remedy", [(True, "Choose another one with --port"), (False, "Set DEBUG=true")])
+@pytest.mark.parametrize(
+    "debug, remedy", [(True, "Choose another one with --port"), (False, "Set DEBUG=true")]
+)
 def test_serve_requires_debug_mode_and_a_free_port(settings, debug, remedy):
     settings.DEBUG = debug
     with socket.create_server(("127.0.0.1", 0)) as server, pytest.raises(CommandError, match=remedy):

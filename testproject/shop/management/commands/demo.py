@@ -15,7 +15,9 @@ class Command(BaseCommand):
             "--orders", type=int, default=12, help="Number of orders to create (default: 12)."
         )
         parser.add_argument(
-            "--serve", action="store_true", help="Keep workers busy and serve the admin on localhost until Ctrl-C."
+            "--serve",
+            action="store_true",
+            help="Keep workers busy and serve the admin on localhost until Ctrl-C.",
         )
         parser.add_argument("--port", type=int, default=8000, help="The port for --serve (default: 8000).")
 

@@ -1,4 +1,4 @@
-"""Tests for the overview on the app's admin index page."""
+"""Tests for the dashboard on the app's admin index page."""
 
 from __future__ import annotations
 
@@ -11,12 +11,14 @@ from django.contrib.auth.models import Permission, User
 from django.db import connection
 from django.urls import reverse
 
-from django_pgqueue.admin import overview
+from django_pgqueue.admin import dashboard
 from django_pgqueue.models import Failure, Job, Rejection, Worker
+from tests.admin.helpers import get_page_text
 from tests.support.databases import build_database_url
+from tests.support.incident import create_incident
 
 pytestmark = pytest.mark.django_db
-OVERVIEW_URL = "/admin/django_pgqueue/"
+DASHBOARD_URL = "/admin/django_pgqueue/"
 
 
 @pytest.fixture
@@ -40,9 +42,9 @@ def unserved_job():
     return job
 
 
-def test_overview_shows_problems_with_links(client, unserved_job):
+def test_dashboard_shows_problems_with_links(client, unserved_job):
     client.force_login(User.objects.create_superuser("root"))
-    page = client.get(OVERVIEW_URL).content.decode()
+    page = client.get(DASHBOARD_URL).content.decode()
     assert "Queue reports: unserved" in page
     assert f'href="{reverse("admin:django_pgqueue_job_changelist")}?queue=reports"' in page
     assert "10 attempts failed in the last hour" in page
@@ -64,18 +66,18 @@ def test_page_shows_only_what_the_user_may_view(client, unserved_job, permission
     user = User.objects.create_user("staff", is_staff=True)
     user.user_permissions.add(Permission.objects.get(codename=permission))
     client.force_login(user)
-    page = client.get(OVERVIEW_URL).content.decode()
+    page = client.get(DASHBOARD_URL).content.decode()
     assert [text for text in visible if text not in page] == []
     assert [text for text in hidden if text in page] == []
 
 
 def test_no_problems_message_reflects_view_permissions(client, make_staff_client, superuser_client):
-    assert "No problems detected</h2>" in superuser_client.get(OVERVIEW_URL).content.decode()
+    assert "No problems detected</h2>" in superuser_client.get(DASHBOARD_URL).content.decode()
     Job.objects.create(task="app.tasks.waits", queue="reports")
-    assert "No problems detected" not in superuser_client.get(OVERVIEW_URL).content.decode()
+    assert "No problems detected" not in superuser_client.get(DASHBOARD_URL).content.decode()
     assert (
         "No problems detected in the data you have permission to view</h2>"
-        in make_staff_client("view_worker").get(OVERVIEW_URL).content.decode()
+        in make_staff_client("view_worker").get(DASHBOARD_URL).content.decode()
     )
 
 
@@ -83,36 +85,61 @@ def test_no_problems_message_reflects_view_permissions(client, make_staff_client
 def test_worker_link_supports_special_characters_in_id(superuser_client, name):
     Worker.objects.create(id=name, host="h", pid=1, concurrency=1)
     (url,) = re.findall(
-        r'class="pgqueue-worker" href="([^"]+)"', superuser_client.get(OVERVIEW_URL).content.decode()
+        r'class="pgqueue-worker" href="([^"]+)"', superuser_client.get(DASHBOARD_URL).content.decode()
     )
     page = superuser_client.get(url)
     assert page.status_code == 200 and page.context["original"].pk == name
 
 
-def test_overview_shows_error_when_statistics_query_fails(client):
+def test_dashboard_shows_error_when_statistics_query_fails(client):
     client.force_login(User.objects.create_superuser("root"))
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE django_pgqueue_jobstats RENAME TO elsewhere")
-    page = client.get(OVERVIEW_URL).content.decode()
+    page = client.get(DASHBOARD_URL).content.decode()
     assert "Could not load the queue statistics" in page and "django_pgqueue_jobstats" in page
     assert reverse("admin:django_pgqueue_job_changelist") in page
 
 
-def test_overview_query_times_out_on_locked_table(client, monkeypatch):
-    monkeypatch.setattr(overview, "STATEMENT_TIMEOUT", timedelta(milliseconds=100))
+def test_dashboard_query_times_out_on_locked_table(client, monkeypatch):
+    monkeypatch.setattr(dashboard, "STATEMENT_TIMEOUT", timedelta(milliseconds=100))
     client.force_login(User.objects.create_superuser("root"))
     with psycopg.connect(build_database_url(connection.settings_dict["NAME"])) as other_connection:
         other_connection.execute("SET idle_in_transaction_session_timeout = '5s'")  # Fail instead of hanging.
         other_connection.execute("LOCK TABLE django_pgqueue_jobstats")
-        page = client.get(OVERVIEW_URL).content.decode()
+        page = client.get(DASHBOARD_URL).content.decode()
         assert "Could not load the queue statistics" in page
         other_connection.rollback()
 
 
-def test_overview_restores_statement_timeout(client):
+def test_dashboard_restores_statement_timeout(client):
     client.force_login(User.objects.create_superuser("root"))
     with connection.cursor() as cursor:
         cursor.execute("SET LOCAL statement_timeout = '1min'")
-        assert "Could not load the queue statistics" not in client.get(OVERVIEW_URL).content.decode()
+        assert "Could not load the queue statistics" not in client.get(DASHBOARD_URL).content.decode()
         cursor.execute("SHOW statement_timeout")
         assert cursor.fetchone() == ("1min",)
+
+
+def test_summary_figures_cover_all_queues(superuser_client):
+    create_incident()
+    text = get_page_text(superuser_client.get(DASHBOARD_URL))
+    for figure in (
+        "Ready 341 ",
+        "Running 12 ",
+        "Failed 73 ",
+        "Oldest wait 2 h 5",
+        "Rejected completions 1 ",
+        "Workers 2 ",
+    ):
+        assert figure in text
+
+
+def test_healthy_dashboard_omits_empty_diagnostics(superuser_client):
+    text = get_page_text(superuser_client.get(DASHBOARD_URL))
+    assert "No problems detected" in text
+    assert not re.findall("snapshot|None|Ran twice|Failed attempts|Oldest jobs", text)
+
+
+def test_worker_list_shows_excluded_queues(superuser_client):
+    Worker.objects.create(id="w", host="h", pid=1, concurrency=1, queues=["*"], excluded=["media"])
+    assert "all queues except media" in get_page_text(superuser_client.get(DASHBOARD_URL))
