@@ -508,12 +508,14 @@ class TimeSeriesPoint:
     rejected: int
     wait_seconds: float
     run_seconds: float
+    wait_max: float
 
 
 # Sum the statistics of all queues per interval, oldest first. Scans a range of the primary key.
 TIME_SERIES = """
     SELECT date_bin(%(step)s::interval, minute, 'epoch'::timestamptz) AS since, sum(claimed)::bigint, sum(done)::bigint,
-           sum(failed)::bigint, sum(retried)::bigint, sum(rejected)::bigint, sum(wait_seconds), sum(run_seconds)
+           sum(failed)::bigint, sum(retried)::bigint, sum(rejected)::bigint, sum(wait_seconds), sum(run_seconds),
+           max(wait_max)
     FROM django_pgqueue_jobstats
     WHERE minute >= date_bin(%(step)s::interval, statement_timestamp() - %(over)s::interval, 'epoch'::timestamptz)
     GROUP BY since ORDER BY since

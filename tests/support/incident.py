@@ -268,6 +268,8 @@ def _build_minute_stats(current_minute: datetime, age: int) -> Iterator[JobStats
             failed=failed,
             wait_seconds=waits * claimed,
             run_seconds=duration * claimed,
+            wait_max=waits,
+            run_max=duration,
             wait_histogram=_build_single_bucket_histogram(get_histogram_bucket_index(waits), claimed),
             run_histogram=_build_single_bucket_histogram(get_histogram_bucket_index(duration), claimed),
             rejected=int(queue == BEHIND and age == 40),
