@@ -19,7 +19,7 @@ from .orders import CUSTOMERS
 REGIONS = ["north", "east", "south", "west"]
 
 
-@task(queue_name="receipts", no_retry_on=[LookupError])
+@task(queue_name="receipts", no_retry_on=(LookupError,))
 def send_confirmation(email: str, order: int) -> None:
     time.sleep(random.uniform(0.2, 0.9))
     if email.endswith(".invalid"):

@@ -85,3 +85,11 @@ def test_hovering_over_chart_shows_values(sample_incident: Incident, checker: Pa
     assert tooltip.count() == 0
     checker.page.locator(".pgqueue-plot").first.hover()
     assert re.fullmatch(r"\d\d:\d\d done 3\d retried 0 failed \d", " ".join(tooltip.inner_text().split()))
+
+
+def test_queue_states_have_distinct_colors(sample_incident: Incident, checker: PageChecker) -> None:
+    checker.open(DASHBOARD_URL)
+    states = ("idle", "paused", "behind", "stuck")
+    badges = [checker.page.get_by_text(state, exact=True).first for state in states]
+    colors = {badge.evaluate("badge => getComputedStyle(badge).backgroundColor") for badge in badges}
+    assert len(colors) == len(states)
