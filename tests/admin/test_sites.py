@@ -69,7 +69,7 @@ def crawl(client: Client, start: str) -> set[str]:
     urls, opened, pending = {start}, set(), [start]
     while pending:
         url = pending.pop()
-        response = client.get(url)
+        response = client.get(url, follow=url.endswith("/dashboard/"))  # The menu entry redirects.
         assert response.status_code == 200, url
         page = response.content.decode().replace(
             'href="" aria-current', ""

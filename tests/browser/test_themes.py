@@ -13,7 +13,7 @@ from django.contrib.staticfiles import finders
 from django.test import Client
 from django.urls import path
 
-from django_pgqueue.models import Job, Schedule, Worker
+from django_pgqueue.models import Dashboard, Job, Schedule, Worker
 from tests.support.incident import ALIVE, Incident
 
 from .pages import MODELS
@@ -34,7 +34,7 @@ def theme(request: pytest.FixtureRequest, settings: Any, monkeypatch: pytest.Mon
     if request.param != "django":
         settings.INSTALLED_APPS = [request.param, *settings.INSTALLED_APPS]
     if request.param == "unfold":
-        for model in MODELS:
+        for model in (Dashboard, *MODELS):
             admin.site.register(model, type(default_site.get_model_admin(model)))
         (example,) = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
         exec(example, {"__name__": __name__})
@@ -108,10 +108,18 @@ def test_age_generation_and_rejected_completions_are_visible_at_every_width(
 
 def test_every_colour_variable_is_defined(page: Page) -> None:
     """A chart that is filled with an undefined variable is black."""
-    folder = Path(finders.find("django_pgqueue/admin.css")).parent
-    css = "".join(file.read_text() for file in folder.glob("*.css"))
+    css = Path(finders.find("django_pgqueue/admin.css")).read_text()
     names = sorted(set(re.findall(r"var\((--(?!pgqueue)[\w-]+)\)", css)))
     assert "--link-fg" in names
-    page.goto("./")
+    page.goto("job/")
     find_undefined = "names => names.filter(name => !getComputedStyle(document.body).getPropertyValue(name))"
     assert page.evaluate(find_undefined, names) == []
+
+
+def test_menu_entry_opens_dashboard_with_coloured_charts(sample_incident: Incident, page: Page) -> None:
+    page.goto("/admin/")
+    submit(page, "a[href$='/dashboard/']:visible")
+    fills = page.locator(".pgqueue-plot rect").evaluate_all(
+        "bars => bars.map(bar => getComputedStyle(bar).fill)"
+    )
+    assert len(set(fills)) == 2 and "rgb(0, 0, 0)" not in fills
