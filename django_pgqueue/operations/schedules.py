@@ -297,7 +297,7 @@ def _iter_next_due_times(rule: ScheduleRule, next_at: int | None, now: datetime)
     if next_at is not None:
         first = EPOCH + next_at * MICROSECOND
         yield first
-        last = max(first, *last_occurrences(rule, first, now, 1)) if first <= now else first
+        last = max([first, *last_occurrences(rule, first, now, 1)]) if first <= now else first
     yield from rule.occurrences(last)
 
 
