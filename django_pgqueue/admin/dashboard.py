@@ -134,7 +134,7 @@ def _build_job_figures(data: Overview) -> Iterator[SummaryFigure]:
     blocked = format_capped_count(sum(status.blocked for status in statuses), MAX_COUNTED_BLOCKED_JOBS)
     yield SummaryFigure(
         label=_("Ready"),
-        value=format_capped_count(sum(status.ready + status.overdue for status in statuses)),
+        value=format_capped_count(sum(status.ready for status in statuses)),
         note=_("%(scheduled)s scheduled, %(blocked)s blocked")
         % {
             "scheduled": format_capped_count(sum(status.scheduled for status in statuses)),
@@ -201,7 +201,7 @@ def _build_worker_figure(data: Overview) -> SummaryFigure:
 def _build_queue_row(queue: QueueOverview, data: Overview) -> dict[str, Any]:
     status = queue.status
     counts_by_state = {
-        "ready": format_capped_count(status.ready + status.overdue),
+        "ready": format_capped_count(status.ready),
         "running": format_capped_count(status.running),
         "blocked": format_capped_count(status.blocked, MAX_COUNTED_BLOCKED_JOBS),
         "scheduled": format_capped_count(status.scheduled),

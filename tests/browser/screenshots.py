@@ -86,9 +86,9 @@ def test_take_screenshots(
     monkeypatch.setattr(ReadOnlyAdmin, "list_per_page", 7)
     checker.page.add_init_script("localStorage.setItem('django.admin.navSidebarIsOpen', 'false')")
     for name, address, height in (
-        ("dashboard", APP, 940),
-        ("jobs", f"{APP}job/", 860),
-        ("job", f"{APP}job/{ran_twice}/change/", 860),
+        ("dashboard", APP, 950),
+        ("jobs", f"{APP}job/", 875),
+        ("job", f"{APP}job/{ran_twice}/change/", 1000),
     ):
         checker.page.set_viewport_size({"width": 1280, "height": height})
         checker.open(address)
