@@ -187,7 +187,11 @@ class PgQueueBackend(BaseTaskBackend):
     @async_unsafe("In async code, use `await workflow.aenqueue()`, not `workflow.enqueue()`.")
     def enqueue_workflow(self, workflow: Workflow) -> WorkflowResults:
         """Insert a workflow's jobs on behalf of `Workflow.enqueue()`."""
+        from .jobs.results import WorkflowResults
+
         tasks = [step.task for stage in workflow.stages for step in stage.steps]
+        if not tasks:
+            return WorkflowResults((), (), self._find_jobs)
         return self._enqueue_with_middleware(tasks, partial(self._enqueue_workflow, workflow))
 
     def _enqueue_workflow(self, workflow: Workflow) -> WorkflowResults:

@@ -301,7 +301,7 @@ def _recheck_duplicates(requests: Mapping[int, EnqueueRequest], *, notify: bool,
     `requests` maps the ID of each existing job to the request that was found to be its duplicate.
     """
     first = next(iter(requests.values()))
-    params = {"ids": list(requests), "expires_in": first.expires_in}
+    params: dict[str, Any] = {"ids": list(requests), "expires_in": first.expires_in}
     with connections[using].cursor() as cursor:
         cursor.execute(EXTEND_EXPIRY, params)
     valid_ids = {row[0] for row in fetch_all(SELECT_VALID_DUPLICATES, params, using)}

@@ -11,8 +11,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from asgiref.sync import sync_to_async
+from django.utils.module_loading import import_string
 
 from ..compat import InvalidTask, Task, is_task
+from ..conf import BACKEND_PATH
 from .arguments import check_task_arguments
 
 if TYPE_CHECKING:
@@ -84,13 +86,10 @@ class Workflow:
                 the tasks use different databases or backend classes.
             InvalidPayload: If an argument cannot be stored as JSON.
         """
-        from ..jobs.results import WorkflowResults  # Imports models.
-
         first = next((step for stage in self.stages for step in stage.steps), None)
-        if first is None:
-            return WorkflowResults((), (), lambda job_ids: {})
-        backend: Any = first.task.get_backend()
-        if not hasattr(backend, "enqueue_workflow"):
+        # An empty workflow has no task to select a backend, and the default backend may not support workflows.
+        backend: Any = first.task.get_backend() if first else import_string(BACKEND_PATH)("default", {})
+        if first and not hasattr(backend, "enqueue_workflow"):
             raise InvalidTask(
                 f"{type(backend).__name__} does not support workflows. "
                 f"The BACKEND of {first.task.backend!r} in TASKS must be "
