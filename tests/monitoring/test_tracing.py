@@ -344,6 +344,7 @@ def test_psycopg_instrumentation_traces_the_queries_of_jobs_but_not_of_the_worke
     count_jobs.enqueue()
     worker = harness.worker(
         *("--pool", pool, "--concurrency", "1", "--max-tasks", "2"),
+        settings={"tasks": {"TASK_MODULES": [__name__]}},
         env={"DJANGO_SETTINGS_MODULE": "traced_settings", "PYTHONPATH": f"{tmp_path}:{ROOT}"},
     )
     harness.wait_all_done(1)

@@ -93,6 +93,11 @@ def answer_with_complete(context: JobContext) -> None:
         pass
 
 
+@task(transactional=True)
+def enqueue_follow_up() -> None:
+    plain.enqueue()
+
+
 backoff = Mock(return_value=timedelta(seconds=1))
 
 
@@ -142,8 +147,8 @@ def test_backend_middleware_wraps_task_middleware_and_both_see_the_result(
 
 
 def test_assert_idempotent_applies_middleware() -> None:
-    assert_idempotent(plain)
-    assert ("backend", "plain") in events
+    assert_idempotent(enqueue_follow_up)
+    assert ("backend", "enqueue_follow_up") in events
 
 
 def test_middleware_sees_exception_and_next_state_without_repeating_the_backoff() -> None:
@@ -206,7 +211,11 @@ def test_faulty_middleware_fails_attempts_but_not_the_worker(harness: ProcessHar
     ).enqueue()
     once.enqueue()
     harness.worker(
-        "--pool", pool, "--concurrency", "1", settings={"tasks": {"MIDDLEWARE": [f"{__name__}.Faulty"]}}
+        "--pool",
+        pool,
+        "--concurrency",
+        "1",
+        settings={"tasks": {"MIDDLEWARE": [f"{__name__}.Faulty"], "TIMEOUT_GRACE": 0}},
     )
     harness.wait(lambda: harness.states() == {"done": 2, "failed": 3}, harness.logs)
     errors = [failure.exception_class.rpartition(".")[2] for failure in Failure.objects.order_by("job_id")]

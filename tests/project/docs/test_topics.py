@@ -113,15 +113,16 @@ def test_retries_page_examples_work(open_page, order) -> None:
         assert Job.objects.get(pk=label.id).attempts == 2
         assert Failure.objects.get(job_id=label.id).exception_class.endswith("ConnectionError")
 
+        page.run(through="jobs retry")
+        assert Job.objects.get(state="ready").pk == int(sync.id)
+        sync.cancel()
+
         page.run(through="def book_pickup")
         examples.mail_admins = Mock()
         warehouse.book_pickup.side_effect = ConnectionError
         examples.book_pickup.using(max_attempts=1).enqueue(7)
         assert get_outcomes(until_idle=True) == ["failed", "done"]
         assert examples.mail_admins.call_args.args[0] == "No pickup for order 7"
-
-        page.run(through="jobs retry")
-        assert Job.objects.get(state="ready").pk == int(sync.id)
 
 
 def test_transactions_page_examples_work(open_page) -> None:
