@@ -195,6 +195,8 @@ class BoundedChangeList(ChangeList):
 
         One row beyond `MAX_LISTED_ROWS` is included to detect whether the list is truncated.
         """
+        if self.index_scans == [READY_SCAN] and self._get_active_filters().keys() <= {"state", "queue"}:
+            return READY_SCAN.condition  # Every entry matches, so the list's own LIMIT ends the scan.
         condition, has_more, index_rows_scanned = Q(), False, 0
         for scan in self.index_scans:
             max_rows = min(MAX_LISTED_ROWS, scan.max_rows or MAX_LISTED_ROWS)
