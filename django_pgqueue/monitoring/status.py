@@ -462,14 +462,12 @@ def fetch_failed_job_ids(
 
 
 # No index covers failed jobs, so they are found through the newest %(most)s failures, by scanning the primary
-# key backwards. The jobs are then looked up by primary key. OFFSET 0 keeps the planner from scanning the table.
+# key backwards. The array lets one scan of the jobs' primary key find them all, which reads fewer pages than a join.
 FAILED_JOB_COUNTS = """
-    SELECT j.queue, count(*) FROM (
+    SELECT queue, count(*) FROM django_pgqueue_job WHERE state = 'failed' AND id = ANY (ARRAY(
         (SELECT job_id FROM django_pgqueue_failure ORDER BY id DESC LIMIT %(most)s)
         UNION SELECT unnest(%(known_ids)s::bigint[])
-    ) AS recent CROSS JOIN LATERAL (
-        SELECT queue FROM django_pgqueue_job WHERE id = recent.job_id AND state = 'failed' OFFSET 0) AS j
-    GROUP BY j.queue
+    )) GROUP BY queue
 """
 
 
