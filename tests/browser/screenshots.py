@@ -27,6 +27,7 @@ from .checker import PageChecker
 
 pytestmark = pytest.mark.browser
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
+COLOURS = 256  # A palette halves the size of the files, which are part of the source distribution.
 APP = "/admin/django_pgqueue/"
 
 
@@ -93,4 +94,4 @@ def test_take_screenshots(
         checker.page.set_viewport_size({"width": 1280, "height": height})
         checker.open(address)
         image = Image.open(BytesIO(checker.page.screenshot(animations="disabled")))
-        image.convert("RGB").save(IMAGES / f"{name}.png", optimize=True)
+        image.convert("RGB").quantize(COLOURS).save(IMAGES / f"{name}.png", optimize=True)
