@@ -402,7 +402,11 @@ class PgTask(Task, Generic[P, R_co]):
         self, args: Sequence[Any], kwargs: dict[str, Any]
     ) -> DirectCallContext | None:
         """Return a context for `call()`, or None if the task takes no context or the caller passed one."""
-        if not self.takes_context or (args and isinstance(args[0], TaskContext)) or "context" in kwargs:
+        if (
+            not self.takes_context
+            or (args and isinstance(args[0], cast(type, TaskContext)))
+            or "context" in kwargs
+        ):
             return None
         from ..jobs.direct_call import DirectCallContext  # Imports models.
 

@@ -146,11 +146,9 @@ def test_invalid_argument_rolls_back_bulk_enqueue_but_not_caller_transaction():
     with transaction.atomic():
         Order.objects.create(number="the caller's own", amount=1)
         with pytest.raises(
-            InvalidPayload, match=rf"^calls\[{MAX_BATCH_JOBS}\]: .*args\[1\]\['when'\] is a datetime"
+            InvalidPayload, match=rf"^calls\[{MAX_BATCH_JOBS}\]: .*args\[1\]\['when'\] is a builtins.object"
         ):
-            add.enqueue_many(
-                [(number, 0) for number in range(MAX_BATCH_JOBS)] + [(1, {"when": datetime.now(UTC)})]
-            )
+            add.enqueue_many([(number, 0) for number in range(MAX_BATCH_JOBS)] + [(1, {"when": object()})])
         kept = add.enqueue(1)
     assert Order.objects.count() == 1
     assert [str(job.pk) for job in Job.objects.all()] == [kept.id]

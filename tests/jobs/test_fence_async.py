@@ -151,10 +151,10 @@ def test_cancellation_during_commit_still_marks_job_completed(context, monkeypat
         async with context.complete():
             await create_order()
 
-    def encode_slowly(result):
+    def encode_slowly(result, **options):
         committing.set()
         threading.Event().wait(0.3)
-        return encode_result(result)
+        return encode_result(result, **options)
 
     monkeypatch.setattr(fence, "encode_result", encode_slowly)
     asyncio.run(body())

@@ -8,7 +8,6 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import pytest
-from django.contrib.auth.models import Group
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
@@ -127,10 +126,10 @@ def test_workflow_results_and_saved_side_effects_preserve_types(finish):
 
 
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
-def test_worker_preserves_types(worker_process, pool):
+def test_worker_preserves_types(harness, pool):
     results = [target.enqueue(value=VALUES) for target in [echo, async_echo, transactional_echo] * 2]
     django_results = [django_echo.enqueue(None) for _ in range(2)]
-    worker_process("--pool", pool, "--concurrency", "1")
+    harness.worker("--pool", pool, "--concurrency", "1", "--lease", "30")
     assert [result.wait(60).return_value for result in results] == [VALUES] * 6
     assert [result.wait(60).errors[0].exception_class for result in django_results] == [TypeError] * 2
 
@@ -152,4 +151,4 @@ def test_django_task_accepts_only_json_types(finish):
 
 def test_model_instance_is_rejected():
     with pytest.raises(TypeError, match="primary key"):
-        echo.enqueue(Group(pk=1))
+        echo.enqueue(Job(pk=1))

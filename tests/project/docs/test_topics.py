@@ -11,7 +11,6 @@ import pytest
 from django.contrib.auth.models import Permission, User
 from django.core.management import call_command
 from django.db import ProgrammingError, connection, transaction
-from django.utils import timezone
 
 from django_pgqueue import InvalidPayload, Snooze, operations
 from django_pgqueue.models import Event, Failure, Job, Queue, Schedule
@@ -58,7 +57,7 @@ def test_tasks_page_examples_work(open_page, order, mailoutbox) -> None:
         assert examples.send_confirmation.call(order.pk) == order.email
         with pytest.raises(TypeError, match="order_id"):
             examples.send_confirmation.enqueue()
-        for value in (order, "\0", "x" * 2**20, timezone.now(), Order.objects.get().amount):
+        for value in (order, "\0", "x" * 2**20):
             with pytest.raises(InvalidPayload):
                 examples.send_confirmation.enqueue(value)
 
