@@ -27,7 +27,7 @@ from .checker import PageChecker
 
 pytestmark = pytest.mark.browser
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
-COLOURS = 256  # A palette halves the size of the files, which are part of the source distribution.
+COLOURS = 256  # A palette halves the size of the files.
 APP = "/admin/django_pgqueue/"
 
 
