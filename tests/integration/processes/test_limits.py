@@ -1,5 +1,7 @@
 """Real workers never exceed a concurrency limit and eventually run every blocked job."""
 
+from itertools import pairwise
+
 import pytest
 
 from testproject.lab.processes import remove_banner
@@ -97,3 +99,26 @@ def test_concurrency_limit_applies_under_repeatable_read(harness: ProcessHarness
     assert harness.notes("too many") == []
     for worker in workers:
         assert worker.log_lines == []
+
+
+@pytest.mark.nightly
+def test_rate_limit_holds_after_busy_slots_and_after_a_crash(harness: ProcessHarness) -> None:
+    def assert_claims_are_spaced() -> None:
+        times = sorted(harness.job(job)["last_attempted_at"] for job in jobs)
+        assert min(later - earlier for earlier, later in pairwise(times)).total_seconds() > 0.249
+
+    for _ in range(4):
+        harness.enqueue("hold", "free the slots")
+    limit = {**LIMITED_JOB_FIELDS, "limit_concurrency": 10, "limit_rate": 4, "limit_burst": 1}
+    jobs = [harness.enqueue("hold_first", "never", **limit) for _ in range(4)]
+    worker = harness.worker("--concurrency", "4")
+    harness.wait_note("started", count=4)
+    harness.wait_state(jobs[0], "ready")
+    harness.assert_remains_true(lambda: harness.states()["ready"] == 1, 1, "only one burst is ready")
+    harness.open("free the slots")
+    harness.wait_note("started", count=8)
+    assert_claims_are_spaced()
+    worker.kill()
+    harness.worker("--concurrency", "4")
+    harness.wait_all_done(8)
+    assert_claims_are_spaced()
