@@ -47,7 +47,7 @@ def measure_statements(
 
 def get_statement_name(query: str) -> str:
     """Return the name of the SQL constant that matches the query, or the start of the query."""
-    if "AS is_last_attempt, row_number()" in query:  # The claim has no constant.
+    if "AS needs_slot, row_number()" in query:  # The claim has no constant.
         return "CLAIM"
     words = _words(query)
     alike = {
