@@ -275,9 +275,7 @@ class JobExecutor:
             return postpone_after_connect_failure(error, lease)
         if isinstance(error, TaskNotFound):
             if isinstance(error, ArgumentMismatch):  # The worker keeps claiming the task's other jobs.
-                reason = (
-                    f"the worker's version of the task has different parameters: {first_line(error.cause)}"
-                )
+                reason = f"TypeError: {first_line(error.cause)}"
             else:
                 reason = describe_import_error(error.cause)
                 self._on_unknown(lease.task, reason)
@@ -285,7 +283,7 @@ class JobExecutor:
             if outcome := postpone_unknown_task(lease, reason, grace=grace, using=job.using):
                 if isinstance(error, ArgumentMismatch) and outcome.event is not None:
                     logger.warning(
-                        "Job %s (%s): postponed, because %s",
+                        "Job %s (%s): postponed, because this worker's version of the task has other parameters: %s",
                         *(lease.job_id, lease.task, reason),
                         extra=log_extra("argument_mismatch", lease),
                     )

@@ -212,7 +212,7 @@ INVALID_RULE_MESSAGE = (
     ("rule", "message"),
     [
         ("", INVALID_RULE_MESSAGE),
-        ("@reboot", INVALID_RULE_MESSAGE),
+        ("@reboot", "is not a valid schedule. The nicknames are @hourly, @daily"),
         ("* * * *", INVALID_RULE_MESSAGE),
         ("0 0 3 * * *", INVALID_RULE_MESSAGE),
         ("every", INVALID_RULE_MESSAGE),

@@ -13,13 +13,13 @@ from django.db import connections, transaction
 
 from ...compat import Task
 from ...conf import get_middleware_by_backend
-from ...constants import LEASE, UNFINISHED_STATES, State
+from ...constants import LEASE, UNFINISHED_STATES, EventKind, State
 from ...db.routing import queue_database
 from ...jobs.claim import reclaim
 from ...jobs.enqueue import EnqueueRequest, enqueue
 from ...jobs.lease import ClaimedJob, uptime
 from ...log import jobs_logger, logger
-from ...models import Failure, Job
+from ...models import Event, Failure, Job
 from ...operations.transitions import run_now
 from ...serialization import encode_normalized_payload
 from ...tasks.arguments import build_unique_or_limit_key, normalize_task_arguments
@@ -138,8 +138,9 @@ class RepeatableJob:
         """The class and message of the job's latest exception, or an empty string."""
         failures = Failure.objects.using(self.using).filter(job_id=self.job_id).exclude(exception_class="")
         failure = failures.order_by("-id").first()
-        if failure is None:
-            return ""
+        if failure is None:  # An unknown task or mismatched arguments postpone the job instead of failing it.
+            events = Event.objects.using(self.using).filter(job_id=self.job_id, kind=EventKind.UNKNOWN_TASK)
+            return events.values_list("note", flat=True).last() or ""
         return f"{failure.exception_class.rpartition('.')[2]}: {failure.message.partition(chr(10))[0]}"
 
     def force_claim(self, worker: InlineWorker) -> ClaimedJob | None:
