@@ -84,7 +84,7 @@ def test_djangos_documentation_example_runs_unchanged(example) -> None:
 
 
 @pytest.mark.django_db
-def test_using_overrides_priority_and_queue() -> None:
+def test_priority_and_queue_can_be_overridden_at_enqueue() -> None:
     result = email_users.using(priority=10, queue_name="reports").enqueue(**MESSAGE)
     job = Job.objects.get(pk=result.id)
     assert (job.priority, job.queue) == (10, "reports")
@@ -272,7 +272,7 @@ def routed(settings) -> Iterator[None]:
 
 
 @pytest.mark.django_db(databases=["default", "other"], transaction=True)
-def test_a_router_sends_everything_to_the_other_database(routed) -> None:
+def test_jobs_are_stored_in_the_database_chosen_by_the_router(routed) -> None:
     result = shout.using(unique_key="k", run_after=timedelta(hours=-1)).enqueue("there")
     assert shout.using(unique_key="k").enqueue("again").id == result.id
     assert Job.objects.using("default").count() == 0
@@ -301,7 +301,7 @@ def test_claim_and_complete_use_database_router(routed) -> None:
         ({"MAX_ATTEMPTS": 0}, "MAX_ATTEMPTS must be between 1"),
     ],
 )
-def test_invalid_options_fail_enqueue_and_worker_but_not_task_definition(
+def test_invalid_backend_options_raise_only_when_backend_is_used(
     settings, options: dict[str, object], message: str
 ) -> None:
     settings.TASKS = {"default": {"BACKEND": PGQUEUE_BACKEND, "OPTIONS": options}}

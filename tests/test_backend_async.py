@@ -32,7 +32,7 @@ def test_sync_call_in_event_loop_suggests_async_variant(call, async_variant):
     assert not Job.objects.exists()
 
 
-def test_calling_once_method_in_event_loop_suggests_its_async_variant():
+def test_sync_job_context_method_in_async_code_raises_helpful_error():
     new_job()
     context = build_job_context(claim_one("A"))
 

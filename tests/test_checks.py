@@ -182,7 +182,7 @@ def test_missing_app_and_invalid_options_are_both_reported(
     assert "Add 'django_pgqueue' to INSTALLED_APPS" in stderr
 
 
-def test_missing_app_is_reported_when_only_urlconf_imports_tasks(tmp_path: Path) -> None:
+def test_missing_installed_apps_entry_is_reported_even_if_tasks_are_imported_late(tmp_path: Path) -> None:
     """The URLconf is imported after Django collects the checks, so the task checks are not yet registered."""
     view = "from django_pgqueue import task\n\n@task\ndef send():\n    pass\n\nurlpatterns = []\n"
     (tmp_path / "late_urls.py").write_text(view)

@@ -61,7 +61,7 @@ def test_valid_deployment_has_no_warnings(worker_role: None) -> None:
     assert run_server_checks() == []
 
 
-def test_deployment_checks_require_deploy_flag_and_skip_database_by_default(settings: Any) -> None:
+def test_deployment_checks_run_only_with_deploy_flag(settings: Any) -> None:
     """Database access is blocked, so any query fails the test."""
     settings.DEBUG = True
     assert "django_pgqueue.W011" not in [message.id for message in checks.run_checks()]
@@ -77,7 +77,7 @@ def test_very_short_lease_warns(settings: Any) -> None:
     assert "LEASE of TASKS['default'] is 2 s" in message.msg
 
 
-def test_missing_database_role_settings_warn_only_behind_connection_pooler(
+def test_check_recommends_database_role_settings_behind_connection_pooler(
     worker_role: None, override_server_settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     override_server_settings(

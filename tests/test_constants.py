@@ -36,7 +36,7 @@ def parse_worker_flags(*flags: str) -> WorkerSettings:
 
 @pytest.mark.parametrize("name", SHARED_BOUNDS)
 @pytest.mark.parametrize("end", ["minimum", "maximum"])
-def test_settings_and_task_options_share_inclusive_bounds(name: str, end: str) -> None:
+def test_settings_and_task_options_accept_the_same_range_of_values(name: str, end: str) -> None:
     value: Any = getattr(SHARED_BOUNDS[name], end)
     assert getattr(read_options("default", {name.upper(): value}), name) == value
     assert getattr(task(**{name: value})(noop), name) == value
@@ -48,7 +48,7 @@ def test_settings_and_task_options_share_inclusive_bounds(name: str, end: str) -
 
 
 @pytest.mark.parametrize(("name", "days"), [("lease", 3000), ("timeout", 20_000)])
-def test_excessive_duration_is_invalid_as_setting_task_option_and_flag(name: str, days: int) -> None:
+def test_excessive_duration_is_rejected_wherever_it_is_configured(name: str, days: int) -> None:
     with pytest.raises(ImproperlyConfigured, match=name.upper()):
         read_options("default", {name.upper(): timedelta(days=days)})
     with pytest.raises(InvalidTask, match=name):

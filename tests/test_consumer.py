@@ -13,7 +13,7 @@ from tests.support.tools import expire, new_job
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def test_consumer_can_claim_renew_release_fail_and_complete_job() -> None:
+def test_custom_worker_can_take_job_through_its_whole_lifecycle() -> None:
     job = new_job()
     (first,) = consumer.claim(worker="mine")
     assert consumer.renew([first]).renewed == {first.key}

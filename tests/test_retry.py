@@ -22,7 +22,7 @@ def get_retry_delay(policy, *, attempt=1, max_attempts=5, exception=None, **kwar
     )
 
 
-def test_delay_doubles_until_cap():
+def test_retry_delay_doubles_up_to_the_maximum():
     waits = [NO_JITTER.delay(attempt).total_seconds() for attempt in (1, 2, 3, 4, 12, 13, 14)]
     assert waits == [1, 2, 4, 8, 2048, 3600, 3600]
 
@@ -35,12 +35,12 @@ def test_large_attempt_number_returns_cap_without_overflow(attempt, factor):
 
 
 @pytest.mark.parametrize("attempt", [1, 2, 1024, 5000, 2**31])
-def test_zero_base_gives_zero_delay(attempt):
+def test_base_delay_of_zero_retries_immediately(attempt):
     assert Backoff(base=timedelta(0)).delay(attempt) == timedelta(0)
 
 
 @pytest.mark.parametrize("attempt", [-5, 0, 1])
-def test_attempt_below_one_uses_base_delay(attempt):
+def test_attempt_number_below_one_uses_the_initial_retry_delay(attempt):
     assert NO_JITTER.delay(attempt) == SECOND
 
 
@@ -128,7 +128,7 @@ def test_exception_not_in_no_retry_on_is_retried():
     assert get_retry_delay(NO_JITTER, exception=ValueError(), no_retry_on=(LookupError,)) == SECOND
 
 
-def test_a_callable_policy_decides_by_attempt_and_exception():
+def test_custom_backoff_function_receives_attempt_number_and_exception():
     calls = []
 
     def policy(attempt, exception):
@@ -201,7 +201,7 @@ def test_retry_exception_delay_overrides_policy(policy, after, expected):
     assert get_retry_delay(policy, exception=Retry(after=after), attempt=5) is None  # No attempts remain.
 
 
-def test_retry_exception_without_delay_uses_backoff_of_the_causing_exception():
+def test_explicit_retry_uses_backoff_configured_for_the_original_exception():
     def caused_by(cause):
         error = Retry()
         error.__cause__ = cause
@@ -251,7 +251,7 @@ def test_broken_per_exception_policy_falls_back_to_default_backoff(policy):
     assert timedelta(0) < get_retry_delay(policy) <= DEFAULT_BACKOFF.base
 
 
-def test_policy_sent_to_parent_process_has_no_callables():
+def test_custom_backoff_functions_are_not_sent_to_parent_process():
     """The parent chooses the delay after a child process dies, and must not run or unpickle user code."""
     crash_errors = (JobTimeout, JobCrashed)
     assert strip_policy_callables(SLOW, crash_errors) is SLOW
@@ -270,7 +270,7 @@ def test_policy_sent_to_parent_process_has_no_callables():
 @pytest.mark.parametrize(
     "policy", [Options().backoff, {}, lambda *_: 1 / 0], ids=["setting", "no match", "broken"]
 )
-def test_default_backoff_outlasts_an_outage(policy):
+def test_default_retry_delay_grows_from_five_seconds_to_one_hour(policy):
     for attempt, seconds in enumerate([5, 40, 320, 2560, 3600], 1):
         assert (
             0.75 * seconds

@@ -347,7 +347,7 @@ def test_any_json_value_round_trips_with_same_types(value):
         '{"args": 1, "kwargs": {}}',
     ],
 )
-def test_malformed_payload_fails_decoding_but_displays_as_empty(text):
+def test_decoding_malformed_payload_raises_invalid_payload(text):
     """A job inserted with raw SQL can have any JSON value as its payload."""
     with pytest.raises(InvalidPayload, match="the payload must be"):
         decode_payload(text)
@@ -517,7 +517,7 @@ PATHOLOGICAL_EXCEPTIONS = {
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("case", PATHOLOGICAL_EXCEPTIONS)
-def test_pathological_exception_is_rendered_within_limits_and_stored(case):
+def test_oversized_or_malformed_exception_can_be_stored(case):
     error = PATHOLOGICAL_EXCEPTIONS[case]()
     text = render_exception(error)
     assert len(text.exception_class) <= 600

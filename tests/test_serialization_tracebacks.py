@@ -83,7 +83,7 @@ def try_render(render: Callable[[], str]) -> str:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_rendered_traceback_matches_standard_python_output_cached_or_not(case: str) -> None:
+def test_rendered_traceback_matches_standard_python_output(case: str) -> None:
     serialization._stack_cache.clear()
     error = capture_exception(CASES[case])
     expected = try_render(lambda: "".join(traceback.format_exception(error)))
@@ -100,7 +100,7 @@ def test_stack_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not serialization._stack_cache
 
 
-def test_traceback_is_complete_if_python_rejects_cached_frames(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_traceback_is_complete_even_if_traceback_cache_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(serialization._FormattedStack, "format", None)
     error = capture_exception(lambda: raise_at_depth(2))
     assert render_exception(error).traceback == "".join(traceback.format_exception(error))
@@ -123,7 +123,7 @@ class RecordingHandler(logging.Handler):
 @pytest.mark.parametrize(
     "formatter", [None, logging.Formatter(), RedactingFormatter()], ids=["none", "default", "custom"]
 )
-def test_log_reuses_rendered_traceback_unless_formatter_overrides_it(
+def test_logging_reuses_the_already_rendered_traceback(
     monkeypatch: pytest.MonkeyPatch, formatter: logging.Formatter | None
 ) -> None:
     error = capture_exception(lambda: raise_at_depth(1))

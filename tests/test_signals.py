@@ -25,7 +25,7 @@ def test_system_exit_in_receiver_is_suppressed() -> None:
     ("debug", "level", "expected"),
     [(False, logging.INFO, False), (True, logging.INFO, True), (False, logging.ERROR, True)],
 )
-def test_signal_without_project_receivers_is_sent_only_if_django_would_log_it(
+def test_signal_is_skipped_if_nothing_would_receive_or_log_it(
     settings, monkeypatch, debug: bool, level: int, expected: bool
 ) -> None:
     """Without DEBUG or a project receiver, no signal is sent for a successful job."""

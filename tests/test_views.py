@@ -80,7 +80,7 @@ def test_database_error_returns_503(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("hanging, status", [("default", 503), ("other", 200)])
-def test_hung_metrics_query_returns_503_only_for_its_database(
+def test_hung_metrics_query_does_not_affect_metrics_of_other_databases(
     monkeypatch: pytest.MonkeyPatch, hanging: str, status: int
 ) -> None:
     monkeypatch.setattr(views, "CACHE_SECONDS", 0.05)

@@ -36,7 +36,7 @@ def states(jobs: dict[str, Job]) -> dict[str, str]:
     return {old: now[job.pk] for old, job in jobs.items()}
 
 
-def test_retry_changes_only_finished_jobs_and_reports_others(
+def test_retry_action_changes_only_finished_jobs(
     superuser_client: Client, jobs_by_state: dict[str, Job], run_action: RunAction
 ) -> None:
     messages = run_action(superuser_client, "retry_jobs", *jobs_by_state.values(), post="yes")
@@ -188,7 +188,7 @@ def test_retry_action_handles_thousands_of_jobs_selected_across_pages(
     assert Job.objects.get(pk=running.pk).state == "running"
 
 
-def test_select_all_action_affects_only_jobs_within_the_list_size_limit(
+def test_select_all_action_affects_only_the_listed_jobs(
     superuser_client: Client,
     insert_jobs: Callable[..., None],
     run_action: RunAction,
@@ -242,7 +242,7 @@ def test_action_skips_locked_row_after_timeout(
 
 
 @pytest.mark.parametrize("atomic", [False, True])
-def test_actions_work_inside_a_requests_transaction(
+def test_actions_work_with_atomic_requests(
     atomic: bool,
     superuser_client: Client,
     make_job: MakeJob,

@@ -59,7 +59,7 @@ def test_changelist_runs_no_count_or_distinct_query(
         assert not re.match(r"\s*SELECT\s+(COUNT|DISTINCT)\b", statement, re.IGNORECASE), statement
 
 
-def test_large_columns_are_not_read_for_a_list(superuser_client: Client, make_job: MakeJob) -> None:
+def test_job_list_does_not_load_large_columns(superuser_client: Client, make_job: MakeJob) -> None:
     make_job(payload={"args": ["large"], "kwargs": {}}, result={"large": True})
     for statement in capture_queries(superuser_client, JOBS):
         assert not re.search(r'"(headers|result|traceback)"|"payload",', statement)
@@ -87,7 +87,7 @@ def test_search_matches_exact_id_or_partial_task_name(superuser_client: Client, 
         assert search(term) == []
 
 
-def test_older_rows_link_reaches_every_row(
+def test_following_pagination_links_lists_every_job(
     superuser_client: Client, insert_jobs: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(changelist, "MAX_LISTED_ROWS", 60)

@@ -40,7 +40,7 @@ def test_scheduled_jobs_are_listed_by_due_time(superuser_client: Client, make_jo
     assert get_listed_ids(superuser_client, "state=scheduled&queue=default") == [soon.pk, late.pk]
 
 
-def test_blocked_filter_includes_workflow_and_limited_jobs(
+def test_blocked_filter_lists_jobs_waiting_for_another_job_or_a_limit(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
     blocked: dict[str, Any] = {"state": "blocked", "finished_at": None}

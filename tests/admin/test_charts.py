@@ -66,7 +66,7 @@ def test_bars_are_stacked_and_scaled_to_axis() -> None:
 @pytest.mark.parametrize(
     "seconds, top_label", [(0, "1 ms"), (0.035, "40 ms"), (7, "8 s"), (1000, "20 min"), (9000, "3 h")]
 )
-def test_wait_axis_ends_at_round_duration(seconds: float, top_label: str) -> None:
+def test_wait_time_axis_is_rounded_up_to_a_readable_duration(seconds: float, top_label: str) -> None:
     _, chart = build_charts([make_point(1, claimed=1, wait_max=seconds)], PERIODS["hour"], until=NOON)
     assert chart.y_ticks[-1] == (0, top_label)
 

@@ -71,7 +71,9 @@ def test_page_shows_only_what_the_user_may_view(client, unserved_job, permission
     assert [text for text in hidden if text in page] == []
 
 
-def test_no_problems_message_reflects_view_permissions(client, make_staff_client, superuser_client):
+def test_no_problems_message_mentions_that_user_cannot_view_all_data(
+    client, make_staff_client, superuser_client
+):
     assert "No problems detected</h2>" in superuser_client.get(DASHBOARD_URL).content.decode()
     Job.objects.create(task="app.tasks.waits", queue="reports")
     assert "No problems detected" not in superuser_client.get(DASHBOARD_URL).content.decode()
@@ -120,7 +122,7 @@ def test_dashboard_restores_statement_timeout(client):
         assert cursor.fetchone() == ("1min",)
 
 
-def test_summary_figures_cover_all_queues(superuser_client):
+def test_dashboard_totals_include_all_queues(superuser_client):
     create_incident()
     text = get_page_text(superuser_client.get(DASHBOARD_URL))
     for figure in (
@@ -134,7 +136,7 @@ def test_summary_figures_cover_all_queues(superuser_client):
         assert figure in text
 
 
-def test_healthy_dashboard_omits_empty_diagnostics(superuser_client):
+def test_dashboard_hides_diagnostic_sections_when_there_are_no_problems(superuser_client):
     text = get_page_text(superuser_client.get(DASHBOARD_URL))
     assert "No problems detected" in text
     assert not re.findall("snapshot|None|Ran twice|Failed attempts|Oldest jobs", text)

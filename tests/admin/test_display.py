@@ -30,9 +30,7 @@ def test_age_column_depends_on_job_state(superuser_client: Client, make_job: Mak
     assert get_row_cells(page, ended)["age"] == "finished 2 d 3 h ago"
 
 
-def test_job_list_shows_attempts_claim_count_lease_and_last_worker(
-    superuser_client: Client, make_job: MakeJob
-) -> None:
+def test_job_list_shows_attempt_and_lease_details(superuser_client: Client, make_job: MakeJob) -> None:
     now = timezone.now()
     held = make_job("running", lease_until=now + timedelta(seconds=25, milliseconds=900))
     lost = make_job(

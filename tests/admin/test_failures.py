@@ -57,9 +57,7 @@ def get_retry_urls(page: Any) -> list[str]:
             if "retry" in url]  # fmt: skip
 
 
-def test_failures_are_counted_by_task_and_exception_the_most_frequent_first(
-    superuser_client: Client, outage: list[Job]
-) -> None:
+def test_failures_are_grouped_by_task_and_exception(superuser_client: Client, outage: list[Job]) -> None:
     page = superuser_client.get(GROUPS)
     groups = [
         (row.group.task, row.group.cause, row.group.count, row.group.jobs, row.failed)
@@ -109,7 +107,9 @@ def test_period_filter_excludes_older_failures(superuser_client: Client, make_jo
     assert listed == counts
 
 
-def test_filtered_failure_group_links_to_all_groups(superuser_client: Client, outage: list[Job]) -> None:
+def test_filtered_failure_summary_links_to_unfiltered_summary(
+    superuser_client: Client, outage: list[Job]
+) -> None:
     """Links from the overview filter the page by task and exception class."""
     page = superuser_client.get(f"{GROUPS}?task={PRINT_TASK}&exception_class=builtins.KeyError")
     assert [row.group.cause for row in page.context["rows"]] == ["builtins.KeyError"]

@@ -31,7 +31,7 @@ def test_jobs_whose_lease_has_expired_have_a_filter(superuser_client: Client, ma
     ]
 
 
-def test_queue_filter_lists_queues_from_settings_ready_jobs_and_recent_jobs(
+def test_queue_filter_offers_configured_and_recently_used_queues(
     superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("django_pgqueue.admin.filters.SAMPLED_ROWS", 1)
@@ -50,9 +50,7 @@ def listed(client: Client, query: str) -> list[int]:
     return [job.pk for job in client.get(f"{JOBS}?{query}").context["cl"].result_list]
 
 
-def test_jobs_are_filtered_by_task_and_by_whether_they_ran_again(
-    superuser_client: Client, make_job: MakeJob
-) -> None:
+def test_jobs_can_be_filtered_by_task_and_run_count(superuser_client: Client, make_job: MakeJob) -> None:
     once = make_job("done", task="shop.tasks.mail", generation=1)
     again = make_job("failed", task="shop.tasks.mail", generation=2)
     other = make_job("done", task="shop.tasks.print", generation=3)
@@ -97,9 +95,7 @@ def test_worker_filter_lists_running_jobs_oldest_first(superuser_client: Client,
     assert "The oldest jobs are listed first." in get_page_text(superuser_client.get(f"{JOBS}?state=running"))
 
 
-def test_choosing_a_filter_starts_again_at_the_newest_rows(
-    superuser_client: Client, make_job: MakeJob
-) -> None:
+def test_choosing_a_filter_resets_pagination(superuser_client: Client, make_job: MakeJob) -> None:
     make_job()
     page = superuser_client.get(f"{JOBS}?before=99&state=ready").content.decode()
     assert "?state=done" in page

@@ -71,7 +71,7 @@ def test_pages_render_for_unusual_field_values(
         assert superuser_client.get(url).status_code == 200
 
 
-def test_numbers_too_long_and_nesting_too_deep_do_not_break_the_page(
+def test_job_page_renders_with_huge_numbers_or_deeply_nested_arguments(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
     long, deep = make_job(), make_job()
@@ -114,7 +114,7 @@ def test_long_job_history_is_truncated_with_link_to_the_rest(
     assert f"{BASE}event/?job={job.pk}" in page.content.decode()
 
 
-def test_page_takes_the_same_number_of_queries_for_any_history(
+def test_job_page_query_count_does_not_grow_with_job_history(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
     plain, busy = make_job(), make_job("done", worker_ids=["a"] * 30, generation=30)
@@ -173,7 +173,7 @@ def test_pages_have_nothing_to_edit_or_save(superuser_client: Client, make_job: 
     assert not re.search(r'<(input|select|textarea)[^>]*name="(state|task|queue|generation)', page)
 
 
-def test_failed_job_page_starts_with_state_arguments_and_last_traceback(
+def test_failed_job_page_shows_latest_traceback_above_the_timeline(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
     payload = {"args": [], "kwargs": {"order": 4711}}

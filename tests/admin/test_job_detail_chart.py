@@ -48,7 +48,7 @@ def test_chart_has_no_inline_styles_or_scripts(
     assert "aria-labelledby" in chart
 
 
-def test_very_short_span_is_widened_and_marked_not_to_scale(
+def test_very_short_attempt_is_drawn_with_a_minimum_width(
     superuser_client: Client, make_job: Callable[..., Job]
 ) -> None:
     now = timezone.now()
@@ -64,7 +64,7 @@ def test_very_short_span_is_widened_and_marked_not_to_scale(
     assert "Not to scale" not in get_page_text(superuser_client.get(f"{JOBS}{job.pk}/change/"))
 
 
-def test_user_with_only_view_job_permission_sees_no_failures_or_rejected_writes(
+def test_view_job_permission_alone_does_not_reveal_error_details(
     make_staff_client: Callable[..., Client], make_job: Callable[..., Job]
 ) -> None:
     job = make_job("failed", generation=1, worker_ids=["A"])

@@ -25,7 +25,7 @@ def get_timeline_titles(page: Any) -> list[str]:
     return [event.title for event in page.context["timeline"]]
 
 
-def test_timeline_orders_claims_failures_and_rejected_completion(
+def test_timeline_lists_job_history_in_chronological_order(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
     start = timezone.now() - timedelta(minutes=10)
@@ -92,7 +92,9 @@ def test_timeline_orders_claims_failures_and_rejected_completion(
     assert html.count("time not recorded") == 1  # The time of the second claim is not stored.
 
 
-def test_reclaim_time_comes_from_lease_expiry_record(superuser_client: Client, make_job: MakeJob) -> None:
+def test_timeline_shows_when_job_was_claimed_again_after_lease_expiry(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
     now = timezone.now()
     job = make_job("running", generation=3, attempts=3, worker_ids=["a", "b", "c"], last_attempted_at=now)
     at = now - timedelta(seconds=60)
@@ -163,7 +165,9 @@ def test_timeline_shows_unknown_task_with_import_error(superuser_client: Client)
     assert "No module named" in page.content.decode()
 
 
-def test_cancellation_request_without_event_is_shown(superuser_client: Client, make_job: MakeJob) -> None:
+def test_timeline_shows_cancellation_requested_through_raw_sql(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
     """Cancelling with raw SQL creates no event. An older cancellation event must not hide the new request."""
     now = timezone.now()
     job = make_job("running", cancel_requested_at=now, enqueued_at=now - timedelta(minutes=5))

@@ -91,13 +91,13 @@ def test_cancelled_dependent_shows_unsuccessful_prerequisite(how: str, superuser
     assert "A prerequisite did not succeed" in get_page_text(page)
 
 
-def test_page_of_manually_cancelled_job_does_not_blame_a_prerequisite(superuser_client: Client) -> None:
+def test_manually_cancelled_job_shows_no_automatic_cancellation_reason(superuser_client: Client) -> None:
     _, last = chain(fetch.s(), report.s()).enqueue()
     operations.cancel(last)
     assert "cancelled: " not in get_page_text(superuser_client.get(get_job_url(last)))
 
 
-def test_page_shows_job_waiting_first_for_its_prerequisite_then_for_its_limit(
+def test_job_page_shows_what_a_blocked_job_is_currently_waiting_for(
     superuser_client: Client,
 ) -> None:
     first, last = chain(fetch.s(), limited.s()).enqueue()
@@ -108,7 +108,9 @@ def test_page_shows_job_waiting_first_for_its_prerequisite_then_for_its_limit(
     )
 
 
-def test_page_says_blocked_job_awaits_recheck_once_its_prerequisite_is_done(superuser_client: Client) -> None:
+def test_blocked_job_is_shown_as_waiting_for_a_worker_once_its_prerequisite_is_done(
+    superuser_client: Client,
+) -> None:
     first, last = chain(fetch.s(), report.s()).enqueue()
     Job.objects.filter(pk=int(first.id)).update(state="done")
     assert "blocked: waiting for a worker to recheck its prerequisites" in get_page_text(
@@ -116,7 +118,7 @@ def test_page_says_blocked_job_awaits_recheck_once_its_prerequisite_is_done(supe
     )
 
 
-def test_prerequisites_and_dependents_each_add_two_queries_and_stages_add_one(
+def test_workflow_details_add_at_most_five_queries_to_job_page(
     superuser_client: Client,
 ) -> None:
     alone, (first, middle, _) = fetch.enqueue(), chain(fetch.s(), fetch.s(), report.s()).enqueue()
@@ -144,7 +146,7 @@ def test_every_job_of_a_workflow_shows_the_progress_of_all_stages(superuser_clie
     assert "2 ready 1 deleted" in get_page_text(superuser_client.get(get_job_url(results.last)))
 
 
-def test_large_workflow_says_that_stages_and_jobs_are_omitted(
+def test_large_workflow_is_truncated_with_a_notice(
     superuser_client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(workflows, "MAX_ADJACENT_STAGES", 1)

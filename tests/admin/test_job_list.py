@@ -42,7 +42,9 @@ def test_list_shows_shortened_and_redacted_arguments(superuser_client: Client, m
     assert cell.endswith(f'42, "{"x" * 59}…, to=[None], token="{REDACTED}"')
 
 
-def test_large_arguments_are_searched_but_not_listed(superuser_client: Client, make_job: MakeJob) -> None:
+def test_search_finds_arguments_that_are_too_large_to_display(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
     make_job(payload=payload("x" * 100_000, "ada@example.com"))
     page = superuser_client.get(JOBS, {"q": "ada@example.com"})
     assert [job.payload_text for job in page.context["cl"].result_list] == [None]
@@ -60,7 +62,7 @@ def test_uuid_decimal_and_date_are_shown_without_type_tags(
         assert "pgqueue_type" not in text
 
 
-def test_errors_are_listed_and_searched_only_with_permission(
+def test_error_messages_require_permission_to_view_failures(
     make_staff_client: Callable[..., Client], make_job: MakeJob
 ) -> None:
     job, _other = make_job("failed"), make_job("failed")
@@ -84,7 +86,9 @@ def test_search_finds_nested_and_escaped_arguments(superuser_client: Client, mak
     assert find(superuser_client, "kwargs") == []
 
 
-def test_number_matches_job_id_and_whole_arguments(superuser_client: Client, make_job: MakeJob) -> None:
+def test_searching_for_a_number_finds_exact_job_id_or_argument(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
     job = make_job()
     with_argument = make_job(payload=payload(order=job.pk))
     make_job(payload=payload(order=job.pk * 10))
@@ -118,7 +122,7 @@ def test_select_all_applies_only_to_search_results(
     assert Job.objects.get(state="cancelled") == job
 
 
-def test_search_reads_every_batch_and_range(
+def test_search_finds_all_matches_when_split_across_several_queries(
     superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(search, "MAX_ROWS_PER_STATEMENT", 3)
@@ -128,7 +132,7 @@ def test_search_reads_every_batch_and_range(
     assert find(superuser_client, "ada", state="failed") == ids[::-1]
 
 
-def test_search_that_runs_out_of_time_says_so_and_can_be_continued(
+def test_timed_out_search_offers_a_link_to_continue(
     superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, new = make_job(payload=payload("ada")), make_job(payload=payload("ada"))
@@ -153,7 +157,7 @@ def test_statement_timeout_ends_search_without_breaking_transaction(make_job: Ma
     assert Job.objects.count() == 1
 
 
-def test_state_tabs_mark_counts_that_may_be_too_low(
+def test_capped_job_counts_are_shown_with_a_plus_sign(
     superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make_job("running", queue="mail")

@@ -48,9 +48,7 @@ def test_list_shows_effective_limit_and_job_counts(superuser_client: Client, blo
     assert "1 limit" in get_page_text(superuser_client.get(f"{LIMITS}?numbers=set&q=tenant/42"))
 
 
-def test_list_has_the_same_queries_for_any_number_of_limits(
-    superuser_client: Client, blocked_job: Job
-) -> None:
+def test_query_count_does_not_grow_with_number_of_limits(superuser_client: Client, blocked_job: Job) -> None:
     one = capture_queries(superuser_client, LIMITS)
     LimitState.objects.bulk_create([LimitState(key=f"k{number}", concurrency=1) for number in range(30)])
     assert len(capture_queries(superuser_client, LIMITS)) == len(one)
@@ -97,7 +95,7 @@ def test_limit_page_links_to_blocked_jobs(
     assert len(listed) == 3
 
 
-def test_form_saves_only_overrides_and_records_user(make_staff_client: Any, blocked_job: Job) -> None:
+def test_limit_form_saves_only_the_override_fields(make_staff_client: Any, blocked_job: Job) -> None:
     client = make_staff_client("view_limitstate", "change_limitstate")
     before = LimitState.objects.values("concurrency", "rate", "burst", "tokens").get()
     form_data = {

@@ -55,7 +55,7 @@ def post_action(client: Client, action: str, job: Job, **more: str) -> Any:
     return client.post(JOBS, data)
 
 
-def test_view_only_staff_see_everything(make_staff_client: Staff, make_job: MakeJob) -> None:
+def test_view_only_staff_can_open_list_and_detail_pages(make_staff_client: Staff, make_job: MakeJob) -> None:
     client = make_staff_client("view_job", "view_failure", "view_rejection", "view_event", "view_worker")
     job = make_job("failed")
     failure = Failure.objects.create(job=job, generation=1, kind="error")
@@ -83,7 +83,7 @@ def test_view_only_staff_see_everything(make_staff_client: Staff, make_job: Make
 
 
 @pytest.mark.parametrize("action", ACTION_REQUIREMENTS)
-def test_view_only_staff_can_do_nothing_even_by_a_crafted_post(
+def test_view_only_staff_cannot_run_actions_by_posting_directly(
     action: str, make_staff_client: Staff, make_job: MakeJob
 ) -> None:
     client = make_staff_client("view_job")
@@ -131,7 +131,9 @@ def test_each_button_requires_its_own_permission(
 
 
 @pytest.mark.parametrize("button_name", BUTTON_ACTIONS)
-def test_get_never_changes_anything(button_name: str, superuser_client: Client, make_job: MakeJob) -> None:
+def test_get_requests_do_not_change_jobs(
+    button_name: str, superuser_client: Client, make_job: MakeJob
+) -> None:
     job = make_job(ACTION_REQUIREMENTS[BUTTON_ACTIONS[button_name]][0])
     before = snapshot()
     assert superuser_client.get(f"{JOBS}{job.pk}/{button_name}/").status_code == 405
@@ -186,7 +188,7 @@ def test_superuser_cannot_delete_history_or_worker_records(
     assert [model.objects.count() for model in (Failure, Rejection, Event, Worker)] == [1] * 4
 
 
-def test_staff_without_permissions_see_nothing(make_staff_client: Staff, make_job: MakeJob) -> None:
+def test_staff_without_permissions_get_403(make_staff_client: Staff, make_job: MakeJob) -> None:
     client = make_staff_client()
     job = make_job()
     assert client.get(JOBS).status_code == 403
@@ -196,7 +198,7 @@ def test_staff_without_permissions_see_nothing(make_staff_client: Staff, make_jo
     assert "Job queue" not in client.get("/admin/").content.decode()
 
 
-def test_superuser_sees_and_does_everything(superuser_client: Client, make_job: MakeJob) -> None:
+def test_superuser_is_offered_every_job_action(superuser_client: Client, make_job: MakeJob) -> None:
     job = make_job("failed")
     page = superuser_client.get(JOBS).content.decode()
     for action in ACTION_REQUIREMENTS:
@@ -227,7 +229,7 @@ def job_with_records(make_job: MakeJob) -> Job:
 
 
 @pytest.mark.parametrize("model", ["failure", "rejection", "event"])
-def test_records_require_their_own_view_permission(
+def test_each_job_history_model_requires_its_own_view_permission(
     model: str, make_staff_client: Staff, job_with_records: Job
 ) -> None:
     """Records must not leak through the job list, the job detail page or the overview."""

@@ -44,7 +44,7 @@ def test_old_rejected_writes_are_not_counted_as_recent(superuser_client: Client,
     assert "0 rejected completions in the last 24 hours" in get_page_text(superuser_client.get(JOBS))
 
 
-def test_rejected_write_shows_both_claim_times_if_failover_reused_claim_number(
+def test_admin_distinguishes_two_claims_given_the_same_number_after_failover(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
     """If a failover loses a claim, two claims share a generation and differ only in their timestamps."""

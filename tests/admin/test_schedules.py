@@ -73,7 +73,7 @@ def test_schedule_list_shows_next_run_with_constant_query_count(superuser_client
     assert len(capture_queries(superuser_client, SCHEDULES)) == before
 
 
-def test_page_has_the_next_occurrences_the_error_and_the_last_job(
+def test_schedule_page_shows_upcoming_runs_and_last_job(
     superuser_client: Client, make_job: Callable[..., Job]
 ) -> None:
     job = make_job("failed")
@@ -135,7 +135,7 @@ def test_invalid_schedule_shows_validation_error(
     assert list(Schedule.objects.order_by("pk").values()) == before
 
 
-def test_form_saves_only_changed_fields_and_new_rule_resets_next_run(superuser_client: Client) -> None:
+def test_editing_schedule_resets_next_run_only_if_its_timing_changes(superuser_client: Client) -> None:
     occurrence = "2100-01-01T02:00Z"
     schedule = create_schedule(next_run_at=occurrence, arguments={"args": [], "kwargs": {"days": 7}})
     superuser_client.post(
@@ -164,7 +164,7 @@ def test_schedule_deleted_during_request_redirects(
     assert superuser_client.get(get_schedule_url(schedule)).status_code == 302
 
 
-def test_schedule_declared_in_code_restricts_editing_and_deletion(superuser_client: Client) -> None:
+def test_schedule_declared_in_code_is_only_partly_editable(superuser_client: Client) -> None:
     schedule = create_schedule(
         declared={"rule": "0 3 * * *"}, arguments={"args": [], "kwargs": {"password": "hunter2"}}
     )
@@ -250,7 +250,9 @@ def test_run_button_enqueues_job_only_on_post(make_staff_client: Staff) -> None:
     assert Job.objects.get().headers == {"schedule": "nightly"}
 
 
-def test_rule_preview_requires_write_permission(make_staff_client: Staff, superuser_client: Client) -> None:
+def test_view_only_user_cannot_preview_schedule_run_times(
+    make_staff_client: Staff, superuser_client: Client
+) -> None:
     url = f"{SCHEDULES}preview/"
     found = superuser_client.get(url, {"rule": "0 3 * * *", "time_zone": "Europe/Berlin"}).json()
     assert found["description"] == "at 03:00 every day, Europe/Berlin time"

@@ -96,7 +96,7 @@ def get_linked_models(urls: set[str]) -> set[str]:
     return {found[1] for each in urls if (found := re.search(r"/django_pgqueue/(?!dashboard)(\w+)/", each))}
 
 
-def test_every_link_and_form_of_a_second_site_leads_to_its_own_pages(
+def test_links_on_custom_admin_site_stay_within_that_site(
     superuser_client: Client, incident: Job, second_site: Callable[..., None]
 ) -> None:
     second_site(*ALL_MODELS)
@@ -117,7 +117,7 @@ def test_custom_admin_site_works_with_only_one_model_registered(
         assert get_linked_models(urls) == {model._meta.model_name}
 
 
-def test_buttons_and_actions_of_a_second_site_lead_back_to_it(
+def test_actions_on_custom_admin_site_redirect_within_that_site(
     superuser_client: Client, incident: Job, second_site: Callable[..., None]
 ) -> None:
     second_site(*ALL_MODELS)

@@ -35,7 +35,7 @@ def test_dead_worker_shows_no_running_jobs(superuser_client: Client, db: None) -
         assert "2 of 4" in get_page_text(superuser_client.get(BASE + page))
 
 
-def test_draining_workers_needs_permission_and_draining_all_needs_confirmation(
+def test_only_permitted_users_can_ask_workers_to_shut_down(
     make_staff_client: Callable[..., Client], superuser_client: Client
 ) -> None:
     for name in ("box/1:7", "box/2:8"):
@@ -63,7 +63,7 @@ def test_draining_workers_needs_permission_and_draining_all_needs_confirmation(
     assert not Worker.objects.filter(drain_requested_at=None).exists()
 
 
-def test_workers_page_lists_the_jobs_that_it_runs(
+def test_worker_page_lists_its_running_jobs(
     superuser_client: Client, make_staff_client: Callable[..., Client], make_job: Callable[..., Job]
 ) -> None:
     Worker.objects.create(id="a:1", host="h", pid=1, concurrency=4, running=2)

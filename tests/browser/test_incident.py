@@ -21,7 +21,7 @@ VISIBLE_TEXT_JS = """() => [...document.querySelectorAll("#content :is(li, tr, p
     .map(item => item.innerText.replace(/\\s+/g, " "))"""
 
 
-def test_dashboard_explains_incident_without_scrolling(
+def test_dashboard_shows_current_problems_without_scrolling(
     sample_incident: Incident, checker: PageChecker
 ) -> None:
     checker.page.set_viewport_size({"width": DESKTOP[0], "height": DESKTOP[1]})
@@ -61,7 +61,7 @@ def follow_alert(checker: PageChecker, pattern: str) -> None:
         checker.page.locator(".pgqueue-alerts li", has_text=re.compile(pattern)).get_by_role("link").click()
 
 
-def test_hung_job_that_blocks_a_limit_is_on_first_screen(checker: PageChecker) -> None:
+def test_dashboard_shows_alert_for_hung_job_that_blocks_other_jobs(checker: PageChecker) -> None:
     now = timezone.now()
     start = now - timedelta(minutes=24)
     fields = {"task": "shop.tasks.export", "limit_key": "exports", "enqueued_at": start, "run_after": start}

@@ -65,7 +65,7 @@ def submit(page: Page, selector: str) -> None:
     assert navigation.value.status == 200
 
 
-def test_buttons_and_list_actions_work(sample_incident: Incident, page: Page) -> None:
+def test_admin_buttons_and_actions_work_in_each_theme(sample_incident: Incident, page: Page) -> None:
     job = Job.objects.filter(pk=sample_incident.one_of_the_failed)
     job.update(payload={"args": ["themed@example.com"], "kwargs": {}})
     page.goto(f"job/{sample_incident.one_of_the_failed}/change/")
@@ -91,7 +91,7 @@ def test_buttons_and_list_actions_work(sample_incident: Incident, page: Page) ->
     assert Worker.objects.get(pk=ALIVE).drain_requested_at is not None
 
 
-def test_age_generation_and_rejected_completions_are_visible_at_every_width(
+def test_key_job_list_columns_are_visible_at_every_screen_width(
     sample_incident: Incident, page: Page
 ) -> None:
     job_id = sample_incident.ran_twice

@@ -83,7 +83,7 @@ def get_value(request, settings):
     return finish if request.param == "queue" else lambda result: result.get(timeout=0)
 
 
-def test_every_row_of_the_guide_has_a_test():
+def test_every_celery_equivalent_in_migration_guide_has_a_test():
     table = GUIDE.partition("## Celery equivalents")[2].partition("\n#")[0]
     assert set(re.findall(r"(?m)^\| `(.+?)`", table)) == covered_rows
 
@@ -97,7 +97,7 @@ def test_guide_lists_the_options_that_are_ignored():
 
 
 @covers_row("f(1)")
-def test_direct_call_runs_no_hooks_and_raises_instead_of_retrying():
+def test_calling_task_directly_bypasses_hooks_and_retries():
     with pytest.raises(KeyError):
         retry_until(1, exc=KeyError())
     assert events == ["call"]
@@ -121,7 +121,7 @@ def test_only_delay_on_commit_waits_for_the_commit(django_capture_on_commit_call
 
 
 @pytest.mark.django_db(transaction=True)
-def test_delay_in_a_coroutine_commits_outside_the_transaction():
+def test_job_enqueued_by_delay_in_async_code_survives_caller_rollback():
     async def view():
         echo.delay_on_commit(1)
         return echo.delay(2).state
@@ -132,7 +132,7 @@ def test_delay_in_a_coroutine_commits_outside_the_transaction():
     assert Job.objects.count() == 2
 
 
-def test_arguments_are_checked_and_keep_their_types(get_value):
+def test_task_arguments_keep_their_python_types(get_value):
     values = [uuid4(), Decimal("1.50"), datetime.now(UTC)]
     assert get_value(echo.delay(*values, (1, 2))) == [*values, [1, 2]]
     assert get_value(tasks.render.delay("{a}", context={"a": 1})) == "1"
@@ -154,7 +154,7 @@ def test_task_methods_and_request_can_be_replaced_in_tests():
 
 
 @covers_row("f.apply()")
-def test_eager_task_raises_only_if_exceptions_propagate(settings):
+def test_eager_task_raises_only_with_eager_propagates_setting(settings):
     assert retry_until.apply((2,)).get() == 2
     settings.CELERY_TASK_ALWAYS_EAGER = True
     assert fail.delay().failed()
@@ -189,7 +189,7 @@ def test_job_that_expires_before_it_starts_is_revoked():
 
 
 @covers_row("queue")
-def test_queue_comes_from_the_call_then_the_task_then_the_settings(settings):
+def test_queue_passed_to_apply_async_overrides_task_and_settings(settings):
     def get_queue(task_queue=None, call_queue=None):
         return (
             shared_task(undecorated, queue=task_queue)
@@ -221,7 +221,7 @@ def test_request_contains_only_custom_headers(get_value):
 
 
 @covers_row("link")
-def test_success_runs_link_but_not_link_error(get_value):
+def test_successful_task_runs_only_its_success_callback(get_value):
     assert get_value(echo.apply_async((1,), link=record.s(), link_error=record.si("failed"))) == [1]
     assert events == [[1]]
 
@@ -289,7 +289,7 @@ def test_retry_backoff_doubles_up_to_the_maximum():
 
 
 @pytest.mark.parametrize(("crashes", "state"), [(4, "SUCCESS"), (5, "FAILURE")])
-def test_lost_leases_count_toward_max_attempts_instead_of_retries(crashes, state):
+def test_expired_leases_do_not_count_as_celery_retries(crashes, state):
     result = retry_until.delay(3)
     for generation in range(crashes):
         Failure.objects.create(job=Job.objects.get(), generation=generation + 1, kind="lease_expired")
@@ -301,7 +301,7 @@ def test_lost_leases_count_toward_max_attempts_instead_of_retries(crashes, state
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
-def test_real_worker_recovers_a_crash_and_retries_a_timeout_only_on_request(worker_process, pool, tmp_path):
+def test_job_is_retried_by_default_after_a_crash_but_not_after_a_timeout(worker_process, pool, tmp_path):
     (tmp_path / "adapter_settings.py").write_text(
         "from testproject.settings import *\nTASKS['default']['OPTIONS']['TASK_MODULES'] = ['tests']"
     )
@@ -324,7 +324,7 @@ def test_real_worker_recovers_a_crash_and_retries_a_timeout_only_on_request(work
 
 
 @covers_row("soft_time_limit")
-def test_time_limits_become_timeout_and_grace(settings):
+def test_celery_time_limits_are_converted_to_job_timeout_options(settings):
     def get_seconds(task):
         return task.timeout.total_seconds(), task.timeout_grace.total_seconds()
 
@@ -390,7 +390,7 @@ def test_group_and_chord_collect_results_in_order(get_value, size):
     assert get_value(chord(header)(echo.s("body"))) == [values, "body"]
 
 
-def test_native_workflow_reads_results_of_adapter_tasks():
+def test_pgqueue_workflow_can_read_results_of_celery_style_tasks():
     first, last = echo.native_task.s(1), read_context.s("results")
     workflows = [
         django_pgqueue.chain(first, last).enqueue(),
@@ -416,7 +416,7 @@ def test_failed_step_stops_the_workflow_and_runs_the_error_callback(workflow):
 
 
 @covers_row("result.get()")
-def test_result_follows_the_job_and_raises_its_exception():
+def test_async_result_reflects_current_job_state():
     failing, retrying = fail.delay(), retry_until.delay(1)
     assert (failing.state, failing.ready()) == ("PENDING", False)
     run_jobs()
@@ -429,7 +429,7 @@ def test_result_follows_the_job_and_raises_its_exception():
 
 
 @covers_row("result.revoke()")
-def test_id_from_a_uuid_field_revokes_the_job_but_a_guessed_id_does_not():
+def test_job_can_be_revoked_by_id_stored_in_a_uuid_field():
     results = [echo.delay() for _ in range(4)]
     stored_ids = [UUIDField().to_python(result.id) for result in results]
     AsyncResult(stored_ids[0]).revoke()
@@ -457,7 +457,7 @@ def test_crontab_requires_both_day_fields_to_match(schedule, dates):
 
 
 @covers_row("rate_limit")
-def test_rate_limit_is_replaced_by_native_options():
+def test_celery_rate_limit_option_raises_error_suggesting_the_alternative():
     with pytest.raises(TypeError, match="native_options"):
         shared_task(undecorated, rate_limit="1/h")
     group(tasks.limited.s(), tasks.limited.s()).delay()
@@ -479,12 +479,12 @@ def test_rate_limit_is_replaced_by_native_options():
         (lambda: crontab(day_of_week="fri", day_of_month=13), "check the weekday in the task"),
     ],
 )
-def test_unsupported_use_names_the_alternative(call, message):
+def test_unsupported_celery_feature_raises_error_suggesting_an_alternative(call, message):
     with pytest.raises((AttributeError, TypeError, ValueError), match=message):
         call()
 
 
-def test_adapter_tasks_are_listed_with_the_imported_tasks(settings):
+def test_celery_style_tasks_are_discovered_like_other_tasks(settings):
     settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"TASK_MODULES": [tasks.__name__]}}}
     assert echo.name in get_imported_task_paths()
 

@@ -122,7 +122,7 @@ def test_deallocated_statement_is_prepared_again(add_column: AddColumn) -> None:
     assert run_with_prepared_statements(work) == 1
 
 
-def test_unrelated_errors_are_not_stale_statement_errors() -> None:
+def test_unrelated_errors_are_not_mistaken_for_invalidated_prepared_statements() -> None:
     with pytest.raises(NotSupportedError) as caught, connection.cursor() as cursor:
         cursor.execute("SELECT count(*) FROM django_pgqueue_job FOR UPDATE")
     assert not is_stale_statement_error(caught.value)
@@ -219,7 +219,7 @@ def test_running_worker_survives_schema_changes(
     assert [record.getMessage() for record in caplog.records if record.levelname != "INFO"] == []
 
 
-def test_job_transaction_broken_by_schema_change_is_retried_without_using_attempt(
+def test_schema_change_does_not_use_up_a_job_attempt(
     run: Callable[[Task], None], add_column: AddColumn
 ) -> None:
     for job_task in (read_table_in_fence, read_table_in_transaction):
@@ -299,7 +299,7 @@ def test_import_and_enqueue_use_no_private_psycopg_api(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(driver._PRIVATE_ATTRIBUTES))
-def test_connection_is_not_reused_if_psycopg_lacks_a_private_attribute(name: str) -> None:
+def test_connection_is_not_reused_if_psycopg_internals_have_changed(name: str) -> None:
     with psycopg.connect(**connection.get_connection_params(), autocommit=True) as raw:
         driver.record_initial_session_state(raw, {}, role=None, is_direct=True)
         assert driver.reset_session(raw)
@@ -315,9 +315,7 @@ def test_connection_is_not_reused_if_psycopg_lacks_a_private_attribute(name: str
         ({"_check": None}, {"_check": driver.check_pooled_connection}),
     ],
 )
-def test_connection_pool_health_check_is_added_only_if_supported_and_not_configured(
-    before: dict, after: dict
-) -> None:
+def test_connection_pool_gets_a_default_health_check_where_supported(before: dict, after: dict) -> None:
     pool = SimpleNamespace(**before)
     driver.install_pool_health_check(pool)
     assert vars(pool) == after

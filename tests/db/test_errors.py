@@ -33,7 +33,7 @@ def test_error_in_sql_statement_does_not_count_as_database_outage(statement: str
 @pytest.mark.parametrize(
     "state", ["08006", "25006", "40001", "40P01", "53100", "55P03", "57P01", "57XYZ", "58030"]
 )
-def test_connection_resource_and_conflict_errors_are_outages(state: str) -> None:
+def test_transient_database_errors_count_as_outages(state: str) -> None:
     with pytest.raises(DatabaseError) as caught, transaction.atomic(), connection.cursor() as cursor:
         cursor.execute(f"DO $$ BEGIN RAISE 'not now' USING ERRCODE = '{state}'; END $$")
     assert is_outage(caught.value)

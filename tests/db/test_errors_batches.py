@@ -12,7 +12,7 @@ from django_pgqueue.db import errors
 from django_pgqueue.db.errors import RowErrorBackoff, bisect_on_error, is_lock_timeout
 
 
-def test_failed_batch_is_split_to_isolate_bad_rows_and_process_the_rest_once() -> None:
+def test_bad_rows_do_not_prevent_processing_the_rest_of_a_batch() -> None:
     done: list[int] = []
     failed_rows: list[int] = []
     steps = 0

@@ -188,7 +188,7 @@ def test_notification_does_not_affect_query_count(sent, django_assert_num_querie
     assert len(sent) >= 1
 
 
-def test_notification_throttle_is_checked_at_commit(sent):
+def test_notification_is_sent_if_throttle_period_ends_before_commit(sent):
     noop.enqueue()
     with transaction.atomic():
         noop.enqueue()
@@ -196,7 +196,7 @@ def test_notification_throttle_is_checked_at_commit(sent):
     assert len(sent) == 2
 
 
-def test_channels_are_throttled_separately(sent):
+def test_each_notification_channel_is_throttled_separately(sent):
     for _ in range(3):
         noop.enqueue()
         noop.using(run_after=HOUR).enqueue()

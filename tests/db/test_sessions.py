@@ -48,9 +48,7 @@ def fresh_connection() -> Iterator[None]:
 @pytest.mark.parametrize(
     ("lease", "expected"), [(0.1, 10), (10, 10), (30, 30), (60, 60), (3600, 60), (365 * 86400, 60)]
 )
-def test_network_timeout_equals_lease_duration_clamped_to_10_to_60_seconds(
-    lease: float, expected: int
-) -> None:
+def test_network_timeout_is_derived_from_lease_duration(lease: float, expected: int) -> None:
     assert get_client_timeout(timedelta(seconds=lease)) == timedelta(seconds=expected)
     keepalives = {
         name: int(value) for name, value in get_keepalive_settings(timedelta(seconds=lease)).items()
@@ -61,7 +59,7 @@ def test_network_timeout_equals_lease_duration_clamped_to_10_to_60_seconds(
     assert min(keepalives.values()) > 0
 
 
-def test_job_connection_has_application_name_and_disconnect_check_but_no_idle_timeout() -> None:
+def test_worker_applies_postgresql_session_settings_to_job_connections() -> None:
     with configure_worker_connections(lease=LEASE, name="pgqueue w job"):
         assert get_setting("client_connection_check_interval") == "2s"
         assert get_setting("application_name") == "pgqueue w job"
@@ -71,7 +69,7 @@ def test_job_connection_has_application_name_and_disconnect_check_but_no_idle_ti
 
 
 @pytest.mark.parametrize("options", [{}, {"pool": {"min_size": 1, "max_size": 1}}], ids=["own", "of a pool"])
-def test_keepalive_defaults_apply_on_any_thread_unless_overridden(
+def test_tcp_keepalive_defaults_do_not_override_database_options(
     options: dict[str, object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     configured = {**connections.settings["default"]["OPTIONS"], "keepalives_idle": 7, **options}
@@ -136,7 +134,7 @@ def get_service_settings(service: ServiceThread) -> dict[str, str]:
     return values
 
 
-def test_service_connection_disables_idle_session_timeout() -> None:
+def test_internal_worker_connection_has_no_idle_session_timeout() -> None:
     """Otherwise the server could keep closing the connection between heartbeats."""
     database = connection.settings_dict["NAME"]
     with connection.cursor() as cursor:
@@ -152,7 +150,7 @@ def test_service_connection_disables_idle_session_timeout() -> None:
 
 
 @pytest.mark.parametrize(("configured", "expected"), [("0", "30s"), ("1h", "30s"), ("12s", "12s")])
-def test_service_connection_caps_idle_in_transaction_timeout(configured: str, expected: str) -> None:
+def test_internal_worker_connection_limits_time_idle_in_transaction(configured: str, expected: str) -> None:
     # Unlike roles, the database is not shared with parallel tests.
     database = connection.settings_dict["NAME"]
     with connection.cursor() as cursor:
@@ -169,7 +167,7 @@ def test_service_connection_caps_idle_in_transaction_timeout(configured: str, ex
             cursor.execute(f'ALTER DATABASE "{database}" RESET {IDLE_TIMEOUT}')
 
 
-def test_service_connection_idle_in_transaction_is_terminated() -> None:
+def test_internal_worker_connection_is_terminated_if_left_idle_in_transaction() -> None:
     with mock.patch.object(sessions, "MIN_CLIENT_TIMEOUT", timedelta(seconds=1)):
         service = ServiceThread(
             "tester", name="pgqueue w tester", using="default", lease=timedelta(milliseconds=100)
@@ -217,14 +215,14 @@ def test_old_database_session_cannot_commit_after_being_terminated() -> None:
         terminate_stale_backend(connection, pid)  # it is gone: nothing to do
 
 
-def test_backend_with_reused_pid_is_not_terminated() -> None:
+def test_unrelated_database_session_with_reused_pid_is_not_terminated() -> None:
     connection.ensure_connection()
     with open_connection("somebody else") as other:
         terminate_stale_backend(connection, other.info.backend_pid)
         assert is_alive(other.info.backend_pid)
 
 
-def test_backend_waiting_for_synchronous_standby_is_not_terminated() -> None:
+def test_database_session_waiting_for_replication_is_not_terminated() -> None:
     """Terminating the backend would make its commit visible before the standby acknowledges it."""
     with mock.patch.object(
         sessions, "_TERMINATE_BACKEND", "SELECT 'waits' FROM (SELECT %s::int, %s::int, %s::int) AS given"
@@ -239,7 +237,7 @@ def test_backend_waiting_for_synchronous_standby_is_not_terminated() -> None:
 # Connection tracking
 
 
-def test_tracked_connections_can_be_shut_down_from_another_thread() -> None:
+def test_job_connections_can_be_closed_from_another_thread() -> None:
     tracker = ConnectionTracker()
     token = CURRENT_TRACKER.set(tracker)
     try:
@@ -256,7 +254,7 @@ def test_tracked_connections_can_be_shut_down_from_another_thread() -> None:
     tracker.shut_down_sockets()  # Closed connections are ignored.
 
 
-def test_untracked_connection_is_not_shut_down() -> None:
+def test_closing_job_connections_leaves_other_connections_open() -> None:
     tracker = ConnectionTracker()
     with configure_worker_connections(lease=LEASE, name="pgqueue w job"):
         connection.ensure_connection()

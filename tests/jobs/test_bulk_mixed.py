@@ -46,7 +46,7 @@ def test_jobs_of_different_tasks_enqueued_together_keep_options_and_order() -> N
     )
 
 
-def test_duplicate_unique_key_returns_unfinished_job() -> None:
+def test_enqueueing_duplicate_unique_key_returns_the_existing_job() -> None:
     keyed = BASE_REQUEST._replace(unique_key="k")
     existing_job = enqueue(keyed)
     first, second, third = enqueue_mixed_jobs(

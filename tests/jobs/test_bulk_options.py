@@ -70,7 +70,7 @@ def test_job_ids_follow_input_order_not_unique_key_order(monkeypatch: pytest.Mon
     assert ids == sorted(ids)
 
 
-def test_last_item_with_same_unique_key_replaces_job_unless_it_is_running(
+def test_last_duplicate_in_bulk_enqueue_replaces_the_waiting_job(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     running = bill.enqueue(1, "running")
@@ -141,7 +141,7 @@ def test_empty_input_returns_no_results() -> None:
     assert len(bill.enqueue_many([])) == 0
 
 
-def test_copy_insert_raises_for_unsupported_options() -> None:
+def test_bulk_insert_using_postgresql_copy_rejects_unsupported_options() -> None:
     request = EnqueueRequest(
         task="t", payload="{}", queue="default", priority=0, max_attempts=1, backend="default", unique_key="k"
     )

@@ -84,7 +84,7 @@ def test_callback_runs_once_for_each_permanently_failed_job(settings: Any, is_im
     assert sorted(reported) == sorted(result.id for result in failed)
 
 
-def test_scheduled_job_runs_its_callback_again_after_a_manual_retry() -> None:
+def test_failure_callback_runs_again_if_manually_retried_job_fails_again() -> None:
     Schedule.objects.create(name="nightly", task=fail.module_path, rule="0 3 * * *")
     operations.run_schedule("nightly")
     job_id = Job.objects.get().pk
@@ -94,7 +94,7 @@ def test_scheduled_job_runs_its_callback_again_after_a_manual_retry() -> None:
     assert get_callback_arguments() == [str(job_id)] * 2
 
 
-def test_failed_callback_runs_its_own_callback() -> None:
+def test_failure_callback_can_have_its_own_failure_callback() -> None:
     result = fail.using(on_failure=fail).enqueue()
     run_jobs(until_idle=True)
     assert reported == [str(Job.objects.get(payload__args=[result.id]).pk)]
@@ -119,7 +119,7 @@ def test_callback_keeps_its_options_and_inherits_headers() -> None:
     [lambda lease: consumer.fail(lease, ValueError(), delay=HOUR), expire_lease],
     ids=["out-of-attempts", "lease-expired"],
 )
-def test_failure_and_callback_commit_together_and_only_once(record_failure: Any) -> None:
+def test_failure_callback_is_enqueued_atomically_with_the_job_failure(record_failure: Any) -> None:
     result = fail.using(on_failure=report.using(priority=7)).enqueue()
     (lease,) = consumer.claim(worker="test")
     with connection.cursor() as cursor:
@@ -135,7 +135,7 @@ def test_failure_and_callback_commit_together_and_only_once(record_failure: Any)
     assert get_callback_arguments() == [result.id]
 
 
-def test_cancelled_job_whose_lease_expires_has_no_callback() -> None:
+def test_lease_expiry_of_cancelled_job_does_not_trigger_failure_callback() -> None:
     result = fail.enqueue()
     (lease,) = consumer.claim(worker="test")
     result.cancel()
@@ -162,7 +162,7 @@ def test_job_with_malformed_callback_still_fails(stored: Any, caplog: pytest.Log
         (report_slowly.using(limit=str), "constant limit key"),
     ],
 )
-def test_unsuitable_callback_is_rejected(callback: Any, message: str) -> None:
+def test_invalid_failure_callback_raises_invalid_task(callback: Any, message: str) -> None:
     with pytest.raises(InvalidTask, match=message):
         fail.using(on_failure=callback)
 

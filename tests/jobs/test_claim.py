@@ -62,7 +62,7 @@ def test_claim_takes_only_ready_jobs_in_requested_queues():
     assert claimed_ids(queues=["nobody's"], limit=10) == []
 
 
-def test_empty_queue_list_claims_nothing_and_none_claims_all_queues():
+def test_claiming_from_an_empty_list_of_queues_returns_no_jobs():
     a, b = new_job(queue="a"), new_job(queue="b")
     assert claimed_ids(queues=[], limit=10) == []
     assert claimed_ids(limit=0) == []
@@ -135,7 +135,7 @@ def test_reclaim_respects_queue_selection_and_exclusion():
     assert [lease.job_id for lease in claim.reclaim(worker="B", queues=["b"], limit=10)] == [ids["b"]]
 
 
-def test_reclaim_skips_jobs_with_valid_lease_no_attempts_left_or_cancel_request():
+def test_only_expired_jobs_that_may_run_again_are_reclaimed():
     healthy, exhausted, stopping = new_jobs(50), new_jobs(50, max_attempts=1), new_jobs(50)
     orphan = new_job()
     assert len(claim.claim(worker="A", limit=151)) == 151
@@ -155,7 +155,7 @@ def test_reclaim_does_not_require_worker_row():
     assert Counter(lease.generation for lease in claimed) == {2: 20}
 
 
-def test_renewal_ignores_other_leases_with_same_worker_name():
+def test_renewing_one_lease_does_not_renew_other_leases_of_the_worker():
     """A renewal matches on job ID and generation, not on the worker name."""
     old, own = new_job(), new_job()
     claim_one("same name")
@@ -166,14 +166,14 @@ def test_renewal_ignores_other_leases_with_same_worker_name():
     assert row(old).lease_until == before
 
 
-def test_reclaim_uses_stored_deadline_not_own_lease_duration():
+def test_worker_with_shorter_lease_setting_cannot_reclaim_job_early():
     """The deadline is stored in the row by the claimer."""
     new_job()
     claim_one("A", lease=timedelta(seconds=60))
     assert claim.reclaim(worker="B", lease=timedelta(milliseconds=1)) == []
 
 
-def test_expired_lease_is_taken_by_reclaim_but_not_claim():
+def test_ordinary_claim_skips_jobs_with_expired_leases():
     new_job()
     lease = claim_one()
     expire(lease.job_id)
@@ -200,7 +200,7 @@ def recover_lease(job_id):
     return lease
 
 
-def test_job_fails_if_lease_expires_with_claim_counter_at_maximum():
+def test_expired_job_fails_if_it_has_been_claimed_the_maximum_number_of_times():
     """A job that can never be claimed again must not stay unfinished."""
     job_id = new_job(generation=MAX_GENERATION - 1, max_attempts=5)
     claim_one()

@@ -80,7 +80,7 @@ def test_context_check_raises_after_heartbeat_detects_lost_lease():
     assert [(item.action, item.verdict) for item in Rejection.objects.all()] == [("renew", "superseded")]
 
 
-def test_unrenewed_lease_counts_as_lost():
+def test_lease_counts_as_lost_if_not_renewed_in_time():
     new_job()
     context = build_job_context(claim_one(lease=timedelta(seconds=30)))
     claimed_job = context.claimed_job
@@ -92,7 +92,7 @@ def test_unrenewed_lease_counts_as_lost():
     context.check()
 
 
-def test_context_check_raises_on_cancellation_and_job_keeps_its_lease():
+def test_context_check_raises_after_cancellation_is_requested():
     new_job()
     context = build_job_context(claim_one())
     with heartbeat_running(context.claimed_job):
@@ -125,7 +125,7 @@ def test_should_stop_is_true_during_worker_shutdown():
     assert context.should_stop is True
 
 
-def test_remaining_time_counts_from_task_start_and_is_never_negative():
+def test_remaining_time_counts_down_from_job_timeout_to_zero():
     new_job()
     context = build_job_context(claim_one())
     assert (context.remaining, context.deadline) == (None, None)

@@ -74,7 +74,7 @@ def test_context_once_returns_saved_result_on_later_attempts(context):
     assert Effect.objects.get().generation == 1
 
 
-def test_context_once_returns_json_normalized_result_on_every_attempt(context):
+def test_result_is_normalized_to_json_types_on_every_attempt(context):
     first = context.once("x", lambda: {"pair": (1, 2), "none": None})
     assert first == {"pair": [1, 2], "none": None}
     assert start_next_attempt(context).once("x", pytest.fail) == first
@@ -103,7 +103,7 @@ def test_context_once_calls_function_again_after_exception(context):
 
 
 @pytest.mark.parametrize("move", LEASE_LOSS_CASES)
-def test_context_once_raises_and_saves_nothing_if_lease_is_lost_during_call(move, context):
+def test_result_is_not_saved_if_lease_is_lost_while_function_runs(move, context):
     lose_lease, verdict = LEASE_LOSS_CASES[move]
     with pytest.raises(LeaseLost) as caught:
         context.once("mail", lambda: str(lose_lease(context.claimed_job.lease)))
@@ -113,7 +113,7 @@ def test_context_once_raises_and_saves_nothing_if_lease_is_lost_during_call(move
     assert (rejection.action, rejection.verdict) == ("effect", verdict)
 
 
-def test_stale_attempt_does_not_overwrite_saved_result(context):
+def test_worker_that_lost_its_lease_cannot_overwrite_saved_result(context):
     def slow():
         newer = build_job_context(expire_and_reclaim(context.claimed_job.lease))
         assert newer.once("mail", lambda: "the successor's") == "the successor's"
@@ -125,7 +125,7 @@ def test_stale_attempt_does_not_overwrite_saved_result(context):
 
 
 @pytest.mark.parametrize("saved", [False, True])
-def test_context_once_in_stale_attempt_raises_without_calling_function(saved, context):
+def test_function_is_not_called_after_worker_lost_its_lease(saved, context):
     """The job ID may have been reused, so a stale attempt must not read saved results either."""
     newer = build_job_context(expire_and_reclaim(context.claimed_job.lease))
     if saved:
@@ -136,14 +136,14 @@ def test_context_once_in_stale_attempt_raises_without_calling_function(saved, co
 
 
 @pytest.mark.parametrize("end", [lambda lease: consumer.fail(lease, ValueError()), consumer.release])
-def test_context_once_raises_after_job_is_failed_or_released(end, context):
+def test_function_is_not_called_after_job_stopped_running(end, context):
     end(context.claimed_job.lease)
     with pytest.raises(LeaseLost):
         context.once("charge", pytest.fail)
     assert only_rejection(context.job_id).verdict == "not_running"
 
 
-def test_stale_attempt_cannot_read_result_of_job_with_reused_id(context):
+def test_worker_cannot_read_saved_result_of_new_job_with_reused_id(context):
     """IDs can be reused after TRUNCATE ... RESTART IDENTITY or a failover that lost commits."""
     Job.objects.all().delete()
     Job.objects.create(pk=context.job_id, task="another")
@@ -189,7 +189,7 @@ def test_context_once_is_allowed_in_test_case_transaction(context):
         context.once("another", pytest.fail)
 
 
-def test_nested_context_once_with_same_name_raises(context):
+def test_nested_calls_with_the_same_name_raise_runtime_error(context):
     with pytest.raises(RuntimeError, match=r"once\('mail'\) is already in progress for this job"):
         context.once("mail", lambda: context.once("mail", pytest.fail))
     assert not Effect.objects.exists()
@@ -197,7 +197,7 @@ def test_nested_context_once_with_same_name_raises(context):
     assert Effect.objects.count() == 2
 
 
-def test_nested_async_context_once_with_same_name_raises(context):
+def test_nested_async_calls_with_the_same_name_raise_runtime_error(context):
     async def nested_once(name, func):
         return await context.aonce(name, func)
 
@@ -208,7 +208,7 @@ def test_nested_async_context_once_with_same_name_raises(context):
     assert Effect.objects.count() == 2
 
 
-def test_concurrent_context_once_with_same_name_raises(context):
+def test_concurrent_calls_with_the_same_name_raise_runtime_error(context):
     """A second thread gets an error during the first call, and the saved result after it."""
 
     def send():
@@ -220,7 +220,7 @@ def test_concurrent_context_once_with_same_name_raises(context):
     assert DatabaseThread(lambda: context.once("mail", pytest.fail)).result() == "sent"
 
 
-def test_different_jobs_can_use_same_once_name_concurrently():
+def test_different_jobs_can_save_results_under_the_same_name():
     new_jobs(2)
     one, other = (build_job_context(lease) for lease in claim.claim(worker="A", limit=2))
     assert one.once("mail", lambda: other.once("mail", lambda: "sent")) == "sent"

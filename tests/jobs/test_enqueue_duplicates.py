@@ -48,7 +48,7 @@ def get_states() -> list[str]:
 
 @each_enqueue_method
 @pytest.mark.parametrize("expires", [None, HOUR])
-def test_duplicate_gets_new_job_if_existing_job_starts_before_commit(
+def test_duplicate_is_enqueued_if_original_job_starts_before_commit(
     enqueue: Enqueue, expires: timedelta | None, request: pytest.FixtureRequest
 ) -> None:
     enqueue(index.using(expires=expires))
@@ -66,7 +66,7 @@ def test_duplicate_gets_new_job_if_existing_job_starts_before_commit(
     assert announced == [Job.objects.ready().get().pk]
 
 
-def test_duplicate_gets_no_job_if_existing_job_still_waits_at_commit() -> None:
+def test_duplicate_is_dropped_if_original_job_is_still_waiting_at_commit() -> None:
     index.enqueue(1)
     with transaction.atomic():
         index.enqueue(1)
@@ -80,7 +80,7 @@ def test_cancelled_duplicate_is_not_enqueued_again_after_commit() -> None:
     assert get_states() == ["cancelled"]
 
 
-def test_duplicate_gets_no_job_if_job_that_is_unique_until_end_completes_before_commit() -> None:
+def test_duplicate_is_dropped_by_default_even_if_original_job_finishes_before_commit() -> None:
     invoice.using(expires=MINUTE).enqueue(1)
     with transaction.atomic():
         invoice.enqueue(1)
@@ -98,7 +98,7 @@ def test_repeated_duplicates_in_one_transaction_add_one_job(earlier_jobs: int) -
     assert get_states() == ["running"] * (earlier_jobs + 1)
 
 
-def test_savepoint_rollback_discards_only_its_own_duplicates() -> None:
+def test_duplicate_enqueued_in_rolled_back_savepoint_creates_no_job() -> None:
     index.enqueue_many([1, 2])
     with transaction.atomic():
         with transaction.atomic():
@@ -113,7 +113,7 @@ def test_savepoint_rollback_discards_only_its_own_duplicates() -> None:
 @pytest.mark.parametrize(
     ("first", "second"), [(MINUTE, HOUR), (HOUR, MINUTE), (MINUTE, None), (None, MINUTE)]
 )
-def test_job_keeps_the_later_expiry_time_of_two_requests(enqueue: Enqueue, first: Any, second: Any) -> None:
+def test_enqueueing_duplicate_keeps_the_later_expiry_time(enqueue: Enqueue, first: Any, second: Any) -> None:
     enqueue(invoice.using(expires=first))
     assert enqueue(invoice.using(expires=second)).existing
     job = Job.objects.get()
@@ -124,7 +124,7 @@ def test_job_keeps_the_later_expiry_time_of_two_requests(enqueue: Enqueue, first
 
 
 @pytest.mark.django_db
-def test_duplicate_extends_expiry_inside_test_transaction() -> None:
+def test_enqueueing_duplicate_extends_job_expiry_inside_test_case() -> None:
     assert connection.in_atomic_block
     invoice.using(expires=MINUTE).enqueue(1)
     invoice.using(expires=HOUR).enqueue(1)
@@ -133,7 +133,7 @@ def test_duplicate_extends_expiry_inside_test_transaction() -> None:
     assert get_states() == ["done"]
 
 
-def test_duplicate_extends_expiry_of_claimed_job_unless_it_is_locked() -> None:
+def test_enqueueing_duplicate_extends_expiry_of_running_job() -> None:
     invoice.using(expires=MINUTE).enqueue(1)
     claim_one()
     with transaction.atomic():
@@ -144,7 +144,7 @@ def test_duplicate_extends_expiry_of_claimed_job_unless_it_is_locked() -> None:
 
 
 @each_enqueue_method
-def test_duplicate_gets_new_job_if_existing_job_expires_before_commit(enqueue: Enqueue) -> None:
+def test_duplicate_is_enqueued_if_original_job_expires_before_commit(enqueue: Enqueue) -> None:
     invoice.using(expires=MINUTE).enqueue(1)
     with transaction.atomic():
         assert enqueue(invoice.using(expires=HOUR)).existing
@@ -152,14 +152,14 @@ def test_duplicate_gets_new_job_if_existing_job_expires_before_commit(enqueue: E
     assert get_states() == ["cancelled", "ready"]
 
 
-def test_replace_implies_unique_until_start() -> None:
+def test_replaceable_job_stops_preventing_duplicates_once_it_starts() -> None:
     result = invoice.using(on_duplicate="replace").enqueue(1)
     running_task = result_from_lease(claim_one(), task=invoice, status=result.status).task
     assert not running_task.enqueue(1).existing
     assert get_states() == ["running", "ready"]
 
 
-def test_replace_with_unique_until_end_is_rejected() -> None:
+def test_replaceable_job_cannot_be_declared_unique_until_it_finishes() -> None:
     for declare in (
         lambda: task(on_duplicate="replace", unique_until="end")(invoice.func),
         lambda: invoice.using(on_duplicate="replace", unique_until="end"),

@@ -30,7 +30,7 @@ def new_order(number: str) -> Order:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_duplicate_enqueue_returns_existing_job_and_caller_commits() -> None:
+def test_enqueueing_duplicate_does_not_break_the_callers_transaction() -> None:
     first = noop.using(unique_key="k", run_after=timedelta(hours=1)).enqueue("first")
     with transaction.atomic():
         new_order("A")
@@ -100,7 +100,7 @@ def test_unique_key_is_scoped_by_task_not_queue() -> None:
 
 
 @pytest.mark.django_db
-def test_key_that_is_unique_until_start_is_freed_when_job_is_first_claimed() -> None:
+def test_unique_until_start_option_allows_duplicate_once_job_is_claimed() -> None:
     """The key stays free even if the job is later released or retried."""
     index = noop.using(unique_key="k", unique_until="start")
     first = index.enqueue(1)
@@ -117,7 +117,7 @@ def test_key_that_is_unique_until_start_is_freed_when_job_is_first_claimed() -> 
 
 
 @pytest.mark.django_db
-def test_enqueue_returns_running_job_that_holds_key_even_with_unique_until_start() -> None:
+def test_running_unique_job_prevents_duplicate_with_different_uniqueness_option() -> None:
     first = noop.using(unique_key="k").enqueue()
     claim(worker=WORKER)
     assert noop.using(unique_key="k", unique_until="start").enqueue().id == first.id
@@ -143,7 +143,7 @@ def test_replace_overwrites_arguments_and_options_of_waiting_job() -> None:
 
 
 @pytest.mark.django_db
-def test_replacing_job_that_awaits_retry_resets_attempts_and_saved_results() -> None:
+def test_replacing_a_job_resets_its_attempts_and_saved_results() -> None:
     """Results saved by the first attempt are only valid for the old arguments."""
     replacing = noop.using(unique_key="k", on_duplicate="replace", max_attempts=2)
     first = noop.using(unique_key="k", max_attempts=2).enqueue("old")
@@ -172,7 +172,7 @@ def test_enqueue_in_replace_mode_returns_running_job_unchanged() -> None:
 
 
 @pytest.mark.django_db
-def test_task_attached_to_result_keeps_its_uniqueness_options() -> None:
+def test_task_result_preserves_uniqueness_options() -> None:
     task = noop.using(unique_key="k", unique_until="start", headers={"tenant": 42})
     result = task.enqueue()
     result.refresh()
@@ -245,7 +245,7 @@ def test_concurrent_duplicate_enqueues_succeed_when_some_roll_back() -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_blocked_duplicate_creates_job_after_first_enqueue_rolls_back() -> None:
+def test_concurrent_duplicate_is_enqueued_if_first_enqueue_rolls_back() -> None:
     inserted, waits = threading.Event(), threading.Event()
     unique = noop.using(unique_key="k")
 

@@ -46,7 +46,7 @@ class IntentionalError(Exception):
 
 
 @for_fence_and_complete
-def test_context_fence_commits_writes_if_worker_still_owns_job(block, context):
+def test_transaction_commits_if_worker_still_owns_job(block, context):
     with getattr(context, block)():
         create_order()
     assert order_numbers() == {"1"}
@@ -56,7 +56,7 @@ def test_context_fence_commits_writes_if_worker_still_owns_job(block, context):
 
 @for_fence_and_complete
 @pytest.mark.parametrize("move", LEASE_LOSS_CASES)
-def test_context_fence_does_not_run_its_body_if_worker_lost_the_job(block, move, context):
+def test_transaction_body_does_not_run_if_worker_lost_the_job(block, move, context):
     """The exception gives the reason, and exactly one rejection is recorded."""
     lose_lease, verdict = LEASE_LOSS_CASES[move]
     lose_lease(context.claimed_job.lease)
@@ -84,7 +84,7 @@ def test_record_of_rejected_write_survives_caller_rollback(context):
     assert only_rejection(context.job_id).action == "fence"
 
 
-def test_catching_lease_lost_keeps_outer_transaction_usable(context):
+def test_outer_transaction_stays_usable_after_lost_lease_error(context):
     expire_and_reclaim(context.claimed_job.lease)
     with transaction.atomic():
         create_order("before")
@@ -96,7 +96,7 @@ def test_catching_lease_lost_keeps_outer_transaction_usable(context):
 
 
 @for_fence_and_complete
-def test_exception_rolls_back_context_fence_and_leaves_job_running(block, context):
+def test_exception_rolls_back_transaction_and_leaves_job_running(block, context):
     with pytest.raises(IntentionalError), getattr(context, block)():
         create_order()
         raise IntentionalError
@@ -109,7 +109,7 @@ def test_exception_rolls_back_context_fence_and_leaves_job_running(block, contex
 
 
 @for_fence_and_complete
-def test_block_with_swallowed_database_error_commits_nothing(block, context):
+def test_transaction_commits_nothing_after_suppressed_database_error(block, context):
     with pytest.raises(DatabaseError), getattr(context, block)():
         create_order()
         with connection.cursor() as cursor, contextlib.suppress(DatabaseError):
@@ -120,7 +120,7 @@ def test_block_with_swallowed_database_error_commits_nothing(block, context):
 
 
 @for_fence_and_complete
-def test_job_cannot_be_reclaimed_inside_context_fence(block, context):
+def test_job_cannot_be_reclaimed_during_lease_checked_transaction(block, context):
     expire(context.job_id)
     with getattr(context, block)():
         create_order()
@@ -137,7 +137,7 @@ def assert_row_locked(job_id):
         assert cursor.fetchall() == []
 
 
-def test_token_fencing_accepts_expired_unreclaimed_lease(context):
+def test_worker_can_write_with_expired_lease_if_nobody_reclaimed_the_job(context):
     expire(context.job_id)
     with context.fence():
         create_order()
@@ -148,7 +148,7 @@ def test_token_fencing_accepts_expired_unreclaimed_lease(context):
 
 
 @for_fence_and_complete
-def test_strict_fencing_rejects_expired_unreclaimed_lease(block, context):
+def test_strict_lease_checking_rejects_writes_after_lease_expiry(block, context):
     context = build_job_context(context.claimed_job.lease._replace(fencing="strict"))
     with context.fence():
         create_order()
@@ -164,7 +164,7 @@ def test_strict_fencing_rejects_expired_unreclaimed_lease(block, context):
     )
 
 
-def test_context_fence_can_be_nested_in_itself_or_in_context_complete(context):
+def test_lease_checked_transactions_can_be_nested(context):
     with context.complete({"ok": True}):
         with context.fence():
             create_order("1")
@@ -189,7 +189,7 @@ def test_rejected_write_logs_one_warning_without_traceback(context, caplog):
 # Interaction with the worker
 
 
-def test_writes_committed_by_context_fence_persist_if_job_fails_later(context):
+def test_committed_writes_persist_if_job_fails_later(context):
     with context.fence():
         create_order()
     consumer.fail(context.claimed_job.lease, ValueError("later"))
@@ -197,7 +197,7 @@ def test_writes_committed_by_context_fence_persist_if_job_fails_later(context):
     assert row(context.job_id).state == "failed"
 
 
-def test_overdue_renewal_does_not_mark_lease_lost_while_job_holds_its_row_lock(context):
+def test_late_heartbeat_does_not_lose_lease_while_job_locks_its_row(context):
     """`check()` raises because no renewal was confirmed in time, but the row lock proves ownership."""
     context.claimed_job.lease_state.deadline = 0.0
     with pytest.raises(LeaseLost) as caught, context.fence():

@@ -49,7 +49,7 @@ def test_plain_with_statement_in_async_code_raises_error_suggesting_async_with(b
 
 
 @for_fence_and_complete
-def test_async_context_fence_commits_writes_if_worker_still_owns_job(block, context):
+def test_async_transaction_commits_if_worker_still_owns_job(block, context):
     @async_to_sync
     async def body():
         async with getattr(context, block)():
@@ -73,7 +73,7 @@ def test_result_set_on_completion_object_is_stored(context):
 
 @for_fence_and_complete
 @pytest.mark.parametrize("move", LEASE_LOSS_CASES)
-def test_async_context_fence_does_not_run_its_body_if_worker_lost_the_job(block, move, context):
+def test_async_transaction_body_does_not_run_if_worker_lost_the_job(block, move, context):
     lose_lease, verdict = LEASE_LOSS_CASES[move]
     lose_lease(context.claimed_job.lease)
 
@@ -89,7 +89,7 @@ def test_async_context_fence_does_not_run_its_body_if_worker_lost_the_job(block,
 
 
 @for_fence_and_complete
-def test_exception_rolls_back_async_context_fence(block, context):
+def test_exception_rolls_back_async_transaction(block, context):
     @async_to_sync
     async def body():
         async with getattr(context, block)():
@@ -104,7 +104,7 @@ def test_exception_rolls_back_async_context_fence(block, context):
 
 
 @for_fence_and_complete
-def test_cancellation_while_entering_block_leaves_no_open_transaction(block, context):
+def test_coroutine_cancelled_while_waiting_for_row_lock_leaves_no_open_transaction(block, context):
     """The database thread acquires the row lock only after the coroutine is cancelled."""
 
     async def job():
@@ -162,7 +162,7 @@ def test_cancellation_during_commit_still_marks_job_completed(context, monkeypat
     assert row(context.job_id).state == "done"
 
 
-def test_write_to_another_database_is_error(context):
+def test_writing_to_another_database_inside_async_transaction_raises(context):
     @async_to_sync
     async def body():
         async with context.fence():

@@ -315,7 +315,7 @@ def test_job_fails_if_completion_is_not_committed(job_task, args):
         (leak_atomic_in_transactional_task, []),
     ],
 )
-def test_unclosed_atomic_in_fenced_block_fails_job(job_task, args):
+def test_job_fails_if_it_leaves_a_nested_atomic_block_open(job_task, args):
     """Django would treat the exit of the outer block as the exit of the inner block, and commit nothing."""
     job_id = int(job_task.enqueue(*args).id)
     call_command("runworker", "--batch", verbosity=0)
@@ -360,9 +360,7 @@ def test_job_stays_running_if_commit_never_reaches_database(context):
 
 
 @pytest.mark.parametrize("abandoned", [False, True])
-def test_unconfirmed_commit_is_rechecked_until_database_responds_or_worker_gives_up(
-    abandoned, context, monkeypatch
-):
+def test_worker_keeps_checking_whether_commit_succeeded_during_outage(abandoned, context, monkeypatch):
     calls = []
 
     def raise_unavailable(*args, **kwargs):
@@ -383,7 +381,7 @@ def test_unconfirmed_commit_is_rechecked_until_database_responds_or_worker_gives
     assert get_committed_state(context.job_id) == ("done", 1)
 
 
-def test_terminated_connection_rolls_back_block_and_leaves_job_running(context):
+def test_connection_loss_during_completion_rolls_back_the_jobs_writes(context):
     with pytest.raises(OperationalError), context.complete():
         create_order()
         with session() as second:

@@ -26,7 +26,7 @@ def context():
 
 
 @for_fence_and_complete
-def test_cross_database_write_raises_and_rolls_back_block(block, context):
+def test_writing_to_another_database_rolls_back_the_transaction(block, context):
     with (
         pytest.raises(CrossDatabaseWrite, match=r"'other'.*queue is in 'default'"),
         getattr(context, block)(),
@@ -65,7 +65,7 @@ def test_reads_of_another_database_are_allowed(context):
     assert order_numbers() == {"far"}
 
 
-def test_context_fence_forbids_writes_to_default_database_if_queue_uses_another():
+def test_write_to_default_database_raises_if_queue_uses_another_database():
     job_id = Job.objects.using("other").create(task="shop.tasks.nothing").pk
     (lease,) = claim.claim(worker="A", using="other")
     context = build_job_context(lease, using="other")
@@ -148,7 +148,7 @@ def test_obfuscated_cross_database_write_raises(statement, context):
         cursor.execute(statement)
 
 
-def test_begin_statement_counts_as_read_only():
+def test_sql_begin_statement_is_not_treated_as_a_write():
     assert is_read_only_sql("BEGIN")
     assert not is_read_only_sql("BEGIN; DELETE FROM shop_order")
 

@@ -79,7 +79,7 @@ def charge_slowly(context):
     return "late"
 
 
-def test_transactional_task_can_outlast_its_lease_even_with_strict_fencing():
+def test_transactional_task_can_run_longer_than_its_lease():
     job_id = int(charge_slowly.enqueue().id)
     call_command("runworker", "--batch", "--lease", "1", verbosity=0)
     assert (row(job_id).state, row(job_id).generation, row(job_id).result) == ("done", 1, "late")
@@ -89,7 +89,7 @@ def test_transactional_task_can_outlast_its_lease_even_with_strict_fencing():
 
 @for_each_fencing_mode
 @pytest.mark.parametrize("kind", ["sync", "async"])
-def test_worker_keeps_job_if_context_fence_outlasts_the_lease(kind, fencing):
+def test_worker_keeps_job_if_transaction_outlasts_the_lease(kind, fencing):
     context = short_lease_context(fencing)
 
     async def afence():
@@ -110,7 +110,7 @@ def test_worker_keeps_job_if_context_fence_outlasts_the_lease(kind, fencing):
 
 @for_each_fencing_mode
 @pytest.mark.parametrize("block", ["fence", "complete"])
-def test_long_fenced_block_that_raises_keeps_lease(block, fencing):
+def test_worker_keeps_job_after_long_transaction_rolls_back(block, fencing):
     """A renewal inside the block would be rolled back with the block's writes."""
     context = short_lease_context(fencing)
     with suppress(ZeroDivisionError), getattr(context, block)():
@@ -121,7 +121,7 @@ def test_long_fenced_block_that_raises_keeps_lease(block, fencing):
     assert order_numbers() == set()
 
 
-def test_fence_in_long_outer_transaction_renews_lease_on_commit():
+def test_lease_is_renewed_when_long_outer_transaction_commits():
     new_job()
     context = build_job_context(claim_one("A", lease=timedelta(seconds=1)))
     with transaction.atomic():
@@ -132,13 +132,13 @@ def test_fence_in_long_outer_transaction_renews_lease_on_commit():
     assert row(context.job_id).lease_until > before + timedelta(seconds=1)
 
 
-def test_slow_context_once_call_renews_expired_lease():
+def test_saving_result_of_slow_side_effect_renews_the_lease():
     context = short_lease_context("token")
     context.once("mail", lambda: wait_for_lease_expiry(context))
     assert reclaim_in_thread() == []
 
 
-def test_context_fence_that_ends_quickly_does_not_renew_lease():
+def test_short_transaction_does_not_renew_the_lease():
     new_job()
     context = build_job_context(claim_one("A", lease=LONG))
     with (
@@ -151,7 +151,7 @@ def test_context_fence_that_ends_quickly_does_not_renew_lease():
     assert [query["sql"].split()[0] for query in queries] == ["BEGIN", "WITH", "COMMIT"]
 
 
-def test_strict_mode_keeps_lease_that_expires_while_job_holds_its_row_lock():
+def test_heartbeat_does_not_report_lost_lease_while_job_locks_its_row():
     """With a process pool, the row lock is the parent's only evidence of the child's fence."""
     context = short_lease_context()
     heartbeat_context = build_job_context(context.claimed_job.lease)
@@ -166,14 +166,14 @@ def test_strict_mode_keeps_lease_that_expires_while_job_holds_its_row_lock():
     assert not Rejection.objects.exists()
 
 
-def test_strict_mode_rejects_renewal_of_expired_lease_if_row_is_not_locked():
+def test_strict_lease_checking_rejects_renewal_of_expired_lease():
     context = short_lease_context()
     wait_for_lease_expiry(context)
     assert [reply.verdict for reply in claim.renew([context.claimed_job.lease]).lost] == ["expired"]
 
 
 @pytest.mark.parametrize("block", ["fence", "complete"])
-def test_strict_mode_rejects_lease_that_expires_while_waiting_for_row_lock(block):
+def test_strict_lease_checking_detects_expiry_while_waiting_for_row_lock(block):
     """The row is unchanged, so PostgreSQL does not recheck conditions evaluated before the wait."""
     context = short_lease_context()
 
@@ -251,7 +251,7 @@ def run_until_finished(job_id):
     ],
     ids=["complete", "fence", "transactional", "async"],
 )
-def test_transaction_conflict_inside_context_fence_retries_without_using_attempt(job_task, args, code):
+def test_conflict_in_lease_checked_transaction_does_not_use_up_an_attempt(job_task, args, code):
     job_id = int(job_task.enqueue(*args).id)
     with inject_insert_conflicts("shop_order", times=2, code=code):
         job = run_until_finished(job_id)
@@ -263,7 +263,7 @@ def test_transaction_conflict_inside_context_fence_retries_without_using_attempt
     ]
 
 
-def test_too_many_consecutive_conflicts_fail_attempt():
+def test_attempt_fails_after_too_many_transaction_conflicts():
     job_id = int(write_in_a_transaction.enqueue().id)
     with inject_insert_conflicts("shop_order", times=1000):
         job = run_until_finished(job_id)
@@ -294,7 +294,7 @@ def write_after_the_commit(context):
 @pytest.mark.parametrize(
     "job_task", [write_in_a_plain_transaction, write_after_a_fence, write_after_the_commit]
 )
-def test_transaction_conflict_outside_context_fence_fails_the_attempt(job_task):
+def test_conflict_in_ordinary_transaction_fails_the_attempt(job_task):
     """The task may already have had other side effects, so the attempt counts."""
     job_id = int(job_task.enqueue().id)
     with inject_insert_conflicts("shop_order", times=2):

@@ -17,7 +17,7 @@ from tests.support.writes import OUTCOME_WRITES, complete, fail, release
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def test_accepted_write_that_is_rolled_back_leaves_job_running(lease):
+def test_job_stays_running_if_its_completion_is_rolled_back(lease):
     with transaction.atomic():
         assert complete(lease) == Verdict.ACCEPTED
         transaction.set_rollback(True)
@@ -68,7 +68,7 @@ def test_job_that_always_fails_starts_exactly_max_attempts_times(max_attempts):
     assert Failure.objects.count() == max_attempts
 
 
-def test_claim_counter_never_decreases_even_if_attempt_count_does():
+def test_claim_count_of_a_job_never_decreases():
     """The generation is the fencing token, so it must never be reset."""
     job_id = new_job(max_attempts=3)
 
@@ -126,13 +126,13 @@ def test_job_with_cancel_request_is_cancelled_instead_of_requeued(outcome, lease
 
 
 @pytest.mark.parametrize(("outcome", "state"), [("complete", "done"), ("fail", "failed")])
-def test_completion_or_final_failure_overrides_cancel_request(outcome, state, lease):
+def test_job_that_finishes_despite_cancel_request_is_not_marked_cancelled(outcome, state, lease):
     transitions.cancel(lease.job_id)
     assert OUTCOME_WRITES[outcome](lease) == Verdict.ACCEPTED
     assert row(lease.job_id).state == state
 
 
-def test_job_that_stops_on_cancel_request_gets_a_failure_record_saying_cancelled(lease):
+def test_cancellation_of_running_job_is_recorded_in_its_failure_history(lease):
     transitions.cancel(lease.job_id)
     error = serialization.render_exception(ValueError("told to stop"))
     (reply,) = save_outcome_batch([outcomes.AttemptOutcome.failed(lease, error, None, "cancelled")])

@@ -38,7 +38,7 @@ def test_releasing_started_job_records_event(lease):
     assert lease.claimed_at < Event.objects.get().created_at < newer.claimed_at
 
 
-def test_release_resets_run_after_only_for_started_job(lease):
+def test_returning_started_job_to_queue_resets_its_due_time(lease):
     """Otherwise a job that ran for an hour would appear an hour overdue when its worker stops."""
     due = row(lease.job_id).run_after
     save_outcome_batch([AttemptOutcome.released(lease)])
@@ -96,7 +96,7 @@ def test_rollback_discards_snooze_event(lease):
     assert (row(lease.job_id).state, events()) == ("running", [])
 
 
-def test_consumer_api_raises_and_keeps_lease_if_event_cannot_be_saved(lease):
+def test_postponing_job_is_rolled_back_if_its_event_cannot_be_saved(lease):
     """The outcome and event share a transaction. Unlike a consumer, a worker retries without the event."""
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE django_pgqueue_event ADD CONSTRAINT shut CHECK (kind <> 'snoozed')")
@@ -144,7 +144,7 @@ def test_outcome_is_saved_even_if_history_insert_fails(case, failing_sql, caplog
     assert "could not be stored" in caplog.text
 
 
-def test_unstorable_failure_message_uses_placeholder_and_job_is_retried(lease):
+def test_error_message_that_cannot_be_stored_is_replaced_by_placeholder(lease):
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE django_pgqueue_failure ADD CONSTRAINT short CHECK (length(message) < 60)")
     try:
@@ -195,7 +195,7 @@ def test_batch_without_events_needs_no_extra_query():
     assert len(captured) == 1
 
 
-def test_release_after_cancel_request_cancels_job_and_records_both_events(lease):
+def test_job_returned_to_queue_after_cancel_request_is_cancelled(lease):
     transitions.cancel(lease.job_id, by="anna")
     save_outcome_batch([released_after_start(lease)])
     assert row(lease.job_id).state == "cancelled"

@@ -95,7 +95,7 @@ def test_completion_rejected_signal_describes_rejected_write(write, move, lease,
 
 
 @pytest.mark.parametrize("write", WRITES)
-def test_log_has_one_warning_line_without_traceback_or_payload(write, lease, caplog):
+def test_write_after_lost_lease_logs_a_one_line_warning(write, lease, caplog):
     Job.objects.update(payload={"args": ["hunter2"], "kwargs": {}})
     expire_and_reclaim(lease)
     with caplog.at_level(logging.DEBUG, "django_pgqueue"):
@@ -213,7 +213,7 @@ def test_rejected_write_records_time_elapsed_since_lease_was_lost(move, column, 
     assert timedelta(minutes=7) <= Rejection.objects.get().late_by < timedelta(minutes=8)
 
 
-def test_lateness_of_rejected_write_is_measured_from_lease_expiry(lease):
+def test_rejected_write_records_time_since_lease_expired(lease):
     expire(lease.job_id, ago=timedelta(minutes=7))
     consumer.complete(lease._replace(fencing="strict"))
     rejection = Rejection.objects.get()
@@ -222,27 +222,27 @@ def test_lateness_of_rejected_write_is_measured_from_lease_expiry(lease):
 
 
 @pytest.mark.parametrize("move", ["released", "deleted"])
-def test_lateness_of_rejected_write_is_unknown_for_released_or_deleted_job(move, lease):
+def test_rejected_write_records_no_elapsed_time_for_requeued_or_deleted_job(move, lease):
     LEASE_LOSS_CASES[move][0](lease)
     consumer.complete(lease)
     assert Rejection.objects.get().late_by is None
 
 
-def test_lateness_of_rejected_write_is_never_negative(lease):
+def test_recorded_time_since_lease_was_lost_is_never_negative(lease):
     expire_and_reclaim(lease)
     backdate(lease.job_id, "last_attempted_at", timedelta(minutes=-5))
     consumer.complete(lease)
     assert Rejection.objects.get().late_by == timedelta(0)
 
 
-def test_lateness_of_rejected_write_is_measured_from_reclaim(lease):
+def test_rejected_write_records_time_since_job_was_reclaimed(lease):
     newer = expire_and_reclaim(lease)
     Job.objects.filter(pk=lease.job_id).update(last_attempted_at=newer.claimed_at - timedelta(minutes=7))
     complete(lease)
     assert timedelta(minutes=7) <= only_rejection(lease.job_id).late_by < timedelta(minutes=8)
 
 
-def test_lateness_of_rejected_write_counts_from_job_finish_but_not_from_release(lease):
+def test_rejected_write_records_time_since_job_finished(lease):
     exhaust_attempts(lease)
     Job.objects.update(finished_at=row(lease.job_id).finished_at - timedelta(minutes=9))
     complete(lease)
@@ -285,7 +285,7 @@ def test_rejected_write_leaves_caller_transaction_usable(lease):
     assert row(job_id).state == "ready"
 
 
-def test_rejection_is_signalled_and_logged_once_without_payload(lease, caplog):
+def test_write_after_lost_lease_sends_one_signal_and_logs_once(lease, caplog):
     """The log identifies the job only by ID. An exception in a receiver has no effect."""
     Job.objects.update(payload={"args": ["hunter2-marker"], "kwargs": {}})
     received_signals = []

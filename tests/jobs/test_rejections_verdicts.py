@@ -60,7 +60,7 @@ def test_stale_write_is_rejected_and_changes_nothing(action, move, lease):
 
 
 @every_write
-def test_expired_unreclaimed_lease_is_rejected_only_with_strict_fencing(action, lease):
+def test_expired_lease_alone_prevents_writes_only_with_strict_lease_checking(action, lease):
     strict = lease._replace(fencing="strict")
     assert renew(strict) == Verdict.ACCEPTED
     expire(lease.job_id, ago=timedelta(minutes=1))
@@ -92,7 +92,7 @@ EQUIVALENT_OUTCOMES += [("fail_and_retry", "fail_and_retry")]
 @pytest.mark.parametrize(
     ("first", "second"), [(first, second) for first in OUTCOME_WRITES for second in OUTCOME_WRITES]
 )
-def test_second_outcome_is_rejected_unless_equivalent_to_first(first, second, lease):
+def test_finishing_job_again_with_a_different_outcome_is_rejected(first, second, lease):
     """A worker resends an outcome if the commit response was lost. That must not record a rejection."""
     assert OUTCOME_WRITES[first](lease) == Verdict.ACCEPTED
     before = list(Job.objects.values()), list(Failure.objects.values())
@@ -166,7 +166,7 @@ def test_write_resent_after_connection_loss_is_applied_once(write: str, at: str)
 
 
 @pytest.mark.parametrize("write", ["fail and retry", "release"])
-def test_resent_outcome_is_recognized_as_saved_even_after_job_is_claimed_again(
+def test_saving_same_outcome_twice_is_harmless_after_job_is_claimed_again(
     write: str,
 ) -> None:
     """Another claim can happen before the worker resends its outcome. That must not record a rejection."""
@@ -184,7 +184,7 @@ def test_resent_outcome_is_recognized_as_saved_even_after_job_is_claimed_again(
 
 
 @pytest.mark.parametrize("write", RESENT_WRITES)
-def test_outcome_after_reclaim_is_rejected_as_superseded(write: str) -> None:
+def test_previous_worker_cannot_save_outcome_of_reclaimed_job(write: str) -> None:
     new_job()
     lease = claim_one("A")
     expire_and_reclaim(lease)

@@ -146,7 +146,7 @@ def test_lease_expiry_on_last_attempt_logs_one_error(logs) -> None:
     assert record.duration >= 0
 
 
-def test_stale_attempt_of_failed_job_logs_no_second_error(logs) -> None:
+def test_worker_that_lost_its_lease_does_not_log_job_failure_again(logs) -> None:
     """Another worker has failed the job and logged it while this worker was frozen or disconnected."""
     raise_after_finalization.enqueue()
     run_worker()
@@ -176,7 +176,7 @@ def test_worker_logs_successes_only_with_debug_or_high_verbosity(debug: bool) ->
         assert get_log_levels(0) == (logging.ERROR, logging.ERROR)
 
 
-def test_lease_expiry_on_last_attempt_is_logged_by_django_without_importing_task(caplog, monkeypatch) -> None:
+def test_logging_failure_of_expired_job_does_not_import_its_task(caplog, monkeypatch) -> None:
     caplog.set_level(logging.ERROR, TASKS_PACKAGE)
     imported: list[str] = []
     monkeypatch.setattr("django_pgqueue.tasks.registry.find_task", imported.append)

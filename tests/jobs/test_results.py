@@ -323,7 +323,7 @@ def test_worker_ignores_unknown_states_and_columns() -> None:
             )
 
 
-def test_signal_sender_follows_settings_changes() -> None:
+def test_signal_sender_is_updated_when_tasks_setting_changes() -> None:
     assert get_signal_sender("default") is PgQueueBackend
     tasks = {"default": {"BACKEND": f"{TASKS_PACKAGE}.backends.dummy.DummyBackend"}}
     with override_settings(TASKS=tasks):

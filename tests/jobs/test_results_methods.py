@@ -99,7 +99,7 @@ def test_wait_in_repeatable_read_transaction_raises() -> None:
 
 
 @with_db
-def test_waiting_inside_test_transaction_raises_error_suggesting_run_jobs_helper() -> None:
+def test_waiting_for_result_inside_test_case_raises_helpful_error() -> None:
     result = succeed.enqueue()
     with pytest.raises(RuntimeError, match=r"django_pgqueue\.testing\.run_jobs\(\)"):
         result.wait(timeout=5)

@@ -89,7 +89,9 @@ def get_outcomes(contexts: list[JobContext]) -> list[tuple[str, bool]]:
 DONE = ("done", True)
 
 
-def test_completion_with_one_write_takes_four_round_trips(contexts: list[JobContext], tmp_path: Path) -> None:
+def test_job_with_one_query_completes_in_four_database_round_trips(
+    contexts: list[JobContext], tmp_path: Path
+) -> None:
     """The round trips are BEGIN with the row lock, the write, completion with COMMIT, and the connection
     reset.
     """
@@ -136,7 +138,7 @@ def test_completion_stores_result_and_finish_time(contexts: list[JobContext], re
 
 
 @pytest.mark.parametrize(("at", "expected"), [("reply", DONE), ("request", ("running", False))])
-def test_uncertain_commit_is_resolved_by_reading_job_row(
+def test_worker_checks_whether_job_completed_if_connection_drops_during_commit(
     contexts: list[JobContext], at: str, expected: tuple[str, bool]
 ) -> None:
     prepared_counts = []
@@ -208,7 +210,7 @@ def test_deferred_constraint_error_leaves_job_running(
     assert get_outcomes(contexts[:3]) == [DONE, ("running", False), DONE]
 
 
-def test_completion_is_rejected_if_job_is_reclaimed_after_raw_commit(
+def test_raw_sql_commit_does_not_let_worker_complete_a_job_it_lost(
     contexts: list[JobContext],
 ) -> None:
     """The second transaction has no row lock, so the completion statement must prevent the COMMIT."""
@@ -228,7 +230,7 @@ def test_completion_is_rejected_if_job_is_reclaimed_after_raw_commit(
 @pytest.mark.parametrize("prepared", [True, False])
 @pytest.mark.parametrize("block", ["fence", "complete", "complete with progress"])
 @pytest.mark.parametrize("statement", ["ROLLBACK", "COMMIT", "ROLLBACK AND CHAIN", "COMMIT AND CHAIN"])
-def test_write_after_task_ends_transaction_with_raw_sql_is_rolled_back(
+def test_writes_after_raw_sql_commit_or_rollback_are_discarded(
     contexts: list[JobContext], statement: str, block: str, prepared: bool
 ) -> None:
     context = contexts[0]
@@ -252,14 +254,16 @@ def test_write_after_task_ends_transaction_with_raw_sql_is_rolled_back(
     assert not Rejection.objects.exists()
 
 
-def test_raw_rollback_in_nested_fence_commits_nothing(contexts: list[JobContext]) -> None:
+def test_writes_after_raw_sql_rollback_in_nested_transaction_are_discarded(
+    contexts: list[JobContext],
+) -> None:
     with pytest.raises(OperationalError, match="savepoint"), atomic(), contexts[0].fence():
         execute_sql("ROLLBACK")
         Order.objects.create(number="1", amount=1)
     assert not Order.objects.exists()
 
 
-def test_context_fence_fails_if_job_is_reclaimed_after_raw_sql_commit(contexts: list[JobContext]) -> None:
+def test_raw_sql_commit_does_not_let_worker_write_after_losing_its_lease(contexts: list[JobContext]) -> None:
     with pytest.raises(LeaseLost), contexts[0].fence():
         execute_sql("COMMIT")
         DatabaseThread(lambda: expire_and_reclaim(contexts[0].claimed_job.lease)).result()
@@ -330,7 +334,7 @@ def alter_job_table() -> None:
         "DEALLOCATE pgqueue_hold",
     ],
 )
-def test_completion_works_after_settings_change_or_prepared_statements_are_dropped(
+def test_job_can_complete_after_changing_database_session_state(
     contexts: list[JobContext], before: str
 ) -> None:
     run(completing_job(contexts[0]), completing_job(contexts[1], before=before), completing_job(contexts[2]))
@@ -345,7 +349,7 @@ def test_prepared_statements_survive_rollback_and_alter_table(contexts: list[Job
     assert get_outcomes(contexts[:3]) == [DONE, ("running", False), DONE]
 
 
-def test_dropping_prepared_statements_mid_transaction_fails_once_then_succeeds(
+def test_job_that_drops_prepared_statements_succeeds_on_retry(
     contexts: list[JobContext], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first transaction is rolled back completely."""
@@ -376,7 +380,7 @@ def test_statements_are_not_prepared_behind_pooler(contexts: list[JobContext]) -
 @pytest.mark.parametrize(
     "options", [{"isolation_level": psycopg.IsolationLevel.SERIALIZABLE}, {"prepare_threshold": 0}]
 )
-def test_fenced_block_respects_psycopg_options(
+def test_job_transaction_respects_database_options(
     contexts: list[JobContext], options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = connections.settings["default"]

@@ -50,7 +50,7 @@ def test_expired_waiting_job_is_cancelled_with_event() -> None:
     assert freed_keys == [["k"]]  # Capacity under the limit is freed.
 
 
-def test_expires_counts_from_enqueue_and_can_be_overridden() -> None:
+def test_job_expiry_time_is_measured_from_enqueue() -> None:
     for result, expected in (
         (greet.enqueue(), HOUR),
         (greet.using(unique_key="b", expires=2 * HOUR).enqueue(), 2 * HOUR),
@@ -114,7 +114,7 @@ def test_started_job_does_not_expire(action: str) -> None:
     assert row(job_id).state in ("ready", "scheduled")
 
 
-def test_job_released_before_start_still_expires() -> None:
+def test_claimed_job_that_never_started_can_still_expire() -> None:
     job_id = new_job(expires_at=timezone.now() + HOUR)
     consumer.release(claim_one())
     Job.objects.update(expires_at=PAST)
@@ -130,7 +130,7 @@ def test_manual_retry_clears_expiry() -> None:
     assert claim_one().expires_in is None
 
 
-def test_rescheduling_past_expiry_clears_expiry() -> None:
+def test_rescheduling_job_beyond_its_expiry_time_removes_the_expiry() -> None:
     sooner, later = (new_job(expires_at=timezone.now() + 2 * HOUR) for _ in range(2))
     assert operations.reschedule(sooner, run_after=HOUR)
     assert operations.reschedule(later, run_after=3 * HOUR)
@@ -138,7 +138,7 @@ def test_rescheduling_past_expiry_clears_expiry() -> None:
 
 
 @pytest.mark.parametrize("action", ["run_now", "reschedule"])
-def test_run_now_saves_expired_job_from_being_cancelled(action: str) -> None:
+def test_expired_job_is_not_cancelled_if_operator_runs_it_now(action: str) -> None:
     job_id = new_job(state="scheduled", run_after=timezone.now() + HOUR, expires_at=PAST)
     now = {} if action == "run_now" else {"run_after": timezone.now() - HOUR}
     assert getattr(operations, action)(job_id, **now).state == "ready"

@@ -13,7 +13,7 @@ from tests.support.writes import WRITES, every_write
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def test_expired_lease_ends_job_if_out_of_attempts_or_cancellation_was_requested():
+def test_lease_expiry_ends_job_that_may_not_run_again():
     """Each finished job gets a failure record with the reason."""
     exhausted, cancelled, retryable, healthy = new_jobs(4, max_attempts=2)
     Job.objects.filter(pk=exhausted).update(max_attempts=1)

@@ -126,7 +126,7 @@ def test_concurrently_retried_job_is_not_pruned():
     assert row(job_id).state == "ready"
 
 
-def test_scan_continues_past_jobs_with_longer_retention():
+def test_retained_jobs_do_not_prevent_pruning_of_later_jobs():
     kept = insert_finished_jobs("failed", 2 * DAY, 25)
     insert_finished_jobs("done", 2 * DAY, 10)
     assert prune(page=10) == 10
@@ -203,7 +203,7 @@ def test_later_pruning_run_does_not_rescan_jobs_with_long_retention():
     assert get_remaining_job_ids() == long
 
 
-def test_short_retention_shortens_prune_interval():
+def test_pruning_runs_more_often_with_short_retention_period():
     assert build_job_pruner(timedelta(0)).get_next_delay() < 5
     assert build_job_pruner(DAY).get_next_delay() > 60
 
@@ -331,7 +331,7 @@ def test_event_retention_is_independent_of_job():
     assert remaining_event_ids() == recent
 
 
-def test_none_retention_keeps_all_events_and_zero_prunes_all():
+def test_events_are_kept_forever_if_retention_is_none():
     create_events(3000 * DAY)
     create_events(timedelta(0))
     assert prune_events(None) == 0

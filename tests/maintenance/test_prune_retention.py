@@ -22,7 +22,7 @@ from tests.support.rows import DAY, get_remaining_job_ids, insert_finished_jobs,
 from tests.support.tools import claim_one, new_job
 
 
-def test_history_records_are_kept_for_the_longest_failed_job_retention() -> None:
+def test_job_history_is_kept_as_long_as_failed_jobs() -> None:
     assert get_history_retention_period(get_retention_rules(Options())) == 14 * DAY
     assert (
         get_history_retention_period(get_retention_rules(Options(keep_failed={"emails": DAY, "*": 3 * DAY})))
@@ -47,7 +47,7 @@ def test_each_job_uses_retention_of_its_backend(settings: Any) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_zero_retention_keeps_job_for_one_lease_duration() -> None:
+def test_finished_job_is_kept_for_at_least_one_lease_duration() -> None:
     """`result.wait()` and workers that lost a commit response still need to read the row."""
     options = Options(keep_done=timedelta(0), keep_failed=timedelta(0), keep_cancelled=timedelta(0))
     rules = get_all_retention_rules(options, "default", lease=timedelta(seconds=45))

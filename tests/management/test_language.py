@@ -46,7 +46,7 @@ def assert_english(text: str) -> None:
 
 
 @pytest.mark.parametrize("name", SUBCOMMANDS)
-def test_help_is_english(name: str) -> None:
+def test_command_help_is_not_translated(name: str) -> None:
     for parser in get_parsers(name):
         assert_english(parser.format_help())
 
@@ -116,7 +116,7 @@ def sample_rows(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> None
         "pgqueue audit",
     ],
 )
-def test_output_is_english(args: str, sample_rows: None) -> None:
+def test_command_output_is_not_translated(args: str, sample_rows: None) -> None:
     out = StringIO()
     with suppress(CommandError, SystemExit):
         call_command(*args.split(), stdout=out)
@@ -149,19 +149,19 @@ def test_output_is_english(args: str, sample_rows: None) -> None:
         "runworker --exclude-queues *",
     ],
 )
-def test_errors_are_english(args: str, db: None) -> None:
+def test_command_errors_are_not_translated(args: str, db: None) -> None:
     with pytest.raises(CommandError) as excinfo:
         call_command(*args.split(), stdout=StringIO())
     assert_english(str(excinfo.value))
 
 
-def test_job_history_is_english(sample_rows: None) -> None:
+def test_job_history_output_is_not_translated(sample_rows: None) -> None:
     out = StringIO()
     call_command("pgqueue", "jobs", "explain", str(Job.objects.get(state="failed").pk), stdout=out)
     assert_english(out.getvalue())
 
 
-def test_json_is_english(sample_rows: None) -> None:
+def test_json_output_is_not_translated(sample_rows: None) -> None:
     def run_json(*args: str) -> Any:
         out = StringIO()
         with suppress(CommandError):
@@ -190,7 +190,7 @@ def test_health_command_status_prefix_is_not_translated(sample_rows: None) -> No
     assert (excinfo.value.code, out.getvalue()[:10]) == (2, "CRITICAL: ")
 
 
-def test_checks_are_english(settings: Any) -> None:
+def test_system_check_messages_are_not_translated(settings: Any) -> None:
     backend = {"BACKEND": "django_pgqueue.backend.PgQueueBackend", "QUEUES": ["1"]}
     options = {"LEASE": timedelta(seconds=1), "KEEP_DONE": {"2": timedelta(0)}}
     settings.TASKS = {"default": {**backend, "OPTIONS": options}, "other": backend}
@@ -210,7 +210,7 @@ def test_checks_are_english(settings: Any) -> None:
         assert_english(f"{message.msg} {message.hint}")
 
 
-def test_operation_results_are_english(db: None) -> None:
+def test_retry_and_cancel_messages_are_not_translated(db: None) -> None:
     assert str(operations.retry(new_job())) == "the job is ready"
     assert str(operations.cancel_many(Job.objects.all())) == "1 job changed (1 cancelled)"
 

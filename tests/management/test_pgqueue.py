@@ -32,7 +32,7 @@ def get_parsers(name: str) -> list[ArgumentParser]:
 
 
 @pytest.mark.parametrize("name", SUBCOMMANDS)
-def test_help_has_examples_that_parse(name: str) -> None:
+def test_examples_in_help_text_are_valid_commands(name: str) -> None:
     for parser in get_parsers(name):
         prefix = f"  {parser.prog}"
         examples = [line for line in parser.format_help().splitlines() if line.startswith(prefix)]

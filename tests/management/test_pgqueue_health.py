@@ -45,7 +45,7 @@ def create_worker(*queues: str) -> None:
     Worker.objects.create(id="w", host="h", pid=1, concurrency=4, queues=[*queues])
 
 
-def test_empty_queue_without_workers_is_ok() -> None:
+def test_empty_queue_without_workers_is_healthy() -> None:
     assert run_health() == (0, "OK: 0 jobs due, 0 running, 0 workers")
     new_job(state="scheduled", run_after=Now() + timedelta(days=365))
     assert run_health()[0] == 0
@@ -63,7 +63,7 @@ def test_most_severe_problem_sets_message_and_exit_status() -> None:
     assert line.endswith("(and 1 more: manage.py pgqueue status)")
 
 
-def test_options_select_queues_thresholds_and_severity() -> None:
+def test_command_options_control_which_problems_fail_the_health_check() -> None:
     create_worker("default", "receipts")
     create_due_job("default", minutes=2)
     assert run_health("--queue-name", "receipts,reports")[0] == 0
@@ -82,7 +82,7 @@ def test_options_select_queues_thresholds_and_severity() -> None:
         (["--database", "gone"], "There is no alias 'gone' in DATABASES"),
     ],
 )
-def test_invalid_option_value_reports_unknown(args: list[str], message: str) -> None:
+def test_invalid_option_value_exits_with_unknown_status(args: list[str], message: str) -> None:
     code, line = run_health(*args)
     assert code == 3
     assert line.startswith(f"UNKNOWN: {message}")
@@ -94,7 +94,7 @@ def test_any_queue_name_is_valid_if_queues_setting_is_empty() -> None:
         assert run_health("--queue-name", "emails")[0] == 0
 
 
-def test_unrecognized_option_reports_unknown() -> None:
+def test_unrecognized_option_exits_with_unknown_status() -> None:
     out = StringIO()
     with pytest.raises(SystemExit) as excinfo, redirect_stdout(out):
         execute_from_command_line(["manage.py", "pgqueue", "health", "--invalid"])
@@ -111,7 +111,7 @@ def test_unrecognized_option_reports_unknown() -> None:
     ],
     ids=["no tables", "no database", "no server"],
 )
-def test_database_error_reports_unknown(
+def test_database_error_exits_with_unknown_status(
     overrides: dict[str, Any], message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in overrides.items():
@@ -121,7 +121,7 @@ def test_database_error_reports_unknown(
     assert message in line
 
 
-def test_locked_table_times_out_and_reports_unknown() -> None:
+def test_query_timeout_exits_with_unknown_status() -> None:
     with session() as holder:
         holder.execute("LOCK TABLE django_pgqueue_job")
         code, line = run_health(timeout="0.3")

@@ -134,7 +134,7 @@ def test_imported_jobs_keep_their_options_and_run(source_model: Any) -> None:
     assert [line.split()[0] for line in out.getvalue().splitlines()] == ["ID", str(jobs[1].pk)]
 
 
-def test_import_filters_by_queue_and_can_be_repeated(source_model: Any) -> None:
+def test_jobs_can_be_imported_one_queue_at_a_time(source_model: Any) -> None:
     enqueue_in_source(summarize_orders)
     enqueue_in_source(echo, "a")
     assert "Moved 1 job" in run_command("--queue-name", "reports")
@@ -263,9 +263,7 @@ def test_rows_with_same_unique_key_are_deduplicated(source_model: Any) -> None:
     assert (source_model.objects.count(), Job.objects.count()) == (0, 1)
 
 
-def test_imported_job_keeps_its_backend_or_falls_back_to_that_of_its_task(
-    source_model: Any, settings: Any
-) -> None:
+def test_imported_job_keeps_its_backend_if_still_configured(source_model: Any, settings: Any) -> None:
     backend = django_settings.TASKS["default"]
     enqueue_in_source(echo, "a")
     source_model.objects.update(backend_name="second")

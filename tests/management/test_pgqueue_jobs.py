@@ -77,7 +77,7 @@ def test_job_action_records_who_performed_it() -> None:
     assert Event.objects.latest("pk").actor != ""
 
 
-def test_unchanged_jobs_are_reported_with_exit_status_1() -> None:
+def test_command_exits_with_status_1_if_some_jobs_were_skipped() -> None:
     ready, other = new_job(), create_failed_job()
     out = StringIO()
     with pytest.raises(CommandError, match="Some jobs were not changed") as excinfo:
@@ -114,7 +114,7 @@ def test_dry_run_lists_jobs_without_changing_them() -> None:
     assert Job.objects.ready().count() == 2
 
 
-def test_reschedule_run_now_and_revoke_lease_update_job() -> None:
+def test_subcommands_can_reschedule_job_and_revoke_its_lease() -> None:
     job_id = new_job(max_attempts=2)
     run_command("reschedule", "--run-after", "2h", str(job_id))
     assert row(job_id).run_after > timezone.now() + timedelta(minutes=110)

@@ -34,7 +34,7 @@ def test_list_shows_limits_with_blocked_jobs_first() -> None:
     assert (data["key"], data["concurrency"], data["active"], data["next_token_in"]) == ("a", 2, 1, None)
 
 
-def test_set_and_clear_update_overrides_and_record_actor() -> None:
+def test_limit_override_can_be_set_and_cleared() -> None:
     assert "concurrency 3, 80/h, burst 4" in run_command(
         *("set", "a", "--concurrency", "3", "--rate", "20/15m", "--burst", "4", "--by", "anna")
     )
@@ -70,7 +70,7 @@ def test_setting_limit_warns_if_no_job_uses_its_key(capsys) -> None:
         (("clear", "a"), 1, "Limit 'a' has no overrides"),
     ],
 )
-def test_invalid_request_fails_without_saving(args: tuple[str, ...], code: int, message: str) -> None:
+def test_invalid_arguments_do_not_save_a_limit(args: tuple[str, ...], code: int, message: str) -> None:
     with pytest.raises(CommandError, match=message) as excinfo:
         run_command(*args)
     assert excinfo.value.returncode == code

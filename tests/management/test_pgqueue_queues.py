@@ -21,7 +21,7 @@ def run_command(*args: str) -> str:
     return out.getvalue()
 
 
-def test_pause_resume_and_limit_update_queue_status() -> None:
+def test_queue_can_be_paused_resumed_and_limited() -> None:
     new_jobs(2, queue="emails")
     new_job(queue="reports", state="scheduled")
     output = run_command("pause", "emails", "reports", "--until", "2h", "--by", "anna").splitlines()

@@ -82,7 +82,7 @@ def test_list_prints_json_without_task_arguments() -> None:
     assert len(json.loads(run_command("list", "--json"))) == 2
 
 
-def test_disable_run_and_enable_apply_to_named_schedule() -> None:
+def test_schedule_can_be_disabled_enabled_and_run_by_name() -> None:
     create_schedule()
     assert run_command("disable", "nightly").splitlines()[0] == "nightly: disabled"
     assert run_command("run", "nightly", "--by", "anna") == f"Enqueued job {Job.objects.get().pk}.\n"
@@ -94,7 +94,7 @@ def test_disable_run_and_enable_apply_to_named_schedule() -> None:
     assert "already has the same unique key" in run_command("run", "only")
 
 
-def test_unambiguous_suffix_selects_schedule() -> None:
+def test_schedule_can_be_selected_by_last_part_of_its_name() -> None:
     """Schedules declared in code are named after the task's dotted path by default."""
     create_schedule("shop.tasks.clean_up")
     assert run_command("list", "clean_up").startswith("shop.tasks.clean_up: enabled")

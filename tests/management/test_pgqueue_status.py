@@ -83,7 +83,7 @@ def incident() -> None:
 
 
 @pytest.mark.parametrize("columns", [80, 200])
-def test_report_shows_incident_within_terminal_width(
+def test_status_report_fits_terminal_width(
     incident: None, columns: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", str(columns))
@@ -144,7 +144,7 @@ def test_report_works_without_time_zone_support(incident: None) -> None:
     assert datetime.fromisoformat(json.loads(run_status("--json"))["at"]).tzinfo is None
 
 
-def test_oldest_database_snapshot_is_reported_as_unknown_without_privilege() -> None:
+def test_report_names_privilege_needed_to_see_oldest_transaction() -> None:
     data = operations.overview()
     hidden = OldestSnapshot(holder="", name="", since=None, transactions=0, all_sessions_visible=False)
     assert "SNAPSHOT  unknown (requires pg_read_all_stats)" in render_sections(

@@ -37,7 +37,7 @@ def send_sigterm_and_block() -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_shutdown_timeout_does_not_exit_calling_process() -> None:
+def test_shutdown_timeout_does_not_exit_process_when_run_through_call_command() -> None:
     """The worker calls `os._exit()` in this case only if it was started from the command line."""
     allow_return.clear()
     send_sigterm_and_block.enqueue()
@@ -50,7 +50,7 @@ def test_shutdown_timeout_does_not_exit_calling_process() -> None:
 
 
 @pytest.mark.django_db
-def test_batch_worker_inside_transaction_suggests_run_jobs_test_helper() -> None:
+def test_running_batch_worker_inside_transaction_raises_helpful_error() -> None:
     with pytest.raises(
         CommandError, match=r"cannot see the jobs .* django_pgqueue.testing.run_jobs\(\)"
     ) as excinfo:
@@ -168,7 +168,7 @@ def test_process_pool_under_gevent_is_usage_error(gevent: None) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_gevent_logs_warning_and_fails_async_tasks(gevent: None, caplog: pytest.LogCaptureFixture) -> None:
+def test_async_tasks_fail_under_gevent(gevent: None, caplog: pytest.LogCaptureFixture) -> None:
     async_noop.enqueue()
     call_command("runworker", batch=True, verbosity=0)
     assert "async tasks fail in this worker" in caplog.messages[0]

@@ -90,7 +90,7 @@ def test_short_options_set_queues_and_concurrency() -> None:
     assert (settings.queues, settings.concurrency) == (["emails", "reports"], 7)
 
 
-def test_recycling_options_are_parsed() -> None:
+def test_max_memory_and_max_tasks_per_child_options_are_parsed() -> None:
     settings = parse_worker_flags("--pool=processes", "--max-tasks-per-child=100", "--max-memory=100000")
     assert (settings.max_tasks_per_child, settings.max_memory) == (100, 100_000)
 

@@ -29,7 +29,7 @@ def execute(statement: str, *values: object) -> list[tuple]:
 
 
 @pytest.mark.django_db
-def test_plain_insert_is_a_valid_enqueue_that_can_be_claimed() -> None:
+def test_job_inserted_with_raw_sql_can_be_claimed() -> None:
     payload = json.dumps({"args": ["from", 1], "kwargs": {"any": "language"}})
     ((job_id,),) = execute(
         "INSERT INTO django_pgqueue_job (task, payload) VALUES (%s, %s) RETURNING id",
@@ -48,14 +48,14 @@ def test_plain_insert_is_a_valid_enqueue_that_can_be_claimed() -> None:
 
 
 @pytest.mark.django_db
-def test_payload_may_be_left_out() -> None:
+def test_job_inserted_without_payload_has_no_arguments() -> None:
     execute("INSERT INTO django_pgqueue_job (task) VALUES ('shop.tasks.send')")
     (lease,) = claim(worker="w-1")
     assert lease.arguments() == ([], {})
 
 
 @pytest.mark.django_db(transaction=True)
-def test_job_from_plain_sql_runs_in_a_worker_with_its_result() -> None:
+def test_worker_runs_job_inserted_with_raw_sql() -> None:
     ((job_id,),) = execute(
         "INSERT INTO django_pgqueue_job (task, payload) VALUES (%s, %s) RETURNING id",
         shout.module_path,
@@ -151,7 +151,7 @@ def test_deleting_job_removes_its_failures_but_keeps_rejected_write_records() ->
 
 
 @pytest.mark.django_db
-def test_jobs_table_has_its_storage_parameters() -> None:
+def test_job_table_has_tuned_fillfactor_and_autovacuum_settings() -> None:
     ((options,),) = execute("SELECT reloptions FROM pg_class WHERE oid = 'django_pgqueue_job'::regclass")
     assert set(options) == {
         "fillfactor=75",
@@ -164,7 +164,7 @@ def test_jobs_table_has_its_storage_parameters() -> None:
 
 
 @pytest.mark.django_db
-def test_jobs_table_has_partial_indexes_and_its_primary_key_only() -> None:
+def test_all_secondary_indexes_on_job_table_are_partial() -> None:
     rows = execute(
         "SELECT c.relname, i.indisunique, pg_get_expr(i.indpred, i.indrelid), pg_get_indexdef(i.indexrelid)"
         " FROM pg_index AS i JOIN pg_class AS c ON c.oid = i.indexrelid"

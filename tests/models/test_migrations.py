@@ -60,7 +60,7 @@ def test_every_migration_imports_without_a_warning() -> None:
         }
 
 
-def test_every_migration_can_be_reversed_and_names_no_schema() -> None:
+def test_every_migration_is_reversible_and_schema_independent() -> None:
     loader = MigrationLoader(None)
     for name in migration_names():
         migration = loader.get_migration("django_pgqueue", name)
@@ -491,7 +491,7 @@ except CommandError as error:
 
 
 @pytest.mark.slow
-def test_suggested_commands_create_tables_skipped_by_router(
+def test_commands_suggested_by_missing_tables_error_create_the_tables(
     project: Project,
 ) -> None:
     project.add("own_router.py", DENYING_ROUTER_CODE)

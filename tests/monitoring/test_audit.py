@@ -312,7 +312,7 @@ def test_audit_ignores_events_of_deleted_jobs():
         ),
     ],
 )
-def test_audit_passes_when_limit_is_at_capacity_or_was_recently_changed(arrange):
+def test_audit_passes_for_valid_states_of_a_concurrency_limit(arrange):
     arrange()
     assert [finding.invariant.name for finding in audit() if not finding.holds] == []
 
@@ -360,7 +360,7 @@ def test_audit_accepts_progressing_workflow(arrange):
     assert [finding.invariant.name for finding in audit() if not finding.holds] == []
 
 
-def test_stalled_workflow_threshold_grows_with_blocked_jobs():
+def test_audit_allows_workflows_more_time_when_many_jobs_are_blocked():
     """Each blocked job adds one millisecond to the threshold."""
     late = create_dependent(create_old_finished_job("done"))
     update_job(late, "enqueued_at = now() - interval '305 seconds'")
@@ -373,7 +373,7 @@ def test_stalled_workflow_threshold_grows_with_blocked_jobs():
     assert [finding.ids for finding in audit() if not finding.holds] == []
 
 
-def test_audit_passes_for_jobs_that_inherit_headers_from_a_scheduled_job():
+def test_audit_does_not_mistake_follow_up_jobs_for_duplicate_scheduled_runs():
     Schedule.objects.create(name="nightly", task="shop.tasks.nothing", rule="0 3 * * *")
     for task in ("shop.tasks.nothing", "shop.tasks.other", "shop.tasks.other"):
         create_periodic_job("2026-12-23T03:00:00+00:00", task)
@@ -395,7 +395,7 @@ def test_every_audit_invariant_has_a_test_case_that_violates_it():
 @pytest.mark.parametrize(
     "number", range(len(VIOLATIONS)), ids=[f"{name}-{at}" for at, (name, _) in enumerate(VIOLATIONS)]
 )
-def test_violation_reports_only_offending_jobs(number):
+def test_failed_audit_lists_only_the_inconsistent_jobs(number):
     populate_queue()
     name, violate = VIOLATIONS[number]
     offending = violate()
@@ -420,7 +420,7 @@ def test_reported_job_ids_are_capped():
     assert found["finished-has-timestamp"] == sorted(ids)[:MAX_REPORTED_IDS]
 
 
-def test_clean_database_ends_with_exit_code_0_and_a_line_for_each_invariant():
+def test_audit_of_consistent_database_prints_ok_for_every_check():
     populate_queue()
     out = StringIO()
     assert call_command("pgqueue", "audit", stdout=out, no_color=True) is None
@@ -487,6 +487,6 @@ def test_audit_uses_one_read_only_snapshot(monkeypatch):
     new_job()  # The connection is writable again.
 
 
-def test_invariant_description_states_the_maximum_number_of_stored_worker_ids() -> None:
+def test_audit_text_states_how_many_worker_ids_a_job_keeps() -> None:
     texts = {invariant.name: invariant.text for invariant in INVARIANTS}
     assert f"up to {MAX_WORKER_IDS} claims" in texts["generation-counts-claims"]

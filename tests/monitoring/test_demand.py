@@ -32,7 +32,7 @@ def get_demand():
     return {queue: count for queue, count in demand.items() if count}
 
 
-def test_ready_running_and_due_jobs_count_up_to_queue_concurrency():
+def test_demand_for_workers_is_capped_by_queue_concurrency():
     new_job()
     new_job(state="done")
     for offset in (HOUR, -HOUR):
@@ -43,14 +43,14 @@ def test_ready_running_and_due_jobs_count_up_to_queue_concurrency():
     assert get_demand() == {"default": 3}
 
 
-def test_only_due_and_new_schedules_need_a_worker():
+def test_only_due_or_new_schedules_add_to_demand_for_workers():
     for name, next_run_at in {"due": Now() - HOUR, "new": None, "later": Now() + HOUR}.items():
         Schedule.objects.create(name=name, task="t", rule="0 3 * * *", next_run_at=next_run_at)
     Schedule.objects.create(name="disabled", task="t", rule="0 3 * * *", enabled=False)
     assert get_demand() == {"": 2}
 
 
-def test_paused_queues_need_no_worker():
+def test_paused_queues_add_no_demand_for_workers():
     for queue in ("a", "b"):
         new_job(queue=queue)
         Schedule.objects.create(name=queue, task="t", rule="0 3 * * *", queue=queue)
@@ -60,7 +60,7 @@ def test_paused_queues_need_no_worker():
     assert get_demand() == {}
 
 
-def test_blocked_jobs_count_only_as_far_as_their_limit_has_capacity():
+def test_demand_for_workers_respects_concurrency_and_rate_limits():
     for key in ("new", "concurrency", "held", "refilled", "exhausted"):
         new_jobs(5, state="blocked", queue=key, limit_key=key)
     new_job(limit_key="concurrency")
@@ -71,13 +71,13 @@ def test_blocked_jobs_count_only_as_far_as_their_limit_has_capacity():
     assert get_demand() == {"default": 1, "new": 1, "concurrency": 2, "refilled": 4}
 
 
-def test_stale_token_reservation_needs_a_worker():
+def test_rate_limit_with_outdated_state_adds_to_demand_for_workers():
     new_jobs(2, state="blocked", limit_key="api")
     LimitState.objects.create(key="api", rate=1, burst=1, reserved_tokens=1)
     assert get_demand() == {"default": 1}
 
 
-def test_workflow_job_counts_once_its_prerequisite_has_finished():
+def test_workflow_job_adds_to_demand_for_workers_once_its_prerequisite_finishes():
     prerequisite = new_job(state="scheduled", run_after=Now() + HOUR)
     dependent = new_job(state="blocked", awaits_prerequisites=True)
     Prerequisite.objects.create(job_id=dependent, depends_on_id=prerequisite, position=0)

@@ -38,7 +38,7 @@ def test_explanation_of_waiting_job_gives_reason() -> None:
     assert get_history_summary(due)[0] == "Was due at T; waiting for a worker to mark it as ready."
 
 
-def test_blocked_job_names_its_prerequisite_or_its_limit() -> None:
+def test_explanation_of_blocked_job_says_what_it_is_waiting_for() -> None:
     first, second = chain(step.s(), step.s()).enqueue()
     assert get_history_summary(int(second.id)) == [f"blocked: waiting for job {first.id} (ready)"]
     LimitState.objects.create(key="k", concurrency=1)
@@ -49,7 +49,7 @@ def test_blocked_job_names_its_prerequisite_or_its_limit() -> None:
     ]
 
 
-def test_job_in_full_queue_names_the_running_jobs() -> None:
+def test_explanation_lists_running_jobs_when_queue_is_at_concurrency_limit() -> None:
     running, waiting = new_job(), new_job()
     claim_one()
     Queue.objects.create(name="default", concurrency=1)
@@ -116,7 +116,7 @@ def test_automatic_cancellation_shows_recorded_reason() -> None:
     assert get_history_summary(job_id) == ["Cancelled at T: it had expired (not begun by noon)."]
 
 
-def test_long_waiting_job_shows_whether_queue_has_worker() -> None:
+def test_explanation_of_overdue_job_says_whether_its_queue_has_a_worker() -> None:
     job_id = new_job(queue="emails", run_after=timezone.now() - timedelta(minutes=5))
     assert get_history_summary(job_id) == ["Ready, and due since T: no running worker serves queue emails."]
     Worker.objects.create(id="w", host="h", pid=1, concurrency=1, queues=["emails"])

@@ -30,7 +30,7 @@ def test_explanation_shows_expired_lease_and_rejected_completion() -> None:
     ]
 
 
-def test_explanation_says_claimed_twice_if_lease_expired_with_no_rejected_write() -> None:
+def test_explanation_gives_lease_expiry_as_reason_for_second_claim() -> None:
     job_id = new_job()
     consumer.complete(expire_and_reclaim(claim_one("box-1")))
     assert get_history_summary(job_id)[1] == "Claimed twice: the lease of generation 1 expired at T."
@@ -92,7 +92,7 @@ def test_explanation_shows_who_revoked_lease_and_which_write_was_rejected() -> N
     assert "generation 2 was done; cleo retried it at T." in get_history_summary(job_id)[1]
 
 
-def test_explanation_reports_unrecorded_outcome() -> None:
+def test_explanation_says_when_earlier_attempt_has_no_recorded_outcome() -> None:
     job_id = new_job()
     consumer.release(claim_one())  # Releasing an unstarted job records no event.
     claim_one()

@@ -92,7 +92,7 @@ def test_health_of_queue_with_workers_depends_on_job_counts_and_ages(
     assert classify(make_status(**counts), claimed=SECOND) == health
 
 
-def test_queue_is_stuck_once_nothing_is_claimed_from_it_while_jobs_are_due() -> None:
+def test_queue_is_reported_as_stuck_if_due_jobs_are_not_being_claimed() -> None:
     waits = make_status(ready=5, oldest_due_age=6 * MINUTE)
     assert classify(waits, claimed=2 * MINUTE) == QueueHealth.BEHIND
     assert classify(waits, claimed=7 * MINUTE) == QueueHealth.STUCK
@@ -124,7 +124,7 @@ def test_capped_count_is_shown_with_plus_sign() -> None:
     assert reason == f"0 due, {MAX_COUNTED_JOBS}+ running"
 
 
-def test_missing_worker_is_not_reported_if_queue_has_only_future_or_running_jobs() -> None:
+def test_queue_without_workers_is_healthy_if_no_jobs_are_due() -> None:
     assert classify(make_status(scheduled=1), workers=[]) == QueueHealth.IDLE
     assert (
         classify(make_status(running=1), workers=[make_worker(health=WorkerHealth.DRAINING)])
@@ -164,7 +164,7 @@ def test_queue_problems_are_ordered_by_longest_wait() -> None:
     ]
 
 
-def test_dead_worker_is_reported_longer_if_it_has_orphaned_jobs() -> None:
+def test_dead_worker_warning_lasts_longer_if_it_left_running_jobs() -> None:
     ages = (MINUTE, 20 * MINUTE, 2 * HOUR)
     dead = [make_worker(id=str(ago), seen_at=NOW - ago, health=WorkerHealth.DEAD) for ago in ages]
     (problem,) = find_worker_problems(dead, NOW, has_orphaned_jobs=False)
@@ -178,7 +178,7 @@ def test_dead_worker_is_reported_longer_if_it_has_orphaned_jobs() -> None:
     )
 
 
-def test_queue_at_full_capacity_is_reported_as_behind_rather_than_stuck() -> None:
+def test_fully_busy_queue_is_not_reported_as_stuck() -> None:
     waits = {"ready": 1, "running": 4, "oldest_due_age": 6 * MINUTE}
     full = make_worker(running=4)
     assert classify(make_status(**waits), workers=[full]) == QueueHealth.BEHIND

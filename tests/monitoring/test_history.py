@@ -32,7 +32,7 @@ def test_attempt_timestamps_match_database_records() -> None:
     assert (done.claimed_at, done.ended_at, done.rejections) == (job.last_attempted_at, job.finished_at, ())
 
 
-def test_history_of_retried_job_has_wait_start_but_omits_unrecorded_times() -> None:
+def test_history_of_retried_job_leaves_unknown_timestamps_empty() -> None:
     job_id = new_job()
     consumer.complete(claim_one())
     operations.retry(job_id)
@@ -46,7 +46,7 @@ def test_history_of_retried_job_has_wait_start_but_omits_unrecorded_times() -> N
     assert third.outcome == AttemptStatus.RUNNING
 
 
-def test_attempt_omits_rejected_write_of_another_claim_with_the_same_number() -> None:
+def test_rejected_write_is_not_attributed_to_wrong_attempt_after_failover() -> None:
     """A failover can cause a generation to be issued twice."""
     job_id = new_job()
     claim_one()
@@ -57,7 +57,7 @@ def test_attempt_omits_rejected_write_of_another_claim_with_the_same_number() ->
     assert attempt.rejections == ()
 
 
-def test_history_ignores_worker_ids_beyond_the_number_of_claims() -> None:
+def test_surplus_worker_ids_do_not_add_attempts_to_job_history() -> None:
     job_id = new_job()
     claim_one("newest")
     Job.objects.update(worker_ids=["a", "b", "c", "newest"])

@@ -17,7 +17,7 @@ FAILURES = """
 
 
 @pytest.mark.django_db
-def test_newer_failures_of_other_jobs_are_not_read() -> None:
+def test_loading_job_history_does_not_scan_failures_of_other_jobs() -> None:
     job_id = new_job(generation=60, worker_ids=["w"] * 60)
     with connection.cursor() as cursor:
         cursor.execute(FAILURES, [job_id, 100, 5_000])

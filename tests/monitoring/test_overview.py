@@ -61,7 +61,7 @@ def test_overdue_scheduled_job_counts_toward_oldest_due_age() -> None:
     assert status.oldest_due_age > MINUTE
 
 
-def test_without_any_worker_there_is_one_problem_and_not_one_for_each_queue() -> None:
+def test_absence_of_workers_is_reported_once_for_all_queues() -> None:
     for name in ("a", "b"):
         add_job(queue=name, ago=2 * MINUTE)
     (problem,) = operations.overview().problems
@@ -85,7 +85,7 @@ def test_advice_for_dead_worker_depends_on_whether_it_still_holds_jobs() -> None
     )
 
 
-def test_each_problem_has_hint_and_subject() -> None:
+def test_each_reported_problem_says_what_is_affected_and_what_to_do() -> None:
     add_worker(queues=["emails"])
     add_worker("gone", ago=MINUTE * 9)
     add_job(queue="reports", ago=2 * MINUTE)
@@ -106,7 +106,7 @@ def test_each_problem_has_hint_and_subject() -> None:
     assert all(problem.hint and problem.subject for problem in found.problems)
 
 
-def test_rates_cover_last_hour_and_last_five_minutes() -> None:
+def test_throughput_is_reported_for_last_hour_and_last_five_minutes() -> None:
     waits = [0] * BUCKET_COUNT
     waits[get_histogram_bucket_index(2.0)] = 60
     for ago in (0, 30, 70):
@@ -143,7 +143,7 @@ def test_failures_are_grouped_by_task_and_exception() -> None:
     ]
 
 
-def test_job_that_ran_again_is_listed_once_despite_several_rejected_writes() -> None:
+def test_list_of_rerun_jobs_has_no_duplicates() -> None:
     job = add_job(state="done")
     rejection_fields = {
         "generation": 1,
@@ -160,7 +160,7 @@ def test_job_that_ran_again_is_listed_once_despite_several_rejected_writes() -> 
     assert (known.job_id, known.task, known.late_by) == (job.pk, "t", 4 * SECOND)
 
 
-def test_reclaimed_job_counts_as_run_again_even_without_a_rejected_write() -> None:
+def test_job_reclaimed_after_lease_expiry_is_listed_as_rerun() -> None:
     again, exhausted = add_job(generation=2, state="done"), add_job(generation=1, state="failed")
     for job in (again, exhausted):
         Failure.objects.create(job=job, generation=1, kind="lease_expired", task="t", worker="w")
@@ -169,7 +169,7 @@ def test_reclaimed_job_counts_as_run_again_even_without_a_rejected_write() -> No
     assert rerun.reason == "generation 1 did not finish before its lease expired"
 
 
-def test_cancellations_and_failures_of_done_jobs_are_not_problems() -> None:
+def test_failures_are_not_reported_once_the_job_has_succeeded() -> None:
     add_worker()
     job = add_job(state="failed")
     for kind in ("error", "cancelled", "prerequisite"):
@@ -195,7 +195,7 @@ def test_queue_list_is_reported_as_truncated_only_if_a_queue_is_omitted(
     assert len(operations.overview().queues) == count
 
 
-def test_failed_jobs_are_counted_once_until_they_are_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_job_count_includes_each_currently_failed_job_once(monkeypatch: pytest.MonkeyPatch) -> None:
     jobs = [add_job(state="failed") for _ in range(2)]
     for job in jobs * 2:
         Failure.objects.create(job=job, generation=1, kind="error", created_at=Now() - 120 * MINUTE)
@@ -207,7 +207,7 @@ def test_failed_jobs_are_counted_once_until_they_are_retried(monkeypatch: pytest
         assert operations.overview().more_failed_jobs is is_incomplete
 
 
-def test_rejected_attempts_are_not_all_reported_as_rejected_completions() -> None:
+def test_count_of_rejected_completions_excludes_rejected_lease_renewals() -> None:
     JobStats.objects.create(minute=Now(), queue="q", task="t", rejected=2)
     for action, minutes in (("complete", 61), ("complete", 0), ("renew", 0)):
         Rejection.objects.create(

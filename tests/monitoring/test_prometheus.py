@@ -76,7 +76,7 @@ def test_rejections_metric_counts_rejected_completions_but_not_accepted_ones() -
     assert counts() == (superseded + 1, total + 1)
 
 
-def test_histogram_adds_up_over_the_tasks_of_a_queue() -> None:
+def test_queue_histogram_combines_all_tasks_in_the_queue() -> None:
     collector = StatsCollector()
     collector.record_claims([make_lease_for_queue("q")._replace(task=task, waited=0.3) for task in "ab"])
     collector.record_outcomes(
@@ -98,7 +98,7 @@ def test_histogram_adds_up_over_the_tasks_of_a_queue() -> None:
     assert get_sample_value(attempts, "_sum", queue="q") == 5 + MAX_TRACKED_ATTEMPTS + 5
 
 
-def test_excess_label_sets_share_one_overflow_series(
+def test_metric_labels_beyond_the_maximum_are_grouped_as_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(prometheus, "MAX_LABEL_SETS", 2)

@@ -81,7 +81,7 @@ def get_samples():
         (stage_failed_schedule, "schedule_failed", "failed_run_after", 1, "latest run of schedule nightly"),
     ],
 )
-def test_incident_is_reported_unless_its_threshold_is_raised(
+def test_stall_is_reported_only_if_it_exceeds_the_configured_threshold(
     settings, stage, kind, threshold, exit_status, text
 ):
     job_id = stage()
@@ -116,14 +116,14 @@ def test_status_and_metrics_show_job_ages_and_failed_jobs():
         assert minutes <= float(samples[name]) / 60 < minutes + 3
 
 
-def test_stalled_limit_is_found_behind_large_backlog_of_another_limit():
+def test_large_backlog_does_not_hide_jobs_stuck_behind_another_concurrency_limit():
     stage_stalled_limit()
     add_blocked_jobs(1002, "api")
     assert problem_kinds() == ["stalled_limit"]
     assert operations.overview(["unrelated"]).problems == ()
 
 
-def test_limit_is_not_stalled_while_one_of_its_slots_makes_progress():
+def test_concurrency_limit_is_not_reported_as_stalled_if_a_job_started_recently():
     stage_stalled_limit()
     LimitState.objects.update(concurrency_override=2)
     add_running_job(MINUTE, limit_key="export")
@@ -135,7 +135,7 @@ def test_limit_is_not_stalled_while_one_of_its_slots_makes_progress():
     [lambda: operations.pause_queue("default"), lambda: LimitState.objects.update(concurrency_override=0)],
     ids=["paused queue", "concurrency of zero"],
 )
-def test_limit_is_not_stalled_while_operator_holds_its_jobs(hold_jobs):
+def test_deliberately_paused_jobs_are_not_reported_as_stalled(hold_jobs):
     stage_stalled_limit()
     hold_jobs()
     assert problem_kinds() == []
@@ -154,7 +154,7 @@ def test_retrying_job_clears_warning_about_failed_schedule():
     assert problem_kinds() == []
 
 
-def test_schedule_is_not_overdue_and_needs_no_worker_while_schedules_are_turned_off(settings):
+def test_schedule_is_not_reported_as_overdue_while_scheduling_is_disabled(settings):
     stage_overdue_schedule()
     set_options(settings, SCHEDULES_ENABLED=False)
     assert problem_kinds() == []
@@ -184,7 +184,7 @@ def test_invalid_health_thresholds_are_rejected(thresholds, message):
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool")
-def test_prometheus_fires_exactly_the_alerts_for_staged_incidents(tmp_path):
+def test_each_simulated_incident_fires_its_prometheus_alert(tmp_path):
     def build_case(samples, alerts):
         expected = [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in alerts]
         query = 'count by (alertname) (ALERTS{alertstate="firing"})'

@@ -69,7 +69,7 @@ def test_outcomes_are_counted_by_resulting_job_state() -> None:
     assert count.run_histogram[get_histogram_bucket_index(0.2)] == 1
 
 
-def test_claim_without_wait_time_is_excluded_from_histogram() -> None:
+def test_unknown_wait_time_is_excluded_from_histogram() -> None:
     collector = StatsCollector()
     collector.record_claims(
         [
@@ -82,7 +82,7 @@ def test_claim_without_wait_time_is_excluded_from_histogram() -> None:
     assert (count.claimed, sum(count.wait_histogram), count.wait_seconds) == (3, 2, 2.0)
 
 
-def test_excess_counter_keys_share_overflow_counter() -> None:
+def test_queues_beyond_the_tracking_limit_share_one_counter() -> None:
     collector = StatsCollector()
     collector.record_claims(
         [
@@ -164,7 +164,7 @@ def test_stats_are_pruned_after_two_days() -> None:
 
 
 @pytest.mark.django_db
-def test_p95_does_not_exceed_longest_duration_in_its_period() -> None:
+def test_95th_percentile_does_not_exceed_longest_measured_duration() -> None:
     collector = StatsCollector()
     flusher = make_flusher(collector)
 

@@ -198,7 +198,7 @@ def test_manually_run_schedule_links_to_the_current_span(traces: SpanRecorder) -
     assert get_linked_span_ids(traces("run default")) == [[traces("request")[0].context.span_id]]
 
 
-def test_same_trace_option_makes_run_child_of_enqueue_span(traces: SpanRecorder) -> None:
+def test_job_span_can_be_configured_as_child_of_enqueue_span(traces: SpanRecorder) -> None:
     PgQueueInstrumentor().instrument(tracer_provider=traces.provider, same_trace=True)
     with traces.span("request"):
         greet.enqueue()
@@ -218,9 +218,7 @@ def test_lost_lease_or_timeout_sets_span_error_type(traces: SpanRecorder, kind: 
 @pytest.mark.parametrize(
     "headers", [{"traceparent": 42}, {"traceparent": "x"}, {"note": "x" * (MAX_HEADERS_BYTES - 20)}]
 )
-def test_job_with_invalid_or_full_headers_still_runs_without_span_link(
-    traces: SpanRecorder, headers: Any
-) -> None:
+def test_job_runs_even_if_trace_context_cannot_be_propagated(traces: SpanRecorder, headers: Any) -> None:
     own = greet.using(headers=headers)
     if "note" in headers:
         with traces.span("request"):
@@ -284,7 +282,7 @@ def test_opentelemetry_is_imported_lazily() -> None:
     assert run_python(code) == "[]"
 
 
-def test_where_opentelemetry_is_missing_the_error_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_opentelemetry_raises_error_with_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
     with pytest.raises(ModuleNotFoundError, match=r"pip install 'django-pgqueue-leases\[otel\]'"):
         PgQueueInstrumentor().instrument()

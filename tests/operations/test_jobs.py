@@ -49,7 +49,7 @@ def test_job_read_from_replica_is_updated_in_queue_database() -> None:
     assert str(operations.cancel(job)) == "cancelled"
 
 
-def test_unknown_job_id_is_not_accepted_and_none_raises() -> None:
+def test_retrying_unknown_job_id_reports_that_job_does_not_exist() -> None:
     for name in (987654321, "987654321", "5b1f-no-number", 2**70):
         reply = operations.retry(name)
         assert (bool(reply), str(reply), reply.state) == (False, "the job no longer exists", "")
@@ -62,7 +62,7 @@ def test_long_actor_name_is_truncated() -> None:
     assert Event.objects.get().actor == "x" * MAX_ACTOR
 
 
-def test_reschedule_moves_waiting_jobs_and_a_past_time_means_now() -> None:
+def test_reschedule_changes_due_time_of_waiting_job() -> None:
     job_id = new_job()
     assert operations.reschedule(job_id, run_after=HOUR).message == "scheduled"
     assert HOUR - timedelta(minutes=5) < row(job_id).run_after - timezone.now() <= HOUR
@@ -121,7 +121,7 @@ def test_revoke_lease_applies_only_to_the_current_claim() -> None:
     assert operations.revoke_lease(job_id, generation=2).message == "the job has already finished as done"
 
 
-def test_lease_on_last_attempt_can_be_revoked_only_after_cancel_request() -> None:
+def test_revoking_lease_of_last_attempt_requires_cancelling_the_job_first() -> None:
     """A job with no attempts left cannot be claimed by another worker."""
     job_id = new_job(max_attempts=1)
     claim_one()
@@ -200,7 +200,7 @@ def test_move_to_unconfigured_queue_raises(settings: Any) -> None:
     assert operations.move(job_id, queue="emails").accepted
 
 
-def test_forced_cancel_flag_is_set_only_on_running_job_and_cleared_by_retry() -> None:
+def test_cancellation_is_marked_as_forced_only_for_running_jobs() -> None:
     waiting, running = new_job(), new_job(priority=5)
     lease = claim_one()
     assert lease.job_id == running
@@ -287,7 +287,7 @@ def test_bulk_operation_evaluates_sliced_queryset_once(monkeypatch: pytest.Monke
     ],
     ids=["slice-inside", "window", "subquery", "reversed"],
 )
-def test_earlier_batches_do_not_change_which_jobs_are_selected(
+def test_bulk_operation_selects_its_jobs_before_changing_any(
     jobs: Callable[[], QuerySet[Job]], count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transitions, "BATCH_SIZE", 2)

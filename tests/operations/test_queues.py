@@ -39,7 +39,7 @@ def test_global_pause_and_queue_pause_are_independent() -> None:
     assert paused["emails"] and not paused["default"]
 
 
-def test_status_lists_configured_nonempty_and_paused_queues() -> None:
+def test_status_lists_queues_that_are_configured_paused_or_have_jobs() -> None:
     new_job(queue="with a job")
     operations.pause_queue("paused, 100%")
     operations.pause_queue("resumed")

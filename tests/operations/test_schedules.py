@@ -51,7 +51,7 @@ def test_schedule_status_has_description_and_next_occurrences() -> None:
     assert operations.schedule_status(["unheard"]) == []
 
 
-def test_status_of_overdue_schedule_lists_overdue_run_then_regular_runs() -> None:
+def test_overdue_run_is_listed_first_among_upcoming_runs() -> None:
     Scheduler(using="default").run_once()
     first = datetime.now(UTC).replace(microsecond=0) - timedelta(minutes=100, seconds=5)
     create_schedule(

@@ -58,7 +58,7 @@ def test_sync_creates_each_schedule_once(declare: Declare) -> None:
     assert Schedule.objects.get(name=f"{__name__}.clean").rule == "every 5 minutes"
 
 
-def test_sync_keeps_manual_change_until_code_changes_same_field(declare: Declare) -> None:
+def test_sync_keeps_manual_edits_to_fields_unchanged_in_code(declare: Declare) -> None:
     declare(nightly())
     sync_schedules()
     Schedule.objects.update(catch_up="all", overlap="skip", next_run_at="2100-01-01T03:00Z")
@@ -163,7 +163,7 @@ def test_sync_skips_tasks_that_use_another_database(declare: Declare, settings: 
     assert connection.alias == "default" and not Schedule.objects.exists()
 
 
-def test_import_error_in_another_app_does_not_keep_removed_schedule_running(
+def test_removed_schedule_is_disabled_despite_import_error_in_another_app(
     declare: Declare, monkeypatch
 ) -> None:
     declare(nightly())
@@ -182,7 +182,9 @@ def test_schedule_of_removed_app_is_disabled_and_its_error_cleared(declare: Decl
     assert (get_schedule().enabled, get_schedule().error) == (False, "")
 
 
-def test_invalid_settings_entry_raises_and_keeps_its_schedule(declare: Declare, settings: Any) -> None:
+def test_invalid_schedule_setting_does_not_disable_the_saved_schedule(
+    declare: Declare, settings: Any
+) -> None:
     entry = {"task": clean.module_path, "schedule": "@daily"}
     settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"SCHEDULES": {"nightly": entry}}}}
     sync_schedules()

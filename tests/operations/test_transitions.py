@@ -118,7 +118,7 @@ EVENTS = {
 
 @pytest.mark.parametrize("operation", OPERATIONS)
 @pytest.mark.parametrize("state", State.values)
-def test_only_accepted_operation_records_event(operation, state):
+def test_event_is_recorded_only_if_operation_succeeds(operation, state):
     job_id = create_job_in_state(state)
     Event.objects.all().delete()
     reply = OPERATIONS[operation](job_id, by="anna")
@@ -148,7 +148,7 @@ def test_operation_and_event_are_atomic(operation):
     assert (row(job_id).state, Event.objects.count()) == (before, event_count)
 
 
-def test_cancel_running_job_records_event_per_request():
+def test_each_request_to_cancel_a_running_job_is_recorded():
     job_id = create_job_in_state("running")
     transitions.cancel(job_id, by="anna")
     transitions.cancel(job_id, by="ben")
@@ -210,7 +210,7 @@ def test_retry_resets_attempts_but_keeps_claim_counter_and_history():
     assert consumer.complete(newer) == Verdict.ACCEPTED
 
 
-def test_stale_writes_are_rejected_between_retry_and_next_claim():
+def test_previous_worker_cannot_update_manually_retried_job():
     job_id = new_job(max_attempts=1)
     lease = claim_one()
     expire(job_id)
@@ -356,7 +356,7 @@ def test_running_job_keeps_unique_key_across_attempts() -> None:
 
 
 @pytest.mark.django_db
-def test_scheduled_job_deduplicates_jobs_with_same_unique_key() -> None:
+def test_job_scheduled_for_later_prevents_duplicates() -> None:
     first = succeed.using(unique_key="k", run_after=timedelta(hours=1)).enqueue()
     assert succeed.using(unique_key="k", run_after=timedelta(hours=2)).enqueue().id == first.id
     assert succeed.using(unique_key="k").enqueue().id == first.id

@@ -46,7 +46,7 @@ def test_bulk_retry_skips_only_jobs_with_key_conflicts() -> None:
     ]  # fmt: skip
 
 
-def test_bulk_retry_skips_only_job_whose_unique_key_an_open_transaction_holds() -> None:
+def test_bulk_retry_skips_job_whose_duplicate_is_being_enqueued() -> None:
     keyed = create_failed_job(unique_key="k")
     others = [create_failed_job(unique_key=f"k{number}") for number in range(6)]
     with session() as other:
@@ -68,7 +68,7 @@ def test_retry_reports_conflict_with_concurrently_committed_key() -> None:
     assert not Event.objects.exists()
 
 
-def test_locked_rows_are_retried_after_other_rows() -> None:
+def test_bulk_operation_processes_locked_jobs_last() -> None:
     locked, *others = new_jobs(4)
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [locked])

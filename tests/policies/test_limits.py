@@ -101,7 +101,7 @@ def advance_time(by: timedelta) -> None:
 # Concurrency
 
 
-def test_jobs_are_unblocked_by_priority_up_to_concurrency():
+def test_concurrency_limit_admits_highest_priority_jobs_first():
     low, first, second, high = (
         *create_blocked_jobs(concurrency=2, priority=-1),
         *create_blocked_jobs(2, concurrency=2),
@@ -156,7 +156,7 @@ def test_concurrency_is_counted_per_key_across_tasks():
     }
 
 
-def test_concurrency_override_takes_precedence_and_zero_blocks_all_jobs():
+def test_concurrency_override_takes_precedence_over_task_setting():
     create_blocked_jobs(9, concurrency=2)
     sync_limit_rules(["key"], using="default")
     LimitState.objects.update(concurrency_override=0)
@@ -178,14 +178,14 @@ def test_limit_settings_are_taken_from_the_newest_job():
     assert (LimitState.objects.get().concurrency, LimitState.objects.get().job_id) == (3, newest)
 
 
-def test_limit_rule_is_updated_after_job_id_sequence_reset():
+def test_new_jobs_update_limit_settings_after_id_sequence_is_reset():
     """TRUNCATE … RESTART IDENTITY gives new jobs lower IDs than the job that set the rule."""
     LimitState.objects.create(key="key", concurrency=9, job_id=10**12)
     create_blocked_jobs(5, concurrency=1)
     assert len(run_unblock("key").jobs) == 1
 
 
-def test_unblocking_jobs_reports_limit_keys_that_are_locked_or_unknown():
+def test_unblocking_jobs_reports_limits_it_could_not_check():
     create_blocked_jobs(concurrency=1)
     assert run_unblock("key", "unused", rules=False) == UnblockResult([], {}, [], ["key", "unused"])
     sync_limit_rules(["key"], using="default")
@@ -195,7 +195,7 @@ def test_unblocking_jobs_reports_limit_keys_that_are_locked_or_unknown():
     assert len(run_unblock("key").jobs) == 1
 
 
-def test_override_set_before_first_job_does_not_bypass_task_limit():
+def test_overriding_rate_limit_does_not_disable_concurrency_limit():
     """Treating a row with only an override as a complete rule would ignore the task's concurrency."""
     operations.set_limit("key", rate=Rate(1000, burst=1000))
     create_blocked_jobs(9, concurrency=2)
@@ -221,7 +221,7 @@ def test_enqueue_does_not_lock_new_limit_key():
 # Rates
 
 
-def test_rate_limit_allows_burst_then_one_job_per_token():
+def test_rate_limit_allows_initial_burst_then_a_steady_rate():
     create_blocked_jobs(20, rate=1 / 3600, burst=3)
     result = run_unblock("key")
     assert len(result.jobs) == 3
@@ -257,7 +257,7 @@ def test_rate_limit_does_not_drift_over_an_hour():
 
 
 @pytest.mark.parametrize("concurrency", [None, 10])
-def test_only_one_burst_starts_after_ready_jobs_have_waited_for_a_worker(concurrency):
+def test_rate_limit_is_not_exceeded_after_jobs_waited_for_a_worker(concurrency):
     create_blocked_jobs(20, concurrency=concurrency, rate=1 / 3600, burst=4)
     for _ in range(5):
         run_unblock("key")
@@ -287,7 +287,7 @@ def test_rate_limited_jobs_are_not_prefetched(is_override):
         pytest.param(lambda lease: run_worker(), 1, id="worker reclaim"),
     ],
 )
-def test_rate_limited_job_needs_a_new_token_to_start_again(end_claim, attempts):
+def test_rerunning_a_job_counts_against_its_rate_limit(end_claim, attempts):
     (job_id,) = create_blocked_jobs(rate=1 / 3600, burst=1, task=rated.module_path)
     run_unblock("key")
     lease = claim_one()
@@ -299,7 +299,7 @@ def test_rate_limited_job_needs_a_new_token_to_start_again(end_claim, attempts):
     assert len(run_unblock("key").jobs) == 1
 
 
-def test_scan_finds_rate_limit_that_was_not_checked_after_a_claim():
+def test_periodic_scan_finds_overlooked_rate_limited_jobs():
     create_blocked_jobs(2, rate=1 / 3600, burst=1)
     run_unblock("key")
     scanner = BlockedJobScanner(using="default", on_capacity=lambda keys: None)
@@ -308,7 +308,7 @@ def test_scan_finds_rate_limit_that_was_not_checked_after_a_claim():
     assert scanner.run_once() == 1
 
 
-def test_default_burst_is_50_milliseconds_of_the_rate_rounded_up():
+def test_default_burst_size_grows_with_the_rate_limit():
     assert [Rate(count).burst for count in (1, 20, 21, 100)] == [1, 1, 2, 5]
 
 
@@ -341,7 +341,7 @@ def test_scan_for_blocked_jobs_returns_only_limits_with_free_capacity():
     assert keys == []
 
 
-def test_only_unused_limit_states_are_pruned():
+def test_cleanup_deletes_only_unused_limits():
     for key in ("idle", "young", "blocked", "active", "set", "without tokens"):
         LimitState.objects.create(key=key, concurrency=1)
     LimitState.objects.filter(key="set").update(concurrency_override=3)
@@ -386,7 +386,7 @@ def test_batch_worker_runs_blocked_jobs_before_exiting():
     assert states() == {"done": 60}
 
 
-def test_scheduled_job_updates_stored_limit_settings_when_it_becomes_due():
+def test_limit_settings_of_delayed_job_take_effect_when_it_becomes_due():
     by_tenant.enqueue(1)
     run_worker()
     by_tenant.using(run_after=HOUR).enqueue(1)
@@ -445,7 +445,7 @@ def test_database_error_on_one_limit_key_does_not_block_others():
             cursor.execute("DROP FUNCTION refuse_admission CASCADE")
 
 
-def test_lease_includes_limit_key():
+def test_lease_identifies_the_concurrency_limit_of_its_job():
     create_blocked_jobs(concurrency=1)
     run_unblock("key")
     lease: Lease
@@ -453,7 +453,7 @@ def test_lease_includes_limit_key():
     assert lease.limit_key == "key"
 
 
-def test_freeing_limit_capacity_sends_notification_with_key(monkeypatch):
+def test_workers_are_notified_when_concurrency_limit_has_room_again(monkeypatch):
     """The notification lets workers unblock jobs without waiting for the periodic scan."""
     sent: list[str] = []
     monkeypatch.setattr(notify, "_send_notification", lambda channel, connection: sent.append(channel))

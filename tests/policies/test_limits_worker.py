@@ -45,7 +45,7 @@ def test_jobs_without_limit_need_no_extra_query(lease: Lease, django_assert_num_
     assert not unblocker.should_delay_shutdown()
 
 
-def test_finished_job_triggers_one_check_of_its_limit_key() -> None:
+def test_worker_rechecks_concurrency_limit_once_after_job_finishes() -> None:
     create_blocked_jobs("key", "key")
     unblocker = LimitUnblocker(using="default")
     unblocker.request_unblock(["key"], is_new=True)
@@ -75,7 +75,7 @@ def test_locked_limit_key_is_retried_until_unlocked(monkeypatch) -> None:
     assert dispatch(unblocker) is None
 
 
-def test_new_limit_key_is_initialized_only_if_it_has_jobs() -> None:
+def test_worker_creates_limit_record_only_if_jobs_use_the_limit() -> None:
     create_blocked_jobs("key")
     unblocker = LimitUnblocker(using="default")
     unblocker.request_unblock(["key", "unused"])
@@ -142,7 +142,7 @@ def test_locked_limit_key_is_retried_with_backoff(clock: SimpleNamespace) -> Non
     assert unblocker.recheck_in is None
 
 
-def test_limit_rechecks_stop_if_nobody_claims_ready_jobs(
+def test_worker_stops_polling_rate_limit_while_its_jobs_go_unclaimed(
     clock: SimpleNamespace,
 ) -> None:
     """A rate-limited key in a paused queue has tokens, but must not keep workers in a busy loop."""
@@ -170,7 +170,7 @@ def test_limit_rechecks_stop_if_nobody_claims_ready_jobs(
         (3600, None, [], False),
     ],
 )
-def test_batch_worker_waits_for_rate_limited_job_only_if_it_can_run_it_soon(
+def test_batch_worker_waits_only_for_rate_limited_jobs_it_can_run_soon(
     seconds: int, queues: list[str] | None, excluded: list[str], should_wait: bool
 ) -> None:
     new_job(state="blocked", limit_key="key", limit_rate=1 / seconds, limit_burst=1)

@@ -77,7 +77,7 @@ def test_expired_lease_counts_toward_queue_concurrency() -> None:
     assert claim_ids() == []
 
 
-def test_claim_skips_locked_queue_and_reports_contention() -> None:
+def test_claim_skips_queue_locked_by_another_transaction() -> None:
     new_job(queue="few")
     other = new_job(queue="many")
     operations.set_queue_concurrency("few", 1)
@@ -141,7 +141,7 @@ def test_batch_worker_logs_paused_queue_and_exits(
     assert Job.objects.get(pk=expired_id).attempts == 2
 
 
-def test_concurrency_limited_queue_prevents_prefetching_only_if_it_has_ready_jobs() -> None:
+def test_empty_queue_with_concurrency_limit_does_not_prevent_prefetching_jobs() -> None:
     new_jobs(10, queue="many")
     operations.set_queue_concurrency("few", 1)
     queue_settings = load_queue_settings(ready=False, using="default")

@@ -51,7 +51,7 @@ def test_queue_rotation_is_fair(monkeypatch, looks_up_each_time: bool) -> None:
     assert {name: first.count(name) for name in "abc"} == {"a": 10, "b": 10, "c": 10}
 
 
-def test_notified_worker_claims_once_before_reloading_queue_settings(
+def test_first_claim_after_notification_uses_cached_queue_settings(
     monkeypatch,
 ) -> None:
     lookups = []
@@ -112,7 +112,7 @@ def test_queue_settings_are_cached_for_explicit_queue_list(monkeypatch) -> None:
     assert lookups == [False]
 
 
-def test_paused_queue_stays_excluded_after_notification(monkeypatch) -> None:
+def test_notification_does_not_make_worker_claim_from_paused_queue(monkeypatch) -> None:
     queue_settings = [QueueSettings(ready=frozenset("a"))]
     selector = make_selector(monkeypatch, None, queue_settings)
     selector.get_next_queues()
@@ -135,7 +135,7 @@ def test_scan_for_expired_jobs_does_not_change_which_queue_is_served_next(monkey
 
 
 @pytest.mark.slow
-def test_claim_resumes_from_last_position_only_while_long_transaction_slows_scan(
+def test_claim_skips_already_scanned_rows_only_while_vacuum_is_blocked(
     harness: ProcessHarness,
 ) -> None:
     def get_positions_after_claim() -> dict:

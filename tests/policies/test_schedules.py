@@ -165,7 +165,7 @@ def test_schedule_set_to_skip_overlaps_enqueues_nothing_until_last_job_finishes(
     assert len(occurrences()) == 2
 
 
-def test_schedule_advances_when_job_is_duplicate() -> None:
+def test_next_run_is_scheduled_even_if_current_job_is_a_duplicate() -> None:
     existing = only.enqueue()
     schedule = create_schedule(task=only.module_path, next_run_at=now())
     assert run_scheduler() == 1
@@ -175,7 +175,7 @@ def test_schedule_advances_when_job_is_duplicate() -> None:
     assert schedule.last_job_id == int(existing.id)
 
 
-def test_schedule_advances_when_job_is_blocked() -> None:
+def test_next_run_is_scheduled_even_if_current_job_waits_for_a_limit() -> None:
     schedule = create_schedule(task=narrow.module_path)
     moments = [now() - timedelta(seconds=2), now() - timedelta(seconds=1)]
     for occurrence in moments:
@@ -279,7 +279,7 @@ def _import_or_exit(path: str) -> Any:
     return import_string(path)
 
 
-def test_full_batch_of_failing_schedules_does_not_starve_others() -> None:
+def test_many_failing_schedules_do_not_block_a_valid_schedule() -> None:
     """A --batch worker exits after a scheduler run that enqueues nothing."""
     occurrence = now()
     Schedule.objects.bulk_create(
@@ -354,7 +354,7 @@ def test_concurrently_disabled_schedule_enqueues_nothing(
     assert not schedule.enabled
 
 
-def test_repeated_dst_hour_runs_each_occurrence_once_without_use_tz(settings: Any) -> None:
+def test_schedule_handles_end_of_daylight_saving_time_without_use_tz(settings: Any) -> None:
     settings.USE_TZ = False
     settings.TIME_ZONE = "Europe/Berlin"
     first = datetime(2026, 10, 25, 0, 0, tzinfo=UTC)  # 02:00 summer time; an hour later it is 02:00 again

@@ -148,7 +148,7 @@ def test_retried_step_with_failed_prerequisite_is_cancelled_again() -> None:
     assert states() == ["failed", "cancelled"]
 
 
-def test_batch_worker_cancels_previously_locked_dependents_before_exiting(
+def test_batch_worker_cancels_dependents_of_failed_job_before_exiting(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("django_pgqueue.policies.workflows.resolve_dependents", lambda lost, using: [])
@@ -157,7 +157,7 @@ def test_batch_worker_cancels_previously_locked_dependents_before_exiting(
     assert states() == ["failed", "cancelled", "cancelled"]
 
 
-def test_step_set_to_run_on_failure_gets_none_for_unsuccessful_prerequisites() -> None:
+def test_step_that_tolerates_failures_receives_none_as_result_of_failed_step() -> None:
     workflow = group(add.s(1), fail.s(), add.s(3)).then(collect.s(), allow_failure=True)
     results = workflow.then(collect.s()).enqueue()
     operations.cancel(results[0])
@@ -200,7 +200,7 @@ def test_completing_job_through_consumer_api_unblocks_its_dependents() -> None:
     assert states() == ["done", "ready"]
 
 
-def test_dependents_run_after_prerequisite_that_completes_or_postpones_itself() -> None:
+def test_workflow_continues_after_step_completes_or_postpones_itself() -> None:
     results = chain(complete_itself.s(), snooze_once.s(), collect.s()).enqueue()
     run_worker()
     run_worker()

@@ -31,7 +31,7 @@ def states() -> list[str]:
     return list(Job.objects.order_by("pk").values_list("state", flat=True))
 
 
-def test_unblocking_dependents_reports_which_are_ready_scheduled_or_held_by_limit() -> None:
+def test_unblocking_dependent_jobs_reports_their_new_states() -> None:
     later = plain.using(run_after=timedelta(hours=1))
     steps = group(plain.using(priority=5).s(), limited.s(), later.s())
     first, ready, *_ = chain(plain.s(), steps).enqueue().ids
@@ -46,7 +46,7 @@ def test_unblocking_dependents_reports_which_are_ready_scheduled_or_held_by_limi
     assert states() == ["done", "ready", "blocked", "scheduled"]
 
 
-def test_dependent_with_unfinished_prerequisite_is_rechecked_once() -> None:
+def test_job_still_waiting_for_another_prerequisite_is_checked_once_more() -> None:
     """The other prerequisite may be finishing in a concurrent transaction."""
     first, _, child = group(plain.s(), plain.s()).then(plain.s()).enqueue().ids
     finish_jobs(first)

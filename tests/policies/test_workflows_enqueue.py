@@ -40,7 +40,7 @@ def test_workflow_dependencies_skip_over_empty_groups() -> None:
     ]
 
 
-def test_allow_failure_on_empty_group_carries_over_to_the_following_steps() -> None:
+def test_empty_group_passes_its_allow_failure_option_to_the_next_step() -> None:
     before, empty, after = make_stages(1, 0, 1)
     assert [stage.allow_failure for stage in iter_stage_dependencies([before, empty, after])] == [
         False,
@@ -70,7 +70,7 @@ def test_empty_group_enqueues_nothing_and_has_no_results() -> None:
 
 
 @pytest.mark.django_db
-def test_dependency_flags_are_set_only_on_steps_with_dependencies() -> None:
+def test_workflow_jobs_record_whether_they_have_prerequisites_or_dependents() -> None:
     enqueue_workflow(make_stages(2))
     enqueue_workflow(make_stages(1, 1, 1))
     marks = Job.objects.order_by("pk").values_list("state", "awaits_prerequisites", "has_dependents")

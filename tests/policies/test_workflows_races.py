@@ -21,7 +21,7 @@ from .test_workflows import add, fail, states
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def test_retry_restores_cancelled_workflow_jobs_even_behind_a_locked_job_row() -> None:
+def test_retrying_failed_job_restores_partly_cancelled_workflow() -> None:
     first, second, _ = chain(fail.s(), add.s(1), add.s(2)).enqueue()
     lease = claim_one()
     with session() as other:

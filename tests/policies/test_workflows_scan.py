@@ -23,7 +23,7 @@ def create_chains(count: int, *, state: str) -> None:
     Job.objects.filter(pk__in=ids).update(state=state)
 
 
-def test_blocked_job_scan_handles_one_batch_per_run_and_wraps_around() -> None:
+def test_scan_processes_blocked_jobs_one_batch_at_a_time() -> None:
     create_chains(5, state="done")
     scanner = WorkflowScanner(using="default", page_size=2)
     runs = []
@@ -39,7 +39,7 @@ def test_scan_skips_jobs_with_unfinished_prerequisites() -> None:
     assert Job.objects.filter(state="blocked").count() == 2
 
 
-def test_blocked_job_scan_sends_signal_and_logs_for_jobs_it_cancels(caplog: pytest.LogCaptureFixture) -> None:
+def test_scan_sends_task_finished_signal_for_jobs_it_cancels(caplog: pytest.LogCaptureFixture) -> None:
     received = []
 
     def receiver(task_result: object, **kwargs: object) -> None:

@@ -78,7 +78,7 @@ def test_blocked_dependent_is_rechecked_after_commit(
     assert (resolver.has_pending_checks, states()) == (False, ["done", "done", "ready"])
 
 
-def test_dependents_are_unblocked_after_lost_commit_acknowledgement(resolver: DependencyResolver) -> None:
+def test_workflow_continues_if_database_reply_to_commit_is_lost(resolver: DependencyResolver) -> None:
     chain(plain.s(), plain.s()).enqueue()
     outcome = AttemptOutcome.done(claim_one())
     with transaction.atomic():

@@ -95,7 +95,7 @@ def test_only_core_modules_write_job_state() -> None:
     assert found == []
 
 
-def test_sql_that_changes_job_state_is_detected_and_used_by_core_modules() -> None:
+def test_source_scan_finds_the_known_sql_statements_that_change_job_state() -> None:
     """The check for state writes would pass trivially if it detected no statements."""
     names = find_state_writing_statements()
     assert names >= {

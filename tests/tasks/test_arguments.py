@@ -92,11 +92,11 @@ def inject_tenant(function: Callable[..., Any]) -> Callable[..., Any]:
 def decorated(tenant, order_id): ...
 
 
-def test_decorated_function_skips_signature_check() -> None:
+def test_arguments_of_decorated_function_are_not_validated() -> None:
     assert get_task_signature(decorated) is None
 
 
-def test_unreadable_signature_skips_check() -> None:
+def test_arguments_are_not_validated_if_signature_cannot_be_inspected() -> None:
     assert get_task_signature(dict.fromkeys) is None or get_task_signature(type) is None
 
 

@@ -102,7 +102,7 @@ def test_key_template_uses_parameters_of_decorated_function() -> None:
 def charge(client: object, order: int) -> None: ...
 
 
-def test_key_template_prefers_parameters_of_decorator() -> None:
+def test_key_template_uses_wrapper_signature_if_it_has_named_parameters() -> None:
     with_client = task(wraps(charge)(lambda order: charge("client", order)))
     assert build_unique_or_limit_key("{order}", with_client, (1,), {}) == "1"
 

@@ -131,7 +131,7 @@ def test_unknown_option_is_a_type_error() -> None:
         task(run_after=datetime.now(UTC))
 
 
-def test_task_requires_module_level_function_with_matching_context_parameter() -> None:
+def test_unsuitable_function_cannot_be_declared_as_a_task() -> None:
     with pytest.raises(InvalidTask, match="module level"):
         task(lambda: None)
     with pytest.raises(InvalidTask, match="context"):
@@ -198,7 +198,7 @@ def test_task_using_method_preserves_options_that_are_not_overridden() -> None:
     assert add.priority == 0 and add.unique_key is None
 
 
-def test_latest_run_after_replaces_earlier_datetime_or_timedelta() -> None:
+def test_setting_run_after_again_replaces_the_previous_value() -> None:
     at = datetime(2030, 1, 1, tzinfo=TOKYO)
     assert (add.using(run_after=at).run_after, add.using(run_after=at).run_in) == (at, None)
     later = add.using(run_after=at).using(run_after=timedelta(minutes=5))
@@ -296,7 +296,7 @@ def test_task_runs_under_the_immediate_backend_with_every_option(settings) -> No
         assert (result.status, result.return_value) == (TaskResultStatus.SUCCESSFUL, 42)
 
 
-def test_task_waits_under_the_dummy_backend_with_every_option(settings) -> None:
+def test_dummy_backend_accepts_tasks_with_pgqueue_options(settings) -> None:
     settings.TASKS = {"default": {"BACKEND": f"{DJANGO_BACKENDS}.dummy.DummyBackend"}}
     task(max_attempts=2)(double.func).using(unique_key="k", run_after=timedelta(hours=1)).enqueue(1)
     double.using(run_after=datetime(2030, 1, 1, tzinfo=UTC)).enqueue(2)

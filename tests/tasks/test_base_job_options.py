@@ -44,7 +44,7 @@ def test_payload_stores_only_overridden_options() -> None:
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("many", [False, True])
-def test_task_attached_to_result_has_the_options_overridden_at_enqueue(many: bool) -> None:
+def test_task_result_preserves_options_overridden_at_enqueue(many: bool) -> None:
     changed = fail.using(timeout=HOUR, lease=timedelta(minutes=2), backoff=SLOW_BACKOFF)
     result = changed.enqueue_many(["text"])[0] if many else changed.enqueue("text")
     loaded_task = fail.get_result(result.id).task
@@ -74,7 +74,7 @@ def bill(order_id: int) -> None:
     ],
     ids=str,
 )
-def test_task_attached_to_result_has_the_jobs_unique_key_limit_and_expiry(changes: dict[str, Any]) -> None:
+def test_task_result_preserves_uniqueness_limit_and_expiry_options(changes: dict[str, Any]) -> None:
     """Key templates stay unexpanded, so the result's task can be enqueued with other arguments."""
     changed = bill.using(**changes)
     result = changed.enqueue(42)

@@ -73,7 +73,7 @@ def test_task_options_cannot_be_assigned(name):
         setattr(send, name, 1)
 
 
-def test_calling_task_object_suggests_enqueue_and_call():
+def test_calling_task_like_a_function_raises_helpful_type_error():
     with pytest.raises(TypeError, match=r"send\.enqueue\(\).*send\.call\(\)"):
         send(1)
 
@@ -83,7 +83,7 @@ def test_template_reads_task_attributes_without_calling_it():
 
 
 @pytest.mark.django_db
-def test_complete_is_an_atomic_block_in_a_direct_call():
+def test_completion_block_of_directly_called_task_rolls_back_on_error():
     with transaction.atomic():
         assert create_group.call("kept") == "kept"
         with pytest.raises(ValueError):
@@ -109,6 +109,6 @@ def test_direct_call_context_needs_no_database():
     assert "get_context" in repr(context)
 
 
-def test_call_uses_the_callers_context():
+def test_directly_called_task_uses_the_context_passed_to_it():
     context = mock.Mock(spec=JobContext)
     assert get_context.call(context) is get_context.call(context=context) is context

@@ -99,7 +99,7 @@ def test_encoding_preserves_types_and_values(value):
 
 @pytest.mark.parametrize("kind", ["uuid", "decimal", "date", "timedelta", "os.system", []])
 @pytest.mark.parametrize("value", ["invalid", None])
-def test_malformed_type_tag_is_read_as_a_dictionary(kind, value):
+def test_value_with_invalid_type_marker_is_decoded_as_plain_dict(kind, value):
     stored = {TYPE_TAG: kind, "value": value}
     assert decode_result(json.dumps(stored)) == stored
 
@@ -120,7 +120,7 @@ def test_every_way_of_enqueueing_preserves_types(finish):
         assert finish(result).return_value == VALUES
 
 
-def test_workflow_results_and_saved_side_effects_preserve_types(finish):
+def test_results_passed_between_workflow_steps_keep_their_types(finish):
     results = chain(echo.s(VALUES), echo_previous_result.s()).enqueue()
     assert finish(results.last).return_value == [VALUES, VALUES]
 
@@ -135,7 +135,7 @@ def test_worker_preserves_types(harness, pool):
 
 
 @pytest.mark.django_db
-def test_key_template_and_assertions_see_the_original_value():
+def test_uuid_argument_works_in_unique_key_and_test_assertions():
     echo.using(unique_key="order-{value}").enqueue(UUID(int=7))
     assert Job.objects.get().unique_key == f"order-{UUID(int=7)}"
     assert_enqueued(echo, UUID(int=7))

@@ -133,9 +133,7 @@ def test_every_way_of_enqueueing_adds_headers() -> None:
 
 @pytest.mark.parametrize("is_immediate", [False, True])
 @pytest.mark.parametrize("kind", [answer, answer_async, answer_transactional, answer_with_complete])
-def test_backend_middleware_wraps_task_middleware_and_both_see_the_result(
-    settings: Any, kind: Any, is_immediate: bool
-) -> None:
+def test_backend_middleware_wraps_task_middleware(settings: Any, kind: Any, is_immediate: bool) -> None:
     if is_immediate:
         backend = "django_pgqueue.testing.ImmediateBackend"
         settings.TASKS = {"default": {**settings.TASKS["default"], "BACKEND": backend}}
@@ -151,7 +149,7 @@ def test_assert_idempotent_applies_middleware() -> None:
     assert ("backend", "enqueue_follow_up") in events
 
 
-def test_middleware_sees_exception_and_next_state_without_repeating_the_backoff() -> None:
+def test_middleware_sees_exception_and_next_state_of_failing_job() -> None:
     backoff.reset_mock()
     fail.enqueue()
     run_jobs(until_idle=True)

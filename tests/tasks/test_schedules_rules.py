@@ -102,7 +102,7 @@ def occurrences(rule: str, zone: str, start: str, end: str) -> list[str]:
         ),
     ],
 )
-def test_fixed_time_is_due_once_on_each_local_day(
+def test_schedule_with_fixed_time_runs_once_per_local_day(
     rule: str, zone: str, start: str, end: str, expected: list[str]
 ) -> None:
     assert occurrences(rule, zone, start, end) == expected
@@ -135,7 +135,9 @@ def test_next_occurrence_is_in_future_during_repeated_dst_hour(fold: int) -> Non
         ("America/Santiago", "2026-09-06T04:00Z"),
     ],
 )
-def test_wildcards_and_intervals_keep_cadence_across_dst(zone: str, change: str) -> None:
+def test_frequent_schedules_keep_their_interval_across_daylight_saving_changes(
+    zone: str, change: str
+) -> None:
     start = parse_time(change) - DAY
     local = ZoneInfo(zone)
     assert (start + DAY - HOUR / 60).astimezone(local).utcoffset() != parse_time(change).astimezone(
@@ -165,7 +167,7 @@ def test_wildcards_and_intervals_keep_cadence_across_dst(zone: str, change: str)
     "zone", ["Europe/Berlin", "America/New_York", "Australia/Lord_Howe", "Asia/Kolkata", "America/Santiago"]
 )
 @pytest.mark.parametrize("time", ["30 2", "0 0", "45 1", "59 23"])
-def test_year_of_daily_occurrences_has_one_on_each_local_day(zone: str, time: str) -> None:
+def test_daily_schedule_runs_once_per_day_for_a_whole_year(zone: str, time: str) -> None:
     local = ZoneInfo(zone)
     start = datetime(2025, 12, 31, 23, 59, 30, tzinfo=local)
     days = [

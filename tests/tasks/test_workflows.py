@@ -47,7 +47,7 @@ def test_nested_chains_and_groups_flatten_into_sequential_stages() -> None:
     assert get_stage_sizes(group([])) == [0]
 
 
-def test_allow_failure_applies_only_to_first_stage_of_appended_workflow() -> None:
+def test_allow_failure_option_applies_only_to_the_next_workflow_step() -> None:
     workflow = chain(add.s(1)).then(chain(add.s(2), add.s(3)), allow_failure=True)
     assert [stage.allow_failure for stage in workflow.stages] == [False, True, False]
 

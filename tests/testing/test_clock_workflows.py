@@ -79,7 +79,7 @@ class WorkflowTests(TestCase):
         run_jobs()
         assert states() == ["cancelled"] * 3
 
-    def test_running_until_idle_includes_workflow_enqueued_by_a_job(self) -> None:
+    def test_run_jobs_helper_can_run_workflow_enqueued_by_another_job(self) -> None:
         enqueue_workflow.enqueue()
         assert len(run_jobs().done) == 1
         assert len(run_jobs(until_idle=True).done) == 2

@@ -51,7 +51,7 @@ class RunJobsTestsMixin:
         result.refresh()
         assert (result.attempts, len(result.errors)) == (3, 2)
 
-    def test_running_until_idle_includes_child_retried_and_postponed_jobs(self) -> None:
+    def test_until_idle_option_also_runs_retries_and_follow_up_jobs(self) -> None:
         tasks.enqueue_order.enqueue("followed")
         tasks.fail_n_times.enqueue(9)
         tasks.snooze.enqueue(24)
@@ -66,7 +66,7 @@ class RunJobsTestsMixin:
         assert orders() == ["followed"]
         assert sorted(states()) == ["done", "done", "done", "failed", "scheduled"]
 
-    def test_simulated_time_applies_to_snoozed_and_child_jobs(self) -> None:
+    def test_simulated_time_applies_to_postponed_and_follow_up_jobs(self) -> None:
         tasks.poll.enqueue(minutes=10)
         assert len(run_jobs(until_idle=True, at=HOUR)) == 7  # now, and six times
         tasks.order_later.enqueue("chained", hours=2)
@@ -97,7 +97,7 @@ class RunJobsTestsMixin:
         assert ([a.value for a in attempts.done], len(attempts.retried)) == (["all"], 2)
         assert orders() == ["all"]
 
-    def test_async_tasks_can_use_run_once_ownership_check_and_completion_helpers(self) -> None:
+    def test_run_jobs_helper_supports_transactions_in_async_tasks(self) -> None:
         tasks.fenced_order_async.enqueue("a")
         tasks.atomic_order_async.enqueue("b")
         tasks.atomic_order_async.enqueue("nothing", error=True)
@@ -204,7 +204,7 @@ def test_run_jobs_uses_two_queries_per_job() -> None:
 
 
 @pytest.mark.django_db
-def test_job_with_unknown_task_is_released_once_with_reason() -> None:
+def test_job_with_unknown_task_is_returned_to_the_queue() -> None:
     new_job(task="tests.testing.tasks.renamed")
     (attempt,) = run_jobs(until_idle=True)
     assert (attempt.outcome, attempt.number) == ("released", 1)

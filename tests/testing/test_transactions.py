@@ -34,7 +34,7 @@ class EmulateAutocommitTests(TestCase):
     def setUpTestData(cls) -> None:
         create_order("before")
 
-    def test_autocommit_is_emulated_and_connection_state_is_restored(self) -> None:
+    def test_autocommit_can_be_emulated_temporarily_inside_test_case(self) -> None:
         before = vars(connection).copy()
         with emulate_autocommit():
             assert connection.get_autocommit() and not connection.in_atomic_block
@@ -54,7 +54,7 @@ class EmulateAutocommitTests(TestCase):
         assert connection.in_atomic_block
         assert orders() == ["before", "durable"]
 
-    def test_callbacks_run_at_the_outermost_commit_and_never_after_a_rollback(self) -> None:
+    def test_on_commit_callbacks_run_only_when_outermost_transaction_commits(self) -> None:
         calls: list[str] = []
         transaction.on_commit(lambda: calls.append("the test's own"))
         with emulate_autocommit():
@@ -99,7 +99,7 @@ class EmulateAutocommitTests(TestCase):
                     cursor.execute("INSERT INTO seat VALUES (1)")
                     pytest.fail("The constraint check was deferred until commit.")
 
-    def test_manual_commit_works_and_open_transaction_is_rolled_back(self) -> None:
+    def test_emulated_autocommit_supports_manual_transaction_management(self) -> None:
         with emulate_autocommit():
             transaction.set_autocommit(False)
             create_order("rolled back")
@@ -125,7 +125,7 @@ class EmulateAutocommitTests(TestCase):
             assert orders() == ["before", "after"]
         assert orders() == ["before", "after"]
 
-    def test_writes_made_outside_the_emulated_transaction_survive_its_rollback(self) -> None:
+    def test_writes_can_be_exempted_from_rollback_of_emulated_transaction(self) -> None:
         for name, error in {"kept": None, "undone": ZeroDivisionError()}.items():
             with emulate_autocommit(), suppress(ZeroDivisionError), transaction.atomic():
                 create_order(name)
@@ -149,7 +149,7 @@ class EmulateAutocommitTests(TestCase):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_real_autocommit_connection_is_reset_on_exit() -> None:
+def test_leaving_emulated_autocommit_resets_connection_outside_test_case() -> None:
     state_changes: list[Callable[[], object]] = [
         lambda: transaction.atomic().__enter__(),
         lambda: transaction.set_autocommit(False),

@@ -27,7 +27,7 @@ class InlineWorkerTests(TestCase):
     def setUp(self) -> None:
         self.worker = InlineWorker(using="default")
 
-    def test_process_job_completes_job(self) -> None:
+    def test_in_process_worker_can_run_a_single_job_by_id(self) -> None:
         for task in (tasks.order, tasks.order_async, tasks.atomic_order, tasks.fenced_order):
             job = int(task.enqueue(task.name).id)
             result = self.worker.process_job(job)

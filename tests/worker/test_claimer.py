@@ -48,7 +48,7 @@ def test_worker_recovers_job_whose_claim_committed_despite_connection_error(monk
 
 
 @pytest.mark.django_db(transaction=True)
-def test_reclaim_waits_for_grace_period_which_is_longer_after_outage(monkeypatch) -> None:
+def test_job_with_expired_lease_is_reclaimed_only_after_a_grace_period(monkeypatch) -> None:
     clock = FakeClock()
     monkeypatch.setattr("django_pgqueue.jobs.claim.time", clock)
     monkeypatch.setattr("django_pgqueue.worker.claimer.time", clock)
@@ -108,7 +108,7 @@ def advance_and_reclaim(claimer: Claimer, clock: FakeClock, *, after: float) -> 
 
 
 @pytest.mark.django_db(transaction=True)
-def test_lease_expiring_soon_after_outage_gets_extended_grace_period(monkeypatch, clock) -> None:
+def test_worker_waits_longer_to_reclaim_jobs_after_database_outage(monkeypatch, clock) -> None:
     job_id = new_job()
     claim_one("owner")
     claimer = make_claimer(monkeypatch)
@@ -121,7 +121,7 @@ def test_lease_expiring_soon_after_outage_gets_extended_grace_period(monkeypatch
 
 
 @pytest.mark.django_db(transaction=True)
-def test_reclaim_grace_period_does_not_elapse_while_table_is_locked(
+def test_workers_get_time_to_renew_leases_after_job_table_is_unlocked(
     harness: ProcessHarness, monkeypatch, clock
 ) -> None:
     """Owners cannot renew during a table lock, such as an index build, so they need time afterwards."""
@@ -154,7 +154,7 @@ def test_expired_job_is_reclaimed_even_if_every_query_is_slow(monkeypatch, clock
 
 
 @pytest.mark.django_db(transaction=True)
-def test_jobs_reclaimed_before_lock_timeout_are_returned(monkeypatch, clock) -> None:
+def test_lock_timeout_does_not_lose_jobs_that_were_already_reclaimed(monkeypatch, clock) -> None:
     """A row error splits the batch in two, and the second half then hits a lock timeout."""
     jobs = new_jobs(4)
     for _ in jobs:
@@ -180,7 +180,7 @@ def test_jobs_reclaimed_before_lock_timeout_are_returned(monkeypatch, clock) -> 
 
 
 @pytest.mark.django_db(transaction=True)
-def test_expired_jobs_are_found_in_one_scan_and_reclaimed_in_priority_order(monkeypatch, clock) -> None:
+def test_expired_jobs_are_reclaimed_in_priority_order(monkeypatch, clock) -> None:
     job_ids, urgent_id = new_jobs(9), new_job(priority=100)
     for lease in claim.claim(worker="gone", limit=10):
         expire(lease.job_id)
@@ -193,7 +193,7 @@ def test_expired_jobs_are_found_in_one_scan_and_reclaimed_in_priority_order(monk
 
 
 @pytest.mark.django_db(transaction=True)
-def test_job_with_one_attempt_left_is_reclaimed_only_if_it_can_start_immediately(monkeypatch, clock) -> None:
+def test_busy_worker_does_not_reclaim_job_with_one_attempt_left(monkeypatch, clock) -> None:
     new_jobs(3, max_attempts=2)
     for lease in claim.claim(worker="gone", limit=3):
         expire(lease.job_id)
@@ -206,7 +206,7 @@ def test_job_with_one_attempt_left_is_reclaimed_only_if_it_can_start_immediately
 
 
 @pytest.mark.django_db(transaction=True)
-def test_earlier_errors_do_not_count_as_lost_leases(monkeypatch, clock) -> None:
+def test_earlier_task_errors_do_not_delay_reclaiming_jobs(monkeypatch, clock) -> None:
     new_jobs(3)
     for lease in claim.claim(worker="gone", limit=3):
         consumer.fail(lease, ValueError(), delay=timedelta(0))
@@ -219,7 +219,7 @@ def test_earlier_errors_do_not_count_as_lost_leases(monkeypatch, clock) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_worker_reclaims_jobs_whose_lease_expired_twice_one_at_a_time(clock) -> None:
+def test_jobs_that_repeatedly_lose_their_lease_are_reclaimed_one_at_a_time(clock) -> None:
     job_ids = new_jobs(2)
     for take in (claim.claim, claim.reclaim):
         for lease in take(worker="gone", limit=2):

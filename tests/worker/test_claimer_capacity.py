@@ -29,7 +29,7 @@ def test_claim_size_is_limited_by_remaining_max_tasks() -> None:
     assert (capacity.get_claim_size(held=0).limit, capacity.has_reached_max_tasks) == (0, True)
 
 
-def test_worker_waits_to_batch_outcomes_only_if_enabled_and_it_has_work_queued() -> None:
+def test_busy_worker_waits_briefly_to_save_job_results_in_one_batch() -> None:
     capacity, pool = make_capacity(4, jobs=100)
     assert capacity.get_claim_size(held=0).limit == 24
     waits: list[float] = []

@@ -24,7 +24,7 @@ def test_no_jobs_are_prefetched_until_job_durations_are_measured():
     assert prefetch_size_after((0, 0.0)) == 0
 
 
-def test_prefetch_grows_by_one_per_short_job_up_to_maximum():
+def test_worker_prefetches_more_jobs_as_short_jobs_finish():
     assert prefetch_size_after((1, 0.001)) == 1
     assert prefetch_size_after((10, 0.01)) == 10
     assert prefetch_size_after((10, 0.01), (15, 0.015)) == 25
@@ -36,7 +36,7 @@ def test_long_jobs_are_never_prefetched(seconds):
     assert prefetch_size_after(*[(4, 4 * seconds)] * 50) == 0
 
 
-def test_worker_prefetches_enough_jobs_to_stay_busy_for_the_target_duration():
+def test_worker_prefetches_about_50_milliseconds_of_work():
     """With four slots and 20 ms per job, 50 ms of work is ten jobs."""
     assert prefetch_size_after(*[(20, 20 * 0.02)] * 20) == int(4 * PREFETCH_SECONDS / 0.02) == 10
     assert prefetch_size_after(*[(20, 20 * 0.02)] * 20, slots=1) == 2

@@ -251,7 +251,7 @@ held: list[Any] = []
 
 
 @pytest.mark.parametrize("change", [_enter_pipeline, _register_float_loader, _add_notice_handler])
-def test_pipelines_loaders_and_notice_handlers_do_not_reach_next_job(reuse_mode: str, change: Job) -> None:
+def test_psycopg_customizations_do_not_leak_to_next_job(reuse_mode: str, change: Job) -> None:
     def read_state() -> object:
         notices.clear()
         django("DO $$ BEGIN RAISE NOTICE 'for the next job'; END $$")()
@@ -365,7 +365,7 @@ def test_settings_and_connection_created_receivers_apply_to_every_job(
 # Cost of the reset
 
 
-def test_connection_reset_takes_one_round_trip_and_is_skipped_if_unused(
+def test_resetting_a_used_connection_takes_one_round_trip(
     persistent_connections: None, tmp_path: Path
 ) -> None:
     """Round trips are counted as ReadyForQuery messages in the libpq trace."""
@@ -402,7 +402,9 @@ def test_positive_conn_max_age_limits_reuse(
     assert len(set(run(get_backend_pid, get_backend_pid))) == expected
 
 
-def test_connections_expire_early_only_if_they_are_read_only(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_only_connections_are_replaced_sooner_than_writable_ones(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("django_pgqueue.worker.cleanup.READ_ONLY_MAX_AGE_SECONDS", 0)
     assert len(set(run(get_backend_pid, get_backend_pid))) == 1
     monkeypatch.setitem(

@@ -38,7 +38,7 @@ def fail_job_updates(harness: ProcessHarness, when: str) -> None:
 
 
 @pytest.mark.slow
-def test_unsaved_outcome_is_retried_without_blocking_other_jobs(
+def test_error_saving_one_jobs_outcome_does_not_block_other_jobs(
     trigger_harness: ProcessHarness,
 ) -> None:
     bad = trigger_harness.enqueue("noop", priority=10)

@@ -39,7 +39,7 @@ def test_context_exposes_headers_and_remaining_time(harness: ProcessHarness, sta
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("attempts", [0, 1])
-def test_job_that_expires_between_claim_and_start_is_cancelled_only_on_first_attempt(
+def test_job_that_expires_just_before_its_first_attempt_is_cancelled(
     attempts: int,
 ) -> None:
     """Expiry uses the monotonic clock, because the worker's wall clock may be wrong."""

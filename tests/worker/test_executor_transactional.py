@@ -120,13 +120,13 @@ def test_failed_transactional_task_leaves_no_rows(charge_task):
     assert Failure.objects.get().kind == "error"
 
 
-def test_context_fence_in_transactional_task_joins_the_task_transaction():
+def test_lease_checked_transaction_can_be_nested_in_transactional_task():
     job_id = int(charge_and_fence.enqueue("1").id)
     run_batch_worker()
     assert (row(job_id).result, get_order_numbers()) == (True, {"1"})
 
 
-def test_previous_owner_does_not_run_reclaimed_job_and_records_one_rejected_write():
+def test_worker_does_not_run_job_that_another_worker_has_reclaimed():
     charge.enqueue("1")
     claimed_job = build_claimed_job(claim_one("A"))
     expire(claimed_job.lease.job_id)

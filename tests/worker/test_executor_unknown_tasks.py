@@ -72,7 +72,7 @@ def test_job_of_unknown_task_is_postponed_without_using_attempt(caplog) -> None:
 
 
 @pytest.mark.slow
-def test_backlog_of_unknown_task_is_left_for_other_workers(monkeypatch, caplog) -> None:
+def test_worker_leaves_jobs_it_cannot_import_to_other_workers(monkeypatch, caplog) -> None:
     unknown_jobs = new_jobs(1000, task=MISSING, priority=5, max_attempts=1)
     known = [succeed.enqueue(number) for number in range(5)]
     run_worker()
@@ -129,7 +129,7 @@ def negate_in_transaction(context, number):
 
 
 @pytest.mark.parametrize("old_task", [negate, anegate, negate_in_transaction], ids=lambda each: each.name)
-def test_only_job_with_mismatched_arguments_is_postponed_until_grace_period_ends(old_task, caplog) -> None:
+def test_job_with_mismatched_arguments_fails_only_after_a_grace_period(old_task, caplog) -> None:
     old_task.enqueue(1)
     job = Job.objects.create(task=old_task.module_path, payload={"args": [2], "kwargs": {"language": "de"}})
     old_task.enqueue("raises TypeError inside the task")
@@ -152,7 +152,7 @@ def test_only_job_with_mismatched_arguments_is_postponed_until_grace_period_ends
 # Grace period
 
 
-def test_unknown_task_fails_after_grace_period_and_manual_retry_restarts_the_period() -> None:
+def test_job_with_unknown_task_fails_only_after_a_grace_period() -> None:
     job_id = new_job()
     assert try_postpone(claim_one())
     advance_time(0.9 * HOUR)
@@ -195,7 +195,7 @@ def test_unknown_task_fails_immediately_without_grace_period() -> None:
     assert not try_postpone(claim_one(), grace=timedelta(0))
 
 
-def test_job_is_postponed_longer_the_longer_its_task_has_been_unknown(monkeypatch) -> None:
+def test_retry_delay_grows_while_task_stays_unknown(monkeypatch) -> None:
     monkeypatch.setattr(executor, "random", SimpleNamespace(uniform=lambda least, most: least))
     new_job()
     delays = []
@@ -213,7 +213,7 @@ def test_job_is_postponed_longer_the_longer_its_task_has_been_unknown(monkeypatc
 # Skipping unknown tasks when claiming
 
 
-def test_unknown_task_is_skipped_with_backoff_and_logged_once(monkeypatch, caplog) -> None:
+def test_worker_skips_unknown_task_for_increasing_periods(monkeypatch, caplog) -> None:
     now = 1000.0
     monkeypatch.setattr(executor, "time", SimpleNamespace(monotonic=lambda: now))
     tasks = UnknownTasks()

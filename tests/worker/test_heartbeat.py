@@ -33,7 +33,7 @@ def get_order_numbers(using="default"):
 
 
 @both_blocks
-def test_heartbeat_skips_job_that_locked_its_own_row_and_keeps_the_lease(block):
+def test_job_that_locks_its_own_row_does_not_block_the_heartbeat(block):
     """The fence is held for two lease durations, during which another job's lease is still renewed."""
     lease_time = timedelta(seconds=0.4)
     new_jobs(2)
@@ -76,7 +76,7 @@ def read_committed_lease_expiry(job_id):
         ).fetchone()[0]
 
 
-def test_heartbeat_does_not_record_rejected_renewal_after_task_code_completes_job():
+def test_heartbeat_does_not_mistake_completed_job_for_a_lost_lease():
     """Heartbeats run before, during and after the commits of the completions."""
     new_jobs(60)
     contexts = [build_job_context(lease) for lease in claim.claim(worker="A", limit=60)]

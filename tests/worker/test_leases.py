@@ -9,7 +9,7 @@ from django_pgqueue.worker.leases import LeaseRegistry
 from tests.worker.factories import make_claimed_job, make_lease_for_queue
 
 
-def test_only_first_submitted_outcome_is_kept() -> None:
+def test_only_first_outcome_reported_for_a_job_is_kept() -> None:
     woken = threading.Event()
     registry = LeaseRegistry(woken)
     claimed_job = make_claimed_job(make_lease_for_queue("q"))
@@ -44,7 +44,7 @@ def test_only_one_concurrent_outcome_is_accepted() -> None:
         assert len(registry.take_outcomes()) == 1
 
 
-def test_outcome_queued_again_for_saving_comes_before_newer_outcomes() -> None:
+def test_job_outcomes_keep_their_order_when_saving_is_retried() -> None:
     registry = LeaseRegistry(threading.Event())
     first, second = (
         make_claimed_job(make_lease_for_queue("a")),
@@ -58,7 +58,7 @@ def test_outcome_queued_again_for_saving_comes_before_newer_outcomes() -> None:
     assert [outcome.lease.queue for outcome in registry.take_outcomes()] == ["a", "b"]
 
 
-def test_lease_of_finished_job_stays_tracked_only_if_it_has_an_outcome_to_save() -> None:
+def test_worker_tracks_lease_until_job_has_nothing_left_to_save() -> None:
     registry = LeaseRegistry(threading.Event())
     first, second = (
         make_claimed_job(make_lease_for_queue("a")),

@@ -104,7 +104,7 @@ def terminate_backend(process: int) -> None:
         other.execute("SELECT pg_terminate_backend(%s, 10000)", [process])
 
 
-def test_listener_subscribes_on_new_connection_then_checks_for_missed_notifications(start_loop) -> None:
+def test_listener_checks_for_missed_work_after_connecting(start_loop) -> None:
     loop = start_loop()
     calls = loop.cycle()
     assert sorted(calls) == sorted(["jobs", "blocked", "scheduled", "cancelled", "queues"])

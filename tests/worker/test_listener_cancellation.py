@@ -79,7 +79,7 @@ def test_cancellation_check_runs_no_query_without_jobs(harness: CancellationHarn
     assert harness.process() == 0
 
 
-def test_one_query_finds_all_cancel_requests_and_each_job_is_cancelled_once(
+def test_one_query_finds_all_cancel_requests(
     harness: CancellationHarness,
 ) -> None:
     target, _, other = harness.claim_job(), harness.claim_job(), harness.claim_job()
@@ -106,7 +106,7 @@ def test_forced_cancellation_is_applied_after_unforced_request(harness: Cancella
     assert harness.calls == [(claimed_job.lease.job_id, False), (claimed_job.lease.job_id, True)]
 
 
-def test_cancellation_that_cannot_be_applied_yet_is_retried_without_another_query(
+def test_deferred_cancellation_is_retried_without_another_query(
     harness: CancellationHarness,
 ) -> None:
     harness.answers = [CancelStatus.DEFERRED, CancelStatus.DEFERRED]
@@ -143,7 +143,7 @@ def test_finished_job_is_not_cancelled(harness: CancellationHarness) -> None:
     assert row(ended.lease.job_id).state == "done"
 
 
-def test_job_finishing_during_interruption_keeps_first_outcome(harness: CancellationHarness) -> None:
+def test_job_that_succeeds_during_forced_cancellation_stays_done(harness: CancellationHarness) -> None:
     claimed_job = harness.claim_job()
     request_cancellation(claimed_job, by_force=True)
     harness.cancel = lambda claimed_job, **arguments: (  # type: ignore[method-assign]

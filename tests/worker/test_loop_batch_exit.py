@@ -17,7 +17,7 @@ from tests.support.tools import claim_one, new_job
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("had_outage", [False, True])
-def test_batch_worker_waits_longer_after_outage_before_failing_expired_last_attempts(
+def test_batch_worker_waits_longer_to_fail_expired_jobs_after_an_outage(
     had_outage: bool,
 ) -> None:
     new_job(max_attempts=1)

@@ -20,7 +20,9 @@ LOCK = "SELECT 1 FROM django_pgqueue_job WHERE id = ANY(%s) FOR UPDATE"
 
 
 @pytest.mark.slow
-def test_shutdown_lets_leases_of_locked_jobs_expire(harness: ProcessHarness, start: StartWorker) -> None:
+def test_jobs_whose_rows_are_locked_at_shutdown_are_reclaimed_later(
+    harness: ProcessHarness, start: StartWorker
+) -> None:
     """One job is running and one has finished. Neither row can be updated, so both are reclaimed later."""
     worker = start("--lease", "3", "--shutdown-timeout", "1")
     running, ended = enqueue(harness, "hold", "later"), enqueue(harness, "hold", "now")
@@ -120,7 +122,7 @@ def test_shutdown_releases_unstarted_jobs_without_recording_events(
 
 
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
-def test_job_that_committed_completion_stays_done_if_its_code_still_runs_at_shutdown(
+def test_shutdown_does_not_requeue_job_that_already_marked_itself_done(
     harness: ProcessHarness, start: StartWorker, pool: str
 ) -> None:
     worker = start(*LONG_LEASE_FLAGS, "--pool", pool, "--shutdown-timeout", "0.5")
@@ -134,7 +136,7 @@ def test_job_that_committed_completion_stays_done_if_its_code_still_runs_at_shut
 
 
 @pytest.mark.slow
-def test_shutdown_releases_jobs_queued_in_child_process_without_recording_events(
+def test_shutdown_records_no_event_for_unstarted_jobs_in_child_process(
     harness: ProcessHarness, start: StartWorker
 ) -> None:
     worker = start(*LONG_LEASE_FLAGS, "--pool", "processes", "--concurrency", "1", "--shutdown-timeout", "0")
@@ -147,7 +149,7 @@ def test_shutdown_releases_jobs_queued_in_child_process_without_recording_events
     assert [row["job_id"] for row in harness.sql("SELECT job_id FROM django_pgqueue_event")] == [held]
 
 
-def test_postponed_shutdown_timeout_starts_once_running_jobs_have_finished() -> None:
+def test_shutdown_timeout_can_be_deferred_until_running_jobs_finish() -> None:
     registry = LeaseRegistry(threading.Event())
     drain = GracefulShutdown(0.0, registry=registry, pool=Any)
     claimed_job = make_claimed_job(make_lease_for_queue("default"))
@@ -160,7 +162,7 @@ def test_postponed_shutdown_timeout_starts_once_running_jobs_have_finished() -> 
     assert drain.has_timed_out
 
 
-def test_postponed_shutdown_timeout_can_be_started_while_jobs_still_run() -> None:
+def test_deferred_shutdown_timeout_can_be_started_early() -> None:
     registry = LeaseRegistry(threading.Event())
     drain = GracefulShutdown(0.0, registry=registry, pool=Any)
     registry.add([make_claimed_job(make_lease_for_queue("default"))])

@@ -31,7 +31,7 @@ def test_polling_finds_job_without_notification(harness: ProcessHarness) -> None
     assert [polling.wait(), listening.wait()] == [0, 0]
 
 
-def test_poll_interval_capped_at_zero_stays_at_minimum_and_can_grow_again() -> None:
+def test_poll_interval_never_gets_stuck_at_zero() -> None:
     backoff = PollBackoff(1.0)
     backoff.increase(0.0)
     assert backoff.seconds >= 0.9 * MIN_POLL_SECONDS

@@ -78,7 +78,7 @@ def test_locked_due_job_does_not_cause_maintenance_busy_loop(
     ],
     ids=["done", "locked", "outage"],
 )
-def test_shutdown_step_is_retried_after_lock_timeout_but_not_outage(
+def test_maintenance_at_shutdown_is_retried_only_after_lock_timeout(
     results: list[int | psycopg.Error], runs: int
 ) -> None:
     class FakeStep:
@@ -99,7 +99,7 @@ def test_shutdown_step_is_retried_after_lock_timeout_but_not_outage(
     assert step.call_count == runs
 
 
-def test_persistent_lock_delays_shutdown_only_until_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_database_lock_does_not_delay_shutdown_indefinitely(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(maintenance, "FINAL_RUN_TIMEOUT_SECONDS", 0.3)
 
     class LockedStep:

@@ -50,7 +50,7 @@ def test_worker_command_runs_in_any_thread_and_leaves_signal_handlers_unchanged(
     assert [item.name for item in threading.enumerate() if item.name.startswith("pgqueue")] == []
 
 
-def test_worker_in_thread_does_not_handle_signals(harness: ProcessHarness) -> None:
+def test_worker_outside_main_thread_installs_no_signal_handlers(harness: ProcessHarness) -> None:
     """Running the command outside the main thread must not make the process ignore SIGTERM."""
     job = harness.enqueue("hold", "never")
     code = (

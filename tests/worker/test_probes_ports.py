@@ -85,7 +85,7 @@ def test_many_slow_clients_do_not_block_a_request(port: Address) -> None:
         assert send_request(port, "/well")[0].status == 200
 
 
-def test_silent_client_is_disconnected(port: Address, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_that_sends_no_request_is_disconnected(port: Address, monkeypatch: pytest.MonkeyPatch) -> None:
     assert ProbeRequestHandler.timeout == probes.CLIENT_TIMEOUT_SECONDS
     monkeypatch.setattr(ProbeRequestHandler, "timeout", 0.05)
     with socket.create_connection(port, 10) as client:

@@ -73,7 +73,7 @@ def test_blocked_receiver_does_not_delay_jobs_or_lease_renewal(
 
 
 @pytest.mark.slow
-def test_job_failed_signal_is_sent_for_jobs_marked_failed_as_batch_worker_exits(
+def test_batch_worker_sends_all_job_failed_signals_before_exiting(
     harness: ProcessHarness, start: StartWorker
 ) -> None:
     harness.sql(

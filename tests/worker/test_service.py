@@ -78,7 +78,7 @@ def test_connection_uses_read_committed_regardless_of_default(
     assert levels == ["read committed"]
 
 
-def test_service_reconnects_after_connection_loss(service: ServiceThread) -> None:
+def test_background_thread_reconnects_after_connection_loss(service: ServiceThread) -> None:
     pids = []
     assert service.attempt(lambda: pids.append(get_backend_pid())) is None
     before = service.connection
@@ -110,7 +110,7 @@ def test_non_database_error_propagates(service: ServiceThread) -> None:
     assert service.failures == 0
 
 
-def test_service_thread_reports_busy_only_while_running_an_operation(service: ServiceThread) -> None:
+def test_background_thread_is_marked_busy_only_while_working(service: ServiceThread) -> None:
     seen = []
     service.attempt(lambda: seen.append(service.busy_since is not None))
     assert seen == [True]
@@ -182,7 +182,7 @@ def test_recurring_transient_failure_is_logged_hourly(
     ]
 
 
-def test_wait_returns_true_when_woken_or_stopped() -> None:
+def test_background_thread_stops_waiting_when_woken_or_stopped() -> None:
     service = ServiceThread("tester")
     assert not service.wait(0.01)
     service.wakeup.set()

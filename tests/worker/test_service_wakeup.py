@@ -24,7 +24,7 @@ def socket_pair() -> Iterator[tuple[socket.socket, socket.socket]]:
         yield sender, receiver
 
 
-def test_wait_ends_when_event_is_set_or_socket_is_readable_or_timeout_elapses(socket_pair) -> None:
+def test_waiting_thread_wakes_on_event_socket_data_or_timeout(socket_pair) -> None:
     sender, receiver = socket_pair
     woken = WakeupEvent()
     start_time = time.monotonic()
@@ -71,7 +71,7 @@ def test_concurrent_wakeups_are_never_lost(socket_pair) -> None:
     assert time.monotonic() - start_time < LONG
 
 
-def test_setting_event_writes_to_wakeup_pipe_only_while_a_thread_waits_on_a_socket(
+def test_wakeup_skips_pipe_write_if_no_thread_is_waiting(
     socket_pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, receiver = socket_pair

@@ -16,9 +16,7 @@ TIMEOUT_FAILURES = [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
 
 
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
-def test_timed_out_job_can_write_during_cleanup_but_cannot_succeed(
-    harness: ProcessHarness, pool: str
-) -> None:
+def test_timed_out_job_can_write_to_database_while_cleaning_up(harness: ProcessHarness, pool: str) -> None:
     cases = [
         ("clean_up", "python" if pool == "threads" else "system call"),
         ("clean_up", "query"),
@@ -39,9 +37,7 @@ def test_timed_out_job_can_write_during_cleanup_but_cannot_succeed(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
-def test_job_keeps_lease_and_limit_until_shutdown_ends_its_grace_period(
-    harness: ProcessHarness, pool: str
-) -> None:
+def test_timed_out_job_keeps_its_lease_while_cleaning_up(harness: ProcessHarness, pool: str) -> None:
     limit = {"state": "blocked", "limit_key": "key", "limit_concurrency": 1}
     job = harness.enqueue(f"{TASKS}.clean_up_slowly", max_attempts=1, **limit)
     harness.enqueue("noop", **limit)

@@ -52,7 +52,7 @@ def assert_aborted(worker: Worker, task: str, lease: float) -> None:
 
 
 @pytest.mark.slow
-def test_job_holding_gil_aborts_only_its_worker(harness: ProcessHarness) -> None:
+def test_watchdog_aborts_only_the_worker_whose_job_holds_the_gil(harness: ProcessHarness) -> None:
     """The second worker fails the job when the lease of its last attempt expires."""
     first = harness.worker("--queue-name", "bad", "--lease", "3")
     watchdog = get_watchdog(first)
@@ -338,7 +338,7 @@ def test_watchdog_ignores_shutdown_signals(harness: ProcessHarness) -> None:
 
 
 @pytest.mark.slow
-def test_worker_without_watchdog_logs_and_continues(harness: ProcessHarness) -> None:
+def test_worker_keeps_running_if_watchdog_process_is_unavailable(harness: ProcessHarness) -> None:
     worker = harness.worker()
     assert UNAVAILABLE_MESSAGE not in worker.output
     get_watchdog(worker).kill()
@@ -367,7 +367,7 @@ def test_watchdog_detects_proc_filesystem_from_another_pid_namespace() -> None:
         assert done.stdout.strip() == problem, done.stderr
 
 
-def test_pid_1_dumps_stacks_and_exits_on_sigabrt() -> None:
+def test_worker_running_as_pid_1_exits_with_stack_dump_on_sigabrt() -> None:
     """The kernel does not apply the default action of SIGABRT to PID 1."""
     code = """
 import os, signal

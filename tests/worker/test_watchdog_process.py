@@ -52,12 +52,12 @@ def test_time_waiting_for_gil_counts_as_stall(states: str, share: float) -> None
     assert simulate_ticks(5, states=states, share=share).has_timed_out
 
 
-def test_first_measurement_of_worker_does_not_count_toward_stall_timeout() -> None:
+def test_watchdog_starts_with_no_stall_time_counted() -> None:
     assert simulate_ticks(0).seconds == 0.0
 
 
 @pytest.mark.parametrize("states", [SLEEPS, RUNS, ON_DISK])
-def test_sleeping_thread_that_is_not_waiting_for_gil_is_not_considered_stalled(states: str) -> None:
+def test_sleeping_thread_is_not_considered_stalled(states: str) -> None:
     """The process is suspended, or the thread is waiting for something other than the GIL."""
     assert simulate_ticks(1000, wakes=0, states=states, share=1.0).seconds == 0.0
     assert simulate_ticks(1000, wakes=MIN_WAKEUPS_PER_TICK - 1, states=states, share=1.0).seconds == 0.0
@@ -69,13 +69,13 @@ def test_waiting_for_cpu_or_disk_is_not_a_stall(state: str) -> None:
     assert simulate_ticks(1000, states=SLEEPS + state).seconds == 0.0
 
 
-def test_stall_timeout_is_extended_if_worker_gets_under_a_quarter_of_a_cpu_core() -> None:
+def test_watchdog_gives_cpu_starved_worker_more_time() -> None:
     """With less than a quarter of a core, the timeout is reached later."""
     assert simulate_ticks(5, states=RUNS, share=0.25).has_timed_out
     assert not simulate_ticks(8, states=RUNS, share=0.125).has_timed_out
 
 
-def test_long_watchdog_pause_counts_as_only_one_check_interval() -> None:
+def test_suspending_the_machine_does_not_make_worker_look_stalled() -> None:
     """Such a gap occurs when the machine or the watchdog is suspended."""
     assert simulate_ticks(1, wakes=1_000_000, states=RUNS, share=10_000).seconds == TICK_SECONDS
 
@@ -115,7 +115,7 @@ def process() -> Iterator[subprocess.Popen[bytes]]:
             process.kill()
 
 
-def test_sample_reports_thread_states_and_cpu_time(process: subprocess.Popen[bytes]) -> None:
+def test_watchdog_can_read_thread_states_and_cpu_time_of_a_process(process: subprocess.Popen[bytes]) -> None:
     wait = threading.Event().wait
     while sample_process(process.pid, process.pid)[2] != {SLEEPS}:
         wait(0.01)
@@ -124,7 +124,7 @@ def test_sample_reports_thread_states_and_cpu_time(process: subprocess.Popen[byt
     assert 0.0 < cpu_seconds <= sum(os.times()[:2]) + 0.1
 
 
-def test_wakeup_count_identifies_thread_waiting_for_gil() -> None:
+def test_watchdog_can_detect_thread_waiting_for_the_gil() -> None:
     """While a C call holds the GIL, one thread waits for the GIL and another waits for an event."""
     ended = threading.Event()
     threads = [threading.Thread(target=wait) for wait in (lambda: spin_until(ended), ended.wait)]

@@ -152,7 +152,7 @@ def test_heartbeat_keeps_long_job_on_first_attempt(a, b):
     assert get_effects(a) == [(1, "A")]
 
 
-def test_heartbeat_alone_does_not_prevent_duplicate_after_pause(a, b):
+def test_job_of_suspended_worker_runs_twice_despite_heartbeats(a, b):
     """A paused process cannot renew its lease. After resuming, it may finish before it detects the lost
     lease.
     """
@@ -195,14 +195,14 @@ def test_job_completed_before_reclaim_cannot_be_claimed_again(a, b):
     assert b.claim() is None  # and now it is done
 
 
-def test_token_fencing_accepts_completion_after_lease_expiry(a):
+def test_worker_can_complete_job_with_expired_lease_if_nobody_reclaimed_it(a):
     a.claim()
     expire_lease(a)
     a.finish_fenced()
     assert get_effects(a) == [(1, "A")]
 
 
-def test_fencing_alone_does_not_prevent_duplicate_email(a, b):
+def test_job_ownership_check_alone_does_not_prevent_duplicate_email(a, b):
     """The email is sent before the completion, and the mail service does not check the fencing token."""
     a.claim()
     expire_lease(b)

@@ -86,7 +86,7 @@ def test_batch_completion_accepts_only_the_latest_claim_of_a_job():
     assert list(accepted) == [newer.key]
 
 
-def test_claim_updates_only_selected_rows():
+def test_claim_updates_only_the_requested_number_of_jobs():
     new_jobs(10)
     for claimed in range(1, 4):
         assert len(claim.claim(worker="A", limit=2)) == 2
@@ -138,7 +138,7 @@ def test_reclaim_sees_lease_that_expired_during_transaction():
     assert lease.key[:2] == (job_id, 2)
 
 
-def test_token_fencing_accepts_late_completion_if_not_reclaimed():
+def test_worker_can_complete_job_with_expired_lease_if_nobody_reclaimed_it():
     """As in the second article, the check compares the fencing token and ignores the expiry time."""
     new_job()
     lease = claim_one()
@@ -148,7 +148,7 @@ def test_token_fencing_accepts_late_completion_if_not_reclaimed():
     assert not Rejection.objects.exists()
 
 
-def test_strict_fencing_rejects_completion_after_lease_expiry():
+def test_strict_lease_checking_rejects_completion_after_lease_expiry():
     """As in the first article, the check also requires lease_until > clock_timestamp()."""
     new_job()
     lease = claim_one()._replace(fencing="strict")
@@ -162,7 +162,7 @@ def test_strict_fencing_rejects_completion_after_lease_expiry():
     assert claim.reclaim(worker="B")[0].generation == 2
 
 
-def test_rejected_write_is_not_retried_under_the_new_owners_claim():
+def test_repeated_completions_by_previous_worker_are_all_rejected():
     """Every repeated completion uses generation 1 and leaves the job unchanged."""
     new_job()
     old = claim_one("A")
@@ -242,7 +242,7 @@ def test_claim_leaves_no_open_transaction_or_row_lock():
         assert len(other.execute("SELECT id FROM django_pgqueue_job FOR UPDATE NOWAIT").fetchall()) == 1
 
 
-def test_only_claiming_worker_recovers_job_after_database_reply_is_lost():
+def test_worker_can_look_up_its_claimed_jobs_after_losing_the_database_reply():
     """After an uncertain commit, the worker reads its fencing token from the table instead of guessing it."""
     job_id = new_job()
     claim_one("A")  # The commit succeeds, but A does not receive the reply.

@@ -23,7 +23,7 @@ def run(statement):
         cursor.execute(statement)
 
 
-def test_ready_and_expired_jobs_use_partial_indexes_only_if_queried_separately():
+def test_separate_queries_for_ready_and_expired_jobs_are_cheaper_than_one_combined():
     """The planner ignores the partial indexes for the combined claim, even with the index that the article
     suggests.
     """

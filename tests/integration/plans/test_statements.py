@@ -184,7 +184,7 @@ def test_claim_starts_index_scan_at_position_of_previous_claim(prepared, buffer_
 
 
 @with_and_without_prepare
-def test_claim_that_skips_a_task_does_not_sort_the_queue(prepared):
+def test_claim_query_stays_cheap_when_a_task_is_excluded(prepared):
     plan = get_plan(
         lambda: claim.claim(worker="w", queues=["default"], skip_tasks=["x"], using=LARGE_DB),
         prepared=prepared,
@@ -203,7 +203,7 @@ def test_claim_on_empty_queues_reads_few_pages_per_queue(prepared, buffer_counts
     assert plan.buffers <= 40, plan
 
 
-def test_the_names_of_all_queues_come_from_a_loose_index_scan(buffer_counts):
+def test_listing_queue_names_does_not_scan_every_job(buffer_counts):
     """The query must not run DISTINCT over 200,000 ready jobs."""
     plan = get_plan(lambda: claim.get_ready_queues(using=LARGE_DB))
     buffer_counts["ready_queues, 3 queues"] = plan.buffers
@@ -222,7 +222,7 @@ def test_queue_settings_lookup_reads_few_pages(ready, buffer_counts):
     assert "pgqueue_job_ready" in plan.indexes or not ready
 
 
-def test_queue_capacity_check_uses_running_index(buffer_counts):
+def test_counting_running_jobs_of_a_queue_uses_an_index(buffer_counts):
     """Counting stops early for a full queue. For a queue with capacity, it scans all running jobs."""
     plan = get_plan(lambda: queues.get_queue_capacity("default", 5, using=LARGE_DB))
     buffer_counts["count of a full queue"] = plan.buffers
@@ -340,7 +340,7 @@ def test_search_for_due_jobs_uses_scheduled_job_index_when_none_are_due(buffer_c
     assert not plan.scans_the_table
 
 
-def test_expiry_check_uses_expires_index(buffer_counts):
+def test_search_for_expired_jobs_uses_an_index(buffer_counts):
     plan = get_plan(lambda: expire(using=LARGE_DB))
     buffer_counts["idle expiry"] = plan.buffers
     assert plan.rows == 0
@@ -370,7 +370,7 @@ def test_marking_scheduled_jobs_ready_reads_only_due_jobs(buffer_counts):
     assert not plan.scans_the_table
 
 
-def test_a_page_of_events_is_read_and_deleted_by_the_primary_key(buffer_counts):
+def test_deleting_old_events_uses_the_primary_key_index(buffer_counts):
     """Pruning reads neither the 40,000 retained events nor any job."""
     with connections[LARGE_DB].cursor() as cursor:
         cursor.execute(
@@ -473,7 +473,7 @@ def test_expired_lease_query_reads_only_running_jobs(probe, prepared, buffer_cou
     assert not plan.scans_the_table
 
 
-def test_classifying_rejected_writes_uses_primary_key(buffer_counts):
+def test_looking_up_why_job_updates_were_rejected_uses_the_primary_key_index(buffer_counts):
     batch = get_running_leases(50)
     plan = get_plan(lambda: rejections.classify_failed_writes(batch, "complete", using=LARGE_DB))
     buffer_counts["observe 50"] = plan.buffers
@@ -516,7 +516,7 @@ def test_bulk_operation_uses_primary_key(operation, buffer_counts):
     assert not plan.scans_the_table
 
 
-def test_job_table_has_expected_indexes_and_none_on_lease_until():
+def test_lease_deadline_column_is_not_indexed():
     """An index on lease_until would make every heartbeat write every index."""
     with connections[LARGE_DB].cursor() as cursor:
         cursor.execute(
@@ -557,7 +557,7 @@ def test_heartbeats_do_not_add_index_entries():
     assert hot >= updated * 0.8
 
 
-def test_claim_resuming_from_last_position_stays_cheap_during_long_transaction(buffer_counts):
+def test_claim_query_stays_cheap_while_a_long_transaction_blocks_vacuum(buffer_counts):
     """An open snapshot, as held by pg_dump, prevents vacuuming while 5,000 jobs complete."""
     params = connections[LARGE_DB].get_connection_params()
     del params["cursor_factory"]

@@ -70,7 +70,7 @@ def scan_blocked_after(job_id: int) -> None:
 
 
 @pytest.mark.django_db
-def test_next_workflow_step_is_claimed_with_one_extra_query_after_completion() -> None:
+def test_advancing_a_workflow_costs_one_extra_query() -> None:
     counts = []
     for workflow in (group(nothing.s(), nothing.s()), chain(nothing.s(), nothing.s())):
         *_, last = workflow.enqueue()

@@ -12,7 +12,7 @@ SLOW_QUERY_SECONDS = 5.0  # Longer than the stuck-statement threshold of the "im
 
 @pytest.mark.slow
 @pytest.mark.parametrize("block", BLOCKS)
-def test_slow_commit_is_not_interrupted_while_server_is_active(harness: ProcessHarness, block: str) -> None:
+def test_slow_commit_is_not_mistaken_for_a_dead_connection(harness: ProcessHarness, block: str) -> None:
     """A commit can be slow when it checks the deferred foreign keys of a large import."""
     harness.sql("DROP TABLE IF EXISTS checked_late")
     harness.sql("CREATE TABLE checked_late (n int)")
@@ -33,7 +33,7 @@ def test_slow_commit_is_not_interrupted_while_server_is_active(harness: ProcessH
 
 
 @pytest.mark.slow
-def test_child_killed_by_timeout_during_commit_does_not_fail_job(harness: ProcessHarness) -> None:
+def test_job_succeeds_if_timeout_kills_its_process_during_commit(harness: ProcessHarness) -> None:
     """PostgreSQL finishes the commit, so the job is done."""
     harness.sql("DROP TABLE IF EXISTS checked_late")
     harness.sql("CREATE TABLE checked_late (n int)")
@@ -72,7 +72,7 @@ def test_slow_query_in_on_commit_callback_is_not_interrupted(harness: ProcessHar
     ("block", "state"),
     [("complete", "done"), pytest.param("fence", "failed", marks=pytest.mark.nightly)],
 )
-def test_timeout_frees_slot_of_job_that_hangs_after_commit(
+def test_job_that_hangs_after_commit_does_not_block_worker_past_its_timeout(
     harness: ProcessHarness, pool: str, block: str, state: str
 ) -> None:
     worker = harness.worker(

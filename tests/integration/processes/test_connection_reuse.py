@@ -20,9 +20,7 @@ def run(harness: ProcessHarness, task: str, *args: object) -> Any:
 
 @both_pools
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_sync_and_async_jobs_share_connections_and_replace_terminated_ones(
-    harness: ProcessHarness, pool: str
-) -> None:
+def test_sync_and_async_jobs_reuse_the_same_connections(harness: ProcessHarness, pool: str) -> None:
     worker = harness.worker(*FLAGS, "--pool", pool)
     tasks = ["touch_two_databases", "atouch_two_databases"]
     pids = run(harness, tasks[0])
@@ -32,7 +30,7 @@ def test_sync_and_async_jobs_share_connections_and_replace_terminated_ones(
         run(harness, task)
 
 
-def test_connection_reused_by_async_job_is_reset_and_gets_new_application_name(
+def test_connection_is_reset_before_async_job_reuses_it(
     harness: ProcessHarness,
 ) -> None:
     worker = harness.worker(*FLAGS)

@@ -44,7 +44,7 @@ def test_terminated_connection_is_not_reused(harness: ProcessHarness, checks: bo
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 @pytest.mark.parametrize("age", [0, None])
-def test_connections_are_bounded_and_have_application_names(harness: ProcessHarness, age: int | None) -> None:
+def test_worker_opens_a_bounded_number_of_connections(harness: ProcessHarness, age: int | None) -> None:
     worker = harness.worker("--concurrency", "8", settings={"database": {"CONN_MAX_AGE": age}})
     harness.enqueue_many("touch_two_databases", 270)
     harness.enqueue_many("atouch_two_databases", 30)
@@ -128,7 +128,7 @@ def test_connection_pool_timeout_releases_job_without_using_attempt(harness: Pro
     assert "no database connection available: couldn't get a connection" in note
 
 
-def test_job_timeout_does_not_close_connection_returned_to_pool(harness: ProcessHarness) -> None:
+def test_job_timeout_does_not_close_pooled_connection_used_by_another_job(harness: ProcessHarness) -> None:
     """Both threads have used the pool's only connection. One is using it when the other's job times out."""
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "max_size": 1}}}
     harness.worker("--concurrency", "2", "--lease", "30", settings=settings)
@@ -386,7 +386,9 @@ def test_worker_commits_when_autocommit_setting_is_off(
 
 
 @pytest.mark.parametrize("how", ["fence", "complete"])
-def test_context_fence_raises_if_job_disabled_autocommit(harness: ProcessHarness, how: str) -> None:
+def test_lease_checked_transaction_raises_if_job_disabled_autocommit(
+    harness: ProcessHarness, how: str
+) -> None:
     harness.worker()
     job = harness.enqueue("turn_autocommit_off", how, max_attempts=1)
     harness.wait_state(job, "failed")

@@ -38,7 +38,7 @@ def count_running(harness: ProcessHarness) -> int:
 
 @pytest.mark.slow
 @both_pools
-def test_worker_crash_fails_no_more_jobs_than_its_concurrency(harness: ProcessHarness, pool: str) -> None:
+def test_worker_crash_fails_only_jobs_that_had_started(harness: ProcessHarness, pool: str) -> None:
     worker = start_prefetching_worker(harness, "--pool", pool)
     enqueue(harness, 100, "hold", "gate", max_attempts=1)
     harness.wait_note("started", count=SLOTS)
@@ -53,7 +53,7 @@ def test_worker_crash_fails_no_more_jobs_than_its_concurrency(harness: ProcessHa
 
 @pytest.mark.slow
 @both_pools
-def test_prefetched_jobs_are_all_reclaimed_promptly(harness: ProcessHarness, pool: str) -> None:
+def test_unstarted_jobs_of_crashed_worker_are_reclaimed_promptly(harness: ProcessHarness, pool: str) -> None:
     worker = start_prefetching_worker(harness)
     enqueue(harness, 400, "hold_first", "never")
     harness.wait_note("started", count=SLOTS)
@@ -108,7 +108,7 @@ def test_only_the_job_that_kills_its_worker_fails(harness: ProcessHarness) -> No
 @pytest.mark.parametrize(
     ("concurrency", "max_attempts"), [(2, 5), (None, 1), pytest.param(2, 1, marks=pytest.mark.nightly)]
 )
-def test_queue_backlog_does_not_starve_jobs_that_cannot_be_prefetched(
+def test_backlog_in_one_queue_does_not_starve_another_queue(
     harness: ProcessHarness, pool: str, concurrency: int | None, max_attempts: int
 ) -> None:
     harness.sql("INSERT INTO django_pgqueue_queue (name, concurrency) VALUES ('reports', %s)", concurrency)

@@ -173,7 +173,7 @@ def run_scenarios(scenarios: Sequence[Scenario], harness: ProcessHarness, pool: 
         *(pytest.param([pair], "processes", id="-".join(pair), marks=pytest.mark.nightly) for pair in PAIRS),
     ],
 )
-def test_pair_of_features_keeps_both_guarantees_or_is_rejected(
+def test_every_supported_pair_of_features_works_together(
     pairs: list[tuple[str, str]], pool: str, harness: ProcessHarness, settings: Any
 ) -> None:
     settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": []}}

@@ -13,7 +13,7 @@ LEASE_FLAGS = ("--lease", str(LEASE_SECONDS))
 
 
 @pytest.mark.slow
-def test_other_jobs_finish_although_job_holding_gil_aborts_a_worker_on_each_attempt(
+def test_job_that_never_releases_the_gil_does_not_stop_other_jobs_from_finishing(
     harness: ProcessHarness,
 ) -> None:
     job = harness.enqueue("hold_gil", "match", max_attempts=2)

@@ -84,7 +84,7 @@ def test_job_recovers_after_power_loss_during_its_commit(
 @pytest.mark.slow
 @pytest.mark.parametrize("role", ROLES)
 @pytest.mark.parametrize("direction", ["replies", pytest.param("requests", marks=pytest.mark.nightly)])
-def test_half_open_service_connection_is_replaced_and_terminated(
+def test_worker_replaces_its_silently_dropped_connection(
     isolated_harness: ProcessHarness, proxy: Proxy, role: str, direction: str
 ) -> None:
     worker = start_proxied_worker(
@@ -112,7 +112,7 @@ def test_half_open_service_connection_is_replaced_and_terminated(
 
 
 @pytest.mark.slow
-def test_half_open_heartbeat_connection_does_not_lose_short_lease(
+def test_job_keeps_lease_if_heartbeat_connection_is_silently_dropped(
     isolated_harness: ProcessHarness, proxy: Proxy
 ) -> None:
     """A firewall drops one connection. The heartbeat reconnects in time to renew the lease."""
@@ -152,7 +152,7 @@ NON_NIGHTLY_CASES = {("complete_in_block", "none"), ("acomplete_in_block", "time
         for each in product(SELF_COMPLETING_TASKS, ("none", "timeout"))
     ],
 )
-def test_worker_checks_job_row_and_continues_if_completion_gets_no_reply(
+def test_worker_recovers_if_database_never_confirms_job_completion(
     isolated_harness: ProcessHarness, proxy: Proxy, task: str, limit: str
 ) -> None:
     expected, failures = SELF_COMPLETING_TASKS[task]
@@ -178,7 +178,7 @@ def test_worker_checks_job_row_and_continues_if_completion_gets_no_reply(
 
 
 @pytest.mark.slow
-def test_child_process_finds_out_whether_completion_committed_if_reply_is_lost(
+def test_child_process_recovers_if_database_never_confirms_job_completion(
     isolated_harness: ProcessHarness, proxy: Proxy
 ) -> None:
     worker = start_proxied_worker(
@@ -196,7 +196,7 @@ def test_child_process_finds_out_whether_completion_committed_if_reply_is_lost(
 
 
 @pytest.mark.slow
-def test_job_is_retried_if_commit_of_context_fence_gets_no_reply(
+def test_job_is_retried_if_database_never_confirms_an_intermediate_commit(
     isolated_harness: ProcessHarness, proxy: Proxy
 ) -> None:
     """The job's row does not show whether the fence() block was committed."""

@@ -41,7 +41,7 @@ def test_job_is_reclaimed_after_killed_worker_row_is_deleted(harness: ProcessHar
 
 
 @pytest.mark.slow
-def test_restart_with_same_worker_id_does_not_renew_orphaned_lease(harness: ProcessHarness) -> None:
+def test_worker_restarted_under_same_name_does_not_renew_its_old_leases(harness: ProcessHarness) -> None:
     job = harness.enqueue("hold_first", "never")
     killed = start_and_kill(harness, job, name="same")
     replacement = harness.worker(name="same")

@@ -172,7 +172,7 @@ def test_job_keeps_lease_after_committing_and_closing_connection(harness: Proces
 
 
 @pytest.mark.slow
-def test_worker_with_short_lease_does_not_reclaim_longer_lease(harness: ProcessHarness) -> None:
+def test_worker_with_shorter_lease_setting_does_not_take_over_running_job(harness: ProcessHarness) -> None:
     long = harness.worker("--lease", "60", "--queue-name", "held")
     job = harness.enqueue("hold", "end", queue="held")
     harness.wait_note("started", job)

@@ -102,7 +102,7 @@ def test_concurrency_limit_applies_under_repeatable_read(harness: ProcessHarness
 
 
 @pytest.mark.nightly
-def test_rate_limit_holds_after_busy_slots_and_after_a_crash(harness: ProcessHarness) -> None:
+def test_rate_limit_is_respected_when_delayed_jobs_finally_start(harness: ProcessHarness) -> None:
     def assert_claims_are_spaced() -> None:
         times = sorted(harness.job(job)["last_attempted_at"] for job in jobs)
         assert min(later - earlier for earlier, later in pairwise(times)).total_seconds() > 0.249

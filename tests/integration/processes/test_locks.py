@@ -29,7 +29,7 @@ def wait_two_lease_durations() -> None:
         pytest.param("LOCK TABLE django_pgqueue_failure IN SHARE MODE", marks=pytest.mark.nightly),
     ],
 )
-def test_locked_auxiliary_table_does_not_block_renewals_claims_or_completions(
+def test_lock_on_another_queue_table_does_not_block_job_processing(
     harness: ProcessHarness, lock: str
 ) -> None:
     harness.worker(*FLAGS)

@@ -9,7 +9,7 @@ from tests.support.harness import LEASE, ProcessHarness
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("fencing", ["token", "strict"])
 @pytest.mark.parametrize("block", ["fence", "complete"])
-def test_job_is_not_reclaimed_while_its_locking_transaction_outlasts_the_lease(
+def test_job_is_not_reclaimed_while_its_transaction_locks_the_job_row(
     harness: ProcessHarness, block: str, fencing: str, pool: str
 ) -> None:
     settings = {"tasks": {"FENCING": fencing}}

@@ -82,7 +82,7 @@ def test_claim_with_lost_reply_is_recovered_before_lease_expires(
 
 
 @pytest.mark.slow
-def test_rolled_back_claim_is_not_confused_with_other_workers_claim(
+def test_worker_whose_claim_rolled_back_leaves_job_to_its_new_owner(
     harness: ProcessHarness, proxy: Proxy
 ) -> None:
     first = start_proxied_worker(harness, proxy)
@@ -156,7 +156,7 @@ def test_outcome_is_saved_once_when_connection_drops_during_commit(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("at", ["reply", "request"])
-def test_connection_loss_during_shutdown_release_leaves_job_consistent(
+def test_job_state_stays_consistent_if_connection_drops_during_shutdown(
     at: str, harness: ProcessHarness, proxy: Proxy
 ) -> None:
     worker = start_proxied_worker(harness, proxy, "--shutdown-timeout", "0.5")

@@ -135,7 +135,7 @@ def test_completion_is_accepted_after_lease_expired_during_outage(
 
 
 @pytest.mark.slow
-def test_after_long_outage_workers_can_renew_leases_before_jobs_are_reclaimed(
+def test_workers_keep_their_jobs_after_outage_longer_than_the_lease(
     isolated_harness: ProcessHarness, server: Server
 ) -> None:
     """This includes jobs on their last attempt, which maintenance would otherwise fail."""

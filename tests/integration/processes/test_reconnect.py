@@ -137,9 +137,7 @@ def test_connection_lost_in_a_transaction_fails_the_attempt(isolated_harness):
 @pytest.mark.slow
 @pools
 @pytest.mark.parametrize("reason", ["shutdown", "cancellation", "lost lease"])
-def test_shutdown_cancellation_or_lost_lease_interrupts_wait_for_database(
-    isolated_harness, server, pool, reason
-):
+def test_job_stops_waiting_for_database_when_told_to_stop(isolated_harness, server, pool, reason):
     worker = start_worker(isolated_harness, pool)
     jobs = [start(isolated_harness, name, "complete") for name in ("enter", "aenter")]
     with jobs_disconnected(isolated_harness, server):
@@ -190,7 +188,7 @@ def test_asyncio_timeout_interrupts_wait_for_database(isolated_harness, server, 
 
 
 @pools
-def test_raw_rollback_fails_a_transactional_task(isolated_harness, pool):
+def test_transactional_task_fails_if_it_runs_rollback_in_raw_sql(isolated_harness, pool):
     start_worker(isolated_harness, pool)
     for name in ("roll_back", "aroll_back"):
         job = enqueue(isolated_harness, name)

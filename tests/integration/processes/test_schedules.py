@@ -31,7 +31,7 @@ def test_simultaneous_schedules_enqueue_one_job_per_occurrence(harness: ProcessH
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["threads", "processes"])
-def test_worker_warns_about_schedule_in_module_that_only_a_job_imports(
+def test_worker_warns_about_unsaved_schedule_in_lazily_imported_module(
     harness: ProcessHarness, tmp_path, pool: str
 ) -> None:
     (tmp_path / "reports").mkdir()

@@ -207,7 +207,7 @@ def test_batch_worker_runs_due_scheduled_jobs(harness: ProcessHarness) -> None:
 
 
 @pytest.mark.slow
-def test_batch_worker_marks_dead_workers_job_failed_if_no_attempts_remain(harness: ProcessHarness) -> None:
+def test_batch_worker_fails_job_whose_last_attempt_crashed(harness: ProcessHarness) -> None:
     """Otherwise, a deployment that only runs --batch workers would never mark the job as failed."""
     job = harness.enqueue("hold", "never", max_attempts=1)
     worker = harness.worker("--lease", "1")
@@ -227,7 +227,7 @@ def test_worker_runs_exactly_max_tasks_jobs(harness: ProcessHarness) -> None:
     assert harness.states() == {"done": 5, "ready": 2}
 
 
-def test_max_tasks_limit_lets_running_jobs_finish_and_does_not_count_unknown_tasks(
+def test_worker_finishes_running_job_after_reaching_max_tasks(
     harness: ProcessHarness,
 ) -> None:
     """If the shutdown timeout applied, each --max-tasks worker would release a long job and it would never

@@ -10,7 +10,7 @@ WORKFLOW_TASKS = "tests.integration.processes.workflow_tasks"
 
 
 @pytest.mark.nightly
-def test_workflow_fans_out_to_ten_thousand_jobs_and_back_in(harness: ProcessHarness) -> None:
+def test_workflow_collects_results_of_ten_thousand_parallel_jobs(harness: ProcessHarness) -> None:
     width = 10_000
     harness.worker("--lease", "30")
     harness.enqueue(f"{WORKFLOW_TASKS}.enqueue_wide", width)

@@ -206,7 +206,7 @@ class JobStateMachine(RuleBasedStateMachine):
 
     @requires_job("scheduled")
     @rule(number=sessions, limit=limits)
-    def promote(self, number: int, limit: int) -> None:
+    def mark_due_jobs_ready(self, number: int, limit: int) -> None:
         due = sorted(job.id for job in self.jobs.values() if job.state == "scheduled" and job.due)
         count = self.run_on(number, lambda: promote(limit=limit))
         assert count == min(len(due), limit)
@@ -266,7 +266,7 @@ class JobStateMachine(RuleBasedStateMachine):
 
     @requires_job("running", expired=False)
     @rule(number=sessions, pick=picks)
-    def lease_runs_out(self, number: int, pick: int) -> None:
+    def expire_lease(self, number: int, pick: int) -> None:
         job = self.pick_job(pick, "running")
         if job is not None:
             change = {"lease_until": one_second_ago()}
@@ -275,7 +275,7 @@ class JobStateMachine(RuleBasedStateMachine):
 
     @requires_job("running", expired=True)
     @rule(number=sessions, limit=limits)
-    def exhaust(self, number: int, limit: int) -> None:
+    def finalize_exhausted_jobs(self, number: int, limit: int) -> None:
         expected = [
             job
             for job in sorted(self.jobs.values(), key=lambda job: job.id)
@@ -293,7 +293,7 @@ class JobStateMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.leases)
     @rule(number=sessions, picked=st.lists(picks, min_size=1, max_size=4), strict=st.booleans())
-    def renew(self, number: int, picked: list[int], strict: bool) -> None:
+    def renew_leases(self, number: int, picked: list[int], strict: bool) -> None:
         chosen = {item.key: (item, job) for item, job in map(self.pick_lease, picked)}
         expected: dict[str, set[LeaseKey]] = {"renewed": set(), "busy": set(), "cancel": set()}
         lost = {}
@@ -319,15 +319,15 @@ class JobStateMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.leases)
     @rule(number=sessions, pick=picks, how=OUTCOME_NAMES, strict=st.booleans())
-    def end_one(self, number: int, pick: int, how: str, strict: bool) -> None:
-        self.end(number, pick, how, strict, batched=False)
+    def save_single_outcome(self, number: int, pick: int, how: str, strict: bool) -> None:
+        self.save_outcome(number, pick, how, strict, batched=False)
 
     @precondition(lambda self: self.leases)
     @rule(number=sessions, pick=picks, how=OUTCOME_NAMES, strict=st.booleans())
-    def end_in_a_batch(self, number: int, pick: int, how: str, strict: bool) -> None:
-        self.end(number, pick, how, strict, batched=True)
+    def save_outcome_in_batch(self, number: int, pick: int, how: str, strict: bool) -> None:
+        self.save_outcome(number, pick, how, strict, batched=True)
 
-    def end(self, number: int, pick: int, how: str, strict: bool, *, batched: bool) -> None:
+    def save_outcome(self, number: int, pick: int, how: str, strict: bool, *, batched: bool) -> None:
         """Save an outcome individually, or in a batch that skips locked rows as the worker loop does."""
         lease, job = self.pick_lease(pick)
         locked = lease.job_id == self.locked
@@ -352,7 +352,7 @@ class JobStateMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.leases and self.holder is None)
     @rule(number=sessions, pick=picks, how=st.sampled_from(["fence", "complete", "fail", "release"]))
-    def begin(self, number: int, pick: int, how: str) -> None:
+    def begin_transaction(self, number: int, pick: int, how: str) -> None:
         lease, job = self.pick_lease(pick)
         if job is None or job.verdict(lease.generation, "renew", strict=False) != "accepted":
             return
@@ -373,7 +373,7 @@ class JobStateMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.holder is not None)
     @rule(commits=st.booleans())
-    def finish(self, commits: bool) -> None:
+    def commit_or_roll_back(self, commits: bool) -> None:
         assert self.holder is not None and self.locked is not None
         self.holder.do(commit if commits else rollback)
         if commits:
@@ -437,7 +437,7 @@ class JobStateMachine(RuleBasedStateMachine):
     # Invariants
 
     @invariant()
-    def the_server_and_the_model_agree(self) -> None:
+    def database_matches_model(self) -> None:
         rows, failures, rejections, broken = self.run_on(0, snapshot)
         assert rows == {
             job.id: (job.state, job.generation, job.attempts, job.workers, job.cancel_requested, job.result)

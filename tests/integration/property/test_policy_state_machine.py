@@ -57,7 +57,7 @@ class PolicyStateMachine(JobStateMachine):
     # Enqueueing
 
     @initialize(first=st.lists(st.fixed_dictionaries(drawn), min_size=4, max_size=6))
-    def begin_with_policies(self, first: list[dict[str, Any]]) -> None:
+    def enqueue_initial_jobs_with_policies(self, first: list[dict[str, Any]]) -> None:
         for one in first:
             self.enqueue_with(0, **one)
 
@@ -168,7 +168,7 @@ class PolicyStateMachine(JobStateMachine):
 
     @requires_job("ready")
     @rule(number=sessions, limit=counts)
-    def claim_from_open_queues(self, number: int, limit: int) -> None:
+    def claim_from_unpaused_queues(self, number: int, limit: int) -> None:
         session = self.get_idle_connection(number)
         expected = claimable([job for job in self.jobs.values() if not self.is_paused(job)], limit)
         got = session.do(lambda: consumer.claim(worker=session.name, limit=limit, lease=HOUR))
@@ -177,7 +177,7 @@ class PolicyStateMachine(JobStateMachine):
 
     @requires_job("running", expired=True)
     @rule(number=sessions, limit=counts)
-    def reclaim_from_open_queues(self, number: int, limit: int) -> None:
+    def reclaim_from_unpaused_queues(self, number: int, limit: int) -> None:
         session = self.get_idle_connection(number)
         expected = [
             job_id
@@ -194,7 +194,7 @@ class PolicyStateMachine(JobStateMachine):
 
     @requires_job(*WAITING, expires="later")
     @rule(number=sessions, pick=picks)
-    def pass_expiry_time(self, number: int, pick: int) -> None:
+    def move_expiry_time_into_past(self, number: int, pick: int) -> None:
         waiting = [job for job in self.jobs.values() if job.state in WAITING and job.expires == "later"]
         job = waiting[pick % len(waiting)]
         change = {"expires_at": one_second_ago()}
@@ -203,7 +203,7 @@ class PolicyStateMachine(JobStateMachine):
 
     @requires_job(*WAITING, expires="over")
     @rule(number=sessions)
-    def expire(self, number: int) -> None:
+    def cancel_expired_jobs(self, number: int) -> None:
         late = [job for job in self.jobs.values() if job.is_late]
         assert self.run_on(number, expire) == len(late)
         for job in late:

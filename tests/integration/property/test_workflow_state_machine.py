@@ -78,7 +78,7 @@ class WorkflowStateMachine(RuleBasedStateMachine):
         it.
         """
         if self.open is not None:
-            self.finish(commits=True)
+            self.commit_or_roll_back(commits=True)
         if not self.needs_sweep:
             self.finish_all_jobs(sweeps=False)
             assert self.admin_connection.do(lambda: Job.objects.filter(state__in=UNFINISHED).count()) == 0
@@ -111,7 +111,7 @@ class WorkflowStateMachine(RuleBasedStateMachine):
     # Enqueueing
 
     @initialize(given=st.lists(links, min_size=2, max_size=4), may_crash=st.booleans())
-    def begin(self, given: list[tuple[list[str], bool]], may_crash: bool) -> None:
+    def enqueue_initial_workflow(self, given: list[tuple[list[str], bool]], may_crash: bool) -> None:
         self.may_crash = may_crash
         self.enqueue(given)
 
@@ -142,7 +142,7 @@ class WorkflowStateMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.open is not None)
     @rule(commits=st.booleans())
-    def finish(self, commits: bool) -> None:
+    def commit_or_roll_back(self, commits: bool) -> None:
         worker, self.open = self.open, None
         assert worker is not None
         commits = commits or not self.may_crash
@@ -175,7 +175,7 @@ class WorkflowStateMachine(RuleBasedStateMachine):
             ["complete", "complete", "complete", "fail", "fail_now", "fail_later", "release"]
         ),
     )
-    def jobs_end(self, worker: int, picked: list[int], how: str) -> None:
+    def finish_jobs(self, worker: int, picked: list[int], how: str) -> None:
         for pick in picked:
             if running := self.stepped_workers[worker].running:
                 job = running[pick % len(running)]
@@ -183,7 +183,7 @@ class WorkflowStateMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.open is None)
     @rule(pick=picks)
-    def lease_runs_out(self, pick: int) -> None:
+    def expire_lease(self, pick: int) -> None:
         """Expire a lease while its worker is still running."""
         job_id = self.pick(pick, "running")
         self.admin_connection.do(lambda: Job.objects.filter(pk=job_id).update(lease_until=one_second_ago()))
@@ -199,16 +199,16 @@ class WorkflowStateMachine(RuleBasedStateMachine):
     # Maintenance
 
     @rule()
-    def exhaust(self) -> None:
+    def finalize_exhausted_jobs(self) -> None:
         self.admin_connection.do(ExhaustedJobFinalizer(using="default").run_once)
 
     @rule()
-    def sweep(self) -> None:
+    def scan_blocked_jobs(self) -> None:
         self.admin_connection.do(WorkflowScanner(using="default").run_once)
 
     @precondition(lambda self: self.open is None)
     @rule(column=st.sampled_from(["run_after", "expires_at"]))
-    def time_passes(self, column: str) -> None:
+    def advance_time(self, column: str) -> None:
         def work() -> None:
             waiting = Job.objects.filter(
                 state__in=("scheduled", "blocked", "ready"), **{f"{column}__gt": Now()}
@@ -243,7 +243,7 @@ class WorkflowStateMachine(RuleBasedStateMachine):
         pick=picks,
         operation=st.sampled_from(["cancel", "retry", "retry", "run_now", "delete", "reschedule"]),
     )
-    def operate(self, pick: int, operation: str) -> None:
+    def apply_operator_action(self, pick: int, operation: str) -> None:
         states = ENDED if operation == "retry" else UNFINISHED
         job_id = self.pick(pick, *states) if operation != "delete" else self.pick(pick, *UNFINISHED, *ENDED)
         if job_id is None:
@@ -268,7 +268,7 @@ class WorkflowStateMachine(RuleBasedStateMachine):
         self.before, self.retried = now, None
 
     @invariant()
-    def the_audit_finds_nothing(self) -> None:
+    def audit_finds_no_violations(self) -> None:
         assert (
             self.admin_connection.do(
                 lambda: [(found.invariant.name, found.ids) for found in audit() if found.ids]
@@ -281,8 +281,8 @@ class WorkflowStateMachine(RuleBasedStateMachine):
     def finish_all_jobs(self, *, sweeps: bool) -> None:
         """Run the workers until all jobs finish, for at most 60 iterations."""
         for _ in range(60):
-            self.time_passes("run_after")
-            self.exhaust()
+            self.advance_time("run_after")
+            self.finalize_exhausted_jobs()
             for worker in (0, 1):
                 self.reclaim(worker)
                 self.dispatch(worker, 20)
@@ -292,7 +292,7 @@ class WorkflowStateMachine(RuleBasedStateMachine):
                     )
                 self.dispatch(worker, 0)
             if sweeps:
-                self.sweep()
+                self.scan_blocked_jobs()
             self.transitions_respect_dependencies()
             if not any(job.state in UNFINISHED for job in self.before.values()):
                 return

@@ -69,7 +69,7 @@ def test_cancel_racing_with_completion_never_overwrites_result():
     assert not Rejection.objects.exists()
 
 
-def test_cancel_racing_with_release_always_cancels_job():
+def test_cancellation_succeeds_while_worker_returns_job_to_queue():
     """Either the release sees the cancellation request, or the released job is cancelled."""
     job_ids = new_jobs(ROUNDS)
     leases = {lease.job_id: lease for lease in claim.claim(worker="A", limit=ROUNDS)}
@@ -93,7 +93,7 @@ def test_claim_skips_job_with_uncommitted_cancellation():
     assert claim.claim(worker="A") == []
 
 
-def test_cancel_waits_for_uncommitted_claim_then_requests_cancellation():
+def test_cancelling_job_that_is_being_claimed_asks_its_worker_to_stop():
     job_id = new_job()
     with transaction.atomic():
         lease = claim_one()
@@ -103,7 +103,7 @@ def test_cancel_waits_for_uncommitted_claim_then_requests_cancellation():
     assert claim.renew([lease]).cancel_requested == {lease.key}
 
 
-def test_cancel_waits_for_uncommitted_completion_then_reports_final_state():
+def test_cancelling_job_that_is_being_completed_reports_it_already_finished():
     job_id = new_job()
     lease = claim_one()
     with transaction.atomic():

@@ -142,7 +142,7 @@ def test_concurrent_workers_mark_each_due_scheduled_job_ready_once():
     assert not Job.objects.exclude(state="ready").exists()
 
 
-def test_concurrent_workers_never_receive_the_same_claim_of_a_job():
+def test_concurrent_workers_never_claim_the_same_job_at_once():
     job_ids = new_jobs(2000)
 
     def work():

@@ -45,7 +45,7 @@ def lease():
     ],
     ids=["complete", "fail", "release"],
 )
-def test_saving_outcome_waits_for_concurrent_reclaim_and_is_then_rejected(save_outcome, lease):
+def test_worker_cannot_finish_job_that_another_worker_is_reclaiming(save_outcome, lease):
     """Worker A's UPDATE waits for B's row lock, re-evaluates its WHERE clause and sees generation 2."""
     expire(lease.job_id)
     with transaction.atomic():
@@ -83,7 +83,7 @@ def test_job_is_reclaimed_after_completion_rolls_back(lease):
     assert claim.reclaim(worker="B")[0].generation == 2
 
 
-def test_waiting_completion_is_accepted_when_reclaim_rolls_back(lease):
+def test_worker_can_complete_job_if_competing_claim_rolls_back(lease):
     expire(lease.job_id)
     with pytest.raises(ZeroDivisionError), transaction.atomic():
         assert len(claim.reclaim(worker="B")) == 1
@@ -96,7 +96,7 @@ def test_waiting_completion_is_accepted_when_reclaim_rolls_back(lease):
 
 
 @pytest.mark.parametrize("changed", [True, False], ids=["changed row", "unchanged row"])
-def test_strict_fencing_checks_expiry_after_lock_wait(changed):
+def test_strict_lease_checking_detects_expiry_while_waiting_for_row_lock(changed):
     """The lease expires during the wait, so the clock must be read after the row lock is acquired."""
     new_job()
     strict = claim_one(lease=timedelta(milliseconds=1500))._replace(fencing="strict")

@@ -117,7 +117,7 @@ def test_batches_in_opposite_orders_do_not_deadlock():
 
 
 @pytest.mark.slow
-def test_concurrent_workers_maintenance_and_operations_never_deadlock():
+def test_mixed_concurrent_queue_operations_never_deadlock():
     job_ids = new_jobs(300, max_attempts=3)
     errors = []
 

@@ -37,7 +37,7 @@ def test_concurrent_revocation_and_completion_have_one_winner() -> None:
             assert reply.message == "the job has already finished as done"
 
 
-def test_bulk_retry_racing_with_enqueue_leaves_one_unfinished_job_per_key(
+def test_concurrent_bulk_retry_and_enqueue_create_no_duplicate_jobs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(transitions, "BATCH_SIZE", 10)

@@ -45,7 +45,7 @@ def test_lease_renewal_skips_locked_job_and_renews_the_others(short_lock_timeout
     assert claim.renew(leases).renewed == {lease.key for lease in leases}
 
 
-def test_renewal_reports_lost_lease_for_reclaimed_job_even_if_row_is_locked(short_lock_timeout):
+def test_heartbeat_detects_lost_lease_even_if_job_row_is_locked(short_lock_timeout):
     new_job()
     lease = claim_one("A")
     newer = expire_and_reclaim(lease)
@@ -56,7 +56,7 @@ def test_renewal_reports_lost_lease_for_reclaimed_job_even_if_row_is_locked(shor
     assert reply.busy == {newer.key}
 
 
-def test_renewal_skips_job_being_reclaimed_and_reports_lost_lease_afterwards(short_lock_timeout):
+def test_lease_renewal_skips_job_that_another_worker_is_reclaiming(short_lock_timeout):
     new_job()
     lease = claim_one("A")
     expire(lease.job_id)
@@ -67,7 +67,7 @@ def test_renewal_skips_job_being_reclaimed_and_reports_lost_lease_afterwards(sho
     assert claim.renew([lease]).lost[0].verdict == Verdict.SUPERSEDED
 
 
-def test_renewal_skips_job_being_completed_and_is_rejected_afterwards(short_lock_timeout):
+def test_lease_renewal_skips_job_that_is_being_completed(short_lock_timeout):
     new_job()
     lease = claim_one("A")
     with transaction.atomic():

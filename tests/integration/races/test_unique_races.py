@@ -159,7 +159,7 @@ def test_bulk_enqueues_with_keys_in_opposite_order_do_not_deadlock(
     assert Job.objects.count() == 300
 
 
-def test_duplicate_enqueue_waits_for_concurrent_retry_and_returns_retried_job() -> None:
+def test_enqueueing_duplicate_of_job_being_retried_returns_that_job() -> None:
     job_id = int(until_end.enqueue(1).id)
     assert operations.cancel(job_id)
     with transaction.atomic():
@@ -183,7 +183,7 @@ def test_duplicate_enqueue_creates_job_if_concurrent_retry_rolls_back() -> None:
     assert row(job_id).state == "cancelled"
 
 
-def test_enqueue_in_replace_mode_does_not_wait_for_locked_running_job() -> None:
+def test_attempt_to_replace_running_job_does_not_wait_for_its_row_lock() -> None:
     first = until_end.enqueue(1)
     (lease,) = claim.claim(worker="A")
     with transaction.atomic():
@@ -192,7 +192,7 @@ def test_enqueue_in_replace_mode_does_not_wait_for_locked_running_job() -> None:
     assert (result.id, result.existing, result.args) == (first.id, True, [1])
 
 
-def test_bulk_enqueue_locks_keys_of_expired_jobs_in_order() -> None:
+def test_concurrent_bulk_enqueues_replacing_an_expired_job_do_not_deadlock() -> None:
     """Otherwise, the two transactions would lock the keys in opposite orders and deadlock."""
     until_end.using(expires=timedelta(hours=1)).enqueue(2)
     Job.objects.update(expires_at="2000-01-01T00:00Z")

@@ -68,7 +68,7 @@ def test_concurrent_prerequisite_completions_unblock_dependent_once() -> None:
 
 
 @pytest.mark.slow
-def test_cancel_racing_with_last_prerequisite_cancels_dependent() -> None:
+def test_job_cancelled_just_as_its_prerequisites_finish_stays_cancelled() -> None:
     rounds = 200
     workflows = [
         group(member.s(number), member.s(number)).then(member.s(number)).enqueue() for number in range(rounds)

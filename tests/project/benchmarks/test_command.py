@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[3]
 
 @pytest.mark.nightly
 @pytest.mark.timeout(600)
-def test_a_quick_run_measures_and_finds_no_job_lost_or_run_twice(tmp_path: Path) -> None:
+def test_quick_benchmark_finishes_without_lost_or_duplicated_jobs(tmp_path: Path) -> None:
     measures = "enqueueing,naps,endings,pickup"
     done = subprocess.run(
         [

@@ -59,7 +59,7 @@ def test_unknown_sql_statement_is_labelled_with_the_start_of_its_text() -> None:
     assert get_statement_name("SELECT set_config($1,\n  $2, $3)") == "SELECT set_config($1, $2, $3)"
 
 
-def test_report_states_settings_of_each_queue() -> None:
+def test_report_lists_settings_of_each_benchmarked_queue() -> None:
     results = Results()
     for adapter in ("pgqueue", "pgqueue_persistent"):
         results.add_settings(adapter, Project(adapter, "postgres:///unused"))

@@ -28,7 +28,7 @@ def test_every_code_block_on_docs_page_is_checked(name: str) -> None:
     assert find_unchecked_blocks((ROOT / name).read_text()) == []
 
 
-def test_failing_code_block_is_reported_with_its_line_number_when_page_closes(tmp_path: Path) -> None:
+def test_failing_code_block_is_reported_with_its_line_number(tmp_path: Path) -> None:
     path = tmp_path / "page.md"
     path.write_text("# A page\n\n```python\nassert 1 == 1\n```\n\n```python\nassert 1 == 2\n```\n")
     with pytest.raises(AssertionError) as error, Page(path, tmp_path):

@@ -54,7 +54,7 @@ STOP_TIMEOUTS = {
 
 
 @pytest.mark.parametrize("supervisor", COMMANDS)
-def test_supervisor_waits_longer_than_shutdown_timeout(supervisor: str) -> None:
+def test_documented_process_manager_configs_allow_time_for_graceful_shutdown(supervisor: str) -> None:
     program, manage, command, *flags = COMMANDS[supervisor]
     assert (Path(program).name, manage, command) == ("python", "manage.py", "runworker")
     shutdown_timeout = parse_worker_flags(*flags).shutdown_timeout.total_seconds()

@@ -12,7 +12,7 @@ from testproject.lab.target import get_configured_target
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("at", ["request", "reply"])
-def test_other_connections_fail_while_proxy_holds_back_an_intercepted_transaction(at: str) -> None:
+def test_proxy_can_cut_off_other_connections_while_delaying_a_commit(at: str) -> None:
     with (
         ThreadPoolExecutor(1) as executor,
         Proxy(get_configured_target("default")) as proxy,

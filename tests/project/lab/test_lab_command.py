@@ -71,7 +71,7 @@ def test_workflows_and_schedules_survive_worker_crashes(lab: Callable[..., LabRe
 
 
 @pytest.mark.nightly
-def test_runs_with_same_seed_give_same_report_apart_from_run_specific_data(
+def test_runs_with_the_same_seed_give_the_same_results(
     lab: Callable[..., LabResult],
 ) -> None:
     first, second = (lab("--only", f"{QUICK},double-run", "--seed", "7") for _ in range(2))

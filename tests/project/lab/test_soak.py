@@ -12,21 +12,21 @@ EVERY_SECOND = range(30)
     ("fault_times", "delay"),
     [({}, 10), ({"A": [13.5]}, 10), ({"A": [13.5], "B": [15.5]}, 6), ({"A": [5, 25], "B": [5, 25]}, 10)],
 )
-def test_injected_fault_resets_measured_reclaim_delay_only_for_affected_worker(
+def test_job_recovery_time_excludes_workers_disrupted_by_injected_faults(
     fault_times: dict[str, list[float]], delay: int
 ) -> None:
     assert measure_reclaim_delay(LEASE, {"A": EVERY_SECOND, "B": EVERY_SECOND}, fault_times) == delay
 
 
-def test_reclaim_delay_is_measured_from_when_job_row_is_unlocked() -> None:
+def test_job_recovery_time_is_measured_from_when_its_row_is_unlocked() -> None:
     assert measure_reclaim_delay(LEASE, {"A": EVERY_SECOND}, {}, last_locked_at=17) == 3
 
 
-def test_reclaim_delay_ignores_lease_owner_and_fully_busy_workers() -> None:
+def test_job_recovery_time_counts_only_while_another_worker_is_available() -> None:
     assert measure_reclaim_delay(LEASE, {"owner": EVERY_SECOND, "A": [9, 21]}, {}) == 0
 
 
-def test_failed_jobs_are_attributed_to_same_crash_only_if_their_leases_overlap() -> None:
+def test_failed_jobs_with_overlapping_leases_count_as_one_worker_crash() -> None:
     failed = [("A", 0, 3), ("A", 1, 3), ("A", 2, 4), ("A", 8, 10), ("B", 1, 3)]
     leases = [LostLease(1, 1, *lease, recovered_at=20, is_failed=True) for lease in failed]
     reclaimed = LostLease(2, 1, "A", claimed_at=1, expired_at=3, recovered_at=20)

@@ -25,7 +25,7 @@ STREAM = SSL + STARTUP + QUERY + PARSE + SYNC + BIND + SYNC + UNNAMED + BIND
 
 
 @pytest.mark.parametrize("size", [1, 2, 7, 50, len(STREAM)])
-def test_statements_are_parsed_for_any_chunk_size(size: int) -> None:
+def test_sql_is_parsed_however_the_network_stream_is_split(size: int) -> None:
     requests = RequestParser()
     found = b" ".join(
         sql for start in range(0, len(STREAM), size) for _, sql in requests.feed(STREAM[start : start + size])

@@ -144,7 +144,7 @@ def test_demo_fails_if_rejected_writes_are_not_recorded(scratch, manage):
 
 
 @pytest.mark.slow
-def test_demo_fails_if_worker_without_ownership_check_writes_no_duplicate(scratch, manage):
+def test_demo_fails_if_it_cannot_reproduce_the_duplicate_receipt(scratch, manage):
     """A unique index prevents the duplicate receipt that the demo expects without fencing."""
     with psycopg.connect(scratch) as session:
         session.execute(
@@ -233,7 +233,7 @@ def test_unrelated_user_named_demo_is_unchanged(django_user_model):
 
 
 @pytest.mark.nightly
-def test_serve_runs_workload_and_admin_until_interrupted(scratch, manage):
+def test_demo_server_runs_until_interrupted(scratch, manage):
     with socket.create_server(("127.0.0.1", 0)) as unused:
         port = unused.getsockname()[1]
     process = manage("demo", "--serve", "--orders=2", f"--port={port}")

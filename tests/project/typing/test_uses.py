@@ -8,7 +8,7 @@ from . import uses
 from .__main__ import get_statement_lines
 
 
-def test_typing_sample_has_44_valid_and_22_invalid_statements() -> None:
+def test_type_checking_sample_has_the_expected_number_of_statements() -> None:
     assert (len(get_statement_lines("valid_usage")), len(get_statement_lines("invalid_usage"))) == (44, 22)
 
 

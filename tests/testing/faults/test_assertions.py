@@ -33,7 +33,7 @@ def get_task_params(module: ModuleType) -> list[Any]:
     return [pytest.param(task, id=task.name) for task in own if task.name not in EXCLUDED_TASKS]
 
 
-def test_at_least_20_idempotent_and_20_non_idempotent_tasks_are_collected() -> None:
+def test_enough_idempotent_and_non_idempotent_sample_tasks_are_found() -> None:
     assert len(get_task_params(non_idempotent)) >= 20
     assert len(get_task_params(idempotent)) >= 20
 
@@ -44,7 +44,7 @@ def test_idempotent_task_passes(task: Task, order: Order) -> None:
     assert report.faults_injected >= 3
 
 
-def test_assert_idempotent_accepts_task_with_headers_and_unique_key_in_use(order: Order) -> None:
+def test_assert_idempotent_works_for_tasks_with_unique_keys(order: Order) -> None:
     idempotent.reenqueues_itself_with_limit.enqueue(order.pk)
     assert_idempotent(idempotent.reenqueues_itself_with_limit, order.pk)
     assert_idempotent(idempotent.enqueues_unique_work.using(headers={"tenant": 42}), order.pk)
@@ -74,12 +74,12 @@ def test_each_fault_can_be_injected_separately(inject_fault: Any, task: Task, or
         inject_fault(task, order.pk)
 
 
-def test_single_fault_type_does_not_detect_every_bug(order: Order) -> None:
+def test_non_idempotent_task_can_pass_if_only_one_kind_of_fault_is_injected(order: Order) -> None:
     assert crash(non_idempotent.checks_existence_then_creates, order.pk).faults_injected == 2
     assert lose_lease(non_idempotent.writes_after_the_commit, order.pk).faults_injected == 1
 
 
-def test_failure_message_shows_fault_source_line_sql_and_data_difference(order: Order) -> None:
+def test_assertion_message_shows_where_fault_was_injected_and_what_changed(order: Order) -> None:
     with pytest.raises(AssertionError) as excinfo:
         crash(non_idempotent.counts, order.pk)
     line = non_idempotent.counts.func.__code__.co_firstlineno + 2
@@ -99,7 +99,7 @@ def test_task_that_always_fails_after_crash_is_reported(order: Order) -> None:
         crash(non_idempotent.violates_unique_constraint_on_retry, order.pk)
 
 
-def test_at_argument_selects_fault_injection_points_by_substring(order: Order) -> None:
+def test_fault_injection_can_be_restricted_to_matching_statements(order: Order) -> None:
     report = assert_idempotent(idempotent.updates_or_creates, order.pk, at="INSERT INTO")
     assert report.points_tested == 1 < len(report.points)
     with pytest.raises(
@@ -109,7 +109,7 @@ def test_at_argument_selects_fault_injection_points_by_substring(order: Order) -
         assert_idempotent(idempotent.updates_or_creates, order.pk, at="shop_invoice")
 
 
-def test_max_points_limits_injection_points(order: Order) -> None:
+def test_number_of_fault_injection_points_can_be_limited(order: Order) -> None:
     report = crash(idempotent.updates_row_repeatedly, order.pk, max_points=3)
     assert len(report.points) == 6
     assert str(report) == "Effect unchanged after 3 faults at 3 of 6 points"
@@ -123,9 +123,7 @@ def test_assert_idempotent_leaves_no_rows(order: Order) -> None:
     assert not Job.objects.exists()
 
 
-def test_disabling_row_comparison_checks_only_the_observe_callback(
-    order: Order, settings: Any, tmp_path: Path
-) -> None:
+def test_comparison_of_database_rows_can_be_disabled(order: Order, settings: Any, tmp_path: Path) -> None:
     settings.SHOP_FILES = tmp_path
     with pytest.raises(
         AssertionError, match="shop_rendering, unexpected"

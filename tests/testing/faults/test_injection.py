@@ -26,7 +26,7 @@ def get_point_labels(inject_fault: Any, task: Task, order: Order) -> list[str]:
         pytest.param(idempotent.is_transactional, "the transactional task", id="transactional"),
     ],
 )
-def test_faults_can_be_injected_at_start_and_end_of_ownership_checked_transaction(
+def test_faults_can_be_injected_at_start_and_end_of_job_transaction(
     task: Task, label: str, order: Order
 ) -> None:
     begin, end, *_ = get_point_labels(lose_lease, task, order)
@@ -34,10 +34,10 @@ def test_faults_can_be_injected_at_start_and_end_of_ownership_checked_transactio
     assert end == f"before the end of {label}"
 
 
-def test_faults_can_be_injected_before_and_after_run_once_helper_saves_result(order: Order) -> None:
+def test_faults_can_be_injected_while_side_effect_result_is_saved(order: Order) -> None:
     begin, end, *_ = get_point_labels(crash, idempotent.stores_random_number_with_once, order)
     assert (begin, end) == ("when `context.once()` saves the result", "before the end of `context.once()`")
 
 
-def test_enqueue_injection_point_is_labelled_with_method_name(order: Order) -> None:
+def test_fault_injected_before_enqueue_has_a_readable_label(order: Order) -> None:
     assert get_point_labels(crash, idempotent.enqueues_with_unique_key, order)[0] == "before `enqueue()`"

@@ -34,7 +34,7 @@ def test_duplicate_email_hint_suggests_idempotency_key(task: Task, order: Order)
     assert "context.complete()" not in hint
 
 
-def test_emails_with_same_idempotency_key_pass_and_outbox_is_restored(order: Order) -> None:
+def test_assert_idempotent_restores_the_mail_outbox(order: Order) -> None:
     mail.EmailMessage("Before", to=["a@example.com"]).send()
     assert_idempotent(
         external_effects.sends_email_inside_complete,
@@ -44,7 +44,7 @@ def test_emails_with_same_idempotency_key_pass_and_outbox_is_restored(order: Ord
     assert [message.subject for message in mail.outbox] == ["Before"]
 
 
-def test_hint_for_duplicate_rows_suggests_writing_in_the_completion_transaction(order: Order) -> None:
+def test_duplicate_rows_error_suggests_using_a_single_transaction(order: Order) -> None:
     with pytest.raises(AssertionError, match=r"Hint: Put all writes in one `with context.complete\(\):`"):
         crash(
             external_effects.sends_with_the_key_and_writes_two_rows,
@@ -66,7 +66,7 @@ def test_unusable_or_missing_observe_callback_raises(order: Order) -> None:
         assert_idempotent(idempotent.completes, order.pk, rows=False)
 
 
-def test_nested_queryset_returned_by_observe_callback_is_evaluated_immediately(order: Order) -> None:
+def test_querysets_in_custom_snapshot_are_evaluated_immediately(order: Order) -> None:
     crash(
         external_effects.sends_with_the_key,
         order.pk,

@@ -107,7 +107,7 @@ def test_unique_key_is_freed_when_job_finishes() -> None:
     assert RUNS == [1, 2]
 
 
-def test_timeout_is_checked_after_task_returns() -> None:
+def test_task_that_exceeds_its_timeout_fails_after_it_returns() -> None:
     result = take_long.enqueue()
     assert result.status == TaskResultStatus.FAILED
     assert result.errors[0].exception_class_path.endswith("JobTimeout")

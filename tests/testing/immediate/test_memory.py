@@ -77,7 +77,7 @@ def test_delayed_child_jobs_run_after_parent() -> None:
     assert RUNS == ["plan", "planned", 1, 2]
 
 
-def test_job_that_always_postpones_itself_is_left_waiting(caplog: pytest.LogCaptureFixture) -> None:
+def test_backend_stops_rerunning_job_that_always_postpones_itself(caplog: pytest.LogCaptureFixture) -> None:
     result = snooze_forever.enqueue()
     assert (result.status, result.attempts) == (TaskResultStatus.READY, MAX_POSTPONEMENTS)
     assert f"postponed {MAX_POSTPONEMENTS} times" in caplog.text

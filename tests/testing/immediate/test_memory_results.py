@@ -48,7 +48,7 @@ def enqueue_then_cancel() -> None:
     assert record_call.enqueue("child").cancel()
 
 
-def test_waiting_for_endlessly_snoozed_job_raises() -> None:
+def test_waiting_for_job_that_always_postpones_itself_raises() -> None:
     result = snooze.enqueue()
     with pytest.raises(RuntimeError, match=r"snooze\) is scheduled, and waiting for it would block forever"):
         result.wait()

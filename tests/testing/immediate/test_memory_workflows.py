@@ -36,7 +36,7 @@ def clear_runs() -> None:
     RUNS.clear()
 
 
-def test_dependents_of_endlessly_snoozed_job_stay_waiting(caplog: pytest.LogCaptureFixture) -> None:
+def test_workflow_stops_at_job_that_always_postpones_itself(caplog: pytest.LogCaptureFixture) -> None:
     results = chain(snooze_forever.s(), run.s("next"), run.s("last")).enqueue()
     assert [result.status for result in results] == [TaskResultStatus.READY] * 3
     assert f"because it depends on job {results[1].id}, which was left waiting" in caplog.text

@@ -211,7 +211,7 @@ def test_timeout_includes_task_module_import(
     harness.wait_state(harness.enqueue("noop"), "done")
 
 
-def test_jobs_run_concurrently_in_all_slots(harness: ProcessHarness, start: StartWorker) -> None:
+def test_jobs_run_in_parallel_up_to_worker_concurrency(harness: ProcessHarness, start: StartWorker) -> None:
     start(*LONG_LEASE_FLAGS, "--concurrency", "3")
     jobs = [enqueue(harness, "hold", "end") for _ in range(4)]
     harness.wait(lambda: len(harness.notes("started")) == 3, "three have started")

@@ -69,7 +69,7 @@ def test_shutdown_completes_while_child_is_suspended_mid_message(harness: Proces
 
 
 @pytest.mark.slow
-def test_parent_process_receives_whole_message_after_being_suspended_and_resumed(
+def test_large_job_result_arrives_intact_after_worker_is_suspended(
     harness: ProcessHarness,
 ) -> None:
     worker = start_process_worker(harness, "--lease", "30")
@@ -103,7 +103,7 @@ def test_invalid_message_kills_only_the_child_that_sent_it(harness: ProcessHarne
 
 
 @pytest.mark.slow
-def test_event_is_recorded_for_jobs_rerun_after_child_communication_error(
+def test_rerun_caused_by_broken_child_process_appears_in_job_history(
     harness: ProcessHarness,
 ) -> None:
     start_process_worker(harness, "--concurrency", "1", "--lease", "30")
@@ -137,7 +137,7 @@ def test_pool_thread_crash_stops_worker_and_releases_jobs(harness: ProcessHarnes
 
 
 @pytest.mark.slow
-def test_child_start_is_retried_after_thread_start_failure(
+def test_starting_child_process_is_retried_if_no_thread_can_be_created(
     harness: ProcessHarness,
 ) -> None:
     worker = start_process_worker(harness, faults="no-thread-for-children", wait=False)

@@ -55,7 +55,7 @@ def test_blocking_call_in_async_job_does_not_stop_lease_renewal(harness: Process
     assert worker.wait() == 0
 
 
-def test_concurrent_async_jobs_get_separate_transactions_from_context_fence(harness: ProcessHarness) -> None:
+def test_concurrent_async_jobs_get_separate_transactions(harness: ProcessHarness) -> None:
     harness.worker("--concurrency", "2", "--lease", "60")
     good = enqueue(harness, "meet_inside_a_fence", "good", "go", False)
     bad = enqueue(harness, "meet_inside_a_fence", "bad", "go", True, max_attempts=1)

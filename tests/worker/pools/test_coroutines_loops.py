@@ -83,7 +83,7 @@ async def noop() -> None:
     pass
 
 
-def test_waiting_jobs_run_after_worker_gives_up_on_job_that_blocks_event_loop(
+def test_waiting_jobs_run_after_job_blocking_the_event_loop_is_abandoned(
     harness: RunnerHarness, gate: threading.Event
 ) -> None:
     blocks = threading.Event()
@@ -105,7 +105,7 @@ def test_waiting_jobs_run_after_worker_gives_up_on_job_that_blocks_event_loop(
     assert harness.finished.empty()
 
 
-def test_other_jobs_on_event_loop_finish_after_worker_gives_up_on_one(harness: RunnerHarness) -> None:
+def test_abandoning_one_async_job_does_not_affect_the_others(harness: RunnerHarness) -> None:
     end = asyncio.Event()
     loops: queue.SimpleQueue[asyncio.AbstractEventLoop] = queue.SimpleQueue()
 
@@ -140,7 +140,7 @@ def test_timeouts_do_not_leak_event_loops(harness: RunnerHarness) -> None:
     assert harness.coroutines.abandoned_job_count == 0
 
 
-def test_abandoned_jobs_do_not_exhaust_executor_threads(
+def test_hung_async_jobs_do_not_exhaust_the_asyncio_thread_pool(
     harness: RunnerHarness, gate: threading.Event
 ) -> None:
     """An event loop's default executor has a limited number of threads."""
@@ -185,7 +185,7 @@ def test_unstarted_job_on_blocked_event_loop_moves_to_new_loop(
 
 
 @pytest.mark.parametrize("how", ["on the loop", "in a thread", "in a synchronous part"])
-def test_job_that_worker_gave_up_on_counts_as_stuck_until_its_code_returns(
+def test_hung_async_job_is_reported_as_stuck_until_it_returns(
     harness: RunnerHarness, gate: threading.Event, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     monkeypatch.setattr(base, "STUCK_AFTER_SECONDS", 0.1)
@@ -295,7 +295,7 @@ def test_job_is_postponed_if_event_loop_thread_cannot_start(
     ("has_executor_map", "runs_sync_code", "cleanups"),
     [(True, True, 1), (True, False, 0), (False, True, 1), (False, False, 1)],
 )
-def test_connection_cleanup_is_skipped_only_if_async_job_used_no_sync_thread(
+def test_connections_are_closed_after_async_job_that_ran_sync_code(
     harness: RunnerHarness,
     monkeypatch: pytest.MonkeyPatch,
     has_executor_map: bool,
@@ -321,7 +321,7 @@ def test_connection_cleanup_is_skipped_only_if_async_job_used_no_sync_thread(
         assert cleanup_threads == job_threads
 
 
-def test_job_moves_to_new_event_loop_if_loop_blocks_during_connection_setup(
+def test_job_that_is_starting_moves_off_a_blocked_event_loop(
     harness: RunnerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     preparing, blocked, finish = threading.Event(), threading.Event(), threading.Event()

@@ -55,7 +55,7 @@ def test_child_process_reports_successful_jobs_through_shared_memory(child: Call
     assert jobs[3].run.started is not None
 
 
-def test_reused_result_buffer_entry_is_not_attributed_to_wrong_job() -> None:
+def test_job_does_not_get_an_earlier_jobs_result_from_shared_memory() -> None:
     """The results are stored in a ring buffer, so an entry may belong to an earlier job."""
     counters = SharedCounters()
     for number in range(1, 2 * RESULT_BUFFER_SIZE):
@@ -98,7 +98,7 @@ def test_jobs_behind_blocked_job_move_promptly_to_idle_child(
     assert [claimed_job for claimed_job, _ in ended] == jobs[:1]
 
 
-def test_job_taken_back_from_child_process_just_as_it_starts_is_not_lost(
+def test_job_reassigned_just_as_it_starts_is_not_lost(
     child: Callable[[], FakeChild],
 ) -> None:
     """The parent sees the job as started, but the child then sees the recall and undoes the start."""

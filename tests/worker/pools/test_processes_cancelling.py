@@ -11,7 +11,7 @@ from tests.worker.pools.test_processes_events import FakeChild, child, make_pool
 __all__ = ["child"]  # the fixture
 
 
-def test_cancellation_kills_child_only_when_it_has_no_other_jobs(child: Any) -> None:
+def test_cancelling_job_does_not_kill_child_process_that_has_other_jobs(child: Any) -> None:
     """Otherwise the kill could interrupt the child's next job, which may start at any moment."""
     pool, fake_child = make_pool(1), child()
     killed: list[FakeChild] = []

@@ -66,7 +66,7 @@ def simulate_killed_child(
     return ended, pool.take_unstarted()
 
 
-def test_killing_child_releases_job_it_may_have_started_and_records_event() -> None:
+def test_job_interrupted_by_killing_another_jobs_process_is_requeued() -> None:
     before, victim = (
         make_claimed_job(make_lease_for_queue("default")),
         make_claimed_job(make_lease_for_queue("default")),

@@ -122,7 +122,7 @@ def test_each_job_runs_once_within_concurrency_limit(make_harness) -> None:
     assert harness.pool.take_duration_stats() == (0, 0.0)
 
 
-def test_short_jobs_share_one_thread_but_do_not_wait_behind_blocking_jobs(make_harness, monkeypatch) -> None:
+def test_pool_uses_additional_threads_only_when_jobs_block(make_harness, monkeypatch) -> None:
     harness = make_harness(4)
     threads: set[int] = set()
     harness.submit(*[lambda: None] * 50)
@@ -146,7 +146,7 @@ def test_short_jobs_share_one_thread_but_do_not_wait_behind_blocking_jobs(make_h
     harness.wait(lambda: len(harness.ended) == 272, "the blocking jobs have finished")
 
 
-def test_no_thread_is_woken_while_async_jobs_use_all_concurrency(make_harness) -> None:
+def test_jobs_wait_while_async_jobs_fill_the_pool(make_harness) -> None:
     harness = make_harness(2)
     harness.submit(*[lambda: None] * 4, task="async")
     harness.wait(lambda: len(harness.coroutines) == 2, "two jobs have started")
@@ -160,7 +160,7 @@ def test_no_thread_is_woken_while_async_jobs_use_all_concurrency(make_harness) -
     harness.wait(lambda: harness.ended == [0, 1, 2, 3], "all jobs have finished in order")
 
 
-def test_async_job_dequeued_while_another_finishes_is_not_lost(make_harness) -> None:
+def test_async_job_that_starts_just_as_another_finishes_is_not_lost(make_harness) -> None:
     """Regression test: neither the thread nor the event loop started the job, so it stayed claimed."""
     harness = make_harness(2)
     gate = threading.Event()
@@ -201,7 +201,7 @@ def test_async_jobs_are_postponed_if_event_loop_cannot_start(make_harness, monke
     harness.wait(lambda: harness.pool.free_slots == 1, "the slot is free")
 
 
-def test_waiting_job_starts_when_capacity_reserved_for_async_job_is_freed(make_harness, monkeypatch) -> None:
+def test_waiting_job_starts_when_async_job_frees_pool_capacity(make_harness, monkeypatch) -> None:
     harness = make_harness(2)
     gate = threading.Event()
     harness.submit(lambda: None, task="async")
@@ -248,7 +248,7 @@ def test_async_job_counts_toward_concurrency_until_it_finishes(make_harness) -> 
     assert not harness.pool.is_busy
 
 
-def test_async_job_frees_pool_capacity_before_its_outcome_is_reported(make_harness) -> None:
+def test_pool_has_room_for_next_job_as_soon_as_async_job_is_reported_finished(make_harness) -> None:
     """The worker loop claims when it receives the outcome, and is not woken a second time."""
     harness = make_harness(1)
     free: queue.SimpleQueue[int] = queue.SimpleQueue()
@@ -271,7 +271,7 @@ def test_coroutine_duration_includes_wait_for_blocked_event_loop(make_harness) -
     )  # The total is three blocking periods with the wait, and two without it.
 
 
-def test_giving_up_on_job_frees_pool_capacity_immediately_and_only_once(make_harness) -> None:
+def test_abandoning_hung_job_makes_room_for_exactly_one_more_job(make_harness) -> None:
     harness = make_harness(1)
     gate, started, stubborn = threading.Event(), threading.Event(), threading.Event()
 
@@ -323,7 +323,7 @@ def test_replacement_thread_that_fails_to_start_is_started_later(make_harness, m
     harness.wait(lambda: harness.pool.free_slots == 1, "the slot is free")
 
 
-def test_a_pool_without_a_thread_can_be_stopped(make_harness, monkeypatch) -> None:
+def test_pool_can_be_stopped_after_failing_to_start_a_thread(make_harness, monkeypatch) -> None:
     harness = make_harness(1)
     gate, started = threading.Event(), threading.Event()
     (claimed_job,) = harness.submit(lambda: (started.set(), gate.wait()))
@@ -339,7 +339,7 @@ def test_a_pool_without_a_thread_can_be_stopped(make_harness, monkeypatch) -> No
     harness.wait(lambda: not harness.pool.is_busy, "the abandoned job has returned")
 
 
-def test_giving_up_on_async_job_frees_capacity_even_if_it_ignores_cancellation(make_harness) -> None:
+def test_abandoning_hung_async_job_makes_room_for_the_next_job(make_harness) -> None:
     harness = make_harness(1)
     (claimed_job,) = harness.submit(lambda: None, task="async")
     harness.wait(lambda: bool(harness.coroutines), "the coroutine has started")
@@ -368,7 +368,7 @@ def test_unstarted_jobs_removed_from_pool_do_not_run(make_harness) -> None:
     harness.wait(lambda: harness.pool.free_slots == 1, "the slot is free")
 
 
-def test_thread_is_reused_if_worker_gives_up_on_job_just_as_it_finishes(make_harness) -> None:
+def test_thread_is_reused_if_its_job_finishes_while_being_abandoned(make_harness) -> None:
     """The job is abandoned after it can no longer be interrupted, but before it is counted as finished."""
     harness = make_harness(1)
     gate, started = threading.Event(), threading.Event()
@@ -401,7 +401,7 @@ class LockWithReleaseHook:
             then()
 
 
-def test_worker_keeps_full_concurrency_and_can_stop_after_twenty_job_timeouts(
+def test_repeated_job_timeouts_do_not_reduce_worker_concurrency(
     harness: ProcessHarness,
 ) -> None:
     """A thread interrupted by JobTimeout must not leave a lock held."""

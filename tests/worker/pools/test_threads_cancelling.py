@@ -160,7 +160,7 @@ def test_cancellation_racing_with_completion_does_not_interrupt_next_job(
     assert (harness.pool.free_slots, finished_normally) == (1, statuses[CancelStatus.DEFERRED])
 
 
-def test_cancelled_async_job_reports_its_own_outcome_unless_cancellation_is_forced(make_harness) -> None:
+def test_cancelling_async_job_cancels_its_coroutine(make_harness) -> None:
     harness = make_harness(2)
     target, other = harness.submit(lambda: None, lambda: None, task="async")
     harness.wait(lambda: len(harness.coroutines) == 2, "both jobs have started")
