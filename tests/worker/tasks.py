@@ -301,6 +301,7 @@ def leak_forked_process(context: JobContext, gate: str, dies: bool) -> None:
             wait_for_gate(gate)
         finally:
             os._exit(0)
+    os.setpgid(left, left)  # Leave the child's process group, which the worker kills.
     record_start(context, left=left)
     if dies:
         os.kill(os.getpid(), signal.SIGKILL)

@@ -353,6 +353,12 @@ def one_argument(only: int) -> int:
     return only
 
 
+@task()
+def always_fail() -> None:
+    """Raise an exception."""
+    raise ValueError("This task always fails.")
+
+
 def no_task() -> None:
     """Do nothing. This function is deliberately not decorated with @task."""
 

@@ -38,7 +38,7 @@ def test_lock_on_another_queue_table_does_not_block_job_processing(
     harness.wait_note("started", running_job)
     with harness.connect() as blocker, blocker.transaction():
         blocker.execute(lock)
-        failing = [harness.enqueue("one_argument", max_attempts=1) for _ in range(3)]
+        failing = [harness.enqueue("always_fail", max_attempts=1) for _ in range(3)]
         snoozing = harness.enqueue("snooze_once")
         harness.sql(  # A job of a dead worker.
             "INSERT INTO django_pgqueue_job (task, state, generation, attempts, lease_until, last_attempted_at,"

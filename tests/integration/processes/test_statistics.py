@@ -17,8 +17,7 @@ def test_statistics_stay_consistent_after_connection_loss_and_worker_kill(
     failing = total // 100
     harness.sql("TRUNCATE django_pgqueue_jobstats, django_pgqueue_statsflush")
     harness.enqueue_many("noop", total - failing)
-    # These fail because the argument is missing.
-    harness.enqueue_many("one_argument", failing, max_attempts=1, priority=1)
+    harness.enqueue_many("always_fail", failing, max_attempts=1, priority=1)
     workers = [harness.worker(faults="quick-flushes") for _ in range(3)]
     killed = workers[0]
 
