@@ -24,7 +24,7 @@ from django.utils.timezone import get_default_timezone
 from ..compat import DEFAULT_TASK_BACKEND_ALIAS, InvalidTask, Task
 from ..conf import iter_schedule_settings
 from ..constants import MAX_RULE, MAX_SCHEDULE_NAME, SCHEDULE_INTERVAL, CatchUp, Overlap
-from ..serialization import sanitize_text
+from ..serialization import sanitize_text, to_tagged_json
 from .arguments import check_task_arguments, normalize_task_arguments
 from .registry import find_task
 
@@ -140,7 +140,7 @@ class ScheduleDeclaration:
         """The values of the `Schedule` model's fields that this declaration specifies, by field name."""
         return {
             "task": self.task,
-            "arguments": {"args": self.args, "kwargs": self.kwargs},
+            "arguments": to_tagged_json({"args": self.args, "kwargs": self.kwargs}),
             "queue": self.queue,
             "rule": self.rule,
             "time_zone": self.time_zone,

@@ -5,13 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from decimal import Decimal
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from django.db import connection, connections
 
 from django_pgqueue import operations, task
 from django_pgqueue.models import Schedule
+from django_pgqueue.operations import run_schedule
 from django_pgqueue.operations.schedules import SyncResult, sync_schedules
 from django_pgqueue.policies.schedules import ScheduleSyncChecker
 from django_pgqueue.tasks import registry
@@ -192,6 +195,14 @@ def test_invalid_schedule_setting_does_not_disable_the_saved_schedule(
     with pytest.raises(ValueError, match="the hour must be"):
         sync_schedules()
     assert get_schedule().enabled
+
+
+def test_schedule_arguments_keep_their_types(declare: Declare) -> None:
+    kwargs = {"what": [uuid4(), Decimal("1.50"), {"__pgqueue_type__": "decimal", "value": "1"}]}
+    declare(nightly(kwargs=kwargs))
+    sync_schedules()
+    assert sync_schedules() == SyncResult()
+    assert run_schedule("nightly").kwargs == kwargs
 
 
 def test_renamed_schedules_keep_their_rows(declare: Declare) -> None:
