@@ -21,6 +21,7 @@ from psycopg.pq import TransactionStatus
 
 from ..conf import Options, backend_aliases, raw_options, read_options
 from ..db.errors import is_outage
+from ..exceptions import JobTimeout
 from ..jobs.claim import claim
 from ..jobs.finish import AcceptedWrites, resolve_write_results, save_outcomes, save_outcomes_individually
 from ..jobs.lease import ClaimedJob, LeaseState, uptime
@@ -129,7 +130,7 @@ def run_claimed_job(executor: JobExecutor, claimed_job: ClaimedJob) -> AttemptOu
         return None
     if outcome.cause is not None and not issubclass(type(outcome.cause), _TASK_EXCEPTIONS):
         raise outcome.cause
-    if claimed_job.has_timed_out and not claimed_job.run.completed:
+    if claimed_job.has_timed_out and not (claimed_job.run.completed or isinstance(outcome.cause, JobTimeout)):
         outcome = executor.build_timeout_outcome(claimed_job)
     return outcome._replace(progress=claimed_job.unsaved_progress)
 

@@ -346,6 +346,15 @@ class JobExecutor:
             kind = FailureKind.CANCELLED
         elif isinstance(error, JobTimeout):
             kind = FailureKind.TIMEOUT
+        elif (
+            isinstance(error, Retry)
+            and job.run.timeout_grace
+            and (job.outcome_flags.timed_out_at or job.has_timed_out)
+        ):
+            # Retry sets the delay, and its cause is recorded as the failure.
+            kind = FailureKind.TIMEOUT
+            if not isinstance(error.__cause__, JobTimeout):
+                error.__cause__ = job.build_timeout_error()
         elif isinstance(error, JobCrashed):
             kind = FailureKind.CRASHED
         return self._build_failure_outcome(error, job, kind)

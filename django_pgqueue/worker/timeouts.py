@@ -23,7 +23,7 @@ from typing import Any
 from django.db import connections
 
 from ..db.driver import discard_running_query
-from ..exceptions import JobTimeout
+from ..exceptions import JobTimeout, Retry
 from ..jobs.lease import ClaimedJob
 
 COMMIT_POLL_SECONDS = 0.02
@@ -53,6 +53,7 @@ class TimeoutScope:
     """A context manager around the code that a job's timeout may interrupt.
 
     After a timeout, the block raises JobTimeout even if the task returned or raised a different exception.
+    Only `Retry` passes through, so that the task can choose when its next attempt starts.
     """
 
     def __init__(self, job: ClaimedJob, asyncio_task: asyncio.Task[Any] | None = None) -> None:
@@ -84,7 +85,7 @@ class TimeoutScope:
         self._job.run.interrupt = self.asyncio_task = None
         if self._uses_signal:
             signal.signal(signal.SIGUSR1, self._previous_handler or signal.SIG_DFL)
-        if exc_type is not JobTimeout and not self._job.run.completed:
+        if exc_type not in (JobTimeout, Retry) and not self._job.run.completed:
             self._job.raise_if_timed_out()
 
     def _interrupt_job(self) -> None:
