@@ -25,6 +25,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from django.utils.dateparse import parse_duration
 from django.utils.duration import duration_iso_string
+from django.utils.functional import Promise
 
 from .exceptions import InvalidPayload, UnsupportedType
 
@@ -408,6 +409,8 @@ def _normalize_value(value: Any, depth: int, extended_types: bool) -> Any:
             return _normalize_list(value, depth, extended_types)
     if extended_types and isinstance(value, EXTENDED_TYPES):
         return value
+    if extended_types and isinstance(value, Promise):  # For example, from gettext_lazy() or reverse_lazy().
+        return _validate_text(str(value))
     raise _NormalizationError(
         f"Unsupported type: {type(value)}: {{}} is a {get_class_path(value)}; {_SUPPORTED_TYPES_HINT}",
         UnsupportedType,

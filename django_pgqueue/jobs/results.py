@@ -91,6 +91,11 @@ class JobResult(TaskResult, Generic[R_co]):
         return getattr(self.worker_ids, "claims", len(self.worker_ids))
 
     @property
+    def cancelled(self) -> bool:
+        """Whether the job had been cancelled as of the last refresh. The `status` of such a job is `FAILED`."""
+        return getattr(self.worker_ids, "cancelled", False)
+
+    @property
     def existing(self) -> bool:
         """Whether `enqueue()` returned an existing job with the same unique key instead of creating one."""
         return getattr(self, "_existing", False)
@@ -191,16 +196,22 @@ class JobResult(TaskResult, Generic[R_co]):
 class RecentWorkerIds(list[str]):
     """The IDs of the workers that most recently claimed a job.
 
-    The list also carries the total number of `claims` and the job's `progress`, because
+    The list also carries the total number of `claims`, the job's `progress` and its `cancelled` flag, because
     `TaskResult.refresh()` copies only a fixed set of fields, which includes `worker_ids`.
     """
 
     def __init__(
-        self, workers: Iterable[str] = (), *, claims: int = 0, progress: Progress | None = None
+        self,
+        workers: Iterable[str] = (),
+        *,
+        claims: int = 0,
+        progress: Progress | None = None,
+        cancelled: bool = False,
     ) -> None:
         super().__init__(workers)
         self.claims = claims
         self.progress = progress
+        self.cancelled = cancelled
 
 
 def get_job_database(job: TaskResult | Job | ScheduleDeclaration) -> str:
@@ -281,7 +292,12 @@ def result_from_job(
             )
             for failure in failures
         ],
-        worker_ids=RecentWorkerIds(job.worker_ids, claims=job.generation, progress=get_job_progress(job)),
+        worker_ids=RecentWorkerIds(
+            job.worker_ids,
+            claims=job.generation,
+            progress=get_job_progress(job),
+            cancelled=job.state == State.CANCELLED,
+        ),
         value=from_tagged_json(job.result),
         result_class=result_class,
     )
