@@ -69,7 +69,7 @@ def autoretry(index):
 
 @shared_task(bind=True, name="read-request")
 def read_request(self, attribute):
-    self.update_state(state="READING", meta={"step": 1})
+    self.update_state(self.request.id, "READING", {"current": 1, "total": 4, "token": "secret"})
     return getattr(self.request, attribute)
 
 
@@ -110,6 +110,22 @@ def run_forever():
 def retry_timeout():
     while True:
         time.sleep(0.01)
+
+
+@shared_task(bind=True, soft_time_limit=0.5, time_limit=60, max_retries=1)
+def catch_timeout_and_retry(self, is_interrupted=True):
+    with suppress(SoftTimeLimitExceeded):
+        while is_interrupted or self.request.context.remaining:
+            time.sleep(0.01)
+    raise self.retry(countdown=0.25)
+
+
+@shared_task(bind=True)
+def replace_retry_exception(self):
+    try:
+        return self.request.retries or self.retry()
+    except Exception as error:
+        raise KeyError from error
 
 
 @task(takes_context=True)

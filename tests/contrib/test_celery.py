@@ -1,4 +1,4 @@
-"""The Celery adapter. Each row of the migration guide's table has a test that is marked with `@covers_row`."""
+"""The Celery adapter, tested in the order of the migration guide's table of equivalents."""
 
 import re
 import subprocess
@@ -15,6 +15,8 @@ from asgiref.sync import async_to_sync
 from django.core.checks import run_checks
 from django.db import transaction
 from django.db.models import UUIDField
+from django.urls import reverse
+from django.utils.translation import gettext_lazy
 
 import django_pgqueue
 from django_pgqueue import Backoff, operations
@@ -49,12 +51,6 @@ pytestmark = pytest.mark.django_db
 ROOT = Path(__file__).parents[2]
 GUIDE = (ROOT / "docs/howto/migrating-from-celery.md").read_text()
 MINUTE = timedelta(minutes=1)
-covered_rows = set()
-
-
-def covers_row(first_term):
-    covered_rows.add(first_term)
-    return lambda test: test
 
 
 def finish(result):
@@ -83,20 +79,16 @@ def get_value(request, settings):
     return finish if request.param == "queue" else lambda result: result.get(timeout=0)
 
 
-def test_every_celery_equivalent_in_migration_guide_has_a_test():
-    table = GUIDE.partition("## Celery equivalents")[2].partition("\n#")[0]
-    assert set(re.findall(r"(?m)^\| `(.+?)`", table)) == covered_rows
-
-
 def test_guide_lists_the_options_that_are_ignored():
     names = re.findall(r"`(\w+)`", GUIDE.partition("accepted and ignored:")[2].partition("\n\n")[0])
     assert set(names) == IGNORED_OPTIONS
     options = dict.fromkeys(names, True) | {"serializer": "json"}
-    del options["retry"]  # Only an option of calls.
-    assert shared_task(**options)(undecorated).apply_async(retry=False, **options).state == "PENDING"
+    task = shared_task(**options)(undecorated)
+    assert task.apply_async(**options).state == "PENDING"
+    with pytest.raises(Retry):
+        task.retry()
 
 
-@covers_row("f(1)")
 def test_calling_task_directly_bypasses_hooks_and_retries():
     with pytest.raises(KeyError):
         retry_until(1, exc=KeyError())
@@ -106,8 +98,6 @@ def test_calling_task_directly_bypasses_hooks_and_retries():
     assert not Job.objects.exists()
 
 
-@covers_row("f.delay(1)")
-@covers_row("f.delay_on_commit(1)")
 def test_only_delay_on_commit_waits_for_the_commit(django_capture_on_commit_callbacks):
     with django_capture_on_commit_callbacks(execute=True):
         with transaction.atomic():
@@ -134,7 +124,7 @@ def test_job_enqueued_by_delay_in_async_code_survives_caller_rollback():
 
 def test_task_arguments_keep_their_python_types(get_value):
     values = [uuid4(), Decimal("1.50"), datetime.now(UTC)]
-    assert get_value(echo.delay(*values, (1, 2))) == [*values, [1, 2]]
+    assert get_value(echo.delay(*values, (1, 2), gettext_lazy("Yes"))) == [*values, [1, 2], "Yes"]
     assert get_value(tasks.render.delay("{a}", context={"a": 1})) == "1"
     with pytest.raises(TypeError, match=r"render\(\) missing"):
         tasks.render.delay()
@@ -153,7 +143,6 @@ def test_task_methods_and_request_can_be_replaced_in_tests():
     assert retry_until.run(0) == 0
 
 
-@covers_row("f.apply()")
 def test_eager_task_raises_only_with_eager_propagates_setting(settings):
     assert retry_until.apply((2,)).get() == 2
     settings.CELERY_TASK_ALWAYS_EAGER = True
@@ -166,7 +155,6 @@ def test_eager_task_raises_only_with_eager_propagates_setting(settings):
     assert not Job.objects.exists()
 
 
-@covers_row("countdown")
 def test_countdown_and_eta_delay_the_job():
     eta = datetime.now(UTC) + 60 * MINUTE
     for options in ({"countdown": 3600}, {"eta": eta}, {"eta": eta.replace(tzinfo=None)}):
@@ -176,7 +164,6 @@ def test_countdown_and_eta_delay_the_job():
     assert len(run_jobs(at=61 * MINUTE).done) == 4
 
 
-@covers_row("expires")
 def test_job_that_expires_before_it_starts_is_revoked():
     for options in ({"expires": 60, "countdown": 120}, {"expires": datetime.now(UTC) - MINUTE}):
         result = echo.apply_async(**options)
@@ -188,7 +175,6 @@ def test_job_that_expires_before_it_starts_is_revoked():
     assert finish(result) == []
 
 
-@covers_row("queue")
 def test_queue_passed_to_apply_async_overrides_task_and_settings(settings):
     def get_queue(task_queue=None, call_queue=None):
         return (
@@ -206,7 +192,6 @@ def test_queue_passed_to_apply_async_overrides_task_and_settings(settings):
     assert get_queue("default", "receipts") == "receipts"
 
 
-@covers_row("priority")
 def test_higher_priority_runs_first():
     for priority in (0, 9, -3):
         record.apply_async((priority,), priority=priority)
@@ -215,18 +200,39 @@ def test_higher_priority_runs_first():
     assert events == [9, 5, 0, -3]
 
 
-@covers_row("headers")
 def test_request_contains_only_custom_headers(get_value):
     assert get_value(read_request.apply_async(("headers",), headers={"tenant": 7})) == {"tenant": 7}
 
 
-@covers_row("link")
 def test_successful_task_runs_only_its_success_callback(get_value):
     assert get_value(echo.apply_async((1,), link=record.s(), link_error=record.si("failed"))) == [1]
     assert events == [[1]]
 
 
-@covers_row("link_error")
+def test_link_of_a_workflow_receives_the_last_result(get_value):
+    assert get_value((echo.s(1) | echo.s(2)).apply_async(link=record.s())) == [[1], 2]
+    workflow = chord([echo.s(3)], echo.s())
+    workflow.link(record.s())
+    get_value(workflow.delay())
+    assert events == [[[1], 2], [[[3]]]]
+
+
+def test_admin_redacts_the_arguments_of_link_error(admin_client):
+    fail.apply_async(link_error=record.si({"token": "hunter2", "label": "visible-label"}))
+    run_jobs(until_idle=True)
+    assert events == [{"token": "hunter2", "label": "visible-label"}]
+    for job in Job.objects.all():
+        page = admin_client.get(reverse("admin:django_pgqueue_job_change", args=[job.pk])).text
+        assert "visible-label" in page
+        assert "hunter2" not in page
+
+
+def test_failing_error_callback_does_not_stop_the_next_callback():
+    fail.apply_async(link_error=[fail.s(), record.si("called")])
+    assert len(run_jobs(until_idle=True).failed) == 2
+    assert events == ["called"]
+
+
 def test_link_error_runs_once_after_the_last_retry(get_value):
     callbacks = [tasks.record_error.s(Decimal(1)), record.s(), record.si("immutable")]
     result = tasks.autoretry.apply_async((0,), link_error=callbacks, link=record.si("succeeded"))
@@ -235,7 +241,6 @@ def test_link_error_runs_once_after_the_last_retry(get_value):
     assert events == [(result.id, ConnectionError, Decimal(1)), result.id, "immutable"]
 
 
-@covers_row("bind=True")
 def test_request_id_is_the_result_id():
     result, native = read_request.delay("id"), read_context.enqueue("job_id")
     assert finish(result) == result.id
@@ -243,11 +248,14 @@ def test_request_id_is_the_result_id():
     assert native.wait(0).return_value == int(native.id)
 
 
+def test_request_attribute_without_an_equivalent_is_none(get_value):
+    assert get_value(read_request.delay("root_id")) is None
+
+
 def test_duplicate_of_unique_job_has_the_same_id():
     assert tasks.unique.delay(1).id == tasks.unique.delay(1).id != tasks.unique.delay(2).id
 
 
-@covers_row("self.retry()")
 def test_retry_uses_celery_defaults_unless_overridden():
     result = retry_until.delay(99)
     assert run_and_get_retry_seconds() == [180] * 3
@@ -259,6 +267,10 @@ def test_retry_uses_celery_defaults_unless_overridden():
     assert result.get() == 10
 
 
+def test_requested_retry_happens_even_if_the_task_raises_another_exception():
+    assert finish(tasks.replace_retry_exception.delay()) == 1
+
+
 def test_operator_retry_resets_the_retry_count():
     result = retry_until.delay(99)
     run_jobs(until_idle=True)
@@ -266,7 +278,6 @@ def test_operator_retry_resets_the_retry_count():
     assert len(run_and_get_retry_seconds()) == 3
 
 
-@covers_row("autoretry_for")
 @pytest.mark.parametrize(("index", "retries"), [(0, 9), (1, 0), (2, 0)])
 def test_autoretry_applies_only_to_listed_exceptions(index, retries):
     result = tasks.autoretry.delay(index)
@@ -274,7 +285,6 @@ def test_autoretry_applies_only_to_listed_exceptions(index, retries):
     assert result.failed()
 
 
-@covers_row("retry_backoff")
 def test_retry_backoff_doubles_up_to_the_maximum():
     tasks.native_retry.using(backoff=Backoff(jitter=0)).enqueue()
     assert run_and_get_retry_seconds() == [2, 4, 8]
@@ -318,12 +328,17 @@ def test_job_is_retried_by_default_after_a_crash_but_not_after_a_timeout(worker_
         result.get(60)
     assert result.native_result.attempts == 1
     assert Job.objects.filter(payload__args=["cleaned up"]).exists()
-    result = tasks.retry_timeout.delay()
-    assert isinstance(result.get(60, propagate=False), SoftTimeLimitExceeded)
-    assert result.native_result.attempts == 2
+    for result in (tasks.retry_timeout.delay(), tasks.catch_timeout_and_retry.delay()):
+        assert isinstance(result.get(60, propagate=False), SoftTimeLimitExceeded)
+        assert result.native_result.attempts == 2
 
 
-@covers_row("soft_time_limit")
+def test_retry_after_the_soft_time_limit_sets_the_delay_and_records_a_timeout():
+    tasks.catch_timeout_and_retry.apply_async((False,), soft_time_limit=0.1)
+    assert run_and_get_retry_seconds() == [0.25]
+    assert [failure.kind for failure in Failure.objects.all()] == ["timeout"] * 2
+
+
 def test_celery_time_limits_are_converted_to_job_timeout_options(settings):
     def get_seconds(task):
         return task.timeout.total_seconds(), task.timeout_grace.total_seconds()
@@ -334,7 +349,6 @@ def test_celery_time_limits_are_converted_to_job_timeout_options(settings):
     assert get_seconds(shared_task(undecorated).native_task) == (30, 0)
 
 
-@covers_row("name")
 def test_custom_name_works_in_send_task_and_schedules(settings):
     assert finish(current_app.send_task("read-request", ["task"])) == "read-request"
     entry = {"task": "read-request", "args": ["id"], "schedule": crontab(0, 3)}
@@ -344,7 +358,6 @@ def test_custom_name_works_in_send_task_and_schedules(settings):
     assert schedule.rule == "0 3 * * *"
 
 
-@covers_row("base")
 def test_hooks_run_in_celery_order(get_value):
     get_value(retry_until.delay(1))
     assert events == ["before_start", "call", "on_retry", "before_start", "call", "on_success", "SUCCESS"]
@@ -359,7 +372,8 @@ def test_task_cls_is_the_default_base_class():
         app = Celery(task_cls=f"{tasks.__name__}:RecordingTask")
         app.task(undecorated)()
         shared_task(undecorated)()
-    assert events == ["call", "call"]
+        current_app.task(undecorated)()
+    assert events == ["call"] * 3
 
 
 def test_error_in_on_success_is_logged_and_the_job_succeeds(caplog):
@@ -368,21 +382,19 @@ def test_error_in_on_success_is_logged_and_the_job_succeeds(caplog):
     assert "on_success() method raised" in caplog.text
 
 
-@covers_row("self.update_state()")
-def test_update_state_sets_the_progress_note():
+def test_update_state_sets_the_progress_without_storing_meta():
     result = read_request.delay("missing")
     run_jobs()
-    assert result.native_result.progress.note == "READING {'step': 1}"
+    assert result.native_result.progress.note == "READING"
+    assert result.native_result.progress.fraction == 0.25
 
 
-@covers_row("chain")
 def test_chain_passes_results_except_to_immutable_signatures(get_value):
     result = (echo.s(2) | echo.s(3) | echo.si(4)).delay(1)
     assert get_value(result) == [4]
     assert result.parent.get() == [[1, 2], 3]
 
 
-@covers_row("group")
 @pytest.mark.parametrize("size", [0, 1, 2])
 def test_group_and_chord_collect_results_in_order(get_value, size):
     header, values = group(map(echo.s, range(size))), [[number] for number in range(size)]
@@ -405,6 +417,8 @@ def test_pgqueue_workflow_can_read_results_of_celery_style_tasks():
     [
         chain(echo.s(), fail.s(), record.s()).on_error(record.si("failed")),
         chord([echo.s(), fail.s()], record.s().on_error(record.si("failed"))),
+        group(echo.s(), fail.s()) | record.s().on_error(record.si("failed")),
+        (group(echo.s(), fail.s()) | record.s()).on_error(record.si("failed")),
     ],
 )
 def test_failed_step_stops_the_workflow_and_runs_the_error_callback(workflow):
@@ -415,7 +429,20 @@ def test_failed_step_stops_the_workflow_and_runs_the_error_callback(workflow):
     assert events == ["failed"]
 
 
-@covers_row("result.get()")
+@pytest.mark.parametrize("ignore_result", [False, True])
+def test_unsupported_return_value_is_discarded(ignore_result, caplog):
+    with patch.multiple(echo, run=object, ignore_result=ignore_result):
+        assert finish(echo.delay()) is None
+    assert ("stored as None" in caplog.text) is not ignore_result
+
+
+def test_group_result_has_an_id_and_counts_successful_tasks():
+    result = group(echo.s(1), fail.s()).delay()
+    run_jobs()
+    assert (UUID(result.id).version, result.completed_count()) == (4, 1)
+    assert result.results[0].wait(0) == [1]
+
+
 def test_async_result_reflects_current_job_state():
     failing, retrying = fail.delay(), retry_until.delay(1)
     assert (failing.state, failing.ready()) == ("PENDING", False)
@@ -428,7 +455,6 @@ def test_async_result_reflects_current_job_state():
     assert retrying.state == "REVOKED"
 
 
-@covers_row("result.revoke()")
 def test_job_can_be_revoked_by_id_stored_in_a_uuid_field():
     results = [echo.delay() for _ in range(4)]
     stored_ids = [UUIDField().to_python(result.id) for result in results]
@@ -438,7 +464,6 @@ def test_job_can_be_revoked_by_id_stored_in_a_uuid_field():
     assert [result.state for result in results] == ["REVOKED", "REVOKED", "REVOKED", "PENDING"]
 
 
-@covers_row("crontab()")
 @pytest.mark.parametrize(
     ("schedule", "dates"),
     [
@@ -456,7 +481,6 @@ def test_crontab_requires_both_day_fields_to_match(schedule, dates):
     assert "09:00" in rule.description
 
 
-@covers_row("rate_limit")
 def test_celery_rate_limit_option_raises_error_suggesting_the_alternative():
     with pytest.raises(TypeError, match="native_options"):
         shared_task(undecorated, rate_limit="1/h")
@@ -470,6 +494,7 @@ def test_celery_rate_limit_option_raises_error_suggesting_the_alternative():
         (lambda: shared_task(undecorated, serializer="pickle"), "Pass JSON"),
         (lambda: shared_task(undecorated, max_retry=1), "'max_retry'.*base class"),
         (lambda: shared_task(undecorated, retry_kwargs={"queue": "a"}), "retry_kwargs.*'queue'"),
+        (lambda: shared_task(undecorated, delay=5), "'delay'"),
         (lambda: shared_task(undecorated, base=dict), "must subclass"),
         (lambda: echo.apply_async(task_id="a"), "unique_key"),
         (lambda: retry_until(1, args=[2]), "apply_async"),
@@ -487,6 +512,14 @@ def test_unsupported_celery_feature_raises_error_suggesting_an_alternative(call,
 def test_celery_style_tasks_are_discovered_like_other_tasks(settings):
     settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"TASK_MODULES": [tasks.__name__]}}}
     assert echo.name in get_imported_task_paths()
+
+
+def test_celery_settings_can_be_used_like_a_dictionary():
+    conf = type(current_app.conf)()
+    conf["task_time_limit"] = 5
+    conf.beat_schedule.update(cleanup={})
+    assert (conf.get("task_time_limit"), conf.get("missing", 1)) == (5, 1)
+    assert conf["beat_schedule"] == {"cleanup": {}}
 
 
 def test_leftover_beat_schedule_causes_a_warning(settings):

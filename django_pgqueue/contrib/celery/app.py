@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable
 from functools import cached_property, partial, wraps
-from inspect import iscoroutinefunction
+from inspect import iscoroutinefunction, isfunction
 from pkgutil import resolve_name
 from types import SimpleNamespace
 from typing import Any, ClassVar, NoReturn, overload
@@ -102,6 +102,7 @@ class Celery:
         path = f"{function.__module__}.{function.__name__}"
         base, name = options.pop("base", None) or self.Task, options.pop("name", None) or path
         _validate_declaration(path, function, base, options)
+        options.pop("retry", None)  # This broker option must not replace the retry() method.
         # Options are class attributes, so that a base class's __init__() can read them.
         attributes = {
             **options,
@@ -138,7 +139,15 @@ class Celery:
     AsyncResult = AsyncResult
 
 
-current_app = Celery()
+class CurrentApp:
+    """A proxy for the most recently created `Celery` object."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(Celery.latest_instance, name)
+
+
+Celery.latest_instance = Celery()  # Used until the project creates its own application.
+current_app = CurrentApp()
 
 
 def _validate_declaration(
@@ -156,7 +165,11 @@ def _validate_declaration(
     reject_unsupported_options(
         path,
         inherited | options,
-        dir(base),
+        [
+            name
+            for name in dir(base)
+            if callable(options.get(name)) or not isfunction(getattr(base, name, None))
+        ],
         "Pass options of @django_pgqueue.task in native_options, and declare custom attributes on the base class.",
     )
     reject_unsupported_options(
@@ -186,7 +199,7 @@ def shared_task(function: Callable[..., Any] | None = None, /, **options: Any) -
         A `Task`, or a decorator that creates one if `function` is omitted.
 
     Raises:
-        TypeError: If an option is unsupported. The message names the alternative.
+        TypeError: If an option is unsupported.
         InvalidTask: If the value of an option is invalid.
 
     Example::

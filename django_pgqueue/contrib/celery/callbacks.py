@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
 from typing import Any
 
 from ... import JobContext, task
 from ...compat import DEFAULT_TASK_BACKEND_ALIAS, task_backends
-from ...serialization import decode_payload
+from ...exceptions import INTERRUPTIONS
+from ...serialization import from_tagged_json
 from ...tasks.registry import find_task
 from .options import RETRY_ONLY_CRASHES
 from .request import Request
@@ -27,12 +27,20 @@ def run_error_callbacks(context: JobContext, failed_job_id: int | str) -> None:
         id=format_task_id(job.id, job.headers), task=job.task.module_path, args=job.args, kwargs=job.kwargs
     )
     error = job.errors[-1]
-    calls, _kwargs = decode_payload(context.headers[ERROR_CALLBACKS_HEADER])
-    with ExitStack() as stack:
-        for path, args, kwargs, options, immutable in reversed(calls):
-            celery_task = vars(find_task(path).func)["celery_task"]
-            callback = celery_task.signature(args, kwargs, options, immutable=immutable)
+    callback_errors = []
+    for call in from_tagged_json(context.headers[ERROR_CALLBACKS_HEADER]):
+        try:
+            celery_task = vars(find_task(call.pop("task")).func)["celery_task"]
+            callback = celery_task.signature(**call)
             if celery_task.takes_error_details:
-                stack.callback(callback, request, rebuild_exception(error), error.traceback)
+                callback(request, rebuild_exception(error), error.traceback)
             else:
-                stack.callback(callback.delay, request.id)
+                callback.delay(request.id)
+        except INTERRUPTIONS:
+            raise
+        except Exception as callback_error:
+            callback_errors.append(callback_error)
+    if callback_errors:
+        raise ExceptionGroup(
+            f"The link_error callbacks of job {failed_job_id} raised exceptions", callback_errors
+        )

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 import django_pgqueue
 
-from ...serialization import encode_payload
+from ...serialization import normalize_json, to_tagged_json
 from .blocking import allow_in_coroutine
 from .config import celery_settings
 from .options import (
@@ -51,6 +51,11 @@ class Canvas:
         """Add a signature to call if a task fails permanently, and return this object."""
         self.options = _merge_options(self.options, {"link_error": callback})
         return self
+
+    def link(self, callback: Signature) -> Signature:
+        """Add a signature to call with the result of the last task, and return that signature."""
+        self.options = _merge_options(self.options, {"link": callback})
+        return callback
 
     def link_error(self, callback: Signature) -> Signature:
         """Add a signature to call if a task fails permanently, and return that signature."""
@@ -200,8 +205,8 @@ class chain(Canvas):
 
     Args:
         *tasks: The signatures, groups or chains, as separate arguments or as one iterable.
-        **options: The options of `Task.apply_async()`. `link_error` applies to every step, and the others to
-            the first step.
+        **options: The options of `Task.apply_async()`. `link_error` applies to every step, `link` to the last
+            step, and the others to the first step.
     """
 
     def __init__(self, *tasks: Canvas | Iterable[Canvas], **options: Any) -> None:
@@ -212,13 +217,27 @@ class chain(Canvas):
         self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> chain:
         options = _merge_options(self.options, options)
-        return chain(
+        link = options.pop("link", None)
+        steps = [
             task.clone(link_error=options.get("link_error")) if index else task.clone(args, kwargs, **options)
             for index, task in enumerate(self.tasks)
-        )
+        ]
+        if link and steps:
+            steps[-1] = steps[-1].clone(link=link)
+        return chain(steps)
 
     def get_stages(self) -> list[Signature | group]:
-        return [stage for task in self.clone().tasks for stage in task.get_stages()]
+        stages = [stage for task in self.clone().tasks for stage in task.get_stages()]
+        for index, next_stage in enumerate(stages[1:]):
+            if isinstance(stages[index], group):
+                # A failed member cancels the chord's body, so the member must run the body's error callbacks.
+                callbacks = [
+                    callback
+                    for body in next_stage.tasks
+                    for callback in to_list(body.options.get("link_error"))
+                ]
+                stages[index] = stages[index].clone(link_error=callbacks)
+        return stages
 
 
 class chord(Canvas):
@@ -244,19 +263,23 @@ class chord(Canvas):
     ) -> chain:
         if self.body is None:
             raise TypeError("The chord has no body. Use chord(header, body) or chord(header)(body).")
-        header = self.header.clone(link_error=self.body.options.get("link_error"))
         options = _merge_options(self.options, options)
-        return chain(header.clone(args, kwargs, **options), self.body.clone(**options))
+        body = self.body.clone(**options)
+        options.pop("link", None)
+        return chain(self.header.clone(args, kwargs, **options), body)
 
     def get_stages(self) -> list[Signature | group]:
         return self.clone().get_stages()
 
 
 def _merge_options(options: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
-    """Combine two sets of call options, keeping the `link_error` callbacks of both."""
+    """Combine two sets of call options, keeping each distinct `link` and `link_error` callback of both."""
     merged = {**options, **overrides}
-    if "link_error" in merged:
-        merged["link_error"] = to_list(options.get("link_error")) + to_list(overrides.get("link_error"))
+    for name in merged.keys() & {"link", "link_error"}:
+        merged[name] = []
+        for callback in to_list(options.get(name)) + to_list(overrides.get(name)):
+            if callback not in merged[name]:
+                merged[name].append(callback)
     return merged
 
 
@@ -264,9 +287,12 @@ def _merge_options(options: Mapping[str, Any], overrides: Mapping[str, Any]) -> 
 def enqueue_stages(stages: Sequence[Signature | group]) -> Any:
     """Create the jobs of signatures and groups that run one after another. Return the last stage's result."""
     headers = {ID_PREFIX_HEADER: secrets.token_hex(8)}
+    all_stages = list(stages)
+    if stages and isinstance(last := stages[-1], Signature) and last.options.get("link"):
+        all_stages[-1:] = [last.clone().set(link=None), group(to_list(last.options["link"]))]
     steps_by_stage = [
         [_build_native_step(signature, previous, headers) for signature in stage.tasks]
-        for previous, stage in zip([None, *stages], stages, strict=False)
+        for previous, stage in zip([None, *all_stages], all_stages, strict=False)
     ]
     steps = [step for stage_steps in steps_by_stage for step in stage_steps]
     if len(steps) == 1:  # With a unique key, this can return an existing job that has another ID prefix.
@@ -297,7 +323,7 @@ def _build_native_step(
 ) -> Step:
     """Translate a signature to a native task and arguments. `previous` is the stage that it waits for."""
     task, args = signature.type, signature.args
-    options = {name: value for name, value in signature.options.items() if value is not None}
+    options = {name: value for name, value in signature.options.items() if value not in (None, [])}
     reject_unsupported_options(f"A workflow step of {task.name}", options, CALL_OPTIONS - {"link"})
     headers = {**options.get("headers", {}), **headers}
     if previous is not None and not signature.immutable:
@@ -319,15 +345,15 @@ def _build_error_callback_task(callbacks: list[Signature], queue: str) -> PgTask
     from .callbacks import ERROR_CALLBACKS_HEADER, run_error_callbacks  # Declaring a task needs the settings.
 
     calls = [
-        [
-            callback.type.native_task.module_path,
-            callback.args,
-            callback.kwargs,
-            callback.options,
-            callback.immutable,
-        ]
+        {
+            "task": callback.type.native_task.module_path,
+            "args": callback.args,
+            "kwargs": callback.kwargs,
+            "options": callback.options,
+            "immutable": callback.immutable,
+        }
         for callback in callbacks
     ]
-    return run_error_callbacks.using(
-        queue_name=queue, headers={ERROR_CALLBACKS_HEADER: encode_payload(calls, {}, extended_types=True)}
-    )
+    # The calls are stored as objects rather than text, so that the admin can redact secrets in them.
+    header = to_tagged_json(normalize_json(calls, "link_error", extended_types=True))
+    return run_error_callbacks.using(queue_name=queue, headers={ERROR_CALLBACKS_HEADER: header})

@@ -30,6 +30,7 @@ class CelerySettings:
 
     def __init__(self) -> None:
         self.set_source("django.conf:settings", "CELERY")
+        self._defaults: dict[str, Any] = {"beat_schedule": {}}  # Projects add entries to it in place.
 
     def set_source(self, source: object, namespace: str | None) -> None:
         """Read settings from an object, a mapping or an import path, with `namespace` as the names' prefix."""
@@ -38,6 +39,16 @@ class CelerySettings:
     def update(self, *args: Any, **values: Any) -> None:
         """Assign settings, with the same arguments as `dict.update()`."""
         vars(self).update(*args, **values)
+
+    def get(self, name: str, default: Any = None) -> Any:
+        """Return a setting, or `default` if the setting is not set."""
+        return default if self[name] is None else self[name]
+
+    def __getitem__(self, name: str) -> Any:
+        return getattr(self, name)
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        setattr(self, name, value)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -50,7 +61,7 @@ class CelerySettings:
             value = source.get(key) if isinstance(source, Mapping) else getattr(source, key, None)
             if (value := vars(self).get(key, value)) is not None:
                 return value
-        return None
+        return self._defaults.get(name)
 
 
 celery_settings = CelerySettings()

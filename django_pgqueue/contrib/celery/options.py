@@ -106,7 +106,8 @@ def translate_start_and_expiry(options: Mapping[str, Any]) -> dict[str, Any]:
     expires = to_timedelta(options["expires"])
     if expires <= delay:
         # Celery accepts a task that expires before it is due, and revokes it. `using()` rejects that
-        # combination unless the start is a datetime.
+        # combination unless the start is a datetime. The extra minute keeps the start after the deadline,
+        # which is always at least EXPIRES.minimum from now by the database's clock.
         run_after = datetime.now(UTC) + delay + timedelta(minutes=1)
     return {"run_after": run_after, "expires": max(expires, EXPIRES.minimum)}
 

@@ -17,6 +17,24 @@ if TYPE_CHECKING:
 # Marks a job whose first argument is a placeholder for the previous step's "result", or a group's "results".
 INPUT_HEADER = "celery_input"
 
+# Attributes of Celery's request that are None here, unless a header has the same name.
+_UNSET_ATTRIBUTES = frozenset(
+    {
+        "callbacks",
+        "chain",
+        "chord",
+        "correlation_id",
+        "errbacks",
+        "eta",
+        "expires",
+        "group",
+        "origin",
+        "parent_id",
+        "reply_to",
+        "root_id",
+        "timelimit",
+    }
+)
 _CRASH_EXCEPTIONS = ("django_pgqueue.exceptions.JobCrashed", "django_pgqueue.exceptions.LeaseLost")
 
 
@@ -50,6 +68,8 @@ class Request(SimpleNamespace):
     def __getattr__(self, name: str) -> Any:
         if self.headers and name in self.headers:
             return self.headers[name]
+        if name in _UNSET_ATTRIBUTES:
+            return None
         raise AttributeError(f"The request has no attribute or header {name!r}.")
 
     def __repr__(self) -> str:
@@ -68,11 +88,12 @@ class Request(SimpleNamespace):
 
 def count_crashes(context: JobContext) -> int:
     """Return how many of a job's earlier attempts ended because their process died or lost its lease."""
-    if context.attempt == 1:
+    earlier_attempts = context.attempt - 1
+    if not earlier_attempts:
         return 0
     errors = context.task_result.task.get_backend().get_result(str(context.job_id)).errors
     # An operator's retry resets the attempt number but keeps the older errors.
-    return sum(error.exception_class_path in _CRASH_EXCEPTIONS for error in errors[1 - context.attempt :])
+    return sum(error.exception_class_path in _CRASH_EXCEPTIONS for error in errors[-earlier_attempts:])
 
 
 def build_job_request(context: JobContext, args: Sequence[Any], **attributes: Any) -> Request:

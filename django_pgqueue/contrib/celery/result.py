@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from ...compat import (
     DEFAULT_TASK_BACKEND_ALIAS,
@@ -19,7 +19,6 @@ from ...compat import (
     TaskResultStatus,
     task_backends,
 )
-from ...constants import State
 from .blocking import allow_in_coroutine
 from .exceptions import ChordError, TaskRevokedError
 from .options import to_list
@@ -151,6 +150,11 @@ class AsyncResult:
             raise outcome.value
         return outcome.value
 
+    wait = get
+
+    def forget(self) -> None:
+        """Do nothing. The result is deleted when its job is pruned."""
+
     @allow_in_coroutine
     def revoke(self, *, terminate: bool = False, **options: Any) -> None:
         """Cancel the job. Do nothing if the job has finished or does not exist.
@@ -182,20 +186,9 @@ class AsyncResult:
                 outcome: TaskOutcome = previous._load_outcome()
                 if outcome.state in ("FAILURE", "REVOKED"):
                     return outcome
-        elif error is None or _is_cancelled(job):
+        elif error is None or job.cancelled:
             return TaskOutcome("REVOKED", TaskRevokedError(int(job.id)))
         return TaskOutcome("FAILURE" if job.is_finished else "RETRY", error, job.errors[-1].traceback)
-
-
-def _is_cancelled(job: JobResult[Any]) -> bool:
-    """Query whether a job was cancelled. A `JobResult` reports both cancelled and failed jobs as FAILED."""
-    from ...models import Job  # Settings files import this module, before models can be loaded.
-
-    backend: Any = job.task.get_backend()
-    return bool(
-        backend.has_workers
-        and Job.objects.using(backend.database).filter(pk=job.id, state=State.CANCELLED).exists()
-    )
 
 
 class EagerResult(AsyncResult):
@@ -218,10 +211,11 @@ class EagerResult(AsyncResult):
 
 @dataclass
 class GroupResult:
-    """The results of a group's tasks, in order. A group has no ID of its own."""
+    """The results of a group's tasks, in order. The group's `id` is not stored and cannot be looked up."""
 
     results: list[AsyncResult]
     parent: AsyncResult | GroupResult | None = None
+    id: str = field(default_factory=lambda: str(uuid4()))
 
     def __iter__(self) -> Iterator[AsyncResult]:
         return iter(self.results)
@@ -240,6 +234,10 @@ class GroupResult:
     def failed(self) -> bool:
         """Return whether any task failed permanently."""
         return any(result.failed() for result in self)
+
+    def completed_count(self) -> int:
+        """Return the number of tasks that have succeeded."""
+        return sum(result.successful() for result in self)
 
     def get(self, timeout: float | None = None, propagate: bool = True, **options: Any) -> list[Any]:
         """Wait up to `timeout` seconds in total, and return each task's value. See `AsyncResult.get()`."""

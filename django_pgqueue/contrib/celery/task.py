@@ -24,9 +24,18 @@ import django_pgqueue
 
 from ...compat import DEFAULT_TASK_BACKEND_ALIAS, DEFAULT_TASK_QUEUE_NAME, get_signature, task_backends
 from ...constants import MAX_ATTEMPTS
-from ...exceptions import INTERRUPTIONS, DoNotRetry, JobCancelled, JobTimeout, LeaseLost, Snooze
+from ...exceptions import (
+    INTERRUPTIONS,
+    DoNotRetry,
+    InvalidPayload,
+    JobCancelled,
+    JobTimeout,
+    LeaseLost,
+    Snooze,
+    UnsupportedType,
+)
 from ...log import log_extra, logger
-from ...serialization import decode_payload, encode_payload
+from ...serialization import decode_payload, encode_payload, encode_result
 from .blocking import allow_in_coroutine
 from .canvas import Signature, enqueue_stages, group
 from .config import celery_settings, get_routed_queue
@@ -77,6 +86,7 @@ class Task:
 
     bind = False
     typing = True
+    ignore_result = False
     queue: str | None = None
     priority: int | None = None
     expires: float | timedelta | datetime | None = None
@@ -104,6 +114,7 @@ class Task:
         """Call the task's function. Workers also use this method, so a subclass can wrap every call."""
         request = self.request
         if not (request.called_directly or request.has_started):
+            # The attempt's own call uses the attempt's request. A recursive call is a direct call.
             request.has_started = True
             return self.run(*args, **kwargs)
         self.push_request(args=args, kwargs=kwargs, context=self._create_direct_context(args, kwargs))
@@ -172,10 +183,7 @@ class Task:
                 raise TypeError(f"{self.name}() {error}") from None
         if celery_settings.task_always_eager:
             return self.apply(*decode_payload(encode_payload(args, kwargs, extended_types=True)), **options)
-        success_callbacks = group(to_list(options.pop("link", None)))
-        result: AsyncResult = enqueue_stages(
-            [Signature(self, args, kwargs, options), success_callbacks]
-        ).parent
+        result: AsyncResult = enqueue_stages([Signature(self, args, kwargs, options)])
         return result
 
     def apply(
@@ -281,8 +289,7 @@ class Task:
         if request.called_directly:
             raise exc or Retry(f"{self.name} cannot be retried, because it was called directly.")
         limit = self.max_retries if max_retries is None else max_retries
-        is_final_timeout = request.has_timed_out and not self._retries_timeouts
-        if is_final_timeout or request.is_last_attempt or (limit is not None and request.retries >= limit):
+        if request.is_last_attempt or (limit is not None and request.retries >= limit):
             raise exc or MaxRetriesExceededError(
                 f"{self.name} cannot be retried again after {request.retries} retries."
             )
@@ -293,10 +300,23 @@ class Task:
             raise request.pending_retry
         return request.pending_retry
 
-    def update_state(self, *, state: str | None = None, meta: object = None) -> None:
-        """Show `state` and `meta` as the job's progress note in the admin. `AsyncResult` is not affected."""
-        if not (self.request.called_directly or self.request.is_eager):
-            self.request.context.progress(0, " ".join(str(part) for part in (state, meta) if part))
+    def update_state(self, task_id: str | None = None, state: str | None = None, meta: Any = None) -> None:
+        """Report the running job's progress, which the admin shows. `AsyncResult` is not affected.
+
+        Args:
+            task_id: The ID of the running task. A report about any other task is ignored.
+            state: The progress note.
+            meta: A dictionary whose `current` and `total` numbers give the completed fraction. Its other
+                items are not stored.
+        """
+        request = self.request
+        if request.called_directly or request.is_eager or str(task_id or request.id) != request.id:
+            return
+        try:
+            fraction = min(1, max(0, float(meta["current"] / meta["total"])))
+        except (ArithmeticError, KeyError, TypeError):
+            fraction = 0
+        request.context.progress(fraction, str(state or ""))
 
     def before_start(self, task_id: Any, args: Any, kwargs: Any) -> None:
         """Override this method to run code before each attempt. An exception fails the task."""
@@ -366,9 +386,8 @@ class Task:
         """Return the function's signature with a leading `context`, for argument checks and key templates."""
         generic = inspect.signature(lambda context, *args, **kwargs: None)
         if self.typing:
-            with suppress(
-                ValueError
-            ):  # The function has a positional-only parameter, or one named "context".
+            # This fails if the function has a positional-only parameter, or one named "context".
+            with suppress(ValueError):
                 return inspect.Signature(
                     [generic.parameters["context"], *self._function_signature.parameters.values()]
                 )
@@ -395,7 +414,7 @@ class Task:
         """Return the native `backoff` and `max_attempts`, which allow for both retries and crash recovery."""
         policy, attempts = RETRY_ONLY_CRASHES, self._autoretry_limit + _get_crash_limit()
         if self._retries_timeouts:
-            # The worker ignores what a task raises after a timeout, so the native policy must do these retries.
+            # A thread that is blocked in a system call never sees the timeout, so it cannot request the retry.
             delay = self.retry_backoff or self.retry_kwargs.get("countdown", self.default_retry_delay)
             cap = to_timedelta(self.retry_backoff_max if self.retry_backoff else delay)
             backoff = django_pgqueue.Backoff(
@@ -434,11 +453,29 @@ class Task:
             is_last_attempt=context.attempt == self.native_task.max_attempts,
         )
         try:
-            return self._run_attempt(request)
+            value = self._run_attempt(request)
         except Retry as retry:
             if retry is not request.pending_retry:  # For example, from another task that was called directly.
                 raise
             raise django_pgqueue.Retry(after=to_timedelta(retry.when or 0)) from retry.exc or retry
+        return self._discard_unsupported_result(value, context)
+
+    def _discard_unsupported_result(self, value: Any, context: JobContext) -> Any:
+        """Return `value`, or None if JSON cannot store it. Without a result backend, Celery allows any value."""
+        try:
+            encode_result(value, extended_types=True)
+        except InvalidPayload as error:
+            if self.ignore_result or celery_settings.task_ignore_result:
+                return None
+            if not isinstance(error, UnsupportedType):  # For example, the value is too large.
+                raise
+            logger.warning(
+                "Job %s (%s): its result is stored as None. Set ignore_result=True if nothing reads it. %s",
+                *(context.job_id, self.name, error),
+                extra=log_extra("celery_result_discarded"),
+            )
+            return None
+        return value
 
     def _run_attempt(self, request: Request, *, call_error_hooks: bool = True) -> Any:
         """Call the task and its hook methods in Celery's order. The task's exception propagates."""
@@ -456,11 +493,13 @@ class Task:
         except Exception as error:
             if call_error_hooks:
                 info = ExceptionInfo(error)
-                if request.pending_retry is error:
+                if request.pending_retry:
                     self._call_hook("on_retry", request.pending_retry.exc, *call, info)
                 else:
                     self._call_hook("on_failure", error, *call, info)
                     self._call_hook("after_return", "FAILURE", error, *call, info)
+            if request.pending_retry and request.pending_retry is not error:
+                raise request.pending_retry from error
             raise
         else:
             self._call_hook("on_success", value, *call)
