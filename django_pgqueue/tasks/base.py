@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import FrozenInstanceError, dataclass, field, fields, replace
-from datetime import date, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from inspect import isfunction
 from pickle import PicklingError
 from types import EllipsisType
@@ -28,6 +28,7 @@ from typing import (
 )
 
 from asgiref.sync import sync_to_async
+from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from ..compat import (
@@ -269,7 +270,14 @@ class PgTask(Task, Generic[P, R_co]):
         changes["overridden"] = tuple(
             name for name in JOB_OVERRIDES if name in changes or name in self.overridden
         )
-        return replace(self, **changes)
+        task = replace(self, **changes)
+        if (run_after or expires) and task.run_after and task.expires:
+            # This depends on the clock, so it is not repeated whenever the task is validated.
+            start = (
+                task.run_after if timezone.is_aware(task.run_after) else timezone.make_aware(task.run_after)
+            )
+            _check_delay_ends_before_expiry(start - datetime.now(UTC), task.expires)
+        return task
 
     def s(self, *args: P.args, **kwargs: P.kwargs) -> Step:
         """Create a workflow step that calls this task.
@@ -856,17 +864,21 @@ def _check_keys_expiry_and_headers(task: PgTask[..., Any]) -> None:
     if task.unique_key is not None and not callable(task.unique_key):
         _check_string_option("unique_key", task.unique_key, MAX_UNIQUE_KEY)
     _check_limit_options(task)
-    if task.expires is not None and task.run_in is not None and task.run_in >= task.expires:
-        raise InvalidTask(
-            f"expires ({task.expires}, "
-            f"measured from enqueueing) must be longer than run_after ({task.run_in}), or the job"
-            " could never start."
-        )
+    if task.expires is not None and task.run_in is not None:
+        _check_delay_ends_before_expiry(task.run_in, task.expires)
     if task.headers is not None:
         try:
             encode_headers(task.headers)
         except InvalidPayload as error:
             raise InvalidTask(f"{str(error).removesuffix('.')}.") from None
+
+
+def _check_delay_ends_before_expiry(delay: timedelta, expires: timedelta) -> None:
+    if delay >= expires:
+        raise InvalidTask(
+            f"expires ({expires}, measured from enqueueing) must be longer than run_after ({delay} from now),"
+            " or the job could never start."
+        )
 
 
 def _check_limit_options(task: PgTask[..., Any]) -> None:

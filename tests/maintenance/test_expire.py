@@ -170,3 +170,13 @@ def test_invalid_expires_option_raises() -> None:
         greet.using(run_after=HOUR)
     with pytest.raises(InvalidTask, match="expires must be a timedelta"):
         greet.using(expires=60)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("use_tz", [True, False])
+def test_start_time_after_expiry_time_is_rejected(use_tz: bool, settings: Any) -> None:
+    settings.USE_TZ = use_tz
+    with pytest.raises(InvalidTask, match="could never start"):
+        greet.using(run_after=timezone.now() + 3 * HOUR)
+    delayed = greet.using(run_after=timezone.now() + 3 * HOUR, expires=5 * HOUR)
+    with pytest.raises(InvalidTask, match="could never start"):
+        delayed.using(expires=HOUR)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
@@ -21,7 +22,8 @@ def states() -> list[str]:
 
 
 def test_job_not_started_before_expiry_is_cancelled() -> None:
-    nothing.using(expires=HOUR, run_after=timezone.now() + 2 * HOUR).enqueue()
+    # using() rejects a start time after the expiry time.
+    replace(nothing.using(expires=HOUR), run_after=timezone.now() + 2 * HOUR).enqueue()
     nothing.using(expires=3 * HOUR, run_after=2 * HOUR).enqueue()
     assert len(run_jobs(at=HOUR / 2)) == 0
     assert states() == ["scheduled"] * 2

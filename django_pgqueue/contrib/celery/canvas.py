@@ -17,9 +17,9 @@ from .blocking import allow_in_coroutine
 from .config import celery_settings
 from .options import (
     CALL_OPTIONS,
+    apply_start_and_expiry,
     reject_unsupported_options,
     to_list,
-    translate_start_and_expiry,
     translate_time_limits,
 )
 from .request import INPUT_HEADER
@@ -329,13 +329,14 @@ def _build_native_step(
     if previous is not None and not signature.immutable:
         args = (None, *args)
         headers[INPUT_HEADER] = "results" if isinstance(previous, group) else "result"
-    overrides = translate_start_and_expiry({"expires": task.expires, **options})
+    native_task = apply_start_and_expiry(task.native_task, {"expires": task.expires, **options})
+    overrides: dict[str, Any] = {}
     if options.keys() & {"soft_time_limit", "time_limit"}:
         overrides |= translate_time_limits(*task.get_time_limits(options))
     queue = options.get("queue") or task.native_task.queue_name
     if callbacks := group(to_list(options.get("link_error"))).tasks:
         overrides["on_failure"] = _build_error_callback_task(callbacks, queue)
-    return task.native_task.using(
+    return native_task.using(
         queue_name=queue, priority=options.get("priority"), headers=headers, **overrides
     ).s(*args, **signature.kwargs)
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from ... import Backoff
 from ...constants import EXPIRES
 from ...exceptions import JobCrashed
+from ...tasks.base import PgTask
 
 # Celery does not retry exceptions by default. Unlike max_attempts=1, this policy still recovers crashed jobs.
 RETRY_ONLY_CRASHES: dict[type[BaseException], Backoff | None] = {BaseException: None, JobCrashed: Backoff()}
@@ -96,20 +98,20 @@ def translate_time_limits(soft_limit: float | None, hard_limit: float | None) ->
     return {"timeout": timeout, "timeout_grace": to_timedelta(hard_limit) - timeout}
 
 
-def translate_start_and_expiry(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the `run_after` and `expires` options for Celery's `countdown`, `eta` and `expires`."""
+def apply_start_and_expiry(task: PgTask[..., Any], options: Mapping[str, Any]) -> PgTask[..., Any]:
+    """Return a copy of a native task with Celery's `countdown`, `eta` and `expires` options applied."""
     start = options.get("countdown") or options.get("eta")
     delay = max(to_timedelta(start or 0), timedelta(0))
     run_after = start.replace(tzinfo=start.tzinfo or UTC) if isinstance(start, datetime) else delay or None
     if options.get("expires") is None:
-        return {"run_after": run_after}
+        return task.using(run_after=run_after)
     expires = to_timedelta(options["expires"])
+    task = task.using(expires=max(expires, EXPIRES.minimum))
     if expires <= delay:
-        # Celery accepts a task that expires before it is due, and revokes it. `using()` rejects that
-        # combination unless the start is a datetime. The extra minute keeps the start after the deadline,
+        # Celery accepts a task that expires before it is due, and revokes it. `using()` would reject it. The extra minute keeps the start after the deadline,
         # which is always at least EXPIRES.minimum from now by the database's clock.
-        run_after = datetime.now(UTC) + delay + timedelta(minutes=1)
-    return {"run_after": run_after, "expires": max(expires, EXPIRES.minimum)}
+        return replace(task, run_after=datetime.now(UTC) + delay + timedelta(minutes=1))
+    return task.using(run_after=run_after)
 
 
 def to_list(value: Any) -> list[Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import timedelta
 
 from django.utils import timezone
@@ -187,7 +188,8 @@ def context_exposes_deadline(name: str) -> Iterator[None]:
 @case
 def expired_job_is_cancelled(name: str) -> Iterator[None]:
     at = timezone.now() + timedelta(hours=2)
-    late = write_record.using(expires=timedelta(hours=1), run_after=at).enqueue(name, "late")
+    # using() rejects a start time after the expiry time.
+    late = replace(write_record.using(expires=timedelta(hours=1)), run_after=at).enqueue(name, "late")
     early = write_record.using(expires=timedelta(hours=2), run_after=timedelta(hours=1)).enqueue(
         name, "early"
     )
@@ -199,7 +201,7 @@ def expired_job_is_cancelled(name: str) -> Iterator[None]:
 @case
 def expired_job_frees_unique_key(name: str) -> Iterator[None]:
     at = timezone.now() + timedelta(hours=2)
-    expired = policy_tasks.bill.using(expires=timedelta(hours=1), run_after=at).enqueue(name)
+    expired = replace(policy_tasks.bill.using(expires=timedelta(hours=1)), run_after=at).enqueue(name)
     yield
     assert reload_result(expired).status == FAILED
     assert not policy_tasks.bill.using(run_after=timedelta(days=2)).enqueue(name).existing
