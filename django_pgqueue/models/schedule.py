@@ -29,8 +29,9 @@ class Schedule(models.Model):
             resets it when necessary. With `QuerySet.update()`, set it to None when you change the timing.
         last_run_at: The latest occurrence for which a job was enqueued or skipped.
         error: The reason why the schedule could not enqueue a job, if any.
-        declared: The field values declared in code at the last sync, with the task's aliases and the name of the
-            settings module. Empty if the declaration has been removed, and None if the schedule was created manually.
+        declared: The field values declared in code at the last sync, with the task's app and aliases and the name
+            of the settings module. Empty if the declaration has been removed, and None if the schedule was
+            created manually.
         disabled_by_sync: Whether the schedule is disabled only because its declaration was removed. If so, it is
             enabled again when the declaration returns.
     """
@@ -108,20 +109,26 @@ class Schedule(models.Model):
     def save(self, **kwargs: Any) -> None:
         """Save the schedule, discarding its next run time if the rule or time zone changed or it was re-enabled.
 
-        A worker computes the new time at its next poll.
+        A worker computes the new time at its next poll. A change that could fix the schedule's `error` clears it.
+        If you disable the schedule, `migrate` does not enable it again.
 
         Args:
             **kwargs: The arguments of `Model.save()`.
         """
-        fields = {"rule", "time_zone", "enabled"} if self.enabled else {"rule", "time_zone"}
+        fields = {"task", "arguments", "queue", "rule", "time_zone", "enabled"}
         if (update_fields := kwargs.get("update_fields")) is not None:
             update_fields = kwargs["update_fields"] = set(update_fields)
             fields &= update_fields
-        if self.pk is not None and fields:
-            using = kwargs.get("using") or router.db_for_write(type(self), instance=self)
-            timing = {name: getattr(self, name) for name in fields}
-            if Schedule.objects.using(using).filter(pk=self.pk).exclude(**timing).exists():
-                self.next_run_at = None
-                if update_fields is not None:
-                    update_fields.add("next_run_at")
+        rows = Schedule.objects.using(kwargs.get("using") or router.db_for_write(type(self), instance=self))
+        stored = rows.filter(pk=self.pk).values(*fields).first() if self.pk is not None and fields else None
+        changed = {name for name, value in (stored or {}).items() if getattr(self, name) != value}
+        resets: dict[str, Any] = {"error": ""} if changed else {}
+        if "enabled" in changed or "enabled" in (update_fields or ()):
+            resets.update(error="", disabled_by_sync=False)
+        if changed & {"rule", "time_zone"} or ("enabled" in changed and self.enabled):
+            resets["next_run_at"] = None
+        for name, value in resets.items():
+            setattr(self, name, value)
+        if update_fields is not None:
+            update_fields.update(resets)
         super().save(**kwargs)

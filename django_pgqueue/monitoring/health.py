@@ -515,7 +515,7 @@ def find_schedule_problems(schedules: Sequence[ScheduleHealth], thresholds: Thre
                 kind=SCHEDULE,
                 subject=schedule.name,
                 text=text % {"name": schedule.name, "error": schedule.error},
-                hint=_("fix the error, then enable the schedule"),
+                hint=_("fix the error, and enable the schedule if it is disabled"),
             )
         if schedule.failed_for is not None and schedule.failed_for >= thresholds.failed_run_after:
             text = _("The latest run of schedule %(name)s (job %(job)s) failed %(time)s ago") % {

@@ -13,6 +13,7 @@ from datetime import datetime, tzinfo
 from itertools import islice
 from typing import Any
 
+from django.apps import apps
 from django.db import transaction
 from django.db.models import Q
 from django.utils.timezone import get_default_timezone
@@ -220,18 +221,10 @@ def change_schedule(row: Schedule, columns: dict[str, Any], /) -> None:
     """
     using = row._state.db
     with transaction.atomic(using=using):
-        rows = Schedule.objects.using(using).filter(pk=row.pk)
-        was_enabled = rows.select_for_update(no_key=True).values_list("enabled", flat=True).first()
-        resets_next_run = columns.keys() & {"rule", "time_zone"} or (
-            columns.get("enabled") and not was_enabled
-        )
-        if resets_next_run:
-            columns = {**columns, "next_run_at": None}
-        if columns.keys() - {"name", "catch_up", "overlap"}:  # Changing these fields cannot fix an error.
-            columns = {**columns, "error": ""}
-        if "enabled" in columns:
-            columns = {**columns, "disabled_by_sync": False}
-        rows.update(**columns)
+        if stored := Schedule.objects.using(using).select_for_update(no_key=True).filter(pk=row.pk).first():
+            for name, value in columns.items():
+                setattr(stored, name, value)
+            stored.save(using=using, update_fields=columns)
 
 
 def check_schedule(row: Schedule, /) -> None:
@@ -356,9 +349,11 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
     """
     using = queue_database(using)
     rows = Schedule.objects.using(using)
-    known = {*rows.filter(declared__isnull=False).values_list("task", flat=True)}
+    known = list(rows.filter(declared__isnull=False))
     # Schedules may be declared in modules that this process has not imported yet.
-    import_errors = discover_tasks(*{task.rpartition(".")[0] for task in known})
+    import_errors = discover_tasks(
+        *{row.task.rpartition(".")[0] for row in known if _may_still_be_declared(row)}
+    )
     _valid_entries, invalid_entries = load_schedules_from_settings()
     errors = [*invalid_entries.values()]
     declarations = {
@@ -408,10 +403,23 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
     return SyncResult(**{change: tuple(sorted(each)) for change, each in names.items()})
 
 
+def _may_still_be_declared(row: Schedule) -> bool:
+    """Return whether a schedule was declared at the last sync, and its app, if it has one, is still installed.
+
+    The files of an uninstalled app may remain, and importing them would declare its schedules again.
+    """
+    if not row.declared:
+        return False
+    app_name = row.declared.get("app")
+    return app_name is None or apps.is_installed(app_name)
+
+
 def _serialize_declaration(declaration: ScheduleDeclaration) -> dict[str, Any]:
     """Return the value to store in `Schedule.declared`, which the next sync compares with its own code."""
+    app_config = apps.get_containing_app_config(declaration.task)
     return {
         **declaration.field_values,
+        "app": app_config.name if app_config else None,
         "aliases": [alias for alias, path in iter_task_aliases() if path == declaration.task],
         "settings_module": get_settings_module_name() or "",
     }

@@ -11,6 +11,7 @@ from uuid import uuid4
 
 import pytest
 from django.db import connection, connections
+from django.test import modify_settings
 
 from django_pgqueue import operations, task
 from django_pgqueue.models import Schedule
@@ -245,3 +246,33 @@ def test_worker_warns_once_about_each_unsaved_schedule(
     assert "Schedule new has not been saved" in caplog.text
     with django_assert_num_queries(0):
         assert checker.run_once() == 0
+
+
+def test_schedule_of_uninstalled_app_is_disabled_without_importing_its_files(
+    declare: Declare, monkeypatch
+) -> None:
+    declare(nightly())
+    with modify_settings(INSTALLED_APPS={"append": __package__}):
+        sync_schedules()
+    declare()
+    imported: list[str] = []
+    monkeypatch.setattr(registry, "project_modules", lambda: {"tests"})
+    monkeypatch.setattr(registry, "_IMPORT_RESULTS", {})
+    monkeypatch.setattr(registry, "import_module", imported.append)
+    assert sync_schedules() == SyncResult(disabled=("nightly",))
+    assert not sync_schedules()
+    assert imported and __name__ not in imported
+
+
+@pytest.mark.parametrize("update_fields", [None, ["enabled"]])
+def test_sync_does_not_enable_failing_schedule_that_was_disabled_with_save(
+    declare: Declare, update_fields
+) -> None:
+    declare(nightly())
+    sync_schedules()
+    Schedule.objects.update(error="the task could not be imported")
+    schedule = get_schedule()
+    schedule.enabled = False
+    schedule.save(update_fields=update_fields)
+    sync_schedules()
+    assert not get_schedule().enabled
