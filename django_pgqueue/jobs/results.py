@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import MISSING, fields
 from datetime import timedelta
-from functools import lru_cache
+from functools import lru_cache, partial
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 
@@ -375,7 +375,13 @@ def _get_unique_key_rule(job: Job, task: Task | None) -> KeyRule | None:
                 == job.unique_key
             ):
                 return task.unique_key
+    if job.unique_key and "{" in job.unique_key:  # As a string, the key would be treated as a template.
+        return partial(_get_constant_key, job.unique_key)
     return job.unique_key
+
+
+def _get_constant_key(key: str, /, *args: Any, **kwargs: Any) -> str:
+    return key
 
 
 @lru_cache(maxsize=32)

@@ -107,7 +107,7 @@ def split_into_args_and_kwargs(call: Any) -> tuple[Sequence[Any], Mapping[str, A
 # function can return None to give the job no key.
 KeyRule = str | Callable[..., str | None]
 MAX_KEY = min(MAX_UNIQUE_KEY, MAX_LIMIT_KEY)
-_PLACEHOLDER = re.compile(r"\{(\w+)\}")
+_PLACEHOLDER = re.compile(r"\{((?!\d)\w+)\}")
 _BRACES = re.compile(r"\{([^{}]*)\}")
 _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
@@ -128,6 +128,11 @@ def build_unique_or_limit_key(
                 f"{option}={rule!r} cannot be filled in, because the job's arguments do not match the parameters"
                 f" of {task.name} ({error}). If a decorator changes the arguments, use a key function, such as"
                 f" {option}=lambda order_id: f'order-{{order_id}}'."
+            ) from None
+        except KeyError as error:
+            raise InvalidTask(
+                f"{option}={rule!r}: {{{error.args[0]}}} is not an argument of this call to {task.name}. Correct"
+                f" the name or, to keep the braces as text, use a key function: {option}=lambda *args, **kwargs: key."
             ) from None
     else:
         try:
@@ -182,8 +187,9 @@ def _get_parameter_names(func: Callable[..., Any], takes_context: bool) -> tuple
 def _fill_key_template(rule: str, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
     """Replace each `{name}` in a key template with the value of the task argument of that name.
 
-    Other text in braces is left unchanged, because the key may contain user input. A decorator's wrapper is
-    assumed to pass on the arguments that it does not name. Raise TypeError if the signatures contradict that.
+    Raise KeyError if there is no such argument. Text in braces that is not a name, such as JSON, is left unchanged.
+    A decorator's wrapper is assumed to pass on the arguments that it does not name. Raise TypeError if the
+    signatures contradict that.
     """
     names = set(_PLACEHOLDER.findall(rule)).intersection(_get_parameter_names(task.func, task.takes_context))
     values: dict[str, Any] = {}
@@ -197,8 +203,10 @@ def _fill_key_template(rule: str, task: Task, args: Sequence[Any], kwargs: Mappi
             raise TypeError("a decorator has different positional parameters")
         outer_positional = positional or outer_positional
         by_keyword = {item.name: kwargs.get(item.name, item.default) for item in parameters}
+        # Positional arguments override defaults, and an outer function's values override an inner function's.
         values = by_keyword | dict(zip(positional, args, strict=False)) | values
-    return _PLACEHOLDER.sub(lambda match: str(values.get(match[1], match[0])), rule)
+    values = {**kwargs, **values}
+    return _PLACEHOLDER.sub(lambda match: str(values[match[1]]), rule)
 
 
 def _validate_unique_or_limit_key(key: object, option: str, task: Task) -> str:

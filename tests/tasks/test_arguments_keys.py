@@ -37,14 +37,26 @@ def test_key_template_substitutes_arguments(args: tuple[Any, ...], kwargs: Any, 
     assert build_unique_or_limit_key("{order}-{tenant}-{copy}", send, args, kwargs) == key
 
 
-def test_key_template_substitutes_only_named_parameters() -> None:
-    """A key passed to using() may contain untrusted text."""
-    for text in ("{ {} {0} {nobody} {order.real} {order!r} {order:>9} %s }", "{rest}{extra}{args}"):
-        assert build_unique_or_limit_key(text, send, (1,), {}) == text
-    assert (
-        build_unique_or_limit_key("{first}{rest}{extra}{more}", gather, (1, 2, 3), {"more": 4})
-        == "1{rest}{extra}{more}"
-    )
+def test_key_template_keeps_braces_that_do_not_contain_a_name() -> None:
+    text = '{ {} {0} {"order": 1} {order.real} {order!r} {order:>9} %s }'
+    assert build_unique_or_limit_key(text, send, (1,), {}) == text
+
+
+def test_key_template_substitutes_extra_keyword_arguments() -> None:
+    assert build_unique_or_limit_key("{first}-{more}", gather, (1, 2, 3), {"more": 4}) == "1-4"
+    assert build_unique_or_limit_key("{order}", task(wrapped), (), {"order": 4}) == "4"
+
+
+@pytest.mark.parametrize("name", ["frist", "rest", "extra"])
+def test_key_template_with_unknown_name_is_rejected(name: str) -> None:
+    with pytest.raises(InvalidTask, match=f"{{{name}}} is not an argument of this call to gather"):
+        gather.using(unique_key=f"order-{{{name}}}").enqueue(1)
+
+
+@pytest.mark.django_db
+def test_stored_key_with_braces_is_not_treated_as_template() -> None:
+    result = send.using(unique_key="{tenant}").enqueue(1, "{acme}")
+    assert send.get_result(result.id).task.enqueue(1, "{acme}").id == result.id
 
 
 def test_key_function_receives_arguments_and_may_return_none() -> None:
@@ -118,4 +130,4 @@ def test_key_template_uses_wrapper_signature_if_it_has_named_parameters() -> Non
 def test_key_template_is_rejected_if_decorator_changes_arguments(wrapper: Any, args: Any) -> None:
     with pytest.raises(InvalidTask, match="use a key function"):
         build_unique_or_limit_key("{order}", task(wrapper), args, {})
-    assert build_unique_or_limit_key("{text}", task(wrapper), args, {}) == "{text}"
+    assert build_unique_or_limit_key("{0}", task(wrapper), args, {}) == "{0}"

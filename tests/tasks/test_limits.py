@@ -54,8 +54,8 @@ def plain(tenant_id: int) -> None: ...
     [
         (send, LimitRule(f"{MODULE}.send:tenant-42", 2, pytest.approx(100 / 60), 1)),
         (
-            send.using(limit="anna {x} {tenant_id}"),
-            (f"{MODULE}.send:anna {{x}} 42", 2, pytest.approx(100 / 60), 1),
+            send.using(limit="anna {0} {tenant_id}"),
+            (f"{MODULE}.send:anna {{0}} 42", 2, pytest.approx(100 / 60), 1),
         ),
         (send.using(limit=Limit("one", concurrency=9)), LimitRule("one", 9)),
         (plain.using(limit=Limit("one", concurrency=9)), LimitRule("one", 9)),
