@@ -20,7 +20,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from django.db import IntegrityError, connections, transaction
-from django.db.models import ProtectedError, QuerySet, RestrictedError
+from django.db.models import Model, ProtectedError, QuerySet, RestrictedError
 
 from .. import conf
 from ..constants import ALL_QUEUES, PRIORITY, State
@@ -365,6 +365,8 @@ def _resolve_jobs(jobs: Jobs, using: str | None) -> tuple[Iterable[tuple[int, in
     if isinstance(jobs, QuerySet) and issubclass(jobs.model, Job):
         using = queue_database(using or getattr(jobs, "_db", None))  # `jobs.db` could be a read replica.
         return iter_job_generations(jobs, using), using
+    if isinstance(jobs, QuerySet) and not any(isinstance(row, Model) for row in jobs[:1]):
+        jobs = [job_id for job_id in jobs if job_id is not None]  # Another model's column of job IDs.
     if isinstance(jobs, (QuerySet, str, bytes)) or not isinstance(jobs, Iterable):
         raise TypeError(
             f"Expected a queryset of jobs or a list of job IDs, got {jobs!r:.100}."

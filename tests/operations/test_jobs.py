@@ -16,7 +16,7 @@ import django_pgqueue
 from django_pgqueue import consumer, operations
 from django_pgqueue.constants import MAX_ACTOR, Verdict
 from django_pgqueue.jobs import claim
-from django_pgqueue.models import Event, Job
+from django_pgqueue.models import Event, Job, Schedule
 from django_pgqueue.operations import jobs as operations_jobs
 from django_pgqueue.operations import transitions
 from tests.support.tools import claim_one, expire, new_job, new_jobs, row, session
@@ -328,7 +328,14 @@ def test_bulk_operation_accepts_results_of_bulk_enqueue() -> None:
     assert operations.retry_many(results.ids, using="default").changed == 2
 
 
+def test_bulk_operation_accepts_job_ids_from_nullable_column_of_another_model() -> None:
+    Schedule.objects.create(name="with job", last_job_id=succeed.enqueue().id)
+    Schedule.objects.create(name="without job")
+    assert operations.cancel_many(Schedule.objects.values_list("last_job_id", flat=True)).changed == 1
+
+
 def test_bulk_operation_rejects_single_id_and_other_querysets() -> None:
+    operations.cancel(succeed.enqueue())  # Creates an event.
     for wrong in (12, "12", Event.objects.all()):
         with pytest.raises(TypeError, match="Expected a queryset of jobs"):
             operations.cancel_many(wrong)  # type: ignore[arg-type]
