@@ -9,8 +9,10 @@ The deployment checks report configurations that work but are unsafe. They run w
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import django
@@ -26,6 +28,7 @@ from .conf import (
     backend_aliases,
     get_backend_queues,
     get_queues_setting_error,
+    get_task_modules,
     is_debug,
     raw_options,
     read_options,
@@ -355,18 +358,31 @@ def _check_task_modules() -> Iterable[CheckMessage]:
     # Needs the Tasks framework, which may be missing.
     from .tasks.registry import describe_import_error, discover_tasks
 
-    for module, error in discover_tasks(log_errors=False).items():
+    errors = discover_tasks(log_errors=False)
+    for module in get_task_modules():
+        if module not in errors and module not in sys.modules:
+            yield Error(
+                f"The module {module} in TASK_MODULES does not exist.",
+                hint="Correct its name or remove it.",
+                id="django_pgqueue.E021",
+            )
+    for module, error in errors.items():
         text = f"The task module {module} cannot be imported: {describe_import_error(error)}"
         # An error would block every command. Third-party apps often have an optional `tasks` module that needs
         # Celery, and a module that queries a missing table can be imported only after `migrate` has run.
         lacks_package = isinstance(error, ModuleNotFoundError) and "." not in (error.name or "")
-        if lacks_package or isinstance(error, DatabaseError):
+        if (lacks_package and _is_in_third_party_app(module)) or isinstance(error, DatabaseError):
             remedy = "Install the missing package" if lacks_package else "Avoid queries at import time"
             hint = f"{remedy}, or silence this check if you do not use the module's tasks."
             yield Warning(text, hint=hint, id="django_pgqueue.W021")
         else:
             hint = f'To see the traceback, run manage.py shell -c "import {module}".'
             yield Error(text, hint=hint, id="django_pgqueue.E021")
+
+
+def _is_in_third_party_app(module: str) -> bool:
+    config = apps.get_containing_app_config(module)
+    return config is not None and not {"site-packages", "dist-packages"}.isdisjoint(Path(config.path).parts)
 
 
 def _check_task_aliases() -> Iterable[CheckMessage]:

@@ -137,7 +137,7 @@ def test_tasks_module_import_error_is_logged_once(tmp_path: Path, monkeypatch, c
         ),
         ("def broken(:", "E021", "SyntaxError"),
         ("import testproject.typo", "E021", "unchecked_jobs.py, line 1"),
-        ("import not_installed", "W021", "not_installed"),
+        ("import not_installed", "E021", "not_installed"),
         ("import django.db\nraise django.db.ProgrammingError('no table')", "W021", "no table"),
     ],
 )
@@ -151,3 +151,15 @@ def test_system_check_reports_task_module_that_fails_to_import(
     (message,) = check_queue()
     assert message.id == f"django_pgqueue.{check_id}"
     assert "unchecked_jobs cannot be imported" in message.msg and text in message.msg
+
+
+@pytest.mark.parametrize(("app", "check_id"), [("django.contrib.auth", "W021"), ("testproject.shop", "E021")])
+def test_missing_package_is_a_warning_only_in_third_party_app(app, check_id, monkeypatch) -> None:
+    monkeypatch.setitem(registry._IMPORT_RESULTS, f"{app}.tasks", ModuleNotFoundError(name="celery"))
+    assert [message.id for message in check_queue()] == [f"django_pgqueue.{check_id}"]
+
+
+def test_system_check_reports_misspelled_task_module(settings) -> None:
+    allow_task_modules(settings, "testproject.typo")
+    (message,) = check_queue()
+    assert message.is_serious() and "testproject.typo in TASK_MODULES does not exist" in message.msg
