@@ -18,6 +18,7 @@ from ..formatting import format_duration
 from ..models import LimitState
 from ..monitoring.status import MAX_COUNTED_PER_LIMIT, format_limit_rule, limit_status
 from ..operations.limits import save_limit_overrides
+from ..tasks.limits import get_default_burst
 from . import display
 from .base import ChangeTrackingModelForm, ReadOnlyAdmin
 from .filters import ChoiceFilter
@@ -130,7 +131,8 @@ class LimitOverrideForm(ChangeTrackingModelForm):
         max_value=BURST.maximum,
         required=False,
         help_text=gettext_lazy(
-            "The number of jobs that can start in a single burst. Leave blank to use the task's value."
+            "The number of jobs that can start in a single burst. Leave blank to calculate it from the rate "
+            "above or, if that is also blank, to use the task's value."
         ),
     )
 
@@ -177,6 +179,12 @@ class LimitAdmin(ReadOnlyAdmin):
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
         """Save only the changed overrides, because workers update the other columns concurrently."""
         changes = {name: form.cleaned_data[name] for name in form.changed_data}
+        if (
+            changes.keys() & {"rate_override", "burst_override"}
+            and obj.rate_override
+            and not obj.burst_override
+        ):
+            changes["burst_override"] = get_default_burst(obj.rate_override)
         if changes:
             save_limit_overrides(obj.key, changes, by=request.user.get_username())
 

@@ -19,6 +19,12 @@ DEFAULT_BURST_PERIOD = timedelta(milliseconds=50)
 _SHARED_LIMITS: dict[str, Limit] = {}
 
 
+def get_default_burst(count: float, per: timedelta = timedelta(seconds=1)) -> int:
+    """Return the burst for a rate limit of `count` starts per period that does not specify one."""
+    burst = ceil(count * DEFAULT_BURST_PERIOD / per)
+    return int(min(max(burst, BURST.minimum), BURST.maximum))
+
+
 @dataclass(frozen=True, slots=True)
 class Rate:
     """A rate limit that spreads job starts evenly over a period, across all workers.
@@ -54,8 +60,7 @@ class Rate:
                 f"Rate(per=…) must be between {RATE_PER.minimum} and {RATE_PER.maximum}, not {self.per}"
             )
         if self.burst is None:
-            burst = ceil(self.count * DEFAULT_BURST_PERIOD / self.per)
-            object.__setattr__(self, "burst", min(burst, BURST.maximum))
+            object.__setattr__(self, "burst", get_default_burst(self.count, self.per))
         _check_integer("Rate burst", self.burst, BURST)
 
     @property

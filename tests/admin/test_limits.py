@@ -159,3 +159,13 @@ def test_job_counts_shown_for_a_limit_are_capped(superuser_client: Client, block
     assert "over 1000" in get_page_text(superuser_client.get(LIMITS))
     operations.set_limit(KEY, rate=Rate(1, per=timedelta(days=1)))
     assert "1/d" in get_page_text(superuser_client.get(LIMITS))
+
+
+@pytest.mark.parametrize(
+    ("rate", "burst", "saved_burst"), [("1000", "", 50), ("0.000001", "", 1), ("1000", "3", 3)]
+)
+def test_form_calculates_blank_burst_from_overridden_rate(
+    superuser_client: Client, blocked_job: Job, rate: str, burst: str, saved_burst: int
+) -> None:
+    superuser_client.post(PAGE, {"rate_override": rate, "burst_override": burst})
+    assert LimitState.objects.get().burst_override == saved_burst
