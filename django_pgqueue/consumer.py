@@ -122,11 +122,11 @@ def reclaim(
             using=using,
         )
         for reclaimed in batch:
-            if reclaimed.rate_limited:
+            if reclaimed.has_rate_limit:
                 release(reclaimed, using=using)
             else:
                 leases.append(reclaimed)
-        if not any(reclaimed.rate_limited for reclaimed in batch):
+        if not any(reclaimed.has_rate_limit for reclaimed in batch):
             return leases
 
 

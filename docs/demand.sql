@@ -72,7 +72,7 @@ SELECT COALESCE(sum(jobs), 0)::bigint FROM (
             SELECT j.queue FROM django_pgqueue_job AS j
             WHERE j.state = 'blocked' AND j.awaits_prerequisites IS NULL AND j.limit_key = blocked_keys.key
             ORDER BY (-j.priority), j.id
-            LIMIT GREATEST(COALESCE(capacity.count, 1),
+            LIMIT GREATEST(COALESCE(capacity.unblock_count, 1),
                            (capacity.rate IS NOT NULL AND capacity.reserved_tokens > capacity.ready)::int)) AS allowed
          LIMIT 10000)
         UNION ALL

@@ -70,7 +70,7 @@ _TIMESTAMP_COLUMNS = ", ".join(
 LEASE_COLUMNS = f"""j.id, j.generation, {CLAIM_TIME}, j.attempts, j.max_attempts, j.task, j.queue,
     j.priority, j.backend,
               j.payload::text, CASE WHEN cardinality(j.worker_ids) > 1 THEN j.worker_ids END, {_TIMESTAMP_COLUMNS},
-              j.limit_key, j.rate_limited, j.headers::text,
+              j.limit_key, j.has_rate_limit, j.headers::text,
               date_part('epoch', j.expires_at - statement_timestamp()), j.has_dependents"""
 # The seconds between the job's due time and this claim. NULL if the job may already have run since
 # `run_after`.
@@ -148,14 +148,14 @@ def claim(
             jobs = Job.objects.using(using).claimable().filter(*conditions)
             jobs = jobs.select_for_update(skip_locked=True)
             _candidates_sql[cache_key] = _compile_queryset(
-                jobs.values("id", "attempts", "max_attempts", "rate_limited")
+                jobs.values("id", "attempts", "max_attempts", "has_rate_limit")
             )
         # LATERAL scans the index pgqueue_job_ready once per queue. Without MATERIALIZED, a plan based on stale
         # statistics can repeat the scan and exceed the limit. ARRAY() makes the UPDATE use the primary key.
         # The WHERE clause keeps the candidates before any job that needs a free slot and has none.
         sql = f"""
             WITH candidate AS MATERIALIZED (
-                SELECT id, attempts >= max_attempts - 1 OR rate_limited AS needs_slot, row_number() OVER () AS number
+                SELECT id, attempts >= max_attempts - 1 OR has_rate_limit AS needs_slot, row_number() OVER () AS number
                 FROM (
                     SELECT job.*
                     FROM unnest(%(queues)s::text[], %(after_priorities)s::smallint[], %(after_ids)s::bigint[])

@@ -222,7 +222,9 @@ def find_or_replace_duplicates(
         jobs_by_key |= _replace_waiting_jobs(replacements, notify=notify, using=using)
     duplicates = {holder: remaining[holder.unique_key] for holder in holders if not holder.is_expired}
     _protect_duplicate_requests(duplicates, notify=notify, using=using)
-    return jobs_by_key | _map_jobs_by_unique_key(holder[:4] for holder in duplicates)
+    return jobs_by_key | _map_jobs_by_unique_key(
+        (holder.unique_key, holder.job_id, holder.state, holder.enqueued_at) for holder in duplicates
+    )
 
 
 def _protect_duplicate_requests(
@@ -235,21 +237,22 @@ def _protect_duplicate_requests(
     transactions keep it from ever starting.
     """
     in_transaction = connections[using].in_atomic_block
-    now, after_commit = {}, {}
+    immediate_rechecks, deferred_rechecks = {}, {}
     for holder, request in duplicates.items():
         if in_transaction and not holder.is_uncommitted:
             if holder.expires_before_request or holder.unique_until_start:
-                after_commit[holder.job_id] = request
+                deferred_rechecks[holder.job_id] = request
         elif holder.expires_before_request:
-            now[holder.job_id] = request
-    if now:
-        _recheck_duplicates(now, notify=notify, using=using)
-    if after_commit:
-        _recheck_duplicates_on_commit(after_commit, notify=notify, using=using)
+            immediate_rechecks[holder.job_id] = request
+    if immediate_rechecks:
+        _recheck_duplicates(immediate_rechecks, notify=notify, using=using)
+    if deferred_rechecks:
+        _recheck_duplicates_on_commit(deferred_rechecks, notify=notify, using=using)
 
 
 # The job IDs and requested lifetimes that each connection has yet to recheck. A transaction may repeat a
-# request many times, and must add at most one job for it. Only the on_commit() callbacks keep a set alive.
+# request many times, and must add at most one job for it. The references are weak, so that a rollback,
+# which drops the on_commit() callbacks that use a set, also discards the set.
 _pending_rechecks: WeakValueDictionary[BaseDatabaseWrapper, set[tuple[int, timedelta | None]]] = (
     WeakValueDictionary()
 )
@@ -286,12 +289,13 @@ EXTEND_EXPIRY = f"""
     WHERE id = ANY (ARRAY(SELECT id FROM waiting UNION ALL SELECT id FROM claimed))
 """
 
-# Selects the jobs that can still take the place of a duplicate request: those that have neither been cancelled
-# by expiry nor freed their key by starting. Takes no lock. Index: primary key.
-SELECT_VALID_DUPLICATES = """
+_WAS_CANCELLED_BY_EXPIRY = "started_at IS NULL AND (expires_at <= finished_at) IS TRUE"
+_HAS_FREED_KEY = "started_at IS NOT NULL AND unique_until_start IS NOT NULL"
+
+# Selects the jobs that can still take the place of a duplicate request. Takes no lock. Index: primary key.
+SELECT_VALID_KEY_HOLDERS = f"""
     SELECT id FROM django_pgqueue_job
-    WHERE id = ANY (%(ids)s::bigint[])
-      AND CASE WHEN started_at IS NULL THEN (expires_at <= finished_at) IS NOT TRUE ELSE unique_until_start IS NULL END
+    WHERE id = ANY (%(ids)s::bigint[]) AND NOT ({_WAS_CANCELLED_BY_EXPIRY}) AND NOT ({_HAS_FREED_KEY})
 """
 
 
@@ -304,7 +308,7 @@ def _recheck_duplicates(requests: Mapping[int, EnqueueRequest], *, notify: bool,
     params: dict[str, Any] = {"ids": list(requests), "expires_in": first.expires_in}
     with connections[using].cursor() as cursor:
         cursor.execute(EXTEND_EXPIRY, params)
-    valid_ids = {row[0] for row in fetch_all(SELECT_VALID_DUPLICATES, params, using)}
+    valid_ids = {row[0] for row in fetch_all(SELECT_VALID_KEY_HOLDERS, params, using)}
     jobs = [
         enqueue(request, notify=notify, using=using)
         for job_id, request in requests.items()

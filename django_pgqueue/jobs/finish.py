@@ -37,7 +37,7 @@ _NEXT_STATE = """CASE WHEN e.state NOT IN ('ready', 'scheduled') THEN e.state
                      WHEN j.cancel_requested_at IS NOT NULL THEN 'cancelled'
                      WHEN j.attempts - e.refunds_attempt::int >= j.max_attempts THEN 'failed'
                      WHEN e.state = 'ready' AND NOT e.refunds_attempt AND j.limit_key IS NOT NULL THEN 'blocked'
-                     WHEN e.state = 'ready' AND j.rate_limited THEN 'blocked'
+                     WHEN e.state = 'ready' AND j.has_rate_limit THEN 'blocked'
                      ELSE e.state END"""
 
 # Saves the outcome of each claim (ID, generation, claim time) that still owns its job.

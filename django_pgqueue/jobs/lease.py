@@ -59,7 +59,7 @@ class Lease(NamedTuple):
         enqueued: The enqueue time, in microseconds since 1970.
         started: The time of the job's first claim, in microseconds since 1970.
         limit_key: The key of the job's concurrency or rate limit, if any.
-        rate_limited: True if the job has a rate limit, otherwise None.
+        has_rate_limit: True if the job has a rate limit, otherwise None.
         headers: The job's headers as JSON text, if any.
         expires_in: The seconds after the claim within which the job must start, or None.
         has_dependents: Whether other jobs wait for this job.
@@ -85,7 +85,7 @@ class Lease(NamedTuple):
     enqueued: int
     started: int | None
     limit_key: str | None
-    rate_limited: bool | None
+    has_rate_limit: bool | None
     headers: str | None
     expires_in: float | None
     has_dependents: bool | None

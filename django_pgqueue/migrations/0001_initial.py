@@ -406,8 +406,8 @@ class Migration(migrations.Migration):
                 ),
                 ("limit_burst", models.FloatField(blank=True, null=True, verbose_name="limit burst")),
                 (
-                    "rate_limited",
-                    models.BooleanField(blank=True, editable=False, null=True, verbose_name="rate limited"),
+                    "has_rate_limit",
+                    models.BooleanField(blank=True, editable=False, null=True, verbose_name="has rate limit"),
                 ),
                 (
                     "unique_until_start",

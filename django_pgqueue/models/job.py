@@ -42,7 +42,7 @@ class Job(models.Model):
         lease_until: When the current lease expires. It is set only while the job is running.
         last_attempted_at: The time of the latest claim.
         worker_ids: The workers that made the last 100 claims, oldest first.
-        rate_limited: True if a rate limit, declared or overridden, applied when the job was last unblocked.
+        has_rate_limit: True if a rate limit, declared or overridden, applied when the job was last unblocked.
         awaits_prerequisites: True while the job waits for other jobs in its workflow, otherwise None.
     """
 
@@ -94,7 +94,7 @@ class Job(models.Model):
         _("limit rate"), null=True, blank=True, help_text=_("The number of job starts allowed per second.")
     )
     limit_burst = models.FloatField(_("limit burst"), null=True, blank=True)
-    rate_limited = models.BooleanField(_("rate limited"), null=True, blank=True, editable=False)
+    has_rate_limit = models.BooleanField(_("has rate limit"), null=True, blank=True, editable=False)
     unique_until_start = models.BooleanField(_("unique until start"), null=True, blank=True)
     expires_at = models.DateTimeField(_("expires at"), null=True, blank=True)
     headers = ReadableJSONField(_("headers"), null=True, blank=True)

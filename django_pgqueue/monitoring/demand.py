@@ -52,7 +52,7 @@ DEMAND = f"""
             SELECT j.queue FROM django_pgqueue_job AS j
             WHERE {BLOCKED_JOB_KEY} = blocked_keys.key
             ORDER BY (-j.priority), j.id
-            LIMIT GREATEST(COALESCE(capacity.count, 1),
+            LIMIT GREATEST(COALESCE(capacity.unblock_count, 1),
                            (capacity.rate IS NOT NULL AND capacity.reserved_tokens > capacity.ready)::int)) AS allowed
          LIMIT {MAX_COUNTED_JOBS})
         UNION ALL

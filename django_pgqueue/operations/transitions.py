@@ -233,7 +233,7 @@ REVOKE_LEASE = f"""
     WITH held AS {_LOCK_JOBS.format(may=_REVOCABLE)}, changed AS (
         UPDATE django_pgqueue_job AS j
         SET state = CASE WHEN j.cancel_requested_at IS NOT NULL THEN 'cancelled'
-                         WHEN j.rate_limited THEN 'blocked' ELSE 'ready' END,
+                         WHEN j.has_rate_limit THEN 'blocked' ELSE 'ready' END,
             lease_until = NULL, run_after = statement_timestamp(),
             finished_at = CASE WHEN j.cancel_requested_at IS NULL THEN NULL ELSE clock_timestamp() END
         FROM held WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = held.id

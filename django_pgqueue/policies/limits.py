@@ -6,7 +6,7 @@ Unblocking takes two statements, `LOCK_LIMITS` and `UNBLOCK_JOBS`, in one READ C
 second sees everything that the previous holder of the lock committed. A single statement or a
 transaction-wide snapshot could exceed the limit.
 
-A rate limit is a token bucket. Unblocking a job reserves a token, which keeps its place in the bucket until a
+A rate limit is a token bucket. Unblocking a job reserves a token, which counts toward the burst until a
 later check finds that the job is no longer ready. The bucket therefore does not refill behind jobs that wait
 for a worker, and a claim never has to lock the limit. A reservation pays for one claim, so a job that is
 released or loses its lease is blocked again.
@@ -85,13 +85,15 @@ EFFECTIVE_LIMITS = f"""
     )
 """
 
-# How many jobs of each key may become ready. `places` ignores the tokens: the concurrency caps the active jobs,
-# and the burst caps the ready jobs. Both are counted with pgqueue_job_limited, only if the key has that limit.
+# `unblock_count` is how many jobs of each key may become ready now. `max_new_ready` ignores the tokens: the
+# concurrency caps the active jobs, and the burst caps the ready jobs. Both kinds of job are counted with
+# pgqueue_job_limited, only if the key has that limit.
 LIMIT_CAPACITY = f"""
     {EFFECTIVE_LIMITS}, capacity AS MATERIALIZED (
-        SELECT rule.key, rule.rate, rule.tokens, rule.reserved_tokens, ready.count AS ready, free.places,
+        SELECT rule.key, rule.rate, rule.tokens, rule.reserved_tokens, ready.count AS ready, free.max_new_ready,
                rule.concurrency - active.count AS free_concurrency,
-               GREATEST(LEAST(free.places, floor(rule.tokens + 0.000001), {MAX_UNBLOCKED_PER_KEY}), 0)::int AS count
+               GREATEST(LEAST(free.max_new_ready, floor(rule.tokens + 0.000001), {MAX_UNBLOCKED_PER_KEY}), 0)::int
+                   AS unblock_count
         FROM rule CROSS JOIN LATERAL (
             SELECT count(*) FROM (
                 SELECT FROM django_pgqueue_job AS j WHERE {ACTIVE_JOB_KEY} = rule.key
@@ -100,7 +102,7 @@ LIMIT_CAPACITY = f"""
             SELECT count(*) FILTER (WHERE j.state = 'ready') FROM django_pgqueue_job AS j
             WHERE {ACTIVE_JOB_KEY} = rule.key AND rule.rate IS NOT NULL
         ) AS ready CROSS JOIN LATERAL (
-            SELECT LEAST(rule.concurrency - active.count, floor(rule.burst) - ready.count) AS places
+            SELECT LEAST(rule.concurrency - active.count, floor(rule.burst) - ready.count) AS max_new_ready
         ) AS free
     )
 """
@@ -116,8 +118,8 @@ UNBLOCK_JOBS = f"""
     WITH {LIMIT_CAPACITY}, picked AS MATERIALIZED (
         SELECT best.id, capacity.key FROM capacity CROSS JOIN LATERAL (
             SELECT j.id FROM django_pgqueue_job AS j WHERE {BLOCKED_JOB_KEY} = capacity.key
-            ORDER BY (-j.priority), j.id LIMIT capacity.count FOR UPDATE SKIP LOCKED) AS best
-        WHERE capacity.count > 0
+            ORDER BY (-j.priority), j.id LIMIT capacity.unblock_count FOR UPDATE SKIP LOCKED) AS best
+        WHERE capacity.unblock_count > 0
     ), reserved AS (
         UPDATE django_pgqueue_limitstate AS l
         SET tokens = capacity.tokens - COALESCE(p.count, 0), reserved_tokens = capacity.ready + COALESCE(p.count, 0),
@@ -128,18 +130,18 @@ UNBLOCK_JOBS = f"""
     ), unblocked AS (
         UPDATE django_pgqueue_job AS j
         SET state = 'ready', run_after = GREATEST(j.run_after, statement_timestamp()),
-            rate_limited = NULLIF(j.limit_key = ANY (ARRAY(SELECT key FROM rule WHERE rate IS NOT NULL)), false)
+            has_rate_limit = NULLIF(j.limit_key = ANY (ARRAY(SELECT key FROM rule WHERE rate IS NOT NULL)), false)
         WHERE j.id = ANY (ARRAY(SELECT id FROM picked)) AND j.state = 'blocked'
         RETURNING j.id, j.priority, j.queue, j.limit_key
     )
     SELECT capacity.key,
-           CASE WHEN capacity.places <= 0 OR capacity.free_concurrency <= capacity.count
-                     OR capacity.count > 0 AND unblocked.id IS NULL OR NOT EXISTS (
+           CASE WHEN capacity.max_new_ready <= 0 OR capacity.free_concurrency <= capacity.unblock_count
+                     OR capacity.unblock_count > 0 AND unblocked.id IS NULL OR NOT EXISTS (
                          SELECT FROM django_pgqueue_job AS j
-                             WHERE {BLOCKED_JOB_KEY} = capacity.key OFFSET capacity.count) THEN NULL
-                WHEN capacity.count = {MAX_UNBLOCKED_PER_KEY} THEN 0
+                             WHERE {BLOCKED_JOB_KEY} = capacity.key OFFSET capacity.unblock_count) THEN NULL
+                WHEN capacity.unblock_count = {MAX_UNBLOCKED_PER_KEY} THEN 0
                 WHEN capacity.rate > 0
-                    THEN GREATEST(LEAST(1 - (capacity.tokens - capacity.count), 1), 0) / capacity.rate
+                    THEN GREATEST(LEAST(1 - (capacity.tokens - capacity.unblock_count), 1), 0) / capacity.rate
            END::float8,
            unblocked.queue, -unblocked.priority, unblocked.id
     FROM capacity LEFT JOIN unblocked ON unblocked.limit_key = capacity.key
@@ -172,7 +174,7 @@ def unblock_jobs(keys: Sequence[str], *, using: str) -> UnblockResult:
 
 def get_rate_limit_keys(leases: Iterable[Lease]) -> set[str]:
     """Return the keys of the rate limits to check after claiming these jobs, so that their buckets refill."""
-    return {lease.limit_key for lease in leases if lease.rate_limited and lease.limit_key is not None}
+    return {lease.limit_key for lease in leases if lease.has_rate_limit and lease.limit_key is not None}
 
 
 # The next keys with blocked jobs. A loose index scan of pgqueue_job_blocked, with one probe per key and no
@@ -261,8 +263,8 @@ def sync_limit_rules(keys: Sequence[str], *, using: str) -> list[str]:
 # locks.
 CAPACITY_DELAYS = f"""
     WITH {LIMIT_CAPACITY}, soon AS (
-        SELECT key, CASE WHEN count > 0 THEN 0
-                         WHEN places > 0 THEN GREATEST(1 - tokens, 0) / rate END::float8 AS seconds
+        SELECT key, CASE WHEN unblock_count > 0 THEN 0
+                         WHEN max_new_ready > 0 THEN GREATEST(1 - tokens, 0) / rate END::float8 AS seconds
         FROM capacity
     )
     SELECT key, seconds FROM soon WHERE seconds <= %(within)s AND EXISTS (
@@ -300,7 +302,8 @@ FULL_PAUSE_SECONDS = 0.2
 # The given keys that have capacity, or reservations that keep their bucket from refilling although the jobs
 # are no longer ready. Takes no locks, so UNBLOCK_JOBS checks again.
 KEYS_WITH_CAPACITY = f"""
-    WITH {LIMIT_CAPACITY} SELECT key FROM capacity WHERE count > 0 OR rate IS NOT NULL AND reserved_tokens > ready
+    WITH {LIMIT_CAPACITY}
+    SELECT key FROM capacity WHERE unblock_count > 0 OR rate IS NOT NULL AND reserved_tokens > ready
 """
 
 

@@ -305,7 +305,7 @@ class MemoryJob:
             enqueued=to_epoch_microseconds(self.enqueued_at),
             started=to_epoch_microseconds(self.started_at),
             limit_key=self.limit_key,
-            rate_limited=None,
+            has_rate_limit=None,
             headers=None if self.headers is None else json.dumps(self.headers),
             expires_in=None,
             has_dependents=None,

@@ -265,7 +265,7 @@ class Claimer:
 
         This applies to a job's last attempt, to rate-limited jobs, and to jobs in a queue with a concurrency limit.
         """
-        return lease.is_last_attempt or lease.rate_limited or lease.queue in self.limited_queues
+        return lease.is_last_attempt or lease.has_rate_limit or lease.queue in self.limited_queues
 
     def notify_unused_capacity(self, outcomes: Sequence[AttemptOutcome], claimed: Sequence[Lease]) -> None:
         """Wake other workers if this worker left room in a queue that has a concurrency limit.

@@ -273,7 +273,7 @@ class JobExecutor:
             return None  # The worker has already submitted an outcome, such as a timeout.
         if should_wait_for_connection(error, job):
             return postpone_after_connect_failure(error, lease)
-        if isinstance(error, TaskNotFound):
+        if isinstance(error, NoMatchingTask):
             if isinstance(error, ArgumentMismatch):  # The worker keeps claiming the task's other jobs.
                 reason = f"TypeError: {first_line(error.cause)}"
             else:
@@ -532,15 +532,19 @@ async def _acall_task(task: Task, job: ClaimedJob) -> Any:
     return None
 
 
-class TaskNotFound(Exception):
-    """This process cannot import the task, but another worker may be able to. `cause` is the import error."""
+class NoMatchingTask(Exception):
+    """This process has no task that can run the job, but a worker with different code may have one."""
 
     def __init__(self, cause: BaseException) -> None:
         super().__init__()
         self.__cause__ = self.cause = cause
 
 
-class ArgumentMismatch(TaskNotFound):
+class TaskNotFound(NoMatchingTask):
+    """This process cannot import the job's task. `cause` is the import error."""
+
+
+class ArgumentMismatch(NoMatchingTask):
     """This process has a version of the task that does not accept the job's arguments. `cause` is a TypeError."""
 
 

@@ -354,11 +354,11 @@ class WorkerLoop:
         leases: list[Lease] = []
         with self._suppress_lock_errors():
             leases = self._claimer.reclaimer.reclaim(self._get_claim_size())
-        self._start_jobs([lease for lease in leases if not lease.rate_limited], sent_at)
+        self._start_jobs([lease for lease in leases if not lease.has_rate_limit], sent_at)
         # Releasing a rate-limited job blocks it until its limit allows another start.
-        rate_limited = [lease for lease in leases if lease.rate_limited]
-        self._claimer.record_committed_claims(rate_limited)
-        for job in self._register_leases(rate_limited, sent_at):
+        rate_limited_leases = [lease for lease in leases if lease.has_rate_limit]
+        self._claimer.record_committed_claims(rate_limited_leases)
+        for job in self._register_leases(rate_limited_leases, sent_at):
             self._registry.submit_outcome(job, AttemptOutcome.released(job.lease))
         if not self._claimer.reclaimer.has_reclaimable_jobs:
             self.service.wakeup.set()  # Ready jobs can be claimed again.

@@ -72,7 +72,8 @@ class TimeoutScope:
             self._previous_handler = signal.signal(signal.SIGUSR1, self._handle_signal)
         self._job.run.interrupt = self._interrupt_job
         if self._job.outcome_flags.timed_out_at is not None:
-            self.__exit__(None, None, None)  # The job timed out before it could be interrupted.
+            # The job timed out before it could be interrupted. __exit__() undoes the setup and raises JobTimeout.
+            self.__exit__(None, None, None)
 
     def __exit__(
         self,
@@ -91,7 +92,7 @@ class TimeoutScope:
     def _interrupt_job(self) -> None:
         job = self._job
         while job.run.committing_since is not None:  # An interrupted commit would have an unknown result.
-            threading.Event().wait(COMMIT_POLL_SECONDS)
+            time.sleep(COMMIT_POLL_SECONDS)  # noqa: TID251 (a daemon thread cannot delay shutdown)
         with self._lock:
             if not self._is_open:
                 return
