@@ -15,13 +15,14 @@ from typing import Any
 import pytest
 from django.db import transaction
 from django.db.models import F
+from django.db.models.functions import Now
 
 from django_pgqueue import Limit, Rate, chain, group, operations
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.models import Job
 from tests.support.harness import ProcessHarness, Row
 
-from .pair_tasks import work
+from .pair_tasks import EXPIRES_WHILE_WAITING, work
 
 DELAY = timedelta(seconds=1)
 RATE_INTERVAL = timedelta(seconds=0.3)
@@ -50,6 +51,8 @@ class Scenario:
         return work.using(
             queue_name=self.queue,
             unique_key="{key}" if "unique" in self.features else None,
+            unique_until="start" if "start" in self.features else None,
+            on_duplicate="replace" if "replace" in self.features else None,
             limit=Limit(self.queue, concurrency, rate) if concurrency or rate else None,
             expires=60 * MINUTE if "expiry" in self.features else None,
             run_after=DELAY if "delay" in self.features else None,
@@ -75,6 +78,8 @@ class Scenario:
             if "unique" in self.features:
                 short_lived.enqueue_many(calls)
             self.ids = [int(task.enqueue(*call).id) for call in calls]
+        if "expiry" in self.features and {"concurrency", "paused"}.intersection(self.features):
+            self.expired_ids.append(int(task.using(headers=EXPIRES_WHILE_WAITING).enqueue().id))
         self.jobs.update(expires_at=F("expires_at") - 2 * MINUTE)
 
     def get_attempts(self, *job_ids: int) -> list[Row]:
@@ -142,6 +147,13 @@ GUARANTEES: dict[str, Callable[[Scenario], None]] = {
 }
 PAIRS = list(combinations(GUARANTEES, 2))
 REJECTED = {("unique", "workflow"): "cannot be a workflow step with a unique_key"}
+# The pairs with a unique key again, with unique_until="start" and with on_duplicate="replace".
+UNIQUE_VARIANTS = [
+    (*pair, variant)
+    for pair in PAIRS
+    if "unique" in pair and pair not in REJECTED
+    for variant in ("start", "replace")
+]
 
 
 def run_scenarios(scenarios: Sequence[Scenario], harness: ProcessHarness, pool: str) -> None:
@@ -157,6 +169,7 @@ def run_scenarios(scenarios: Sequence[Scenario], harness: ProcessHarness, pool: 
     if paused:
         harness.wait_state(int(work.using(run_after=PAUSE).enqueue().id), "done")
     for scenario in paused:
+        scenario.jobs.filter(headers__contains=EXPIRES_WHILE_WAITING).update(expires_at=Now())
         scenario.resumed_at = time.time()
         operations.resume_queue(scenario.queue)
     harness.wait(
@@ -170,11 +183,12 @@ def run_scenarios(scenarios: Sequence[Scenario], harness: ProcessHarness, pool: 
     ("pairs", "pool"),
     [
         pytest.param(PAIRS, "threads", id="all-threads"),  # The pairs mostly wait, so they share a worker.
+        pytest.param(UNIQUE_VARIANTS, "threads", id="unique-variants"),
         *(pytest.param([pair], "processes", id="-".join(pair), marks=pytest.mark.nightly) for pair in PAIRS),
     ],
 )
 def test_every_supported_pair_of_features_works_together(
-    pairs: list[tuple[str, str]], pool: str, harness: ProcessHarness, settings: Any
+    pairs: list[tuple[str, ...]], pool: str, harness: ProcessHarness, settings: Any
 ) -> None:
     settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": []}}
     for pair in REJECTED.keys() & pairs:
@@ -185,7 +199,7 @@ def test_every_supported_pair_of_features_works_together(
     run_scenarios(scenarios, harness, pool)
     violations = []
     for scenario in scenarios:
-        for check in (assert_no_job_is_lost, *(GUARANTEES[feature] for feature in scenario.features)):
+        for check in (assert_no_job_is_lost, *(GUARANTEES[feature] for feature in scenario.features[:2])):
             try:
                 check(scenario)
             except AssertionError as error:
