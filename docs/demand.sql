@@ -29,9 +29,10 @@ SELECT COALESCE(sum(jobs), 0)::bigint FROM (
         WHERE l.key = ANY (ARRAY(SELECT key FROM blocked_keys)::text[])
     )
 , capacity AS MATERIALIZED (
-        SELECT rule.key, rule.rate, rule.tokens, rule.reserved_tokens, ready.count AS ready, free.places,
+        SELECT rule.key, rule.rate, rule.tokens, rule.reserved_tokens, ready.count AS ready, free.max_new_ready,
                rule.concurrency - active.count AS free_concurrency,
-               GREATEST(LEAST(free.places, floor(rule.tokens + 0.000001), 1000), 0)::int AS count
+               GREATEST(LEAST(free.max_new_ready, floor(rule.tokens + 0.000001), 1000), 0)::int
+                   AS unblock_count
         FROM rule CROSS JOIN LATERAL (
             SELECT count(*) FROM (
                 SELECT FROM django_pgqueue_job AS j WHERE j.state IN ('ready', 'running') AND j.limit_key = rule.key
@@ -40,7 +41,7 @@ SELECT COALESCE(sum(jobs), 0)::bigint FROM (
             SELECT count(*) FILTER (WHERE j.state = 'ready') FROM django_pgqueue_job AS j
             WHERE j.state IN ('ready', 'running') AND j.limit_key = rule.key AND rule.rate IS NOT NULL
         ) AS ready CROSS JOIN LATERAL (
-            SELECT LEAST(rule.concurrency - active.count, floor(rule.burst) - ready.count) AS places
+            SELECT LEAST(rule.concurrency - active.count, floor(rule.burst) - ready.count) AS max_new_ready
         ) AS free
     )
 , work AS (
