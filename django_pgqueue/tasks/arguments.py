@@ -107,7 +107,8 @@ def split_into_args_and_kwargs(call: Any) -> tuple[Sequence[Any], Mapping[str, A
 # function can return None to give the job no key.
 KeyRule = str | Callable[..., str | None]
 MAX_KEY = min(MAX_UNIQUE_KEY, MAX_LIMIT_KEY)
-_PLACEHOLDER = re.compile(r"\{((?!\d)\w+)\}")
+# Also matches lookups and formats, such as {order.id}, so that they are rejected instead of becoming a constant key.
+_PLACEHOLDER = re.compile(r"\{((?!\d)\w+(?:[.\[!:][^{}]*)?)\}")
 _BRACES = re.compile(r"\{([^{}]*)\}")
 _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 

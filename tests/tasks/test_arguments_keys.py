@@ -38,7 +38,7 @@ def test_key_template_substitutes_arguments(args: tuple[Any, ...], kwargs: Any, 
 
 
 def test_key_template_keeps_braces_that_do_not_contain_a_name() -> None:
-    text = '{ {} {0} {"order": 1} {order.real} {order!r} {order:>9} %s }'
+    text = '{ {} {0} {"order": 1} %s }'
     assert build_unique_or_limit_key(text, send, (1,), {}) == text
 
 
@@ -47,7 +47,7 @@ def test_key_template_substitutes_extra_keyword_arguments() -> None:
     assert build_unique_or_limit_key("{order}", task(wrapped), (), {"order": 4}) == "4"
 
 
-@pytest.mark.parametrize("name", ["frist", "rest", "extra"])
+@pytest.mark.parametrize("name", ["frist", "rest", "extra", "first.real", "first!r", "first:>9"])
 def test_key_template_with_unknown_name_is_rejected(name: str) -> None:
     with pytest.raises(InvalidTask, match=f"{{{name}}} is not an argument of this call to gather"):
         gather.using(unique_key=f"order-{{{name}}}").enqueue(1)
