@@ -108,7 +108,8 @@ def apply_start_and_expiry(task: PgTask[..., Any], options: Mapping[str, Any]) -
     expires = to_timedelta(options["expires"])
     task = task.using(expires=max(expires, EXPIRES.minimum))
     if expires <= delay:
-        # Celery accepts a task that expires before it is due, and revokes it. `using()` would reject it. The extra minute keeps the start after the deadline,
+        # Celery accepts a task that expires before it is due, and revokes it. `using()` would reject it.
+        # The extra minute keeps the start after the deadline,
         # which is always at least EXPIRES.minimum from now by the database's clock.
         return replace(task, run_after=datetime.now(UTC) + delay + timedelta(minutes=1))
     return task.using(run_after=run_after)
