@@ -46,21 +46,21 @@ class Thresholds:
             becomes critical. A queue is `stuck` if a lease has been expired for this long.
         stuck_after: A queue is `stuck` if a job has been due for this long and no job was claimed in that
             time, although a worker has free slots.
-        running_after: How long one attempt of a job can run before it causes a warning.
-        blocked_after: How long a job can wait for a concurrency limit without a warning, if the same jobs
-            occupy the limit throughout that time.
-        overdue_after: How long a schedule can be overdue before it causes a critical problem.
-        failed_run_after: How long after a schedule's latest job has failed permanently the warning starts.
+        long_running_after: How long a job can run without reporting progress before it causes a warning.
+        stalled_limit_after: How long a job can wait for a concurrency limit without a warning, if the same jobs
+            occupy the limit throughout that time and report no progress.
+        schedule_overdue_after: How long a schedule can be overdue before it causes a critical problem.
+        schedule_failed_after: How long a schedule's runs can keep failing before they cause a warning.
         snapshot_after: How long a database snapshot can be held before it causes a warning.
         failures: The number of failures in one hour, with the same task and cause, that causes a warning.
     """
 
     behind_after: timedelta = timedelta(minutes=1)
     stuck_after: timedelta = timedelta(minutes=5)
-    running_after: timedelta = timedelta(hours=1)
-    blocked_after: timedelta = timedelta(minutes=10)
-    overdue_after: timedelta = timedelta(minutes=1)
-    failed_run_after: timedelta = timedelta(0)
+    long_running_after: timedelta = timedelta(hours=1)
+    stalled_limit_after: timedelta = timedelta(minutes=10)
+    schedule_overdue_after: timedelta = timedelta(minutes=1)
+    schedule_failed_after: timedelta = timedelta(0)
     snapshot_after: timedelta = timedelta(minutes=10)
     failures: int = 10
 
@@ -102,7 +102,8 @@ class Options:
     #: Like `KEEP_DONE`, for cancelled jobs, including jobs that expired before starting.
     keep_cancelled: RetentionOption = constants.KEEP_CANCELLED.default
     #: When the admin, the commands and the metrics report a problem: a dictionary of `Thresholds` arguments, such
-    #: as `{"running_after": timedelta(hours=6)}`. The first backend that sets this option decides for all backends.
+    #: as `{"long_running_after": timedelta(hours=6)}`. The first backend that sets this option decides for all
+    #: backends.
     health_thresholds: Mapping[str, Any] | None = None
     #: The maximum duration of an attempt, or `None` for no limit.
     timeout: timedelta | None = constants.TIMEOUT.default

@@ -43,9 +43,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The latest job of a schedule has failed permanently.
+          summary: The latest finished job of a schedule has failed permanently.
       - alert: ScheduleError
-        expr: max(pgqueue_problems_by_kind{kind="schedule"}) > 0
+        expr: max(pgqueue_problems_by_kind{kind="schedule_error"}) > 0
         for: 5m
         labels:
           severity: warning
@@ -78,6 +78,13 @@ groups:
           severity: warning
         annotations:
           summary: An old database snapshot is holding back VACUUM.
+      - alert: TooManyQueues
+        expr: max(pgqueue_problems_by_kind{kind="too_many_queues"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: There are too many queues for the health check to cover.
       - alert: QueueMetricsMissing
         expr: absent(pgqueue_workers)
         for: 5m

@@ -8,12 +8,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass
+from functools import reduce
 from typing import Any
 
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.views.main import ChangeList
 from django.core.paginator import Paginator
-from django.db.models import BooleanField, F, Q, QuerySet
+from django.db.models import BooleanField, F, Func, JSONField, Q, QuerySet, Value
 from django.db.models.expressions import RawSQL
 from django.http import HttpRequest
 from django.utils.formats import number_format
@@ -79,7 +80,10 @@ class BoundedChangeList(ChangeList):
 
         A filter that has no database index is applied to a limited number of rows only.
         """
-        queryset = super().get_queryset(request, exclude_parameters)
+        return self.limit_scan(request, super().get_queryset(request, exclude_parameters))
+
+    def limit_scan(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        """Restrict the filtered rows to the first entries of an index, or to the newest rows of the table."""
         if self.index_scans:
             return queryset.filter(self._build_index_scan_condition())
         if not self._needs_table_scan():
@@ -100,7 +104,9 @@ class BoundedChangeList(ChangeList):
         ids = ids[:MAX_LISTED_ROWS]
         if self._is_newest_first():
             if self.is_truncated:
-                self.older_than = ids[-1]
+                self.older_than = (
+                    ids[-1] if self.scan_cutoff_id is None else max(ids[-1], self.scan_cutoff_id + 1)
+                )
             elif self.scan_cutoff_id is not None:
                 self.older_than = self.scan_cutoff_id + 1
         self.paginator = Paginator(ids, self.list_per_page)
@@ -197,16 +203,18 @@ class BoundedChangeList(ChangeList):
         """
         if self.index_scans == [READY_SCAN] and self._get_active_filters().keys() <= {"state", "queue"}:
             return READY_SCAN.condition  # Every entry matches, so the list's own LIMIT ends the scan.
-        condition, has_more, index_rows_scanned = Q(), False, 0
+        filters = self._get_active_filters()
+        queries = [
+            scan.select_first_unlisted_entry(self.root_queryset, filters)
+            for scan in self.index_scans
+            if not scan.is_small
+        ]
+        ends = dict(reduce(QuerySet.union, queries)) if queries else {}
+        condition = Q()
         for scan in self.index_scans:
-            max_rows = min(MAX_LISTED_ROWS, scan.max_rows or MAX_LISTED_ROWS)
-            scan_condition, is_longer = scan.build_first_index_entries_filter(
-                self.root_queryset, self._get_active_filters(), max_rows + (max_rows == MAX_LISTED_ROWS)
-            )
-            condition |= scan_condition
-            has_more |= is_longer
-            index_rows_scanned += max_rows
-        self.index_rows_scanned = min(index_rows_scanned, MAX_LISTED_ROWS) if has_more else 0
+            condition |= scan.build_condition(filters, end=ends.get(scan.columns))
+        max_rows = sum(scan.max_rows or MAX_LISTED_ROWS for scan in self.index_scans)
+        self.index_rows_scanned = min(max_rows, MAX_LISTED_ROWS) if ends else 0
         return condition
 
     def _needs_table_scan(self) -> bool:
@@ -240,10 +248,17 @@ class IndexScan:
     max_rows: int | None = None
     ordering_note: Any = gettext_lazy("The jobs that will run next are listed first.")
 
-    def build_first_index_entries_filter(
-        self, jobs: QuerySet[Any], active_filters: Mapping[str, str], count: int
-    ) -> tuple[Q, bool]:
-        """Return a condition that selects the first `count` index entries, and whether more exist.
+    def select_first_unlisted_entry(
+        self, jobs: QuerySet[Any], active_filters: Mapping[str, str]
+    ) -> QuerySet[Any]:
+        """Return a query for `columns` and their values in the first index entry beyond the row limit."""
+        count = self.max_rows if self.max_rows and self.max_rows < MAX_LISTED_ROWS else MAX_LISTED_ROWS + 1
+        entries = jobs.filter(self.build_condition(active_filters)).order_by(*self.order)
+        values = Func(*self.order, function="jsonb_build_array", output_field=JSONField())
+        return entries.values_list(Value(self.columns), values)[count : count + 1]
+
+    def build_condition(self, active_filters: Mapping[str, str], end: Sequence[Any] | None = None) -> Q:
+        """Return a condition that selects the index entries before the entry with the column values `end`.
 
         Without this bound, a filter that matches few rows would scan the whole index.
         """
@@ -252,14 +267,11 @@ class IndexScan:
             if self.leading_column in active_filters
             else self.condition
         )
-        if self.is_small:
-            return condition, False
-        end = jobs.filter(condition).order_by(*self.order).values_list(*self.order)[count:].first()
         if end is None:
-            return condition, False
+            return condition
         placeholders = ", ".join(["%s"] * len(end))
         before = RawSQL(f"({self.columns}) < ({placeholders})", end, output_field=BooleanField())
-        return condition & Q(before), True
+        return condition & Q(before)
 
 
 READY_SCAN = IndexScan(

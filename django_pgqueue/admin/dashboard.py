@@ -38,7 +38,7 @@ MODEL_BY_PROBLEM_KIND = {
     health.FAILURES: "failure",
     health.REJECTIONS: "rejection",
     health.DEAD_WORKER: "worker",
-    health.SCHEDULE: "schedule",
+    health.SCHEDULE_ERROR: "schedule",
     health.SCHEDULE_OVERDUE: "schedule",
     health.SCHEDULE_FAILED: "schedule",
 }
@@ -155,7 +155,7 @@ def _build_job_figures(data: Overview) -> Iterator[SummaryFigure]:
         value=_format_failed_count(failed, data),
         note=_("no further retries") if failed else "",
         url=admin_url("job_changelist", state="failed"),
-        severity="critical" if failed else "",
+        severity="warning" if any(queue.failed and queue.hour.failed for queue in data.queues) else "",
     )
     yield _build_oldest_wait_figure(data)
 
@@ -218,7 +218,7 @@ def _build_queue_row(queue: QueueOverview, data: Overview) -> dict[str, Any]:
 
 
 def _format_failed_count(count: int, data: Overview) -> str:
-    return f"{count}+" if data.more_failed_jobs else str(count)
+    return f"{count}+" if data.is_failed_count_partial else str(count)
 
 
 def _get_problem_link(problem: Problem, data: Overview) -> tuple[str, str]:
@@ -244,7 +244,7 @@ def _get_problem_link(problem: Problem, data: Overview) -> tuple[str, str]:
             return admin_url("rejection_changelist"), _("View rejections")
         case health.DEAD_WORKER:
             return admin_url("worker_change", problem.subject), _("View worker")
-        case health.SCHEDULE | health.SCHEDULE_FAILED:
+        case health.SCHEDULE_ERROR | health.SCHEDULE_FAILED:
             return admin_url("schedule_changelist", q=problem.subject), _("View schedule")
         case health.SCHEDULE_OVERDUE:
             return admin_url("schedule_changelist"), _("View schedules")

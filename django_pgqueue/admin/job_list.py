@@ -8,9 +8,9 @@ from functools import wraps
 from typing import Any
 
 from django.contrib import admin
-from django.contrib.admin.views.main import ChangeList
+from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.db import connections
-from django.db.models import Case, F, OuterRef, Q, QuerySet, Subquery, When
+from django.db.models import BooleanField, Case, F, Func, OuterRef, Q, QuerySet, Subquery, When
 from django.db.models.functions import JSONObject, Left
 from django.http import HttpRequest
 from django.utils.html import format_html, format_html_join
@@ -20,9 +20,12 @@ from django.utils.translation import gettext_lazy
 from ..constants import FINISHED_STATES, WAITING_STATES, FailureKind, State, parse_id
 from ..db.routing import queue_database
 from ..models import Failure
+from ..models.failure import IS_PERMANENT
+from ..monitoring.status import MAX_SCANNED_ROWS, RECENTLY_FAILED_JOB_IDS
 from . import changelist, display
 from .arguments import format_arguments
 from .changelist import BoundedChangeList, format_number
+from .confirmation import get_confirmed_jobs, is_select_all_requested
 from .filters import BEFORE_PARAM, ChoiceFilter, StateFilter
 from .job_detail import find_jobs_by_unique_key
 from .search import JobSearch, SearchResult
@@ -31,7 +34,7 @@ from .search import JobSearch, SearchResult
 MAX_LISTED_PAYLOAD_CHARS = 64_000
 MAX_ARGUMENT_CHARS = 60
 MAX_LINE_CHARS = 200
-# The tabs count the newest jobs, and older unfinished jobs up to a limit for each partial index.
+# The tabs count the newest jobs, and older unfinished or failed jobs up to a limit for each partial index.
 MAX_COUNTED_NEWEST_JOBS = 2_000
 MAX_COUNTED_OLDER_JOBS = 50
 
@@ -46,6 +49,14 @@ class StateTab:
     is_selected: bool
 
 
+class InSubqueryArray(Func):
+    """`value = ANY (ARRAY(subquery))`. Unlike IN, PostgreSQL cannot turn it into a join that reads every job."""
+
+    template = "%(expressions)s)"
+    arg_joiner = " = ANY (ARRAY"
+    output_field = BooleanField()
+
+
 class JobChangeList(BoundedChangeList):
     """The change list for jobs, which adds state tabs and a time-limited search of arguments and errors."""
 
@@ -53,15 +64,29 @@ class JobChangeList(BoundedChangeList):
     # The jobs whose ID or reserved unique key is the search term. Indexes find these jobs at any age.
     exact_match_ids: tuple[int, ...] = ()
 
-    def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> QuerySet[Any]:
-        """Return the jobs that match the filters and the search term."""
-        term = self.query.strip()
-        if not term:
-            return super().get_queryset(request, exclude_parameters)
-        # Apply only the filters. A search is limited by time, so skip BoundedChangeList's limit on rows.
-        self.query = ""
-        jobs = ChangeList.get_queryset(self, request, exclude_parameters).order_by("-pk")
-        self.query, self.index_scans = term, ()
+    def limit_scan(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        """Search the filtered jobs until the time limit or, without a search term, limit the rows to read.
+
+        The list of failed jobs also includes older jobs that failed recently, because the dashboard counts them.
+        """
+        if term := self.query.strip():
+            return self._search(request, queryset.order_by("-pk"), term)
+        newest = super().limit_scan(request, queryset)
+        is_failed_tab = self._get_active_filters().get("state") == State.FAILED
+        if not is_failed_tab or self.scan_cutoff_id is None or BEFORE_PARAM in request.GET:
+            return newest
+        failures = Failure.objects.using(queryset.db).filter(IS_PERMANENT).order_by("-pk")
+        ids = newest.values("pk")[: changelist.MAX_LISTED_ROWS + 1].union(
+            failures.values("job_id")[:MAX_SCANNED_ROWS]
+        )
+        return queryset.filter(InSubqueryArray("pk", Subquery(ids)))
+
+    def _search(self, request: HttpRequest, jobs: QuerySet[Any], term: str) -> QuerySet[Any]:
+        # An action applies to the jobs that the user saw. Another search could stop at a different job.
+        field = "found_job_ids" if is_select_all_requested(request) else ACTION_CHECKBOX_NAME
+        posted_ids = [parse_id(value) for value in " ".join(request.POST.getlist(field)).split()]
+        if selected_ids := list(get_confirmed_jobs(request)) or posted_ids:
+            return jobs.filter(pk__in=selected_ids)
         job_id = parse_id(term.removeprefix("#"))
         if job_id is not None and term.startswith("#"):
             return jobs.filter(pk=job_id)
@@ -104,6 +129,11 @@ class JobChangeList(BoundedChangeList):
             " Choose a state, queue or task to search further back."
         )
 
+    @property
+    def found_job_ids(self) -> str:
+        """The IDs of the jobs on all pages, separated by spaces, which "Select all" submits after a search."""
+        return " ".join(map(str, self.paginator.object_list))
+
     def get_state_tabs(self) -> list[StateTab]:
         """Return a tab for each state. Counts are omitted for a search or a filter that they cannot reflect."""
         filters = self._get_active_filters()
@@ -138,7 +168,8 @@ class JobChangeList(BoundedChangeList):
 
     def has_search_timed_out(self) -> bool:
         """Return whether the time limit stopped the search before it had read all the filtered jobs."""
-        return not (self.search_result is None or self.search_result.is_complete or self.is_truncated)
+        has_stopped_early = self.search_result is not None and not self.search_result.is_complete
+        return has_stopped_early and not self.is_truncated
 
 
 _OLDER_UNFINISHED_JOBS = " UNION ALL ".join(
@@ -156,7 +187,7 @@ _OLDER_UNFINISHED_JOBS = " UNION ALL ".join(
     )
 )
 # Count the newest jobs through the primary key, because finished states have no index, and add older
-# unfinished jobs from the partial index of each state. Takes no row locks.
+# unfinished jobs from the partial index of each state, and older jobs that failed recently. Takes no row locks.
 COUNT_JOBS_BY_STATE = f"""
     WITH newest AS MATERIALIZED (
         SELECT id, state, queue, task FROM django_pgqueue_job ORDER BY id DESC LIMIT %(newest)s
@@ -165,7 +196,10 @@ COUNT_JOBS_BY_STATE = f"""
            count(*) FILTER (WHERE queue = COALESCE(%(queue)s, queue) AND task = COALESCE(%(task)s, task)),
            count(*) FILTER (WHERE is_older) >= %(older)s,
            (SELECT count(*) FROM newest) >= %(newest)s
-    FROM (SELECT state, queue, task, false AS is_older FROM newest UNION ALL {_OLDER_UNFINISHED_JOBS}) AS jobs
+    FROM (SELECT state, queue, task, false AS is_older FROM newest UNION ALL {_OLDER_UNFINISHED_JOBS}
+          UNION ALL SELECT state, queue, task, true FROM django_pgqueue_job WHERE state = 'failed' AND id = ANY (ARRAY(
+              SELECT job_id FROM ({RECENTLY_FAILED_JOB_IDS} LIMIT %(older)s) AS failure
+              WHERE job_id < (SELECT min(id) FROM newest)))) AS jobs
     GROUP BY state
 """
 

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from django.contrib import admin, messages
-from django.contrib.admin.views.main import ChangeList
+from django.contrib.admin.views.main import SEARCH_VAR, ChangeList
 from django.core.exceptions import PermissionDenied
 from django.db import IntegrityError, OperationalError
 from django.db.models import Exists, F, OuterRef, Q, QuerySet
@@ -185,6 +185,8 @@ class JobAdmin(ReadOnlyAdmin):
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
     ) -> tuple[QuerySet[Any], bool]:
         """Search by job ID, unique key or task for autocomplete fields. The job list has its own search."""
+        if SEARCH_VAR in request.GET:  # Autocomplete requests use a different parameter.
+            return queryset, False
         term = search_term.strip()
         if (job_id := parse_id(term)) is not None:
             return queryset.filter(pk=job_id), False

@@ -72,10 +72,9 @@ class JobSearch:
         deadline = monotonic() + time_limit.total_seconds()
         try:
             with atomic_with_statement_timeout(self._jobs.db, time_limit):
-                for job_id, is_match in self._scan_table(before_id):
-                    result.oldest_searched_id = job_id
-                    if is_match:
-                        result.job_ids.append(job_id)
+                for oldest_searched_id, matching_ids in self._scan_table(before_id):
+                    result.oldest_searched_id = oldest_searched_id
+                    result.job_ids += matching_ids
                     if len(result.job_ids) >= max_matches or monotonic() > deadline:
                         break
                 else:
@@ -85,8 +84,8 @@ class JobSearch:
                 raise
         return result
 
-    def _scan_table(self, before_id: int | None) -> Iterator[tuple[int, bool]]:
-        """Yield `(job ID, is_match)` pairs in descending order, reading one range of IDs at a time."""
+    def _scan_table(self, before_id: int | None) -> Iterator[tuple[int, list[int]]]:
+        """Search from the newest job. After each step, yield the ID reached and the IDs of any new matches."""
         all_ids = Job.objects.using(self._jobs.db).order_by("-pk").values_list("pk", flat=True)
         while True:
             below = {} if before_id is None else {"pk__lt": before_id}
@@ -94,10 +93,10 @@ class JobSearch:
             yield from self._scan_range(self._jobs.filter(**below, pk__gte=lowest_id or 0))
             if lowest_id is None:
                 return
-            yield lowest_id, False  # Report progress even if the filters excluded the whole range.
+            yield lowest_id, []  # Report progress even if the filters excluded the whole range.
             before_id = lowest_id
 
-    def _scan_range(self, jobs: QuerySet[Any]) -> Iterator[tuple[int, bool]]:
+    def _scan_range(self, jobs: QuerySet[Any]) -> Iterator[tuple[int, list[int]]]:
         rows = jobs.values_list("pk", "task", "unique_key", select_payload_text(MAX_BATCHED_PAYLOAD_CHARS))
         batch = list(rows[:BATCH_SIZE])
         while batch:
@@ -106,7 +105,8 @@ class JobSearch:
             for job_id, task, unique_key, payload_text in batch:
                 arguments = format_arguments(payload_text or self._fetch_payload_text(job_id), self._redact)
                 has_term = self._pattern.search(f"{task}\n{arguments}".casefold()) is not None
-                yield job_id, has_term or unique_key == self._term or job_id in error_matches
+                is_match = has_term or unique_key == self._term or job_id in error_matches
+                yield job_id, [job_id] if is_match else []
             batch = list(rows.filter(pk__lt=lowest_id)[:BATCH_SIZE]) if len(batch) == BATCH_SIZE else []
 
     def _fetch_payload_text(self, job_id: int) -> str:

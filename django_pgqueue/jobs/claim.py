@@ -303,9 +303,9 @@ RECLAIM = f"""
         ORDER BY j.priority DESC, j.id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
     ), lost AS (
         INSERT INTO django_pgqueue_failure (job_id, generation, claimed_at, kind, task, worker, exception_class,
-                                            message, traceback)
+                                            message, traceback, will_retry)
         SELECT id, generation, last_attempted_at, 'lease_expired', task, worker, '',
-               'The lease expired at ' || lease_until || '; the job was claimed again.', '' FROM candidate
+               'The lease expired at ' || lease_until || '; the job was claimed again.', '', true FROM candidate
     )
     UPDATE django_pgqueue_job AS j
     SET state = 'running', generation = j.generation + 1,

@@ -143,7 +143,7 @@ def save_outcomes(outcomes: Sequence[AttemptOutcome], *, using: str, wait: bool 
     if not wait and any(item.has_failure_or_event for item in ordered):
         set_short_lock_timeout(using)
     saved = [item for item in ordered if item.lease.key in accepted]
-    save_failures_and_events(saved, using=using)
+    save_failures_and_events(saved, accepted, using=using)
     failed = [item.lease for item in saved if accepted[item.lease.key][0] == State.FAILED]
     enqueue_failure_callbacks([(lease.job_id, lease.payload) for lease in failed], using=using)
     _clear_expiry_of_started_jobs(ordered, accepted, using)
@@ -308,17 +308,20 @@ def _save_single_outcome(outcome: AttemptOutcome, using: str) -> AcceptedWrites:
 # The foreign key locks only job rows that SAVE_OUTCOMES has already updated.
 RECORD_FAILURES = f"""
     INSERT INTO django_pgqueue_failure
-        (job_id, generation, claimed_at, kind, task, worker, exception_class, message, traceback)
-    SELECT job_id, generation, {claimed_at_sql("f")}, kind, task, worker, exception_class, message, traceback
+        (job_id, generation, claimed_at, kind, task, worker, exception_class, message, traceback, will_retry)
+    SELECT job_id, generation, {claimed_at_sql("f")}, kind, task, worker, exception_class, message, traceback,
+           will_retry
     FROM json_to_recordset(%s::json) AS f
         (job_id bigint, generation bigint, claimed bigint, kind text, task text, worker text,
-         exception_class text, message text, traceback text)
+         exception_class text, message text, traceback text, will_retry boolean)
 """
 
 
-def save_failures_and_events(outcomes: Sequence[AttemptOutcome], *, using: str) -> None:
+def save_failures_and_events(
+    outcomes: Sequence[AttemptOutcome], accepted: AcceptedWrites, *, using: str
+) -> None:
     """Insert the Failure and Event rows for accepted outcomes, in the caller's transaction."""
-    failures = [_build_failure_row(item) for item in outcomes if item.kind]
+    failures = [_build_failure_row(item, accepted[item.lease.key][0]) for item in outcomes if item.kind]
     if failures:
         with connections[using].cursor() as cursor:
             cursor.execute(RECORD_FAILURES, [json.dumps(failures, ensure_ascii=False)])
@@ -330,7 +333,7 @@ def save_failures_and_events(outcomes: Sequence[AttemptOutcome], *, using: str) 
 _NO_ERROR = ErrorText(exception_class="", message="", traceback="")
 
 
-def _build_failure_row(outcome: AttemptOutcome) -> dict[str, Any]:
+def _build_failure_row(outcome: AttemptOutcome, saved_state: str) -> dict[str, Any]:
     error, lease = outcome.error or _NO_ERROR, outcome.lease
     return {
         "job_id": lease.job_id,
@@ -342,6 +345,7 @@ def _build_failure_row(outcome: AttemptOutcome) -> dict[str, Any]:
         "exception_class": error.exception_class,
         "message": error.message,
         "traceback": error.traceback,
+        "will_retry": saved_state in WAITING_STATES,
     }
 
 

@@ -47,10 +47,11 @@ def validate_progress(fraction: float, note: str = "") -> Progress:
 
 
 # Saves progress with the same fencing check as a lease renewal, and likewise skips locked rows. This is a HOT
-# update, because no index contains the column.
+# update, because no index contains the column. The health check uses `at` to tell slow jobs from hung ones.
 UPDATE_PROGRESS = f"""
     WITH {LOCK_OWNED_JOBS}
-    UPDATE django_pgqueue_job AS j SET progress = w.progress::jsonb
+    UPDATE django_pgqueue_job AS j
+    SET progress = w.progress::jsonb || jsonb_build_object('at', extract(epoch FROM statement_timestamp()))
     FROM {unnest_sql(*CLAIM_ARRAYS, "%(progress)s::text[]")} AS w (id, generation, claimed, progress)
     WHERE j.id = ANY (ARRAY(SELECT id FROM held)) AND j.state = 'running' AND w.id = j.id
       AND w.generation = j.generation AND j.last_attempted_at = {claimed_at_sql("w")}

@@ -24,10 +24,10 @@ from .base import add_database_option, parse_integer, parse_seconds
 _DURATION_OPTIONS = {
     "behind_after": "Report a queue as behind when a job has been due for this long",
     "stuck_after": "Report a queue as stuck when a job has been due, and none has been claimed, for this long",
-    "running_after": "Warn when one attempt of a job has been running for this long",
-    "blocked_after": "Warn when a job has been blocked, and the same jobs have occupied its limit, for this long",
-    "overdue_after": "Report a critical problem when a schedule has been overdue for this long",
-    "failed_run_after": "Warn when a schedule's latest job failed at least this long ago",
+    "long_running_after": "Warn when a job has run for this long without reporting progress",
+    "stalled_limit_after": "Warn when jobs that report no progress have blocked a limit for this long",
+    "schedule_overdue_after": "Report a critical problem when a schedule has been overdue for this long",
+    "schedule_failed_after": "Warn when a schedule's runs have been failing for this long",
     "snapshot_after": "Warn when a database snapshot has held back VACUUM for this long",
 }
 

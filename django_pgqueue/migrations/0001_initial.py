@@ -603,6 +603,10 @@ class Migration(migrations.Migration):
                     ),
                 ),
                 (
+                    "will_retry",
+                    models.BooleanField(db_default=False, default=False, verbose_name="will retry"),
+                ),
+                (
                     "kind",
                     models.CharField(
                         choices=[
@@ -631,6 +635,16 @@ class Migration(migrations.Migration):
             options={
                 "verbose_name": "failure",
                 "verbose_name_plural": "failures",
+                "indexes": [
+                    models.Index(
+                        condition=models.Q(
+                            ("will_retry", False),
+                            models.Q(("kind__in", ("cancelled", "prerequisite")), _negated=True),
+                        ),
+                        fields=["id"],
+                        name="pgqueue_failure_permanent",
+                    )
+                ],
                 "required_db_vendor": "postgresql",
             },
         ),
@@ -886,6 +900,22 @@ class Migration(migrations.Migration):
                 (
                     "last_job_id",
                     models.BigIntegerField(blank=True, editable=False, null=True, verbose_name="last job id"),
+                ),
+                (
+                    "watched_job_id",
+                    models.BigIntegerField(
+                        blank=True, editable=False, null=True, verbose_name="watched job id"
+                    ),
+                ),
+                (
+                    "finished_job_id",
+                    models.BigIntegerField(
+                        blank=True, editable=False, null=True, verbose_name="finished job id"
+                    ),
+                ),
+                (
+                    "failing_since",
+                    models.DateTimeField(blank=True, editable=False, null=True, verbose_name="failing since"),
                 ),
                 (
                     "error",

@@ -9,6 +9,11 @@ from django.utils.translation import gettext_lazy as _
 from ..constants import MAX_TASK_PATH, FailureKind
 from .job import Job
 
+# Matches the failures that can leave a job in the failed state. Their index is used to find failed jobs.
+IS_PERMANENT = models.Q(will_retry=False) & ~models.Q(
+    kind__in=(FailureKind.CANCELLED, FailureKind.PREREQUISITE)
+)
+
 
 class Failure(models.Model):
     """A failed attempt of a job, with the reason and any traceback.
@@ -16,6 +21,7 @@ class Failure(models.Model):
     Attributes:
         generation: The value of the job's claim counter during the attempt.
         claimed_at: When the job was claimed for the attempt.
+        will_retry: Whether the job was due to be retried automatically after this attempt.
         task: A copy of `Job.task`, so that failures can be grouped by task without a join.
     """
 
@@ -24,6 +30,7 @@ class Failure(models.Model):
     generation = models.BigIntegerField(_("generation"))
     claimed_at = models.DateTimeField(_("claimed at"), null=True, blank=True)
     created_at = models.DateTimeField(_("created at"), db_default=Now())
+    will_retry = models.BooleanField(_("will retry"), default=False, db_default=False)
     kind = models.CharField(_("kind"), max_length=20, choices=FailureKind)
     task = models.CharField(_("task"), max_length=MAX_TASK_PATH, blank=True, default="", db_default="")
     worker = models.TextField(_("worker"), blank=True)
@@ -35,6 +42,7 @@ class Failure(models.Model):
         required_db_vendor = "postgresql"
         verbose_name = _("failure")
         verbose_name_plural = _("failures")
+        indexes = [models.Index(fields=["id"], name="pgqueue_failure_permanent", condition=IS_PERMANENT)]
 
     def __str__(self) -> str:
         text = _("job %(job)s, generation %(generation)s: %(kind)s")

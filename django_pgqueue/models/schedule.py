@@ -28,6 +28,9 @@ class Schedule(models.Model):
         next_run_at: The next occurrence, or None until a worker computes it from the database clock. `save()`
             resets it when necessary. With `QuerySet.update()`, set it to None when you change the timing.
         last_run_at: The latest occurrence for which a job was enqueued or skipped.
+        watched_job_id: An earlier job whose result the health check awaits, because runs can overlap.
+        finished_job_id: The newest job that was known to have finished when the schedule last ran.
+        failing_since: When the current series of failed runs began, as known when the schedule last ran.
         error: The reason why the schedule could not enqueue a job, if any.
         declared: The field values declared in code at the last sync, with the task's app and aliases and the name
             of the settings module. Empty if the declaration has been removed, and None if the schedule was
@@ -88,6 +91,9 @@ class Schedule(models.Model):
     next_run_at = models.DateTimeField(_("next run"), null=True, blank=True, editable=False)
     last_run_at = models.DateTimeField(_("last run"), null=True, blank=True, editable=False)
     last_job_id = models.BigIntegerField(_("last job id"), null=True, blank=True, editable=False)
+    watched_job_id = models.BigIntegerField(_("watched job id"), null=True, blank=True, editable=False)
+    finished_job_id = models.BigIntegerField(_("finished job id"), null=True, blank=True, editable=False)
+    failing_since = models.DateTimeField(_("failing since"), null=True, blank=True, editable=False)
     error = models.TextField(_("error"), blank=True, default="", db_default="", editable=False)
     declared = models.JSONField(_("declared"), null=True, blank=True, editable=False)
     disabled_by_sync = models.BooleanField(

@@ -77,6 +77,10 @@ def classify_queue_health(
             "due": format_capped_count(due),
             "running": format_capped_count(queue.running),
         }
+    if queue.blocked:
+        return QueueHealth.IDLE, _("%(count)s blocked by limits or prerequisites") % {
+            "count": format_capped_count(queue.blocked, MAX_COUNTED_BLOCKED_JOBS)
+        }
     return QueueHealth.IDLE, _("no job is due")
 
 
@@ -276,7 +280,7 @@ FAILURES = "failures"
 DEAD_WORKER = "dead_worker"
 REJECTIONS = "rejections"
 SNAPSHOT = "snapshot"
-SCHEDULE = "schedule"
+SCHEDULE_ERROR = "schedule_error"
 SCHEDULE_OVERDUE = "schedule_overdue"
 SCHEDULE_FAILED = "schedule_failed"
 PROBLEM_TITLES = {
@@ -291,7 +295,7 @@ PROBLEM_TITLES = {
     DEAD_WORKER: gettext_lazy("Worker is not responding"),
     REJECTIONS: gettext_lazy("Attempts lost their lease"),
     SNAPSHOT: gettext_lazy("Old database snapshot"),
-    SCHEDULE: gettext_lazy("Schedule has an error"),
+    SCHEDULE_ERROR: gettext_lazy("Schedule has an error"),
     SCHEDULE_OVERDUE: gettext_lazy("Schedule is overdue"),
     SCHEDULE_FAILED: gettext_lazy("Scheduled run failed"),
 }
@@ -369,10 +373,10 @@ def find_queue_problems(
 
 
 def find_hung_job_problems(
-    queues: Sequence[QueueOverview], stalled_limits: Sequence[StalledLimit], thresholds: Thresholds
+    hung_jobs: Sequence[JobAge], stalled_limits: Sequence[StalledLimit]
 ) -> Iterator[Problem]:
-    """Yield a warning for each stalled limit, and for each queue in which another job has run for too long."""
-    hint = _("if the job is hung, cancel it and set a timeout for its task")
+    """Yield a warning for each stalled limit, and for each hung job that those warnings do not name."""
+    hint = _("if the job is hung, cancel it and set a timeout; if it is only slow, make it report progress")
     for limit in stalled_limits:
         text = ngettext(
             "Job %(job)s has occupied the limit %(key)s for %(time)s, blocking %(count)s job",
@@ -393,14 +397,13 @@ def find_hung_job_problems(
             job_id=limit.longest_running.job_id,
         )
     reported_ids = {limit.longest_running.job_id for limit in stalled_limits}
-    for queue in queues:
-        job = queue.longest_running
-        if job and job.age > thresholds.running_after and job.job_id not in reported_ids:
+    for job in hung_jobs:
+        if job.job_id not in reported_ids:
             text = _("Job %(job)s (%(task)s) has been running for %(time)s")
             yield Problem(
                 severity=Severity.WARNING,
                 kind=LONG_RUNNING,
-                subject=queue.name,
+                subject=job.queue,
                 text=text % {"job": job.job_id, "task": job.task, "time": format_duration(job.age)},
                 hint=hint,
                 job_id=job.job_id,
@@ -512,15 +515,16 @@ def find_schedule_problems(schedules: Sequence[ScheduleHealth], thresholds: Thre
             text = _("Schedule %(name)s is not enqueueing jobs: %(error)s")
             yield Problem(
                 severity=Severity.WARNING,
-                kind=SCHEDULE,
+                kind=SCHEDULE_ERROR,
                 subject=schedule.name,
                 text=text % {"name": schedule.name, "error": schedule.error},
                 hint=_("fix the error, and enable the schedule if it is disabled"),
             )
-        if schedule.failed_for is not None and schedule.failed_for >= thresholds.failed_run_after:
+        failing_for = schedule.failing_for or ZERO_DURATION
+        if schedule.failed_for is not None and failing_for >= thresholds.schedule_failed_after:
             text = _("The latest run of schedule %(name)s (job %(job)s) failed %(time)s ago") % {
                 "name": schedule.name,
-                "job": schedule.last_job_id,
+                "job": schedule.failed_job_id,
                 "time": format_duration(schedule.failed_for),
             }
             yield Problem(
@@ -529,7 +533,7 @@ def find_schedule_problems(schedules: Sequence[ScheduleHealth], thresholds: Thre
                 subject=schedule.name,
                 text=text,
                 hint=_("fix the cause, then retry the job"),
-                job_id=schedule.last_job_id,
+                job_id=schedule.failed_job_id,
             )
 
 
@@ -540,7 +544,9 @@ def find_overdue_schedule_problems(
     delays = {
         schedule.name: schedule.overdue_by
         for schedule in schedules
-        if schedule.overdue_by and schedule.overdue_by > thresholds.overdue_after and not schedule.error
+        if schedule.overdue_by
+        and schedule.overdue_by > thresholds.schedule_overdue_after
+        and not schedule.error
     }
     if not delays:
         return

@@ -16,6 +16,7 @@ from ..conf import Thresholds
 from ..constants import ALL_QUEUES
 from ..db.routing import queue_database
 from ..models import Failure, Rejection
+from ..models.failure import IS_PERMANENT
 from . import health, stalls
 from .health import OldestSnapshot, Problem, QueueOverview, Rerun, classify_queue_health
 from .stalls import JobAge, ScheduleHealth, StalledLimit
@@ -46,12 +47,12 @@ class Overview:
         at: The database time when the overview was built.
         queues: The job counts, statistics and health of each queue, ordered by name.
         more_queues: Whether queues were omitted because there are more than 500.
-        more_failed_jobs: Whether the queues may have more failed jobs than were counted. Failed jobs are found
-            through the newest 2,000 failures.
+        is_failed_count_partial: Whether the queues may have more failed jobs than were counted.
+            Only the 2,000 jobs that failed most recently are counted.
         longest_running: The job whose current attempt has run for the longest time, if any.
         oldest_blocked: The job that has waited longest for a limit or for prerequisites, if any.
         stalled_limits: Up to 20 concurrency limits that long-running jobs occupy while other jobs wait.
-        schedules: The schedules that are overdue, have an error or whose latest job has failed.
+        schedules: The schedules that are due, have an error or whose latest finished job failed.
         rejected_completions: The last hour's rejected completions, among the newest 2,000 rejections.
         workers: The registered workers, most recently seen first.
         failures: The last hour's failures, grouped by task and cause.
@@ -65,7 +66,7 @@ class Overview:
     at: datetime
     queues: tuple[QueueOverview, ...]
     more_queues: bool
-    more_failed_jobs: bool
+    is_failed_count_partial: bool
     longest_running: JobAge | None
     oldest_blocked: JobAge | None
     stalled_limits: tuple[StalledLimit, ...]
@@ -104,9 +105,12 @@ def overview(
     """
     using, thresholds = queue_database(using), thresholds or conf.get_health_thresholds()
     hour, five_minutes = fetch_recent_stats(HOUR, using=using), fetch_recent_stats(FIVE_MINUTES, using=using)
-    schedules = stalls.fetch_unhealthy_schedules(schedules_enabled=conf.are_schedules_enabled(), using=using)
+    schedules = stalls.fetch_due_or_failing_schedules(
+        schedules_enabled=conf.are_schedules_enabled(), using=using
+    )
     failed_counts = count_failed_jobs(
-        known_ids=[schedule.last_job_id for schedule in schedules if schedule.last_job_id], using=using
+        extra_job_ids=[schedule.failed_job_id for schedule in schedules if schedule.failed_job_id],
+        using=using,
     )
     statuses = _fetch_statuses_by_name(names, recently_used={*hour, *failed_counts} - {""}, using=using)
     wildcard_status = statuses.pop(ALL_QUEUES, None)
@@ -117,8 +121,13 @@ def overview(
     oldest_blocked = stalls.fetch_oldest_blocked_jobs(using=using)
     stalled_limits = [
         limit
-        for limit in stalls.fetch_stalled_limits(thresholds.blocked_after, using=using)
+        for limit in stalls.fetch_stalled_limits(thresholds.stalled_limit_after, using=using)
         if names is None or limit.oldest_blocked.queue in names or limit.longest_running.queue in names
+    ]
+    hung_jobs = [
+        job
+        for job in stalls.fetch_hung_jobs(thresholds.long_running_after, using=using)
+        if job.queue in statuses
     ]
     queues = []
     for name, status in sorted(statuses.items())[:MAX_LISTED_QUEUES]:
@@ -154,7 +163,7 @@ def overview(
     problems = chain(
         health.find_queue_problems(queues, worker_statuses, thresholds),
         health.find_overdue_schedule_problems(schedules, worker_statuses, thresholds),
-        health.find_hung_job_problems(queues, stalled_limits, thresholds),
+        health.find_hung_job_problems(hung_jobs, stalled_limits),
         health.report_unchecked_queues(len(queues) if more_queues else 0),
         health.find_frequent_failure_problems(failures, thresholds),
         health.find_worker_problems(worker_statuses, at, has_orphaned_jobs=has_orphaned_jobs),
@@ -165,7 +174,10 @@ def overview(
         at=at,
         queues=tuple(queues),
         more_queues=more_queues,
-        more_failed_jobs=Failure.objects.using(using).order_by("-pk")[MAX_SCANNED_ROWS:].exists(),
+        is_failed_count_partial=Failure.objects.using(using)
+        .filter(IS_PERMANENT)
+        .order_by("-pk")[MAX_SCANNED_ROWS:]
+        .exists(),
         longest_running=_get_oldest_job(queue.longest_running for queue in queues),
         oldest_blocked=_get_oldest_job(queue.oldest_blocked for queue in queues),
         stalled_limits=tuple(stalled_limits),

@@ -167,14 +167,18 @@ def _build_schedule_gauges(overview: Overview) -> Iterator[Metric]:
     )
     yield GaugeMetricFamily(
         "pgqueue_failed_schedules",
-        "Enabled schedules whose latest job has failed permanently.",
+        "Enabled schedules whose latest finished job failed permanently.",
         value=sum(schedule.failed_for is not None for schedule in overview.schedules),
     )
 
 
 def _build_queue_status_gauges(queues: Sequence[QueueOverview]) -> Iterator[Metric]:
     jobs = GaugeMetricFamily("pgqueue_jobs", "Unfinished jobs.", labels=("queue", "state"))
-    failed = GaugeMetricFamily("pgqueue_failed_jobs", "Permanently failed jobs.", labels=("queue",))
+    failed = GaugeMetricFamily(
+        "pgqueue_failed_jobs",
+        "Permanently failed jobs, up to the latest 2,000 across all queues.",
+        labels=("queue",),
+    )
     age = GaugeMetricFamily(
         "pgqueue_ready_job_age_seconds", "How long the oldest due job has been waiting.", labels=("queue",)
     )

@@ -11,6 +11,7 @@ from datetime import timedelta
 from ..db.sql import fetch_all
 from ..policies.limits import BLOCKED_JOB_KEY
 from ..policies.queues import IS_PAUSED
+from ..policies.schedules import LATEST_FINISHED_JOB_ID
 from .status import MAX_COUNTED_BLOCKED_JOBS, MAX_SCANNED_ROWS, MAX_SCANNED_RUNNING_JOBS
 
 MAX_STALLED_LIMITS = 20
@@ -27,11 +28,16 @@ class JobAge:
 
 
 # The running jobs with the lowest IDs, from pgqueue_job_running. A job whose lease has expired is omitted,
-# because it is waiting to be reclaimed.
+# because it is waiting to be reclaimed. `progress_at` is the time of the last progress report, in Unix seconds.
 _RUNNING_JOBS = f"""
-    SELECT id, task, queue, limit_key, statement_timestamp() - last_attempted_at AS age
+    SELECT id, task, queue, limit_key, statement_timestamp() - last_attempted_at AS age,
+           CASE WHEN jsonb_typeof(progress -> 'at') = 'number' THEN (progress -> 'at')::numeric END AS progress_at
     FROM (SELECT * FROM django_pgqueue_job WHERE state = 'running' ORDER BY id LIMIT {MAX_SCANNED_RUNNING_JOBS}) AS j
     WHERE lease_until > statement_timestamp() AND isfinite(last_attempted_at)
+"""
+_JOBS_WITHOUT_PROGRESS = f"""
+    SELECT * FROM ({_RUNNING_JOBS}) AS running WHERE age > %(threshold)s::interval
+        AND (progress_at > extract(epoch FROM statement_timestamp() - %(threshold)s::interval)) IS NOT TRUE
 """
 _BLOCKED_COLUMNS = (
     "j.id, j.task, j.queue, statement_timestamp() - GREATEST(j.enqueued_at, j.run_after) AS age"
@@ -45,6 +51,16 @@ LONGEST_RUNNING_JOBS = f"""
 def fetch_longest_running_jobs(*, using: str) -> dict[str, JobAge]:
     """Return each queue's longest-running job, among the first MAX_SCANNED_RUNNING_JOBS running jobs."""
     return _fetch_job_per_queue(LONGEST_RUNNING_JOBS, using)
+
+
+HUNG_JOBS = f"""
+    SELECT DISTINCT ON (queue) id, task, queue, age FROM ({_JOBS_WITHOUT_PROGRESS}) AS hung ORDER BY queue, age DESC, id
+"""
+
+
+def fetch_hung_jobs(threshold: timedelta, *, using: str) -> list[JobAge]:
+    """Return each queue's oldest job that has run for `threshold` without reporting progress."""
+    return [_build_job_age(*row) for row in fetch_all(HUNG_JOBS, {"threshold": threshold}, using)]
 
 
 # Reads the first entries of pgqueue_job_blocked and pgqueue_job_awaits_prereqs.
@@ -97,7 +113,7 @@ class StalledLimit:
 STALLED_LIMITS = f"""
     WITH holder AS MATERIALIZED (
         SELECT DISTINCT ON (limit_key) *, count(*) OVER (PARTITION BY limit_key) AS occupied
-        FROM ({_RUNNING_JOBS}) AS running WHERE limit_key IS NOT NULL AND age > %(threshold)s::interval
+        FROM ({_JOBS_WITHOUT_PROGRESS}) AS running WHERE limit_key IS NOT NULL
         ORDER BY limit_key, age DESC, id
     ), stalled AS MATERIALIZED (
         SELECT holder.* FROM holder CROSS JOIN LATERAL (
@@ -119,7 +135,7 @@ STALLED_LIMITS = f"""
 
 
 def fetch_stalled_limits(threshold: timedelta, *, using: str) -> list[StalledLimit]:
-    """Return the concurrency limits that the same jobs have filled for `threshold` while another job waited."""
+    """Return the concurrency limits whose jobs have reported no progress for `threshold` while another job waited."""
     return [
         StalledLimit(
             key=key,
@@ -139,43 +155,46 @@ class ScheduleHealth:
         name: The schedule's name.
         error: The reason why the schedule cannot enqueue jobs, or an empty string.
         overdue_by: How long ago a worker should have enqueued the next job, or None if no job is due.
-        last_job_id: The ID of the schedule's latest job, if any.
-        failed_for: How long ago the latest job failed permanently, or None if it has not failed.
+        failed_job_id: The ID of the schedule's latest finished job, if that job failed permanently.
+        failed_for: How long ago that job failed, or None.
+        failing_for: How long ago the current series of failed runs began, or None.
     """
 
     name: str
     error: str
     overdue_by: timedelta | None
-    last_job_id: int | None
+    failed_job_id: int | None
     failed_for: timedelta | None
+    failing_for: timedelta | None
 
 
 # Scans the schedule table, and looks up the latest job of up to %(most)s schedules by primary key. Schedules
 # with an error come first, then the most overdue. Only the error of a disabled schedule is reported.
-UNHEALTHY_SCHEDULES = """
+DUE_OR_FAILING_SCHEDULES = f"""
     WITH checked AS MATERIALIZED (
         SELECT s.name, s.error,
                CASE WHEN %(schedules_enabled)s AND s.enabled AND s.next_run_at < statement_timestamp()
                          AND isfinite(s.next_run_at) THEN statement_timestamp() - s.next_run_at END AS overdue_by,
-               s.last_job_id,
-               (SELECT statement_timestamp() - COALESCE(j.finished_at, j.enqueued_at) FROM django_pgqueue_job AS j
-                WHERE s.enabled AND j.id = s.last_job_id AND j.state = 'failed') AS failed_for
+               failed.id, statement_timestamp() - failed.at AS failed_for,
+               CASE WHEN failed.id IS NOT NULL THEN statement_timestamp() - LEAST(s.failing_since, failed.at) END
         FROM (SELECT * FROM django_pgqueue_schedule WHERE enabled OR error <> ''
               ORDER BY error = '', next_run_at LIMIT %(most)s) AS s
+        LEFT JOIN LATERAL (
+            SELECT run.id, COALESCE(run.finished_at, run.enqueued_at) AS at FROM django_pgqueue_job AS run
+            WHERE %(schedules_enabled)s AND s.enabled AND run.id = {LATEST_FINISHED_JOB_ID} AND run.state = 'failed'
+            LIMIT 1) AS failed ON true
     )
     SELECT * FROM checked WHERE error <> '' OR overdue_by IS NOT NULL OR failed_for IS NOT NULL ORDER BY name
 """
 
 
-def fetch_unhealthy_schedules(*, schedules_enabled: bool, using: str) -> list[ScheduleHealth]:
-    """Return the schedules that are overdue, have an error or whose latest job has failed, ordered by name.
+def fetch_due_or_failing_schedules(*, schedules_enabled: bool, using: str) -> list[ScheduleHealth]:
+    """Return the schedules that are due, have an error or whose latest finished job failed, ordered by name.
 
-    No schedule is overdue if `schedules_enabled` is false, because workers then ignore all schedules.
+    Only errors are reported if `schedules_enabled` is false, because workers then ignore all schedules.
     """
     params = {"most": MAX_SCANNED_ROWS, "schedules_enabled": schedules_enabled}
     return [
-        ScheduleHealth(
-            name=name, error=error, overdue_by=overdue_by, last_job_id=job_id, failed_for=failed_for
-        )
-        for name, error, overdue_by, job_id, failed_for in fetch_all(UNHEALTHY_SCHEDULES, params, using)
+        ScheduleHealth(**dict(zip(ScheduleHealth.__dataclass_fields__, row, strict=True)))
+        for row in fetch_all(DUE_OR_FAILING_SCHEDULES, params, using)
     ]

@@ -461,19 +461,25 @@ def fetch_failed_job_ids(
         return {(task, exception, kind): ids for task, exception, kind, ids in cursor.fetchall()}
 
 
-# No index covers failed jobs, so they are found through the newest %(most)s failures, by scanning the primary
-# key backwards. The array lets one scan of the jobs' primary key find them all, which reads fewer pages than a join.
-FAILED_JOB_COUNTS = """
+# No index covers failed jobs, so they are found by reading pgqueue_failure_permanent backwards. Add a LIMIT.
+RECENTLY_FAILED_JOB_IDS = """
+    SELECT job_id FROM django_pgqueue_failure WHERE NOT will_retry AND kind NOT IN ('cancelled', 'prerequisite')
+    ORDER BY id DESC
+"""
+# The array lets one scan of the jobs' primary key find them all, which reads fewer pages than a join.
+FAILED_JOB_COUNTS = f"""
     SELECT queue, count(*) FROM django_pgqueue_job WHERE state = 'failed' AND id = ANY (ARRAY(
-        (SELECT job_id FROM django_pgqueue_failure ORDER BY id DESC LIMIT %(most)s)
-        UNION SELECT unnest(%(known_ids)s::bigint[])
+        ({RECENTLY_FAILED_JOB_IDS} LIMIT %(most)s)
+        UNION SELECT unnest(%(extra_job_ids)s::bigint[])
     )) GROUP BY queue
 """
 
 
-def count_failed_jobs(*, known_ids: Sequence[int], using: str) -> dict[str, int]:
-    """Count each queue's failed jobs, among `known_ids` and the jobs of the newest MAX_SCANNED_ROWS failures."""
-    return dict(fetch_all(FAILED_JOB_COUNTS, {"most": MAX_SCANNED_ROWS, "known_ids": list(known_ids)}, using))
+def count_failed_jobs(*, extra_job_ids: Sequence[int], using: str) -> dict[str, int]:
+    """Count each queue's failed jobs, among `extra_job_ids` and the MAX_SCANNED_ROWS that failed last."""
+    return dict(
+        fetch_all(FAILED_JOB_COUNTS, {"most": MAX_SCANNED_ROWS, "extra_job_ids": list(extra_job_ids)}, using)
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -14,7 +14,7 @@ from itertools import islice
 from typing import Any
 
 from django.apps import apps
-from django.db import transaction
+from django.db import connections, transaction
 from django.db.models import Q
 from django.utils.timezone import get_default_timezone
 
@@ -29,7 +29,13 @@ from ..jobs.lease import EPOCH
 from ..jobs.reporting import send_task_enqueued
 from ..jobs.results import get_job_database, mark_result_as_existing_job, result_from_job
 from ..models import Event, Failure, Job, Schedule
-from ..policies.schedules import EPOCH_MICROS, MICROSECOND, MISSED_AFTER, build_schedule_request
+from ..policies.schedules import (
+    EPOCH_MICROS,
+    MICROSECOND,
+    MISSED_AFTER,
+    REMEMBER_EARLIER_RUNS,
+    build_schedule_request,
+)
 from ..serialization import sanitize_text
 from ..tasks.registry import (
     discover_tasks,
@@ -134,6 +140,12 @@ def schedule_status(
     return [_build_schedule_status(row, occurrences) for row in rows]
 
 
+# Updates a schedule that the caller has locked, and looks up its earlier jobs by primary key.
+SET_LAST_JOB = f"""
+    UPDATE django_pgqueue_schedule AS s SET last_job_id = %(job_id)s, {REMEMBER_EARLIER_RUNS} WHERE s.name = %(name)s
+"""
+
+
 def run_schedule(name: str, /, by: str = "", *, using: str | None = None) -> TaskResult:
     """Enqueue an extra job for a schedule now, even if it is disabled. Its regular due times do not change.
 
@@ -158,7 +170,8 @@ def run_schedule(name: str, /, by: str = "", *, using: str | None = None) -> Tas
         rows = Schedule.objects.using(using).filter(name=name)
         rows.select_for_update(no_key=True).first()
         job = enqueue(request, using=using)
-        rows.update(last_job_id=job.job_id)
+        with connections[using].cursor() as cursor:
+            cursor.execute(SET_LAST_JOB, {"job_id": job.job_id, "name": name})
         if not job.existing:
             actor = sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR)
             Event.objects.using(using).create(

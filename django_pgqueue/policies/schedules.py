@@ -80,12 +80,32 @@ LOCK_SCHEDULES = """
 
 _FROM_MICROS = "timestamptz 'epoch' + {} * interval '1 microsecond'"
 
+# Whether the job with the given ID has finished or no longer exists. Uses the primary key.
+_HAS_FINISHED = """COALESCE(
+    (SELECT j.state IN ('done', 'failed', 'cancelled') FROM django_pgqueue_job AS j WHERE j.id = {}), true)"""
+# The ID of the newest job of schedule `s` that is known to have finished.
+LATEST_FINISHED_JOB_ID = f"""
+    CASE WHEN {_HAS_FINISHED.format("s.last_job_id")} THEN s.last_job_id
+         WHEN {_HAS_FINISHED.format("s.watched_job_id")} THEN GREATEST(s.watched_job_id, s.finished_job_id)
+         ELSE s.finished_job_id END
+"""
+# Assignments that keep the result of earlier runs for the health check when last_job_id is replaced. If every
+# run outlasts the interval, the last job is never finished, so one earlier job is watched until it finishes.
+REMEMBER_EARLIER_RUNS = f"""
+    watched_job_id = CASE WHEN {_HAS_FINISHED.format("s.watched_job_id")} THEN s.last_job_id
+                          ELSE s.watched_job_id END,
+    (finished_job_id, failing_since) = (
+        SELECT latest.id, (SELECT COALESCE(s.failing_since, j.finished_at) FROM django_pgqueue_job AS j
+                           WHERE j.id = latest.id AND j.state = 'failed')
+        FROM (SELECT {LATEST_FINISHED_JOB_ID} AS id OFFSET 0) AS latest)
+"""
+
 # Advance the locked schedules to their next occurrence. last_job_id is kept if no job was enqueued.
 ADVANCE_SCHEDULES = f"""
     UPDATE django_pgqueue_schedule AS s
     SET next_run_at = {_FROM_MICROS.format("f.following")},
         last_run_at = COALESCE({_FROM_MICROS.format("f.occurrence")}, s.last_run_at),
-        last_job_id = COALESCE(f.job_id, s.last_job_id), error = ''
+        last_job_id = COALESCE(f.job_id, s.last_job_id), error = '', {REMEMBER_EARLIER_RUNS}
     FROM unnest(%(ids)s::bigint[], %(occurrences)s::bigint[], %(followings)s::bigint[], %(jobs)s::bigint[])
         AS f (id, occurrence, following, job_id)
     WHERE s.id = f.id

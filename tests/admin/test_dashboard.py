@@ -10,9 +10,10 @@ import pytest
 from django.contrib.auth.models import Permission, User
 from django.db import connection
 from django.urls import reverse
+from django.utils import timezone
 
 from django_pgqueue.admin import dashboard
-from django_pgqueue.models import Failure, Job, Rejection, Worker
+from django_pgqueue.models import Failure, Job, JobStats, Rejection, Worker
 from tests.admin.helpers import get_page_text
 from tests.support.databases import build_database_url
 from tests.support.incident import create_incident
@@ -145,3 +146,24 @@ def test_dashboard_hides_diagnostic_sections_when_there_are_no_problems(superuse
 def test_worker_list_shows_excluded_queues(superuser_client):
     Worker.objects.create(id="w", host="h", pid=1, concurrency=1, queues=["*"], excluded=["media"])
     assert "all queues except media" in get_page_text(superuser_client.get(DASHBOARD_URL))
+
+
+@pytest.mark.parametrize("minutes_ago, severity", [(5, "warning"), (120, "")])
+def test_failed_figure_is_highlighted_only_for_recent_failures(
+    superuser_client, unserved_job, minutes_ago, severity
+):
+    JobStats.objects.create(
+        minute=timezone.now() - timedelta(minutes=minutes_ago), queue="emails", task="t", failed=1
+    )
+    figures = superuser_client.get(DASHBOARD_URL).context["dashboard"]["figures"]
+    assert [(figure.value, figure.severity) for figure in figures if figure.label == "Failed"] == [
+        ("1", severity)
+    ]
+
+
+def test_job_that_ran_twice_is_shown_when_there_is_no_problem(superuser_client):
+    Rejection.objects.create(
+        job_id=1, generation=1, current_generation=2, action="complete", verdict="superseded"
+    )
+    text = get_page_text(superuser_client.get(DASHBOARD_URL))
+    assert "No problems detected" in text and "Job ran twice" in text

@@ -107,6 +107,7 @@ def test_search_does_not_reveal_redacted_values(
         [sql.replace(guess, "") for sql in capture_queries(client, f"{JOBS}?q={guess}") if "payload" in sql]
         for guess in ("hunter", "wrong")
     )
+    assert right
     assert right == wrong and "LIKE" not in "".join(right)
     assert find(client, "flu") == [job.pk]
     monkeypatch.setattr(JobAdmin, "redact", lambda self, value: {**value, "args": []})
@@ -169,3 +170,28 @@ def test_capped_job_counts_are_shown_with_a_plus_sign(
     monkeypatch.setattr(job_list, "MAX_COUNTED_NEWEST_JOBS", 2)
     monkeypatch.setattr(job_list, "MAX_COUNTED_OLDER_JOBS", 2)
     assert get_tab_counts(superuser_client) == {"running": "1", "ready": "3+", "done": "1+"}
+
+
+def test_old_failed_job_that_dashboard_counts_is_listed_and_counted_on_its_tab(
+    superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(changelist, "MAX_SCANNED_ROWS", 2)
+    monkeypatch.setattr(job_list, "MAX_COUNTED_NEWEST_JOBS", 2)
+    old, _, _, new = (make_job(state) for state in ("failed", "done", "done", "failed"))
+    Failure.objects.create(job=old, generation=1, kind="error")
+    assert find(superuser_client, "", state="failed") == [new.pk, old.pk]
+    assert find(superuser_client, "", state="failed", queue="other") == []
+    assert get_tab_counts(superuser_client)["failed"] == "2+"
+
+
+@pytest.mark.parametrize("select_across", ["0", "1"])
+def test_action_applies_to_listed_search_results_without_searching_again(
+    superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, select_across: str
+) -> None:
+    job = make_job(payload=payload("ada"))
+    assert f'name="found_job_ids" value="{job.pk}"' in superuser_client.get(f"{JOBS}?q=ada").content.decode()
+    make_job(payload=payload("ada"))
+    monkeypatch.delattr(search.JobSearch, "run")
+    selection = {"_selected_action": job.pk, "found_job_ids": job.pk, "select_across": select_across}
+    superuser_client.post(f"{JOBS}?q=ada", {"action": "cancel_jobs", "index": 0, "post": "yes", **selection})
+    assert Job.objects.get(state="cancelled") == job

@@ -73,6 +73,7 @@ def test_admin_pages_read_few_database_blocks_with_200k_jobs(
         "?state=failed",
         "?state=ready",
         "?state=scheduled&queue=nowhere",
+        "?state=blocked",
         "?state=running",
         "?state=expired",
         "?queue=queue-3",

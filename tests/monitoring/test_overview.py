@@ -101,7 +101,7 @@ def test_each_reported_problem_says_what_is_affected_and_what_to_do() -> None:
     Schedule.objects.create(name="nightly", task="t", rule="0 3 * * *", enabled=False, error="no such task")
     found = operations.overview()
     assert [problem.kind for problem in found.problems] == [
-        *("unserved", "behind", "rejections", "failures", "dead_worker", "schedule")
+        *("unserved", "behind", "rejections", "failures", "dead_worker", "schedule_error")
     ]
     assert all(problem.hint and problem.subject for problem in found.problems)
 
@@ -204,7 +204,7 @@ def test_failed_job_count_includes_each_currently_failed_job_once(monkeypatch: p
     assert get_queue_overview("q").failed == 1
     for scanned_rows, is_incomplete in ((4, False), (3, True)):
         monkeypatch.setattr("django_pgqueue.monitoring.overview.MAX_SCANNED_ROWS", scanned_rows)
-        assert operations.overview().more_failed_jobs is is_incomplete
+        assert operations.overview().is_failed_count_partial is is_incomplete
 
 
 def test_count_of_rejected_completions_excludes_rejected_lease_renewals() -> None:

@@ -11,8 +11,9 @@ import yaml
 from django.core.exceptions import ImproperlyConfigured
 from django.db.models.functions import Now
 
-from django_pgqueue import operations
+from django_pgqueue import operations, task
 from django_pgqueue.conf import read_options
+from django_pgqueue.jobs.progress import Progress, save_progress
 from django_pgqueue.models import Job, LimitState, Schedule
 from django_pgqueue.monitoring.demand import fetch_demand
 from django_pgqueue.monitoring.prometheus import QueueMetrics, render_metrics
@@ -20,8 +21,10 @@ from django_pgqueue.policies.limits import unblock_jobs
 from tests.management.test_pgqueue_health import run_health
 from tests.management.test_pgqueue_status import run_status
 from tests.monitoring.test_overview import add_worker, problem_kinds
+from tests.policies.test_schedules import create_schedule, run_scheduler
 from tests.project.docs.blocks import ROOT
 from tests.support.tools import claim_one, new_job, new_jobs
+from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db
 MINUTE, HOUR = timedelta(minutes=1), timedelta(hours=1)
@@ -75,10 +78,16 @@ def get_samples():
 @pytest.mark.parametrize(
     "stage, kind, threshold, exit_status, text",
     [
-        (stage_stalled_limit, "stalled_limit", "blocked_after", 1, "blocking 40 jobs"),
-        (stage_long_running_job, "long_running", "running_after", 1, "has been running for 2 h"),
-        (stage_overdue_schedule, "schedule_overdue", "overdue_after", 2, "1 schedule is overdue"),
-        (stage_failed_schedule, "schedule_failed", "failed_run_after", 1, "latest run of schedule nightly"),
+        (stage_stalled_limit, "stalled_limit", "stalled_limit_after", 1, "blocking 40 jobs"),
+        (stage_long_running_job, "long_running", "long_running_after", 1, "has been running for 2 h"),
+        (stage_overdue_schedule, "schedule_overdue", "schedule_overdue_after", 2, "1 schedule is overdue"),
+        (
+            stage_failed_schedule,
+            "schedule_failed",
+            "schedule_failed_after",
+            1,
+            "latest run of schedule nightly",
+        ),
     ],
 )
 def test_stall_is_reported_only_if_it_exceeds_the_configured_threshold(
@@ -148,14 +157,74 @@ def test_time_spent_blocked_does_not_count_as_waiting_for_worker():
     assert claim_one().waited < 600
 
 
+def test_job_is_not_reported_as_hung_while_it_reports_progress():
+    job = Job.objects.filter(pk=stage_stalled_limit())
+    job.update(state="ready", lease_until=None)
+    assert save_progress([(claim_one(), Progress(0.5, ""))], using="default")
+    job.update(last_attempted_at=Now() - 3 * HOUR, lease_until=Now() + HOUR)
+    assert problem_kinds() == []
+    hung_id = stage_long_running_job()
+    assert [problem.job_id for problem in operations.overview().problems] == [hung_id]
+    job.update(progress={"at": job.get().progress["at"] - 24 * 60})
+    assert problem_kinds() == ["stalled_limit", "long_running"]
+
+
+def test_idle_queue_mentions_its_blocked_jobs():
+    Job.objects.filter(pk=stage_stalled_limit()).delete()
+    assert operations.overview().queues[0].reason == "40 blocked by limits or prerequisites"
+
+
+@task
+def always_fail():
+    raise ValueError
+
+
+@pytest.mark.django_db(transaction=True)
+def test_retried_attempts_do_not_displace_failed_jobs_from_count(monkeypatch):
+    for module in ("status", "overview"):
+        monkeypatch.setattr(f"django_pgqueue.monitoring.{module}.MAX_SCANNED_ROWS", 1)
+    for max_attempts in (1, 20):
+        always_fail.using(max_attempts=max_attempts).enqueue()
+        run_worker()
+    overview = operations.overview()
+    assert (overview.queues[0].failed, overview.is_failed_count_partial) == (1, False)
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("overlapping_runs", [0, 3])
+@pytest.mark.parametrize("is_manual", [False, True])
+def test_failing_schedule_is_reported_until_a_run_succeeds(settings, overlapping_runs, is_manual):
+    def start_run():
+        if is_manual:
+            operations.run_schedule("s")
+        else:
+            Schedule.objects.update(next_run_at=Now() - MINUTE, last_run_at=None)
+            run_scheduler()
+        return Job.objects.filter(pk=Schedule.objects.get().last_job_id)
+
+    set_options(settings, HEALTH_THRESHOLDS={"schedule_failed_after": HOUR})
+    create_schedule()
+    first, *_ = [start_run() for _ in range(1 + overlapping_runs)]
+    first.update(state="failed", finished_at=Now() - 2 * HOUR)
+    assert "schedule_failed" in problem_kinds()
+    start_run().update(state="failed", finished_at=Now())
+    latest = start_run()
+    assert "schedule_failed" in problem_kinds()
+    latest.update(state="done", finished_at=Now())
+    assert "schedule_failed" not in problem_kinds()
+    start_run().update(state="failed", finished_at=Now())
+    assert "schedule_failed" not in problem_kinds()  # The new series of failures is below the threshold.
+
+
 def test_retrying_job_clears_warning_about_failed_schedule():
     add_worker(ago=-HOUR)
     operations.retry(stage_failed_schedule())
     assert problem_kinds() == []
 
 
-def test_schedule_is_not_reported_as_overdue_while_scheduling_is_disabled(settings):
+def test_schedule_is_not_reported_while_scheduling_is_disabled(settings):
     stage_overdue_schedule()
+    stage_failed_schedule()
     set_options(settings, SCHEDULES_ENABLED=False)
     assert problem_kinds() == []
     assert fetch_demand(using="default") == {}
@@ -173,7 +242,7 @@ def test_disabled_schedule_is_not_reported_as_overdue_or_failed():
     [
         (60, "must be a dict, not 60"),
         ({"late": HOUR}, "unknown key 'late'"),
-        ({"blocked_after": 60}, "must be a datetime.timedelta, not 60"),
+        ({"stalled_limit_after": 60}, "must be a datetime.timedelta, not 60"),
         ({"failures": 0}, "must be a positive integer, not 0"),
     ],
 )

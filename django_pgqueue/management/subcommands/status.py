@@ -222,7 +222,7 @@ def _build_queue_sections(overview: Overview) -> Iterator[StatusReportSection]:
             *("OLDEST", "DONE/MIN", "ERRORS", "WAIT P50, P95", "RUN P50, P95", "SERVED BY"),
         )
         rows = _truncate_rows(
-            [_build_queue_row(queue, overview.more_failed_jobs) for queue in active], MAX_ROWS
+            [_build_queue_row(queue, overview.is_failed_count_partial) for queue in active], MAX_ROWS
         )
         yield StatusReportSection(heading=_format_heading("QUEUES", periods), header=header, rows=rows)
     if inactive:
@@ -239,7 +239,7 @@ def _is_queue_inactive(queue: QueueOverview) -> bool:
     return queue.health == QueueHealth.IDLE and not (has_jobs or hour.claimed or hour.failed_attempts)
 
 
-def _build_queue_row(queue: QueueOverview, more_failed_jobs: bool) -> tuple[str, ...]:
+def _build_queue_row(queue: QueueOverview, is_failed_count_partial: bool) -> tuple[str, ...]:
     status, hour = queue.status, queue.hour
     return (
         escape_unprintable(queue.name),
@@ -249,7 +249,7 @@ def _build_queue_row(queue: QueueOverview, more_failed_jobs: bool) -> tuple[str,
         format_capped_count(status.blocked, MAX_COUNTED_BLOCKED_JOBS),
         format_capped_count(status.scheduled - status.overdue),
         format_capped_count(status.expired),
-        f"{queue.failed}+" if more_failed_jobs else str(queue.failed),
+        f"{queue.failed}+" if is_failed_count_partial else str(queue.failed),
         "" if status.oldest_due_age is None else format_duration(status.oldest_due_age),
         number_format(queue.five_minutes.per_minute, 1, use_l10n=True),
         "" if hour.failure_rate is None else _format_percent(hour.failure_rate),

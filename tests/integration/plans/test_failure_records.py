@@ -21,6 +21,7 @@ def test_failure_batch_is_inserted_without_table_reads() -> None:
     ended = [
         outcomes.AttemptOutcome.failed(lease, error, None) for lease in claim.claim(worker="w", limit=JOBS)
     ]
-    plan = explain(lambda: save_failures_and_events(ended, using="default"), using="default")
+    accepted = {outcome.lease.key: ("failed", None) for outcome in ended}
+    plan = explain(lambda: save_failures_and_events(ended, accepted, using="default"), using="default")
     assert {node["Node Type"] for node in plan.nodes()} == {"ModifyTable", "Function Scan"}
     assert plan.buffers < 10 * JOBS, plan

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import ANY
+
 import pytest
 
 from tests.support.harness import ProcessHarness
@@ -17,9 +19,9 @@ def test_progress_is_visible_while_running_and_saved_on_completion(
 ) -> None:
     job = harness.enqueue(task, "end")
     harness.worker("--pool", pool, "--lease", "3")
-    expected = {"generation": 1, "fraction": 0.4, "note": "rows read"}
+    expected = {"generation": 1, "fraction": 0.4, "note": "rows read", "at": ANY}
     harness.wait(lambda: harness.job(job)["progress"] == expected, "the progress is saved", seconds=60)
     assert harness.job(job)["state"] == "running"
     harness.open("end")
     finished_job = harness.wait_state(job, "done", seconds=60)
-    assert finished_job["progress"] == {"generation": 1, "fraction": 1.0, "note": "all read"}
+    assert finished_job["progress"] == {"generation": 1, "fraction": 1.0, "note": "all read", "at": ANY}
