@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass
-from functools import reduce
+from itertools import chain
 from typing import Any
 
 from django.contrib.admin.options import IncorrectLookupParameters
@@ -209,7 +209,7 @@ class BoundedChangeList(ChangeList):
             for scan in self.index_scans
             if not scan.is_small
         ]
-        ends = dict(reduce(QuerySet.union, queries)) if queries else {}
+        ends = dict(queries[0].union(*queries[1:]) if len(queries) > 1 else chain(*queries))
         condition = Q()
         for scan in self.index_scans:
             condition |= scan.build_condition(filters, end=ends.get(scan.columns))
