@@ -47,6 +47,9 @@ UNTRANSLATED_TERMS = re.compile(
 
 def convert_stored_text_to_fullwidth() -> None:
     """Convert stored names and text to fullwidth letters, so that they are not reported as untranslated."""
+    Job.objects.filter(payload=incident.ARGUMENTS).update(
+        payload={"args": [4711], "kwargs": {to_fullwidth("notify"): True}}
+    )
     letters = "".join(map(chr, FULLWIDTH_LETTERS)), "".join(FULLWIDTH_LETTERS.values())
     with connection.cursor() as cursor:
         for model in apps.get_app_config(APP).get_models():
