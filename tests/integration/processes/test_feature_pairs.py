@@ -70,7 +70,7 @@ class Scenario:
             if "workflow" in self.features:
                 self.expired_ids = list(chain(short_lived.s(), plain.s()).enqueue().ids)
             else:
-                self.expired_ids = [int(short_lived.enqueue().id)]
+                self.expired_ids = [int(short_lived.enqueue(key=f"{self.queue}-expired").id)]
         if "workflow" in self.features:
             workflow = chain(plain.s(SLOW_SECONDS), group(task.s(*call) for call in calls), plain.s())
             self.step_before, *self.ids, self.step_after = workflow.enqueue().ids
