@@ -23,7 +23,7 @@ from ..monitoring import health
 from ..monitoring.health import Problem, QueueHealth, QueueOverview
 from ..monitoring.overview import Overview, overview
 from ..monitoring.stats import fetch_time_series
-from ..monitoring.status import MAX_COUNTED_BLOCKED_JOBS, FailureGroup, WorkerHealth, format_capped_count
+from ..monitoring.status import FailureGroup, WorkerHealth, format_job_count
 from . import display
 from .base import ReadOnlyAdmin
 from .charts import PERIODS, build_charts
@@ -131,13 +131,13 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
 
 def _build_job_figures(data: Overview) -> Iterator[SummaryFigure]:
     statuses = [queue.status for queue in data.queues]
-    blocked = format_capped_count(sum(status.blocked for status in statuses), MAX_COUNTED_BLOCKED_JOBS)
+    blocked = format_job_count(statuses, "blocked")
     yield SummaryFigure(
         label=_("Ready"),
-        value=format_capped_count(sum(status.ready for status in statuses)),
+        value=format_job_count(statuses, "ready"),
         note=_("%(scheduled)s scheduled, %(blocked)s blocked")
         % {
-            "scheduled": format_capped_count(sum(status.scheduled for status in statuses)),
+            "scheduled": format_job_count(statuses, "scheduled"),
             "blocked": blocked,
         },
         url=admin_url("job_changelist", state="ready"),
@@ -145,7 +145,7 @@ def _build_job_figures(data: Overview) -> Iterator[SummaryFigure]:
     longest = data.longest_running
     yield SummaryFigure(
         label=_("Running"),
-        value=format_capped_count(sum(status.running for status in statuses)),
+        value=format_job_count(statuses, "running"),
         note=_("longest for %(time)s") % {"time": format_duration(longest.age)} if longest else "",
         url=admin_url("job_changelist", state="running"),
     )
@@ -201,10 +201,10 @@ def _build_worker_figure(data: Overview) -> SummaryFigure:
 def _build_queue_row(queue: QueueOverview, data: Overview) -> dict[str, Any]:
     status = queue.status
     counts_by_state = {
-        "ready": format_capped_count(status.ready),
-        "running": format_capped_count(status.running),
-        "blocked": format_capped_count(status.blocked, MAX_COUNTED_BLOCKED_JOBS),
-        "scheduled": format_capped_count(status.scheduled),
+        "ready": format_job_count([status], "ready"),
+        "running": format_job_count([status], "running"),
+        "blocked": format_job_count([status], "blocked"),
+        "scheduled": format_job_count([status], "scheduled"),
         "failed": _format_failed_count(queue.failed, data),
     }
     return {

@@ -39,7 +39,7 @@ from .filters import (
 MAX_TRACEBACK_CHARS = 100_000
 
 # The number of failures grouped on one page. Each needs a job lookup. A link leads to older failures.
-MAX_GROUPED_FAILURES = 5_000
+MAX_GROUPED_FAILURES = 3_000
 MAX_GROUPS = 100
 PERIOD_PARAM, GROUP_FIELDS = "over", ("task", "exception_class", "kind")
 # The filters that the grouped page shares with the change list.

@@ -23,10 +23,9 @@ from ..formatting import clamp_datetime_for_display, format_duration
 from ..models import Queue
 from ..models.querysets import IS_PAUSED
 from ..monitoring.status import (
-    MAX_COUNTED_BLOCKED_JOBS,
-    MAX_COUNTED_JOBS,
     QueueStatus,
-    format_capped_count,
+    fetch_queue_statuses,
+    format_job_count,
     queue_status,
 )
 from ..operations.queues import pause_queue, resume_queue, set_queue_concurrency
@@ -72,14 +71,9 @@ def _build_job_count_column(job_state: State) -> Any:
     def render_count(queue: Any) -> str:
         if queue.name == ALL_QUEUES:
             return ""
-        count = getattr(queue.status, job_state.value)
+        count = format_job_count([queue.status], job_state.value)
         url = display.admin_url("job_changelist", queue=queue.name, state=job_state.value)
-        max_count = MAX_COUNTED_BLOCKED_JOBS if job_state == State.BLOCKED else MAX_COUNTED_JOBS
-        return (
-            display.render_link(url, format_capped_count(count, max_count), css_class="pgqueue-count")
-            if count
-            else "0"
-        )
+        return count if count == "0" else display.render_link(url, count, css_class="pgqueue-count")
 
     render_count.__name__ = job_state.value
     return render_count
@@ -170,11 +164,9 @@ class QueueChangeList(BoundedChangeList):
 
     def get_results(self, request: HttpRequest) -> None:
         """Fill the list with every queue and its status, plus the `*` row that stands for all queues."""
-        queues = [queue_from_status(status) for status in queue_status(using=queue_database())]
-        if all(queue.name != ALL_QUEUES for queue in queues):
-            queues = [
-                queue_from_status(status) for status in queue_status([ALL_QUEUES], using=queue_database())
-            ] + queues
+        statuses = fetch_queue_statuses(None, extra_names=[ALL_QUEUES], using=queue_database())
+        statuses.sort(key=lambda status: status.name != ALL_QUEUES)
+        queues = [queue_from_status(status) for status in statuses]
         self.result_list = queues
         self.result_count = len(queues)
         self.paginator = Paginator(queues, max(len(queues), 1))

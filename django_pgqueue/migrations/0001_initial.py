@@ -458,6 +458,7 @@ class Migration(migrations.Migration):
                     models.Index(
                         models.F("run_after"),
                         models.F("id"),
+                        models.F("queue"),
                         condition=models.Q(("state", "scheduled")),
                         name="pgqueue_job_scheduled",
                     ),

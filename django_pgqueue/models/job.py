@@ -119,7 +119,10 @@ class Job(models.Model):
             models.Index(
                 "queue", Negated("priority"), "id", name="pgqueue_job_ready", condition=Q(state=State.READY)
             ),
-            models.Index("run_after", "id", name="pgqueue_job_scheduled", condition=Q(state=State.SCHEDULED)),
+            # The queue column lets scheduled jobs be counted per queue without reading the table.
+            models.Index(
+                "run_after", "id", "queue", name="pgqueue_job_scheduled", condition=Q(state=State.SCHEDULED)
+            ),
             models.Index("id", name="pgqueue_job_running", condition=Q(state=State.RUNNING)),
             models.Index(
                 *("limit_key", Negated("priority"), "id"),

@@ -23,6 +23,7 @@ from .status import (
     WorkerHealth,
     WorkerStatus,
     format_capped_count,
+    format_job_count,
 )
 
 
@@ -56,7 +57,7 @@ def classify_queue_health(
     due, due_age = queue.ready + queue.overdue, queue.oldest_due_age or timedelta(0)
     needs_worker = due or queue.expired or queue.blocked
     if needs_worker and not any(worker.serves(queue.name) for worker in workers):
-        return QueueHealth.UNSERVED, _describe_unserved_queue(due, due_age, workers)
+        return QueueHealth.UNSERVED, _describe_unserved_queue(queue, due_age, workers)
     if queue.expired_for is not None and queue.expired_for > thresholds.behind_after:
         return QueueHealth.STUCK, _describe_expired_leases(queue)
     if (
@@ -74,8 +75,8 @@ def classify_queue_health(
         }
     if due or queue.running:
         return QueueHealth.BUSY, _("%(due)s due, %(running)s running") % {
-            "due": format_capped_count(due),
-            "running": format_capped_count(queue.running),
+            "due": format_job_count([queue], "ready", "overdue"),
+            "running": format_job_count([queue], "running"),
         }
     if queue.blocked:
         return QueueHealth.IDLE, _("%(count)s blocked by limits or prerequisites") % {
@@ -116,11 +117,12 @@ def _describe_queue_pause(queue: QueueStatus, wildcard_status: QueueStatus | Non
     return ", ".join(parts)
 
 
-def _describe_unserved_queue(due: int, due_age: timedelta, workers: Sequence[WorkerStatus]) -> str:
+def _describe_unserved_queue(queue: QueueStatus, due_age: timedelta, workers: Sequence[WorkerStatus]) -> str:
     if any(worker.health == WorkerHealth.ALIVE for worker in workers):
         reason = _("no running worker serves this queue")
     else:
         reason = _("no worker is alive")
+    due = queue.ready + queue.overdue
     if not due:
         return reason
     text = ngettext(
@@ -128,7 +130,11 @@ def _describe_unserved_queue(due: int, due_age: timedelta, workers: Sequence[Wor
         "%(reason)s; %(count)s jobs are due, the oldest for %(time)s",
         due,
     )
-    return text % {"reason": reason, "count": format_capped_count(due), "time": format_duration(due_age)}
+    return text % {
+        "reason": reason,
+        "count": format_job_count([queue], "ready", "overdue"),
+        "time": format_duration(due_age),
+    }
 
 
 def _describe_expired_leases(queue: QueueStatus) -> str:
@@ -138,7 +144,7 @@ def _describe_expired_leases(queue: QueueStatus) -> str:
         queue.expired,
     )
     return text % {
-        "count": format_capped_count(queue.expired),
+        "count": format_job_count([queue], "expired"),
         "time": format_duration(queue.expired_for or timedelta(0)),
     }
 

@@ -9,11 +9,12 @@ from itertools import chain
 from typing import Any
 
 from django.db import connections
+from django.db.models import Count, Q
 from django.db.models.functions import Now
 
 from .. import conf
 from ..conf import Thresholds
-from ..constants import ALL_QUEUES
+from ..constants import ALL_QUEUES, Action
 from ..db.routing import queue_database
 from ..models import Failure, Rejection
 from ..models.failure import IS_PERMANENT
@@ -198,9 +199,9 @@ def _fetch_statuses_by_name(
 ) -> dict[str, QueueStatus]:
     """Return the status of the named queues or, by default, of all current and `recently_used` queues."""
     limit = MAX_LISTED_QUEUES + 2  # One row may be "*", and another shows whether there are more queues.
-    statuses = fetch_queue_statuses(None if names is None else [*names, ALL_QUEUES], limit=limit, using=using)
-    if names is None and (emptied_queues := recently_used - {status.name for status in statuses}):
-        statuses += fetch_queue_statuses(sorted(emptied_queues), limit=limit, using=using)
+    statuses = fetch_queue_statuses(
+        None if names is None else [*names, ALL_QUEUES], extra_names=recently_used, limit=limit, using=using
+    )
     return {status.name: status for status in statuses}
 
 
@@ -209,9 +210,9 @@ def _get_oldest_job(jobs: Iterable[JobAge | None]) -> JobAge | None:
 
 
 def _count_recent_rejected_completions(using: str) -> int:
-    rejections = Rejection.objects.using(using)
-    newest_ids = rejections.order_by("-pk").values("pk")[:MAX_SCANNED_ROWS]
-    return rejections.completions().filter(pk__in=newest_ids, created_at__gt=Now() - HOUR).count()
+    newest = Rejection.objects.using(using).order_by("-pk")[:MAX_SCANNED_ROWS]
+    is_counted = Q(action__in=(Action.COMPLETE, Action.FAIL), created_at__gt=Now() - HOUR)
+    return int(newest.aggregate(count=Count("pk", filter=is_counted))["count"])
 
 
 # Select the most recent jobs that were reclaimed after their worker lost its lease. The evidence is either

@@ -54,7 +54,8 @@ class QueueStatus:
     a limit or for prerequisite jobs.
 
     Counts are capped: `ready` at 10,001 per queue, `running` and `scheduled` at 10,001 across all queues, and
-    `blocked` at 1,001 each for limits and prerequisites across all queues.
+    `blocked` at 1,001 each for limits and prerequisites across all queues. `capped_counts` names the counts
+    that reached a cap, such as `("scheduled", "overdue")`. They are lower bounds, even if they are 0.
 
     `expired` counts running jobs with an expired lease. `expired_for` is how long ago the first of those
     leases expired, or `None` if there are none. `overdue` counts scheduled jobs that are already due.
@@ -78,6 +79,7 @@ class QueueStatus:
     oldest_due_age: timedelta | None
     are_all_paused: bool
     at: datetime
+    capped_counts: tuple[str, ...] = ()
 
     @property
     def is_paused(self) -> bool:
@@ -98,41 +100,45 @@ class QueueStatus:
 # the same cap across all queues, and each use their own partial index. Jobs blocked by a limit or by
 # prerequisites have the lower cap %(few)s: the planner underestimates their number, and with a higher cap
 # would sort them all instead of scanning the index. The ready index is ordered by priority, so the oldest
-# ready job is found among the first jobs of each priority.
+# ready job is found among the first jobs of each priority. The ready and scheduled counts select only indexed
+# columns, which allows index-only scans.
 QUEUE_STATUS = f"""
     WITH ready AS MATERIALIZED ({READY_QUEUES}),
-    others AS MATERIALIZED (
+    found AS MATERIALIZED (
+        (SELECT state, queue, statement_timestamp() - lease_until AS late, false AS awaits_prerequisites
+         FROM django_pgqueue_job WHERE state = 'running' ORDER BY id LIMIT %(most)s)
+        UNION ALL
+        (SELECT 'scheduled', queue, statement_timestamp() - run_after, false
+         FROM django_pgqueue_job WHERE state = 'scheduled' ORDER BY run_after, id LIMIT %(most)s)
+        UNION ALL
+        (SELECT state, queue, NULL, false FROM django_pgqueue_job
+         WHERE state = 'blocked' AND awaits_prerequisites IS NULL AND limit_key IS NOT NULL
+         ORDER BY limit_key, (-priority), id LIMIT %(few)s)
+        UNION ALL
+        (SELECT state, queue, NULL, true FROM django_pgqueue_job
+         WHERE state = 'blocked' AND awaits_prerequisites IS NOT NULL
+         ORDER BY id LIMIT %(few)s)
+    ), others AS MATERIALIZED (
         SELECT state, queue, count(*) AS count, count(*) FILTER (WHERE late > interval '0') AS late_count,
                max(late) FILTER (WHERE late > interval '0') AS late
-        FROM (
-            (SELECT state, queue, statement_timestamp() - lease_until AS late
-             FROM django_pgqueue_job WHERE state = 'running' ORDER BY id LIMIT %(most)s)
-            UNION ALL
-            (SELECT state, queue, statement_timestamp() - run_after FROM django_pgqueue_job WHERE state = 'scheduled'
-             ORDER BY run_after, id LIMIT %(most)s)
-            UNION ALL
-            (SELECT state, queue, NULL FROM django_pgqueue_job
-             WHERE state = 'blocked' AND awaits_prerequisites IS NULL AND limit_key IS NOT NULL
-             ORDER BY limit_key, (-priority), id LIMIT %(few)s)
-            UNION ALL
-            (SELECT state, queue, NULL FROM django_pgqueue_job
-             WHERE state = 'blocked' AND awaits_prerequisites IS NOT NULL
-             ORDER BY id LIMIT %(few)s)
-        ) AS found GROUP BY state, queue
+        FROM found GROUP BY state, queue
+    ), capped AS (
+        SELECT unnest(ARRAY['running', 'expired']) FROM others WHERE state = 'running' HAVING sum(count) = %(most)s
+        UNION ALL SELECT 'scheduled' FROM others WHERE state = 'scheduled' HAVING sum(count) = %(most)s
+        UNION ALL SELECT 'overdue' FROM others WHERE state = 'scheduled' HAVING sum(late_count) = %(most)s
+        UNION ALL SELECT DISTINCT 'blocked' FROM found WHERE state = 'blocked'
+                  GROUP BY awaits_prerequisites HAVING count(*) = %(few)s
     ), wanted AS (
         SELECT unnest(%(names)s::text[]) AS name
         UNION SELECT name FROM (
             SELECT queue AS name FROM ready UNION SELECT queue FROM others
             UNION SELECT name FROM django_pgqueue_queue WHERE paused_at IS NOT NULL OR concurrency IS NOT NULL
-            UNION SELECT unnest(%(configured)s::text[])
+            UNION SELECT unnest(%(always_listed)s::text[])
         ) AS every WHERE %(names)s::text[] IS NULL
         ORDER BY name LIMIT %(queues)s
     )
     SELECT wanted.name, COALESCE({IS_PAUSED}, false), q.paused_at, q.resume_at, COALESCE(q.paused_by, ''),
-           q.concurrency,
-           (SELECT count(*) FROM (SELECT FROM django_pgqueue_job AS j
-                                  WHERE j.state = 'ready' AND j.queue = wanted.name LIMIT %(most)s) AS counted),
-           COALESCE(running.count, 0), COALESCE(scheduled.count, 0),
+           q.concurrency, ready_jobs.count, COALESCE(running.count, 0), COALESCE(scheduled.count, 0),
            COALESCE((SELECT count FROM others WHERE state = 'blocked' AND queue = wanted.name), 0),
            COALESCE(running.late_count, 0), running.late, COALESCE(scheduled.late_count, 0),
            GREATEST(scheduled.late, (
@@ -151,8 +157,13 @@ QUEUE_STATUS = f"""
                    WHERE j.state = 'ready' AND j.queue = wanted.name AND (-j.priority) = priorities.negated
                    ORDER BY j.id LIMIT 50) AS first
            )),
-           EXISTS (SELECT FROM django_pgqueue_queue AS q WHERE q.name = '*' AND {IS_PAUSED}), statement_timestamp()
-    FROM wanted LEFT JOIN django_pgqueue_queue AS q ON q.name = wanted.name
+           EXISTS (SELECT FROM django_pgqueue_queue AS q WHERE q.name = '*' AND {IS_PAUSED}), statement_timestamp(),
+           ARRAY(SELECT 'ready' WHERE ready_jobs.count = %(most)s) || ARRAY(SELECT * FROM capped)
+    FROM wanted CROSS JOIN LATERAL (
+        SELECT count(*) FROM (SELECT FROM django_pgqueue_job AS j
+                              WHERE j.state = 'ready' AND j.queue = wanted.name LIMIT %(most)s) AS counted
+    ) AS ready_jobs
+    LEFT JOIN django_pgqueue_queue AS q ON q.name = wanted.name
     LEFT JOIN others AS running ON running.state = 'running' AND running.queue = wanted.name
     LEFT JOIN others AS scheduled ON scheduled.state = 'scheduled' AND scheduled.queue = wanted.name
     ORDER BY wanted.name
@@ -176,14 +187,23 @@ def queue_status(names: Sequence[str] | None = None, /, *, using: str | None = N
             (status,) = operations.queue_status(["emails"])
             print(status.ready)
     """
-    return fetch_queue_statuses(names, limit=MAX_LISTED_QUEUES, using=queue_database(using))
+    return fetch_queue_statuses(names, using=queue_database(using))
 
 
-def fetch_queue_statuses(names: Sequence[str] | None, *, limit: int, using: str) -> list[QueueStatus]:
-    """Return the status of the first `limit` queues by name. If `names` is None, all queues are considered."""
+def fetch_queue_statuses(
+    names: Sequence[str] | None,
+    *,
+    extra_names: Iterable[str] = (),
+    limit: int = MAX_LISTED_QUEUES,
+    using: str,
+) -> list[QueueStatus]:
+    """Return the status of the first `limit` queues by name.
+
+    If `names` is None, select `extra_names` and all queues that are configured, paused, limited or have jobs.
+    """
     params = {
         "names": None if names is None else list(names),
-        "configured": sorted(configured_queues()),
+        "always_listed": sorted({*configured_queues(), *extra_names}),
         "most": MAX_COUNTED_JOBS + 1,
         "few": MAX_COUNTED_BLOCKED_JOBS + 1,
         "queues": limit,
@@ -191,7 +211,10 @@ def fetch_queue_statuses(names: Sequence[str] | None, *, limit: int, using: str)
     with atomic_without_jit(using), connections[using].cursor() as cursor:
         cursor.execute(QUEUE_STATUS, params)
         fields = QueueStatus.__dataclass_fields__
-        return [QueueStatus(**dict(zip(fields, row, strict=True))) for row in cursor.fetchall()]
+        return [
+            QueueStatus(**dict(zip(fields, (*row, tuple(capped)), strict=True)))
+            for *row, capped in cursor.fetchall()
+        ]
 
 
 def configured_queues() -> set[str]:
@@ -199,9 +222,18 @@ def configured_queues() -> set[str]:
     return {name for alias in conf.backend_aliases() for name in conf.get_backend_queues(alias)}
 
 
-def format_capped_count(count: int, cap: int = MAX_COUNTED_JOBS) -> str:
+def format_capped_count(count: int, cap: int) -> str:
     """Format a count, using a form such as "1000+" if it exceeds the cap at which counting stopped."""
     return str(count) if count <= cap else f"{cap}+"
+
+
+def format_job_count(statuses: Sequence[QueueStatus], *count_names: str) -> str:
+    """Format the sum of counts such as "ready" over the queues, adding "+" if the sum is a lower bound."""
+    total = sum(getattr(status, name) for status in statuses for name in count_names)
+    if not any(name in status.capped_counts for status in statuses for name in count_names):
+        return str(total)
+    cap = MAX_COUNTED_BLOCKED_JOBS if "blocked" in count_names else MAX_COUNTED_JOBS
+    return f"{min(total, cap)}+"
 
 
 class WorkerHealth(TextChoices):

@@ -188,7 +188,7 @@ def test_all_secondary_indexes_on_job_table_are_partial() -> None:
     }
     assert columns == {
         "pgqueue_job_ready": "(queue, ((- priority)), id)",
-        "pgqueue_job_scheduled": "(run_after, id)",
+        "pgqueue_job_scheduled": "(run_after, id, queue)",
         "pgqueue_job_running": "(id)",
         "pgqueue_job_unique_key": "(task, unique_key)",
         "pgqueue_job_blocked": "(limit_key, ((- priority)), id)",

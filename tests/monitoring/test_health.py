@@ -117,7 +117,7 @@ def test_queue_is_reported_as_unserved_when_no_live_worker_processes_it(other: d
 
 
 def test_capped_count_is_shown_with_plus_sign() -> None:
-    many = make_status(running=MAX_COUNTED_JOBS + 1)
+    many = make_status(running=MAX_COUNTED_JOBS + 1, capped_counts=("running", "expired"))
     _, reason = classify_queue_health(
         many, recent_stats=RecentStats(period=HOUR), workers=[make_worker()], thresholds=Thresholds()
     )

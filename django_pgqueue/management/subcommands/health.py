@@ -23,7 +23,7 @@ from ...monitoring.health import (
     Severity,
 )
 from ...monitoring.overview import Overview
-from ...monitoring.status import WorkerHealth, format_capped_count
+from ...monitoring.status import WorkerHealth, format_job_count
 from ..base import (
     QueueCommand,
     format_count,
@@ -138,10 +138,7 @@ def _summarize_problems(problems: list[Problem]) -> tuple[ExitCode, str]:
 
 
 def _format_job_and_worker_counts(overview: Overview) -> str:
-    due = sum(queue.status.ready + queue.status.overdue for queue in overview.queues)
-    running = sum(queue.status.running for queue in overview.queues)
+    statuses = [queue.status for queue in overview.queues]
+    due, running = format_job_count(statuses, "ready", "overdue"), format_job_count(statuses, "running")
     alive = sum(worker.health == WorkerHealth.ALIVE for worker in overview.workers)
-    return (
-        f"{format_capped_count(due)} jobs due, {format_capped_count(running)} running, "
-        f"{format_count(alive, 'worker')}"
-    )
+    return f"{due} jobs due, {running} running, {format_count(alive, 'worker')}"

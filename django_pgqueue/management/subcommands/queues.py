@@ -11,7 +11,7 @@ from ... import operations
 from ...constants import ALL_QUEUES, LIMIT_CONCURRENCY
 from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
-from ...monitoring.status import MAX_COUNTED_BLOCKED_JOBS, QueueStatus, format_capped_count
+from ...monitoring.status import QueueStatus, format_job_count
 from ..base import (
     ActionSubparsers,
     QueueCommand,
@@ -116,8 +116,9 @@ class Command(QueueCommand):
         header = ("READY", "RUNNING", "SCHEDULED", "BLOCKED", "CONCURRENCY", "QUEUE", "")
         rows: list[tuple[str, ...]] = [header]
         for queue in statuses:
-            counts = [format_capped_count(count) for count in (queue.ready, queue.running, queue.scheduled)]
-            counts.append(format_capped_count(queue.blocked, MAX_COUNTED_BLOCKED_JOBS))
+            counts = [
+                format_job_count([queue], name) for name in ("ready", "running", "scheduled", "blocked")
+            ]
             cells = ["" if queue.name == ALL_QUEUES else count for count in counts]
             rows.append(
                 (*cells, str(queue.concurrency or ""), escape_unprintable(queue.name), _describe_pause(queue))

@@ -23,12 +23,12 @@ from ...log import escape_unprintable
 from ...monitoring.health import OldestSnapshot, QueueHealth, QueueOverview, Severity
 from ...monitoring.overview import Overview
 from ...monitoring.status import (
-    MAX_COUNTED_BLOCKED_JOBS,
+    MAX_COUNTED_JOBS,
     MAX_FAILURE_GROUPS,
     FailureGroup,
     WorkerHealth,
     WorkerStatus,
-    format_capped_count,
+    format_job_count,
 )
 from ..base import (
     QueueCommand,
@@ -241,14 +241,15 @@ def _is_queue_inactive(queue: QueueOverview) -> bool:
 
 def _build_queue_row(queue: QueueOverview, is_failed_count_partial: bool) -> tuple[str, ...]:
     status, hour = queue.status, queue.hour
+    not_yet_due = min(status.scheduled - status.overdue, MAX_COUNTED_JOBS)
     return (
         escape_unprintable(queue.name),
         str(queue.health.label),
-        format_capped_count(status.ready + status.overdue),
-        format_capped_count(status.running),
-        format_capped_count(status.blocked, MAX_COUNTED_BLOCKED_JOBS),
-        format_capped_count(status.scheduled - status.overdue),
-        format_capped_count(status.expired),
+        format_job_count([status], "ready", "overdue"),
+        format_job_count([status], "running"),
+        format_job_count([status], "blocked"),
+        f"{not_yet_due}+" if "scheduled" in status.capped_counts else str(not_yet_due),
+        format_job_count([status], "expired"),
         f"{queue.failed}+" if is_failed_count_partial else str(queue.failed),
         "" if status.oldest_due_age is None else format_duration(status.oldest_due_age),
         number_format(queue.five_minutes.per_minute, 1, use_l10n=True),
