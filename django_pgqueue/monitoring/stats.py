@@ -511,14 +511,21 @@ class TimeSeriesPoint:
     wait_max: float
 
 
-# Sum the statistics of all queues per interval, oldest first. Scans a range of the primary key.
+# Sum the statistics of all queues per interval. Scans a range of the primary key.
+#
+# A day is half of the table, so the planner would read all of it. It assumes that a range with unknown bounds is
+# small, and the OR makes it use a bitmap scan, which reads each page once in whatever order rows were inserted.
+# There is no ORDER BY, which would make the planner sort the rows before grouping them.
 TIME_SERIES = """
+    WITH period AS (
+        SELECT date_bin(%(step)s::interval, statement_timestamp() - %(over)s::interval, 'epoch'::timestamptz) AS start
+    )
     SELECT date_bin(%(step)s::interval, minute, 'epoch'::timestamptz) AS since, sum(claimed)::bigint, sum(done)::bigint,
            sum(failed)::bigint, sum(retried)::bigint, sum(rejected)::bigint, sum(wait_seconds), sum(run_seconds),
            max(wait_max)
     FROM django_pgqueue_jobstats
-    WHERE minute >= date_bin(%(step)s::interval, statement_timestamp() - %(over)s::interval, 'epoch'::timestamptz)
-    GROUP BY since ORDER BY since
+    WHERE minute = (SELECT start FROM period) OR (minute > (SELECT start FROM period) AND minute < 'infinity')
+    GROUP BY since
 """
 
 
@@ -531,4 +538,4 @@ def fetch_time_series(period: timedelta, *, step: timedelta, using: str) -> list
         params: dict[str, Any] = {"over": period, "step": step}
         cursor.execute(TIME_SERIES, params)
         names = TimeSeriesPoint.__dataclass_fields__
-        return [TimeSeriesPoint(**dict(zip(names, row, strict=True))) for row in cursor.fetchall()]
+        return [TimeSeriesPoint(**dict(zip(names, row, strict=True))) for row in sorted(cursor.fetchall())]

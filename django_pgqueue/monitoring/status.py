@@ -211,10 +211,8 @@ def fetch_queue_statuses(
     with atomic_without_jit(using), connections[using].cursor() as cursor:
         cursor.execute(QUEUE_STATUS, params)
         fields = QueueStatus.__dataclass_fields__
-        return [
-            QueueStatus(**dict(zip(fields, (*row, tuple(capped)), strict=True)))
-            for *row, capped in cursor.fetchall()
-        ]
+        rows: list[Sequence[Any]] = [(*row, tuple(capped)) for *row, capped in cursor.fetchall()]
+        return [QueueStatus(**dict(zip(fields, row, strict=True))) for row in rows]
 
 
 def configured_queues() -> set[str]:

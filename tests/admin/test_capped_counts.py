@@ -67,7 +67,7 @@ def test_admin_and_commands_mark_a_partly_counted_queue(superuser_client: Client
     add_jobs("large", 6, **FUTURE)
     for url in ("/admin/django_pgqueue/", "/admin/django_pgqueue/queue/"):
         assert ">3+<" in superuser_client.get(url).content.decode(), url
-    for subcommand in ("status", "queues"):
+    for subcommand in (["status"], ["queues", "list"]):
         output = StringIO()
-        call_command("pgqueue", subcommand, stdout=output)
+        call_command("pgqueue", *subcommand, stdout=output)
         assert "3+" in output.getvalue().split(), subcommand

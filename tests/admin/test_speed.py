@@ -82,7 +82,7 @@ def test_admin_pages_read_few_database_blocks_with_2_million_jobs(superuser_clie
     fill_tables(2_000_000)
     with connection.cursor() as cursor:
         # Autovacuum processes a table as it grows to this size, which enables index-only scans.
-        cursor.execute("VACUUM django_pgqueue_job")
+        cursor.execute("VACUUM django_pgqueue_job, django_pgqueue_failure")
     # Ready jobs filtered by task are omitted: that list reads 10,000 scattered rows twice and exceeds the budget.
     assert_pages_are_within_budget(superuser_client)
 

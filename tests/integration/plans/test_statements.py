@@ -350,6 +350,9 @@ def test_search_for_expired_jobs_uses_an_index(buffer_counts):
 
 
 def test_finding_next_due_time_reads_one_index_entry(buffer_counts):
+    with connections[LARGE_DB].cursor() as cursor:
+        # VACUUM skips indexes when few rows are dead, so entries from earlier tests can precede the first job.
+        cursor.execute("REINDEX INDEX pgqueue_job_scheduled")
     plan = get_plan(lambda: next_due(using=LARGE_DB))
     buffer_counts["next_due"] = plan.buffers
     assert plan.buffers <= 10, plan
