@@ -80,7 +80,7 @@ def classify_queue_health(
         }
     if queue.blocked:
         return QueueHealth.IDLE, _("%(count)s blocked by limits or prerequisites") % {
-            "count": format_capped_count(queue.blocked, MAX_COUNTED_BLOCKED_JOBS)
+            "count": format_job_count([queue], "blocked")
         }
     return QueueHealth.IDLE, _("no job is due")
 
