@@ -83,6 +83,8 @@ def test_alias_shadowing_another_task_fails_system_check(no_aliases: None, monke
 
 def test_aliases_default_to_empty() -> None:
     assert (
-        PgQueueBackend.task_class(func=first, priority=0, queue_name="default", backend="default").aliases
+        PgQueueBackend.task_class(
+            func=first, priority=0, queue_name="default", backend="default", run_after=None
+        ).aliases
         == ()
     )

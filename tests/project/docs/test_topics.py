@@ -284,7 +284,10 @@ def test_testing_page_examples_work(open_page) -> None:
         assert difference.replace(" 1:", f" {order.pk}:") in str(error.value).splitlines()
 
 
-def test_security_page_examples_work(open_page, mailoutbox) -> None:
+def test_security_page_examples_work(open_page, mailoutbox, tmp_path, monkeypatch) -> None:
+    (tmp_path / "company").mkdir()
+    (tmp_path / "company/jobs.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
     with open_page("docs/topics/security.md") as page:
         examples = page.run()
         examples.send_reset_token.enqueue(User.objects.create(username="ada", email="ada@example.com").pk)
