@@ -279,6 +279,7 @@ READY_SCAN = IndexScan(
     order=("queue", Negated("priority"), "pk"),
     columns="django_pgqueue_job.queue, (-django_pgqueue_job.priority), django_pgqueue_job.id",
     leading_column="queue",
+    max_rows=8_000,  # A filtered list reads each row twice: to find the last entry, and to apply the filter.
 )
 SCHEDULED_SCAN = IndexScan(
     condition=Q(state=State.SCHEDULED),

@@ -72,7 +72,7 @@ def count_buffers(statements: list[str]) -> int:
 @pytest.mark.django_db
 def test_admin_pages_read_few_database_blocks_with_200k_jobs(superuser_client: Client) -> None:
     fill_tables(200_000)
-    assert_pages_are_within_budget(superuser_client, "?state=ready&task=nowhere")
+    assert_pages_are_within_budget(superuser_client)
 
 
 @pytest.mark.nightly
@@ -87,7 +87,7 @@ def test_admin_pages_read_few_database_blocks_with_2_million_jobs(superuser_clie
     assert_pages_are_within_budget(superuser_client)
 
 
-def assert_pages_are_within_budget(superuser_client: Client, *extra_job_queries: str) -> None:
+def assert_pages_are_within_budget(superuser_client: Client) -> None:
     """Check the query cost of the job list, the dashboard, the queue list and the failure pages."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT min(id), max(id) FROM django_pgqueue_job")
@@ -110,7 +110,7 @@ def assert_pages_are_within_budget(superuser_client: Client, *extra_job_queries:
         "?ran=more-than-once",
         "?age=over-7d",
         "?worker=nobody",
-        *extra_job_queries,
+        "?state=ready&task=nowhere",
         f"?before={first + 1000}",
         f"?before={last - 1000}&state=failed",
         f"{last}/change/",
