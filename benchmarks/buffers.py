@@ -90,7 +90,7 @@ def in_large_table() -> dict[str, int]:
     """Return the buffers of each main statement."""
     from django_pgqueue.jobs import finish, outcomes
     from django_pgqueue.jobs.claim import claim, extend_leases, reclaim
-    from django_pgqueue.maintenance.promote import promote
+    from django_pgqueue.maintenance.promote import promote_due_jobs
 
     held = claim(worker=WORKER, queues=[QUEUE], limit=50, lease=timedelta(days=1))
     endings = [outcomes.AttemptOutcome.done(lease) for lease in held]
@@ -99,7 +99,7 @@ def in_large_table() -> dict[str, int]:
         "claim 50": count_update_buffers(lambda: claim(worker=WORKER, queues=[QUEUE], limit=50)),
         "complete 50": count_update_buffers(lambda: finish.save_outcomes(endings, using="default")),
         "renew 50": count_update_buffers(lambda: extend_leases(held, using="default")),
-        "idle promotion": count_update_buffers(promote),
+        "idle promotion": count_update_buffers(promote_due_jobs),
         "reclaim probe": count_update_buffers(lambda: reclaim(worker=WORKER, queues=[QUEUE], limit=50)),
     }
 

@@ -23,7 +23,7 @@ from .checks import check_backend, require_app_installed
 from .compat import BaseTaskBackend, InvalidTask, Task, TaskResult, TaskResultDoesNotExist, TaskResultStatus
 from .conf import Options, backend_aliases, read_options
 from .constants import parse_id
-from .db.routing import routed_database
+from .db.routing import get_database_from_routers
 from .exceptions import InvalidPayload
 from .serialization import decode_headers, encode_normalized_payload, encode_payload
 from .tasks.arguments import (
@@ -66,7 +66,7 @@ class PgQueueBackend(BaseTaskBackend):
     @property
     def database(self) -> str:
         """The alias of the queue's database, from the DATABASE option or the database routers."""
-        return self.conf.database or routed_database()
+        return self.conf.database or get_database_from_routers()
 
     def validate_task(self, task: Task) -> None:
         """Raise InvalidTask if the task's options, queue name or import path are invalid for this backend."""
@@ -340,9 +340,9 @@ class PgQueueBackend(BaseTaskBackend):
         return enqueue_many(request, payloads, notify=self.conf.listen, using=self.database)
 
     def _insert_each(self, requests: Iterable[EnqueueRequest]) -> BulkInsertResult:
-        from .jobs.bulk import enqueue_each
+        from .jobs.bulk import bulk_enqueue_requests
 
-        return enqueue_each(requests, notify=self.conf.listen, using=self.database)
+        return bulk_enqueue_requests(requests, notify=self.conf.listen, using=self.database)
 
     def _insert_workflow(self, stages: Sequence[WorkflowStage]) -> Sequence[int]:
         from .policies.workflows import enqueue_workflow

@@ -18,12 +18,12 @@ from .db.notify import notify_after_commit
 from .db.routing import queue_database
 from .jobs.claim import Renewal, renew
 from .jobs.claim import reclaim as reclaim_expired
-from .jobs.finish import resolve_write_results, save_outcomes
+from .jobs.finish import check_which_outcomes_were_saved, save_outcomes
 from .jobs.lease import Lease, LeaseKey
 from .jobs.outcomes import AttemptOutcome
 from .policies.limits import get_rate_limit_keys
 from .policies.queues import claim_within_limits, load_queue_settings
-from .policies.workflows import resolve_dependents_on_commit
+from .policies.workflows import unblock_or_cancel_dependents_on_commit
 from .serialization import encode_result, render_exception
 
 __all__ = ["Lease", "Renewal", "Verdict", "claim", "complete", "fail", "reclaim", "release", "renew"]
@@ -115,7 +115,7 @@ def reclaim(
         batch = reclaim_expired(
             worker=worker,
             queues=queues,
-            excluded=sorted(queue_settings.paused),
+            excluded_queues=sorted(queue_settings.paused),
             held=held,
             limit=limit - len(leases),
             lease=lease,
@@ -213,8 +213,8 @@ def _save_outcome(outcome: AttemptOutcome, using: str | None) -> Verdict:
             if outcome.lease.limit_key is not None:
                 notify_after_commit(State.BLOCKED, using=using, key=outcome.lease.limit_key)
             if outcome.lease.has_dependents:
-                resolve_dependents_on_commit([outcome.lease.job_id], using=using)
-        (write_result,) = resolve_write_results([outcome], accepted, using=using)
+                unblock_or_cancel_dependents_on_commit([outcome.lease.job_id], using=using)
+        (write_result,) = check_which_outcomes_were_saved([outcome], accepted, using=using)
         if write_result.verdict is not None:
             return write_result.verdict
         # The row changed between the two statements, but the lease still owns it.

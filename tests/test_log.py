@@ -9,7 +9,7 @@ import pytest
 from django.core.management import call_command
 from django.db import OperationalError
 
-from django_pgqueue.db.errors import first_line
+from django_pgqueue.db.errors import first_line_of_error
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.outcomes import TerminatedJob
 from django_pgqueue.log import log_extra, logger
@@ -50,7 +50,7 @@ def test_control_characters_in_logged_values_are_escaped(caplog) -> None:
     assert [record.getMessage().isprintable() for record in caplog.records] == [True, True]
     assert "gone.task\\n2026" in caplog.records[0].getMessage()
     assert caplog.records[0].task.isprintable()
-    assert first_line(OperationalError(f"no\tserver {FORGED}")) == "no\\tserver gone.task"
+    assert first_line_of_error(OperationalError(f"no\tserver {FORGED}")) == "no\\tserver gone.task"
 
 
 class FakeJob:

@@ -15,7 +15,7 @@ from django.urls import URLPattern, path, reverse
 from django.utils.translation import gettext as _
 
 from ..db.connections import atomic_with_statement_timeout
-from ..db.errors import first_line
+from ..db.errors import first_line_of_error
 from ..db.routing import queue_database
 from ..formatting import format_duration
 from ..models import Dashboard
@@ -88,7 +88,7 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
             data = overview(using=using)
             points = fetch_time_series(period.length, step=period.step, using=using)
     except DatabaseError as error:
-        return {"error": first_line(error), "period": period}
+        return {"error": first_line_of_error(error), "period": period}
     return {
         "overview": data,
         "can_view": can_view,

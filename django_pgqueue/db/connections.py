@@ -322,7 +322,7 @@ OUTSIDE_TRANSACTION_HOOK = "pgqueue_outside_transaction"
 
 
 @contextmanager
-def outside_transaction(alias: str) -> Iterator[None]:
+def bypass_current_transaction(alias: str) -> Iterator[None]:
     """Run a block whose statements on `alias` commit independently of the caller's transaction.
 
     Inside a transaction, the block uses a temporary second connection. The exception is a `TestCase`

@@ -310,14 +310,14 @@ def ensure_statements_prepared(
         return False
     for name, text in statements.items():
         with suppress(psycopg.errors.DuplicatePreparedStatement):
-            prepare(raw, name, text)
+            prepare_statement(raw, name, text)
     if warmup_sql:
         execute_raw(raw, f"{_USE_GENERIC_PLANS}; {warmup_sql}".encode())
     state.prepared_names.update(statements)
     return True
 
 
-def prepare(raw: RawConnection, name: str, text: str) -> None:
+def prepare_statement(raw: RawConnection, name: str, text: str) -> None:
     """Create a named prepared statement, bypassing psycopg's statement cache. Raise psycopg.Error on failure."""
     with raw.lock:
         raw.pgconn.send_prepare(name.encode(), text.encode())

@@ -52,7 +52,7 @@ def is_transaction_conflict(error: BaseException) -> bool:
 MAX_LINE_CHARS = 300
 
 
-def first_line(error: BaseException) -> str:
+def first_line_of_error(error: BaseException) -> str:
     """Return the first line of an exception's message, escaped for the log. Never raises."""
     try:
         return escape_unprintable(str(error).strip().partition("\n")[0][:MAX_LINE_CHARS])
@@ -76,7 +76,7 @@ def is_connect_failure(error: BaseException) -> bool:
     )
 
 
-def is_outage(error: BaseException) -> bool:
+def is_transient_error(error: BaseException) -> bool:
     """Return whether an error is transient, and unrelated to the rows or values being written.
 
     Examples are an unavailable, read-only or full server, a conflict, and a lock timeout. This checks the
@@ -108,7 +108,7 @@ def is_lock_timeout(error: BaseException) -> bool:
 MAX_CONFLICT_ATTEMPTS = 6
 
 
-def retry_conflicts(work: Callable[[], T]) -> T:
+def retry_on_conflict(work: Callable[[], T]) -> T:
     """Call `work`, and retry it with jittered backoff after a conflict such as a deadlock.
 
     `work` is called at most MAX_CONFLICT_ATTEMPTS times. It must be a complete transaction with no side
@@ -129,7 +129,7 @@ def bisect_on_error(
     items: Sequence[T],
     on_error: Callable[[T, DatabaseError], object],
     *,
-    split_on: Callable[[DatabaseError], bool] = lambda error: not is_outage(error),
+    split_on: Callable[[DatabaseError], bool] = lambda error: not is_transient_error(error),
 ) -> None:
     """Process a batch, and bisect it after a database error to isolate the items that fail.
 
@@ -194,7 +194,7 @@ class RowErrorBackoff(Generic[RowKey]):
             logger.error(
                 f"{self._message}: database error (%s). Skipping this row and retrying it later.",
                 job_id,
-                first_line(error),
+                first_line_of_error(error),
                 extra={**log_extra("row_update_failed"), "job_id": job_id},
             )
         delay = (

@@ -16,7 +16,7 @@ from django.db import DatabaseError
 
 from ..conf import uses_bundled_migrations
 from .connections import server_encoding
-from .errors import is_outage
+from .errors import is_transient_error
 from .sql import fetch_all
 
 APP = "django_pgqueue"
@@ -135,7 +135,7 @@ def _get_applied_migrations(using: str) -> set[str]:
     try:
         return {row[0] for row in fetch_all(APPLIED_MIGRATIONS, None, using)}
     except DatabaseError as error:
-        if is_outage(error):
+        if is_transient_error(error):
             raise
         return set()
 

@@ -13,10 +13,10 @@ from ..conf import backend_aliases, configured_database, raw_options, read_optio
 
 def queue_database(using: str | None = None) -> str:
     """Return the queue's database alias: `using`, the DATABASE option, or the routers' choice, in that order."""
-    return using or configured_database() or routed_database()
+    return using or configured_database() or get_database_from_routers()
 
 
-def routed_database() -> str:
+def get_database_from_routers() -> str:
     """Return the alias that the database routers choose for writing jobs."""
     return router.db_for_write(apps.get_model("django_pgqueue", "Job"))
 

@@ -267,7 +267,7 @@ class ConnectionTracker:
             for connection in self._opened:
                 shut_down_socket(connection)
 
-    def detach(self, connection: BaseDatabaseWrapper) -> bool:
+    def detach_raw_connection(self, connection: BaseDatabaseWrapper) -> bool:
         """Take the psycopg connection out of its Django wrapper, so that another job can safely reuse it.
 
         Afterwards, interrupting the current job no longer affects that psycopg connection.
@@ -410,11 +410,11 @@ def _build_pool_reset_callback(
     if project_reset is None:
         return reset_pooled_session
 
-    def reset(raw: RawConnection) -> None:
+    def reset_connection(raw: RawConnection) -> None:
         reset_pooled_session(raw)
         project_reset(raw)
 
-    return reset
+    return reset_connection
 
 
 # Client-side options that detect an unreachable server. Values in DATABASES take precedence.

@@ -131,7 +131,7 @@ class IndexedRequest(NamedTuple):
     request: EnqueueRequest
 
 
-def enqueue_each(
+def bulk_enqueue_requests(
     requests: Iterable[EnqueueRequest], *, notify: bool = True, using: str | None = None
 ) -> BulkInsertResult:
     """Insert a job for each request atomically, in the caller's transaction. All requests are held in memory.
@@ -294,7 +294,7 @@ INSERT_MIXED_JOBS = f"""
 """
 
 
-def enqueue_mixed_jobs(
+def enqueue_jobs_with_different_options(
     requests: Sequence[EnqueueRequest], *, notify: bool = True, using: str
 ) -> list[EnqueuedJob]:
     """Insert jobs with different tasks or options in the caller's transaction, and return them in order.

@@ -14,7 +14,7 @@ from typing import Any
 
 from ..log import log_extra, logger
 from ..serialization import from_tagged_json, load_json_lenient
-from .bulk import enqueue_mixed_jobs
+from .bulk import enqueue_jobs_with_different_options
 from .enqueue import EnqueueRequest
 
 # The stored fields of the callback's EnqueueRequest, each with functions that convert it to and from JSON.
@@ -68,4 +68,4 @@ def enqueue_failure_callbacks(failed_jobs: Iterable[tuple[int, str]], *, using: 
     """
     requests = [request for job in failed_jobs if (request := decode_failure_callback(*job))]
     if requests:
-        enqueue_mixed_jobs(requests, using=using)
+        enqueue_jobs_with_different_options(requests, using=using)

@@ -319,9 +319,9 @@ def reclaim(
     *,
     worker: str,
     queues: Sequence[str] | None = None,
-    excluded: Sequence[str] = (),
+    excluded_queues: Sequence[str] = (),
     held: Collection[LeaseKey] = (),
-    among: Sequence[int] | None = None,
+    only_ids: Sequence[int] | None = None,
     limit: int = 1,
     lease: timedelta = LEASE.default,
     using: str | None = None,
@@ -337,9 +337,9 @@ def reclaim(
     using = queue_database(using)
     params = {
         "queues": None if queues is None else list(queues),
-        "excluded": list(excluded),
+        "excluded": list(excluded_queues),
         **build_lease_exclusion_params(held),
-        "among": None if among is None else list(among),
+        "among": None if only_ids is None else list(only_ids),
         "limit": limit,
         "lease": lease,
         "worker": worker,
@@ -481,16 +481,16 @@ def extend_leases(leases: Sequence[Lease], *, using: str) -> Renewal:
     rows: list[Any] = []
     errors: dict[LeaseKey, DatabaseError] = {}
 
-    def extend_batch(batch: Sequence[Lease]) -> None:
+    def extend_lease_batch(batch: Sequence[Lease]) -> None:
         rows.extend(_execute_renewal(batch, using))
 
     if connections[using].in_atomic_block:  # An error aborts the caller's transaction, so do not retry.
-        extend_batch(ordered)
+        extend_lease_batch(ordered)
     else:
-        bisect_on_error(extend_batch, ordered, lambda lease, error: errors.update({lease.key: error}))
+        bisect_on_error(extend_lease_batch, ordered, lambda lease, error: errors.update({lease.key: error}))
     renewed = frozenset((row[0], row[1], row[2]) for row in rows)
     missing = [lease for lease in ordered if lease.key not in renewed and lease.key not in errors]
-    rejections = _treat_locked_rows_as_busy(classify_failed_writes(missing, Action.RENEW, using=using), using)
+    rejections = _ignore_lease_expiry_of_locked_jobs(classify_failed_writes(missing, Action.RENEW, using=using), using)
     return Renewal(
         renewed=renewed,
         cancel_requested=frozenset((row[0], row[1], row[2]) for row in rows if row[3]),
@@ -534,7 +534,7 @@ def _execute_renewal(leases: Sequence[Lease], using: str) -> list[Any]:
     return fetch_all(RENEW, params, using)
 
 
-def _treat_locked_rows_as_busy(
+def _ignore_lease_expiry_of_locked_jobs(
     rejections: list[RejectedWrite | None], using: str
 ) -> list[RejectedWrite | None]:
     """Avoid reporting an expired lease as lost while its job's row is locked.

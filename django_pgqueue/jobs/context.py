@@ -20,20 +20,20 @@ from django.utils.asyncio import async_unsafe
 
 from ..compat import TaskContext, TaskResult
 from ..constants import MAX_EFFECT_KEY, Action
-from ..db.errors import retry_conflicts
+from ..db.errors import retry_on_conflict
 from ..exceptions import JobCancelled, LeaseLost
 from ..serialization import decode_headers, decode_result, encode_result, from_tagged_json
 from .fence import (
     Completion,
     TransactionBlock,
-    completion_block,
-    fence_block,
+    atomic_with_job_completion,
+    atomic_if_job_owned,
     fenced_atomic,
     record_rejected_write,
     require_autocommit,
     require_no_transaction,
-    retry_while_unavailable,
-    run_cancellable,
+    retry_while_database_unavailable,
+    run_sync_with_cancellation,
 )
 from .lease import ClaimedJob, LeaseKey
 from .progress import validate_progress
@@ -168,7 +168,7 @@ class JobContext(TaskContext):
         The time is measured on the worker's monotonic clock from the call of the task function. System clock
         changes, `complete()` and worker shutdown do not affect it.
         """
-        timeout, seconds = self.claimed_job.run.timeout, self.claimed_job.run.seconds
+        timeout, seconds = self.claimed_job.run.timeout, self.claimed_job.run.elapsed_seconds
         return None if timeout is None else timedelta(seconds=max(timeout - seconds, 0.0))
 
     @property
@@ -240,7 +240,7 @@ class JobContext(TaskContext):
             with context.fence():
                 Order.objects.filter(pk=order_id).update(status="packing")
         """
-        return TransactionBlock(lambda: fence_block(self.claimed_job))
+        return TransactionBlock(lambda: atomic_if_job_owned(self.claimed_job))
 
     def complete(self, result: Any = None) -> TransactionBlock[Completion]:
         """Return a transaction that also marks the job as done when it commits.
@@ -264,7 +264,7 @@ class JobContext(TaskContext):
             with context.complete() as completion:
                 completion.result = Receipt.objects.create(order_id=order_id).pk
         """
-        return TransactionBlock(lambda: completion_block(self.claimed_job, result))
+        return TransactionBlock(lambda: atomic_with_job_completion(self.claimed_job, result))
 
     def once(self, name: str, func: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a function and save its result, or return the result that this job has already saved.
@@ -321,13 +321,13 @@ class JobContext(TaskContext):
             ValueError: If `name` is empty or too long.
         """
         with track_running_side_effect(self.claimed_job, name) as load_result:
-            is_saved, result = await run_cancellable(load_result)
+            is_saved, result = await run_sync_with_cancellation(load_result)
             if is_saved:
                 return result
             value = func(*args, **kwargs)
             if isawaitable(value):
                 value = await value
-            return await run_cancellable(save_side_effect_result, self.claimed_job, name, value)
+            return await run_sync_with_cancellation(save_side_effect_result, self.claimed_job, name, value)
 
 
 @async_unsafe("In an async task write `await context.aonce(...)`, not `context.once(...)`.")
@@ -371,7 +371,7 @@ def track_running_side_effect(claimed_job: ClaimedJob, key: str) -> Iterator[Cal
 def _load_result_or_reject_duplicate_call(
     claimed_job: ClaimedJob, key: str, *, is_first: bool
 ) -> tuple[bool, Any]:
-    is_saved, result = retry_while_unavailable(
+    is_saved, result = retry_while_database_unavailable(
         claimed_job, partial(load_side_effect_result, claimed_job, key)
     )
     if not is_saved and not is_first:
@@ -401,7 +401,7 @@ def load_side_effect_result(claimed_job: ClaimedJob, key: str) -> tuple[bool, An
         "A rollback would discard the saved result after the side effect has happened. Call once() outside "
         "complete(), fence() and atomic(), and not in a transactional task",
     )
-    is_saved, result, is_running = get_job_store(claimed_job).get_effect(claimed_job, key)
+    is_saved, result, is_running = get_job_store(claimed_job).get_side_effect_result(claimed_job, key)
     if not is_saved and not is_running:
         raise record_rejected_write(claimed_job, Action.EFFECT)
     return is_saved, from_tagged_json(result)
@@ -415,9 +415,9 @@ def save_side_effect_result(claimed_job: ClaimedJob, key: str, value: Any) -> An
     """
     text = encode_result(value, extended_types=claimed_job.run.extended_types)
 
-    def save() -> None:
+    def save_result() -> None:
         with fenced_atomic(claimed_job, Action.EFFECT):
-            get_job_store(claimed_job).save_effect(claimed_job, key, text)
+            get_job_store(claimed_job).insert_side_effect_result(claimed_job, key, text)
 
-    retry_conflicts(save)
+    retry_on_conflict(save_result)
     return decode_result(text)

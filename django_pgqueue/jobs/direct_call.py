@@ -47,7 +47,7 @@ class DirectCallContext(JobContext):
         self._side_effect_results: dict[str, Any] = {}
         self._completion: Completion | None = None
 
-    def choose_result(self, return_value: Any) -> Any:
+    def get_final_result(self, return_value: Any) -> Any:
         """Return the result of the task's `complete()` block if it used one, and otherwise `return_value`."""
         return return_value if self._completion is None else self._completion.result
 
@@ -69,13 +69,13 @@ class DirectCallContext(JobContext):
         """Return an atomic block that sets the return value of `call()` if it succeeds."""
 
         @contextmanager
-        def block() -> Iterator[Completion]:
+        def completion_transaction() -> Iterator[Completion]:
             completion = Completion(result)
             with transaction.atomic(using=self.claimed_job.using):
                 yield completion
             self._completion = completion
 
-        return TransactionBlock(block)
+        return TransactionBlock(completion_transaction)
 
     def once(self, name: str, func: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call `func`, or return its earlier result if this context has already used `name`."""

@@ -160,7 +160,7 @@ _REQUEST_EXPIRES_AT = "statement_timestamp() + %(expires_in)s::interval"
 _EXPIRES_BEFORE_REQUEST = f"expires_at < COALESCE({_REQUEST_EXPIRES_AT}, 'infinity')"
 
 
-class KeyHolder(NamedTuple):
+class DuplicateJob(NamedTuple):
     """An unfinished job that has the same unique key as an enqueue request."""
 
     unique_key: str
@@ -214,21 +214,21 @@ def find_or_replace_duplicates(
     if not remaining:
         return jobs_by_key
     rows = fetch_all(SELECT_KEY_HOLDERS, build_batch_params([*remaining.values()]), using)
-    holders = [KeyHolder(*row) for row in rows]
+    holders = [DuplicateJob(*row) for row in rows]
     if expired_keys := {holder.unique_key for holder in holders if holder.is_expired}:
         if not exclusive:
             raise ExclusiveLockRequired
         replacements = [request for key, request in remaining.items() if key in expired_keys]
         jobs_by_key |= _replace_waiting_jobs(replacements, notify=notify, using=using)
     duplicates = {holder: remaining[holder.unique_key] for holder in holders if not holder.is_expired}
-    _protect_duplicate_requests(duplicates, notify=notify, using=using)
+    _prevent_loss_of_deduplicated_requests(duplicates, notify=notify, using=using)
     return jobs_by_key | _map_jobs_by_unique_key(
         (holder.unique_key, holder.job_id, holder.state, holder.enqueued_at) for holder in duplicates
     )
 
 
-def _protect_duplicate_requests(
-    duplicates: Mapping[KeyHolder, EnqueueRequest], *, notify: bool, using: str
+def _prevent_loss_of_deduplicated_requests(
+    duplicates: Mapping[DuplicateJob, EnqueueRequest], *, notify: bool, using: str
 ) -> None:
     """Ensure that requests are not lost when existing jobs with the same unique keys take their place.
 

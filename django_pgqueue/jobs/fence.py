@@ -39,10 +39,10 @@ from ..db.connections import (
     replace_connection,
 )
 from ..db.errors import (
-    first_line,
+    first_line_of_error,
     is_database_unavailable,
     is_transaction_conflict,
-    retry_conflicts,
+    retry_on_conflict,
     sqlstate,
 )
 from ..db.sessions import terminate_stale_backend
@@ -72,13 +72,13 @@ def fenced_atomic(claimed_job: ClaimedJob, action: Action) -> Iterator[int]:
     fence = FencedTransaction(claimed_job, connection, completes_job=action == Action.COMPLETE)
     stack = ExitStack()
 
-    def begin() -> None:
+    def begin_transaction() -> None:
         require_autocommit(connection)
         stack.enter_context(fence)
 
     try:
         with stack:
-            retry_while_unavailable(claimed_job, begin)
+            retry_while_database_unavailable(claimed_job, begin_transaction)
             stack.enter_context(forbid_cross_database_writes(claimed_job.using))
             yield fence.transaction_id
             claimed_job.run.committing_since = time.monotonic()  # Suspends the job's timeout.
@@ -86,7 +86,7 @@ def fenced_atomic(claimed_job: ClaimedJob, action: Action) -> Iterator[int]:
             if action == Action.FENCE:
                 fence.require_same_transaction()
             fence.prepare_commit()
-    except TransactionEnded:
+    except TransactionEndedByTask:
         # The row lock was released early, so another worker may have reclaimed the job. Here, an empty
         # verdict means "checked, and the lease still owns the job", so the error to report is the task's
         # misuse of the transaction.
@@ -114,7 +114,7 @@ def fenced_atomic(claimed_job: ClaimedJob, action: Action) -> Iterator[int]:
 
 
 @contextmanager
-def fence_block(claimed_job: ClaimedJob) -> Iterator[None]:
+def atomic_if_job_owned(claimed_job: ClaimedJob) -> Iterator[None]:
     """Run the transaction for `JobContext.fence()`, which commits only if this worker owns the job."""
     with fenced_atomic(claimed_job, Action.FENCE):
         yield
@@ -130,7 +130,7 @@ class Completion:
 
 
 @contextmanager
-def completion_block(claimed_job: ClaimedJob, result: Any = None) -> Iterator[Completion]:
+def atomic_with_job_completion(claimed_job: ClaimedJob, result: Any = None) -> Iterator[Completion]:
     """Commit the task's writes and mark the job as done together, if this worker still owns the job.
 
     If the reply to COMMIT is lost, the job's row shows whether the transaction committed. Raise RuntimeError inside
@@ -185,7 +185,7 @@ def completion_block(claimed_job: ClaimedJob, result: Any = None) -> Iterator[Co
                 outcome = outcome._replace(progress=claimed_job.unsaved_progress)
             accepted = store.complete_job(outcome, connection, transaction_id)
             if not accepted:
-                raise TransactionEnded
+                raise TransactionEndedByTask
             ((_, finished_at),) = accepted.values()
     except (OperationalError, InterfaceError) as error:
         is_commit_unknown = outcome is not None and not (
@@ -264,7 +264,7 @@ def _was_completion_committed(claimed_job: ClaimedJob, pid: int) -> bool:
     return False
 
 
-class TransactionEnded(Exception):
+class TransactionEndedByTask(Exception):
     """Raised when a task runs its own COMMIT or ROLLBACK in `context.fence()` or `context.complete()`.
 
     `fenced_atomic()` converts this internal exception to LeaseLost or TransactionManagementError.
@@ -313,7 +313,7 @@ class FencedTransaction:
         if self._uses_savepoint:
             self._begin_and_lock_job()
         else:  # Above READ COMMITTED, a concurrent renewal causes a serialization failure.
-            retry_conflicts(self._begin_and_lock_job)
+            retry_on_conflict(self._begin_and_lock_job)
 
     def __exit__(
         self,
@@ -352,7 +352,7 @@ class FencedTransaction:
         if self._uses_savepoint or self._connection.needs_rollback:
             return
         if get_transaction_id(self._connection) != self.transaction_id:
-            raise TransactionEnded
+            raise TransactionEndedByTask
 
     def prepare_commit(self) -> None:
         """Renew the lease if necessary. Raise TransactionManagementError if an inner atomic block is still
@@ -454,7 +454,7 @@ class TransactionBlock(Generic[T]):
 
     async def __aenter__(self) -> T:
         try:
-            return await run_cancellable(self.__enter__)
+            return await run_sync_with_cancellation(self.__enter__)
         except CancelledError as error:
             await self._roll_back_after_cancel(error)
             raise
@@ -488,7 +488,7 @@ class TransactionBlock(Generic[T]):
 _caller_cancelled: ContextVar[threading.Event | None] = ContextVar("django_pgqueue_cancelled", default=None)
 
 
-async def run_cancellable(func: Callable[..., T], *args: Any) -> T:
+async def run_sync_with_cancellation(func: Callable[..., T], *args: Any) -> T:
     """Call the synchronous function `func` from async code, on the job's thread.
 
     If the awaiting coroutine is cancelled while `func` is waiting for an unavailable database, `func` stops
@@ -496,7 +496,7 @@ async def run_cancellable(func: Callable[..., T], *args: Any) -> T:
     """
     cancelled = threading.Event()
 
-    def call() -> T:
+    def call_sync_function() -> T:
         token = _caller_cancelled.set(cancelled)
         try:
             return func(*args)
@@ -504,7 +504,7 @@ async def run_cancellable(func: Callable[..., T], *args: Any) -> T:
             _caller_cancelled.reset(token)
 
     try:
-        return await sync_to_async(call, thread_sensitive=True)()
+        return await sync_to_async(call_sync_function, thread_sensitive=True)()
     except CancelledError:
         cancelled.set()
         raise
@@ -513,7 +513,7 @@ async def run_cancellable(func: Callable[..., T], *args: Any) -> T:
 WAIT_LOG_INTERVAL_SECONDS = 60.0
 
 
-def retry_while_unavailable(claimed_job: ClaimedJob, operation: Callable[[], T]) -> T:
+def retry_while_database_unavailable(claimed_job: ClaimedJob, operation: Callable[[], T]) -> T:
     """Call `operation`, reconnecting and retrying while the database is unreachable or read-only.
 
     The operation must be safe to repeat. It is not retried inside a transaction, whose earlier writes would be lost,
@@ -550,7 +550,7 @@ def retry_while_unavailable(claimed_job: ClaimedJob, operation: Callable[[], T])
                 log_at = time.monotonic() + WAIT_LOG_INTERVAL_SECONDS
                 logger.warning(
                     "Job %s (%s) is waiting for the database: %s",
-                    *(claimed_job.lease.job_id, claimed_job.lease.task, first_line(error)),
+                    *(claimed_job.lease.job_id, claimed_job.lease.task, first_line_of_error(error)),
                     extra=log_extra("job_waiting_for_database", claimed_job.lease),
                 )
             _wait_before_retry(claimed_job, error)
@@ -598,7 +598,7 @@ def forbid_cross_database_writes(using: str) -> AbstractContextManager[None]:
 
 @contextmanager
 def _reject_writes_to_databases(other_aliases: list[str], using: str) -> Iterator[None]:
-    def check_statement(
+    def execute_if_read_only(
         execute: Callable[..., Any], statement: Any, params: Any, many: bool, context: dict[str, Any]
     ) -> Any:
         connection = context["connection"]
@@ -611,7 +611,7 @@ def _reject_writes_to_databases(other_aliases: list[str], using: str) -> Iterato
 
     with ExitStack() as stack:
         for alias in other_aliases:
-            stack.enter_context(connections[alias].execute_wrapper(check_statement))
+            stack.enter_context(connections[alias].execute_wrapper(execute_if_read_only))
         try:
             yield
         except TransactionManagementError as error:

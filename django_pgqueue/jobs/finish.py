@@ -18,7 +18,7 @@ from django.db import DatabaseError, OperationalError, connections, transaction
 
 from ..constants import WAITING_STATES, Action, EventKind, State, Verdict
 from ..db.connections import set_short_lock_timeout
-from ..db.errors import first_line, is_lock_timeout, is_outage
+from ..db.errors import first_line_of_error, is_lock_timeout, is_transient_error
 from ..db.sql import CLAIM_ARRAYS, claimed_at_sql, unnest_sql
 from ..log import log_extra, logger
 from ..models import Event, Job
@@ -119,7 +119,7 @@ def save_outcomes(outcomes: Sequence[AttemptOutcome], *, using: str, wait: bool 
         ordered = [item for item in ordered if item.finished_at is None]
     if not ordered:
         return accepted
-    success_only = all(item.is_simple_success for item in ordered)
+    success_only = all(item.can_use_fast_success_query for item in ordered)
     params = (
         _build_successful_job_params(ordered)
         if success_only
@@ -140,7 +140,7 @@ def save_outcomes(outcomes: Sequence[AttemptOutcome], *, using: str, wait: bool 
         accepted |= {row[:3]: row[3:] for row in cursor.fetchall()}
     if success_only:
         return accepted
-    if not wait and any(item.has_failure_or_event for item in ordered):
+    if not wait and any(item.needs_history_record for item in ordered):
         set_short_lock_timeout(using)
     saved = [item for item in ordered if item.lease.key in accepted]
     save_failures_and_events(saved, accepted, using=using)
@@ -178,7 +178,7 @@ def _build_successful_job_params(outcomes: Sequence[AttemptOutcome]) -> dict[str
     }
 
 
-def resolve_write_results(
+def check_which_outcomes_were_saved(
     outcomes: Sequence[AttemptOutcome], accepted: AcceptedWrites, *, using: str, from_worker: bool = False
 ) -> list[WriteResult]:
     """Determine whether each attempt's outcome was saved, and return a WriteResult for each.
@@ -248,14 +248,14 @@ def save_outcomes_individually(
     accepted: AcceptedWrites = {}
     for item in outcomes:
         first_error: DatabaseError | None = None
-        for outcome in _iter_fallback_outcomes(item):
+        for outcome in _iter_simplified_outcomes(item):
             try:
                 accepted |= _save_single_outcome(outcome, using)
                 break
             except DatabaseError as error:
                 if is_lock_timeout(error):
                     break  # The caller retries later.
-                if is_outage(error):
+                if is_transient_error(error):
                     raise
                 first_error = first_error or error
         else:
@@ -267,7 +267,7 @@ def save_outcomes_individually(
         if first_error is not None:
             logger.warning(
                 "Job %s (%s): part of the attempt's outcome could not be stored: %s",
-                *(item.lease.job_id, item.lease.task, first_line(first_error)),
+                *(item.lease.job_id, item.lease.task, first_line_of_error(first_error)),
                 exc_info=first_error,
                 extra=log_extra("result_not_saved", item.lease),
             )
@@ -281,7 +281,7 @@ OUTCOME_NOT_SAVED_ERROR = ErrorText(
 )
 
 
-def _iter_fallback_outcomes(outcome: AttemptOutcome) -> Iterator[AttemptOutcome]:
+def _iter_simplified_outcomes(outcome: AttemptOutcome) -> Iterator[AttemptOutcome]:
     """Yield the outcome, then progressively simpler versions to try if the database cannot store it.
 
     First drop the progress. Then replace the result or error with a fixed error, which fails a successful

@@ -277,7 +277,7 @@ class RunState:
     progress: Progress | None = None
 
     @property
-    def seconds(self) -> float:
+    def elapsed_seconds(self) -> float:
         """The seconds since the task started, or 0 if it has not started."""
         return time.monotonic() - self.started if self.started is not None else 0.0
 
@@ -365,7 +365,7 @@ class ClaimedJob:
         return not self.lease_state.lost and uptime() < self.lease_state.renewed_until
 
     @property
-    def has_expired(self) -> bool:
+    def has_missed_start_deadline(self) -> bool:
         """Whether this is the job's first attempt and the deadline for starting it has passed.
 
         The time is measured from just before the claim was sent, because the host's wall clock may be wrong.
@@ -373,7 +373,7 @@ class ClaimedJob:
         expires_in = self.lease.expires_in
         return expires_in is not None and self.lease.attempt == 1 and uptime() - self.held_since >= expires_in
 
-    def get_lease_with_adjusted_job_expiry(self, held_since: float) -> Lease:
+    def get_lease_with_adjusted_start_deadline(self, held_since: float) -> Lease:
         """Return the lease with the job's start deadline measured from a different point in time.
 
         `Lease.expires_in` is the number of seconds within which the job must start, counted from the claim.
@@ -416,7 +416,7 @@ class ClaimedJob:
             self.lease_state.completion_seen_at = time.monotonic()
 
     @property
-    def is_stuck_after_completion(self) -> bool:
+    def is_stuck_awaiting_commit_reply(self) -> bool:
         """Whether the job is done in the database, but its thread is stuck waiting for the reply to COMMIT."""
         since = self.lease_state.completion_seen_at
         return (

@@ -50,7 +50,7 @@ class AttemptOutcome(NamedTuple):
         return f"<AttemptOutcome of {self.lease!r}: {self.action}, {self.state}>"
 
     @property
-    def has_failure_or_event(self) -> bool:
+    def needs_history_record(self) -> bool:
         """Whether saving this outcome also inserts a Failure or Event row."""
         return self.kind is not None or self.event is not None
 
@@ -65,7 +65,7 @@ class AttemptOutcome(NamedTuple):
         return not self.has_started and self.state != State.CANCELLED
 
     @property
-    def is_simple_success(self) -> bool:
+    def can_use_fast_success_query(self) -> bool:
         """Whether this outcome can be saved with the faster SQL statement for successful jobs.
 
         That requires a successful job with only a return value to save, and a lease whose expiry time does
@@ -82,7 +82,7 @@ class AttemptOutcome(NamedTuple):
     def from_completed_job(cls, claimed_job: ClaimedJob) -> AttemptOutcome:
         """Return the outcome that the task has already committed with `context.complete()`."""
         run = claimed_job.run
-        return cls.done(claimed_job.lease, run.result, run.seconds)._replace(finished_at=run.finished_at)
+        return cls.done(claimed_job.lease, run.result, run.elapsed_seconds)._replace(finished_at=run.finished_at)
 
     @classmethod
     def failed(
@@ -175,7 +175,7 @@ class WriteResult(NamedTuple):
     finished_at: datetime | None = None
 
     @property
-    def busy(self) -> bool:
+    def was_blocked_by_lock(self) -> bool:
         """Whether a lock prevented the write, which should be retried with the same lease."""
         return self.verdict is None
 

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 from django.db import connections
 
 from ..constants import WAITING_STATES, Action, FailureKind, State, Verdict
-from ..db.connections import atomic_with_lock_timeout, outside_transaction
-from ..db.errors import first_line, is_outage
+from ..db.connections import atomic_with_lock_timeout, bypass_current_transaction
+from ..db.errors import first_line_of_error, is_transient_error
 from ..db.sql import CLAIM_TIME, claimed_at_sql
 from ..log import log_extra, logger
 from ..models import Rejection
@@ -216,14 +216,14 @@ def record_rejections(rejections: Sequence[RejectedWrite], *, using: str, wait: 
         for item in rejections
     ]
     try:
-        with outside_transaction(using), atomic_with_lock_timeout(using, wait=wait):
+        with bypass_current_transaction(using), atomic_with_lock_timeout(using, wait=wait):
             Rejection.objects.using(using).bulk_create(rows)
     except Exception as error:
-        if is_outage(error):
+        if is_transient_error(error):
             raise
         logger.error(
             "Rejected writes could not be recorded (%s); the jobs are not affected",
-            first_line(error),
+            first_line_of_error(error),
             exc_info=True,
             extra=log_extra("rejection_not_saved"),
         )

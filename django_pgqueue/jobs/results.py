@@ -344,7 +344,7 @@ def task_from_job(job: Job, *, import_task: bool = True) -> Task:
         "priority": job.priority,
         "queue_name": job.queue,
         "backend": job.backend,
-        "unique_key": _get_unique_key_rule(job, task),
+        "unique_key": _get_unique_key_option(job, task),
         "unique_until": "start" if job.unique_until_start else "end",
         "headers": job.headers,
         **(get_requested_start_time(job.payload) or {"run_after": run_after, "run_in": None}),
@@ -361,7 +361,7 @@ def task_from_job(job: Job, *, import_task: bool = True) -> Task:
     )
 
 
-def _get_unique_key_rule(job: Job, task: Task | None) -> KeyRule | None:
+def _get_unique_key_option(job: Job, task: Task | None) -> KeyRule | None:
     """Choose the `unique_key` option for a Task object that is rebuilt from a stored job.
 
     Use the task's key template if the template produces the job's key, so that enqueueing the task with other
@@ -506,7 +506,7 @@ class EnqueuedMany(Sequence[JobResult[R_co]]):
         Returns:
             An iterator of results that skips jobs that already existed with the same unique key.
         """
-        new_ids = [job_id for index, job_id in enumerate(self._ids) if not self._is_existing(index)]
+        new_ids = [job_id for index, job_id in enumerate(self._ids) if not self._job_already_existed(index)]
         yield from EnqueuedMany(new_ids, (), self._find_jobs)
 
     def __iter__(self) -> Iterator[JobResult[R_co]]:
@@ -533,7 +533,7 @@ class EnqueuedMany(Sequence[JobResult[R_co]]):
             return EnqueuedMany(self._ids[index], self._existing[index], self._find_jobs)
         return self._load_results([index])[0]
 
-    def _is_existing(self, index: int) -> bool:
+    def _job_already_existed(self, index: int) -> bool:
         return bool(self._existing and self._existing[index])
 
     @async_unsafe("In async code, read the results of `aenqueue_many` or of a workflow with `async for`.")
@@ -546,7 +546,7 @@ class EnqueuedMany(Sequence[JobResult[R_co]]):
             if job_id not in jobs:
                 raise TaskResultDoesNotExist(str(job_id))
             result = result_from_job(*jobs[job_id])
-            results.append(mark_result_as_existing_job(result) if self._is_existing(index) else result)
+            results.append(mark_result_as_existing_job(result) if self._job_already_existed(index) else result)
         return results
 
 
@@ -615,10 +615,10 @@ class ResultPoller:
             raise TaskResultDoesNotExist(str(self._job_id))
         state, queue, *visibility = row
         if visibility and state not in FINISHED_STATES:
-            self._check_transaction_visibility(*visibility)
+            self._raise_if_transaction_prevents_waiting(*visibility)
         return state, queue
 
-    def _check_transaction_visibility(self, is_uncommitted: bool, is_read_committed: bool) -> None:
+    def _raise_if_transaction_prevents_waiting(self, is_uncommitted: bool, is_read_committed: bool) -> None:
         if is_uncommitted and in_test_transaction(connections[self._using]):
             raise RuntimeError(
                 f"Cannot wait for job {self._job_id}: it was enqueued in the test case's own transaction, so workers"

@@ -22,7 +22,7 @@ from psycopg.pq import Escaping, TransactionStatus
 from psycopg.rows import tuple_row
 
 from ..constants import Action, State, Verdict
-from ..db.connections import get_backend_pid, in_nested_atomic_block, outside_transaction
+from ..db.connections import get_backend_pid, in_nested_atomic_block, bypass_current_transaction
 from ..db.driver import RawConnection, ensure_statements_prepared, execute_raw, execute_raw_with_all_results
 from ..db.sql import claimed_at_sql
 from ..models import Effect, Job, Prerequisite
@@ -58,7 +58,7 @@ class JobStore:
         The record is saved outside the caller's transaction, so that it survives a rollback. Return None if
         the worker still owns the job.
         """
-        with outside_transaction(claimed_job.using):
+        with bypass_current_transaction(claimed_job.using):
             (rejection,) = classify_failed_writes([claimed_job.lease], action, using=claimed_job.using)
             if rejection is None:
                 return None
@@ -74,7 +74,7 @@ class JobStore:
         """
         return get_backend_pid(claimed_job.using)
 
-    def get_effect(self, claimed_job: ClaimedJob, key: str) -> tuple[bool, Any, bool]:
+    def get_side_effect_result(self, claimed_job: ClaimedJob, key: str) -> tuple[bool, Any, bool]:
         """Look up the result that `JobContext.once()` saved for this job under `key`.
 
         Return a tuple of three values: whether a result was saved, the result, and whether this worker still
@@ -109,7 +109,7 @@ class JobStore:
                 )
         return [found[job_id][1] if job_id in found else None for job_id, _ in dependencies]
 
-    def save_effect(self, claimed_job: ClaimedJob, key: str, result_json: str | None) -> None:
+    def insert_side_effect_result(self, claimed_job: ClaimedJob, key: str, result_json: str | None) -> None:
         """Save the result of a `JobContext.once()` call in the current transaction."""
         lease = claimed_job.lease
         Effect.objects.using(claimed_job.using).create(

@@ -14,7 +14,7 @@ from django.db import DatabaseError, transaction
 
 from ..constants import MAX_GENERATION
 from ..db.connections import atomic_with_lock_timeout
-from ..db.errors import RowErrorBackoff, bisect_on_error, is_outage
+from ..db.errors import RowErrorBackoff, bisect_on_error, is_transient_error
 from ..db.routing import queue_database
 from ..db.sql import CLAIM_TIME, fetch_all
 from ..jobs import reporting
@@ -22,7 +22,7 @@ from ..jobs.callbacks import enqueue_failure_callbacks
 from ..jobs.claim import EXCLUDE_OWN_LEASES, JOB_ID_FILTER, ReclaimGracePeriod
 from ..jobs.lease import LeaseKey, build_lease_exclusion_params
 from ..jobs.outcomes import TerminatedJob
-from ..policies.workflows import resolve_and_report_dependents
+from ..policies.workflows import update_dependents_and_report_cancellations
 
 EXPIRE_BATCH = 500
 EXHAUST_BATCH = 500
@@ -55,7 +55,7 @@ EXPIRE = f"""
 """
 
 
-def expire(*, limit: int = EXPIRE_BATCH, using: str | None = None) -> int:
+def cancel_expired_jobs(*, limit: int = EXPIRE_BATCH, using: str | None = None) -> int:
     """Cancel up to `limit` waiting jobs whose `expires_at` time has passed, and return their number."""
     return JobExpirer(using=queue_database(using)).run_once(limit)
 
@@ -87,7 +87,7 @@ class JobExpirer:
         try:
             cancel_expired_batch(None)
         except DatabaseError as error:
-            if is_outage(error):
+            if is_transient_error(error):
                 raise
             with atomic_with_lock_timeout(self.using):
                 expired_ids = [row[0] for row in fetch_all(SELECT_EXPIRED_JOBS, params, self.using)]
@@ -98,7 +98,7 @@ class JobExpirer:
         for job in jobs:
             reporting.log_expired_job(job)
             reporting.send_terminated_job_signals(job, using=self.using)
-        resolve_and_report_dependents(jobs, using=self.using)
+        update_dependents_and_report_cancellations(jobs, using=self.using)
         return len(cancelled_rows)
 
 
@@ -220,7 +220,7 @@ class ExhaustedJobFinalizer:
         for job in finished:
             reporting.log_job_ended_by_lease_expiry(job)
             reporting.send_terminated_job_signals(job, using=self.using)
-        resolve_and_report_dependents(finished, using=self.using)
+        update_dependents_and_report_cancellations(finished, using=self.using)
         if self.on_finished is not None and finished:
             self.on_finished(finished)
         if self.on_limits_freed is not None and (

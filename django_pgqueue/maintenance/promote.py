@@ -8,7 +8,7 @@ from typing import Any
 
 from django.db import DatabaseError
 
-from ..db.errors import RowErrorBackoff, bisect_on_error, is_outage
+from ..db.errors import RowErrorBackoff, bisect_on_error, is_transient_error
 from ..db.routing import queue_database
 from ..db.sql import fetch_all, ready_or_blocked_state_sql
 
@@ -28,7 +28,7 @@ PROMOTE = f"""
 """
 
 
-def promote(*, limit: int = 1000, using: str | None = None) -> int:
+def promote_due_jobs(*, limit: int = 1000, using: str | None = None) -> int:
     """Move up to `limit` scheduled jobs that are due to the ready or blocked state.
 
     Return the number of jobs updated. Times are compared with the database's clock.
@@ -43,7 +43,7 @@ NEXT_DUE = f"""
 """
 
 
-def next_due(*, using: str | None = None) -> float | None:
+def seconds_until_next_due_job(*, using: str | None = None) -> float | None:
     """Return the seconds until the next scheduled job is due, or None if no job is scheduled."""
     return _get_delay_seconds_from_rows(fetch_all(NEXT_DUE, {}, queue_database(using)))
 
@@ -83,7 +83,7 @@ class JobPromoter:
         try:
             promoted = fetch_all(PROMOTE_EXCLUDING if skipped_ids else PROMOTE, params, self.using)
         except DatabaseError as error:
-            if is_outage(error):
+            if is_transient_error(error):
                 raise
             promoted = self._promote_jobs_skipping_errors(params)
         keys = {row[1]: None for row in promoted if row[1] is not None}

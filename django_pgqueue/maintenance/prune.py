@@ -19,7 +19,7 @@ from django.db import DatabaseError, connections
 from ..conf import ALL_QUEUES, Options, backend_aliases, raw_options, read_options
 from ..constants import FINISHED_STATES, State
 from ..db.connections import atomic_with_lock_timeout
-from ..db.errors import RowErrorBackoff, bisect_on_error, first_line, is_lock_timeout, is_outage
+from ..db.errors import RowErrorBackoff, bisect_on_error, first_line_of_error, is_lock_timeout, is_transient_error
 from ..log import log_extra, logger
 from ..models import Event, Job, Rejection
 
@@ -184,7 +184,7 @@ class JobPruner:
             ):
                 cursor.execute(PRUNE_WORKERS)
         except DatabaseError as error:
-            if is_outage(error) and not is_lock_timeout(error):
+            if is_transient_error(error) and not is_lock_timeout(error):
                 raise
 
     def _delete_job_page(self, params: dict[str, Any]) -> PagePruneResult:
@@ -196,7 +196,7 @@ class JobPruner:
                 wait=self.wait,
             )
         except DatabaseError as error:
-            if is_outage(error):
+            if is_transient_error(error):
                 raise
             self._exclude_referenced_jobs(error)
         return prune_page_of_rows(
@@ -216,13 +216,13 @@ class JobPruner:
 
         A condition is added to the delete statement for each such foreign key, and a warning is logged once.
         """
-        exclusions = get_foreign_key_exclusions(self.using)
+        exclusions = build_sql_to_skip_referenced_jobs(self.using)
         for name in exclusions.keys() - self.exclusions.keys():
             logger.warning(
                 "Jobs referenced by %s cannot be pruned (%s). To allow pruning, give the foreign key"
                 " db_constraint=False or a database-level ON DELETE SET NULL.",
                 name,
-                first_line(error),
+                first_line_of_error(error),
                 extra=log_extra("prune_blocked"),
             )
         self.exclusions = exclusions
@@ -240,7 +240,7 @@ BLOCKING_FOREIGN_KEYS = """
 """
 
 
-def get_foreign_key_exclusions(using: str) -> dict[str, str]:
+def build_sql_to_skip_referenced_jobs(using: str) -> dict[str, str]:
     """Map each foreign key that prevents deleting jobs to an SQL condition that excludes the referenced jobs."""
     with connections[using].cursor() as cursor:
         cursor.execute(BLOCKING_FOREIGN_KEYS)
@@ -322,7 +322,7 @@ WOULD_PRUNE = f"""{_PAGE_WITH_DUE_TIMES}
 def count_prunable_jobs(rules: Sequence[RetentionRule], *, using: str) -> Counter[tuple[str, str]]:
     """Return how many jobs would be deleted, by state and queue. Reads the whole table, a page at a time."""
     counts: Counter[tuple[str, str]] = Counter()
-    statement = WOULD_PRUNE.format(exclusions=" ".join(get_foreign_key_exclusions(using).values()))
+    statement = WOULD_PRUNE.format(exclusions=" ".join(build_sql_to_skip_referenced_jobs(using).values()))
     after, size = 0, PREVIEW_PAGE
     while size == PREVIEW_PAGE:
         with connections[using].cursor() as cursor:
@@ -390,7 +390,7 @@ def prune_page_of_rows(
     try:
         return execute_prune(params, statement, using=using, wait=wait)
     except DatabaseError as error:
-        if is_outage(error):
+        if is_transient_error(error):
             raise
     with connections[using].cursor() as cursor:
         cursor.execute(PAGE_IDS.format(table=table), params)
@@ -448,7 +448,7 @@ def get_retention_rules(
         State.FAILED: options.keep_failed,
         State.CANCELLED: options.keep_cancelled,
     }
-    retention = {state: dict(_iter_queue_retention(options_by_state[state])) for state in FINISHED_STATES}
+    retention = {state: dict(_iter_retention_periods_by_queue(options_by_state[state])) for state in FINISHED_STATES}
     rules = []
     for queue in sorted({ALL_QUEUES, *(name for times in retention.values() for name in times)}):
         times = {
@@ -497,7 +497,7 @@ def retention_rules_to_sql_params(rules: Sequence[RetentionRule]) -> dict[str, A
     }
 
 
-def _iter_queue_retention(
+def _iter_retention_periods_by_queue(
     option: timedelta | None | Mapping[str, timedelta | None],
 ) -> Iterator[tuple[str, timedelta]]:
     by_queue = option if isinstance(option, Mapping) else {ALL_QUEUES: option}

@@ -31,7 +31,7 @@ from django.utils.connection import ConnectionDoesNotExist
 
 from ..checks import check_queue
 from ..constants import MAX_QUEUE_NAME, Bound
-from ..db.errors import first_line, sqlstate
+from ..db.errors import first_line_of_error, sqlstate
 from ..db.routing import queue_database
 from ..formatting import clamp_datetime_for_display
 from ..serialization import sanitize_text
@@ -210,8 +210,8 @@ _MISSING_SCHEMA_SQLSTATES = ("42P01", "42703")  # undefined_table, undefined_col
 def format_database_error(error: DatabaseError | InterfaceError) -> str:
     """Return a one-line error message, which suggests `migrate` if a table or column is missing."""
     if sqlstate(error) in _MISSING_SCHEMA_SQLSTATES:
-        return f"The queue's tables are missing or out of date; run manage.py migrate ({first_line(error)})."
-    return f"Database error: {first_line(error)}"
+        return f"The queue's tables are missing or out of date; run manage.py migrate ({first_line_of_error(error)})."
+    return f"Database error: {first_line_of_error(error)}"
 
 
 @contextmanager

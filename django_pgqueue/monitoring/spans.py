@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..compat import Task
 from ..constants import State
-from ..db.errors import first_line
+from ..db.errors import first_line_of_error
 from ..exceptions import (
     INTERRUPTIONS,
     InvalidPayload,
@@ -170,7 +170,7 @@ class TracingMiddleware(Middleware):
                 logger.warning(
                     "OpenTelemetry raised %s: %s. Spans may be missing, but jobs are unaffected. "
                     "Further tracing errors will not be logged.",
-                    *(type(error).__name__, first_line(error)),
+                    *(type(error).__name__, first_line_of_error(error)),
                     extra=log_extra("tracing_failed"),
                 )
 

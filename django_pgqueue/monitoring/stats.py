@@ -18,7 +18,7 @@ from django.db import DatabaseError, connections
 
 from ..constants import State
 from ..db.connections import atomic_with_lock_timeout
-from ..db.errors import first_line, is_lock_timeout, is_outage
+from ..db.errors import first_line_of_error, is_lock_timeout, is_transient_error
 from ..jobs.lease import Lease
 from ..jobs.outcomes import AttemptOutcome, TerminatedJob, WriteResult
 from ..log import log_extra, logger
@@ -335,7 +335,7 @@ class StatsFlusher:
                 with atomic_with_lock_timeout(self.using), connections[self.using].cursor() as cursor:
                     cursor.execute(FLUSH, self._build_flush_query_params(deltas))
             except DatabaseError as error:
-                if is_outage(error) or is_lock_timeout(error):
+                if is_transient_error(error) or is_lock_timeout(error):
                     raise
                 self._log_write_error(error)
         self._written, self._sent = self._sent, None
@@ -363,7 +363,7 @@ class StatsFlusher:
             self._error_logged = True
             logger.warning(
                 "Could not save the worker's statistics: %s",
-                first_line(error),
+                first_line_of_error(error),
                 extra=log_extra("stats_write_failed"),
             )
 
@@ -395,7 +395,7 @@ class StatsPruner:
                 cursor.execute(PRUNE_STATS, params)
                 return int(cursor.rowcount)
         except DatabaseError as error:
-            if is_outage(error) or is_lock_timeout(error):
+            if is_transient_error(error) or is_lock_timeout(error):
                 raise
             return 0
 

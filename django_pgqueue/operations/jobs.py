@@ -27,7 +27,7 @@ from ..constants import ALL_QUEUES, PRIORITY, State
 from ..db.routing import queue_database
 from ..log import log_extra, logger
 from ..models import Event, Job, Prerequisite, Rejection
-from ..policies.workflows import resolve_dependents_on_commit
+from ..policies.workflows import unblock_or_cancel_dependents_on_commit
 from .base import (
     JOB_LOCKED,
     JOB_NOT_FOUND,
@@ -490,7 +490,7 @@ def delete_batch(
             before_delete(deletable)
             deletable.delete()
             Prerequisite.objects.using(using).filter(job_id__in=deletable_ids).delete()
-            resolve_dependents_on_commit(prerequisite_ids.intersection(deletable_ids), using=using)
+            unblock_or_cancel_dependents_on_commit(prerequisite_ids.intersection(deletable_ids), using=using)
             if include_history:
                 for records in (Event, Rejection):
                     records.objects.using(using).filter(job_id__in=deletable_ids).delete()

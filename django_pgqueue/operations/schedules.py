@@ -21,7 +21,7 @@ from django.utils.timezone import get_default_timezone
 from ..compat import Task, TaskResult
 from ..conf import are_schedules_enabled, get_settings_module_name
 from ..constants import MAX_ACTOR, EventKind
-from ..db.errors import first_line
+from ..db.errors import first_line_of_error
 from ..db.routing import queue_database
 from ..exceptions import INTERRUPTIONS
 from ..jobs.enqueue import EnqueueRequest, enqueue
@@ -270,7 +270,7 @@ def _build_enqueue_request(row: Schedule) -> tuple[Task, EnqueueRequest]:
     except INTERRUPTIONS:
         raise
     except (Exception, SystemExit) as error:  # Task modules and key functions can raise anything.
-        raise ValueError(f"Schedule {row.name!r} cannot enqueue a job: {first_line(error)}") from error
+        raise ValueError(f"Schedule {row.name!r} cannot enqueue a job: {first_line_of_error(error)}") from error
 
 
 def _build_schedule_status(row: Any, count: int) -> ScheduleStatus:

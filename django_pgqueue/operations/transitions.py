@@ -24,7 +24,7 @@ from django.db import DatabaseError, connections, transaction
 from django.utils.translation import gettext_noop
 
 from ..constants import FINISHED_STATES, MAX_ACTOR, UNFINISHED_STATES, WAITING_STATES, State
-from ..db.errors import bisect_on_error, is_lock_timeout, retry_conflicts
+from ..db.errors import bisect_on_error, is_lock_timeout, retry_on_conflict
 from ..db.notify import notify_after_commit, notify_cancellation
 from ..db.routing import queue_database
 from ..db.sql import HOLDS_UNIQUE_KEY, ready_or_blocked_state_sql
@@ -32,7 +32,7 @@ from ..policies.workflows import (
     AWAITS_PREREQUISITES,
     JOIN_DEPENDENTS,
     UNMET_PREREQUISITES,
-    resolve_dependents_on_commit,
+    unblock_or_cancel_dependents_on_commit,
 )
 from ..serialization import sanitize_text
 from .base import (
@@ -399,7 +399,7 @@ def _execute_transition(
             keys.add(key)
         if has_dependents and state in FINISHED_STATES:
             finished_ids.append(job_id)
-    resolve_dependents_on_commit(finished_ids, using=cursor.db.alias)
+    unblock_or_cancel_dependents_on_commit(finished_ids, using=cursor.db.alias)
     rest = [job_id for job_id in generations if job_id not in results]
     if rest:
         cursor.execute(UNCHANGED_JOBS, {"ids": rest})
@@ -505,7 +505,7 @@ def run_with_conflict_retry(
     Inside an outer atomic block, the error is raised instead, because the outer transaction cannot be
     restarted here.
     """
-    return work() if connections[using].in_atomic_block else retry_conflicts(work)
+    return work() if connections[using].in_atomic_block else retry_on_conflict(work)
 
 
 def is_unique_key_lock_timeout(error: BaseException) -> bool:

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from django.db import DatabaseError, connections, transaction
 
 from ..db.connections import atomic_with_lock_timeout
-from ..db.errors import bisect_on_error, first_line, is_lock_timeout
+from ..db.errors import bisect_on_error, first_line_of_error, is_lock_timeout
 from ..db.sql import fetch_all
 from ..jobs.lease import Lease, QueuePosition
 from ..jobs.outcomes import AttemptOutcome
@@ -241,7 +241,7 @@ SYNC_LIMIT_RULES = f"""
 """
 
 
-def sync_limit_rules(keys: Sequence[str], *, using: str) -> list[str]:
+def update_limit_settings_from_jobs(keys: Sequence[str], *, using: str) -> list[str]:
     """Update the stored settings of these concurrency or rate limits from their newest blocked jobs.
 
     Each job carries the limit settings that it was enqueued with, and the newest settings apply. Call this
@@ -250,11 +250,11 @@ def sync_limit_rules(keys: Sequence[str], *, using: str) -> list[str]:
     """
     locked_keys: list[str] = []
 
-    def sync_batch(batch: Sequence[str]) -> None:
+    def update_batch_of_limits(batch: Sequence[str]) -> None:
         with atomic_with_lock_timeout(using), connections[using].cursor() as cursor:
             cursor.execute(SYNC_LIMIT_RULES, {"keys": list(batch)})
 
-    bisect_on_error(sync_batch, keys, lambda key, error: locked_keys.append(key), split_on=is_lock_timeout)
+    bisect_on_error(update_batch_of_limits, keys, lambda key, error: locked_keys.append(key), split_on=is_lock_timeout)
     return locked_keys
 
 
@@ -285,7 +285,7 @@ def get_seconds_until_limits_have_capacity(
     """
     scanner = BlockedJobScanner(using=using, on_capacity=lambda _: None)
     params = {"within": within, "queues": queues, "excluded": excluded}
-    while keys := scanner.next_page():
+    while keys := scanner.fetch_next_limit_keys():
         if delays := dict(fetch_all(CAPACITY_DELAYS, {"keys": keys, **params}, using)):
             return delays
         if not scanner.after:
@@ -324,7 +324,7 @@ class BlockedJobScanner:
     def run_once(self) -> int:
         """Check the next page of limits that have blocked jobs, and return how many have free capacity."""
         self.found_capacity = False
-        keys = self.next_page()
+        keys = self.fetch_next_limit_keys()
         if not keys:
             return 0
         available_keys = [row[0] for row in fetch_all(KEYS_WITH_CAPACITY, {"keys": keys}, self.using)]
@@ -333,7 +333,7 @@ class BlockedJobScanner:
             self.on_capacity(available_keys)
         return len(available_keys)
 
-    def next_page(self) -> list[str]:
+    def fetch_next_limit_keys(self) -> list[str]:
         """Fetch the keys of the next page of concurrency or rate limits that have blocked jobs.
 
         The stored settings of these limits are also updated, so that the caller checks current values. After
@@ -342,7 +342,7 @@ class BlockedJobScanner:
         keys = get_limit_keys_with_blocked_jobs(after=self.after, limit=self.page_size, using=self.using)
         self.after = keys[-1] if len(keys) == self.page_size else ""
         if keys:
-            sync_limit_rules(keys, using=self.using)
+            update_limit_settings_from_jobs(keys, using=self.using)
         return keys
 
     def get_next_delay(self) -> float | None:
@@ -459,7 +459,7 @@ class LimitUnblocker:
             return []
         keys = list(self._due_keys)[:MAX_KEYS_PER_BATCH]
         unsynced = [key for key in keys if key in self._unsynced_keys]
-        locked = sync_limit_rules(unsynced, using=self._using) if unsynced else []
+        locked = update_limit_settings_from_jobs(unsynced, using=self._using) if unsynced else []
         for key in locked:
             self._schedule_limit_check(RULE_RETRY_SECONDS, key)
         return [key for key in keys if key not in locked]
@@ -513,7 +513,7 @@ class LimitUnblocker:
     def _log_unblock_error_and_retry_later(self, key: str, error: DatabaseError) -> None:
         logger.error(
             "Could not unblock jobs with the limit key %s: %s. Retrying in %.0f s.",
-            *(key, first_line(error), ERROR_RETRY_SECONDS),
+            *(key, first_line_of_error(error), ERROR_RETRY_SECONDS),
             extra=log_extra("unblock_failed"),
         )
         self._failed_keys.add(key)
@@ -525,7 +525,7 @@ class LimitUnblocker:
         return self._check_heap[0][0] if self._check_heap else None
 
     @property
-    def recheck_in(self) -> float | None:
+    def seconds_until_next_check(self) -> float | None:
         """The seconds until the worker must next check a limit for jobs to unblock, or None if it need not."""
         if self._due_keys or self._requests:
             return 0.0

@@ -233,7 +233,7 @@ class QueueSelector:
             self._turn = names[0]
         return names
 
-    def keep_same_queue_first(self) -> None:
+    def skip_next_queue_rotation(self) -> None:
         """Make the next claim try the same queue first, instead of rotating to the following queue."""
         self._repeat_turn = True
 
@@ -245,7 +245,7 @@ class QueueSelector:
         paused = self.queue_settings.paused
         return {"queues": [] if ALL_QUEUES in paused else names, "excluded": sorted(self._excluded | paused)}
 
-    def pop_newly_paused_flag(self) -> bool:
+    def was_queue_paused_since_last_call(self) -> bool:
         """Return whether one of the worker's queues was paused since the previous call, and reset the flag.
 
         After a pause, the worker must release the jobs that it has claimed from that queue but not started.
@@ -286,8 +286,8 @@ class QueueSelector:
     def _record_pause_changes(self, paused: frozenset[str]) -> None:
         """Log which of the worker's queues were paused or resumed, and flag any new pause."""
         before, now = (
-            self._filter_served_queues(self.queue_settings.paused),
-            self._filter_served_queues(paused),
+            self._filter_to_worker_queues(self.queue_settings.paused),
+            self._filter_to_worker_queues(paused),
         )
         if now - before:
             self._newly_paused = True
@@ -303,7 +303,7 @@ class QueueSelector:
                 extra=log_extra("queues_resumed"),
             )
 
-    def _filter_served_queues(self, names: frozenset[str]) -> frozenset[str]:
+    def _filter_to_worker_queues(self, names: frozenset[str]) -> frozenset[str]:
         return names - self._excluded if self._names is None else names & {*self._names, ALL_QUEUES}
 
 
@@ -334,7 +334,7 @@ class ClaimCursor:
         self._is_scan_slow = False
         self._measure_at = 0.0
 
-    def begin_claim(self) -> dict[str, QueuePosition]:
+    def get_start_positions(self) -> dict[str, QueuePosition]:
         """Return the position in each queue after which the next claim should search for jobs.
 
         An empty mapping means that the claim searches from the start. The saved positions are used only while

@@ -22,9 +22,9 @@ from ..compat import InvalidTask, Task, TaskResult, TaskResultDoesNotExist
 from ..conf import are_schedules_enabled
 from ..constants import CatchUp, Overlap
 from ..db.connections import atomic_with_lock_timeout
-from ..db.errors import bisect_on_error, first_line, is_lock_timeout, is_outage
+from ..db.errors import bisect_on_error, first_line_of_error, is_lock_timeout, is_transient_error
 from ..exceptions import InvalidPayload
-from ..jobs.bulk import enqueue_mixed_jobs
+from ..jobs.bulk import enqueue_jobs_with_different_options
 from ..jobs.enqueue import EnqueuedJob, EnqueueRequest
 from ..jobs.lease import EPOCH
 from ..jobs.reporting import send_task_enqueued
@@ -149,7 +149,7 @@ class Scheduler:
             lambda part: executed.extend(self._enqueue_planned_jobs(part)),
             plans,
             self._postpone_schedule,
-            split_on=lambda error: is_lock_timeout(error) or not is_outage(error),
+            split_on=lambda error: is_lock_timeout(error) or not is_transient_error(error),
         )
         for plan, jobs in executed:
             self._report_enqueued_jobs(plan, jobs)
@@ -202,7 +202,7 @@ class Scheduler:
             self._record_error(schedule, str(error))
         except (Exception, SystemExit) as error:
             # Raised by project code, such as a task module or a key function.
-            self._record_error(schedule, f"{type(error).__name__}: {first_line(error)}")
+            self._record_error(schedule, f"{type(error).__name__}: {first_line_of_error(error)}")
         return None
 
     def _enqueue_planned_jobs(self, plans: Sequence[SchedulePlan]) -> list[ExecutedPlan]:
@@ -226,16 +226,16 @@ class Scheduler:
                 else plan.build_requests()
                 for plan in locked_plans
             ]
-            jobs = iter(enqueue_mixed_jobs([*chain.from_iterable(requests)], using=self.using))
+            jobs = iter(enqueue_jobs_with_different_options([*chain.from_iterable(requests)], using=self.using))
             executed = [
                 (plan, [*islice(jobs, len(batch))])
                 for plan, batch in zip(locked_plans, requests, strict=True)
             ]
             if executed:
-                self._advance_schedules(executed)
+                self._update_next_run_times(executed)
         return executed
 
-    def _advance_schedules(self, executed: Sequence[ExecutedPlan]) -> None:
+    def _update_next_run_times(self, executed: Sequence[ExecutedPlan]) -> None:
         params: dict[str, Any] = {
             "ids": [plan.schedule.id for plan, _ in executed],
             "occurrences": [
@@ -253,7 +253,7 @@ class Scheduler:
         if is_lock_timeout(error):  # For example, another transaction is inserting the same unique key.
             self._skip_until[plan.schedule.id] = time.monotonic() + LOCK_RETRY_SECONDS
         else:
-            self._record_error(plan.schedule, f"the job could not be inserted: {first_line(error)}")
+            self._record_error(plan.schedule, f"the job could not be inserted: {first_line_of_error(error)}")
 
     def _record_error(self, schedule: DueSchedule, reason: str, *, disable: bool = False) -> None:
         """Skip a failing schedule temporarily, or disable it. Store and log the error unless it is a repeat."""
@@ -446,7 +446,7 @@ def plan_schedule(schedule: DueSchedule, now: datetime) -> SchedulePlan:
         if schedule.next_run_at is None:  # New, changed or re-enabled: wait for the next occurrence.
             return SchedulePlan(schedule, rule.after(now))
         occurrences = last_occurrences(
-            rule, EPOCH + schedule.next_run_at * MICROSECOND, now, _get_catch_up_limit(schedule)
+            rule, EPOCH + schedule.next_run_at * MICROSECOND, now, _get_max_catch_up_runs(schedule)
         )
         next_run_at = rule.after(occurrences[-1] if occurrences else now)
     except ValueError as error:
@@ -459,7 +459,7 @@ def plan_schedule(schedule: DueSchedule, now: datetime) -> SchedulePlan:
         task = find_task(schedule.task)
     except (ImportError, AttributeError) as error:
         raise ScheduleTaskMismatch(
-            f"the schedule's task could not be imported: {first_line(error)}"
+            f"the schedule's task could not be imported: {first_line_of_error(error)}"
         ) from None
     try:
         return SchedulePlan(
@@ -469,6 +469,6 @@ def plan_schedule(schedule: DueSchedule, now: datetime) -> SchedulePlan:
         raise ScheduleTaskMismatch(str(error)) from None
 
 
-def _get_catch_up_limit(schedule: DueSchedule) -> int:
+def _get_max_catch_up_runs(schedule: DueSchedule) -> int:
     """Return the maximum number of past occurrences to enqueue for a schedule."""
     return MAX_OCCURRENCES if schedule.catch_up == CatchUp.ALL and schedule.overlap == Overlap.ALLOW else 1

@@ -19,11 +19,11 @@ from django.db import DatabaseError, connections, transaction
 from ..compat import InvalidTask
 from ..constants import State, Verdict
 from ..db.connections import atomic_with_lock_timeout
-from ..db.errors import RowErrorBackoff, bisect_on_error, is_outage
+from ..db.errors import RowErrorBackoff, bisect_on_error, is_transient_error
 from ..db.notify import notify_after_commit
 from ..db.routing import queue_database
 from ..jobs import reporting
-from ..jobs.bulk import enqueue_each, enqueue_many, enqueue_mixed_jobs
+from ..jobs.bulk import bulk_enqueue_requests, enqueue_many, enqueue_jobs_with_different_options
 from ..jobs.enqueue import PER_JOB_FIELDS, EnqueueRequest, enqueue
 from ..jobs.lease import QueuePosition
 from ..jobs.outcomes import AttemptOutcome, TerminatedJob, WriteResult
@@ -131,7 +131,7 @@ def _insert_jobs(all_requests: Sequence[EnqueueRequest], *, hint: bool, using: s
     inserted separately.
     """
     if len(all_requests) <= COPY_THRESHOLD:
-        return [job.job_id for job in enqueue_mixed_jobs(all_requests, notify=hint, using=using)]
+        return [job.job_id for job in enqueue_jobs_with_different_options(all_requests, notify=hint, using=using)]
     indexes_by_options: dict[EnqueueRequest, list[int]] = {}
     for index, request in enumerate(all_requests):
         indexes_by_options.setdefault(request._replace(**_BLANK_PER_JOB_FIELDS), []).append(index)
@@ -146,7 +146,7 @@ def _insert_jobs(all_requests: Sequence[EnqueueRequest], *, hint: bool, using: s
             payloads = [request.payload for request in requests]
             new_ids = enqueue_many(common, payloads, notify=notify, using=using)
         else:
-            new_ids = enqueue_each(requests, notify=notify, using=using).ids
+            new_ids = bulk_enqueue_requests(requests, notify=notify, using=using).ids
         for index, job_id in zip(indexes, new_ids, strict=True):
             ids[index] = job_id
     return ids
@@ -359,7 +359,7 @@ def cancel_dependents(finished: Iterable[int], *, using: str) -> list[Terminated
         ids += [job.job_id for job in batch if job.has_dependents]
 
 
-def resolve_dependents(finished: Collection[int], *, using: str) -> list[TerminatedJob]:
+def unblock_or_cancel_dependents(finished: Collection[int], *, using: str) -> list[TerminatedJob]:
     """Unblock or cancel the jobs that wait for these finished jobs, and return the cancelled jobs.
 
     Call this after the final states of the finished jobs have been committed.
@@ -375,26 +375,26 @@ def resolve_dependents(finished: Collection[int], *, using: str) -> list[Termina
     return cancelled
 
 
-def resolve_dependents_on_commit(finished: Collection[int], *, using: str) -> None:
+def unblock_or_cancel_dependents_on_commit(finished: Collection[int], *, using: str) -> None:
     """After the transaction commits, unblock or cancel the jobs that wait for these finished jobs.
 
     If that fails, the periodic scan by `WorkflowScanner` handles the waiting jobs later.
     """
     if finished:
         transaction.on_commit(
-            partial(_resolve_and_report_dependents_by_id, list(finished), using), using=using, robust=True
+            partial(_update_dependents_of_job_ids, list(finished), using), using=using, robust=True
         )
 
 
-def _resolve_and_report_dependents_by_id(finished: list[int], using: str) -> None:
-    cancelled = resolve_dependents(finished, using=using)
+def _update_dependents_of_job_ids(finished: list[int], using: str) -> None:
+    cancelled = unblock_or_cancel_dependents(finished, using=using)
     report_cancelled_dependents(cancelled, using=using)
 
 
-def resolve_and_report_dependents(finished: Collection[TerminatedJob], *, using: str) -> None:
+def update_dependents_and_report_cancellations(finished: Collection[TerminatedJob], *, using: str) -> None:
     """Unblock or cancel the dependents of finished jobs, and report the cancellations."""
     if ids := [job.job_id for job in finished if job.has_dependents]:
-        report_cancelled_dependents(resolve_dependents(ids, using=using), using=using)
+        report_cancelled_dependents(unblock_or_cancel_dependents(ids, using=using), using=using)
 
 
 def report_cancelled_dependents(cancelled: Collection[TerminatedJob], *, using: str) -> None:
@@ -544,7 +544,7 @@ class DependencyResolver:
                 unblocked = unblock_dependents(check.finished, children=check.children, using=self._using)
                 unblocked.notify_workers(using=self._using)
         except DatabaseError as error:
-            if is_outage(error):
+            if is_transient_error(error):
                 raise
             unblocked = UnblockedJobs([], [], [])
         self.record_result(check, unblocked)
@@ -562,14 +562,14 @@ class DependencyResolver:
                 elif result.state == State.DONE and result.verdict == Verdict.ALREADY_ACCEPTED:
                     self._done_ids[result.outcome.lease.job_id] = None
 
-    def resolve_dependents_of_unsuccessful_jobs(self) -> None:
+    def update_dependents_of_unsuccessful_jobs(self) -> None:
         """Cancel the dependents of failed or cancelled jobs, or unblock them if they allow failure."""
         if self._unsuccessful_ids:
             unsuccessful = list(self._unsuccessful_ids)
             try:
-                cancelled = resolve_dependents(unsuccessful, using=self._using)
+                cancelled = unblock_or_cancel_dependents(unsuccessful, using=self._using)
             except DatabaseError as error:
-                if is_outage(error):
+                if is_transient_error(error):
                     raise
                 cancelled = []  # WorkflowScanner will isolate the job that caused the error.
             for job_id in unsuccessful:

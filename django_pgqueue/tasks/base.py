@@ -389,7 +389,7 @@ class PgTask(Task, Generic[P, R_co]):
             The function's return value, or the result of its `complete()` block. Exceptions propagate.
         """
         if context := self._create_missing_context(args, kwargs):
-            return cast(R_co, context.choose_result(super().call(context, *args, **kwargs)))
+            return cast(R_co, context.get_final_result(super().call(context, *args, **kwargs)))
         return cast(R_co, super().call(*args, **kwargs))
 
     async def acall(self, *args: Any, **kwargs: Any) -> R_co:
@@ -403,7 +403,7 @@ class PgTask(Task, Generic[P, R_co]):
             The function's return value, or the result of its `complete()` block. Exceptions propagate.
         """
         if context := self._create_missing_context(args, kwargs):
-            return cast(R_co, context.choose_result(await super().acall(context, *args, **kwargs)))
+            return cast(R_co, context.get_final_result(await super().acall(context, *args, **kwargs)))
         return cast(R_co, await super().acall(*args, **kwargs))
 
     def _create_missing_context(

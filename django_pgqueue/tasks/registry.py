@@ -19,7 +19,7 @@ from django.utils.module_loading import import_string
 
 from ..compat import InvalidTask, Task, is_task
 from ..conf import get_task_modules, project_modules
-from ..db.errors import first_line
+from ..db.errors import first_line_of_error
 from ..exceptions import INTERRUPTIONS
 from ..log import log_extra, logger
 from ..serialization import get_raw_exception_attribute
@@ -135,7 +135,7 @@ def describe_import_error(error: BaseException) -> str:
     stack = extract_tb(get_raw_exception_attribute(error, "__traceback__"))
     frames = [frame for frame in stack if frame.name == "<module>"]
     location = f" ({frames[-1].filename}, line {frames[-1].lineno})" if frames else ""
-    return f"{type(error).__name__}: {first_line(error)}{location}"
+    return f"{type(error).__name__}: {first_line_of_error(error)}{location}"
 
 
 def get_imported_task_paths() -> list[str]:

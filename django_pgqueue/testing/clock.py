@@ -19,12 +19,12 @@ from django.utils import timezone
 from ..conf import backend_aliases, get_backend_queues
 from ..constants import ALL_QUEUES, WAITING_STATES, State
 from ..db import notify
-from ..maintenance.expire import expire
-from ..maintenance.promote import promote
+from ..maintenance.expire import cancel_expired_jobs
+from ..maintenance.promote import promote_due_jobs
 from ..models import Job, LimitState, Prerequisite, Queue
 from ..models.querysets import ClockTimestamp, JobQuerySet
-from ..policies.limits import sync_limit_rules, unblock_jobs
-from ..policies.workflows import report_cancelled_dependents, resolve_dependents
+from ..policies.limits import update_limit_settings_from_jobs, unblock_jobs
+from ..policies.workflows import report_cancelled_dependents, unblock_or_cancel_dependents
 from .transactions import emulate_autocommit
 from .worker import exclude_from_query_count
 
@@ -119,7 +119,7 @@ class DueJobSelector:
 
     def _load_due_jobs(self) -> None:
         """Reload the due jobs from the database, after updating scheduled and dependent jobs' states."""
-        while promote(using=self.using):
+        while promote_due_jobs(using=self.using):
             pass
         dependents = (
             self.get_waiting_jobs().filter(awaits_prerequisites=True)
@@ -177,7 +177,7 @@ class DueJobSelector:
         if due_job.at:
             later = self.get_waiting_jobs().filter(pk=due_job.job_id, run_after__gt=Now())
             if later.update(run_after=ClockTimestamp()):
-                promote(using=self.using)
+                promote_due_jobs(using=self.using)
         if due_job.limit_key is None:
             return due_job
         at = self._limits.try_unblock_job(due_job.job_id, due_job.limit_key, due_job.at)
@@ -276,7 +276,7 @@ def force_expire_jobs(ids: Collection[int], *, using: str) -> None:
     unexpired = Job.objects.using(using).filter(pk__in=ids, expires_at__gt=Now())
     unexpired.update(expires_at=Now())
     with emulate_autocommit():
-        while expire(using=using):
+        while cancel_expired_jobs(using=using):
             pass
 
 
@@ -287,7 +287,7 @@ def resolve_job_dependents(finished_ids: Iterable[int], *, using: str) -> JobQue
     """
     job_ids = list(finished_ids)
     with emulate_autocommit():
-        cancelled = resolve_dependents(job_ids, using=using)
+        cancelled = unblock_or_cancel_dependents(job_ids, using=using)
         report_cancelled_dependents(cancelled, using=using)
     job_ids += [job.job_id for job in cancelled if job.has_dependents]
     prerequisites = Prerequisite.objects.using(using).filter(depends_on_id__in=job_ids)
@@ -357,7 +357,7 @@ class LimitSimulator:
         previous = self._checked_at.get(key)
         if previous is None:
             with emulate_autocommit():
-                sync_limit_rules([key], using=self._using)
+                update_limit_settings_from_jobs([key], using=self._using)
         at = self._checked_at[key] = max(at, previous or at)
         seconds = (at - (previous or timedelta(0))).total_seconds()
         with transaction.atomic(using=self._using, savepoint=False):

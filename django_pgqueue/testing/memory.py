@@ -496,7 +496,7 @@ class MemoryJobStore(JobStore):
         """Return the results of the job's prerequisites, in order."""
         return _get_claimed_job(claimed_job).prerequisites.results()
 
-    def get_effect(self, claimed_job: ClaimedJob, key: str) -> tuple[bool, Any, bool]:
+    def get_side_effect_result(self, claimed_job: ClaimedJob, key: str) -> tuple[bool, Any, bool]:
         """Look up the result that `JobContext.once()` saved under `key` to avoid repeating a side effect.
 
         Return `(whether a result exists, the result, whether the job is still running)`.
@@ -504,7 +504,7 @@ class MemoryJobStore(JobStore):
         effects = _get_claimed_job(claimed_job).effects
         return key in effects, effects.get(key), not claimed_job.run.completed
 
-    def save_effect(self, claimed_job: ClaimedJob, key: str, result_json: str | None) -> None:
+    def insert_side_effect_result(self, claimed_job: ClaimedJob, key: str, result_json: str | None) -> None:
         """Save the result of a `JobContext.once()` call, so that a retry does not repeat the call."""
         _get_claimed_job(claimed_job).effects[key] = json.loads(result_json or "null")
 

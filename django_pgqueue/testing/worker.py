@@ -20,10 +20,10 @@ from django.db import DatabaseError, connections, transaction
 from psycopg.pq import TransactionStatus
 
 from ..conf import Options, backend_aliases, raw_options, read_options
-from ..db.errors import is_outage
+from ..db.errors import is_transient_error
 from ..exceptions import JobTimeout
 from ..jobs.claim import claim
-from ..jobs.finish import AcceptedWrites, resolve_write_results, save_outcomes, save_outcomes_individually
+from ..jobs.finish import AcceptedWrites, check_which_outcomes_were_saved, save_outcomes, save_outcomes_individually
 from ..jobs.lease import ClaimedJob, LeaseState, uptime
 from ..jobs.outcomes import AttemptOutcome, WriteResult
 from ..jobs.reporting import log_outcome, needs_finish_signals, send_finish_signals, should_log_outcome
@@ -97,7 +97,7 @@ class InlineWorker:
     def save_outcome(self, outcome: AttemptOutcome) -> WriteResult:
         """Save an attempt's outcome, log it and send the corresponding signals."""
         with exclude_from_query_count(self._using):
-            (write_result,) = resolve_write_results(
+            (write_result,) = check_which_outcomes_were_saved(
                 [outcome], self._write_outcome(outcome), using=self._using
             )
         log_outcome_and_send_signals(write_result)
@@ -106,12 +106,12 @@ class InlineWorker:
     def _write_outcome(self, outcome: AttemptOutcome) -> AcceptedWrites:
         # Without a result, progress or history row, the database has no data to reject, so skip the
         # savepoint.
-        is_safe = outcome.result is None and outcome.progress is None and not outcome.has_failure_or_event
+        is_safe = outcome.result is None and outcome.progress is None and not outcome.needs_history_record
         try:
             with transaction.atomic(using=self._using, savepoint=not is_safe):
                 return save_outcomes([outcome], using=self._using, wait=True)
         except DatabaseError as error:
-            if is_safe or is_outage(error):
+            if is_safe or is_transient_error(error):
                 raise
             return save_outcomes_individually([outcome], using=self._using)
 

@@ -117,7 +117,7 @@ class Claimer:
             free_slots=size.free_slots,
             worker=settings.id,
             lease=settings.lease,
-            after=self._cursor.begin_claim(),
+            after=self._cursor.get_start_positions(),
             skip_ids=self._row_errors.get_skipped_rows(),
             skip_tasks=self._unknown_tasks.get_skipped_tasks(),
             using=settings.using,
@@ -130,7 +130,7 @@ class Claimer:
         # slot for that job's queue, or jobs prefetched from other queues would starve it.
         self._prefetch_suspended = not size.free_slots and len(leases) < size.limit
         if self._prefetch_suspended:
-            selector.keep_same_queue_first()
+            selector.skip_next_queue_rotation()
         return leases
 
     def notify(self, *, settings_changed: bool = False) -> None:
@@ -142,7 +142,7 @@ class Claimer:
 
         After a pause, the worker releases the jobs that it has claimed but not started.
         """
-        return self._selector.pop_newly_paused_flag()
+        return self._selector.was_queue_paused_since_last_call()
 
     @property
     def retry_delay(self) -> float | None:
@@ -426,7 +426,7 @@ class Reclaimer:
                 batch = reclaim(
                     **self._selector.get_queue_filter(),
                     worker=settings.id,
-                    among=[key[0] for key in part],
+                    only_ids=[key[0] for key in part],
                     limit=limit - len(leases),
                     lease=settings.lease,
                     using=settings.using,

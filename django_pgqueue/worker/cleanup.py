@@ -262,7 +262,7 @@ class Connector:
                 return True
             if entry is None or not self.has_reusable_connection or time.monotonic() >= entry.expires_at:
                 return False
-            if reset_session(entry.raw) and self._sessions.detach(wrapper):
+            if reset_session(entry.raw) and self._sessions.detach_raw_connection(wrapper):
                 self._entry = None
                 IDLE_CONNECTIONS.put(entry)
                 return True

@@ -16,13 +16,13 @@ from ..constants import State, Verdict
 from ..db.errors import (
     MAX_TRACKED_ROWS,
     RowErrorBackoff,
-    first_line,
+    first_line_of_error,
     is_lock_timeout,
-    is_outage,
-    retry_conflicts,
+    is_transient_error,
+    retry_on_conflict,
 )
 from ..db.notify import notify_after_commit
-from ..jobs.finish import AcceptedWrites, resolve_write_results, save_outcomes, save_outcomes_individually
+from ..jobs.finish import AcceptedWrites, check_which_outcomes_were_saved, save_outcomes, save_outcomes_individually
 from ..jobs.lease import Lease, LeaseKey
 from ..jobs.outcomes import AttemptOutcome, WriteResult
 from ..log import log_extra, logger
@@ -77,16 +77,16 @@ class Dispatcher:
         if not outcomes and not size.limit and not limit_keys and not dependents:
             return DispatchResult([], {})
         if time.monotonic() < self._table_locked_until:
-            outcomes = [outcome for outcome in outcomes if not outcome.has_failure_or_event]
+            outcomes = [outcome for outcome in outcomes if not outcome.needs_history_record]
         try:
-            result, workflow_result, limit_result = retry_conflicts(
+            result, workflow_result, limit_result = retry_on_conflict(
                 lambda: self._run_transaction(outcomes, dependents, limit_keys, size)
             )
         except DatabaseError as error:
-            if is_lock_timeout(error) and any(outcome.has_failure_or_event for outcome in outcomes):
+            if is_lock_timeout(error) and any(outcome.needs_history_record for outcome in outcomes):
                 self.record_table_lock_timeout(error)
                 return self.dispatch(outcomes, size)
-            if is_outage(error):
+            if is_transient_error(error):
                 raise
             return self._run_separate_transactions(outcomes, dependents, limit_keys, size)
         if dependents is not None and workflow_result is not None:
@@ -163,7 +163,7 @@ class Dispatcher:
         """
         saved = [outcome for outcome in outcomes if outcome.lease.key in accepted]
         return self._drop_leases_and_report_outcomes(
-            resolve_write_results(saved, accepted, using=self._using)
+            check_which_outcomes_were_saved(saved, accepted, using=self._using)
         )
 
     def handle_unaccepted_outcomes(
@@ -179,15 +179,15 @@ class Dispatcher:
         """
         unaccepted = [outcome for outcome in outcomes if outcome.lease.key not in accepted]
         try:
-            results = resolve_write_results(unaccepted, accepted, using=self._using, from_worker=True)
+            results = check_which_outcomes_were_saved(unaccepted, accepted, using=self._using, from_worker=True)
         except BaseException:
             self._registry.requeue_outcomes(unaccepted)
             raise
-        unresolved = [result.outcome for result in results if result.busy]
+        unresolved = [result.outcome for result in results if result.was_blocked_by_lock]
         self._registry.requeue_outcomes(
             self._unsaved.keep_failed_writes_for_retry(unresolved, is_stopping=is_stopping)
         )
-        return self._drop_leases_and_report_outcomes([result for result in results if not result.busy])
+        return self._drop_leases_and_report_outcomes([result for result in results if not result.was_blocked_by_lock])
 
     def _drop_leases_and_report_outcomes(self, results: Sequence[WriteResult]) -> int:
         """Stop renewing the leases of finished jobs, and queue log messages and signals for saved outcomes.
@@ -207,7 +207,7 @@ class Dispatcher:
 
         A job that is configured to run even if its dependency fails is unblocked instead.
         """
-        self._workflows.resolve_dependents_of_unsuccessful_jobs()
+        self._workflows.update_dependents_of_unsuccessful_jobs()
 
     @property
     def has_pending_dependents(self) -> bool:
@@ -238,7 +238,7 @@ class Dispatcher:
             logger.warning(
                 "The Failure or Event table is locked (%s). "
                 "The worker will record failed attempts and reclaim jobs later.",
-                first_line(error),
+                first_line_of_error(error),
                 extra=log_extra("records_locked"),
             )
 

@@ -31,7 +31,7 @@ from django.db.models.fields import DurationField
 from ..compat import Task, TaskResultStatus
 from ..conf import Options, get_middleware_by_backend
 from ..constants import EventKind, FailureKind, Fencing, State
-from ..db.errors import first_line, is_connect_failure
+from ..db.errors import first_line_of_error, is_connect_failure
 from ..db.sessions import CURRENT_TRACKER
 from ..exceptions import (
     INTERRUPTIONS,
@@ -45,7 +45,7 @@ from ..exceptions import (
     unwrap_control_exception,
 )
 from ..jobs.context import JobContext
-from ..jobs.fence import TransactionBlock, completion_block
+from ..jobs.fence import TransactionBlock, atomic_with_job_completion
 from ..jobs.lease import ClaimedJob, Lease
 from ..jobs.outcomes import AttemptOutcome
 from ..jobs.reporting import has_task_started_receivers, log_permanent_failure, send_task_started
@@ -139,7 +139,7 @@ class JobExecutor:
     def _run(self, job: ClaimedJob) -> AttemptOutcome | None:
         if job.lease_state.cancel_requested or not job.may_start:
             return AttemptOutcome.released(job.lease)
-        if job.has_expired:
+        if job.has_missed_start_deadline:
             return AttemptOutcome.expired(job.lease)
         lease = job.lease
         try:
@@ -187,7 +187,7 @@ class JobExecutor:
         """Run an async job on the current event loop and return its outcome. See `JobExecutor.run()`."""
         if not job.may_start:
             return AttemptOutcome.released(job.lease)
-        if job.has_expired:
+        if job.has_missed_start_deadline:
             return AttemptOutcome.expired(job.lease)
         try:
             # A signal receiver may query the database, which Django forbids on an event loop.
@@ -244,7 +244,7 @@ class JobExecutor:
             text = render_exception(error)
             logger.warning(
                 "Job %s (%s): committed its completion and then raised %s: %s",
-                *(lease.job_id, lease.task, text.exception_class.rpartition(".")[2], first_line(error)),
+                *(lease.job_id, lease.task, text.exception_class.rpartition(".")[2], first_line_of_error(error)),
                 exc_info=get_loggable_exception(error, text),
                 extra=log_extra("raised_after_completion", lease),
             )
@@ -275,7 +275,7 @@ class JobExecutor:
             return postpone_after_connect_failure(error, lease)
         if isinstance(error, NoMatchingTask):
             if isinstance(error, ArgumentMismatch):  # The worker keeps claiming the task's other jobs.
-                reason = f"TypeError: {first_line(error.cause)}"
+                reason = f"TypeError: {first_line_of_error(error.cause)}"
             else:
                 reason = describe_import_error(error.cause)
                 self._on_unknown(lease.task, reason)
@@ -381,7 +381,7 @@ class JobExecutor:
         if issubclass(type(error), Retry) and cause is not None:
             error = cause
         outcome = AttemptOutcome.failed(lease, render_exception(error), delay, kind, error)
-        return outcome._replace(seconds=job.run.seconds)
+        return outcome._replace(seconds=job.run.elapsed_seconds)
 
 
 class MiddlewareRunner:
@@ -471,7 +471,7 @@ def _build_success_outcome(job: ClaimedJob, value: Any) -> AttemptOutcome:
     if job.run.completed:
         return AttemptOutcome.from_completed_job(job)
     return AttemptOutcome.done(
-        job.lease, encode_result(value, extended_types=job.run.extended_types), job.run.seconds
+        job.lease, encode_result(value, extended_types=job.run.extended_types), job.run.elapsed_seconds
     )
 
 
@@ -497,7 +497,7 @@ def _call_task(task: Task, job: ClaimedJob) -> Any:
         if not _is_transactional(task):
             return _call_task_synchronously(task, args, kwargs)
         # The task and its fenced completion share one transaction, which locks the job's row throughout.
-        with completion_block(job) as completion:
+        with atomic_with_job_completion(job) as completion:
             completion.result = _call_task_synchronously(task, args, kwargs)
     return None
 
@@ -527,7 +527,7 @@ async def _acall_task(task: Task, job: ClaimedJob) -> Any:
     with TimeoutScope(job, current_task()) if job.run.timeout_grace else _NO_TIMEOUT_SCOPE:
         if not _is_transactional(task):
             return await task.func(*args, **kwargs)
-        async with TransactionBlock(lambda: completion_block(job)) as completion:
+        async with TransactionBlock(lambda: atomic_with_job_completion(job)) as completion:
             completion.result = await task.func(*args, **kwargs)
     return None
 
@@ -700,7 +700,7 @@ def _get_unknown_task_age(lease: Lease, using: str) -> timedelta | None:
 
 def postpone_after_conflict(lease: Lease, error: BaseException) -> AttemptOutcome:
     """Log that a transaction conflict rolled the job back, and return an outcome that postpones the job."""
-    reason = first_line(error)
+    reason = first_line_of_error(error)
     logger.info(
         "Job %s (%s): rolled back in a conflict with another transaction (%s); retrying shortly",
         *(lease.job_id, lease.task, reason),
@@ -727,7 +727,7 @@ def should_wait_for_connection(error: BaseException, job: ClaimedJob) -> bool:
 def postpone_after_connect_failure(error: BaseException, lease: Lease) -> AttemptOutcome:
     """Log that no database connection was available, and return an outcome that postpones the job."""
     delay = timedelta(seconds=random.uniform(*NO_CONNECTION_DELAY_SECONDS))
-    reason = f"no database connection available: {first_line(error)}"
+    reason = f"no database connection available: {first_line_of_error(error)}"
     logger.warning(
         "Job %s (%s): %s; released to run again in %.1f s",
         *(lease.job_id, lease.task, reason, delay.total_seconds()),

@@ -19,7 +19,7 @@ from django.db import DatabaseError, InterfaceError, OperationalError, connectio
 from .. import constants
 from ..constants import State
 from ..db.connections import atomic_with_lock_timeout
-from ..db.errors import RowErrorBackoff, bisect_on_error, first_line, is_lock_timeout, is_outage
+from ..db.errors import RowErrorBackoff, bisect_on_error, first_line_of_error, is_lock_timeout, is_transient_error
 from ..jobs.claim import extend_leases
 from ..jobs.lease import ClaimedJob, LeaseKey, uptime
 from ..jobs.progress import ProgressReport, save_progress
@@ -130,7 +130,7 @@ class Heartbeat:
                 cursor.execute(UPSERT_WORKER_SQL, self._get_worker_row())
                 row = cursor.fetchone()
         except DatabaseError as error:
-            if is_outage(error) and not is_lock_timeout(error):
+            if is_transient_error(error) and not is_lock_timeout(error):
                 raise
             self._log_worker_row_error(error)
             return
@@ -152,7 +152,7 @@ class Heartbeat:
             self._has_logged_register_error = True
             logger.warning(
                 "Could not update this worker's row in the Worker table: %s",
-                first_line(error),
+                first_line_of_error(error),
                 extra=log_extra("worker_register_failed"),
             )
 
@@ -259,7 +259,7 @@ class Heartbeat:
         except (DatabaseError, InterfaceError) as error:  # The row is only informational.
             logger.info(
                 "Could not delete this worker's row from the Worker table: %s",
-                first_line(error),
+                first_line_of_error(error),
                 extra=log_extra("worker_deregister_failed"),
             )
 

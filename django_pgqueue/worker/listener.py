@@ -15,7 +15,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ..constants import FailureKind, State
 from ..db.driver import execute_raw
-from ..db.errors import first_line, is_outage
+from ..db.errors import first_line_of_error, is_transient_error
 from ..db.notify import CANCELLED, CHANNELS, QUEUE_CHANGED
 from ..db.sql import CLAIM_TIME
 from ..exceptions import JobCancelled
@@ -178,11 +178,11 @@ class NotificationListener:
                     raw_connection, "; ".join(f"LISTEN {channel}" for channel in self._handlers).encode()
                 )
         except DatabaseError as error:
-            if is_outage(error):
+            if is_transient_error(error):
                 raise
             logger.warning(
                 "LISTEN failed (%s). Falling back to polling.",
-                first_line(error),
+                first_line_of_error(error),
                 extra=log_extra("listen_failed"),
             )
             return
@@ -309,4 +309,4 @@ def _build_cancelled_outcome(job: ClaimedJob) -> AttemptOutcome:
         return AttemptOutcome.from_completed_job(job)
     error = JobCancelled(job.lease.job_id)
     outcome = AttemptOutcome.failed(job.lease, render_exception(error), None, FailureKind.CANCELLED, error)
-    return outcome._replace(seconds=job.run.seconds)
+    return outcome._replace(seconds=job.run.elapsed_seconds)

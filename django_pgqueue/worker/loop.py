@@ -16,7 +16,7 @@ from functools import partial
 from django.db import DatabaseError, OperationalError
 
 from ..constants import State
-from ..db.errors import first_line, is_lock_timeout, is_transaction_conflict
+from ..db.errors import first_line_of_error, is_lock_timeout, is_transaction_conflict
 from ..db.readiness import find_database_problem
 from ..jobs.claim import GRACE_AFTER_LOCK_SECONDS
 from ..jobs.lease import ClaimedJob, Lease, uptime
@@ -205,7 +205,7 @@ class WorkerLoop:
         for job in self._registry.get_jobs():
             if job.has_timed_out:
                 self._stop_timed_out_job(job)
-            elif job.is_stuck_after_completion:
+            elif job.is_stuck_awaiting_commit_reply:
                 # The job committed its own completion, but its thread is still waiting for the response.
                 self._registry.submit_outcome(job, AttemptOutcome.done(job.lease))
                 self._pool.abandon(job)
@@ -240,7 +240,7 @@ class WorkerLoop:
             return
         if self._settings.batch and not self._has_connected:
             self.startup_error = (
-                f"Could not connect to database {self._settings.using!r}: {first_line(error)}"
+                f"Could not connect to database {self._settings.using!r}: {first_line_of_error(error)}"
             )
             self._stopping.set()
             return
@@ -254,7 +254,7 @@ class WorkerLoop:
         if self._is_finished():
             return
         seconds = self._poll.seconds
-        if not self._outage.is_active and (recheck_in := self._limits.recheck_in) is not None:
+        if not self._outage.is_active and (recheck_in := self._limits.seconds_until_next_check) is not None:
             # No jitter applies, because a late check lowers the rate that a small token bucket delivers.
             seconds = min(seconds, max(recheck_in, MIN_LIMIT_WAIT_SECONDS))
         if self.listener.wait(seconds) and not self.listener.has_pending_input:

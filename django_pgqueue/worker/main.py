@@ -276,7 +276,7 @@ class Worker:
             self._maintenance.service.disconnect_if_stuck()
             for job in self._registry.get_jobs():
                 job.check_for_stuck_commit()
-                if job.is_stuck_after_completion:
+                if job.is_stuck_awaiting_commit_reply:
                     self._loop_service.wakeup.set()
 
     def _enforce_abandoned_thread_limit(self) -> None:

@@ -18,7 +18,7 @@ from django.db import OperationalError
 
 from .. import constants
 from ..constants import State
-from ..db.errors import is_lock_timeout, retry_conflicts
+from ..db.errors import is_lock_timeout, retry_on_conflict
 from ..jobs.claim import GRACE_AFTER_LOCK_SECONDS
 from ..jobs.lease import LeaseKey
 from ..log import log_extra, logger
@@ -131,7 +131,7 @@ class MaintenanceRunner:
     def _run_step(self, timer: StepTimer) -> None:
         started_at = time.monotonic()
         try:
-            processed = retry_conflicts(timer.step.run_once)
+            processed = retry_on_conflict(timer.step.run_once)
         except OperationalError as error:
             if not is_lock_timeout(error):
                 raise

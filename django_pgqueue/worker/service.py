@@ -29,7 +29,7 @@ from ..db.connections import (
     get_backend_pid,
     use_dedicated_connection,
 )
-from ..db.errors import first_line, is_outage
+from ..db.errors import first_line_of_error, is_transient_error
 from ..db.sessions import (
     apply_session_settings,
     get_keepalive_settings,
@@ -181,7 +181,7 @@ class ServiceThread:
             self.failures == 1 and now - self._warned_at < TRANSIENT_ERROR_LOG_SECONDS
         ):
             return
-        detail = first_line(error)
+        detail = first_line_of_error(error)
         if self.failures == 1 and self._unlogged_failures > 1:
             detail += f"; {self._unlogged_failures} times since the last warning"
         self._warned_at, self._unlogged_failures = now, 0
@@ -295,9 +295,9 @@ class OutageTracker:
             self._is_logged, self._logged_at = True, now
             logger.warning(
                 "The database %s (%s: %s). Retrying; jobs are delayed until it recovers.",
-                "is unavailable" if is_outage(error) else "is rejecting the worker's queries",
+                "is unavailable" if is_transient_error(error) else "is rejecting the worker's queries",
                 type(error).__name__,
-                first_line(error),
+                first_line_of_error(error),
                 extra=log_extra("outage"),
             )
         return self._pause

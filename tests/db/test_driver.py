@@ -20,7 +20,7 @@ from django_pgqueue.conf import Options
 from django_pgqueue.db import driver
 from django_pgqueue.db.connections import enable_prepared_statements, use_dedicated_connection
 from django_pgqueue.db.driver import is_stale_statement_error
-from django_pgqueue.db.errors import is_transaction_conflict, retry_conflicts
+from django_pgqueue.db.errors import is_transaction_conflict, retry_on_conflict
 from django_pgqueue.models import Event, Failure, Job
 from django_pgqueue.worker import executor
 from django_pgqueue.worker.main import Worker
@@ -107,7 +107,7 @@ def test_prepared_statement_invalidated_mid_transaction_causes_transaction_retry
         assert is_transaction_conflict(caught.value)
         read()
         add_column()
-        return retry_conflicts(block)
+        return retry_on_conflict(block)
 
     assert run_with_prepared_statements(work) == 3
     assert len(runs) == 3

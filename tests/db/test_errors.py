@@ -4,7 +4,7 @@ import psycopg
 import pytest
 from django.db import DatabaseError, IntegrityError, OperationalError, connection, transaction
 
-from django_pgqueue.db.errors import MAX_CONFLICT_ATTEMPTS, is_connect_failure, is_outage, retry_conflicts
+from django_pgqueue.db.errors import MAX_CONFLICT_ATTEMPTS, is_connect_failure, is_transient_error, retry_on_conflict
 
 
 @pytest.mark.django_db
@@ -26,7 +26,7 @@ from django_pgqueue.db.errors import MAX_CONFLICT_ATTEMPTS, is_connect_failure, 
 def test_error_in_sql_statement_does_not_count_as_database_outage(statement: str) -> None:
     with pytest.raises(DatabaseError) as caught, transaction.atomic(), connection.cursor() as cursor:
         cursor.execute(statement)
-    assert not is_outage(caught.value)
+    assert not is_transient_error(caught.value)
 
 
 @pytest.mark.django_db
@@ -36,7 +36,7 @@ def test_error_in_sql_statement_does_not_count_as_database_outage(statement: str
 def test_transient_database_errors_count_as_outages(state: str) -> None:
     with pytest.raises(DatabaseError) as caught, transaction.atomic(), connection.cursor() as cursor:
         cursor.execute(f"DO $$ BEGIN RAISE 'not now' USING ERRCODE = '{state}'; END $$")
-    assert is_outage(caught.value)
+    assert is_transient_error(caught.value)
 
 
 @pytest.mark.django_db(transaction=True)
@@ -49,7 +49,7 @@ def test_transaction_conflict_is_retried_a_limited_number_of_times(conflict):
         raise OperationalError("again") from conflict("again")
 
     with pytest.raises(OperationalError):
-        retry_conflicts(always_in_conflict)
+        retry_on_conflict(always_in_conflict)
     assert len(runs) == MAX_CONFLICT_ATTEMPTS
 
 
@@ -73,7 +73,7 @@ def test_non_conflict_errors_are_not_retried(error, cause):
         raise error("no") from cause("no")
 
     with pytest.raises(error):
-        retry_conflicts(raise_error)
+        retry_on_conflict(raise_error)
     assert len(runs) == 1
 
 

@@ -13,7 +13,7 @@ from django.db import OperationalError, connection, connections
 
 from django_pgqueue.db import sessions
 from django_pgqueue.db.connections import get_backend_pid, replace_connection
-from django_pgqueue.db.errors import is_outage
+from django_pgqueue.db.errors import is_transient_error
 from django_pgqueue.db.sessions import (
     CURRENT_TRACKER,
     KEEPALIVE_OPTIONS,
@@ -184,7 +184,7 @@ def test_internal_worker_connection_is_terminated_if_left_idle_in_transaction() 
             error = service.attempt(leave_it_open)
         connections["default"] = original
     assert error is not None
-    assert is_outage(error)
+    assert is_transient_error(error)
     assert "idle-in-transaction" in str(error)
 
 

@@ -12,7 +12,7 @@ from django.db import transaction
 from django_pgqueue import task
 from django_pgqueue.compat import InvalidTask, task_enqueued
 from django_pgqueue.jobs import bulk
-from django_pgqueue.jobs.bulk import MAX_BATCH_JOBS, enqueue_each, enqueue_many
+from django_pgqueue.jobs.bulk import MAX_BATCH_JOBS, bulk_enqueue_requests, enqueue_many
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.jobs.enqueue import EnqueueRequest
 from django_pgqueue.models import Event, Failure, Job
@@ -147,7 +147,7 @@ def test_bulk_insert_using_postgresql_copy_rejects_unsupported_options() -> None
     )
     with pytest.raises(ValueError, match="has options that enqueue_many"):
         enqueue_many(request, ["{}"])
-    assert enqueue_each([request]).existing == b"\0"
+    assert bulk_enqueue_requests([request]).existing == b"\0"
 
 
 async def collect_async(results: Any) -> list[Any]:

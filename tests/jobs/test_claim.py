@@ -129,9 +129,9 @@ def test_reclaim_respects_queue_selection_and_exclusion():
     ids = {queue: new_job(queue=queue) for queue in "abc"}
     claim.claim(worker="A", limit=3)
     expire(*ids.values())
-    assert claim.reclaim(worker="B", queues=["a", "b"], excluded=["b"], limit=10)[0].job_id == ids["a"]
-    assert claim.reclaim(worker="B", excluded=["b", "c"], limit=10) == []
-    assert [lease.job_id for lease in claim.reclaim(worker="B", excluded=["b"], limit=10)] == [ids["c"]]
+    assert claim.reclaim(worker="B", queues=["a", "b"], excluded_queues=["b"], limit=10)[0].job_id == ids["a"]
+    assert claim.reclaim(worker="B", excluded_queues=["b", "c"], limit=10) == []
+    assert [lease.job_id for lease in claim.reclaim(worker="B", excluded_queues=["b"], limit=10)] == [ids["c"]]
     assert [lease.job_id for lease in claim.reclaim(worker="B", queues=["b"], limit=10)] == [ids["b"]]
 
 

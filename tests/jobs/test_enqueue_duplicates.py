@@ -13,7 +13,7 @@ from django_pgqueue import consumer, task
 from django_pgqueue.compat import InvalidTask, task_enqueued
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.jobs.results import result_from_lease
-from django_pgqueue.maintenance.expire import expire
+from django_pgqueue.maintenance.expire import cancel_expired_jobs
 from django_pgqueue.models import Job
 from django_pgqueue.testing import assert_enqueued, run_jobs
 from tests.support.tools import DatabaseThread, claim_one
@@ -148,7 +148,7 @@ def test_duplicate_is_enqueued_if_original_job_expires_before_commit(enqueue: En
     invoice.using(expires=MINUTE).enqueue(1)
     with transaction.atomic():
         assert enqueue(invoice.using(expires=HOUR)).existing
-        DatabaseThread(lambda: (Job.objects.update(expires_at=Now()), expire())).result()
+        DatabaseThread(lambda: (Job.objects.update(expires_at=Now()), cancel_expired_jobs())).result()
     assert get_states() == ["cancelled", "ready"]
 
 

@@ -39,12 +39,12 @@ def noop() -> None:
 @pytest.mark.django_db(transaction=True)
 def test_timeout_during_or_after_completion_leaves_job_done() -> None:
     """The timeout still applies: transactional tasks run inside the block, and code after it occupies a slot."""
-    from django_pgqueue.jobs.fence import completion_block
+    from django_pgqueue.jobs.fence import atomic_with_job_completion
 
     noop.enqueue()
     claimed_job = make_claimed_job(claim_one())
     claimed_job.run.timeout, claimed_job.run.started = 0.0, 0.0
-    with completion_block(claimed_job):
+    with atomic_with_job_completion(claimed_job):
         assert claimed_job.has_timed_out
     assert claimed_job.has_timed_out
     outcome = JobExecutor(Options(), on_options=lambda _: None).build_timeout_outcome(claimed_job)

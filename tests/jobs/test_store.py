@@ -16,7 +16,7 @@ from django.db import DataError, IntegrityError, OperationalError, ProgrammingEr
 from django.db.transaction import TransactionManagementError, atomic
 
 from django_pgqueue import LeaseLost
-from django_pgqueue.db.errors import is_outage, is_transaction_conflict
+from django_pgqueue.db.errors import is_transient_error, is_transaction_conflict
 from django_pgqueue.db.sessions import ConnectionTracker
 from django_pgqueue.jobs import store
 from django_pgqueue.jobs.context import JobContext
@@ -177,7 +177,7 @@ def test_connection_loss_during_job_ownership_check_counts_as_database_outage(
             second.execute("SELECT pg_terminate_backend(%s, 10000)", [connection.connection.info.backend_pid])
         with pytest.raises(OperationalError) as caught, contexts[1].fence():
             pass
-        assert is_outage(caught.value)
+        assert is_transient_error(caught.value)
 
     run(completing_job(contexts[0]), interrupted_job)
 

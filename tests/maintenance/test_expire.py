@@ -68,7 +68,7 @@ def test_expiry_frees_unique_key_and_sends_task_finished() -> None:
     Job.objects.update(expires_at=PAST)
     task_finished.connect(receiver)
     try:
-        assert expire.expire() == 1
+        assert expire.cancel_expired_jobs() == 1
     finally:
         task_finished.disconnect(receiver)
     assert received == [(result.id, TaskResultStatus.FAILED)]
@@ -86,7 +86,7 @@ def test_duplicate_enqueue_replaces_expired_waiting_job() -> None:
     Job.objects.update(expires_at=PAST)
     many = write.enqueue_many([("b", 1), ("a", 2), ("a", 3)])
     assert [result.args for result in many] == [["b", 1], ["a", 2], ["a", 2]]
-    assert expire.expire() == 0
+    assert expire.cancel_expired_jobs() == 0
 
 
 def test_started_job_still_prevents_duplicates_after_its_expiry_time() -> None:
@@ -110,7 +110,7 @@ def test_started_job_does_not_expire(action: str) -> None:
         (again,) = claim.reclaim(worker="B")
         consumer.release(again)
     Job.objects.filter(expires_at__isnull=False).update(expires_at=PAST)
-    assert expire.expire() == 0
+    assert expire.cancel_expired_jobs() == 0
     assert row(job_id).state in ("ready", "scheduled")
 
 
@@ -118,15 +118,15 @@ def test_claimed_job_that_never_started_can_still_expire() -> None:
     job_id = new_job(expires_at=timezone.now() + HOUR)
     consumer.release(claim_one())
     Job.objects.update(expires_at=PAST)
-    assert expire.expire() == 1
+    assert expire.cancel_expired_jobs() == 1
     assert (row(job_id).state, row(job_id).generation, row(job_id).started_at) == ("cancelled", 1, None)
 
 
 def test_manual_retry_clears_expiry() -> None:
     job_id = new_job(expires_at=PAST)
-    expire.expire()
+    expire.cancel_expired_jobs()
     assert operations.retry(job_id)
-    assert expire.expire() == 0
+    assert expire.cancel_expired_jobs() == 0
     assert claim_one().expires_in is None
 
 
@@ -142,7 +142,7 @@ def test_expired_job_is_not_cancelled_if_operator_runs_it_now(action: str) -> No
     job_id = new_job(state="scheduled", run_after=timezone.now() + HOUR, expires_at=PAST)
     now = {} if action == "run_now" else {"run_after": timezone.now() - HOUR}
     assert getattr(operations, action)(job_id, **now).state == "ready"
-    assert expire.expire() == 0
+    assert expire.cancel_expired_jobs() == 0
 
 
 def test_locked_or_failing_row_does_not_block_expiry_of_others() -> None:
@@ -156,7 +156,7 @@ def test_locked_or_failing_row_does_not_block_expiry_of_others() -> None:
     try:
         with session() as other:
             other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [locked])
-            assert expire.expire() == 1
+            assert expire.cancel_expired_jobs() == 1
     finally:
         with connection.cursor() as cursor:
             cursor.execute("DROP FUNCTION stay CASCADE")

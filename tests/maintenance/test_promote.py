@@ -7,7 +7,7 @@ from django.utils import timezone
 
 from django_pgqueue import task
 from django_pgqueue.jobs.claim import claim
-from django_pgqueue.maintenance.promote import promote
+from django_pgqueue.maintenance.promote import promote_due_jobs
 from django_pgqueue.models import Job
 
 WORKER = "worker-1"
@@ -22,7 +22,7 @@ def noop(*args: object, **kwargs: object) -> None:
 def test_scheduled_job_becomes_ready_only_when_due() -> None:
     noop.using(run_after=timedelta(hours=1)).enqueue("later")
     due = noop.using(run_after=timedelta(hours=1)).enqueue("due")
-    assert promote() == 0
+    assert promote_due_jobs() == 0
     Job.objects.filter(pk=due.id).update(run_after=timezone.now() - timedelta(seconds=1))
-    assert promote() == 1
+    assert promote_due_jobs() == 1
     assert [lease.job_id for lease in claim(worker=WORKER, limit=5)] == [int(due.id)]

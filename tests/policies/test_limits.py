@@ -21,7 +21,7 @@ from django_pgqueue.policies.limits import (
     BlockedJobScanner,
     LimitStatePruner,
     UnblockResult,
-    sync_limit_rules,
+    update_limit_settings_from_jobs,
     unblock_jobs,
 )
 from django_pgqueue.tasks.limits import Limit as Shared
@@ -84,7 +84,7 @@ def create_blocked_jobs(
 def run_unblock(*keys: str, rules: bool = True) -> UnblockResult:
     """Save the limit rules and unblock jobs for the keys, as a worker does."""
     if rules:
-        sync_limit_rules(keys, using="default")
+        update_limit_settings_from_jobs(keys, using="default")
     with transaction.atomic():
         return unblock_jobs(keys, using="default")
 
@@ -158,7 +158,7 @@ def test_concurrency_is_counted_per_key_across_tasks():
 
 def test_concurrency_override_takes_precedence_over_task_setting():
     create_blocked_jobs(9, concurrency=2)
-    sync_limit_rules(["key"], using="default")
+    update_limit_settings_from_jobs(["key"], using="default")
     LimitState.objects.update(concurrency_override=0)
     assert run_unblock("key").jobs == []
     LimitState.objects.update(concurrency_override=5)
@@ -171,10 +171,10 @@ def test_limit_settings_are_taken_from_the_newest_job():
     (old,) = create_blocked_jobs(concurrency=9, priority=-100)
     create_blocked_jobs(concurrency=1)
     (newest,) = create_blocked_jobs(concurrency=3, priority=50)
-    sync_limit_rules(["key"], using="default")
+    update_limit_settings_from_jobs(["key"], using="default")
     assert LimitState.objects.get().concurrency == 3
     Job.objects.exclude(pk=old).update(state="cancelled")
-    sync_limit_rules(["key"], using="default")
+    update_limit_settings_from_jobs(["key"], using="default")
     assert (LimitState.objects.get().concurrency, LimitState.objects.get().job_id) == (3, newest)
 
 
@@ -188,7 +188,7 @@ def test_new_jobs_update_limit_settings_after_id_sequence_is_reset():
 def test_unblocking_jobs_reports_limits_it_could_not_check():
     create_blocked_jobs(concurrency=1)
     assert run_unblock("key", "unused", rules=False) == UnblockResult([], {}, [], ["key", "unused"])
-    sync_limit_rules(["key"], using="default")
+    update_limit_settings_from_jobs(["key"], using="default")
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_limitstate FOR NO KEY UPDATE")
         assert run_unblock("key") == UnblockResult([], {}, ["key"], [])
@@ -399,7 +399,7 @@ def test_limit_settings_of_delayed_job_take_effect_when_it_becomes_due():
 def test_batch_worker_does_not_wait_for_zero_concurrency_limit():
     by_tenant.enqueue(1)
     by_tenant.enqueue(2)
-    sync_limit_rules([Job.objects.earliest("pk").limit_key or ""], using="default")
+    update_limit_settings_from_jobs([Job.objects.earliest("pk").limit_key or ""], using="default")
     LimitState.objects.update(concurrency_override=0)
     run_worker()
     assert states() == {"blocked": 1, "done": 1}

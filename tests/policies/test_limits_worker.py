@@ -41,7 +41,7 @@ def test_jobs_without_limit_need_no_extra_query(lease: Lease, django_assert_num_
             == unblocker.collect_limit_keys_to_check([AttemptOutcome.done(lease)])
             == []
         )
-    assert unblocker.recheck_in is None
+    assert unblocker.seconds_until_next_check is None
     assert not unblocker.should_delay_shutdown()
 
 
@@ -93,12 +93,12 @@ def test_exhausted_rate_limit_schedules_a_single_recheck() -> None:
         unblocker.request_unblock(["key"], is_new=True)
         dispatch(unblocker)
         Job.objects.filter(state="ready").update(state="done")
-    assert 3000 < unblocker.recheck_in <= 3600
+    assert 3000 < unblocker.seconds_until_next_check <= 3600
     LimitState.objects.update(tokens=1)
     Job.objects.filter(state="blocked").update(state="cancelled")
     unblocker.request_unblock(["key"])
     dispatch(unblocker)
-    assert unblocker.recheck_in is None
+    assert unblocker.seconds_until_next_check is None
 
 
 def test_limit_keys_are_checked_in_batches_of_100() -> None:
@@ -120,7 +120,7 @@ def clock(monkeypatch) -> SimpleNamespace:
 def collect_retry_delays(unblocker: LimitUnblocker, clock: SimpleNamespace, max_checks: int) -> list[float]:
     """Run each scheduled recheck, up to `max_checks`, and return the delays in seconds."""
     pauses: list[float] = []
-    while (pause := unblocker.recheck_in) is not None and len(pauses) < max_checks:
+    while (pause := unblocker.seconds_until_next_check) is not None and len(pauses) < max_checks:
         pauses.append(pause)
         clock.now += pause
         assert dispatch(unblocker).jobs == []
@@ -139,7 +139,7 @@ def test_locked_limit_key_is_retried_with_backoff(clock: SimpleNamespace) -> Non
     assert pauses[-1] == pytest.approx(limits.MAX_LOCK_RETRY_SECONDS)
     unblocker.request_unblock(["key"])
     assert len(dispatch(unblocker).jobs) == 1
-    assert unblocker.recheck_in is None
+    assert unblocker.seconds_until_next_check is None
 
 
 def test_worker_stops_polling_rate_limit_while_its_jobs_go_unclaimed(
@@ -155,7 +155,7 @@ def test_worker_stops_polling_rate_limit_while_its_jobs_go_unclaimed(
     claim_one()
     unblocker.request_unblock(["key"])
     dispatch(unblocker)
-    clock.now += unblocker.recheck_in
+    clock.now += unblocker.seconds_until_next_check
     LimitState.objects.update(tokens=1)
     assert len(dispatch(unblocker).jobs) == 1
 
@@ -181,7 +181,7 @@ def test_batch_worker_waits_only_for_rate_limited_jobs_it_can_run_soon(
         is should_wait
     )
     if should_wait:
-        assert seconds - 10 < unblocker.recheck_in <= seconds
+        assert seconds - 10 < unblocker.seconds_until_next_check <= seconds
 
 
 def test_uncommitted_limit_row_does_not_block_other_keys(monkeypatch) -> None:

@@ -91,7 +91,7 @@ def test_paused_queue_is_excluded_from_claim_and_reclaim(monkeypatch, names) -> 
     selector = make_selector(monkeypatch, names, queue_settings)
     assert selector.get_next_queues() == ["b"]
     assert selector.get_queue_filter() == {"queues": names, "excluded": ["a"]}
-    assert selector.pop_newly_paused_flag() and not selector.pop_newly_paused_flag()
+    assert selector.was_queue_paused_since_last_call() and not selector.was_queue_paused_since_last_call()
     queue_settings.append(QueueSettings(ready=frozenset("ab"), paused=frozenset("*")))
     selector.handle_notification(settings_changed=True)
     assert selector.get_next_queues() == []
@@ -140,9 +140,9 @@ def test_claim_skips_already_scanned_rows_only_while_vacuum_is_blocked(
 ) -> None:
     def get_positions_after_claim() -> dict:
         cursor = ClaimCursor(using="default")
-        claimed = jobs_claim.claim(worker="A", queues=["default"], after=cursor.begin_claim())
+        claimed = jobs_claim.claim(worker="A", queues=["default"], after=cursor.get_start_positions())
         cursor.advance(claimed, limit=1)
-        return cursor.begin_claim()
+        return cursor.get_start_positions()
 
     new_jobs(2, priority=-1)
     harness.enqueue_many("noop", 100_000)

@@ -19,7 +19,7 @@ from django_pgqueue.maintenance import prune as maintenance_prune
 from django_pgqueue.maintenance.prune import RetentionRule
 from django_pgqueue.models import Failure, Job, Prerequisite
 from django_pgqueue.policies import workflows
-from django_pgqueue.policies.workflows import resolve_dependents, unblock_dependents
+from django_pgqueue.policies.workflows import unblock_or_cancel_dependents, unblock_dependents
 from testproject.lab.waiting import until
 from tests.support.tools import claim_one, expire, new_job, row, session
 from tests.worker.batches import run_worker
@@ -151,7 +151,7 @@ def test_retried_step_with_failed_prerequisite_is_cancelled_again() -> None:
 def test_batch_worker_cancels_dependents_of_failed_job_before_exiting(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("django_pgqueue.policies.workflows.resolve_dependents", lambda lost, using: [])
+    monkeypatch.setattr("django_pgqueue.policies.workflows.unblock_or_cancel_dependents", lambda lost, using: [])
     chain(fail.s(), add.s(1), add.s(2)).enqueue()
     run_worker()
     assert states() == ["failed", "cancelled", "cancelled"]
@@ -179,7 +179,7 @@ def test_every_unsuccessful_outcome_cancels_dependents(how: str) -> None:
         case "delete":
             operations.delete(first)
         case "expire":
-            until(lambda: maintenance_expire.expire() == 1, "it has expired", within=timedelta(seconds=10))
+            until(lambda: maintenance_expire.cancel_expired_jobs() == 1, "it has expired", within=timedelta(seconds=10))
         case "exhaust":
             claim_one()
             Job.objects.filter(pk=job_id).update(max_attempts=1)
@@ -244,7 +244,7 @@ def get_database_time() -> Any:
 def test_due_step_stays_blocked_until_prerequisite_is_done() -> None:
     chain(add.s(1), add.using(run_after=get_database_time() + HOUR).s(2)).enqueue()
     Job.objects.filter(state="scheduled").update(run_after=get_database_time())
-    assert promote.promote() == 1
+    assert promote.promote_due_jobs() == 1
     assert states() == ["ready", "blocked"]
     run_worker()
     assert states() == ["done", "done"]
@@ -356,7 +356,7 @@ def test_dependents_are_unblocked_in_batches() -> None:
         assert (len(result.ready), len(result.recheck_ids)) == (5, 7)
     result = unblock_dependents(children=result.recheck_ids, limit=5, using="default")
     assert (len(result.ready), len(result.recheck_ids)) == (5, 2)
-    assert resolve_dependents([lease.job_id], using="default") == []
+    assert unblock_or_cancel_dependents([lease.job_id], using="default") == []
     assert states() == ["done"] + ["ready"] * 12
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from django_pgqueue import chain, group, task
 from django_pgqueue.models import Failure, Job
-from django_pgqueue.policies.workflows import cancel_dependents, resolve_dependents, unblock_dependents
+from django_pgqueue.policies.workflows import cancel_dependents, unblock_or_cancel_dependents, unblock_dependents
 
 pytestmark = pytest.mark.django_db
 
@@ -69,5 +69,5 @@ def test_failed_job_cancels_dependents_transitively() -> None:
 def test_cancelled_job_unblocks_dependents_that_allow_failure() -> None:
     first, second, _ = chain(plain.s(), plain.s()).then(plain.s(), allow_failure=True).enqueue().ids
     finish_jobs(first, state="cancelled")
-    assert [job.job_id for job in resolve_dependents([first], using="default")] == [second]
+    assert [job.job_id for job in unblock_or_cancel_dependents([first], using="default")] == [second]
     assert states() == ["cancelled", "cancelled", "ready"]

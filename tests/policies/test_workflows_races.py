@@ -12,7 +12,7 @@ from django_pgqueue import chain, consumer, group, operations
 from django_pgqueue.constants import Verdict
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.policies import workflows
-from django_pgqueue.policies.workflows import cancel_dependents, resolve_dependents
+from django_pgqueue.policies.workflows import cancel_dependents, unblock_or_cancel_dependents
 from tests.support.tools import claim_one, session
 from tests.worker.batches import run_worker
 
@@ -39,7 +39,7 @@ def test_dependents_are_not_cancelled_during_concurrent_retry() -> None:
 
     def resolve_in_thread() -> None:
         try:
-            resolve_dependents([int(first.id)], using="default")
+            unblock_or_cancel_dependents([int(first.id)], using="default")
         finally:
             connections.close_all()
 

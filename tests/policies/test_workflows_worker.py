@@ -99,5 +99,5 @@ def test_dependents_of_failed_job_are_cancelled_after_its_failure_is_saved(
     assert resolver.get_pending_dependency_check([outcome]) is None
     resolver.record_finished_jobs([WriteResult(outcome, Verdict.ACCEPTED, "failed")])
     assert resolver.has_pending_checks
-    resolver.resolve_dependents_of_unsuccessful_jobs()
+    resolver.update_dependents_of_unsuccessful_jobs()
     assert (resolver.has_pending_checks, states()) == (False, ["failed", "cancelled", "cancelled"])

@@ -9,7 +9,7 @@ import pytest
 from django.db import DatabaseError, IntegrityError, connection, connections, transaction
 from django.test import TestCase
 
-from django_pgqueue.db.connections import outside_transaction
+from django_pgqueue.db.connections import bypass_current_transaction
 from django_pgqueue.models import Failure
 from django_pgqueue.testing import run_jobs
 from django_pgqueue.testing.transactions import emulate_autocommit
@@ -129,7 +129,7 @@ class EmulateAutocommitTests(TestCase):
         for name, error in {"kept": None, "undone": ZeroDivisionError()}.items():
             with emulate_autocommit(), suppress(ZeroDivisionError), transaction.atomic():
                 create_order(name)
-                with outside_transaction("default"), outside_transaction("default"):
+                with bypass_current_transaction("default"), bypass_current_transaction("default"):
                     assert name in orders()
                     create_order(f"apart, {name}")
                 if error is not None:

@@ -47,7 +47,7 @@ def test_job_that_expires_just_before_its_first_attempt_is_cancelled(
     lease = claim_one()
     assert lease.expires_in is not None and lease.expires_in > 10**9
     claimed_job = build_claimed_job(lease._replace(expires_in=5.0))
-    assert not claimed_job.has_expired
+    assert not claimed_job.has_missed_start_deadline
     claimed_job.held_since = uptime() - 6
     outcome = JobExecutor(Options(), on_options=lambda claimed_job: None).run(claimed_job)
     assert outcome is not None
@@ -67,7 +67,7 @@ def test_job_keeps_same_expiry_time_when_sent_to_child_process() -> None:
     """A child process receives a single reference time for a whole batch of jobs."""
     new_job(expires_at="2999-01-01T00:00Z")
     claimed_job = build_claimed_job(claim_one()._replace(expires_in=5.0))
-    assert claimed_job.get_lease_with_adjusted_job_expiry(claimed_job.held_since - 3).expires_in == 8.0
+    assert claimed_job.get_lease_with_adjusted_start_deadline(claimed_job.held_since - 3).expires_in == 8.0
     plain = claimed_job.lease._replace(expires_in=None)
     claimed_job.lease = plain
-    assert claimed_job.get_lease_with_adjusted_job_expiry(0.0) is plain
+    assert claimed_job.get_lease_with_adjusted_start_deadline(0.0) is plain

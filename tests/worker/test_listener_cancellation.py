@@ -54,7 +54,7 @@ class CancellationHarness:
     def save_outcomes(self) -> None:
         """Save the pending outcomes, as the worker loop's next iteration would."""
         outcomes = self.registry.take_outcomes()
-        finish.resolve_write_results(
+        finish.check_which_outcomes_were_saved(
             outcomes, finish.save_outcomes(outcomes, using="default"), using="default", from_worker=True
         )
 

@@ -8,7 +8,7 @@ from django.db import DatabaseError, InternalError, connection
 from django.db.backends.signals import connection_created
 from psycopg.pq import TransactionStatus
 
-from django_pgqueue.db.errors import is_outage
+from django_pgqueue.db.errors import is_transient_error
 from django_pgqueue.jobs import claim, finish, outcomes
 from django_pgqueue.models import Job
 from tests.worker.batches import run_worker, succeed
@@ -32,7 +32,7 @@ def test_read_only_error_while_saving_outcome_does_not_fail_job() -> None:
     with connection.execute_wrapper(read_only_at_first), pytest.raises(InternalError):
         finish.save_outcomes_individually([outcomes.AttemptOutcome.done(lease, '"result"')], using="default")
     assert len(errors) == 1
-    assert is_outage(errors[0])
+    assert is_transient_error(errors[0])
     job.refresh_from_db()
     assert (job.state, job.generation) == ("running", 1)
 

@@ -15,8 +15,8 @@ from django.db.models import Count
 from ...backend import PgQueueBackend
 from ...conf import backend_aliases
 from ...db.connections import enable_autocommit
-from ...db.errors import first_line
-from ...jobs.bulk import enqueue_mixed_jobs
+from ...db.errors import first_line_of_error
+from ...jobs.bulk import enqueue_jobs_with_different_options
 from ...jobs.enqueue import EnqueueRequest
 from ...log import escape_unprintable
 from ...serialization import decode_headers, encode_headers, normalize_arguments
@@ -190,7 +190,7 @@ def _move_row_batch_to_queue(batch: models.QuerySet[Any], result: ImportResult) 
             # With two databases, the jobs commit before the source rows are deleted. A crash in between
             # can duplicate jobs but cannot lose them.
             with transaction.atomic(using=backend.database):
-                jobs = enqueue_mixed_jobs(requests, notify=backend.conf.listen, using=backend.database)
+                jobs = enqueue_jobs_with_different_options(requests, notify=backend.conf.listen, using=backend.database)
             result.existing += sum(job.existing for job in jobs)
         batch.filter(pk__in=list(prepared)).delete()
 
@@ -206,7 +206,7 @@ def _convert_rows_to_jobs(rows: Iterable[dict[str, Any]], result: ImportResult) 
         try:
             prepared[row["pk"]] = _convert_row_to_job(row)
         except (Exception, SystemExit) as error:  # Importing a task's module can raise anything.
-            result.skipped[group._replace(reason=first_line(error) or type(error).__name__)] += 1
+            result.skipped[group._replace(reason=first_line_of_error(error) or type(error).__name__)] += 1
         else:
             result.moved[group] += 1
     return prepared

@@ -23,7 +23,7 @@ from psycopg.sql import Composable
 from ... import conf
 from ...compat import Task
 from ...jobs.context import JobContext, load_side_effect_result, save_side_effect_result
-from ...jobs.fence import TransactionBlock, completion_block, fenced_atomic, is_read_only_sql
+from ...jobs.fence import TransactionBlock, atomic_with_job_completion, fenced_atomic, is_read_only_sql
 from ...jobs.lease import ClaimedJob
 from ..worker import InlineWorker
 
@@ -305,7 +305,7 @@ _API_CALLS = {
     _get_code_object(save_side_effect_result): QueueApiCall(
         "when `context.once()` saves the result", "`context.once()`"
     ),
-    _get_code_object(completion_block): QueueApiCall(
+    _get_code_object(atomic_with_job_completion): QueueApiCall(
         "when `context.complete()` begins", "`with context.complete()`"
     ),
     _get_code_object(fenced_atomic): QueueApiCall("when `context.fence()` begins", "`with context.fence()`"),
@@ -325,7 +325,7 @@ def find_queue_api_call(stack: Sequence[CodeType]) -> QueueApiCall | None:
     ]
     for code in package_frames:
         if code in _API_CALLS:
-            is_block = code is not _get_code_object(completion_block) or not _BLOCKS.isdisjoint(
+            is_block = code is not _get_code_object(atomic_with_job_completion) or not _BLOCKS.isdisjoint(
                 package_frames
             )
             return _API_CALLS[code] if is_block else _TRANSACTIONAL

@@ -154,7 +154,7 @@ class RepeatableJob:
             return worker.claim(self.job_id) if self.state in UNFINISHED_STATES else None
         self._raw_connection.execute(_EXPIRE_LEASE_SQL, [self.job_id])
         sent_at = uptime()
-        (lease,) = reclaim(worker=worker.id, among=[self.job_id], lease=LEASE.default, using=self.using)
+        (lease,) = reclaim(worker=worker.id, only_ids=[self.job_id], lease=LEASE.default, using=self.using)
         return ClaimedJob(lease, sent_at=sent_at, stopping=worker.stopping, using=self.using)
 
     def run_attempt(self, worker: InlineWorker, on_point: InjectionCallback) -> bool:

@@ -24,7 +24,7 @@ from multiprocessing.process import BaseProcess
 from typing import Any, NamedTuple
 
 from ...constants import Fencing
-from ...db.errors import first_line
+from ...db.errors import first_line_of_error
 from ...jobs.lease import ClaimedJob, Lease, LeaseKey
 from ...jobs.outcomes import AttemptOutcome, WriteResult
 from ...jobs.progress import Progress
@@ -147,7 +147,7 @@ class ChildProcess:
         self._assigned_at = time.monotonic()
         self._reassign_at = self._start_deadline = self._assigned_at + JOB_START_TIMEOUT_SECONDS
         sent_at = min(job.held_since for job in jobs)
-        leases = [job.get_lease_with_adjusted_job_expiry(sent_at) for job in jobs]
+        leases = [job.get_lease_with_adjusted_start_deadline(sent_at) for job in jobs]
         for lease in leases:  # The child derives this initial state itself, so it needs no update.
             until = sent_at + lease.duration.total_seconds()
             self.sent_updates[lease.key] = LeaseUpdate(
@@ -297,7 +297,7 @@ class ChildProcess:
             )
         if self.channel_error is None:
             return f"the process that ran the job ended with exit code {code}"
-        detail = f"{type(self.channel_error).__name__}: {first_line(self.channel_error)}"
+        detail = f"{type(self.channel_error).__name__}: {first_line_of_error(self.channel_error)}"
         logger.error(
             "Killed a child process after a communication error. Starting a replacement.",
             exc_info=self.channel_error,

@@ -30,8 +30,8 @@ from django_pgqueue.jobs.progress import Progress, save_progress
 from django_pgqueue.jobs.store import COMPLETE_LOCKED_JOB
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.maintenance import prune
-from django_pgqueue.maintenance.expire import SELECT_EXHAUSTED, expire
-from django_pgqueue.maintenance.promote import next_due, promote
+from django_pgqueue.maintenance.expire import SELECT_EXHAUSTED, cancel_expired_jobs
+from django_pgqueue.maintenance.promote import seconds_until_next_due_job, promote_due_jobs
 from django_pgqueue.maintenance.prune import get_retention_rules
 from django_pgqueue.models import Event, Job, Queue
 from django_pgqueue.operations import transitions
@@ -332,7 +332,7 @@ def test_completing_job_from_task_code_finds_row_by_primary_key(buffer_counts):
 
 
 def test_search_for_due_jobs_uses_scheduled_job_index_when_none_are_due(buffer_counts):
-    plan = get_plan(lambda: promote(using=LARGE_DB))
+    plan = get_plan(lambda: promote_due_jobs(using=LARGE_DB))
     buffer_counts["idle promotion"] = plan.buffers
     assert plan.rows == 0
     assert plan.buffers <= 6, plan
@@ -341,7 +341,7 @@ def test_search_for_due_jobs_uses_scheduled_job_index_when_none_are_due(buffer_c
 
 
 def test_search_for_expired_jobs_uses_an_index(buffer_counts):
-    plan = get_plan(lambda: expire(using=LARGE_DB))
+    plan = get_plan(lambda: cancel_expired_jobs(using=LARGE_DB))
     buffer_counts["idle expiry"] = plan.buffers
     assert plan.rows == 0
     assert plan.buffers <= 6, plan
@@ -353,7 +353,7 @@ def test_finding_next_due_time_reads_one_index_entry(buffer_counts):
     with connections[LARGE_DB].cursor() as cursor:
         # VACUUM skips indexes when few rows are dead, so entries from earlier tests can precede the first job.
         cursor.execute("REINDEX INDEX pgqueue_job_scheduled")
-    plan = get_plan(lambda: next_due(using=LARGE_DB))
+    plan = get_plan(lambda: seconds_until_next_due_job(using=LARGE_DB))
     buffer_counts["next_due"] = plan.buffers
     assert plan.buffers <= 10, plan
     assert plan.indexes == {"pgqueue_job_scheduled"}
@@ -365,7 +365,7 @@ def test_marking_scheduled_jobs_ready_reads_only_due_jobs(buffer_counts):
             "UPDATE django_pgqueue_job SET run_after = now() - interval '1 hour' WHERE id IN "
             "(SELECT id FROM django_pgqueue_job WHERE state = 'scheduled' ORDER BY id LIMIT 100)"
         )
-    plan = get_plan(lambda: promote(using=LARGE_DB))
+    plan = get_plan(lambda: promote_due_jobs(using=LARGE_DB))
     buffer_counts["promotion of 100"] = plan.buffers
     assert plan.rows == 100
     assert plan.buffers <= 3000, plan
@@ -448,7 +448,7 @@ def test_saving_progress_avoids_sequential_scan(buffer_counts):
 PROBES = {
     "reclaim": lambda: claim.reclaim(worker="w", limit=10, using=LARGE_DB),
     "reclaim of queues": lambda: claim.reclaim(
-        worker="w", queues=["rare"], excluded=["x"], limit=10, using=LARGE_DB
+        worker="w", queues=["rare"], excluded_queues=["x"], limit=10, using=LARGE_DB
     ),
     "reclaimable": lambda: ReclaimGracePeriod(
         SELECT_RECLAIMABLE, using=LARGE_DB

@@ -10,7 +10,7 @@ from django_pgqueue.policies.limits import (
     SYNC_LIMIT_RULES,
     UNBLOCK_JOBS,
     get_limit_keys_with_blocked_jobs,
-    sync_limit_rules,
+    update_limit_settings_from_jobs,
     unblock_jobs,
 )
 from tests.integration.plans.explain import Plan, explain
@@ -60,7 +60,7 @@ def test_million_blocked_jobs_do_not_slow_claiming_or_unblocking() -> None:
     assert scan.buffers <= 500 * 6, scan
     write = get_plan(SYNC_LIMIT_RULES, keys)
     assert write.buffers <= 500 * 40, write
-    sync_limit_rules(keys, using="default")
+    update_limit_settings_from_jobs(keys, using="default")
     assert LimitState.objects.get(pk="crowded").concurrency == 5
     assert get_plan(SYNC_LIMIT_RULES, keys).buffers <= 500 * 25  # The common case: unchanged rules.
     assert get_plan(KEYS_WITH_CAPACITY, keys).buffers <= 500 * 8

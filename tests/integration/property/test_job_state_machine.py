@@ -32,7 +32,7 @@ from django_pgqueue.jobs import outcomes
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from django_pgqueue.jobs.lease import Lease, LeaseKey
 from django_pgqueue.maintenance import expire
-from django_pgqueue.maintenance.promote import promote
+from django_pgqueue.maintenance.promote import promote_due_jobs
 from django_pgqueue.models import Failure, Rejection
 from django_pgqueue.models import Job as Row
 from django_pgqueue.monitoring.audit import audit
@@ -208,7 +208,7 @@ class JobStateMachine(RuleBasedStateMachine):
     @rule(number=sessions, limit=limits)
     def mark_due_jobs_ready(self, number: int, limit: int) -> None:
         due = sorted(job.id for job in self.jobs.values() if job.state == "scheduled" and job.due)
-        count = self.run_on(number, lambda: promote(limit=limit))
+        count = self.run_on(number, lambda: promote_due_jobs(limit=limit))
         assert count == min(len(due), limit)
         became = self.run_on(
             number,
@@ -336,7 +336,7 @@ class JobStateMachine(RuleBasedStateMachine):
         outcome = build_outcome(fenced(lease, strict), how)
         is_owner = job is not None and job.state == "running" and job.generation == lease.generation
         if locked and is_owner and not (strict and job.expired):
-            assert self.run_on(number, lambda: end_in_batch(outcome)).busy
+            assert self.run_on(number, lambda: end_in_batch(outcome)).was_blocked_by_lock
             return
         verdict = self.expect(lease, job, str(outcome.action), strict=strict)
         if batched or how == "confirm_cancel":
@@ -501,7 +501,7 @@ def apply(job: Job, outcome: outcomes.AttemptOutcome) -> None:
 def end_in_batch(outcome: outcomes.AttemptOutcome) -> outcomes.WriteResult:
     with transaction.atomic():
         accepted = jobs_finish.save_outcomes([outcome], using="default")
-    (reply,) = jobs_finish.resolve_write_results([outcome], accepted, using="default")
+    (reply,) = jobs_finish.check_which_outcomes_were_saved([outcome], accepted, using="default")
     return reply
 
 

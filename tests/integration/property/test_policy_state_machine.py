@@ -11,7 +11,7 @@ from hypothesis.stateful import initialize, precondition, rule
 
 from django_pgqueue import consumer, operations
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
-from django_pgqueue.maintenance.expire import expire
+from django_pgqueue.maintenance.expire import cancel_expired_jobs
 from django_pgqueue.models import Job as Row
 from django_pgqueue.operations.transitions import apply_operation_to_job, build_reschedule_operation
 from django_pgqueue.policies import limits
@@ -122,7 +122,7 @@ class PolicyStateMachine(JobStateMachine):
     @rule(number=sessions, asked=st.sets(keys, min_size=1))
     def unblock(self, number: int, asked: set[str]) -> None:
         def work() -> limits.UnblockResult:
-            limits.sync_limit_rules(sorted(asked), using="default")
+            limits.update_limit_settings_from_jobs(sorted(asked), using="default")
             with transaction.atomic():
                 return limits.unblock_jobs(sorted(asked), using="default")
 
@@ -205,7 +205,7 @@ class PolicyStateMachine(JobStateMachine):
     @rule(number=sessions)
     def cancel_expired_jobs(self, number: int) -> None:
         late = [job for job in self.jobs.values() if job.is_late]
-        assert self.run_on(number, expire) == len(late)
+        assert self.run_on(number, cancel_expired_jobs) == len(late)
         for job in late:
             job.state = "cancelled"
 

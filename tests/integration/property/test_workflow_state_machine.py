@@ -214,7 +214,7 @@ class WorkflowStateMachine(RuleBasedStateMachine):
                 state__in=("scheduled", "blocked", "ready"), **{f"{column}__gt": Now()}
             )
             waiting.update(**{column: one_second_ago()})
-            promote.promote()
+            promote.promote_due_jobs()
             JobExpirer(using="default").run_once()
 
         self.admin_connection.do(work)

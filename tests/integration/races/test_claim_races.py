@@ -9,7 +9,7 @@ from django.db.utils import OperationalError
 
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim, outcomes
-from django_pgqueue.maintenance.promote import promote
+from django_pgqueue.maintenance.promote import promote_due_jobs
 from django_pgqueue.models import Failure, Job, Rejection
 from tests.support.tools import (
     DatabaseThread,
@@ -138,7 +138,7 @@ def test_lease_with_uncommitted_renewal_is_not_reclaimed():
 
 def test_concurrent_workers_mark_each_due_scheduled_job_ready_once():
     new_jobs(300, state="scheduled")
-    assert sum(run_concurrently(*[lambda: promote(limit=200) for _ in range(3)])) == 300
+    assert sum(run_concurrently(*[lambda: promote_due_jobs(limit=200) for _ in range(3)])) == 300
     assert not Job.objects.exclude(state="ready").exists()
 
 

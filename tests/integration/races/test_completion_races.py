@@ -139,10 +139,10 @@ def test_locked_row_does_not_block_batch_completion():
             accepted = finish.save_outcomes(batch, using="default")
         replies = {
             item.outcome.lease.job_id: item
-            for item in finish.resolve_write_results(batch, accepted, using="default")
+            for item in finish.check_which_outcomes_were_saved(batch, accepted, using="default")
         }
     assert [replies[job_id].verdict for job_id in job_ids] == [Verdict.ACCEPTED, None, Verdict.ACCEPTED]
-    assert replies[job_ids[1]].busy
+    assert replies[job_ids[1]].was_blocked_by_lock
     assert not Rejection.objects.exists()
     assert [item.verdict for item in save_outcome_batch([replies[job_ids[1]].outcome])] == [Verdict.ACCEPTED]
 

@@ -8,10 +8,10 @@ from django.db import connection, transaction
 from django.db.utils import DatabaseError
 
 from django_pgqueue import consumer
-from django_pgqueue.db.errors import retry_conflicts, sqlstate
+from django_pgqueue.db.errors import retry_on_conflict, sqlstate
 from django_pgqueue.jobs import claim, finish, outcomes
 from django_pgqueue.maintenance import expire
-from django_pgqueue.maintenance.promote import promote
+from django_pgqueue.maintenance.promote import promote_due_jobs
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.operations import transitions
 from django_pgqueue.serialization import render_exception
@@ -47,7 +47,7 @@ def test_deadlocked_queue_transactions_are_retried_and_apply_once():
                     barrier.wait(WAIT_TIMEOUT.total_seconds())
                 return transitions.cancel(other.job_id)
 
-        return retry_conflicts(work)
+        return retry_on_conflict(work)
 
     replies = run_concurrently(
         lambda: fail_own_then_cancel_the_other(one, two), lambda: fail_own_then_cancel_the_other(two, one)
@@ -83,7 +83,7 @@ def test_deadlock_on_application_rows_is_retried_atomically():
                         barrier.wait(WAIT_TIMEOUT.total_seconds())
                 return consumer.complete(lease)
 
-        return retry_conflicts(work)
+        return retry_on_conflict(work)
 
     verdicts = run_concurrently(
         lambda: update_orders_then_complete(one, orders[0], orders[1]),
@@ -139,7 +139,7 @@ def test_mixed_concurrent_queue_operations_never_deadlock():
             consumer.fail(item, ValueError(), delay=timedelta(milliseconds=1))
 
     def operate(number):
-        promote(limit=50)
+        promote_due_jobs(limit=50)
         for job_id in job_ids[number::40]:
             transitions.cancel(job_id)
             transitions.retry(job_id)

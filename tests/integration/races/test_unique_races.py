@@ -97,7 +97,7 @@ def process_jobs_randomly() -> None:
 
 
 def run_maintenance() -> None:
-    promote.promote()
+    promote.promote_due_jobs()
     expire.finalize_exhausted_jobs()
     for lease in claim.reclaim(worker="B"):
         consumer.complete(lease)

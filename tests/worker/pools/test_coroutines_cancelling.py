@@ -117,7 +117,7 @@ def start_and_cancel(runner_and_outcomes: Any, name: str) -> tuple[AttemptOutcom
     outcome = ended.get(timeout=SECONDS)
     with transaction.atomic():  # The row must no longer be locked.
         Job.objects.select_for_update(nowait=True).get(pk=claimed_job.lease.job_id)
-    finish.resolve_write_results(
+    finish.check_which_outcomes_were_saved(
         [outcome], finish.save_outcomes([outcome], using="default"), using="default", from_worker=True
     )
     return outcome, row(claimed_job.lease.job_id)
