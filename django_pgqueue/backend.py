@@ -347,7 +347,7 @@ class PgQueueBackend(BaseTaskBackend):
     def _insert_workflow(self, stages: Sequence[WorkflowStage]) -> Sequence[int]:
         from .policies.workflows import enqueue_workflow
 
-        return enqueue_workflow(stages, hint=self.conf.listen, using=self.database)
+        return enqueue_workflow(stages, notify=self.conf.listen, using=self.database)
 
     def _find_jobs(self, job_ids: Sequence[int]) -> Mapping[int, tuple[Any, ...]]:
         """Return a `(job, failures)` tuple for each of these jobs that exists, by job ID."""

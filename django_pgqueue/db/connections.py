@@ -105,10 +105,10 @@ class JsonbTextLoader(Loader):
 
 
 def enable_prepared_statements(alias: str) -> bool:
-    """Use prepared statements with generic plans on this thread's connection. Return False behind a pooler.
+    """Speed up this thread's queries by having PostgreSQL prepare and plan each statement only once.
 
-    Each statement is planned only once. Sequential scans are disabled, so that a plan made while a table was
-    small still works when it is large.
+    Sequential scans are disabled, so that a plan made while a table was small still works when it is large.
+    Return False if the connection goes through a pooler such as PgBouncer, where this is not possible.
     """
     if not is_direct_connection(alias):
         return False
@@ -145,7 +145,10 @@ def close_all_connections() -> None:
 
 
 def discard_all_connections() -> None:
-    """Close and remove the current thread's connections in any state, so that later code gets new ones."""
+    """Close and forget this thread's database connections, so that Django creates new ones.
+
+    This works even if a connection is broken or inside a transaction.
+    """
     for connection in connections.all(initialized_only=True):
         if connection_needs_replacement(connection):
             force_close_connection(connection)
@@ -204,7 +207,7 @@ def in_test_transaction(connection: BaseDatabaseWrapper) -> bool:
 
 
 def in_application_transaction(connection: BaseDatabaseWrapper) -> bool:
-    """Return whether an atomic block is open, ignoring those of `TestCase` as `atomic(durable=True)` does."""
+    """Return whether the connection is in an `atomic()` block other than those opened by `TestCase`."""
     blocks = get_atomic_blocks(connection)
     return bool(blocks) and not _is_testcase_atomic_block(blocks[-1])
 
@@ -235,7 +238,7 @@ def enable_autocommit(alias: str) -> None:
 
 
 def replace_connection(alias: str, pid: int) -> None:
-    """Reconnect after a connection failure, and terminate the old connection's backend, `pid`.
+    """Reconnect after a connection failure, and terminate the old PostgreSQL server process `pid`.
 
     Afterwards, nothing sent on the old connection can still commit, so the caller can trust the rows it
     reads. Connection errors propagate.
@@ -248,7 +251,7 @@ def replace_connection(alias: str, pid: int) -> None:
 
 
 def get_backend_pid(alias: str) -> int:
-    """Return the backend PID that the current thread's connection received when it connected."""
+    """Return the ID of the PostgreSQL server process for this thread's connection."""
     raw: Any = connections[alias].connection
     return int(raw.info.backend_pid)
 
@@ -316,7 +319,7 @@ def atomic_with_lock_timeout(alias: str, *, wait: bool = False) -> Iterator[None
         yield
 
 
-# The name of a connection attribute that overrides outside_transaction(). The testing tools set it on
+# The name of a connection attribute that overrides bypass_current_transaction(). The testing tools set it on
 # connections that simulate a worker's.
 OUTSIDE_TRANSACTION_HOOK = "pgqueue_outside_transaction"
 

@@ -58,10 +58,10 @@ else:
 
 
 class StaleStatementRetryCursor(ServerBindingCursor):
-    """A cursor that retries an invalidated prepared statement, if doing so loses no earlier work.
+    """A cursor that retries a query if its prepared statement is no longer valid, as after a migration.
 
-    That applies outside a transaction and to the first statement of a transaction. In other cases, the caller
-    must retry the whole transaction, whose rollback clears psycopg's statement cache.
+    A query is retried only if it runs outside a transaction or is the first in its transaction. Otherwise the
+    error is raised, and the caller must retry the whole transaction.
     """
 
     def execute(self, query: Any, params: Any = None, **kwargs: Any) -> Any:
@@ -84,7 +84,10 @@ def enable_stale_statement_retry(raw: RawConnection) -> None:
 
 
 def _clear_prepared_statements(raw: RawConnection) -> None:
-    """Discard all prepared statements on a connection that is idle or whose first statement just failed."""
+    """Discard all of a connection's prepared statements, so that they are prepared again on next use.
+
+    The connection must be idle, or in a transaction whose first statement has just failed.
+    """
     if raw.info.transaction_status == TransactionStatus.INERROR:
         raw.rollback()
         return
@@ -122,9 +125,8 @@ if psycopg.__version__ not in ("3.2.0", "3.2.1", "3.2.2", "3.2.3"):
 class _InitialSessionState(NamedTuple):
     """The state of a database connection before any job used it, and the SQL to restore that state.
 
-    `prepared_names` holds the names of the statements that this package has prepared on the connection. The
-    field is None if this package must not prepare statements, because psycopg or a connection pooler could
-    discard them.
+    `prepared_names` lists the queue's own prepared statements on the connection. It is None if the connection
+    cannot keep such statements, for example behind PgBouncer.
     """
 
     attributes: tuple[object, ...]
@@ -216,9 +218,9 @@ def cancel_running_query(raw: RawConnection) -> None:
 
 
 def discard_running_query(raw: RawConnection) -> None:
-    """Wait for an interrupted query to end and discard its results, so that the connection accepts another.
+    """Wait for an interrupted query to end and discard its results, so that the connection is reusable.
 
-    A slow query is cancelled. Only the thread that sent the query may call this.
+    If the query does not end promptly, it is cancelled. Call this only from the thread that sent the query.
     """
     pgconn, poll = raw.pgconn, select.poll()
     with suppress(psycopg.Error):

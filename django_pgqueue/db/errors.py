@@ -1,6 +1,6 @@
 """Classify database errors and recover from them in the queue's own transactions.
 
-`retry_conflicts()` retries a transaction a limited number of times. `bisect_on_error()` splits a failed batch
+`retry_on_conflict()` retries a transaction a limited number of times. `bisect_on_error()` splits a failed batch
 to isolate the rows that caused the error, for example through a project's trigger.
 """
 
@@ -61,9 +61,10 @@ def first_line_of_error(error: BaseException) -> str:
 
 
 def is_connect_failure(error: BaseException) -> bool:
-    """Return whether a connection could not be opened: the pool or server is full, or the server is unavailable.
+    """Return whether an error means that a new database connection could not be opened.
 
-    This checks the driver's message, because a refused connection has no SQLSTATE and server messages are translated.
+    The server may be unavailable, or the server or pool may have no free connections. Such errors have no
+    SQLSTATE, so they are recognized by psycopg's message.
     """
     # Unlike isinstance(), this runs none of the exception's code.
     if not issubclass(type(error), OperationalError):
@@ -77,10 +78,9 @@ def is_connect_failure(error: BaseException) -> bool:
 
 
 def is_transient_error(error: BaseException) -> bool:
-    """Return whether an error is transient, and unrelated to the rows or values being written.
+    """Return whether a database error is temporary and was not caused by the data being written.
 
-    Examples are an unavailable, read-only or full server, a conflict, and a lock timeout. This checks the
-    SQLSTATE, because Django can raise the same exception class for a trigger's error and a lost connection.
+    Examples are a lost connection, a read-only server, a deadlock and a lock timeout.
     """
     state = sqlstate(error)
     if state is None:
@@ -91,7 +91,8 @@ def is_transient_error(error: BaseException) -> bool:
 def is_database_unavailable(error: BaseException) -> bool:
     """Return whether the connection was lost or refused, or the server is read-only.
 
-    Unlike `is_outage()`, this excludes errors that a new connection cannot fix, such as lock and statement timeouts.
+    Unlike `is_transient_error()`, this excludes errors that a new connection cannot fix,
+    such as lock and statement timeouts.
     """
     state = sqlstate(error)
     if state is None:

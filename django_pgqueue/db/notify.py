@@ -31,13 +31,11 @@ _sent_at: dict[tuple[str, str], float] = {}
 
 
 def notify_after_commit(state: str, *, using: str, key: str | None = None) -> None:
-    """Notify workers of a ready, blocked or scheduled job after the current transaction commits.
+    """Wake workers with a PostgreSQL NOTIFY about a waiting job, once the current transaction commits.
 
-    For blocked jobs, `key` identifies the concurrency limit or rate limit that workers should check for jobs
-    that can now run.
-
-    Notifications are throttled. Inside a transaction, every call still registers an `on_commit()` callback,
-    so that tests that count those callbacks are deterministic.
+    If the job waits for a concurrency or rate limit, `key` identifies that limit. The notification is skipped
+    if this process sent one very recently. In a transaction, an `on_commit()` callback is registered either
+    way, so that tests can count callbacks reliably.
     """
     channel = CHANNELS.get(state)
     if channel is None:

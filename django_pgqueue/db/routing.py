@@ -12,7 +12,11 @@ from ..conf import backend_aliases, configured_database, raw_options, read_optio
 
 
 def queue_database(using: str | None = None) -> str:
-    """Return the queue's database alias: `using`, the DATABASE option, or the routers' choice, in that order."""
+    """Return the alias of the database that stores the jobs.
+
+    This is `using` if given, or else the task backend's DATABASE option. If neither is set, Django's database
+    routers decide.
+    """
     return using or configured_database() or get_database_from_routers()
 
 
@@ -22,7 +26,7 @@ def get_database_from_routers() -> str:
 
 
 def queue_databases() -> Iterator[str]:
-    """Yield each backend's database alias for the system checks, skipping backends with invalid options."""
+    """Yield the database alias of each task backend, skipping backends whose options are invalid."""
     # If the package is imported but is not in INSTALLED_APPS, it has no tables or models to route.
     if not apps.is_installed("django_pgqueue"):
         return

@@ -122,14 +122,17 @@ def _record_reusable_connection_state(
 
 
 def get_client_timeout(lease: timedelta) -> timedelta:
-    """Return how long the server should wait for an unresponsive client: the lease, clamped to 10-60 seconds."""
+    """Return how long PostgreSQL should wait before disconnecting an unresponsive worker.
+
+    This is the lease duration, but at least 10 and at most 60 seconds.
+    """
     return min(max(lease, MIN_CLIENT_TIMEOUT), MAX_CLIENT_TIMEOUT)
 
 
 def get_keepalive_settings(lease: timedelta) -> dict[str, str]:
-    """Return PostgreSQL settings that detect a dead client, even while its backend is waiting for a lock.
+    """Return the PostgreSQL settings that let the server detect and disconnect a dead worker.
 
-    They include no idle timeout, because a job may keep its own transaction open for any length of time.
+    No idle timeout is included, because a job may keep a transaction open for any length of time.
     """
     seconds = int(get_client_timeout(lease).total_seconds())
     return {

@@ -35,15 +35,18 @@ CLAIM_ARRAYS = "%(ids)s::bigint[]", "%(generations)s::bigint[]", "%(claims)s::bi
 
 
 def claimed_at_sql(row: str) -> str:
-    """Return SQL that converts `row.claimed` from epoch microseconds to a timestamp (exact until 2255)."""
+    """Return SQL that converts a job's claim time from microseconds since 1970 to a timestamp.
+
+    The value is read from the `claimed` column of the table alias `row`.
+    """
     return f"'epoch'::timestamptz + {row}.claimed * interval '1 microsecond'"
 
 
 def unnest_sql(*arrays: str) -> str:
-    """Return SQL that expands parallel arrays into rows, in a form for which the planner uses a hash join.
+    """Return an SQL FROM item that turns arrays of equal length into rows, with one column per array.
 
-    With `unnest` alone, the planner estimates ten rows and may choose a nested loop, which takes 100 ms for
-    300 outcomes.
+    A plain `unnest()` would make PostgreSQL expect only ten rows and choose a slow nested loop join. This
+    form leads to a hash join.
     """
     return f"ROWS FROM (unnest({', '.join(arrays)}), generate_series(1, cardinality({arrays[0]})))"
 

@@ -1,7 +1,7 @@
 """Insert many jobs in batches of limited size, for the backend, workflows and schedules.
 
-`enqueue_many()` uses `COPY` for jobs that differ only in their arguments. `enqueue_each()` also handles
-unique keys, limits and expiry times. `enqueue_mixed_jobs()` inserts unrelated jobs.
+`enqueue_many()` uses `COPY` for jobs that differ only in their arguments. `bulk_enqueue_requests()` also handles
+unique keys, limits and expiry times. `enqueue_jobs_with_different_options()` inserts unrelated jobs.
 """
 
 from __future__ import annotations
@@ -61,11 +61,11 @@ def enqueue_many(
 
     The insert is atomic and runs in the caller's transaction. Payloads are streamed in batches, so only the
     IDs (8 bytes per job) stay in memory. Raise ValueError if the request has a unique key, a limit or an
-    expiry time, which require `enqueue_each()`.
+    expiry time, which require `bulk_enqueue_requests()`.
     """
     if not request._replace(run_after=None, delay=None, headers=None).has_no_options:
         raise ValueError(
-            f"{request} has options that enqueue_many() does not support. Use enqueue_each() instead."
+            f"{request} has options that enqueue_many() does not support. Use bulk_enqueue_requests() instead."
         )
     using = queue_database(using)
     connection = connections[using]
@@ -114,10 +114,10 @@ def _escape_copy_text(text: str) -> str:
 
 
 class BulkInsertResult(NamedTuple):
-    """The IDs of the jobs from a bulk insert, in the order in which they were requested.
+    """The job IDs returned by a bulk enqueue, in the order in which the jobs were requested.
 
-    `existing` has one flag per ID. The flag is 1 if no job was created because an unfinished job already had
-    the same unique key.
+    For each ID, `existing` is 0 if the job is new, or 1 if an existing job with the same unique key was
+    reused.
     """
 
     ids: array[int]
@@ -134,10 +134,11 @@ class IndexedRequest(NamedTuple):
 def bulk_enqueue_requests(
     requests: Iterable[EnqueueRequest], *, notify: bool = True, using: str | None = None
 ) -> BulkInsertResult:
-    """Insert a job for each request atomically, in the caller's transaction. All requests are held in memory.
+    """Enqueue many jobs of one task atomically, in the caller's transaction, and return their IDs.
 
-    The requests may differ only in their payload, unique key and limit. A request whose unique key is already
-    held, even by a job from the same call, gets the ID of the job that holds the key.
+    The requests may differ only in their arguments, unique key, and concurrency or rate limit. If an
+    unfinished job already has a request's unique key, that job's ID is returned and no duplicate is created.
+    All requests are held in memory.
     """
     using = queue_database(using)
     with transaction.atomic(using=using):
@@ -159,9 +160,10 @@ def bulk_enqueue_requests(
 def _enqueue_sorted_requests(
     ordered: list[IndexedRequest], *, exclusive: bool, notify: bool, using: str
 ) -> BulkInsertResult:
-    """Insert jobs for requests that are sorted by unique key.
+    """Insert a job for each enqueue request. The requests must be sorted by unique key to avoid deadlocks.
 
-    Replacing existing jobs requires `exclusive`, which blocks other bulk inserts for the same task.
+    If `exclusive` is true, other bulk inserts for the same task must wait. Existing jobs can be overwritten
+    only in that mode.
     """
     result = BulkInsertResult(array("q", bytes(8 * len(ordered))), bytearray(len(ordered)))
     states: set[str] = set()
@@ -188,10 +190,10 @@ LOCK_TASK_FOR_BULK_INSERT = """
 def _prepare_bulk_insert(
     ordered: list[IndexedRequest], result: BulkInsertResult, exclusive: bool, using: str
 ) -> str:
-    """Lock and reserve what a bulk insert needs, and return the time at which its jobs are due.
+    """Reserve job IDs for a bulk insert, and return the time at which the jobs should run.
 
-    This takes a PostgreSQL advisory lock for the task, which prevents deadlocks between bulk inserts. It also
-    reserves one job ID per request and stores the IDs in `result`.
+    The IDs are stored in `result`. This also takes an advisory lock for the task, which prevents deadlocks
+    between bulk inserts.
     """
     with connections[using].cursor() as cursor:
         cursor.execute(LOCK_TASK_FOR_BULK_INSERT, {"alone": exclusive, "task": ordered[0].request.task})
@@ -213,10 +215,10 @@ def _enqueue_batch(
     notify: bool,
     using: str,
 ) -> set[str]:
-    """Insert a batch of jobs, record duplicates in `result`, and return the states of the new jobs.
+    """Insert a batch of jobs, and return the states of the newly created ones.
 
-    If a conflicting job finishes before it can be looked up, its unique key is free again. The whole batch is
-    then rolled back and retried, because inserting that key out of order could deadlock.
+    If a job with the same unique key already exists, it is recorded in `result` instead. If that job finishes
+    during the insert, the whole batch is retried, because keys must be inserted in order to avoid deadlocks.
     """
     for _ in range(MAX_INSERT_TRIES):
         with transaction.atomic(using=using):
@@ -299,8 +301,7 @@ def enqueue_jobs_with_different_options(
 ) -> list[EnqueuedJob]:
     """Insert jobs with different tasks or options in the caller's transaction, and return them in order.
 
-    Requests with a unique key are inserted individually, because they may be duplicates. If `notify` is true,
-    notify workers after the commit, except for batched jobs that wait for prerequisites.
+    If `notify` is true, workers are woken after the commit to pick up the jobs that can run.
     """
     jobs: dict[int, EnqueuedJob] = {}
     to_insert = []
@@ -322,7 +323,7 @@ def enqueue_jobs_with_different_options(
 
 
 def split_into_batches(items: Iterable[Item], get_size: Callable[[Item], int]) -> Iterator[list[Item]]:
-    """Yield batches that end once they reach MAX_BATCH_JOBS items or MAX_BATCH_CHARS payload characters."""
+    """Split jobs into batches for insertion, limiting each batch's job count and total payload size."""
     batch: list[Item] = []
     size = 0
     for item in items:

@@ -31,7 +31,7 @@ _CONVERTERS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
 
 
 def encode_failure_callback(request: EnqueueRequest) -> dict[str, Any]:
-    """Convert a callback's enqueue request to JSON values, to store in the payload of the job that may fail."""
+    """Serialize a job's `on_failure` callback, so that it can be stored in the job's JSON payload."""
     return {
         name: encode(value)
         for name, (encode, _) in _CONVERTERS.items()
@@ -62,9 +62,9 @@ def decode_failure_callback(job_id: int, payload: str) -> EnqueueRequest | None:
 
 
 def enqueue_failure_callbacks(failed_jobs: Iterable[tuple[int, str]], *, using: str) -> None:
-    """Insert the callbacks of failed jobs, given as (ID, payload) pairs, in the caller's transaction.
+    """Enqueue the `on_failure` callback task of each failed job that has one, in the caller's transaction.
 
-    No statement is executed unless one of the jobs has a callback.
+    Each failed job is given as an (ID, payload) pair.
     """
     requests = [request for job in failed_jobs if (request := decode_failure_callback(*job))]
     if requests:

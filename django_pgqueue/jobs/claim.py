@@ -177,9 +177,9 @@ def claim(
 
 
 def _compile_queryset(queryset: QuerySet[Job, Any]) -> str:
-    """Return the SQL of a queryset with its parameters as literals.
+    """Return the SQL of a queryset with its parameter values written inline.
 
-    A prepared statement can use a partial index only if the state appears in its text.
+    PostgreSQL needs the literal values to choose a partial index for a prepared statement.
     """
     sql, params = queryset.query.get_compiler(using=queryset.db).as_sql()
     return str(sql % tuple(Literal(value).as_string() for value in params))
@@ -267,17 +267,17 @@ SELECT_WORKER_LEASES = f"""
 def find_orphaned_leases(
     *, worker: str, known: Collection[LeaseKey], lease: timedelta, using: str
 ) -> list[Lease]:
-    """Return the leases that the database assigns to this worker but that are missing from `known`.
+    """Return the leases that this worker owns in the database but is unaware of.
 
-    These come from claims that committed although the reply was lost. Worker IDs are unique per process run,
-    so they cannot belong to another process. Only the worker's main loop may call this, between claims.
+    This happens if a claim commits and the connection fails before the reply arrives. `known` lists the
+    leases that the worker is aware of. Call this only from the worker's main loop, between claims.
     """
     held = _fetch_leases(SELECT_WORKER_LEASES, {"worker": worker}, worker, lease, using)
     return [item for item in held if item.key not in known]
 
 
-# Restricts a statement to the job IDs in `among`, unless that parameter is NULL.
-JOB_ID_FILTER = "AND (%(among)s::bigint[] IS NULL OR j.id = ANY (%(among)s::bigint[]))"
+# Restricts a statement to the job IDs in `only_ids`, unless that parameter is NULL.
+JOB_ID_FILTER = "AND (%(only_ids)s::bigint[] IS NULL OR j.id = ANY (%(only_ids)s::bigint[]))"
 
 # Excludes the caller's own leases.
 EXCLUDE_OWN_LEASES = f"""
@@ -328,9 +328,9 @@ def reclaim(
 ) -> list[Lease]:
     """Claim up to `limit` jobs whose lease has expired and that have attempts left, highest priority first.
 
-    The same statement records each lost attempt as a failure. `held` lists the caller's own leases, which are
-    skipped because the caller may still renew them. `among` restricts the job IDs, and `excluded` names queues to
-    skip. For the other arguments, see `claim()`.
+    Each job's interrupted attempt is recorded as a failure. Jobs in `excluded_queues` are skipped. So are the
+    caller's own leases, listed in `held`, because the caller may still renew them. For the other arguments,
+    see `claim()`.
     """
     if limit < 1:
         return []
@@ -339,7 +339,7 @@ def reclaim(
         "queues": None if queues is None else list(queues),
         "excluded": list(excluded_queues),
         **build_lease_exclusion_params(held),
-        "among": None if only_ids is None else list(only_ids),
+        "only_ids": None if only_ids is None else list(only_ids),
         "limit": limit,
         "lease": lease,
         "worker": worker,
@@ -362,7 +362,10 @@ MAX_GRACE_RESTARTS = 3
 
 
 class ReclaimGracePeriod:
-    """Delay reclaiming expired leases, so that their owners can renew them after a lock or a database outage."""
+    """Gives workers a short time to renew an expired lease before another worker takes over the job.
+
+    A lease can expire while its worker is healthy, if a lock or a database outage delays the heartbeat.
+    """
 
     def __init__(self, statement: str, *, using: str, seconds: float = GRACE_AFTER_LOCK_SECONDS) -> None:
         self._statement = statement
@@ -537,10 +540,10 @@ def _execute_renewal(leases: Sequence[Lease], using: str) -> list[Any]:
 def _ignore_lease_expiry_of_locked_jobs(
     rejections: list[RejectedWrite | None], using: str
 ) -> list[RejectedWrite | None]:
-    """Avoid reporting an expired lease as lost while its job's row is locked.
+    """Discard the "lease expired" entries in `rejections` for jobs whose rows are currently locked.
 
-    Return `rejections` with None in place of each such entry. The lock may belong to the task's own
-    transaction, which renews the lease before it commits.
+    The lock may belong to the task's own transaction, which renews the lease before it commits. Return the
+    list with None in place of each discarded entry.
     """
     expired = [
         rejection.job_id for rejection in rejections if rejection and rejection.verdict == Verdict.EXPIRED

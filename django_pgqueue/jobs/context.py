@@ -130,7 +130,7 @@ class JobContext(TaskContext):
 
     @property
     def scheduled_for(self) -> datetime | None:
-        """The time at which this periodic job was due, in UTC, or None if no schedule occurrence created the job.
+        """The time for which a schedule planned this job, in UTC, or None if the job is not a periodic run.
 
         The value is the same for every attempt, however late the job runs.
         """
@@ -182,7 +182,7 @@ class JobContext(TaskContext):
 
     @property
     def lease_lost(self) -> bool:
-        """Whether the worker knows, or must assume, that it no longer owns the job."""
+        """Whether this worker has lost the job's lease, or has not renewed it in time and may have lost it."""
         return self.claimed_job.may_be_lost
 
     @property
@@ -351,10 +351,10 @@ _running_effects_lock = threading.Lock()
 
 @contextmanager
 def track_running_side_effect(claimed_job: ClaimedJob, key: str) -> Iterator[Callable[[], tuple[bool, Any]]]:
-    """Mark a `JobContext.once()` call as in progress, and yield a function that loads its saved result.
+    """Track a `JobContext.once()` call while it runs, to detect overlapping calls with the same key.
 
-    That function raises RuntimeError if no result is saved and the job is already running a call with the
-    same key, recursively or on another thread.
+    Yield a function that looks up the result saved by an earlier call. If there is no result and an
+    overlapping call is in progress, the function raises RuntimeError.
     """
     effect_id = (claimed_job.lease.key, key)
     with _running_effects_lock:
@@ -383,11 +383,10 @@ def _load_result_or_reject_duplicate_call(
 
 
 def load_side_effect_result(claimed_job: ClaimedJob, key: str) -> tuple[bool, Any]:
-    """Return (True, result) if the job has saved a `JobContext.once()` result under `key`, or (False, None).
+    """Look up the result that an earlier `JobContext.once()` call saved for this job under `key`.
 
-    Raise LeaseLost and record a Rejection if the worker no longer owns the job, so that the side effect does
-    not run. The lookup matches the claim as well as the job ID, because IDs can be reused after a failover.
-    Raise RuntimeError if the connection could not commit a new result immediately.
+    Return (True, result) if there is one, and (False, None) otherwise. Raise LeaseLost if the worker no
+    longer owns the job. Raise RuntimeError if a transaction is open or autocommit is off.
     """
     if not key or len(key) > MAX_EFFECT_KEY:
         raise ValueError(

@@ -48,7 +48,7 @@ class DirectCallContext(JobContext):
         self._completion: Completion | None = None
 
     def get_final_result(self, return_value: Any) -> Any:
-        """Return the result of the task's `complete()` block if it used one, and otherwise `return_value`."""
+        """Return the result that the task set with `context.complete()`, or else the task's `return_value`."""
         return return_value if self._completion is None else self._completion.result
 
     @property
@@ -66,7 +66,7 @@ class DirectCallContext(JobContext):
         return TransactionBlock(lambda: transaction.atomic(using=self.claimed_job.using))
 
     def complete(self, result: Any = None) -> TransactionBlock[Completion]:
-        """Return an atomic block that sets the return value of `call()` if it succeeds."""
+        """Return an atomic block whose `result` becomes the task's result if the block succeeds."""
 
         @contextmanager
         def completion_transaction() -> Iterator[Completion]:
@@ -78,13 +78,15 @@ class DirectCallContext(JobContext):
         return TransactionBlock(completion_transaction)
 
     def once(self, name: str, func: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Call `func`, or return its earlier result if this context has already used `name`."""
+        """Call `func` and remember its result under `name`. Later calls with that name return the same
+        result.
+        """
         if name not in self._side_effect_results:
             self._side_effect_results[name] = func(*args, **kwargs)
         return self._side_effect_results[name]
 
     async def aonce(self, name: str, func: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Call or await `func`, or return its earlier result if this context has already used `name`."""
+        """Call or await `func` and remember its result under `name`. This is the async version of `once()`."""
         if name not in self._side_effect_results:
             value = func(*args, **kwargs)
             self._side_effect_results[name] = await value if isawaitable(value) else value

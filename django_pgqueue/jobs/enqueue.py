@@ -42,10 +42,10 @@ def build_insert_values(
     field_template: str,
     until_start: str = "%(unique_until_start)s::boolean",
 ) -> str:
-    """Build the SQL expressions for the column values of a new job, in the order of COLUMNS.
+    """Build the SQL value expressions for the INSERT statement that creates jobs.
 
-    `field_template` is a format string, such as "own.{}", that turns a field name into an SQL reference. It
-    is used for the fields that can differ between the jobs of one insert.
+    `field_template` says where the statement reads per-job values such as the payload. For example, the
+    template "own.{}" produces `own.payload`.
     """
     payload, *others = map(field_template.format, PER_JOB_FIELDS)
     return f"""%(task)s, %(queue)s, %(priority)s, %(max_attempts)s, %(backend)s, due.at,
@@ -74,8 +74,9 @@ ENQUEUE_UNIQUE = ENQUEUE.replace(RETURNING_NEW, f"{SKIP_DUPLICATE_KEY} {RETURNIN
 def enqueue(request: EnqueueRequest, *, notify: bool = True, using: str | None = None) -> EnqueuedJob:
     """Insert a job in the caller's transaction. If `notify` is true, notify workers after the commit.
 
-    If an unfinished job of the same task holds the unique key, return that job instead. It is replaced first if it
-    is waiting and `request.replaces` is set. A duplicate key does not abort the caller's transaction.
+    If an unfinished job of the same task has the same unique key, return that job instead of creating a
+    duplicate. If `request.replaces` is true and the existing job is still waiting to run, overwrite it with
+    the new values.
     """
     using = queue_database(using)
     statement = ENQUEUE if request.unique_key is None else ENQUEUE_UNIQUE
@@ -121,7 +122,7 @@ class EnqueueRequest(NamedTuple):
 
     @property
     def has_no_options(self) -> bool:
-        """Whether all optional fields are unset, so that the job is ready immediately."""
+        """Whether the request uses no optional features, such as a delay, unique key or concurrency limit."""
         return self[_FIRST_OPTIONAL_FIELD:] == _NO_OPTIONS
 
     def __repr__(self) -> str:
@@ -173,7 +174,7 @@ class DuplicateJob(NamedTuple):
     is_uncommitted: bool | None  # The current transaction enqueued the job, so no worker can claim it yet.
 
 
-# Selects a KeyHolder for each of these unique keys that is in use. If the request replaces waiting jobs, only
+# Selects a DuplicateJob for each of these unique keys that is in use. If the request replaces waiting jobs, only
 # running jobs are selected. Takes no lock.
 SELECT_KEY_HOLDERS = f"""
     SELECT own.unique_key, held.*
@@ -190,15 +191,13 @@ SELECT_KEY_HOLDERS = f"""
 def find_or_replace_duplicates(
     requests: Iterable[EnqueueRequest], *, exclusive: bool = True, notify: bool, using: str
 ) -> dict[str | None, EnqueuedJob]:
-    """Return the existing jobs that have the requests' unique keys, by key, replacing them where necessary.
+    """Find the unfinished jobs that have the same unique keys as these requests, and return them by key.
 
-    The requests may differ only in PER_JOB_FIELDS. If `replaces` is set, the last request for each key
-    overwrites a waiting job. An expired job would never run, so the first request for its key overwrites it
-    even without `replaces`.
+    A waiting job is overwritten with a request's values if the request sets `replaces` or the job has
+    expired. Overwriting an expired job raises ExclusiveLockRequired unless `exclusive` is true.
 
-    A key is missing from the result if it is free, or was concurrently taken by a job that must be replaced.
-    The caller should then try the insert again. Raise ExclusiveLockRequired if an expired job must be
-    replaced and `exclusive` is false.
+    The requests may differ only in PER_JOB_FIELDS. The caller should retry the insert for any key that is
+    missing from the result.
     """
     jobs_by_key: dict[str | None, EnqueuedJob] = {}
     requests = [request for request in requests if request.unique_key is not None]
@@ -230,11 +229,11 @@ def find_or_replace_duplicates(
 def _prevent_loss_of_deduplicated_requests(
     duplicates: Mapping[DuplicateJob, EnqueueRequest], *, notify: bool, using: str
 ) -> None:
-    """Ensure that requests are not lost when existing jobs with the same unique keys take their place.
+    """Make sure that work still runs when it was not enqueued because a duplicate job already exists.
 
-    An existing job might expire sooner than the request, or start before the caller's changes are visible. In
-    a transaction, both cases are handled after the commit. Locking the job until then would let overlapping
-    transactions keep it from ever starting.
+    The existing job could expire too early, or start before the caller's transaction commits and miss its
+    changes. In a transaction, the job is therefore checked again after the commit. It is not locked, because
+    that could keep it from ever starting.
     """
     in_transaction = connections[using].in_atomic_block
     immediate_rechecks, deferred_rechecks = {}, {}
@@ -300,9 +299,10 @@ SELECT_VALID_KEY_HOLDERS = f"""
 
 
 def _recheck_duplicates(requests: Mapping[int, EnqueueRequest], *, notify: bool, using: str) -> None:
-    """Extend the expiry times of existing jobs, and enqueue the requests whose job has started or expired.
+    """Check that existing jobs can still do the work of the requests that were skipped as their duplicates.
 
-    `requests` maps the ID of each existing job to the request that was found to be its duplicate.
+    If a job has already started or expired, enqueue the request after all. Otherwise, extend the job's expiry
+    time to cover the request's. `requests` maps each job's ID to the skipped request.
     """
     first = next(iter(requests.values()))
     params: dict[str, Any] = {"ids": list(requests), "expires_in": first.expires_in}
@@ -386,7 +386,7 @@ def build_batch_params(requests: Sequence[EnqueueRequest]) -> dict[str, Any]:
 
 
 def make_unique_key_contention_error(request: EnqueueRequest) -> RuntimeError:
-    """Return the error for an enqueue that ran out of retries because other jobs kept taking its unique key."""
+    """Build the error to raise when enqueueing repeatedly conflicts with other jobs over a unique key."""
     return RuntimeError(
         f"Could not enqueue {request.task} after {MAX_INSERT_TRIES} tries, because other jobs repeatedly "
         "acquired and released its unique key."

@@ -1,6 +1,6 @@
 """Transactions inside a task that commit only if the worker still owns the job ("fenced" transactions).
 
-`fenced_atomic()` runs the transaction, `completion_block()` also marks the job as done, and
+`fenced_atomic()` runs the transaction, `atomic_with_job_completion()` also marks the job as done, and
 `TransactionBlock` adapts both for `async with`. Their SQL is in `jobs.store`. If a task returns or raises
 without completing its job, the worker saves the outcome with the fenced `UPDATE` in `jobs.finish`.
 
@@ -62,11 +62,11 @@ RECONNECT_INTERVAL_SECONDS = 0.5
 
 @contextmanager
 def fenced_atomic(claimed_job: ClaimedJob, action: Action) -> Iterator[int]:
-    """Run a transaction that commits only if this worker still owns the job. Yield its ID.
+    """Run a transaction that commits only if this worker still owns the job, and yield the transaction ID.
 
-    The job's row is locked first, before any application rows, so other workers cannot reclaim the job. The
-    lease is renewed before the commit if necessary. If the worker no longer owns the job, roll back, save a
-    `Rejection` row and raise LeaseLost.
+    The job's row is locked first, so other workers cannot claim the job. The lease is renewed before the
+    commit if necessary. If the worker no longer owns the job, roll back, save a `Rejection` row and raise
+    LeaseLost.
     """
     connection = connections[claimed_job.using]
     fence = FencedTransaction(claimed_job, connection, completes_job=action == Action.COMPLETE)
@@ -226,11 +226,10 @@ def _raise_if_marked_for_rollback(connection: BaseDatabaseWrapper) -> None:
 
 
 def record_rejected_write(claimed_job: ClaimedJob, action: Action) -> LeaseLost:
-    """Record why a task's write was rejected, and return a LeaseLost error for the caller to raise.
+    """Record that a task tried to write after losing its lease, and return a LeaseLost error to raise.
 
-    The record is saved outside the task's transaction, so that it survives the rollback. If the worker turns
-    out to still own the job, nothing is recorded and the error's `verdict` (the reason for the rejection) is
-    empty.
+    The record survives a rollback of the task's transaction. If the worker turns out to still own the job,
+    nothing is recorded and the error's `verdict` attribute is empty.
     """
     lease = claimed_job.lease
     verdict = get_job_store(claimed_job).record_rejection(claimed_job, action)
@@ -245,10 +244,10 @@ def _make_lease_lost_error(lease: Lease, verdict: str = "") -> LeaseLost:
 
 
 def _was_completion_committed(claimed_job: ClaimedJob, pid: int) -> bool:
-    """Return whether the job's completion committed, after the reply to COMMIT was lost.
+    """Return whether the job was marked as done, after the connection was lost during COMMIT.
 
-    Make sure that the PostgreSQL backend `pid` has exited, then read the job's row. Retry while the database
-    is unavailable, and return False if the worker abandons the job first.
+    The job's row is read once the old PostgreSQL server process `pid` has exited. Retry while the database is
+    unavailable, and return False if the worker stops waiting for the job.
     """
     while not claimed_job.outcome_flags.decided:
         claimed_job.run.committing_since = time.monotonic()
@@ -280,11 +279,11 @@ _BLOCK_CLAIMS: WeakKeyDictionary[transaction.Atomic, LeaseKey] = WeakKeyDictiona
 
 
 class FencedTransaction:
-    """A transaction or savepoint that verifies the worker's claim and keeps the job's row locked.
+    """A transaction that checks that the worker still owns a job, and locks the job's row until it ends.
 
-    The lock blocks the heartbeat, so the transaction renews the lease itself if less than half of it remains
-    at the end. A commit with `completes_job` needs no renewal. When blocks for the same job are nested, the
-    outermost one handles the lock and the renewal.
+    The heartbeat cannot renew the lease while the row is locked, so the transaction renews it before
+    committing if less than half of it remains. If these transactions are nested, the outermost one locks and
+    renews.
     """
 
     def __init__(
@@ -306,10 +305,7 @@ class FencedTransaction:
         _BLOCK_CLAIMS[self._block] = claimed_job.lease.key
 
     def __enter__(self) -> None:
-        """Begin the transaction and lock the row.
-
-        Raises LeaseLost if the worker no longer owns the job, or if the lease has expired under strict fencing.
-        """
+        """Begin the transaction and lock the job's row. Raise LeaseLost if the lease is no longer valid."""
         if self._uses_savepoint:
             self._begin_and_lock_job()
         else:  # Above READ COMMITTED, a concurrent renewal causes a serialization failure.
@@ -347,7 +343,7 @@ class FencedTransaction:
         self.transaction_id = lock.transaction_id
 
     def require_same_transaction(self) -> None:
-        """Raise TransactionEnded if the task has already ended the transaction that locked the job's row."""
+        """Raise an error if the task has ended this transaction with its own COMMIT or ROLLBACK."""
         # A nested block needs no query: its savepoint cannot be released in another transaction.
         if self._uses_savepoint or self._connection.needs_rollback:
             return
@@ -355,8 +351,9 @@ class FencedTransaction:
             raise TransactionEndedByTask
 
     def prepare_commit(self) -> None:
-        """Renew the lease if necessary. Raise TransactionManagementError if an inner atomic block is still
-        open.
+        """Renew the job's lease just before the commit, if the lease is running out.
+
+        Raise TransactionManagementError if the task has left a nested `atomic()` block open.
         """
         if get_atomic_blocks(self._connection)[-1:] != [self._block]:
             raise transaction.TransactionManagementError(
@@ -426,9 +423,9 @@ class FencedTransaction:
 class TransactionBlock(Generic[T]):
     """A single-use transaction context manager that supports both `with` and `async with`.
 
-    With `async with`, the transaction runs on a thread, which asyncio cannot cancel. A cancellation therefore
-    waits for that thread. Otherwise the task could continue inside a transaction that never commits, or exit
-    without knowing that its commit completed the job.
+    With `async with`, the database calls run on a thread. If the coroutine is cancelled, it first waits for
+    the current call to end, so that it always knows whether the transaction is open, committed or rolled
+    back.
     """
 
     def __init__(self, factory: Callable[[], AbstractContextManager[T]]) -> None:
@@ -516,8 +513,8 @@ WAIT_LOG_INTERVAL_SECONDS = 60.0
 def retry_while_database_unavailable(claimed_job: ClaimedJob, operation: Callable[[], T]) -> T:
     """Call `operation`, reconnecting and retrying while the database is unreachable or read-only.
 
-    The operation must be safe to repeat. It is not retried inside a transaction, whose earlier writes would be lost,
-    or outside a worker (in the testing helpers), where nothing would stop the wait.
+    The operation must be safe to repeat. Retries happen only in a real worker, and only if no transaction is
+    open.
     """
     connection = connections[claimed_job.using]
     if claimed_job.connections is None or _is_in_transaction(connection):
@@ -567,7 +564,10 @@ def _is_in_transaction(connection: BaseDatabaseWrapper) -> bool:
 
 
 def _wait_before_retry(claimed_job: ClaimedJob, error: Exception) -> None:
-    """Pause between connection attempts, and raise an exception if the job must stop waiting."""
+    """Sleep before reconnecting to the database, and raise an exception if the job should stop instead.
+
+    The job stops waiting if, for example, it is cancelled or times out.
+    """
     claimed_job.stopping.wait(RECONNECT_INTERVAL_SECONDS)
     cancelled = _caller_cancelled.get()
     if claimed_job.outcome_flags.decided or (cancelled is not None and cancelled.is_set()):
@@ -584,7 +584,8 @@ def _wait_before_retry(claimed_job: ClaimedJob, error: Exception) -> None:
 
 
 _CROSS_DATABASE_HINT = (
-    "Keep these tables in the queue's database, or write outside the block with the idempotency key."
+    "Keep these tables in the queue's database, or write to them outside the transaction and use "
+    "context.idempotency_key to detect repeats."
 )
 
 
@@ -604,7 +605,7 @@ def _reject_writes_to_databases(other_aliases: list[str], using: str) -> Iterato
         connection = context["connection"]
         if not is_read_only_sql(_get_sql_text(statement, connection.connection)):
             raise CrossDatabaseWrite(
-                f"A fenced transaction writes to the database {connection.alias!r}, but the queue is in {using!r}, "
+                f"The job's transaction writes to the database {connection.alias!r}, but the queue is in {using!r}, "
                 f"so the write could not be rolled back if the lease is lost. {_CROSS_DATABASE_HINT}"
             )
         return execute(statement, params, many, context)
@@ -620,7 +621,7 @@ def _reject_writes_to_databases(other_aliases: list[str], using: str) -> Iterato
             # Django's "outside of a transaction" message would mislead: there is one, but only on the queue's
             # database.
             raise CrossDatabaseWrite(
-                f"A fenced transaction locks rows (select_for_update) outside the queue's database, {using!r}, "
+                f"The job's transaction locks rows (select_for_update) outside the queue's database, {using!r}, "
                 f"but it cannot hold locks in other databases. {_CROSS_DATABASE_HINT}"
             ) from error
 

@@ -1,7 +1,7 @@
 """Complete, fail or release claimed jobs with an `UPDATE` that applies only if the worker owns the job.
 
 The worker and `consumer` call `save_outcomes()` to save outcomes with their failures and events. They then
-call `resolve_write_results()`, which reports whether each outcome was saved and records the rejected ones.
+call `check_which_outcomes_were_saved()`, which reports whether each outcome was saved and records the rejected ones.
 
 For `context.complete()`, which commits a task's own writes with the completion, see `jobs.fence` (the
 transaction) and `jobs.store` (its SQL).
@@ -102,11 +102,11 @@ _SAVE_STATEMENTS = {
 
 
 def save_outcomes(outcomes: Sequence[AttemptOutcome], *, using: str, wait: bool = False) -> AcceptedWrites:
-    """Save attempt outcomes with their failures, events and failure callbacks. Return the accepted writes.
+    """Save how these job attempts ended, and return the updates that the database accepted.
 
-    With `wait`, wait for locked job rows. Otherwise skip them, and raise a lock error if the failure or event
-    table is locked. Pass at most one outcome per lease. The caller must open a transaction if any outcome has
-    a failure or an event, and call `resolve_write_results()` afterwards.
+    This also inserts the related Failure and Event rows and enqueues `on_failure` callbacks, for which the
+    caller must open a transaction. Locked jobs are skipped unless `wait` is true. Pass at most one outcome
+    per lease, and call `check_which_outcomes_were_saved()` afterwards.
     """
     # A job that called complete() has already committed its outcome.
     accepted: AcceptedWrites = {
@@ -153,10 +153,7 @@ def save_outcomes(outcomes: Sequence[AttemptOutcome], *, using: str, wait: bool 
 def _clear_expiry_of_started_jobs(
     outcomes: Sequence[AttemptOutcome], accepted: AcceptedWrites, using: str
 ) -> None:
-    """Clear `expires_at` on jobs that have started and will run again.
-
-    This is a separate statement because few jobs have an expiry time.
-    """
+    """Remove the start deadline (`expires_at`) from jobs that have started, so that retries cannot expire."""
     ids = [
         item.lease.job_id
         for item in outcomes
@@ -181,14 +178,13 @@ def _build_successful_job_params(outcomes: Sequence[AttemptOutcome]) -> dict[str
 def check_which_outcomes_were_saved(
     outcomes: Sequence[AttemptOutcome], accepted: AcceptedWrites, *, using: str, from_worker: bool = False
 ) -> list[WriteResult]:
-    """Determine whether each attempt's outcome was saved, and return a WriteResult for each.
+    """Return a WriteResult for each job outcome, saying whether it was saved and, if not, why.
 
-    For outcomes that are missing from `accepted`, look up the reason and save a `Rejection` row if the lease
-    was lost.
+    `accepted` is the return value of `save_outcomes()`. A `Rejection` row is recorded for each outcome that
+    was not saved because the lease was lost.
 
-    `from_worker` changes two things. A job that is already done under the same claim counts as saved, because
-    the task may have called `context.complete()` without the worker knowing. And if the Rejection table is
-    locked, the rejected outcomes are marked for a retry, so that the worker does not wait.
+    With `from_worker`, a job that the task itself has already completed counts as saved, and a locked
+    Rejection table results in a later retry instead of a wait.
     """
     write_results: list[WriteResult] = []
     unsaved: dict[Action, list[AttemptOutcome]] = {}
@@ -239,11 +235,11 @@ def check_which_outcomes_were_saved(
 def save_outcomes_individually(
     outcomes: Sequence[AttemptOutcome], *, using: str, errors: dict[LeaseKey, DatabaseError] | None = None
 ) -> AcceptedWrites:
-    """Save each outcome in its own transaction, after a database error in the batch.
+    """Save each job's outcome in its own transaction, after saving them together has failed.
 
-    An outcome that fails again is retried with less detail, so that an unsavable failure record or event
-    cannot keep its job running. Raise DatabaseError on an outage or a transaction conflict. If the job's own
-    row cannot be updated, add the first error to `errors`, or raise it if `errors` is None.
+    If an outcome still cannot be saved, try again without details such as the traceback. If that fails too,
+    add the error to `errors`, or raise it if `errors` is None. Temporary errors, such as a lost connection,
+    are always raised.
     """
     accepted: AcceptedWrites = {}
     for item in outcomes:
@@ -266,7 +262,7 @@ def save_outcomes_individually(
             continue
         if first_error is not None:
             logger.warning(
-                "Job %s (%s): part of the attempt's outcome could not be stored: %s",
+                "Job %s (%s): some details of the attempt's result could not be stored: %s",
                 *(item.lease.job_id, item.lease.task, first_line_of_error(first_error)),
                 exc_info=first_error,
                 extra=log_extra("result_not_saved", item.lease),
@@ -282,10 +278,10 @@ OUTCOME_NOT_SAVED_ERROR = ErrorText(
 
 
 def _iter_simplified_outcomes(outcome: AttemptOutcome) -> Iterator[AttemptOutcome]:
-    """Yield the outcome, then progressively simpler versions to try if the database cannot store it.
+    """Yield a job's outcome, then simpler versions of it to try if the database cannot store it.
 
-    First drop the progress. Then replace the result or error with a fixed error, which fails a successful
-    job. Finally drop the failure record and the event.
+    The first version omits the progress report. The next replaces the result or exception with a generic
+    error, so even a successful job fails. The last also omits the job history records.
     """
     yield outcome
     if outcome.progress is not None:
@@ -320,7 +316,7 @@ RECORD_FAILURES = f"""
 def save_failures_and_events(
     outcomes: Sequence[AttemptOutcome], accepted: AcceptedWrites, *, using: str
 ) -> None:
-    """Insert the Failure and Event rows for accepted outcomes, in the caller's transaction."""
+    """Insert the job history rows (Failure and Event) for these attempts, in the caller's transaction."""
     failures = [_build_failure_row(item, accepted[item.lease.key][0]) for item in outcomes if item.kind]
     if failures:
         with connections[using].cursor() as cursor:

@@ -125,7 +125,7 @@ class Lease(NamedTuple):
 
     @property
     def position(self) -> QueuePosition:
-        """The job's position in its queue's claim order, as (negated priority, job ID)."""
+        """The sort key that determines the order in which jobs are claimed, as (-priority, job ID)."""
         return -self.priority, self.job_id
 
     @property
@@ -135,7 +135,10 @@ class Lease(NamedTuple):
 
     @property
     def is_strict(self) -> bool:
-        """Whether writes are rejected once the lease expires, even if no other worker has reclaimed the job."""
+        """Whether the worker loses the right to update the job as soon as the lease expires.
+
+        Otherwise, it can still update the job until another worker claims it.
+        """
         return self.fencing == Fencing.STRICT
 
     def arguments(self) -> tuple[list[Any], dict[str, Any]]:
@@ -212,11 +215,10 @@ def uptime() -> float:
 
 
 class LeaseState:
-    """The worker's local view of a lease. Only the database can determine whether the lease is really lost.
+    """What a worker currently knows about one of its leases, based on its latest heartbeat.
 
-    The heartbeat writes this state. In a child process, the thread that receives the parent's messages writes
-    it. `deadline` is the `uptime()` after which the lease may have expired, counted from just before the last
-    successful renewal was sent.
+    `deadline` is the earliest time at which the lease could expire, in seconds since the host booted. Only
+    the heartbeat updates this state. In a child process, the updates arrive from the parent.
     """
 
     # Defaults are class attributes, as in RunState and OutcomeFlags, because most jobs never change them.
@@ -285,8 +287,8 @@ class RunState:
 class OutcomeFlags:
     """Flags that tell a worker's threads whether an attempt to run a job is over.
 
-    The worker's main loop sets `timed_out_at` when a job's grace period starts, and `abandoned` when it stops
-    waiting for the job. `decided` is set by the first thread that reports how the attempt ended.
+    `timed_out_at` is when the job was told to stop because of its timeout. `abandoned` means that the worker
+    no longer waits for the job. `decided` means that a thread has already reported how the attempt ended.
     """
 
     timed_out_at: float | None = None  # A monotonic time. Read by the job's thread.
@@ -299,11 +301,10 @@ STUCK_SECONDS = 20.0
 
 
 class ClaimedJob:
-    """A job that this process has claimed: its lease, and the state that the worker's threads share for it.
+    """A job that this process has claimed, with its lease and the state that the worker's threads share.
 
-    The job's thread replaces `lease` once the task's lease duration and fencing mode are known.
-    `on_completed` is called after the task's `complete()` block commits. `connections` tracks the database
-    connections that the job uses, so that other threads can interrupt them.
+    `on_completed` is called after the task's `context.complete()` block commits. `connections` tracks the
+    job's database connections, so that other threads can interrupt its queries.
     """
 
     # An alternative store for jobs that are not in the database.
@@ -322,8 +323,9 @@ class ClaimedJob:
         self.outcome_flags = OutcomeFlags()
 
     def record_renewal(self, *, sent_at: float) -> None:
-        """Extend the local lease deadline after a successful renewal sent at `sent_at`, in `uptime()`
-        seconds.
+        """Update the in-memory expiry time of the lease after a successful renewal.
+
+        `sent_at` is when the renewal was sent to the database, in seconds since the host booted.
         """
         self.lease_state.deadline = self.lease_state.renewed_until = (
             sent_at + self.lease.duration.total_seconds()
@@ -331,7 +333,10 @@ class ClaimedJob:
         self.lease_state.lost = False
 
     def lease_fraction_left(self, at: float) -> float:
-        """Return the fraction of the lease that remains at the `uptime()` value `at`. Negative after expiry."""
+        """Return the fraction of the lease duration that remains, which is negative after expiry.
+
+        `at` is the time to calculate it for, in seconds since the host booted.
+        """
         return (self.lease_state.renewed_until - at) / self.lease.duration.total_seconds()
 
     def extend_deadline_for_locked_row(self, *, sent_at: float) -> None:
@@ -352,32 +357,30 @@ class ClaimedJob:
 
     @property
     def may_be_lost(self) -> bool:
-        """Whether the lease was lost, or no renewal has succeeded for its whole duration."""
+        """Whether the job's lease is known to be lost, or may have expired because it was not renewed in
+        time.
+        """
         return self.lease_state.lost or uptime() > self.lease_state.deadline
 
     @property
     def may_start(self) -> bool:
-        """Whether the job is safe to start, because its lease is neither lost nor possibly expired.
+        """Whether the job is safe to start, because its lease is known to be still valid.
 
-        A lease can expire between the claim and the start, for example while the process is suspended. Only
-        successful renewals count here: if a row lock prevented one, another worker may be reclaiming the job.
+        A lease can expire between the claim and the start, for example while the process is suspended.
         """
         return not self.lease_state.lost and uptime() < self.lease_state.renewed_until
 
     @property
     def has_missed_start_deadline(self) -> bool:
-        """Whether this is the job's first attempt and the deadline for starting it has passed.
-
-        The time is measured from just before the claim was sent, because the host's wall clock may be wrong.
-        """
+        """Whether this is the job's first attempt and the deadline for starting it has passed."""
         expires_in = self.lease.expires_in
         return expires_in is not None and self.lease.attempt == 1 and uptime() - self.held_since >= expires_in
 
     def get_lease_with_adjusted_start_deadline(self, held_since: float) -> Lease:
-        """Return the lease with the job's start deadline measured from a different point in time.
+        """Return a copy of the lease whose `expires_in` counts from `held_since` instead of from the claim.
 
-        `Lease.expires_in` is the number of seconds within which the job must start, counted from the claim.
-        In the returned lease, it is counted from `held_since`, in seconds since the host booted.
+        `expires_in` is the number of seconds within which the job must start. `held_since` is a time in
+        seconds since the host booted.
         """
         lease = self.lease
         if lease.expires_in is None:
@@ -400,7 +403,7 @@ class ClaimedJob:
         return JobTimeout(f"the job ran for longer than its timeout of {self.run.timeout:g} s")
 
     def raise_if_timed_out(self) -> None:
-        """Raise JobTimeout if the worker has started the grace period that follows the job's timeout."""
+        """Raise JobTimeout if the worker has marked the job as timed out."""
         if self.outcome_flags.timed_out_at is not None:
             raise self.build_timeout_error()
 
@@ -411,7 +414,10 @@ class ClaimedJob:
         return None if progress is self.lease_state.progress else progress
 
     def record_job_seen_as_done(self) -> None:
-        """Record when the heartbeat first saw that the job is already done under this lease."""
+        """Remember when the heartbeat first found this job marked as done in the database.
+
+        The time is used to detect a job whose thread never receives the reply to its COMMIT.
+        """
         if self.lease_state.completion_seen_at is None:
             self.lease_state.completion_seen_at = time.monotonic()
 
@@ -426,8 +432,10 @@ class ClaimedJob:
         )
 
     def check_for_stuck_commit(self) -> None:
-        """If the task's COMMIT has taken more than STUCK_SECONDS, check its connection on a background
-        thread.
+        """Start a background check for a dead connection if the task's COMMIT is taking too long.
+
+        If PostgreSQL is no longer running the COMMIT, the connection is closed so that the task stops
+        waiting.
         """
         since = self.run.committing_since
         if since is not None and time.monotonic() - since > STUCK_SECONDS:
@@ -467,8 +475,5 @@ class ClaimedJob:
 
     @property
     def is_finishing(self) -> bool:
-        """Whether this attempt is finishing or has finished.
-
-        A finished job's lease cannot be renewed, so a failed renewal is then not a sign of a problem.
-        """
+        """Whether the job is being marked as done, or its attempt has already ended."""
         return self.outcome_flags.decided or self.run.completing or self.run.completed

@@ -51,7 +51,7 @@ class AttemptOutcome(NamedTuple):
 
     @property
     def needs_history_record(self) -> bool:
-        """Whether saving this outcome also inserts a Failure or Event row."""
+        """Whether this attempt must be recorded in the job's history, as a Failure or Event row."""
         return self.kind is not None or self.event is not None
 
     @property
@@ -66,10 +66,9 @@ class AttemptOutcome(NamedTuple):
 
     @property
     def can_use_fast_success_query(self) -> bool:
-        """Whether this outcome can be saved with the faster SQL statement for successful jobs.
+        """Whether the job succeeded and can be marked as done with a simpler, faster query.
 
-        That requires a successful job with only a return value to save, and a lease whose expiry time does
-        not need to be checked.
+        That query saves only the return value, and does not check whether the lease has expired.
         """
         return self[3:] == _SUCCESS_DEFAULTS and self.lease.fencing == Fencing.TOKEN
 
@@ -80,7 +79,7 @@ class AttemptOutcome(NamedTuple):
 
     @classmethod
     def from_completed_job(cls, claimed_job: ClaimedJob) -> AttemptOutcome:
-        """Return the outcome that the task has already committed with `context.complete()`."""
+        """Build the outcome for a job that has already marked itself as done with `context.complete()`."""
         run = claimed_job.run
         return cls.done(claimed_job.lease, run.result, run.elapsed_seconds)._replace(finished_at=run.finished_at)
 
@@ -111,7 +110,7 @@ class AttemptOutcome(NamedTuple):
     def released(cls, lease: Lease, *, started: bool = False, note: str = "") -> AttemptOutcome:
         """Return an outcome that puts the job back in its queue without using up an attempt.
 
-        If the task may have `started`, an event with `note` is also recorded.
+        Set `started` if the task may have begun to run. In that case, `note` is added to the job's history.
         """
         return cls(
             lease=lease,
@@ -176,14 +175,15 @@ class WriteResult(NamedTuple):
 
     @property
     def was_blocked_by_lock(self) -> bool:
-        """Whether a lock prevented the write, which should be retried with the same lease."""
+        """Whether the job's outcome could not be saved because of a database lock, and should be retried."""
         return self.verdict is None
 
 
 class TerminatedJob(NamedTuple):
-    """A job that maintenance failed or cancelled, for example because the lease of its last attempt expired.
+    """A job that the queue itself failed or cancelled, for example because its last lease expired.
 
-    `worker` and `attempt` identify that attempt, and `seconds` is the time since it was claimed.
+    `worker` and `attempt` describe the job's last attempt, and `seconds` is the time since that attempt
+    began.
     """
 
     job_id: int

@@ -94,12 +94,14 @@ class RejectedWrite:
 
     @property
     def generation(self) -> int:
-        """The job's generation (its claim counter) at the time when the rejected worker claimed the job."""
+        """The number of the claim (1 for the job's first claim) under which the worker tried to update the
+        job.
+        """
         return self.lease.generation
 
     @property
     def key(self) -> LeaseKey:
-        """The key of the lease that attempted the write."""
+        """The (job ID, claim number, claim time) tuple that identifies the worker's lost lease."""
         return self.lease.key
 
     @property
@@ -110,7 +112,7 @@ class RejectedWrite:
 
     @property
     def late_by(self) -> timedelta | None:
-        """The time between the loss of the lease and the write, or None if it is unknown."""
+        """How long after losing its lease the worker tried to update the job, or None if unknown."""
         snapshot = self.snapshot
         if snapshot is None:
             return None
@@ -160,12 +162,8 @@ def determine_failed_write_reason(
 ) -> Verdict | None:
     """Work out from a job's current state why a worker's update to the job changed no row.
 
-    Return None if the lease is still valid and the row was only locked. Return ALREADY_ACCEPTED if the worker
-    has already saved the same kind of outcome, as happens when it retries after losing the reply to COMMIT. A
-    failure recorded for lease expiry does not count as such an outcome.
-
-    If a database failover lost the worker's claim and the job was claimed again, the job belongs to the new
-    claim.
+    Return the reason as a Verdict, or None if the lease is still valid and the row was only locked. The
+    verdict ALREADY_ACCEPTED means that the worker repeated an update that had already been committed.
     """
     if snapshot is None:
         return Verdict.MISSING
@@ -197,11 +195,11 @@ def determine_failed_write_reason(
 
 
 def record_rejections(rejections: Sequence[RejectedWrite], *, using: str, wait: bool = True) -> None:
-    """Save Rejection rows in a separate transaction, log them, and send `completion_rejected`.
+    """Record job updates that were rejected because the worker had lost the lease.
 
-    Raise an error only if the database is unavailable, or if the table is locked and `wait` is false. Nothing
-    is reported in that case, and the caller should retry. Other insert errors, such as from a trigger, are
-    logged and do not affect the job or the worker.
+    Each one is saved as a Rejection row, logged, and announced with the `completion_rejected` signal. If the
+    database is unavailable, or the table is locked and `wait` is false, raise the error so that the caller
+    can retry. Other database errors are only logged.
     """
     if not rejections:
         return
@@ -222,7 +220,7 @@ def record_rejections(rejections: Sequence[RejectedWrite], *, using: str, wait: 
         if is_transient_error(error):
             raise
         logger.error(
-            "Rejected writes could not be recorded (%s); the jobs are not affected",
+            "Job updates rejected after a lost lease could not be recorded (%s); the jobs are not affected",
             first_line_of_error(error),
             exc_info=True,
             extra=log_extra("rejection_not_saved"),
@@ -236,7 +234,8 @@ def record_rejections(rejections: Sequence[RejectedWrite], *, using: str, wait: 
 def _report_rejection(item: RejectedWrite) -> None:
     fields = _get_rejection_fields(item)
     logger.warning(
-        "Job %(job_id)s (%(task)s): '%(action)s' with fencing token %(generation)s was rejected (%(verdict)s; %(why)s)",
+        "Job %(job_id)s (%(task)s): '%(action)s' was rejected because the lease from claim number "
+        "%(generation)s is no longer valid (%(verdict)s; %(why)s)",
         {**fields, "task": item.lease.task, "why": _describe_rejection(item)},
         extra=log_extra("rejected", item.lease),
     )
@@ -248,8 +247,8 @@ def _describe_rejection(item: RejectedWrite) -> str:
     if snapshot is None:
         return "the job no longer exists"
     if item.verdict == Verdict.SUPERSEDED and snapshot.generation == item.lease.generation:
-        return "the database reissued this fencing token to another claim"
-    return f"the job is at generation {snapshot.generation}"
+        return "the database reissued this claim number to another claim"
+    return f"the job's latest claim is number {snapshot.generation}"
 
 
 def _get_latest_claim_time(item: RejectedWrite) -> FromEpochMicroseconds | None:
@@ -274,7 +273,7 @@ RejectionCounts = Mapping[tuple[str, str], int]
 
 
 class RejectionCounter:
-    """A thread-safe counter of this process's rejected writes, for metrics."""
+    """A thread-safe counter, for metrics, of the job updates that were rejected because of a lost lease."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

@@ -24,31 +24,31 @@ from .results import JobError, get_signal_sender, result_from_job, result_from_l
 
 
 def send_task_enqueued(sender: type, results: Iterable[TaskResult]) -> None:
-    """Send `task_enqueued` for each job. `results` is consumed only if a receiver or log handler needs it."""
+    """Send the `task_enqueued` signal for each task result, unless nothing would receive or log it."""
     if should_send_signal(task_enqueued, logging.DEBUG):
         for result in results:
             send_signal(task_enqueued, sender, task_result=result)
 
 
 def has_task_started_receivers() -> bool:
-    """Return whether `task_started` has a receiver other than Django's own, which only logs."""
+    """Return whether the `task_started` signal has any receiver besides Django's built-in logging receiver."""
     return has_receivers(task_started)
 
 
 def needs_task_started_signal() -> bool:
-    """Return whether `task_started` would reach a receiver or a log handler."""
+    """Return whether the `task_started` signal must be sent, because something would receive or log it."""
     return should_send_signal(task_started, logging.INFO)
 
 
 def send_task_started(lease: Lease, task: Task) -> None:
-    """Send `task_started` for an attempt."""
+    """Send Django's `task_started` signal for a job that is about to run."""
     if needs_task_started_signal():
         result = result_from_lease(lease, status=TaskResultStatus.RUNNING, task=task)
         send_signal(task_started, get_signal_sender(lease.backend), task_result=result)
 
 
 def needs_finish_signals(state: str | None) -> bool:
-    """Return whether signals need to be sent for a job that has reached `state`."""
+    """Return whether the `task_finished` or `job_failed` signal must be sent for a job in `state`."""
     return _needs_task_finished_signal(state) or (state == State.FAILED and job_failed.has_listeners(Job))
 
 
@@ -62,7 +62,7 @@ def _needs_task_finished_signal(state: str | None) -> bool:
 
 
 def send_finish_signals(write_result: WriteResult) -> None:
-    """Send `task_finished`, and `job_failed` if applicable, for an outcome that a worker has saved."""
+    """Send the `task_finished` and `job_failed` signals, as applicable, after a job's attempt has ended."""
     lease = write_result.outcome.lease
     try:
         result, sender = _build_task_result(write_result), get_signal_sender(lease.backend)
@@ -142,7 +142,10 @@ def _log_signal_error(job: Lease | TerminatedJob) -> None:
 
 
 def should_log_outcome(write_result: WriteResult) -> bool:
-    """Return whether an outcome still needs logging. Successful jobs are logged only if INFO is enabled."""
+    """Return whether the end of a job's attempt should be logged.
+
+    Return False if it was already logged, or if the job succeeded and INFO logging is disabled.
+    """
     if write_result.state == State.DONE:
         return is_success_logging_enabled()
     return not write_result.outcome.is_logged

@@ -194,10 +194,10 @@ class JobResult(TaskResult, Generic[R_co]):
 
 
 class RecentWorkerIds(list[str]):
-    """The IDs of the workers that most recently claimed a job.
+    """A list of the IDs of the workers that most recently claimed a job.
 
-    The list also carries the total number of `claims`, the job's `progress` and its `cancelled` flag, because
-    `TaskResult.refresh()` copies only a fixed set of fields, which includes `worker_ids`.
+    It also stores the job's total number of `claims`, its `progress` and its `cancelled` flag,
+    so that Django's `TaskResult.refresh()` copies them along with `worker_ids`.
     """
 
     def __init__(
@@ -215,7 +215,7 @@ class RecentWorkerIds(list[str]):
 
 
 def get_job_database(job: TaskResult | Job | ScheduleDeclaration) -> str:
-    """Return the database alias that the task backend of a job or a declared schedule uses."""
+    """Return the alias of the database used by the task backend of the given job or schedule."""
     is_configured = job.backend in task_backends
     return queue_database(getattr(task_backends[job.backend], "database", None) if is_configured else None)
 
@@ -269,10 +269,10 @@ def result_from_job(
     *,
     import_task: bool = True,
 ) -> TaskResult:
-    """Build a `result_class` instance from a job's row, with one TaskError per failed attempt.
+    """Build a task result of type `result_class` from a Job, with one TaskError per failed attempt.
 
-    An unknown state, written by a newer version, is reported as READY. See `task_from_job()` for
-    `import_task`.
+    An unrecognized job state is reported as READY. `import_task` says whether the task's module may be
+    imported.
     """
     args, kwargs = get_payload_arguments(job.payload)
     return make_result(
@@ -331,10 +331,10 @@ def result_from_lease(lease: Lease, *, task: Task | None = None, **extra_fields:
 
 
 def task_from_job(job: Job, *, import_task: bool = True) -> Task:
-    """Return the job's task with the options it was enqueued with, without validating them.
+    """Rebuild the Task object for a stored job, with the options that the job was enqueued with.
 
-    The task has a placeholder function if it no longer exists, or if `import_task` is false and its module has
-    not been imported.
+    If the task's function cannot be found, a placeholder is used. The task's module is imported only if
+    `import_task` is true.
     """
     task = find_task_or_none(job.task) if import_task else find_imported_task(job.task)
     # A job scheduled by raw SQL has no time in its payload. Use run_after, but only before the first claim,
@@ -362,11 +362,10 @@ def task_from_job(job: Job, *, import_task: bool = True) -> Task:
 
 
 def _get_unique_key_option(job: Job, task: Task | None) -> KeyRule | None:
-    """Choose the `unique_key` option for a Task object that is rebuilt from a stored job.
+    """Return the `unique_key` option for a Task object that is rebuilt from a stored job.
 
-    Use the task's key template if the template produces the job's key, so that enqueueing the task with other
-    arguments gives a different key. Otherwise use the stored key. A key function is never called, so that
-    reading a job does not run user code.
+    If the task declares a template, such as "order-{order_id}", that produces the job's key, return the
+    template. Otherwise return the key stored on the job.
     """
     if isinstance(task, PgTask) and isinstance(task.unique_key, str):
         with suppress(InvalidTask):
@@ -394,8 +393,9 @@ def _get_backend_max_attempts(alias: str) -> int | None:
 
 
 def copy_task_unvalidated(task: Task | None, **changes: Any) -> Task:
-    """Copy a task with changes, skipping backend validation, because settings may have changed since the
-    enqueue.
+    """Return a copy of a task with some options changed, without validating them.
+
+    This lets an old job be loaded even if the current settings no longer allow its options.
     """
     cls = type(task) if task is not None else PgTask
     values = {}

@@ -40,7 +40,10 @@ def get_job_store(claimed_job: ClaimedJob) -> JobStore:
 
 
 class JobStore:
-    """The database operations behind `JobContext`. In-memory jobs provide a subclass as `ClaimedJob.store`."""
+    """Performs the database operations of a running job, such as locking its row and marking it as done.
+
+    The in-memory test backend replaces it with a subclass.
+    """
 
     def lock_job(self, claimed_job: ClaimedJob, connection: BaseDatabaseWrapper) -> RowLock | None:
         """Lock the job's row and return the lock, or return None if this worker no longer owns the job."""
@@ -125,7 +128,11 @@ _DATABASE_STORE = JobStore()
 
 @dataclass(frozen=True, slots=True)
 class RowLock:
-    """A lock on a job's row. `lease_remaining` is negative if the lease had expired when the lock was acquired."""
+    """Information about the lock that a transaction holds on a job's row.
+
+    `lease_remaining` is the time that was left on the lease when the row was locked, or negative if it had
+    expired.
+    """
 
     lease_remaining: timedelta
     transaction_id: int
@@ -217,8 +224,8 @@ def complete_job(
 ) -> AcceptedWrites:
     """Mark a job as done in the transaction that locked its row.
 
-    The result is empty if the claim is not current or the connection is no longer in transaction `transaction_id`.
-    If the prepared statement is available, an outermost transaction is committed in the same round trip.
+    Change nothing and return an empty result if the worker no longer owns the job, or if the transaction
+    `transaction_id` has ended. When possible, COMMIT is sent with the update to save a round trip.
     """
     if outcome.progress is not None:
         if get_transaction_id(connection) != transaction_id:
@@ -253,7 +260,10 @@ def complete_job(
 def _complete_and_commit(
     lease: Lease, result: str | None, raw: RawConnection, transaction_id: int
 ) -> bytes | None:
-    """Complete the job, commit, and return the finish time. If no row matches, commit nothing and return None."""
+    """Mark the job as done, commit, and return its finish time.
+
+    If the job could not be updated, return None without committing.
+    """
     result_literal = b"NULL" if result is None else Escaping(raw.pgconn).escape_literal(result.encode())
     try:
         update_result, _ = execute_raw_with_all_results(
@@ -271,10 +281,10 @@ def _complete_and_commit(
 
 
 def renew_lease_of_locked_job(lease: Lease, *, using: str) -> None:
-    """Renew the lease of a job whose row the caller has locked or has just unlocked.
+    """Renew a job's lease while, or just after, the caller holds a lock on the job's row.
 
-    Even an expired lease is renewed, because the lock blocked the heartbeat. Do nothing if the lease no
-    longer owns the job.
+    Even an expired lease is renewed, because the lock kept the heartbeat from renewing it. Do nothing if this
+    worker no longer owns the job.
     """
     duration = Value(lease.duration, DurationField())
     Job.objects.using(using).held_by(lease).update(lease_until=ClockTimestamp() + duration)

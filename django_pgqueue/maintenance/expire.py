@@ -1,6 +1,7 @@
 """Finish jobs that can no longer run. Every worker runs this periodically.
 
-`expire()` cancels jobs that did not start before their expiry time. `finalize_exhausted_jobs()` finishes jobs
+`cancel_expired_jobs()` cancels jobs that did not start before their expiry time.
+`finalize_exhausted_jobs()` finishes jobs
 whose lease has expired and that cannot be attempted again.
 """
 
@@ -34,7 +35,7 @@ SELECT_EXPIRED_JOBS = """
         SELECT j.id FROM django_pgqueue_job AS j
         WHERE j.expires_at <= statement_timestamp() AND j.state IN ('scheduled', 'blocked', 'ready') AND j.attempts = 0
           AND NOT j.id = ANY (%(skip_ids)s::bigint[])
-          AND (%(among)s::bigint[] IS NULL OR j.id = ANY (%(among)s::bigint[]))
+          AND (%(only_ids)s::bigint[] IS NULL OR j.id = ANY (%(only_ids)s::bigint[]))
         ORDER BY j.expires_at, j.id LIMIT %(limit)s
 """
 
@@ -76,12 +77,12 @@ class JobExpirer:
 
     def run_once(self, limit: int = EXPIRE_BATCH) -> int:
         """Cancel up to `limit` expired jobs, skipping rows that cannot be updated. Return the number cancelled."""
-        params = {"limit": limit, "skip_ids": self.row_errors.get_skipped_rows(), "among": None}
+        params = {"limit": limit, "skip_ids": self.row_errors.get_skipped_rows(), "only_ids": None}
         cancelled_rows: list[Any] = []
 
         def cancel_expired_batch(ids: Sequence[int] | None) -> None:
             with atomic_with_lock_timeout(self.using):
-                rows = fetch_all(EXPIRE, {**params, "among": ids}, self.using)
+                rows = fetch_all(EXPIRE, {**params, "only_ids": ids}, self.using)
             cancelled_rows.extend(rows)
 
         try:
@@ -151,7 +152,7 @@ def finalize_exhausted_jobs(
     """
     params = {
         "limit": limit,
-        "among": None if job_ids is None else list(job_ids),
+        "only_ids": None if job_ids is None else list(job_ids),
         **build_lease_exclusion_params(held),
     }
     using = queue_database(using)

@@ -29,9 +29,9 @@ PROMOTE = f"""
 
 
 def promote_due_jobs(*, limit: int = 1000, using: str | None = None) -> int:
-    """Move up to `limit` scheduled jobs that are due to the ready or blocked state.
+    """Make up to `limit` scheduled jobs ready once their run time has come, and return the number updated.
 
-    Return the number of jobs updated. Times are compared with the database's clock.
+    A job becomes blocked instead if it waits for other jobs or has a concurrency or rate limit.
     """
     return len(fetch_all(PROMOTE, {"limit": limit}, queue_database(using)))
 
@@ -77,7 +77,10 @@ class JobPromoter:
     )
 
     def run_once(self, limit: int = 1000) -> int:
-        """Move up to `limit` due jobs from scheduled to ready or blocked, and return their number."""
+        """Process up to `limit` scheduled jobs whose run time has come, and return the number updated.
+
+        Each job becomes ready, or blocked if it waits for other jobs or has a concurrency or rate limit.
+        """
         skipped_ids = self.row_errors.get_skipped_rows()
         params = {"limit": limit, "skipped_ids": skipped_ids}
         try:

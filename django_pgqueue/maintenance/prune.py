@@ -99,12 +99,9 @@ PRUNE_WORKERS = """
 class JobPruner:
     """Delete finished jobs that are older than their retention period.
 
-    The job table is scanned in ID order, one page of rows at a time. A scan ends when it reaches jobs that
-    are too recent to delete.
-
-    Every FULL_SCAN_INTERVAL_SECONDS, a scan starts from the oldest job. The scans in between skip the leading
-    pages in which nothing can be deleted yet, so that long-lived jobs are not read repeatedly. Each worker
-    scans independently, and skips rows that another worker is deleting.
+    The job table is read in batches, oldest first, until the jobs are too recent to delete. To save work,
+    most scans skip the oldest rows if an earlier scan found that they must be kept. A full scan runs every
+    FULL_SCAN_INTERVAL_SECONDS. Several workers can prune at the same time.
     """
 
     using: str
@@ -241,7 +238,10 @@ BLOCKING_FOREIGN_KEYS = """
 
 
 def build_sql_to_skip_referenced_jobs(using: str) -> dict[str, str]:
-    """Map each foreign key that prevents deleting jobs to an SQL condition that excludes the referenced jobs."""
+    """Build SQL conditions that keep pruning from deleting jobs that other tables still reference.
+
+    Return a mapping from each foreign key that would block the deletion to its condition.
+    """
     with connections[using].cursor() as cursor:
         cursor.execute(BLOCKING_FOREIGN_KEYS)
         return {
@@ -285,7 +285,7 @@ class HistoryRecordPruner:
     wait: bool = False  # Whether to wait for locks.
     row_errors: RowErrorBackoff[int] = field(
         default_factory=lambda: RowErrorBackoff(
-            "The record with id %s cannot be pruned", delay=ROW_BACKOFF_SECONDS
+            "The job history record with id %s cannot be pruned", delay=ROW_BACKOFF_SECONDS
         )
     )
 
@@ -320,7 +320,7 @@ WOULD_PRUNE = f"""{_PAGE_WITH_DUE_TIMES}
 
 
 def count_prunable_jobs(rules: Sequence[RetentionRule], *, using: str) -> Counter[tuple[str, str]]:
-    """Return how many jobs would be deleted, by state and queue. Reads the whole table, a page at a time."""
+    """Count the finished jobs that are old enough to delete, by state and queue. This reads the whole table."""
     counts: Counter[tuple[str, str]] = Counter()
     statement = WOULD_PRUNE.format(exclusions=" ".join(build_sql_to_skip_referenced_jobs(using).values()))
     after, size = 0, PREVIEW_PAGE
@@ -355,7 +355,7 @@ class PagePruneResult(NamedTuple):
 
 
 class TooManyRowErrors(Exception):
-    """Raised to stop pruning a page after MAX_ROW_ERRORS rows could not be deleted."""
+    """Raised to stop deleting a batch of old rows after too many of them have caused database errors."""
 
 
 # The IDs in a page, used to isolate the rows that cannot be deleted.
@@ -380,11 +380,10 @@ def prune_page_of_rows(
     using: str,
     wait: bool,
 ) -> PagePruneResult:
-    """Delete the old rows in one page (a range of IDs) of a table, skipping rows that cannot be deleted.
+    """Delete the old rows in one range of IDs, skipping rows that cause a database error.
 
-    After a database error, the page is split in half repeatedly to find the failing rows. The search stops
-    after MAX_ROW_ERRORS such rows. If it had deleted any rows by then, the result tells the caller to process
-    the same page again.
+    Stop early after MAX_ROW_ERRORS such rows. In that case, if any rows were deleted, the result tells the
+    caller to process the same range again.
     """
     params = {**params, "skipped_ids": row_errors.get_skipped_rows()}
     try:
@@ -461,10 +460,10 @@ def get_retention_rules(
 
 
 def get_all_retention_rules(worker_options: Options, alias: str, *, lease: timedelta) -> list[RetentionRule]:
-    """Return the retention rules of all backends, for a worker of the backend `alias`.
+    """Return the rules for how long to keep finished jobs, for all task backends.
 
-    Jobs whose backend is no longer in TASKS use the worker's rules. Every job is kept for at least the
-    longest lease duration after it finishes.
+    The rules of the backend `alias` also apply to jobs whose backend is no longer in the TASKS setting. No
+    retention period is shorter than the longest lease duration.
     """
     backends = {"": worker_options}
     for other in backend_aliases():

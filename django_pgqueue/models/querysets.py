@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class Negated(Func):
-    """`-expression`. Negating the priority lets an ascending index return the highest priority first."""
+    """A database expression that negates a number, used to sort jobs by highest priority first."""
 
     template = "(-%(expressions)s)"
     arity = 1
@@ -73,7 +73,7 @@ class JobQuerySet(QuerySet["Job"]):
         return self.filter(state__in=UNFINISHED_STATES)
 
     def with_unique_key(self, task: str, unique_key: str) -> Self:
-        """Filter to the unfinished job that prevents enqueuing a duplicate with this task and unique key."""
+        """Filter to the unfinished job, if any, that has this task and unique key."""
         reserves_key = Q(unique_until_start__isnull=True) | Q(started_at__isnull=True)
         return self.unfinished().filter(reserves_key, task=task, unique_key=unique_key)
 

@@ -52,9 +52,9 @@ class JobStats(models.Model):
 
 
 class StatsFlush(models.Model):
-    """The sequence number of the last batch that a worker added to `JobStats`.
+    """Records the sequence number of the last batch of job statistics that a worker saved.
 
-    It prevents double counting when the worker sends a batch again after a connection error.
+    This prevents double counting when the worker sends a batch again after a connection error.
     """
 
     worker = models.CharField(_("worker"), max_length=200, primary_key=True)

@@ -11,7 +11,10 @@ from .fields import TextArrayField
 
 
 class Worker(models.Model):
-    """A `runworker` process. Job ownership and crash recovery never depend on this table."""
+    """A record of a worker process, used for monitoring and for asking the worker to shut down.
+
+    Job ownership and crash recovery never depend on this table.
+    """
 
     id = models.CharField(_("id"), max_length=200, primary_key=True)
     host = models.TextField(_("host"))

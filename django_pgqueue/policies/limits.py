@@ -41,7 +41,7 @@ class UnblockResult(NamedTuple):
         jobs: The queue and position of each job that became ready.
         recheck_in: The seconds after which to check a key again, by key.
         locked: Keys locked by another transaction, which may not see the caller's changes.
-        unknown: Keys that have no stored rule yet. See `sync_limit_rules()`.
+        unknown: Keys that have no stored rule yet. See `update_limit_settings_from_jobs()`.
     """
 
     jobs: list[tuple[str, QueuePosition]]
@@ -151,8 +151,8 @@ UNBLOCK_JOBS = f"""
 def unblock_jobs(keys: Sequence[str], *, using: str) -> UnblockResult:
     """Make the highest-priority blocked jobs ready, as far as their concurrency or rate limits allow.
 
-    Call this in a READ COMMITTED transaction with at most MAX_KEYS_PER_BATCH keys. The caller must retry keys
-    that are reported as locked, or their jobs may stay blocked until the next maintenance scan.
+    Call this in a READ COMMITTED transaction, for at most MAX_KEYS_PER_BATCH limits. Limits that another
+    transaction has locked are skipped and listed in the result, so that the caller can retry them.
     """
     lock_results = dict(fetch_all(LOCK_LIMITS, {"keys": list(keys)}, using))
     acquired_keys = [key for key, is_acquired in lock_results.items() if is_acquired]
@@ -173,7 +173,7 @@ def unblock_jobs(keys: Sequence[str], *, using: str) -> UnblockResult:
 
 
 def get_rate_limit_keys(leases: Iterable[Lease]) -> set[str]:
-    """Return the keys of the rate limits to check after claiming these jobs, so that their buckets refill."""
+    """Return the keys that identify the rate limits of these claimed jobs."""
     return {lease.limit_key for lease in leases if lease.has_rate_limit and lease.limit_key is not None}
 
 
@@ -244,9 +244,8 @@ SYNC_LIMIT_RULES = f"""
 def update_limit_settings_from_jobs(keys: Sequence[str], *, using: str) -> list[str]:
     """Update the stored settings of these concurrency or rate limits from their newest blocked jobs.
 
-    Each job carries the limit settings that it was enqueued with, and the newest settings apply. Call this
-    outside any transaction. Return the keys that were skipped because another open transaction is creating
-    their row.
+    Each job carries the limit settings that it was enqueued with. Return the keys of any limits that were
+    skipped because another transaction is still creating them. Call this outside a transaction.
     """
     locked_keys: list[str] = []
 
@@ -279,9 +278,8 @@ def get_seconds_until_limits_have_capacity(
 ) -> dict[str, float]:
     """Calculate how soon concurrency or rate limits will let a blocked job in these queues run.
 
-    Return a mapping from each limit's key to the wait in seconds, omitting waits longer than `within`. Limits
-    are read in pages, and only the first page with a match is returned. `queues=None` selects all queues
-    except `excluded`.
+    Return a mapping from each limit's key to the wait in seconds, omitting waits longer than `within`. If
+    there are many limits, only some of them are returned. `queues=None` selects all queues except `excluded`.
     """
     scanner = BlockedJobScanner(using=using, on_capacity=lambda _: None)
     params = {"within": within, "queues": queues, "excluded": excluded}
@@ -322,7 +320,9 @@ class BlockedJobScanner:
     found_capacity: bool = False  # Refers to the latest page.
 
     def run_once(self) -> int:
-        """Check the next page of limits that have blocked jobs, and return how many have free capacity."""
+        """Check the next batch of concurrency or rate limits, and return how many could run a blocked job
+        now.
+        """
         self.found_capacity = False
         keys = self.fetch_next_limit_keys()
         if not keys:
@@ -346,7 +346,9 @@ class BlockedJobScanner:
         return keys
 
     def get_next_delay(self) -> float | None:
-        """Return the seconds to wait before the next page, or `None` if the scan is complete."""
+        """Return the seconds until the next batch of limits should be checked, or None if all have been
+        checked.
+        """
         if not self.after:
             return None
         return PAUSE_SECONDS if self.found_capacity else FULL_PAUSE_SECONDS
@@ -383,14 +385,14 @@ PRUNE_LIMITS = f"""
 
 @dataclass(slots=True, kw_only=True)
 class LimitStatePruner:
-    """Deletes unused `LimitState` rows, one page at a time."""
+    """Deletes the database rows of concurrency and rate limits that are no longer in use."""
 
     using: str
     page_size: int = PAGE_SIZE
     after: str = field(default="")
 
     def run_once(self) -> int:
-        """Prune one page of `LimitState` rows and return how many were deleted."""
+        """Delete one batch of unused concurrency and rate limit rows, and return the number deleted."""
         ((deleted, last, size),) = fetch_all(
             PRUNE_LIMITS, {"after": self.after, "limit": self.page_size}, self.using
         )
@@ -410,10 +412,9 @@ MAX_SHUTDOWN_DELAY_SECONDS = 1.0
 
 
 class LimitUnblocker:
-    """Tracks which concurrency or rate limits the worker must check for jobs to unblock, and when.
+    """Decides when a worker checks whether concurrency or rate limits allow blocked jobs to run.
 
-    A limit stays pending until a check succeeds in locking its row. Any thread may call `request_unblock()`.
-    The other methods are only for the worker's main loop.
+    Any thread may call `request_unblock()`. The other methods are only for the worker's main loop.
     """
 
     def __init__(self, *, using: str) -> None:
@@ -438,11 +439,10 @@ class LimitUnblocker:
         self._requests.extend((key, is_new) for key in keys)
 
     def collect_limit_keys_to_check(self, outcomes: Sequence[AttemptOutcome]) -> list[str]:
-        """Collect the keys of the concurrency or rate limits to check now for jobs to unblock.
+        """Return the keys of the concurrency or rate limits that may now allow more jobs to run.
 
-        These are the limits of the jobs whose attempts have just ended (`outcomes`), and the limits with a
-        requested or scheduled check. Limit settings that may have changed are saved first, so that the check
-        uses current values.
+        These are the limits of the jobs that have just ended (`outcomes`), and the limits that are due for a
+        check. Any changed limit settings are saved first.
         """
         for outcome in outcomes:
             if outcome.lease.limit_key is not None:
@@ -465,7 +465,7 @@ class LimitUnblocker:
         return [key for key in keys if key not in locked]
 
     def record_result(self, keys: Sequence[str], result: UnblockResult) -> None:
-        """Decide when to check each of these limits again, after an attempt to unblock their jobs.
+        """Schedule the next check of these concurrency or rate limits, after trying to unblock their jobs.
 
         Call this after the transaction that produced `result` has committed.
         """
@@ -497,10 +497,10 @@ class LimitUnblocker:
         heappush(self._check_heap, (check_at, key))
 
     def unblock_in_separate_transactions(self, keys: Sequence[str]) -> None:
-        """Unblock the jobs of these limits after the worker's combined transaction has failed.
+        """Retry unblocking the jobs that wait for these concurrency or rate limits, after a database error.
 
-        The limits are retried in smaller and smaller transactions, so that one limit that causes a database
-        error does not hold up the others.
+        The limits are split across smaller and smaller transactions, so that one failing limit does not hold
+        up the others.
         """
 
         def unblock_batch(batch: Sequence[str]) -> None:
@@ -526,7 +526,7 @@ class LimitUnblocker:
 
     @property
     def seconds_until_next_check(self) -> float | None:
-        """The seconds until the worker must next check a limit for jobs to unblock, or None if it need not."""
+        """The seconds until the next check for jobs that can be unblocked, or None if no check is planned."""
         if self._due_keys or self._requests:
             return 0.0
         check_at = self._get_next_check_time()
@@ -535,8 +535,8 @@ class LimitUnblocker:
     def should_delay_shutdown(self) -> bool:
         """Return whether a stopping worker should wait, for at most one second, to unblock more jobs.
 
-        The worker's last jobs may have freed capacity under a concurrency limit. Another worker that was
-        checking the limit at that moment may not have seen those jobs finish.
+        Its last jobs may have freed capacity under a concurrency limit, which other workers might not notice
+        promptly.
         """
         if not (self._due_keys or self._locked):
             return False
@@ -544,10 +544,10 @@ class LimitUnblocker:
         return time.monotonic() < self._shutdown_deadline
 
     def schedule_checks_for_blocked_jobs(self, scope: Mapping[str, Any]) -> list[float]:
-        """Schedule a check of each limit for the time when it will allow a blocked job to run.
+        """Plan to check each concurrency or rate limit at the time when it will let a blocked job run.
 
-        Return the waits in seconds. `scope` selects the queues to consider. Limits that need longer than
-        MAX_BATCH_WAIT_SECONDS, or whose last check failed, are omitted.
+        Return the seconds until each check. `scope` selects the queues to consider. A limit is omitted if the
+        wait exceeds MAX_BATCH_WAIT_SECONDS or its last check failed.
         """
         delays = get_seconds_until_limits_have_capacity(
             within=MAX_BATCH_WAIT_SECONDS, **scope, using=self._using

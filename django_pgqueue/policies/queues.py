@@ -24,8 +24,8 @@ from ..log import log_extra, logger
 class QueueSettings(NamedTuple):
     """A snapshot of which queues are paused or have a concurrency limit.
 
-    `paused` contains `*` if all queues are paused. `ready` names the queues with ready jobs, if they were
-    requested.
+    `paused` contains `*` if all queues are paused. `ready` optionally lists the queues that have jobs ready
+    to run.
     """
 
     ready: frozenset[str] = frozenset()
@@ -38,8 +38,9 @@ class QueueSettings(NamedTuple):
 
 
 class ClaimResult(NamedTuple):
-    """The leases acquired by a claim. `is_contended` means that a queue was skipped because its row was
-    locked.
+    """The leases that a worker obtained when it tried to claim jobs.
+
+    `is_contended` is true if a queue was skipped because another transaction had locked it.
     """
 
     leases: list[Lease]
@@ -64,7 +65,10 @@ QUEUE_SETTINGS = (
 
 
 def load_queue_settings(*, ready: bool, using: str) -> QueueSettings:
-    """Read the queue settings in one query without locks. With `ready`, also find the queues with ready jobs."""
+    """Load which queues are paused or have a concurrency limit.
+
+    If `ready` is true, also find out which queues have jobs ready to run.
+    """
     with connections[using].cursor() as cursor:
         cursor.execute(READY_QUEUES_AND_SETTINGS if ready else QUEUE_SETTINGS)
         rows = cursor.fetchall()
@@ -82,8 +86,9 @@ def claim_within_limits(
 ) -> ClaimResult:
     """Claim up to `limit` ready jobs from unpaused queues, within each queue's concurrency limit.
 
-    Jobs of a limited queue are claimed only for `free_slots`: a prefetched job would count against the limit
-    while another worker could be running it. `options` are passed to `jobs.claim.claim()`.
+    `free_slots` is the number of jobs that the worker can start immediately. No more than that are claimed
+    from a queue with a concurrency limit, because even a job that has not started counts against the limit.
+    `options` are passed to `jobs.claim.claim()`.
     """
     limited = [name for name in queues if name in queue_settings.limited]
     unlimited = [name for name in queues if name not in queue_settings.limited]
@@ -183,13 +188,12 @@ CACHE_SECONDS = 1.0
 
 
 class QueueSelector:
-    """Selects the worker's unpaused queues and rotates them between claims, so that no queue starves another.
+    """Chooses the queues that a worker claims jobs from, rotating their order so that each gets a turn.
 
-    Without explicit names, all queues with ready jobs are selected. The selection is cached for one second
-    and, without explicit names, also refreshed before every idle poll.
+    Paused queues are skipped. If the worker was not given queue names, all queues with ready jobs are used.
 
-    To reduce latency, the first claim after a notification skips the refresh and uses the queues that last
-    had jobs. This never happens twice in a row, or frequent notifications could hide a queue.
+    The list is cached for up to one second. To start new jobs sooner, the first claim after a notification
+    may use an older list, but never twice in a row.
     """
 
     def __init__(self, names: Sequence[str] | None, excluded: frozenset[str], *, using: str) -> None:
@@ -208,8 +212,9 @@ class QueueSelector:
         self._newly_paused = False
 
     def handle_notification(self, *, settings_changed: bool = False) -> None:
-        """Record that new jobs may be ready or, with `settings_changed`, that queue settings must be
-        reloaded.
+        """Record that a PostgreSQL notification has announced new jobs or changed queue settings.
+
+        If `settings_changed` is true, the queue settings are reloaded before the next claim.
         """
         self._settings_changed = self._settings_changed or settings_changed
         self._notified = True
@@ -319,11 +324,11 @@ CURSOR_CLAIMS = 50
 
 
 class ClaimCursor:
-    """Remembers where the latest claim stopped in each queue, so that the next one can skip dead index entries.
+    """Remembers where the latest claim stopped in each queue, so that the next claim can resume there.
 
-    Under an old snapshot, PostgreSQL cannot remove the entries of claimed jobs, and every scan from the start of
-    the index reads them all. The cursor avoids that, but it also hides new jobs with a higher priority. It is
-    therefore used only while such scans are slow, and dropped regularly. Used only by the worker's main loop.
+    A long-running transaction keeps PostgreSQL from removing dead index entries, which makes searching from
+    the start of a queue slow. Resuming is faster, but can miss new jobs with a higher priority. It is
+    therefore used only while searches are slow, and the positions are reset regularly. Not thread-safe.
     """
 
     def __init__(self, *, using: str) -> None:

@@ -120,12 +120,10 @@ RECORD_ERROR = """
 
 @dataclass(slots=True, kw_only=True)
 class Scheduler:
-    """Enqueues jobs for the due occurrences of periodic tasks.
+    """Enqueues a job for each periodic task when its schedule is due.
 
-    `within` is how many seconds ahead to search for the next occurrence.
-
-    A schedule whose task this worker cannot enqueue stays enabled and due, so that it recovers as soon as a
-    worker with matching code starts.
+    `within` is how many seconds to look ahead for the next run. If this worker cannot enqueue a task, for
+    example during a deployment, the schedule stays due so that another worker can handle it.
     """
 
     using: str
@@ -134,10 +132,9 @@ class Scheduler:
     _next_delay: float | None = None
 
     def run_once(self) -> int:
-        """Enqueue the jobs of up to MAX_DUE_SCHEDULES schedules, and return how many schedules advanced.
+        """Enqueue jobs for one batch of due schedules, and return the number of schedules processed.
 
-        After MAX_OCCURRENCES jobs, the remaining schedules wait for the next call, so that other maintenance
-        can run.
+        The batch size is limited so that the worker's other maintenance is not delayed.
         """
         if not are_schedules_enabled():
             return 0
@@ -156,10 +153,10 @@ class Scheduler:
         return len(executed)
 
     def _plan_due_schedules(self) -> list[SchedulePlan] | None:
-        """Work out which jobs to enqueue for the schedules that are due, most overdue first.
+        """Work out which jobs to enqueue for a batch of due schedules, most overdue first.
 
-        Return `None` if the maximum number of schedules was fetched and all of them had errors. The caller
-        should then call again to reach the remaining schedules.
+        Return None if every schedule in a full batch had an error. The caller should then call again for the
+        next batch.
         """
         schedules = self._fetch_due_schedules()
         now = EPOCH + schedules[0].now * MICROSECOND if schedules else EPOCH
@@ -193,7 +190,9 @@ class Scheduler:
             return [DueSchedule(*row) for row in cursor.fetchall()]
 
     def _try_plan_schedule(self, schedule: DueSchedule, now: datetime) -> SchedulePlan | None:
-        """Plan the jobs of a due schedule. On failure, record the error on the schedule and return `None`."""
+        """Work out which jobs a due schedule needs. On failure, save the error on the schedule and return
+        None.
+        """
         try:
             return plan_schedule(schedule, now)
         except InvalidSchedule as error:
@@ -256,7 +255,11 @@ class Scheduler:
             self._record_error(plan.schedule, f"the job could not be inserted: {first_line_of_error(error)}")
 
     def _record_error(self, schedule: DueSchedule, reason: str, *, disable: bool = False) -> None:
-        """Skip a failing schedule temporarily, or disable it. Store and log the error unless it is a repeat."""
+        """Save and log a schedule's error, and skip the schedule for a while.
+
+        If `disable` is true, also disable the schedule. Otherwise, an unchanged error is not saved or logged
+        again.
+        """
         self._skip_until[schedule.id] = time.monotonic() + ERROR_RETRY_SECONDS
         if reason == schedule.error and not disable:
             return
@@ -269,19 +272,18 @@ class Scheduler:
         with connections[self.using].cursor() as cursor:
             cursor.execute(RECORD_ERROR, params)
         logger.error(
-            "Schedule %s %s: %s",
-            *(
-                schedule.name,
-                "was disabled" if disable else "could not enqueue a job on this worker and will be retried",
-                reason,
-            ),
+            "Schedule %s was disabled: %s"
+            if disable
+            else "Schedule %s could not enqueue a job on this worker and will be retried: %s",
+            schedule.name,
+            reason,
             extra=log_extra("schedule_invalid") if disable else log_extra("schedule_failed"),
         )
 
     def _report_enqueued_jobs(self, plan: SchedulePlan, jobs: Sequence[EnqueuedJob]) -> None:
         if plan.occurrences and not any(not job.existing for job in jobs):
             reason = (
-                f"job {jobs[-1].job_id} holds its unique key" if jobs else "the previous job has not finished"
+                f"job {jobs[-1].job_id} has the same unique key and has not finished" if jobs else "the previous job has not finished"
             )
             logger.info(
                 "Schedule %s skipped the occurrence at %s: %s",
@@ -297,17 +299,19 @@ class Scheduler:
 
 @dataclass(slots=True, kw_only=True)
 class ScheduleSyncChecker:
-    """Warns about schedules in this worker's code that `migrate` has not saved to the database.
+    """Warns about schedules that are defined in code but are missing or outdated in the database.
 
-    Each schedule is checked once. The check runs repeatedly because a job can import further task modules, but
-    queries the database only if there are new schedules.
+    Each schedule is checked once, including those in modules that are imported after the worker has started.
     """
 
     using: str
     _checked_names: set[str] | None = None
 
     def run_once(self) -> int:
-        """Log a warning for each new declaration whose row is missing or differs. Return the number of warnings."""
+        """Warn about schedules defined in code that are missing or outdated in the database.
+
+        Schedules that were checked before are skipped. Return the number of warnings.
+        """
         if not are_schedules_enabled():
             return 0
         if self._checked_names is None:
@@ -330,13 +334,18 @@ class ScheduleSyncChecker:
             if get_job_database(declaration) == self.using and declaration.get_changes_since(saved.get(name))
         ]
         for declaration in unsaved:
-            logger.warning(
-                "Schedule %s %s. Run `manage.py pgqueue schedules sync` with the current code. If that does not"
-                " help, add %r to TASK_MODULES first.",
-                declaration.name,
-                "was saved to the database by different code, and runs as saved"
+            problem = (
+                "Schedule %s differs between the code and the database. The database version will be used."
                 if saved.get(declaration.name)
-                else "has not been saved to the database, so it will not run",
+                else "Schedule %s has not been saved to the database, so it will not run."
+            )
+            message = (
+                f"{problem} Run `manage.py pgqueue schedules sync` with the current code. If that does not"
+                " help, add %r to TASK_MODULES first."
+            )
+            logger.warning(
+                message,
+                declaration.name,
                 declaration.task.rpartition(".")[0],
                 extra=log_extra("schedule_out_of_sync"),
             )
@@ -355,7 +364,7 @@ def _to_epoch_microseconds(moment: datetime) -> int:
 
 
 class DueSchedule(NamedTuple):
-    """A schedule row returned by the DUE_SCHEDULES query. Times are microseconds since the epoch."""
+    """The stored data of a schedule that is due to run. Times are in microseconds since 1970."""
 
     id: int
     version: str
@@ -374,7 +383,7 @@ class DueSchedule(NamedTuple):
 
 
 class SchedulePlan(NamedTuple):
-    """The due run times for which a schedule needs jobs, and the time at which it is next due."""
+    """The run times for which a schedule's jobs must be enqueued now, and the schedule's next run time."""
 
     schedule: DueSchedule
     next_run_at: datetime
@@ -408,9 +417,10 @@ class ScheduleTaskMismatch(Exception):
 
 
 def build_schedule_request(schedule: Any, task: Task, occurrence: datetime | None) -> EnqueueRequest:
-    """Build the enqueue request for an occurrence of a schedule. `occurrence` is `None` for a manual run.
+    """Build the request that enqueues the job for one run of a schedule.
 
-    `schedule` is a `Schedule` or a `DueSchedule`. Raises the same exceptions as `task.enqueue()`.
+    `occurrence` is the scheduled run time, or None for a manual run. Raises the same exceptions as
+    `task.enqueue()`.
     """
     payload = (
         load_json_lenient(schedule.arguments) if isinstance(schedule.arguments, str) else schedule.arguments
@@ -420,7 +430,7 @@ def build_schedule_request(schedule: Any, task: Task, occurrence: datetime | Non
         task = task.using(queue_name=schedule.queue)
     backend: Any = task.get_backend()
     if not getattr(backend, "has_workers", False):
-        raise InvalidTask(f"{type(backend).__name__}, the backend of {task.name}, has no workers")
+        raise InvalidTask(f"Cannot schedule {task.name}: its backend, {type(backend).__name__}, has no workers.")
     backend.validate_task(task)
     check_task_arguments(task, args, kwargs)
     request: EnqueueRequest = backend.build_request(task, args, kwargs)
@@ -437,9 +447,10 @@ def add_schedule_headers(task_headers: str | None, name: str, occurrence: dateti
 
 
 def plan_schedule(schedule: DueSchedule, now: datetime) -> SchedulePlan:
-    """Compute which occurrences of a schedule to enqueue at `now`, and when it is next due.
+    """Work out which runs of a schedule are due at `now`, and when the next run is.
 
-    Raises `InvalidSchedule` or `ScheduleTaskMismatch`. Exceptions from project code propagate.
+    Raise InvalidSchedule if its timing is invalid, or ScheduleTaskMismatch if this worker cannot enqueue its
+    task.
     """
     try:
         rule = parse_schedule(schedule.rule, schedule.time_zone)
@@ -470,5 +481,5 @@ def plan_schedule(schedule: DueSchedule, now: datetime) -> SchedulePlan:
 
 
 def _get_max_catch_up_runs(schedule: DueSchedule) -> int:
-    """Return the maximum number of past occurrences to enqueue for a schedule."""
+    """Return the maximum number of overdue runs to enqueue when a schedule has fallen behind."""
     return MAX_OCCURRENCES if schedule.catch_up == CatchUp.ALL and schedule.overlap == Overlap.ALLOW else 1

@@ -33,7 +33,7 @@ MAX_DEPENDENCIES = 1_000_000
 
 
 def enqueue_workflow(
-    stages: Sequence[WorkflowStage], *, hint: bool = True, using: str | None = None
+    stages: Sequence[WorkflowStage], *, notify: bool = True, using: str | None = None
 ) -> list[int]:
     """Insert a workflow's jobs and dependencies atomically, and return the job IDs in request order.
 
@@ -55,15 +55,15 @@ def enqueue_workflow(
                 )
             )
     with transaction.atomic(using=using):
-        ids = _insert_jobs(all_requests, hint=hint, using=using)
+        ids = _insert_jobs(all_requests, notify=notify, using=using)
         _insert_prerequisites(stages, ids, using)
     return ids
 
 
 class WorkflowStage(NamedTuple):
-    """Enqueue requests for parallel jobs that depend on every job of the previous stage.
+    """One stage of a workflow: jobs that can run in parallel once the previous stage has succeeded.
 
-    With `allow_failure`, the previous jobs only have to finish, not succeed.
+    With `allow_failure`, the previous stage's jobs only have to finish, not succeed.
     """
 
     requests: Sequence[EnqueueRequest]
@@ -73,9 +73,8 @@ class WorkflowStage(NamedTuple):
 class StageDependencies(NamedTuple):
     """Describes which jobs one stage of a workflow (a set of parallel jobs) must wait for.
 
-    `indexes` locates the stage's jobs in the list of all the workflow's jobs. `prerequisites` locates the
-    jobs of the previous non-empty stage. If an empty stage lies between the two, `has_results` is false, and
-    the jobs do not receive their prerequisites' return values.
+    `indexes` identifies the stage's jobs and `prerequisites` the jobs they wait for, both by position in the
+    workflow. `has_results` says whether the jobs receive their prerequisites' return values.
     """
 
     indexes: range
@@ -114,8 +113,8 @@ def validate_stages(stages: Sequence[WorkflowStage]) -> None:
     sizes = [len(stage.requests) for stage in stages if stage.requests]
     if sum(before * after for before, after in zip(sizes, sizes[1:], strict=False)) > MAX_DEPENDENCIES:
         raise InvalidTask(
-            f"Groups of {' and '.join(map(str, sizes))} steps in sequence would create more than"
-            f" {MAX_DEPENDENCIES} dependencies: put a single step between them."
+            f"Chaining workflow groups of {' and '.join(map(str, sizes))} steps would create more than"
+            f" {MAX_DEPENDENCIES} dependencies between jobs. Put a single step between large groups."
         )
 
 
@@ -124,29 +123,29 @@ COPY_THRESHOLD = 100
 _BLANK_PER_JOB_FIELDS: dict[str, Any] = {name: "" if name == "payload" else None for name in PER_JOB_FIELDS}
 
 
-def _insert_jobs(all_requests: Sequence[EnqueueRequest], *, hint: bool, using: str) -> list[int]:
+def _insert_jobs(all_requests: Sequence[EnqueueRequest], *, notify: bool, using: str) -> list[int]:
     """Insert all the jobs of a workflow, and return their IDs in request order.
 
     A small workflow is inserted as one batch. Otherwise, each group of jobs with the same task and options is
     inserted separately.
     """
     if len(all_requests) <= COPY_THRESHOLD:
-        return [job.job_id for job in enqueue_jobs_with_different_options(all_requests, notify=hint, using=using)]
+        return [job.job_id for job in enqueue_jobs_with_different_options(all_requests, notify=notify, using=using)]
     indexes_by_options: dict[EnqueueRequest, list[int]] = {}
     for index, request in enumerate(all_requests):
         indexes_by_options.setdefault(request._replace(**_BLANK_PER_JOB_FIELDS), []).append(index)
     ids = [0] * len(all_requests)
     for common, indexes in indexes_by_options.items():
         requests = [all_requests[index] for index in indexes]
-        notify = hint and not common.awaits_prerequisites
+        should_notify = notify and not common.awaits_prerequisites
         new_ids: Sequence[int]
         if len(requests) == 1:
-            new_ids = [enqueue(requests[0], notify=notify, using=using).job_id]
+            new_ids = [enqueue(requests[0], notify=should_notify, using=using).job_id]
         elif all(request.has_no_options for request in requests):
             payloads = [request.payload for request in requests]
-            new_ids = enqueue_many(common, payloads, notify=notify, using=using)
+            new_ids = enqueue_many(common, payloads, notify=should_notify, using=using)
         else:
-            new_ids = bulk_enqueue_requests(requests, notify=notify, using=using).ids
+            new_ids = bulk_enqueue_requests(requests, notify=should_notify, using=using).ids
         for index, job_id in zip(indexes, new_ids, strict=True):
             ids[index] = job_id
     return ids
@@ -392,7 +391,10 @@ def _update_dependents_of_job_ids(finished: list[int], using: str) -> None:
 
 
 def update_dependents_and_report_cancellations(finished: Collection[TerminatedJob], *, using: str) -> None:
-    """Unblock or cancel the dependents of finished jobs, and report the cancellations."""
+    """Unblock or cancel the workflow jobs that wait for these finished jobs.
+
+    Log each cancellation and send its signals.
+    """
     if ids := [job.job_id for job in finished if job.has_dependents]:
         report_cancelled_dependents(unblock_or_cancel_dependents(ids, using=using), using=using)
 
@@ -438,7 +440,9 @@ class WorkflowScanner:
     )
 
     def run_once(self) -> int:
-        """Scan one page of dependent jobs and return how many needed to be unblocked or cancelled."""
+        """Unblock or cancel one batch of workflow jobs whose prerequisites have finished, and return the
+        count.
+        """
         with connections[self.using].cursor() as cursor:
             cursor.execute(WAITING_DEPENDENTS, {"after": self.after, "limit": self.page_size})
             rows = cursor.fetchall()
@@ -473,14 +477,16 @@ class WorkflowScanner:
         return len(unblockable_ids) + len(unsuccessful)
 
     def scan_all(self) -> int:
-        """Scan all remaining pages and return how many dependent jobs needed to be unblocked or cancelled."""
+        """Unblock or cancel all remaining workflow jobs whose prerequisites have finished, and return the
+        count.
+        """
         count = self.run_once()
         while self.after:
             count += self.run_once()
         return count
 
     def get_next_delay(self) -> float | None:
-        """Return the seconds to wait before the next page, or `None` if the scan is complete."""
+        """Return the seconds until the next batch of waiting jobs should be checked, or None if none remain."""
         return PAUSE_SECONDS if self.after else None
 
 
@@ -535,9 +541,9 @@ class DependencyResolver:
         self._recheck_ids.update(dict.fromkeys(unblocked.recheck_ids))
 
     def unblock_in_separate_transaction(self, check: DependencyCheck) -> None:
-        """Unblock dependents in a separate transaction after the worker's batch failed.
+        """Retry unblocking workflow jobs in their own transaction, after a database error.
 
-        If this fails too, the jobs are left to `WorkflowScanner`. Connection errors propagate.
+        If the retry fails too, a periodic scan unblocks the jobs later. Connection errors propagate.
         """
         try:
             with transaction.atomic(using=self._using):
@@ -550,10 +556,11 @@ class DependencyResolver:
         self.record_result(check, unblocked)
 
     def record_finished_jobs(self, results: Sequence[WriteResult]) -> None:
-        """Remember the finished jobs whose dependent jobs still have to be unblocked or cancelled.
+        """Remember which jobs have finished, so that the jobs waiting for them are unblocked or cancelled
+        later.
 
-        These are the jobs that failed or were cancelled, and the jobs that turned out to be done already, for
-        example because the reply to an earlier COMMIT was lost.
+        Jobs that the worker has just marked as done are left out, because their dependents were checked at
+        that time.
         """
         for result in results:
             if result.outcome.lease.has_dependents:
@@ -563,7 +570,10 @@ class DependencyResolver:
                     self._done_ids[result.outcome.lease.job_id] = None
 
     def update_dependents_of_unsuccessful_jobs(self) -> None:
-        """Cancel the dependents of failed or cancelled jobs, or unblock them if they allow failure."""
+        """Cancel the workflow jobs that wait for a failed or cancelled job.
+
+        A waiting job with `allow_failure` is unblocked instead.
+        """
         if self._unsuccessful_ids:
             unsuccessful = list(self._unsuccessful_ids)
             try:
@@ -579,5 +589,5 @@ class DependencyResolver:
 
     @property
     def has_pending_checks(self) -> bool:
-        """Whether any dependent jobs remain to be checked."""
+        """Whether the worker still has to check any waiting workflow jobs for finished prerequisites."""
         return bool(self._recheck_ids or self._done_ids or self._unsuccessful_ids)

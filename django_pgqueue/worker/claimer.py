@@ -423,8 +423,10 @@ class Reclaimer:
 
         def reclaim_subset_of_jobs(part: Sequence[LeaseKey]) -> None:
             with atomic_with_lock_timeout(settings.using):
+                queue_filter = self._selector.get_queue_filter()
                 batch = reclaim(
-                    **self._selector.get_queue_filter(),
+                    queues=queue_filter["queues"],
+                    excluded_queues=queue_filter["excluded"],
                     worker=settings.id,
                     only_ids=[key[0] for key in part],
                     limit=limit - len(leases),

@@ -112,22 +112,22 @@ def test_write_after_lost_lease_logs_a_one_line_warning(write, lease, caplog):
     assert "\n" not in text
     assert "hunter2" not in caplog.text
     assert all(
-        part in text for part in (f"Job {lease.job_id}", "fencing token 1", "superseded", "generation 2")
+        part in text for part in (f"Job {lease.job_id}", "claim number 1", "superseded", "latest claim is number 2")
     )
 
 
 @pytest.mark.parametrize(
     ("move", "reason"),
     [
-        (expire_and_reclaim, "superseded; the job is at generation 2"),
-        (claim_after_failover, "superseded; the database reissued this fencing token to another claim"),
+        (expire_and_reclaim, "superseded; the job's latest claim is number 2"),
+        (claim_after_failover, "superseded; the database reissued this claim number to another claim"),
         (lambda lease: Job.objects.all().delete(), "missing; the job no longer exists"),
     ],
 )
 def test_rejection_log_message_includes_reason(move, reason, lease, caplog):
     move(lease)
     complete(lease)
-    assert f"'complete' with fencing token 1 was rejected ({reason})" in caplog.text
+    assert f"'complete' was rejected because the lease from claim number 1 is no longer valid ({reason})" in caplog.text
 
 
 def test_failing_signal_receiver_does_not_affect_rejection_of_write(lease, received_signals, caplog):

@@ -242,7 +242,7 @@ def test_worker_warns_once_about_each_unsaved_schedule(
     declare(nightly(), nightly("@hourly", name="changed"), nightly(name="new"))
     checker = ScheduleSyncChecker(using="default")
     assert checker.run_once() == 2
-    assert "Schedule changed was saved to the database by different code" in caplog.text
+    assert "Schedule changed differs between the code and the database" in caplog.text
     assert "Schedule new has not been saved" in caplog.text
     with django_assert_num_queries(0):
         assert checker.run_once() == 0

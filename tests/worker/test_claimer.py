@@ -165,7 +165,7 @@ def test_lock_timeout_does_not_lose_jobs_that_were_already_reclaimed(monkeypatch
     batch_sizes: list[int] = []
 
     def failing_reclaim(**kwargs: Any) -> list[Lease]:
-        batch_sizes.append(len(kwargs["among"]))
+        batch_sizes.append(len(kwargs["only_ids"]))
         if len(batch_sizes) == 1:
             raise InternalError("not these rows") from psycopg.errors.RaiseException()
         if len(batch_sizes) == 3:
