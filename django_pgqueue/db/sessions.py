@@ -40,7 +40,7 @@ KEEPALIVE_PROBES = 3
 
 # The `settings_dict` key for the backend PID of a lost connection, which the next connection terminates.
 STALE_PID_KEY = "PGQUEUE_PREDECESSOR"
-# The attribute in which a job's Django wrapper stores its `Connector`.
+# The attribute in which a job's Django wrapper stores its `ConnectionReuser`.
 CONNECTOR = "pgqueue_connector"
 _BACKEND_PIDS: WeakKeyDictionary[RawConnection, int] = WeakKeyDictionary()
 # The tracker of the current job thread or async job. New connections are added to it.

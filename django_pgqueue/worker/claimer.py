@@ -83,8 +83,7 @@ HAS_DUE_JOBS_SQL = (
 class Claimer:
     """Claims ready jobs for this worker.
 
-    After a database error, it also finds jobs that the database assigns to this worker without the worker
-    knowing.
+    After a database error, it also finds claims that were committed although the worker got no response.
     """
 
     def __init__(
@@ -133,8 +132,8 @@ class Claimer:
             selector.skip_next_queue_rotation()
         return leases
 
-    def notify(self, *, settings_changed: bool = False) -> None:
-        """Record that there may be new jobs, or that queue settings have changed. Any thread may call this."""
+    def handle_notification(self, *, settings_changed: bool = False) -> None:
+        """Handle a notification about new jobs or changed queue settings. This is thread-safe."""
         self._selector.handle_notification(settings_changed=settings_changed)
 
     def consume_queue_paused_flag(self) -> bool:
@@ -145,23 +144,23 @@ class Claimer:
         return self._selector.was_queue_paused_since_last_call()
 
     @property
-    def retry_delay(self) -> float | None:
-        """The seconds to wait before retrying a claim that met a locked queue, or None if it met none.
+    def locked_queue_retry_delay(self) -> float | None:
+        """The seconds until the worker should retry a claim that was blocked by a lock on a queue.
 
-        Only queues with a concurrency limit are locked during a claim.
+        The value is None if the last claim was not blocked.
         """
         return CONTENDED_RETRY_SECONDS if self._is_contended else None
 
     def record_unblocked_jobs(self, jobs: Sequence[tuple[str, QueuePosition]]) -> None:
-        """Make the next claim consider jobs that have just become ready.
+        """Make sure that the next claim does not skip jobs that have just become ready.
 
-        A claim normally continues from the queue position where the previous claim ended, and could miss
-        these jobs. `jobs` contains (queue name, position) pairs.
+        A claim normally searches only from where the previous claim ended, so this moves that starting point
+        back. `jobs` contains (queue name, position in the queue) pairs.
         """
         self._cursor.rewind(jobs)
 
     def claim_in_separate_transactions(self, free: int) -> list[Lease]:
-        """Claim up to `free` jobs in separate transactions, to find and skip the rows that made `claim()` fail."""
+        """Claim up to `free` jobs in small transactions, skipping any job whose row causes a database error."""
         settings, queues = self._settings, self._selector.get_next_queues()
         return claim_within_limits_skipping_bad_rows(
             queues,
@@ -192,17 +191,13 @@ class Claimer:
         self.reclaimer.record_outage()
 
     def find_orphaned_claims(self) -> list[AttemptOutcome]:
-        """Find jobs that the database assigns to this worker but that the worker is not tracking.
+        """Find jobs that are claimed by this worker in the database but that the worker is not running.
 
-        Return one outcome per job, which releases the job to its queue when saved.
-
-        Usually the claim committed but its response was lost, so the job never started. A commit can also
-        arrive late, for example through a pooler. The check therefore repeats at growing intervals for one
-        lease duration after an error.
-
-        If the worker did receive the claim, the job has run and the server has lost its committed outcome, as
-        can happen in a failover.
+        This happens if a claim's response is lost, or if a failover loses a job's saved outcome. For each
+        such job, return an outcome that puts it back in the queue.
         """
+        # A commit can arrive late, for example through a pooler. The check therefore repeats at growing
+        # intervals for one lease duration after an error.
         now, since = time.monotonic(), self._error_at
         if since is None or now < self._check_orphans_at:
             return []
@@ -220,20 +215,21 @@ class Claimer:
 
     def _build_outcome_for_orphaned_claim(self, lease: Lease) -> AttemptOutcome:
         has_run = lease.claimed <= self._latest_claim_before_error
-        reason = (
-            "the database lost its committed outcome"
-            if has_run
-            else "its claim was committed but the response was lost"
-        )
+        note = "the database lost its committed outcome" if has_run else ""
         logger.warning(
-            "Job %s (%s): %s; released to run again" if has_run else "Job %s (%s): %s; released to the queue",
-            *(lease.job_id, lease.task, reason),
+            "Job %s (%s): the database lost its committed outcome; released to run again"
+            if has_run
+            else "Job %s (%s): its claim was committed but the response was lost; released to the queue",
+            *(lease.job_id, lease.task),
             extra=log_extra("claim_recovered", lease),
         )
-        return AttemptOutcome.released(lease, started=has_run, note=reason if has_run else "")
+        return AttemptOutcome.released(lease, started=has_run, note=note)
 
-    def get_queue_params(self) -> dict[str, Any]:
-        """Return the query parameters that select this worker's queues, excluding paused and full queues."""
+    def get_queue_filter_params(self) -> dict[str, Any]:
+        """Return the SQL parameters that restrict a query to the queues that this worker can claim from.
+
+        Queues that are paused or at their concurrency limit are left out.
+        """
         params, limited = self._selector.get_queue_filter(), self._selector.queue_settings.limited
         if limited:
             params["excluded"] = sorted(
@@ -242,12 +238,15 @@ class Claimer:
         return params
 
     def has_due_jobs(self, skip_ids: Sequence[int]) -> bool:
-        """Return whether any job other than `skip_ids` is due, even if another transaction has locked it."""
+        """Return whether this worker's queues contain a job that is due to run, ignoring `skip_ids`.
+
+        Jobs that another transaction has locked count too.
+        """
         if len(self._row_errors) >= MAX_TRACKED_ROWS:
             return False  # Too many rows have errors to distinguish them from locked jobs.
         settings = self._settings
         params = {
-            **self.get_queue_params(),
+            **self.get_queue_filter_params(),
             "skip_ids": [*skip_ids, *self._row_errors.get_skipped_rows()],
             "unknown": self._unknown_tasks.get_skipped_tasks(),
         }
@@ -256,7 +255,7 @@ class Claimer:
             return bool(cursor.fetchone()[0])
 
     @property
-    def limited_queues(self) -> frozenset[str]:
+    def concurrency_limited_queues(self) -> frozenset[str]:
         """The names of the queues that have a concurrency limit."""
         return self._selector.queue_settings.limited
 
@@ -265,9 +264,9 @@ class Claimer:
 
         This applies to a job's last attempt, to rate-limited jobs, and to jobs in a queue with a concurrency limit.
         """
-        return lease.is_last_attempt or lease.has_rate_limit or lease.queue in self.limited_queues
+        return lease.is_last_attempt or lease.has_rate_limit or lease.queue in self.concurrency_limited_queues
 
-    def notify_unused_capacity(self, outcomes: Sequence[AttemptOutcome], claimed: Sequence[Lease]) -> None:
+    def notify_workers_of_unused_capacity(self, outcomes: Sequence[AttemptOutcome], claimed: Sequence[Lease]) -> None:
         """Wake other workers if this worker left room in a queue that has a concurrency limit.
 
         This happens when the worker finishes a job from such a queue and claims no new job from that queue.
@@ -280,7 +279,7 @@ class Claimer:
             notify_after_commit(State.READY, using=self._settings.using)
 
 
-class ExpiredJob(NamedTuple):
+class JobWithExpiredLease(NamedTuple):
     """A job whose lease has expired and that is waiting to be claimed again."""
 
     key: LeaseKey
@@ -289,13 +288,10 @@ class ExpiredJob(NamedTuple):
 
 
 class Reclaimer:
-    """Finds jobs whose lease has expired, and reclaims them as the worker has capacity.
+    """Finds jobs whose lease has expired, and claims them for this worker ahead of ready jobs.
 
-    A scan reads all running jobs, so it runs only every few seconds and its result is kept. The worker claims no
-    ready jobs while `has_reclaimable_jobs` is true, so that a full queue cannot delay recovery.
-
-    A job that has lost two leases may be what kills its workers, or may only have been running next to such a
-    job. A worker holds one of these jobs at a time, so that only the crashing job uses up its attempts.
+    A job whose lease has expired twice is suspected of crashing its workers. A worker runs only one such job
+    at a time, so that a crash does not use up the attempts of the other suspects.
     """
 
     def __init__(self, settings: WorkerSettings, registry: LeaseRegistry, selector: QueueSelector) -> None:
@@ -306,13 +302,17 @@ class Reclaimer:
         self._row_errors: RowErrorBackoff[LeaseKey] = RowErrorBackoff(
             "Job %s, whose lease has expired, cannot be claimed again"
         )
-        self._expired: list[ExpiredJob] = []
+        self._expired: list[JobWithExpiredLease] = []
         self._isolated_lease: LeaseKey | None = None
         self._scan_at = 0.0
         self._needs_rescan = False  # The latest scan or reclaim failed, so expired jobs may remain.
 
     def scan_for_expired_leases_if_due(self) -> None:
-        """Refresh the list of expired jobs. Raises DatabaseError instead of waiting for a table lock."""
+        """Query the database for jobs whose lease has expired, if it is time for the next scan.
+
+        Raise DatabaseError if a table is locked.
+        """
+        # A scan reads all running jobs, so it runs only every few seconds and its result is kept.
         if time.monotonic() < self._scan_at:
             return
         self._scan_at = time.monotonic() + self._settings.reclaim_interval_seconds * random.uniform(0.8, 1.0)
@@ -322,13 +322,16 @@ class Reclaimer:
             {**self._selector.get_queue_filter(), **build_lease_exclusion_params(skipped)}
         )
         if (seconds := self._grace.seconds_until_next_scan) is not None:
-            self._schedule_scan_within(seconds)
+            self._schedule_next_scan(seconds)
         if keys:
             self._expired = self._classify_expired_jobs(keys)
         self._needs_rescan = False
 
     def reclaim(self, size: ClaimSize) -> list[Lease]:
-        """Reclaim the next batch of expired jobs. Raises DatabaseError instead of waiting for a table lock."""
+        """Claim a batch of jobs whose lease has expired, and return their new leases.
+
+        Raise DatabaseError if a table is locked.
+        """
         jobs = self._get_next_reclaim_batch()
         if not jobs:
             return []
@@ -339,12 +342,12 @@ class Reclaimer:
             limit = size.free_slots
         if not limit:
             return []
-        leases = self._reclaim_rows([job.key for job in jobs], limit)
+        leases = self._reclaim_jobs([job.key for job in jobs], limit)
         handled_ids = {lease.job_id for lease in leases}
         if len(leases) < min(limit, len(jobs)):
             # The others were renewed, reclaimed by another worker, or locked. The next scan shows which.
             handled_ids = {job.key[0] for job in jobs}
-            self._schedule_scan_within(GRACE_AFTER_LOCK_SECONDS)
+            self._schedule_next_scan(GRACE_AFTER_LOCK_SECONDS)
         self._expired = [job for job in self._expired if job.key[0] not in handled_ids]
         if leases and jobs[0].needs_isolation:
             self._isolated_lease = leases[0].key
@@ -352,10 +355,10 @@ class Reclaimer:
         return leases
 
     def record_finished_attempts(self, outcomes: Sequence[AttemptOutcome]) -> None:
-        """Check whether a job that is suspected of crashing workers is among the finished attempts.
+        """Allow the worker to reclaim another suspect job if the current one has finished.
 
-        A worker runs only one suspected job at a time. Once that job has finished, the worker may reclaim
-        another.
+        A job is suspect if its lease has expired twice, because it may be crashing its workers. A worker runs
+        only one suspect job at a time.
         """
         if self._isolated_lease and any(outcome.lease.key == self._isolated_lease for outcome in outcomes):
             self._isolated_lease = None
@@ -364,7 +367,7 @@ class Reclaimer:
         """Delay reclaiming jobs after a database outage, so that other workers can renew their leases."""
         if self._expired:
             self._expired, self._needs_rescan = [], True
-            self._schedule_scan_within(0)
+            self._schedule_next_scan(0)
         self._grace.record_outage()
 
     @property
@@ -373,25 +376,26 @@ class Reclaimer:
         return bool(self._get_next_reclaim_batch())
 
     @property
-    def is_idle(self) -> bool:
-        """Whether the latest scan for expired leases succeeded and left no job to reclaim, now or later."""
+    def has_nothing_to_reclaim(self) -> bool:
+        """Whether the last scan for expired leases succeeded and no jobs remain to be reclaimed."""
         return not self._expired and not self._needs_rescan and self.seconds_until_grace_period_ends is None
 
     @property
     def seconds_until_grace_period_ends(self) -> float | None:
-        """The seconds until the next grace period ends, or None if there is none.
+        """The seconds until the next job with an expired lease may be reclaimed, or None if none is waiting.
 
-        A grace period is extra time for a worker to renew an expired lease before its job is reclaimed.
+        Reclaiming waits for a grace period, in which the job's worker can still renew the lease.
         """
         return self._grace.seconds_until_next_scan
 
-    def _schedule_scan_within(self, seconds: float) -> None:
+    def _schedule_next_scan(self, seconds: float) -> None:
         self._scan_at = min(self._scan_at, time.monotonic() + seconds)
 
-    def _get_next_reclaim_batch(self) -> list[ExpiredJob]:
-        """Return the next group of jobs with expired leases that one statement can reclaim.
+    def _get_next_reclaim_batch(self) -> list[JobWithExpiredLease]:
+        """Return the next jobs with expired leases that can be reclaimed together in one query.
 
-        All jobs in the group have the same values for `needs_isolation` and `is_last_attempt`.
+        Jobs on their last attempt and jobs suspected of crashing workers are batched separately from the
+        rest.
         """
         jobs = self._expired
         if self._isolated_lease in self._registry:
@@ -400,7 +404,7 @@ class Reclaimer:
         batch = takewhile(lambda job: get_restrictions(job) == get_restrictions(jobs[0]), jobs)
         return list(islice(batch, MAX_RECLAIM_CANDIDATES))
 
-    def _classify_expired_jobs(self, keys: Sequence[LeaseKey]) -> list[ExpiredJob]:
+    def _classify_expired_jobs(self, keys: Sequence[LeaseKey]) -> list[JobWithExpiredLease]:
         # Raw, so that the IDs are one parameter and the statement is prepared once. It uses the primary key of the
         # jobs and the foreign key index of the failures, and locks no rows.
         sql = """
@@ -415,9 +419,9 @@ class Reclaimer:
         using = self._settings.using
         with atomic_with_lock_timeout(using), connections[using].cursor() as cursor:
             cursor.execute(sql, [list(keys_by_id)])
-            return [ExpiredJob(keys_by_id[job_id], *flags) for job_id, *flags in cursor.fetchall()]
+            return [JobWithExpiredLease(keys_by_id[job_id], *flags) for job_id, *flags in cursor.fetchall()]
 
-    def _reclaim_rows(self, keys: Sequence[LeaseKey], limit: int) -> list[Lease]:
+    def _reclaim_jobs(self, keys: Sequence[LeaseKey], limit: int) -> list[Lease]:
         settings = self._settings
         leases: list[Lease] = []
 
@@ -481,11 +485,12 @@ class WorkerCapacity:
     def get_claim_size(self, *, held: int) -> ClaimSize:
         """Return how many jobs the worker may claim next, and how many of them can start immediately.
 
-        `held` is the number of other leases that the worker will still hold when the claim commits. A
-        finished job counts against the worker's concurrency until its outcome is saved. Otherwise a crash
-        could fail both that job and the next one.
+        `held` is the number of jobs that the worker already has, including finished jobs whose outcome will
+        not be saved together with this claim.
         """
-        self._prefetch.record_durations(*self._pool.take_duration_stats())
+        # A finished job occupies its slot until its outcome is saved. Otherwise a crash could fail both that
+        # job and the next one.
+        self._prefetch.record_durations(*self._pool.pop_job_duration_stats())
         free = self._pool.free_slots
         limit = min(self._prefetch.get_claim_limit(free), self._slots + self._prefetch.maximum - held)
         if self._max_tasks is not None:
@@ -494,7 +499,7 @@ class WorkerCapacity:
 
     def has_stalled_prefetched_jobs(self) -> bool:
         """Return whether a job that was claimed in advance has waited too long to start."""
-        return self._pool.longest_wait() > MAX_PREFETCH_WAIT_SECONDS
+        return self._pool.get_longest_wait_seconds() > MAX_PREFETCH_WAIT_SECONDS
 
     def reset_prefetch(self) -> None:
         """Temporarily stop claiming jobs in advance. Prefetching resumes gradually as jobs finish."""
@@ -532,7 +537,7 @@ class PrefetchSizer:
         self._ceiling = 0
 
     def record_durations(self, jobs: int, seconds: float) -> None:
-        """Record the number of jobs finished since the last call, and their total run time."""
+        """Update the average job duration, given that `jobs` more jobs took `seconds` in total."""
         if not jobs:
             return
         mean = seconds / jobs
@@ -548,13 +553,12 @@ class PrefetchSizer:
         self._ceiling = -self._slots
 
     def get_claim_limit(self, free: int) -> int:
-        """Return how many jobs to claim, including those claimed in advance (prefetched).
+        """Return how many jobs to claim now, including those claimed in advance (prefetched).
 
-        `free` is the number of jobs that the pool can start now, and is negative if jobs are waiting to
-        start. A small claim costs almost as much as a large one, so the result is 0 until half of the
-        prefetched jobs have started.
+        `free` is the pool's spare capacity, in jobs. To avoid many small claims, return 0 while more than
+        half of the prefetched jobs are still waiting to start.
         """
-        size = self.size
+        size = self.prefetch_count
         return 0 if -free * 2 > size else free + size
 
     def estimate_seconds_until_claim(self, free: int) -> float:
@@ -563,10 +567,10 @@ class PrefetchSizer:
         `free` is the number of jobs that the pool can start now, and is negative if jobs are waiting to
         start.
         """
-        return max(-free - self.size / 2, 0) * (self._mean or 0.0) / self._slots
+        return max(-free - self.prefetch_count / 2, 0) * (self._mean or 0.0) / self._slots
 
     @property
-    def size(self) -> int:
+    def prefetch_count(self) -> int:
         """The number of jobs that the worker may claim in addition to those it can start immediately."""
         if self._mean is None or self._ceiling <= 0:
             return 0

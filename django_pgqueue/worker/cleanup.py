@@ -7,7 +7,7 @@ After a job, its psycopg connections are reset, detached from Django's wrappers 
 `IDLE_CONNECTIONS`. The next job that calls Django's `connect()` receives one of them. Django's own setup and
 `connection_created` receivers therefore run for every job that uses the database, and other jobs pay nothing.
 
-A wrapper and its `Connector` belong to one thread. Idle connections are shared by all threads of the process,
+A wrapper and its `ConnectionReuser` belong to one thread. Idle connections are shared by all threads of the process,
 so sync and async jobs together need only one connection per slot.
 
 Atomic blocks that a job left open are closed on its thread. Otherwise they could be finalized later on
@@ -67,7 +67,7 @@ class ConnectionCleaner:
             self._track_database_alias(alias)
 
     def clean_up_after_job(self) -> None:
-        """Release or close every connection that the job used."""
+        """Keep each database connection that the job used for reuse, or close it if it cannot be reused."""
         if self._can_skip_cleanup():
             return
         close_leaked_atomic_blocks()
@@ -94,7 +94,7 @@ class ConnectionCleaner:
             self._non_postgres_aliases.add(alias)
 
     def _can_skip_cleanup(self) -> bool:
-        """Return whether cleanup can be skipped, because the job opened no connection and changed no alias."""
+        """Return whether the job left Django's database connections untouched, so that they need no cleanup."""
         if not self._sessions.never_connected or len(connections.settings) != len(self._reusable):
             return False
         for reusable in self._reusable.values():  # noqa: SIM110 - all() takes twice as long, after every job
@@ -117,16 +117,19 @@ def _close_non_postgres_connection(alias: str) -> None:
 
 
 def close_leaked_atomic_blocks() -> None:
-    """Garbage-collect generators that are suspended in an atomic block and kept alive by a reference cycle."""
+    """Run the garbage collector if a job has left a `transaction.atomic()` block open.
+
+    An unfinished generator can hold such a block open, and collecting the generator closes it.
+    """
     if any(connection.in_atomic_block for connection in connections.all(initialized_only=True)):
         gc.collect()
 
 
 def clear_traceback_locals(error: BaseException) -> None:
-    """Clear the local variables in the traceback frames of an exception and of the exceptions chained to it.
+    """Free the local variables that are kept alive by the tracebacks of an exception and its causes.
 
-    A local generator may be suspended inside an atomic block or hold a server-side cursor. Otherwise it would be
-    closed when the exception is freed, possibly on another thread, where it would roll back an unrelated transaction.
+    One of them may be a generator with an open `atomic()` block. If it were freed later, on another thread,
+    it could roll back an unrelated transaction.
     """
     seen: set[int] = set()
     pending: list[BaseException | None] = [error]
@@ -153,7 +156,7 @@ def enable_connection_reuse(sessions: ConnectionTracker | None) -> None:
         return
     for wrapper in connections.all():
         if wrapper.vendor == "postgresql" and not hasattr(wrapper, CONNECTOR):
-            Connector(wrapper, sessions)
+            ConnectionReuser(wrapper, sessions)
 
 
 def release_connections() -> None:
@@ -173,7 +176,7 @@ class ReusableConnection:
     def __init__(self, connection: BaseDatabaseWrapper, sessions: ConnectionTracker) -> None:
         self.connection = connection
         self._settings = deepcopy(connection.settings_dict)
-        self._connector = Connector(connection, sessions)
+        self._connector = ConnectionReuser(connection, sessions)
         # A third-party backend may store state on the wrapper even without an open connection. For example,
         # django-tenants stores the current schema there.
         self._is_third_party_backend = not type(connection).__module__.startswith("django.")
@@ -182,9 +185,9 @@ class ReusableConnection:
 
     @property
     def is_unused(self) -> bool:
-        """Whether Django's `DatabaseWrapper` has no open connection and appears to be unmodified.
+        """Whether the last job left this Django connection unopened and unchanged.
 
-        This runs after every job, so it checks only the database name, execute wrappers and attribute count.
+        For speed, this detects only the most common changes.
         """
         wrapper = self.connection
         return not (
@@ -223,33 +226,32 @@ def _copy_wrapper_attributes(state: dict[str, Any]) -> dict[str, Any]:
     return {name: copy(value) if isinstance(value, _COLLECTIONS) else value for name, value in state.items()}
 
 
-class Connector:
-    """Patches a Django `DatabaseWrapper` to reuse this process's idle psycopg connections.
-
-    The wrapper takes a connection from `IDLE_CONNECTIONS` when it connects, and `Connector.release()` puts it
-    back.
-    """
+class ConnectionReuser:
+    """Makes a Django database connection reuse idle psycopg connections instead of opening new ones."""
 
     def __init__(self, wrapper: BaseDatabaseWrapper, sessions: ConnectionTracker) -> None:
         self._wrapper: Any = wrapper
         self._sessions = sessions
-        self._entry: _ConnectionEntry | None = None
+        self._entry: _PooledConnection | None = None
         self._server_cursors: WeakSet[Any] = WeakSet()
         # The backend of a lost connection. The next connection terminates it.
         self.lost_pid: int | None = None
         self._open_connection: Callable[[dict[str, Any]], RawConnection] = wrapper.get_new_connection
         self._open_cursor: Callable[[], Any] = wrapper.chunked_cursor
         vars(wrapper).update(
-            {CONNECTOR: self, "get_new_connection": self._connect, "chunked_cursor": self._chunked_cursor}
+            {CONNECTOR: self, "get_new_connection": self._connect, "chunked_cursor": self._open_server_side_cursor}
         )
 
     @property
     def has_reusable_connection(self) -> bool:
-        """Whether Django's current database connection may be considered for reuse by another job."""
+        """Whether Django's open connection was provided by this object, and so can go back to the idle pool."""
         return self._entry is not None and self._entry.raw is self._wrapper.connection
 
     def release(self) -> bool:
-        """Make the open connection available to other jobs. Return False if the caller must close it instead."""
+        """Return the open database connection to the idle pool, so that other jobs can use it.
+
+        Return False if it cannot be reused, in which case the caller must close it.
+        """
         wrapper, entry = self._wrapper, self._entry
         with suppress(Exception):  # A job can break its connection in any way.
             # An iterator that outlives its job would close its cursor inside another job's transaction.
@@ -287,7 +289,7 @@ class Connector:
         wrapper.isolation_level = self._entry.isolation_level  # Django sets this in get_new_connection().
         return self._entry.raw
 
-    def _take_idle_connection(self, key: object, name: str) -> _ConnectionEntry | None:
+    def _take_idle_connection(self, key: object, name: str) -> _PooledConnection | None:
         entry = IDLE_CONNECTIONS.take(key, name)
         if entry is None:
             return None
@@ -308,22 +310,22 @@ class Connector:
                 entry.raw.close()
         return entry._replace(name=name) if is_usable else None
 
-    def _open_new_connection(self, params: dict[str, Any], key: object, name: str) -> _ConnectionEntry:
+    def _open_new_connection(self, params: dict[str, Any], key: object, name: str) -> _PooledConnection:
         raw = self._open_connection(params)
         max_age = self._wrapper.settings_dict["CONN_MAX_AGE"] or inf
         if "on" in map(raw.info.parameter_status, ("in_hot_standby", "default_transaction_read_only")):
             max_age = min(max_age, READ_ONLY_MAX_AGE_SECONDS)
         isolation_level = getattr(self._wrapper, "isolation_level", None)
-        return _ConnectionEntry(raw, key, name, isolation_level, expires_at=time.monotonic() + max_age)
+        return _PooledConnection(raw, key, name, isolation_level, expires_at=time.monotonic() + max_age)
 
-    def _chunked_cursor(self) -> Any:
+    def _open_server_side_cursor(self) -> Any:
         cursor = self._open_cursor()
         self._server_cursors.add(cursor)
         return cursor
 
 
-class _ConnectionEntry(NamedTuple):
-    """A psycopg connection and the facts needed to reuse it. Times are from `time.monotonic()`."""
+class _PooledConnection(NamedTuple):
+    """A reusable psycopg connection, with its settings and its expiry time on the monotonic clock."""
 
     raw: RawConnection
     key: object  # Connections with equal keys are interchangeable.
@@ -338,7 +340,7 @@ class IdleConnections:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._entries: list[_ConnectionEntry] = []  # Longest idle first.
+        self._entries: list[_PooledConnection] = []  # Longest idle first.
         self._capacity = 0
         self._pid = 0
         self.default_name = ""
@@ -353,7 +355,7 @@ class IdleConnections:
 
     @contextmanager
     def connection_reuse_scope(self, *, name: str, slots: int = 1, enabled: bool = True) -> Iterator[None]:
-        """Reuse job connections inside the block, and close the idle connections on exit.
+        """Let jobs reuse database connections while this context manager is active, and close them on exit.
 
         Args:
             name: The `application_name` for jobs whose thread has not set one.
@@ -380,7 +382,7 @@ class IdleConnections:
                 self._close_excess_connections()
             closer.join()
 
-    def take(self, key: object, name: str) -> _ConnectionEntry | None:
+    def take(self, key: object, name: str) -> _PooledConnection | None:
         """Remove and return an idle connection whose settings match `key`, or None if there is none.
 
         Prefer a connection whose `application_name` is `name`, and otherwise the most recently used
@@ -396,7 +398,7 @@ class IdleConnections:
                     fallback_index = index
             return None if fallback_index is None else self._entries.pop(fallback_index)
 
-    def put(self, entry: _ConnectionEntry) -> None:
+    def put(self, entry: _PooledConnection) -> None:
         """Keep a database connection for reuse. The caller must have reset its session state."""
         with self._lock:
             self._entries.append(entry._replace(idle_since=time.monotonic()))

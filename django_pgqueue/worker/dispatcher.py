@@ -42,9 +42,7 @@ UNSAVED_RETRY_BATCH_SIZE = 10
 class Dispatcher:
     """Saves the outcomes of finished jobs and claims the next jobs in a single transaction.
 
-    Only the worker's main loop uses this class. It calls `dispatch()`, `handle_accepted_outcomes()`,
-    `handle_unaccepted_outcomes()` and `cancel_dependents()` in that order. It starts the new jobs before the
-    last two steps, which may run queries and therefore fail.
+    Only the worker's main loop uses this class.
     """
 
     def __init__(
@@ -66,11 +64,11 @@ class Dispatcher:
         self._table_locked_until = 0.0
         self._log_table_lock_at = 0.0
 
-    def dispatch(self, outcomes: list[AttemptOutcome], size: ClaimSize) -> DispatchResult:
-        """Save `outcomes`, unblock the jobs that were waiting, and claim up to `size.limit` jobs.
+    def save_outcomes_and_claim_jobs(self, outcomes: list[AttemptOutcome], size: ClaimSize) -> DispatchResult:
+        """Save the outcomes of finished jobs and claim up to `size.limit` new jobs, in one transaction.
 
-        If a row makes the transaction fail, repeat the work in smaller transactions so that the other jobs proceed.
-        Raises DatabaseError if the database is unavailable.
+        Jobs that were waiting for the finished jobs become ready. If one bad row makes the transaction fail,
+        the work is retried in smaller transactions. Raise DatabaseError if the database is unavailable.
         """
         limit_keys = self._limits.collect_limit_keys_to_check(outcomes)
         dependents = self._workflows.get_pending_dependency_check(outcomes)
@@ -80,15 +78,15 @@ class Dispatcher:
             outcomes = [outcome for outcome in outcomes if not outcome.needs_history_record]
         try:
             result, workflow_result, limit_result = retry_on_conflict(
-                lambda: self._run_transaction(outcomes, dependents, limit_keys, size)
+                lambda: self._save_and_claim_in_one_transaction(outcomes, dependents, limit_keys, size)
             )
         except DatabaseError as error:
             if is_lock_timeout(error) and any(outcome.needs_history_record for outcome in outcomes):
                 self.record_table_lock_timeout(error)
-                return self.dispatch(outcomes, size)
+                return self.save_outcomes_and_claim_jobs(outcomes, size)
             if is_transient_error(error):
                 raise
-            return self._run_separate_transactions(outcomes, dependents, limit_keys, size)
+            return self._retry_in_separate_transactions(outcomes, dependents, limit_keys, size)
         if dependents is not None and workflow_result is not None:
             self._workflows.record_result(dependents, workflow_result)
             self._limits.request_unblock(workflow_result.keys, is_new=True)
@@ -96,7 +94,7 @@ class Dispatcher:
             self._limits.record_result(limit_keys, limit_result)
         return result
 
-    def _run_transaction(
+    def _save_and_claim_in_one_transaction(
         self,
         outcomes: list[AttemptOutcome],
         dependents: DependencyCheck | None,
@@ -128,21 +126,18 @@ class Dispatcher:
                 notify_after_commit(State.READY, using=self._using)
             if workflow_result is not None and workflow_result.is_scheduled:
                 notify_after_commit(State.SCHEDULED, using=self._using)
-        has_waiters = dependents is not None or bool(limit_keys) or bool(self._claimer.limited_queues)
+        has_waiters = dependents is not None or bool(limit_keys) or bool(self._claimer.concurrency_limited_queues)
         is_plain = not has_waiters and all(outcome.state == State.DONE for outcome in outcomes)
         return DispatchResult(leases, accepted, is_plain), workflow_result, limit_result
 
-    def _run_separate_transactions(
+    def _retry_in_separate_transactions(
         self,
         outcomes: list[AttemptOutcome],
         dependents: DependencyCheck | None,
         limit_keys: list[str],
         size: ClaimSize,
     ) -> DispatchResult:
-        """Repeat the work of a failed transaction in smaller ones, so that one bad row cannot block the rest.
-
-        New jobs are claimed only if there are no outcomes to save.
-        """
+        """Retry saving outcomes or claiming jobs in smaller transactions, to isolate a bad row."""
         if outcomes:
             accepted = save_outcomes_individually(
                 outcomes, using=self._using, errors=self._unsaved.new_errors
@@ -158,8 +153,7 @@ class Dispatcher:
     def handle_accepted_outcomes(self, outcomes: list[AttemptOutcome], accepted: AcceptedWrites) -> int:
         """Stop tracking the jobs whose outcomes were saved, and queue their log messages and signals.
 
-        Return how many of these jobs went back to the queue without starting, because they do not count
-        towards `--max-tasks`.
+        Return how many of these jobs went back to the queue without having started.
         """
         saved = [outcome for outcome in outcomes if outcome.lease.key in accepted]
         return self._drop_leases_and_report_outcomes(
@@ -169,13 +163,10 @@ class Dispatcher:
     def handle_unaccepted_outcomes(
         self, outcomes: list[AttemptOutcome], accepted: AcceptedWrites, *, is_stopping: bool
     ) -> int:
-        """Handle the job outcomes that the last transaction did not save.
+        """Retry or discard the job outcomes that the last transaction did not save.
 
-        The job's row shows whether the worker had lost the job or the outcome had already been saved. If that
-        cannot be determined yet, for example because the row is locked, the outcome is retried later.
-
-        Return how many of these jobs were released without starting, because they do not count towards
-        `--max-tasks`.
+        An outcome is dropped if it was saved earlier or the worker has lost the job's lease. Otherwise it is
+        retried later. Return how many of the dropped outcomes were for jobs that never started.
         """
         unaccepted = [outcome for outcome in outcomes if outcome.lease.key not in accepted]
         try:
@@ -244,15 +235,11 @@ class Dispatcher:
 
 
 class DispatchResult(NamedTuple):
-    """The jobs that one transaction claimed, and the job outcomes that it saved.
-
-    `is_plain` is true if all the finished jobs succeeded and no other job can be waiting for them, whether
-    through a dependency or a limit.
-    """
+    """The jobs that one transaction claimed, and the job outcomes that it saved."""
 
     leases: list[Lease]
     accepted: AcceptedWrites
-    is_plain: bool = False
+    is_plain: bool = False  # All the jobs succeeded, and no other job can be waiting for them.
 
 
 class UnsavedOutcomes:
@@ -287,9 +274,9 @@ class UnsavedOutcomes:
     def keep_failed_writes_for_retry(
         self, outcomes: Sequence[AttemptOutcome], *, is_stopping: bool
     ) -> list[AttemptOutcome]:
-        """Keep the job outcomes whose write raised a database error, to retry them after a delay.
+        """Set aside the job outcomes that could not be saved because of a database error, for a later retry.
 
-        Return the remaining outcomes, which the caller can retry immediately.
+        Return the other outcomes.
         """
         if not self.new_errors:
             return list(outcomes)
@@ -298,12 +285,12 @@ class UnsavedOutcomes:
                 self._backoff.record_error(outcome.lease.key, error)
                 self._outcomes[outcome.lease.key] = outcome
         while len(self._outcomes) > (0 if is_stopping else MAX_TRACKED_ROWS):
-            self._abandon_outcome(self._outcomes.pop(next(iter(self._outcomes))))
+            self._discard_unsaved_outcome(self._outcomes.pop(next(iter(self._outcomes))))
         others = [outcome for outcome in outcomes if outcome.lease.key not in self.new_errors]
         self.new_errors = {}
         return others
 
-    def _abandon_outcome(self, outcome: AttemptOutcome) -> None:
+    def _discard_unsaved_outcome(self, outcome: AttemptOutcome) -> None:
         self._registry.remove([outcome.lease])
         logger.warning(
             "Could not save the outcome of job %s. Its lease will no longer be renewed.",

@@ -167,8 +167,8 @@ class JobExecutor:
             clear_traceback_locals(error)
             return outcome
 
-    def is_known_as_async(self, job: ClaimedJob) -> bool:
-        """Return whether an earlier lookup found the job's task to be async. This never imports the task."""
+    def is_known_async_job(self, job: ClaimedJob) -> bool:
+        """Return whether the job's task is already known to be async, without importing the task."""
         return self._is_async_by_path.get(job.lease.task, False)
 
     def is_async(self, job: ClaimedJob) -> bool:
@@ -224,7 +224,10 @@ class JobExecutor:
         return MiddlewareRunner(get_middleware(paths, task), task, job, self._get_exception_outcome)
 
     def _cache_task_function(self, job: ClaimedJob, task: Task) -> None:
-        """Cache the function of a sync task without options, so that later jobs can call it directly."""
+        """Cache the task's function so that later jobs can call it directly, which is faster.
+
+        This applies only to synchronous tasks without middleware or options such as a timeout.
+        """
         if has_middleware(self._options.middleware, task) or any(self._middleware_by_backend.values()):
             return
         run, lease = job.run, job.lease
@@ -243,7 +246,7 @@ class JobExecutor:
         if job.run.completed:  # The job has already committed its completion.
             text = render_exception(error)
             logger.warning(
-                "Job %s (%s): committed its completion and then raised %s: %s",
+                "Job %s (%s): was already saved as done, but then raised %s: %s",
                 *(lease.job_id, lease.task, text.exception_class.rpartition(".")[2], first_line_of_error(error)),
                 exc_info=get_loggable_exception(error, text),
                 extra=log_extra("raised_after_completion", lease),
@@ -261,10 +264,9 @@ class JobExecutor:
         return outcome
 
     def _classify_exception(self, error: BaseException, job: ClaimedJob) -> AttemptOutcome | None:
-        """Decide what happens to a job that raised `error`, such as being retried, postponed or failed.
+        """Return the outcome, such as a retry or a permanent failure, for a job that raised `error`.
 
-        Return that outcome, or None if there is nothing to save because the attempt has already been dealt
-        with.
+        Return None if nothing needs saving, because the lease was lost or the worker has terminated the job.
         """
         lease = job.lease
         if isinstance(error, LeaseLost) and error.verdict and error.job_id == lease.job_id:
@@ -280,10 +282,10 @@ class JobExecutor:
                 reason = describe_import_error(error.cause)
                 self._on_unknown(lease.task, reason)
             grace = self._options.unknown_task_grace
-            if outcome := postpone_unknown_task(lease, reason, grace=grace, using=job.using):
+            if outcome := postpone_job_with_unknown_task(lease, reason, grace=grace, using=job.using):
                 if isinstance(error, ArgumentMismatch) and outcome.event is not None:
                     logger.warning(
-                        "Job %s (%s): postponed, because this worker's version of the task has other parameters: %s",
+                        "Job %s (%s): postponed, because this worker's version of the task rejects its arguments: %s",
                         *(lease.job_id, lease.task, reason),
                         extra=log_extra("argument_mismatch", lease),
                     )
@@ -292,10 +294,13 @@ class JobExecutor:
         return self._build_error_outcome(error, job)
 
     def build_timeout_outcome(self, job: ClaimedJob) -> AttemptOutcome:
-        """Return the outcome of a job that exceeded its timeout: a failure, unless it had already completed."""
+        """Return the outcome of a job that exceeded its timeout.
+
+        The attempt fails, unless the job had already marked itself as done in the database.
+        """
         if job.run.completed:
             logger.warning(
-                "Job %s (%s): abandoned because it kept running after completion and exceeded its timeout of %g s",
+                "Job %s (%s): terminated; it was already saved as done but kept running past its timeout of %g s",
                 *(job.lease.job_id, job.lease.task, job.run.timeout),
                 extra=log_extra("timed_out_after_completion", job.lease),
             )
@@ -338,7 +343,7 @@ class JobExecutor:
         if isinstance(error, Snooze) and isinstance(getattr(error, "delay", None), timedelta):
             return AttemptOutcome.snoozed(lease, error.delay)
         if error is job.run.conflict:
-            return postpone_after_conflict(lease, error)
+            return postpone_after_transaction_conflict(lease, error)
         kind = FailureKind.ERROR
         if isinstance(error, JobCancelled) or (
             isinstance(error, CancelledError) and job.lease_state.cancel_requested
@@ -387,9 +392,7 @@ class JobExecutor:
 class MiddlewareRunner:
     """Runs one attempt of a job inside its middleware, and returns the attempt's outcome.
 
-    Middleware can replace or suppress an exception, so a failure is logged only after all middleware has
-    exited. The context variables of the task are restored for that, so that the log record still gets the
-    request ID or the Sentry tags that the middleware had set.
+    A failure is logged only after all middleware has exited, because middleware can suppress the exception.
     """
 
     def __init__(
@@ -403,6 +406,7 @@ class MiddlewareRunner:
         self._task = task
         self._job = job
         self._get_exception_outcome = get_exception_outcome
+        # Failures are logged with the task's context variables, such as a request ID that middleware has set.
         self._variables = copy_context()
         self._success: AttemptOutcome | None = None
         self._last_error: tuple[BaseException, AttemptOutcome | None] | None = None
@@ -440,14 +444,14 @@ class MiddlewareRunner:
         return self._success or _build_success_outcome(self._job, None)
 
     def _create_attempt(self) -> RunningAttempt:
-        return RunningAttempt(self._task, _create_context(self._task, self._job), self._get_cached_outcome)
+        return RunningAttempt(self._task, _create_job_context(self._task, self._job), self._get_cached_outcome)
 
     def _record_result(self, attempt: RunningAttempt, value: Any) -> None:
         self._success = _build_success_outcome(self._job, value)
         attempt.result = decode_result(self._success.result) if self._job.run.completed else value
 
     def _get_cached_outcome(self, error: BaseException) -> AttemptOutcome | None:
-        """Return the outcome for an exception, calling the retry policy only once even if middleware asks too."""
+        """Return the job's outcome for an exception, cached so that the retry policy is evaluated only once."""
         if self._last_error is None or self._last_error[0] is not error:
             self._last_error = error, self._get_exception_outcome(error, self._job)
         return self._last_error[1]
@@ -457,7 +461,10 @@ class MiddlewareRunner:
 
 
 def _log_if_permanent_failure(outcome: AttemptOutcome | None, job: ClaimedJob) -> AttemptOutcome | None:
-    """Log a permanent failure and return its outcome marked as logged. Return other outcomes unchanged."""
+    """Log the job's failure if it will not be retried, and return the outcome.
+
+    The returned outcome records whether it was logged, so that it is not logged twice.
+    """
     if outcome is None or outcome.state != State.FAILED or job.may_be_lost or job.outcome_flags.decided:
         return outcome  # Logged after the outcome is saved.
     if job.outcome_flags.timed_out_at is not None:
@@ -478,11 +485,11 @@ def _build_success_outcome(job: ClaimedJob, value: Any) -> AttemptOutcome:
 def _prepare_arguments(task: Task, job: ClaimedJob) -> tuple[list[Any], dict[str, Any]]:
     args, kwargs = job.lease.arguments()
     if task.takes_context:
-        args = [_create_context(task, job), *args]
+        args = [_create_job_context(task, job), *args]
     return args, kwargs
 
 
-def _create_context(task: Task, job: ClaimedJob) -> JobContext:
+def _create_job_context(task: Task, job: ClaimedJob) -> JobContext:
     result = partial(result_from_lease, job.lease, status=TaskResultStatus.RUNNING, task=task)
     return JobContext(task_result=result, claimed_job=job)
 
@@ -541,11 +548,11 @@ class NoMatchingTask(Exception):
 
 
 class TaskNotFound(NoMatchingTask):
-    """This process cannot import the job's task. `cause` is the import error."""
+    """Raised when this worker cannot import a job's task. `cause` is the import error."""
 
 
 class ArgumentMismatch(NoMatchingTask):
-    """This process has a version of the task that does not accept the job's arguments. `cause` is a TypeError."""
+    """Raised when this worker's version of a task does not accept the job's arguments."""
 
 
 def _check_job_arguments(task: Task, lease: Lease) -> None:
@@ -559,10 +566,9 @@ def _check_job_arguments(task: Task, lease: Lease) -> None:
 
 
 class TaskLoader:
-    """Imports tasks by their dotted path and caches them. Shared by the threads that run jobs.
+    """Imports tasks by their dotted path and caches them.
 
-    The TIMEOUT setting also limits the duration of an import. If it is set, `on_options` is called with the
-    job before the import, so that the worker can enforce the timeout.
+    The TIMEOUT setting limits how long an import may take.
     """
 
     def __init__(self, options: Options, *, on_options: Callable[[ClaimedJob], object]) -> None:
@@ -572,7 +578,7 @@ class TaskLoader:
         self._import_failures: dict[str, tuple[BaseException, float]] = {}  # The error and its time.
 
     def load_task(self, job: ClaimedJob) -> Task:
-        """Return the job's task. Raises TaskNotFound if the import fails but could succeed in another worker."""
+        """Import and return the job's task. Raise TaskNotFound if this worker cannot import it."""
         path = job.lease.task
         task = self._tasks.get(path)
         if task is None:
@@ -580,7 +586,7 @@ class TaskLoader:
         return task
 
     def _import_task(self, path: str, job: ClaimedJob) -> Task:
-        """Import a task. The TIMEOUT setting applies, because the task's own timeout is not known yet."""
+        """Import the task at the dotted `path`, within the time limit of the TIMEOUT setting."""
         if not is_dotted_path(
             path
         ):  # The column can contain any text, and no worker can import an invalid path.
@@ -603,7 +609,7 @@ class TaskLoader:
             raise TaskNotFound(error) from error
         finally:
             run.started = None  # The import does not count towards the task's timeout.
-        if are_threads_greenlets() and iscoroutinefunction(task.func):
+        if is_threading_patched_by_gevent() and iscoroutinefunction(task.func):
             raise RuntimeError(f"{path} is async and cannot run under gevent. Start a worker without gevent.")
         return task
 
@@ -647,7 +653,7 @@ class UnknownTasks:
             )
 
     def get_skipped_tasks(self) -> list[str]:
-        """Return the paths of the tasks whose jobs must not be claimed now."""
+        """Return the dotted paths of tasks that recently failed to import, whose jobs the worker should skip."""
         if not self._pauses:
             return []
         with self._lock:
@@ -655,18 +661,18 @@ class UnknownTasks:
             return [task for task, (until, _) in self._pauses.items() if until > now]
 
 
-def postpone_unknown_task(
+def postpone_job_with_unknown_task(
     lease: Lease, reason: str, *, grace: timedelta, using: str
 ) -> AttemptOutcome | None:
-    """Return an outcome that postpones a job for which this worker has no matching task, without using an attempt.
+    """Return an outcome that postpones a job whose task is missing or incompatible on this worker.
 
-    Return None if workers have lacked a matching task for the duration `grace` or longer. The job
-    then fails. An `Event` row records the start of that period.
+    Postponing does not use up an attempt. If the problem has lasted for the duration `grace`, return None so
+    that the job fails instead.
     """
     if not grace:
         return None
     try:
-        since = _get_unknown_task_age(lease, using)
+        since = _get_time_since_task_became_unknown(lease, using)
     except Error:  # The check is repeated when the job is next claimed.
         since = timedelta(0)
     elapsed = since or timedelta(0)
@@ -677,7 +683,7 @@ def postpone_unknown_task(
     return outcome if since is None else outcome._replace(event=None, note="")
 
 
-def _get_unknown_task_age(lease: Lease, using: str) -> timedelta | None:
+def _get_time_since_task_became_unknown(lease: Lease, using: str) -> timedelta | None:
     """Return how long workers have been unable to import the job's task.
 
     Return None if no import failure has been recorded since the job last ran or was retried.
@@ -698,7 +704,7 @@ def _get_unknown_task_age(lease: Lease, using: str) -> timedelta | None:
     return since
 
 
-def postpone_after_conflict(lease: Lease, error: BaseException) -> AttemptOutcome:
+def postpone_after_transaction_conflict(lease: Lease, error: BaseException) -> AttemptOutcome:
     """Log that a transaction conflict rolled the job back, and return an outcome that postpones the job."""
     reason = first_line_of_error(error)
     logger.info(
@@ -736,7 +742,7 @@ def postpone_after_connect_failure(error: BaseException, lease: Lease) -> Attemp
     return AttemptOutcome.postponed(lease, delay, reason)
 
 
-def are_threads_greenlets() -> bool:
-    """Return whether gevent has patched threading. Greenlets share one thread, so no event loop can run."""
+def is_threading_patched_by_gevent() -> bool:
+    """Return whether gevent has monkey-patched `threading`, in which case async tasks cannot run."""
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and bool(monkey.is_module_patched("threading"))

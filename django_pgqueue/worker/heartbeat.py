@@ -50,12 +50,12 @@ UPSERT_WORKER_SQL = """
 class Heartbeat:
     """Periodically renews this worker's leases, and detects the leases that were lost.
 
-    A failed heartbeat does not mean that a lease is lost, and is soon retried on a new connection. Each
-    claimed job has a monotonic deadline until which its lease is known to be valid.
+    A failed heartbeat is soon retried on a new database connection.
 
-    `on_cancelled` is called by each heartbeat that finds a cancellation request for a running job. `on_drain`
-    is called once, when a shutdown is requested. `margins` records the fraction of each lease that remained at
-    renewal.
+    Args:
+        on_cancelled: Called when cancellation has been requested for a running job.
+        on_drain: Called once when the worker has been asked to shut down.
+        margins: A histogram of the fraction of each lease that was left when it was renewed.
     """
 
     def __init__(
@@ -97,7 +97,7 @@ class Heartbeat:
         """Send heartbeats until stopped, then delete the worker's row."""
         with self.service.connection_scope():
             while not self.service.stopping:
-                if (error := self.service.attempt(self._send_heartbeat)) is not None:
+                if (error := self.service.run_with_connection(self._send_heartbeat)) is not None:
                     self.service.log_failure("heartbeat_failed", "Heartbeat failed (%s); trying again", error)
                 self._wait_for_next_heartbeat()
             self._deregister_worker()
@@ -111,11 +111,10 @@ class Heartbeat:
         self.service.stop()
 
     @property
-    def stuck_heartbeat_timeout(self) -> float:
-        """The seconds that a heartbeat may hang before its database connection is closed.
+    def query_timeout_seconds(self) -> float:
+        """The seconds to wait for a heartbeat's queries before closing the connection and retrying.
 
-        The value leaves time to retry before a lease expires. The minimum is one second, which a heartbeat
-        can take on a busy machine. Leases shorter than about three seconds may therefore expire first.
+        The timeout is at least one second. If possible, it leaves time for a retry before any lease expires.
         """
         shortest = min([self._lease_seconds, *self._get_lease_durations()])
         return max((shortest - self._interval) / 3, MIN_STUCK_TIMEOUT_SECONDS)
@@ -159,8 +158,8 @@ class Heartbeat:
     def _wait_for_next_heartbeat(self) -> None:
         """Wait until the next heartbeat is due.
 
-        Until then, retry the renewals that were skipped because the job's row was locked, if the lease would
-        otherwise expire first.
+        While waiting, keep trying to renew any lease that is about to expire because its job's row was
+        locked.
         """
         if self.service.failures:
             self.service.wait(self.service.get_retry_delay(min(MAX_RETRY_SECONDS, self._interval_seconds)))
@@ -169,7 +168,7 @@ class Heartbeat:
         while self._expiring_locked_jobs and (remaining := beat_at - time.monotonic()) > 0:
             if self.service.wait(min(remaining, LOCKED_RETRY_SECONDS)):
                 return
-            if self.service.attempt(lambda: self._renew_leases(self._expiring_locked_jobs)) is not None:
+            if self.service.run_with_connection(lambda: self._renew_leases(self._expiring_locked_jobs)) is not None:
                 return
         self.service.wait(max(beat_at - time.monotonic(), 0.0))
 
@@ -244,8 +243,8 @@ class Heartbeat:
         job.lease_state.lost = True
         lease = job.lease
         logger.warning(
-            "Job %s (%s): generation %s has lost its lease; the job keeps running, "
-            "but its fenced writes will be rejected",
+            "Job %s (%s): this worker has lost the lease (generation %s). The job keeps running, "
+            "but its result and any writes that require the lease will be rejected",
             *(lease.job_id, lease.task, lease.generation),
             extra=log_extra("lease_lost", lease),
         )

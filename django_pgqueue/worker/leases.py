@@ -14,10 +14,8 @@ from ..monitoring.stats import StatsCollector
 class LeaseRegistry:
     """A thread-safe record of the jobs that this worker has claimed, and of their unsaved outcomes.
 
-    A job is tracked until the database has saved or rejected its outcome. Only the first outcome submitted
-    for a lease counts, so the result of a job that the worker has already released is ignored. Every job
-    calls `submit_outcome()` on its own thread, so queueing an outcome takes no lock. `stats` collects the
-    worker's statistics.
+    A job is tracked until the database has saved or rejected its outcome. If several outcomes are submitted
+    for the same lease, only the first is kept.
     """
 
     def __init__(self, wake: threading.Event) -> None:
@@ -48,7 +46,7 @@ class LeaseRegistry:
                 self._jobs.pop(lease[:3], None)
 
     def keys(self) -> list[LeaseKey]:
-        """Return the keys of the registered leases."""
+        """Return the identifiers of all leases that this worker holds."""
         with self._lock:
             return list(self._jobs)
 
@@ -92,10 +90,10 @@ class LeaseRegistry:
 
     @property
     def has_unfinished_jobs(self) -> bool:
-        """Whether any claimed job has no outcome yet."""
+        """Whether any job that this worker has claimed is still running or waiting to start."""
         return bool(self._unfinished)
 
     @property
     def has_pending_outcomes(self) -> bool:
-        """Whether any outcome is waiting to be saved."""
+        """Whether the outcome of any finished job is waiting to be saved to the database."""
         return bool(self._outcomes)

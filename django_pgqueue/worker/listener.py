@@ -65,11 +65,11 @@ class NotificationListener:
         self._wake_maintenance = wake_maintenance
         # One handler per channel. Each receives the payload, which is a limit key or empty.
         self._handlers: Mapping[str, Callable[[str], object]] = {
-            CHANNELS[State.READY]: lambda _: claimer.notify(),
+            CHANNELS[State.READY]: lambda _: claimer.handle_notification(),
             CHANNELS[State.BLOCKED]: self._handle_blocked_job_notification,
             CHANNELS[State.SCHEDULED]: lambda _: wake_maintenance(State.SCHEDULED),
             CANCELLED: lambda _: cancellations.request_check(),
-            QUEUE_CHANGED: lambda _: claimer.notify(settings_changed=True),
+            QUEUE_CHANGED: lambda _: claimer.handle_notification(settings_changed=True),
         }
         self._raw_connection: psycopg.Connection | None = None  # The loop's most recent connection.
         self._is_listening = False  # Whether LISTEN succeeded on that connection.
@@ -82,7 +82,7 @@ class NotificationListener:
 
     def notify_jobs_ready(self) -> None:
         """Wake the worker's main loop to claim ready jobs."""
-        self._claimer.notify()
+        self._claimer.handle_notification()
         self._service.wakeup.set()
 
     def notify_cancellation(self) -> None:
@@ -90,7 +90,7 @@ class NotificationListener:
         self._cancellations.request_check()
         self._service.wakeup.set()
 
-    def notify_limit_capacity(self, keys: Sequence[str], *, is_new: bool = False) -> None:
+    def request_limit_check(self, keys: Sequence[str], *, is_new: bool = False) -> None:
         """Wake the worker's main loop to check whether concurrency or rate limits allow more jobs to run.
 
         `keys` identifies the limits. `is_new` means that their configuration may have changed.
@@ -101,34 +101,33 @@ class NotificationListener:
     # Methods for the loop thread.
 
     def wait(self, seconds: float) -> bool:
-        """Wait up to `seconds` for a notification or a wake-up, and return whether one arrived."""
+        """Wait up to `seconds` for a PostgreSQL notification or for another thread to wake this one.
+
+        Return False if the wait timed out.
+        """
         wakeup, raw_connection = self._service.wakeup, self._raw_connection
         if not self._is_listening or raw_connection is None or raw_connection.closed or wakeup.is_set():
             wakeup.wait(seconds)
         else:
             self._collect_notifications(raw_connection)  # The last query may have received some.
             seconds = min(seconds, MAX_LISTEN_WAIT_SECONDS)
-            self._is_readable = not self._notifications and wakeup.wait_with_socket(
+            self._is_readable = not self._notifications and wakeup.wait_for_event_or_socket(
                 raw_connection.pgconn.socket, seconds
             )
-        has_work = self.has_pending_input or wakeup.is_set()
+        has_work = self.has_unprocessed_notifications or wakeup.is_set()
         wakeup.clear()
         return has_work
 
     @property
-    def has_pending_input(self) -> bool:
-        """Whether the server has sent data that `process_notifications()` has not handled yet."""
+    def has_unprocessed_notifications(self) -> bool:
+        """Whether PostgreSQL may have sent notifications that have not been processed yet."""
         return self._is_readable or bool(self._notifications)
 
     def process_notifications(self) -> bool:
         """Call the handler of each PostgreSQL notification that has been received.
 
-        Return whether any notification was for the worker's main loop rather than its maintenance thread. The
-        main loop should then poll again soon, because senders throttle notifications and more work may follow
-        without one.
-
-        Call this before polling for jobs, and inside `ServiceThread.attempt()`, which handles database
-        errors.
+        Return True if any of them concerned the worker's main loop, which should then poll for jobs again
+        soon.
         """
         if not self._is_enabled:
             return False
@@ -191,7 +190,7 @@ class NotificationListener:
             handler("")
 
     def _collect_notifications(self, raw_connection: psycopg.Connection) -> None:
-        """Queue the notifications that libpq has already read. This does not block."""
+        """Move received notifications from libpq's buffer to this listener's queue, without blocking."""
         while (raw := raw_connection.pgconn.notifies()) is not None:
             payload = raw.extra.decode(errors="replace")
             self._notifications.append(psycopg.Notify(raw.relname.decode(), payload, raw.be_pid))
@@ -218,9 +217,7 @@ CANCEL_REQUESTS_SQL = f"""
 class CancellationHandler:
     """Finds requests to cancel this worker's jobs, and tells the thread or process pool to cancel them.
 
-    A notification or a heartbeat triggers the check. The pool is called once per request, and again if the
-    request is later changed to a forced cancellation. A request applies to one lease, so later jobs on the
-    same thread, event loop or child process are unaffected.
+    Each request is passed on once, and again if it is upgraded to a forced cancellation.
     """
 
     def __init__(self, *, using: str, registry: LeaseRegistry, pool: Pool) -> None:
@@ -254,7 +251,7 @@ class CancellationHandler:
                 self._check_requested.set()
                 raise
         for job, forced in list(self._pending.items()):
-            if _has_job_finished(job) or self._deliver_cancellation(job, forced=forced):
+            if _has_job_finished(job) or self._try_cancel_job(job, forced=forced):
                 del self._pending[job]
 
     def _fetch_cancel_requests(self) -> None:
@@ -277,8 +274,8 @@ class CancellationHandler:
                 job.lease_state.cancel_requested = True
                 self._pending[job] = forced
 
-    def _deliver_cancellation(self, job: ClaimedJob, *, forced: bool) -> bool:
-        """Cancel the job through the pool. Return False if the cancellation has to be retried later."""
+    def _try_cancel_job(self, job: ClaimedJob, *, forced: bool) -> bool:
+        """Ask the thread or process pool to cancel the job. Return False if this must be retried later."""
         if job.run.committing_since is not None:
             return False  # A commit cannot be interrupted. Retry in case the job continues afterwards.
         status = self._pool.cancel(job, forced=forced)
@@ -304,7 +301,7 @@ def _has_job_finished(job: ClaimedJob) -> bool:
 
 
 def _build_cancelled_outcome(job: ClaimedJob) -> AttemptOutcome:
-    """Return the outcome of an interrupted job: cancelled, unless it had already committed its completion."""
+    """Return a cancelled outcome for the job, or a successful one if it had already marked itself as done."""
     if job.run.completed:
         return AttemptOutcome.from_completed_job(job)
     error = JobCancelled(job.lease.job_id)

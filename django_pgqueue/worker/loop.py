@@ -129,13 +129,16 @@ class WorkerLoop:
         with self.service.connection_scope():
             while not self._is_finished():
                 self._enforce_timeouts()
-                error = self.service.attempt(self._run_iteration)
+                error = self.service.run_with_connection(self._run_iteration)
                 self._update_outage_state(error)
                 self.first_iteration_done.set()
                 self._wait_for_work()
 
     def _run_iteration(self) -> None:
-        """Run the steps that need the database. A database error skips the remaining steps."""
+        """Run one iteration of the worker's main loop, which saves job outcomes and claims new jobs.
+
+        A database error ends the iteration early.
+        """
         if not self._check_database_ready():
             return
         self._handle_notifications()
@@ -158,13 +161,13 @@ class WorkerLoop:
 
     def stop_without_timeout(self) -> None:
         """Stop claiming, and wait for running jobs without a timeout."""
-        self._graceful_shutdown.defer_timeout()
+        self._graceful_shutdown.allow_jobs_to_finish_without_timeout()
         self._stopping.set()
         self.service.wakeup.set()
 
     @property
-    def claimed(self) -> int:
-        """The number of jobs claimed so far, excluding those released without starting."""
+    def claimed_job_count(self) -> int:
+        """The number of jobs that this worker has claimed, except those returned to the queue unstarted."""
         return self._capacity.claimed
 
     def disconnect_if_stuck(self) -> None:
@@ -179,12 +182,9 @@ class WorkerLoop:
     # The steps of run(), in order.
 
     def _is_finished(self) -> bool:
-        """Return whether the worker's main loop may exit.
+        """Return whether the worker has finished shutting down, so that its main loop may exit.
 
-        If the worker is stopping, this also starts the shutdown timeout, so that a worker that stops by
-        itself, as with `--batch`, cannot wait forever. After `WorkerLoop.stop_without_timeout()`, this
-        starts the timeout only once all jobs have finished. It can also start the short period in which a
-        stopping worker still unblocks jobs that wait for a limit.
+        As a side effect, this can start the shutdown timeout if the worker is stopping.
         """
         if not self._stopping.is_set() or not self._graceful_shutdown.is_complete(
             during_outage=self._outage.is_active
@@ -208,22 +208,22 @@ class WorkerLoop:
             elif job.is_stuck_awaiting_commit_reply:
                 # The job committed its own completion, but its thread is still waiting for the response.
                 self._registry.submit_outcome(job, AttemptOutcome.done(job.lease))
-                self._pool.abandon(job)
+                self._pool.terminate_job(job)
             if job.run.timeout is not None:
                 self._has_jobs_with_timeout = True
 
     def _stop_timed_out_job(self, job: ClaimedJob) -> None:
-        """Interrupt a job that has timed out, or abandon it if its grace period is over.
+        """Interrupt a job that has timed out, or terminate it if it has used up its time for cleaning up.
 
-        During the grace period, the job has no outcome, so it keeps its lease, its slot and its concurrency limit.
+        The job keeps its lease while it cleans up.
         """
         timed_out_at = job.outcome_flags.timed_out_at
         elapsed = 0.0 if timed_out_at is None else time.monotonic() - timed_out_at
         if elapsed >= job.run.timeout_grace or self._graceful_shutdown.has_timed_out:
             self._registry.submit_outcome(job, self._executor.build_timeout_outcome(job))
-            self._pool.abandon(job)
+            self._pool.terminate_job(job)
         elif timed_out_at is None:
-            self._pool.start_grace_period(job)
+            self._pool.interrupt_timed_out_job(job)
 
     def _update_outage_state(self, error: Exception | None) -> None:
         """Track whether the database is available, after an iteration of the worker's main loop.
@@ -257,7 +257,7 @@ class WorkerLoop:
         if not self._outage.is_active and (recheck_in := self._limits.seconds_until_next_check) is not None:
             # No jitter applies, because a late check lowers the rate that a small token bucket delivers.
             seconds = min(seconds, max(recheck_in, MIN_LIMIT_WAIT_SECONDS))
-        if self.listener.wait(seconds) and not self.listener.has_pending_input:
+        if self.listener.wait(seconds) and not self.listener.has_unprocessed_notifications:
             self._poll.reset()  # Another thread woke the loop, and may soon have more work.
 
     # The steps of _run_iteration(), in order.
@@ -278,7 +278,10 @@ class WorkerLoop:
         self._cancellations.process_cancellations()
 
     def _release_jobs(self) -> None:
-        """Release jobs at shutdown, after a queue was paused, or when prefetched jobs have waited too long."""
+        """Return claimed jobs to the queue if this worker should no longer run them.
+
+        This happens at shutdown, after a queue is paused, and when jobs have waited too long to start.
+        """
         if self._stopping.is_set():
             self._graceful_shutdown.release_jobs()
         elif self._claimer.consume_queue_paused_flag() or self._capacity.has_stalled_prefetched_jobs():
@@ -319,14 +322,14 @@ class WorkerLoop:
                 size = ClaimSize()  # Keep the capacity for the expired jobs.
             else:
                 size = self._get_claim_size(finished=len(outcomes))
-            result = self._dispatcher.dispatch(outcomes, size)
+            result = self._dispatcher.save_outcomes_and_claim_jobs(outcomes, size)
         except BaseException:
             self._registry.requeue_outcomes(outcomes)
             raise
-        self._handle_dispatch_result(outcomes, result, sent_at)
+        self._report_outcomes_and_start_jobs(outcomes, result, sent_at)
         return bool(result.leases or result.accepted)
 
-    def _handle_dispatch_result(
+    def _report_outcomes_and_start_jobs(
         self, outcomes: list[AttemptOutcome], result: DispatchResult, sent_at: float
     ) -> None:
         # Waiting to save more outcomes per transaction would delay retries, and jobs that wait for a limit
@@ -337,16 +340,16 @@ class WorkerLoop:
         # Report before starting new jobs, so that signal receivers do not have to wait for those jobs.
         self._capacity.claimed -= self._dispatcher.handle_accepted_outcomes(outcomes, result.accepted)
         self._start_jobs(result.leases, sent_at)
-        self._claimer.notify_unused_capacity(outcomes, result.leases)
+        self._claimer.notify_workers_of_unused_capacity(outcomes, result.leases)
         self._capacity.claimed -= self._dispatcher.handle_unaccepted_outcomes(
             outcomes, result.accepted, is_stopping=self._stopping.is_set()
         )
         self._dispatcher.cancel_dependents()
 
     def _reclaim_expired_jobs(self) -> bool:
-        """Reclaim and start expired jobs, and return whether there were any.
+        """Claim and start jobs whose lease has expired, and return whether there were any.
 
-        This is a separate transaction, so that a lock on the failures table does not hold up other jobs.
+        This uses its own transaction, so that a lock on the Failure table cannot delay ordinary claims.
         """
         if not self._claimer.reclaimer.has_reclaimable_jobs:
             return False
@@ -368,7 +371,7 @@ class WorkerLoop:
         if self._dispatcher.has_pending_dependents:
             self.service.wakeup.set()  # No other worker may know that a dependent can be unblocked.
         if is_busy:
-            self._batch_exit.record_progress()
+            self._batch_exit.restart_wait_for_locked_jobs()
             self._poll.reset()
         else:
             self._poll.increase(
@@ -377,12 +380,12 @@ class WorkerLoop:
                 MAX_POLL_SECONDS_WITH_LOCKED_ROWS if self._registry.has_pending_outcomes else None,
                 self._graceful_shutdown.get_seconds_until_timeout(MIN_POLL_SECONDS),
                 self._cancellations.retry_delay,
-                self._claimer.retry_delay,
+                self._claimer.locked_queue_retry_delay,
                 None if self._stopping.is_set() else self._claimer.reclaimer.seconds_until_grace_period_ends,
             )
 
     def _stop_if_work_is_done(self, *, is_busy: bool) -> None:
-        """Stop when --batch has no jobs left, or when --max-tasks jobs have finished."""
+        """Stop the worker once it has run `--max-tasks` jobs or, with `--batch`, once no jobs are left."""
         if self._settings.batch and not is_busy and self._is_batch_finished():
             self._stopping.set()
         # Wait for the last jobs first, because stopping would limit them to the shutdown timeout.
@@ -408,11 +411,7 @@ class WorkerLoop:
         return len(self._registry) - self._dispatcher.unsaved_outcome_count
 
     def _get_claim_size(self, *, finished: int = 0) -> ClaimSize:
-        """Return how many jobs the worker may claim next.
-
-        `finished` is the number of jobs whose outcomes the same transaction saves, which makes room for new
-        jobs.
-        """
+        """Return how many jobs the worker may claim next, given that `finished` of its jobs have just ended."""
         if self._stopping.is_set():
             return ClaimSize()
         return self._capacity.get_claim_size(held=self._count_jobs_in_progress() - finished)
@@ -479,12 +478,12 @@ class PollBackoff:
         self._seconds = max(min(self._seconds * 2, longest), MIN_POLL_SECONDS)
 
     def set_delay(self, seconds: float) -> None:
-        """Set the delay regardless of the poll interval, to back off during an outage."""
+        """Set the delay before the next poll. It may exceed the poll interval, as during a database outage."""
         self._seconds = seconds
 
 
 class GracefulShutdown:
-    """Carries out a graceful shutdown: waits for running jobs until the timeout, then releases them."""
+    """Shuts a worker down by waiting for its running jobs, and requeuing those that do not finish in time."""
 
     def __init__(self, shutdown_timeout: float, *, registry: LeaseRegistry, pool: Pool) -> None:
         self._shutdown_timeout = shutdown_timeout
@@ -494,7 +493,7 @@ class GracefulShutdown:
         self._exit_at: float | None = None
         self._is_timeout_deferred = False
 
-    def defer_timeout(self) -> None:
+    def allow_jobs_to_finish_without_timeout(self) -> None:
         """Let running jobs finish without a time limit during the shutdown.
 
         A call to `GracefulShutdown.start_timeout()` overrides this. Any thread may call this method.
@@ -507,13 +506,9 @@ class GracefulShutdown:
             self._timeout_at = time.monotonic() + self._shutdown_timeout
 
     def is_complete(self, *, during_outage: bool) -> bool:
-        """Return whether the shutdown is complete, which is normally when the worker holds no leases.
+        """Return whether the worker has finished or requeued all its jobs, or has run out of time to do so.
 
-        After the shutdown timeout, leases that cannot be released because of an outage or a row lock are left
-        to expire.
-
-        So that the shutdown cannot wait forever, this also starts the timeout, unless jobs are still running
-        and were allowed to finish without a time limit.
+        This also starts the shutdown timeout, unless running jobs were allowed to finish without one.
         """
         is_waiting = self._is_timeout_deferred and self._registry.has_unfinished_jobs
         if not is_waiting:  # Saving the remaining outcomes is always subject to the timeout.
@@ -522,18 +517,21 @@ class GracefulShutdown:
         return len(self._registry) == 0 or is_late or (during_outage and self.has_timed_out)
 
     def release_jobs(self) -> None:
-        """Release the jobs that have not started and, after the shutdown timeout, the running jobs too."""
+        """Return unstarted jobs to the queue. After the shutdown timeout, return the running jobs too."""
         self.release_unstarted_jobs()
         if self.has_timed_out:
             self._release_running_jobs()
 
     def release_unstarted_jobs(self) -> None:
-        """Release the jobs that have not started."""
-        for job in self._pool.take_unstarted():
+        """Return the jobs that this worker has claimed but not started to the queue."""
+        for job in self._pool.take_unstarted_jobs():
             self._registry.submit_outcome(job, AttemptOutcome.released(job.lease))
 
     def get_seconds_until_timeout(self, minimum: float) -> float | None:
-        """Return the seconds until the shutdown timeout, at least `minimum`, or None if no timeout is pending."""
+        """Return the seconds left until the shutdown timeout, but no less than `minimum`.
+
+        Return None if the timeout has not started or has already been handled.
+        """
         if self._timeout_at is None or self._exit_at is not None:
             return None
         return max(self._timeout_at - time.monotonic(), minimum)
@@ -596,19 +594,15 @@ class BatchExitCheck:
         self._locked_since: float | None = None
 
     def record_outage(self) -> None:
-        """Restart the waiting periods of a `--batch` worker after a database outage.
+        """Delay the exit of a `--batch` worker after a database outage.
 
-        Other workers get more time to renew expired leases, and jobs whose rows are locked get more time to
-        become available.
+        This gives other workers time to renew their leases and release their row locks.
         """
         self._finalizer.record_outage()
         self._locked_since = None
 
-    def record_progress(self) -> None:
-        """Record that the worker has claimed or finished a job.
-
-        This restarts the period for which a `--batch` worker waits for locked job rows before it exits.
-        """
+    def restart_wait_for_locked_jobs(self) -> None:
+        """Restart the timer that limits how long a `--batch` worker waits for locked jobs before it exits."""
         self._locked_since = None
 
     def may_exit(self) -> bool:
@@ -618,14 +612,14 @@ class BatchExitCheck:
         locked for `LOCKED_JOBS_WAIT_SECONDS`.
         """
         if (
-            not self._claimer.reclaimer.is_idle
+            not self._claimer.reclaimer.has_nothing_to_reclaim
             or self._run_due_schedules()
-            or self._finish_exhausted_jobs()
+            or self._finalize_jobs_out_of_attempts()
             or self._promoter.run_once()
             or self._workflow_scanner.scan_all()
         ):
             return False
-        delays = self._limits.schedule_checks_for_blocked_jobs(self._claimer.get_queue_params())
+        delays = self._limits.schedule_checks_for_blocked_jobs(self._claimer.get_queue_filter_params())
         if any(seconds > 0 for seconds in delays):  # A rate limit is about to let a job start.
             self._locked_since = None
             return False
@@ -653,11 +647,10 @@ class BatchExitCheck:
         scheduler, self._scheduler = self._scheduler, None
         return scheduler is not None and sum(iter(scheduler.run_once, 0)) > 0
 
-    def _finish_exhausted_jobs(self) -> bool:
-        """Move jobs whose lease expired on their last attempt to a final state.
+    def _finalize_jobs_out_of_attempts(self) -> bool:
+        """Mark jobs as failed or cancelled if their lease has expired and they have no attempts left.
 
-        Return True if there were any, or if the check must be repeated because a table is locked or a worker
-        still has time to renew its lease.
+        Return True if any job was updated or the check needs to be repeated later.
         """
         try:
             return self._finalizer.run_once() > 0 or self._finalizer.get_next_delay() is not None

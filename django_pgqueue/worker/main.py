@@ -96,7 +96,7 @@ class Worker:
                 get_lease_keys=self._registry.keys,
                 stats=self._registry.stats,
                 on_jobs_ready=self._loop.listener.notify_jobs_ready,
-                on_limit_capacity=self._loop.listener.notify_limit_capacity,
+                on_limit_capacity=self._loop.listener.request_limit_check,
             ),
         )
         self._endpoints = MonitoringEndpoints(
@@ -148,7 +148,7 @@ class Worker:
                 component.service.start(self._make_thread_target(component.service.role, component.run))
             self._loop_service.start(lambda: self._run_loop(loop_finished, os_signals))
             self._pool.start()
-            self._supervise(loop_finished, os_signals)
+            self._supervise_threads(loop_finished, os_signals)
             self._join_threads([self._loop_service], os_signals)  # The loop still writes to the signal pipe.
             self._heartbeat.stop()
             self._maintenance.stop()
@@ -163,7 +163,10 @@ class Worker:
         return EXIT_ERROR if self._has_failed or self.startup_error else EXIT_OK
 
     def stop(self) -> None:
-        """Start a graceful shutdown: stop claiming, wait for running jobs, and release those that remain."""
+        """Stop claiming jobs and begin a graceful shutdown.
+
+        Jobs that are still running at the shutdown timeout are returned to the queue.
+        """
         self._loop.stop()
 
     @property
@@ -173,7 +176,7 @@ class Worker:
 
     @property
     def has_running_jobs(self) -> bool:
-        """Whether a job is still running in a thread although its lease was released."""
+        """Whether a job is still running in a thread of this process, as it can even after shutdown."""
         return self._pool.is_busy
 
     @property
@@ -214,7 +217,7 @@ class Worker:
             recycle_limits=RecycleLimits(memory=settings.max_memory, tasks=settings.max_tasks_per_child),
             guard=self._run_and_stop_worker_on_error,
         )
-        return children, Reporter(name=name, delegate=children.send_signals)
+        return children, Reporter(name=name, delegate=children.send_django_signals)
 
     def _run_loop(self, loop_finished: threading.Event, os_signals: ShutdownSignalHandler) -> None:
         SIGNAL_DISPATCHER.set(self._reporter.send)
@@ -226,10 +229,9 @@ class Worker:
             os_signals.wake()  # Only this thread does so. Others may outlive run(), which closes the pipe.
 
     def _make_thread_target(self, role: str, run: Callable[[], None]) -> Callable[[], None]:
-        """Wrap `run` for use as the target of a background thread.
+        """Return a thread target that waits for the worker to start up and then calls `run`.
 
-        The wrapper waits for the first iteration of the worker's main loop, and then calls `run` unless the
-        worker failed to start.
+        If the worker fails to start, `run` is not called.
         """
 
         def target() -> None:
@@ -253,14 +255,14 @@ class Worker:
             self._has_failed = True
             self.stop()
 
-    def _supervise(self, loop_finished: threading.Event, os_signals: ShutdownSignalHandler) -> None:
+    def _supervise_threads(self, loop_finished: threading.Event, os_signals: ShutdownSignalHandler) -> None:
         stop_requested = False
         while not loop_finished.is_set():
-            heartbeat_timeout = self._heartbeat.stuck_heartbeat_timeout
+            heartbeat_timeout = self._heartbeat.query_timeout_seconds
             os_signals.wait(min(heartbeat_timeout / 4, SUPERVISE_INTERVAL_SECONDS))
             if os_signals.received and not stop_requested:
                 stop_requested = True
-                os_signals.wait_for_duplicate_signals()
+                os_signals.sleep_to_ignore_duplicate_signals()
                 self.stop()  # Before logging, which blocks if the log's pipe is full.
                 logger.info(
                     "Stopping: waiting up to %s for running jobs. Send a second signal to exit immediately.",
@@ -268,8 +270,8 @@ class Worker:
                     extra=log_extra("stopping"),
                 )
             self._exit_on_second_signal(os_signals)
-            self._enforce_abandoned_thread_limit()
-            if self._memory_monitor.should_recycle(jobs=self._loop.claimed):
+            self._stop_if_too_many_stuck_threads()
+            if self._memory_monitor.should_restart_worker(jobs=self._loop.claimed_job_count):
                 self._loop.stop_without_timeout()
             self._loop.disconnect_if_stuck()
             self._heartbeat.service.disconnect_if_stuck(heartbeat_timeout)
@@ -279,17 +281,16 @@ class Worker:
                 if job.is_stuck_awaiting_commit_reply:
                     self._loop_service.wakeup.set()
 
-    def _enforce_abandoned_thread_limit(self) -> None:
-        """Stop the worker with an error if too many threads are stuck in jobs that it has given up on.
+    def _stop_if_too_many_stuck_threads(self) -> None:
+        """Stop the worker with an error if too many threads are stuck in timed-out or cancelled jobs.
 
-        Python cannot kill a thread, for example after a job times out, so only exiting the process frees
-        these threads.
+        Python cannot kill a thread, so only exiting the process frees these threads.
         """
         abandoned = self._pool.clean_up_stuck_jobs()
         limit = max(MIN_ABANDONED_THREAD_LIMIT, self.settings.concurrency)
         if len(abandoned) >= limit and not self._has_failed:
             logger.error(
-                "%s threads are stuck in abandoned jobs (%s). "
+                "%s threads are stuck in jobs that timed out or were cancelled (%s). "
                 "Stopping with exit code %s so that a supervisor can restart the worker.",
                 *(len(abandoned), ", ".join(sorted(set(abandoned))), EXIT_ERROR),
                 extra=log_extra("threads_lost"),
@@ -343,7 +344,7 @@ class MemoryMonitor:
         self._started_at = self._checked_at = time.monotonic()
         self._is_disabled = limit is None
 
-    def should_recycle(self, *, jobs: int) -> bool:
+    def should_restart_worker(self, *, jobs: int) -> bool:
         """Return whether the worker should exit and be restarted because it uses too much memory.
 
         This returns True only once, and logs the reason. `jobs` is the number of jobs claimed so far.

@@ -92,10 +92,7 @@ class MaintenanceRunner:
         self.service.stop()
 
     def wake(self, state: State) -> None:
-        """Schedule an early run of the maintenance steps that handle jobs in `state`.
-
-        Any thread may call this.
-        """
+        """Ask the maintenance thread to process jobs in the given state soon. This is thread-safe."""
         for timer in self._timers:
             if timer.wake_on == state:
                 timer.next_at = min(timer.next_at, time.monotonic() + timer.wake_delay)
@@ -118,7 +115,7 @@ class MaintenanceRunner:
         timer.is_locked = False
         pause = timer.every_seconds * random.uniform(0.85, 1.15)
         timer.next_at = time.monotonic() + pause
-        if (error := self.service.attempt(lambda: self._run_step(timer))) is not None:
+        if (error := self.service.run_with_connection(lambda: self._run_step(timer))) is not None:
             self.service.log_failure("maintenance_failed", "Maintenance failed (%s); trying again", error)
             timer.next_at = time.monotonic() + max(
                 pause, self.service.get_retry_delay(MAX_RETRY_SECONDS, RETRY_SECONDS)
@@ -266,19 +263,15 @@ class MaintenanceStep(Protocol):
 
 @dataclass(slots=True, kw_only=True)
 class StepTimer:
-    """A maintenance step, its interval and the time of its next run.
-
-    `get_next_delay` can bring the next run forward. `on_progress` is called after a repeating step has done
-    work. `on_outage` is called when the database was unavailable or slow.
-    """
+    """The schedule of one recurring maintenance operation, including its interval and next run time."""
 
     step: MaintenanceStep
     every_seconds: float
-    on_progress: Callable[[], object] | None = None
+    on_progress: Callable[[], object] | None = None  # Called after a repeating step has done work.
     repeat: bool = True  # Run again after doing work, because there may be more.
     pause_factor: float = 0.0  # The pause before repeating, as a multiple of the last run's duration.
-    get_next_delay: Callable[[], float | None] | None = None
-    on_outage: Callable[[], object] | None = None
+    get_next_delay: Callable[[], float | None] | None = None  # Can bring the next run forward.
+    on_outage: Callable[[], object] | None = None  # Called when the database was unavailable or slow.
     wake_on: State | None = None  # Notifications about jobs in this state trigger the step.
     wake_delay: float = 0.0  # Seconds from such a notification to the run.
     run_at_shutdown: bool = False

@@ -71,7 +71,7 @@ class WorkerSettings:
 
     @property
     def heartbeat_interval(self) -> timedelta:
-        """Time between renewals: HEARTBEAT_INTERVAL, but never more than a third of this worker's lease."""
+        """The time between heartbeats, which is HEARTBEAT_INTERVAL capped at a third of the lease duration."""
         return min(self.options.effective_heartbeat_interval, self.lease / 3)
 
     @property

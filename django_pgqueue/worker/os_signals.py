@@ -47,7 +47,7 @@ def ignore_signal(signum: int, frame: FrameType | None) -> None:
 _forking = threading.local()
 
 
-def _before_fork() -> None:
+def _block_signals_before_fork() -> None:
     """Block shutdown signals during a fork, until the child process has restored the default handlers.
 
     Otherwise a child that is terminated immediately would run the worker's handler and keep running.
@@ -55,34 +55,27 @@ def _before_fork() -> None:
     _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, SHUTDOWN_SIGNALS)
 
 
-def _after_fork() -> None:
+def _restore_signal_mask_after_fork() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask)
 
 
-def _after_fork_in_child() -> None:
+def _restore_signal_handlers_after_fork() -> None:
     """Restore the default signal handlers in a process forked by a job, as `multiprocessing` expects."""
     for signum in SHUTDOWN_SIGNALS:
         handler = signal.getsignal(signum)
         if handler is ignore_signal or isinstance(getattr(handler, "__self__", None), ShutdownSignalHandler):
             signal.signal(signum, signal.default_int_handler if signum == signal.SIGINT else signal.SIG_DFL)
-    _after_fork()
+    _restore_signal_mask_after_fork()
 
 
-os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_after_fork_in_child)
+os.register_at_fork(before=_block_signals_before_fork, after_in_parent=_restore_signal_mask_after_fork, after_in_child=_restore_signal_handlers_after_fork)
 
 
 class ShutdownSignalHandler:
-    """A context manager that counts shutdown signals and lets the main thread wait for them.
+    """A context manager that handles shutdown signals, such as SIGTERM, for the worker's main thread.
 
-    Handlers are installed only on the main thread, as Python requires. Waiting uses a pipe, because a handler
-    cannot safely set an Event whose `wait()` it has interrupted.
-
-    The main thread exits on a second signal. If it is blocked, for example on a full log pipe, a timer exits
-    the process after `FORCE_EXIT_SECONDS`.
-
-    SIGHUP never counts as a second signal, because a closing shell repeats it and systemd can send it after
-    SIGTERM. Neither does a signal within `DUPLICATE_SIGNAL_SECONDS` of the first, because programs such as
-    `timeout` signal both the worker and its process group.
+    A second signal forces the process to exit within `FORCE_EXIT_SECONDS`, unless it is SIGHUP or arrives
+    immediately after the first.
     """
 
     def __init__(self) -> None:
@@ -93,6 +86,7 @@ class ShutdownSignalHandler:
         self.installed = threading.current_thread() is threading.main_thread()
         self._previous_handlers: dict[int, Any] = {}
         self._exit_timer: threading.Timer | None = None
+        # Waiting uses a pipe, because a handler cannot safely set an Event whose wait() it has interrupted.
         self._reader, self._writer = os.pipe()
         os.set_blocking(self._writer, False)
         self._poll = select.poll()  # select() does not support descriptors above 1023.
@@ -118,6 +112,8 @@ class ShutdownSignalHandler:
     def _handle_signal(self, signum: int, frame: FrameType | None) -> None:
         self.received = True
         now = time.monotonic()
+        # A closing shell repeats SIGHUP, and systemd can send it after SIGTERM. Programs such as `timeout`
+        # cause duplicates by signalling both the worker and its process group.
         if signum != signal.SIGHUP and not (
             self.count == 1 and now - self._first_at < DUPLICATE_SIGNAL_SECONDS
         ):
@@ -128,12 +124,8 @@ class ShutdownSignalHandler:
                 self._exit_timer = schedule_forced_exit(FORCE_EXIT_SECONDS, 128 + signum)
         self.wake()
 
-    def wait_for_duplicate_signals(self) -> None:
-        """Sleep for the short period in which a repeated shutdown signal is ignored as a duplicate.
-
-        Call this before logging that a second signal forces an exit, so that a signal sent in response is not
-        ignored.
-        """
+    def sleep_to_ignore_duplicate_signals(self) -> None:
+        """Sleep until a second shutdown signal would no longer be ignored as a duplicate of the first."""
         threading.Event().wait(DUPLICATE_SIGNAL_SECONDS)
 
     def wake(self) -> None:

@@ -128,10 +128,9 @@ class HealthResult(NamedTuple):
 
 
 class HealthCheck:
-    """Derives the worker's liveness and readiness from the last iteration of its main loop.
+    """Reports whether the worker is alive and whether it is ready to run jobs, for health probes.
 
-    During a database outage the worker is alive but not ready. It keeps retrying, so a restart would not
-    help.
+    During a database outage, the worker is alive but not ready, because a restart would not help.
     """
 
     def __init__(self, loop: ServiceThread, *, interval: timedelta, is_stopping: Callable[[], bool]) -> None:
@@ -224,7 +223,7 @@ class ProbeServer(ThreadingTCPServer):
 
     @property
     def address(self) -> Address:
-        """The bound address, which has the actual port if port 0 was requested."""
+        """The host and port that the server is listening on."""
         return Address(*self.server_address[:2])  # type: ignore[arg-type]
 
     def run(self) -> None:
@@ -242,7 +241,7 @@ class ProbeServer(ThreadingTCPServer):
             raise
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Ignore clients that disconnect early. `ProbeRequestHandler` logs errors in the endpoints."""
+        """Ignore errors in serving a request, which usually mean that the client disconnected early."""
 
 
 class ProbeRequestHandler(BaseHTTPRequestHandler):

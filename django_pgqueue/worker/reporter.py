@@ -22,12 +22,10 @@ from .service import ServiceThread
 
 
 class Reporter:
-    """Sends `task_finished` and `job_failed` for finished jobs, and sends signals on behalf of other threads.
+    """Logs job outcomes and sends Django signals on a background thread, to avoid delaying jobs.
 
-    It also logs job outcomes, because a log handler can block.
-
-    If `delegate` is given, it sends the signals for finished jobs instead. The process pool uses this to run
-    receivers, which are user code, in its child processes.
+    If `delegate` is given, it is called to send the signals for finished jobs, for example in a child
+    process.
     """
 
     def __init__(self, *, name: str, delegate: Callable[[WriteResult], object] | None = None) -> None:
@@ -59,7 +57,7 @@ class Reporter:
                     self._queue.put(partial(send_finish_signals, result))
 
     def send(self, signal: Callable[[], None]) -> None:
-        """Queue a callable that sends a signal, without blocking the calling thread."""
+        """Queue a function that sends a Django signal, to be called on the reporter's background thread."""
         self._queue.put(signal)
 
     def stop(self) -> None:
@@ -76,6 +74,6 @@ class Reporter:
 
 
 def _log_outcomes(results: Sequence[WriteResult]) -> None:
-    """Log a batch of outcomes. Queueing each one separately would cost more than logging it."""
+    """Log the outcome of each finished job in `results`."""
     for result in results:
         log_outcome(result)

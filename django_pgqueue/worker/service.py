@@ -127,7 +127,7 @@ class ServiceThread:
         self.wakeup.clear()
         return woken
 
-    def attempt(self, work: Callable[[], object]) -> Exception | None:
+    def run_with_connection(self, work: Callable[[], object]) -> Exception | None:
         """Connect to the database if necessary, and call `work`.
 
         Return None on success. After a database error, discard the connection and return the error.
@@ -170,10 +170,9 @@ class ServiceThread:
             enable_prepared_statements(self._using)
 
     def log_failure(self, event: str, text: str, error: Exception) -> None:
-        """Log a failed attempt, less often as failures continue. `text` has a `%s` placeholder for the error.
+        """Log a warning about a database error, unless it is throttled because errors keep occurring.
 
-        Failures that succeed on the first retry, as when a pooler closes idle connections, are logged once an
-        hour.
+        `text` is the log message, with a `%s` placeholder for the error.
         """
         self._unlogged_failures += 1
         now = time.monotonic()
@@ -188,7 +187,7 @@ class ServiceThread:
         logger.warning(text, detail, extra=log_extra(event))
 
     def get_retry_delay(self, max_seconds: float, step: float = RETRY_SECONDS) -> float:
-        """Return the seconds to wait before a retry: `step` per consecutive failure, up to `max_seconds`."""
+        """Return the retry delay, which grows by `step` seconds with each failure, up to `max_seconds`."""
         return min(step * self.failures, max_seconds)
 
     def disconnect_if_stuck(self, seconds: float | None = None) -> None:
@@ -212,23 +211,22 @@ class ServiceThread:
 class WakeupEvent(threading.Event):
     """A `threading.Event` that lets a thread wait until the event is set or a socket has data.
 
-    Only one thread at a time may call `wait_with_socket()`. During that call, `set()` writes to a pipe to
-    wake the thread. Otherwise `set()` costs the same as for a plain Event.
+    Only one thread at a time may wait for a socket.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self._is_polled = False
-        self._pipe: tuple[int, int] | None = None  # Opened by the first wait_with_socket().
+        self._pipe: tuple[int, int] | None = None  # Opened by the first wait_for_event_or_socket().
 
     def set(self) -> None:
-        """Set the event, and wake a thread that is in `wait_with_socket()`."""
+        """Set the event, and wake a thread that is in `wait_for_event_or_socket()`."""
         super().set()
         if self._is_polled and self._pipe is not None:
             with suppress(BlockingIOError):  # A full pipe already wakes the reader.
                 os.write(self._pipe[1], b"!")
 
-    def wait_with_socket(self, socket: int, seconds: float) -> bool:
+    def wait_for_event_or_socket(self, socket: int, seconds: float) -> bool:
         """Wait up to `seconds` for the event or for data on `socket`. Return whether the socket is readable."""
         reader, _ = self._pipe = self._pipe or self._open_pipe()
         poll = select.poll()  # select() does not support descriptors above 1023.
@@ -294,8 +292,10 @@ class OutageTracker:
         if should_log:
             self._is_logged, self._logged_at = True, now
             logger.warning(
-                "The database %s (%s: %s). Retrying; jobs are delayed until it recovers.",
-                "is unavailable" if is_transient_error(error) else "is rejecting the worker's queries",
+                "The database is unavailable (%s: %s). Retrying; jobs are delayed until it recovers."
+                if is_transient_error(error)
+                else "The database is rejecting the worker's queries (%s: %s). "
+                "Retrying; jobs are delayed until it recovers.",
                 type(error).__name__,
                 first_line_of_error(error),
                 extra=log_extra("outage"),

@@ -1,6 +1,6 @@
 """Interrupt a job that has reached its timeout, and leave its database connections usable for cleanup.
 
-The worker loop decides when a job has timed out, and the pool calls `start_grace_period()` in the process that
+The worker loop decides when a job has timed out, and the pool calls `interrupt_timed_out_job()` in the process that
 runs the job. If the job is still running after the grace period, the pool abandons or kills it instead.
 
 The executor calls the task inside a `TimeoutScope`. A short-lived thread interrupts the job and cancels its
@@ -31,7 +31,7 @@ COMMIT_POLL_SECONDS = 0.02
 _current_scope: ContextVar[TimeoutScope | None] = ContextVar("django_pgqueue_timeout_scope", default=None)
 
 
-def start_grace_period(job: ClaimedJob) -> None:
+def interrupt_timed_out_job(job: ClaimedJob) -> None:
     """Mark a job that runs in this process as timed out, and interrupt it without blocking the caller."""
     job.outcome_flags.timed_out_at = time.monotonic()
     with suppress(RuntimeError):  # Without a thread, the job is still terminated after the grace period.
@@ -39,7 +39,7 @@ def start_grace_period(job: ClaimedJob) -> None:
 
 
 def cancel_current_task_on_timeout() -> None:
-    """Make the current job's timeout cancel the calling asyncio task, instead of interrupting a thread."""
+    """Arrange for the current asyncio task to be cancelled if the running job times out."""
     if (scope := _current_scope.get()) is not None:
         scope.asyncio_task = asyncio.current_task()
 
@@ -102,7 +102,7 @@ class TimeoutScope:
             elif self._uses_signal:
                 signal.pthread_kill(self._thread.ident or 0, signal.SIGUSR1)
             else:
-                raise_in_thread(self._thread, self._build_injected_exception_class())
+                raise_in_thread(self._thread, self._build_timeout_exception_class())
             # The interruption is already pending, so the job does not see the cancelled query's error.
             if job.connections is not None:
                 job.connections.cancel_queries()
@@ -114,15 +114,15 @@ class TimeoutScope:
 
     def _handle_signal(self, signum: int, frame: FrameType | None) -> None:
         if self._is_open and self._job.outcome_flags.timed_out_at is not None:
-            raise self._prepare_for_cleanup()
+            raise self._discard_queries_and_build_timeout_error()
 
-    def _build_injected_exception_class(self) -> type[JobTimeout]:
-        """Return an exception class whose constructor does the work of the signal handler.
+    def _build_timeout_exception_class(self) -> type[JobTimeout]:
+        """Return a JobTimeout subclass to raise in the job's thread from another thread.
 
-        Only a class can be raised in another thread. Python calls the class on that thread, before any `except`
-        or `finally` block runs.
+        Its constructor discards the job's interrupted queries, so that the job's `except` and `finally`
+        blocks can use the database.
         """
-        prepare_for_cleanup = self._prepare_for_cleanup
+        prepare_for_cleanup = self._discard_queries_and_build_timeout_error
 
         class InjectedTimeout(JobTimeout):
             def __new__(cls, *args: object) -> Any:
@@ -130,8 +130,8 @@ class TimeoutScope:
 
         return InjectedTimeout
 
-    def _prepare_for_cleanup(self) -> JobTimeout:
-        """End the queries that the job's thread was interrupted in, and return the exception to raise."""
+    def _discard_queries_and_build_timeout_error(self) -> JobTimeout:
+        """Discard this thread's interrupted database queries, and return the JobTimeout to raise in the job."""
         with self._lock:
             for connection in connections.all(initialized_only=True):
                 if connection.vendor == "postgresql" and connection.connection is not None:

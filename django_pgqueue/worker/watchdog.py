@@ -31,9 +31,8 @@ WATCHDOG_SCRIPT = Path(__file__).with_name("watchdog_process.py")
 class WatchdogClient:
     """Starts and pings the watchdog, a process that aborts the worker if a job holds the GIL too long.
 
-    A thread sends its thread ID and the timeout twice a second. The thread waits only on a timer, so only a
-    job that holds the GIL can stop the pings. The timeout is the worker's longest lease, because every lease
-    has expired after a stall of that length.
+    A background thread sends a ping twice a second. If a job blocks that thread until all the worker's leases
+    have expired, the watchdog aborts the worker.
     """
 
     def __init__(self, *, worker: str, lease: timedelta, get_jobs: Callable[[], list[ClaimedJob]]) -> None:
@@ -76,13 +75,13 @@ class WatchdogClient:
         self.service.stop()
 
     @property
-    def _stall_timeout(self) -> timedelta:
+    def _max_gil_hold_time(self) -> timedelta:
         durations = (job.lease.duration for job in self._get_jobs())
         return max(MIN_STALL_TIMEOUT, self._lease, *durations)
 
     def _send_ping(self) -> bool:
         assert self._process and self._process.stdin
-        message = f"{self._stall_timeout.total_seconds()} {threading.get_native_id()}\n"
+        message = f"{self._max_gil_hold_time.total_seconds()} {threading.get_native_id()}\n"
         try:
             os.write(self._process.stdin.fileno(), message.encode())
         except BlockingIOError:
@@ -128,7 +127,7 @@ class WatchdogClient:
 
 
 def check_proc_filesystem() -> str | None:
-    """Return why /proc cannot provide the thread statistics that the watchdog needs, or None if it can."""
+    """Return an error message if the watchdog cannot read thread statistics from /proc, and otherwise None."""
     try:
         if os.readlink("/proc/self") != str(os.getpid()):
             return "/proc belongs to another PID namespace"
@@ -142,11 +141,11 @@ def check_proc_filesystem() -> str | None:
 def enable_stack_dump_on_abort(*, is_pid_1: bool) -> None:
     """Make SIGABRT write the stacks of all threads to stderr and exit the process, without needing the GIL.
 
-    For PID 1, as in a container, the kernel ignores signals that have no handler, including the SIGABRT that
-    faulthandler raises again. With `is_pid_1`, faulthandler therefore chains to `_exit()`, and the exit code
-    is the signal number.
+    Pass `is_pid_1=True` if the process has PID 1, as is common in a container.
     """
     if is_pid_1:
+        # The kernel ignores unhandled signals for PID 1, including the SIGABRT that faulthandler raises again.
+        # Chain to _exit() instead, which makes the signal number the exit code.
         faulthandler.disable()  # faulthandler saves the previous handler when it is enabled.
         with suppress(OSError, AttributeError):  # The C library is unavailable.
             libc = ctypes.CDLL(None)

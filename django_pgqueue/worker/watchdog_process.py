@@ -28,14 +28,9 @@ TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
 
 class GilStallTimer:
-    """Measures how long the worker's ping thread has waited for the GIL since its last ping.
+    """Estimates how long a job has blocked the worker's other threads by holding the GIL.
 
-    A thread that waits for the GIL wakes at every switch interval (5 ms), whether the holder computes or
-    sleeps. A thread that waits for anything else does not, and neither does a stopped, frozen or suspended
-    worker.
-
-    On a busy or swapping machine, the thread also wakes while the holder is unable to run. Therefore only CPU
-    time counts while any thread is runnable (state R) or waiting for disk (state D).
+    Time in which the worker was suspended or starved of CPU does not count.
     """
 
     def __init__(self, *, timeout: float, thread: int) -> None:
@@ -45,13 +40,14 @@ class GilStallTimer:
         self._previous_sample: tuple[int, float] | None = None
 
     def add_sample(self, *, wakeups: int, cpu_seconds: float, states: set[str]) -> None:
-        """Update the time that the worker has spent waiting for the GIL, from a sample of its statistics.
-
-        Each sample adds at most `TICK_SECONDS`. The first sample only sets the baseline.
-        """
+        """Update the estimate of how long the GIL has been held, using new process statistics from /proc."""
         previous, self._previous_sample = self._previous_sample, (wakeups, cpu_seconds)
+        # A thread that waits for the GIL wakes at every switch interval (5 ms), whether the holder computes or
+        # sleeps. A thread that waits for anything else does not, and neither does a suspended worker.
         if previous is None or wakeups - previous[0] < MIN_WAKEUPS_PER_TICK:
             return
+        # On a busy or swapping machine, the thread also wakes while the holder is unable to run. Therefore only
+        # CPU time counts while any thread is runnable (state R) or waiting for disk (state D).
         may_be_starved = bool(states & {"R", "D"})
         run_seconds = (cpu_seconds - previous[1]) / MIN_CPU_SHARE if may_be_starved else TICK_SECONDS
         self.seconds += min(run_seconds, TICK_SECONDS)
@@ -62,10 +58,11 @@ class GilStallTimer:
         return self.seconds > self.timeout
 
 
-def sample_process(pid: int, thread: int) -> tuple[int, float, set[str]]:
-    """Return the thread's voluntary context switches, the process's CPU seconds, and its threads' states.
+def read_process_stats(pid: int, thread: int) -> tuple[int, float, set[str]]:
+    """Read from /proc the statistics that show whether a thread is waiting for the GIL.
 
-    Raises OSError if the thread or process has exited.
+    Return the thread's number of voluntary context switches, the process's CPU seconds, and the states of all
+    its threads. Raise OSError if the thread or process has exited.
     """
     tasks = f"/proc/{pid}/task"
     with open(f"{tasks}/{thread}/status", errors="replace") as file:
@@ -73,21 +70,21 @@ def sample_process(pid: int, thread: int) -> tuple[int, float, set[str]]:
     states = set()
     for name in os.listdir(tasks):
         try:
-            states.add(_read_stat_fields(f"{tasks}/{name}/stat")[0])
+            states.add(_read_proc_stat_fields(f"{tasks}/{name}/stat")[0])
         except OSError:  # The thread has exited.
             continue
-    fields = _read_stat_fields(f"/proc/{pid}/stat")
+    fields = _read_proc_stat_fields(f"/proc/{pid}/stat")
     return wakeups, (int(fields[11]) + int(fields[12])) / TICKS_PER_SECOND, states
 
 
-def _read_stat_fields(path: str) -> list[str]:
+def _read_proc_stat_fields(path: str) -> list[str]:
     with open(path, errors="replace") as file:
         # Skip the process name, which can contain any character.
         return file.read().rpartition(")")[2].split()
 
 
 def monitor_worker(pid: int, worker: str) -> None:
-    """Read pings until the worker exits, and abort the worker if a job holds the GIL for too long."""
+    """Watch the worker process until it exits, and abort it if a job holds the GIL for too long."""
     stall: GilStallTimer | None = None
     poller = select.poll()
     poller.register(STDIN_FD, select.POLLIN)
@@ -101,7 +98,7 @@ def monitor_worker(pid: int, worker: str) -> None:
             poll_seconds = PING_TIMEOUT_SECONDS
         elif stall is not None:
             try:
-                wakeups, cpu_seconds, states = sample_process(pid, stall.thread)
+                wakeups, cpu_seconds, states = read_process_stats(pid, stall.thread)
             except OSError:
                 continue  # The worker is exiting.
             stall.add_sample(wakeups=wakeups, cpu_seconds=cpu_seconds, states=states)
@@ -114,8 +111,8 @@ def monitor_worker(pid: int, worker: str) -> None:
 def abort_worker(pid: int, worker: str, seconds: float) -> None:
     """Send SIGABRT so that the worker dumps its stacks, and then SIGKILL if it has not exited."""
     write_stderr(
-        f"django_pgqueue: worker {worker} (process {pid}): no Python thread could run for {seconds:.1f} s, so that no "
-        "lease was renewed: a job holds the GIL. Aborting the process; the stacks of its threads "
+        f"django_pgqueue: worker {worker} (process {pid}): no Python thread could run for {seconds:.1f} s because "
+        "a job holds the GIL. No leases were renewed. Aborting the process; the stacks of its threads "
         "follow. Run such code with --pool processes.\n"
     )
     disable_core_dump(pid)
@@ -133,7 +130,7 @@ def signal_worker(pid: int, signum: int) -> None:
 
 
 def write_stderr(text: str) -> None:
-    """Write to the worker's stderr if it is writable, so that a full pipe cannot prevent the abort."""
+    """Write `text` to stderr, or drop it if stderr is full or closed, so that the watchdog never blocks."""
     poller = select.poll()
     poller.register(STDERR_FD, select.POLLOUT)
     try:

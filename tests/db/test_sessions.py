@@ -122,7 +122,7 @@ def get_service_settings(service: ServiceThread) -> dict[str, str]:
     values = {}
     with service.connection_scope():
         assert (
-            service.attempt(
+            service.run_with_connection(
                 lambda: values.update(
                     {name: get_setting(name) for name in (IDLE_TIMEOUT, "idle_session_timeout")},
                     pid=str(get_backend_pid("default")),
@@ -181,7 +181,7 @@ def test_internal_worker_connection_is_terminated_if_left_idle_in_transaction() 
                     threading.Event().wait(2)
                     cursor.execute("SELECT 1")
 
-            error = service.attempt(leave_it_open)
+            error = service.run_with_connection(leave_it_open)
         connections["default"] = original
     assert error is not None
     assert is_transient_error(error)

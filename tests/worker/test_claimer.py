@@ -189,7 +189,7 @@ def test_expired_jobs_are_reclaimed_in_priority_order(monkeypatch, clock) -> Non
     clock.now += 1
     batches = [reclaim(claimer, free_slots=0, limit=2) for _ in range(5)]
     assert [lease.job_id for batch in batches for lease in batch] == [urgent_id, *job_ids]
-    assert claimer.reclaimer.is_idle
+    assert claimer.reclaimer.has_nothing_to_reclaim
 
 
 @pytest.mark.django_db(transaction=True)

@@ -16,7 +16,7 @@ def prefetch_size_after(*samples: tuple[int, float], slots: int = 4) -> int:
     prefetch = PrefetchSizer(slots)
     for jobs, seconds in samples:
         prefetch.record_durations(jobs, seconds)
-    return prefetch.size
+    return prefetch.prefetch_count
 
 
 def test_no_jobs_are_prefetched_until_job_durations_are_measured():
@@ -56,11 +56,11 @@ def test_prefetch_restarts_from_zero_after_reset():
     prefetch = PrefetchSizer(4)
     prefetch.record_durations(50, 0.05)
     prefetch.reset()
-    assert prefetch.size == 0
+    assert prefetch.prefetch_count == 0
     prefetch.record_durations(4, 0.004)
-    assert prefetch.size == 0
+    assert prefetch.prefetch_count == 0
     prefetch.record_durations(2, 0.002)
-    assert prefetch.size == 2
+    assert prefetch.prefetch_count == 2
 
 
 def test_worker_does_not_claim_until_half_of_prefetched_jobs_have_started():
@@ -71,7 +71,7 @@ def test_worker_does_not_claim_until_half_of_prefetched_jobs_have_started():
         0,
     )
     prefetch.record_durations(100, 1.0)  # At 10 ms per job, 20 are prefetched.
-    assert prefetch.size == 20
+    assert prefetch.prefetch_count == 20
     assert [prefetch.get_claim_limit(-waiting) for waiting in (0, 10, 11, 20)] == [20, 10, 0, 0]
     assert [round(prefetch.estimate_seconds_until_claim(-waiting), 4) for waiting in (0, 10, 14, 20)] == [
         0,

@@ -19,7 +19,7 @@ from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Event, Failure, Job
 from django_pgqueue.operations.transitions import retry
 from django_pgqueue.worker import executor
-from django_pgqueue.worker.executor import UnknownTasks, postpone_unknown_task
+from django_pgqueue.worker.executor import UnknownTasks, postpone_job_with_unknown_task
 from tests.support.tools import claim_one, new_job, new_jobs
 from tests.worker.batches import run_worker, succeed
 
@@ -45,7 +45,7 @@ def advance_time(time: timedelta = timedelta(0)) -> None:
 
 def try_postpone(lease: Lease, grace: timedelta = HOUR) -> bool:
     """Treat the claimed job's task as unknown and return whether the job was postponed."""
-    outcome = postpone_unknown_task(lease, "not here", grace=grace, using="default")
+    outcome = postpone_job_with_unknown_task(lease, "not here", grace=grace, using="default")
     if outcome is not None:
         assert save_outcomes([outcome], using="default", wait=True)
         advance_time()
@@ -201,7 +201,7 @@ def test_retry_delay_grows_while_task_stays_unknown(monkeypatch) -> None:
     delays = []
     for _ in range(4):
         lease = claim_one()
-        outcome = postpone_unknown_task(lease, "", grace=HOUR, using="default")
+        outcome = postpone_job_with_unknown_task(lease, "", grace=HOUR, using="default")
         assert outcome is not None and outcome.delay is not None
         delays.append(outcome.delay)
         assert try_postpone(lease)

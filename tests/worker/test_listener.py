@@ -48,7 +48,7 @@ class FakeWorkerLoop:
             wake_maintenance=self.calls.append,
         )
 
-    def notify(self, *, settings_changed: bool = False) -> None:
+    def handle_notification(self, *, settings_changed: bool = False) -> None:
         self.calls.append("queues" if settings_changed else "jobs")
 
     def request_unblock(self, keys: list[str], *, is_new: bool = False) -> None:
@@ -65,7 +65,7 @@ class FakeWorkerLoop:
             self.was_notified = self.listener.process_notifications()
             work()
 
-        error = self.service.attempt(attempt)
+        error = self.service.run_with_connection(attempt)
         if error is not None:
             raise error
         return list(self.calls)
@@ -155,7 +155,7 @@ def test_notification_received_with_query_result_is_processed(start_loop) -> Non
     loop.cycle(notify_during_queries)
     with mock.patch.object(
         loop.service.wakeup,
-        "wait_with_socket",
+        "wait_for_event_or_socket",
         side_effect=AssertionError("The notification was already received."),
     ):
         assert loop.listener.wait(LONG)
@@ -168,7 +168,7 @@ def test_other_thread_can_wake_listener(start_loop) -> None:
     for wake, calls in (
         (loop.listener.notify_jobs_ready, "jobs"),
         (loop.listener.notify_cancellation, "cancelled"),
-        (lambda: loop.listener.notify_limit_capacity(["a"]), "limits ['a'] False"),
+        (lambda: loop.listener.request_limit_check(["a"]), "limits ['a'] False"),
     ):
         loop.calls.clear()
         wake()
@@ -184,7 +184,7 @@ def test_listener_detects_terminated_connection_and_reconnects(start_loop) -> No
     before = pid()
     terminate_backend(before)
     assert loop.listener.wait(LONG)
-    error = loop.service.attempt(loop.listener.process_notifications)
+    error = loop.service.run_with_connection(loop.listener.process_notifications)
     assert "terminating connection due to administrator command" in str(error)
     start_time = time.monotonic()
     assert not loop.listener.wait(0.05)
@@ -216,7 +216,7 @@ def test_worker_behind_pooler_falls_back_to_polling_and_logs_once(
         for _ in range(2):
             assert loop.cycle() == []
             assert not loop.listener.wait(0.01)
-            assert loop.service.attempt(lambda: connections["default"].cursor().execute("SELECT 1 / 0"))
+            assert loop.service.run_with_connection(lambda: connections["default"].cursor().execute("SELECT 1 / 0"))
     assert [record.event for record in caplog.records] == ["not_listening"]
 
 

@@ -24,7 +24,7 @@ def test_batch_worker_waits_longer_to_fail_expired_jobs_after_an_outage(
     claim_one("A")
     Job.objects.update(lease_until=Now() - timedelta(seconds=1))
     stub: Any = SimpleNamespace(
-        reclaimer=SimpleNamespace(is_idle=True), request_unblock=lambda *args, **kwargs: None
+        reclaimer=SimpleNamespace(has_nothing_to_reclaim=True), request_unblock=lambda *args, **kwargs: None
     )
     registry: Any = SimpleNamespace(
         keys=tuple, stats=SimpleNamespace(record_terminated_jobs=lambda jobs: None)

@@ -68,10 +68,10 @@ def test_memory_limit_does_not_stop_worker_before_its_first_job(monkeypatch: pyt
     monkeypatch.setattr(main, "get_memory_mb", lambda: 500)
     monkeypatch.setattr(main, "MEMORY_CHECK_SECONDS", 0.0)
     monitor = MemoryMonitor(100)
-    assert not monitor.should_recycle(jobs=0)
-    assert monitor.should_recycle(jobs=1)
-    assert not monitor.should_recycle(jobs=1)  # Reported only once.
-    assert not MemoryMonitor(None).should_recycle(jobs=1)
+    assert not monitor.should_restart_worker(jobs=0)
+    assert monitor.should_restart_worker(jobs=1)
+    assert not monitor.should_restart_worker(jobs=1)  # Reported only once.
+    assert not MemoryMonitor(None).should_restart_worker(jobs=1)
 
 
 @pytest.mark.slow

@@ -73,27 +73,27 @@ def test_connection_uses_read_committed_regardless_of_default(
 
     service = ServiceThread("tester", name="a service under test", using="default")
     with service.connection_scope():
-        assert service.attempt(record_isolation_level) is None
+        assert service.run_with_connection(record_isolation_level) is None
     connections["default"] = original
     assert levels == ["read committed"]
 
 
 def test_background_thread_reconnects_after_connection_loss(service: ServiceThread) -> None:
     pids = []
-    assert service.attempt(lambda: pids.append(get_backend_pid())) is None
+    assert service.run_with_connection(lambda: pids.append(get_backend_pid())) is None
     before = service.connection
     terminate_backend(pids[0])
     for failures in (1, 2):
         error = (
-            service.attempt(lambda: pids.append(get_backend_pid()))
+            service.run_with_connection(lambda: pids.append(get_backend_pid()))
             if failures == 1
-            else service.attempt(fail)
+            else service.run_with_connection(fail)
         )
         assert error is not None
         assert service.failures == failures
     assert service.connection is not before
     assert service.connection is connections["default"]
-    assert service.attempt(lambda: pids.append(get_backend_pid())) is None
+    assert service.run_with_connection(lambda: pids.append(get_backend_pid())) is None
     assert service.failures == 0
     assert len(set(pids)) == 2
 
@@ -105,14 +105,14 @@ def fail() -> None:
 
 def test_non_database_error_propagates(service: ServiceThread) -> None:
     with pytest.raises(ZeroDivisionError):
-        service.attempt(lambda: 1 / 0)
+        service.run_with_connection(lambda: 1 / 0)
     assert service.busy_since is None
     assert service.failures == 0
 
 
 def test_background_thread_is_marked_busy_only_while_working(service: ServiceThread) -> None:
     seen = []
-    service.attempt(lambda: seen.append(service.busy_since is not None))
+    service.run_with_connection(lambda: seen.append(service.busy_since is not None))
     assert seen == [True]
     assert service.busy_since is None
 
@@ -135,12 +135,12 @@ def test_connection_with_stuck_query_is_closed(
     watcher = threading.Thread(target=watch)
     watcher.start()
     start_time = time.monotonic()
-    error = service.attempt(sleep_long)
+    error = service.run_with_connection(sleep_long)
     finished.set()
     watcher.join()
     assert error is not None
     assert time.monotonic() - start_time < 30
-    assert service.attempt(get_backend_pid) is None
+    assert service.run_with_connection(get_backend_pid) is None
     terminate_backend(pid)  # the server has not noticed
 
 
@@ -150,7 +150,7 @@ def test_repeated_failures_back_off_and_throttle_logging(
     waits = []
     with caplog.at_level(logging.WARNING, logger="django_pgqueue"):
         for _ in range(12):
-            error = service.attempt(fail)
+            error = service.run_with_connection(fail)
             assert error is not None
             service.log_failure("tester_failed", "Testing failed (%s)", error)
             waits.append(service.get_retry_delay(1.0))
@@ -167,10 +167,10 @@ def test_recurring_transient_failure_is_logged_hourly(
 
     def fail_and_recover(times: int) -> None:
         for _ in range(times):
-            error = service.attempt(fail)
+            error = service.run_with_connection(fail)
             assert error is not None
             service.log_failure("tester_failed", "Testing failed (%s)", error)
-            assert service.attempt(get_backend_pid) is None
+            assert service.run_with_connection(get_backend_pid) is None
 
     with caplog.at_level(logging.WARNING, logger="django_pgqueue"):
         fail_and_recover(12)
@@ -207,6 +207,6 @@ def test_heartbeat_connect_timeout_is_shorter_than_lease() -> None:
         settings = connections["default"].settings_dict
         settings["HOST"], settings["PORT"] = silent.getsockname()
         start_time = time.monotonic()
-        assert heartbeat.service.attempt(lambda: None) is not None
+        assert heartbeat.service.run_with_connection(lambda: None) is not None
         assert time.monotonic() - start_time < 5
     connections["default"] = original

@@ -28,22 +28,22 @@ def test_waiting_thread_wakes_on_event_socket_data_or_timeout(socket_pair) -> No
     sender, receiver = socket_pair
     woken = WakeupEvent()
     start_time = time.monotonic()
-    assert not woken.wait_with_socket(receiver.fileno(), 0.05)
+    assert not woken.wait_for_event_or_socket(receiver.fileno(), 0.05)
     assert 0.05 <= time.monotonic() - start_time < LONG
     assert not woken.is_set()
 
     threading.Timer(0.05, woken.set).start()
-    assert not woken.wait_with_socket(receiver.fileno(), LONG)
+    assert not woken.wait_for_event_or_socket(receiver.fileno(), LONG)
     assert woken.is_set()
-    assert not woken.wait_with_socket(receiver.fileno(), LONG)  # it is set already
+    assert not woken.wait_for_event_or_socket(receiver.fileno(), LONG)  # it is set already
     woken.clear()
 
     threading.Timer(0.05, sender.send, [b"!"]).start()
-    assert woken.wait_with_socket(receiver.fileno(), LONG)
+    assert woken.wait_for_event_or_socket(receiver.fileno(), LONG)
     assert not woken.is_set()
     receiver.recv(1)
     sender.close()
-    assert woken.wait_with_socket(receiver.fileno(), LONG)  # the other end is gone
+    assert woken.wait_for_event_or_socket(receiver.fileno(), LONG)  # the other end is gone
     assert time.monotonic() - start_time < LONG
 
 
@@ -63,7 +63,7 @@ def test_concurrent_wakeups_are_never_lost(socket_pair) -> None:
     start_time = time.monotonic()
     setter.start()
     for _ in range(rounds):
-        woken.wait_with_socket(receiver.fileno(), LONG)
+        woken.wait_for_event_or_socket(receiver.fileno(), LONG)
         assert woken.is_set()
         woken.clear()
         answered.set()
@@ -87,19 +87,19 @@ def test_wakeup_skips_pipe_write_if_no_thread_is_waiting(
     woken.set()
     assert woken.wait(LONG)
     woken.clear()
-    woken.wait_with_socket(receiver.fileno(), 0)
+    woken.wait_for_event_or_socket(receiver.fileno(), 0)
     woken.set()
     assert written == []
     woken.clear()
     threading.Timer(0.05, woken.set).start()
-    woken.wait_with_socket(receiver.fileno(), LONG)
+    woken.wait_for_event_or_socket(receiver.fileno(), LONG)
     assert len(written) == 1
 
 
 def test_pipe_is_closed_when_event_is_garbage_collected(socket_pair) -> None:
     _, receiver = socket_pair
     woken = WakeupEvent()
-    woken.wait_with_socket(receiver.fileno(), 0)
+    woken.wait_for_event_or_socket(receiver.fileno(), 0)
     assert woken._pipe is not None
     pipe = woken._pipe
     os.fstat(pipe[0])

@@ -19,7 +19,7 @@ from django_pgqueue.worker.watchdog_process import (
     GilStallTimer,
     abort_worker,
     monitor_worker,
-    sample_process,
+    read_process_stats,
     write_stderr,
 )
 
@@ -88,7 +88,7 @@ def test_watchdog_does_not_monitor_worker_until_worker_first_pings_it(
     reader, writer = os.pipe()
     monkeypatch.setattr(watchdog_process, "STDIN_FD", reader)
     monkeypatch.setattr(watchdog_process, "PING_TIMEOUT_SECONDS", 0.0)
-    monkeypatch.setattr(watchdog_process, "sample_process", lambda pid, thread: samples.append(pid))
+    monkeypatch.setattr(watchdog_process, "read_process_stats", lambda pid, thread: samples.append(pid))
     monkeypatch.setattr(os, "getppid", lambda: next(parents))
     monitor_worker(1, "w")
     assert (samples, list(parents)) == ([], [])
@@ -117,9 +117,9 @@ def process() -> Iterator[subprocess.Popen[bytes]]:
 
 def test_watchdog_can_read_thread_states_and_cpu_time_of_a_process(process: subprocess.Popen[bytes]) -> None:
     wait = threading.Event().wait
-    while sample_process(process.pid, process.pid)[2] != {SLEEPS}:
+    while read_process_stats(process.pid, process.pid)[2] != {SLEEPS}:
         wait(0.01)
-    _, cpu_seconds, states = sample_process(os.getpid(), threading.get_native_id())
+    _, cpu_seconds, states = read_process_stats(os.getpid(), threading.get_native_id())
     assert RUNS in states
     assert 0.0 < cpu_seconds <= sum(os.times()[:2]) + 0.1
 
@@ -130,10 +130,10 @@ def test_watchdog_can_detect_thread_waiting_for_the_gil() -> None:
     threads = [threading.Thread(target=wait) for wait in (lambda: spin_until(ended), ended.wait)]
     for thread in threads:
         thread.start()
-    before = [sample_process(os.getpid(), thread.native_id or 0)[0] for thread in threads]
+    before = [read_process_stats(os.getpid(), thread.native_id or 0)[0] for thread in threads]
     ctypes.PyDLL(None).usleep(int(TICK_SECONDS * 1_000_000))
     wanting, waiting = (
-        sample_process(os.getpid(), thread.native_id or 0)[0] - wakes
+        read_process_stats(os.getpid(), thread.native_id or 0)[0] - wakes
         for thread, wakes in zip(threads, before, strict=True)
     )
     ended.set()
@@ -146,7 +146,7 @@ def test_sampling_exited_process_raises(process: subprocess.Popen[bytes]) -> Non
     process.kill()
     process.wait()
     with pytest.raises(OSError):
-        sample_process(process.pid, process.pid)
+        read_process_stats(process.pid, process.pid)
 
 
 def test_worker_that_ignores_sigabrt_is_killed(

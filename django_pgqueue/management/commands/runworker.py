@@ -18,7 +18,7 @@ from ...log import LogLevels, enable_console_logging, log_extra, logger
 from ...monitoring import tracing
 from ...tasks.registry import discover_tasks, get_imported_task_paths
 from ...tasks.schedules import ScheduleDeclaration, get_declared_schedules
-from ...worker.executor import are_threads_greenlets
+from ...worker.executor import is_threading_patched_by_gevent
 from ...worker.main import Worker
 from ...worker.options import PoolKind
 from ...worker.os_signals import schedule_forced_exit
@@ -105,7 +105,7 @@ class Command(QueueCommand):
                 *(name, settings.backend),
                 extra=log_extra("unknown_queue"),
             )
-        if are_threads_greenlets():
+        if is_threading_patched_by_gevent():
             if settings.pool == PoolKind.PROCESSES:
                 raise usage_error(
                     "--pool processes does not work under gevent. "

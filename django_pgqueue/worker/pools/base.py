@@ -27,7 +27,7 @@ ThreadGuard = Callable[[str, Callable[[], None]], None]
 
 
 class Pool(Protocol):
-    """The interface for running jobs in a fixed number of slots, on threads or in child processes."""
+    """The interface of a thread or process pool that runs a limited number of jobs concurrently."""
 
     def start(self) -> None:
         """Start the pool's threads or child processes."""
@@ -37,7 +37,7 @@ class Pool(Protocol):
 
     @property
     def is_busy(self) -> bool:
-        """Whether a running job could delay the exit of the worker process."""
+        """Whether a job is still running inside the worker process, and could therefore delay its exit."""
 
     @property
     def free_slots(self) -> int:
@@ -46,13 +46,13 @@ class Pool(Protocol):
     def submit(self, jobs: Sequence[ClaimedJob]) -> None:
         """Queue claimed jobs to run as soon as the pool has a free thread or process."""
 
-    def take_unstarted(self) -> list[ClaimedJob]:
+    def take_unstarted_jobs(self) -> list[ClaimedJob]:
         """Remove and return the jobs that have not started."""
 
-    def take_duration_stats(self) -> tuple[int, float]:
+    def pop_job_duration_stats(self) -> tuple[int, float]:
         """Return the number and total duration in seconds of the jobs finished since the last call."""
 
-    def longest_wait(self) -> float:
+    def get_longest_wait_seconds(self) -> float:
         """Return how many seconds the oldest unstarted job has been waiting for a thread or process."""
 
     def clean_up_stuck_jobs(self) -> list[str]:
@@ -61,21 +61,20 @@ class Pool(Protocol):
         Return the dotted paths of those jobs' tasks.
         """
 
-    def start_grace_period(self, job: ClaimedJob) -> None:
-        """Mark a job as timed out and interrupt it. The job keeps its slot and connections while it cleans up."""
+    def interrupt_timed_out_job(self, job: ClaimedJob) -> None:
+        """Interrupt a job that has timed out, but let it run its cleanup code, including database queries."""
 
-    def abandon(self, job: ClaimedJob) -> None:
-        """Terminate a timed-out job whose grace period is over, and make room in the pool for another job.
+    def terminate_job(self, job: ClaimedJob) -> None:
+        """Forcibly stop a timed-out job, and make room in the pool for another job.
 
         The caller is responsible for recording the job's outcome.
         """
 
     def cancel(self, job: ClaimedJob, *, forced: bool) -> CancelStatus:
-        """Try to cancel one job without affecting the others, and return what was done.
+        """Try to cancel one job, and return a `CancelStatus` that says what happened.
 
-        If the pool supports it, a running job is only asked to stop. If `forced` is true, the job is
-        interrupted. After the status DEQUEUED or INTERRUPTED, the caller must record the job's outcome.
-        DEFERRED means that nothing was done, for example because the job has already finished.
+        Unless `forced` is true, the pool may only ask a running job to stop. If the job was dequeued or
+        interrupted, the caller must record its outcome.
         """
 
 
@@ -119,7 +118,7 @@ class SyncJobRunner:
         return outcome, seconds
 
     def clean_connections(self) -> None:
-        """Clean up the thread's connections after code other than a job, such as signal receivers."""
+        """Reset this thread's database connections after running signal receivers or other non-job code."""
         self._cleaner.clean_up_after_job()
 
     def close(self) -> None:

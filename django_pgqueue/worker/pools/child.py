@@ -34,7 +34,7 @@ from ...tasks.schedules import get_schedules_of_imported_tasks
 from ..cleanup import IDLE_CONNECTIONS
 from ..executor import JobExecutor
 from ..os_signals import get_handled_signals, ignore_signal
-from ..timeouts import start_grace_period
+from ..timeouts import interrupt_timed_out_job
 from .base import SyncJobRunner
 from .ipc import (
     ControlMessage,
@@ -64,7 +64,7 @@ def main(channel: MessageChannel, counters: SharedCounters, settings: ChildSetti
     options = read_options(settings.backend, raw_options(settings.backend))
     reuse = IDLE_CONNECTIONS.connection_reuse_scope(name=settings.name, enabled=options.reuse_connections)
     with configure_worker_connections(lease=settings.lease, name=settings.name), reuse:
-        _run_and_exit_on_error(ChildJobRunner(channel, counters, settings).serve)
+        _run_and_exit_on_error(ChildJobRunner(channel, counters, settings).run_until_stopped)
 
 
 class ChildJobRunner:
@@ -96,8 +96,8 @@ class ChildJobRunner:
         )
         self._sync_runner = SyncJobRunner(self._executor, name=settings.name)
 
-    def serve(self) -> None:
-        """Run jobs until the parent sends STOP."""
+    def run_until_stopped(self) -> None:
+        """Run the jobs that the parent process sends, until it tells this child process to stop."""
         threading.Thread(
             target=_run_and_exit_on_error, args=(self._listen_to_parent,), name="pgqueue-parent", daemon=True
         ).start()
@@ -121,17 +121,15 @@ class ChildJobRunner:
             self._send_to_parent(ControlMessage.READY)
 
     def _try_start_job(self, job: ClaimedJob, position: int, start_deadline: float) -> bool:
-        """Mark a job as started in shared memory, and return whether this child process may run it.
+        """Mark a job as started and return True, unless this child process must skip it.
 
-        The child must skip the job if `start_deadline` has passed, or if the parent process has taken the job
-        back to give it to another child. Both conditions are checked again after marking the start, so that
-        two children never run the same job. The parent is notified about a skipped job, unless the parent had
-        already taken it back.
+        The job is skipped if `start_deadline` has passed or the parent process has taken the job back.
         """
         counters, key = self._counters, job.lease.key
         is_recalled = position <= counters.last_recalled_job_number
         if not is_recalled and time.monotonic() <= start_deadline:
             counters.record_job_start()
+            # Check again after marking the start, so that two children never run the same job.
             if position > counters.last_recalled_job_number and time.monotonic() <= start_deadline:
                 return True
             counters.undo_job_start()
@@ -169,7 +167,7 @@ class ChildJobRunner:
             self._channel.send(message)
 
     def _send_progress(self, job: ClaimedJob) -> None:
-        """Send a job's progress to the parent if it has changed. Both of the child's threads call this."""
+        """Send a job's progress to the parent process if it has changed. This is thread-safe."""
         if job.run.progress is self._sent_progress:
             return
         with self._send_lock:
@@ -228,7 +226,7 @@ class ChildJobRunner:
             job.lease_state.lost = update.lost
             job.lease_state.cancel_requested = update.cancel_requested
             if update.timed_out and job.outcome_flags.timed_out_at is None:
-                start_grace_period(job)
+                interrupt_timed_out_job(job)
 
     def _send_task_options(self, job: ClaimedJob) -> None:
         lease = job.lease

@@ -48,13 +48,10 @@ _EAGER_START: dict[str, Any] = {"eager_start": True} if sys.version_info >= (3, 
 
 
 class AsyncJobRunner:
-    """Run async jobs on an event loop that is created on first use.
+    """Runs async jobs on a shared event loop, and passes each job's outcome to `on_finished`.
 
-    Each job's outcome is passed to `on_finished`, or to `on_postponed` if no event loop could be created.
-
-    Blocking code in a coroutine delays other async jobs, but not job threads or the heartbeat. A job that
-    timed out or was forcibly cancelled may block the event loop permanently. Jobs that have not started yet
-    are therefore moved to a new event loop.
+    If a job has to be terminated, later jobs get a new event loop, because the old one may be blocked. If no
+    event loop can be created, the job is passed to `on_postponed`.
     """
 
     def __init__(
@@ -79,9 +76,7 @@ class AsyncJobRunner:
         self.seconds = 0.0
 
     def __len__(self) -> int:
-        """Return how many async jobs count against the worker's concurrency, including those about to be
-        added.
-        """
+        """Return the number of async jobs that are running or about to start."""
         # Read reservations first, so that one that concurrently becomes an attempt is not missed.
         return self._reserved + len(self.attempts)
 
@@ -102,10 +97,7 @@ class AsyncJobRunner:
         ]
 
     def reserve_slot(self) -> None:
-        """Reserve one unit of the worker's concurrency for an async job that is about to be added.
-
-        If another thread takes the job first, undo the reservation with `release_slot()`.
-        """
+        """Reserve capacity in the pool for one async job. `release_slot()` cancels the reservation."""
         with self._lock:
             self._reserved += 1
 
@@ -124,11 +116,11 @@ class AsyncJobRunner:
             self._reserved -= is_reserved
 
     def start(self, job: ClaimedJob) -> None:
-        """Submit a job to the event loop. Its duration includes any time spent waiting for a blocked loop."""
+        """Schedule an async job to run on the event loop, and start measuring its duration."""
         self.attempts[job].submitted_at = time.monotonic()
         self._submit_jobs_to_event_loop([job])
 
-    def abandon(self, job: ClaimedJob) -> bool:
+    def terminate_job(self, job: ClaimedJob) -> bool:
         """Cancel a job's coroutine without waiting for it to exit. Return False if the job is not running.
 
         The job stops counting against the worker's concurrency immediately, because a coroutine may ignore
@@ -151,7 +143,7 @@ class AsyncJobRunner:
                 self.attempts[each] = _AsyncJobState(self.attempts[each].submitted_at)
         attempt.loop.abandoned_tasks.append(job.lease.task)
         attempt.loop.call_soon(attempt.task.cancel)
-        attempt.loop.retire()
+        attempt.loop.stop_after_running_jobs()
         if unstarted:
             self._submit_jobs_to_event_loop(unstarted)
         # Cancellation does not interrupt sync code that is waiting for the database.
@@ -159,10 +151,9 @@ class AsyncJobRunner:
         return True
 
     def cancel(self, job: ClaimedJob, *, forced: bool) -> CancelStatus:
-        """Cancel an async job's coroutine, and return what was done.
+        """Cancel an async job's coroutine, and return a `CancelStatus` that says what happened.
 
-        A coroutine that catches CancelledError keeps running. The job counts against the worker's concurrency
-        until the coroutine exits, unless `forced` is true.
+        If `forced` is true, the pool makes room for another job without waiting for the coroutine to exit.
         """
         with self._lock:
             attempt = self.attempts.get(job)
@@ -174,7 +165,7 @@ class AsyncJobRunner:
                 return CancelStatus.DEQUEUED
             loop = attempt.loop
         if forced:
-            return CancelStatus.INTERRUPTED if self.abandon(job) else CancelStatus.DEFERRED
+            return CancelStatus.INTERRUPTED if self.terminate_job(job) else CancelStatus.DEFERRED
         if loop is None:
             return CancelStatus.DEFERRED
         loop.call_soon(_cancel_asyncio_task, attempt)
@@ -223,7 +214,7 @@ class AsyncJobRunner:
         self._on_postponed(job, AttemptOutcome.snoozed(lease, NO_LOOP_DELAY))
 
     def _start_job_on_event_loop(self, loop: EventLoopThread, job: ClaimedJob) -> None:
-        """Start a job on `loop`, unless the job has moved to another loop. This runs on the loop's thread."""
+        """Create the job's asyncio task on `loop`, unless the job has been reassigned to another event loop."""
         with self._lock:
             attempt = self.attempts.get(job)
             if loop is not self._loop or attempt is None or attempt.loop is not None:
@@ -322,15 +313,13 @@ class EventLoopThread:
 
     @property
     def has_running_threads(self) -> bool:
-        """Whether the event loop's thread is alive, or an interrupted job may still be using an executor
-        thread.
-        """
+        """Whether the event loop's thread, or a helper thread left by a terminated job, is still running."""
         return self._thread.is_alive() or bool(self._count_executor_threads() and self.abandoned_tasks)
 
     def get_stuck_tasks(self, seconds: float) -> list[str]:
-        """Return the dotted task paths of interrupted jobs that are still blocking an executor thread.
+        """Return the dotted task paths of jobs that were terminated but still occupy a thread.
 
-        The list is empty until the event loop has been closed for longer than `seconds`.
+        Jobs count as stuck only once the event loop has been closed for `seconds`.
         """
         if (
             not self.abandoned_tasks
@@ -359,7 +348,7 @@ class EventLoopThread:
         task.add_done_callback(partial(self._on_task_done, on_done))
         return task
 
-    def retire(self) -> None:
+    def stop_after_running_jobs(self) -> None:
         """Stop the loop after its running jobs finish. Thread-safe. The caller must not submit more jobs."""
         self.call_soon(self._stop_loop_when_idle)
 
@@ -368,7 +357,7 @@ class EventLoopThread:
         self.call_soon(self._cancel_tasks_and_stop_loop)
 
     def join(self, timeout: float) -> None:
-        """Wait up to `timeout` seconds for the loop's thread. A blocked thread exits with the process."""
+        """Wait up to `timeout` seconds for the event loop's thread to exit."""
         self._thread.join(timeout)
 
     def _count_executor_threads(self) -> int:
@@ -410,16 +399,15 @@ class EventLoopThread:
 
 
 def _cancel_asyncio_task(attempt: _AsyncJobState) -> None:
-    """Cancel a job's asyncio task unless it is already cleaning up. This runs on the event loop's thread."""
+    """Cancel a job's asyncio task, unless the job's own code has finished. Call this on the event loop."""
     if attempt.task is not None and not attempt.is_cleaning_up:
         attempt.task.cancel()
 
 
 def _may_have_run_sync_code(context: ThreadSensitiveContext) -> bool:
-    """Return whether a job may have run sync code on a thread, whose connections then need cleaning up.
+    """Return whether an async job may have called `sync_to_async()`, and so may have connections to clean up.
 
-    Only an undocumented attribute of asgiref shows this. If the attribute is missing, always clean up, at the
-    cost of starting a thread for jobs that had none.
+    This relies on an undocumented attribute of asgiref, and returns True if that attribute is missing.
     """
     executors = getattr(SyncToAsync, "context_to_thread_executor", None)
     return executors is None or context in executors

@@ -49,9 +49,10 @@ EXIT_POLL_SECONDS = 0.01
 
 
 class ChildProcess:
-    """The parent's handle on a child process and the unfinished jobs assigned to it, in execution order.
+    """Represents one child process of the pool in the parent process, and tracks the jobs assigned to it.
 
-    If the sender thread cannot be started, the constructor kills the child and raises RuntimeError.
+    The constructor raises RuntimeError, after killing the child, if it cannot start a thread to send
+    messages.
     """
 
     def __init__(self, process: BaseProcess, channel: MessageChannel, counters: SharedCounters) -> None:
@@ -83,7 +84,7 @@ class ChildProcess:
             raise
 
     def send(self, message: Any) -> None:
-        """Queue a message for the sender thread. This never blocks, even if the child has stopped reading."""
+        """Queue a message to be sent to the child process, without blocking."""
         self._outbox.put(message)
 
     @property
@@ -129,11 +130,8 @@ class ChildProcess:
         done, self._done = self._done, []
         return done
 
-    def refresh_started_jobs(self) -> list[ClaimedJob]:
-        """Return the unfinished jobs that the child process has started (usually at most one).
-
-        Any missing start time on the parent's copies of these jobs is filled in from shared memory.
-        """
+    def get_started_jobs(self) -> list[ClaimedJob]:
+        """Return the unfinished jobs that the child process has started, and record their start times."""
         self.collect_successful_jobs()
         started = list(islice(self.assigned, max(self._counters.started_job_count - self._finished_count, 0)))
         for job in started:
@@ -163,11 +161,10 @@ class ChildProcess:
         )
         self._assigned_count += len(jobs)
 
-    def recall_waiting_jobs(self, *, has_idle_child: bool) -> float:
-        """Tell this child process not to start jobs that are queued behind a slow job.
+    def take_back_waiting_jobs(self, *, has_idle_child: bool) -> float:
+        """Take back jobs that are queued behind a slow job in this child process, if another child is idle.
 
-        This happens only if another child is idle and could run those jobs instead. Return the seconds until
-        the pool should check this child again.
+        Return the seconds until the pool should check this child again.
         """
         self.collect_successful_jobs()
         if len(self.assigned) < 2:
@@ -181,15 +178,14 @@ class ChildProcess:
             self._reassign_at = now + RECALL_GRACE_SECONDS
         return max(self._reassign_at - now, 0.0)
 
-    def unassign_overdue_jobs(self) -> list[ClaimedJob]:
+    def unassign_jobs_not_started_in_time(self) -> list[ClaimedJob]:
         """Take back and return the jobs that this child process did not start in time.
 
-        This includes jobs that the parent has told the child not to start. A child that missed the start
-        deadline without being busy with another job is marked as unresponsive.
+        If the child missed the deadline although it was idle, mark it as unresponsive.
         """
         if not self.assigned or time.monotonic() <= self._reassign_at:
             return []
-        started = self.refresh_started_jobs()
+        started = self.get_started_jobs()
         late = list(islice(self.assigned, len(started), None))
         if late:
             self.assigned = deque(started)
@@ -228,7 +224,7 @@ class ChildProcess:
         if rejections:
             REJECTION_COUNTER.add(rejections)
 
-    def jobs_until_recycle(self, limits: RecycleLimits) -> int:
+    def count_jobs_left_before_restart(self, limits: RecycleLimits) -> int:
         """Return how many more jobs the child may run before it is replaced."""
         return sys.maxsize if limits.tasks is None else limits.tasks - self._finished_count
 
@@ -240,7 +236,7 @@ class ChildProcess:
         if not self.ready or self.assigned or self.killed_for:
             return
         self.recycle_reason = limits.get_recycle_reason(
-            memory=self._counters.memory, tasks=self._finished_count
+            memory=self._counters.memory_mb, tasks=self._finished_count
         )
         if self.recycle_reason is not None:
             self.ready, self._silent_since = False, time.monotonic()
@@ -268,7 +264,7 @@ class ChildProcess:
             self.process.kill()
 
     def close_channel(self) -> None:
-        """Stop the sender thread and close the channel, discarding pending messages."""
+        """Close the socket to the child process, and discard any unsent messages."""
         self._outbox.put(None)
         self.channel.shutdown()
         self.channel.close()
@@ -279,7 +275,7 @@ class ChildProcess:
         self.process.kill()
 
     def log_exit(self) -> str:
-        """Log why the child exited, and return a description for the failure record of its running job."""
+        """Log why the child process exited, and return an error message for the job that it was running."""
         code = self.process.exitcode
         if self.killed_for is not None:
             lease = self.killed_for.lease
@@ -306,11 +302,9 @@ class ChildProcess:
         return f"the process that ran the job was killed after a communication error ({detail})"
 
     def wait_or_kill(self, seconds: float) -> None:
-        """Wait up to `seconds` for the process to exit, then kill whatever remains of its process group.
-
-        This polls, because `join(timeout)` relies on a pipe. A job's subprocess can keep that pipe open, and
-        if a job closes it, `join()` waits for the process without a timeout.
-        """
+        """Wait up to `seconds` for the child process to exit, then kill it and any subprocesses that remain."""
+        # Poll, because join(timeout) relies on a pipe. A job's subprocess can keep that pipe open, and if a job
+        # closes it, join() waits for the process without a timeout.
         until = time.monotonic() + seconds
         while self.process.exitcode is None and time.monotonic() < until:
             threading.Event().wait(EXIT_POLL_SECONDS)
@@ -329,7 +323,7 @@ class ChildProcess:
 
 
 class ControlMessage(Enum):
-    """Messages between the parent and a child process that carry no data."""
+    """The simple STOP and READY messages that the parent and its child processes exchange."""
 
     STOP = "parent: exit after the assigned jobs"
     READY = "child: started up, or finished the assigned jobs"
@@ -338,15 +332,13 @@ class ControlMessage(Enum):
 class RunJobsMessage(NamedTuple):
     """A message that asks a child process to run a batch of jobs in order.
 
-    The parent reassigns jobs that have not started by `start_deadline`. The jobs sent to a child are numbered
-    consecutively, so that the parent can take them back by number. `position` is the number of this batch's
-    first job.
+    Jobs that have not started by `start_deadline` are reassigned.
     """
 
     leases: list[Lease]
     sent_at: float
     start_deadline: float
-    position: int = 1
+    position: int = 1  # The first job's sequence number among all jobs sent to this child.
 
 
 class LeaseUpdate(NamedTuple):
@@ -371,12 +363,11 @@ class SendDjangoSignalsMessage:
 class JobNotStartedMessage:
     """A message from a child process saying that it will not start a job that was assigned to it.
 
-    Either the parent took the job back, or the deadline for starting it passed. `start_deadline` identifies
-    the assignment, because the same job may have been assigned again since.
+    Either the parent took the job back, or the deadline for starting it passed.
     """
 
     key: LeaseKey
-    start_deadline: float
+    start_deadline: float  # Identifies the assignment, because the job may have been assigned again.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -393,7 +384,7 @@ class JobCompletedMessage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProgressMessage:
-    """A child's report of a running job's progress."""
+    """A message in which a child process tells the parent a running job's progress."""
 
     key: LeaseKey
     progress: Progress
@@ -403,13 +394,12 @@ class ProgressMessage:
 class TaskOptionsMessage:
     """A message in which a child process tells the parent a job's timeout, lease and retry options.
 
-    The options apply from the time `since`. The parent must not run project code, so `backoff` excludes
-    user-defined functions. `no_retry_on` is limited to the errors that the parent itself records, which are
-    JobTimeout and JobCrashed.
+    User-defined backoff functions and exception classes are left out, because the parent must not run project
+    code.
     """
 
     key: LeaseKey
-    since: float
+    since: float  # When the options took effect.
     duration: timedelta
     fencing: Fencing
     timeout: float | None
@@ -420,7 +410,7 @@ class TaskOptionsMessage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UnknownTaskMessage:
-    """A child's report that it could not find a task, with the reason."""
+    """A message in which a child process tells the parent that it could not import a task, and why."""
 
     task: str
     reason: str
@@ -428,23 +418,18 @@ class UnknownTaskMessage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeclaredSchedulesMessage:
-    """The schedules of the tasks that a child has imported, which the parent compares with the database."""
+    """A message in which a child process tells the parent the schedules of its periodic tasks."""
 
     declarations: list[ScheduleDeclaration]
 
 
 class OutcomeMessage(NamedTuple):
-    """A message in which a child process tells the parent a job's outcome and duration.
-
-    Short successful jobs with nothing else to report are recorded in shared memory instead. `outcome` is None
-    if there is nothing to save. `rejections` counts the writes rejected because of a lost lease since the
-    child's previous report.
-    """
+    """A message in which a child process tells the parent a job's outcome and duration."""
 
     key: LeaseKey
-    outcome: AttemptOutcome | None
+    outcome: AttemptOutcome | None  # None if there is nothing to save.
     seconds: float
-    rejections: RejectionCounts
+    rejections: RejectionCounts  # Writes rejected because of a lost lease, since the previous message.
 
     @classmethod
     def from_outcome(

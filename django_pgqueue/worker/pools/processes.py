@@ -56,11 +56,9 @@ IDLE_EXIT_TIMEOUT_SECONDS = 5.0
 
 
 class ProcessPool:
-    """Run jobs in `size` child processes, and pass each job and its outcome to `on_finished`.
+    """Runs jobs in `size` child processes, and passes each job and its outcome to `on_finished`.
 
-    When a child dies, its running job fails as crashed and its unstarted jobs go to other children. Reads never
-    block, so a child that freezes in the middle of a message does not delay the others. A child that sends an
-    unreadable message is killed.
+    If a child process dies, its running job is recorded as crashed and its other jobs are reassigned.
     """
 
     def __init__(
@@ -86,7 +84,7 @@ class ProcessPool:
         self._waiting: deque[ClaimedJob] = deque()
         self._children: list[ChildProcess] = []
         self._pending_signals: deque[WriteResult] = deque()
-        self._finished_jobs = 0  # Reset by take_duration_stats(), as is the next attribute.
+        self._finished_jobs = 0  # Reset by pop_job_duration_stats(), as is the next attribute.
         self._finished_seconds = 0.0
         self._mean_seconds: float | None = None  # A moving average of job durations.
         self._respawn_backoff = RespawnBackoff()
@@ -104,46 +102,46 @@ class ProcessPool:
 
     @property
     def free_slots(self) -> int:
-        """The number of ready children minus the number of assigned and waiting jobs."""
+        """The number of additional jobs that the pool could start now. Negative if jobs are waiting."""
         with self._lock:
             free = sum(child.ready - len(child.assigned) for child in self._children if not child.killed_for)
             return free - len(self._waiting)
 
     @property
     def is_busy(self) -> bool:
-        """Always False: busy children are killed at shutdown, so they cannot delay the worker's exit."""
+        """Whether a job could delay the worker's exit. Always False, as shutdown kills child processes."""
         return False
 
-    def take_duration_stats(self) -> tuple[int, float]:
+    def pop_job_duration_stats(self) -> tuple[int, float]:
         """Return the number and total duration in seconds of the jobs finished since the last call."""
         with self._lock:
             totals = self._finished_jobs, self._finished_seconds
             self._finished_jobs, self._finished_seconds = 0, 0.0
             return totals
 
-    def longest_wait(self) -> float:
-        """Return the seconds that the oldest waiting job has been waiting for a child."""
+    def get_longest_wait_seconds(self) -> float:
+        """Return how many seconds the oldest unstarted job has been waiting for a child process."""
         with self._lock:
             since = [job.held_since for job in self._waiting]
             since += [job.held_since for child in self._children for job in list(child.assigned)[1:]]
             return uptime() - min(since) if since else 0.0
 
     def submit(self, jobs: Sequence[ClaimedJob]) -> None:
-        """Run these jobs as children become free."""
+        """Queue claimed jobs to run as soon as a child process is free."""
         with self._lock:
             self._waiting.extend(jobs)
         self._wake_pool_thread()
 
-    def take_unstarted(self) -> list[ClaimedJob]:
+    def take_unstarted_jobs(self) -> list[ClaimedJob]:
         """Remove and return the jobs that have not been assigned to a child."""
         with self._lock:
             for child in self._children:
-                child.refresh_started_jobs()
+                child.get_started_jobs()
             unstarted = list(self._waiting)
             self._waiting.clear()
             return unstarted
 
-    def send_signals(self, write_result: WriteResult) -> None:
+    def send_django_signals(self, write_result: WriteResult) -> None:
         """Ask an idle child process to send the Django signals for a job whose outcome has been saved."""
         with self._lock:
             self._pending_signals.append(write_result)
@@ -156,12 +154,12 @@ class ProcessPool:
         """
         return []
 
-    def start_grace_period(self, job: ClaimedJob) -> None:
-        """Mark a job as timed out. The next `LeaseUpdate` tells its child process to interrupt the job."""
+    def interrupt_timed_out_job(self, job: ClaimedJob) -> None:
+        """Mark a job as timed out, and have its child process interrupt it."""
         job.outcome_flags.timed_out_at = time.monotonic()
         self._wake_pool_thread()
 
-    def abandon(self, job: ClaimedJob) -> None:
+    def terminate_job(self, job: ClaimedJob) -> None:
         """Stop a job by killing its child process. The caller is responsible for recording the job's outcome."""
         with self._lock:
             for child in self._children:
@@ -172,17 +170,17 @@ class ProcessPool:
                     child.process.kill()
 
     def cancel(self, job: ClaimedJob, *, forced: bool) -> CancelStatus:
-        """Dequeue a waiting job, or kill the child that is running it, regardless of `forced`.
+        """Cancel a job by removing it from the pool's queue, or by killing its child process.
 
-        Cancellation is deferred while the child has other assigned jobs, so that they are not affected.
+        If that process also has other jobs, do nothing and return DEFERRED. `forced` is ignored.
         """
         with self._lock:
             if job in self._waiting:
                 self._waiting.remove(job)
                 return CancelStatus.DEQUEUED
             for child in self._children:
-                if list(child.assigned) == [job] == child.refresh_started_jobs():
-                    self.abandon(job)
+                if list(child.assigned) == [job] == child.get_started_jobs():
+                    self.terminate_job(job)
                     return CancelStatus.INTERRUPTED
             return CancelStatus.DEFERRED
 
@@ -207,7 +205,7 @@ class ProcessPool:
                 self._assign_work_to_idle_children()
                 for child in self._children:
                     child.send_lease_updates()
-                timeout, stopping = self._recall_waiting_jobs(), self._stopping
+                timeout, stopping = self._take_back_waiting_jobs(), self._stopping
             self._report_successful_jobs()
             if stopping:
                 return self._stop_children()
@@ -237,13 +235,13 @@ class ProcessPool:
                 self._respawn_backoff.postpone_respawn(MIN_LIFETIME_SECONDS)
 
     def _check_children(self) -> None:
-        """Requeue jobs that were not started in time, and recycle or kill children as needed."""
+        """Requeue jobs that did not start in time, and stop child processes that need replacing."""
         for child in self._children:
-            self._waiting.extendleft(reversed(child.unassign_overdue_jobs()))
+            self._waiting.extendleft(reversed(child.unassign_jobs_not_started_in_time()))
             child.recycle_if_needed(self._recycle_limits)
             child.kill_if_unresponsive()
 
-    def _recall_waiting_jobs(self) -> float:
+    def _take_back_waiting_jobs(self) -> float:
         """Take back jobs that are waiting behind a slow job, so that an idle child process can run them.
 
         Return the seconds until the children should be checked again.
@@ -252,7 +250,7 @@ class ProcessPool:
         return min(
             [
                 TICK_SECONDS,
-                *[child.recall_waiting_jobs(has_idle_child=has_idle_child) for child in self._children],
+                *[child.take_back_waiting_jobs(has_idle_child=has_idle_child) for child in self._children],
             ]
         )
 
@@ -266,7 +264,7 @@ class ProcessPool:
             count = min(
                 self._get_batch_size(len(idle)),
                 len(self._waiting),
-                child.jobs_until_recycle(self._recycle_limits),
+                child.count_jobs_left_before_restart(self._recycle_limits),
             )
             child.assign_jobs([self._waiting.popleft() for _ in range(count)])
 
@@ -281,7 +279,7 @@ class ProcessPool:
         return max(1, min(max_size, len(self._waiting) // idle))
 
     def _read_messages(self, child: ChildProcess) -> None:
-        """Handle a child's complete messages. If the child has exited, drain its channel and remove it."""
+        """Read and handle the messages from a child process, and remove it from the pool if it has exited."""
         has_exited = child.process.exitcode is not None  # Check first, so that no final message is missed.
         try:
             for message in child.channel.receive_all() if has_exited else child.channel.receive():
@@ -322,7 +320,7 @@ class ProcessPool:
     def _update_running_job(
         self, job: ClaimedJob, message: JobCompletedMessage | ProgressMessage | TaskOptionsMessage
     ) -> None:
-        """Apply a child's message to the parent's copy of the job."""
+        """Record the progress, options or completion that a child process has reported for a running job."""
         run = job.run
         match message:
             case JobCompletedMessage():
@@ -371,7 +369,7 @@ class ProcessPool:
         self._report_successful_jobs()
         with self._lock:
             self._children.remove(child)
-            started = child.refresh_started_jobs()
+            started = child.get_started_jobs()
             self._waiting.extendleft(reversed([one for one in child.assigned if one not in started]))
             self._respawn_backoff.record_child_exit(
                 child, in_a_job=bool(started or child.killed_for or child.recycle_reason)
@@ -386,10 +384,10 @@ class ProcessPool:
     def _get_job_outcome_after_child_exit(
         self, child: ChildProcess, job: ClaimedJob, reason: str, *, is_first: bool
     ) -> AttemptOutcome | None:
-        """Decide the outcome of a job whose child process exited after starting it.
+        """Return the outcome of a job whose child process exited after starting it.
 
-        Only the earliest unfinished job (`is_first`) can be recorded as crashed. Later jobs are returned to
-        the queue. Return None if the worker has already recorded a timeout or cancellation for the job.
+        The job is recorded as crashed if it may have caused the exit, and is otherwise requeued. Return None
+        if a timeout or cancellation is already recorded.
         """
         if job.run.completed:
             return AttemptOutcome.from_completed_job(job)
@@ -401,7 +399,7 @@ class ProcessPool:
         return None if job.outcome_flags.abandoned else self._executor.build_crash_outcome(job, reason)
 
     def _record_job_duration(self, seconds: float) -> None:
-        """Add a finished job to the statistics. The caller holds the lock."""
+        """Add a finished job's duration to the pool's statistics. The caller must hold the pool's lock."""
         self._finished_jobs += 1
         self._finished_seconds += seconds
         mean = self._mean_seconds
@@ -424,7 +422,7 @@ class ProcessPool:
 
 
 class RespawnBackoff:
-    """Delay respawning with exponential backoff when children repeatedly exit at startup."""
+    """Delays starting new child processes, with exponential backoff, if they keep exiting at startup."""
 
     def __init__(self) -> None:
         self._early_exits = 0
@@ -437,7 +435,7 @@ class RespawnBackoff:
         return time.monotonic() >= self._next_at
 
     def check_startup_timeout(self, children: Sequence[ChildProcess]) -> None:
-        """Raise RuntimeError if the pool has had no successfully started child for NO_CHILD_TIMEOUT_SECONDS."""
+        """Raise RuntimeError if the pool has been without a working child process for too long."""
         if any(child.has_been_ready for child in children):
             self._last_ready_at = time.monotonic()
         elif time.monotonic() - self._last_ready_at > NO_CHILD_TIMEOUT_SECONDS:
@@ -448,7 +446,7 @@ class RespawnBackoff:
         self._next_at = time.monotonic() + seconds
 
     def record_child_exit(self, child: ChildProcess, *, in_a_job: bool) -> None:
-        """Update the backoff after a child exits. An exit during a job does not count as a startup failure."""
+        """Increase the restart delay if the child process exited during startup, and otherwise reset it."""
         lifetime = time.monotonic() - child.spawned_at
         is_early = not in_a_job and (lifetime < MIN_LIFETIME_SECONDS or not child.has_been_ready)
         self._early_exits = self._early_exits + 1 if is_early else 0

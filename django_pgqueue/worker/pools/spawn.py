@@ -62,7 +62,7 @@ def spawn(settings: ChildSettings) -> tuple[BaseProcess, MessageChannel, SharedC
 
 
 class ProcessGroupLeader(SpawnProcess):
-    """A child process whose process group contains the subprocesses that its jobs start."""
+    """A child process with its own process group, so that killing it also kills its subprocesses."""
 
     def kill(self) -> None:
         """Kill the process and its process group, even if the process itself has already exited."""
@@ -73,13 +73,11 @@ class ProcessGroupLeader(SpawnProcess):
 
 
 def _kill_process_group_on_exit() -> None:
-    """Ask Linux to kill this process's group when the process exits, even if the parent is dead by then.
-
-    Closing one end of an O_ASYNC pipe sends a signal to the owner of the other end. Only this process holds the
-    pipe, so the kernel sends the signal however the process exits.
-    """
+    """Ask Linux to kill this process's subprocesses (its process group) when it exits for any reason."""
     if sys.platform != "linux":
         return
+    # Closing one end of an O_ASYNC pipe sends a signal to the owner of the other end. Only this process holds
+    # the pipe, so the kernel sends the signal however the process exits, even if the parent is dead.
     pipe_ends = list(os.pipe())
     with suppress(OSError):  # A sandbox may not support these calls.
         for end in pipe_ends:
@@ -141,9 +139,7 @@ class ChildSettings:
 class SharedCounters:
     """A child process's job counters and memory usage, stored in memory shared with the parent.
 
-    The parent can read them while a job holds the child's GIL, and after the child has died. Most successes
-    are reported only here, because a message costs more than a short job. Only the child's main thread writes
-    the job counters. The object can be pickled only while spawning the child.
+    This is cheaper than sending messages, and the parent can read the values even if the child hangs or dies.
     """
 
     _memory_sampled_at = 0.0
@@ -162,7 +158,7 @@ class SharedCounters:
         return float(self._shared[1])
 
     @property
-    def memory(self) -> int:
+    def memory_mb(self) -> int:
         """The child's most recently sampled memory usage, in MB."""
         return int(self._shared[2])
 
@@ -200,7 +196,7 @@ class SharedCounters:
         return True
 
     def get_job_duration(self, number: int) -> float | None:
-        """Return the duration in seconds of the child's `number`-th job, or None if no success is recorded."""
+        """Return the run time in seconds of the child's nth job, or None if it is not marked successful."""
         stored_number, microseconds = divmod(
             int(self._shared[4 + number % RESULT_BUFFER_SIZE]), _MAX_MICROSECONDS
         )
@@ -240,7 +236,7 @@ class MessageChannel:
         self._socket.sendall(_LENGTH.pack(len(payload)) + payload)
 
     def receive(self) -> Iterator[Any]:
-        """Read once without blocking, and yield the complete messages received.
+        """Yield the messages that have arrived from the other process, without blocking.
 
         Raise EOFError if the other end is closed, and ValueError or an unpickling error for invalid data.
         """

@@ -25,7 +25,7 @@ from ...jobs.lease import ClaimedJob, uptime
 from ...jobs.outcomes import AttemptOutcome
 from ...log import log_extra, logger
 from ..executor import JobExecutor
-from ..timeouts import raise_in_thread, start_grace_period
+from ..timeouts import raise_in_thread, interrupt_timed_out_job
 from .base import (
     CancelStatus,
     SyncJobRunner,
@@ -46,11 +46,9 @@ STALL_CHECK_SECONDS = 0.002
 
 
 class ThreadPool:
-    """Run jobs on `size` daemon threads, and pass each job and its outcome to `on_finished`.
+    """Runs jobs on `size` daemon threads, and passes each job and its outcome to `on_finished`.
 
-    Jobs that take microseconds share one thread, because waking another costs more than running the job.
-    `IdleThreadWaker` wakes more threads if a job takes longer. Async jobs run on an event loop, and also
-    occupy a slot until they finish.
+    Async jobs run on an event loop instead, but also count towards `size`.
     """
 
     def __init__(
@@ -103,11 +101,10 @@ class ThreadPool:
     def _busy_slots(self) -> int:
         return sum([state.busy for state in self._threads]) + len(self._coroutines)
 
-    def take_duration_stats(self) -> tuple[int, float]:
+    def pop_job_duration_stats(self) -> tuple[int, float]:
         """Return the number and total duration in seconds of the jobs finished since the last call.
 
-        This method also retries starting any job threads that previously failed to start. The retry happens
-        here because the worker's main loop calls this method on every iteration.
+        As a side effect, retry starting any threads that previously failed to start.
         """
         if len(self._threads) < self._size:
             self._start_missing_threads()
@@ -125,7 +122,7 @@ class ThreadPool:
     def _finished_count(self) -> int:
         return self._coroutines.finished_count + sum([state.finished_count for state in self._threads])
 
-    def longest_wait(self) -> float:
+    def get_longest_wait_seconds(self) -> float:
         """Return how many seconds the oldest unstarted job has been waiting for a thread."""
         try:
             return uptime() - self._waiting[0].held_since
@@ -144,28 +141,29 @@ class ThreadPool:
         """
         return [*close_stuck_job_connections(self._stuck), *self._coroutines.clean_up_stuck_jobs()]
 
-    def start_grace_period(self, job: ClaimedJob) -> None:
-        """Raise JobTimeout in a job's thread or cancel its coroutine, and let the job clean up."""
-        start_grace_period(job)
+    def interrupt_timed_out_job(self, job: ClaimedJob) -> None:
+        """Interrupt a timed-out job by raising JobTimeout in its thread or cancelling its coroutine."""
+        interrupt_timed_out_job(job)
 
-    def abandon(self, job: ClaimedJob) -> None:
-        """Disconnect a job that has timed out, and start a new thread in place of the job's thread.
+    def terminate_job(self, job: ClaimedJob) -> None:
+        """Forcibly stop a timed-out job, close its database connections, and replace its thread.
 
-        JobTimeout is raised in the old thread when it next runs Python code. A thread that is blocked in a C
-        call stays alive, but can no longer make writes that require owning the job.
+        Python cannot kill a thread, so this raises JobTimeout in it. A thread that is blocked in C code stays
+        alive.
         """
         if job.outcome_flags.abandoned:
             return
         state = self._find_job_thread(job)
         if state is not None:
             self._interrupt_job_thread(state, job, JobTimeout)
-        elif self._coroutines.abandon(job):
+        elif self._coroutines.terminate_job(job):
             self._wake_threads(1)
 
     def cancel(self, job: ClaimedJob, *, forced: bool) -> CancelStatus:
-        """Cancel a job cooperatively, or raise JobCancelled in its thread if `forced` is true.
+        """Cancel a job, and return a `CancelStatus` that says what happened.
 
-        A waiting job is dequeued and an async job's coroutine is cancelled, regardless of `forced`.
+        A running synchronous job is only asked to stop, unless `forced` is true, which raises JobCancelled in
+        its thread.
         """
         with suppress(ValueError, IndexError):  # A thread has taken the job, or is changing the deque.
             self._waiting.remove(job)
@@ -226,7 +224,7 @@ class ThreadPool:
         return None
 
     def submit(self, jobs: Sequence[ClaimedJob]) -> None:
-        """Run these jobs as threads become free."""
+        """Queue claimed jobs to run as soon as a thread is free."""
         self._waiting.extend(jobs)
         if not (self._jobs_are_short and any(state.busy for state in self._threads)):
             self._wake_threads(1 if self._jobs_are_short else len(jobs))
@@ -247,7 +245,7 @@ class ThreadPool:
                 state.wakeups.put(None)
                 count -= 1
 
-    def take_unstarted(self) -> list[ClaimedJob]:
+    def take_unstarted_jobs(self) -> list[ClaimedJob]:
         """Remove and return the jobs that no thread has started."""
         unstarted = []
         with suppress(IndexError):
@@ -297,12 +295,9 @@ class ThreadPool:
             context.close()
 
     def _wait_for_job(self, state: JobThreadState) -> ClaimedJob | None:
-        """Block until a job is available and return it. Return None when the pool is stopping.
-
-        The thread is marked busy before it dequeues the job, so that `free_slots` always counts the job.
-        """
+        """Block until a job is available and return it. Return None when the pool is stopping."""
         while not self._stopping:
-            state.busy = True
+            state.busy = True  # Before dequeuing, so that `free_slots` always counts the job.
             if not len(self._coroutines) or self._busy_slots <= self._size:  # Async jobs may fill all slots.
                 try:
                     return self._waiting.popleft()
@@ -322,7 +317,7 @@ class ThreadPool:
             next_job = self._waiting[0]
         except IndexError:
             return
-        if not (start_next and self._executor.is_known_as_async(next_job)):
+        if not (start_next and self._executor.is_known_async_job(next_job)):
             self._wake_threads(1)
             return
         self._coroutines.reserve_slot()  # Reserve before dequeuing, so that the job is always counted.
@@ -359,13 +354,7 @@ class ThreadPool:
 
 
 class JobThreadState:
-    """A job thread, its current job and its counters.
-
-    Only the thread itself updates the job and counters, so job threads share no lock. A shared lock would
-    often be held by a thread that is waiting for the GIL. `lock` only synchronizes interruptions.
-
-    Putting an item in `wakeups` wakes the thread. `wakeup_pending` is true from then until it has woken.
-    """
+    """The state of one thread in the pool, including its current job and how many jobs it has finished."""
 
     __slots__ = (
         "busy",
@@ -381,9 +370,11 @@ class JobThreadState:
 
     def __init__(self, number: int, serve: Callable[[JobThreadState], None], guard: ThreadGuard) -> None:
         self.number = number
+        # This only synchronizes interruptions. The thread itself updates its job and counters, because a lock
+        # shared by all job threads would often be held by one that is waiting for the GIL.
         self.lock = threading.Lock()
         self.busy = False
-        self.wakeups: SimpleQueue[None] = SimpleQueue()
+        self.wakeups: SimpleQueue[None] = SimpleQueue()  # Putting an item here wakes the thread.
         self.wakeup_pending = False
         self.job: ClaimedJob | None = None
         self.finished_count = 0
@@ -422,10 +413,7 @@ class IdleThreadWaker:
         self._thread.start()
 
     def start_monitoring_waiting_jobs(self) -> None:
-        """Ask the background thread to watch the waiting jobs, and to wake idle job threads if they stall.
-
-        Monitoring ends when no waiting job remains that an idle thread could run.
-        """
+        """Start watching the pool's waiting jobs, so that idle threads are woken if a slow job holds them up."""
         if not self._check_requested.is_set():
             self._check_requested.set()
 

@@ -56,10 +56,10 @@ class SteppedWorker:
 
     def dispatch(self, free: int) -> None:
         """Save outcomes and claim up to `free` jobs in one transaction, without handling the results."""
-        self._claimer.notify(settings_changed=True)
+        self._claimer.handle_notification(settings_changed=True)
         self._unblocker.request_unblock(get_limit_keys_with_blocked_jobs(limit=10, using=USING), is_new=True)
         self._sent = self.registry.take_outcomes()
-        self._result = self.dispatcher.dispatch(self._sent, ClaimSize(free, free))
+        self._result = self.dispatcher.save_outcomes_and_claim_jobs(self._sent, ClaimSize(free, free))
 
     def handle_results(self) -> None:
         """Handle the last dispatch's results, then unblock or cancel the dependents of failed jobs."""

@@ -95,7 +95,7 @@ def test_waiting_jobs_run_after_job_blocking_the_event_loop_is_abandoned(
     blocking = harness.start(block)
     assert blocks.wait(60)
     behind = [harness.start(noop) for _ in range(3)]
-    assert harness.coroutines.abandon(blocking)
+    assert harness.coroutines.terminate_job(blocking)
     later = harness.start(noop)
     assert {harness.next_finished()[0] for _ in range(4)} == {*behind, later}
     assert (len(harness.coroutines), harness.coroutines.abandoned_job_count) == (0, 1)
@@ -116,7 +116,7 @@ def test_abandoning_one_async_job_does_not_affect_the_others(harness: RunnerHarn
     long, late = harness.start(wait), harness.start(wait)
     loop = loops.get(timeout=60)
     assert loops.get(timeout=60) is loop
-    assert harness.coroutines.abandon(late)
+    assert harness.coroutines.terminate_job(late)
     other = harness.start(noop)
     assert harness.next_finished()[0] is other
     assert len(loop_threads()) == 2
@@ -135,7 +135,7 @@ def test_timeouts_do_not_leak_event_loops(harness: RunnerHarness) -> None:
     for _ in range(20):
         claimed_job = harness.start(sleep)
         sleeps.get(timeout=60)
-        assert harness.coroutines.abandon(claimed_job)
+        assert harness.coroutines.terminate_job(claimed_job)
     wait_for_loops(0)
     assert harness.coroutines.abandoned_job_count == 0
 
@@ -156,7 +156,7 @@ def test_hung_async_jobs_do_not_exhaust_the_asyncio_thread_pool(
     for _ in stuck:
         hangs.get(timeout=60)
     for claimed_job in stuck:
-        assert harness.coroutines.abandon(claimed_job)
+        assert harness.coroutines.terminate_job(claimed_job)
     after = harness.start(lambda: asyncio.to_thread(threading.get_ident))
     assert harness.next_finished()[0] is after
 
@@ -180,7 +180,7 @@ def test_unstarted_job_on_blocked_event_loop_moves_to_new_loop(
     blocking, behind = harness.start(block), harness.start(noop)
     assert harness.next_finished()[0] is first
     assert blocks.wait(60)
-    assert harness.coroutines.abandon(blocking)
+    assert harness.coroutines.terminate_job(blocking)
     assert harness.next_finished()[0] is behind
 
 
@@ -207,7 +207,7 @@ def test_hung_async_job_is_reported_as_stuck_until_it_returns(
     stuck = harness.start(bodies[how])
     assert hangs.wait(60)
     assert harness.coroutines.clean_up_stuck_jobs() == []
-    assert harness.coroutines.abandon(stuck)
+    assert harness.coroutines.terminate_job(stuck)
     until(
         lambda: harness.coroutines.clean_up_stuck_jobs() == [stuck.lease.task],
         "the job is reported as stuck",
@@ -342,7 +342,7 @@ def test_job_that_is_starting_moves_off_a_blocked_event_loop(
     with coroutines.IDLE_CONNECTIONS.connection_reuse_scope(name="test"):
         other = harness.start(noop)
         assert blocked.wait(60)
-        assert harness.coroutines.abandon(blocker)
+        assert harness.coroutines.terminate_job(blocker)
         assert harness.next_finished() == (other, None)
     finish.set()
     wait_for_loops(1)

@@ -51,7 +51,7 @@ def test_child_process_reports_successful_jobs_through_shared_memory(child: Call
     pool._report_successful_jobs()
     assert ended == [(job, AttemptOutcome.done(job.lease, None, 0.25)) for job in jobs[:3]]
     assert list(fake_child.member.assigned) == jobs[3:]
-    assert fake_child.member.refresh_started_jobs() == [jobs[3]]
+    assert fake_child.member.get_started_jobs() == [jobs[3]]
     assert jobs[3].run.started is not None
 
 
@@ -75,7 +75,7 @@ def test_jobs_behind_blocked_job_move_promptly_to_idle_child(
     run_next(fake_child)
     fake_child.member._counters.record_job_start()
     until(
-        lambda: pool._recall_waiting_jobs() > RECALL_AFTER_SECONDS, "no recall is due without an idle child"
+        lambda: pool._take_back_waiting_jobs() > RECALL_AFTER_SECONDS, "no recall is due without an idle child"
     )
     assert fake_child.member._counters.last_recalled_job_number == 0
     pool._children.append(other.member)
@@ -85,7 +85,7 @@ def test_jobs_behind_blocked_job_move_promptly_to_idle_child(
         """Run one iteration of the pool's thread."""
         pool._check_children()
         pool._assign_work_to_idle_children()
-        waits.append(pool._recall_waiting_jobs())
+        waits.append(pool._take_back_waiting_jobs())
         return bool(other.member.assigned)
 
     until(is_reassigned, "the jobs are reassigned")
@@ -107,7 +107,7 @@ def test_job_reassigned_just_as_it_starts_is_not_lost(
     (run,) = fake_child.receive_run_messages()
     fake_child.member._counters.record_job_start()
     fake_child.member._counters.last_recalled_job_number = 2
-    assert fake_child.member.refresh_started_jobs() == jobs[:1]
+    assert fake_child.member.get_started_jobs() == jobs[:1]
     fake_child.member._counters.undo_job_start()
     pool._handle_message(
         fake_child.member, JobNotStartedMessage(key=jobs[0].lease.key, start_deadline=run.start_deadline)

@@ -26,7 +26,7 @@ def test_cancelling_job_does_not_kill_child_process_that_has_other_jobs(child: A
     pool.submit([waiting])
 
     assert pool.cancel(waiting, forced=False) == CancelStatus.DEQUEUED
-    assert pool.take_unstarted() == []
+    assert pool.take_unstarted_jobs() == []
     assert pool.cancel(first, forced=False) == CancelStatus.DEFERRED  # The job has not started.
     fake_child.member._counters.record_job_start()
     assert pool.cancel(first, forced=True) == CancelStatus.DEFERRED  # The child has another job.
@@ -52,4 +52,4 @@ def test_child_killed_for_cancellation_receives_no_more_jobs(child: Any) -> None
     pool.submit([second])
     pool._assign_work_to_idle_children()
     assert not fake_child.member.assigned
-    assert pool.take_unstarted() == [second]
+    assert pool.take_unstarted_jobs() == [second]

@@ -55,7 +55,7 @@ def simulate_killed_child(
         spawned_at=time.monotonic(),
         has_been_ready=True,
         pop_successful_jobs=list,
-        refresh_started_jobs=lambda: [victim] if victim.run.started else [],
+        get_started_jobs=lambda: [victim] if victim.run.started else [],
         process=SimpleNamespace(exitcode=-9),
         wait_or_kill=lambda seconds: None,
         close_channel=lambda: None,
@@ -63,7 +63,7 @@ def simulate_killed_child(
     )
     pool._children.append(child)
     pool._handle_child_exit(child)
-    return ended, pool.take_unstarted()
+    return ended, pool.take_unstarted_jobs()
 
 
 def test_job_interrupted_by_killing_another_jobs_process_is_requeued() -> None:
@@ -164,7 +164,7 @@ def test_outdated_message_from_child_process_does_not_assign_job_twice(
 def test_child_process_due_for_replacement_is_stopped_after_its_job(child: Callable[[], FakeChild]) -> None:
     fake_child, limits = child(), RecycleLimits(tasks=1)
     member = fake_child.member
-    assert member.jobs_until_recycle(limits) == 1
+    assert member.count_jobs_left_before_restart(limits) == 1
     member.assign_jobs([make_claimed_job(make_lease_for_queue("default"))])
     member.record_job_finished()
     member.recycle_if_needed(limits)

@@ -56,7 +56,7 @@ class PoolHarness:
     def is_async(self, claimed_job: ClaimedJob) -> bool:
         return claimed_job.lease.task != "sync"
 
-    is_known_as_async = is_async
+    is_known_async_job = is_async
 
     def run(self, claimed_job: ClaimedJob) -> None:
         try:
@@ -118,8 +118,8 @@ def test_each_job_runs_once_within_concurrency_limit(make_harness) -> None:
     assert sorted(harness.ended) == list(range(500))
     assert max(concurrency_samples) == 3
     harness.wait(lambda: harness.pool.free_slots == 3, "every slot is free")
-    assert harness.pool.take_duration_stats()[0] == 500
-    assert harness.pool.take_duration_stats() == (0, 0.0)
+    assert harness.pool.pop_job_duration_stats()[0] == 500
+    assert harness.pool.pop_job_duration_stats() == (0, 0.0)
 
 
 def test_pool_uses_additional_threads_only_when_jobs_block(make_harness, monkeypatch) -> None:
@@ -128,7 +128,7 @@ def test_pool_uses_additional_threads_only_when_jobs_block(make_harness, monkeyp
     harness.submit(*[lambda: None] * 50)
     harness.wait(lambda: len(harness.ended) == 50, "all have ended")
     harness.wait(lambda: harness.pool.free_slots == 4, "every slot is free")
-    harness.pool.take_duration_stats()  # The pool now treats jobs as short.
+    harness.pool.pop_job_duration_stats()  # The pool now treats jobs as short.
 
     with monkeypatch.context() as alone:
         alone.setattr(
@@ -181,7 +181,7 @@ def test_async_job_that_starts_just_as_another_finishes_is_not_lost(make_harness
         )
         return True
 
-    harness.is_known_as_async = check_after_thread_takes_job
+    harness.is_known_async_job = check_after_thread_takes_job
     harness.coroutines[0]()
     harness.wait(lambda: 2 in harness.ended, "the job has finished")
     gate.set()
@@ -264,7 +264,7 @@ def test_coroutine_duration_includes_wait_for_blocked_event_loop(make_harness) -
     harness = make_harness(2)
     harness.submit(lambda: None, lambda: None, task="blocking")
     harness.wait(lambda: len(harness.ended) == 2, "both have ended")
-    jobs, seconds = harness.pool.take_duration_stats()
+    jobs, seconds = harness.pool.pop_job_duration_stats()
     assert jobs == 2
     assert (
         seconds > 2.5 * BLOCKED_SECONDS
@@ -285,8 +285,8 @@ def test_abandoning_hung_job_makes_room_for_exactly_one_more_job(make_harness) -
 
     (claimed_job,) = harness.submit(ignore_timeout)
     assert started.wait(60)
-    harness.pool.abandon(claimed_job)
-    harness.pool.abandon(claimed_job)
+    harness.pool.terminate_job(claimed_job)
+    harness.pool.terminate_job(claimed_job)
     assert (harness.pool.free_slots, claimed_job.outcome_flags.abandoned, harness.pool.is_busy) == (
         1,
         True,
@@ -313,12 +313,12 @@ def test_replacement_thread_that_fails_to_start_is_started_later(make_harness, m
 
     with monkeypatch.context() as system:
         system.setattr(threading.Thread, "start", fail_to_start)
-        harness.pool.abandon(claimed_job)
-        harness.pool.take_duration_stats()
+        harness.pool.terminate_job(claimed_job)
+        harness.pool.pop_job_duration_stats()
         assert harness.pool.free_slots == 0
     gate.set()
     harness.submit(lambda: None)
-    harness.pool.take_duration_stats()
+    harness.pool.pop_job_duration_stats()
     harness.wait(lambda: harness.ended == [1], "the new thread has run the next one")
     harness.wait(lambda: harness.pool.free_slots == 1, "the slot is free")
 
@@ -333,7 +333,7 @@ def test_pool_can_be_stopped_after_failing_to_start_a_thread(make_harness, monke
         raise RuntimeError("can't start new thread")
 
     monkeypatch.setattr(threading.Thread, "start", fail_to_start)
-    harness.pool.abandon(claimed_job)
+    harness.pool.terminate_job(claimed_job)
     gate.set()
     harness.pool.stop(timeout=1)
     harness.wait(lambda: not harness.pool.is_busy, "the abandoned job has returned")
@@ -343,7 +343,7 @@ def test_abandoning_hung_async_job_makes_room_for_the_next_job(make_harness) -> 
     harness = make_harness(1)
     (claimed_job,) = harness.submit(lambda: None, task="async")
     harness.wait(lambda: bool(harness.coroutines), "the coroutine has started")
-    harness.pool.abandon(claimed_job)
+    harness.pool.terminate_job(claimed_job)
     assert (harness.pool.free_slots, harness.pool.is_busy) == (1, True)
     harness.wait(lambda: harness.cancelled == [0], "the coroutine is cancelled")
     harness.coroutines[0]()
@@ -359,9 +359,9 @@ def test_unstarted_jobs_removed_from_pool_do_not_run(make_harness) -> None:
     harness.submit(lambda: (started.set(), gate.wait()))
     assert started.wait(60)
     waiting = harness.submit(*[lambda: None] * 5)
-    assert harness.pool.longest_wait() > 0
-    assert harness.pool.take_unstarted() == waiting
-    assert harness.pool.longest_wait() == 0
+    assert harness.pool.get_longest_wait_seconds() > 0
+    assert harness.pool.take_unstarted_jobs() == waiting
+    assert harness.pool.get_longest_wait_seconds() == 0
     gate.set()
     harness.submit(lambda: None)
     harness.wait(lambda: harness.ended == [0, 6], "the later job has finished")
@@ -375,7 +375,7 @@ def test_thread_is_reused_if_its_job_finishes_while_being_abandoned(make_harness
     (claimed_job,) = harness.submit(lambda: (started.set(), gate.wait()))
     assert started.wait(60)
     (thread_state,) = harness.pool._threads
-    thread_state.lock = LockWithReleaseHook(lambda: harness.pool.abandon(claimed_job))
+    thread_state.lock = LockWithReleaseHook(lambda: harness.pool.terminate_job(claimed_job))
     gate.set()
     harness.wait(lambda: harness.ended == [0], "the job has finished")
     harness.submit(lambda: None)
