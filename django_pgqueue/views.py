@@ -19,7 +19,7 @@ from django.views import View
 
 from .db.connections import atomic_with_statement_timeout
 from .db.routing import queue_database
-from .monitoring.demand import fetch_demand
+from .monitoring.demand import fetch_worker_demand_by_queue
 from .operations import Overview, overview
 
 TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
@@ -119,7 +119,7 @@ class MetricsView(View):
             cached_at, snapshot = self._cache.get(using, (None, None))
             if cached_at is None or snapshot is None or time.monotonic() - cached_at > CACHE_SECONDS:
                 with atomic_with_statement_timeout(using, timedelta(seconds=CACHE_SECONDS)):
-                    snapshot = overview(using=using), fetch_demand(using=using)
+                    snapshot = overview(using=using), fetch_worker_demand_by_queue(using=using)
                 self._cache[using] = time.monotonic(), snapshot
             return snapshot
         finally:

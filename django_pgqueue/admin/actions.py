@@ -272,11 +272,10 @@ def _render_delete_confirmation(job_admin: Any, request: HttpRequest, ids: list[
 
 
 def get_selected_job_ids(request: HttpRequest, visible: QuerySet[Any], listed: QuerySet[Any]) -> list[int]:
-    """Return the sorted IDs of the jobs that an admin action applies to.
+    """Return the sorted IDs of the jobs that the user selected for an admin action.
 
-    The IDs come from the confirmation page, the whole list ("Select all") or the checked rows, in that order
-    of precedence. Checked rows are included even if they no longer match the list's filters, so that the
-    operation can report why it did not change them.
+    Use the IDs submitted by the confirmation page if there are any. Otherwise, use the whole list if the user
+    chose "Select all", or else the checked rows, even those that no longer match the list's filters.
     """
     if confirmed := get_confirmed_jobs(request):
         return sorted(visible.filter(pk__in=confirmed).values_list("pk", flat=True))
@@ -381,9 +380,10 @@ def delete_jobs(
     before: Callable[[Any], object] = lambda jobs: None,
     time_limit: timedelta = REQUEST_TIME_LIMIT,
 ) -> DeletionCounts:
-    """Delete jobs and their failures, using one transaction per batch and skipping locked rows.
+    """Delete jobs and their failure records in batches, skipping jobs whose rows are locked.
 
-    `before` is called with each batch's jobs inside its transaction. Rows are locked in ID order.
+    Each batch is one transaction, which locks its rows in ID order and passes the jobs to the `before`
+    callback before deleting them.
     """
     using, counts = queue_database(), DeletionCounts()
     deadline = time.monotonic() + time_limit.total_seconds()

@@ -14,9 +14,10 @@ from .display import parse_json, truncate
 
 
 def select_payload_text(max_size: int) -> Case:
-    """Return an expression for a job's payload as JSON text, which is NULL above `max_size` characters.
+    """Return a query expression that reads a job's stored arguments as JSON text.
 
-    The stored size is checked first, so that PostgreSQL does not read a large value only to measure it.
+    The result is NULL if the text is longer than `max_size` characters. The stored size is checked first, so
+    that PostgreSQL does not read a large value only to measure it.
     """
     text = Cast("payload", TextField())
     stored_size = Func("payload", function="pg_column_size", output_field=IntegerField())

@@ -122,9 +122,9 @@ class ReadOnlyAdmin(ModelAdmin):
         return parse_id(term.strip()) is not None or "job" in active_filters
 
     def get_index_scans(self, active_filters: Mapping[str, str]) -> Sequence[IndexScan]:
-        """Return descriptions of the partial database indexes from which to read the filtered rows.
+        """Let a subclass choose database indexes that list the filtered rows without sorting the table.
 
-        The default is an empty sequence, which makes the change list use the admin's `ordering`.
+        Return an `IndexScan` for each index. By default, there are none and the admin's `ordering` applies.
         """
         return ()
 
@@ -192,7 +192,7 @@ class ReadOnlyAdmin(ModelAdmin):
         return HttpResponseRedirect(self.with_preserved_filters(request, changelist_url))
 
 
-class JobRecordAdmin(ReadOnlyAdmin):
+class JobHistoryRecordAdmin(ReadOnlyAdmin):
     """Base admin for the models that record a job's history: `Event`, `Failure` and `Rejection`.
 
     A numeric search term is treated as a job ID. Other terms are matched with the ORM lookup that the
@@ -220,10 +220,11 @@ class JobRecordAdmin(ReadOnlyAdmin):
 
 
 class ChangeTrackingModelForm(forms.ModelForm):  # type: ignore[type-arg]  # Not subscriptable at runtime.
-    """A form that detects changes against the values originally displayed, kept in hidden inputs.
+    """A form that treats a field as changed only if the user edited it.
 
-    This avoids overwriting fields that another user changed after the page was loaded. A submission without
-    the hidden inputs is compared with the current database values.
+    Hidden inputs keep the values that were displayed, so saving does not overwrite changes that another user
+    made in the meantime. If those inputs are missing, the current database values are used for the
+    comparison.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:

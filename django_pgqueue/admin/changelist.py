@@ -37,13 +37,11 @@ def format_number(number: int) -> str:
 
 
 class BoundedChangeList(ChangeList):
-    """A change list that limits the rows it scans and lists, so that it stays fast on large tables.
+    """An admin change list that reads a limited number of rows, so that it stays fast on large tables.
 
-    It lists up to `MAX_LISTED_ROWS` matches among the newest `MAX_SCANNED_ROWS` rows. The result count is the
-    number of IDs fetched, which avoids a COUNT query. Older rows are reached with keyset pagination
-    (`?before=ID`), whose cost does not depend on the position.
-
-    Unfinished jobs are listed in index order instead, from the first `MAX_LISTED_ROWS` index entries.
+    It searches the newest `MAX_SCANNED_ROWS` rows and lists up to `MAX_LISTED_ROWS` matches, without a COUNT
+    query. A `?before=ID` link leads to older rows. Lists of unfinished jobs are read from the start of a
+    database index instead.
     """
 
     older_than: int | None = None
@@ -61,11 +59,11 @@ class BoundedChangeList(ChangeList):
         """
         for name, values in self.get_filters_params().items():
             if any("\x00" in value for value in values):
-                raise IncorrectLookupParameters(f"{name[:50]!r} contains a NUL character")
+                raise IncorrectLookupParameters(f"The value of the filter {name[:50]!r} contains a NUL character")
         return super().get_filters(request)
 
     def get_ordering(self, request: HttpRequest, queryset: QuerySet[Any]) -> list[Any]:
-        """Return the ordering that an index supports, ignoring any ordering in the query string."""
+        """Return a fixed sort order that can use a database index, ignoring any order that the user requests."""
         self.index_scans = (
             self.model_admin.get_index_scans(self._get_active_filters())
             if self._has_no_search_or_pagination_cursor()
@@ -126,7 +124,7 @@ class BoundedChangeList(ChangeList):
         self.params.pop(BEFORE_PARAM, None)
 
     @property
-    def older_url(self) -> str | None:
+    def older_rows_url(self) -> str | None:
         """The URL of a list that continues with older rows, or None if there are no older rows."""
         if self.older_than is None:
             return None
@@ -159,8 +157,8 @@ class BoundedChangeList(ChangeList):
         )
 
     @property
-    def for_pagination(self) -> Any:
-        """A copy of this change list for Django's pagination template, with a count such as "10,000+"."""
+    def copy_for_pagination_template(self) -> Any:
+        """A copy of this change list that makes Django's pagination show "10,000+" if the list is truncated."""
         changelist: Any = copy(self)
         if self.is_truncated:
             changelist.result_count = self.result_count_text
@@ -197,9 +195,9 @@ class BoundedChangeList(ChangeList):
         }
 
     def _build_index_scan_condition(self) -> Q:
-        """Build a `Q` filter that limits the job list to the first entries of each database index used.
+        """Return a `Q` filter that keeps the job list fast by reading only the start of each database index.
 
-        One row beyond `MAX_LISTED_ROWS` is included to detect whether the list is truncated.
+        The filter admits one row more than the list can show, to detect whether the list is truncated.
         """
         if self.index_scans == [READY_SCAN] and self._get_active_filters().keys() <= {"state", "queue"}:
             return READY_SCAN.condition  # Every entry matches, so the list's own LIMIT ends the scan.
@@ -251,7 +249,7 @@ class IndexScan:
     def select_first_unlisted_entry(
         self, jobs: QuerySet[Any], active_filters: Mapping[str, str]
     ) -> QuerySet[Any]:
-        """Return a query for `columns` and their values in the first index entry beyond the row limit."""
+        """Return a query for the sort key of the first job in this index that does not fit in the list."""
         count = self.max_rows if self.max_rows and self.max_rows < MAX_LISTED_ROWS else MAX_LISTED_ROWS + 1
         entries = jobs.filter(self.build_condition(active_filters)).order_by(*self.order)
         values = Func(*self.order, function="jsonb_build_array", output_field=JSONField())
@@ -260,7 +258,8 @@ class IndexScan:
     def build_condition(self, active_filters: Mapping[str, str], end: Sequence[Any] | None = None) -> Q:
         """Return a condition that selects the index entries before the entry with the column values `end`.
 
-        Without this bound, a filter that matches few rows would scan the whole index.
+        Without this bound, a query with few matches would read
+        the whole index.
         """
         condition = (
             self.condition & Q(**{self.leading_column: active_filters[self.leading_column]})
@@ -317,7 +316,7 @@ SECONDARY_FILTERS = {"queue", "task", "age", "ran"}
 
 
 def get_index_scans(active_filters: Mapping[str, str]) -> Sequence[IndexScan]:
-    """Choose the partial database indexes from which to read the jobs that match the list filters.
+    """Choose the database indexes that can efficiently list the jobs matching the admin's filters.
 
     Return an `IndexScan` for each index, or an empty list if no index fits the filters.
     """

@@ -30,7 +30,7 @@ MIN_BAR_HEIGHT = 1.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChartPeriod:
-    """A time range that the charts can show, in columns of length `step`."""
+    """A time range that the dashboard charts can show. Each chart column covers an interval of `step`."""
 
     label: str | Promise
     throughput_unit: str | Promise
@@ -61,18 +61,18 @@ PERIODS = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Series:
-    """One quantity in a chart. `name` is the suffix of the CSS class that sets its color."""
+class ChartSeries:
+    """A data series in a chart, such as failed jobs. `name` selects the CSS class that sets its color."""
 
     name: str
     label: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Bar:
+class BarSegment:
     """One segment of a stacked bar."""
 
-    series: Series
+    series: ChartSeries
     x: float
     y: float
     width: float
@@ -80,30 +80,33 @@ class Bar:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Column:
-    """One time interval and its formatted values, which are empty if workers recorded nothing."""
+class ChartColumn:
+    """One column of a chart: a time interval and the values to display for it, if any were recorded."""
 
     since: datetime
-    values: list[tuple[Series, str]]
+    values: list[tuple[ChartSeries, str]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Chart:
-    """A bar or line chart. The ticks are `(position, label)` pairs, and `lines` has an SVG path per series."""
+    """The data needed to draw a dashboard bar chart or line chart as SVG.
+
+    Each axis tick is a `(position, label)` pair. `lines` contains one SVG path for each data series.
+    """
 
     name: str
     title: str
     unit: str
-    series: Sequence[Series]
-    columns: Sequence[Column]
+    series: Sequence[ChartSeries]
+    columns: Sequence[ChartColumn]
     x_ticks: Sequence[tuple[float, str]]
     y_ticks: Sequence[tuple[float, str]]
-    bars: Sequence[Bar] = ()
-    lines: Sequence[tuple[Series, str]] = ()
+    bars: Sequence[BarSegment] = ()
+    lines: Sequence[tuple[ChartSeries, str]] = ()
 
     @property
-    def table_rows(self) -> list[Column]:
-        """The intervals that have data, newest first."""
+    def table_rows(self) -> list[ChartColumn]:
+        """The rows of the chart's data table, one for each time interval that has data, newest first."""
         return [column for column in reversed(self.columns) if column.values]
 
 
@@ -112,7 +115,7 @@ ValuesByColumn = Mapping[int, Sequence[float]]
 
 
 class TimeAxis:
-    """The horizontal axis of a chart, whose last column contains the time `until`."""
+    """A chart's horizontal axis, which divides the period ending at `until` into equal columns."""
 
     def __init__(self, period: ChartPeriod, until: datetime) -> None:
         self.period = period
@@ -123,8 +126,8 @@ class TimeAxis:
         zone = timezone.get_current_timezone()
         self.starts = [datetime.fromtimestamp(first + index * step, zone) for index in range(column_count)]
 
-    def index_by_column(self, points: Sequence[TimeSeriesPoint]) -> dict[int, TimeSeriesPoint]:
-        """Map column indexes to statistics, omitting statistics that are outside the axis."""
+    def map_columns_to_stats(self, points: Sequence[TimeSeriesPoint]) -> dict[int, TimeSeriesPoint]:
+        """Return the data points keyed by chart column number, omitting those outside the chart's time range."""
         indexes = {start.timestamp(): index for index, start in enumerate(self.starts)}
         return {indexes[at]: point for point in points if (at := point.since.timestamp()) in indexes}
 
@@ -133,7 +136,7 @@ class TimeAxis:
         return round((index + 0.5) * self.column_width, 2)
 
     def build_ticks(self) -> list[tuple[float, str]]:
-        """Return the position and label of each column that starts at a round local time."""
+        """Return the `(position, label)` pairs of the axis ticks, placed at round times such as 14:00."""
         return [
             (self.get_column_center(index), f"{start:%H:%M}")
             for index, start in enumerate(self.starts)
@@ -141,11 +144,13 @@ class TimeAxis:
         ]
 
     def build_columns(
-        self, series: Sequence[Series], values: ValuesByColumn, format_value: Callable[[float], str]
-    ) -> list[Column]:
-        """Return every column with its formatted values, for the tooltips and the data table."""
+        self, series: Sequence[ChartSeries], values: ValuesByColumn, format_value: Callable[[float], str]
+    ) -> list[ChartColumn]:
+        """Return a `ChartColumn` for each time interval, with values formatted for tooltips and the data
+        table.
+        """
         return [
-            Column(
+            ChartColumn(
                 since=start, values=list(zip(series, map(format_value, values.get(index, ())), strict=False))
             )
             for index, start in enumerate(self.starts)
@@ -155,15 +160,15 @@ class TimeAxis:
 def build_charts(points: Sequence[TimeSeriesPoint], period: ChartPeriod, *, until: datetime) -> list[Chart]:
     """Return the throughput chart and the wait time chart for the period that ends at `until`."""
     axis = TimeAxis(period, until)
-    points_by_column = axis.index_by_column(points)
+    points_by_column = axis.map_columns_to_stats(points)
     return [_build_throughput_chart(points_by_column, axis), _build_wait_chart(points_by_column, axis)]
 
 
 def _build_throughput_chart(points: Mapping[int, TimeSeriesPoint], axis: TimeAxis) -> Chart:
     series = [
-        Series(name="done", label=_("done")),
-        Series(name="retried", label=_("retried")),
-        Series(name="failed", label=_("failed")),
+        ChartSeries(name="done", label=_("done")),
+        ChartSeries(name="retried", label=_("retried")),
+        ChartSeries(name="failed", label=_("failed")),
     ]
     values = {index: (point.done, point.retried, point.failed) for index, point in points.items()}
     ticks = _choose_tick_values(max((sum(counts) for counts in values.values()), default=0))
@@ -175,7 +180,7 @@ def _build_throughput_chart(points: Mapping[int, TimeSeriesPoint], axis: TimeAxi
             if attempts:
                 height = max(100 * attempts / ticks[-1], MIN_BAR_HEIGHT)
                 y -= height
-                bars.append(Bar(series=item, x=x, y=round(y, 2), width=width, height=round(height, 2)))
+                bars.append(BarSegment(series=item, x=x, y=round(y, 2), width=width, height=round(height, 2)))
     return Chart(
         name="throughput",
         title=_("Throughput"),
@@ -189,7 +194,7 @@ def _build_throughput_chart(points: Mapping[int, TimeSeriesPoint], axis: TimeAxi
 
 
 def _build_wait_chart(points: Mapping[int, TimeSeriesPoint], axis: TimeAxis) -> Chart:
-    series = [Series(name="longest", label=_("longest")), Series(name="mean", label=_("mean"))]
+    series = [ChartSeries(name="longest", label=_("longest")), ChartSeries(name="mean", label=_("mean"))]
     values = {
         index: (point.wait_max, point.wait_seconds / point.claimed)
         for index, point in points.items()
@@ -227,7 +232,10 @@ def _choose_tick_values(highest: float) -> range:
 
 
 def _choose_time_unit(seconds: float) -> tuple[float, str]:
-    """Return the unit, in seconds, and the label format for an axis that extends to `seconds`."""
+    """Choose a time unit, such as minutes, for a chart axis whose largest value is `seconds`.
+
+    Return the unit's length in seconds and the format string for the axis labels.
+    """
     if seconds > 2 * 3600:
         return 3600, _("%(number)s h")
     if seconds > 2 * 60:

@@ -64,8 +64,11 @@ class DashboardAdmin(ReadOnlyAdmin):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SummaryFigure:
-    """A total at the top of the dashboard. `severity` is "warning" or "critical" if it needs attention."""
+class SummaryCard:
+    """A box at the top of the dashboard that shows one number, such as the count of running jobs.
+
+    `severity` is "warning" or "critical" if the number needs attention.
+    """
 
     label: str
     value: str
@@ -96,9 +99,9 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
         "period": period,
         "periods": PERIODS,
         "figures": [
-            *(_build_job_figures(data) if can_view["job"] else ()),
-            *([_build_rejection_figure(data)] if can_view["rejection"] else ()),
-            *([_build_worker_figure(data)] if can_view["worker"] else ()),
+            *(_build_job_summary_cards(data) if can_view["job"] else ()),
+            *([_build_rejected_completions_card(data)] if can_view["rejection"] else ()),
+            *([_build_worker_count_card(data)] if can_view["worker"] else ()),
         ],
         "problems": [
             (problem, *_get_problem_link(problem, data))
@@ -129,10 +132,10 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
     }
 
 
-def _build_job_figures(data: Overview) -> Iterator[SummaryFigure]:
+def _build_job_summary_cards(data: Overview) -> Iterator[SummaryCard]:
     statuses = [queue.status for queue in data.queues]
     blocked = format_job_count(statuses, "blocked")
-    yield SummaryFigure(
+    yield SummaryCard(
         label=_("Ready"),
         value=format_job_count(statuses, "ready"),
         note=_("%(scheduled)s scheduled, %(blocked)s blocked")
@@ -143,32 +146,32 @@ def _build_job_figures(data: Overview) -> Iterator[SummaryFigure]:
         url=admin_url("job_changelist", state="ready"),
     )
     longest = data.longest_running
-    yield SummaryFigure(
+    yield SummaryCard(
         label=_("Running"),
         value=format_job_count(statuses, "running"),
         note=_("longest for %(time)s") % {"time": format_duration(longest.age)} if longest else "",
         url=admin_url("job_changelist", state="running"),
     )
     failed = sum(queue.failed for queue in data.queues)
-    yield SummaryFigure(
+    yield SummaryCard(
         label=_("Failed"),
         value=_format_failed_count(failed, data),
         note=_("no further retries") if failed else "",
         url=admin_url("job_changelist", state="failed"),
         severity="warning" if any(queue.failed and queue.hour.failed for queue in data.queues) else "",
     )
-    yield _build_oldest_wait_figure(data)
+    yield _build_longest_wait_card(data)
 
 
-def _build_oldest_wait_figure(data: Overview) -> SummaryFigure:
+def _build_longest_wait_card(data: Overview) -> SummaryCard:
     waits = [(queue.status.oldest_due_age, queue) for queue in data.queues if queue.status.oldest_due_age]
     if not waits:
-        return SummaryFigure(
+        return SummaryCard(
             label=_("Oldest wait"), value=display.EMPTY_VALUE, note=_("no job is due"), url=""
         )
     age, queue = max(waits, key=lambda pair: pair[0])
     note = _("in paused queue %(queue)s") if queue.status.is_paused else _("in queue %(queue)s")
-    return SummaryFigure(
+    return SummaryCard(
         label=_("Oldest wait"),
         value=format_duration(age),
         note=note % {"queue": queue.name},
@@ -177,8 +180,8 @@ def _build_oldest_wait_figure(data: Overview) -> SummaryFigure:
     )
 
 
-def _build_rejection_figure(data: Overview) -> SummaryFigure:
-    return SummaryFigure(
+def _build_rejected_completions_card(data: Overview) -> SummaryCard:
+    return SummaryCard(
         label=_("Rejected completions"),
         value=str(data.rejected_completions),
         note=_("in the last hour"),
@@ -187,9 +190,9 @@ def _build_rejection_figure(data: Overview) -> SummaryFigure:
     )
 
 
-def _build_worker_figure(data: Overview) -> SummaryFigure:
+def _build_worker_count_card(data: Overview) -> SummaryCard:
     counts = Counter(worker.health for worker in data.workers)
-    return SummaryFigure(
+    return SummaryCard(
         label=_("Workers"),
         value=str(counts[WorkerHealth.ALIVE]),
         note=", ".join(f"{counts[state]} {state.label}" for state in WorkerHealth if counts[state]),

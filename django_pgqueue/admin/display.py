@@ -114,7 +114,7 @@ def timestamp_field(model: type[Model], name: str) -> Callable[[Any], str]:
 
 
 def timestamp_fields(model: type[Model], *names: str) -> tuple[Callable[[Any], str], ...]:
-    """Return a `timestamp_field()` for each name, as a tuple that forms one fieldset row."""
+    """Return read-only admin fields for the named datetime fields, to be displayed side by side."""
     return tuple(timestamp_field(model, name) for name in names)
 
 
@@ -143,7 +143,7 @@ def generation(row: Any) -> str:
 
 @admin.display(description=gettext_lazy("worker"))
 def worker(row: Any) -> str:
-    """Show the name of the worker whose attempt failed or whose write was rejected."""
+    """Show the worker's name in the admin for a `Failure` or `Rejection` record."""
     return render_worker_name(row.worker)
 
 
@@ -165,7 +165,7 @@ def created_ago(row: Any) -> str:
 
 @admin.display(description=gettext_lazy("task"))
 def task(job: Any) -> str:
-    """Show the task's function name and its module path, which can wrap after each dot."""
+    """Show the task's function name and module path, allowing line breaks in long paths."""
     *modules, name = job.task.split(".")
     html = format_html('<span title="{}">{}</span>', job.task, name)
     if not modules:
@@ -264,18 +264,18 @@ def rejected_completions(job: Any) -> str:
     return render_link(url, str(job.rejected_completions), css_class="pgqueue-count")
 
 
-def render_sentence(part: ExplanationValue) -> str:
+def render_explanation(part: ExplanationValue) -> str:
     """Render a message from a job's history as HTML, with links to the objects that it mentions.
 
     The function calls itself to render the values inside the message, such as timestamps.
     """
     if isinstance(part, ExplanationText):
-        placeholders: dict[str, Any] = {name: render_sentence(each) for name, each in part.parts.items()}
+        placeholders: dict[str, Any] = {name: render_explanation(each) for name, each in part.parts.items()}
         return (
             format_html(part.template, **placeholders) if placeholders else conditional_escape(part.template)
         )
     if isinstance(part, tuple):
-        return format_html_join("; ", "{}", ((render_sentence(each),) for each in part))
+        return format_html_join("; ", "{}", ((render_explanation(each),) for each in part))
     if isinstance(part, datetime):
         return render_time(part, history.format_timestamp(part))
     if isinstance(part, ModelObjectReference):
@@ -290,13 +290,13 @@ def _get_object_url(reference: ModelObjectReference) -> str:
     return admin_url(f"{reference.model_name}_change", reference.key)
 
 
-def _format_tagged_value(value: dict[str, Any]) -> Any:
+def _decode_json_object_for_display(value: dict[str, Any]) -> Any:
     decoded = from_tagged_json(value) if TYPE_TAG in value else value
     return decoded if isinstance(decoded, dict) else str(decoded)
 
 
 _JSON_DECODER = json.JSONDecoder(
-    object_hook=_format_tagged_value,
+    object_hook=_decode_json_object_for_display,
     parse_int=lambda digits: int(digits) if len(digits) <= MAX_INT_DIGITS else digits,
 )
 
@@ -355,7 +355,10 @@ def get_current_admin_site_name() -> str | None:
 
 
 def can_view(model: str) -> bool:
-    """Return whether the current user can view a model, such as "job". True outside a request."""
+    """Return whether the current admin user may view the named model, such as "job".
+
+    Return True if no request is being handled, because there is no user to check.
+    """
     request = _request.get()
     return request is None or has_view_permission(request, model)
 

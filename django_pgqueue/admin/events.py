@@ -12,7 +12,7 @@ from django.utils.translation import gettext_lazy as _
 from ..constants import EventKind
 from ..models import Event
 from . import display
-from .base import JobRecordAdmin
+from .base import JobHistoryRecordAdmin
 from .filters import ChoiceFilter, CreationTimeFilter, JobFilter, PaginationCursorFilter
 
 MAX_NOTE_CHARS = 200
@@ -54,7 +54,7 @@ class EventKindFilter(ChoiceFilter):
 
 
 @admin.register(Event)
-class EventAdmin(JobRecordAdmin):
+class EventAdmin(JobHistoryRecordAdmin):
     """Read-only admin for job events, such as releases, snoozes and manual retries."""
 
     list_display = [

@@ -24,7 +24,7 @@ from ..formatting import format_duration
 from ..models import Failure
 from ..monitoring.status import FailureGroup, fetch_failed_job_ids, fetch_failure_groups, format_failure_cause
 from . import actions, confirmation, display
-from .base import JobRecordAdmin
+from .base import JobHistoryRecordAdmin
 from .filters import (
     BEFORE_PARAM,
     PERIODS,
@@ -104,7 +104,7 @@ class FailureKindFilter(ChoiceFilter):
 
 
 @admin.register(Failure)
-class FailureAdmin(JobRecordAdmin):
+class FailureAdmin(JobHistoryRecordAdmin):
     """Read-only admin for failed attempts, with their exceptions and tracebacks."""
 
     row_size_factor = 4
@@ -190,7 +190,7 @@ class FailureGroupRow:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FailureTimeAndIdFilter:
+class FailureGroupsPageFilter:
     """Selects the failures that the "Failures by cause" page includes.
 
     A failure is included if it occurred within `period`, such as the last hour, and its ID is below `before`.
@@ -200,7 +200,7 @@ class FailureTimeAndIdFilter:
     before: int
 
     @classmethod
-    def from_request(cls, request: HttpRequest) -> FailureTimeAndIdFilter:
+    def from_request(cls, request: HttpRequest) -> FailureGroupsPageFilter:
         """Read the time period (default: one hour) and the upper ID bound from the query string."""
         period = request.GET.get(PERIOD_PARAM, "")
         before = parse_id(request.GET.get(BEFORE_PARAM, "").strip())
@@ -213,10 +213,7 @@ class FailureTimeAndIdFilter:
 
     @property
     def failure_query_kwargs(self) -> dict[str, Any]:
-        """The keyword arguments shared by `fetch_failure_groups()` and `fetch_failed_job_ids()`.
-
-        Passing the same database, row limit and upper ID bound makes both queries read the same failures.
-        """
+        """The query arguments (database, row limit and upper ID bound) that select this page's failures."""
         return {"using": queue_database(), "max_failures": MAX_GROUPED_FAILURES, "before": self.before}
 
 
@@ -224,7 +221,7 @@ def failure_groups_view(failure_admin: Any, request: HttpRequest) -> HttpRespons
     """Show failures grouped by task and cause, most frequent first, with a retry button per group."""
     if not failure_admin.has_view_permission(request):
         raise PermissionDenied
-    failure_filter = FailureTimeAndIdFilter.from_request(request)
+    failure_filter = FailureGroupsPageFilter.from_request(request)
     groups, count = fetch_failure_groups(
         failure_filter.duration, max_groups=MAX_GROUPS, **failure_filter.failure_query_kwargs
     )
@@ -270,7 +267,7 @@ def retry_failure_group_view(failure_admin: Any, request: HttpRequest) -> HttpRe
         return HttpResponseNotAllowed(["POST"])
     if not (failure_admin.has_view_permission(request) and user_can_retry_jobs(request)):
         raise PermissionDenied
-    failure_filter = FailureTimeAndIdFilter.from_request(request)
+    failure_filter = FailureGroupsPageFilter.from_request(request)
     task, exception_class, kind = (request.GET.get(name, "") for name in GROUP_FIELDS)
     ids = fetch_failed_job_ids(failure_filter.duration, **failure_filter.failure_query_kwargs).get(
         (task, exception_class, kind), []
@@ -310,7 +307,7 @@ def user_can_retry_jobs(request: HttpRequest) -> bool:
 
 
 def _build_failure_group_row(
-    request: HttpRequest, failure_filter: FailureTimeAndIdFilter, group: FailureGroup, failed: int, clock: Any
+    request: HttpRequest, failure_filter: FailureGroupsPageFilter, group: FailureGroup, failed: int, clock: Any
 ) -> FailureGroupRow:
     group_params = {name: getattr(group, name) for name in GROUP_FIELDS}
     range_params = {PERIOD_PARAM: failure_filter.period} | (
@@ -344,6 +341,6 @@ def _build_failure_groups_url(request: HttpRequest, **changes: Any) -> str:
     )
 
 
-def _get_oldest_grouped_failure_id(failure_filter: FailureTimeAndIdFilter) -> int | None:
+def _get_oldest_grouped_failure_id(failure_filter: FailureGroupsPageFilter) -> int | None:
     ids = Failure.objects.using(queue_database()).filter(pk__lt=failure_filter.before).order_by("-pk")
     return ids.values_list("pk", flat=True)[MAX_GROUPED_FAILURES - 1 : MAX_GROUPED_FAILURES].first()

@@ -30,9 +30,10 @@ SAMPLED_ROWS, MAX_CHOICES = 1_000, 100
 
 
 class ChoiceFilter(admin.SimpleListFilter):
-    """Base class for filters that match one value. Selecting a choice resets the pagination cursor.
+    """Base class for admin list filters that compare a field with the selected value.
 
-    Set `column` if the field name differs from `parameter_name`.
+    Selecting a value returns to the start of the list. Set `column` if the field name differs from
+    `parameter_name`.
     """
 
     column = ""
@@ -41,7 +42,7 @@ class ChoiceFilter(admin.SimpleListFilter):
         """Filter by the selected value. A NUL character raises `IncorrectLookupParameters`."""
         value: Any = self.value()
         if value and "\x00" in value:
-            raise IncorrectLookupParameters(f"{self.parameter_name} contains a NUL character")
+            raise IncorrectLookupParameters(f"The value of the filter {self.parameter_name!r} contains a NUL character")
         return queryset.filter(Q(**{self.column or str(self.parameter_name): value})) if value else queryset
 
     def choices(self, changelist: ChangeList) -> Iterator[Any]:
@@ -61,9 +62,9 @@ class ChoiceFilter(admin.SimpleListFilter):
 
 
 class RecentValuesFilter(ChoiceFilter):
-    """A filter whose choices are the values found in the newest rows, plus the selected value.
+    """An admin list filter that offers a field's values from the newest rows as its choices.
 
-    SELECT DISTINCT would scan the whole table. All filters of this type on a page share one query.
+    This avoids a SELECT DISTINCT over the whole table. All filters of this type on a page share one query.
     """
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
@@ -73,7 +74,7 @@ class RecentValuesFilter(ChoiceFilter):
         return [(value, value) for value in sorted({*values, *selected})]
 
     def values(self, request: HttpRequest, model_admin: Any) -> set[str]:
-        """Return the column's distinct values in the newest rows, which are cached on the request."""
+        """Return the filtered field's distinct values in the newest rows, querying once per request."""
         filter_classes = [cls for cls in model_admin.list_filter if isinstance(cls, type)]
         columns = [str(cls.parameter_name) for cls in filter_classes if issubclass(cls, RecentValuesFilter)]
         rows = getattr(request, "pgqueue_newest", None)
@@ -122,7 +123,7 @@ class IdFilter(ChoiceFilter):
             return None
         pk = parse_id(str(value).strip())
         if pk is None:
-            raise IncorrectLookupParameters(f"{self.parameter_name} must be an id, not {value[:50]!r}")
+            raise IncorrectLookupParameters(f"The filter {self.parameter_name!r} requires a numeric ID, not {value[:50]!r}")
         return pk
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
@@ -144,7 +145,7 @@ class JobFilter(IdFilter):
 
 
 class PaginationCursorFilter(IdFilter):
-    """The keyset pagination cursor, which restricts the list to rows below a given ID."""
+    """An admin list filter for paging to older rows: `?before=ID` shows only rows with a lower ID."""
 
     title = _("before ID")
     parameter_name = BEFORE_PARAM

@@ -62,8 +62,7 @@ class JsonSection:
 def build_job_page_context(job: Any, *, redact: Callable[[Any], Any]) -> dict[str, Any]:
     """Return the template context with the job's history, arguments, result and dependencies.
 
-    This runs four bounded queries, plus more for a job that is in a workflow or cannot start. The context is
-    empty if the job was deleted concurrently.
+    The context is empty if the job was deleted while the page was loading.
     """
     using = queue_database()
     row = fetch_annotated_job(job.pk, using=using, **_build_json_size_and_text_annotations())
@@ -90,7 +89,7 @@ def build_job_page_context(job: Any, *, redact: Callable[[Any], Any]) -> dict[st
         },
         "last_failure": None if row.state == State.DONE else history.last_failure,
         "workflow": workflow,
-        "stages": [(stage, _render_stage_states(stage)) for stage in workflow.stages] if workflow else [],
+        "stages": [(stage, _render_workflow_stage_badges(stage)) for stage in workflow.stages] if workflow else [],
         "chart": build_timeline_chart(history),
         "timeline": history.entries,
         "is_long": len(history.entries) > MAX_EXPANDED_ENTRIES,
@@ -106,8 +105,11 @@ def build_job_page_context(job: Any, *, redact: Callable[[Any], Any]) -> dict[st
     }
 
 
-def _render_stage_states(stage: StageProgress) -> list[str]:
-    """Render a badge such as "3 failed" for each state in a workflow stage, linked to one of those jobs."""
+def _render_workflow_stage_badges(stage: StageProgress) -> list[str]:
+    """Render badges, such as "3 failed", that count the jobs in one step of a workflow by state.
+
+    Each badge links to one of the jobs that it counts.
+    """
     return [
         render_link(
             admin_url("job_change", stage.example_job_ids[state]),
@@ -140,7 +142,10 @@ def get_available_actions(job: Any) -> list[actions.JobAction]:
 
 
 def get_json_download(job_id: int, column: str, *, redact: Callable[[Any], Any]) -> str | None:
-    """Return a JSON column's full redacted text, or None if the job is missing or the column is NULL."""
+    """Return a job's arguments, headers or result as JSON text for download, with secrets hidden.
+
+    Return None if the job does not exist or the value is NULL.
+    """
     text = (
         Job.objects.using(queue_database())
         .filter(pk=job_id)
@@ -181,7 +186,7 @@ def _build_json_section(job: Any, column: str, title: str, redact: Callable[[Any
 
 
 def _format_payload(payload: Any) -> str:
-    """Format each argument on its own line, followed by any per-job options that the payload stores."""
+    """Format a job's arguments for display, one per line, followed by any options stored with them."""
     match payload:
         case {"args": list(args), "kwargs": dict(kwargs), **options}:
             lines = [display.format_json(value) for value in args]
@@ -274,7 +279,7 @@ MIN_BAR_PERCENT = 4.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TimelineBar:
-    """A bar in the timeline chart. `x` and `width` are SVG percentages."""
+    """A bar in a job's timeline chart. `x` and `width` are percentages of the chart's width."""
 
     variant: str
     x: str
@@ -305,8 +310,8 @@ class TimelineChartRow:
         return self.top + 20
 
     @property
-    def mark_y(self) -> int:
-        """The y coordinate, in pixels, at which markers are drawn so that they are centered on the bars."""
+    def rejection_marker_y(self) -> int:
+        """The y coordinate, in pixels, of the dots that mark rejected writes in this row of the chart."""
         return self.top + 26
 
 
@@ -322,7 +327,7 @@ class TimelineChart:
     omitted_attempts: int
 
     @property
-    def has_marks(self) -> bool:
+    def has_rejection_markers(self) -> bool:
         """Whether the chart marks any write that was rejected because a worker no longer owned the job."""
         return any(lane.marks for lane in self.lanes)
 
@@ -356,14 +361,17 @@ class TimeAxis:
             position += reserved + rest * ((until - at) / total)
             self._positions[until] = min(position, 100.0)
 
-    def get_position(self, at: datetime) -> str:
-        """Return the position, as a percentage, of a timestamp that was passed to the constructor."""
+    def get_x_position(self, at: datetime) -> str:
+        """Return a timestamp's horizontal position as a percentage of the chart's width, such as "25.00%".
+
+        `at` must be one of the timestamps from which the axis was built.
+        """
         return f"{self._positions[at]:.2f}%"
 
     def build_bar(self, variant: str, start: datetime, end: datetime) -> TimelineBar:
         """Return a bar that spans two timestamps on this axis."""
         width = max(self._positions[end] - self._positions[start], 0.5)
-        return TimelineBar(variant=variant, x=self.get_position(start), width=f"{width:.2f}%")
+        return TimelineBar(variant=variant, x=self.get_x_position(start), width=f"{width:.2f}%")
 
 
 def build_timeline_chart(history: JobHistory) -> TimelineChart | None:
@@ -414,7 +422,7 @@ def _build_timeline_row_for_attempt(
         label=_format_timeline_row_label(attempt, span),
         top=LANE_PIXELS * position,
         bars=bars,
-        marks=[axis.get_position(rejection.created_at) for rejection in attempt.rejections],
+        marks=[axis.get_x_position(rejection.created_at) for rejection in attempt.rejections],
     )
 
 

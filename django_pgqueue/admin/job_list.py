@@ -135,7 +135,11 @@ class JobChangeList(BoundedChangeList):
         return " ".join(map(str, self.paginator.object_list))
 
     def get_state_tabs(self) -> list[StateTab]:
-        """Return a tab for each state. Counts are omitted for a search or a filter that they cannot reflect."""
+        """Return the tabs above the job list, one for each job state.
+
+        The tabs show job counts unless the list is being searched, or filtered by anything other than state,
+        queue or task.
+        """
         filters = self._get_active_filters()
         selected = filters.pop("state", "")
         is_countable = filters.keys() <= {"queue", "task"} and not self.query.strip()
@@ -154,9 +158,10 @@ class JobChangeList(BoundedChangeList):
         ]
 
     def get_filter_menus(self) -> list[tuple[Any, list[Any]]]:
-        """Return the title and choices of each filter, for the menus that replace the filter sidebar.
+        """Return the title and choices of each drop-down filter menu above the job list.
 
-        The list is empty if a subclass has added another type of filter, whose template needs the sidebar.
+        Return an empty list if any filter is not a `ChoiceFilter`, so that Django's filter sidebar is used
+        instead.
         """
         if not all(isinstance(spec, ChoiceFilter) for spec in self.filter_specs):
             return []
@@ -205,9 +210,10 @@ COUNT_JOBS_BY_STATE = f"""
 
 
 def count_jobs_by_state(queue: str | None = None, task: str | None = None) -> dict[str, str]:
-    """Return the formatted number of jobs in each state, reading a limited number of rows.
+    """Return the number of jobs in each state as text for the job list's tabs.
 
-    A count that may be too low ends with "+". A state is omitted if its count would be "0+".
+    Only a limited number of rows is read, so an incomplete count is shown as, for example, "100+". A state is
+    omitted if its count is incomplete and no jobs were found.
     """
     params = {
         "queue": queue,
@@ -246,11 +252,14 @@ def select_last_error() -> Case:
 
 @admin.display(description=gettext_lazy("task"))
 def task_summary(job: Any) -> str:
-    """Show the job's task, shortened arguments and last error, and a running job's worker and lease."""
-    return format_html_join("", '<div class="pgqueue-job-{}">{}</div>', _iter_summary_lines(job))
+    """Show a summary of the job in one table cell: its task, arguments and last error.
+
+    For a running job, also show the worker and the time left on the lease.
+    """
+    return format_html_join("", '<div class="pgqueue-job-{}">{}</div>', _iter_job_summary_lines(job))
 
 
-def _iter_summary_lines(job: Any) -> Iterator[tuple[str, str]]:
+def _iter_job_summary_lines(job: Any) -> Iterator[tuple[str, str]]:
     yield "task", display.task(job)
     if job.arguments_text:
         yield "arguments", _render_shortened_line(job.arguments_text)
@@ -272,7 +281,7 @@ def _format_error(kind: str, exception_class: str, message: str) -> str:
     return ": ".join(filter(None, (exception_class.rpartition(".")[2] or label, message)))
 
 
-def with_inline_label(column: Any) -> Any:
+def add_mobile_label_to_column(column: Any) -> Any:
     """Wrap a list column so that CSS can show its heading next to the value on narrow screens."""
 
     @wraps(column)

@@ -46,7 +46,7 @@ from .queues import JOB_QUEUE_IS_PAUSED
 
 MAX_COUNTED_REJECTIONS = 1_000
 RECENT_PERIOD = timedelta(hours=24)
-REJECTED_COMPLETIONS_COLUMN = job_list.with_inline_label(display.rejected_completions)
+REJECTED_COMPLETIONS_COLUMN = job_list.add_mobile_label_to_column(display.rejected_completions)
 
 
 def count_recent_rejected_completions() -> dict[str, Any]:
@@ -78,10 +78,10 @@ class JobAdmin(ReadOnlyAdmin):
         display.row_id,
         display.state,
         job_list.task_summary,
-        job_list.with_inline_label(display.queue),
+        job_list.add_mobile_label_to_column(display.queue),
         display.age,
-        job_list.with_inline_label(display.attempts),
-        job_list.with_inline_label(display.generation),
+        job_list.add_mobile_label_to_column(display.attempts),
+        job_list.add_mobile_label_to_column(display.generation),
         REJECTED_COMPLETIONS_COLUMN,
     ]
     list_filter = [
@@ -193,18 +193,23 @@ class JobAdmin(ReadOnlyAdmin):
         return (queryset.filter(Q(task__icontains=term) | Q(unique_key=term)) if term else queryset), False
 
     def is_indexed_lookup(self, active_filters: Mapping[str, str], term: str) -> bool:
-        """Return whether the list filters select only running jobs, which have a small database index."""
+        """Return whether the list filters can use a database index instead of scanning the job table.
+
+        This is true if they select only running jobs.
+        """
         return "worker" in active_filters or active_filters.get("state") in (
             State.RUNNING,
             StateFilter.expired,
         )
 
     def get_index_scans(self, active_filters: Mapping[str, str]) -> Sequence[IndexScan]:
-        """Choose the partial database indexes from which to read the jobs that match the list filters."""
+        """Choose the database indexes that can efficiently list the jobs matching the admin's filters."""
         return get_index_scans(active_filters)
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
-        """Show the job list, below a count of recent results rejected because a worker had lost its job."""
+        """Show the job list, with a count of the results recently rejected because a worker had lost its
+        lease.
+        """
         extra: dict[str, Any] = {"title": capfirst(self.opts.verbose_name_plural)}
         if display.can_view("rejection"):
             extra |= {

@@ -40,13 +40,13 @@ def key(limit: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("active jobs"))
-def active(limit: Any) -> str:
+def active_job_count(limit: Any) -> str:
     """Show the number of ready and running jobs that count towards the limit."""
     return format_capped_count(limit.status.active)
 
 
 @admin.display(description=gettext_lazy("blocked"))
-def blocked(limit: Any) -> str:
+def blocked_job_count(limit: Any) -> str:
     """Show the number of jobs blocked by the limit, as a link to those jobs."""
     if not limit.status.blocked:
         return "0"
@@ -70,7 +70,7 @@ def declared_limit(limit: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("overridden by"))
-def set_by(limit: Any) -> str:
+def overridden_by(limit: Any) -> str:
     """Show who last overrode the limit's values or removed the override, and when."""
     if limit.set_at is None:
         return display.EMPTY_VALUE
@@ -80,7 +80,7 @@ def set_by(limit: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("next start allowed"))
-def next_token(limit: Any) -> str:
+def time_until_next_allowed_start(limit: Any) -> str:
     """Show the time until the rate limit allows another job to start."""
     due = limit.status.next_token_in
     return display.EMPTY_VALUE if due is None else _("in %(time)s") % {"time": format_duration(due)}
@@ -106,7 +106,7 @@ class HasOverrideFilter(ChoiceFilter):
 
 
 class LimitOverrideForm(ChangeTrackingModelForm):
-    """The form for a limit's overrides. A blank field uses the value that the task declares."""
+    """The form for manually overriding a concurrency or rate limit. Blank fields keep the values set in code."""
 
     concurrency_override = forms.IntegerField(
         label=gettext_lazy("Concurrency"),
@@ -143,15 +143,15 @@ class LimitAdmin(ReadOnlyAdmin):
 
     ordering = ("pk",)
     form = LimitOverrideForm
-    list_display = [key, active, blocked, effective_limit, declared_limit, set_by]
+    list_display = [key, active_job_count, blocked_job_count, effective_limit, declared_limit, overridden_by]
     list_filter = [HasOverrideFilter]
     search_fields = ["key"]
     search_help_text = gettext_lazy("Search by any part of the limit key, such as the task path.")
     fieldsets = [
-        (None, {"fields": [active, blocked, next_token, effective_limit, declared_limit]}),
+        (None, {"fields": [active_job_count, blocked_job_count, time_until_next_allowed_start, effective_limit, declared_limit]}),
         (
             gettext_lazy("Overrides"),
-            {"fields": [*LimitState.OVERRIDE_FIELDS, set_by]},
+            {"fields": [*LimitState.OVERRIDE_FIELDS, overridden_by]},
         ),
     ]
 

@@ -38,9 +38,10 @@ def is_secret(name: str) -> bool:
 
 
 def redact_secrets(value: Any) -> Any:
-    """Return a copy of `value` with sensitive dictionary values and URL passwords hidden at any depth.
+    """Return a copy of `value` that hides passwords in URLs and the values of keys such as "token".
 
-    Positional arguments have no names to match, so pass tasks a reference to a secret instead of its value.
+    Nested values are included. A secret passed as a positional argument is not detected, because it has no
+    key.
     """
     if isinstance(value, dict):
         return {

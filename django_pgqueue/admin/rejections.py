@@ -14,18 +14,18 @@ from ..constants import Action, State, Verdict
 from ..formatting import format_duration
 from ..models import Rejection
 from . import display
-from .base import JobRecordAdmin
+from .base import JobHistoryRecordAdmin
 from .filters import ChoiceFilter, CreationTimeFilter, JobFilter, PaginationCursorFilter
 
 
 @admin.display(description=gettext_lazy("reason"))
-def verdict(rejection: Any) -> str:
+def rejection_reason(rejection: Any) -> str:
     """Show why the worker's update to the job was rejected."""
     return display.render_badge(rejection.verdict, Verdict, variant="failed")
 
 
 @admin.display(description=gettext_lazy("rejected write"))
-def action(rejection: Any) -> str:
+def rejected_write_type(rejection: Any) -> str:
     """Show what the worker was trying to do when it was rejected, such as completing the job."""
     return display.render_badge(rejection.action, Action, variant="plain")
 
@@ -54,7 +54,7 @@ def late_by(rejection: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("job state"))
-def seen_state(rejection: Any) -> str:
+def job_state_at_rejection(rejection: Any) -> str:
     """Show the job's state when the write was rejected, or a dash if the job had been deleted."""
     return display.render_badge(rejection.seen_state, State) if rejection.seen_state else display.EMPTY_VALUE
 
@@ -67,7 +67,7 @@ class RejectedWriteTypeFilter(ChoiceFilter):
     completions = "completions"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        """Return a filter choice for each type of job update, plus one for "complete or fail"."""
+        """Return a filter choice for each type of job update, and one that combines completions and failures."""
         return [(self.completions, gettext_lazy("complete or fail")), *Action.choices]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
@@ -89,18 +89,18 @@ class RejectionReasonFilter(ChoiceFilter):
 
 
 @admin.register(Rejection)
-class RejectionAdmin(JobRecordAdmin):
+class RejectionAdmin(JobHistoryRecordAdmin):
     """Read-only admin for job updates that were rejected because the worker no longer owned the job."""
 
     list_display = [
         display.row_id,
         display.created_ago,
         display.job_link,
-        action,
-        verdict,
+        rejected_write_type,
+        rejection_reason,
         fencing_token,
         late_by,
-        seen_state,
+        job_state_at_rejection,
         display.worker,
     ]
     list_filter = [
@@ -115,13 +115,13 @@ class RejectionAdmin(JobRecordAdmin):
     fieldsets = [
         (
             None,
-            {"fields": [display.job_link, action, verdict, fencing_token, late_by]},
+            {"fields": [display.job_link, rejected_write_type, rejection_reason, fencing_token, late_by]},
         ),
         (
             gettext_lazy("Job at the time of the rejection"),
             {
                 "fields": [
-                    seen_state,
+                    job_state_at_rejection,
                     display.timestamp_field(Rejection, "seen_claimed_at"),
                     display.timestamp_field(Rejection, "seen_lease_until"),
                 ]

@@ -36,7 +36,7 @@ MANUAL_SCHEDULE_FIELDS = ("name", "task", "arguments", "queue", "rule", "time_zo
 
 @admin.action(permissions=["run"], description=gettext_lazy("Run selected schedules now"))
 def run_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-    """Enqueue an extra job for each selected schedule. "Select all" requires confirmation."""
+    """Run the selected schedules now, asking for confirmation first if the user chose "Select all"."""
     schedules = list(queryset)
     if confirmation.is_select_all_requested(request) and not confirmation.is_confirmed(request):
         question = ngettext("Run %(count)s schedule now?", "Run %(count)s schedules now?", len(schedules))
@@ -56,7 +56,7 @@ def run_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[
 
 @admin.action(permissions=["change"], description=gettext_lazy("Enable selected schedules"))
 def enable_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
-    """Enable the selected schedules, starting from their next occurrences."""
+    """Enable the selected schedules. Each one enqueues its next job at its next scheduled time."""
     schedule_admin.apply_to_selected(request, queryset, enable_schedule, _("Enabled"))
 
 
@@ -298,7 +298,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         ]
 
     def preview_view(self, request: HttpRequest) -> HttpResponse:
-        """Return a rule's description and next occurrences as JSON, for the form's live preview."""
+        """Return JSON that describes the timing entered in the schedule form and lists its next run times."""
         if not (self.has_add_permission(request) or self.has_change_permission(request)):
             raise PermissionDenied
         return JsonResponse(
@@ -353,9 +353,9 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
 
 def preview_schedule_rule(rule: str, time_zone: str) -> dict[str, Any]:
-    """Return a rule's description and next occurrences, or `{"problem": message}` if it is invalid.
+    """Describe a schedule rule, such as a cron expression, and list its next run times.
 
-    The occurrences are based on the web server's clock.
+    Return `{"problem": message}` if the rule is invalid. The times are based on the web server's clock.
     """
     try:
         parsed_rule = parse_schedule(rule, time_zone.strip())
@@ -380,7 +380,7 @@ def _normalize_schedule_rule(rule: str, time_zone: str) -> str:
 
 
 def attach_status_to_schedules(schedules: list[Any]) -> list[Any]:
-    """Attach `status` to each schedule in one query, omitting schedules that no longer exist."""
+    """Set each schedule's `status` attribute to its current status, and return those that still exist."""
     statuses = schedule_status([schedule.name for schedule in schedules], using=queue_database())
     by_id = {status.schedule.pk: status for status in statuses}
     existing = [schedule for schedule in schedules if schedule.pk in by_id]

@@ -67,12 +67,15 @@ class JobSearch:
         )
 
     def run(self, *, before_id: int | None, time_limit: timedelta, max_matches: int) -> SearchResult:
-        """Search the jobs below `before_id` until none are left, or until one of the limits is reached."""
+        """Search the jobs newest first, stopping after `time_limit` or once `max_matches` are found.
+
+        Pass `before_id` to search only jobs with a lower ID.
+        """
         result = SearchResult()
         deadline = monotonic() + time_limit.total_seconds()
         try:
             with atomic_with_statement_timeout(self._jobs.db, time_limit):
-                for oldest_searched_id, matching_ids in self._scan_table(before_id):
+                for oldest_searched_id, matching_ids in self._search_newest_first(before_id):
                     result.oldest_searched_id = oldest_searched_id
                     result.job_ids += matching_ids
                     if len(result.job_ids) >= max_matches or monotonic() > deadline:
@@ -84,19 +87,19 @@ class JobSearch:
                 raise
         return result
 
-    def _scan_table(self, before_id: int | None) -> Iterator[tuple[int, list[int]]]:
+    def _search_newest_first(self, before_id: int | None) -> Iterator[tuple[int, list[int]]]:
         """Search from the newest job. After each step, yield the ID reached and the IDs of any new matches."""
         all_ids = Job.objects.using(self._jobs.db).order_by("-pk").values_list("pk", flat=True)
         while True:
             below = {} if before_id is None else {"pk__lt": before_id}
             lowest_id = all_ids.filter(**below)[MAX_ROWS_PER_STATEMENT - 1 :].first()
-            yield from self._scan_range(self._jobs.filter(**below, pk__gte=lowest_id or 0))
+            yield from self._search_id_range(self._jobs.filter(**below, pk__gte=lowest_id or 0))
             if lowest_id is None:
                 return
             yield lowest_id, []  # Report progress even if the filters excluded the whole range.
             before_id = lowest_id
 
-    def _scan_range(self, jobs: QuerySet[Any]) -> Iterator[tuple[int, list[int]]]:
+    def _search_id_range(self, jobs: QuerySet[Any]) -> Iterator[tuple[int, list[int]]]:
         rows = jobs.values_list("pk", "task", "unique_key", select_payload_text(MAX_BATCHED_PAYLOAD_CHARS))
         batch = list(rows[:BATCH_SIZE])
         while batch:

@@ -66,7 +66,7 @@ def queues(worker: Any) -> str:
 
 @admin.action(permissions=["drain"], description=gettext_lazy("Drain selected workers"))
 def drain_workers(worker_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-    """Request a graceful shutdown of the selected workers. "Select all" requires confirmation."""
+    """Ask the selected workers to shut down gracefully, confirming first if the user chose "Select all"."""
     ids = list(queryset.values_list("pk", flat=True))
     if confirmation.is_select_all_requested(request) and not confirmation.is_confirmed(request):
         question = ngettext("Drain %(count)s worker?", "Drain %(count)s workers?", len(ids))

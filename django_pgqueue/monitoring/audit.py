@@ -39,13 +39,13 @@ class InvariantResult:
     ids: list[int] = field(default_factory=list)
 
     @property
-    def holds(self) -> bool:
-        """Whether no row breaks the invariant."""
+    def is_satisfied(self) -> bool:
+        """Whether the consistency check passed, meaning that no job violates the rule."""
         return not self.ids
 
 
 def audit(*, using: str | None = None) -> list[InvariantResult]:
-    """Check every invariant in one read-only snapshot of the queue's database."""
+    """Run all consistency checks on the queue's tables in one read-only transaction, and return the results."""
     using = queue_database(using)
     with transaction.atomic(using=using), connections[using].cursor() as cursor:
         if not in_nested_atomic_block(connections[using]):
@@ -80,8 +80,11 @@ OVER_LIMIT = """
                     > GREATEST(l.rule_changed_at, l.set_at)"""
 
 
-def _worker_active_since_sql(timestamp_sql: str) -> str:
-    """Return a SQL condition that is true if a live, non-draining worker started before `timestamp_sql`."""
+def _build_active_worker_exists_sql(timestamp_sql: str) -> str:
+    """Return a SQL condition that checks whether any worker has been running since `timestamp_sql`.
+
+    Workers that are shutting down, or have sent no heartbeat in the last minute, do not count.
+    """
     return f"""EXISTS (SELECT FROM django_pgqueue_worker
                           WHERE started_at < {timestamp_sql} AND seen_at > statement_timestamp() - interval '1 minute'
                                 AND NOT draining)"""
@@ -111,7 +114,7 @@ STALLED_LIMITS = f"""
                       OR o.id IN (SELECT job_id FROM django_pgqueue_failure WHERE created_at >= {_LIMIT_STALL_CUTOFF}
                                   UNION SELECT job_id FROM django_pgqueue_event
                                       WHERE created_at >= {_LIMIT_STALL_CUTOFF})))
-              AND {_worker_active_since_sql(_LIMIT_STALL_CUTOFF)}
+              AND {_build_active_worker_exists_sql(_LIMIT_STALL_CUTOFF)}
             GROUP BY j.limit_key"""
 
 # Select jobs that are still blocked although none of their prerequisites is unfinished. Normally, the process
@@ -129,7 +132,7 @@ _NO_UNFINISHED_PREREQUISITES = f"""
                               JOIN django_pgqueue_job AS n ON n.id = p.depends_on_id
                               WHERE p.job_id = j.id AND (n.finished_at IS NULL
                                   OR n.finished_at >= {_WORKFLOW_STALL_CUTOFF}))
-              AND {_worker_active_since_sql(_WORKFLOW_STALL_CUTOFF)}"""
+              AND {_build_active_worker_exists_sql(_WORKFLOW_STALL_CUTOFF)}"""
 STALLED_DEPENDENTS = f"{_NO_UNFINISHED_PREREQUISITES} AND NOT EXISTS ({UNMET_PREREQUISITES})"
 ORPHANED_DEPENDENTS = f"{_NO_UNFINISHED_PREREQUISITES} AND EXISTS ({UNMET_PREREQUISITES})"
 

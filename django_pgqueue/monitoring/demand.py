@@ -78,9 +78,10 @@ DEMAND = f"""
 """
 
 
-def fetch_demand(*, using: str) -> dict[str, int]:
-    """Return the number of jobs that have or need a worker, by queue. Due schedules are counted in ANY_QUEUE.
+def fetch_worker_demand_by_queue(*, using: str) -> dict[str, int]:
+    """Count each queue's jobs that are running or waiting for a worker, for use in autoscaling.
 
-    Paused queues and queues without work are omitted. A count never exceeds its queue's concurrency limit.
+    Each count is capped at the queue's concurrency limit. Paused queues and queues without work are omitted.
+    Periodic tasks that are due but not yet enqueued are counted under the special key `ANY_QUEUE`.
     """
     return dict(fetch_all(DEMAND, {"schedules_enabled": are_schedules_enabled()}, using))

@@ -25,14 +25,14 @@ from .history import (
     ExplanationText,
     ExplanationValue,
     HistoryEntry,
-    JobRecords,
+    JobHistoryRecords,
     ModelObjectReference,
     RejectedWriteRecord,
     build_attempts,
     build_failure_entry,
     build_history_entries,
     describe_rejection_delay,
-    fetch_job_records,
+    fetch_job_history_records,
     get_attempt_end_event,
     get_attempt_failure,
     get_events_for_claim,
@@ -92,15 +92,12 @@ class JobHistory:
 
 
 def get_job_history(job: Any, *, failures: bool, rejections: bool, events: bool, using: str) -> JobHistory:
-    """Build the history of a job returned by `fetch_annotated_job()`.
+    """Return a job's attempts and timeline, with an explanation of its current state.
 
-    Pass False for `failures`, `rejections` or `events` if the user lacks permission to view those records.
-    They are then neither queried nor described.
-
-    Runs three queries, two more if the job has prerequisites, and up to three to describe the limit, pause or
-    workers that the job is waiting for.
+    `job` must come from `fetch_annotated_job()`. Pass False for `failures`, `rejections` or `events` to leave
+    out records that the user may not view.
     """
-    records = fetch_job_records(job, failures=failures, rejections=rejections, events=events, using=using)
+    records = fetch_job_history_records(job, failures=failures, rejections=rejections, events=events, using=using)
     attempts = build_attempts(records)
     prerequisites = get_prerequisites(job, using) if job.has_needs else None
     return JobHistory(
@@ -124,7 +121,7 @@ def get_job_history(job: Any, *, failures: bool, rejections: bool, events: bool,
 
 
 def explain_current_state(
-    records: JobRecords, prerequisites: RelatedJobList | None, using: str
+    records: JobHistoryRecords, prerequisites: RelatedJobList | None, using: str
 ) -> tuple[ExplanationText, ...]:
     """Describe the job's current state, including any prerequisite, limit or pause that delays it."""
     job = records.job
@@ -140,7 +137,7 @@ def explain_current_state(
     return tuple(sentences)
 
 
-def _describe_job_state(records: JobRecords, using: str) -> Iterator[ExplanationText]:
+def _describe_job_state(records: JobHistoryRecords, using: str) -> Iterator[ExplanationText]:
     job = records.job
     match job.state:
         case State.SCHEDULED | State.READY:
@@ -158,7 +155,7 @@ def _describe_job_state(records: JobRecords, using: str) -> Iterator[Explanation
             yield _describe_cancelled_job(records)
 
 
-def _describe_waiting_job(records: JobRecords, using: str) -> Iterator[ExplanationText]:
+def _describe_waiting_job(records: JobHistoryRecords, using: str) -> Iterator[ExplanationText]:
     job = records.job
     last_event = next(
         (event for event in reversed(records.events) if event.generation == job.generation), None
@@ -180,11 +177,14 @@ def _describe_waiting_job(records: JobRecords, using: str) -> Iterator[Explanati
             _("Was due at {at}; waiting for a worker to mark it as ready."), at=job.run_after
         )
     else:
-        yield from _describe_full_queue(job, using) or [_describe_ready_job(job, using)]
+        yield from _describe_queue_at_concurrency_limit(job, using) or [_describe_ready_job(job, using)]
 
 
-def _describe_full_queue(job: Any, using: str) -> list[ExplanationText]:
-    """Name the running jobs that occupy the queue's concurrency limit, or return [] if it is not reached."""
+def _describe_queue_at_concurrency_limit(job: Any, using: str) -> list[ExplanationText]:
+    """Return sentences explaining that the job is waiting because its queue is at its concurrency limit.
+
+    The sentences name the queue's running jobs. Return an empty list if the limit has not been reached.
+    """
     running = Job.objects.using(using).running().filter(queue=job.queue)
     if job.queue_concurrency is None or running.count() < job.queue_concurrency:
         return []
@@ -209,7 +209,7 @@ def _describe_ready_job(job: Any, using: str) -> ExplanationText:
     return _make_explanation(template, at=job.run_after, queue=queue)
 
 
-def _describe_running_job(records: JobRecords) -> Iterator[ExplanationText]:
+def _describe_running_job(records: JobHistoryRecords) -> Iterator[ExplanationText]:
     job = records.job
     worker = next(reversed(records.workers), "") or _("a worker")
     if job.lease_until < job.clock:
@@ -225,7 +225,7 @@ def _describe_running_job(records: JobRecords) -> Iterator[ExplanationText]:
         yield _make_explanation(template, who=actor, at=job.cancel_requested_at)
 
 
-def _describe_failed_job(records: JobRecords) -> ExplanationText:
+def _describe_failed_job(records: JobHistoryRecords) -> ExplanationText:
     job = records.job
     at: ExplanationValue = job.finished_at or _("an unknown time")
     failure = next((each for each in reversed(records.failures) if each.generation == job.generation), None)
@@ -238,7 +238,7 @@ def _describe_failed_job(records: JobRecords) -> ExplanationText:
     return _make_explanation(template, at=at, attempts=str(job.attempts), why=get_failure_name(failure))
 
 
-def _describe_cancelled_job(records: JobRecords) -> ExplanationText:
+def _describe_cancelled_job(records: JobHistoryRecords) -> ExplanationText:
     job = records.job
     at: ExplanationValue = job.finished_at or _("an unknown time")
     if job.cancel_requested_at:
@@ -265,7 +265,7 @@ def _describe_cancelled_job(records: JobRecords) -> ExplanationText:
     return _make_explanation(_("Cancelled at {at}; the reason was not recorded."), at=at)
 
 
-def _get_last_event_actor_and_note(records: JobRecords, kind: EventKind) -> tuple[str, str]:
+def _get_last_event_actor_and_note(records: JobHistoryRecords, kind: EventKind) -> tuple[str, str]:
     """Return who caused the job's most recent event of the given kind, and that event's note."""
     for event in reversed(records.events):
         if event.kind == kind:
@@ -305,7 +305,7 @@ def _describe_blocking_limit(job: Any, using: str) -> Iterator[ExplanationText]:
 
 
 def _describe_blocking_jobs(jobs: QuerySet[Any], now: datetime) -> Iterator[ExplanationText]:
-    """Yield a sentence that names the jobs that occupy a concurrency limit, longest-running first."""
+    """Yield a sentence that lists the jobs using up a concurrency limit, longest-running first."""
     claimed_at = Case(When(state=State.RUNNING, then="last_attempted_at"))
     rows = jobs.values_list("pk", "state", claimed_at)[:MAX_FETCHED_RELATED_JOBS]
     run_times = [(now - (since or now), job_id, state) for job_id, state, since in rows]
@@ -342,11 +342,11 @@ def _make_explanation(template: str, **parts: ExplanationValue) -> ExplanationTe
     return ExplanationText(template=template, parts=parts)
 
 
-def explain_repeated_claims(records: JobRecords, attempts: Sequence[Attempt]) -> tuple[ExplanationText, ...]:
-    """Build sentences that say how often the job was claimed and how each earlier attempt ended.
+def explain_repeated_claims(records: JobHistoryRecords, attempts: Sequence[Attempt]) -> tuple[ExplanationText, ...]:
+    """Return sentences that explain why a job was claimed more than once, if it was.
 
-    A job that was claimed only once needs no such explanation. A final sentence lists any other writes that
-    were rejected because their worker no longer owned the job.
+    They say how each earlier attempt ended, and mention updates that were rejected because a worker had lost
+    its lease.
     """
     claims = records.job.generation
     earlier_attempts = [attempt for attempt in attempts if attempt.generation < claims]
@@ -383,7 +383,7 @@ def explain_repeated_claims(records: JobRecords, attempts: Sequence[Attempt]) ->
     return tuple(sentences)
 
 
-def explain_requeue(records: JobRecords, attempts: Sequence[Attempt]) -> tuple[ExplanationText, ...]:
+def explain_requeue(records: JobHistoryRecords, attempts: Sequence[Attempt]) -> tuple[ExplanationText, ...]:
     """Explain why a job is waiting again: how its last attempt ended, and who changed the job since.
 
     Return an empty tuple if the job is not waiting or there is nothing to explain.
@@ -412,10 +412,11 @@ def _get_claim_summary_template(all_started: bool, claims: int, earlier_count: i
     return _("Ran {count} times: {why}.") if all_started else _("Claimed {count} times: {why}.")
 
 
-def _has_task_code_started(records: JobRecords, attempt: Attempt) -> bool:
-    """Return whether the records show that the task's code started in this attempt.
+def _has_task_code_started(records: JobHistoryRecords, attempt: Attempt) -> bool:
+    """Return whether the job's history proves that the task function was called in this attempt.
 
-    A failure is not proof: importing the task or binding its arguments may have failed.
+    A recorded failure does not prove it, because an attempt can fail earlier, for example while importing the
+    task.
     """
     event = get_attempt_end_event(records, attempt.generation)
     return (
@@ -425,12 +426,12 @@ def _has_task_code_started(records: JobRecords, attempt: Attempt) -> bool:
     )
 
 
-def _format_attempt_outcome_counts(records: JobRecords, attempts: Sequence[Attempt]) -> str:
+def _format_attempt_outcome_counts(records: JobHistoryRecords, attempts: Sequence[Attempt]) -> str:
     reasons = Counter(_get_attempt_outcome_label(records, attempt) for attempt in attempts)
     return ", ".join(f"{count} × {reason}" for reason, count in reasons.most_common())
 
 
-def _get_attempt_outcome_label(records: JobRecords, attempt: Attempt) -> str:
+def _get_attempt_outcome_label(records: JobHistoryRecords, attempt: Attempt) -> str:
     failure = get_attempt_failure(records, attempt.generation)
     if failure is not None and failure.kind in FailureKind.values:
         return str(FailureKind(failure.kind).label)
@@ -438,7 +439,7 @@ def _get_attempt_outcome_label(records: JobRecords, attempt: Attempt) -> str:
     return str(attempt.outcome.label if event is None else EventKind(event.kind).label)
 
 
-def _explain_attempt(records: JobRecords, attempt: Attempt) -> Iterator[ExplanationText]:
+def _explain_attempt(records: JobHistoryRecords, attempt: Attempt) -> Iterator[ExplanationText]:
     """Yield phrases that describe one attempt to run the job.
 
     The phrases cover how the attempt ended, a write that was rejected after its worker lost the job (if any),
@@ -450,7 +451,7 @@ def _explain_attempt(records: JobRecords, attempt: Attempt) -> Iterator[Explanat
     yield from _describe_job_changes(records, attempt.generation)
 
 
-def _describe_attempt_outcome(records: JobRecords, attempt: Attempt) -> ExplanationText:
+def _describe_attempt_outcome(records: JobHistoryRecords, attempt: Attempt) -> ExplanationText:
     generation = str(attempt.generation)
     failure, event = (
         get_attempt_failure(records, attempt.generation),
@@ -514,7 +515,7 @@ def _get_attempt_end_message_template(event: Any) -> str:
     return templates.get(event.kind, _("generation {generation} did not start before the job expired"))
 
 
-def _describe_job_changes(records: JobRecords, generation: int) -> Iterator[ExplanationText]:
+def _describe_job_changes(records: JobHistoryRecords, generation: int) -> Iterator[ExplanationText]:
     """Yield a phrase for each change made to the job between one claim and the next.
 
     `generation` is the number of the earlier claim. Examples of changes are a manual retry, a move to another
@@ -592,7 +593,7 @@ MAX_FETCHED_RELATED_JOBS = 1_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RelatedJob:
-    """A job that another job depends on, or that depends on another job.
+    """A prerequisite or a dependent of the job that is being viewed.
 
     `task` and `state` are empty if the related job has been deleted.
     """
@@ -616,7 +617,7 @@ class RelatedJob:
         return self.state in UNFINISHED_STATES
 
     @property
-    def reference(self) -> ExplanationValue:
+    def id_and_state_for_display(self) -> ExplanationValue:
         """The job's ID and state for use in a message. The admin links to the job if it still exists."""
         if not self.state:
             return ExplanationText(template=_("{job} (deleted)"), parts={"job": str(self.job_id)})
@@ -640,7 +641,7 @@ class RelatedJobList:
         return self.jobs[:MAX_SHOWN_RELATED_JOBS]
 
     @property
-    def overflow_label(self) -> str:
+    def more_jobs_label(self) -> str:
         """A label such as "and 3 more", or an empty string if all jobs are displayed."""
         count = len(self.jobs) - MAX_SHOWN_RELATED_JOBS
         if self.has_more:
@@ -656,7 +657,7 @@ def get_prerequisites(job: Any, using: str) -> RelatedJobList:
 
 
 def get_dependents(job: Any, using: str) -> RelatedJobList | None:
-    """Return the jobs that depend on this job. If there are none, return None without a query."""
+    """Return the jobs that depend on this job, or None if there are none."""
     if not job.has_dependents:
         return None
     rows = Prerequisite.objects.using(using).filter(depends_on_id=job.pk).order_by("job_id")
@@ -696,7 +697,7 @@ def describe_blocking_prerequisite(
     if job.state == State.BLOCKED:
         if unfinished := [each for each in prerequisites.jobs if each.is_unfinished]:
             return ExplanationText(
-                template=_("blocked: waiting for job {job}"), parts={"job": unfinished[0].reference}
+                template=_("blocked: waiting for job {job}"), parts={"job": unfinished[0].id_and_state_for_display}
             )
         if prerequisites.has_more:
             return ExplanationText(template=_("blocked: waiting for other jobs"))
@@ -704,7 +705,7 @@ def describe_blocking_prerequisite(
     if job.state == State.CANCELLED and any(failure.kind == FailureKind.PREREQUISITE for failure in failures):
         if failed := [each for each in prerequisites.jobs if each.is_failed_prerequisite]:
             return ExplanationText(
-                template=_("cancelled: it depends on job {job}"), parts={"job": failed[0].reference}
+                template=_("cancelled: it depends on job {job}"), parts={"job": failed[0].id_and_state_for_display}
             )
         return ExplanationText(template=_("cancelled: a prerequisite did not succeed"))
     return None

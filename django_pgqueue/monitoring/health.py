@@ -57,7 +57,7 @@ def classify_queue_health(
     due, due_age = queue.ready + queue.overdue, queue.oldest_due_age or timedelta(0)
     needs_worker = due or queue.expired or queue.blocked
     if needs_worker and not any(worker.serves(queue.name) for worker in workers):
-        return QueueHealth.UNSERVED, _describe_unserved_queue(queue, due_age, workers)
+        return QueueHealth.UNSERVED, _describe_queue_without_worker(queue, due_age, workers)
     if queue.expired_for is not None and queue.expired_for > thresholds.behind_after:
         return QueueHealth.STUCK, _describe_expired_leases(queue)
     if (
@@ -117,7 +117,7 @@ def _describe_queue_pause(queue: QueueStatus, wildcard_status: QueueStatus | Non
     return ", ".join(parts)
 
 
-def _describe_unserved_queue(queue: QueueStatus, due_age: timedelta, workers: Sequence[WorkerStatus]) -> str:
+def _describe_queue_without_worker(queue: QueueStatus, due_age: timedelta, workers: Sequence[WorkerStatus]) -> str:
     if any(worker.health == WorkerHealth.ALIVE for worker in workers):
         reason = _("no running worker serves this queue")
     else:
@@ -381,7 +381,7 @@ def find_queue_problems(
 def find_hung_job_problems(
     hung_jobs: Sequence[JobAge], stalled_limits: Sequence[StalledLimit]
 ) -> Iterator[Problem]:
-    """Yield a warning for each stalled limit, and for each hung job that those warnings do not name."""
+    """Yield a warning for each concurrency limit that hung jobs use up, and for each other hung job."""
     hint = _("if the job is hung, cancel it and set a timeout; if it is only slow, make it report progress")
     for limit in stalled_limits:
         text = ngettext(
@@ -434,7 +434,10 @@ def report_unchecked_queues(checked_count: int) -> Iterator[Problem]:
 
 
 def _get_longest_job_delay(queue: QueueOverview) -> timedelta:
-    """Return the longest time that any job in the queue has been due or has had an expired lease."""
+    """Return how long the queue's most delayed job has waited for a worker.
+
+    The wait starts when a job becomes due, or when its lease expires.
+    """
     return max(queue.status.oldest_due_age or ZERO_DURATION, queue.status.expired_for or ZERO_DURATION)
 
 
@@ -461,10 +464,10 @@ def find_frequent_failure_problems(
 def find_worker_problems(
     workers: Sequence[WorkerStatus], at: datetime, *, has_orphaned_jobs: bool
 ) -> Iterator[Problem]:
-    """Yield a single warning for all workers that recently stopped sending heartbeats.
+    """Yield a single warning that lists the workers that recently stopped sending heartbeats.
 
-    `has_orphaned_jobs` means that jobs need to be reclaimed, now or when their leases expire. Dead workers
-    are then reported for an hour instead of DEAD_WORKER_REPORT_PERIOD.
+    A dead worker is normally reported for `DEAD_WORKER_REPORT_PERIOD`. If jobs still need to be recovered
+    from dead workers (`has_orphaned_jobs`), it is reported for an hour.
     """
     report_period = HOUR if has_orphaned_jobs else DEAD_WORKER_REPORT_PERIOD
     dead = [
@@ -546,7 +549,10 @@ def find_schedule_problems(schedules: Sequence[ScheduleHealth], thresholds: Thre
 def find_overdue_schedule_problems(
     schedules: Sequence[ScheduleHealth], workers: Sequence[WorkerStatus], thresholds: Thresholds
 ) -> Iterator[Problem]:
-    """Yield a single critical problem for all schedules that are overdue although they have no error."""
+    """Yield one critical problem that lists the schedules that are late in enqueueing their next job.
+
+    Schedules with a recorded error are left out, because they are reported separately.
+    """
     delays = {
         schedule.name: schedule.overdue_by
         for schedule in schedules
@@ -583,7 +589,7 @@ def _suggest_fix_for_queue(queue: QueueOverview) -> str:
 
 
 def _get_snapshot_release_sql(snapshot: OldestSnapshot) -> str:
-    """Return the SQL that an operator can run to release the snapshot."""
+    """Return SQL that an administrator can run to release the old database snapshot that blocks VACUUM."""
     name = snapshot.name.replace("'", "''")
     if snapshot.holder == "prepared transaction":
         return f"ROLLBACK PREPARED '{name}'"

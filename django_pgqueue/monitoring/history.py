@@ -177,11 +177,12 @@ class LastArrayItems(Func):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class JobRecords:
-    """A job and its most recent workers, failures, rejections and events.
+class JobHistoryRecords:
+    """The database records from which a job's history is built: workers, failures, rejected writes and
+    events.
 
-    Each sequence has up to MAX_HISTORY_ROWS items, oldest first, and is empty if the user lacks permission to
-    view it. `has_more` names the kinds of record that were truncated.
+    Each list has the latest `MAX_HISTORY_ROWS` items, oldest first, or is empty if the user may not view it.
+    `has_more` names the lists that were truncated.
     """
 
     job: Any
@@ -194,7 +195,7 @@ class JobRecords:
     has_more: frozenset[str]
 
 
-def fetch_job_records(job: Any, *, failures: bool, rejections: bool, events: bool, using: str) -> JobRecords:
+def fetch_job_history_records(job: Any, *, failures: bool, rejections: bool, events: bool, using: str) -> JobHistoryRecords:
     """Fetch a job's recent failures, rejected writes and events.
 
     Each boolean argument selects one kind of record. `job` must come from `fetch_annotated_job()`.
@@ -204,7 +205,7 @@ def fetch_job_records(job: Any, *, failures: bool, rejections: bool, events: boo
         "rejections": _fetch_rejected_writes(job.pk, using) if rejections else [],
         "events": _fetch_events(job.pk, using) if events else [],
     }
-    return JobRecords(
+    return JobHistoryRecords(
         job=job,
         workers=job.last_workers or [],
         can_view_failures=failures,
@@ -241,17 +242,19 @@ def _fetch_failures(job_id: int, using: str) -> list[Any]:
 
 
 def _fetch_rejected_writes(job_id: int, using: str) -> list[Any]:
-    """Fetch the job's rejected writes, excluding those of an earlier job with the same ID."""
+    """Fetch the updates to this job that were rejected because a worker had lost its lease.
+
+    Records from before the job was enqueued are ignored, because they belong to a deleted job whose ID was
+    reused.
+    """
     rows = Rejection.objects.using(using).filter(job_id=job_id, created_at__gte=_enqueued_at_subquery(job_id))
     return list(_select_newest_rows(rows, Rejection.objects.using(using)))
 
 
 def _select_newest_rows(job_rows: QuerySet[Any], all_rows: QuerySet[Any]) -> QuerySet[Any]:
-    """Return the newest of `job_rows`, using the index on the job ID.
-
-    Ordering by `id + 0` prevents the planner from scanning the primary key through the newer rows of all
-    other jobs. The outer query reads the large text columns only for the selected rows.
-    """
+    """Return the newest history records of one job, such as its failures, newest first."""
+    # Ordering by `id + 0` makes the planner use the job ID index, instead of scanning the primary key through
+    # the newer rows of all other jobs. The outer query reads the large text columns only for the selected rows.
     ids = job_rows.order_by((F("id") + 0).desc()).values("id")[: MAX_HISTORY_ROWS + 1]
     return all_rows.filter(pk__in=ids).order_by("-pk")
 
@@ -268,15 +271,14 @@ def _fetch_events(job_id: int, using: str) -> list[Any]:
 
 
 def _enqueued_at_subquery(job_id: int) -> QuerySet[Any, Any]:
-    """Return a subquery for the job's enqueue time.
+    """Return a subquery for the job's enqueue time, so that timestamps can be compared with it in SQL.
 
-    The comparison happens in the database because naive datetimes are ambiguous when daylight saving time
-    ends.
+    Comparing naive datetimes in Python would be ambiguous when daylight saving time ends.
     """
     return Job.objects.filter(pk=job_id).values("enqueued_at")
 
 
-def build_attempts(records: JobRecords) -> tuple[Attempt, ...]:
+def build_attempts(records: JobHistoryRecords) -> tuple[Attempt, ...]:
     """Reconstruct the job's most recent attempts from its records, oldest first."""
     claims = records.job.generation
     # worker_ids can have more items than the job has claims. The last item always belongs to the latest
@@ -288,7 +290,7 @@ def build_attempts(records: JobRecords) -> tuple[Attempt, ...]:
     )
 
 
-def get_attempt_failure(records: JobRecords, generation: int) -> Any:
+def get_attempt_failure(records: JobHistoryRecords, generation: int) -> Any:
     """Return the failure that ended an attempt, or None if none was recorded."""
     return next(
         (
@@ -300,12 +302,15 @@ def get_attempt_failure(records: JobRecords, generation: int) -> Any:
     )
 
 
-def get_events_for_claim(records: JobRecords, generation: int) -> list[Any]:
-    """Return the job's events between claim number `generation` and the next claim, oldest first."""
+def get_events_for_claim(records: JobHistoryRecords, generation: int) -> list[Any]:
+    """Return the events recorded between one claim of the job and the next, oldest first.
+
+    `generation` identifies the claim: 1 for the first, 2 for the second, and so on.
+    """
     return [event for event in records.events if event.generation == generation]
 
 
-def get_attempt_end_event(records: JobRecords, generation: int) -> Any:
+def get_attempt_end_event(records: JobHistoryRecords, generation: int) -> Any:
     """Return the event that ended an attempt, or None if none was recorded."""
     for event in get_events_for_claim(records, generation):
         # An EXPIRED event has an actor only if a worker had claimed the job.
@@ -328,8 +333,11 @@ def parse_lease_expiry(failure: Any) -> datetime | None:
     return timezone.make_naive(at) if timezone.is_aware(at) else None
 
 
-def get_job_wait_start_time(records: JobRecords, generation: int) -> datetime | None:
-    """Return when the job started waiting before claim number `generation`, or None if unknown."""
+def get_job_wait_start_time(records: JobHistoryRecords, generation: int) -> datetime | None:
+    """Return when the job began waiting for a worker before a given claim, or None if unknown.
+
+    `generation` identifies the claim: 1 for the first, 2 for the second, and so on.
+    """
     since: datetime | None = records.job.enqueued_at
     if generation > 1:
         since = _get_attempt_outcome(records, generation - 1)[1]
@@ -339,7 +347,7 @@ def get_job_wait_start_time(records: JobRecords, generation: int) -> datetime | 
     return since
 
 
-def _build_attempt(records: JobRecords, generation: int, worker: str | None) -> Attempt:
+def _build_attempt(records: JobHistoryRecords, generation: int, worker: str | None) -> Attempt:
     outcome, ended_at = _get_attempt_outcome(records, generation)
     return Attempt(
         generation=generation,
@@ -360,7 +368,7 @@ def _build_attempt(records: JobRecords, generation: int, worker: str | None) -> 
     )
 
 
-def _iter_candidate_claim_times(records: JobRecords, generation: int) -> Iterator[datetime | None]:
+def _iter_candidate_claim_times(records: JobHistoryRecords, generation: int) -> Iterator[datetime | None]:
     """Yield the recorded timestamps that indicate when the attempt was claimed, most reliable first."""
     job = records.job
     if generation == job.generation:
@@ -383,7 +391,7 @@ def _iter_candidate_claim_times(records: JobRecords, generation: int) -> Iterato
         yield job.started_at
 
 
-def _get_attempt_outcome(records: JobRecords, generation: int) -> tuple[AttemptStatus, datetime | None]:
+def _get_attempt_outcome(records: JobHistoryRecords, generation: int) -> tuple[AttemptStatus, datetime | None]:
     job = records.job
     is_last = generation == job.generation
     if is_last and job.state == State.RUNNING:
@@ -412,7 +420,7 @@ def _get_attempt_outcome(records: JobRecords, generation: int) -> tuple[AttemptS
     return AttemptStatus.UNKNOWN, None
 
 
-def build_history_entries(records: JobRecords, attempts: Sequence[Attempt]) -> tuple[HistoryEntry, ...]:
+def build_history_entries(records: JobHistoryRecords, attempts: Sequence[Attempt]) -> tuple[HistoryEntry, ...]:
     """Merge the job's claims, failures, rejected writes and events into a timeline, oldest first.
 
     A claim with no recorded time is placed after the last failure or event of the previous attempt.
@@ -494,7 +502,7 @@ def build_failure_entry(failure: Any) -> HistoryEntry:
 
 
 def describe_rejection_delay(verdict: str, late_by: timedelta) -> str:
-    """Describe how late a rejected write was, naming the moment from which `Rejection.late_by` is measured."""
+    """Return text that says how late a worker's rejected update was, such as "5 s after the lease expired"."""
     templates: dict[str, str] = {
         Verdict.SUPERSEDED: _("%(time)s after the job was claimed again"),
         Verdict.EXPIRED: _("%(time)s after the lease expired"),
@@ -536,7 +544,10 @@ def _build_event_entry(event: Any) -> HistoryEntry:
 
 
 def _has_cancel_request_event(events: Iterable[Any], requested_at: datetime) -> bool:
-    """Return whether an event records this cancellation request. A request made with raw SQL has no event."""
+    """Return whether `events` includes the request to cancel the job that was made at `requested_at`.
+
+    The event is missing if the cancellation was requested with raw SQL.
+    """
     return any(
         event.kind == EventKind.CANCEL_REQUESTED and event.created_at >= requested_at for event in events
     )

@@ -113,7 +113,7 @@ def overview(
         extra_job_ids=[schedule.failed_job_id for schedule in schedules if schedule.failed_job_id],
         using=using,
     )
-    statuses = _fetch_statuses_by_name(names, recently_used={*hour, *failed_counts} - {""}, using=using)
+    statuses = _fetch_queue_statuses_by_name(names, recently_used={*hour, *failed_counts} - {""}, using=using)
     wildcard_status = statuses.pop(ALL_QUEUES, None)
     more_queues = len(statuses) > MAX_LISTED_QUEUES
     at = _fetch_database_time(using)
@@ -194,10 +194,13 @@ def overview(
     )
 
 
-def _fetch_statuses_by_name(
+def _fetch_queue_statuses_by_name(
     names: Sequence[str] | None, *, recently_used: set[str], using: str
 ) -> dict[str, QueueStatus]:
-    """Return the status of the named queues or, by default, of all current and `recently_used` queues."""
+    """Return the status of each requested queue, keyed by queue name.
+
+    If no names are given, include all known queues and those in `recently_used`.
+    """
     limit = MAX_LISTED_QUEUES + 2  # One row may be "*", and another shows whether there are more queues.
     statuses = fetch_queue_statuses(
         None if names is None else [*names, ALL_QUEUES], extra_names=recently_used, limit=limit, using=using

@@ -104,7 +104,9 @@ class QueueMetrics(Collector):
         self._overview = overview
 
     def collect(self) -> Iterator[Metric]:
-        """Yield gauges for queues, workers, health problems and the oldest snapshot."""
+        """Yield Prometheus gauges for queues, workers, health problems and the oldest PostgreSQL snapshot's
+        age.
+        """
         overview = self._overview
         yield from _build_queue_status_gauges(overview.queues)
         yield from _build_job_age_gauges(overview.queues)
@@ -220,10 +222,10 @@ CountersByLabels = dict[tuple[str, ...], list[TaskCounters]]
 
 
 def _group_counters_by_labels(counts: CountersByTask, labels: Sequence[str]) -> CountersByLabels:
-    """Group the counters by queue, or by queue and task.
+    """Group a worker's counters by their Prometheus labels: the queue, or the queue and the task.
 
-    The first MAX_LABEL_SETS groups keep their labels and the rest are merged. Choosing them in order of first
-    appearance ensures that no Prometheus counter decreases.
+    To limit the number of time series, groups after the first `MAX_LABEL_SETS` are merged into "(others)". A
+    counter stays in the same group between scrapes, so exported values never decrease.
     """
     groups: CountersByLabels = {}
     overflow_labels = (OVERFLOW_LABEL,) * len(labels)
@@ -279,7 +281,7 @@ def _build_queue_metrics(groups: CountersByLabels) -> Iterator[Metric]:
         total = sum(count.attempts_sum for count in counts)
         attempts.add_metric(
             labels,
-            _build_cumulative_buckets(ATTEMPT_BUCKET_BOUNDS, [count.attempts for count in counts]),
+            _build_cumulative_buckets(ATTEMPT_BUCKET_BOUNDS, [count.attempts_per_job_histogram for count in counts]),
             total,
         )
     yield from (waits, attempts)

@@ -61,7 +61,7 @@ class TracingMiddleware(Middleware):
                 headers.update(carrier)
 
     def wrap_enqueue(self, call: EnqueueCall) -> ExitStack:
-        """Wrap an enqueue call in a producer span, if the caller is being traced."""
+        """Return a context manager that traces an enqueue call, if the caller is already being traced."""
         if not self._is_current_span_recording():
             return ExitStack()
         return self._start_span(
@@ -72,7 +72,7 @@ class TracingMiddleware(Middleware):
         )
 
     def wrap_attempt(self, attempt: RunningAttempt) -> ExitStack:
-        """Wrap an attempt in a consumer span, which is the current span for the task's code."""
+        """Return a context manager that traces one attempt to run a job as an OpenTelemetry consumer span."""
         return self._start_span(
             "run",
             SpanKind.CONSUMER,
@@ -94,10 +94,7 @@ class TracingMiddleware(Middleware):
         get_options: Callable[[], dict[str, Any]],
         record_result: Callable[[Span, BaseException | None], None],
     ) -> ExitStack:
-        """Start a span, make it current, and return a context manager that calls `record_result` and ends it.
-
-        A `@contextmanager` would assign to the task's exception, which fails if that is a frozen dataclass.
-        """
+        """Start an OpenTelemetry span and return a context manager that records the result and ends the span."""
         span: Span = INVALID_SPAN
         token = None
         with self._suppress_tracing_errors():
@@ -120,6 +117,7 @@ class TracingMiddleware(Middleware):
                     context.detach(token)
                 span.end()
 
+        # A @contextmanager would assign to the task's exception, which fails if that is a frozen dataclass.
         stack = ExitStack()
         stack.push(end_span)
         return stack
@@ -176,7 +174,10 @@ class TracingMiddleware(Middleware):
 
 
 def _get_enqueue_span_attributes(tasks: Sequence[Task]) -> dict[str, Any]:
-    """Return the attributes of an enqueue span. A workflow's queue or task is included if all steps share it."""
+    """Return the OpenTelemetry span attributes for enqueueing `tasks`.
+
+    The queue name and the task path are each included only if they are the same for all the tasks.
+    """
     queues, paths = {task.queue_name for task in tasks}, {task.module_path for task in tasks}
     attributes = {"messaging.operation.type": "send"}
     if len(queues) == 1:

@@ -77,7 +77,10 @@ OLDEST_BLOCKED_JOBS = f"""
 
 
 def fetch_oldest_blocked_jobs(*, using: str) -> dict[str, JobAge]:
-    """Return each queue's oldest blocked job, among the blocked jobs that `queue_status()` counts."""
+    """Return the job in each queue that has waited longest for a limit or for prerequisite jobs.
+
+    To keep the query fast, only a limited number of blocked jobs is examined.
+    """
     return _fetch_job_per_queue(OLDEST_BLOCKED_JOBS, using)
 
 
@@ -135,7 +138,10 @@ STALLED_LIMITS = f"""
 
 
 def fetch_stalled_limits(threshold: timedelta, *, using: str) -> list[StalledLimit]:
-    """Return the concurrency limits whose jobs have reported no progress for `threshold` while another job waited."""
+    """Return the concurrency limits that are used up by possibly hung jobs while other jobs wait.
+
+    A job may be hung if it has reported no progress for longer than `threshold`.
+    """
     return [
         StalledLimit(
             key=key,

@@ -48,10 +48,10 @@ FLUSH_SECONDS = 10.0
 
 
 class TaskCounters:
-    """In-memory counters for one task in one queue. `JobStats` documents the corresponding columns.
+    """A worker's in-memory statistics for one task in one queue, such as job counts and run times.
 
-    Two attributes are used only for Prometheus. `multi_attempt_histogram` counts finished jobs by number of
-    attempts, from two to MAX_TRACKED_ATTEMPTS or more. `multi_attempt_sum` is the total of those attempts.
+    Most are saved to the `JobStats` model. The `multi_attempt_*` attributes, which track how many attempts
+    retried jobs needed, are only exported to Prometheus.
     """
 
     SCALARS = (
@@ -98,7 +98,7 @@ class TaskCounters:
         setattr(self, name, getattr(self, name) + 1)
 
     @property
-    def attempts(self) -> list[int]:
+    def attempts_per_job_histogram(self) -> list[int]:
         """A histogram of finished jobs by number of attempts, from one to MAX_TRACKED_ATTEMPTS or more."""
         return [
             self.done + self.failed + self.cancelled - sum(self.multi_attempt_histogram),
@@ -108,7 +108,7 @@ class TaskCounters:
     @property
     def attempts_sum(self) -> int:
         """The total number of attempts used by finished jobs."""
-        return self.attempts[0] + self.multi_attempt_sum
+        return self.attempts_per_job_histogram[0] + self.multi_attempt_sum
 
     @property
     def is_empty(self) -> bool:
@@ -155,7 +155,10 @@ class StatsCollector:
                 self._get_or_create_task_counters(lease).reclaimed += 1
 
     def record_outcomes(self, results: Iterable[WriteResult]) -> None:
-        """Count attempt outcomes, and record run times, after the database has accepted or rejected them."""
+        """Add finished attempts to the statistics, counting their outcomes and recording their run times.
+
+        Call this after trying to save the outcomes, when it is known which of them the database rejected.
+        """
         with self._lock:
             for outcome, verdict, state, _finished_at in results:
                 lease = outcome.lease
@@ -189,7 +192,7 @@ class StatsCollector:
                     count.failed += 1
 
     def record_rejection(self, lease: Lease) -> None:
-        """Count an attempt that stopped on a write rejected because the worker no longer owned the job."""
+        """Count an attempt that ended because the worker had lost its lease and could not update the job."""
         with self._lock:
             self._get_or_create_task_counters(lease).rejected += 1
 
@@ -301,10 +304,10 @@ FLUSH = f"""
 
 @dataclass(slots=True, kw_only=True)
 class StatsFlusher:
-    """Write a worker's counts since the previous flush to `JobStats`, in one row per queue and task.
+    """Save a worker's in-memory statistics to the `JobStats` table.
 
-    An unconfirmed batch is resent unchanged with the same sequence number, so it is counted once. Counts that
-    have not been flushed are lost if the worker is killed.
+    Each write has a sequence number, so it can be retried without counting anything twice. Unsaved statistics
+    are lost if the worker is killed.
     """
 
     stats: StatsCollector
@@ -424,9 +427,10 @@ _QUEUE_TOTALS = build_queue_totals_sql(BUCKET_COUNT)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecentStats:
-    """A queue's statistics for the most recent `period`. `JobStats` describes the counters.
+    """A queue's job counts and timings over a recent `period`, such as the last five minutes.
 
-    The `_p50` and `_p95` fields are the median and 95th percentile of the wait time and run time.
+    The counts have the same meaning as the fields of `JobStats`. The `_p50` and `_p95` fields are the median
+    and 95th percentile of the wait time and run time.
     """
 
     period: timedelta
@@ -456,7 +460,7 @@ class RecentStats:
 
     @property
     def failure_rate(self) -> float | None:
-        """Failed attempts as a fraction of successful and failed attempts, or None if there were neither."""
+        """The failure rate, calculated as failed / (failed + successful) attempts, or None if both are zero."""
         ended = self.done + self.failed_attempts
         return self.failed_attempts / ended if ended else None
 

@@ -197,7 +197,7 @@ def fetch_queue_statuses(
     limit: int = MAX_LISTED_QUEUES,
     using: str,
 ) -> list[QueueStatus]:
-    """Return the status of the first `limit` queues by name.
+    """Return the settings and job counts of up to `limit` queues, sorted by name.
 
     If `names` is None, select `extra_names` and all queues that are configured, paused, limited or have jobs.
     """
@@ -395,10 +395,10 @@ def is_any_job_owned_by_dead_worker(workers: Iterable[WorkerStatus], *, using: s
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FailureGroup:
-    """Failures with the same task, exception class and kind.
+    """A group of job failures that have the same task and cause (exception class and kind of failure).
 
-    `at`, `job_id` and `message` describe the newest failure. `is_open` is true if any job among the group's
-    20 newest failures has not succeeded since.
+    `at`, `job_id` and `message` describe the newest failure. `is_open` means that the problem is unresolved:
+    at least one job from the 20 newest failures still has not succeeded.
     """
 
     task: str
@@ -481,9 +481,10 @@ FAILED_JOBS = """
 def fetch_failed_job_ids(
     period: timedelta, *, using: str, max_failures: int, before: int = MAX_ID
 ) -> dict[tuple[str, str, str], list[int]]:
-    """Return the IDs of failed jobs, keyed by the task, exception class and kind of their last failure.
+    """Return the IDs of jobs that recently failed and are still in the failed state, grouped by cause.
 
-    Reads the same failures as `fetch_failure_groups()`. Jobs that have left the failed state are excluded.
+    Each key is the task, exception class and kind of the jobs' last failure, matching the groups from
+    `fetch_failure_groups()`.
     """
     params: dict[str, Any] = {"over": period, "most": max_failures, "before": before}
     with connections[using].cursor() as cursor:
@@ -506,7 +507,10 @@ FAILED_JOB_COUNTS = f"""
 
 
 def count_failed_jobs(*, extra_job_ids: Sequence[int], using: str) -> dict[str, int]:
-    """Count each queue's failed jobs, among `extra_job_ids` and the MAX_SCANNED_ROWS that failed last."""
+    """Return the number of failed jobs in each queue, without scanning the whole job table.
+
+    Only the `MAX_SCANNED_ROWS` most recently failed jobs and the jobs in `extra_job_ids` are considered.
+    """
     return dict(
         fetch_all(FAILED_JOB_COUNTS, {"most": MAX_SCANNED_ROWS, "extra_job_ids": list(extra_job_ids)}, using)
     )

@@ -74,17 +74,17 @@ def _replace_middleware(middleware: TracingMiddleware | None) -> None:
 
 
 def flush_spans() -> None:
-    """Export buffered spans, if tracing is enabled. Call this before exiting without running exit handlers."""
+    """Export any buffered OpenTelemetry spans now, so that they are not lost if the process exits abruptly."""
     if _installed is not None:
         _installed.flush()
 
 
 @contextmanager
 def suppress_query_spans() -> Iterator[None]:
-    """Disable OpenTelemetry's automatic instrumentation in the block, if tracing of jobs is enabled.
+    """Stop OpenTelemetry from automatically tracing queries inside the `with` block.
 
-    Under the psycopg instrumentation, each of a worker's polls and heartbeats would otherwise start a trace.
-    Jobs are unaffected, because each runs in a new context.
+    Otherwise, each of a worker's polls and heartbeats would start its own trace. Jobs are still traced. This
+    does nothing unless tracing of jobs is enabled.
     """
     if _installed is None or find_spec("opentelemetry.instrumentation") is None:
         yield

@@ -37,24 +37,28 @@ class StageProgress:
     example_job_ids: dict[str, int] = field(default_factory=dict)
 
     @property
-    def done(self) -> int:
+    def done_job_count(self) -> int:
         """The number of the stage's jobs that have succeeded."""
         return self.counts[State.DONE]
 
     @property
-    def deleted(self) -> int:
+    def deleted_job_count(self) -> int:
         """The number of the stage's jobs that have been pruned or deleted."""
         return self.total - self.counts.total()
 
     @property
-    def is_capped(self) -> bool:
-        """Whether the stage may have more jobs than were counted."""
+    def is_job_count_capped(self) -> bool:
+        """Whether counting stopped at its limit, so this workflow stage may have more jobs than `total`."""
         return self.total >= MAX_COUNTED_JOBS_PER_STAGE
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkflowProgress:
-    """The stages of a workflow around one job, in execution order, and whether others were omitted."""
+    """The progress of the workflow that a job belongs to, as a list of stages in execution order.
+
+    In a long workflow, only the stages nearest to the job are listed. `has_earlier_stages` and
+    `has_later_stages` say whether any were left out.
+    """
 
     stages: list[StageProgress]
     has_earlier_stages: bool

@@ -8,18 +8,18 @@ from django import template
 from django.http import HttpRequest
 
 from ..admin.dashboard import build_dashboard_context
-from ..admin.display import render_link, render_sentence
+from ..admin.display import render_link, render_explanation
 from ..admin.navigation import build_navigation_links
 from ..formatting import format_duration
 
 register = template.Library()
 register.filter("link", render_link)
-register.filter("render_sentence", render_sentence)
+register.filter("render_explanation", render_explanation)
 
 
 @register.simple_tag
 def queue_dashboard(request: HttpRequest) -> dict[str, Any]:
-    """Return the context for the dashboard, according to the user's permissions."""
+    """Return the data for the admin's queue dashboard, limited to what the user may view."""
     return build_dashboard_context(request)
 
 

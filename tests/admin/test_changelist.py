@@ -100,7 +100,7 @@ def test_following_pagination_links_lists_every_job(
             if page and not cl.multi_page:
                 continue
             listed_ids += [job.pk for job in cl.result_list]
-        url = cl.older_url
+        url = cl.older_rows_url
     assert listed_ids == sorted(Job.objects.values_list("pk", flat=True), reverse=True)
 
 
@@ -132,9 +132,9 @@ def test_unindexed_filter_scans_bounded_number_of_rows(
     insert_jobs(50, "done")
     first = superuser_client.get(f"{JOBS}?state=failed")
     assert "20 rows were searched." in get_page_text(first)
-    url, empty_pages = first.context["cl"].older_url, 0
+    url, empty_pages = first.context["cl"].older_rows_url, 0
     while not (listed := superuser_client.get(JOBS + url).context["cl"]).result_list:
-        url, empty_pages = listed.older_url, empty_pages + 1
+        url, empty_pages = listed.older_rows_url, empty_pages + 1
     assert [job.pk for job in listed.result_list] == [old.pk]
     assert empty_pages == 1
     # The scan limit does not apply to indexed filters.

@@ -393,7 +393,7 @@ def test_job_keeps_last_100_worker_ids() -> None:
         consumer.release(lease)
     assert lease.worker_ids == row(job_id).worker_ids == [f"w{number}" for number in range(4, 104)]
     (finding,) = [each for each in audit() if each.invariant.name == "generation-counts-claims"]
-    assert finding.holds
+    assert finding.is_satisfied
 
 
 @pytest.mark.slow

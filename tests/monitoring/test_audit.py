@@ -314,7 +314,7 @@ def test_audit_ignores_events_of_deleted_jobs():
 )
 def test_audit_passes_for_valid_states_of_a_concurrency_limit(arrange):
     arrange()
-    assert [finding.invariant.name for finding in audit() if not finding.holds] == []
+    assert [finding.invariant.name for finding in audit() if not finding.is_satisfied] == []
 
 
 @pytest.mark.parametrize(
@@ -357,7 +357,7 @@ def test_audit_passes_for_valid_states_of_a_concurrency_limit(arrange):
 )
 def test_audit_accepts_progressing_workflow(arrange):
     arrange()
-    assert [finding.invariant.name for finding in audit() if not finding.holds] == []
+    assert [finding.invariant.name for finding in audit() if not finding.is_satisfied] == []
 
 
 def test_audit_allows_workflows_more_time_when_many_jobs_are_blocked():
@@ -365,12 +365,12 @@ def test_audit_allows_workflows_more_time_when_many_jobs_are_blocked():
     late = create_dependent(create_old_finished_job("done"))
     update_job(late, "enqueued_at = now() - interval '305 seconds'")
     sql("UPDATE django_pgqueue_job SET finished_at = now() - interval '305 seconds' WHERE state = 'done'")
-    assert [finding.ids for finding in audit() if not finding.holds] == [[late]]
+    assert [finding.ids for finding in audit() if not finding.is_satisfied] == [[late]]
     sql(
         "INSERT INTO django_pgqueue_job (task, payload, state, awaits_prerequisites)"
         " SELECT 'shop.tasks.nothing', '{}', 'blocked', true FROM generate_series(1, 20000)"
     )
-    assert [finding.ids for finding in audit() if not finding.holds] == []
+    assert [finding.ids for finding in audit() if not finding.is_satisfied] == []
 
 
 def test_audit_does_not_mistake_follow_up_jobs_for_duplicate_scheduled_runs():
@@ -378,13 +378,13 @@ def test_audit_does_not_mistake_follow_up_jobs_for_duplicate_scheduled_runs():
     for task in ("shop.tasks.nothing", "shop.tasks.other", "shop.tasks.other"):
         create_periodic_job("2026-12-23T03:00:00+00:00", task)
     new_jobs(2, headers={"schedule": "nightly"})  # Two manual runs.
-    assert [finding.invariant.name for finding in audit() if not finding.holds] == []
+    assert [finding.invariant.name for finding in audit() if not finding.is_satisfied] == []
 
 
 def test_audit_accepts_expired_lease_in_paused_queue():
     update_job(create_running_job(), "lease_until = now() - interval '61 minutes'")
     Queue.objects.create(name="*", paused_at=Now())
-    assert [finding.invariant.name for finding in audit() if not finding.holds] == []
+    assert [finding.invariant.name for finding in audit() if not finding.is_satisfied] == []
 
 
 def test_every_audit_invariant_has_a_test_case_that_violates_it():

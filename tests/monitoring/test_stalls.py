@@ -15,7 +15,7 @@ from django_pgqueue import operations, task
 from django_pgqueue.conf import read_options
 from django_pgqueue.jobs.progress import Progress, save_progress
 from django_pgqueue.models import Job, LimitState, Schedule
-from django_pgqueue.monitoring.demand import fetch_demand
+from django_pgqueue.monitoring.demand import fetch_worker_demand_by_queue
 from django_pgqueue.monitoring.prometheus import QueueMetrics, render_metrics
 from django_pgqueue.policies.limits import unblock_jobs
 from tests.management.test_pgqueue_health import run_health
@@ -227,7 +227,7 @@ def test_schedule_is_not_reported_while_scheduling_is_disabled(settings):
     stage_failed_schedule()
     set_options(settings, SCHEDULES_ENABLED=False)
     assert problem_kinds() == []
-    assert fetch_demand(using="default") == {}
+    assert fetch_worker_demand_by_queue(using="default") == {}
 
 
 def test_disabled_schedule_is_not_reported_as_overdue_or_failed():

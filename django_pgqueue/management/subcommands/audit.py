@@ -33,7 +33,7 @@ class Command(QueueCommand):
         using = get_database_alias(options["database"])
         with report_database_errors():
             findings = audit(using=using)
-        violations = [finding for finding in findings if not finding.holds]
+        violations = [finding for finding in findings if not finding.is_satisfied]
         if options["json"]:
             report = {
                 "holds": not violations,
@@ -41,7 +41,7 @@ class Command(QueueCommand):
                     {
                         "name": finding.invariant.name,
                         "text": finding.invariant.text,
-                        "holds": finding.holds,
+                        "holds": finding.is_satisfied,
                         "ids": finding.ids,
                     }
                     for finding in findings
@@ -50,7 +50,7 @@ class Command(QueueCommand):
             self.stdout.write(format_json(report))
         else:
             for finding in findings:
-                label = self.style.SUCCESS("OK    ") if finding.holds else self.style.ERROR("FAILED")
+                label = self.style.SUCCESS("OK    ") if finding.is_satisfied else self.style.ERROR("FAILED")
                 text = finding.invariant.text
                 if finding.ids:
                     text += f" (jobs {', '.join(map(str, finding.ids))})"

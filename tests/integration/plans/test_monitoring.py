@@ -7,7 +7,7 @@ import pytest
 from django.db import connection
 
 from django_pgqueue.monitoring import stalls
-from django_pgqueue.monitoring.demand import fetch_demand
+from django_pgqueue.monitoring.demand import fetch_worker_demand_by_queue
 from django_pgqueue.monitoring.status import count_failed_jobs
 from tests.integration.plans.explain import explain
 
@@ -50,7 +50,7 @@ def test_monitoring_queries_read_bounded_number_of_rows_among_two_million_jobs()
         (partial(stalls.fetch_stalled_limits, timedelta(0)), 15_000),
         (partial(stalls.fetch_due_or_failing_schedules, schedules_enabled=True), 1_000),
         (partial(count_failed_jobs, extra_job_ids=[]), 10_000),
-        (fetch_demand, 15_000),
+        (fetch_worker_demand_by_queue, 15_000),
     ):
         plan = explain(partial(query, using="default"), using="default")
         most_rows = max(node["Actual Rows"] + node.get("Rows Removed by Filter", 0) for node in plan.nodes())

@@ -524,7 +524,7 @@ def snapshot() -> tuple[Any, ...]:
     rows = {row.pk: row_to_tuple(row) for row in Row.objects.all()}
     failures = sorted(Failure.objects.values_list("job_id", "generation", "kind"))
     rejections = list(Rejection.objects.values_list("job_id", "generation", "action", "verdict"))
-    broken = [(finding.invariant.name, finding.ids) for finding in audit() if not finding.holds]
+    broken = [(finding.invariant.name, finding.ids) for finding in audit() if not finding.is_satisfied]
     return rows, failures, rejections, broken
 
 
