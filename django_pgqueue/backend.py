@@ -114,12 +114,12 @@ class PgQueueBackend(BaseTaskBackend):
         self.validate_task(task)
         normalized_args, normalized_kwargs = normalize_task_arguments(task, args, kwargs)
         request = self.build_request(task, normalized_args, normalized_kwargs)
-        enqueued = self._insert(request)
+        enqueued = self._insert_job(request)
         while enqueued.existing:
             job_and_failures = self._find_jobs([enqueued.job_id]).get(enqueued.job_id)
             if job_and_failures is not None:
                 return mark_result_as_existing_job(result_from_job(*job_and_failures))
-            enqueued = self._insert(request)  # The duplicate finished and was pruned in the meantime.
+            enqueued = self._insert_job(request)  # The duplicate finished and was pruned in the meantime.
         if request.headers is not None and has_middleware(self.conf.middleware, task):
             task = copy_task_unvalidated(task, headers=dict(decode_headers(request.headers)))
         result = make_result(
@@ -160,20 +160,20 @@ class PgQueueBackend(BaseTaskBackend):
         request = self._build_base_enqueue_request(task, "")
         payload_options = self._get_payload_options(task)
         results: EnqueuedMany[Any]
-        if isinstance(task, PgTask) and not task.has_no_policies:
+        if isinstance(task, PgTask) and not task.has_no_unique_key_limit_or_expiry:
 
-            def build_call_request(args: Sequence[Any], kwargs: Mapping[str, Any]) -> EnqueueRequest:
+            def build_enqueue_request_for_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> EnqueueRequest:
                 args, kwargs = normalize_task_arguments(task, args, kwargs)
                 payload = encode_normalized_payload(args, kwargs, **payload_options)
                 return request._replace(
-                    payload=payload, **get_unique_limit_and_expiry_fields(task, args, kwargs)
+                    payload=payload, **get_unique_key_limit_and_expiry_fields(task, args, kwargs)
                 )
 
             results = EnqueuedMany(
-                *self._insert_each(_convert_call_arguments(calls, build_call_request)), self._find_jobs
+                *self._bulk_insert_jobs_with_keys(_convert_call_arguments(calls, build_enqueue_request_for_arguments)), self._find_jobs
             )
         else:
-            ids = self._insert_many(
+            ids = self._bulk_insert_jobs(
                 request,
                 _convert_call_arguments(
                     calls,
@@ -246,8 +246,8 @@ class PgQueueBackend(BaseTaskBackend):
         request = self._build_base_enqueue_request(
             task, encode_normalized_payload(args, kwargs, **self._get_payload_options(task))
         )
-        if isinstance(task, PgTask) and not task.has_no_policies_or_headers:
-            return request._replace(**get_unique_limit_and_expiry_fields(task, args, kwargs))
+        if isinstance(task, PgTask) and not task.has_no_unique_key_limit_expiry_or_headers:
+            return request._replace(**get_unique_key_limit_and_expiry_fields(task, args, kwargs))
         return request
 
     def _enqueue_with_middleware(self, tasks: Sequence[Task], enqueue: Callable[[], T]) -> T:
@@ -285,10 +285,10 @@ class PgQueueBackend(BaseTaskBackend):
             "run_after": task.run_after,
             "run_in": task.run_in,
             "using": encode_option_overrides(task) if task.overridden else None,
-            "on_failure": task.on_failure and self._build_failure_callback(task.on_failure, task.headers),
+            "on_failure": task.on_failure and self._serialize_failure_callback(task.on_failure, task.headers),
         }
 
-    def _build_failure_callback(
+    def _serialize_failure_callback(
         self, callback: Task, inherited_headers: Mapping[str, Any] | None
     ) -> dict[str, Any]:
         """Resolve the options and headers of an `on_failure` task, and return them as JSON values."""
@@ -329,17 +329,17 @@ class PgQueueBackend(BaseTaskBackend):
         backend.validate_task(task)
         return backend
 
-    def _insert(self, request: EnqueueRequest) -> EnqueuedJob:
+    def _insert_job(self, request: EnqueueRequest) -> EnqueuedJob:
         from .jobs.enqueue import enqueue
 
         return enqueue(request, notify=self.conf.listen, using=self.database)
 
-    def _insert_many(self, request: EnqueueRequest, payloads: Iterable[str]) -> Sequence[int]:
+    def _bulk_insert_jobs(self, request: EnqueueRequest, payloads: Iterable[str]) -> Sequence[int]:
         from .jobs.bulk import enqueue_many
 
         return enqueue_many(request, payloads, notify=self.conf.listen, using=self.database)
 
-    def _insert_each(self, requests: Iterable[EnqueueRequest]) -> BulkInsertResult:
+    def _bulk_insert_jobs_with_keys(self, requests: Iterable[EnqueueRequest]) -> BulkInsertResult:
         from .jobs.bulk import bulk_enqueue_requests
 
         return bulk_enqueue_requests(requests, notify=self.conf.listen, using=self.database)
@@ -374,7 +374,7 @@ def _convert_call_arguments(
             raise type(error)(f"calls[{index}]: {error}") from None
 
 
-def get_unique_limit_and_expiry_fields(
+def get_unique_key_limit_and_expiry_fields(
     task: PgTask[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Compute a new job's unique key, limits and expiry time as fields for its `EnqueueRequest`."""

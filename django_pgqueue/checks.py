@@ -73,7 +73,7 @@ _ISOLATION = "default_transaction_isolation"
 
 
 @register
-def check_queue(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
+def check_queue_configuration(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     """Check the backends in TASKS, related settings and the task modules, without querying the database."""
     if problem := get_tasks_framework_error():
         return [
@@ -92,14 +92,14 @@ def check_queue(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     if is_installed:
         messages += _check_queues_shared_by_backends()
         messages += _check_foreign_keys_to_jobs()
-        messages += _check_runworker_conflict()
+        messages += _check_duplicate_runworker_command()
     if is_installed and not any(message.is_serious() for message in messages):
         # Declaring a task requires a correctly configured backend.
         messages += _check_task_modules()
         messages += _check_schedules_option()
-    messages += _check_pool_sizes()
+    messages += _check_connection_pool_sizes()
     messages += _check_task_aliases()
-    messages += _check_shared_limits()
+    messages += _check_for_conflicting_limits()
     messages += _check_schedule_names()
     return messages
 
@@ -158,7 +158,7 @@ def check_deployment(app_configs: Any = None, **kwargs: Any) -> list[CheckMessag
 
 
 @register(Tags.database, deploy=True)
-def check_servers(
+def check_database_servers(
     app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
     """Check the server settings and the role of each queue database that `check --database` names."""
@@ -198,7 +198,7 @@ def check_backend(alias: str) -> list[CheckMessage]:
     options = read_options(alias, raw_options(alias))
     return [
         *_check_database(alias, queue_database(options.database)),
-        *_check_retention_queue_names(alias, options),
+        *_check_queue_names_in_retention_options(alias, options),
     ]
 
 
@@ -224,9 +224,9 @@ def check_settings(alias: str) -> list[CheckMessage]:
     return messages
 
 
-def _check_retention_queue_names(alias: str, options: Options) -> Iterator[CheckMessage]:
+def _check_queue_names_in_retention_options(alias: str, options: Options) -> Iterator[CheckMessage]:
     known = get_backend_queues(alias)
-    if known and (unknown := sorted(options.retention_queue_names - known)):
+    if known and (unknown := sorted(options.queues_with_custom_retention - known)):
         text = "TASKS[%(alias)r] sets a retention period for queues that are not in its QUEUES: %(queues)s."
         yield Warning(
             text % {"alias": alias, "queues": ", ".join(unknown)},
@@ -269,7 +269,7 @@ def _check_routers(alias: str, database: str) -> Iterator[CheckMessage]:
                 " without creating tables, so first run manage.py migrate %(app)s zero --fake --database=%(database)s."
             )
             yield Error(
-                text % {**params, "router": _get_denying_router(database, model), "model": model._meta.label},
+                text % {**params, "router": _find_router_forbidding_migration(database, model), "model": model._meta.label},
                 hint=hint % params,
                 id="django_pgqueue.E006",
             )
@@ -292,7 +292,7 @@ def _check_routers(alias: str, database: str) -> Iterator[CheckMessage]:
         )
 
 
-def _get_denying_router(database: str, model: type[models.Model]) -> str:
+def _find_router_forbidding_migration(database: str, model: type[models.Model]) -> str:
     """Return the import path of the database router that forbids migrating `model` on `database`."""
     for candidate in router.routers:
         allow = getattr(candidate, "allow_migrate", None)
@@ -342,7 +342,7 @@ def _check_queues_shared_by_backends() -> Iterable[CheckMessage]:
                 )
 
 
-def _check_runworker_conflict() -> Iterable[CheckMessage]:
+def _check_duplicate_runworker_command() -> Iterable[CheckMessage]:
     for config in apps.get_app_configs():
         if config.name != APP and "runworker" in find_commands(f"{config.path}/management"):
             yield Warning(
@@ -410,7 +410,7 @@ def _check_task_aliases() -> Iterable[CheckMessage]:
             )
 
 
-def _check_shared_limits() -> Iterable[CheckMessage]:
+def _check_for_conflicting_limits() -> Iterable[CheckMessage]:
     """Report imported tasks that use the same `Limit` key with a different concurrency or rate."""
     from .tasks.limits import find_conflicting_limits  # Needs the Tasks framework, which may be missing.
 
@@ -452,7 +452,7 @@ def _check_schedule_names() -> Iterable[CheckMessage]:
         )
 
 
-def _check_pool_sizes() -> Iterable[CheckMessage]:
+def _check_connection_pool_sizes() -> Iterable[CheckMessage]:
     slots = constants.CONCURRENCY.default
     for alias, size in find_undersized_pools(slots):
         text = (

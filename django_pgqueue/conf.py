@@ -139,7 +139,7 @@ class Options:
         return self.heartbeat_interval or self.lease / 3
 
     @property
-    def retention_queue_names(self) -> set[str]:
+    def queues_with_custom_retention(self) -> set[str]:
         """The names of the queues that have their own retention period in a KEEP_* option."""
         values = [getattr(self, name) for name in _RETENTION_OPTIONS]
         return {queue for retention in values if isinstance(retention, Mapping) for queue in retention} - {
@@ -185,14 +185,14 @@ class Options:
             yield f"DATABASE must be one of DATABASES ({', '.join(settings.DATABASES)}), not {self.database!r}"
 
 
-def _iter_duration_errors(name: str, value: object, bound: constants.Bound) -> Iterator[str]:
+def _iter_duration_errors(name: str, value: object, bound: constants.OptionRange) -> Iterator[str]:
     if not isinstance(value, timedelta):
         yield f"{name} must be a datetime.timedelta, not {value!r}"
     elif not bound.contains(value):
         yield f"{name} must be at least {bound.minimum} and at most {bound.maximum}, not {value}"
 
 
-def _iter_retention_errors(name: str, value: object, bound: constants.Bound) -> Iterator[str]:
+def _iter_retention_errors(name: str, value: object, bound: constants.OptionRange) -> Iterator[str]:
     by_queue = value if isinstance(value, Mapping) else {ALL_QUEUES: value}
     for queue, retention in by_queue.items():
         if not (isinstance(queue, str) and 0 < len(queue) <= MAX_QUEUE_NAME):
@@ -313,7 +313,7 @@ def get_middleware_by_backend() -> dict[str, Sequence[str]]:
     return {alias: raw_options(alias).get("MIDDLEWARE", ()) for alias in backend_aliases()}
 
 
-def project_modules() -> set[str]:
+def get_project_module_names() -> set[str]:
     """Return the modules that may contain tasks, apart from installed apps.
 
     These are the top-level packages of the settings module and ROOT_URLCONF, and each backend's TASK_MODULES.
@@ -367,7 +367,7 @@ def is_debug() -> bool:
     return bool(settings.DEBUG)
 
 
-def configured_database() -> str | None:
+def get_configured_database_alias() -> str | None:
     """Return the DATABASE option if it is the same for every queue backend, otherwise None."""
     options = [raw_options(alias) for alias in backend_aliases()]
     databases = [item.get("DATABASE") if isinstance(item, Mapping) else None for item in options]

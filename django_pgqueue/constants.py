@@ -141,7 +141,7 @@ class Overlap(TextChoices):
     SKIP = "skip", _("skip")
 
 
-class Bound(NamedTuple):
+class OptionRange(NamedTuple):
     """The default and the inclusive range of a numeric or duration option."""
 
     default: Any
@@ -157,31 +157,31 @@ _MIN_DURATION = timedelta(milliseconds=100)
 _ZERO = timedelta(0)
 _DAY = timedelta(days=1)
 
-LEASE = Bound(timedelta(seconds=30), _MIN_DURATION, 365 * _DAY)
-HEARTBEAT_INTERVAL = Bound(None, _MIN_DURATION, 365 * _DAY)  # Also limited to half of the lease.
-TIMEOUT = Bound(None, _MIN_DURATION, 3650 * _DAY)
-TIMEOUT_GRACE = Bound(timedelta(seconds=5), _ZERO, 3650 * _DAY)
-POLL_INTERVAL = Bound(timedelta(seconds=1), timedelta(milliseconds=10), _DAY)
-SHUTDOWN_TIMEOUT = Bound(timedelta(seconds=30), _ZERO, _DAY)
-KEEP_DONE = Bound(_DAY, _ZERO, 36500 * _DAY)
-KEEP_FAILED = Bound(14 * _DAY, _ZERO, 36500 * _DAY)
-KEEP_CANCELLED = Bound(14 * _DAY, _ZERO, 36500 * _DAY)
-RETRY_DELAY = Bound(None, _ZERO, 3650 * _DAY)
-RUN_AFTER = Bound(None, _ZERO, 36500 * _DAY)
-EXPIRES = Bound(None, _MIN_DURATION, 36500 * _DAY)
-UNKNOWN_TASK_GRACE = Bound(timedelta(hours=1), _ZERO, 3650 * _DAY)
-PRIORITY = Bound(0, -100, 100)  # The same range as in `django.tasks`.
-MAX_ATTEMPTS = Bound(5, 1, 1_000_000)
-CONCURRENCY = Bound(4, 1, 1000)
-PREFETCH = Bound(500, 0, 10_000)
-LIMIT_CONCURRENCY = Bound(None, 1, 2**31 - 1)  # For one limit key or queue.
-RATE_COUNT = Bound(None, 1, 2**31 - 1)
-RATE_PER = Bound(timedelta(seconds=1), timedelta(milliseconds=1), 3650 * _DAY)
-SCHEDULE_INTERVAL = Bound(None, timedelta(seconds=1), 3650 * _DAY)
-BURST = Bound(None, 1, 2**31 - 1)
-MAX_TASKS = Bound(None, 1, 2**31)
-HEALTH_THRESHOLD = Bound(None, _ZERO, 365 * _DAY)  # The age at which a health check reports a problem.
-FAILURE_THRESHOLD = Bound(None, 1, 2**31 - 1)  # Failures per hour with the same task and exception.
-STATUS_TIMEOUT = Bound(timedelta(seconds=5), _MIN_DURATION, _DAY)  # For status and health queries.
-WATCH_INTERVAL = Bound(timedelta(seconds=2), _MIN_DURATION, _DAY)
-MAX_MEMORY = Bound(None, 1, 2**31)  # MB
+LEASE = OptionRange(timedelta(seconds=30), _MIN_DURATION, 365 * _DAY)
+HEARTBEAT_INTERVAL = OptionRange(None, _MIN_DURATION, 365 * _DAY)  # Also limited to half of the lease.
+TIMEOUT = OptionRange(None, _MIN_DURATION, 3650 * _DAY)
+TIMEOUT_GRACE = OptionRange(timedelta(seconds=5), _ZERO, 3650 * _DAY)
+POLL_INTERVAL = OptionRange(timedelta(seconds=1), timedelta(milliseconds=10), _DAY)
+SHUTDOWN_TIMEOUT = OptionRange(timedelta(seconds=30), _ZERO, _DAY)
+KEEP_DONE = OptionRange(_DAY, _ZERO, 36500 * _DAY)
+KEEP_FAILED = OptionRange(14 * _DAY, _ZERO, 36500 * _DAY)
+KEEP_CANCELLED = OptionRange(14 * _DAY, _ZERO, 36500 * _DAY)
+RETRY_DELAY = OptionRange(None, _ZERO, 3650 * _DAY)
+RUN_AFTER = OptionRange(None, _ZERO, 36500 * _DAY)
+EXPIRES = OptionRange(None, _MIN_DURATION, 36500 * _DAY)
+UNKNOWN_TASK_GRACE = OptionRange(timedelta(hours=1), _ZERO, 3650 * _DAY)
+PRIORITY = OptionRange(0, -100, 100)  # The same range as in `django.tasks`.
+MAX_ATTEMPTS = OptionRange(5, 1, 1_000_000)
+CONCURRENCY = OptionRange(4, 1, 1000)
+PREFETCH = OptionRange(500, 0, 10_000)
+LIMIT_CONCURRENCY = OptionRange(None, 1, 2**31 - 1)  # For one limit key or queue.
+RATE_COUNT = OptionRange(None, 1, 2**31 - 1)
+RATE_PER = OptionRange(timedelta(seconds=1), timedelta(milliseconds=1), 3650 * _DAY)
+SCHEDULE_INTERVAL = OptionRange(None, timedelta(seconds=1), 3650 * _DAY)
+BURST = OptionRange(None, 1, 2**31 - 1)
+MAX_TASKS = OptionRange(None, 1, 2**31)
+HEALTH_THRESHOLD = OptionRange(None, _ZERO, 365 * _DAY)  # The age at which a health check reports a problem.
+FAILURE_THRESHOLD = OptionRange(None, 1, 2**31 - 1)  # Failures per hour with the same task and exception.
+STATUS_TIMEOUT = OptionRange(timedelta(seconds=5), _MIN_DURATION, _DAY)  # For status and health queries.
+WATCH_INTERVAL = OptionRange(timedelta(seconds=2), _MIN_DURATION, _DAY)
+MAX_MEMORY = OptionRange(None, 1, 2**31)  # MB

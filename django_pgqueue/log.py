@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from django.utils.log import RequireDebugFalse, RequireDebugTrue
 
 
-class _SafeLogger(logging.LoggerAdapter[logging.Logger]):
+class _ErrorSuppressingLogger(logging.LoggerAdapter[logging.Logger]):
     def log(  # type: ignore[override]  # Accepts only the arguments that this package uses.
         self,
         level: int,
@@ -45,9 +45,9 @@ class _SafeLogger(logging.LoggerAdapter[logging.Logger]):
             target.handle(record)
 
 
-logger = _SafeLogger(logging.getLogger("django_pgqueue"))
+logger = _ErrorSuppressingLogger(logging.getLogger("django_pgqueue"))
 # Logs each completed job. It is a separate logger so that busy projects can silence it.
-jobs_logger = _SafeLogger(logging.getLogger("django_pgqueue.jobs"))
+jobs_logger = _ErrorSuppressingLogger(logging.getLogger("django_pgqueue.jobs"))
 
 
 def escape_unprintable(text: str) -> str:

@@ -90,7 +90,7 @@ RetryPolicy = (
 )
 
 
-def next_delay(
+def get_next_retry_delay(
     *,
     attempt: int,
     max_attempts: int,
@@ -133,7 +133,7 @@ def next_delay(
         return DEFAULT_BACKOFF.delay(attempt)
 
 
-def strip_policy_callables(
+def remove_callables_from_retry_policy(
     policy: RetryPolicy | None, exception_classes: Sequence[type[BaseException]]
 ) -> Backoff | dict[type[BaseException], Backoff | None] | None:
     """Return a retry policy without its user-defined functions, for sending to another process.

@@ -91,7 +91,7 @@ def encode_normalized_payload(
         payload["using"] = using
     if on_failure is not None:
         payload["on_failure"] = on_failure
-    return _dump_json(payload, "the arguments", tagged=True)
+    return _encode_json_with_size_limit(payload, "the arguments", tagged=True)
 
 
 def decode_payload(text: str) -> tuple[list[Any], dict[str, Any]]:
@@ -181,7 +181,7 @@ def encode_result(value: Any, *, extended_types: bool = False) -> str | None:
     if value is None:
         return None
     label = "the return value"
-    return _dump_json(normalize_json(value, label, extended_types=extended_types), label, tagged=True)
+    return _encode_json_with_size_limit(normalize_json(value, label, extended_types=extended_types), label, tagged=True)
 
 
 def decode_result(text: str | None) -> Any:
@@ -193,7 +193,7 @@ def encode(value: Any, label: str) -> str:
     """Normalize a value and encode it as JSON, or raise InvalidPayload. `label` identifies the value in
     errors.
     """
-    return _dump_json(normalize_json(value, label), label)
+    return _encode_json_with_size_limit(normalize_json(value, label), label)
 
 
 TYPE_TAG = "__pgqueue_type__"
@@ -222,7 +222,7 @@ def to_tagged_json(value: Any) -> Any:
             f"{key}_" if key.startswith(TYPE_TAG) else key: to_tagged_json(item)
             for key, item in value.items()
         }
-    return _encode_tagged_value(value) if isinstance(value, EXTENDED_TYPES) else value
+    return _encode_value_with_type_tag(value) if isinstance(value, EXTENDED_TYPES) else value
 
 
 def from_tagged_json(value: Any, depth: int = -1) -> Any:
@@ -237,14 +237,14 @@ def from_tagged_json(value: Any, depth: int = -1) -> Any:
     if not isinstance(value, dict):
         return value
     if TYPE_TAG in value:
-        return _decode_tagged_value(value)
+        return _decode_value_with_type_tag(value)
     return {
         key.removesuffix("_") if key.startswith(TYPE_TAG) else key: from_tagged_json(item, depth + 1)
         for key, item in value.items()
     }
 
 
-def _encode_tagged_value(value: Any) -> dict[str, Any]:
+def _encode_value_with_type_tag(value: Any) -> dict[str, Any]:
     for name, (cls, format_value, _) in _CODECS.items():
         if isinstance(value, cls):
             tagged: dict[str, Any] = {TYPE_TAG: name, "value": format_value(value)}
@@ -257,7 +257,7 @@ def _encode_tagged_value(value: Any) -> dict[str, Any]:
     raise TypeError(f"Unsupported type: {type(value)}")
 
 
-def _decode_tagged_value(tagged: dict[str, Any]) -> Any:
+def _decode_value_with_type_tag(tagged: dict[str, Any]) -> Any:
     try:
         _, _, parse = _CODECS[tagged[TYPE_TAG]]
         value = parse(tagged["value"])
@@ -273,20 +273,20 @@ def _decode_tagged_value(tagged: dict[str, Any]) -> Any:
 
 # Reused because json.dumps() creates a new encoder on every call with non-default options.
 _ENCODER = json.JSONEncoder(
-    ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_encode_tagged_value
+    ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_encode_value_with_type_tag
 )
 _LARGE_FLOAT = 1e16
 _MARKED_FLOAT = re.compile(r'"\\u0000(-?[0-9]+\.0)"')
 
 
-def _dump_json(value: Any, label: str, *, tagged: bool = False) -> str:
+def _encode_json_with_size_limit(value: Any, label: str, *, tagged: bool = False) -> str:
     try:
         text = _to_json(value)
         if tagged and TYPE_TAG in text:  # Otherwise there are no user keys to escape.
             value = to_tagged_json(value)
             text = _to_json(value)
         if "e+" in text:
-            text = _MARKED_FLOAT.sub(r"\1", _to_json(_mark_large_floats(value)))
+            text = _MARKED_FLOAT.sub(r"\1", _to_json(_replace_large_floats_with_placeholders(value)))
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidPayload(f"{label} cannot be encoded as JSON: {error}") from error
     size = len(text.encode())
@@ -302,7 +302,7 @@ def _to_json(value: Any) -> str:
     return _ENCODER.encode(value)
 
 
-def _mark_large_floats(value: Any) -> Any:
+def _replace_large_floats_with_placeholders(value: Any) -> Any:
     """Mark large floats so that they can be written to JSON without an exponent.
 
     PostgreSQL's jsonb turns 1e+23 into an integer, but preserves 100000000000000000000000.0. Each large float
@@ -312,9 +312,9 @@ def _mark_large_floats(value: Any) -> Any:
     if isinstance(value, float) and abs(value) >= _LARGE_FLOAT:
         return f"\x00{Decimal(float.__repr__(value)):f}.0"
     if isinstance(value, list | tuple):
-        return [_mark_large_floats(item) for item in value]
+        return [_replace_large_floats_with_placeholders(item) for item in value]
     if isinstance(value, dict):
-        return {key: _mark_large_floats(item) for key, item in value.items()}
+        return {key: _replace_large_floats_with_placeholders(item) for key, item in value.items()}
     return value
 
 
@@ -606,12 +606,12 @@ def get_loggable_exception(error: BaseException | None, text: ErrorText | None) 
 def format_traceback(error: BaseException) -> str:
     """Return the output of `traceback.format_exception()`. Errors from the exception's own methods propagate."""
     try:
-        return _format_with_cached_frames(error)
+        return _format_traceback_using_cache(error)
     except (AttributeError, TypeError):  # The internals of TracebackException may change in a new Python.
         return "".join(traceback.format_exception(error))
 
 
-def _format_with_cached_frames(error: BaseException) -> str:
+def _format_traceback_using_cache(error: BaseException) -> str:
     root = traceback.TracebackException(type(error), error, error.__traceback__, limit=0, compact=True)
     pending: list[tuple[Any, Any]] = [(root, error)]
     while pending:

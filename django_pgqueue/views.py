@@ -90,7 +90,7 @@ class MetricsView(View):
         from .monitoring.prometheus import QueueMetrics, render_metrics
 
         try:
-            snapshot = self._get_cached_snapshot()
+            snapshot = self._get_cached_metrics_data()
         except (DatabaseError, InterfaceError, TimeoutError):
             return HttpResponse("The database is unavailable.\n", status=503, content_type=TEXT_CONTENT_TYPE)
         body, content_type = render_metrics(QueueMetrics(*snapshot), accept=request.headers.get("Accept", ""))
@@ -105,7 +105,7 @@ class MetricsView(View):
         user = getattr(request, "user", None)
         return user is not None and user.is_active and user.is_staff and user.has_perm(PERMISSION)
 
-    def _get_cached_snapshot(self) -> tuple[Overview, dict[str, int]]:
+    def _get_cached_metrics_data(self) -> tuple[Overview, dict[str, int]]:
         """Return the cached queue overview and demand for workers, refreshing them if they are stale.
 
         Raise TimeoutError if another request's refresh takes too long. Otherwise, repeated scrapes during a

@@ -11,7 +11,7 @@ from django.core import checks
 from django.db import connection
 
 from django_pgqueue import checks as pgqueue_checks
-from django_pgqueue.checks import check_deployment, check_servers
+from django_pgqueue.checks import check_deployment, check_database_servers
 
 ROLE = "pgqueue_deployed"
 
@@ -38,7 +38,7 @@ def worker_role(db: None) -> Iterator[None]:
 
 
 def run_server_checks() -> list[checks.CheckMessage]:
-    return check_servers(databases=["default"])
+    return check_database_servers(databases=["default"])
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 from django_pgqueue.conf import Options
 from django_pgqueue.constants import RETRY_DELAY
 from django_pgqueue.exceptions import DoNotRetry, InvalidPayload, JobCrashed, JobTimeout, Retry
-from django_pgqueue.retry import DEFAULT_BACKOFF, Backoff, next_delay, strip_policy_callables
+from django_pgqueue.retry import DEFAULT_BACKOFF, Backoff, get_next_retry_delay, remove_callables_from_retry_policy
 
 SECOND = timedelta(seconds=1)
 NO_JITTER = Backoff(base=SECOND, cap=timedelta(hours=1), factor=2, jitter=0)
@@ -17,7 +17,7 @@ NO_JITTER = Backoff(base=SECOND, cap=timedelta(hours=1), factor=2, jitter=0)
 
 def get_retry_delay(policy, *, attempt=1, max_attempts=5, exception=None, **kwargs):
     exception = exception or ValueError("wrong")
-    return next_delay(
+    return get_next_retry_delay(
         attempt=attempt, max_attempts=max_attempts, exception=exception, policies=(policy,), **kwargs
     )
 
@@ -241,7 +241,7 @@ def test_most_specific_exception_class_selects_policy(exception, expected):
         KeyError: None,
     }
     backoff = Backoff(base=timedelta(minutes=7), jitter=0)
-    assert next_delay(attempt=1, max_attempts=5, exception=exception, policies=(policy, backoff)) == expected
+    assert get_next_retry_delay(attempt=1, max_attempts=5, exception=exception, policies=(policy, backoff)) == expected
 
 
 @pytest.mark.parametrize(
@@ -254,16 +254,16 @@ def test_broken_per_exception_policy_falls_back_to_default_backoff(policy):
 def test_custom_backoff_functions_are_not_sent_to_parent_process():
     """The parent chooses the delay after a child process dies, and must not run or unpickle user code."""
     crash_errors = (JobTimeout, JobCrashed)
-    assert strip_policy_callables(SLOW, crash_errors) is SLOW
+    assert remove_callables_from_retry_policy(SLOW, crash_errors) is SLOW
     assert (
-        strip_policy_callables(None, crash_errors)
-        is strip_policy_callables(lambda attempt, error: HOUR, crash_errors)
+        remove_callables_from_retry_policy(None, crash_errors)
+        is remove_callables_from_retry_policy(lambda attempt, error: HOUR, crash_errors)
         is None
     )
     policy = {JobTimeout: None, Exception: SLOW, ValueError: NO_JITTER}
-    assert strip_policy_callables(policy, crash_errors) == {JobTimeout: None, JobCrashed: SLOW}
+    assert remove_callables_from_retry_policy(policy, crash_errors) == {JobTimeout: None, JobCrashed: SLOW}
     assert (
-        strip_policy_callables({JobTimeout: lambda attempt, error: HOUR, OSError: None}, crash_errors) == {}
+        remove_callables_from_retry_policy({JobTimeout: lambda attempt, error: HOUR, OSError: None}, crash_errors) == {}
     )
 
 

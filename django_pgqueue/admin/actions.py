@@ -31,7 +31,7 @@ from ..db.routing import queue_database
 from ..models import Failure, Job
 from ..operations import transitions
 from ..operations.base import OperationResult
-from ..operations.jobs import DELETE_BATCH_SIZE, JOB_PROTECTED, delete_batch
+from ..operations.jobs import DELETE_BATCH_SIZE, JOB_PROTECTED, delete_job_batch
 from ..operations.transitions import Operation, apply_operation_in_batches, atomic_with_lock_timeout
 from . import confirmation, display
 from .changelist import MAX_LISTED_ROWS
@@ -392,7 +392,7 @@ def delete_jobs(
         if time.monotonic() > deadline:
             counts.unprocessed += len(batch)
         else:
-            results = delete_batch(
+            results = delete_job_batch(
                 batch, using=using, include_running=True, include_history=False, before_delete=before
             )
             counts.jobs += sum(result.accepted for result in results.values())

@@ -8,7 +8,7 @@ from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import router
 
-from ..conf import backend_aliases, configured_database, raw_options, read_options
+from ..conf import backend_aliases, get_configured_database_alias, raw_options, read_options
 
 
 def queue_database(using: str | None = None) -> str:
@@ -17,7 +17,7 @@ def queue_database(using: str | None = None) -> str:
     This is `using` if given, or else the task backend's DATABASE option. If neither is set, Django's database
     routers decide.
     """
-    return using or configured_database() or get_database_from_routers()
+    return using or get_configured_database_alias() or get_database_from_routers()
 
 
 def get_database_from_routers() -> str:

@@ -49,7 +49,7 @@ from ..serialization import (
 )
 from ..tasks.arguments import KeyRule, build_unique_or_limit_key
 from ..tasks.base import PgTask, decode_option_overrides
-from ..tasks.registry import find_imported_task, find_task_or_none, import_allowed_path
+from ..tasks.registry import find_imported_task, find_task_or_none, import_from_trusted_module
 from ..tasks.schedules import ScheduleDeclaration
 from .lease import Lease
 from .progress import Progress, get_job_progress
@@ -245,7 +245,7 @@ class JobError(TaskError):
         """The exception class. Raises ImportError if its module is neither imported nor allowed by
         TASK_MODULES.
         """
-        found = import_allowed_path(self.exception_class_path)
+        found = import_from_trusted_module(self.exception_class_path)
         if not (isinstance(found, type) and issubclass(found, BaseException)):
             raise ValueError(f"{self.exception_class_path!r} does not reference a valid exception.")
         return found

@@ -29,8 +29,8 @@ from django.db import DatabaseError, InterfaceError, connections
 from django.utils import timezone
 from django.utils.connection import ConnectionDoesNotExist
 
-from ..checks import check_queue
-from ..constants import MAX_QUEUE_NAME, Bound
+from ..checks import check_queue_configuration
+from ..constants import MAX_QUEUE_NAME, OptionRange
 from ..db.errors import first_line_of_error, sqlstate
 from ..db.routing import queue_database
 from ..formatting import clamp_datetime_for_display
@@ -87,7 +87,7 @@ class QueueCommand(BrokenPipeSafeCommand):
     def check(self, *args: Any, **kwargs: Any) -> None:
         """Run the system checks, reporting the first error in the queue settings as a one-line usage error."""
         try:
-            messages = check_queue()
+            messages = check_queue_configuration()
         except (ImproperlyConfigured, ConnectionDoesNotExist) as error:
             raise usage_error(_collapse_whitespace(str(error))) from None
         for message in messages:
@@ -137,7 +137,7 @@ def usage_error(message: str) -> CommandError:
     return CommandError(message, returncode=USAGE_EXIT_CODE)
 
 
-def parse_integer(option: str, text: str | int, bound: Bound) -> int:
+def parse_integer(option: str, text: str | int, bound: OptionRange) -> int:
     """Parse the value of `option` as an integer within `bound`, or raise a usage error."""
     try:
         number = int(text)
@@ -148,7 +148,7 @@ def parse_integer(option: str, text: str | int, bound: Bound) -> int:
     return number
 
 
-def parse_seconds(option: str, text: str | float, bound: Bound) -> timedelta:
+def parse_seconds(option: str, text: str | float, bound: OptionRange) -> timedelta:
     """Parse the value of `option` as a number of seconds within `bound`, or raise a usage error."""
     minimum, maximum = bound.minimum.total_seconds(), bound.maximum.total_seconds()
     try:

@@ -76,7 +76,7 @@ _WRONG_STATE_MESSAGES: dict[str, str] = {
 }
 
 
-def build_wrong_state_result(state: str) -> OperationResult:
+def build_wrong_job_state_result(state: str) -> OperationResult:
     """Return the result for an operation that does not apply to a job in `state`."""
     return build_job_unchanged_result(_WRONG_STATE_MESSAGES.get(state, f"the job is {state}"), state)
 

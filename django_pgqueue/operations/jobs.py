@@ -352,12 +352,12 @@ def revoke_lease_many(jobs: Jobs, /, *, by: str = "", using: str | None = None) 
 
 
 def _apply_operation_to_jobs(operation: Operation, jobs: Jobs, by: str, using: str | None) -> BulkResult:
-    generations, using = _resolve_jobs(jobs, using)
+    generations, using = _get_job_generations_and_database(jobs, using)
     batches = apply_operation_in_batches(operation, generations, by=str(by), using=using)
     return summarize_results(result for batch in batches for result in batch.values())
 
 
-def _resolve_jobs(jobs: Jobs, using: str | None) -> tuple[Iterable[tuple[int, int]], str]:
+def _get_job_generations_and_database(jobs: Jobs, using: str | None) -> tuple[Iterable[tuple[int, int]], str]:
     """Return the `(ID, generation)` pairs of a bulk operation's jobs in ID order, and their database alias.
 
     Unknown IDs are included, so that the operation reports them as skipped. Malformed IDs become 0.
@@ -431,7 +431,7 @@ def delete_many(jobs: Jobs, /, *, by: str = "", using: str | None = None) -> Bul
     Raises:
         TypeError: If `jobs` has the wrong type.
     """
-    generations, using = _resolve_jobs(jobs, using)
+    generations, using = _get_job_generations_and_database(jobs, using)
     return summarize_results(
         _delete_jobs_and_log(array("q", (job_id for job_id, _ in generations)), by, using)
     )
@@ -452,7 +452,7 @@ def _delete_jobs_in_batches(ids: Sequence[int], using: str) -> Iterator[Mapping[
         locked: list[int] = []
         for start in range(0, len(ids), DELETE_BATCH_SIZE):
             batch = ids[start : start + DELETE_BATCH_SIZE]
-            results = delete_batch(batch, using=using)
+            results = delete_job_batch(batch, using=using)
             locked += (job_id for job_id in batch if job_id not in results)
             yield results
         if not locked:
@@ -461,7 +461,7 @@ def _delete_jobs_in_batches(ids: Sequence[int], using: str) -> Iterator[Mapping[
     yield dict.fromkeys(ids, JOB_LOCKED)
 
 
-def delete_batch(
+def delete_job_batch(
     ids: Iterable[int],
     *,
     using: str,
@@ -508,7 +508,7 @@ def delete_batch(
         return {
             pk: result
             for job_id in batch
-            for pk, result in delete_batch([job_id], using=using, **options).items()
+            for pk, result in delete_job_batch([job_id], using=using, **options).items()
         }
     results = dict.fromkeys(states, JOB_RUNNING) | dict.fromkeys(deletable_ids, DELETED)
     if rest := set(batch) - results.keys():

@@ -40,14 +40,14 @@ from ..serialization import sanitize_text
 from ..tasks.registry import (
     discover_tasks,
     find_task,
-    is_outside_project,
+    is_task_module_outside_project,
     iter_task_aliases,
 )
 from ..tasks.schedules import (
     ScheduleDeclaration,
     ScheduleRule,
     get_declared_schedules,
-    last_occurrences,
+    get_most_recent_run_times,
     load_schedules_from_settings,
     parse_schedule,
 )
@@ -303,7 +303,7 @@ def _iter_next_due_times(rule: ScheduleRule, next_at: int | None, now: datetime)
     if next_at is not None:
         first = EPOCH + next_at * MICROSECOND
         yield first
-        last = max([first, *last_occurrences(rule, first, now, 1)]) if first <= now else first
+        last = max([first, *get_most_recent_run_times(rule, first, now, 1)]) if first <= now else first
     yield from rule.occurrences(last)
 
 
@@ -390,7 +390,7 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
             undeclared, [each for name, each in declarations.items() if name not in matched]
         )
         new = [
-            Schedule(name=name, declared=_serialize_declaration(each), **each.field_values)
+            Schedule(name=name, declared=_serialize_schedule_declaration(each), **each.field_values)
             for name, each in declarations.items()
             if name not in matched
         ]
@@ -403,7 +403,7 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
                     " conflicts with a manually created schedule. Set a different name in the declaration, or"
                     " delete the existing schedule."
                 )
-            elif changes := _apply_declaration(row, declarations[name]):
+            elif changes := _update_schedule_from_declaration(row, declarations[name]):
                 names[_classify_schedule_change(changes)].append(name)
         for row in {*undeclared} - {*matched.values()}:
             # A schedule disabled by an operator has no error. It must stay disabled if the declaration returns.
@@ -427,7 +427,7 @@ def _may_still_be_declared(row: Schedule) -> bool:
     return app_name is None or apps.is_installed(app_name)
 
 
-def _serialize_declaration(declaration: ScheduleDeclaration) -> dict[str, Any]:
+def _serialize_schedule_declaration(declaration: ScheduleDeclaration) -> dict[str, Any]:
     """Return the value to store in `Schedule.declared`, which the next sync compares with its own code."""
     app_config = apps.get_containing_app_config(declaration.task)
     return {
@@ -446,7 +446,7 @@ def _was_declared_by_this_project(row: Schedule) -> bool:
     if not row.declared:
         return False
     has_same_settings = row.declared.get("settings_module", "") == get_settings_module_name()
-    return has_same_settings or not is_outside_project(row.task)
+    return has_same_settings or not is_task_module_outside_project(row.task)
 
 
 def _find_renamed_schedules(
@@ -466,13 +466,13 @@ def _find_renamed_schedules(
 
 def _has_same_task_and_arguments(row: Schedule, declaration: ScheduleDeclaration) -> bool:
     """Return whether a stored schedule and a declaration enqueue the same call, allowing for task aliases."""
-    saved, current = row.declared or {}, _serialize_declaration(declaration)
+    saved, current = row.declared or {}, _serialize_schedule_declaration(declaration)
     # After a rollback, only the saved aliases connect the two paths of a renamed task.
     shared_paths = {row.task, *saved.get("aliases", ())} & {declaration.task, *current["aliases"]}
     return bool(shared_paths) and saved.get("arguments") == current["arguments"]
 
 
-def _apply_declaration(row: Schedule, declaration: ScheduleDeclaration) -> dict[str, Any]:
+def _update_schedule_from_declaration(row: Schedule, declaration: ScheduleDeclaration) -> dict[str, Any]:
     """Update a stored schedule from its declaration in code, and return the field values that changed.
 
     A declared field is written only if the code has changed since the last sync, which preserves manual edits.
@@ -484,7 +484,7 @@ def _apply_declaration(row: Schedule, declaration: ScheduleDeclaration) -> dict[
         changes["enabled"] = True
     if changes.keys() & {"rule", "time_zone", "enabled"}:
         changes["next_run_at"] = None
-    declared = _serialize_declaration(declaration)
+    declared = _serialize_schedule_declaration(declaration)
     if changes or declared != row.declared:
         _update_schedule(row, **changes, declared=declared, error="", disabled_by_sync=False)
     return changes

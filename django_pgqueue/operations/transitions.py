@@ -41,7 +41,7 @@ from .base import (
     OperationResult,
     build_job_changed_result,
     build_job_unchanged_result,
-    build_wrong_state_result,
+    build_wrong_job_state_result,
 )
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ def build_cancel_operation(*, force: bool = False) -> Operation:
     return Operation(statement=CANCEL, states=UNFINISHED_STATES, params={"force": force})
 
 
-def _expires_at_sql(at: str) -> str:
+def _build_rescheduled_expiry_sql(at: str) -> str:
     """Return a SQL expression for the expiry time of a job that is rescheduled to `at`.
 
     The expiry time is kept if it is later than `at`. Otherwise it becomes NULL, so that the job can still
@@ -122,7 +122,7 @@ RESCHEDULE = f"""
         UPDATE django_pgqueue_job AS j
         SET state = CASE WHEN due.time > statement_timestamp()
             THEN 'scheduled' ELSE {ready_or_blocked_state_sql("j")} END,
-            run_after = due.time, expires_at = {_expires_at_sql("GREATEST(due.time, statement_timestamp())")}
+            run_after = due.time, expires_at = {_build_rescheduled_expiry_sql("GREATEST(due.time, statement_timestamp())")}
         FROM held, due WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = held.id
         RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents, j.run_after
     ), event AS (
@@ -212,7 +212,7 @@ RUN_NOW = f"""
     WITH held AS {_LOCK_JOBS.format(may=_IS_DEFERRED)}, changed AS (
         UPDATE django_pgqueue_job AS j
         SET state = {ready_or_blocked_state_sql("j")}, run_after = statement_timestamp(),
-            expires_at = {_expires_at_sql("statement_timestamp()")}
+            expires_at = {_build_rescheduled_expiry_sql("statement_timestamp()")}
         FROM held WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = held.id
         RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents
     ), event AS (
@@ -343,7 +343,7 @@ def apply_operation(
     params = {**operation.params, "by": by, "placeholder_ids": []}
     keys: set[str] = set()  # Limit keys that may have gained capacity or a blocked job.
     with connections[using].cursor() as cursor:
-        results = _execute_transition(cursor, operation, generations, params, keys, wait=wait)
+        results = _execute_job_state_change(cursor, operation, generations, params, keys, wait=wait)
         remaining = {
             job_id: generation for job_id, generation in generations.items() if job_id not in results
         }
@@ -353,7 +353,7 @@ def apply_operation(
                 _build_job_selection_params(remaining),
             )
             params["placeholder_ids"] = [row[0] for row in cursor.fetchall()]
-            results |= _execute_transition(cursor, operation, remaining, params, keys, wait=wait)
+            results |= _execute_job_state_change(cursor, operation, remaining, params, keys, wait=wait)
         dependents = _get_cancelled_dependents(cursor, results) if operation is RETRY_OPERATION else {}
     if dependents:  # Wait for locks, because a skipped dependent would never be retried.
         apply_operation(RETRY_OPERATION, dependents, by=by, using=using, wait=True)
@@ -378,7 +378,7 @@ UNCHANGED_JOBS = f"""
 """
 
 
-def _execute_transition(
+def _execute_job_state_change(
     cursor: Any,
     operation: Operation,
     generations: Mapping[int, int],
@@ -465,7 +465,7 @@ def _explain_why_job_is_unchanged(
     Return `None` if nothing prevents the change now, so that the caller tries again.
     """
     if state not in operation.states:
-        return build_wrong_state_result(state)
+        return build_wrong_job_state_result(state)
     if operation in (RETRY_OPERATION, REVOKE_LEASE_OPERATION) and expected_generation not in (
         generation,
         ANY_GENERATION,
@@ -595,14 +595,14 @@ def _apply_operation_to_batch(
     results: dict[int, OperationResult] = {}
     deadline = None
 
-    def apply(part: Sequence[tuple[int, int]]) -> Mapping[int, OperationResult]:
+    def apply_operation_with_lock_timeout(part: Sequence[tuple[int, int]]) -> Mapping[int, OperationResult]:
         with atomic_with_lock_timeout(using, BATCH_LOCK_TIMEOUT):
             return apply_operation(operation, dict(part), by=by, using=using)
 
-    def apply_unless_locked(part: Sequence[tuple[int, int]]) -> None:
+    def apply_operation_unless_locked(part: Sequence[tuple[int, int]]) -> None:
         nonlocal deadline
         try:
-            results.update(run_with_conflict_retry(lambda: apply(part), using))
+            results.update(run_with_conflict_retry(lambda: apply_operation_with_lock_timeout(part), using))
         except DatabaseError as error:
             deadline = deadline or time.monotonic() + MAX_BISECT_SECONDS
             if not is_lock_timeout(error) or (
@@ -611,6 +611,6 @@ def _apply_operation_to_batch(
                 raise
 
     bisect_on_error(
-        apply_unless_locked, list(batch.items()), lambda job, error: None, split_on=is_unique_key_lock_timeout
+        apply_operation_unless_locked, list(batch.items()), lambda job, error: None, split_on=is_unique_key_lock_timeout
     )
     return results

@@ -37,7 +37,7 @@ from ..tasks.registry import find_task
 from ..tasks.schedules import (
     get_declared_schedules,
     get_schedules_of_imported_tasks,
-    last_occurrences,
+    get_most_recent_run_times,
     parse_schedule,
 )
 
@@ -456,7 +456,7 @@ def plan_schedule(schedule: DueSchedule, now: datetime) -> SchedulePlan:
         rule = parse_schedule(schedule.rule, schedule.time_zone)
         if schedule.next_run_at is None:  # New, changed or re-enabled: wait for the next occurrence.
             return SchedulePlan(schedule, rule.after(now))
-        occurrences = last_occurrences(
+        occurrences = get_most_recent_run_times(
             rule, EPOCH + schedule.next_run_at * MICROSECOND, now, _get_max_catch_up_runs(schedule)
         )
         next_run_at = rule.after(occurrences[-1] if occurrences else now)

@@ -34,13 +34,13 @@ def normalize_task_arguments(
 def check_task_arguments(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
     """Raise TypeError, naming the task, if its function does not accept these arguments."""
     try:
-        _bind_arguments(task.func, task.takes_context, len(args), tuple(kwargs))
+        _check_arguments_match_signature(task.func, task.takes_context, len(args), tuple(kwargs))
     except TypeError as error:
         raise TypeError(f"{task.name}() {error}") from None
 
 
 @lru_cache(maxsize=4096)
-def _bind_arguments(
+def _check_arguments_match_signature(
     func: Callable[..., Any], takes_context: bool, arg_count: int, keywords: tuple[str, ...]
 ) -> None:
     """Raise TypeError unless `func` accepts this many positional arguments and these keywords.
@@ -78,7 +78,7 @@ def get_task_signature(func: Callable[..., Any], takes_context: bool = False) ->
     return Signature(parameters)
 
 
-def iter_validated_calls(task: Task, calls: Iterable[Any]) -> Iterator[Any]:
+def iter_validated_job_arguments(task: Task, calls: Iterable[Any]) -> Iterator[Any]:
     """Yield each call passed to `enqueue_many()`, raising TypeError if it does not match the task's
     signature.
     """
@@ -166,7 +166,7 @@ def check_key_template(option: str, rule: object, task: Task) -> None:
 
 
 @lru_cache(maxsize=4096)
-def _get_parameters_by_function(
+def _get_parameters_of_wrapped_functions(
     func: Callable[..., Any], takes_context: bool
 ) -> dict[Callable[..., Any], list[Parameter]]:
     """Return the named parameters of a task function and of each function that it wraps, outermost first."""
@@ -175,13 +175,13 @@ def _get_parameters_by_function(
         [item for item in signature.parameters.values() if item.kind not in _VARIADIC] if signature else []
     )
     wrapped = getattr(func, "__wrapped__", None)
-    return {func: named} | (_get_parameters_by_function(wrapped, takes_context) if wrapped else {})
+    return {func: named} | (_get_parameters_of_wrapped_functions(wrapped, takes_context) if wrapped else {})
 
 
 @lru_cache(maxsize=4096)
 def _get_parameter_names(func: Callable[..., Any], takes_context: bool) -> tuple[str, ...]:
     """Return the parameter names that a key template can use, including those behind decorators."""
-    parameters = chain.from_iterable(_get_parameters_by_function(func, takes_context).values())
+    parameters = chain.from_iterable(_get_parameters_of_wrapped_functions(func, takes_context).values())
     return tuple(dict.fromkeys(item.name for item in parameters))
 
 
@@ -195,10 +195,10 @@ def _fill_key_template(rule: str, task: Task, args: Sequence[Any], kwargs: Mappi
     names = set(_PLACEHOLDER.findall(rule)).intersection(_get_parameter_names(task.func, task.takes_context))
     values: dict[str, Any] = {}
     outer_positional: list[str] = []
-    for func, parameters in _get_parameters_by_function(task.func, task.takes_context).items():
+    for func, parameters in _get_parameters_of_wrapped_functions(task.func, task.takes_context).items():
         if names <= values.keys():
             break
-        _bind_arguments(func, task.takes_context, len(args), tuple(kwargs))
+        _check_arguments_match_signature(func, task.takes_context, len(args), tuple(kwargs))
         positional = [item.name for item in parameters if item.kind in _POSITIONAL]
         if any(outer != inner for outer, inner in zip(outer_positional, positional, strict=False)):
             raise TypeError("a decorator has different positional parameters")

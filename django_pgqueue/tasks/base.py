@@ -57,7 +57,7 @@ from ..constants import (
 from ..exceptions import InvalidPayload
 from ..retry import Backoff, RetryPolicy, get_retry_policy_error
 from ..serialization import encode_headers, load_json_lenient, merge_headers, sanitize_text
-from .arguments import KeyRule, check_key_template, check_task_arguments, iter_validated_calls
+from .arguments import KeyRule, check_key_template, check_task_arguments, iter_validated_job_arguments
 from .limits import Limit, Rate, check_concurrency_and_rate, register_shared_limit
 from .middleware import MiddlewareEntry, validate_middleware
 from .registry import register_aliases, validate_aliases
@@ -84,21 +84,21 @@ def _allow_patching_methods(cls: type[T]) -> type[T]:
     This is a decorator because a frozen dataclass cannot define `__setattr__()` in its body.
     """
 
-    def require_method(task: Any, name: str) -> None:
+    def raise_unless_attribute_is_method(task: Any, name: str) -> None:
         if not isfunction(getattr(type(task), name, None)):
             raise FrozenInstanceError(
                 f"Cannot change {name!r}, because tasks are immutable. Call using() to get a copy with other options."
             )
 
-    def set_method(task: Any, name: str, value: Any) -> None:
-        require_method(task, name)
+    def set_patched_method(task: Any, name: str, value: Any) -> None:
+        raise_unless_attribute_is_method(task, name)
         object.__setattr__(task, name, value)
 
-    def delete_method(task: Any, name: str) -> None:
-        require_method(task, name)
+    def delete_patched_method(task: Any, name: str) -> None:
+        raise_unless_attribute_is_method(task, name)
         object.__delattr__(task, name)
 
-    cls.__setattr__, cls.__delattr__ = set_method, delete_method  # type: ignore[method-assign]
+    cls.__setattr__, cls.__delattr__ = set_patched_method, delete_patched_method  # type: ignore[method-assign]
     return cls
 
 
@@ -168,15 +168,15 @@ class PgTask(Task, Generic[P, R_co]):
         )
 
     @property
-    def has_no_policies_or_headers(self) -> bool:
+    def has_no_unique_key_limit_expiry_or_headers(self) -> bool:
         """Whether the task has no unique key, limit, expiry time or headers.
 
         :meta private:
         """
-        return self.headers is None and self.has_no_policies
+        return self.headers is None and self.has_no_unique_key_limit_or_expiry
 
     @property
-    def has_no_policies(self) -> bool:
+    def has_no_unique_key_limit_or_expiry(self) -> bool:
         """Whether the task has no unique key, limit or expiry time.
 
         :meta private:
@@ -358,7 +358,7 @@ class PgTask(Task, Generic[P, R_co]):
             add.enqueue_many([(1, 2), {"a": 3, "b": 4}])
         """
         backend: Any = self.get_backend()
-        results: EnqueuedMany[R_co] = backend.enqueue_many(self, iter_validated_calls(self, calls))
+        results: EnqueuedMany[R_co] = backend.enqueue_many(self, iter_validated_job_arguments(self, calls))
         return results
 
     async def aenqueue_many(self, calls: Iterable[Any]) -> EnqueuedMany[R_co]:
@@ -388,7 +388,7 @@ class PgTask(Task, Generic[P, R_co]):
         Returns:
             The function's return value, or the result of its `complete()` block. Exceptions propagate.
         """
-        if context := self._create_missing_context(args, kwargs):
+        if context := self._create_job_context_if_needed(args, kwargs):
             return cast(R_co, context.get_final_result(super().call(context, *args, **kwargs)))
         return cast(R_co, super().call(*args, **kwargs))
 
@@ -402,11 +402,11 @@ class PgTask(Task, Generic[P, R_co]):
         Returns:
             The function's return value, or the result of its `complete()` block. Exceptions propagate.
         """
-        if context := self._create_missing_context(args, kwargs):
+        if context := self._create_job_context_if_needed(args, kwargs):
             return cast(R_co, context.get_final_result(await super().acall(context, *args, **kwargs)))
         return cast(R_co, await super().acall(*args, **kwargs))
 
-    def _create_missing_context(
+    def _create_job_context_if_needed(
         self, args: Sequence[Any], kwargs: dict[str, Any]
     ) -> DirectCallContext | None:
         """Return a context for `call()`, or None if the task takes no context or the caller passed one."""
@@ -658,7 +658,7 @@ def may_have_option_overrides(payload: str) -> bool:
     return '"using"' in payload
 
 
-def decode_worker_overrides(payload: str) -> dict[str, Any]:
+def decode_execution_option_overrides(payload: str) -> dict[str, Any]:
     """Return the lease, backoff and timeout overrides stored in a payload's JSON text."""
     return (
         decode_option_overrides(load_json_lenient(payload), WORKER_OVERRIDES)
@@ -801,7 +801,7 @@ def _check_pgqueue_options(task: PgTask[..., Any]) -> None:
             " job would be lost. Remove unique_until. To keep jobs from overlapping, set limit to the same key"
             " and concurrency=1."
         )
-    if not task.has_no_policies_or_headers:
+    if not task.has_no_unique_key_limit_expiry_or_headers:
         _check_keys_expiry_and_headers(task)
     if "backoff" in task.overridden and type(task.backoff) is not Backoff:
         raise InvalidTask(

@@ -9,7 +9,7 @@ from math import ceil
 from typing import Any, NamedTuple
 
 from ..compat import InvalidTask
-from ..constants import BURST, LIMIT_CONCURRENCY, MAX_LIMIT_KEY, RATE_COUNT, RATE_PER, Bound
+from ..constants import BURST, LIMIT_CONCURRENCY, MAX_LIMIT_KEY, RATE_COUNT, RATE_PER, OptionRange
 from .arguments import KeyRule, build_unique_or_limit_key
 
 # The default burst covers this period, so that a worker that checks a limit slightly late loses no starts.
@@ -173,7 +173,7 @@ def find_conflicting_limits() -> Iterator[tuple[str, str, Limit, Limit]]:
             yield other, path, _SHARED_LIMITS[other], limit
 
 
-def _check_integer(name: str, value: object, bound: Bound) -> None:
+def _check_integer(name: str, value: object, bound: OptionRange) -> None:
     if isinstance(value, bool) or not isinstance(value, int):
         raise TypeError(f"{name} must be an integer, not {value!r:.100}")
     if not bound.contains(value):

@@ -18,7 +18,7 @@ from django.db import DatabaseError
 from django.utils.module_loading import import_string
 
 from ..compat import InvalidTask, Task, is_task
-from ..conf import get_task_modules, project_modules
+from ..conf import get_task_modules, get_project_module_names
 from ..db.errors import first_line_of_error
 from ..exceptions import INTERRUPTIONS
 from ..log import log_extra, logger
@@ -47,7 +47,7 @@ def find_task(path: str) -> Task:
 
 
 def _import_task(path: str) -> Task:
-    candidate = _unwrap_task(import_allowed_path(path))
+    candidate = _unwrap_task(import_from_trusted_module(path))
     if not is_task(candidate):
         raise TypeError(f"{path} is a {type(candidate).__name__}, not a task; was @task removed?")
     return candidate
@@ -61,7 +61,7 @@ def _unwrap_task(value: Any) -> Any:
     return value.native_task if hasattr(type(value), "native_task") else value
 
 
-def import_allowed_path(path: str) -> Any:
+def import_from_trusted_module(path: str) -> Any:
     """Import the object at a dotted path that was read from the database.
 
     The path is untrusted, so raise ImportError unless its module is already imported or belongs to the
@@ -69,7 +69,7 @@ def import_allowed_path(path: str) -> Any:
     """
     if not is_dotted_path(path):
         raise ImportError(f"{path!r} is not a valid task path")
-    if is_outside_project(path):
+    if is_task_module_outside_project(path):
         module = path.rpartition(".")[0]
         raise ImportError(
             f"{path} was not imported, because {module} is outside the installed apps and the packages of the"
@@ -78,19 +78,19 @@ def import_allowed_path(path: str) -> Any:
     return import_string(path)
 
 
-def is_outside_project(path: str) -> bool:
+def is_task_module_outside_project(path: str) -> bool:
     """Return whether a task's module is neither already imported nor part of the project."""
     module = path.rpartition(".")[0]
     return module not in sys.modules and not _is_project_module(module)
 
 
 def _is_project_module(module: str) -> bool:
-    return f"{module}.".startswith(_get_project_prefixes())
+    return f"{module}.".startswith(_get_project_module_prefixes())
 
 
-def _get_project_prefixes() -> tuple[str, ...]:
+def _get_project_module_prefixes() -> tuple[str, ...]:
     """Return the names of the installed apps and the project's other packages, each followed by a dot."""
-    roots = {*(config.name for config in apps.get_app_configs()), *project_modules()}
+    roots = {*(config.name for config in apps.get_app_configs()), *get_project_module_names()}
     return tuple(f"{root}." for root in roots)
 
 
@@ -140,7 +140,7 @@ def describe_import_error(error: BaseException) -> str:
 
 def get_imported_task_paths() -> list[str]:
     """Return the sorted paths of the tasks in those modules of the project that are already imported."""
-    prefixes = _get_project_prefixes()
+    prefixes = _get_project_module_prefixes()
     modules = [module for name, module in sys.modules.copy().items() if f"{name}.".startswith(prefixes)]
     values = [value for module in modules for value in getattr(module, "__dict__", {}).copy().values()]
     paths = set()

@@ -196,7 +196,7 @@ def register_schedules_from_child_process(declarations: Sequence[ScheduleDeclara
 def get_declared_schedules() -> dict[str, ScheduleDeclaration]:
     """Return the schedules of all imported tasks and the valid entries of the SCHEDULES option, by name."""
     by_name: dict[str, ScheduleDeclaration] = {}
-    for schedule in _get_all_declarations():
+    for schedule in _get_all_declared_schedules():
         by_name.setdefault(schedule.name, schedule)
     return by_name
 
@@ -207,7 +207,7 @@ def find_duplicate_schedule_names() -> Iterator[tuple[str, str, str]]:
     `get_declared_schedules()` keeps only the first schedule.
     """
     by_name = get_declared_schedules()
-    for schedule in _get_all_declarations():
+    for schedule in _get_all_declared_schedules():
         if by_name[schedule.name] != schedule:
             yield by_name[schedule.name].task, schedule.task, schedule.name
 
@@ -217,7 +217,7 @@ def get_schedules_of_imported_tasks() -> list[ScheduleDeclaration]:
     return [schedule for _path, schedules in sorted(_DECLARED.copy().items()) for schedule in schedules]
 
 
-def _get_all_declarations() -> list[ScheduleDeclaration]:
+def _get_all_declared_schedules() -> list[ScheduleDeclaration]:
     from_settings, _errors = load_schedules_from_settings()  # First, because this imports more tasks.
     return [*get_schedules_of_imported_tasks(), *from_settings]
 
@@ -230,13 +230,13 @@ def load_schedules_from_settings() -> tuple[list[ScheduleDeclaration], dict[str,
     declarations, errors = [], {}
     for alias, name, entry in iter_schedule_settings():
         try:
-            declarations.append(_parse_settings_entry(name, entry))
+            declarations.append(_parse_schedule_from_settings(name, entry))
         except InvalidTask as error:
             errors[name] = f"TASKS[{alias!r}]['OPTIONS']['SCHEDULES'][{name!r}]: {error}"
     return declarations, errors
 
 
-def _parse_settings_entry(name: str, entry: object) -> ScheduleDeclaration:
+def _parse_schedule_from_settings(name: str, entry: object) -> ScheduleDeclaration:
     """Convert one entry of the SCHEDULES option to a declaration. Raise InvalidTask if the entry is invalid."""
     if not isinstance(entry, Mapping):
         raise InvalidTask(f"The entry must be a dict with 'task' and 'schedule', not {entry!r:.100}.")
@@ -405,9 +405,9 @@ class ScheduleRule:
             if self.interval is not None:
                 return start + self.interval
             occurrence = (
-                self._next_fixed_time_occurrence(start)
+                self._next_run_time_for_fixed_time_cron(start)
                 if self._has_fixed_hour_and_minute
-                else self._next_wildcard_occurrence(start)
+                else self._next_run_time_for_wildcard_cron(start)
             )
         except (OverflowError, ValueError):  # The result is outside the range of datetime.
             occurrence = None
@@ -430,7 +430,7 @@ class ScheduleRule:
         """
         return not any(part.startswith("*") for part in self.text.split()[:2])
 
-    def _next_fixed_time_occurrence(self, start: datetime) -> datetime | None:
+    def _next_run_time_for_fixed_time_cron(self, start: datetime) -> datetime | None:
         """Return the next run time after `start` for a cron expression with a fixed hour and minute.
 
         If a daylight saving change skips that time, the job runs just after the change. If the change repeats
@@ -443,7 +443,7 @@ class ScheduleRule:
                 return occurrence
         return None
 
-    def _next_wildcard_occurrence(self, start: datetime) -> datetime | None:
+    def _next_run_time_for_wildcard_cron(self, start: datetime) -> datetime | None:
         """Return the next run time after `start` for a cron expression with a `*` hour or minute.
 
         The cronsim library misses run times when clocks shift by 30 minutes. This method therefore gives
@@ -470,7 +470,7 @@ class ScheduleRule:
         return moment.astimezone(self.zone).utcoffset() or timedelta()
 
 
-def last_occurrences(rule: ScheduleRule, first: datetime, now: datetime, max_count: int) -> list[datetime]:
+def get_most_recent_run_times(rule: ScheduleRule, first: datetime, now: datetime, max_count: int) -> list[datetime]:
     """Return a schedule's last `max_count` run times from `first` to `now`, inclusive, in UTC.
 
     `first` must be one of the schedule's run times. The search works back from `now`, so it stays fast even

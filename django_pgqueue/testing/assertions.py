@@ -18,7 +18,7 @@ from ..tasks.arguments import build_unique_or_limit_key
 from ..tasks.base import JOB_OVERRIDES, PgTask, decode_option_overrides
 from ..tasks.limits import get_limit_rule
 from ..tasks.registry import find_task_or_none
-from .clock import get_on_commit_warning
+from .clock import get_pending_on_commit_callbacks_warning
 from .runner import format_call
 from .worker import get_options_by_backend
 
@@ -240,7 +240,7 @@ def _describe_existing_jobs(task: Task, using: str | None) -> str:
     )
     if jobs:
         return f"Existing jobs:\n{_format_jobs(jobs)}"
-    return f"There are no jobs. {get_on_commit_warning(using)}".rstrip()
+    return f"There are no jobs. {get_pending_on_commit_callbacks_warning(using)}".rstrip()
 
 
 def _format_jobs(jobs: Iterable[Job]) -> str:

@@ -114,19 +114,19 @@ class ImmediateBackend(PgQueueBackend):
         with collect_and_run_jobs():
             return super().enqueue_workflow(workflow)
 
-    def _insert(self, request: EnqueueRequest) -> EnqueuedJob:
+    def _insert_job(self, request: EnqueueRequest) -> EnqueuedJob:
         from .memory import collect_and_run_jobs  # imports models
 
         with collect_and_run_jobs() as queue:
             return queue.insert(request, options=self.conf, using=self.database)
 
-    def _insert_many(self, request: EnqueueRequest, payloads: Iterable[str]) -> Sequence[int]:
-        return array("q", [self._insert(request._replace(payload=payload)).job_id for payload in [*payloads]])
+    def _bulk_insert_jobs(self, request: EnqueueRequest, payloads: Iterable[str]) -> Sequence[int]:
+        return array("q", [self._insert_job(request._replace(payload=payload)).job_id for payload in [*payloads]])
 
-    def _insert_each(self, requests: Iterable[EnqueueRequest]) -> BulkInsertResult:
+    def _bulk_insert_jobs_with_keys(self, requests: Iterable[EnqueueRequest]) -> BulkInsertResult:
         from ..jobs.bulk import BulkInsertResult  # imports models
 
-        jobs = [self._insert(request) for request in [*requests]]
+        jobs = [self._insert_job(request) for request in [*requests]]
         return BulkInsertResult(
             array("q", [job.job_id for job in jobs]), bytearray(job.existing for job in jobs)
         )
@@ -138,14 +138,14 @@ class ImmediateBackend(PgQueueBackend):
         )
         from .memory import (
             JOBS,  # imports models
-            MemoryPrerequisites,
+            InMemoryJobPrerequisites,
         )
 
         validate_stages(stages)
-        ids = [self._insert(request).job_id for stage in stages for request in stage.requests]
+        ids = [self._insert_job(request).job_id for stage in stages for request in stage.requests]
         for dependencies in iter_stage_dependencies(stages):
             prerequisite_jobs = [job for index in dependencies.prerequisites if (job := JOBS.get(ids[index]))]
-            prerequisites = MemoryPrerequisites(
+            prerequisites = InMemoryJobPrerequisites(
                 prerequisite_jobs, dependencies.allow_failure, dependencies.has_results
             )
             for index in dependencies.indexes:
@@ -154,9 +154,9 @@ class ImmediateBackend(PgQueueBackend):
         return ids
 
     def _find_jobs(self, job_ids: Sequence[int]) -> Mapping[int, tuple[Any, ...]]:
-        from .memory import JOBS, MemoryResult  # imports models
+        from .memory import JOBS, InMemoryJobResult  # imports models
 
-        return {job.pk: (job, job.failures, MemoryResult) for job in map(JOBS.get, job_ids) if job}
+        return {job.pk: (job, job.failures, InMemoryJobResult) for job in map(JOBS.get, job_ids) if job}
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:
         """Run the system checks for the backend's settings, skipping the database checks.

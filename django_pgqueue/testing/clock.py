@@ -76,10 +76,10 @@ class DueJobSelector:
     # Jobs that await prerequisites. The value is True if the job's delay starts when its prerequisites
     # finish, and False if the job already has a fixed run time.
     _dependents: dict[int, bool] = field(default_factory=dict)
-    _limits: LimitSimulator = field(init=False)
+    _limits: ConcurrencyAndRateLimitSimulator = field(init=False)
 
     def __post_init__(self) -> None:
-        self._limits = LimitSimulator(using=self.using)
+        self._limits = ConcurrencyAndRateLimitSimulator(using=self.using)
 
     def __enter__(self) -> Self:
         return self
@@ -123,7 +123,7 @@ class DueJobSelector:
             pass
         dependents = (
             self.get_waiting_jobs().filter(awaits_prerequisites=True)
-            if resolve_all_dependents(self.using)
+            if unblock_or_cancel_all_dependent_jobs(self.using)
             else Job.objects.none()
         )
         self._dependents = {pk: state == State.BLOCKED for pk, state in dependents.values_list("pk", "state")}
@@ -144,13 +144,13 @@ class DueJobSelector:
         for job_id, priority, queue, state, limit_key, generation, remaining in rows.values_list(*names):
             at = max(
                 self._time_offsets.get(job_id, NOW) + max(remaining, NOW),
-                time_until_resume(queue, paused),
+                time_until_queue_resumes(queue, paused),
                 after,
             )
-            if job_id not in self.released_ids and self._is_in_time_window(at, is_postponed=generation > 0):
+            if job_id not in self.released_ids and self._is_due_within_simulated_period(at, is_postponed=generation > 0):
                 yield DueJob(at, -priority, job_id, queue, None if state == State.READY else limit_key)
 
-    def _is_in_time_window(self, at: timedelta, *, is_postponed: bool) -> bool:
+    def _is_due_within_simulated_period(self, at: timedelta, *, is_postponed: bool) -> bool:
         """Return whether a job that is due after the delay `at` falls within the simulated period.
 
         If `run_jobs(until_idle=True)` was given no end time, retried, snoozed and rate-limited jobs
@@ -183,7 +183,7 @@ class DueJobSelector:
         at = self._limits.try_unblock_job(due_job.job_id, due_job.limit_key, due_job.at)
         return (
             due_job._replace(at=at)
-            if at is not None and self._is_in_time_window(at, is_postponed=True)
+            if at is not None and self._is_due_within_simulated_period(at, is_postponed=True)
             else None
         )
 
@@ -212,7 +212,7 @@ class DueJobSelector:
 
         Also add them to the due jobs, unless they were enqueued after the due jobs were last loaded.
         """
-        unblocked = resolve_job_dependents([due_job.job_id], using=self.using)
+        unblocked = unblock_or_cancel_dependent_jobs([due_job.job_id], using=self.using)
         unblocked_ids = self._dependents.keys() & unblocked.values_list("pk", flat=True)
         if not unblocked_ids:
             return
@@ -249,7 +249,7 @@ def validate_queue_name(name: Any) -> None:
         )
 
 
-def get_on_commit_warning(using: str) -> str:
+def get_pending_on_commit_callbacks_warning(using: str) -> str:
     """Return a warning if `on_commit()` callbacks are pending, otherwise an empty string.
 
     A test's transaction never commits, so the jobs that such callbacks would enqueue are missing.
@@ -280,7 +280,7 @@ def force_expire_jobs(ids: Collection[int], *, using: str) -> None:
             pass
 
 
-def resolve_job_dependents(finished_ids: Iterable[int], *, using: str) -> JobQuerySet:
+def unblock_or_cancel_dependent_jobs(finished_ids: Iterable[int], *, using: str) -> JobQuerySet:
     """Unblock or cancel the workflow jobs that depend on the given finished jobs.
 
     Return the dependent jobs that are no longer waiting for any other job.
@@ -297,7 +297,7 @@ def resolve_job_dependents(finished_ids: Iterable[int], *, using: str) -> JobQue
     return unblocked
 
 
-def resolve_all_dependents(using: str) -> bool:
+def unblock_or_cancel_all_dependent_jobs(using: str) -> bool:
     """Unblock or cancel every workflow job that is still waiting for jobs that have finished.
 
     This normally happens after a commit, but a test's transaction never commits. Return whether any job was
@@ -313,7 +313,7 @@ def resolve_all_dependents(using: str) -> bool:
     if prerequisite_ids:
         unfinished = Job.objects.using(using).unfinished().filter(pk__in=prerequisite_ids)
         if finished_ids := prerequisite_ids.difference(unfinished.values_list("pk", flat=True)):
-            resolve_job_dependents(sorted(finished_ids), using=using)
+            unblock_or_cancel_dependent_jobs(sorted(finished_ids), using=using)
     return bool(prerequisite_ids)
 
 
@@ -331,7 +331,7 @@ _ADVANCE_RATE_CLOCK_SQL = """
 _MIN_TOKEN_DELAY = timedelta(microseconds=1)
 
 
-class LimitSimulator:
+class ConcurrencyAndRateLimitSimulator:
     """Apply concurrency and rate limits on a simulated clock. All times are offsets from the present."""
 
     def __init__(self, *, using: str) -> None:
@@ -387,6 +387,6 @@ def get_queue_pauses(*, using: str) -> QueuePauses:
     return {name: remaining for name, remaining in resume_times.items() if remaining > timedelta(0)}
 
 
-def time_until_resume(queue: str, pauses: QueuePauses) -> timedelta:
+def time_until_queue_resumes(queue: str, pauses: QueuePauses) -> timedelta:
     """Return the time until a queue resumes, or zero if it is not paused."""
     return max(pauses.get(name, timedelta(0)) for name in (queue, ALL_QUEUES))

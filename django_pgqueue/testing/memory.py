@@ -40,11 +40,11 @@ from ..operations.base import (
     JOB_NOT_FOUND,
     OperationResult,
     build_job_changed_result,
-    build_wrong_state_result,
+    build_wrong_job_state_result,
 )
 from ..serialization import ErrorText
 from ..worker.executor import JobExecutor
-from .transactions import tolerate_constraint_violations
+from .transactions import ignore_existing_constraint_violations
 from .worker import log_outcome_and_send_signals, run_claimed_job
 
 # A job that snoozes until some condition is met would loop forever, because nothing changes between its
@@ -56,14 +56,14 @@ _thread_state = threading.local()
 WORKER_ID = "immediate"
 
 
-class MemoryQueue:
+class InMemoryQueue:
     """An in-memory queue that runs the jobs of one `enqueue()` call, and any jobs that they enqueue."""
 
     def __init__(self) -> None:
-        self._waiting: deque[MemoryJob] = deque()
-        self._unfinished: list[MemoryJob] = []
-        self._uncommitted: list[MemoryJob] = []
-        self._running: MemoryJob | None = None
+        self._waiting: deque[InMemoryJob] = deque()
+        self._unfinished: list[InMemoryJob] = []
+        self._uncommitted: list[InMemoryJob] = []
+        self._running: InMemoryJob | None = None
 
     def insert(self, request: EnqueueRequest, *, options: Options, using: str) -> EnqueuedJob:
         """Add a job, unless an unfinished job in this queue has the same unique key.
@@ -90,12 +90,12 @@ class MemoryQueue:
         self._unfinished.append(job)
         if in_job_transaction:
             self._uncommitted.append(job)
-            transaction.on_commit(partial(self._schedule_committed_job, job), using=using)
+            transaction.on_commit(partial(self._schedule_job_after_commit, job), using=using)
         else:
             self._schedule_job(job)
         return EnqueuedJob(job_id=job.job_id, state=job.state, enqueued_at=job.enqueued_at)
 
-    def _find_duplicate(self, request: EnqueueRequest) -> MemoryJob | None:
+    def _find_duplicate(self, request: EnqueueRequest) -> InMemoryJob | None:
         if request.unique_key is None:
             return None
         key = (request.task, request.unique_key)
@@ -108,11 +108,11 @@ class MemoryQueue:
             None,
         )
 
-    def _schedule_committed_job(self, job: MemoryJob) -> None:
+    def _schedule_job_after_commit(self, job: InMemoryJob) -> None:
         self._uncommitted.remove(job)
         self._schedule_job(job)
 
-    def _schedule_job(self, job: MemoryJob) -> None:
+    def _schedule_job(self, job: InMemoryJob) -> None:
         if job.expires_before_due:
             job.cancel()
             self._unfinished.remove(job)
@@ -121,7 +121,7 @@ class MemoryQueue:
         else:
             self._waiting.append(job)
 
-    def _abandon_job(self, job: MemoryJob, reason: str) -> None:
+    def _abandon_job(self, job: InMemoryJob, reason: str) -> None:
         job.is_abandoned = True
         self._unfinished.remove(job)
         logger.warning(
@@ -141,14 +141,14 @@ class MemoryQueue:
         """Run the jobs in order. A job that needs another attempt moves to the back of the queue."""
         while self._waiting:
             job = self._running = self._waiting.popleft()
-            if job.is_unfinished and (prerequisite := job.prerequisites.first_unfinished()):
+            if job.is_unfinished and (prerequisite := job.prerequisites.get_first_unfinished_job()):
                 if prerequisite.is_abandoned:
                     self._abandon_job(job, f"it depends on job {prerequisite.pk}, which was left waiting")
                 else:
                     self._waiting.append(job)
                 continue
             if job.is_unfinished:  # The job may have been cancelled while it was waiting.
-                if lost := job.prerequisites.first_unsuccessful():
+                if lost := job.prerequisites.get_first_unsuccessful_job():
                     job.cancel_after_prerequisite_failure(lost)
                     _report_cancelled_dependent(job)
                 else:
@@ -163,9 +163,9 @@ class MemoryQueue:
             else:
                 self._waiting.append(job)
 
-    def _run_attempt(self, job: MemoryJob) -> None:
+    def _run_attempt(self, job: InMemoryJob) -> None:
         executor = JobExecutor(job.options, on_options=lambda claimed_job: None)
-        claimed_job = MemoryClaimedJob(
+        claimed_job = InMemoryClaimedJob(
             job.claim(), sent_at=math.inf, stopping=threading.Event(), using=job.using
         )
         job.lease_state = claimed_job.lease_state
@@ -186,42 +186,42 @@ class MemoryQueue:
             job.is_abandoned = True
 
 
-def _report_cancelled_dependent(job: MemoryJob) -> None:
+def _report_cancelled_dependent(job: InMemoryJob) -> None:
     """Log and send `task_finished` for a job that was cancelled because a prerequisite failed."""
     reporting.log_prerequisite_failure(
         TerminatedJob(job.pk, job.generation, job.state, job.task, job.queue, job.backend)
     )
     if signals.has_receivers(task_finished):
         row: Any = job
-        result = result_from_job(row, row.failures, MemoryResult)
+        result = result_from_job(row, row.failures, InMemoryJobResult)
         signals.send_signal(task_finished, get_signal_sender(job.backend), task_result=result)
 
 
 @contextmanager
-def collect_and_run_jobs() -> Iterator[MemoryQueue]:
+def collect_and_run_jobs() -> Iterator[InMemoryQueue]:
     """Yield a queue that collects the jobs enqueued in the `with` block, and run them on exit.
 
     Nested calls share the outermost queue, so a job that is enqueued by another job runs after that job.
     """
-    outer_queue: MemoryQueue | None = getattr(_thread_state, "queue", None)
+    outer_queue: InMemoryQueue | None = getattr(_thread_state, "queue", None)
     if outer_queue is not None:
         yield outer_queue
         return
-    queue = _thread_state.queue = MemoryQueue()
+    queue = _thread_state.queue = InMemoryQueue()
     try:
         yield queue
-        with tolerate_constraint_violations():
+        with ignore_existing_constraint_violations():
             queue.run()
     finally:
         _thread_state.queue = None
         queue.close()
 
 
-class MemoryJob:
+class InMemoryJob:
     """The in-memory equivalent of a row in the job table."""
 
     def __init__(
-        self, job_id: int, request: EnqueueRequest, *, options: Options, using: str, parent: MemoryJob | None
+        self, job_id: int, request: EnqueueRequest, *, options: Options, using: str, parent: InMemoryJob | None
     ) -> None:
         self.pk = self.job_id = job_id
         self.state = State.READY
@@ -235,7 +235,7 @@ class MemoryJob:
         self.lease_state: LeaseState | None = None  # Set when an attempt starts.
         self.postponements = 0
         self.is_abandoned = False  # True if the job is unfinished but will never run.
-        self.prerequisites = MemoryPrerequisites()
+        self.prerequisites = InMemoryJobPrerequisites()
         self.options = options
         self.using = using
         # The tasks that directly or indirectly enqueued this job, used to detect loops.
@@ -318,14 +318,14 @@ class MemoryJob:
     def cancel(self) -> OperationResult:
         """Cancel a waiting job, or request cancellation of a running job."""
         if not self.is_unfinished:
-            return build_wrong_state_result(self.state)
+            return build_wrong_job_state_result(self.state)
         if self.state == State.RUNNING and self.lease_state is not None:
             self.lease_state.cancel_requested = True
         else:
             self.state, self.finished_at = State.CANCELLED, timezone.now()
         return build_job_changed_result(self.state)
 
-    def cancel_after_prerequisite_failure(self, prerequisite: MemoryJob) -> None:
+    def cancel_after_prerequisite_failure(self, prerequisite: InMemoryJob) -> None:
         """Cancel the job with a `PrerequisiteFailed` error, because a prerequisite failed or was cancelled."""
         status = "has failed" if prerequisite.state == State.FAILED else "was cancelled"
         message = f"Job {prerequisite.pk} ({prerequisite.task}), a prerequisite of this job, {status}."
@@ -362,19 +362,19 @@ def _time_until_due(request: EnqueueRequest) -> timedelta:
 MAX_STORED_JOBS = 10_000
 
 
-class MemoryJobRegistry:
+class InMemoryJobRegistry:
     """A thread-safe registry of this process's in-memory jobs, by ID."""
 
     def __init__(self) -> None:
         self._ids = count(1)
-        self._jobs: OrderedDict[int, MemoryJob] = OrderedDict()
+        self._jobs: OrderedDict[int, InMemoryJob] = OrderedDict()
         self._lock = threading.Lock()
 
     def add(
-        self, request: EnqueueRequest, *, options: Options, using: str, parent: MemoryJob | None = None
-    ) -> MemoryJob:
+        self, request: EnqueueRequest, *, options: Options, using: str, parent: InMemoryJob | None = None
+    ) -> InMemoryJob:
         """Create and store a job. Above `MAX_STORED_JOBS`, evict the oldest finished or abandoned jobs."""
-        job = MemoryJob(next(self._ids), request, options=options, using=using, parent=parent)
+        job = InMemoryJob(next(self._ids), request, options=options, using=using, parent=parent)
         with self._lock:
             self._jobs[job.pk] = job
             while len(self._jobs) > MAX_STORED_JOBS:
@@ -384,28 +384,28 @@ class MemoryJobRegistry:
                 del self._jobs[oldest.job_id]
         return job
 
-    def discard(self, job: MemoryJob) -> None:
+    def discard(self, job: InMemoryJob) -> None:
         """Remove a job whose transaction was rolled back."""
         with self._lock:
             self._jobs.pop(job.pk, None)
 
-    def get(self, job_id: int) -> MemoryJob | None:
+    def get(self, job_id: int) -> InMemoryJob | None:
         """Return the job with this ID, or None if it is not stored."""
         return self._jobs.get(job_id)
 
 
-class MemoryPrerequisites(NamedTuple):
+class InMemoryJobPrerequisites(NamedTuple):
     """The prerequisites of an in-memory job. They must all succeed, or only finish if `allow_failure` is set."""
 
-    jobs: Sequence[MemoryJob] = ()
+    jobs: Sequence[InMemoryJob] = ()
     allow_failure: bool = False
     has_results: bool = True
 
-    def first_unfinished(self) -> MemoryJob | None:
+    def get_first_unfinished_job(self) -> InMemoryJob | None:
         """Return the first unfinished prerequisite, or None."""
         return next((job for job in self.jobs if job.is_unfinished), None)
 
-    def first_unsuccessful(self) -> MemoryJob | None:
+    def get_first_unsuccessful_job(self) -> InMemoryJob | None:
         """Return the first failed or cancelled prerequisite. Always return None if `allow_failure` is set."""
         if self.allow_failure:
             return None
@@ -416,10 +416,10 @@ class MemoryPrerequisites(NamedTuple):
         return [deepcopy(job.result) for job in self.jobs] if self.has_results else []
 
 
-JOBS = MemoryJobRegistry()
+JOBS = InMemoryJobRegistry()
 
 
-class MemoryResult(JobResult[Any]):
+class InMemoryJobResult(JobResult[Any]):
     """The result of a job that was enqueued with `ImmediateBackend`."""
 
     __slots__ = ()
@@ -430,10 +430,10 @@ class MemoryResult(JobResult[Any]):
         return JOB_NOT_FOUND if job is None else job.cancel()
 
     def _create_poller(self, timeout: timedelta | float | None) -> ResultPoller:
-        return MemoryResultPoller(parse_id(self.id) or 0, timeout=timeout, using="")
+        return InMemoryResultPoller(parse_id(self.id) or 0, timeout=timeout, using="")
 
 
-class MemoryResultPoller(ResultPoller):
+class InMemoryResultPoller(ResultPoller):
     """The poller used to wait for the result of an in-memory job.
 
     It raises RuntimeError if the job is unfinished, because no background worker exists to finish the job.
@@ -452,11 +452,11 @@ class MemoryResultPoller(ResultPoller):
         return job.state, job.queue
 
 
-def _find_job(result_id: object) -> MemoryJob | None:
+def _find_job(result_id: object) -> InMemoryJob | None:
     return JOBS.get(parse_id(result_id) or 0)
 
 
-class MemoryJobStore(JobStore):
+class InMemoryJobStore(JobStore):
     """In-memory replacements for the job table queries that a running task's `JobContext` makes.
 
     The task's own writes in `with context.fence()` still use a real database transaction.
@@ -509,14 +509,14 @@ class MemoryJobStore(JobStore):
         _get_claimed_job(claimed_job).effects[key] = json.loads(result_json or "null")
 
 
-def _get_claimed_job(claimed_job: ClaimedJob) -> MemoryJob:
+def _get_claimed_job(claimed_job: ClaimedJob) -> InMemoryJob:
     job = JOBS.get(claimed_job.lease.job_id)
     assert job is not None, "A running job must stay in the registry."
     return job
 
 
-class MemoryClaimedJob(ClaimedJob):
+class InMemoryClaimedJob(ClaimedJob):
     """A claimed job that uses in-memory storage instead of the job table."""
 
     __slots__ = ()
-    store = MemoryJobStore()
+    store = InMemoryJobStore()

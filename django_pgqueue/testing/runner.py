@@ -24,10 +24,10 @@ from ..serialization import decode_result, get_payload_arguments, load_json_leni
 from .clock import (
     DueJob,
     DueJobSelector,
-    get_on_commit_warning,
+    get_pending_on_commit_callbacks_warning,
     get_queue_pauses,
     time_until,
-    time_until_resume,
+    time_until_queue_resumes,
     validate_queue_name,
 )
 from .worker import InlineWorker, exclude_from_query_count
@@ -185,8 +185,8 @@ def _explain_why_no_job_ran(selector: DueJobSelector) -> str:
     if dependent_count:
         return f"{dependent_count} job(s) waiting for unfinished prerequisites"
     if not rows:
-        return f"no jobs are due. {get_on_commit_warning(selector.using)}".rstrip()
-    paused_rows = [row for row in rows if time_until_resume(row[2], paused)]
+        return f"no jobs are due. {get_pending_on_commit_callbacks_warning(selector.using)}".rstrip()
+    paused_rows = [row for row in rows if time_until_queue_resumes(row[2], paused)]
     if len(paused_rows) == len(rows):
         names = ", ".join(sorted({repr(queue) for _, _, queue in paused_rows}))
         return f"{len(paused_rows)} job(s) waiting in paused queues: {names}"

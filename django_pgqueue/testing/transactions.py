@@ -72,7 +72,7 @@ def check_deferred_constraints() -> None:
 
 
 @contextmanager
-def tolerate_constraint_violations() -> Iterator[None]:
+def ignore_existing_constraint_violations() -> Iterator[None]:
     """Skip deferred constraint checks on connections that already violate a constraint.
 
     The caller may still fix the violation before its transaction commits.
@@ -134,7 +134,7 @@ class _AutocommitEmulator:
         self._connection = connection
         self._raw: Any = connection.connection
         self._is_postgresql = connection.vendor == "postgresql"
-        self._cleanup = SessionCleanup(self._raw)
+        self._cleanup = DatabaseSessionChangeTracker(self._raw)
         self._is_open = False
         self._in_independent_block = False
         self._deferred_writes: list[tuple[str, Any, bool]] = []
@@ -169,7 +169,7 @@ class _AutocommitEmulator:
                 yield
             finally:
                 self._rollback()
-                self._execute_undo_sql(self._cleanup.pop_job_undo_sql())
+                self._execute_undo_sql(self._cleanup.pop_sql_to_undo_session_changes())
         connections[connection.alias] = connection  # The job may have replaced the connection.
 
     def _execute_raw(self, *statements: str) -> None:
@@ -205,11 +205,11 @@ class _AutocommitEmulator:
     def _with_query_logging(self, name: str, end: Callable[[], None]) -> Callable[[], None]:
         """Wrap an emulated commit or rollback so that it appears in Django's query log."""
 
-        def logged_call() -> None:
+        def call_and_add_to_query_log() -> None:
             with debug_transaction(self._connection, name):
                 end()
 
-        return logged_call
+        return call_and_add_to_query_log
 
     def _begin(self) -> None:
         self._execute_raw(_BEGIN)
@@ -221,7 +221,7 @@ class _AutocommitEmulator:
         elif self._is_open:
             if not getattr(self._connection, _SKIP_CONSTRAINTS_ATTR, False):
                 self.check_constraints()
-            self._execute_undo_sql(self._cleanup.pop_transaction_undo_sql())
+            self._execute_undo_sql(self._cleanup.pop_sql_to_undo_transaction_changes())
             self._execute_raw(_COMMIT)
             self._is_open = False
             self._replay_deferred_writes()
@@ -229,7 +229,7 @@ class _AutocommitEmulator:
     def _rollback(self) -> None:
         if self._is_open:
             self._execute_raw(*_ROLLBACK)
-            self._cleanup.pop_transaction_undo_sql()  # The rollback has already undone these changes.
+            self._cleanup.pop_sql_to_undo_transaction_changes()  # The rollback has already undone these changes.
             self._is_open = False
             self._replay_deferred_writes()
 
@@ -346,7 +346,7 @@ def may_change_session_state(sql: Any) -> bool:
     return not _IS_LOCAL.match(text)
 
 
-class SessionCleanup:
+class DatabaseSessionChangeTracker:
     """Collect the SQL that undoes a job's setting changes and temporary tables on the test's connection."""
 
     def __init__(self, connection: Any) -> None:
@@ -370,12 +370,12 @@ class SessionCleanup:
             undo_log = self._transaction_undo if _IS_LOCAL.match(text) else self._job_undo
             undo_log += undo
 
-    def pop_transaction_undo_sql(self) -> list[str]:
+    def pop_sql_to_undo_transaction_changes(self) -> list[str]:
         """Return and clear the statements that undo transaction-local changes, newest first."""
         statements, self._transaction_undo = self._transaction_undo[::-1], []
         return statements
 
-    def pop_job_undo_sql(self) -> list[str]:
+    def pop_sql_to_undo_session_changes(self) -> list[str]:
         """Return and clear the statements that undo session-level changes, newest first."""
         statements, self._job_undo = self._job_undo[::-1], []
         return statements

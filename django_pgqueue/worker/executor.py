@@ -53,7 +53,7 @@ from ..jobs.results import copy_task_unvalidated, result_from_lease
 from ..log import escape_unprintable, log_extra, logger
 from ..models import Event, Failure, Job
 from ..models.querysets import ClockTimestamp
-from ..retry import next_delay
+from ..retry import get_next_retry_delay
 from ..serialization import (
     decode_payload,
     decode_result,
@@ -63,7 +63,7 @@ from ..serialization import (
     render_exception,
 )
 from ..tasks.arguments import allows_extended_types, check_task_arguments
-from ..tasks.base import PgTask, decode_worker_overrides, may_have_option_overrides
+from ..tasks.base import PgTask, decode_execution_option_overrides, may_have_option_overrides
 from ..tasks.middleware import Middleware, RunningAttempt, get_middleware, has_middleware, process_middleware
 from ..tasks.registry import describe_import_error, find_task, is_dotted_path
 from .cleanup import clear_traceback_locals
@@ -320,7 +320,7 @@ class JobExecutor:
         duration, fencing, timeout = lease.duration, self._options.fencing, self._options.timeout
         grace = self._options.timeout_grace
         if isinstance(task, PgTask):
-            overrides = decode_worker_overrides(lease.payload)  # Empty for almost every job.
+            overrides = decode_execution_option_overrides(lease.payload)  # Empty for almost every job.
             options: Any = copy_task_unvalidated(task, **overrides) if overrides else task
             duration = options.lease or duration
             if options.fencing is not None and options.fencing in Fencing.values:
@@ -372,7 +372,7 @@ class JobExecutor:
         This never raises, even if the exception's class has broken methods or attributes.
         """
         lease = job.lease
-        delay = next_delay(
+        delay = get_next_retry_delay(
             attempt=lease.attempt,
             max_attempts=lease.max_attempts,
             exception=error,

@@ -19,7 +19,7 @@ from django.utils import translation
 from django.utils.translation import trans_real
 
 from django_pgqueue import operations, task
-from django_pgqueue.checks import ServerConfig, _check_server_settings, check_deployment, check_queue
+from django_pgqueue.checks import ServerConfig, _check_server_settings, check_deployment, check_queue_configuration
 from django_pgqueue.management.subcommands import SUBCOMMANDS
 from django_pgqueue.models import Failure, Job, Rejection, Schedule, Worker
 from django_pgqueue.monitoring import overview
@@ -203,7 +203,7 @@ def test_system_check_messages_are_not_translated(settings: Any) -> None:
         is_read_only=True,
         tables_without_autovacuum=["1"],
     )
-    messages = [*check_queue(), *check_deployment(), *_check_server_settings("1", server)]
+    messages = [*check_queue_configuration(), *check_deployment(), *_check_server_settings("1", server)]
     ids = sorted(message.id.partition(".")[2] for message in messages)
     assert ids == ["E003", "W011", "W012", "W015", "W016", "W017", "W018", "W019", "W020"]
     for message in messages:

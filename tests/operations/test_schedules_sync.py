@@ -256,7 +256,7 @@ def test_schedule_of_uninstalled_app_is_disabled_without_importing_its_files(
         sync_schedules()
     declare()
     imported: list[str] = []
-    monkeypatch.setattr(registry, "project_modules", lambda: {"tests"})
+    monkeypatch.setattr(registry, "get_project_module_names", lambda: {"tests"})
     monkeypatch.setattr(registry, "_IMPORT_RESULTS", {})
     monkeypatch.setattr(registry, "import_module", imported.append)
     assert sync_schedules() == SyncResult(disabled=("nightly",))

@@ -14,7 +14,7 @@ from django_pgqueue.compat import InvalidTask
 from django_pgqueue.conf import Options
 from django_pgqueue.models import Job
 from django_pgqueue.operations import transitions
-from django_pgqueue.tasks.base import decode_worker_overrides
+from django_pgqueue.tasks.base import decode_execution_option_overrides
 from django_pgqueue.worker.executor import JobExecutor
 from tests.support.tools import claim_one
 from tests.worker.factories import make_claimed_job
@@ -78,7 +78,7 @@ def test_task_result_preserves_uniqueness_limit_and_expiry_options(changes: dict
     """Key templates stay unexpanded, so the result's task can be enqueued with other arguments."""
     changed = bill.using(**changes)
     result = changed.enqueue(42)
-    assert decode_worker_overrides(json.dumps(payload())) == {}  # Workers do not need these options.
+    assert decode_execution_option_overrides(json.dumps(payload())) == {}  # Workers do not need these options.
     Job.objects.update(expires_at=None)  # Starting a job clears expires_at.
     assert bill.get_result(result.id).task == result.task == changed
 
@@ -145,7 +145,7 @@ def test_invalid_job_override_raises(changes: dict[str, Any], message: str) -> N
 def test_malformed_stored_override_is_ignored(using: object) -> None:
     """The payload may have been written by a newer version or by raw SQL."""
     text = json.dumps({"args": [], "kwargs": {}, "using": using})
-    assert decode_worker_overrides(text) == {}
+    assert decode_execution_option_overrides(text) == {}
 
 
 @pytest.mark.django_db
@@ -154,4 +154,4 @@ def test_overrides_are_decoded_from_postgresql_json_text() -> None:
     with connection.cursor() as cursor:
         cursor.execute("SELECT payload::text FROM django_pgqueue_job")
         (text,) = cursor.fetchone()
-    assert decode_worker_overrides(text) == {"backoff": SLOW_BACKOFF, "overridden": ("backoff",)}
+    assert decode_execution_option_overrides(text) == {"backoff": SLOW_BACKOFF, "overridden": ("backoff",)}

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from django_pgqueue import Backoff, Limit, Rate, task
-from django_pgqueue.checks import check_queue
+from django_pgqueue.checks import check_queue_configuration
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.models import Job
 from django_pgqueue.tasks import limits
@@ -164,13 +164,13 @@ def test_task_using_method_copies_the_headers_dict() -> None:
 
 def test_conflicting_shared_limits_fail_system_check(monkeypatch: Any) -> None:
     monkeypatch.setattr(limits, "_SHARED_LIMITS", dict(limits._SHARED_LIMITS))
-    assert [message.id for message in check_queue()] == []
+    assert [message.id for message in check_queue_configuration()] == []
     task(limit=Limit("bank-{tenant_id}", concurrency=5))(plain.func)
-    (message,) = check_queue()
+    (message,) = check_queue_configuration()
     assert message.id == "django_pgqueue.E013"
     assert (
         f"{MODULE}.pay and {MODULE}.plain share the limit 'bank-{{tenant_id}}' but configure it differently"
         in message.msg
     )
     task(plain.func)
-    assert check_queue() == []
+    assert check_queue_configuration() == []

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from django_pgqueue.checks import check_queue
+from django_pgqueue.checks import check_queue_configuration
 from django_pgqueue.compat import TaskResultDoesNotExist
 from django_pgqueue.conf import Options
 from django_pgqueue.exceptions import INTERRUPTIONS
@@ -148,7 +148,7 @@ def test_system_check_reports_task_module_that_fails_to_import(
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(registry, "_IMPORT_RESULTS", {})
     allow_task_modules(settings, "unchecked_jobs")
-    (message,) = check_queue()
+    (message,) = check_queue_configuration()
     assert message.id == f"django_pgqueue.{check_id}"
     assert "unchecked_jobs cannot be imported" in message.msg and text in message.msg
 
@@ -156,10 +156,10 @@ def test_system_check_reports_task_module_that_fails_to_import(
 @pytest.mark.parametrize(("app", "check_id"), [("django.contrib.auth", "W021"), ("testproject.shop", "E021")])
 def test_missing_package_is_a_warning_only_in_third_party_app(app, check_id, monkeypatch) -> None:
     monkeypatch.setitem(registry._IMPORT_RESULTS, f"{app}.tasks", ModuleNotFoundError(name="celery"))
-    assert [message.id for message in check_queue()] == [f"django_pgqueue.{check_id}"]
+    assert [message.id for message in check_queue_configuration()] == [f"django_pgqueue.{check_id}"]
 
 
 def test_system_check_reports_misspelled_task_module(settings) -> None:
     allow_task_modules(settings, "testproject.typo")
-    (message,) = check_queue()
+    (message,) = check_queue_configuration()
     assert message.is_serious() and "testproject.typo in TASK_MODULES does not exist" in message.msg

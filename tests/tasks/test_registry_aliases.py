@@ -9,7 +9,7 @@ import pytest
 
 from django_pgqueue import task
 from django_pgqueue.backend import PgQueueBackend
-from django_pgqueue.checks import check_queue
+from django_pgqueue.checks import check_queue_configuration
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.models import Job
 from django_pgqueue.tasks import registry
@@ -70,13 +70,13 @@ def test_alias_shadowing_another_task_fails_system_check(no_aliases: None, monke
     monkeypatch.setitem(sys.modules, module.__name__, module)
     task(aliases=["old_home_of_tasks.send"])(first)
     module.send = renamed  # type: ignore[attr-defined]  # the new task under its old name, for those who import it
-    assert check_queue() == []
+    assert check_queue_configuration() == []
 
     def send() -> None: ...
 
     send.__module__, send.__qualname__ = module.__name__, "send"
     module.send = task(send)  # type: ignore[attr-defined]
-    (error,) = check_queue()
+    (error,) = check_queue_configuration()
     assert error.id == "django_pgqueue.E012"
     assert f"{__name__}.first" in error.msg and "old_home_of_tasks.send" in error.msg
 

@@ -10,7 +10,7 @@ import pytest
 from django.utils.module_loading import import_string
 
 from django_pgqueue import Cron, Every, task
-from django_pgqueue.checks import check_queue
+from django_pgqueue.checks import check_queue_configuration
 from django_pgqueue.compat import InvalidTask, Task
 from django_pgqueue.tasks import schedules
 from django_pgqueue.tasks.schedules import ScheduleDeclaration, get_declared_schedules, parse_schedule
@@ -152,7 +152,7 @@ def test_schedule_missing_required_argument_raises() -> None:
 
 def test_schedule_is_not_a_per_job_option() -> None:
     periodic_task = task(schedule=Cron("0 3 * * *", kwargs={"folder": "kept-quiet"}))(clean)
-    assert periodic_task.has_no_policies_or_headers
+    assert periodic_task.has_no_unique_key_limit_expiry_or_headers
     assert isinstance(hash(periodic_task), int)
     assert "kept-quiet" not in repr(periodic_task)
     with pytest.raises(TypeError, match="schedule"):
@@ -167,9 +167,9 @@ def test_task_with_a_schedule_can_be_pickled(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_duplicate_schedule_name_fails_system_check() -> None:
     task(schedule=Every(MINUTES, name="often"))(clean)
-    assert check_queue() == []
+    assert check_queue_configuration() == []
     task(schedule=[NIGHTLY, Every(MINUTES, name="often")])(other)
-    (message,) = check_queue()
+    (message,) = check_queue_configuration()
     assert message.id == "django_pgqueue.E014"
     assert f"{MODULE}.clean and {MODULE}.other both have a schedule with the name 'often'" in message.msg
     assert get_declared_schedules()["often"].task == f"{MODULE}.clean"

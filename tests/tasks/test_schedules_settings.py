@@ -12,7 +12,7 @@ import pytest
 from django.utils import timezone
 
 from django_pgqueue import Cron, Every, operations, task
-from django_pgqueue.checks import check_queue
+from django_pgqueue.checks import check_queue_configuration
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.tasks import schedules
 from tests.worker.batches import run_worker
@@ -75,7 +75,7 @@ def test_schedules_option_accepts_each_type_of_rule(set_options, schedule, expec
 )
 def test_invalid_schedules_entry_fails_system_check(set_options, entry, message) -> None:
     set_options(SCHEDULES={"sum": entry, "valid": ENTRY})
-    (error,) = check_queue()
+    (error,) = check_queue_configuration()
     assert error.id == "django_pgqueue.E020"
     assert "['SCHEDULES']['sum']" in error.msg and message in error.msg
 
@@ -83,7 +83,7 @@ def test_invalid_schedules_entry_fails_system_check(set_options, entry, message)
 def test_same_schedule_name_in_settings_and_on_task_fails_system_check(set_options) -> None:
     set_options(SCHEDULES={"sum": ENTRY})
     schedules.register_schedules(add, (Cron("@daily", name="sum"),))
-    assert [error.id for error in check_queue()] == ["django_pgqueue.E014"]
+    assert [error.id for error in check_queue_configuration()] == ["django_pgqueue.E014"]
 
 
 def test_cron_and_every_can_be_created_before_settings_are_configured() -> None:

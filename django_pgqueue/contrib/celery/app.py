@@ -85,7 +85,7 @@ class Celery:
             namespace: The prefix of the setting names, without the underscore.
             **options: Ignored.
         """
-        self.conf.set_source(obj, namespace)
+        self.conf.set_settings_source(obj, namespace)
 
     def autodiscover_tasks(self, *args: Any, **kwargs: Any) -> None:
         """Do nothing, because a worker imports each task when it first needs the task."""
@@ -101,7 +101,7 @@ class Celery:
             return partial(self.task, **options)
         path = f"{function.__module__}.{function.__name__}"
         base, name = options.pop("base", None) or self.Task, options.pop("name", None) or path
-        _validate_declaration(path, function, base, options)
+        _validate_task_declaration(path, function, base, options)
         options.pop("retry", None)  # This broker option must not replace the retry() method.
         # Options are class attributes, so that a base class's __init__() can read them.
         attributes = {
@@ -150,7 +150,7 @@ Celery.latest_instance = Celery()  # Used until the project creates its own appl
 current_app = CurrentApp()
 
 
-def _validate_declaration(
+def _validate_task_declaration(
     path: str, function: Callable[..., Any], base: type, options: dict[str, Any]
 ) -> None:
     """Raise TypeError if the adapter does not support a task's function, base class or options."""

@@ -15,7 +15,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-def allow_in_coroutine(function: Callable[P, R]) -> Callable[P, R]:
+def run_in_thread_if_called_from_async(function: Callable[P, R]) -> Callable[P, R]:
     """Decorate a function that queries the database, so that a call from a coroutine uses another thread.
 
     That thread has its own connection, outside any transaction. The event loop waits for the call to return.
@@ -26,14 +26,14 @@ def allow_in_coroutine(function: Callable[P, R]) -> Callable[P, R]:
         if not _is_event_loop_running():
             return function(*args, **kwargs)
 
-        def call_and_disconnect() -> R:
+        def call_and_close_connections() -> R:
             try:
                 return function(*args, **kwargs)
             finally:
                 connections.close_all()
 
         with ThreadPoolExecutor(1) as executor:
-            return executor.submit(copy_context().run, call_and_disconnect).result()
+            return executor.submit(copy_context().run, call_and_close_connections).result()
 
     return wrapper
 

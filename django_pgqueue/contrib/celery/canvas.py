@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any, Self
 import django_pgqueue
 
 from ...serialization import normalize_json, to_tagged_json
-from .blocking import allow_in_coroutine
+from .blocking import run_in_thread_if_called_from_async
 from .config import celery_settings
 from .options import (
     CALL_OPTIONS,
     apply_start_and_expiry,
     reject_unsupported_options,
     to_list,
-    translate_time_limits,
+    convert_celery_time_limits,
 )
 from .request import INPUT_HEADER
 from .result import ID_PREFIX_HEADER, AsyncResult, GroupResult, format_task_id
@@ -84,17 +84,17 @@ class Canvas:
         """
         if celery_settings.task_always_eager:
             return self.apply(args, kwargs, **options)
-        return enqueue_stages(self.clone(args, kwargs, **options).get_stages())
+        return enqueue_workflow_stages(self.clone(args, kwargs, **options).get_workflow_stages())
 
     def apply(
         self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> Any:
         """Run the tasks now, without jobs. See `apply_async()` for the arguments and the return value."""
         previous: Any = None
-        for stage in self.clone(args, kwargs, **options).get_stages():
+        for stage in self.clone(args, kwargs, **options).get_workflow_stages():
             inputs = () if previous is None else (previous.get(),)
             results = [signature.apply(inputs) for signature in stage.tasks]
-            previous = _build_stage_result(stage, results, previous)
+            previous = _build_workflow_stage_result(stage, results, previous)
         return previous
 
     def clone(
@@ -103,7 +103,7 @@ class Canvas:
         """Return a copy with additional arguments and options, as described in `apply_async()`."""
         raise NotImplementedError
 
-    def get_stages(self) -> list[Signature | group]:
+    def get_workflow_stages(self) -> list[Signature | group]:
         """Return the signatures and groups that run one after another, with all options on the signatures."""
         raise NotImplementedError
 
@@ -166,7 +166,7 @@ class Signature(Canvas):
             call.args, call.kwargs = (*(args or ()), *self.args), {**self.kwargs, **(kwargs or {})}
         return call
 
-    def get_stages(self) -> list[Signature | group]:
+    def get_workflow_stages(self) -> list[Signature | group]:
         return [self]
 
 
@@ -196,7 +196,7 @@ class group(Canvas):
     ) -> group:
         return group(task.clone(args, kwargs, **_merge_options(self.options, options)) for task in self.tasks)
 
-    def get_stages(self) -> list[Signature | group]:
+    def get_workflow_stages(self) -> list[Signature | group]:
         return [self.clone()]
 
 
@@ -226,8 +226,8 @@ class chain(Canvas):
             steps[-1] = steps[-1].clone(link=link)
         return chain(steps)
 
-    def get_stages(self) -> list[Signature | group]:
-        stages = [stage for task in self.clone().tasks for stage in task.get_stages()]
+    def get_workflow_stages(self) -> list[Signature | group]:
+        stages = [stage for task in self.clone().tasks for stage in task.get_workflow_stages()]
         for index, next_stage in enumerate(stages[1:]):
             if isinstance(stages[index], group):
                 # A failed member cancels the chord's body, so the member must run the body's error callbacks.
@@ -268,8 +268,8 @@ class chord(Canvas):
         options.pop("link", None)
         return chain(self.header.clone(args, kwargs, **options), body)
 
-    def get_stages(self) -> list[Signature | group]:
-        return self.clone().get_stages()
+    def get_workflow_stages(self) -> list[Signature | group]:
+        return self.clone().get_workflow_stages()
 
 
 def _merge_options(options: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
@@ -283,15 +283,15 @@ def _merge_options(options: Mapping[str, Any], overrides: Mapping[str, Any]) -> 
     return merged
 
 
-@allow_in_coroutine
-def enqueue_stages(stages: Sequence[Signature | group]) -> Any:
+@run_in_thread_if_called_from_async
+def enqueue_workflow_stages(stages: Sequence[Signature | group]) -> Any:
     """Create the jobs of signatures and groups that run one after another. Return the last stage's result."""
     headers = {ID_PREFIX_HEADER: secrets.token_hex(8)}
     all_stages = list(stages)
     if stages and isinstance(last := stages[-1], Signature) and last.options.get("link"):
         all_stages[-1:] = [last.clone().set(link=None), group(to_list(last.options["link"]))]
     steps_by_stage = [
-        [_build_native_step(signature, previous, headers) for signature in stage.tasks]
+        [_signature_to_workflow_step(signature, previous, headers) for signature in stage.tasks]
         for previous, stage in zip([None, *all_stages], all_stages, strict=False)
     ]
     steps = [step for stage_steps in steps_by_stage for step in stage_steps]
@@ -306,11 +306,11 @@ def enqueue_stages(stages: Sequence[Signature | group]) -> Any:
     results = map(AsyncResult, task_ids)
     result = None
     for stage in stages:
-        result = _build_stage_result(stage, [next(results) for _ in stage.tasks], result)
+        result = _build_workflow_stage_result(stage, [next(results) for _ in stage.tasks], result)
     return result
 
 
-def _build_stage_result(
+def _build_workflow_stage_result(
     stage: Signature | group, results: list[AsyncResult], parent: AsyncResult | GroupResult | None
 ) -> AsyncResult | GroupResult:
     for result in results:
@@ -318,7 +318,7 @@ def _build_stage_result(
     return GroupResult(results, parent) if isinstance(stage, group) else results[0]
 
 
-def _build_native_step(
+def _signature_to_workflow_step(
     signature: Signature, previous: Signature | group | None, headers: Mapping[str, Any]
 ) -> Step:
     """Translate a signature to a native task and arguments. `previous` is the stage that it waits for."""
@@ -332,7 +332,7 @@ def _build_native_step(
     native_task = apply_start_and_expiry(task.native_task, {"expires": task.expires, **options})
     overrides: dict[str, Any] = {}
     if options.keys() & {"soft_time_limit", "time_limit"}:
-        overrides |= translate_time_limits(*task.get_time_limits(options))
+        overrides |= convert_celery_time_limits(*task.get_time_limits(options))
     queue = options.get("queue") or task.native_task.queue_name
     if callbacks := group(to_list(options.get("link_error"))).tasks:
         overrides["on_failure"] = _build_error_callback_task(callbacks, queue)

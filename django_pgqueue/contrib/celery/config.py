@@ -29,10 +29,10 @@ class CelerySettings:
     """
 
     def __init__(self) -> None:
-        self.set_source("django.conf:settings", "CELERY")
+        self.set_settings_source("django.conf:settings", "CELERY")
         self._defaults: dict[str, Any] = {"beat_schedule": {}}  # Projects add entries to it in place.
 
-    def set_source(self, source: object, namespace: str | None) -> None:
+    def set_settings_source(self, source: object, namespace: str | None) -> None:
         """Read settings from an object, a mapping or an import path, with `namespace` as the names' prefix."""
         self._source, self._namespace = source, namespace
 

@@ -90,7 +90,7 @@ def to_timedelta(value: float | timedelta | datetime) -> timedelta:
     return value if isinstance(value, timedelta) else timedelta(seconds=float(value))
 
 
-def translate_time_limits(soft_limit: float | None, hard_limit: float | None) -> dict[str, Any]:
+def convert_celery_time_limits(soft_limit: float | None, hard_limit: float | None) -> dict[str, Any]:
     """Return the `timeout` and `timeout_grace` options for Celery's time limits, which are in seconds."""
     if not hard_limit:
         return {"timeout": to_timedelta(soft_limit)} if soft_limit else {}
@@ -99,7 +99,7 @@ def translate_time_limits(soft_limit: float | None, hard_limit: float | None) ->
 
 
 def apply_start_and_expiry(task: PgTask[..., Any], options: Mapping[str, Any]) -> PgTask[..., Any]:
-    """Return a copy of a native task with Celery's `countdown`, `eta` and `expires` options applied."""
+    """Return a copy of a task with Celery's `countdown`, `eta` and `expires` options applied."""
     start = options.get("countdown") or options.get("eta")
     delay = max(to_timedelta(start or 0), timedelta(0))
     run_after = start.replace(tzinfo=start.tzinfo or UTC) if isinstance(start, datetime) else delay or None

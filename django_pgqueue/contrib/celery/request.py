@@ -96,7 +96,7 @@ def count_crashes(context: JobContext) -> int:
     return sum(error.exception_class_path in _CRASH_EXCEPTIONS for error in errors[-earlier_attempts:])
 
 
-def build_job_request(context: JobContext, args: Sequence[Any], **attributes: Any) -> Request:
+def build_celery_request_for_job(context: JobContext, args: Sequence[Any], **attributes: Any) -> Request:
     """Create the request for a running job. In a chain, load the previous result as the first argument."""
     headers = dict(context.headers)
     task_id = format_task_id(context.job_id, headers)

@@ -19,7 +19,7 @@ from ...compat import (
     TaskResultStatus,
     task_backends,
 )
-from .blocking import allow_in_coroutine
+from .blocking import run_in_thread_if_called_from_async
 from .exceptions import ChordError, TaskRevokedError
 from .options import to_list
 
@@ -87,7 +87,7 @@ class AsyncResult:
         return hash(self.id)
 
     @property
-    @allow_in_coroutine
+    @run_in_thread_if_called_from_async
     def native_result(self) -> JobResult[Any] | None:
         """The job's `JobResult`, whose `id` appears in the admin and logs. None if the job does not exist."""
         try:
@@ -127,7 +127,7 @@ class AsyncResult:
         """Return whether the task failed permanently."""
         return self.state == "FAILURE"
 
-    @allow_in_coroutine
+    @run_in_thread_if_called_from_async
     def get(self, timeout: float | None = None, propagate: bool = True, **options: Any) -> Any:
         """Wait for the task to finish.
 
@@ -155,7 +155,7 @@ class AsyncResult:
     def forget(self) -> None:
         """Do nothing. The result is deleted when its job is pruned."""
 
-    @allow_in_coroutine
+    @run_in_thread_if_called_from_async
     def revoke(self, *, terminate: bool = False, **options: Any) -> None:
         """Cancel the job. Do nothing if the job has finished or does not exist.
 
@@ -171,7 +171,7 @@ class AsyncResult:
             raise TaskResultDoesNotExist(f"No job has the task ID {self.id!r}. The job may have been pruned.")
         job.wait(timeout)
 
-    @allow_in_coroutine
+    @run_in_thread_if_called_from_async
     def _load_outcome(self) -> TaskOutcome:
         job = self.native_result
         if job is None or (job.status == TaskResultStatus.READY and not job.errors):

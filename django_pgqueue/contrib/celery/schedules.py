@@ -43,19 +43,19 @@ def crontab(
         ValueError: If a field is invalid, or cron cannot express the combination of the two day fields.
     """
     days, weekdays = _format_day_fields(
-        _parse_field("day_of_month", day_of_month, _DAYS),
-        _parse_field("day_of_week", day_of_week, range(7), _WEEKDAYS),
+        _parse_crontab_field("day_of_month", day_of_month, _DAYS),
+        _parse_crontab_field("day_of_week", day_of_week, range(7), _WEEKDAYS),
     )
-    minutes = _format_field(_parse_field("minute", minute, range(60)), range(60))
-    hours = _format_field(_parse_field("hour", hour, range(24)), range(24))
-    months = _format_field(_parse_field("month_of_year", month_of_year, range(1, 13), _MONTHS), range(1, 13))
+    minutes = _format_cron_field(_parse_crontab_field("minute", minute, range(60)), range(60))
+    hours = _format_cron_field(_parse_crontab_field("hour", hour, range(24)), range(24))
+    months = _format_cron_field(_parse_crontab_field("month_of_year", month_of_year, range(1, 13), _MONTHS), range(1, 13))
     return Cron(f"{minutes} {hours} {days} {months} {weekdays}", tz=tz)
 
 
-def _parse_field(name: str, value: CrontabField, allowed: range, names: Sequence[str] = ()) -> list[int]:
+def _parse_crontab_field(name: str, value: CrontabField, allowed: range, names: Sequence[str] = ()) -> list[int]:
     """Return the sorted numbers that a crontab field matches. A range such as "22-2" wraps around."""
 
-    def find_index(text: str) -> int:
+    def find_index_of_cron_value(text: str) -> int:
         return allowed.index(int(text)) if text.isdigit() else names.index(text[:3].lower())
 
     pattern = str(value) if isinstance(value, str | int) else ",".join(map(str, value))
@@ -68,7 +68,7 @@ def _parse_field(name: str, value: CrontabField, allowed: range, names: Sequence
                 raise ValueError(term)
             span = list(allowed)
             if match["first"]:
-                first, last = find_index(match["first"]), find_index(match["last"] or match["first"])
+                first, last = find_index_of_cron_value(match["first"]), find_index_of_cron_value(match["last"] or match["first"])
                 span = span[first : last + 1] if first <= last else span[first:] + span[: last + 1]
             numbers.update(span[:: int(match["step"] or 1)])
     except ValueError:
@@ -79,7 +79,7 @@ def _parse_field(name: str, value: CrontabField, allowed: range, names: Sequence
     return sorted(numbers)
 
 
-def _format_field(numbers: list[int], allowed: range) -> str:
+def _format_cron_field(numbers: list[int], allowed: range) -> str:
     """Format sorted numbers as a cron field, using a wildcard or a range where possible."""
     if len(numbers) > 2:
         step = numbers[1] - numbers[0]
@@ -95,7 +95,7 @@ def _format_day_fields(days: list[int], weekdays: list[int]) -> tuple[str, str]:
 
     Cron requires both fields to match only if one of them starts with `*`. Otherwise either field is enough.
     """
-    day_field, weekday_field = _format_field(days, _DAYS), _format_field(weekdays, range(7))
+    day_field, weekday_field = _format_cron_field(days, _DAYS), _format_cron_field(weekdays, range(7))
     if day_field.startswith("*") or weekday_field.startswith("*"):
         return day_field, weekday_field
     weeks = sorted({(day + 6) // 7 for day in days})

@@ -36,8 +36,8 @@ from ...exceptions import (
 )
 from ...log import log_extra, logger
 from ...serialization import decode_payload, encode_payload, encode_result
-from .blocking import allow_in_coroutine
-from .canvas import Signature, enqueue_stages, group
+from .blocking import run_in_thread_if_called_from_async
+from .canvas import Signature, enqueue_workflow_stages, group
 from .config import celery_settings, get_routed_queue
 from .exceptions import MaxRetriesExceededError, Retry
 from .options import (
@@ -46,9 +46,9 @@ from .options import (
     reject_unsupported_options,
     to_list,
     to_timedelta,
-    translate_time_limits,
+    convert_celery_time_limits,
 )
-from .request import Request, build_job_request, count_crashes
+from .request import Request, build_celery_request_for_job, count_crashes
 from .result import AsyncResult, EagerResult
 
 if TYPE_CHECKING:
@@ -117,7 +117,7 @@ class Task:
             # The attempt's own call uses the attempt's request. A recursive call is a direct call.
             request.has_started = True
             return self.run(*args, **kwargs)
-        self.push_request(args=args, kwargs=kwargs, context=self._create_direct_context(args, kwargs))
+        self.push_request(args=args, kwargs=kwargs, context=self._create_context_for_direct_call(args, kwargs))
         try:
             return self.run(*args, **kwargs)
         finally:
@@ -127,11 +127,11 @@ class Task:
     def request(self) -> Request:
         """The task's current call in this thread, or an empty request if the task is not running."""
         return next(
-            (request for task, request in reversed(_requests.get()) if task is self), self._idle_request
+            (request for task, request in reversed(_requests.get()) if task is self), self._empty_request
         )
 
     @cached_property
-    def _idle_request(self) -> Request:
+    def _empty_request(self) -> Request:
         return Request()
 
     def push_request(self, **attributes: Any) -> None:
@@ -146,12 +146,12 @@ class Task:
         """Call `apply_async()` with these task arguments and no options."""
         return self.apply_async(args, kwargs)
 
-    @allow_in_coroutine
+    @run_in_thread_if_called_from_async
     def delay_on_commit(self, /, *args: Any, **kwargs: Any) -> None:
         """Call `delay()` after the default database's transaction commits."""
         transaction.on_commit(partial(self.delay, *args, **kwargs))
 
-    @allow_in_coroutine
+    @run_in_thread_if_called_from_async
     def apply_async_on_commit(self, *args: Any, **options: Any) -> None:
         """Call `apply_async()` after the default database's transaction commits."""
         transaction.on_commit(partial(self.apply_async, *args, **options))
@@ -183,7 +183,7 @@ class Task:
                 raise TypeError(f"{self.name}() {error}") from None
         if celery_settings.task_always_eager:
             return self.apply(*decode_payload(encode_payload(args, kwargs, extended_types=True)), **options)
-        result: AsyncResult = enqueue_stages([Signature(self, args, kwargs, options)])
+        result: AsyncResult = enqueue_workflow_stages([Signature(self, args, kwargs, options)])
         return result
 
     def apply(
@@ -221,7 +221,7 @@ class Task:
                 retries=retries,
                 headers=options.get("headers"),
                 delivery_info={"is_eager": True},
-                context=self._create_direct_context(args, kwargs),
+                context=self._create_context_for_direct_call(args, kwargs),
                 called_directly=False,
                 is_eager=True,
             )
@@ -344,12 +344,12 @@ class Task:
 
         for name in ("__module__", "__name__", "__qualname__", "__doc__"):
             setattr(run_job, name, getattr(self.__wrapped__, name))
-        vars(run_job).update(celery_task=self, __signature__=self._build_native_signature())
+        vars(run_job).update(celery_task=self, __signature__=self._build_signature_with_context_parameter())
         options: dict[str, Any] = {
             "queue_name": self.queue or get_routed_queue(self.name) or DEFAULT_TASK_QUEUE_NAME,
             "priority": self.priority or 0,
             **self._build_retry_options(),
-            **translate_time_limits(*self.get_time_limits({})),
+            **convert_celery_time_limits(*self.get_time_limits({})),
             **self.native_options,
         }
         return django_pgqueue.task(takes_context=True, **options)(run_job)
@@ -382,7 +382,7 @@ class Task:
     def _function_signature(self) -> inspect.Signature:
         return get_signature(self.__wrapped__, follow_wrapped=False)
 
-    def _build_native_signature(self) -> inspect.Signature:
+    def _build_signature_with_context_parameter(self) -> inspect.Signature:
         """Return the function's signature with a leading `context`, for argument checks and key templates."""
         generic = inspect.signature(lambda context, *args, **kwargs: None)
         if self.typing:
@@ -394,26 +394,26 @@ class Task:
         return generic
 
     @property
-    def _autoretry_limit(self) -> int:
+    def _max_automatic_retries(self) -> int:
         limit = self.retry_kwargs.get("max_retries")
         limit = self.max_retries if limit is None else limit
         return int(MAX_ATTEMPTS.maximum if limit is None else limit)
 
     @property
-    def _retries_timeouts(self) -> bool:
+    def _should_retry_on_timeout(self) -> bool:
         """Whether the task has a soft time limit whose exception `autoretry_for` retries."""
         soft_limit, _hard_limit = self.get_time_limits({})
         return bool(
             soft_limit
-            and self._autoretry_limit
+            and self._max_automatic_retries
             and issubclass(JobTimeout, tuple(self.autoretry_for))
             and not issubclass(JobTimeout, tuple(self.dont_autoretry_for))
         )
 
     def _build_retry_options(self) -> dict[str, Any]:
         """Return the native `backoff` and `max_attempts`, which allow for both retries and crash recovery."""
-        policy, attempts = RETRY_ONLY_CRASHES, self._autoretry_limit + _get_crash_limit()
-        if self._retries_timeouts:
+        policy, attempts = RETRY_ONLY_CRASHES, self._max_automatic_retries + _get_max_crashes_per_job()
+        if self._should_retry_on_timeout:
             # A thread that is blocked in a system call never sees the timeout, so it cannot request the retry.
             delay = self.retry_backoff or self.retry_kwargs.get("countdown", self.default_retry_delay)
             cap = to_timedelta(self.retry_backoff_max if self.retry_backoff else delay)
@@ -422,12 +422,12 @@ class Task:
                 cap=cap,
                 jitter=1 if self.retry_backoff and self.retry_jitter else 0,
             )
-            policy, attempts = {**policy, JobTimeout: backoff}, self._autoretry_limit + 1
+            policy, attempts = {**policy, JobTimeout: backoff}, self._max_automatic_retries + 1
         elif self.bind:  # A bound task can pass any limit to retry() while it runs.
             attempts = MAX_ATTEMPTS.maximum
         return {"backoff": policy, "max_attempts": min(attempts, MAX_ATTEMPTS.maximum)}
 
-    def _create_direct_context(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    def _create_context_for_direct_call(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """Return a lazy replacement for `JobContext`, for a call that has no job."""
 
         def create_context() -> Any:
@@ -440,11 +440,11 @@ class Task:
     def _run_job(self, context: JobContext, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """Run one attempt of a job, and convert a requested retry to the worker's `Retry` exception."""
         crashes = count_crashes(context)
-        if crashes and crashes >= _get_crash_limit():
+        if crashes and crashes >= _get_max_crashes_per_job():
             raise DoNotRetry(
                 f"The job crashed or lost its lease {crashes} times, which is the MAX_ATTEMPTS limit."
             )
-        request = build_job_request(
+        request = build_celery_request_for_job(
             context,
             args,
             kwargs=kwargs,
@@ -541,7 +541,7 @@ def call_with_autoretry(task: Task, /, *args: Any, **kwargs: Any) -> Any:
         raise task.retry(exc=error, **options) from error
 
 
-def _get_crash_limit() -> int:
+def _get_max_crashes_per_job() -> int:
     """Return the number of crashes after which a job fails, which is the backend's MAX_ATTEMPTS."""
     backend: Any = task_backends[DEFAULT_TASK_BACKEND_ALIAS]
     return int(backend.conf.max_attempts if hasattr(backend, "conf") else MAX_ATTEMPTS.default)

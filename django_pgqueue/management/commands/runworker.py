@@ -136,8 +136,8 @@ class Command(QueueCommand):
         sections = {
             "Pool": [f"{settings.pool}, concurrency {settings.concurrency}"],
             "Queues": [format_queues(settings.queues, settings.excluded)],
-            "Tasks": _shorten_banner_list(tasks, verbosity) or ["none found in the apps' tasks modules"],
-            "Schedules": _shorten_banner_list(rules, verbosity) or ["none declared in code"],
+            "Tasks": _truncate_list_for_startup_banner(tasks, verbosity) or ["none found in the apps' tasks modules"],
+            "Schedules": _truncate_list_for_startup_banner(rules, verbosity) or ["none declared in code"],
             "Logging": [
                 "every job" if should_log_every_job(verbosity) else "problems only; use -v 2 to log every job"
             ],
@@ -156,7 +156,7 @@ class Command(QueueCommand):
         self.stdout.flush()
 
 
-def _shorten_banner_list(items: list[str], verbosity: int) -> list[str]:
+def _truncate_list_for_startup_banner(items: list[str], verbosity: int) -> list[str]:
     """Replace the end of a long list with a count, unless the verbosity is at least 2."""
     if verbosity > 1 or len(items) <= MAX_BANNER_ITEMS:
         return items

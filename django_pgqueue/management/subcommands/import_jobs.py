@@ -81,8 +81,8 @@ class Command(QueueCommand):
             raise usage_error(text) from None
         with report_database_errors():
             result = move_waiting_rows_to_queue(rows, dry_run=options["dry_run"])
-            running = count_running_source_rows(rows)
-            finished = count_finished_source_rows(rows)
+            running = count_running_django_tasks_db_rows(rows)
+            finished = count_finished_django_tasks_db_rows(rows)
         self._print_table(result.moved)
         self.stdout.write(_format_summary(result, options["dry_run"]))
         self._print_table(result.skipped + running)
@@ -163,7 +163,7 @@ def move_waiting_rows_to_queue(rows: models.QuerySet[Any], *, dry_run: bool = Fa
     return result
 
 
-def count_running_source_rows(rows: models.QuerySet[Any]) -> Counter[ImportReportGroupKey]:
+def count_running_django_tasks_db_rows(rows: models.QuerySet[Any]) -> Counter[ImportReportGroupKey]:
     """Count the rows that django-tasks-db marks as running, by queue and task."""
     reason = "The job is running in django-tasks-db, or its worker crashed."
     running = rows.filter(status=RUNNING_STATUS).order_by().values_list("queue_name", "task_path")
@@ -175,7 +175,7 @@ def count_running_source_rows(rows: models.QuerySet[Any]) -> Counter[ImportRepor
     )
 
 
-def count_finished_source_rows(rows: models.QuerySet[Any]) -> int:
+def count_finished_django_tasks_db_rows(rows: models.QuerySet[Any]) -> int:
     """Count the rows that are neither waiting nor running."""
     return rows.exclude(status__in=[*WAITING_STATUSES, RUNNING_STATUS]).count()
 

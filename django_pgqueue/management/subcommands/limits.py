@@ -9,7 +9,7 @@ from django.core.management.base import CommandError, CommandParser
 from django.utils import translation
 
 from ... import operations
-from ...constants import BURST, LIMIT_CONCURRENCY, MAX_TASKS, Bound
+from ...constants import BURST, LIMIT_CONCURRENCY, MAX_TASKS, OptionRange
 from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...models import LimitState
@@ -151,7 +151,7 @@ def _set_limit_override(options: dict[str, Any], *, by: str, using: str) -> None
             options["key"],
             concurrency=None
             if concurrency is None
-            else parse_integer("--concurrency", concurrency, Bound(None, 0, LIMIT_CONCURRENCY.maximum)),
+            else parse_integer("--concurrency", concurrency, OptionRange(None, 0, LIMIT_CONCURRENCY.maximum)),
             rate=None if rate is None else _parse_rate(rate, options["burst"]),
             by=by,
             using=using,

@@ -228,7 +228,7 @@ def _build_queue_sections(overview: Overview) -> Iterator[StatusReportSection]:
     if inactive:
         names = [escape_unprintable(queue.name) for queue in inactive]
         yield StatusReportSection(
-            heading=_format_heading("INACTIVE QUEUES", _truncate_names(names, MAX_ROWS))
+            heading=_format_heading("INACTIVE QUEUES", _format_truncated_name_list(names, MAX_ROWS))
         )
 
 
@@ -256,7 +256,7 @@ def _build_queue_row(queue: QueueOverview, is_failed_count_partial: bool) -> tup
         "" if hour.failure_rate is None else _format_percent(hour.failure_rate),
         _format_durations(hour.wait_p50, hour.wait_p95),
         _format_durations(hour.run_p50, hour.run_p95),
-        _truncate_names([escape_unprintable(name) for name in queue.served_by], 1) or "none",
+        _format_truncated_name_list([escape_unprintable(name) for name in queue.served_by], 1) or "none",
     )
 
 
@@ -343,7 +343,7 @@ def _describe_oldest_database_snapshot(snapshot: OldestSnapshot, now: datetime) 
     return summary if snapshot.all_sessions_visible else f"{summary}; other roles: {unknown}"
 
 
-def _truncate_names(names: Sequence[str], limit: int) -> str:
+def _format_truncated_name_list(names: Sequence[str], limit: int) -> str:
     text, omitted = ", ".join(names[:limit]), len(names) - limit
     return f"{text} and {omitted} more" if omitted > 0 else text
 

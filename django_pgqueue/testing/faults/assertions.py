@@ -15,7 +15,7 @@ from ...compat import Task, get_signature, is_task
 from ...constants import State
 from ..worker import InlineWorker, get_options_by_backend
 from .injection import InjectionPoint, SimulatedCrash
-from .runs import ATTEMPTS_PER_RUN, CompetingWorker, RepeatableJob
+from .runs import ATTEMPTS_PER_RUN, CompetingWorker, IdempotencyTestJob
 from .snapshots import SideEffectDifference, SideEffectSnapshot, SideEffectTracker
 
 # Bounds for the default `max_points`. Tasks with many statements are slower, so they are tested at fewer
@@ -96,10 +96,10 @@ def assert_idempotent(
     _validate_arguments(
         task, faults, {"observe": observe, "rows": rows is not True, "at": at, "max_points": max_points}
     )
-    fixture = RepeatableJob(task, args, kwargs, inject_after_writes=observe is not None)
-    with fixture.activate():
+    fixture = IdempotencyTestJob(task, args, kwargs, inject_after_writes=observe is not None)
+    with fixture.enqueue_in_temporary_transaction():
         checker = IdempotencyChecker(fixture, observe=observe, rows=rows)
-        points = checker.run_baseline()
+        points = checker.record_side_effects_without_faults()
         if max_points is None:
             max_points = max(MIN_DEFAULT_POINTS, min(MAX_DEFAULT_POINTS, _POINT_BUDGET // len(points)))
         points_by_fault = {fault: _select_injection_points(points, fault, at, max_points) for fault in faults}
@@ -217,7 +217,7 @@ def _validate_arguments(task: object, faults: Collection[str], options: dict[str
 class IdempotencyChecker:
     """Check that a job has the same side effects after a crash or a lost lease as in a normal run."""
 
-    def __init__(self, fixture: RepeatableJob, *, observe: Callable[[], Any] | None, rows: bool) -> None:
+    def __init__(self, fixture: IdempotencyTestJob, *, observe: Callable[[], Any] | None, rows: bool) -> None:
         self._fixture = fixture
         self._path = fixture.task.module_path
         self._worker, self._second_worker = (
@@ -228,7 +228,7 @@ class IdempotencyChecker:
         self._has_observer = observe is not None
         self._expected = self._tracker.initial
 
-    def run_baseline(self) -> list[InjectionPoint]:
+    def record_side_effects_without_faults(self) -> list[InjectionPoint]:
         """Run the job normally and record its side effects, for comparison with runs that have faults.
 
         Return the places in the task where a fault can be injected. Raise AssertionError if the task fails,
@@ -237,7 +237,7 @@ class IdempotencyChecker:
         points: list[InjectionPoint] = []
         self._expected = self._run_without_faults(points)
         self._assert_task_has_side_effects()
-        if variation := self._rerun_baseline():
+        if variation := self._rerun_without_faults_and_compare():
             raise AssertionError(
                 f"{self._path} has a different effect on each run, even without faults:\n{variation}\n"
                 "Pass observe= to return only stable values, without generated IDs or timestamps, and "
@@ -257,7 +257,7 @@ class IdempotencyChecker:
         )
         points_remaining = number
 
-        def on_point(_: InjectionPoint) -> bool:
+        def inject_fault_at_target_point(_: InjectionPoint) -> bool:
             nonlocal points_remaining
             points_remaining -= 1
             if points_remaining != 0:
@@ -269,7 +269,7 @@ class IdempotencyChecker:
 
         try:
             for _ in range(ATTEMPTS_PER_RUN):
-                if points_remaining <= 0 or not self._fixture.run_attempt(self._worker, on_point):
+                if points_remaining <= 0 or not self._fixture.run_attempt(self._worker, inject_fault_at_target_point):
                     break
             if fault == "run_twice":
                 with suppress(SimulatedCrash):
@@ -278,19 +278,19 @@ class IdempotencyChecker:
             competitor.abort()
         if competitor.error is not None:
             raise competitor.error
-        self._fixture.run_until_finished(self._worker, _inject_no_fault)
+        self._fixture.run_until_finished(self._worker, _skip_fault_injection)
         state = self._fixture.state
         failure = "" if state == State.DONE else self._fixture.last_failure
-        snapshot = self._tracker.capture_and_rollback(self._fixture.rollback)
-        difference = self._tracker.difference(snapshot, self._expected)
+        snapshot = self._tracker.capture_changes_and_roll_back(self._fixture.rollback)
+        difference = self._tracker.compare_side_effects(snapshot, self._expected)
         if difference:
-            self._rerun_baseline()  # Exclude columns that differ only because time has passed.
-            difference = self._tracker.difference(snapshot, self._expected)
+            self._rerun_without_faults_and_compare()  # Exclude columns that differ only because time has passed.
+            difference = self._tracker.compare_side_effects(snapshot, self._expected)
         if difference or state != State.DONE:
-            raise AssertionError(format_fault_failure(self._path, fault, point, difference, failure))
+            raise AssertionError(format_idempotency_failure_message(self._path, fault, point, difference, failure))
 
     def _assert_task_has_side_effects(self) -> None:
-        effect = self._tracker.difference(self._expected, self._tracker.initial)
+        effect = self._tracker.compare_side_effects(self._expected, self._tracker.initial)
         if self._has_observer and not effect.value:
             raise AssertionError(
                 f"`observe` returned {self._expected.value!r} both before and after {self._path} ran "
@@ -302,15 +302,15 @@ class IdempotencyChecker:
                 "a change, or pass observe= to check an effect outside the database."
             )
 
-    def _rerun_baseline(self) -> SideEffectDifference:
+    def _rerun_without_faults_and_compare(self) -> SideEffectDifference:
         """Run the job without faults again, and return how its side effects differ from the first run.
 
         Columns that vary between the two runs, such as timestamps, are ignored in this and later comparisons.
         """
         self._fixture.force_claim(self._worker)
         snapshot = self._run_without_faults([])
-        self._tracker.ignore_varying_columns(self._expected, snapshot)
-        return self._tracker.difference(snapshot, self._expected)
+        self._tracker.ignore_nondeterministic_columns(self._expected, snapshot)
+        return self._tracker.compare_side_effects(snapshot, self._expected)
 
     def _run_without_faults(self, points: list[InjectionPoint]) -> SideEffectSnapshot:
         def record_injection_point(point: InjectionPoint) -> bool:
@@ -323,10 +323,10 @@ class IdempotencyChecker:
                 f"{self._path} does not succeed, even without faults: "
                 f"{self._fixture.last_failure or self._fixture.state}"
             )
-        return self._tracker.capture_and_rollback(self._fixture.rollback)
+        return self._tracker.capture_changes_and_roll_back(self._fixture.rollback)
 
 
-def _inject_no_fault(_: InjectionPoint) -> bool:
+def _skip_fault_injection(_: InjectionPoint) -> bool:
     return False
 
 
@@ -356,7 +356,7 @@ _MISSING_EXTERNAL_HINT = (
 )
 
 
-def format_fault_failure(
+def format_idempotency_failure_message(
     path: str, fault: str, point: InjectionPoint, difference: SideEffectDifference, failure: str
 ) -> str:
     """Build the message for a failed `assert_idempotent()`, with the fault and hints for a fix."""

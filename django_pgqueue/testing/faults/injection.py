@@ -83,20 +83,20 @@ class FaultInjector:
         """Intercept queries and commits for the duration of the `with` block."""
         commit = self._connection.commit
 
-        def intercepted_commit() -> None:
+        def commit_with_fault_injection() -> None:
             self._raise_if_crashed()
             if self._locking_block is None:
                 commit()
                 return
             self._is_committing = True  # Django has already cleared `in_atomic_block`.
-            self._visit_injection_point("before", _COMMIT, can_crash=True)
+            self._maybe_inject_fault("before", _COMMIT, can_crash=True)
             self._is_committing, self._locking_block = False, None
             commit()
-            self._visit_injection_point_after_write(_COMMIT)
+            self._maybe_inject_fault_after_write(_COMMIT)
 
         with ExitStack() as stack:
-            stack.enter_context(patch.object(self._connection, "commit", intercepted_commit))
-            stack.enter_context(self._connection.execute_wrapper(self._execute))
+            stack.enter_context(patch.object(self._connection, "commit", commit_with_fault_injection))
+            stack.enter_context(self._connection.execute_wrapper(self._execute_with_fault_injection))
             for alias in connections:
                 if alias != self._claimed_job.using:
                     stack.enter_context(connections[alias].execute_wrapper(_forbid_other_database_writes))
@@ -104,16 +104,16 @@ class FaultInjector:
             stack.callback(_active_injectors.pop, id(self._claimed_job))
             yield
 
-    def before_lease_check(self) -> None:
+    def maybe_inject_fault_before_lease_check(self) -> None:
         """Let the test inject a fault just before the task checks its lease with `JobContext.check()`."""
         self._raise_if_crashed()
-        if self._visit_injection_point("before", "context.check()", can_crash=not self._in_transaction):
+        if self._maybe_inject_fault("before", "context.check()", can_crash=not self._in_transaction):
             self._claimed_job.lease_state.lost = True  # A real heartbeat would eventually detect this.
 
-    def before_outcome_saved(self) -> None:
+    def maybe_inject_fault_before_saving_outcome(self) -> None:
         """Let the test inject a fault after the task returns and before its outcome is saved."""
         if not self._claimed_job.run.completed:
-            last = get_last_line_location(self._task)
+            last = get_source_location_of_task_end(self._task)
             self._on_point(
                 InjectionPoint(
                     location=last, when="before the outcome is saved", can_reclaim=True, can_crash=True
@@ -134,7 +134,7 @@ class FaultInjector:
         if self.has_crashed:
             raise SimulatedCrash
 
-    def _execute(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
+    def _execute_with_fault_injection(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
         self._raise_if_crashed()
         text = _sql_to_string(sql)
         if text.startswith(_SAVEPOINT_COMMANDS):
@@ -143,28 +143,28 @@ class FaultInjector:
         summary = " ".join(text.split())
         summary = summary if len(summary) <= _MAX_SQL_LENGTH else f"{summary[:_MAX_SQL_LENGTH]}…"
         if is_write or self._has_written:  # A read directly after a write may depend on that write.
-            self._visit_injection_point("before", summary, can_crash=not self._in_transaction)
+            self._maybe_inject_fault("before", summary, can_crash=not self._in_transaction)
         self._has_written = is_write
         result = execute(sql, params, many, context)
         if "advisory" in text and "xact" not in text:
             self._session_locks += -1 if "unlock" in text else 1
         if is_write and not self._in_transaction:
-            self._visit_injection_point_after_write(summary)
+            self._maybe_inject_fault_after_write(summary)
         elif is_write and context["cursor"].rowcount:
             self._locking_block = self._connection.atomic_blocks[0]
         return result
 
-    def _visit_injection_point_after_write(self, operation: str) -> None:
+    def _maybe_inject_fault_after_write(self, operation: str) -> None:
         if self._inject_after_writes:
-            self._visit_injection_point("after", operation, can_crash=True, allow_reclaim=False)
+            self._maybe_inject_fault("after", operation, can_crash=True, allow_reclaim=False)
 
-    def _visit_injection_point(
+    def _maybe_inject_fault(
         self, order: str, operation: str, *, can_crash: bool, allow_reclaim: bool = True
     ) -> bool:
         can_reclaim = allow_reclaim and not self._holds_locks and not self._claimed_job.run.completed
         if not (can_reclaim or can_crash):
             return False
-        location, call = get_task_location(self._task)
+        location, call = get_current_task_source_location(self._task)
         when = f"{order} {operation}"
         if call is not None:  # Name the API call, because its internal SQL is unfamiliar to the user.
             when = (
@@ -208,12 +208,12 @@ def intercept_lease_checks() -> Iterator[None]:
     """Patch `JobContext.check()` so that a fault can be injected whenever a task checks its lease."""
     check = JobContext.check
 
-    def intercepted_check(context: JobContext) -> None:
+    def check_lease_with_fault_injection(context: JobContext) -> None:
         if injector := _active_injectors.get(id(context.claimed_job)):
-            injector.before_lease_check()
+            injector.maybe_inject_fault_before_lease_check()
         check(context)
 
-    with patch.object(JobContext, "check", intercepted_check):
+    with patch.object(JobContext, "check", check_lease_with_fault_injection):
         yield
 
 
@@ -253,7 +253,7 @@ class InjectionPoint:
         return f"{self.location}, {self.when}"
 
 
-def get_task_location(task: Task) -> tuple[str, QueueApiCall | None]:
+def get_current_task_source_location(task: Task) -> tuple[str, QueueApiCallDescription | None]:
     """Return the `file:line` that the user's task code is executing, for use in a failure message.
 
     The second item describes the django_pgqueue function that the line is calling, or is None. If the stack
@@ -272,7 +272,7 @@ def get_task_location(task: Task) -> tuple[str, QueueApiCall | None]:
     ), find_queue_api_call(stack)
 
 
-def get_last_line_location(task: Task) -> str:
+def get_source_location_of_task_end(task: Task) -> str:
     """Return the `file:line` of the task function's last line."""
     code = task.func.__code__
     return _format_location(code.co_filename, max(line for *_, line in code.co_lines() if line))
@@ -282,7 +282,7 @@ def _format_location(path: str, number: int) -> str:
     return f"{'/'.join(Path(path).parts[-2:])}:{number}"
 
 
-class QueueApiCall(NamedTuple):
+class QueueApiCallDescription(NamedTuple):
     """The phrases that describe a task's call to a django_pgqueue function in a failure message.
 
     For example, `name` is "with context.fence()" and `start` is "when context.fence() begins".
@@ -297,23 +297,23 @@ def _get_code_object(function: Any) -> CodeType:
     return code
 
 
-_TRANSACTIONAL = QueueApiCall("when the transactional task begins", "the transactional task")
+_TRANSACTIONAL = QueueApiCallDescription("when the transactional task begins", "the transactional task")
 _API_CALLS = {
-    _get_code_object(load_side_effect_result): QueueApiCall(
+    _get_code_object(load_side_effect_result): QueueApiCallDescription(
         "before `context.once()` looks for a saved result", "`context.once()`"
     ),
-    _get_code_object(save_side_effect_result): QueueApiCall(
+    _get_code_object(save_side_effect_result): QueueApiCallDescription(
         "when `context.once()` saves the result", "`context.once()`"
     ),
-    _get_code_object(atomic_with_job_completion): QueueApiCall(
+    _get_code_object(atomic_with_job_completion): QueueApiCallDescription(
         "when `context.complete()` begins", "`with context.complete()`"
     ),
-    _get_code_object(fenced_atomic): QueueApiCall("when `context.fence()` begins", "`with context.fence()`"),
+    _get_code_object(fenced_atomic): QueueApiCallDescription("when `context.fence()` begins", "`with context.fence()`"),
 }
 _BLOCKS = {_get_code_object(TransactionBlock.__enter__), _get_code_object(TransactionBlock.__exit__)}
 
 
-def find_queue_api_call(stack: Sequence[CodeType]) -> QueueApiCall | None:
+def find_queue_api_call(stack: Sequence[CodeType]) -> QueueApiCallDescription | None:
     """Describe the django_pgqueue function, such as `context.once()`, that the task is calling.
 
     `stack` lists the innermost frame first. Return None if no such call is in progress.
@@ -331,5 +331,5 @@ def find_queue_api_call(stack: Sequence[CodeType]) -> QueueApiCall | None:
             return _API_CALLS[code] if is_block else _TRANSACTIONAL
     if package_frames and not package_frames[0].co_name.startswith("_"):
         name = f"`{package_frames[0].co_name}()`"
-        return QueueApiCall(f"before {name}", name)
+        return QueueApiCallDescription(f"before {name}", name)
     return None

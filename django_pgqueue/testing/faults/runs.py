@@ -53,7 +53,7 @@ def _disable_logging() -> Iterator[None]:
         yield
 
 
-class RepeatableJob:
+class IdempotencyTestJob:
     """A job that an idempotency test runs repeatedly, with the database rolled back between runs.
 
     If `inject_after_writes` is true, faults can be injected after the task's writes as well as before them.
@@ -73,7 +73,7 @@ class RepeatableJob:
         self._initial_outbox_size = len(getattr(mail, "outbox", ()))
 
     @contextmanager
-    def activate(self) -> Iterator[None]:
+    def enqueue_in_temporary_transaction(self) -> Iterator[None]:
         """Enqueue the job in a transaction that is rolled back when the `with` block exits."""
         block: Any = transaction.atomic(using=self.using)
         block._from_testcase = True  # Like TestCase's transaction, this must not count as the task's.
@@ -84,7 +84,7 @@ class RepeatableJob:
                 self._raw_connection.execute(f"SAVEPOINT {_START_SAVEPOINT}")
                 yield
             finally:
-                self._reset_outbox()
+                self._reset_mail_outbox()
                 transaction.set_rollback(True, using=self.using)
 
     def _enqueue(self) -> int:
@@ -99,7 +99,7 @@ class RepeatableJob:
             priority=0,
             max_attempts=MAX_ATTEMPTS,  # An injected crash must never use up the last attempt.
             backend=self.task.backend,
-            **self._get_request_options(),
+            **self._get_headers_and_unique_key(),
         )
         if request.unique_key is not None:  # A job that the test enqueued may have the same key.
             duplicates = (
@@ -110,7 +110,7 @@ class RepeatableJob:
             duplicates.update(unique_key=None)
         return enqueue(request, notify=False, using=self.using).job_id
 
-    def _get_request_options(self) -> dict[str, Any]:
+    def _get_headers_and_unique_key(self) -> dict[str, Any]:
         """Return the task's headers and unique key as keyword arguments for `EnqueueRequest`.
 
         The unique key matters if the task enqueues another job of the same task while it runs.
@@ -128,9 +128,9 @@ class RepeatableJob:
     def rollback(self) -> None:
         """Undo all database changes since the job was enqueued, and remove new messages from `mail.outbox`."""
         self._raw_connection.execute(f"ROLLBACK TO SAVEPOINT {_START_SAVEPOINT}")
-        self._reset_outbox()
+        self._reset_mail_outbox()
 
-    def _reset_outbox(self) -> None:
+    def _reset_mail_outbox(self) -> None:
         del getattr(mail, "outbox", [])[self._initial_outbox_size :]
 
     @property
@@ -169,7 +169,7 @@ class RepeatableJob:
             with injector.intercept_queries():
                 outcome = worker.run(claimed_job)
             if not injector.has_crashed:  # The task may have caught SimulatedCrash.
-                injector.before_outcome_saved()
+                injector.maybe_inject_fault_before_saving_outcome()
                 if outcome is not None:
                     worker.save_outcome(outcome)
         return True
@@ -190,7 +190,7 @@ class CompetingWorker:
     the worker pauses at the next point without locks.
     """
 
-    def __init__(self, fixture: RepeatableJob, worker: InlineWorker, *, pause_at: int | None = None) -> None:
+    def __init__(self, fixture: IdempotencyTestJob, worker: InlineWorker, *, pause_at: int | None = None) -> None:
         self._fixture = fixture
         self._pause_at = pause_at
         self._points_reached = 0

@@ -58,22 +58,22 @@ class SideEffectTracker:
     def __init__(self, using: str, *, job_id: int, observe: Callable[[], Any] | None, rows: bool) -> None:
         self._observe = observe
         self._tables = TableChangeTracker(using, job_id=job_id) if rows else None
-        self._get_observed_value()  # Let `observe` clear anything that it recorded during test setup.
-        self.initial = SideEffectSnapshot(rows={}, value=self._get_observed_value())
+        self._call_observe_callback()  # Let `observe` clear anything that it recorded during test setup.
+        self.initial = SideEffectSnapshot(rows={}, value=self._call_observe_callback())
 
-    def capture_and_rollback(self, rollback: Callable[[], object]) -> SideEffectSnapshot:
+    def capture_changes_and_roll_back(self, rollback: Callable[[], object]) -> SideEffectSnapshot:
         """Return a snapshot of the job's side effects, and call `rollback` to undo them.
 
         Raise AssertionError if the test's `observe` callback does not return its initial value after the
         rollback, because one run would then affect the next.
         """
-        value = self._get_observed_value()
+        value = self._call_observe_callback()
         if self._tables is None:
             rows: TableChanges = {}
             rollback()
         else:
-            rows = self._tables.capture_and_rollback(rollback)
-        if (leftover := self._get_observed_value()) != self.initial.value:
+            rows = self._tables.capture_changes_and_roll_back(rollback)
+        if (leftover := self._call_observe_callback()) != self.initial.value:
             raise AssertionError(
                 f"`observe` returned {truncate(repr(leftover))} between runs, but "
                 f"{truncate(repr(self.initial.value))} before the first run. It must reset its state on each "
@@ -81,14 +81,14 @@ class SideEffectTracker:
             )
         return SideEffectSnapshot(rows=rows, value=value)
 
-    def ignore_varying_columns(self, first: SideEffectSnapshot, other: SideEffectSnapshot) -> None:
+    def ignore_nondeterministic_columns(self, first: SideEffectSnapshot, other: SideEffectSnapshot) -> None:
         """Stop comparing columns, such as timestamps, that differ even between two normal runs of a job."""
         if self._tables is not None:
-            self._tables.ignore_varying_columns(first.rows, other.rows)
+            self._tables.ignore_nondeterministic_columns(first.rows, other.rows)
 
-    def difference(self, actual: SideEffectSnapshot, expected: SideEffectSnapshot) -> SideEffectDifference:
+    def compare_side_effects(self, actual: SideEffectSnapshot, expected: SideEffectSnapshot) -> SideEffectDifference:
         """Compare two runs of a job by their changed rows and the test's `observe()` return values."""
-        rows = "" if self._tables is None else self._tables.difference(actual.rows, expected.rows)
+        rows = "" if self._tables is None else self._tables.describe_differences(actual.rows, expected.rows)
         value = ""
         if actual.value != expected.value:
             value = f"`observe` returned {truncate(repr(actual.value))} instead of {truncate(repr(expected.value))}"
@@ -99,7 +99,7 @@ class SideEffectTracker:
             is_external=bool(value) and self._tables is not None and not rows,
         )
 
-    def _get_observed_value(self) -> Any:
+    def _call_observe_callback(self) -> Any:
         return None if self._observe is None else _snapshot_value(self._observe())
 
 
@@ -157,15 +157,15 @@ class TableChangeTracker:
         self._job_id = job_id
         self._initial_rows: dict[str, Rows] = {}
         self._varying_columns: dict[str, set[str]] = {}
-        self._write_counts = self._get_write_counts()
+        self._write_counts = self._get_write_counts_by_table()
 
-    def capture_and_rollback(self, rollback: Callable[[], object]) -> TableChanges:
+    def capture_changes_and_roll_back(self, rollback: Callable[[], object]) -> TableChanges:
         """Return the rows that the job changed in each table, and call `rollback` to undo the changes.
 
         The changes are found by comparing each table's rows before and after the rollback.
         """
         # Rollbacks do not reset the counts.
-        before, self._write_counts = self._write_counts, self._get_write_counts()
+        before, self._write_counts = self._write_counts, self._get_write_counts_by_table()
         written = [name for name, count in self._write_counts.items() if count != before[name]]
         current_rows = {name: self._fetch_rows(name) for name in written}
         rollback()
@@ -178,7 +178,7 @@ class TableChangeTracker:
         }
         return {name: change for name, change in changes.items() if change.new or change.removed}
 
-    def ignore_varying_columns(self, first: TableChanges, other: TableChanges) -> None:
+    def ignore_nondeterministic_columns(self, first: TableChanges, other: TableChanges) -> None:
         """Stop comparing columns, such as timestamps, that differ even between two normal runs of a job."""
         for table in first.keys() & other.keys():
             first_columns, second_columns = (
@@ -192,12 +192,12 @@ class TableChangeTracker:
             }
             self._varying_columns.setdefault(table, set()).update(varying)
 
-    def difference(self, actual: TableChanges, expected: TableChanges) -> str:
+    def describe_differences(self, actual: TableChanges, expected: TableChanges) -> str:
         """Describe the unexpected, missing and changed rows. Return an empty string if the changes match."""
         lines: list[str] = []
         for table in sorted(actual.keys() | expected.keys()):
             actual_change, expected_change = (
-                self._drop_varying_columns(table, changes.get(table)) for changes in (actual, expected)
+                self._omit_nondeterministic_columns(table, changes.get(table)) for changes in (actual, expected)
             )
             table_lines = _describe_row_differences(
                 table, actual_change.new - expected_change.new, expected_change.new - actual_change.new
@@ -212,7 +212,7 @@ class TableChangeTracker:
             lines += table_lines
         return "\n".join(lines)
 
-    def _drop_varying_columns(self, table: str, change: TableChange | None) -> TableChange:
+    def _omit_nondeterministic_columns(self, table: str, change: TableChange | None) -> TableChange:
         """Return a table's changed rows without the columns that vary between runs, such as timestamps."""
         if change is None:
             return TableChange(new=Counter(), removed=Counter())
@@ -223,7 +223,7 @@ class TableChangeTracker:
             new[json.dumps(row, ensure_ascii=False)] += count
         return TableChange(new=new, removed=change.removed)
 
-    def _get_write_counts(self) -> Counter[str]:
+    def _get_write_counts_by_table(self) -> Counter[str]:
         return Counter(
             dict(self._raw_connection.cursor().execute(_WRITE_COUNTS_SQL, [list(_IGNORED_TABLES)]).fetchall())
         )

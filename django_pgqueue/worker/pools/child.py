@@ -29,7 +29,7 @@ from ...jobs.outcomes import AttemptOutcome, WriteResult
 from ...jobs.progress import Progress
 from ...jobs.rejections import REJECTION_COUNTER
 from ...jobs.reporting import needs_task_started_signal, send_finish_signals
-from ...retry import strip_policy_callables
+from ...retry import remove_callables_from_retry_policy
 from ...tasks.schedules import get_schedules_of_imported_tasks
 from ..cleanup import IDLE_CONNECTIONS
 from ..executor import JobExecutor
@@ -238,7 +238,7 @@ class ChildJobRunner:
                 fencing=lease.fencing,
                 timeout=job.run.timeout,
                 timeout_grace=job.run.timeout_grace,
-                backoff=strip_policy_callables(job.run.backoff, PARENT_REPORTED_ERRORS),
+                backoff=remove_callables_from_retry_policy(job.run.backoff, PARENT_REPORTED_ERRORS),
                 no_retry_on=tuple(
                     kind for kind in PARENT_REPORTED_ERRORS if issubclass(kind, job.run.no_retry_on)
                 ),

@@ -13,7 +13,7 @@ from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 
 from django_pgqueue import task
-from django_pgqueue.checks import check_queue
+from django_pgqueue.checks import check_queue_configuration
 from django_pgqueue.compat import (
     TaskResult,
     TaskResultDoesNotExist,
@@ -173,7 +173,7 @@ def test_oldest_results_are_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_system_check_reports_invalid_options(settings) -> None:
-    assert task_backends["default"].check() == check_queue() == []
+    assert task_backends["default"].check() == check_queue_configuration() == []
     params = {**settings.TASKS["default"], "OPTIONS": {"LEESE": 1}, "QUEUES": "default"}
     settings.TASKS = {"default": params}
     assert [message.id for message in task_backends["default"].check()] == ["django_pgqueue.E001"]

@@ -9,7 +9,7 @@ from typing import IO, Any, cast
 from django.core.management.base import CommandError, CommandParser
 from django.db import OperationalError, connections
 
-from django_pgqueue.constants import Bound
+from django_pgqueue.constants import OptionRange
 from django_pgqueue.db.routing import queue_database
 from django_pgqueue.management.base import BrokenPipeSafeCommand, parse_integer, usage_error
 
@@ -86,7 +86,7 @@ def _parse_options(options: dict[str, Any]) -> LabOptions:
         raise usage_error(f"DATABASES[{using!r}] is not PostgreSQL")
     seed = random.randrange(2**31)
     if options["seed"] is not None:
-        seed = parse_integer("--seed", options["seed"], Bound(None, 0, 2**63))
+        seed = parse_integer("--seed", options["seed"], OptionRange(None, 0, 2**63))
     return LabOptions(
         using=using,
         scenarios=scenarios,
