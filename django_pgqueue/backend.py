@@ -1,7 +1,8 @@
 """The `django.tasks` backend, which Django calls to enqueue jobs and fetch their results.
 
 The backend validates each call and turns it into a request, which `jobs.enqueue`, `jobs.bulk` or
-`policies.workflows` inserts. `testing.backend` overrides `_insert*()` and `_find_jobs()` to keep jobs in memory.
+`policies.workflows` inserts. `testing.backend` overrides the insert methods and `_find_jobs()`
+to keep jobs in memory.
 
 Modules that import models are imported inside methods, so that `@task` works in any `models.py`.
 """
@@ -135,7 +136,7 @@ class PgQueueBackend(BaseTaskBackend):
 
     @async_unsafe("In async code, use `await task.aenqueue_many(...)`, not `task.enqueue_many(...)`.")
     def enqueue_many(self, task: Task, calls: Iterable[Any]) -> Sequence[TaskResult]:
-        """Atomically insert one job per call on behalf of `PgTask.enqueue_many()`.
+        """Atomically insert one job for each set of arguments. This implements `PgTask.enqueue_many()`.
 
         Args:
             task: The task to run.
@@ -251,7 +252,7 @@ class PgQueueBackend(BaseTaskBackend):
         return request
 
     def _enqueue_with_middleware(self, tasks: Sequence[Task], enqueue: Callable[[], T]) -> T:
-        """Call `enqueue` inside `wrap_enqueue()` of each middleware that applies to any of the tasks."""
+        """Run the `enqueue` callback inside the `wrap_enqueue()` context managers of the tasks' middleware."""
         call = EnqueueCall(tasks)
         distinct = {id(item): item for task in tasks for item in get_middleware(self.conf.middleware, task)}
         with ExitStack() as stack:
@@ -278,7 +279,7 @@ class PgQueueBackend(BaseTaskBackend):
         )
 
     def _get_payload_options(self, task: Task) -> dict[str, Any]:
-        """Return the start time, `using()` overrides and failure callback to store in a job's payload."""
+        """Return the task options that are stored alongside a job's arguments, such as its start time."""
         if not isinstance(task, PgTask):
             return {"run_after": task.run_after}
         return {
@@ -291,7 +292,7 @@ class PgQueueBackend(BaseTaskBackend):
     def _serialize_failure_callback(
         self, callback: Task, inherited_headers: Mapping[str, Any] | None
     ) -> dict[str, Any]:
-        """Resolve the options and headers of an `on_failure` task, and return them as JSON values."""
+        """Return JSON data that describes the `on_failure` job to enqueue if another job fails permanently."""
         from .jobs.callbacks import encode_failure_callback
 
         backend = self._get_compatible_backend(callback, "the on_failure callback of")
@@ -316,9 +317,10 @@ class PgQueueBackend(BaseTaskBackend):
         return stages
 
     def _get_compatible_backend(self, task: Task, relation: str) -> PgQueueBackend:
-        """Validate a task and return its backend, which must be able to share a transaction with this one.
+        """Return a task's backend, raising InvalidTask unless it has the same class and database as this
+        backend.
 
-        `relation` says in the error message how the task relates to this backend's tasks.
+        The task is validated too. `relation` is a phrase for the error message, such as "in a workflow with".
         """
         backend = task.get_backend()
         if type(backend) is not type(self) or backend.database != self.database:
@@ -393,9 +395,9 @@ def get_unique_key_limit_and_expiry_fields(
 
 
 def run_after_to_utc(value: datetime | None) -> datetime | None:
-    """Convert `run_after` to UTC. A naive datetime, only possible without USE_TZ, uses the current time zone.
+    """Convert a job's earliest start time to UTC, interpreting a naive datetime in the current time zone.
 
-    Raise InvalidTask if the result is outside the years 1 to 9999, because workers could not load it.
+    Raise InvalidTask if the result is outside the range that Python's `datetime` supports.
     """
     if value is None:
         return None
@@ -403,4 +405,4 @@ def run_after_to_utc(value: datetime | None) -> datetime | None:
         instant = value if timezone.is_aware(value) else timezone.make_aware(value)
         return instant.astimezone(UTC)
     except OverflowError:
-        raise InvalidTask(f"run_after must be within the years 1 to 9999 in UTC, not {value!r}.") from None
+        raise InvalidTask(f"run_after must have a year from 1 to 9999 when converted to UTC, got {value!r}.") from None

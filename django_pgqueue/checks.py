@@ -1,6 +1,6 @@
 """System checks for the queue's settings and databases, registered when the app is loaded.
 
-`check_queue()` needs no database. `check_encoding()` runs with `migrate` and `check --database`.
+`check_queue_configuration()` needs no database. `check_encoding()` runs with `migrate` and `check --database`.
 
 The deployment checks report configurations that work but are unsafe. They run with `manage.py check
 --deploy`, and query the server if `--database` is given.
@@ -161,12 +161,15 @@ def check_deployment(app_configs: Any = None, **kwargs: Any) -> list[CheckMessag
 def check_database_servers(
     app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
-    """Check the server settings and the role of each queue database that `check --database` names."""
+    """Report PostgreSQL server and role settings that are unsafe for the queue.
+
+    Only the databases passed to `manage.py check --database` are inspected.
+    """
     return [message for using in _databases_to_check(databases) for message in _check_database_server(using)]
 
 
 def _databases_to_check(databases: Sequence[str] | None) -> list[str]:
-    """Return the aliases in `databases` that hold a queue on PostgreSQL."""
+    """Filter the database aliases in `databases` to the PostgreSQL databases that store jobs."""
     aliases = sorted({*queue_databases()} & {*(databases or ())})
     return [using for using in aliases if connections[using].vendor == "postgresql"]
 
@@ -386,7 +389,7 @@ def _is_in_third_party_app(module: str) -> bool:
 
 
 def _check_task_aliases() -> Iterable[CheckMessage]:
-    """Report each task alias (a renamed task's former import path) that another task still uses.
+    """Report renamed tasks whose former import path, listed in `aliases`, still points to another task.
 
     Only modules that are already imported are checked.
     """

@@ -39,7 +39,7 @@ RetentionOption = timedelta | None | Mapping[str, timedelta | None]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Thresholds:
-    """The thresholds at which `overview()` reports a problem.
+    """The durations and counts above which health monitoring reports a problem with the queue.
 
     Args:
         behind_after: How long a job can be due before its queue is `behind`, or before an `unserved` queue
@@ -309,12 +309,12 @@ def raw_options(alias: str) -> Mapping[str, Any]:
 
 
 def get_middleware_by_backend() -> dict[str, Sequence[str]]:
-    """Return the MIDDLEWARE option of each backend whose jobs are run by workers, by alias."""
+    """Return a dictionary that maps each queue backend's alias to its MIDDLEWARE option."""
     return {alias: raw_options(alias).get("MIDDLEWARE", ()) for alias in backend_aliases()}
 
 
 def get_project_module_names() -> set[str]:
-    """Return the modules that may contain tasks, apart from installed apps.
+    """Return the names of the modules, besides installed apps, from which workers may import tasks.
 
     These are the top-level packages of the settings module and ROOT_URLCONF, and each backend's TASK_MODULES.
     """

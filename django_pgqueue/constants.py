@@ -1,6 +1,6 @@
 """Constants shared by all layers: column sizes, job states, other choices, and the ranges of options.
 
-Each `Bound` gives the default, minimum and maximum of a value that users set in `OPTIONS`, in `@task` or with
+Each `OptionRange` gives the default, minimum and maximum of a value that users set in `OPTIONS`, in `@task` or with
 a command-line flag.
 """
 
@@ -127,7 +127,7 @@ class Fencing(TextChoices):
 
 
 class CatchUp(TextChoices):
-    """Which missed occurrences of a schedule get a job: none, only the latest, or all."""
+    """The policy for schedule runs that were missed, as during downtime: enqueue none, the latest or all."""
 
     NONE = "none", pgettext_lazy("occurrences", "none")
     ONE = "one", pgettext_lazy("occurrences", "one")
@@ -135,7 +135,7 @@ class CatchUp(TextChoices):
 
 
 class Overlap(TextChoices):
-    """Whether a schedule enqueues a job while its previous job is unfinished."""
+    """The policy for a schedule that is due while its previous job is unfinished: allow the run or skip it."""
 
     ALLOW = "allow", _("allow")
     SKIP = "skip", _("skip")

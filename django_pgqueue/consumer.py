@@ -131,7 +131,7 @@ def reclaim(
 
 
 def complete(lease: Lease, result: Any = None, *, using: str | None = None) -> Verdict:
-    """Mark a job as done if the lease still owns it, waiting for any lock on its row.
+    """Mark a job as done if the caller still holds its lease. If the job's row is locked, wait for it.
 
     If you call this inside a transaction and the completion is rejected, roll the transaction back.
 
@@ -161,7 +161,7 @@ def complete(lease: Lease, result: Any = None, *, using: str | None = None) -> V
 def fail(
     lease: Lease, error: BaseException, *, delay: timedelta | None = None, using: str | None = None
 ) -> Verdict:
-    """Record a failed attempt if the lease still owns the job, and optionally schedule a retry.
+    """Record a job's failed attempt if the caller still holds its lease, and optionally schedule a retry.
 
     Args:
         lease: The lease that `claim()` or `reclaim()` returned.

@@ -94,7 +94,7 @@ class JobCrashed(Exception):
 
 
 class PrerequisiteFailed(Exception):
-    """Recorded when a job is cancelled because a prerequisite failed, was cancelled or was deleted."""
+    """The error recorded for a job when a job that it depends on fails, is cancelled or is deleted."""
 
 
 class CrossDatabaseWrite(RuntimeError):

@@ -25,7 +25,10 @@ class _ErrorSuppressingLogger(logging.LoggerAdapter[logging.Logger]):
         extra: Mapping[str, object] | None = None,
         stacklevel: int = 1,
     ) -> None:
-        """Log a record, ignoring errors. `exc_text` is the traceback of `exc_info`, if it is already formatted."""
+        """Log a message, suppressing any error raised while logging it.
+
+        Pass an already formatted traceback as `exc_text` to avoid formatting `exc_info` again.
+        """
         target = self.logger
         # Handlers call the methods of a job's exception, which may raise anything, including SystemExit.
         with contextlib.suppress(Exception if exc_info is None else BaseException):
@@ -109,10 +112,10 @@ def _uses_default_traceback_format(target: logging.Logger) -> bool:
 
 
 def would_be_logged(target: logging.Logger, level: int) -> bool:
-    """Return whether any handler might emit a record at `level`.
+    """Return whether any log handler might output a message at `level`.
 
-    Django's default handlers filter on DEBUG. Checking those filters saves a production worker from building
-    records for every job only to discard them.
+    Unlike `Logger.isEnabledFor()`, this considers handlers that are active only when DEBUG is on. A worker
+    can then skip building log records that would be discarded.
     """
     if not target.isEnabledFor(level):
         return False

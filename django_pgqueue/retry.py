@@ -99,10 +99,11 @@ def get_next_retry_delay(
     no_retry_on: tuple[type[BaseException], ...] = (),
     may_call: bool = True,
 ) -> timedelta | None:
-    """Return the delay before the next attempt, or None if the job has failed permanently.
+    """Return the delay before a failed job is retried, or None if it must not be retried.
 
-    The first policy that covers the exception applies. Callable policies are skipped unless `may_call` is true.
-    If a policy raises or returns an invalid value, DEFAULT_BACKOFF applies, so that the failure is still recorded.
+    The delay comes from the first retry policy in `policies` that matches the exception. Policies that are
+    functions are used only if `may_call` is true. If a policy raises an error or returns an invalid value,
+    the default backoff is used.
     """
     if attempt >= max_attempts:
         return None
@@ -172,7 +173,7 @@ def _is_backoff_or_function(value: object) -> bool:
 def _iter_matching_retry_rules(
     exception_class: type[BaseException], policies: Sequence[RetryPolicy | None]
 ) -> Iterator[RetryRule]:
-    """Yield the retry rule that each of `policies` defines for an exception class, if any.
+    """Yield the backoff that each retry policy specifies for an exception class, skipping policies without one.
 
     If a policy is a dictionary of exception classes, use the entry for the most specific matching class.
     """

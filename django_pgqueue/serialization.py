@@ -38,7 +38,7 @@ SURROGATE = re.compile("[\ud800-\udfff]")
 def encode_payload(
     args: Sequence[Any], kwargs: Mapping[str, Any], *, extended_types: bool = False, **options: Any
 ) -> str:
-    """Normalize a job's arguments and encode them as JSON, with any `run_after`, `run_in` or `using` option.
+    """Encode a job's arguments and per-job options, such as its start time, as the JSON payload to store.
 
     Raise InvalidPayload if an argument is invalid or the JSON exceeds MAX_PAYLOAD_BYTES. PostgreSQL preserves
     neither the order of dictionary keys nor the sign of -0.0.
@@ -79,7 +79,7 @@ def encode_normalized_payload(
     using: dict[str, Any] | None = None,
     on_failure: dict[str, Any] | None = None,
 ) -> str:
-    """Encode a job's payload as JSON from arguments that are already normalized."""
+    """Encode a job's payload as JSON, given arguments that `normalize_arguments()` has already validated."""
     payload: dict[str, Any] = {"args": args, "kwargs": kwargs}
     # Results report the start time that was requested, but the job's run_after column changes with each
     # retry.
@@ -95,9 +95,9 @@ def encode_normalized_payload(
 
 
 def decode_payload(text: str) -> tuple[list[Any], dict[str, Any]]:
-    """Return the positional and keyword arguments in a payload.
+    """Parse a job's JSON payload, and return the task's positional and keyword arguments.
 
-    Raise InvalidPayload if the JSON is unreadable or has the wrong structure. The message contains no arguments.
+    Raise InvalidPayload if the payload is malformed. The error message does not reveal argument values.
     """
     try:
         payload = json.loads(text)
@@ -138,7 +138,7 @@ MAX_INT_DIGITS = 4000
 
 
 def load_json_lenient(text: str) -> Any:
-    """Parse JSON for display, tolerating values that raw SQL can store but Python cannot load.
+    """Parse stored JSON for display, even if it exceeds the limits of Python's JSON parser.
 
     JSON that is nested too deeply is returned as text. Integers with too many digits become strings.
     """
@@ -153,7 +153,7 @@ def load_json_lenient(text: str) -> Any:
 
 
 def get_requested_start_time(payload: object) -> dict[str, datetime | timedelta | None] | None:
-    """Return the `run_after` and `run_in` options stored in a decoded payload, or None if it has neither."""
+    """Return the start time (`run_after`) and delay (`run_in`) in a job's payload, or None if it has neither."""
     parts = payload if isinstance(payload, dict) else {}
     run_after, delay = parts.get("run_after"), parts.get("delay")
     try:
@@ -210,10 +210,10 @@ EXTENDED_TYPES = tuple(cls for cls, _, _ in _CODECS.values())
 
 
 def to_tagged_json(value: Any) -> Any:
-    """Replace each UUID, Decimal, date, time or duration in normalized data with a dictionary that JSON can store.
+    """Replace UUIDs, decimals, dates, times and durations with JSON objects that record their type and value.
 
-    For example, `Decimal("1.50")` becomes `{"__pgqueue_type__": "decimal", "value": "1.50"}`. An underscore is
-    appended to each user key that starts with TYPE_TAG, so that user data is never mistaken for a tag.
+    For example, `Decimal("1.50")` becomes `{"__pgqueue_type__": "decimal", "value": "1.50"}`. Keys in the
+    user's data that start with `__pgqueue_type__` are escaped with a trailing underscore.
     """
     if isinstance(value, list):
         return [to_tagged_json(item) for item in value]
@@ -226,9 +226,10 @@ def to_tagged_json(value: Any) -> Any:
 
 
 def from_tagged_json(value: Any, depth: int = -1) -> Any:
-    """Restore the Python values in data that `to_tagged_json()` converted. Never raises.
+    """Restore the UUIDs, decimals, dates, times and durations that `to_tagged_json()` encoded as JSON
+    objects.
 
-    An unknown or malformed tag, which only raw SQL or a newer version can store, stays a dictionary.
+    An object with an unknown type or a malformed value is left as a dictionary, without raising an error.
     """
     if depth > MAX_DEPTH + 1:  # Only raw SQL can store deeper data, which could exhaust the stack.
         return value
@@ -306,7 +307,7 @@ def _replace_large_floats_with_placeholders(value: Any) -> Any:
     """Mark large floats so that they can be written to JSON without an exponent.
 
     PostgreSQL's jsonb turns 1e+23 into an integer, but preserves 100000000000000000000000.0. Each large float
-    becomes a decimal string prefixed with NUL, which cannot occur in validated text. `_dump_json()` then
+    becomes a decimal string prefixed with NUL, which cannot occur in validated text. The caller then
     removes the prefix and the quotes.
     """
     if isinstance(value, float) and abs(value) >= _LARGE_FLOAT:
@@ -592,10 +593,10 @@ def _render_text_or_placeholder(render: Any, limit: int) -> str:
 
 
 def get_loggable_exception(error: BaseException | None, text: ErrorText | None) -> BaseException | None:
-    """Return an exception that log handlers can format safely in place of `error`.
+    """Return `error` for logging, or a substitute if an earlier attempt to format it failed.
 
-    This is normally `error` itself. If `text` shows that formatting `error` has already failed, return a
-    RuntimeError with the same traceback, because a log handler would fail too and lose the record.
+    `text` is the result of that attempt. The substitute is a RuntimeError with the same traceback, which log
+    handlers can format without failing.
     """
     if error is None or text is None or not text.is_fallback:
         return error
@@ -604,7 +605,7 @@ def get_loggable_exception(error: BaseException | None, text: ErrorText | None) 
 
 
 def format_traceback(error: BaseException) -> str:
-    """Return the output of `traceback.format_exception()`. Errors from the exception's own methods propagate."""
+    """Format an exception and its traceback as Python does. This can raise if the exception class is faulty."""
     try:
         return _format_traceback_using_cache(error)
     except (AttributeError, TypeError):  # The internals of TracebackException may change in a new Python.
@@ -661,7 +662,7 @@ _stack_cache: dict[tuple[int, ...], tuple[list[CodeType], _FormattedStack]] = {}
 
 
 class _FormattedStack(traceback.StackSummary):
-    """A StackSummary whose only item is the already formatted text of all frames."""
+    """A `traceback.StackSummary` that holds preformatted text, so that frames are not formatted again."""
 
     def format(self, **kwargs: Any) -> list[str]:
         return list(self)  # type: ignore[arg-type]

@@ -106,7 +106,7 @@ class MetricsView(View):
         return user is not None and user.is_active and user.is_staff and user.has_perm(PERMISSION)
 
     def _get_cached_metrics_data(self) -> tuple[Overview, dict[str, int]]:
-        """Return the cached queue overview and demand for workers, refreshing them if they are stale.
+        """Return the queue statistics to export as metrics, querying the database only if the cache is stale.
 
         Raise TimeoutError if another request's refresh takes too long. Otherwise, repeated scrapes during a
         database outage would occupy all of the web server's threads.

@@ -25,10 +25,10 @@ MAX_SCAN_FRACTION = 0.05  # Poll less often in large projects, to spend at most 
 
 
 class Reloader:
-    """Run the current command in a subprocess, and restart it after each file change.
+    """Run the worker in a subprocess, and restart it whenever a project file changes.
 
-    A worker that crashes, for example on a syntax error, is restarted after the next change. This process does not
-    import every module that the worker does, so it scans the project's directories as well as its own modules.
+    A worker that crashes, for example on a syntax error, is restarted after the next change. Whole project
+    directories are watched, because the worker may import modules that this process does not.
     """
 
     def __init__(self) -> None:

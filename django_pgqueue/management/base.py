@@ -44,7 +44,7 @@ class BrokenPipeSafeCommand(BaseCommand):
     """A command that exits quietly when its output pipe is closed, for example by `| head`."""
 
     def execute(self, *args: Any, **options: Any) -> str | None:
-        """Run the command, and exit with the status for SIGPIPE if standard output has no reader."""
+        """Run the command. If its output pipe is closed early, exit quietly as if killed by SIGPIPE."""
         try:
             output = super().execute(*args, **options)
             self.stdout.flush()
@@ -96,7 +96,7 @@ class QueueCommand(BrokenPipeSafeCommand):
                 raise usage_error(_collapse_whitespace(text))
         try:
             super().check(*args, **kwargs)
-        except ImproperlyConfigured as error:  # For example, a misspelled BACKEND, which check_queue() skips.
+        except ImproperlyConfigured as error:  # For example, a misspelled BACKEND, which the checks skip.
             raise usage_error(_collapse_whitespace(str(error))) from None
 
 
@@ -138,7 +138,7 @@ def usage_error(message: str) -> CommandError:
 
 
 def parse_integer(option: str, text: str | int, bound: OptionRange) -> int:
-    """Parse the value of `option` as an integer within `bound`, or raise a usage error."""
+    """Parse a command-line option as an integer. Raise CommandError if it is invalid or out of range."""
     try:
         number = int(text)
     except (TypeError, ValueError):
@@ -149,7 +149,9 @@ def parse_integer(option: str, text: str | int, bound: OptionRange) -> int:
 
 
 def parse_seconds(option: str, text: str | float, bound: OptionRange) -> timedelta:
-    """Parse the value of `option` as a number of seconds within `bound`, or raise a usage error."""
+    """Parse a command-line option as a duration in seconds. Raise CommandError if it is invalid or out of
+    range.
+    """
     minimum, maximum = bound.minimum.total_seconds(), bound.maximum.total_seconds()
     try:
         number = float(text)
@@ -248,7 +250,7 @@ class ActionSubparsers:
         )
 
     def add(self, name: str, description: str, *, examples: Sequence[str]) -> CommandParser:
-        """Add an action and return its parser, which accepts `--database` and Django's standard options."""
+        """Add and return the parser for an action such as `retry`, with `--database` and Django's options."""
         parser = self._subparsers.add_parser(name, help=description)
         set_parser_help_text(parser, description, examples)
         add_database_option(parser)

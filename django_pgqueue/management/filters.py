@@ -86,7 +86,10 @@ def select_jobs(options: dict[str, Any], default_states: Sequence[State], *, usi
 
 
 def _parse_header_filter(text: str) -> Q:
-    """Return the condition for one `--header`. For example, `tenant=42` matches both "42" and 42."""
+    """Convert a `--header NAME=VALUE` option to a queryset filter on job headers.
+
+    For example, `tenant=42` matches both the string "42" and the number 42.
+    """
     name, separator, value = text.partition("=")
     if not (name and separator and is_valid_postgres_text(text)):
         raise usage_error(f"--header must be NAME=VALUE, such as tenant=42, got {text!r}.")

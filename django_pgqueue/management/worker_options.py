@@ -261,9 +261,9 @@ def _select_queues(
 
 
 def _get_other_backends_queues(backend: str, using: str) -> set[str]:
-    """Return the queues that belong only to other backends on the same database.
+    """Return the queues that belong only to other task backends on the same database.
 
-    `*` excludes these queues, because their jobs must run with the options of those backends.
+    A worker that serves all queues (`*`) skips these, because their jobs need the other backends' options.
     """
     other_queues: set[str] = set()
     for alias in backend_aliases():

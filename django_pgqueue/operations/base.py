@@ -51,10 +51,9 @@ JOB_LOCKED = OperationResult(accepted=False, message=gettext_noop("the job's row
 
 
 def build_job_changed_result(state: str) -> OperationResult:
-    """Build the result of an operation that changed a job and left it in `state`.
+    """Build the `OperationResult` for a successful operation, given the job's new state.
 
-    Only a cancellation request leaves a job running, so the message for that state is "cancellation
-    requested".
+    If the job is still running, the operation was a cancellation request, and the message says so.
     """
     message = "cancellation requested" if state == State.RUNNING else str(state)
     return OperationResult(accepted=True, message=message, state=str(state))
@@ -77,7 +76,7 @@ _WRONG_STATE_MESSAGES: dict[str, str] = {
 
 
 def build_wrong_job_state_result(state: str) -> OperationResult:
-    """Return the result for an operation that does not apply to a job in `state`."""
+    """Build the `OperationResult` that reports that a job's current state does not allow the operation."""
     return build_job_unchanged_result(_WRONG_STATE_MESSAGES.get(state, f"the job is {state}"), state)
 
 
@@ -107,7 +106,7 @@ REASON_PREFIX = "the job "
 
 
 def summarize_results(results: Iterable[OperationResult]) -> BulkResult:
-    """Count per-job results by message and return a `BulkResult`, with the most frequent messages first."""
+    """Summarize the results of a bulk operation as counts of changed and skipped jobs, grouped by message."""
     outcomes: Counter[str] = Counter()
     skipped: Counter[str] = Counter()
     for result in results:
@@ -155,4 +154,4 @@ def validate_datetime_or_delay(
         aware = run_after if timezone.is_aware(run_after) else timezone.make_aware(run_after)
         return aware.astimezone(UTC)
     except OverflowError:
-        raise ValueError(f"{name} is outside the years 1 to 9999 of UTC: {run_after!r}") from None
+        raise ValueError(f"{name} must have a year from 1 to 9999 when converted to UTC, got {run_after!r}.") from None

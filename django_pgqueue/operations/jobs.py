@@ -358,9 +358,10 @@ def _apply_operation_to_jobs(operation: Operation, jobs: Jobs, by: str, using: s
 
 
 def _get_job_generations_and_database(jobs: Jobs, using: str | None) -> tuple[Iterable[tuple[int, int]], str]:
-    """Return the `(ID, generation)` pairs of a bulk operation's jobs in ID order, and their database alias.
+    """Convert a queryset or list of jobs to sorted `(job ID, claim counter)` pairs and a database alias.
 
-    Unknown IDs are included, so that the operation reports them as skipped. Malformed IDs become 0.
+    IDs that match no job are kept, so that a bulk operation can report them as skipped. Malformed IDs are
+    replaced with 0, which matches no job.
     """
     if isinstance(jobs, QuerySet) and issubclass(jobs.model, Job):
         using = queue_database(using or getattr(jobs, "_db", None))  # `jobs.db` could be a read replica.

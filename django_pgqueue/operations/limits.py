@@ -90,8 +90,7 @@ def clear_limit(key: str, /, *, by: str = "", using: str | None = None) -> bool:
 def save_limit_overrides(key: str, changes: dict[str, Any], *, by: str, using: str | None = None) -> None:
     """Save an operator's overrides of a concurrency or rate limit, and notify workers.
 
-    For an existing limit, only the overrides and who set them and when are written, because workers update
-    the other columns concurrently.
+    Only the override columns of an existing row are updated, because workers write to the other columns.
     """
     using = queue_database(using)
     actor = sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR)
@@ -109,6 +108,6 @@ def _validate_limit_key(key: object) -> None:
         raise TypeError(f"The limit key must be a non-empty string, got {key!r:.100}.")
     if len(key) > MAX_LIMIT_KEY or sanitize_text(key, MAX_LIMIT_KEY) != key:
         raise ValueError(
-            f"The limit key must have at most {MAX_LIMIT_KEY} characters and no NUL or surrogate characters,"
+            f"The limit key must be valid Unicode text of at most {MAX_LIMIT_KEY} characters with no null bytes,"
             f" got {key[:60]!r}."
         )

@@ -108,6 +108,6 @@ def validate_queue_name(queue: object) -> None:
         )
     if len(queue) > MAX_QUEUE_NAME or sanitize_text(queue, MAX_QUEUE_NAME) != queue:
         raise ValueError(
-            f"The queue name must have at most {MAX_QUEUE_NAME} characters and no NUL or surrogate characters,"
+            f"The queue name must be valid Unicode text of at most {MAX_QUEUE_NAME} characters with no null bytes,"
             f" got {queue[:60]!r}."
         )

@@ -190,7 +190,7 @@ def run_schedule(name: str, /, by: str = "", *, using: str | None = None) -> Tas
 
 
 def enable_schedule(name: str, /, *, using: str | None = None) -> ScheduleStatus:
-    """Enable a schedule from its next occurrence. Occurrences missed while it was disabled are skipped.
+    """Enable a schedule, so that it runs at its next due time. Runs missed while it was disabled are skipped.
 
     Args:
         name: The schedule name.
@@ -228,9 +228,9 @@ def disable_schedule(name: str, /, *, using: str | None = None) -> ScheduleStatu
 
 
 def change_schedule(row: Schedule, columns: dict[str, Any], /) -> None:
-    """Save only the edited columns of a schedule, because workers update the others concurrently.
+    """Save edits to a schedule without overwriting the columns that workers update concurrently.
 
-    Changing the rule or time zone, or re-enabling the schedule, restarts it from its next occurrence.
+    The next run time is recalculated if the timing or time zone changed, or if the schedule was re-enabled.
     """
     using = row._state.db
     with transaction.atomic(using=using):
@@ -298,7 +298,7 @@ def _build_schedule_status(row: Any, count: int) -> ScheduleStatus:
 
 
 def _iter_next_due_times(rule: ScheduleRule, next_at: int | None, now: datetime) -> Iterator[datetime]:
-    """Yield the stored next due time, even if it is overdue, followed by the schedule's future occurrences."""
+    """Yield a schedule's upcoming run times, starting with the missed one if the schedule is overdue."""
     last = now
     if next_at is not None:
         first = EPOCH + next_at * MICROSECOND
@@ -323,7 +323,7 @@ class SyncResult:
     kept: tuple[str, ...] = ()
 
     def __bool__(self) -> bool:
-        """Return whether the result lists any schedule."""
+        """Return whether the synchronization has any schedules to report."""
         return any(self._iter_summary_parts())
 
     def __str__(self) -> str:
@@ -428,7 +428,7 @@ def _may_still_be_declared(row: Schedule) -> bool:
 
 
 def _serialize_schedule_declaration(declaration: ScheduleDeclaration) -> dict[str, Any]:
-    """Return the value to store in `Schedule.declared`, which the next sync compares with its own code."""
+    """Return a JSON snapshot of a schedule as declared in code, stored to detect later changes to the code."""
     app_config = apps.get_containing_app_config(declaration.task)
     return {
         **declaration.field_values,
@@ -439,7 +439,7 @@ def _serialize_schedule_declaration(declaration: ScheduleDeclaration) -> dict[st
 
 
 def _was_declared_by_this_project(row: Schedule) -> bool:
-    """Return whether the last sync of a schedule came from this project, not another that shares the database.
+    """Return whether a stored schedule belongs to this Django project, not another that shares the database.
 
     The name of the settings module identifies the project even after the task's app has been removed.
     """
@@ -452,9 +452,10 @@ def _was_declared_by_this_project(row: Schedule) -> bool:
 def _find_renamed_schedules(
     rows: Sequence[Schedule], declarations: Sequence[ScheduleDeclaration]
 ) -> dict[str, Schedule]:
-    """Pair rows that are no longer declared with new declarations, and return the paired rows by new name.
+    """Detect schedules that were renamed in code, and return their database rows keyed by new name.
 
-    A pair has the same task and arguments. Pairs that also have the same rule take precedence.
+    A schedule counts as renamed if a newly declared one has the same task and arguments. If several match,
+    one with the same timing is preferred.
     """
     pairs = [(row, each) for row in rows for each in declarations if _has_same_task_and_arguments(row, each)]
     renamed: dict[str, Schedule] = {}
@@ -465,7 +466,10 @@ def _find_renamed_schedules(
 
 
 def _has_same_task_and_arguments(row: Schedule, declaration: ScheduleDeclaration) -> bool:
-    """Return whether a stored schedule and a declaration enqueue the same call, allowing for task aliases."""
+    """Return whether a stored schedule has the same task and arguments as a schedule declared in code.
+
+    A task that was renamed counts as the same task if it lists its old path in `aliases`.
+    """
     saved, current = row.declared or {}, _serialize_schedule_declaration(declaration)
     # After a rollback, only the saved aliases connect the two paths of a renamed task.
     shared_paths = {row.task, *saved.get("aliases", ())} & {declaration.task, *current["aliases"]}

@@ -555,9 +555,9 @@ def apply_operation_in_batches(
     using: str,
     within: timedelta = LOCK_RETRY_PERIOD,
 ) -> Iterator[Mapping[int, OperationResult]]:
-    """Apply an operation to jobs in batches, and yield each batch's results after it commits.
+    """Apply an operation, such as cancel or retry, to jobs in batches. Yield each committed batch's results.
 
-    Locked rows are skipped, then retried at the end for up to `within`.
+    Locked jobs are skipped at first and tried again at the end, until the timeout `within` has passed.
     """
     waiting: dict[int, int] = {}
     rest = iter(generations)

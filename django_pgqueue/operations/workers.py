@@ -28,7 +28,7 @@ def worker_status(*, using: str | None = None) -> list[WorkerStatus]:
 
 
 def queue_has_worker(queue: str, /, *, using: str | None = None) -> bool:
-    """Return whether a worker that is alive and not draining serves a queue.
+    """Return whether a queue is served by a live worker that is not shutting down.
 
     Args:
         queue: The queue name.

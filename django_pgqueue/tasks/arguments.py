@@ -79,9 +79,7 @@ def get_task_signature(func: Callable[..., Any], takes_context: bool = False) ->
 
 
 def iter_validated_job_arguments(task: Task, calls: Iterable[Any]) -> Iterator[Any]:
-    """Yield each call passed to `enqueue_many()`, raising TypeError if it does not match the task's
-    signature.
-    """
+    """Yield each job's arguments for `enqueue_many()`, raising TypeError if the task does not accept them."""
     if isinstance(calls, str | bytes | Mapping):  # Iterating over these would yield characters or keys.
         raise TypeError(
             f"enqueue_many takes a list of calls, not a single {type(calls).__name__}. Wrap it in a list."
@@ -149,7 +147,7 @@ def build_unique_or_limit_key(
 
 
 def check_key_template(option: str, rule: object, task: Task) -> None:
-    """Raise InvalidTask if a key template has a placeholder that is not one of the task's parameters."""
+    """Raise InvalidTask if a template such as "order-{order_id}" names a parameter that the task lacks."""
     if not isinstance(rule, str):
         return
     for name in _BRACES.findall(rule):
@@ -180,17 +178,16 @@ def _get_parameters_of_wrapped_functions(
 
 @lru_cache(maxsize=4096)
 def _get_parameter_names(func: Callable[..., Any], takes_context: bool) -> tuple[str, ...]:
-    """Return the parameter names that a key template can use, including those behind decorators."""
+    """Return the parameter names of a task function and of any functions that it wraps as a decorator."""
     parameters = chain.from_iterable(_get_parameters_of_wrapped_functions(func, takes_context).values())
     return tuple(dict.fromkeys(item.name for item in parameters))
 
 
 def _fill_key_template(rule: str, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-    """Replace each `{name}` in a key template with the value of the task argument of that name.
+    """Fill in a template such as "order-{order_id}" with a job's arguments.
 
-    Raise KeyError if there is no such argument. Text in braces that is not a name, such as JSON, is left unchanged.
-    A decorator's wrapper is assumed to pass on the arguments that it does not name. Raise TypeError if the
-    signatures contradict that.
+    Raise KeyError if a placeholder names no argument. Other text in braces, such as JSON, is left unchanged.
+    Raise TypeError if the arguments cannot be matched to parameter names, as when a decorator changes them.
     """
     names = set(_PLACEHOLDER.findall(rule)).intersection(_get_parameter_names(task.func, task.takes_context))
     values: dict[str, Any] = {}
@@ -220,6 +217,6 @@ def _validate_unique_or_limit_key(key: object, option: str, task: Task) -> str:
     if len(key) > MAX_KEY or sanitize_text(key, MAX_KEY) != key:
         raise InvalidTask(
             f"{option} of {task.name} produced a key of {len(key)} characters, {key[:60]!r}…. A key must be"
-            f" at most {MAX_KEY} characters without NUL or surrogates. Use an ID or a hash."
+            f" valid Unicode text of at most {MAX_KEY} characters with no null bytes. Use an ID or a hash."
         )
     return key

@@ -409,7 +409,10 @@ class PgTask(Task, Generic[P, R_co]):
     def _create_job_context_if_needed(
         self, args: Sequence[Any], kwargs: dict[str, Any]
     ) -> DirectCallContext | None:
-        """Return a context for `call()`, or None if the task takes no context or the caller passed one."""
+        """Create the `context` argument for a task that is called directly instead of by a worker.
+
+        Return None if the task takes no context or the caller passed one.
+        """
         if (
             not self.takes_context
             or (args and isinstance(args[0], cast(type, TaskContext)))
@@ -545,10 +548,10 @@ def task(
 
 
 def _validate_and_register_task(new_task: PgTask[..., Any]) -> None:
-    """Validate a newly declared task's key templates, and register its shared limit and schedules.
+    """Validate a task declared with `@task`, and register its shared `Limit` and its schedules.
 
-    Only `@task` calls this function. A key passed to `task.using()` may contain user input with arbitrary
-    braces, so its placeholders are not validated.
+    Placeholders in keys such as "order-{order_id}" must name parameters of the task. Keys passed to
+    `task.using()` are not checked in this way, because they may contain user input.
     """
     limit = new_task.limit
     check_key_template("unique_key", new_task.unique_key, new_task)
@@ -659,7 +662,7 @@ def may_have_option_overrides(payload: str) -> bool:
 
 
 def decode_execution_option_overrides(payload: str) -> dict[str, Any]:
-    """Return the lease, backoff and timeout overrides stored in a payload's JSON text."""
+    """Read the lease, backoff and timeout options that `task.using()` set for a job from its JSON payload."""
     return (
         decode_option_overrides(load_json_lenient(payload), WORKER_OVERRIDES)
         if may_have_option_overrides(payload)
@@ -773,7 +776,7 @@ def _check_string_option(name: str, value: object, limit: int) -> None:
         raise InvalidTask(f"{name} must be a non-empty string, not {value!r}.")
     if len(value) > limit or sanitize_text(value, limit) != value:
         raise InvalidTask(
-            f"{name} must be at most {limit} characters without NUL or surrogates, not {value[:60]!r}…."
+            f"{name} must be valid Unicode text of at most {limit} characters with no null bytes, got {value[:60]!r}…."
         )
 
 
@@ -815,7 +818,11 @@ def _check_pgqueue_options(task: PgTask[..., Any]) -> None:
 
 
 def _check_failure_callback(callback: object) -> None:
-    """Raise InvalidTask unless a worker can enqueue `callback` with a job ID, without running project code."""
+    """Raise InvalidTask if `callback` cannot be used as an `on_failure` task.
+
+    The task must accept the failed job's ID as its only argument. It cannot have a unique key, or a
+    concurrency or rate limit that depends on its arguments.
+    """
     if not is_task(callback):
         raise InvalidTask(f"on_failure must be a function decorated with @task, not {callback!r:.100}.")
     try:

@@ -118,7 +118,7 @@ class RunningAttempt:
     result: Any = None
 
     def get_next_state(self, error: BaseException) -> str | None:
-        """Find out what happens to the job if this attempt ends with an exception.
+        """Predict the state that the job will have if the current attempt raises `error`.
 
         A concurrent cancellation or the loss of the lease can still lead to a different state.
 

@@ -54,9 +54,9 @@ def _import_task(path: str) -> Task:
 
 
 def _unwrap_task(value: Any) -> Any:
-    """Return the task inside a wrapper whose class defines `native_task`. Return other values unchanged.
+    """Return the django_pgqueue task inside a wrapper, such as a Celery-style task.
 
-    This lets a decorator give a task a different interface without changing the task's import path.
+    A wrapper is an object whose class defines `native_task`. Other values are returned unchanged.
     """
     return value.native_task if hasattr(type(value), "native_task") else value
 
@@ -131,7 +131,7 @@ def _try_import(name: str) -> BaseException | None:
 
 
 def describe_import_error(error: BaseException) -> str:
-    """Return a one-line description of an import error, with the module-level statement that caused it, if any."""
+    """Describe an import error in one line, including the file and line number that caused it if known."""
     stack = extract_tb(get_raw_exception_attribute(error, "__traceback__"))
     frames = [frame for frame in stack if frame.name == "<module>"]
     location = f" ({frames[-1].filename}, line {frames[-1].lineno})" if frames else ""
@@ -201,7 +201,7 @@ def register_aliases(path: str, aliases: tuple[str, ...]) -> None:
 
 
 def resolve_alias(path: str) -> str | None:
-    """Return the current path of the imported task that has `path` as an alias, or None."""
+    """Return a renamed task's current import path given its former path, or None if that path is unknown."""
     return _ALIASES.get(path)
 
 

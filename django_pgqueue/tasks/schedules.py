@@ -149,7 +149,9 @@ class ScheduleDeclaration:
         }
 
     def get_changes_since(self, previous: Mapping[str, Any] | None) -> dict[str, Any]:
-        """Return the field values that differ from `previous`, the declaration stored in `Schedule.declared`."""
+        """Return the schedule's fields that have changed in code since `previous`, the last saved
+        declaration.
+        """
         return {
             name: value for name, value in self.field_values.items() if (previous or {}).get(name) != value
         }
@@ -188,7 +190,7 @@ def register_schedules(task: Task, schedules: tuple[Cron | Every, ...]) -> None:
 
 
 def register_schedules_from_child_process(declarations: Sequence[ScheduleDeclaration]) -> None:
-    """Register the schedules of tasks that a worker's child process has imported, without importing the tasks."""
+    """Register schedules reported by a worker's child process, so the parent need not import their tasks."""
     for path in {declaration.task for declaration in declarations}:
         _DECLARED[path] = tuple(declaration for declaration in declarations if declaration.task == path)
 
@@ -278,8 +280,8 @@ def _build_schedule_declaration(
     name = task.module_path if schedule.name == "" else schedule.name
     if not isinstance(name, str) or len(name) > MAX_SCHEDULE_NAME or sanitize_text(name, len(name)) != name:
         raise InvalidTask(
-            f"The name of a schedule of {task.name} must be at most {MAX_SCHEDULE_NAME} characters"
-            f" without NUL or surrogates, not {name!r:.100}. For example, use name='nightly'."
+            f"The name of a schedule of {task.name} must be valid Unicode text of at most {MAX_SCHEDULE_NAME}"
+            f" characters with no null bytes, got {name!r:.100}. For example, use name='nightly'."
         )
     for option, value, choices in (
         ("catch_up", schedule.catch_up, CatchUp.values),
@@ -312,7 +314,10 @@ def _build_schedule_declaration(
 
 
 def _get_rule_and_time_zone(schedule: Cron | Every) -> tuple[str, str]:
-    """Return a schedule's normalized rule text and time zone name. Raise ValueError if either is invalid."""
+    """Return a schedule's cron expression or interval as text, and its time zone name.
+
+    Raise ValueError if either is invalid.
+    """
     if isinstance(schedule, Cron):
         return parse_schedule(schedule.rule, schedule.tz).text, schedule.tz
     interval = schedule.interval
@@ -393,7 +398,7 @@ class ScheduleRule:
         return f"{explanation[0].lower()}{explanation[1:]}, {self.zone} time"
 
     def after(self, moment: datetime) -> datetime:
-        """Return the first occurrence after `moment`, in UTC. For an interval rule, this is `moment +
+        """Return the schedule's next run time after `moment`, in UTC.
         interval`.
 
         Raise ValueError if `moment` is naive or there is no later occurrence within the range of `datetime`.
@@ -416,7 +421,7 @@ class ScheduleRule:
         return occurrence
 
     def occurrences(self, moment: datetime) -> Iterator[datetime]:
-        """Yield the occurrences after an aware `moment` indefinitely. Raise ValueError as `after()` does."""
+        """Yield the schedule's successive run times after `moment`, which must be an aware datetime."""
         while True:
             moment = self.after(moment)
             yield moment

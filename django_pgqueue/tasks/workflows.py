@@ -37,7 +37,7 @@ class Step:
         check_task_arguments(self.task, self.args, self.kwargs)
 
     def then(self, *parts: Part, allow_failure: bool = False) -> Workflow:
-        """Return a workflow that runs this step and then `parts`. See `Workflow.then()` for the arguments."""
+        """Return a workflow that runs this step followed by the given steps or groups. See `Workflow.then()`."""
         return chain(self).then(*parts, allow_failure=allow_failure)
 
 
@@ -50,7 +50,10 @@ class WorkflowStage(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Workflow:
-    """A sequence of stages, each of which waits for the previous one. `enqueue()` creates a job per step."""
+    """A set of task calls that run in a defined order, built with `chain()` and `group()`.
+
+    Call `enqueue()` to create a job for each task call.
+    """
 
     stages: tuple[WorkflowStage, ...]
 

@@ -79,7 +79,7 @@ class ImmediateBackend(PgQueueBackend):
         return mark_result_as_existing_job(latest) if getattr(result, "existing", False) else latest
 
     def enqueue_many(self, task: Task, calls: Iterable[Any]) -> Sequence[TaskResult]:
-        """Validate all calls, then run one job for each call.
+        """Run the task immediately once for each set of arguments, after validating all of them.
 
         Args:
             task: The task to run.

@@ -36,7 +36,7 @@ NEVER = timedelta.max
 
 
 class DueJob(NamedTuple):
-    """A waiting job and the time until it is due to run, sortable in the order of claiming.
+    """A waiting job and the time until it is due. Instances sort in the order in which the jobs should run.
 
     `rank` is the negated priority, so that higher priorities sort first. `limit_key` is set only if the job
     must still pass a concurrency or rate limit.
@@ -85,7 +85,7 @@ class DueJobSelector:
         return self
 
     def __exit__(self, *exc_info: object) -> None:
-        """Restart the rate limit clocks that were frozen during the simulation."""
+        """End the simulation, so that rate limits follow the real clock again."""
         with exclude_from_query_count(self.using):
             self._limits.close()
 
@@ -118,7 +118,7 @@ class DueJobSelector:
             force_expire_jobs(expired_ids, using=self.using)
 
     def _load_due_jobs(self) -> None:
-        """Reload the due jobs from the database, after updating scheduled and dependent jobs' states."""
+        """Reload the list of jobs to run, first making scheduled and dependent jobs ready where possible."""
         while promote_due_jobs(using=self.using):
             pass
         dependents = (
@@ -134,9 +134,9 @@ class DueJobSelector:
         )
 
     def _filter_due_jobs(self, jobs: JobQuerySet, after: timedelta = NOW) -> Iterator[DueJob]:
-        """Yield a `DueJob` for each of `jobs` that becomes due within the simulated period.
+        """Yield a `DueJob` for each job that is due within the period that the test simulates.
 
-        A job that is due sooner than `after` is treated as due at `after`.
+        `after` is the earliest simulated time at which the jobs may run.
         """
         paused = get_queue_pauses(using=self.using)
         rows = jobs.annotate(left=F("run_after") - Now())
@@ -151,10 +151,9 @@ class DueJobSelector:
                 yield DueJob(at, -priority, job_id, queue, None if state == State.READY else limit_key)
 
     def _is_due_within_simulated_period(self, at: timedelta, *, is_postponed: bool) -> bool:
-        """Return whether a job that is due after the delay `at` falls within the simulated period.
+        """Return whether a job that is due after the delay `at` should run in this `run_jobs()` call.
 
-        If `run_jobs(until_idle=True)` was given no end time, retried, snoozed and rate-limited jobs
-        (`is_postponed`) are included however long their delay is.
+        With `run_jobs(until_idle=True)` and no end time, a postponed job, such as a retry, always qualifies.
         """
         if self.until is None and self.until_idle and is_postponed:
             return at < NEVER
@@ -226,7 +225,10 @@ class DueJobSelector:
 
 
 def time_until(at: timedelta | datetime | None, *, using: str) -> timedelta | None:
-    """Validate the `at` argument of `run_jobs()` and convert it to a duration, using the database clock."""
+    """Return the time from now until `at`, a datetime or timedelta, according to the database clock.
+
+    Return None if `at` is None. Raise TypeError or ValueError if it is invalid.
+    """
     if isinstance(at, datetime):
         aware = at if timezone.is_aware(at) else timezone.make_aware(at)
         with connections[using].cursor() as cursor:
@@ -332,7 +334,10 @@ _MIN_TOKEN_DELAY = timedelta(microseconds=1)
 
 
 class ConcurrencyAndRateLimitSimulator:
-    """Apply concurrency and rate limits on a simulated clock. All times are offsets from the present."""
+    """Enforce concurrency and rate limits in tests using simulated time, so that tests need not wait.
+
+    Times are represented as durations from now.
+    """
 
     def __init__(self, *, using: str) -> None:
         self._using = using

@@ -273,7 +273,7 @@ class InMemoryJob:
 
     @property
     def reserves_unique_key(self) -> bool:
-        """Whether the job's unique key currently prevents duplicates."""
+        """Whether this job currently prevents other jobs with the same unique key from being enqueued."""
         return self.is_unfinished and not (self.unique_until_start and self.started_at)
 
     @property
@@ -373,7 +373,9 @@ class InMemoryJobRegistry:
     def add(
         self, request: EnqueueRequest, *, options: Options, using: str, parent: InMemoryJob | None = None
     ) -> InMemoryJob:
-        """Create and store a job. Above `MAX_STORED_JOBS`, evict the oldest finished or abandoned jobs."""
+        """Create and store an in-memory job. If the registry is full, evict the oldest jobs that will not run
+        again.
+        """
         job = InMemoryJob(next(self._ids), request, options=options, using=using, parent=parent)
         with self._lock:
             self._jobs[job.pk] = job
@@ -395,7 +397,10 @@ class InMemoryJobRegistry:
 
 
 class InMemoryJobPrerequisites(NamedTuple):
-    """The prerequisites of an in-memory job. They must all succeed, or only finish if `allow_failure` is set."""
+    """The jobs that must succeed before an in-memory job can run.
+
+    With `allow_failure`, they only have to finish, successfully or not.
+    """
 
     jobs: Sequence[InMemoryJob] = ()
     allow_failure: bool = False
@@ -481,10 +486,10 @@ class InMemoryJobStore(JobStore):
         return {outcome.lease.key: (str(outcome.state), timezone.now())}
 
     def record_rejection(self, claimed_job: ClaimedJob, action: Action) -> Verdict | None:
-        """Return the reason for rejecting a task's write, or None if the write is allowed.
+        """Return `NOT_RUNNING` if a task's write must be rejected because its job is complete, otherwise
+        None.
 
-        An in-memory job cannot lose its lease, so the only reason is `NOT_RUNNING`, for a job that is already
-        completed. Nothing is stored.
+        Unlike the database implementation, this method does not store the rejection.
         """
         return Verdict.NOT_RUNNING if claimed_job.run.completed else None
 

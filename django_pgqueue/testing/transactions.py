@@ -73,9 +73,9 @@ def check_deferred_constraints() -> None:
 
 @contextmanager
 def ignore_existing_constraint_violations() -> Iterator[None]:
-    """Skip deferred constraint checks on connections that already violate a constraint.
+    """Keep jobs from failing on deferred constraints that the caller's transaction has already violated.
 
-    The caller may still fix the violation before its transaction commits.
+    Constraint checks are skipped on those connections, because the caller may fix the data before committing.
     """
     with ExitStack() as stack:
         for connection in connections.all(initialized_only=True):
@@ -190,7 +190,7 @@ class _AutocommitEmulator:
 
     @property
     def constraints_satisfied(self) -> bool:
-        """Whether all deferred constraints are satisfied. The check leaves the constraint modes unchanged."""
+        """Whether the current transaction's data satisfies all deferred database constraints."""
         if not self._is_postgresql or self._raw.info.transaction_status == TransactionStatus.INERROR:
             return True
         self._execute_raw("SAVEPOINT pgqueue_ready")
@@ -337,7 +337,7 @@ _CREATE_TEMP_TABLE = re.compile(
 
 
 def may_change_session_state(sql: Any) -> bool:
-    """Return whether a statement may change a setting or create a temporary table beyond its transaction."""
+    """Return whether a SQL statement may leave a changed setting or a temporary table on the connection."""
     text = sql.as_string(None) if isinstance(sql, Composable) else sql
     if not isinstance(text, str) or not (
         _CREATE_TEMP_TABLE.match(text) or _SET.match(text) or _SET_CONFIG.search(text)
@@ -355,7 +355,7 @@ class DatabaseSessionChangeTracker:
         self._job_undo: list[str] = []
 
     def record_statement(self, sql: Any, params: Any) -> None:
-        """Record how to undo the session changes of a statement that is about to be executed."""
+        """If a SQL statement will change a setting or create a temporary table, remember how to undo that."""
         text = sql.as_string(self._connection) if isinstance(sql, Composable) else sql
         if not isinstance(text, str) or self._connection.info.transaction_status == TransactionStatus.INERROR:
             return
@@ -371,12 +371,14 @@ class DatabaseSessionChangeTracker:
             undo_log += undo
 
     def pop_sql_to_undo_transaction_changes(self) -> list[str]:
-        """Return and clear the statements that undo transaction-local changes, newest first."""
+        """Return and forget the SQL that undoes transaction-scoped changes, such as `SET LOCAL`, newest
+        first.
+        """
         statements, self._transaction_undo = self._transaction_undo[::-1], []
         return statements
 
     def pop_sql_to_undo_session_changes(self) -> list[str]:
-        """Return and clear the statements that undo session-level changes, newest first."""
+        """Return and forget the SQL that undoes a job's `SET` commands and temporary tables, newest first."""
         statements, self._job_undo = self._job_undo[::-1], []
         return statements
 

@@ -76,7 +76,10 @@ class InlineWorker:
         return None if outcome is None else self.save_outcome(outcome)
 
     def claim(self, job_id: int, *, queues: list[str] | None = None) -> ClaimedJob | None:
-        """Claim the job, or return None if it is not ready. Naming its queue in `queues` saves a query."""
+        """Claim the given job, or return None if it is not ready.
+
+        If the job's queue is known, pass it in `queues` to avoid a query to look it up.
+        """
         sent_at = uptime()
         with exclude_from_query_count(self._using):
             claimed = claim(
@@ -150,7 +153,7 @@ _CANCEL_REQUESTED_SQL = """
 
 
 class PollingLeaseState(LeaseState):
-    """Lease state for tests, which detects cancellation by querying the job's row instead of by heartbeat.
+    """A job's lease in tests, where no heartbeat runs. Cancellation is detected by querying the database.
 
     The lease never expires locally, so a developer can pause the job in a debugger.
     """

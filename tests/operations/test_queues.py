@@ -67,7 +67,7 @@ def test_blocked_count_includes_jobs_waiting_for_limits_or_prerequisites() -> No
         (None, TypeError, "got None"),
         ("mail*", ValueError, "no wildcards"),
         ("x" * 101, ValueError, "at most 100"),
-        ("nul\x00", ValueError, "no NUL"),
+        ("nul\x00", ValueError, "no null bytes"),
     ],
 )
 def test_invalid_queue_name_raises(name: str, error: type[Exception], message: str) -> None:

@@ -76,8 +76,8 @@ def test_key_function_receives_arguments_and_may_return_none() -> None:
             lambda order: {}["acme"],
             r"limit function of send raised KeyError: 'acme'\. .* must return a string",
         ),
-        (lambda order: "x" * 256, r"produced a key of 256 characters, 'x+'…\. A key must be at most 255"),
-        (lambda order: "a\x00b", "without NUL or surrogates"),
+        (lambda order: "x" * 256, r"produced a key of 256 characters, 'x+'…\. A key must be valid Unicode text of at most 255"),
+        (lambda order: "a\x00b", "with no null bytes"),
     ],
 )
 def test_error_for_invalid_key_names_the_option_and_suggests_a_fix(rule: Any, message: str) -> None:

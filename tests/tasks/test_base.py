@@ -145,7 +145,7 @@ def test_too_long_task_path_raises() -> None:
         """Do nothing. The test replaces this function's qualified name."""
 
     long_name.__qualname__ = "x" * 600
-    with pytest.raises(InvalidTask, match="the task's path must be at most 500"):
+    with pytest.raises(InvalidTask, match="the task's path must be valid Unicode text of at most 500"):
         task(long_name)
 
 
@@ -227,7 +227,7 @@ def test_invalid_run_after_raises(run_after: object, message: str) -> None:
     ids=["after 9999 in UTC", "before 1 in UTC"],
 )
 def test_run_after_outside_datetime_range_raises(run_after: datetime) -> None:
-    with pytest.raises(InvalidTask, match="years 1 to 9999"):
+    with pytest.raises(InvalidTask, match="year from 1 to 9999"):
         add.using(run_after=run_after).enqueue(1, 2)
 
 

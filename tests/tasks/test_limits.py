@@ -92,7 +92,7 @@ def test_limited_job_is_enqueued_as_blocked() -> None:
         ({"limit": "", "concurrency": 1}, "^limit must be a non-empty string, not ''"),
         (
             {"limit": "x" * 256, "concurrency": 1},
-            "^limit must be at most 255 characters without NUL or surrogates",
+            "^limit must be valid Unicode text of at most 255 characters with no null bytes",
         ),
         (
             {"limit": ["a"], "concurrency": 1},

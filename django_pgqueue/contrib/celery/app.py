@@ -153,7 +153,7 @@ current_app = CurrentApp()
 def _validate_task_declaration(
     path: str, function: Callable[..., Any], base: type, options: dict[str, Any]
 ) -> None:
-    """Raise TypeError if the adapter does not support a task's function, base class or options."""
+    """Raise TypeError if a Celery-style task uses an unsupported function, base class or option."""
     if iscoroutinefunction(function):
         raise TypeError(f"{path} is async, which Celery tasks cannot be. Use @django_pgqueue.task instead.")
     if not issubclass(base, BaseTask):

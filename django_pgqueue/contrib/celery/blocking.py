@@ -1,4 +1,4 @@
-"""Let coroutines call the adapter's synchronous methods, as Celery allows and Django's ORM does not."""
+"""Allow async code to call synchronous methods such as `delay()`, although they use Django's ORM."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ R = TypeVar("R")
 
 
 def run_in_thread_if_called_from_async(function: Callable[P, R]) -> Callable[P, R]:
-    """Decorate a function that queries the database, so that a call from a coroutine uses another thread.
+    """Decorate a synchronous database function to run in a separate thread when async code calls it.
 
     That thread has its own connection, outside any transaction. The event loop waits for the call to return.
     """

@@ -1,4 +1,4 @@
-"""The native failure callback that calls a failed job's `link_error` signatures."""
+"""The task that runs Celery's `link_error` callbacks after a job has failed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ _ANY_ALLOWED_QUEUE = min(task_backends[DEFAULT_TASK_BACKEND_ALIAS].queues, defau
 
 @task(takes_context=True, backoff=RETRY_ONLY_CRASHES, queue_name=_ANY_ALLOWED_QUEUE)
 def run_error_callbacks(context: JobContext, failed_job_id: int | str) -> None:
-    """Call each `link_error` signature in this job's headers, even if an earlier signature raises."""
+    """Run the Celery error callbacks (`link_error`) of a failed job, continuing if one of them raises.
+
+    The callbacks are read from the headers of the job that runs this task.
+    """
     job: Any = context.task_result.task.get_backend().get_result(str(failed_job_id))
     request = Request(
         id=format_task_id(job.id, job.headers), task=job.task.module_path, args=job.args, kwargs=job.kwargs

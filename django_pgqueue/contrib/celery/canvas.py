@@ -1,4 +1,4 @@
-"""Celery's signatures, chains, groups and chords, and the code that enqueues them as native workflows.
+"""Celery's signatures, chains, groups and chords, implemented with django_pgqueue workflows.
 
 A workflow is flattened to a list of stages, each of which is one signature or one group.
 """
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 class Canvas:
-    """The methods that a signature, a chain, a group and a chord have in common."""
+    """The base class of Celery's workflow primitives: signatures, chains, groups and chords."""
 
     options: dict[str, Any]
 
@@ -48,7 +48,7 @@ class Canvas:
         return self
 
     def on_error(self, callback: Signature) -> Self:
-        """Add a signature to call if a task fails permanently, and return this object."""
+        """Add an error callback that runs if a task fails permanently, and return `self` for chaining."""
         self.options = _merge_options(self.options, {"link_error": callback})
         return self
 
@@ -58,7 +58,7 @@ class Canvas:
         return callback
 
     def link_error(self, callback: Signature) -> Signature:
-        """Add a signature to call if a task fails permanently, and return that signature."""
+        """Add an error callback that runs if a task fails permanently, and return the callback."""
         self.on_error(callback)
         return callback
 
@@ -89,7 +89,9 @@ class Canvas:
     def apply(
         self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> Any:
-        """Run the tasks now, without jobs. See `apply_async()` for the arguments and the return value."""
+        """Run the tasks in this process instead of enqueueing them. The arguments are those of
+        `apply_async()`.
+        """
         previous: Any = None
         for stage in self.clone(args, kwargs, **options).get_workflow_stages():
             inputs = () if previous is None else (previous.get(),)
@@ -104,7 +106,10 @@ class Canvas:
         raise NotImplementedError
 
     def get_workflow_stages(self) -> list[Signature | group]:
-        """Return the signatures and groups that run one after another, with all options on the signatures."""
+        """Flatten this workflow into a list of sequential stages, each a task signature or a parallel group.
+
+        Options set on the workflow are copied to the signatures that they apply to.
+        """
         raise NotImplementedError
 
 
@@ -201,7 +206,9 @@ class group(Canvas):
 
 
 class chain(Canvas):
-    """Steps that run one after another. Each receives the previous result, unless it was created by `si()`.
+    """A Celery-style workflow that runs tasks in order, passing each result to the next task.
+
+    A task whose signature was created by `si()` does not receive the previous result.
 
     Args:
         *tasks: The signatures, groups or chains, as separate arguments or as one iterable.
@@ -285,7 +292,10 @@ def _merge_options(options: Mapping[str, Any], overrides: Mapping[str, Any]) -> 
 
 @run_in_thread_if_called_from_async
 def enqueue_workflow_stages(stages: Sequence[Signature | group]) -> Any:
-    """Create the jobs of signatures and groups that run one after another. Return the last stage's result."""
+    """Enqueue a Celery-style workflow, and return the result object of its last stage.
+
+    The stages run in order. Each is a task signature or a group of parallel tasks.
+    """
     headers = {ID_PREFIX_HEADER: secrets.token_hex(8)}
     all_stages = list(stages)
     if stages and isinstance(last := stages[-1], Signature) and last.options.get("link"):
@@ -321,7 +331,10 @@ def _build_workflow_stage_result(
 def _signature_to_workflow_step(
     signature: Signature, previous: Signature | group | None, headers: Mapping[str, Any]
 ) -> Step:
-    """Translate a signature to a native task and arguments. `previous` is the stage that it waits for."""
+    """Convert a Celery task signature to a django_pgqueue workflow step.
+
+    `previous` is the preceding task or group in the chain, whose result the step may receive.
+    """
     task, args = signature.type, signature.args
     options = {name: value for name, value in signature.options.items() if value not in (None, [])}
     reject_unsupported_options(f"A workflow step of {task.name}", options, CALL_OPTIONS - {"link"})
@@ -342,7 +355,7 @@ def _signature_to_workflow_step(
 
 
 def _build_error_callback_task(callbacks: list[Signature], queue: str) -> PgTask[..., Any]:
-    """Return a native `on_failure` task whose headers contain the `link_error` signatures."""
+    """Return an `on_failure` task that runs the given Celery error callbacks (`link_error`)."""
     from .callbacks import ERROR_CALLBACKS_HEADER, run_error_callbacks  # Declaring a task needs the settings.
 
     calls = [

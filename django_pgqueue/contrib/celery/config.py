@@ -1,4 +1,4 @@
-"""The Celery settings that the adapter reads. All `Celery` objects in a process share them."""
+"""The settings of the Celery compatibility layer, shared by all `Celery` objects in a process."""
 
 from __future__ import annotations
 
@@ -22,10 +22,9 @@ _OLD_SETTING_NAMES = {
 
 
 class CelerySettings:
-    """The object at `app.conf`, with an attribute for each lowercase Celery setting. Unset values are None.
+    """The Celery settings, exposed as lowercase attributes of `app.conf`. A missing setting is None.
 
-    Values that were not assigned are read from the settings source on every access, so that
-    `override_settings()` applies.
+    Values from Django's settings or `config_from_object()` are not cached, so `override_settings()` works.
     """
 
     def __init__(self) -> None:

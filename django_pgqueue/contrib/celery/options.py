@@ -67,7 +67,10 @@ UNSUPPORTED_OPTION_HINTS = {
 def reject_unsupported_options(
     caller: str, options: Mapping[str, Any], supported: Collection[str], hint: str = ""
 ) -> None:
-    """Raise TypeError, naming an alternative, if an option is neither supported nor safe to ignore."""
+    """Raise TypeError for unsupported Celery options, except those that are safe to ignore.
+
+    The error message suggests what to use instead.
+    """
     if options.get("serializer") not in (None, "json"):
         raise TypeError(
             f"{caller} does not support serializer={options['serializer']!r}. Pass JSON values, such as primary keys."
@@ -91,7 +94,7 @@ def to_timedelta(value: float | timedelta | datetime) -> timedelta:
 
 
 def convert_celery_time_limits(soft_limit: float | None, hard_limit: float | None) -> dict[str, Any]:
-    """Return the `timeout` and `timeout_grace` options for Celery's time limits, which are in seconds."""
+    """Convert Celery's soft and hard time limits, in seconds, to the `timeout` and `timeout_grace` options."""
     if not hard_limit:
         return {"timeout": to_timedelta(soft_limit)} if soft_limit else {}
     timeout = min(to_timedelta(soft_limit or hard_limit), to_timedelta(hard_limit))

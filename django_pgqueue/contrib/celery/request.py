@@ -1,4 +1,4 @@
-"""`Request`, which describes the current call of a task, and its construction from a running job."""
+"""Celery's `self.request` object, which gives a running task its ID, arguments and retry count."""
 
 from __future__ import annotations
 
@@ -39,7 +39,9 @@ _CRASH_EXCEPTIONS = ("django_pgqueue.exceptions.JobCrashed", "django_pgqueue.exc
 
 
 class Request(SimpleNamespace):
-    """The current call of a task, available as `self.request`. Custom headers are also attributes.
+    """Information about a task's current execution, available as `self.request` as in Celery.
+
+    Custom headers are available as attributes too.
 
     Attributes:
         id: The task ID, or None in a direct call.
@@ -73,7 +75,7 @@ class Request(SimpleNamespace):
         raise AttributeError(f"The request has no attribute or header {name!r}.")
 
     def __repr__(self) -> str:
-        """Identify the call without exposing its arguments."""
+        """Return a description of the request that omits the task's arguments, which may be sensitive."""
         return f"<Request {self.id}: {self.task}>"
 
     @property
@@ -97,7 +99,10 @@ def count_crashes(context: JobContext) -> int:
 
 
 def build_celery_request_for_job(context: JobContext, args: Sequence[Any], **attributes: Any) -> Request:
-    """Create the request for a running job. In a chain, load the previous result as the first argument."""
+    """Build Celery's `self.request` object for a running job.
+
+    If the job is part of a chain, the previous task's result becomes its first argument.
+    """
     headers = dict(context.headers)
     task_id = format_task_id(context.job_id, headers)
     headers.pop(ID_PREFIX_HEADER, None)

@@ -30,13 +30,16 @@ ID_PREFIX_HEADER = "celery_id_prefix"
 
 
 def format_task_id(job_id: int | str, headers: Mapping[str, Any]) -> str:
-    """Return a job's UUID. It starts with zeros unless the adapter enqueued the job."""
+    """Convert a job's integer ID to a Celery-style task ID, which is a UUID string.
+
+    The UUID's first half is a prefix stored in the job's headers, or zeros if there is none.
+    """
     prefix = headers.get(ID_PREFIX_HEADER)
     return str(UUID(f"{prefix}{int(job_id):016x}", version=4) if prefix else UUID(int=int(job_id)))
 
 
 def rebuild_exception(error: TaskError) -> BaseException:
-    """Create an exception with the class and message of a recorded failure. Other attributes are not stored."""
+    """Recreate a failed job's exception from the class name and message stored in the database."""
     _stack, found, rest = error.traceback.rpartition(
         f"\n{error.exception_class_path.removeprefix('builtins.')}"
     )
@@ -60,7 +63,7 @@ class TaskOutcome(NamedTuple):
 
 
 class AsyncResult:
-    """A reference to a job. Every property reads the job's current state from the database.
+    """A Celery-style handle for a job's state and result. Each property access queries the database.
 
     Args:
         id: The task ID, as a string or a `UUID`. An unknown ID has the state `"PENDING"`.
@@ -99,7 +102,7 @@ class AsyncResult:
 
     @property
     def state(self) -> str:
-        """`"PENDING"`, `"STARTED"`, `"RETRY"`, `"SUCCESS"`, `"FAILURE"` or `"REVOKED"`."""
+        """The task's Celery state, one of PENDING, STARTED, RETRY, SUCCESS, FAILURE and REVOKED."""
         return self._load_outcome().state
 
     @property
@@ -200,7 +203,7 @@ class EagerResult(AsyncResult):
 
     @property
     def native_result(self) -> None:
-        """Always None, because the task has no job."""
+        """Always None, because a task that runs eagerly creates no job in the database."""
 
     def _wait(self, timeout: float | None) -> None:
         pass

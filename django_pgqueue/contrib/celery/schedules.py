@@ -24,7 +24,9 @@ def crontab(
     *,
     tz: str = "",
 ) -> Cron:
-    """Create a schedule from Celery's `crontab` arguments. As in Celery, a date must match both day fields.
+    """Create a schedule from Celery's `crontab` arguments.
+
+    As in Celery, the task runs only on dates that match both `day_of_week` and `day_of_month`.
 
     Each field is a number, an iterable of numbers, or a pattern such as `"*/15"` or `"mon-fri"`.
 

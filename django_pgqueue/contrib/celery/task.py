@@ -62,7 +62,7 @@ _requests: ContextVar[tuple[tuple[Task, Request], ...]] = ContextVar("celery_req
 
 
 class ExceptionInfo:
-    """The `einfo` argument of hook methods, with the `exception`, its `type` and its formatted `traceback`."""
+    """An exception with its type and traceback, passed as `einfo` to Celery hooks such as `on_failure()`."""
 
     def __init__(self, exception: BaseException) -> None:
         self.exception, self.type, self.tb = exception, type(exception), exception.__traceback__
@@ -125,7 +125,7 @@ class Task:
 
     @property
     def request(self) -> Request:
-        """The task's current call in this thread, or an empty request if the task is not running."""
+        """The `Request` that describes the task's execution in this thread. It is empty outside an execution."""
         return next(
             (request for task, request in reversed(_requests.get()) if task is self), self._empty_request
         )
@@ -135,7 +135,9 @@ class Task:
         return Request()
 
     def push_request(self, **attributes: Any) -> None:
-        """Replace `request` with a request that has these attributes, until `pop_request()` is called."""
+        """Temporarily replace `self.request` with a `Request` built from these arguments, until
+        `pop_request()`.
+        """
         _requests.set((*_requests.get(), (self, Request(**attributes))))
 
     def pop_request(self) -> None:
@@ -196,7 +198,9 @@ class Task:
         retries: int = 0,
         **options: Any,
     ) -> EagerResult:
-        """Run the task now, with its hook methods and retries, but without a job, delays or time limits.
+        """Run the task in this process instead of enqueueing it.
+
+        Hooks such as `on_success()` and retries still run. Delays and time limits are ignored.
 
         Args:
             args: The task's positional arguments.
@@ -245,11 +249,14 @@ class Task:
             return EagerResult(task_id, value, "SUCCESS")
 
     def signature(self, *args: Any, **options: Any) -> Signature:
-        """Return a signature, given a tuple of arguments, a dict of keyword arguments and call options."""
+        """Return a Celery signature, which bundles this task with arguments and options for a later call."""
         return Signature(self, *args, **options)
 
     def s(self, /, *args: Any, **kwargs: Any) -> Signature:
-        """Return a signature. In a chain, the previous result is inserted before these arguments."""
+        """Return a Celery signature that calls this task with these arguments.
+
+        In a chain, the previous task's result is passed as an additional first argument.
+        """
         return Signature(self, args, kwargs)
 
     def si(self, /, *args: Any, **kwargs: Any) -> Signature:
@@ -337,7 +344,7 @@ class Task:
 
     @cached_property
     def native_task(self) -> PgTask[..., Any]:
-        """The native task that workers run. Use it for `enqueue_many()` and the test helpers."""
+        """The django_pgqueue task that this Celery-style task wraps, for `enqueue_many()` and test helpers."""
 
         def run_job(context: JobContext, /, *args: Any, **kwargs: Any) -> Any:
             return self._run_job(context, args, kwargs)
@@ -368,7 +375,7 @@ class Task:
 
     @property
     def takes_error_details(self) -> bool:
-        """Whether `link_error` passes this task `(request, exc, traceback)` instead of only the task ID.
+        """Whether this task, as an error callback, expects `(request, exc, traceback)` instead of a task ID.
 
         :meta private:
         """
@@ -383,7 +390,10 @@ class Task:
         return get_signature(self.__wrapped__, follow_wrapped=False)
 
     def _build_signature_with_context_parameter(self) -> inspect.Signature:
-        """Return the function's signature with a leading `context`, for argument checks and key templates."""
+        """Return the task function's `inspect.Signature` with a `context` parameter added at the front.
+
+        django_pgqueue uses this signature to validate a job's arguments and to look them up by name.
+        """
         generic = inspect.signature(lambda context, *args, **kwargs: None)
         if self.typing:
             # This fails if the function has a positional-only parameter, or one named "context".
@@ -401,7 +411,7 @@ class Task:
 
     @property
     def _should_retry_on_timeout(self) -> bool:
-        """Whether the task has a soft time limit whose exception `autoretry_for` retries."""
+        """Whether the task is retried automatically when it exceeds its soft time limit."""
         soft_limit, _hard_limit = self.get_time_limits({})
         return bool(
             soft_limit
@@ -411,7 +421,7 @@ class Task:
         )
 
     def _build_retry_options(self) -> dict[str, Any]:
-        """Return the native `backoff` and `max_attempts`, which allow for both retries and crash recovery."""
+        """Convert the task's Celery retry settings to django_pgqueue's `backoff` and `max_attempts` options."""
         policy, attempts = RETRY_ONLY_CRASHES, self._max_automatic_retries + _get_max_crashes_per_job()
         if self._should_retry_on_timeout:
             # A thread that is blocked in a system call never sees the timeout, so it cannot request the retry.
@@ -428,7 +438,7 @@ class Task:
         return {"backoff": policy, "max_attempts": min(attempts, MAX_ATTEMPTS.maximum)}
 
     def _create_context_for_direct_call(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        """Return a lazy replacement for `JobContext`, for a call that has no job."""
+        """Return a lazily created substitute for `JobContext`, for a task that runs without being enqueued."""
 
         def create_context() -> Any:
             from ...jobs.direct_call import DirectCallContext  # Imports models.
@@ -438,11 +448,11 @@ class Task:
         return SimpleLazyObject(create_context)
 
     def _run_job(self, context: JobContext, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        """Run one attempt of a job, and convert a requested retry to the worker's `Retry` exception."""
+        """Run one attempt of a job, converting Celery's `Retry` exception to `django_pgqueue.Retry`."""
         crashes = count_crashes(context)
         if crashes and crashes >= _get_max_crashes_per_job():
             raise DoNotRetry(
-                f"The job crashed or lost its lease {crashes} times, which is the MAX_ATTEMPTS limit."
+                f"The job crashed or lost its lease {crashes} times and has reached the MAX_ATTEMPTS limit."
             )
         request = build_celery_request_for_job(
             context,
@@ -509,7 +519,9 @@ class Task:
             _requests.reset(token)
 
     def _call_hook(self, name: str, *args: Any) -> None:
-        """Call a hook method. In a job, log its exception so that the attempt's outcome does not change."""
+        """Call a Celery hook such as `on_success()`. When running as a job, log its errors instead of
+        raising.
+        """
         try:
             getattr(self, name)(*args)
         except Exception as error:

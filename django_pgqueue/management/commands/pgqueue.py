@@ -11,17 +11,17 @@ from ..subcommands import SUBCOMMANDS, load_subcommand
 
 
 class SubcommandParser(CommandParser):
-    """A parser that adds `subcommand_options`, the option names of the chosen subcommand and action, to its result."""
+    """An argument parser that also records which options the chosen subcommand accepts."""
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        """Parse the arguments, and record the name of every option that has a value or a default."""
+        """Parse the arguments, and store the names of the accepted options in `namespace.subcommand_options`."""
         namespace, remaining = super().parse_known_args(args, namespace)
         namespace.subcommand_options = vars(namespace).keys() - {"subcommand_options"}
         return namespace, remaining
 
 
 class Command(BrokenPipeSafeCommand):
-    """Delegate to a subcommand, which runs its own system checks and sets the exit status."""
+    """The `pgqueue` management command, which dispatches to subcommands such as `status` and `jobs`."""
 
     help = "Runs workers, and monitors and manages the job queue. Use SUBCOMMAND --help for details."
     suppressed_base_arguments = DjangoHelpFormatter.show_last
@@ -58,7 +58,10 @@ class Command(BrokenPipeSafeCommand):
         return super().execute(*args, **{**options, "skip_checks": True})
 
     def _reject_unknown_options(self, subcommand: str, valid: set[str], options: dict[str, Any]) -> None:
-        """Raise TypeError for keywords of another subcommand or action, which `call_command()` lets through."""
+        """Raise TypeError if `call_command()` was given an option that the chosen subcommand does not accept.
+
+        Django's own validation accepts the options of all subcommands.
+        """
         standard = vars(BaseCommand().create_parser("", subcommand).parse_args([]))
         if unknown := options.keys() - {*valid, *standard, *self.base_stealth_options}:
             command = f"pgqueue {subcommand} {options.get('action', '')}".rstrip()

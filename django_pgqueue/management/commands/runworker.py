@@ -157,14 +157,14 @@ class Command(QueueCommand):
 
 
 def _truncate_list_for_startup_banner(items: list[str], verbosity: int) -> list[str]:
-    """Replace the end of a long list with a count, unless the verbosity is at least 2."""
+    """Truncate a long list in the worker's startup banner with "and N more", unless verbosity is 2 or higher."""
     if verbosity > 1 or len(items) <= MAX_BANNER_ITEMS:
         return items
     return [*items[:MAX_BANNER_ITEMS], f"and {len(items) - MAX_BANNER_ITEMS} more; use -v 2 to list them"]
 
 
 def should_log_every_job(verbosity: int) -> bool:
-    """Return whether the console also shows successful jobs, which requires DEBUG or a verbosity of 2."""
+    """Return whether to log successful jobs as well as problems: true with DEBUG or verbosity 2 or higher."""
     return verbosity > 1 or is_debug()
 
 

@@ -132,7 +132,7 @@ class ImportResult:
 
 
 class JobToImport(NamedTuple):
-    """A validated enqueue request and the backend that receives it."""
+    """A django-tasks-db task that has been validated for import, with the backend that will enqueue it."""
 
     backend: PgQueueBackend
     request: EnqueueRequest
@@ -176,7 +176,7 @@ def count_running_django_tasks_db_rows(rows: models.QuerySet[Any]) -> Counter[Im
 
 
 def count_finished_django_tasks_db_rows(rows: models.QuerySet[Any]) -> int:
-    """Count the rows that are neither waiting nor running."""
+    """Count the finished tasks in the django-tasks-db table, which are not imported."""
     return rows.exclude(status__in=[*WAITING_STATUSES, RUNNING_STATUS]).count()
 
 
@@ -213,7 +213,7 @@ def _convert_rows_to_jobs(rows: Iterable[dict[str, Any]], result: ImportResult) 
 
 
 def _convert_row_to_job(row: dict[str, Any]) -> JobToImport:
-    """Convert a row to a job, validating it as `enqueue()` does. Errors from importing the task propagate."""
+    """Convert a django-tasks-db row to a job to enqueue. Raise an error if its task or arguments are invalid."""
     task = find_task(row["task_path"])
     aliases = backend_aliases()
     alias = row["backend_name"] if row["backend_name"] in aliases else task.backend

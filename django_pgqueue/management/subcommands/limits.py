@@ -133,9 +133,9 @@ class Command(QueueCommand):
 
 
 def _get_limit_keys_to_list(max_keys: int, using: str) -> list[str]:
-    """Return the keys of up to `max_keys` limits, starting with the limits that are blocking jobs.
+    """Return the keys of up to `max_keys` concurrency and rate limits for `pgqueue limits list`.
 
-    A limit that is blocking jobs is included even if it has no `LimitState` row yet.
+    Limits that are blocking jobs come first, even if no worker has stored their state yet.
     """
     blocked = get_limit_keys_with_blocked_jobs(limit=max_keys, using=using)
     other_limits = LimitState.objects.using(using).exclude(pk__in=blocked).order_by("pk")

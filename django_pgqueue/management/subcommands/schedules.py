@@ -140,7 +140,7 @@ class Command(QueueCommand):
 
 
 def _expand_schedule_name(name: str, using: str) -> str:
-    """Expand a suffix such as `clean_up` to `shop.tasks.clean_up`, if exactly one schedule matches."""
+    """Expand a short schedule name such as `clean_up` to `shop.tasks.clean_up`, if it is unambiguous."""
     if not (name and is_valid_postgres_text(name)):
         return name
     rows = Schedule.objects.using(using)

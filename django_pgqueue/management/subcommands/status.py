@@ -99,7 +99,9 @@ class Command(QueueCommand):
         )
 
     def _refresh_status_until_interrupted(self, query_options: dict[str, Any], interval: timedelta) -> None:
-        """Refresh until interrupted. If a query fails, show the error above the last known status."""
+        """Redisplay the queue's status until interrupted. If a query fails, show the error and the last
+        status.
+        """
         last_overview, text = None, ""
         try:
             while True:
@@ -158,7 +160,7 @@ def _convert_dataclasses_to_dicts(value: Any) -> Any:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StatusReportSection:
-    """A heading, optionally followed by a table whose column names are in `header`."""
+    """One section of the `pgqueue status` report: a heading and an optional table."""
 
     heading: str
     header: Sequence[str] = ()

@@ -80,7 +80,9 @@ class FaultInjector:
 
     @contextmanager
     def intercept_queries(self) -> Iterator[None]:
-        """Intercept queries and commits for the duration of the `with` block."""
+        """Intercept the task's queries and commits inside the `with` block, so that faults can be injected
+        there.
+        """
         commit = self._connection.commit
 
         def commit_with_fault_injection() -> None:
@@ -254,11 +256,10 @@ class InjectionPoint:
 
 
 def get_current_task_source_location(task: Task) -> tuple[str, QueueApiCallDescription | None]:
-    """Return the `file:line` that the user's task code is executing, for use in a failure message.
+    """Return `(location, call)`, which tells a test failure message where the task is executing.
 
-    The second item describes the django_pgqueue function that the line is calling, or is None. If the stack
-    has no user code, use the task's first line. This happens for async tasks, whose queries run on another
-    thread.
+    `location` is the `file:line` in the user's code. It is the task's first line if the stack has no user
+    code, as for async tasks. `call` describes the django_pgqueue function being called, or is None.
     """
     frame = sys._getframe(1)
     stack: list[CodeType] = []
@@ -283,7 +284,7 @@ def _format_location(path: str, number: int) -> str:
 
 
 class QueueApiCallDescription(NamedTuple):
-    """The phrases that describe a task's call to a django_pgqueue function in a failure message.
+    """The wording that a test failure message uses for a django_pgqueue function that the task called.
 
     For example, `name` is "with context.fence()" and `start` is "when context.fence() begins".
     """

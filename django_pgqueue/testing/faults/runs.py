@@ -158,7 +158,10 @@ class IdempotencyTestJob:
         return ClaimedJob(lease, sent_at=sent_at, stopping=worker.stopping, using=self.using)
 
     def run_attempt(self, worker: InlineWorker, on_point: InjectionCallback) -> bool:
-        """Run one attempt and save its outcome, unless it crashes. Return False if the job was not claimable."""
+        """Claim and run the job once, and save the outcome unless a crash is simulated.
+
+        Return False if the job could not be claimed.
+        """
         claimed_job = self.force_claim(worker)
         if claimed_job is None:
             return False
@@ -203,9 +206,10 @@ class CompetingWorker:
         self.error: BaseException | None = None  # An error raised outside the task.
 
     def run_until_paused(self) -> None:
-        """Run the competing worker until it pauses or finishes the job.
+        """Let the simulated second worker run the job until it reaches its pause point or finishes.
 
-        If it fails or stalls, set `error` and raise `SimulatedCrash` to abort the first worker's attempt.
+        If that worker fails or hangs, store the exception in `self.error` and raise `SimulatedCrash` to stop
+        the first worker too.
         """
         if self._is_finished:
             return

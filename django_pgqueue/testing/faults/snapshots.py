@@ -140,7 +140,7 @@ _EMPTY: tuple[Any, ...] = (None, "", [], {})
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TableChange:
-    """A run's changes to one table, as JSON rows. An updated row appears in both `new` and `removed`."""
+    """The rows that a job added to or removed from one table. An updated row counts as removed and added."""
 
     new: Rows
     removed: Rows
@@ -150,7 +150,7 @@ TableChanges = dict[str, TableChange]
 
 
 class TableChangeTracker:
-    """Find the rows that a run inserted, updated or deleted in the queue's database."""
+    """Find the rows that a job under test inserted, updated or deleted in the queue's database."""
 
     def __init__(self, using: str, *, job_id: int) -> None:
         self._raw_connection: Any = connections[using].connection
@@ -193,7 +193,7 @@ class TableChangeTracker:
             self._varying_columns.setdefault(table, set()).update(varying)
 
     def describe_differences(self, actual: TableChanges, expected: TableChanges) -> str:
-        """Describe the unexpected, missing and changed rows. Return an empty string if the changes match."""
+        """Describe how the rows written by two runs of a job differ. Return an empty string if they match."""
         lines: list[str] = []
         for table in sorted(actual.keys() | expected.keys()):
             actual_change, expected_change = (
@@ -252,7 +252,10 @@ def _count_column_values(rows: Rows) -> dict[str, Counter[str]]:
 
 
 def _describe_row_differences(table: str, extra: Rows, missing: Rows) -> list[str]:
-    """Describe unexpected and missing rows. For an ID that is in both sets, list the differing columns."""
+    """Describe how a table's actual rows differ from the expected rows, for a test failure message.
+
+    Rows with the same ID are compared column by column. Others are reported as unexpected or missing.
+    """
     lines = []
     missing_by_id = {row["id"]: (text, row) for text in missing if "id" in (row := _parse_row(text))}
     for text in list(extra):
@@ -270,7 +273,7 @@ def _describe_row_differences(table: str, extra: Rows, missing: Rows) -> list[st
 
 
 def _format_rows(label: str, rows: Rows) -> list[str]:
-    """Format the first few rows on one line, omitting empty columns. Return no line if there are no rows."""
+    """Format the first few database rows for a test failure message, omitting empty columns."""
     if not rows:
         return []
     texts = [
