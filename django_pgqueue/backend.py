@@ -163,7 +163,9 @@ class PgQueueBackend(BaseTaskBackend):
         results: EnqueuedMany[Any]
         if isinstance(task, PgTask) and not task.has_no_unique_key_limit_or_expiry:
 
-            def build_enqueue_request_for_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> EnqueueRequest:
+            def build_enqueue_request_for_arguments(
+                args: Sequence[Any], kwargs: Mapping[str, Any]
+            ) -> EnqueueRequest:
                 args, kwargs = normalize_task_arguments(task, args, kwargs)
                 payload = encode_normalized_payload(args, kwargs, **payload_options)
                 return request._replace(
@@ -171,7 +173,10 @@ class PgQueueBackend(BaseTaskBackend):
                 )
 
             results = EnqueuedMany(
-                *self._bulk_insert_jobs_with_keys(_convert_call_arguments(calls, build_enqueue_request_for_arguments)), self._find_jobs
+                *self._bulk_insert_jobs_with_keys(
+                    _convert_call_arguments(calls, build_enqueue_request_for_arguments)
+                ),
+                self._find_jobs,
             )
         else:
             ids = self._bulk_insert_jobs(
@@ -405,4 +410,6 @@ def run_after_to_utc(value: datetime | None) -> datetime | None:
         instant = value if timezone.is_aware(value) else timezone.make_aware(value)
         return instant.astimezone(UTC)
     except OverflowError:
-        raise InvalidTask(f"run_after must have a year from 1 to 9999 when converted to UTC, got {value!r}.") from None
+        raise InvalidTask(
+            f"run_after must have a year from 1 to 9999 when converted to UTC, got {value!r}."
+        ) from None

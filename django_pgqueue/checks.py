@@ -272,7 +272,12 @@ def _check_routers(alias: str, database: str) -> Iterator[CheckMessage]:
                 " without creating tables, so first run manage.py migrate %(app)s zero --fake --database=%(database)s."
             )
             yield Error(
-                text % {**params, "router": _find_router_forbidding_migration(database, model), "model": model._meta.label},
+                text
+                % {
+                    **params,
+                    "router": _find_router_forbidding_migration(database, model),
+                    "model": model._meta.label,
+                },
                 hint=hint % params,
                 id="django_pgqueue.E006",
             )

@@ -181,7 +181,9 @@ def encode_result(value: Any, *, extended_types: bool = False) -> str | None:
     if value is None:
         return None
     label = "the return value"
-    return _encode_json_with_size_limit(normalize_json(value, label, extended_types=extended_types), label, tagged=True)
+    return _encode_json_with_size_limit(
+        normalize_json(value, label, extended_types=extended_types), label, tagged=True
+    )
 
 
 def decode_result(text: str | None) -> Any:

@@ -11,7 +11,7 @@ from django.core import checks
 from django.db import connection
 
 from django_pgqueue import checks as pgqueue_checks
-from django_pgqueue.checks import check_deployment, check_database_servers
+from django_pgqueue.checks import check_database_servers, check_deployment
 
 ROLE = "pgqueue_deployed"
 

@@ -9,7 +9,12 @@ import pytest
 from django_pgqueue.conf import Options
 from django_pgqueue.constants import RETRY_DELAY
 from django_pgqueue.exceptions import DoNotRetry, InvalidPayload, JobCrashed, JobTimeout, Retry
-from django_pgqueue.retry import DEFAULT_BACKOFF, Backoff, get_next_retry_delay, remove_callables_from_retry_policy
+from django_pgqueue.retry import (
+    DEFAULT_BACKOFF,
+    Backoff,
+    get_next_retry_delay,
+    remove_callables_from_retry_policy,
+)
 
 SECOND = timedelta(seconds=1)
 NO_JITTER = Backoff(base=SECOND, cap=timedelta(hours=1), factor=2, jitter=0)
@@ -241,7 +246,10 @@ def test_most_specific_exception_class_selects_policy(exception, expected):
         KeyError: None,
     }
     backoff = Backoff(base=timedelta(minutes=7), jitter=0)
-    assert get_next_retry_delay(attempt=1, max_attempts=5, exception=exception, policies=(policy, backoff)) == expected
+    assert (
+        get_next_retry_delay(attempt=1, max_attempts=5, exception=exception, policies=(policy, backoff))
+        == expected
+    )
 
 
 @pytest.mark.parametrize(
@@ -263,7 +271,10 @@ def test_custom_backoff_functions_are_not_sent_to_parent_process():
     policy = {JobTimeout: None, Exception: SLOW, ValueError: NO_JITTER}
     assert remove_callables_from_retry_policy(policy, crash_errors) == {JobTimeout: None, JobCrashed: SLOW}
     assert (
-        remove_callables_from_retry_policy({JobTimeout: lambda attempt, error: HOUR, OSError: None}, crash_errors) == {}
+        remove_callables_from_retry_policy(
+            {JobTimeout: lambda attempt, error: HOUR, OSError: None}, crash_errors
+        )
+        == {}
     )
 
 

@@ -59,7 +59,9 @@ class BoundedChangeList(ChangeList):
         """
         for name, values in self.get_filters_params().items():
             if any("\x00" in value for value in values):
-                raise IncorrectLookupParameters(f"The value of the filter {name[:50]!r} contains a NUL character")
+                raise IncorrectLookupParameters(
+                    f"The value of the filter {name[:50]!r} contains a NUL character"
+                )
         return super().get_filters(request)
 
     def get_ordering(self, request: HttpRequest, queryset: QuerySet[Any]) -> list[Any]:

@@ -307,7 +307,11 @@ def user_can_retry_jobs(request: HttpRequest) -> bool:
 
 
 def _build_failure_group_row(
-    request: HttpRequest, failure_filter: FailureGroupsPageFilter, group: FailureGroup, failed: int, clock: Any
+    request: HttpRequest,
+    failure_filter: FailureGroupsPageFilter,
+    group: FailureGroup,
+    failed: int,
+    clock: Any,
 ) -> FailureGroupRow:
     group_params = {name: getattr(group, name) for name in GROUP_FIELDS}
     range_params = {PERIOD_PARAM: failure_filter.period} | (

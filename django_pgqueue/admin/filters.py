@@ -42,7 +42,9 @@ class ChoiceFilter(admin.SimpleListFilter):
         """Filter by the selected value. A NUL character raises `IncorrectLookupParameters`."""
         value: Any = self.value()
         if value and "\x00" in value:
-            raise IncorrectLookupParameters(f"The value of the filter {self.parameter_name!r} contains a NUL character")
+            raise IncorrectLookupParameters(
+                f"The value of the filter {self.parameter_name!r} contains a NUL character"
+            )
         return queryset.filter(Q(**{self.column or str(self.parameter_name): value})) if value else queryset
 
     def choices(self, changelist: ChangeList) -> Iterator[Any]:
@@ -123,7 +125,9 @@ class IdFilter(ChoiceFilter):
             return None
         pk = parse_id(str(value).strip())
         if pk is None:
-            raise IncorrectLookupParameters(f"The filter {self.parameter_name!r} requires a numeric ID, not {value[:50]!r}")
+            raise IncorrectLookupParameters(
+                f"The filter {self.parameter_name!r} requires a numeric ID, not {value[:50]!r}"
+            )
         return pk
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:

@@ -89,7 +89,9 @@ def build_job_page_context(job: Any, *, redact: Callable[[Any], Any]) -> dict[st
         },
         "last_failure": None if row.state == State.DONE else history.last_failure,
         "workflow": workflow,
-        "stages": [(stage, _render_workflow_stage_badges(stage)) for stage in workflow.stages] if workflow else [],
+        "stages": [(stage, _render_workflow_stage_badges(stage)) for stage in workflow.stages]
+        if workflow
+        else [],
         "chart": build_timeline_chart(history),
         "timeline": history.entries,
         "is_long": len(history.entries) > MAX_EXPANDED_ENTRIES,

@@ -148,7 +148,18 @@ class LimitAdmin(ReadOnlyAdmin):
     search_fields = ["key"]
     search_help_text = gettext_lazy("Search by any part of the limit key, such as the task path.")
     fieldsets = [
-        (None, {"fields": [active_job_count, blocked_job_count, time_until_next_allowed_start, effective_limit, declared_limit]}),
+        (
+            None,
+            {
+                "fields": [
+                    active_job_count,
+                    blocked_job_count,
+                    time_until_next_allowed_start,
+                    effective_limit,
+                    declared_limit,
+                ]
+            },
+        ),
         (
             gettext_lazy("Overrides"),
             {"fields": [*LimitState.OVERRIDE_FIELDS, overridden_by]},

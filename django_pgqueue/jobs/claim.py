@@ -493,7 +493,9 @@ def extend_leases(leases: Sequence[Lease], *, using: str) -> Renewal:
         bisect_on_error(extend_lease_batch, ordered, lambda lease, error: errors.update({lease.key: error}))
     renewed = frozenset((row[0], row[1], row[2]) for row in rows)
     missing = [lease for lease in ordered if lease.key not in renewed and lease.key not in errors]
-    rejections = _ignore_lease_expiry_of_locked_jobs(classify_failed_writes(missing, Action.RENEW, using=using), using)
+    rejections = _ignore_lease_expiry_of_locked_jobs(
+        classify_failed_writes(missing, Action.RENEW, using=using), using
+    )
     return Renewal(
         renewed=renewed,
         cancel_requested=frozenset((row[0], row[1], row[2]) for row in rows if row[3]),

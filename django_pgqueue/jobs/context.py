@@ -26,8 +26,8 @@ from ..serialization import decode_headers, decode_result, encode_result, from_t
 from .fence import (
     Completion,
     TransactionBlock,
-    atomic_with_job_completion,
     atomic_if_job_owned,
+    atomic_with_job_completion,
     fenced_atomic,
     record_rejected_write,
     require_autocommit,

@@ -81,7 +81,9 @@ class AttemptOutcome(NamedTuple):
     def from_completed_job(cls, claimed_job: ClaimedJob) -> AttemptOutcome:
         """Build the outcome for a job that has already marked itself as done with `context.complete()`."""
         run = claimed_job.run
-        return cls.done(claimed_job.lease, run.result, run.elapsed_seconds)._replace(finished_at=run.finished_at)
+        return cls.done(claimed_job.lease, run.result, run.elapsed_seconds)._replace(
+            finished_at=run.finished_at
+        )
 
     @classmethod
     def failed(

@@ -546,7 +546,9 @@ class EnqueuedMany(Sequence[JobResult[R_co]]):
             if job_id not in jobs:
                 raise TaskResultDoesNotExist(str(job_id))
             result = result_from_job(*jobs[job_id])
-            results.append(mark_result_as_existing_job(result) if self._job_already_existed(index) else result)
+            results.append(
+                mark_result_as_existing_job(result) if self._job_already_existed(index) else result
+            )
         return results
 
 

@@ -22,7 +22,7 @@ from psycopg.pq import Escaping, TransactionStatus
 from psycopg.rows import tuple_row
 
 from ..constants import Action, State, Verdict
-from ..db.connections import get_backend_pid, in_nested_atomic_block, bypass_current_transaction
+from ..db.connections import bypass_current_transaction, get_backend_pid, in_nested_atomic_block
 from ..db.driver import RawConnection, ensure_statements_prepared, execute_raw, execute_raw_with_all_results
 from ..db.sql import claimed_at_sql
 from ..models import Effect, Job, Prerequisite

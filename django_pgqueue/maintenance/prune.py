@@ -19,7 +19,13 @@ from django.db import DatabaseError, connections
 from ..conf import ALL_QUEUES, Options, backend_aliases, raw_options, read_options
 from ..constants import FINISHED_STATES, State
 from ..db.connections import atomic_with_lock_timeout
-from ..db.errors import RowErrorBackoff, bisect_on_error, first_line_of_error, is_lock_timeout, is_transient_error
+from ..db.errors import (
+    RowErrorBackoff,
+    bisect_on_error,
+    first_line_of_error,
+    is_lock_timeout,
+    is_transient_error,
+)
 from ..log import log_extra, logger
 from ..models import Event, Job, Rejection
 
@@ -447,7 +453,9 @@ def get_retention_rules(
         State.FAILED: options.keep_failed,
         State.CANCELLED: options.keep_cancelled,
     }
-    retention = {state: dict(_iter_retention_periods_by_queue(options_by_state[state])) for state in FINISHED_STATES}
+    retention = {
+        state: dict(_iter_retention_periods_by_queue(options_by_state[state])) for state in FINISHED_STATES
+    }
     rules = []
     for queue in sorted({ALL_QUEUES, *(name for times in retention.values() for name in times)}):
         times = {

@@ -97,7 +97,9 @@ def get_job_history(job: Any, *, failures: bool, rejections: bool, events: bool,
     `job` must come from `fetch_annotated_job()`. Pass False for `failures`, `rejections` or `events` to leave
     out records that the user may not view.
     """
-    records = fetch_job_history_records(job, failures=failures, rejections=rejections, events=events, using=using)
+    records = fetch_job_history_records(
+        job, failures=failures, rejections=rejections, events=events, using=using
+    )
     attempts = build_attempts(records)
     prerequisites = get_prerequisites(job, using) if job.has_needs else None
     return JobHistory(
@@ -342,7 +344,9 @@ def _make_explanation(template: str, **parts: ExplanationValue) -> ExplanationTe
     return ExplanationText(template=template, parts=parts)
 
 
-def explain_repeated_claims(records: JobHistoryRecords, attempts: Sequence[Attempt]) -> tuple[ExplanationText, ...]:
+def explain_repeated_claims(
+    records: JobHistoryRecords, attempts: Sequence[Attempt]
+) -> tuple[ExplanationText, ...]:
     """Return sentences that explain why a job was claimed more than once, if it was.
 
     They say how each earlier attempt ended, and mention updates that were rejected because a worker had lost
@@ -697,7 +701,8 @@ def describe_blocking_prerequisite(
     if job.state == State.BLOCKED:
         if unfinished := [each for each in prerequisites.jobs if each.is_unfinished]:
             return ExplanationText(
-                template=_("blocked: waiting for job {job}"), parts={"job": unfinished[0].id_and_state_for_display}
+                template=_("blocked: waiting for job {job}"),
+                parts={"job": unfinished[0].id_and_state_for_display},
             )
         if prerequisites.has_more:
             return ExplanationText(template=_("blocked: waiting for other jobs"))
@@ -705,7 +710,8 @@ def describe_blocking_prerequisite(
     if job.state == State.CANCELLED and any(failure.kind == FailureKind.PREREQUISITE for failure in failures):
         if failed := [each for each in prerequisites.jobs if each.is_failed_prerequisite]:
             return ExplanationText(
-                template=_("cancelled: it depends on job {job}"), parts={"job": failed[0].id_and_state_for_display}
+                template=_("cancelled: it depends on job {job}"),
+                parts={"job": failed[0].id_and_state_for_display},
             )
         return ExplanationText(template=_("cancelled: a prerequisite did not succeed"))
     return None

@@ -117,7 +117,9 @@ def _describe_queue_pause(queue: QueueStatus, wildcard_status: QueueStatus | Non
     return ", ".join(parts)
 
 
-def _describe_queue_without_worker(queue: QueueStatus, due_age: timedelta, workers: Sequence[WorkerStatus]) -> str:
+def _describe_queue_without_worker(
+    queue: QueueStatus, due_age: timedelta, workers: Sequence[WorkerStatus]
+) -> str:
     if any(worker.health == WorkerHealth.ALIVE for worker in workers):
         reason = _("no running worker serves this queue")
     else:

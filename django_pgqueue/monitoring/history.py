@@ -195,7 +195,9 @@ class JobHistoryRecords:
     has_more: frozenset[str]
 
 
-def fetch_job_history_records(job: Any, *, failures: bool, rejections: bool, events: bool, using: str) -> JobHistoryRecords:
+def fetch_job_history_records(
+    job: Any, *, failures: bool, rejections: bool, events: bool, using: str
+) -> JobHistoryRecords:
     """Fetch a job's recent failures, rejected writes and events.
 
     Each boolean argument selects one kind of record. `job` must come from `fetch_annotated_job()`.
@@ -391,7 +393,9 @@ def _iter_candidate_claim_times(records: JobHistoryRecords, generation: int) -> 
         yield job.started_at
 
 
-def _get_attempt_outcome(records: JobHistoryRecords, generation: int) -> tuple[AttemptStatus, datetime | None]:
+def _get_attempt_outcome(
+    records: JobHistoryRecords, generation: int
+) -> tuple[AttemptStatus, datetime | None]:
     job = records.job
     is_last = generation == job.generation
     if is_last and job.state == State.RUNNING:
@@ -420,7 +424,9 @@ def _get_attempt_outcome(records: JobHistoryRecords, generation: int) -> tuple[A
     return AttemptStatus.UNKNOWN, None
 
 
-def build_history_entries(records: JobHistoryRecords, attempts: Sequence[Attempt]) -> tuple[HistoryEntry, ...]:
+def build_history_entries(
+    records: JobHistoryRecords, attempts: Sequence[Attempt]
+) -> tuple[HistoryEntry, ...]:
     """Merge the job's claims, failures, rejected writes and events into a timeline, oldest first.
 
     A claim with no recorded time is placed after the last failure or event of the previous attempt.

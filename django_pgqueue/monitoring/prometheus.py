@@ -281,7 +281,9 @@ def _build_queue_metrics(groups: CountersByLabels) -> Iterator[Metric]:
         total = sum(count.attempts_sum for count in counts)
         attempts.add_metric(
             labels,
-            _build_cumulative_buckets(ATTEMPT_BUCKET_BOUNDS, [count.attempts_per_job_histogram for count in counts]),
+            _build_cumulative_buckets(
+                ATTEMPT_BUCKET_BOUNDS, [count.attempts_per_job_histogram for count in counts]
+            ),
             total,
         )
     yield from (waits, attempts)

@@ -154,4 +154,6 @@ def validate_datetime_or_delay(
         aware = run_after if timezone.is_aware(run_after) else timezone.make_aware(run_after)
         return aware.astimezone(UTC)
     except OverflowError:
-        raise ValueError(f"{name} must have a year from 1 to 9999 when converted to UTC, got {run_after!r}.") from None
+        raise ValueError(
+            f"{name} must have a year from 1 to 9999 when converted to UTC, got {run_after!r}."
+        ) from None

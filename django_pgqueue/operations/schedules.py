@@ -270,7 +270,9 @@ def _build_enqueue_request(row: Schedule) -> tuple[Task, EnqueueRequest]:
     except INTERRUPTIONS:
         raise
     except (Exception, SystemExit) as error:  # Task modules and key functions can raise anything.
-        raise ValueError(f"Schedule {row.name!r} cannot enqueue a job: {first_line_of_error(error)}") from error
+        raise ValueError(
+            f"Schedule {row.name!r} cannot enqueue a job: {first_line_of_error(error)}"
+        ) from error
 
 
 def _build_schedule_status(row: Any, count: int) -> ScheduleStatus:

@@ -611,6 +611,9 @@ def _apply_operation_to_batch(
                 raise
 
     bisect_on_error(
-        apply_operation_unless_locked, list(batch.items()), lambda job, error: None, split_on=is_unique_key_lock_timeout
+        apply_operation_unless_locked,
+        list(batch.items()),
+        lambda job, error: None,
+        split_on=is_unique_key_lock_timeout,
     )
     return results

@@ -253,7 +253,9 @@ def update_limit_settings_from_jobs(keys: Sequence[str], *, using: str) -> list[
         with atomic_with_lock_timeout(using), connections[using].cursor() as cursor:
             cursor.execute(SYNC_LIMIT_RULES, {"keys": list(batch)})
 
-    bisect_on_error(update_batch_of_limits, keys, lambda key, error: locked_keys.append(key), split_on=is_lock_timeout)
+    bisect_on_error(
+        update_batch_of_limits, keys, lambda key, error: locked_keys.append(key), split_on=is_lock_timeout
+    )
     return locked_keys
 
 

@@ -36,8 +36,8 @@ from ..tasks.arguments import check_task_arguments
 from ..tasks.registry import find_task
 from ..tasks.schedules import (
     get_declared_schedules,
-    get_schedules_of_imported_tasks,
     get_most_recent_run_times,
+    get_schedules_of_imported_tasks,
     parse_schedule,
 )
 
@@ -225,7 +225,9 @@ class Scheduler:
                 else plan.build_requests()
                 for plan in locked_plans
             ]
-            jobs = iter(enqueue_jobs_with_different_options([*chain.from_iterable(requests)], using=self.using))
+            jobs = iter(
+                enqueue_jobs_with_different_options([*chain.from_iterable(requests)], using=self.using)
+            )
             executed = [
                 (plan, [*islice(jobs, len(batch))])
                 for plan, batch in zip(locked_plans, requests, strict=True)
@@ -283,7 +285,9 @@ class Scheduler:
     def _report_enqueued_jobs(self, plan: SchedulePlan, jobs: Sequence[EnqueuedJob]) -> None:
         if plan.occurrences and not any(not job.existing for job in jobs):
             reason = (
-                f"job {jobs[-1].job_id} has the same unique key and has not finished" if jobs else "the previous job has not finished"
+                f"job {jobs[-1].job_id} has the same unique key and has not finished"
+                if jobs
+                else "the previous job has not finished"
             )
             logger.info(
                 "Schedule %s skipped the occurrence at %s: %s",
@@ -430,7 +434,9 @@ def build_schedule_request(schedule: Any, task: Task, occurrence: datetime | Non
         task = task.using(queue_name=schedule.queue)
     backend: Any = task.get_backend()
     if not getattr(backend, "has_workers", False):
-        raise InvalidTask(f"Cannot schedule {task.name}: its backend, {type(backend).__name__}, has no workers.")
+        raise InvalidTask(
+            f"Cannot schedule {task.name}: its backend, {type(backend).__name__}, has no workers."
+        )
     backend.validate_task(task)
     check_task_arguments(task, args, kwargs)
     request: EnqueueRequest = backend.build_request(task, args, kwargs)

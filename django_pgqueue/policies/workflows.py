@@ -23,7 +23,7 @@ from ..db.errors import RowErrorBackoff, bisect_on_error, is_transient_error
 from ..db.notify import notify_after_commit
 from ..db.routing import queue_database
 from ..jobs import reporting
-from ..jobs.bulk import bulk_enqueue_requests, enqueue_many, enqueue_jobs_with_different_options
+from ..jobs.bulk import bulk_enqueue_requests, enqueue_jobs_with_different_options, enqueue_many
 from ..jobs.enqueue import PER_JOB_FIELDS, EnqueueRequest, enqueue
 from ..jobs.lease import QueuePosition
 from ..jobs.outcomes import AttemptOutcome, TerminatedJob, WriteResult
@@ -130,7 +130,10 @@ def _insert_jobs(all_requests: Sequence[EnqueueRequest], *, notify: bool, using:
     inserted separately.
     """
     if len(all_requests) <= COPY_THRESHOLD:
-        return [job.job_id for job in enqueue_jobs_with_different_options(all_requests, notify=notify, using=using)]
+        return [
+            job.job_id
+            for job in enqueue_jobs_with_different_options(all_requests, notify=notify, using=using)
+        ]
     indexes_by_options: dict[EnqueueRequest, list[int]] = {}
     for index, request in enumerate(all_requests):
         indexes_by_options.setdefault(request._replace(**_BLANK_PER_JOB_FIELDS), []).append(index)

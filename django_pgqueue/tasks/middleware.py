@@ -163,7 +163,10 @@ def build_headers(backend_paths: Sequence[str], task: Task) -> str | None:
 
 def _load_configured_middleware(backend_paths: Sequence[str], task: Task) -> list[Middleware]:
     entries: Sequence[Any] = (*backend_paths, *getattr(task, "middleware", ()))
-    return [entry if isinstance(entry, Middleware) else _get_cached_middleware_instance(entry) for entry in entries]
+    return [
+        entry if isinstance(entry, Middleware) else _get_cached_middleware_instance(entry)
+        for entry in entries
+    ]
 
 
 @cache

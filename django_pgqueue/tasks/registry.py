@@ -18,7 +18,7 @@ from django.db import DatabaseError
 from django.utils.module_loading import import_string
 
 from ..compat import InvalidTask, Task, is_task
-from ..conf import get_task_modules, get_project_module_names
+from ..conf import get_project_module_names, get_task_modules
 from ..db.errors import first_line_of_error
 from ..exceptions import INTERRUPTIONS
 from ..log import log_extra, logger

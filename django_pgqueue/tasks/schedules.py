@@ -475,7 +475,9 @@ class ScheduleRule:
         return moment.astimezone(self.zone).utcoffset() or timedelta()
 
 
-def get_most_recent_run_times(rule: ScheduleRule, first: datetime, now: datetime, max_count: int) -> list[datetime]:
+def get_most_recent_run_times(
+    rule: ScheduleRule, first: datetime, now: datetime, max_count: int
+) -> list[datetime]:
     """Return a schedule's last `max_count` run times from `first` to `now`, inclusive, in UTC.
 
     `first` must be one of the schedule's run times. The search works back from `now`, so it stays fast even

@@ -8,7 +8,7 @@ from django import template
 from django.http import HttpRequest
 
 from ..admin.dashboard import build_dashboard_context
-from ..admin.display import render_link, render_explanation
+from ..admin.display import render_explanation, render_link
 from ..admin.navigation import build_navigation_links
 from ..formatting import format_duration
 

@@ -121,7 +121,9 @@ class ImmediateBackend(PgQueueBackend):
             return queue.insert(request, options=self.conf, using=self.database)
 
     def _bulk_insert_jobs(self, request: EnqueueRequest, payloads: Iterable[str]) -> Sequence[int]:
-        return array("q", [self._insert_job(request._replace(payload=payload)).job_id for payload in [*payloads]])
+        return array(
+            "q", [self._insert_job(request._replace(payload=payload)).job_id for payload in [*payloads]]
+        )
 
     def _bulk_insert_jobs_with_keys(self, requests: Iterable[EnqueueRequest]) -> BulkInsertResult:
         from ..jobs.bulk import BulkInsertResult  # imports models

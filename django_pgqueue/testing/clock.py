@@ -23,7 +23,7 @@ from ..maintenance.expire import cancel_expired_jobs
 from ..maintenance.promote import promote_due_jobs
 from ..models import Job, LimitState, Prerequisite, Queue
 from ..models.querysets import ClockTimestamp, JobQuerySet
-from ..policies.limits import update_limit_settings_from_jobs, unblock_jobs
+from ..policies.limits import unblock_jobs, update_limit_settings_from_jobs
 from ..policies.workflows import report_cancelled_dependents, unblock_or_cancel_dependents
 from .transactions import emulate_autocommit
 from .worker import exclude_from_query_count
@@ -147,7 +147,9 @@ class DueJobSelector:
                 time_until_queue_resumes(queue, paused),
                 after,
             )
-            if job_id not in self.released_ids and self._is_due_within_simulated_period(at, is_postponed=generation > 0):
+            if job_id not in self.released_ids and self._is_due_within_simulated_period(
+                at, is_postponed=generation > 0
+            ):
                 yield DueJob(at, -priority, job_id, queue, None if state == State.READY else limit_key)
 
     def _is_due_within_simulated_period(self, at: timedelta, *, is_postponed: bool) -> bool:

@@ -221,7 +221,13 @@ class InMemoryJob:
     """The in-memory equivalent of a row in the job table."""
 
     def __init__(
-        self, job_id: int, request: EnqueueRequest, *, options: Options, using: str, parent: InMemoryJob | None
+        self,
+        job_id: int,
+        request: EnqueueRequest,
+        *,
+        options: Options,
+        using: str,
+        parent: InMemoryJob | None,
     ) -> None:
         self.pk = self.job_id = job_id
         self.state = State.READY

@@ -23,7 +23,12 @@ from ..conf import Options, backend_aliases, raw_options, read_options
 from ..db.errors import is_transient_error
 from ..exceptions import JobTimeout
 from ..jobs.claim import claim
-from ..jobs.finish import AcceptedWrites, check_which_outcomes_were_saved, save_outcomes, save_outcomes_individually
+from ..jobs.finish import (
+    AcceptedWrites,
+    check_which_outcomes_were_saved,
+    save_outcomes,
+    save_outcomes_individually,
+)
 from ..jobs.lease import ClaimedJob, LeaseState, uptime
 from ..jobs.outcomes import AttemptOutcome, WriteResult
 from ..jobs.reporting import log_outcome, needs_finish_signals, send_finish_signals, should_log_outcome

@@ -266,7 +266,9 @@ class Claimer:
         """
         return lease.is_last_attempt or lease.has_rate_limit or lease.queue in self.concurrency_limited_queues
 
-    def notify_workers_of_unused_capacity(self, outcomes: Sequence[AttemptOutcome], claimed: Sequence[Lease]) -> None:
+    def notify_workers_of_unused_capacity(
+        self, outcomes: Sequence[AttemptOutcome], claimed: Sequence[Lease]
+    ) -> None:
         """Wake other workers if this worker left room in a queue that has a concurrency limit.
 
         This happens when the worker finishes a job from such a queue and claims no new job from that queue.

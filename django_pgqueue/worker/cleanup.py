@@ -239,7 +239,11 @@ class ConnectionReuser:
         self._open_connection: Callable[[dict[str, Any]], RawConnection] = wrapper.get_new_connection
         self._open_cursor: Callable[[], Any] = wrapper.chunked_cursor
         vars(wrapper).update(
-            {CONNECTOR: self, "get_new_connection": self._connect, "chunked_cursor": self._open_server_side_cursor}
+            {
+                CONNECTOR: self,
+                "get_new_connection": self._connect,
+                "chunked_cursor": self._open_server_side_cursor,
+            }
         )
 
     @property

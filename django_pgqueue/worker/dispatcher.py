@@ -22,7 +22,12 @@ from ..db.errors import (
     retry_on_conflict,
 )
 from ..db.notify import notify_after_commit
-from ..jobs.finish import AcceptedWrites, check_which_outcomes_were_saved, save_outcomes, save_outcomes_individually
+from ..jobs.finish import (
+    AcceptedWrites,
+    check_which_outcomes_were_saved,
+    save_outcomes,
+    save_outcomes_individually,
+)
 from ..jobs.lease import Lease, LeaseKey
 from ..jobs.outcomes import AttemptOutcome, WriteResult
 from ..log import log_extra, logger
@@ -126,7 +131,9 @@ class Dispatcher:
                 notify_after_commit(State.READY, using=self._using)
             if workflow_result is not None and workflow_result.is_scheduled:
                 notify_after_commit(State.SCHEDULED, using=self._using)
-        has_waiters = dependents is not None or bool(limit_keys) or bool(self._claimer.concurrency_limited_queues)
+        has_waiters = (
+            dependents is not None or bool(limit_keys) or bool(self._claimer.concurrency_limited_queues)
+        )
         is_plain = not has_waiters and all(outcome.state == State.DONE for outcome in outcomes)
         return DispatchResult(leases, accepted, is_plain), workflow_result, limit_result
 
@@ -170,7 +177,9 @@ class Dispatcher:
         """
         unaccepted = [outcome for outcome in outcomes if outcome.lease.key not in accepted]
         try:
-            results = check_which_outcomes_were_saved(unaccepted, accepted, using=self._using, from_worker=True)
+            results = check_which_outcomes_were_saved(
+                unaccepted, accepted, using=self._using, from_worker=True
+            )
         except BaseException:
             self._registry.requeue_outcomes(unaccepted)
             raise
@@ -178,7 +187,9 @@ class Dispatcher:
         self._registry.requeue_outcomes(
             self._unsaved.keep_failed_writes_for_retry(unresolved, is_stopping=is_stopping)
         )
-        return self._drop_leases_and_report_outcomes([result for result in results if not result.was_blocked_by_lock])
+        return self._drop_leases_and_report_outcomes(
+            [result for result in results if not result.was_blocked_by_lock]
+        )
 
     def _drop_leases_and_report_outcomes(self, results: Sequence[WriteResult]) -> int:
         """Stop renewing the leases of finished jobs, and queue log messages and signals for saved outcomes.

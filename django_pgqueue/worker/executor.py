@@ -247,7 +247,12 @@ class JobExecutor:
             text = render_exception(error)
             logger.warning(
                 "Job %s (%s): was already saved as done, but then raised %s: %s",
-                *(lease.job_id, lease.task, text.exception_class.rpartition(".")[2], first_line_of_error(error)),
+                *(
+                    lease.job_id,
+                    lease.task,
+                    text.exception_class.rpartition(".")[2],
+                    first_line_of_error(error),
+                ),
                 exc_info=get_loggable_exception(error, text),
                 extra=log_extra("raised_after_completion", lease),
             )
@@ -444,7 +449,9 @@ class MiddlewareRunner:
         return self._success or _build_success_outcome(self._job, None)
 
     def _create_attempt(self) -> RunningAttempt:
-        return RunningAttempt(self._task, _create_job_context(self._task, self._job), self._get_cached_outcome)
+        return RunningAttempt(
+            self._task, _create_job_context(self._task, self._job), self._get_cached_outcome
+        )
 
     def _record_result(self, attempt: RunningAttempt, value: Any) -> None:
         self._success = _build_success_outcome(self._job, value)

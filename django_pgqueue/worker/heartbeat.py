@@ -19,7 +19,13 @@ from django.db import DatabaseError, InterfaceError, OperationalError, connectio
 from .. import constants
 from ..constants import State
 from ..db.connections import atomic_with_lock_timeout
-from ..db.errors import RowErrorBackoff, bisect_on_error, first_line_of_error, is_lock_timeout, is_transient_error
+from ..db.errors import (
+    RowErrorBackoff,
+    bisect_on_error,
+    first_line_of_error,
+    is_lock_timeout,
+    is_transient_error,
+)
 from ..jobs.claim import extend_leases
 from ..jobs.lease import ClaimedJob, LeaseKey, uptime
 from ..jobs.progress import ProgressReport, save_progress
@@ -168,7 +174,10 @@ class Heartbeat:
         while self._expiring_locked_jobs and (remaining := beat_at - time.monotonic()) > 0:
             if self.service.wait(min(remaining, LOCKED_RETRY_SECONDS)):
                 return
-            if self.service.run_with_connection(lambda: self._renew_leases(self._expiring_locked_jobs)) is not None:
+            if (
+                self.service.run_with_connection(lambda: self._renew_leases(self._expiring_locked_jobs))
+                is not None
+            ):
                 return
         self.service.wait(max(beat_at - time.monotonic(), 0.0))
 

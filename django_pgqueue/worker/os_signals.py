@@ -68,7 +68,11 @@ def _restore_signal_handlers_after_fork() -> None:
     _restore_signal_mask_after_fork()
 
 
-os.register_at_fork(before=_block_signals_before_fork, after_in_parent=_restore_signal_mask_after_fork, after_in_child=_restore_signal_handlers_after_fork)
+os.register_at_fork(
+    before=_block_signals_before_fork,
+    after_in_parent=_restore_signal_mask_after_fork,
+    after_in_child=_restore_signal_handlers_after_fork,
+)
 
 
 class ShutdownSignalHandler:

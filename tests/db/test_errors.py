@@ -4,7 +4,12 @@ import psycopg
 import pytest
 from django.db import DatabaseError, IntegrityError, OperationalError, connection, transaction
 
-from django_pgqueue.db.errors import MAX_CONFLICT_ATTEMPTS, is_connect_failure, is_transient_error, retry_on_conflict
+from django_pgqueue.db.errors import (
+    MAX_CONFLICT_ATTEMPTS,
+    is_connect_failure,
+    is_transient_error,
+    retry_on_conflict,
+)
 
 
 @pytest.mark.django_db

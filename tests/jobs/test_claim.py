@@ -131,7 +131,9 @@ def test_reclaim_respects_queue_selection_and_exclusion():
     expire(*ids.values())
     assert claim.reclaim(worker="B", queues=["a", "b"], excluded_queues=["b"], limit=10)[0].job_id == ids["a"]
     assert claim.reclaim(worker="B", excluded_queues=["b", "c"], limit=10) == []
-    assert [lease.job_id for lease in claim.reclaim(worker="B", excluded_queues=["b"], limit=10)] == [ids["c"]]
+    assert [lease.job_id for lease in claim.reclaim(worker="B", excluded_queues=["b"], limit=10)] == [
+        ids["c"]
+    ]
     assert [lease.job_id for lease in claim.reclaim(worker="B", queues=["b"], limit=10)] == [ids["b"]]
 
 

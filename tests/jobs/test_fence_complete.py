@@ -279,7 +279,9 @@ def test_exception_after_completion_does_not_fail_job(error):
 def test_exception_after_completion_is_logged_with_traceback(caplog):
     job, _ = run_and_save_outcome(complete_then_raise, "value")
     (record,) = [record for record in caplog.records if record.name == "django_pgqueue"]
-    assert record.getMessage().endswith("was already saved as done, but then raised ValueError: after the end")
+    assert record.getMessage().endswith(
+        "was already saved as done, but then raised ValueError: after the end"
+    )
     assert (record.levelname, record.job_id, record.exc_info[0]) == ("WARNING", job.pk, ValueError)
 
 

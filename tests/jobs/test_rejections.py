@@ -112,7 +112,8 @@ def test_write_after_lost_lease_logs_a_one_line_warning(write, lease, caplog):
     assert "\n" not in text
     assert "hunter2" not in caplog.text
     assert all(
-        part in text for part in (f"Job {lease.job_id}", "claim number 1", "superseded", "latest claim is number 2")
+        part in text
+        for part in (f"Job {lease.job_id}", "claim number 1", "superseded", "latest claim is number 2")
     )
 
 
@@ -127,7 +128,10 @@ def test_write_after_lost_lease_logs_a_one_line_warning(write, lease, caplog):
 def test_rejection_log_message_includes_reason(move, reason, lease, caplog):
     move(lease)
     complete(lease)
-    assert f"'complete' was rejected because the lease from claim number 1 is no longer valid ({reason})" in caplog.text
+    assert (
+        f"'complete' was rejected because the lease from claim number 1 is no longer valid ({reason})"
+        in caplog.text
+    )
 
 
 def test_failing_signal_receiver_does_not_affect_rejection_of_write(lease, received_signals, caplog):

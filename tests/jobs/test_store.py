@@ -16,7 +16,7 @@ from django.db import DataError, IntegrityError, OperationalError, ProgrammingEr
 from django.db.transaction import TransactionManagementError, atomic
 
 from django_pgqueue import LeaseLost
-from django_pgqueue.db.errors import is_transient_error, is_transaction_conflict
+from django_pgqueue.db.errors import is_transaction_conflict, is_transient_error
 from django_pgqueue.db.sessions import ConnectionTracker
 from django_pgqueue.jobs import store
 from django_pgqueue.jobs.context import JobContext

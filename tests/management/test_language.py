@@ -19,7 +19,12 @@ from django.utils import translation
 from django.utils.translation import trans_real
 
 from django_pgqueue import operations, task
-from django_pgqueue.checks import ServerConfig, _check_server_settings, check_deployment, check_queue_configuration
+from django_pgqueue.checks import (
+    ServerConfig,
+    _check_server_settings,
+    check_deployment,
+    check_queue_configuration,
+)
 from django_pgqueue.management.subcommands import SUBCOMMANDS
 from django_pgqueue.models import Failure, Job, Rejection, Schedule, Worker
 from django_pgqueue.monitoring import overview

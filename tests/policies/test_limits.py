@@ -21,8 +21,8 @@ from django_pgqueue.policies.limits import (
     BlockedJobScanner,
     LimitStatePruner,
     UnblockResult,
-    update_limit_settings_from_jobs,
     unblock_jobs,
+    update_limit_settings_from_jobs,
 )
 from django_pgqueue.tasks.limits import Limit as Shared
 from django_pgqueue.tasks.limits import Rate

@@ -19,7 +19,7 @@ from django_pgqueue.maintenance import prune as maintenance_prune
 from django_pgqueue.maintenance.prune import RetentionRule
 from django_pgqueue.models import Failure, Job, Prerequisite
 from django_pgqueue.policies import workflows
-from django_pgqueue.policies.workflows import unblock_or_cancel_dependents, unblock_dependents
+from django_pgqueue.policies.workflows import unblock_dependents, unblock_or_cancel_dependents
 from testproject.lab.waiting import until
 from tests.support.tools import claim_one, expire, new_job, row, session
 from tests.worker.batches import run_worker
@@ -151,7 +151,9 @@ def test_retried_step_with_failed_prerequisite_is_cancelled_again() -> None:
 def test_batch_worker_cancels_dependents_of_failed_job_before_exiting(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("django_pgqueue.policies.workflows.unblock_or_cancel_dependents", lambda lost, using: [])
+    monkeypatch.setattr(
+        "django_pgqueue.policies.workflows.unblock_or_cancel_dependents", lambda lost, using: []
+    )
     chain(fail.s(), add.s(1), add.s(2)).enqueue()
     run_worker()
     assert states() == ["failed", "cancelled", "cancelled"]
@@ -179,7 +181,11 @@ def test_every_unsuccessful_outcome_cancels_dependents(how: str) -> None:
         case "delete":
             operations.delete(first)
         case "expire":
-            until(lambda: maintenance_expire.cancel_expired_jobs() == 1, "it has expired", within=timedelta(seconds=10))
+            until(
+                lambda: maintenance_expire.cancel_expired_jobs() == 1,
+                "it has expired",
+                within=timedelta(seconds=10),
+            )
         case "exhaust":
             claim_one()
             Job.objects.filter(pk=job_id).update(max_attempts=1)

@@ -8,7 +8,11 @@ import pytest
 
 from django_pgqueue import chain, group, task
 from django_pgqueue.models import Failure, Job
-from django_pgqueue.policies.workflows import cancel_dependents, unblock_or_cancel_dependents, unblock_dependents
+from django_pgqueue.policies.workflows import (
+    cancel_dependents,
+    unblock_dependents,
+    unblock_or_cancel_dependents,
+)
 
 pytestmark = pytest.mark.django_db
 

@@ -58,7 +58,9 @@ def test_empty_group_passes_its_allow_failure_option_to_the_next_step() -> None:
 def test_too_many_dependencies_between_groups_raises() -> None:
     validate_stages(make_stages(1000, 1000))
     validate_stages(make_stages(10_000, 1, 10_000))
-    with pytest.raises(InvalidTask, match="groups of 1000 and 1001 steps.*Put a single step between large groups"):
+    with pytest.raises(
+        InvalidTask, match="groups of 1000 and 1001 steps.*Put a single step between large groups"
+    ):
         validate_stages(make_stages(1000, 0, 1001))
 
 

@@ -76,7 +76,10 @@ def test_key_function_receives_arguments_and_may_return_none() -> None:
             lambda order: {}["acme"],
             r"limit function of send raised KeyError: 'acme'\. .* must return a string",
         ),
-        (lambda order: "x" * 256, r"produced a key of 256 characters, 'x+'…\. A key must be valid Unicode text of at most 255"),
+        (
+            lambda order: "x" * 256,
+            r"produced a key of 256 characters, 'x+'…\. A key must be valid Unicode text of at most 255",
+        ),
         (lambda order: "a\x00b", "with no null bytes"),
     ],
 )

@@ -78,7 +78,9 @@ def test_task_result_preserves_uniqueness_limit_and_expiry_options(changes: dict
     """Key templates stay unexpanded, so the result's task can be enqueued with other arguments."""
     changed = bill.using(**changes)
     result = changed.enqueue(42)
-    assert decode_execution_option_overrides(json.dumps(payload())) == {}  # Workers do not need these options.
+    assert (
+        decode_execution_option_overrides(json.dumps(payload())) == {}
+    )  # Workers do not need these options.
     Job.objects.update(expires_at=None)  # Starting a job clears expires_at.
     assert bill.get_result(result.id).task == result.task == changed
 

@@ -121,8 +121,14 @@ def test_redeclaring_task_replaces_its_schedules() -> None:
             Cron("0 3 * * *", name="x" * 201),
             "^The name of a schedule of clean must be valid Unicode text of at most 200 characters with no null bytes",
         ),
-        (Cron("0 3 * * *", name="a\x00"), "must be valid Unicode text of at most 200 characters with no null bytes, got 'a"),
-        (Cron("0 3 * * *", name=None), "must be valid Unicode text of at most 200 characters with no null bytes, got None"),  # type: ignore[arg-type]
+        (
+            Cron("0 3 * * *", name="a\x00"),
+            "must be valid Unicode text of at most 200 characters with no null bytes, got 'a",
+        ),
+        (
+            Cron("0 3 * * *", name=None),
+            "must be valid Unicode text of at most 200 characters with no null bytes, got None",
+        ),  # type: ignore[arg-type]
         (
             Cron("0 3 * * *", kwargs={"day": 1}),
             r"is invalid: clean\(\) got an unexpected keyword argument 'day'\.$",

@@ -11,7 +11,9 @@ from django_pgqueue.worker.claimer import MAX_GATHER_SECONDS, WorkerCapacity
 def make_capacity(free: int, *, max_tasks: int | None = None, jobs: int = 0) -> tuple[WorkerCapacity, Any]:
     """Return a WorkerCapacity and its fake four-slot pool, whose recent jobs took 10 ms each."""
     pool = SimpleNamespace(
-        free_slots=free, pop_job_duration_stats=lambda: (jobs, jobs * 0.01), get_longest_wait_seconds=lambda: 0.0
+        free_slots=free,
+        pop_job_duration_stats=lambda: (jobs, jobs * 0.01),
+        get_longest_wait_seconds=lambda: 0.0,
     )
     return WorkerCapacity(pool, slots=4, prefetch=500, max_tasks=max_tasks), pool  # type: ignore[arg-type]
 

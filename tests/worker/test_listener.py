@@ -216,7 +216,9 @@ def test_worker_behind_pooler_falls_back_to_polling_and_logs_once(
         for _ in range(2):
             assert loop.cycle() == []
             assert not loop.listener.wait(0.01)
-            assert loop.service.run_with_connection(lambda: connections["default"].cursor().execute("SELECT 1 / 0"))
+            assert loop.service.run_with_connection(
+                lambda: connections["default"].cursor().execute("SELECT 1 / 0")
+            )
     assert [record.event for record in caplog.records] == ["not_listening"]
 
 

@@ -18,9 +18,9 @@ from .config import celery_settings
 from .options import (
     CALL_OPTIONS,
     apply_start_and_expiry,
+    convert_celery_time_limits,
     reject_unsupported_options,
     to_list,
-    convert_celery_time_limits,
 )
 from .request import INPUT_HEADER
 from .result import ID_PREFIX_HEADER, AsyncResult, GroupResult, format_task_id

@@ -50,11 +50,15 @@ def crontab(
     )
     minutes = _format_cron_field(_parse_crontab_field("minute", minute, range(60)), range(60))
     hours = _format_cron_field(_parse_crontab_field("hour", hour, range(24)), range(24))
-    months = _format_cron_field(_parse_crontab_field("month_of_year", month_of_year, range(1, 13), _MONTHS), range(1, 13))
+    months = _format_cron_field(
+        _parse_crontab_field("month_of_year", month_of_year, range(1, 13), _MONTHS), range(1, 13)
+    )
     return Cron(f"{minutes} {hours} {days} {months} {weekdays}", tz=tz)
 
 
-def _parse_crontab_field(name: str, value: CrontabField, allowed: range, names: Sequence[str] = ()) -> list[int]:
+def _parse_crontab_field(
+    name: str, value: CrontabField, allowed: range, names: Sequence[str] = ()
+) -> list[int]:
     """Return the sorted numbers that a crontab field matches. A range such as "22-2" wraps around."""
 
     def find_index_of_cron_value(text: str) -> int:
@@ -70,7 +74,10 @@ def _parse_crontab_field(name: str, value: CrontabField, allowed: range, names: 
                 raise ValueError(term)
             span = list(allowed)
             if match["first"]:
-                first, last = find_index_of_cron_value(match["first"]), find_index_of_cron_value(match["last"] or match["first"])
+                first, last = (
+                    find_index_of_cron_value(match["first"]),
+                    find_index_of_cron_value(match["last"] or match["first"]),
+                )
                 span = span[first : last + 1] if first <= last else span[first:] + span[: last + 1]
             numbers.update(span[:: int(match["step"] or 1)])
     except ValueError:

@@ -43,10 +43,10 @@ from .exceptions import MaxRetriesExceededError, Retry
 from .options import (
     CALL_OPTIONS,
     RETRY_ONLY_CRASHES,
+    convert_celery_time_limits,
     reject_unsupported_options,
     to_list,
     to_timedelta,
-    convert_celery_time_limits,
 )
 from .request import Request, build_celery_request_for_job, count_crashes
 from .result import AsyncResult, EagerResult
@@ -117,7 +117,9 @@ class Task:
             # The attempt's own call uses the attempt's request. A recursive call is a direct call.
             request.has_started = True
             return self.run(*args, **kwargs)
-        self.push_request(args=args, kwargs=kwargs, context=self._create_context_for_direct_call(args, kwargs))
+        self.push_request(
+            args=args, kwargs=kwargs, context=self._create_context_for_direct_call(args, kwargs)
+        )
         try:
             return self.run(*args, **kwargs)
         finally:

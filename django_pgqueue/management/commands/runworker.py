@@ -136,7 +136,8 @@ class Command(QueueCommand):
         sections = {
             "Pool": [f"{settings.pool}, concurrency {settings.concurrency}"],
             "Queues": [format_queues(settings.queues, settings.excluded)],
-            "Tasks": _truncate_list_for_startup_banner(tasks, verbosity) or ["none found in the apps' tasks modules"],
+            "Tasks": _truncate_list_for_startup_banner(tasks, verbosity)
+            or ["none found in the apps' tasks modules"],
             "Schedules": _truncate_list_for_startup_banner(rules, verbosity) or ["none declared in code"],
             "Logging": [
                 "every job" if should_log_every_job(verbosity) else "problems only; use -v 2 to log every job"

@@ -190,7 +190,9 @@ def _move_row_batch_to_queue(batch: models.QuerySet[Any], result: ImportResult) 
             # With two databases, the jobs commit before the source rows are deleted. A crash in between
             # can duplicate jobs but cannot lose them.
             with transaction.atomic(using=backend.database):
-                jobs = enqueue_jobs_with_different_options(requests, notify=backend.conf.listen, using=backend.database)
+                jobs = enqueue_jobs_with_different_options(
+                    requests, notify=backend.conf.listen, using=backend.database
+                )
             result.existing += sum(job.existing for job in jobs)
         batch.filter(pk__in=list(prepared)).delete()
 

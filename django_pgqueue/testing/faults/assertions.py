@@ -269,7 +269,9 @@ class IdempotencyChecker:
 
         try:
             for _ in range(ATTEMPTS_PER_RUN):
-                if points_remaining <= 0 or not self._fixture.run_attempt(self._worker, inject_fault_at_target_point):
+                if points_remaining <= 0 or not self._fixture.run_attempt(
+                    self._worker, inject_fault_at_target_point
+                ):
                     break
             if fault == "run_twice":
                 with suppress(SimulatedCrash):
@@ -287,7 +289,9 @@ class IdempotencyChecker:
             self._rerun_without_faults_and_compare()  # Exclude columns that differ only because time has passed.
             difference = self._tracker.compare_side_effects(snapshot, self._expected)
         if difference or state != State.DONE:
-            raise AssertionError(format_idempotency_failure_message(self._path, fault, point, difference, failure))
+            raise AssertionError(
+                format_idempotency_failure_message(self._path, fault, point, difference, failure)
+            )
 
     def _assert_task_has_side_effects(self) -> None:
         effect = self._tracker.compare_side_effects(self._expected, self._tracker.initial)

@@ -136,7 +136,9 @@ class FaultInjector:
         if self.has_crashed:
             raise SimulatedCrash
 
-    def _execute_with_fault_injection(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
+    def _execute_with_fault_injection(
+        self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any
+    ) -> Any:
         self._raise_if_crashed()
         text = _sql_to_string(sql)
         if text.startswith(_SAVEPOINT_COMMANDS):
@@ -309,7 +311,9 @@ _API_CALLS = {
     _get_code_object(atomic_with_job_completion): QueueApiCallDescription(
         "when `context.complete()` begins", "`with context.complete()`"
     ),
-    _get_code_object(fenced_atomic): QueueApiCallDescription("when `context.fence()` begins", "`with context.fence()`"),
+    _get_code_object(fenced_atomic): QueueApiCallDescription(
+        "when `context.fence()` begins", "`with context.fence()`"
+    ),
 }
 _BLOCKS = {_get_code_object(TransactionBlock.__enter__), _get_code_object(TransactionBlock.__exit__)}
 

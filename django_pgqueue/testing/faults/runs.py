@@ -193,7 +193,9 @@ class CompetingWorker:
     the worker pauses at the next point without locks.
     """
 
-    def __init__(self, fixture: IdempotencyTestJob, worker: InlineWorker, *, pause_at: int | None = None) -> None:
+    def __init__(
+        self, fixture: IdempotencyTestJob, worker: InlineWorker, *, pause_at: int | None = None
+    ) -> None:
         self._fixture = fixture
         self._pause_at = pause_at
         self._points_reached = 0

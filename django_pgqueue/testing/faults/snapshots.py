@@ -86,7 +86,9 @@ class SideEffectTracker:
         if self._tables is not None:
             self._tables.ignore_nondeterministic_columns(first.rows, other.rows)
 
-    def compare_side_effects(self, actual: SideEffectSnapshot, expected: SideEffectSnapshot) -> SideEffectDifference:
+    def compare_side_effects(
+        self, actual: SideEffectSnapshot, expected: SideEffectSnapshot
+    ) -> SideEffectDifference:
         """Compare two runs of a job by their changed rows and the test's `observe()` return values."""
         rows = "" if self._tables is None else self._tables.describe_differences(actual.rows, expected.rows)
         value = ""
@@ -197,7 +199,8 @@ class TableChangeTracker:
         lines: list[str] = []
         for table in sorted(actual.keys() | expected.keys()):
             actual_change, expected_change = (
-                self._omit_nondeterministic_columns(table, changes.get(table)) for changes in (actual, expected)
+                self._omit_nondeterministic_columns(table, changes.get(table))
+                for changes in (actual, expected)
             )
             table_lines = _describe_row_differences(
                 table, actual_change.new - expected_change.new, expected_change.new - actual_change.new

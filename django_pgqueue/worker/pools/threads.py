@@ -25,7 +25,7 @@ from ...jobs.lease import ClaimedJob, uptime
 from ...jobs.outcomes import AttemptOutcome
 from ...log import log_extra, logger
 from ..executor import JobExecutor
-from ..timeouts import raise_in_thread, interrupt_timed_out_job
+from ..timeouts import interrupt_timed_out_job, raise_in_thread
 from .base import (
     CancelStatus,
     SyncJobRunner,

@@ -31,7 +31,7 @@ from django_pgqueue.jobs.store import COMPLETE_LOCKED_JOB
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.maintenance import prune
 from django_pgqueue.maintenance.expire import SELECT_EXHAUSTED, cancel_expired_jobs
-from django_pgqueue.maintenance.promote import seconds_until_next_due_job, promote_due_jobs
+from django_pgqueue.maintenance.promote import promote_due_jobs, seconds_until_next_due_job
 from django_pgqueue.maintenance.prune import get_retention_rules
 from django_pgqueue.models import Event, Job, Queue
 from django_pgqueue.operations import transitions

@@ -10,8 +10,8 @@ from django_pgqueue.policies.limits import (
     SYNC_LIMIT_RULES,
     UNBLOCK_JOBS,
     get_limit_keys_with_blocked_jobs,
-    update_limit_settings_from_jobs,
     unblock_jobs,
+    update_limit_settings_from_jobs,
 )
 from tests.integration.plans.explain import Plan, explain
 

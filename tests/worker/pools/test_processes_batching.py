@@ -75,7 +75,8 @@ def test_jobs_behind_blocked_job_move_promptly_to_idle_child(
     run_next(fake_child)
     fake_child.member._counters.record_job_start()
     until(
-        lambda: pool._take_back_waiting_jobs() > RECALL_AFTER_SECONDS, "no recall is due without an idle child"
+        lambda: pool._take_back_waiting_jobs() > RECALL_AFTER_SECONDS,
+        "no recall is due without an idle child",
     )
     assert fake_child.member._counters.last_recalled_job_number == 0
     pool._children.append(other.member)
