@@ -197,7 +197,7 @@ class BoundedChangeList(ChangeList):
         }
 
     def _build_index_scan_condition(self) -> Q:
-        """Return a `Q` filter that keeps the job list fast by reading only the start of each database index.
+        """Return a `Q` filter for the first few thousand jobs in index order, to bound the query's cost.
 
         The filter admits one row more than the list can show, to detect whether the list is truncated.
         """

@@ -173,7 +173,7 @@ class JobAdmin(ReadOnlyAdmin):
         if display.can_view("failure"):
             queryset = queryset.annotate(last_error=job_list.select_last_error())
         if display.can_view("rejection"):
-            rejected = count_subquery(Rejection.objects.completions().for_outer_job())
+            rejected = count_subquery(Rejection.objects.completions().for_job_in_outer_query())
             queryset = queryset.annotate(rejected_completions=rejected)
         return queryset
 

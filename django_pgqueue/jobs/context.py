@@ -183,7 +183,7 @@ class JobContext(TaskContext):
     @property
     def lease_lost(self) -> bool:
         """Whether this worker has lost the job's lease, or has not renewed it in time and may have lost it."""
-        return self.claimed_job.may_be_lost
+        return self.claimed_job.is_lease_possibly_lost
 
     @property
     def should_stop(self) -> bool:
@@ -199,7 +199,7 @@ class JobContext(TaskContext):
             LeaseLost: If the lease was lost, or has not been renewed for its whole duration.
             JobCancelled: If the worker has received a cancellation request for the job.
         """
-        if self.claimed_job.may_be_lost:
+        if self.claimed_job.is_lease_possibly_lost:
             raise LeaseLost(self.job_id, self.generation)
         if self.claimed_job.lease_state.cancel_requested:
             raise JobCancelled(self.job_id)

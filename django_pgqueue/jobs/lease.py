@@ -356,7 +356,7 @@ class ClaimedJob:
         return self.lease_state.renewed_until < by and not self.run.fenced
 
     @property
-    def may_be_lost(self) -> bool:
+    def is_lease_possibly_lost(self) -> bool:
         """Whether the job's lease is known to be lost, or may have expired because it was not renewed in
         time.
         """

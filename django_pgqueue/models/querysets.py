@@ -115,7 +115,7 @@ class RejectionQuerySet(QuerySet[Any]):
         """
         return self.filter(action__in=(Action.COMPLETE, Action.FAIL))
 
-    def for_outer_job(self) -> Self:
+    def for_job_in_outer_query(self) -> Self:
         """Filter to the rejected writes of one job, for use as a subquery inside a `Job` query.
 
         Rows created before the job was enqueued are excluded, because they belong to an earlier job that had

@@ -240,7 +240,7 @@ INVARIANTS = (
     ),
     Invariant(
         name="failure-has-claim",
-        text="Every recorded failure belongs to an actual claim of its job",
+        text="Every recorded failure refers to an attempt that took place",
         statement="""
             SELECT f.job_id AS id FROM django_pgqueue_failure AS f
             LEFT JOIN django_pgqueue_job AS j ON j.id = f.job_id
@@ -249,7 +249,7 @@ INVARIANTS = (
     ),
     Invariant(
         name="effect-has-claim",
-        text="Every result saved by once() belongs to an actual claim of its job",
+        text="Every result saved by once() refers to an attempt that took place",
         statement="""
             SELECT e.job_id AS id FROM django_pgqueue_effect AS e
             LEFT JOIN django_pgqueue_job AS j ON j.id = e.job_id

@@ -95,8 +95,11 @@ class WorkerMetrics(Collector):
 class QueueMetrics(Collector):
     """A Prometheus collector that exports the status of all queues and workers.
 
-    The values come from the database, so they do not depend on which process is scraped. `demand` is the
-    number of jobs that have or need a worker, by queue name.
+    The values come from the database, so they do not depend on which process is scraped.
+
+    Args:
+        overview: The status to export.
+        demand: The number of running and runnable jobs by queue name, for autoscaling.
     """
 
     def __init__(self, overview: Overview, demand: Mapping[str, int]) -> None:

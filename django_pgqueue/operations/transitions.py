@@ -122,7 +122,8 @@ RESCHEDULE = f"""
         UPDATE django_pgqueue_job AS j
         SET state = CASE WHEN due.time > statement_timestamp()
             THEN 'scheduled' ELSE {ready_or_blocked_state_sql("j")} END,
-            run_after = due.time, expires_at = {_build_rescheduled_expiry_sql("GREATEST(due.time, statement_timestamp())")}
+            run_after = due.time,
+            expires_at = {_build_rescheduled_expiry_sql("GREATEST(due.time, statement_timestamp())")}
         FROM held, due WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = held.id
         RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents, j.run_after
     ), event AS (

@@ -239,7 +239,7 @@ def load_schedules_from_settings() -> tuple[list[ScheduleDeclaration], dict[str,
 
 
 def _parse_schedule_from_settings(name: str, entry: object) -> ScheduleDeclaration:
-    """Convert one entry of the SCHEDULES option to a declaration. Raise InvalidTask if the entry is invalid."""
+    """Return the schedule that an entry of the SCHEDULES option defines, or raise InvalidTask."""
     if not isinstance(entry, Mapping):
         raise InvalidTask(f"The entry must be a dict with 'task' and 'schedule', not {entry!r:.100}.")
     if unknown := [key for key in entry if key not in _SETTINGS_ENTRY_KEYS]:

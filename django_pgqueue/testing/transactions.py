@@ -347,7 +347,7 @@ def may_change_session_state(sql: Any) -> bool:
 
 
 class DatabaseSessionChangeTracker:
-    """Collect the SQL that undoes a job's setting changes and temporary tables on the test's connection."""
+    """Track a job's SET and CREATE TEMPORARY TABLE statements, so that a test can undo them afterwards."""
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection

@@ -492,7 +492,7 @@ class WorkerCapacity:
         """
         # A finished job occupies its slot until its outcome is saved. Otherwise a crash could fail both that
         # job and the next one.
-        self._prefetch.record_durations(*self._pool.pop_job_duration_stats())
+        self._prefetch.record_job_durations(*self._pool.pop_job_duration_stats())
         free = self._pool.free_slots
         limit = min(self._prefetch.get_claim_limit(free), self._slots + self._prefetch.maximum - held)
         if self._max_tasks is not None:
@@ -538,7 +538,7 @@ class PrefetchSizer:
         self._mean: float | None = None
         self._ceiling = 0
 
-    def record_durations(self, jobs: int, seconds: float) -> None:
+    def record_job_durations(self, jobs: int, seconds: float) -> None:
         """Update the average job duration, given that `jobs` more jobs took `seconds` in total."""
         if not jobs:
             return

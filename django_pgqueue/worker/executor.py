@@ -472,7 +472,12 @@ def _log_if_permanent_failure(outcome: AttemptOutcome | None, job: ClaimedJob) -
 
     The returned outcome records whether it was logged, so that it is not logged twice.
     """
-    if outcome is None or outcome.state != State.FAILED or job.may_be_lost or job.outcome_flags.decided:
+    if (
+        outcome is None
+        or outcome.state != State.FAILED
+        or job.is_lease_possibly_lost
+        or job.outcome_flags.decided
+    ):
         return outcome  # Logged after the outcome is saved.
     if job.outcome_flags.timed_out_at is not None:
         return outcome  # Also logged later, because a child process is killed before it flushes its log.

@@ -114,7 +114,7 @@ class TimeoutScope:
 
     def _handle_signal(self, signum: int, frame: FrameType | None) -> None:
         if self._is_open and self._job.outcome_flags.timed_out_at is not None:
-            raise self._discard_queries_and_build_timeout_error()
+            raise self._prepare_timeout_error()
 
     def _build_timeout_exception_class(self) -> type[JobTimeout]:
         """Return a JobTimeout subclass to raise in the job's thread from another thread.
@@ -122,7 +122,7 @@ class TimeoutScope:
         Its constructor discards the job's interrupted queries, so that the job's `except` and `finally`
         blocks can use the database.
         """
-        prepare_for_cleanup = self._discard_queries_and_build_timeout_error
+        prepare_for_cleanup = self._prepare_timeout_error
 
         class InjectedTimeout(JobTimeout):
             def __new__(cls, *args: object) -> Any:
@@ -130,7 +130,7 @@ class TimeoutScope:
 
         return InjectedTimeout
 
-    def _discard_queries_and_build_timeout_error(self) -> JobTimeout:
+    def _prepare_timeout_error(self) -> JobTimeout:
         """Discard this thread's interrupted database queries, and return the JobTimeout to raise in the job."""
         with self._lock:
             for connection in connections.all(initialized_only=True):

@@ -360,7 +360,7 @@ def test_audit_accepts_progressing_workflow(arrange):
     assert [finding.invariant.name for finding in audit() if not finding.is_satisfied] == []
 
 
-def test_audit_allows_workflows_more_time_when_many_jobs_are_blocked():
+def test_audit_threshold_for_stuck_workflows_grows_with_blocked_job_count():
     """Each blocked job adds one millisecond to the threshold."""
     late = create_dependent(create_old_finished_job("done"))
     update_job(late, "enqueued_at = now() - interval '305 seconds'")

@@ -15,7 +15,7 @@ from tests.worker.tools import TASKS, enqueue
 def prefetch_size_after(*samples: tuple[int, float], slots: int = 4) -> int:
     prefetch = PrefetchSizer(slots)
     for jobs, seconds in samples:
-        prefetch.record_durations(jobs, seconds)
+        prefetch.record_job_durations(jobs, seconds)
     return prefetch.prefetch_count
 
 
@@ -54,12 +54,12 @@ def test_single_long_job_does_not_disable_prefetch():
 
 def test_prefetch_restarts_from_zero_after_reset():
     prefetch = PrefetchSizer(4)
-    prefetch.record_durations(50, 0.05)
+    prefetch.record_job_durations(50, 0.05)
     prefetch.reset()
     assert prefetch.prefetch_count == 0
-    prefetch.record_durations(4, 0.004)
+    prefetch.record_job_durations(4, 0.004)
     assert prefetch.prefetch_count == 0
-    prefetch.record_durations(2, 0.002)
+    prefetch.record_job_durations(2, 0.002)
     assert prefetch.prefetch_count == 2
 
 
@@ -70,7 +70,7 @@ def test_worker_does_not_claim_until_half_of_prefetched_jobs_have_started():
         0,
         0,
     )
-    prefetch.record_durations(100, 1.0)  # At 10 ms per job, 20 are prefetched.
+    prefetch.record_job_durations(100, 1.0)  # At 10 ms per job, 20 are prefetched.
     assert prefetch.prefetch_count == 20
     assert [prefetch.get_claim_limit(-waiting) for waiting in (0, 10, 11, 20)] == [20, 10, 0, 0]
     assert [round(prefetch.estimate_seconds_until_claim(-waiting), 4) for waiting in (0, 10, 14, 20)] == [

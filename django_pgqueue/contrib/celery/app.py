@@ -170,7 +170,8 @@ def _validate_task_declaration(
             for name in dir(base)
             if callable(options.get(name)) or not isfunction(getattr(base, name, None))
         ],
-        "Pass options of @django_pgqueue.task in native_options, and declare custom attributes on the base class.",
+        "To use an option of django_pgqueue.task, pass native_options={...} to the decorator. To use a custom "
+        "attribute, define it on the class that you pass as base=.",
     )
     reject_unsupported_options(
         f"retry_kwargs of {path}",

@@ -473,7 +473,10 @@ class Task:
         return self._discard_unsupported_result(value, context)
 
     def _discard_unsupported_result(self, value: Any, context: JobContext) -> Any:
-        """Return `value`, or None if JSON cannot store it. Without a result backend, Celery allows any value."""
+        """Return a task's result, or None if it cannot be stored as JSON.
+
+        Many Celery projects store no results, so their tasks return arbitrary objects and must still succeed.
+        """
         try:
             encode_result(value, extended_types=True)
         except InvalidPayload as error:

@@ -81,7 +81,7 @@ class Command(QueueCommand):
             raise usage_error(text) from None
         with report_database_errors():
             result = move_waiting_rows_to_queue(rows, dry_run=options["dry_run"])
-            running = count_running_django_tasks_db_rows(rows)
+            running = count_running_tasks_in_source_table(rows)
             finished = count_finished_django_tasks_db_rows(rows)
         self._print_table(result.moved)
         self.stdout.write(_format_summary(result, options["dry_run"]))
@@ -163,7 +163,7 @@ def move_waiting_rows_to_queue(rows: models.QuerySet[Any], *, dry_run: bool = Fa
     return result
 
 
-def count_running_django_tasks_db_rows(rows: models.QuerySet[Any]) -> Counter[ImportReportGroupKey]:
+def count_running_tasks_in_source_table(rows: models.QuerySet[Any]) -> Counter[ImportReportGroupKey]:
     """Count the rows that django-tasks-db marks as running, by queue and task."""
     reason = "The job is running in django-tasks-db, or its worker crashed."
     running = rows.filter(status=RUNNING_STATUS).order_by().values_list("queue_name", "task_path")
