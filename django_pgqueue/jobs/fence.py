@@ -574,7 +574,8 @@ def _wait_before_retry(claimed_job: ClaimedJob, error: Exception) -> None:
         raise error
     if claimed_job.lease_state.cancel_requested:
         raise JobCancelled(claimed_job.lease.job_id) from error
-    # Not `is_lease_possibly_lost`: a lease that expires during an outage still belongs to this worker until it is reclaimed.
+    # Not `is_lease_possibly_lost`: a lease that expires during an outage still belongs to this worker
+    # until it is reclaimed.
     if claimed_job.lease_state.lost:
         raise _make_lease_lost_error(claimed_job.lease) from error
     if claimed_job.has_timed_out:

@@ -49,12 +49,12 @@ class Middleware:
         """
 
     def wrap_enqueue(self, call: EnqueueCall) -> AbstractContextManager[object]:
-        """Wrap a call that enqueues a job, a batch of jobs or a workflow, for example to measure it.
+        """Run code before and after jobs are enqueued, for example to measure the time taken.
 
-        Schedules, failure callbacks and `pgqueue import` make no such call. They use only `add_headers()`.
+        This method is not used for jobs that are created by schedules, failure callbacks or `pgqueue import`.
 
         Args:
-            call: The tasks that are being enqueued and, afterwards, the call's result.
+            call: An object whose `tasks` are being enqueued. Its `result` is set once the jobs are inserted.
 
         Returns:
             A context manager inside which the jobs are inserted. It must not suppress exceptions.
