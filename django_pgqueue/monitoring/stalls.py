@@ -186,8 +186,14 @@ DUE_OR_FAILING_SCHEDULES = f"""
         FROM (SELECT * FROM django_pgqueue_schedule WHERE enabled OR error <> ''
               ORDER BY error = '', next_run_at LIMIT %(most)s) AS s
         LEFT JOIN LATERAL (
-            SELECT run.id, COALESCE(run.finished_at, run.enqueued_at) AS at FROM django_pgqueue_job AS run
-            WHERE %(schedules_enabled)s AND s.enabled AND run.id = {LATEST_FINISHED_JOB_ID} AND run.state = 'failed'
+            SELECT run.id, run.state, COALESCE(run.finished_at, run.enqueued_at) AS at FROM django_pgqueue_job AS run
+            WHERE %(schedules_enabled)s AND s.enabled AND run.id = s.last_job_id LIMIT 1) AS last_run ON true
+        LEFT JOIN LATERAL (
+            SELECT last_run.id, last_run.at WHERE last_run.state = 'failed'
+            UNION ALL
+            SELECT run.id, COALESCE(run.finished_at, run.enqueued_at) FROM django_pgqueue_job AS run
+            WHERE last_run.state NOT IN ('done', 'failed', 'cancelled')
+              AND run.id = {LATEST_FINISHED_JOB_ID} AND run.state = 'failed'
             LIMIT 1) AS failed ON true
     )
     SELECT * FROM checked WHERE error <> '' OR overdue_by IS NOT NULL OR failed_for IS NOT NULL ORDER BY name

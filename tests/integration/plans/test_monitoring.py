@@ -48,7 +48,7 @@ def test_monitoring_queries_read_bounded_number_of_rows_among_two_million_jobs()
         (partial(stalls.fetch_hung_jobs, timedelta(0)), 500),
         (stalls.fetch_oldest_blocked_jobs, 500),
         (partial(stalls.fetch_stalled_limits, timedelta(0)), 15_000),
-        (partial(stalls.fetch_due_or_failing_schedules, schedules_enabled=True), 1_000),
+        (partial(stalls.fetch_due_or_failing_schedules, schedules_enabled=True), 600),
         (partial(count_failed_jobs, extra_job_ids=[]), 10_000),
         (fetch_worker_demand_by_queue, 15_000),
     ):
