@@ -17,6 +17,11 @@ FAILURES = "/admin/django_pgqueue/failure/"
 def fill_tables(job_count: int) -> None:
     """Create jobs, rejections, failures and two days of statistics, with one statement each."""
     with connection.cursor() as cursor:
+        # Dead rows from earlier tests would add to the cost.
+        cursor.execute(
+            "TRUNCATE django_pgqueue_job, django_pgqueue_rejection, django_pgqueue_failure,"
+            " django_pgqueue_jobstats CASCADE"
+        )
         cursor.execute(
             """
             INSERT INTO django_pgqueue_job
@@ -83,7 +88,6 @@ def test_admin_pages_read_few_database_blocks_with_2_million_jobs(superuser_clie
     with connection.cursor() as cursor:
         # Autovacuum processes a table as it grows to this size, which enables index-only scans.
         cursor.execute("VACUUM django_pgqueue_job, django_pgqueue_failure")
-    # Ready jobs filtered by task are omitted: that list reads 10,000 scattered rows twice and exceeds the budget.
     assert_pages_are_within_budget(superuser_client)
 
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+import psycopg
 import pytest
 from django.db import connection, transaction
 from django.db.models import QuerySet, Window
@@ -159,13 +160,12 @@ def test_move_preserves_state_limit_and_unique_key() -> None:
     assert set(Job.objects.values_list("queue", "priority")) == {("receipts", 7)}
 
 
-def test_move_notifies_workers() -> None:
+def test_move_notifies_workers(database_url: str) -> None:
     job_id = new_job()
-    with connection.cursor() as cursor:
-        cursor.execute("LISTEN django_pgqueue_ready")
+    with psycopg.connect(database_url, autocommit=True) as listener:
+        listener.execute("LISTEN django_pgqueue_ready")
         operations.move(job_id, queue="receipts")
-        (notification,) = connection.connection.notifies(timeout=60, stop_after=1)
-        cursor.execute("UNLISTEN *")
+        (notification,) = listener.notifies(timeout=60, stop_after=1)
     assert notification.channel == "django_pgqueue_ready"
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta
 
+import psycopg
 import pytest
-from django.db import connection
 
 from django_pgqueue import operations
 from django_pgqueue.constants import MAX_ACTOR
@@ -94,11 +94,10 @@ def test_invalid_concurrency_or_resume_time_raises() -> None:
         operations.pause_queue("reports", until=3600)  # type: ignore[arg-type]
 
 
-def test_pause_notifies_workers() -> None:
-    with connection.cursor() as cursor:
-        cursor.execute("LISTEN django_pgqueue_queue_changed")
+def test_pause_notifies_workers(database_url: str) -> None:
+    with psycopg.connect(database_url, autocommit=True) as listener:
+        listener.execute("LISTEN django_pgqueue_queue_changed")
         operations.pause_queue("emails")
-        assert [each.channel for each in connection.connection.notifies(timeout=60, stop_after=1)] == [
+        assert [each.channel for each in listener.notifies(timeout=60, stop_after=1)] == [
             "django_pgqueue_queue_changed"
         ]
-        cursor.execute("UNLISTEN *")

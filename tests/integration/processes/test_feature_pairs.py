@@ -16,6 +16,7 @@ import pytest
 from django.db import transaction
 from django.db.models import F
 from django.db.models.functions import Now
+from django.utils import timezone
 
 from django_pgqueue import Limit, Rate, chain, group, operations
 from django_pgqueue.compat import InvalidTask
@@ -60,6 +61,8 @@ class Scenario:
         )
 
     def enqueue(self) -> None:
+        # A delay counts from the start of the INSERT, which is slightly earlier than the job's enqueued_at.
+        self.requested_at = timezone.now()
         task, plain = self.build_task(), work.using(queue_name=self.queue)
         calls = [
             (seconds, f"{self.queue}-{number}" if "unique" in self.features else None)
@@ -115,7 +118,7 @@ def assert_expired_job_never_starts(scenario: Scenario) -> None:
 def assert_jobs_wait_for_delay(scenario: Scenario) -> None:
     for job in scenario.jobs.filter(pk__in=scenario.ids):
         step_before = scenario.jobs.filter(pk=scenario.step_before).first()
-        assert job.started_at >= (step_before.finished_at if step_before else job.enqueued_at) + DELAY
+        assert job.started_at >= (step_before.finished_at if step_before else scenario.requested_at) + DELAY
 
 
 def assert_only_slow_attempt_times_out(scenario: Scenario) -> None:
