@@ -17,7 +17,7 @@ import pytest
 from django.contrib.auth.models import User
 from django.core.management import call_command
 from django.core.management.base import CommandError
-from django.db import DatabaseError, connection
+from django.db import DatabaseError, connection, connections
 from django.test import Client
 from django.utils import timezone
 from pytest_django.plugin import DjangoDbBlocker
@@ -81,16 +81,16 @@ class Roles:
 
     @contextmanager
     def logged_in(self, role: str) -> Iterator[None]:
-        """Connect this thread's default connection as the role."""
-        settings = connection.settings_dict
-        before = settings["USER"]
+        """Connect to the default database as the role, in this thread and in new threads."""
         connection.close()
-        settings["USER"] = self.name(role)
-        try:
-            yield
-        finally:
-            connection.close()
-            settings["USER"] = before
+        with pytest.MonkeyPatch.context() as patch:
+            # This thread's connection may have a copy of the settings that new threads use.
+            for settings in (connection.settings_dict, connections.settings["default"]):
+                patch.setitem(settings, "USER", self.name(role))
+            try:
+                yield
+            finally:
+                connection.close()
 
 
 @pytest.fixture(scope="module")
