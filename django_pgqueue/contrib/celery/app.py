@@ -171,7 +171,7 @@ def _validate_task_declaration(
             if callable(options.get(name)) or not isfunction(getattr(base, name, None))
         ],
         "To use an option of django_pgqueue.task, pass native_options={...} to the decorator. To use a custom "
-        "attribute, define it on the class that you pass as base=.",
+        "attribute, define it on a base class and pass that class as base=.",
     )
     reject_unsupported_options(
         f"retry_kwargs of {path}",
