@@ -42,7 +42,7 @@ async def treble(number: int) -> int:
 
 
 @task(max_attempts=2, backoff=NO_BACKOFF)
-def always_fail() -> None:
+def always_fail(*args: object) -> None:
     raise LookupError("no")
 
 
