@@ -29,6 +29,7 @@ DELAY = timedelta(seconds=1)
 RATE_INTERVAL = timedelta(seconds=0.3)
 TIMEOUT = timedelta(seconds=2)
 PAUSE = timedelta(seconds=2.2)  # Longer than the other waits, and than the timeout.
+LONG_DELAY = 2 * PAUSE
 SLOW_SECONDS = 1.0  # Several rate intervals, in which unused starts must not accumulate.
 MINUTE = timedelta(minutes=1)
 
@@ -45,6 +46,7 @@ class Scenario:
         self.expired_ids: list[int] = []  # An expired job and, in a workflow, the step after it.
         self.step_before = self.step_after = 0
         self.resumed_at = 0.0
+        self.long_delayed_id = 0  # A job whose delay outlasts the pause, which hides a shorter delay.
 
     def build_task(self) -> Any:
         concurrency = 1 if "concurrency" in self.features else None
@@ -83,6 +85,8 @@ class Scenario:
             self.ids = [int(task.enqueue(*call).id) for call in calls]
         if "expiry" in self.features and {"concurrency", "paused"}.intersection(self.features):
             self.expired_ids.append(int(task.using(headers=EXPIRES_WHILE_WAITING).enqueue().id))
+        if {"delay", "paused"}.issubset(self.features):
+            self.long_delayed_id = int(task.using(run_after=LONG_DELAY).enqueue().id)
         self.jobs.update(expires_at=F("expires_at") - 2 * MINUTE)
 
     def get_attempts(self, *job_ids: int) -> list[Row]:
@@ -119,6 +123,8 @@ def assert_jobs_wait_for_delay(scenario: Scenario) -> None:
     for job in scenario.jobs.filter(pk__in=scenario.ids):
         step_before = scenario.jobs.filter(pk=scenario.step_before).first()
         assert job.started_at >= (step_before.finished_at if step_before else scenario.requested_at) + DELAY
+    if "paused" in scenario.features:
+        assert scenario.jobs.get(pk=scenario.long_delayed_id).started_at >= scenario.requested_at + LONG_DELAY
 
 
 def assert_only_slow_attempt_times_out(scenario: Scenario) -> None:
