@@ -204,6 +204,23 @@ def test_february_29_occurs_only_in_leap_years() -> None:
     assert [str(day) for day in days] == [f"{year}-02-29 11:00:00+00:00" for year in (2096, 2104, 2108)]
 
 
+@pytest.mark.parametrize(
+    ("nickname", "expected"),
+    [
+        ("@hourly", ["2026-03-10T13:00", "2026-03-10T14:00"]),
+        ("@daily", ["2026-03-11T00:00", "2026-03-12T00:00"]),
+        ("@midnight", ["2026-03-11T00:00", "2026-03-12T00:00"]),
+        ("@weekly", ["2026-03-15T00:00", "2026-03-22T00:00"]),  # Sundays
+        ("@monthly", ["2026-04-01T00:00", "2026-05-01T00:00"]),
+        ("@yearly", ["2027-01-01T00:00", "2028-01-01T00:00"]),
+        ("@annually", ["2027-01-01T00:00", "2028-01-01T00:00"]),
+    ],
+)
+def test_cron_nickname_occurs_at_start_of_each_period(nickname: str, expected: list[str]) -> None:
+    times = parse_schedule(nickname, "UTC").occurrences(parse_time("2026-03-10T12:30+00:00"))
+    assert [f"{time:%Y-%m-%dT%H:%M}" for time in islice(times, 2)] == expected
+
+
 INVALID_RULE_MESSAGE = (
     "is not a valid schedule. Use a cron expression (minute, hour, day, month and weekday),"
     " such as '0 3 * * *', or an interval"
