@@ -245,9 +245,8 @@ class ActionSubparsers:
     """The subparsers for a subcommand's actions, such as `retry` in `pgqueue jobs retry`."""
 
     def __init__(self, parser: CommandParser) -> None:
-        self._subparsers = parser.add_subparsers(
-            title="actions", dest="action", required=True, metavar="ACTION"
-        )
+        # Without a metavar, the usage error for a missing action lists the actions.
+        self._subparsers = parser.add_subparsers(title="actions", dest="action", required=True)
 
     def add(self, name: str, description: str, *, examples: Sequence[str]) -> CommandParser:
         """Add and return the parser for an action such as `retry`, with `--database` and Django's options."""

@@ -48,6 +48,14 @@ def test_missing_or_unknown_subcommand_lists_subcommands(args: list[str], status
     assert [name for name in SUBCOMMANDS if name not in output] == []
 
 
+@pytest.mark.parametrize("name", ["jobs", "limits", "queues", "schedules", "workers"])
+def test_subcommand_without_action_lists_its_actions(name: str, capsys: Any) -> None:
+    assert run_from_command_line(name) == 2
+    actions = [parser.prog.split()[-1] for parser in get_parsers(name)[1:]]
+    assert "list" in actions
+    assert ",".join(actions) in capsys.readouterr().err
+
+
 def test_misspelled_subcommand_is_reported_even_if_followed_by_a_valid_one(capsys: Any) -> None:
     assert run_from_command_line("job", "list", "--queue-name", "status") == 2
     assert "invalid choice: 'job'" in capsys.readouterr().err
