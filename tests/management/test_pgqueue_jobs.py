@@ -98,6 +98,22 @@ def test_retry_by_filter_defaults_to_failed_jobs() -> None:
     assert run_command("retry", "--state", "done") == "1 job changed (1 ready)\n"
 
 
+def test_retry_by_id_skips_successful_job_unless_its_state_is_given() -> None:
+    done, cancelled = (
+        str(new_job(state=state, finished_at=timezone.now())) for state in ("done", "cancelled")
+    )
+    assert "Would apply retry to 1 job:" in run_command("retry", done, cancelled, "--dry-run")
+    out = StringIO()
+    with pytest.raises(CommandError, match="Some jobs were not changed"):
+        call_command("pgqueue", "jobs", "retry", done, cancelled, stdout=out)
+    warning, summary = out.getvalue().splitlines()
+    assert "1 job that already succeeded" in warning
+    assert "--state done" in warning
+    assert summary == "1 job changed (1 ready)"
+    assert (row(int(done)).state, row(int(cancelled)).state) == ("done", "ready")
+    assert run_command("retry", done, "--state", "done") == "1 job changed (1 ready)\n"
+
+
 def test_action_requires_ids_filters_or_all() -> None:
     new_job()
     assert "Specify job IDs, filters" in get_error(2, "cancel")

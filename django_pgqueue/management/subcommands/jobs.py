@@ -70,7 +70,7 @@ BULK_ACTIONS = {
     "retry": BulkAction(
         operations.retry_many,
         (State.FAILED,),
-        "Run finished jobs again, with a full set of attempts.",
+        "Run finished jobs again, with a full set of attempts. Jobs that succeeded require --state done.",
         ("42 43", "--task send_receipt"),
     ),
     "run-now": BulkAction(
@@ -204,12 +204,21 @@ class Command(QueueCommand):
             kwargs["run_after"] = filters.parse_time("--run-after", options["run_after"])
         if "to_queue" in options:
             kwargs |= filters.parse_new_queue_and_priority(options)
+        missing = len(set(options["ids"])) - jobs.count() if options["ids"] else 0
+        succeeded = 0
+        if options["action"] == "retry" and options["ids"] and options["state"] is None:
+            succeeded = jobs.filter(state=State.DONE).count()
+            jobs = jobs.exclude(state=State.DONE)
+        if succeeded:
+            self.stdout.write(
+                f"Skipping {format_count(succeeded, 'job')} that already succeeded, because a retry would "
+                "repeat the side effects. To retry such jobs anyway, pass --state done."
+            )
         if options["dry_run"]:
             count = jobs[:limit].count()
             self.stdout.write(f"Would apply {options['action']} to {format_count(count, 'job')}:")
             self._print_table(jobs[: min(limit or DEFAULT_LIST_LIMIT, DEFAULT_LIST_LIMIT)], payload=False)
             return
-        missing = len(set(options["ids"])) - jobs.count() if options["ids"] else 0
         enable_autocommit(using)
         result = action.operation(
             jobs if limit is None else jobs[:limit], by=options["by"] or get_system_user(), **kwargs
@@ -226,7 +235,7 @@ class Command(QueueCommand):
             )
         if missing > 0:
             self.stdout.write(f"Skipped {format_count(missing, 'ID')}: not found, or excluded by a filter.")
-        if result.skipped or missing > 0:
+        if result.skipped or succeeded or missing > 0:
             raise CommandError("Some jobs were not changed.", returncode=1)
 
     def _print_table(self, jobs: JobQuerySet, payload: bool) -> None:
