@@ -8,7 +8,7 @@ import pytest
 from django.db.models import Model
 from django.test import Client
 
-from django_pgqueue.models import Job
+from django_pgqueue.models import Job, LimitState
 from tests.support.incident import Incident
 
 from .checker import PageChecker
@@ -57,6 +57,19 @@ def test_overview_and_failed_job_pass_accessibility_and_csp_checks(
     checker.open(f"/admin/django_pgqueue/{url.format(sample_incident.one_of_the_failed)}")
     checker.check_page()
     assert not checker.problems, "\n".join(checker.problems)
+
+
+@pytest.mark.parametrize(
+    ("url", "selector"),
+    [("job/", "#searchbar"), ("limitstate/", "tbody .field-key")],
+    ids=["job search", "limit key"],
+)
+def test_text_has_usable_width_on_phone_and_tablet(url: str, selector: str, checker: PageChecker) -> None:
+    LimitState.objects.create(key="shop.tasks.import_orders:tenant-acme", concurrency=1)
+    checker.open(f"/admin/django_pgqueue/{url}")
+    for width in (390, 820):
+        checker.page.set_viewport_size({"width": width, "height": 800})
+        assert checker.page.locator(selector).evaluate("element => element.offsetWidth") >= 100
 
 
 def test_inline_script_is_blocked_and_reported(checker: PageChecker) -> None:
