@@ -184,7 +184,7 @@ class Rerun:
 
     `is_rejected` is true if the previous worker still tried to save a result. In that case, `at` is when the
     result was rejected, and `late_by` is how long after losing the job that happened. Otherwise, `at` is when
-    the job was claimed again.
+    the job was claimed again. `is_failure` is true if the rejected result was a failure.
     """
 
     job_id: int
@@ -195,6 +195,7 @@ class Rerun:
     is_rejected: bool
     late_by: timedelta | None
     at: datetime
+    is_failure: bool = False
 
     @property
     def reason(self) -> str:
@@ -202,9 +203,16 @@ class Rerun:
         if not self.is_rejected:
             text = _("generation %(generation)s did not finish before its lease expired")
             return text % {"generation": self.generation}
-        text = _(
-            "generation %(generation)s was superseded by generation %(current)s, and its completion was rejected"
-        )
+        if self.is_failure:
+            text = _(
+                "generation %(generation)s was superseded by generation %(current)s, "
+                "and its failure report was rejected"
+            )
+        else:
+            text = _(
+                "generation %(generation)s was superseded by generation %(current)s, "
+                "and its completion was rejected"
+            )
         reason = text % {"generation": self.generation, "current": self.current_generation}
         return (
             reason

@@ -224,15 +224,15 @@ def _count_recent_rejected_completions(using: str) -> int:
 # looks up a few jobs, which may have been deleted.
 RECENT_RERUNS = """
     SELECT lost.job_id, COALESCE(j.task, lost.task), lost.generation, lost.current_generation, lost.worker,
-           lost.is_rejected, lost.late_by, lost.created_at
+           lost.is_rejected, lost.late_by, lost.created_at, lost.is_failure
     FROM (SELECT * FROM (
               SELECT DISTINCT ON (job_id) * FROM (
                   (SELECT job_id, '' AS task, generation, current_generation, worker, true AS is_rejected,
-                          late_by, created_at
+                          late_by, created_at, action = 'fail' AS is_failure
                    FROM (SELECT * FROM django_pgqueue_rejection ORDER BY id DESC LIMIT %(most)s) AS rejected
                    WHERE action IN ('complete', 'fail') AND verdict = 'superseded')
                   UNION ALL
-                  (SELECT job_id, task, generation, generation + 1, worker, false, NULL, created_at
+                  (SELECT job_id, task, generation, generation + 1, worker, false, NULL, created_at, false
                    FROM (SELECT * FROM django_pgqueue_failure ORDER BY id DESC LIMIT %(most)s) AS failed
                    WHERE kind = 'lease_expired')
               ) AS every

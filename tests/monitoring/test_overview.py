@@ -158,6 +158,8 @@ def test_list_of_rerun_jobs_has_no_duplicates() -> None:
     gone, known = operations.overview().reruns
     assert (gone.job_id, gone.task) == (10**12, "")
     assert (known.job_id, known.task, known.late_by) == (job.pk, "t", 4 * SECOND)
+    assert gone.reason.endswith("its failure report was rejected 4.0 s later")
+    assert known.reason.endswith("its completion was rejected 4.0 s later")
 
 
 def test_job_reclaimed_after_lease_expiry_is_listed_as_rerun() -> None:
