@@ -79,7 +79,12 @@ class FencedScenario:
         name = self._get_worker_name(owner)
         self.cluster.workers[name].thaw()
         self.screen.print_step(f"SIGCONT: {name} resumes, emails its receipt, and reports the job done")
-        self._wait(self.batch.rejected_completions().exists, "the stale completion is rejected and recorded")
+        # The worker may have been frozen while importing the PDF library, which is slow on a busy machine.
+        self._wait(
+            self.batch.rejected_completions().exists,
+            "the stale completion is rejected and recorded",
+            within=STARTUP_TIMEOUT,
+        )
         customer, receipts = self.batch.orders[0].customer, self.batch.outcome().receipts
         self.screen.print_step(
             f"stale completion rejected: the fencing token is now 2; receipts for {customer}: {receipts}"

@@ -137,7 +137,7 @@ def test_demo_fails_if_rejected_writes_are_not_recorded(scratch, manage):
     code, output = wait_for_exit(manage("demo", "--orders", "2"))
     assert code == 1
     assert (
-        "The demo failed: timed out after 8 s waiting until the stale completion is rejected and recorded"
+        "The demo failed: timed out after 20 s waiting until the stale completion is rejected and recorded"
         in output
     )
     assert_demo_cleaned_up(scratch)
