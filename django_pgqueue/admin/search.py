@@ -12,12 +12,14 @@ import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import cache, partial
 from time import monotonic
 from typing import Any
 
 from django.db import OperationalError
 from django.db.models import QuerySet, TextField, Value
 from django.db.models.functions import Cast, Concat
+from django.utils.text import smart_split
 from psycopg.errors import QueryCanceled
 
 from ..db.connections import atomic_with_statement_timeout
@@ -48,10 +50,11 @@ class SearchResult:
 
 
 class JobSearch:
-    """A case-insensitive search for a phrase in a queryset of jobs.
+    """A case-insensitive search for words in a queryset of jobs.
 
-    A number matches only as a whole word, so 42 does not match 1425. Pass `include_errors=False` if the user
-    lacks permission to view failures.
+    As in Django's admin, a job must match every word, and a quoted phrase counts as one word. A number matches
+    only as a whole, so 42 does not match 1425. Pass `include_errors=False` if the user lacks permission to view
+    failures.
     """
 
     def __init__(
@@ -61,10 +64,12 @@ class JobSearch:
         self._term = term
         self._redact = redact
         self._include_errors = include_errors
-        self._is_number = term.isascii() and term.isdigit()
-        self._pattern = re.compile(
-            rf"(?<![0-9a-z]){term}(?![0-9a-z])" if self._is_number else re.escape(term.casefold())
-        )
+        self._patterns_by_word = {
+            word: re.compile(
+                rf"(?<![0-9a-z]){word}(?![0-9a-z])" if _is_number(word) else re.escape(word.casefold())
+            )
+            for word in map(_remove_quotes, smart_split(term))
+        }
 
     def run(self, *, before_id: int | None, time_limit: timedelta, max_matches: int) -> SearchResult:
         """Search the jobs newest first, stopping after `time_limit` or once `max_matches` are found.
@@ -104,11 +109,14 @@ class JobSearch:
         batch = list(rows[:BATCH_SIZE])
         while batch:
             lowest_id, highest_id = batch[-1][0], batch[0][0]
-            error_matches = self._find_jobs_with_matching_error(lowest_id, highest_id)
+            find_error_matches = cache(partial(self._find_jobs_with_matching_error, lowest_id, highest_id))
             for job_id, task, unique_key, payload_text in batch:
                 arguments = format_arguments(payload_text or self._fetch_payload_text(job_id), self._redact)
-                has_term = self._pattern.search(f"{task}\n{arguments}".casefold()) is not None
-                is_match = has_term or unique_key == self._term or job_id in error_matches
+                text = f"{task}\n{arguments}".casefold()
+                is_match = unique_key == self._term or all(
+                    pattern.search(text) or job_id in find_error_matches(word)
+                    for word, pattern in self._patterns_by_word.items()
+                )
                 yield job_id, [job_id] if is_match else []
             batch = list(rows.filter(pk__lt=lowest_id)[:BATCH_SIZE]) if len(batch) == BATCH_SIZE else []
 
@@ -116,7 +124,7 @@ class JobSearch:
         job = Job.objects.using(self._jobs.db).filter(pk=job_id)
         return job.values_list(Cast("payload", TextField()), flat=True).first() or "{}"
 
-    def _find_jobs_with_matching_error(self, lowest_id: int, highest_id: int) -> set[int]:
+    def _find_jobs_with_matching_error(self, lowest_id: int, highest_id: int, word: str) -> set[int]:
         if not self._include_errors:
             return set()
         failures = (
@@ -124,7 +132,15 @@ class JobSearch:
             .filter(job_id__gte=lowest_id, job_id__lte=highest_id)
             .alias(text=Concat("exception_class", Value(": "), "message", output_field=TextField()))
         )
-        lookup = (
-            {"text__iregex": self._pattern.pattern} if self._is_number else {"text__icontains": self._term}
-        )
+        pattern = self._patterns_by_word[word].pattern
+        lookup = {"text__iregex": pattern} if _is_number(word) else {"text__icontains": word}
         return set(failures.filter(**lookup).values_list("job_id", flat=True))
+
+
+def _is_number(word: str) -> bool:
+    return word.isascii() and word.isdigit()
+
+
+def _remove_quotes(word: str) -> str:
+    is_quoted = len(word) > 2 and word[0] == word[-1] and word[0] in "\"'"
+    return word[1:-1] if is_quoted else word

@@ -86,6 +86,17 @@ def test_search_finds_nested_and_escaped_arguments(superuser_client: Client, mak
     assert find(superuser_client, "kwargs") == []
 
 
+def test_search_matches_every_word_and_quoted_phrase(superuser_client: Client, make_job: MakeJob) -> None:
+    job = make_job("failed", task="shop.send_invoice", payload=payload(42, "Ada Lovelace"))
+    other = make_job(task="shop.send_reminder", payload=payload(421, "Lovelace, Ada"))
+    Failure.objects.create(job=job, generation=1, kind="error", message="The mailbox is full")
+    for term in ("send_invoice ada", "ada 42", "lovelace full mailbox", '"ada lovelace"', "'is full' ada"):
+        assert find(superuser_client, term) == [job.pk]
+    assert find(superuser_client, "ada lovelace") == [other.pk, job.pk]
+    for term in ("send_reminder mailbox", '"full mailbox"', '""'):
+        assert find(superuser_client, term) == []
+
+
 def test_searching_for_a_number_finds_exact_job_id_or_argument(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
