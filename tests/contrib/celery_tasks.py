@@ -4,6 +4,7 @@ import os
 import time
 from contextlib import suppress
 from datetime import timedelta
+from uuid import UUID
 
 from django_pgqueue import Rate, Retry, task
 from django_pgqueue.contrib.celery import Task, shared_task
@@ -126,6 +127,13 @@ def replace_retry_exception(self):
         return self.request.retries or self.retry()
     except Exception as error:
         raise KeyError from error
+
+
+@shared_task(bind=True)
+def revoke_self(self):
+    self.app.control.revoke(UUID(self.request.id), terminate=True)
+    self.request.context.check()
+    return "continued"
 
 
 @task(takes_context=True)

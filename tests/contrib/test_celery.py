@@ -42,6 +42,7 @@ from django_pgqueue.models import Failure, Job
 from django_pgqueue.tasks.registry import get_imported_task_paths
 from django_pgqueue.tasks.schedules import get_declared_schedules, parse_schedule
 from django_pgqueue.testing import run_jobs
+from tests.support.tools import claim_one
 
 from . import celery_tasks as tasks
 from .celery_tasks import echo, events, fail, read_context, read_request, record, retry_until
@@ -462,6 +463,18 @@ def test_job_can_be_revoked_by_id_stored_in_a_uuid_field():
     current_app.control.revoke(stored_ids[1], terminate=True)
     current_app.control.revoke([stored_ids[2].hex, UUID(int=stored_ids[2].int + 1), uuid4(), None, "unknown"])
     assert [result.state for result in results] == ["REVOKED", "REVOKED", "REVOKED", "PENDING"]
+
+
+@pytest.mark.parametrize("terminate", [False, True])
+def test_running_job_is_cancelled_only_with_terminate(terminate):
+    result = echo.delay()
+    claim_one()
+    result.revoke(terminate=terminate)
+    assert (Job.objects.get().cancel_requested_at is not None) is terminate
+
+
+def test_task_that_revokes_itself_is_not_interrupted():
+    assert finish(tasks.revoke_self.delay()) == "continued"
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID, uuid4
@@ -27,6 +28,9 @@ if TYPE_CHECKING:
     from ... import JobResult
 
 ID_PREFIX_HEADER = "celery_id_prefix"
+
+# The task ID of the job that the current thread is running.
+running_task_id: ContextVar[str | None] = ContextVar("celery_running_task_id", default=None)
 
 
 def format_task_id(job_id: int | str, headers: Mapping[str, Any]) -> str:
@@ -160,13 +164,18 @@ class AsyncResult:
 
     @run_in_thread_if_called_from_async
     def revoke(self, *, terminate: bool = False, **options: Any) -> None:
-        """Cancel the job. Do nothing if the job has finished or does not exist.
+        """Cancel the job. Do nothing if the job has finished, does not exist or is revoking itself.
 
         Args:
-            terminate: Whether to interrupt the job if it is running.
+            terminate: Whether to interrupt the job if it is running. By default, a running job continues.
             **options: Celery's options, such as `signal`, which are ignored.
         """
-        if job := self.native_result:
+        job = self.native_result
+        # An interruption would race with the task's next statements, which often record why it stopped.
+        if job is None or format_task_id(job.id, job.headers) == running_task_id.get():
+            return
+        # Even without `force`, cancel() kills a job that is running in a child process.
+        if terminate or job.status != TaskResultStatus.RUNNING:
             job.cancel(force=terminate)
 
     def _wait(self, timeout: float | None) -> None:

@@ -49,7 +49,7 @@ from .options import (
     to_timedelta,
 )
 from .request import Request, build_celery_request_for_job, count_crashes
-from .result import AsyncResult, EagerResult
+from .result import AsyncResult, EagerResult, running_task_id
 
 if TYPE_CHECKING:
     from ... import JobContext, PgTask
@@ -464,12 +464,15 @@ class Task:
             retries=context.attempt - 1 - crashes,
             is_last_attempt=context.attempt == self.native_task.max_attempts,
         )
+        token = running_task_id.set(request.id)
         try:
             value = self._run_attempt(request)
         except Retry as retry:
             if retry is not request.pending_retry:  # For example, from another task that was called directly.
                 raise
             raise django_pgqueue.Retry(after=to_timedelta(retry.when or 0)) from retry.exc or retry
+        finally:
+            running_task_id.reset(token)
         return self._discard_unsupported_result(value, context)
 
     def _discard_unsupported_result(self, value: Any, context: JobContext) -> Any:
