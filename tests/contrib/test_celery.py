@@ -20,6 +20,7 @@ from django.utils.translation import gettext_lazy
 
 import django_pgqueue
 from django_pgqueue import Backoff, operations
+from django_pgqueue.compat import InvalidTask
 from django_pgqueue.contrib.celery import (
     AsyncResult,
     Celery,
@@ -66,6 +67,21 @@ def run_and_get_retry_seconds():
 def undecorated(): ...
 
 
+def declare(**options):
+    """Return a new task with these options. It can be enqueued, but workers do not find it."""
+
+    def function(): ...
+
+    function.__qualname__ = function.__name__
+    return shared_task(**options)(function)
+
+
+class Namespace:
+    @staticmethod
+    @shared_task
+    def method(): ...
+
+
 @pytest.fixture(autouse=True)
 def clear_events():
     events.clear()
@@ -84,7 +100,7 @@ def test_guide_lists_the_options_that_are_ignored():
     names = re.findall(r"`(\w+)`", GUIDE.partition("accepted and ignored:")[2].partition("\n\n")[0])
     assert set(names) == IGNORED_OPTIONS
     options = dict.fromkeys(names, True) | {"serializer": "json"}
-    task = shared_task(**options)(undecorated)
+    task = declare(**options)
     assert task.apply_async(**options).state == "PENDING"
     with pytest.raises(Retry):
         task.retry()
@@ -178,11 +194,7 @@ def test_job_that_expires_before_it_starts_is_revoked():
 
 def test_queue_passed_to_apply_async_overrides_task_and_settings(settings):
     def get_queue(task_queue=None, call_queue=None):
-        return (
-            shared_task(undecorated, queue=task_queue)
-            .apply_async(queue=call_queue)
-            .native_result.task.queue_name
-        )
+        return declare(queue=task_queue).apply_async(queue=call_queue).native_result.task.queue_name
 
     assert get_queue() == "default"
     settings.CELERY_TASK_DEFAULT_QUEUE = "receipts"
@@ -520,6 +532,18 @@ def test_celery_rate_limit_option_raises_error_suggesting_the_alternative():
 def test_unsupported_celery_feature_raises_error_suggesting_an_alternative(call, message):
     with pytest.raises((AttributeError, TypeError, ValueError), match=message):
         call()
+
+
+def test_task_that_workers_cannot_import_is_not_enqueued():
+    for task in (
+        shared_task(undecorated),
+        shared_task(undecorated, bind=True, typing=False),
+        shared_task(lambda: None),
+        Namespace.method,
+    ):
+        with pytest.raises(InvalidTask, match=f"cannot import the task {task.name}.*module-level"):
+            task.delay()
+    assert not Job.objects.exists()
 
 
 def test_celery_style_tasks_are_discovered_like_other_tasks(settings):

@@ -336,6 +336,7 @@ def _signature_to_workflow_step(
     `previous` is the preceding task or group in the chain, whose result the step may receive.
     """
     task, args = signature.type, signature.args
+    task.check_importable()
     options = {name: value for name, value in signature.options.items() if value not in (None, [])}
     reject_unsupported_options(f"A workflow step of {task.name}", options, CALL_OPTIONS - {"link"})
     headers = {**options.get("headers", {}), **headers}

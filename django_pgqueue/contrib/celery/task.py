@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import inspect
 import random
+import sys
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -22,7 +23,7 @@ from django.utils.functional import SimpleLazyObject
 
 import django_pgqueue
 
-from ...compat import DEFAULT_TASK_BACKEND_ALIAS, DEFAULT_TASK_QUEUE_NAME, get_signature, task_backends
+from ...compat import DEFAULT_TASK_BACKEND_ALIAS, DEFAULT_TASK_QUEUE_NAME, InvalidTask, get_signature, task_backends
 from ...constants import MAX_ATTEMPTS
 from ...exceptions import (
     INTERRUPTIONS,
@@ -362,6 +363,20 @@ class Task:
             **self.native_options,
         }
         return django_pgqueue.task(takes_context=True, **options)(run_job)
+
+    def check_importable(self) -> None:
+        """Raise InvalidTask if a worker would not find this task at its function's import path.
+
+        :meta private:
+        """
+        function = inspect.getattr_static(self, "__wrapped__")
+        function = getattr(function, "__func__", function)
+        module, name = function.__module__, function.__qualname__
+        if "." in name or getattr(sys.modules.get(module), name, None) is function:
+            raise InvalidTask(
+                f"Workers cannot import the task {self.name} as {module}.{name}. Use the task decorator on a "
+                "module-level function, and apply functools.wraps in any decorators below it."
+            )
 
     def get_time_limits(self, call_options: Mapping[str, Any]) -> tuple[float | None, float | None]:
         """Return the soft and hard time limits in seconds, from the call, the task or the settings.
