@@ -192,6 +192,14 @@ def test_job_that_expires_before_it_starts_is_revoked():
     assert finish(result) == []
 
 
+def test_expires_of_a_task_applies_to_periodic_jobs_and_can_be_overridden():
+    task = declare(expires=60)
+    assert task.native_task.expires == MINUTE  # Schedules enqueue the native task.
+    task.apply_async(countdown=120, expires=3600)
+    job = Job.objects.get()
+    assert job.expires_at > job.run_after
+
+
 def test_queue_passed_to_apply_async_overrides_task_and_settings(settings):
     def get_queue(task_queue=None, call_queue=None):
         return declare(queue=task_queue).apply_async(queue=call_queue).native_result.task.queue_name

@@ -24,7 +24,7 @@ from django.utils.functional import SimpleLazyObject
 import django_pgqueue
 
 from ...compat import DEFAULT_TASK_BACKEND_ALIAS, DEFAULT_TASK_QUEUE_NAME, InvalidTask, get_signature, task_backends
-from ...constants import MAX_ATTEMPTS
+from ...constants import EXPIRES, MAX_ATTEMPTS
 from ...exceptions import (
     INTERRUPTIONS,
     DoNotRetry,
@@ -362,6 +362,8 @@ class Task:
             **convert_celery_time_limits(*self.get_time_limits({})),
             **self.native_options,
         }
+        if self.expires and not isinstance(self.expires, datetime):  # Schedules bypass apply_async().
+            options.setdefault("expires", max(to_timedelta(self.expires), EXPIRES.minimum))
         return django_pgqueue.task(takes_context=True, **options)(run_job)
 
     def check_importable(self) -> None:
