@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
@@ -245,7 +246,13 @@ class JobError(TaskError):
         """The exception class. Raises ImportError if its module is neither imported nor allowed by
         TASK_MODULES.
         """
-        found = import_from_trusted_module(self.exception_class_path)
+        outer_path, _, name = self.exception_class_path.rpartition(".")
+        module_name, _, outer_name = outer_path.rpartition(".")
+        outer = getattr(sys.modules.get(module_name), "__dict__", {}).get(outer_name)
+        if isinstance(outer, type):  # A nested class, such as a model's DoesNotExist.
+            found = vars(outer).get(name)
+        else:
+            found = import_from_trusted_module(self.exception_class_path)
         if not (isinstance(found, type) and issubclass(found, BaseException)):
             raise ValueError(f"{self.exception_class_path!r} does not reference a valid exception.")
         return found

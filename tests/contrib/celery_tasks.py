@@ -9,6 +9,7 @@ from uuid import UUID
 from django_pgqueue import Rate, Retry, task
 from django_pgqueue.contrib.celery import Task, shared_task
 from django_pgqueue.contrib.celery.exceptions import SoftTimeLimitExceeded
+from django_pgqueue.models import Job
 
 events = []
 
@@ -47,6 +48,11 @@ def render(template, context):
 @shared_task
 def fail(*args):
     raise ValueError("first line\nsecond line")
+
+
+@shared_task
+def load_missing_row():
+    Job.objects.get(pk=0)
 
 
 @shared_task(bind=True, base=RecordingTask)

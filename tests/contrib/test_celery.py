@@ -476,6 +476,11 @@ def test_async_result_reflects_current_job_state():
     assert retrying.state == "REVOKED"
 
 
+def test_get_raises_the_does_not_exist_class_of_a_model():
+    with pytest.raises(Job.DoesNotExist, match=r"^Job matching query does not exist\.$"):
+        finish(tasks.load_missing_row.delay())
+
+
 def test_job_can_be_revoked_by_id_stored_in_a_uuid_field():
     results = [echo.delay() for _ in range(4)]
     stored_ids = [UUIDField().to_python(result.id) for result in results]

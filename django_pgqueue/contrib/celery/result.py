@@ -44,17 +44,12 @@ def format_task_id(job_id: int | str, headers: Mapping[str, Any]) -> str:
 
 def rebuild_exception(error: TaskError) -> BaseException:
     """Recreate a failed job's exception from the class name and message stored in the database."""
-    _stack, found, rest = error.traceback.rpartition(
-        f"\n{error.exception_class_path.removeprefix('builtins.')}"
-    )
+    name = error.exception_class_path.removeprefix("builtins.")
+    _stack, found, rest = f"\n{error.traceback}".rpartition(f"\n{name}")
     message = rest.removeprefix(": ").removesuffix("\n") if found else error.traceback
     try:
-        exception_class = error.exception_class
-    except (ImportError, ValueError):
-        return Exception(f"{error.exception_class_path}: {message}")
-    try:
-        return exception_class(message)
-    except Exception:  # The constructor needs arguments that were not stored.
+        return error.exception_class(message)
+    except Exception:  # The class cannot be imported, or needs arguments that were not stored.
         return Exception(f"{error.exception_class_path}: {message}")
 
 
