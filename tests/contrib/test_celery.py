@@ -209,6 +209,7 @@ def test_queue_passed_to_apply_async_overrides_task_and_settings(settings):
     assert get_queue() == "receipts"
     settings.CELERY_TASK_ROUTES = {"other.*": "default", "tests.*": {"queue": "reports"}}
     assert get_queue() == "reports"
+    assert declare(name="other.name").native_task.queue_name == "default"
     assert get_queue("default") == "default"
     assert get_queue("default", "receipts") == "receipts"
 
@@ -236,6 +237,12 @@ def test_link_of_a_workflow_receives_the_last_result(get_value):
     workflow.link(record.s())
     get_value(workflow.delay())
     assert events == [[[1], 2], [[[3]]]]
+
+
+def test_link_of_an_earlier_step_or_a_group_is_rejected():
+    for workflow in (echo.s().set(link=record.s()) | echo.s(), group(echo.s(), link=record.s())):
+        with pytest.raises(TypeError, match="'link'"):
+            workflow.delay()
 
 
 def test_admin_redacts_the_arguments_of_link_error(admin_client):
@@ -368,6 +375,8 @@ def test_celery_time_limits_are_converted_to_job_timeout_options(settings):
     assert get_seconds(tasks.run_forever.apply_async(soft_time_limit=20).native_result.task) == (20, 40)
     settings.CELERY_TASK_TIME_LIMIT = 30
     assert get_seconds(shared_task(undecorated).native_task) == (30, 0)
+    settings.CELERY_TASK_SOFT_TIME_LIMIT = "20"  # Projects often read this from the environment.
+    assert get_seconds(shared_task(undecorated).native_task) == (20, 10)
 
 
 def test_custom_name_works_in_send_task_and_schedules(settings):
