@@ -23,7 +23,13 @@ from django.utils.functional import SimpleLazyObject
 
 import django_pgqueue
 
-from ...compat import DEFAULT_TASK_BACKEND_ALIAS, DEFAULT_TASK_QUEUE_NAME, InvalidTask, get_signature, task_backends
+from ...compat import (
+    DEFAULT_TASK_BACKEND_ALIAS,
+    DEFAULT_TASK_QUEUE_NAME,
+    InvalidTask,
+    get_signature,
+    task_backends,
+)
 from ...constants import EXPIRES, MAX_ATTEMPTS
 from ...exceptions import (
     INTERRUPTIONS,
