@@ -1,7 +1,10 @@
-"""Benchmarks that compare django_pgqueue with raw SQL and other queue libraries on the same server.
+"""The benchmarks whose results appear in the README and in docs/reference/benchmarks.md.
 
-`python -m benchmarks` starts its own embedded PostgreSQL. To use another server, set PGQUEUE_DATABASE_URL to the URL of
-a superuser. `--output benchmarks` saves the results in benchmarks/benchmarks.json, from which
-`python -m benchmarks.quoted` updates the README and docs/reference/benchmarks.md.
-`python -m benchmarks.profile` writes benchmarks/profile.md.
+That page describes the method and how to run them. Start reading at `__main__`, which lists the benchmarks.
+
+- `comparison`, `overhead`, `rate_limits` and `pruning` each produce one published table.
+- `bench`, `project`, `server` and `throughput` create databases, start workers and time them.
+- `libraries` lists the compared queues and their worker options.
+- `adapters`, `settings`, `models`, `jobs` and `tasks` are the Django project that the workers run.
+- `results`, `publish` and `chart` store the samples and turn them into tables and a chart.
 """

@@ -1,107 +1,84 @@
-"""State shared by the benchmarks: databases, queue libraries, workload sizes and results."""
+"""The state that the benchmarks share: the server, the workload sizes and the results."""
 
 from __future__ import annotations
 
+import os
+import platform
+import time
+from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property
+from importlib.metadata import version
+from pathlib import Path
 
 from .project import Project
 from .results import Results
-from .rows import LATER, insert
-from .server import count_statements, database
+from .server import connect, database
 
-TEMPLATE = "benchmark_template"
-STATES = {"finished": "done", "scheduled": "scheduled", "ready": "ready", "blocked": "blocked"}
+PUBLISHED_SETTINGS = ("fsync", "synchronous_commit", "shared_buffers", "checkpoint_timeout")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkloadSizes:
-    """The number of jobs or samples in each benchmark."""
+    """How much work each benchmark does."""
 
-    jobs: int = 50_000
-    single_jobs: int = 1_500
-    enqueued: int = 3_000
-    own_keys: int = 25_000
-    history: int = 1_000_000
-    inserts: int = 2_000
-    sleep_jobs: int = 200  # for each slot
-    failures: int = 6_000
-    snapshot_jobs: int = 100_000
-    pickups: int = 50
-    polls: int = 40
-    handovers: int = 1_000
-    rate_seconds: int = 10
-    others_pickups: int = 15
-    memory_jobs: int = 100_000
-    flow_jobs: int = 20_000
-    chain: int = 1_000
-    group: int = 10_000
-    schedules: int = 500
+    rounds: int = 3
+    orm_jobs: int = 4_000
+    orm_seconds: float = 2.0  # In the comparison, a slow library is stopped after this time.
+    empty_jobs: int = 30_000
+    latency_samples: int = 40
+    rate_seconds: int = 5
+    pruning_jobs: int = 100_000
 
 
 QUICK = WorkloadSizes(
-    jobs=5_000,
-    single_jobs=300,
-    enqueued=300,
-    own_keys=5_000,
-    history=50_000,
-    inserts=200,
-    sleep_jobs=30,
-    failures=500,
-    snapshot_jobs=10_000,
-    pickups=15,
-    polls=8,
-    handovers=300,
-    rate_seconds=3,
-    others_pickups=5,
-    memory_jobs=10_000,
-    flow_jobs=2_000,
-    chain=100,
-    group=1_000,
-    schedules=50,
+    rounds=1,
+    orm_jobs=400,
+    orm_seconds=0.5,
+    empty_jobs=3_000,
+    latency_samples=5,
+    rate_seconds=2,
+    pruning_jobs=10_000,
 )
 
 
 class BenchmarkRun:
-    """One run of the benchmark."""
+    """One run of the benchmarks on the PostgreSQL server at the URL `server`."""
 
-    def __init__(self, server: str, sizes: WorkloadSizes, *, brief: bool = False) -> None:
-        self.brief = brief  # Skip the variants that the README and the benchmarks page do not quote.
+    def __init__(self, server: str, sizes: WorkloadSizes) -> None:
         self.server = server
         self.sizes = sizes
-        self.results = Results()
-        self.others: dict[str, Project] = {}
-        Project("pgqueue", database(server, TEMPLATE)).call("setup")
+        self.results = Results(facts=describe_machine(server))
+        self._templates: set[str] = set()
 
-    def copy(self, name: str) -> str:
-        """Return the address of a new database with the queue's empty tables."""
-        return database(self.server, f"benchmark_{name}", template=TEMPLATE)
+    def copy(self, name: str, library: str = "pgqueue") -> str:
+        """Create a database with a library's empty tables, and return its URL."""
+        template = f"benchmark_template_{library}"
+        if library not in self._templates:
+            project = Project(library, database(self.server, template))
+            self.results.facts[library] = project.call("setup")
+            self._templates.add(library)
+        return database(self.server, f"benchmark_{name}", template=template)
 
-    @cached_property
-    def main(self) -> Project:
-        """The queue on an otherwise empty database."""
-        return Project("pgqueue", self.copy("main"))
+    def create_project(self, library: str = "pgqueue", *, is_tuned: bool = False) -> Project:
+        """Return a project with an empty database, which replaces that of the library's previous project."""
+        return Project(library, self.copy(library, library), is_tuned=is_tuned)
 
-    @cached_property
-    def raw(self) -> Project:
-        """The raw SQL baseline on the main database."""
-        return Project("raw", self.main.url)
 
-    @cached_property
-    def tracked_projects(self) -> tuple[Project, Project, bool]:
-        """The queue and the raw SQL baseline on a pg_stat_statements database, and whether tracking is
-        available.
-        """
-        url = self.copy("counted")
-        counts = count_statements(url)
-        return Project("pgqueue", url), Project("raw", url), counts
-
-    @cached_property
-    def prefilled_projects(self) -> dict[str, Project]:
-        """One project per job state, prefilled with many jobs in that state. Ready jobs use a separate queue."""
-        projects = {}
-        for name, state in STATES.items():
-            projects[name] = Project("pgqueue", self.copy(state))
-            queue = LATER if state == "ready" else "default"
-            insert(projects[name].url, {state: self.sizes.history}, queue=queue)
-        return projects
+def describe_machine(server: str) -> dict[str, str]:
+    """Return the hardware, software versions and server settings that are published with the results."""
+    processor = platform.machine()
+    with suppress(OSError, IndexError):
+        processor = Path("/proc/cpuinfo").read_text().split("model name\t: ")[1].splitlines()[0]
+    with connect(server) as connection:
+        server_version, *values = (
+            connection.execute("SELECT current_setting(%s)", [name]).fetchone()[0]
+            for name in ("server_version", *PUBLISHED_SETTINGS)
+        )
+    return {
+        "date": time.strftime("%Y-%m-%d", time.gmtime()),
+        "CPU": f"{processor}, {os.cpu_count()} cores",
+        "Python": platform.python_version(),
+        "Django": version("django"),
+        "PostgreSQL": server_version.split()[0],
+        "server": ", ".join(f"`{n}={v}`" for n, v in zip(PUBLISHED_SETTINGS, values, strict=True)),
+    }

@@ -1,106 +1,81 @@
-"""Benchmark other queue libraries on the same server, each in its own virtual environment."""
+"""Compare the libraries' throughput for a job that uses the ORM, and their pick-up latency."""
 
 from __future__ import annotations
 
-import subprocess
-from dataclasses import dataclass
-
-from testproject.lab.waiting import WaitTimeout
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from statistics import median, quantiles
 
 from .bench import BenchmarkRun
-from .drain import drain
-from .environments import environment
-from .pickup import latencies, record_percentiles
+from .libraries import LIBRARIES, Tuning
 from .project import Project
-from .server import database
-from .targets import LIMITS
+from .server import run_redis
+from .throughput import measure_orm_jobs, wait_for
+
+DEFAULTS = Tuning(workers=1, options="")
+WARM_UP_JOBS = 3
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OtherLibrary:
-    """A queue library to compare against.
-
-    `job_count_divisor` shrinks the workload for slower libraries. `has_locks` means that the library can run
-    jobs with the same key sequentially.
-    """
-
-    packages: tuple[str, ...]
-    job_count_divisor: int = 1
-    has_locks: bool = False
-    pickup_gaps: tuple[float, float] = (0.5, 1.3)
-
-
-OTHER_LIBRARIES = {
-    "django-tasks-db": OtherLibrary(
-        packages=("django-tasks-db", "psycopg[binary]"), job_count_divisor=20, pickup_gaps=(1.1, 2.3)
-    ),
-    "django-ox": OtherLibrary(
-        packages=("django-ox", "psycopg[binary]"), job_count_divisor=20, pickup_gaps=(1.1, 2.3)
-    ),
-    "procrastinate": OtherLibrary(
-        packages=("procrastinate", "psycopg[binary]"), job_count_divisor=20, has_locks=True
-    ),
-    "pgqueuer": OtherLibrary(packages=("pgqueuer[asyncpg]", "psycopg[binary]"), job_count_divisor=2),
-}
+def measure_comparison(bench: BenchmarkRun) -> None:
+    """Measure each library with default options and with the fastest of its tunings."""
+    with run_redis() as bench.results.facts["Redis"]:
+        configurations = {
+            "defaults": dict.fromkeys(LIBRARIES, DEFAULTS),
+            "tuned": {library: choose_tuning(bench, library) for library in LIBRARIES},
+        }
+        for _ in range(bench.sizes.rounds):
+            for label, tunings in configurations.items():
+                for library, tuning in tunings.items():
+                    rate = measure_throughput(bench, library, tuning)
+                    bench.results.add(f"orm/{library}/{label}", rate, "jobs/s")
+        for label, tunings in configurations.items():
+            for library, samples in measure_latencies(bench, tunings).items():
+                p95 = quantiles(samples, n=20, method="inclusive")[-1]
+                bench.results.add(f"latency/{library}/{label}/p50", median(samples), "ms")
+                bench.results.add(f"latency/{library}/{label}/p95", p95, "ms")
 
 
-def prepare(bench: BenchmarkRun, name: str) -> None:
-    """Install a library and create its tables. Skip the library if installation fails."""
-    try:
-        bench.others[name] = _install_library(bench, name)
-    except subprocess.CalledProcessError:
-        bench.results.facts[name] = "could not be installed for this Python"
+def choose_tuning(bench: BenchmarkRun, library: str) -> Tuning:
+    """Try each of a library's tunings once, and return the fastest."""
+    rates = {}
+    for tuning in LIBRARIES[library].tunings:
+        rates[tuning] = measure_throughput(bench, library, tuning)
+        bench.results.add(f"tuning/{library}/{tuning.workers} x {tuning.options}", rates[tuning], "jobs/s")
+    best = max(rates, key=rates.__getitem__)
+    bench.results.facts[f"{library} tuning"] = f"{best.workers} × `{best.options}`"
+    return best
 
 
-def _install_library(bench: BenchmarkRun, name: str) -> Project:
-    adapter = name.replace("-", "_")
-    python = environment(name, *OTHER_LIBRARIES[name].packages) / "python"
-    version = subprocess.run(
-        [python, "-c", f"from importlib.metadata import version; print(version({name!r}))"],
-        check=True,
-        capture_output=True,
-        text=True,
-    ).stdout.strip()
-    bench.results.facts[name] = version
-    project = Project(adapter, database(bench.server, f"benchmark_{adapter}"), python=str(python))
-    project.call("setup")
-    bench.results.add_settings(name, project)
-    return project
-
-
-def measure_other_libraries(bench: BenchmarkRun) -> None:
-    """Benchmark each installed library. Record failures without stopping the run."""
-    for name in bench.others:
-        try:
-            _measure(bench, name)
-        except (RuntimeError, WaitTimeout) as error:
-            bench.results.notes.setdefault("failures", {})[name] = str(error)
-            print(f"  {name}: {error}", flush=True)
-
-
-def _measure(bench: BenchmarkRun, name: str) -> None:
-    """Measure a library's throughput, enqueue rate and start latency."""
-    project, other, sizes, results = bench.others[name], OTHER_LIBRARIES[name], bench.sizes, bench.results
-    jobs = max(sizes.jobs // other.job_count_divisor, 500)
-    if bench.brief:
-        fastest = "best" if "best" in project.configurations else "defaults"
-        results.add_drain(f"against/{name}, {fastest}", drain(project, project.configurations[fastest], jobs))
-        return
-    for configuration, arguments in project.configurations.items():
-        results.add_drain(f"against/{name}, {configuration}", drain(project, arguments, jobs))
-    if "best" in project.configurations:
-        drained = drain(project, project.configurations["best"], jobs, workers=2)
-        results.add_drain(f"against/{name}, best, 2 workers", drained)
-    for title, limit in LIMITS.items():
-        if other.has_locks and limit.concurrency == 1:
-            # With idle slots, Procrastinate only detects a released lock at its next poll.
-            configuration = "defaults" if limit.keys == 1 else "best"
-            drained = drain(project, project.configurations[configuration], jobs, kind=str(limit))
-            results.add_drain(f"against/{name}, {configuration}, {title}", drained)
-    seconds = project.call("one", sizes.enqueued)["seconds"]
-    results.add(f"against/{name}, enqueue", sizes.enqueued / seconds, "jobs/s")
-    shortest, longest = other.pickup_gaps
-    found = latencies(
-        project, project.configurations["defaults"], sizes.others_pickups, shortest=shortest, longest=longest
+def measure_throughput(bench: BenchmarkRun, library: str, tuning: Tuning) -> float:
+    """Return how many ORM jobs a library runs per second."""
+    return measure_orm_jobs(
+        bench.create_project(library, is_tuned=tuning != DEFAULTS),
+        bench.sizes.orm_jobs,
+        options=tuning.options,
+        workers=tuning.workers,
+        max_seconds=bench.sizes.orm_seconds,
     )
-    record_percentiles(bench, f"against/{name}, pick-up", found.from_call)
+
+
+def measure_latencies(bench: BenchmarkRun, tunings: dict[str, Tuning]) -> dict[str, list[float]]:
+    """Return each library's milliseconds from the call that enqueues a job to the start of the task.
+
+    Each library has one worker. The workers are almost always idle, so they are measured at the same time.
+    """
+    count = WARM_UP_JOBS + bench.sizes.latency_samples
+    with ExitStack() as stack, ThreadPoolExecutor(len(tunings)) as executor:
+        projects, workers = [], []
+        for library, tuning in tunings.items():
+            project = bench.create_project(library, is_tuned=tuning != DEFAULTS)
+            project.call("fill", 1, "record_start")  # This job shows when the worker is ready.
+            workers += stack.enter_context(project.run_workers(project.get_worker_arguments(tuning.options)))
+            projects.append(project)
+        wait_for(lambda: all(project.read_starts() for project in projects), workers)
+        list(executor.map(lambda project: project.call("trickle", count), projects))
+        wait_for(lambda: all(len(project.read_starts()) > count for project in projects), workers)
+    return {project.library: get_latencies(project)[1 + WARM_UP_JOBS :] for project in projects}
+
+
+def get_latencies(project: Project) -> list[float]:
+    """Return each job's pick-up latency in milliseconds, in the order of enqueueing."""
+    return [(started_at - enqueued_at) * 1000 for enqueued_at, started_at in sorted(project.read_starts())]

@@ -1,4 +1,4 @@
-"""Run a queue library's adapter commands and workers in subprocesses."""
+"""Install a queue library, and run its adapter commands and workers in subprocesses."""
 
 from __future__ import annotations
 
@@ -8,68 +8,96 @@ import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 from testproject.lab.processes import Process
 from testproject.lab.waiting import WaitTimeout
 
-from .server import WORK
+from .libraries import LIBRARIES
+from .server import REDIS_SOCKET, WORK
 
 ROOT = Path(__file__).resolve().parent.parent
 STOP_SECONDS = 15
-TIMESTAMP_FILE = WORK / "stamps"
 
 
-def read_timestamps() -> list[tuple[float, float]]:
-    """Return the timestamp pairs that jobs wrote with record_timestamps()."""
-    lines = TIMESTAMP_FILE.read_text().splitlines()
-    return [(float(since), float(now)) for since, now in map(str.split, lines)]
+def install_library(name: str) -> Path:
+    """Return the Python interpreter for a library, and create its virtual environment if necessary."""
+    requirement = LIBRARIES[name].requirement
+    if not requirement:
+        return Path(sys.executable)
+    folder = WORK / "environments" / f"{name}-{sys.version_info.major}.{sys.version_info.minor}"
+    python = folder / "bin" / "python"
+    if not (folder / "installed").exists():
+        print(f"Installing {requirement}", flush=True)
+        packages = [requirement, f"django=={version('django')}", f"psycopg[binary]=={version('psycopg')}"]
+        subprocess.run([sys.executable, "-m", "venv", "--clear", folder], check=True)
+        subprocess.run([python, "-m", "pip", "install", "--quiet", *packages], check=True)
+        (folder / "installed").touch()
+    return python
 
 
 class Project:
-    """One queue on one database; `adapter` names the module in benchmarks/adapters."""
+    """A Django project that uses one queue library and one database.
 
-    def __init__(self, adapter: str, url: str, *, python: str = sys.executable) -> None:
-        self.adapter = adapter
+    Args:
+        library: A key of `LIBRARIES`.
+        url: The database's URL.
+        is_tuned: Whether to use persistent database connections instead of Django's default.
+    """
+
+    def __init__(self, library: str, url: str, *, is_tuned: bool = False) -> None:
+        self.library = library
         self.url = url
-        self.python = python
-        described = self.call("describe")
-        self.tables: list[str] = described["tables"]
-        self.pending_sql: str = described["left"]
-        self.check: str = described["check"]
-        self.mark: str = described["mark"]
-        self.settings: str = described["settings"]
-        self.configurations: dict[str, list[str]] = described["workers"]
+        self.is_tuned = is_tuned
+        self.configurations = {"defaults": LIBRARIES[library].worker.split()}
+        self.python = install_library(library)
+        database_name = urlsplit(url).path.lstrip("/")
+        self._log = WORK / f"{database_name}.log"
+        self._starts = WORK / f"{database_name}.starts"
+        self._log.write_text("")
+        self._starts.write_text("")
+
+    def environment(self) -> dict[str, str]:
+        """Return the environment variables for the project's subprocesses."""
+        return {
+            **os.environ,
+            "DJANGO_SETTINGS_MODULE": "benchmarks.settings",
+            "PGQUEUE_DATABASE_URL": self.url,
+            "BENCHMARK_LIBRARY": self.library,
+            "BENCHMARK_REDIS_SOCKET": str(REDIS_SOCKET),
+            "BENCHMARK_STARTS": str(self._starts),
+            **({"BENCHMARK_TUNED": "1"} if self.is_tuned else {}),
+        }
 
     def call(self, command: str, *arguments: object) -> Any:
-        """Run one of the adapter's commands in its environment, and return its answer."""
-        done = subprocess.run(
-            [self.python, "-m", "benchmarks.adapters", self.adapter, command, *map(str, arguments)],
+        """Run a command from `benchmarks.adapters.__main__`, and return its result."""
+        process = subprocess.run(
+            [self.python, "-m", "benchmarks.adapters", command, *map(str, arguments)],
             cwd=ROOT,
             env=self.environment(),
             capture_output=True,
             text=True,
         )
-        if done.returncode:
-            raise RuntimeError(f"{self.adapter} {command} failed:\n{done.stderr[-3000:]}")
-        return json.loads(done.stdout.splitlines()[-1])
+        if process.returncode:
+            raise RuntimeError(f"The command {command!r} failed for {self.library}:\n{process.stderr}")
+        return json.loads(process.stdout.splitlines()[-1])
 
-    def environment(self) -> dict[str, str]:
-        """Return the environment variables for the adapter's subprocesses."""
-        variables = {key: value for key, value in os.environ.items() if not key.startswith("DJANGO_")}
-        if self.adapter in ("pgqueue", "django_tasks_db", "django_ox"):
-            variables["DJANGO_SETTINGS_MODULE"] = f"benchmarks.adapters.{self.adapter}"
-        return {**variables, "PGQUEUE_DATABASE_URL": self.url, "BENCHMARK_STAMPS": str(TIMESTAMP_FILE)}
+    def get_worker_arguments(self, options: str = "") -> list[str]:
+        """Return the arguments to `python` that start a worker with these command-line options."""
+        return [*self.configurations["defaults"], *options.split()]
 
     @contextmanager
     def run_workers(self, arguments: Sequence[str], count: int = 1) -> Iterator[list[Process]]:
         """Run `count` workers. On exit, stop them gracefully and kill any that time out."""
-        log = WORK / f"{self.adapter}.log"
         command = [self.python, *arguments]
         with ExitStack() as stack:
             workers = [
-                stack.enter_context(Process(self.adapter, command, log=log, env=self.environment(), cwd=ROOT))
+                stack.enter_context(
+                    Process(self.library, command, log=self._log, env=self.environment(), cwd=ROOT)
+                )
                 for _ in range(count)
             ]
             try:
@@ -77,6 +105,11 @@ class Project:
             finally:
                 for worker in workers:
                     worker.stop()
-                with suppress(WaitTimeout):  # The ExitStack kills remaining workers.
+                with suppress(WaitTimeout):  # The ExitStack kills the remaining workers.
                     for worker in workers:
                         worker.wait(STOP_SECONDS)
+
+    def read_starts(self) -> list[tuple[float, float]]:
+        """Return the argument and the start time of each job that has called `jobs.record_start()`."""
+        lines = self._starts.read_text().splitlines()
+        return [(float(argument), float(started_at)) for argument, started_at in map(str.split, lines)]

@@ -1,48 +1,31 @@
-"""Measure the cost of pruning a large job history."""
+"""Measure whether a busy worker deletes old jobs as fast as it finishes new ones."""
 
 from __future__ import annotations
 
-import threading
-import time
-from datetime import timedelta
-
-from testproject.lab.waiting import until
-
 from .bench import BenchmarkRun
-from .drain import drain
-from .memory import REST_SECONDS, read_memory_usage
-from .project import Project
-from .rows import insert
 from .server import connect
+from .throughput import fetch_value, measure_empty_jobs
 
-GONE_WITHIN = timedelta(minutes=20)
-OLD = "SELECT NOT EXISTS (SELECT FROM django_pgqueue_job WHERE id <= %s)"
+# This is also the highest ratio of deleted to finished jobs that can be measured.
+OLD_JOBS_PER_NEW_JOB = 3
+INSERT_OLD_JOBS = """
+    INSERT INTO django_pgqueue_job (task, payload, state, generation, attempts, worker_ids,
+                                    enqueued_at, started_at, last_attempted_at, finished_at)
+    SELECT 'old', jsonb_build_object('args', jsonb_build_array(repeat('x', 200)), 'kwargs', '{}'::jsonb),
+           'done', 1, 1, ARRAY['worker-1-0123abcd'], past, past, past, past
+    FROM generate_series(1, %s), (SELECT now() - interval '1 year') AS times (past)
+"""
 
 
-def pruning(bench: BenchmarkRun) -> None:
-    """Compare throughput with and without prunable jobs, then measure pruning on an idle worker."""
-    count = bench.sizes.history
-    for name, age in (("kept", timedelta(hours=1)), ("due", timedelta(days=2))):
-        queue = Project("pgqueue", bench.copy("pruning"))
-        insert(queue.url, {"done": count}, age=age)
-        defaults = queue.configurations["defaults"]
-        bench.results.add_drain(f"pruning/{name}", drain(queue, defaults, bench.sizes.jobs, keep=True))
-    with connect(queue.url) as session:
-        (left,) = session.execute(
-            "SELECT count(*) FROM django_pgqueue_job WHERE id <= %s", [count]
-        ).fetchone()
-        bench.results.add("pruning/deleted during the drain", count - left, "rows")
-        session.execute(f"TRUNCATE {', '.join(queue.tables)} RESTART IDENTITY CASCADE")
-        insert(queue.url, {"done": count}, age=timedelta(days=2))
-        with queue.run_workers(defaults) as (worker,):
-            threading.Event().wait(REST_SECONDS)  # Wait for the worker's imports.
-            before, began = read_memory_usage(worker.pid)["RSS"], time.monotonic()
-            until(
-                lambda: session.execute(OLD, [count]).fetchone()[0],
-                "the old jobs are gone",
-                within=GONE_WITHIN,
-            )
-            seconds = time.monotonic() - began
-            after = read_memory_usage(worker.pid)["RSS"]
-        bench.results.add("pruning/rate of an idle worker", count / seconds, "rows/s")
-        bench.results.add("pruning/growth of that worker", after - before, "MB")
+def measure_pruning(bench: BenchmarkRun) -> None:
+    """Run a backlog of empty jobs in a table of jobs that are past retention, and count those deleted."""
+    new_jobs = bench.sizes.pruning_jobs
+    old_jobs = new_jobs * OLD_JOBS_PER_NEW_JOB
+    project = bench.create_project()
+    with connect(project.url) as connection:
+        connection.execute(INSERT_OLD_JOBS, [old_jobs])
+        connection.execute("VACUUM django_pgqueue_job")
+        finish_rate = measure_empty_jobs(project, new_jobs, project.get_worker_arguments())
+        remaining = fetch_value(connection, "SELECT count(*) FROM django_pgqueue_job WHERE task = 'old'")
+    bench.results.add("pruning/finished", finish_rate, "jobs/s")
+    bench.results.add("pruning/deleted", finish_rate * (old_jobs - remaining) / new_jobs, "jobs/s")

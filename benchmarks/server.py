@@ -1,6 +1,11 @@
-"""The server that everything is measured on, and its databases."""
+"""Start the PostgreSQL and Redis servers, and create databases."""
 
 import os
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -8,8 +13,11 @@ import psycopg
 from psycopg import sql
 
 from testproject import embedded
+from testproject.lab.processes import Process
 
 WORK = Path(__file__).resolve().parent / ".work"
+# The path of a socket must be short, so it cannot be in WORK.
+REDIS_SOCKET = Path(tempfile.gettempdir()) / f"pgqueue-benchmark-redis-{os.getpid()}.sock"
 # Commits stay durable. Checkpoints are postponed to reduce noise. This omits the full-page writes that follow
 # a checkpoint, which affect all libraries similarly.
 SETTINGS = {
@@ -25,9 +33,9 @@ SETTINGS = {
 def server_url() -> str:
     """Return the address of a database on the server, which is started if it is the embedded one."""
     WORK.mkdir(exist_ok=True)
-    given = os.environ.get("PGQUEUE_DATABASE_URL", "")
-    if given:
-        return given
+    configured_url = os.environ.get("PGQUEUE_DATABASE_URL", "")
+    if configured_url:
+        return configured_url
     folder = WORK / "server"
     url = embedded.database_url(folder)
     if _configure(url):
@@ -77,3 +85,20 @@ def _configure(url: str) -> bool:
                 sql.SQL("ALTER SYSTEM SET {} = {}").format(sql.Identifier(*name.split(".")), value)
             )
     return True
+
+
+@contextmanager
+def run_redis() -> Iterator[str]:
+    """Run the `redis-server` on PATH with its default persistence settings, and yield its version."""
+    program = shutil.which("redis-server")
+    if program is None:
+        raise SystemExit("The comparison with Celery needs redis-server. Install Redis and add it to PATH.")
+    version = subprocess.check_output([program, "--version"], text=True).partition("v=")[2].split()[0]
+    with tempfile.TemporaryDirectory() as folder:
+        command = [program, "--port", "0", "--unixsocket", REDIS_SOCKET, "--dir", folder]
+        with Process("Redis", command, log=Path(folder) / "redis.log", env=os.environ) as redis:
+            redis.wait_for(REDIS_SOCKET.exists, what="Redis accepts connections")
+            try:
+                yield version
+            finally:
+                REDIS_SOCKET.unlink()

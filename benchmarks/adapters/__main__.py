@@ -1,80 +1,72 @@
-"""python -m benchmarks.adapters NAME describe|setup|fill COUNT KIND|one COUNT|pickup COUNT SHORTEST LONGEST."""
+"""The commands that `Project.call()` runs. Each prints its result as JSON."""
 
 import json
 import os
 import random
 import sys
-import threading
 import time
 from importlib import import_module
+from importlib.metadata import version
 
-from . import TEXT
+import django
+from django.core.management import call_command
 
-WARM_UP = 50
+from benchmarks.libraries import LIBRARIES
 
-
-def describe(adapter):
-    """Return the adapter's settings, tables, queries and worker commands."""
-    names = ("TABLES", "LEFT", "CHECK", "MARK", "WORKERS")
-    if hasattr(adapter, "DATABASES"):
-        settings = f"`CONN_MAX_AGE={adapter.DATABASES['default'].get('CONN_MAX_AGE', 0)}`"
-    else:
-        settings = getattr(adapter, "SETTINGS", "")
-    return {"settings": settings, **{name.lower(): getattr(adapter, name, "SELECT 0") for name in names}}
+django.setup()
+library = LIBRARIES[os.environ["BENCHMARK_LIBRARY"]]
+adapter = import_module(f"benchmarks.adapters.{library.adapter}")
 
 
-def setup(adapter):
-    """Create the tables."""
-    adapter.setup()
+def make_arguments(count):
+    """Return different strings of 200 digits."""
+    return [f"{number:0200}" for number in range(int(count))]
 
 
-def fill(adapter, count, kind):
-    """Time a bulk enqueue."""
-    began = time.perf_counter()
-    adapter.fill(int(count), kind)
-    return {"seconds": time.perf_counter() - began}
+def setup():
+    """Create the tables and return the library's version."""
+    call_command("migrate", run_syncdb=True, verbosity=0)
+    if hasattr(adapter, "setup"):
+        adapter.setup()
+    return version(library.requirement.partition("[")[0]) if library.requirement else ""
 
 
-def enqueue_individually(adapter, count):
-    """Enqueue one by one, each in its own transaction."""
-    for _ in range(WARM_UP):
-        adapter.enqueue(TEXT)
-    began = time.perf_counter()
+def fill(count, task_name):
+    """Enqueue a backlog."""
+    start = time.perf_counter()
+    adapter.enqueue_many(task_name, make_arguments(count))
+    return {"seconds": time.perf_counter() - start}
+
+
+def enqueue_individually(count):
+    """Enqueue empty jobs, each in its own transaction."""
+    start = time.perf_counter()
+    for text in make_arguments(count):
+        adapter.enqueue("noop", text)
+    return {"seconds": time.perf_counter() - start}
+
+
+def enqueue_slowly(count):
+    """Enqueue jobs at random intervals that let the worker become idle. The argument is the current time."""
     for _ in range(int(count)):
-        adapter.enqueue(TEXT)
-    return {"seconds": time.perf_counter() - began}
+        time.sleep(random.uniform(0.5, 1.1))
+        adapter.enqueue("record_start", str(time.time()))
 
 
-def pickup(adapter, count, shortest, longest):
-    """Enqueue timestamp jobs at random intervals. Return the start and end time of each call."""
-    calls = []
-    for _ in range(int(count)):
-        threading.Event().wait(random.uniform(float(shortest), float(longest)))
-        sent = time.time()
-        adapter.stamp(sent)
-        calls.append((sent, time.time()))
-    return calls
+def insert_without_queue(count):
+    """Run the ORM job's function in a plain loop."""
+    from benchmarks.jobs import insert_note
+
+    for text in make_arguments(count):
+        insert_note(text)
 
 
-def main(name, command, *arguments):
-    """Run one command and print its answer as the last line."""
-    module = f"benchmarks.adapters.{name}"
-    if "DJANGO_SETTINGS_MODULE" not in os.environ and name in ("pgqueue", "django_tasks_db", "django_ox"):
-        os.environ["DJANGO_SETTINGS_MODULE"] = module
-    adapter = import_module(module)
-    if "DJANGO_SETTINGS_MODULE" in os.environ:
-        import django
+COMMANDS = {
+    "setup": setup,
+    "fill": fill,
+    "one": enqueue_individually,
+    "trickle": enqueue_slowly,
+    "loop": insert_without_queue,
+}
 
-        django.setup()
-    commands = {
-        "describe": describe,
-        "setup": setup,
-        "fill": fill,
-        "one": enqueue_individually,
-        "pickup": pickup,
-    }
-    answer = commands[command](adapter, *arguments)
-    print(json.dumps(answer))
-
-
-main(*sys.argv[1:])
+print(json.dumps(COMMANDS[sys.argv[1]](*sys.argv[2:])))

@@ -1,91 +1,32 @@
-"""The benchmark adapter for django_pgqueue."""
+"""The adapter for django_pgqueue, with tasks for the features that only it has."""
 
-from importlib.util import find_spec
-
-import django
-
-from . import TEXT, parse_limit_workload, parse_queue_workload, parse_workflow_workload
-from .django_base import *  # noqa: F403
-from .django_base import migrate as setup  # noqa: F401
-
-INSTALLED_APPS = [
-    *(["django_tasks"] if django.VERSION < (6, 0) and find_spec("django_tasks") else []),
-    "django_pgqueue",
-    "benchmarks",
-]
-TASKS = {"default": {"BACKEND": "django_pgqueue.backend.PgQueueBackend", "QUEUES": []}}
-
-TABLES = [
-    *(
-        f"django_pgqueue_{name}"
-        for name in ("job", "failure", "rejection", "effect", "limitstate", "prerequisite")
-    ),
-    "benchmarks_note",
-]
-# Scan backwards: the newest job runs last, so polling finds an unfinished job almost immediately.
-LEFT = """
-    SELECT count(*) > 0 FROM (
-        SELECT FROM django_pgqueue_job WHERE id > %(mark)s AND state IN ('ready', 'running', 'blocked')
-        ORDER BY id DESC LIMIT 1) AS one
-"""
-# Each job must finish once in the expected state, with exactly one inserted row or failure where applicable.
-CHECK = """
-    SELECT count(*) FILTER (WHERE state = CASE WHEN fails THEN 'failed' ELSE 'done' END
-                            AND attempts = 1 AND cardinality(worker_ids) = generation)
-               - abs((SELECT count(*) FROM django_pgqueue_failure WHERE job_id > %(mark)s)
-                     - count(*) FILTER (WHERE fails))
-               - abs((SELECT count(*) FROM benchmarks_note) - count(*) FILTER (WHERE task LIKE '%%.insert%%'))
-               - (SELECT count(*) FROM django_pgqueue_rejection WHERE job_id > %(mark)s),
-           count(*), max(finished_at),
-           -- Jobs released before starting and claimed again: harmless, but wasted work.
-           count(*) FILTER (WHERE generation > 1)
-    FROM django_pgqueue_job, LATERAL (SELECT task LIKE '%%.fail' AS fails) AS asked WHERE id > %(mark)s
-"""
-MARK = "SELECT COALESCE(max(id), 0) FROM django_pgqueue_job"
-_WORKER = ["-m", "django", "runworker"]
-WORKERS = {
-    "defaults": _WORKER,
-    "tuned": [*_WORKER, "--concurrency", "1"],
-    "processes": [*_WORKER, "--pool", "processes", "--concurrency", "2"],
-}
+from benchmarks import jobs, tasks
+from django_pgqueue import Rate, task
 
 
-def fill(count, kind):
-    """Enqueue jobs with the bulk API."""
-    from benchmarks import own_tasks, tasks
-
-    if limit := parse_limit_workload(kind):
-        from django_pgqueue.tasks.limits import Limit
-
-        shared = Limit("key {key}", concurrency=limit.concurrency)
-        own_tasks.limited.using(limit=shared).enqueue_many(
-            (TEXT, number % limit.keys) for number in range(count)
-        )
-    elif flow := parse_workflow_workload(kind):
-        from django_pgqueue import chain, group, step
-
-        one = step(tasks.noop, TEXT)
-        for _ in range(count // flow.round_job_count(1)):
-            (chain(*[one] * flow.size) if flow.is_chain else chain(group([one] * flow.size), one)).enqueue()
-    elif spread := parse_queue_workload(kind):
-        for number in range(spread.queues * spread.priorities):
-            queue, below = divmod(number, spread.priorities)
-            one = tasks.noop.using(queue_name=f"queue {queue}", priority=spread.priorities - below)
-            one.enqueue_many((TEXT,) for _ in range(count // spread.queues // spread.priorities))
-    else:
-        task = getattr(tasks, kind, None) or getattr(own_tasks, kind)
-        task.enqueue_many((TEXT,) for _ in range(count))
+@task(takes_context=True)
+def insert_note_and_complete(context, text):
+    with context.complete():
+        jobs.insert_note(text)
 
 
-def enqueue(text):
-    """Enqueue one no-op job."""
-    from benchmarks.tasks import noop
-
-    noop.enqueue(text)
+@task(rate=Rate(100))
+def rate_100(text):
+    jobs.record_start(text)
 
 
-def stamp(sent):
-    """Enqueue a job that records its start time."""
-    from benchmarks.tasks import stamp
+@task(rate=Rate(20))
+def rate_20(text):
+    jobs.record_start(text)
 
-    stamp.enqueue(sent)
+
+def get_task(name):
+    return getattr(tasks, name, None) or globals()[name]
+
+
+def enqueue(task_name, argument):
+    get_task(task_name).enqueue(argument)
+
+
+def enqueue_many(task_name, arguments):
+    get_task(task_name).enqueue_many((argument,) for argument in arguments)

@@ -1,78 +1,68 @@
-"""The adapter for PgQueuer, using asyncpg as its README does.
+"""The adapter for PgQueuer. Run this module to start a worker with asyncpg and uvloop."""
 
-Run this module with an optional batch size to start a worker. PgQueuer's own command fails with current
-typer.
-"""
-
+import argparse
 import asyncio
 import os
-import sys
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache
 
 import asyncpg
+import django
+import uvloop
 from pgqueuer import PgQueuer
 from pgqueuer.db import AsyncpgDriver
 from pgqueuer.queries import Queries
 
-from benchmarks.stamps import record_timestamps
-
-from . import TEXT
-
-SETTINGS = "Without Django; one asyncpg connection, async tasks. The worker's argument is `batch_size`."
-TABLES = ["pgqueuer", "pgqueuer_log"]
-LEFT = "SELECT EXISTS (SELECT FROM pgqueuer)"
-CHECK = """
-    SELECT count(*) FILTER (WHERE status = 'successful'), count(DISTINCT job_id),
-           max(created) FILTER (WHERE status = 'successful')
-    FROM pgqueuer_log
-"""
-_WORKER = ["-m", "benchmarks.adapters.pgqueuer"]
-WORKERS = {"defaults": _WORKER, "best": [*_WORKER, "250"]}
-_runner = asyncio.Runner()
+runner = asyncio.Runner(loop_factory=uvloop.new_event_loop)
 
 
-async def work(**options):
-    """Run a PgQueuer worker."""
-    queue = PgQueuer(AsyncpgDriver(await asyncpg.connect(os.environ["PGQUEUE_DATABASE_URL"])))
+async def connect():
+    return AsyncpgDriver(await asyncpg.connect(os.environ["PGQUEUE_DATABASE_URL"]))
+
+
+@cache
+def get_queries():
+    return Queries(runner.run(connect()))
+
+
+def setup():
+    runner.run(get_queries().install())
+
+
+def enqueue(task_name, argument):
+    runner.run(get_queries().enqueue(task_name, argument.encode()))
+
+
+def enqueue_many(task_name, arguments):
+    payloads = [argument.encode() for argument in arguments]
+    runner.run(get_queries().enqueue([task_name] * len(payloads), payloads, [0] * len(payloads)))
+
+
+async def run_worker(threads, **options):
+    from benchmarks import jobs
+
+    queue = PgQueuer(await connect())
+    executor = ThreadPoolExecutor(threads)
 
     @queue.entrypoint("noop")
     async def noop(job):
         pass
 
-    @queue.entrypoint("stamp")
-    async def stamp(job):
-        record_timestamps(float(job.payload))
+    @queue.entrypoint("insert_note")
+    async def insert_note(job):
+        await asyncio.get_running_loop().run_in_executor(executor, jobs.insert_note, job.payload.decode())
+
+    @queue.entrypoint("record_start")
+    async def record_start(job):
+        jobs.record_start(job.payload.decode())
 
     await queue.run(**options)
 
 
-def _queries():
-    if not hasattr(_queries, "made"):
-        session = _runner.run(asyncpg.connect(os.environ["PGQUEUE_DATABASE_URL"]))
-        _queries.made = Queries(AsyncpgDriver(session))
-    return _queries.made
-
-
-def setup():
-    """Create the tables."""
-    _runner.run(_queries().install())
-
-
-def fill(count, kind):
-    """Enqueue jobs with the bulk API."""
-    for begin in range(0, count, 5000):
-        many = min(5000, count - begin)
-        _runner.run(_queries().enqueue(["noop"] * many, [TEXT.encode()] * many, [0] * many))
-
-
-def enqueue(text):
-    """Enqueue one no-op job."""
-    _runner.run(_queries().enqueue("noop", text.encode()))
-
-
-def stamp(sent):
-    """Enqueue a job that records its start time."""
-    _runner.run(_queries().enqueue("stamp", str(sent).encode()))
-
-
 if __name__ == "__main__":
-    _runner.run(work(**({"batch_size": int(sys.argv[1])} if len(sys.argv) > 1 else {})))
+    parser = argparse.ArgumentParser(argument_default=argparse.SUPPRESS)
+    parser.add_argument("--threads", type=int, default=1)  # Django's async ORM methods also use one thread.
+    parser.add_argument("--batch-size", type=int)
+    parser.add_argument("--max-concurrent-tasks", type=int)
+    django.setup()
+    runner.run(run_worker(**vars(parser.parse_args())))

@@ -9,7 +9,6 @@ from tests.support.harness import TASKS, ProcessHarness
 
 @pytest.mark.slow
 def test_simultaneous_schedules_enqueue_one_job_per_occurrence(harness: ProcessHarness) -> None:
-    """Latency is measured separately by `python -m benchmarks --only schedules`."""
     for _ in range(2):
         harness.worker("--lease", "30")
     harness.sql(

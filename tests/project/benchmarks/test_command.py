@@ -1,8 +1,7 @@
-"""A smoke test of `python -m benchmarks --quick`."""
+"""Smoke tests of the benchmarks that need no other queue library."""
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 import sys
@@ -10,40 +9,34 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.results import Results
+
 ROOT = Path(__file__).parents[3]
 
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 
-@pytest.mark.nightly
-@pytest.mark.timeout(600)
-def test_quick_benchmark_finishes_without_lost_or_duplicated_jobs(tmp_path: Path) -> None:
-    measures = "enqueueing,naps,endings,pickup"
-    done = subprocess.run(
-        [
-            sys.executable,
-            "-m",
-            "benchmarks",
-            "--quick",
-            "--runs",
-            "1",
-            "--only",
-            measures,
-            "--output",
-            tmp_path,
-        ],
-        cwd=ROOT,
-        env={key: value for key, value in os.environ.items() if key != "DJANGO_SETTINGS_MODULE"},
-        capture_output=True,
-        text=True,
-        timeout=580,
+COMPARISON_SCRIPT = """
+from benchmarks.bench import QUICK, BenchmarkRun
+from benchmarks.comparison import DEFAULTS, measure_latencies, measure_throughput
+from benchmarks.server import server_url
+
+bench = BenchmarkRun(server_url(), QUICK)
+assert measure_throughput(bench, "pgqueue", DEFAULTS) > 0
+assert len(measure_latencies(bench, {"pgqueue": DEFAULTS})["pgqueue"]) == QUICK.latency_samples
+"""
+
+
+def run_python(*arguments: str | Path) -> None:
+    environment = {key: value for key, value in os.environ.items() if key != "DJANGO_SETTINGS_MODULE"}
+    process = subprocess.run(
+        [sys.executable, *arguments], cwd=ROOT, env=environment, capture_output=True, text=True, timeout=280
     )
-    assert done.returncode == 0, done.stderr
-    results = json.loads((tmp_path / "benchmarks.json").read_text())
-    assert results["checked_jobs"] > 10_000 and results["wrong"] == {}
-    assert {name.partition("/")[0] for name in results["samples"]} == {
-        "floor",
-        "enqueue",
-        "short",
-        "other",
-        "pickup",
-    }
-    assert "| 10 ms, 4 at a time |" in (tmp_path / "benchmarks.md").read_text()
+    assert process.returncode == 0, process.stderr
+
+
+# This is one test, because concurrent runs would use the same database names.
+def test_quick_benchmarks_finish_without_lost_or_duplicated_jobs(tmp_path: Path) -> None:
+    output = tmp_path / "results.json"
+    run_python("-m", "benchmarks", "--quick", "--only", "rate-limits", "pruning", "--output", output)
+    assert {name.partition("/")[0] for name in Results.load(output).samples} == {"rate", "pruning"}
+    run_python("-c", COMPARISON_SCRIPT)

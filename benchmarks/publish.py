@@ -1,0 +1,150 @@
+"""Write the results in results.json to the README, the documentation and the chart.
+
+`python -m benchmarks --publish` does this after a run. Run `python -m benchmarks.publish` to repeat it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from statistics import median
+
+from .chart import render_chart
+from .libraries import LIBRARIES
+from .overhead import PGQUEUER_OPTIONS
+from .project import ROOT
+from .rate_limits import CASES
+from .results import Results, format_number
+
+PUBLISHED_RESULTS = ROOT / "benchmarks" / "results.json"
+PAGES = (ROOT / "README.md", ROOT / "docs" / "reference" / "benchmarks.md")
+CHART = ROOT / "docs" / "images" / "benchmarks.svg"
+# A page marks where each of the SECTIONS belongs.
+SECTION_PATTERN = re.compile(r"(<!-- benchmark: ([\w-]+) -->).*?(<!-- end benchmark -->)", re.DOTALL)
+LABELS = ("defaults", "tuned")
+# The title, measurement and baseline of each row.
+OVERHEAD_ROWS = (
+    ("ORM job, one slot", "insert", "The same function in a plain loop", "insert in a loop"),
+    ("ORM job in `complete()`, one slot", "complete", "The ORM job, one slot", "insert"),
+    ("Empty job", "empty", "A plain psycopg loop", "empty in psycopg"),
+    ("Empty job", "empty", f"PgQueuer with `{PGQUEUER_OPTIONS}`", "empty in PgQueuer"),
+)
+
+
+def render_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Return a Markdown table."""
+    return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))
+
+
+def format_median(results: Results, name: str) -> str:
+    """Return the median of a measurement, with its unit."""
+    return f"{format_number(results.median(name))} {results.units[name]}"
+
+
+def format_range(values: Sequence[float]) -> str:
+    """Return the median of the values, followed by their range if there are several."""
+    spread = f" ({format_number(min(values))}–{format_number(max(values))})" if len(values) > 1 else ""
+    return format_number(median(values)) + spread
+
+
+def render_summary(results: Results) -> str:
+    rows = [
+        (
+            library.title,
+            *(format_median(results, f"orm/{name}/{label}") for label in LABELS),
+            *(format_median(results, f"latency/{name}/{label}/p50") for label in LABELS),
+        )
+        for name, library in LIBRARIES.items()
+    ]
+    header = ("Queue", "ORM job, defaults", "ORM job, tuned", "Pick-up, defaults", "Pick-up, tuned")
+    machine = (
+        "Measured on {date} with Python {Python}, Django {Django}, PostgreSQL {PostgreSQL} and Redis {Redis}, "
+        "all on one machine ({CPU})."
+    )
+    return f"{render_table(header, rows)}\n\n{machine.format_map(results.facts)}"
+
+
+def render_comparison(results: Results) -> str:
+    rows = [
+        (
+            f"{library.title} {results.facts[name]}".strip() if label == "defaults" else "",
+            "Defaults" if label == "defaults" else results.facts[f"{name} tuning"],
+            format_range(results.samples[f"orm/{name}/{label}"]),
+            format_median(results, f"latency/{name}/{label}/p95"),
+        )
+        for name, library in LIBRARIES.items()
+        for label in LABELS
+    ]
+    return render_table(("Queue", "Workers and options", "ORM jobs/s", "Pick-up, p95"), rows)
+
+
+def render_overhead(results: Results) -> str:
+    rows = [
+        (
+            title,
+            format_median(results, f"overhead/{name}"),
+            baseline_title,
+            format_median(results, f"overhead/{baseline}"),
+            format_range(results.ratios(f"overhead/{name}", f"overhead/{baseline}")),
+        )
+        for title, name, baseline_title, baseline in OVERHEAD_ROWS
+    ]
+    return render_table(("Workload", "Rate", "Baseline", "Baseline's rate", "Ratio"), rows)
+
+
+def render_rate_limits(results: Results) -> str:
+    rows = [
+        (
+            f"`Rate({rate})`",
+            str(workers),
+            format_median(results, f"rate/{rate}/{workers}/mean"),
+            f"{results.median(f'rate/{rate}/{workers}/peak'):.0f} starts",
+        )
+        for rate, workers in CASES
+    ]
+    return render_table(("Limit", "Workers", "Delivered", "Busiest second"), rows)
+
+
+def render_pruning(results: Results) -> str:
+    row = (
+        format_median(results, "pruning/finished"),
+        format_median(results, "pruning/deleted"),
+        format_range(results.ratios("pruning/deleted", "pruning/finished")),
+    )
+    return render_table(("Finished", "Deleted", "Ratio"), [row])
+
+
+def render_server(results: Results) -> str:
+    return f"PostgreSQL ran with {results.facts['server']}."
+
+
+SECTIONS = {
+    "summary": render_summary,
+    "comparison": render_comparison,
+    "overhead": render_overhead,
+    "rate-limits": render_rate_limits,
+    "pruning": render_pruning,
+    "server": render_server,
+}
+
+
+def render_files() -> dict[Path, str]:
+    """Return the up-to-date contents of the pages and the chart."""
+    results = Results.load(PUBLISHED_RESULTS)
+
+    def render_section(match: re.Match[str]) -> str:
+        return f"{match[1]}\n\n{SECTIONS[match[2]](results)}\n\n{match[3]}"
+
+    pages = {page: SECTION_PATTERN.sub(render_section, page.read_text()) for page in PAGES}
+    return {**pages, CHART: render_chart(results)}
+
+
+def update_pages() -> None:
+    """Write the pages and the chart."""
+    for path, text in render_files().items():
+        path.write_text(text)
+
+
+if __name__ == "__main__":
+    update_pages()

@@ -1,0 +1,30 @@
+"""Measure how many job starts per second a rate limit delivers."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+
+from .bench import BenchmarkRun
+from .throughput import calculate_rate, wait_for
+
+# Pairs of a rate and a number of workers. `Rate(20)` is the highest rate whose default burst is 1.
+CASES = ((100, 1), (100, 4), (20, 1))
+
+
+def measure_rate_limits(bench: BenchmarkRun) -> None:
+    """Measure the mean and the peak start rate of a backlog of rate-limited jobs."""
+    for rate, workers in CASES:
+        starts = get_start_times(bench, rate, workers)
+        peak = max(bisect_left(starts, start + 1) - index for index, start in enumerate(starts))
+        bench.results.add(f"rate/{rate}/{workers}/mean", calculate_rate(starts), "starts/s")
+        bench.results.add(f"rate/{rate}/{workers}/peak", peak, "starts/s")
+
+
+def get_start_times(bench: BenchmarkRun, rate: int, workers: int) -> list[float]:
+    """Run a backlog of jobs with a rate limit, and return their start times in order."""
+    count = rate * bench.sizes.rate_seconds
+    project = bench.create_project()
+    project.call("fill", count, f"rate_{rate}")
+    with project.run_workers(project.get_worker_arguments(), workers) as processes:
+        wait_for(lambda: len(project.read_starts()) >= count, processes)
+    return sorted(started_at for _, started_at in project.read_starts())

@@ -1,0 +1,29 @@
+"""Django settings for the benchmarked workers. `Project` sets the environment variables."""
+
+import os
+
+from psycopg.conninfo import conninfo_to_dict
+
+from .libraries import LIBRARIES
+
+_library = LIBRARIES[os.environ["BENCHMARK_LIBRARY"]]
+_params = conninfo_to_dict(os.environ["PGQUEUE_DATABASE_URL"])
+
+IS_TUNED = "BENCHMARK_TUNED" in os.environ
+
+SECRET_KEY = "only-for-benchmarks"
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+INSTALLED_APPS = [*_library.apps, "benchmarks"]
+DATABASES = {
+    "default": {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": _params.pop("dbname"),
+        **{key.upper(): _params.pop(key) for key in ("host", "port", "user", "password") if key in _params},
+        "OPTIONS": _params,
+        "CONN_MAX_AGE": None if IS_TUNED else 0,
+    }
+}
+if _library.backend:
+    TASKS = {"default": {"BACKEND": _library.backend, "QUEUES": []}}
+
+PROCRASTINATE_AUTODISCOVER_MODULE_NAME = "adapters.procrastinate"

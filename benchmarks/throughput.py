@@ -1,0 +1,123 @@
+"""Measure how fast workers process a backlog, and check that no job was lost or ran twice."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from math import inf
+
+import psycopg
+
+from testproject.lab.processes import Process
+from testproject.lab.waiting import until
+
+from .project import Project
+from .server import connect
+
+SETTLE_SECONDS = 0.4
+COUNT_BLOCKED = """
+    SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'relation'
+"""
+# For each library that runs empty jobs: whether any are unfinished, and when those that ran once finished.
+EMPTY_JOB_QUERIES = {
+    "pgqueue": (
+        # The newest job runs last, so a backward scan finds an unfinished job immediately.
+        "SELECT (SELECT id FROM django_pgqueue_job WHERE state IN ('ready', 'running') ORDER BY id DESC LIMIT 1)",
+        "SELECT date_part('epoch', finished_at) FROM django_pgqueue_job"
+        " WHERE state = 'done' AND attempts = 1 AND task = 'benchmarks.tasks.noop'",
+    ),
+    "pgqueuer": (
+        "SELECT max(id) FROM pgqueuer",
+        "SELECT date_part('epoch', created) FROM pgqueuer_log WHERE status = 'successful'",
+    ),
+}
+
+
+def measure_orm_jobs(
+    project: Project,
+    count: int,
+    *,
+    task_name: str = "insert_note",
+    options: str = "",
+    workers: int = 1,
+    max_seconds: float = inf,
+) -> float:
+    """Enqueue `count` jobs that insert a row, and return how many the workers run per second.
+
+    The rate comes from the timestamps of the inserted rows, so it is measured in the same way for every
+    library. The workers are stopped when all rows exist or after `max_seconds`.
+    """
+    project.call("fill", count, task_name)
+    with connect(project.url) as connection, connect(project.url) as gate:
+        connection.execute("ANALYZE")
+        # Block the first jobs until all workers have started.
+        gate.execute("BEGIN; LOCK TABLE benchmarks_note IN EXCLUSIVE MODE")
+        with project.run_workers(project.get_worker_arguments(options), workers) as processes:
+            wait_for(lambda: fetch_value(connection, COUNT_BLOCKED) >= workers, processes)
+            time.sleep(SETTLE_SECONDS)
+            gate.execute("COMMIT")
+            deadline = time.monotonic() + max_seconds
+
+            def is_finished() -> bool:
+                rows = fetch_value(connection, "SELECT count(*) FROM benchmarks_note")
+                return rows >= count or (time.monotonic() >= deadline and rows >= count / 10)
+
+            wait_for(is_finished, processes)
+            return get_insert_rate(connection)
+
+
+def get_insert_rate(connection: psycopg.Connection) -> float:
+    """Return the rate at which notes were inserted. Raise RuntimeError if a job inserted its note twice."""
+    rows = connection.execute("SELECT text, date_part('epoch', created_at) FROM benchmarks_note").fetchall()
+    if duplicates := len(rows) - len({text for text, _ in rows}):
+        raise RuntimeError(f"{duplicates} jobs ran twice.")
+    return calculate_rate([created_at for _, created_at in rows])
+
+
+def measure_empty_jobs(project: Project, count: int, arguments: Sequence[str]) -> float:
+    """Enqueue `count` empty jobs, and return how many one worker finishes per second."""
+    unfinished_sql, _ = EMPTY_JOB_QUERIES[project.library]
+    project.call("fill", count, "noop")
+    with connect(project.url) as connection:
+        connection.execute("ANALYZE")
+        with project.run_workers(arguments) as processes:
+            wait_for(lambda: fetch_value(connection, unfinished_sql) is None, processes)
+        return get_finish_rate(connection, project.library, count)
+
+
+def get_finish_rate(connection: psycopg.Connection, library: str, count: int) -> float:
+    """Return the rate at which empty jobs finished. Raise RuntimeError unless `count` jobs succeeded once."""
+    _, finish_times_sql = EMPTY_JOB_QUERIES[library]
+    times = [finished_at for (finished_at,) in connection.execute(finish_times_sql)]
+    if len(times) != count:
+        raise RuntimeError(f"Expected {count} jobs to succeed on their first attempt, but {len(times)} did.")
+    return calculate_rate(times)
+
+
+def calculate_rate(times: Sequence[float]) -> float:
+    """Return the events per second, given their times. The first tenth is a warm-up and does not count."""
+    start = sorted(times)[len(times) // 10]
+    return sum(timestamp > start for timestamp in times) / (max(times) - start)
+
+
+def fetch_value(connection: psycopg.Connection, query: str) -> int:
+    """Return the result of a query that selects one value."""
+    return connection.execute(query).fetchone()[0]
+
+
+def wait_for(condition: Callable[[], object], workers: Sequence[Process]) -> None:
+    """Wait until `condition()` is true. Raise RuntimeError if a worker exits first."""
+
+    def check_workers() -> None:
+        for worker in workers:
+            if worker.returncode is not None:
+                raise RuntimeError(f"A worker exited with status {worker.returncode}:\n{worker.last_lines}")
+
+    until(
+        condition,
+        lambda: f"the workers have run their jobs\n{workers[0].last_lines}",
+        within=timedelta(minutes=3),
+        every=timedelta(milliseconds=100),
+        on_poll=check_workers,
+    )
