@@ -34,6 +34,8 @@ def main() -> None:
     options = parser.parse_args()
 
     bench = BenchmarkRun(server_url(), QUICK if options.quick else WorkloadSizes())
+    if options.quick:
+        bench.results.facts["warning"] = "**These figures come from a smoke test and are not meaningful.**"
     for name in options.only or BENCHMARKS:
         print(f"Running {name}", flush=True)
         start = time.monotonic()

@@ -22,22 +22,24 @@ class WorkloadSizes:
     """How much work each benchmark does."""
 
     rounds: int = 3
+    try_all_tunings: bool = True
     orm_jobs: int = 4_000
     orm_seconds: float = 2.0  # In the comparison, a slow library is stopped after this time.
     empty_jobs: int = 30_000
-    latency_samples: int = 40
+    latency_samples: int = 30
     rate_seconds: int = 5
     pruning_jobs: int = 100_000
 
 
 QUICK = WorkloadSizes(
     rounds=1,
-    orm_jobs=400,
+    try_all_tunings=False,
+    orm_jobs=200,
     orm_seconds=0.5,
     empty_jobs=3_000,
     latency_samples=5,
     rate_seconds=2,
-    pruning_jobs=10_000,
+    pruning_jobs=5_000,
 )
 
 

@@ -19,10 +19,10 @@ WARM_UP_JOBS = 3
 def measure_comparison(bench: BenchmarkRun) -> None:
     """Measure each library with default options and with the fastest of its tunings."""
     with run_redis() as bench.results.facts["Redis"]:
-        configurations = {
-            "defaults": dict.fromkeys(LIBRARIES, DEFAULTS),
-            "tuned": {library: choose_tuning(bench, library) for library in LIBRARIES},
-        }
+        tuned = {library: choose_tuning(bench, library) for library in LIBRARIES}
+        for library, tuning in tuned.items():
+            bench.results.facts[f"{library} tuning"] = f"{tuning.workers} × `{tuning.options}`"
+        configurations = {"defaults": dict.fromkeys(LIBRARIES, DEFAULTS), "tuned": tuned}
         for _ in range(bench.sizes.rounds):
             for label, tunings in configurations.items():
                 for library, tuning in tunings.items():
@@ -37,13 +37,13 @@ def measure_comparison(bench: BenchmarkRun) -> None:
 
 def choose_tuning(bench: BenchmarkRun, library: str) -> Tuning:
     """Try each of a library's tunings once, and return the fastest."""
+    if not bench.sizes.try_all_tunings:
+        return LIBRARIES[library].tunings[1]
     rates = {}
     for tuning in LIBRARIES[library].tunings:
         rates[tuning] = measure_throughput(bench, library, tuning)
         bench.results.add(f"tuning/{library}/{tuning.workers} x {tuning.options}", rates[tuning], "jobs/s")
-    best = max(rates, key=rates.__getitem__)
-    bench.results.facts[f"{library} tuning"] = f"{best.workers} × `{best.options}`"
-    return best
+    return max(rates, key=rates.__getitem__)
 
 
 def measure_throughput(bench: BenchmarkRun, library: str, tuning: Tuning) -> float:

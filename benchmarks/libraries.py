@@ -62,9 +62,9 @@ LIBRARIES = {
         backend="django_ox.backend.OxBackend",
         worker="-m django ox_worker",
         tunings=(
-            Tuning(1, "--interval 0.1 --concurrency 8"),
-            Tuning(2, "--interval 0.1 --concurrency 4"),
-            Tuning(4, "--interval 0.1"),
+            Tuning(1, "--interval 0.1 --verbosity 0 --concurrency 8"),
+            Tuning(2, "--interval 0.1 --verbosity 0 --concurrency 4"),
+            Tuning(4, "--interval 0.1 --verbosity 0"),
         ),
     ),
     "django-tasks-db": Library(
@@ -74,7 +74,9 @@ LIBRARIES = {
         apps=("django_tasks_db",),
         backend="django_tasks_db.DatabaseBackend",
         worker="-m django db_worker",
-        tunings=tuple(Tuning(workers, "--interval 0.1 --no-startup-delay") for workers in (2, 4, 8)),
+        tunings=tuple(
+            Tuning(workers, "--interval 0.1 --verbosity 0 --no-startup-delay") for workers in (2, 4, 8)
+        ),
     ),
     "pgqueuer": Library(
         title="PgQueuer",

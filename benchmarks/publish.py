@@ -57,12 +57,13 @@ def render_summary(results: Results) -> str:
         )
         for name, library in LIBRARIES.items()
     ]
+    warning = results.facts.get("warning", "")
     header = ("Queue", "ORM job, defaults", "ORM job, tuned", "Pick-up, defaults", "Pick-up, tuned")
     machine = (
         "Measured on {date} with Python {Python}, Django {Django}, PostgreSQL {PostgreSQL} and Redis {Redis}, "
         "all on one machine ({CPU})."
     )
-    return f"{render_table(header, rows)}\n\n{machine.format_map(results.facts)}"
+    return f"{render_table(header, rows)}\n\n{machine.format_map(results.facts)} {warning}".rstrip()
 
 
 def render_comparison(results: Results) -> str:

@@ -50,7 +50,7 @@ def measure_orm_jobs(
     """
     project.call("fill", count, task_name)
     with connect(project.url) as connection, connect(project.url) as gate:
-        connection.execute("ANALYZE")
+        analyze_tables(connection)
         # Block the first jobs until all workers have started.
         gate.execute("BEGIN; LOCK TABLE benchmarks_note IN EXCLUSIVE MODE")
         with project.run_workers(project.get_worker_arguments(options), workers) as processes:
@@ -80,7 +80,7 @@ def measure_empty_jobs(project: Project, count: int, arguments: Sequence[str]) -
     unfinished_sql, _ = EMPTY_JOB_QUERIES[project.library]
     project.call("fill", count, "noop")
     with connect(project.url) as connection:
-        connection.execute("ANALYZE")
+        analyze_tables(connection)
         with project.run_workers(arguments) as processes:
             wait_for(lambda: fetch_value(connection, unfinished_sql) is None, processes)
         return get_finish_rate(connection, project.library, count)
@@ -99,6 +99,13 @@ def calculate_rate(times: Sequence[float]) -> float:
     """Return the events per second, given their times. The first tenth is a warm-up and does not count."""
     start = sorted(times)[len(times) // 10]
     return sum(timestamp > start for timestamp in times) / (max(times) - start)
+
+
+def analyze_tables(connection: psycopg.Connection) -> None:
+    """Update the planner's statistics for the tables that contain rows, as autovacuum eventually would."""
+    tables = "SELECT relid::regclass::text FROM pg_stat_user_tables WHERE pg_relation_size(relid) > 0"
+    for (table,) in connection.execute(tables).fetchall():
+        connection.execute(f"ANALYZE {table}")
 
 
 def fetch_value(connection: psycopg.Connection, query: str) -> int:
