@@ -23,12 +23,12 @@ class WorkloadSizes:
 
     rounds: int = 3
     try_all_tunings: bool = True
-    orm_jobs: int = 4_000
-    orm_seconds: float = 2.0  # In the comparison, a slow library is stopped after this time.
-    empty_jobs: int = 30_000
+    orm_jobs: int = 3_000
+    orm_seconds: float = 1.5  # In the comparison, a slow library is stopped after this time.
+    empty_jobs: int = 20_000
     latency_samples: int = 30
     rate_seconds: int = 5
-    pruning_jobs: int = 100_000
+    pruning_jobs: int = 60_000
 
 
 QUICK = WorkloadSizes(

@@ -50,7 +50,7 @@ def measure_throughput(bench: BenchmarkRun, library: str, tuning: Tuning) -> flo
     """Return how many ORM jobs a library runs per second."""
     return measure_orm_jobs(
         bench.create_project(library, is_tuned=tuning != DEFAULTS),
-        bench.sizes.orm_jobs,
+        round(bench.sizes.orm_jobs * LIBRARIES[library].backlog_fraction),
         options=tuning.options,
         workers=tuning.workers,
         max_seconds=bench.sizes.orm_seconds,

@@ -23,6 +23,7 @@ class Library:
         requirement: The package to install in a separate virtual environment.
         apps: The entries for INSTALLED_APPS.
         backend: The `django.tasks` backend, if the library has one.
+        backlog_fraction: Shrinks the backlog of a library that is slow to enqueue it.
     """
 
     title: str
@@ -32,6 +33,7 @@ class Library:
     requirement: str = ""
     apps: tuple[str, ...] = ()
     backend: str = ""
+    backlog_fraction: float = 1.0
 
 
 LIBRARIES = {
@@ -47,6 +49,7 @@ LIBRARIES = {
         title="Celery with Redis",
         adapter="celery",
         requirement="celery[redis]",
+        backlog_fraction=0.5,
         worker="-m celery --app benchmarks.adapters.celery worker",
         tunings=(
             Tuning(1, "--concurrency 4 --prefetch-multiplier 64"),
@@ -60,6 +63,7 @@ LIBRARIES = {
         requirement="django-ox",
         apps=("django_ox",),
         backend="django_ox.backend.OxBackend",
+        backlog_fraction=0.3,
         worker="-m django ox_worker",
         tunings=(
             Tuning(1, "--interval 0.1 --verbosity 0 --concurrency 8"),
@@ -73,6 +77,7 @@ LIBRARIES = {
         requirement="django-tasks-db",
         apps=("django_tasks_db",),
         backend="django_tasks_db.DatabaseBackend",
+        backlog_fraction=0.3,
         worker="-m django db_worker",
         tunings=tuple(
             Tuning(workers, "--interval 0.1 --verbosity 0 --no-startup-delay") for workers in (2, 4, 8)
