@@ -18,6 +18,7 @@ from psycopg.adapt import Loader
 from psycopg.pq import Format
 
 from .driver import StaleStatementRetryCursor
+from .hosts import prefer_last_primary
 from .sessions import STALE_PID_KEY, get_stale_backend_pid, terminate_stale_backend
 
 
@@ -45,6 +46,7 @@ def use_dedicated_connection(
         wrapper.settings_dict["OPTIONS"]["connect_timeout"] = min(limit, connect_timeout)
     wrapper.settings_dict["CONN_MAX_AGE"] = None
     wrapper.settings_dict["AUTOCOMMIT"] = True
+    prefer_last_primary(wrapper)
     connections[alias].close()
     connections[alias] = wrapper
     return wrapper
@@ -61,6 +63,13 @@ def is_direct_connection(alias: str) -> bool:
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_backend_pid()")
         return bool(cursor.fetchone() == (connection.connection.info.backend_pid,))
+
+
+def is_read_only_connection(alias: str) -> bool:
+    """Return whether the server rejects writes on this connection, as a standby does."""
+    with connections[alias].cursor() as cursor:
+        cursor.execute("SHOW transaction_read_only")
+        return bool(cursor.fetchone() == ("on",))
 
 
 def has_active_query(alias: str, pids: list[int], names: list[str]) -> bool:
@@ -131,6 +140,7 @@ def configure_thread_connections(name: str) -> None:
     for alias in connections:
         if connections[alias].vendor == "postgresql":
             wrapper = connections[alias] = connections[alias].copy()
+            prefer_last_primary(wrapper)
             wrapper.settings_dict["AUTOCOMMIT"] = True  # Overrides DATABASES.
             options = wrapper.settings_dict["OPTIONS"]
             if not options.get("pool"):
@@ -225,6 +235,7 @@ def discard_connection(alias: str) -> None:
     old = connections[alias]
     lost_pid = force_close_connection(old)
     fresh = connections[alias] = old.copy()
+    prefer_last_primary(fresh)
     if lost_pid is not None:
         fresh.settings_dict[STALE_PID_KEY] = lost_pid
     fresh.execute_wrappers = old.execute_wrappers
@@ -340,6 +351,7 @@ def bypass_current_transaction(alias: str) -> Iterator[None]:
         yield
         return
     inner = connections[alias] = outer.copy()
+    prefer_last_primary(inner)
     try:
         yield
     finally:

@@ -7,6 +7,7 @@ to isolate the rows that caused the error, for example through a project's trigg
 from __future__ import annotations
 
 import random
+import re
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -50,12 +51,26 @@ def is_transaction_conflict(error: BaseException) -> bool:
 
 
 MAX_LINE_CHARS = 300
+# After trying several hosts, psycopg reports only the last one in the first line, and then lists them all.
+_HOST_FAILURE = re.compile(
+    r"^- host: '([^']*)', port: '?(\w*)'?, hostaddr: \S+: (?:.* failed: )?(.*)", re.MULTILINE
+)
 
 
 def first_line_of_error(error: BaseException) -> str:
-    """Return the first line of an exception's message, escaped for the log. Never raises."""
+    """Return the first line of an exception's message, escaped for the log. Never raises.
+
+    If a connection attempt failed on several database hosts, the line gives the reason for each host.
+    """
     try:
-        return escape_unprintable(str(error).strip().partition("\n")[0][:MAX_LINE_CHARS])
+        line, _, details = str(error).strip().partition("\n")
+        reasons = {
+            host if port == "None" else f"{host}:{port}": reason
+            for host, port, reason in _HOST_FAILURE.findall(details)
+        }
+        if len(reasons) > 1:
+            line = "connection failed: " + "; ".join(f"{host}: {reason}" for host, reason in reasons.items())
+        return escape_unprintable(line[:MAX_LINE_CHARS])
     except BaseException:  # A job's exception can define any __str__().
         return "<could not be rendered>"
 

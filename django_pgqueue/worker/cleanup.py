@@ -40,6 +40,7 @@ from ..db.connections import (
     force_close_connection,
 )
 from ..db.driver import RawConnection, is_idle_connection_lost, ping_and_set_application_name, reset_session
+from ..db.hosts import prefer_last_primary
 from ..db.sessions import CONNECTOR, STALE_PID_KEY, ConnectionTracker
 from ..serialization import get_exception_group_members, get_raw_exception_attribute
 
@@ -152,10 +153,12 @@ def enable_connection_reuse(sessions: ConnectionTracker | None) -> None:
     Call this before the thread runs synchronous code for an async job. `sessions` tracks that job's
     connections.
     """
-    if sessions is None or not IDLE_CONNECTIONS.is_reuse_enabled:
+    if sessions is None:
         return
+    is_reuse_enabled = IDLE_CONNECTIONS.is_reuse_enabled
     for wrapper in connections.all():
-        if wrapper.vendor == "postgresql" and not hasattr(wrapper, CONNECTOR):
+        prefer_last_primary(wrapper)
+        if is_reuse_enabled and wrapper.vendor == "postgresql" and not hasattr(wrapper, CONNECTOR):
             ConnectionReuser(wrapper, sessions)
 
 
