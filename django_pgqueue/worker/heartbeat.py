@@ -168,7 +168,10 @@ class Heartbeat:
         locked.
         """
         if self.service.failures:
-            self.service.wait(self.service.get_retry_delay(min(MAX_RETRY_SECONDS, self._interval_seconds)))
+            # A connect timeout counts towards the delay. Both together could exceed the time for which other
+            # workers wait after an outage before they reclaim jobs.
+            delay = self.service.get_retry_delay(min(MAX_RETRY_SECONDS, self._interval_seconds))
+            self.service.wait(max(delay - self.service.last_attempt_seconds, 0.0))
             return
         beat_at = time.monotonic() + self._interval
         while self._expiring_locked_jobs and (remaining := beat_at - time.monotonic()) > 0:

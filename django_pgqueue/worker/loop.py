@@ -246,7 +246,7 @@ class WorkerLoop:
             return
         self._claimer.record_database_error()
         self._batch_exit.record_outage()
-        self._poll.set_delay(self._outage.record_failure(error))
+        self._poll.set_delay(self._outage.record_failure(error, self.service.last_attempt_seconds))
 
     def _wait_for_work(self) -> None:
         """Wait for a notification, a wake-up from another thread, or the next poll."""

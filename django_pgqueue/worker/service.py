@@ -18,7 +18,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
 
 import psycopg
-from django.db import DatabaseError, InterfaceError, connections
+from django.db import DatabaseError, InterfaceError, OperationalError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .. import constants
@@ -27,6 +27,7 @@ from ..db.connections import (
     discard_connection,
     enable_prepared_statements,
     get_backend_pid,
+    is_read_only_connection,
     use_dedicated_connection,
 )
 from ..db.errors import first_line_of_error, is_transient_error
@@ -86,7 +87,8 @@ class ServiceThread:
         self.wakeup = WakeupEvent()  # Any thread may set this to interrupt a wait.
         self.stopping = False  # Set by any thread.
         self.failures = 0  # Consecutive failed attempts. Written only by this thread.
-        self.was_slow = False  # Describes the last attempt. Used only by this thread.
+        self.last_attempt_seconds = 0.0  # Used only by this thread.
+        self._seen_connecting_at = -math.inf  # Used only by the thread that calls disconnect_if_stuck().
         self._warned_at = -math.inf
         self._unlogged_failures = 0
         # Written by this thread, and read by the main thread and the health checks.
@@ -95,6 +97,11 @@ class ServiceThread:
         self.has_succeeded = False
         self.connection: BaseDatabaseWrapper | None = None
         self.thread: threading.Thread | None = None
+
+    @property
+    def was_slow(self) -> bool:
+        """Whether the last attempt took long enough to suggest a lock or a stalled server."""
+        return self.last_attempt_seconds > SLOW_ATTEMPT_SECONDS
 
     def start(self, target: Callable[[], None]) -> None:
         """Start a daemon thread that calls `target`."""
@@ -144,7 +151,7 @@ class ServiceThread:
         finally:
             self.busy_since = None
             self.last_attempt_at = time.monotonic()
-            self.was_slow = self.last_attempt_at - started_at > SLOW_ATTEMPT_SECONDS
+            self.last_attempt_seconds = self.last_attempt_at - started_at
         self.failures, self.has_succeeded = 0, True
         return None
 
@@ -166,6 +173,9 @@ class ServiceThread:
                 if self._pid is not None:
                     terminate_stale_backend(connection, self._pid, timeout=STUCK_SECONDS / 4)
         self._pid = get_backend_pid(self._using)
+        # An attempt that only reads would succeed on a demoted primary, and be reported as a recovery.
+        if self.failures and is_read_only_connection(self._using):
+            raise OperationalError("the server is read-only")
         if self._use_prepared_statements and self.is_direct:
             enable_prepared_statements(self._using)
 
@@ -193,13 +203,16 @@ class ServiceThread:
     def disconnect_if_stuck(self, seconds: float | None = None) -> None:
         """Close the connection if a statement hangs, for example because the server or the network is frozen.
 
-        A connection that is still being opened is left to its connect timeout.
+        A connection that is still being opened is left to its connect timeout. That time does not count
+        towards the statement's, because an unresponsive host may precede the one that accepts the connection.
         """
         max_seconds = STUCK_SECONDS if seconds is None else min(seconds, STUCK_SECONDS)
         since, connection = self.busy_since, self.connection
-        if since is None or connection is None or connection.connection is None:
+        if since is None or connection is None:
             return
-        if time.monotonic() - since > max_seconds:
+        if connection.connection is None:
+            self._seen_connecting_at = time.monotonic()
+        elif time.monotonic() - max(since, self._seen_connecting_at) > max_seconds:
             logger.warning(
                 "A statement of the %s thread has not returned for %.0f s; closing its connection and retrying",
                 *(self.role, max_seconds),
@@ -254,7 +267,7 @@ class WakeupEvent(threading.Event):
 
 
 OUTAGE_MIN_RETRY_SECONDS = 0.1
-OUTAGE_MAX_RETRY_SECONDS = 5.0
+OUTAGE_MAX_RETRY_SECONDS = 2.0
 OUTAGE_LOG_INTERVAL_SECONDS = 30.0
 
 
@@ -273,18 +286,24 @@ class OutageTracker:
         """Whether the last attempt to use the database failed."""
         return self._since is not None
 
-    def record_failure(self, error: BaseException) -> float:
+    def record_failure(self, error: BaseException, attempt_seconds: float = 0.0) -> float:
         """Record a database error, and return the seconds to wait before retrying.
 
-        An outage is logged immediately and then every 30 seconds. Failures that succeed on the first retry,
-        as when a pooler closes idle connections, are logged once an hour.
+        An outage is logged immediately and then every 30 seconds. Quick failures that succeed on the first
+        retry, as when a pooler closes idle connections, are logged once an hour.
+
+        `attempt_seconds` is how long the failed attempt took, for example while it waited for an unresponsive
+        host. That time counts towards both the outage and the backoff.
         """
         now = time.monotonic()
         if self._since is None:
-            self._since = now
+            self._since = now - attempt_seconds
             self._is_logged = False
             self._pause = OUTAGE_MIN_RETRY_SECONDS
-            should_log = now - self._start_logged_at >= TRANSIENT_ERROR_LOG_SECONDS
+            should_log = (
+                attempt_seconds > SLOW_ATTEMPT_SECONDS
+                or now - self._start_logged_at >= TRANSIENT_ERROR_LOG_SECONDS
+            )
             self._start_logged_at = now if should_log else self._start_logged_at
         else:
             self._pause = min(self._pause * 2, OUTAGE_MAX_RETRY_SECONDS)
@@ -300,7 +319,7 @@ class OutageTracker:
                 first_line_of_error(error),
                 extra=log_extra("outage"),
             )
-        return self._pause
+        return max(self._pause - attempt_seconds, OUTAGE_MIN_RETRY_SECONDS)
 
     def record_success(self) -> None:
         """End the current outage, if any, and log the recovery if the outage was logged."""

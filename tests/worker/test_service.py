@@ -8,6 +8,8 @@ import threading
 import time
 from collections.abc import Iterator
 from datetime import timedelta
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from django.db import connection, connections
@@ -210,3 +212,42 @@ def test_heartbeat_connect_timeout_is_shorter_than_lease() -> None:
         assert heartbeat.service.run_with_connection(lambda: None) is not None
         assert time.monotonic() - start_time < 5
     connections["default"] = original
+
+
+def test_heartbeat_retry_delay_includes_failed_attempt() -> None:
+    heartbeat = Heartbeat(using="default", name="", interval_seconds=10, get_jobs=list, get_worker_row=dict)
+    heartbeat.service.failures, heartbeat.service.last_attempt_seconds = 100, 1.5
+    with mock.patch.object(heartbeat.service, "wait") as wait:
+        heartbeat._wait_for_next_heartbeat()
+    wait.assert_called_once_with(0.5)
+
+
+def test_time_spent_connecting_does_not_make_statement_stuck(
+    service: ServiceThread, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An unresponsive first host can use up the whole statement timeout before another host accepts."""
+    now = [1000.0]
+    monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    open_connection = connections["default"].get_new_connection
+
+    def connect_slowly(params: dict[str, object]) -> object:
+        now[0] += 10
+        service.disconnect_if_stuck(5)
+        return open_connection(params)
+
+    def query_after(seconds: float) -> None:
+        now[0] += seconds
+        service.disconnect_if_stuck(5)
+        get_backend_pid()
+
+    monkeypatch.setattr(connections["default"], "get_new_connection", connect_slowly)
+    assert service.run_with_connection(lambda: query_after(4)) is None
+    assert service.run_with_connection(lambda: query_after(6)) is not None
+
+
+def test_reconnecting_to_read_only_server_is_not_a_recovery(service: ServiceThread) -> None:
+    assert service.run_with_connection(fail) is not None
+    connections["default"].settings_dict["OPTIONS"]["options"] = "-c default_transaction_read_only=on"
+    assert str(service.run_with_connection(get_backend_pid)) == "the server is read-only"
+    del connections["default"].settings_dict["OPTIONS"]["options"]
+    assert service.run_with_connection(get_backend_pid) is None

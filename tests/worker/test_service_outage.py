@@ -41,3 +41,22 @@ def test_recurring_idle_disconnect_is_logged_hourly(clock, caplog) -> None:
             outage.record_success()
             clock[0] += 3
     assert events(caplog) == ["outage", "outage_over"] * 2
+
+
+def test_slow_failure_is_logged_and_counts_towards_outage(clock, caplog) -> None:
+    """PgBouncer holds a query while it has no server, so most of an outage can pass before the first error."""
+    outage = OutageTracker()
+    with caplog.at_level(logging.WARNING, "django_pgqueue"):
+        for _ in range(2):
+            outage.record_failure(OSError("gone"), attempt_seconds=20)
+            clock[0] += 1
+            outage.record_success()
+    assert events(caplog) == ["outage", "outage_over"] * 2
+    assert caplog.messages[-1] == "The database is available again after 21.0 s"
+
+
+@pytest.mark.parametrize(("attempt_seconds", "delay"), [(0, 2), (1.5, 0.5), (10, 0.1)])
+def test_long_outage_is_retried_every_two_seconds_including_failed_attempt(attempt_seconds, delay) -> None:
+    outage = OutageTracker()
+    delays = [outage.record_failure(OSError("gone"), attempt_seconds) for _ in range(20)]
+    assert max(delays) == delays[-1] == delay

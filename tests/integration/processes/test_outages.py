@@ -59,7 +59,7 @@ def test_worker_resumes_after_database_outage(
     for job in (long_job, short_job, *waiting):
         isolated_harness.wait_state(job, "done")
         assert isolated_harness.brief(job) == ("done", 1, 1)
-    # The retry delay grows with the outage, up to five seconds.
+    # The retry delay grows with the outage, up to two seconds.
     assert recovery_seconds < min(downtime, OUTAGE_MAX_RETRY_SECONDS) + 2
     assert isolated_harness.count("django_pgqueue_rejection") == 0
     assert len(worker.log_lines) < 19, worker.output
