@@ -66,7 +66,7 @@ def claim(
             consumer.complete(lease, export(*args, **kwargs))
     """
     using = queue_database(using)
-    queue_settings = load_queue_settings(ready=queues is None, using=using)
+    queue_settings = load_queue_settings(check_ready=None if queues is None else [], using=using)
     names = queue_settings.exclude_paused(sorted(queue_settings.ready) if queues is None else queues)
     if not names or limit < 1:
         return []
@@ -107,7 +107,7 @@ def reclaim(
         DatabaseError: If the statement fails.
     """
     using = queue_database(using)
-    queue_settings = load_queue_settings(ready=False, using=using)
+    queue_settings = load_queue_settings(check_ready=[], using=using)
     if ALL_QUEUES in queue_settings.paused:
         return []
     leases: list[Lease] = []

@@ -1,7 +1,11 @@
 """Wake workers with a PostgreSQL `NOTIFY` after jobs are enqueued or changed.
 
-Notifications are throttled per channel and process. They only reduce latency: polling guarantees that jobs
-are found. They are sent after the commit, because transactions that contain a `NOTIFY` commit one at a time.
+Notifications only reduce latency: polling guarantees that jobs are found. They are sent after the commit,
+because transactions that contain a `NOTIFY` commit one at a time.
+
+The payload names the job's queue, so that the workers of other queues can ignore it. Each process sends at
+most one notification per channel and queue in THROTTLE_SECONDS, and drops the others. `worker.polling`
+explains how workers find the jobs whose notification was dropped.
 """
 
 from __future__ import annotations
@@ -22,32 +26,35 @@ CHANNELS: dict[str, str] = {
     State.BLOCKED: "django_pgqueue_blocked",
     State.SCHEDULED: "django_pgqueue_scheduled",
 }
+BACKLOG = "django_pgqueue_backlog"
 CANCELLED = "django_pgqueue_cancelled"
 QUEUE_CHANGED = "django_pgqueue_queue_changed"
 THROTTLE_SECONDS = 0.05
+# Bounds the throttle's memory if a project generates queue names.
+MAX_THROTTLED_QUEUES = 1000
+# Separates the queue name from the limit key in a payload.
+KEY_SEPARATOR = "\n"
 
 _lock = threading.Lock()
-_sent_at: dict[tuple[str, str], float] = {}
+_sent_at: dict[tuple[str, str, str], float] = {}  # By database alias, channel and queue.
 
 
-def notify_after_commit(state: str, *, using: str, key: str | None = None) -> None:
+def notify_after_commit(state: str, *, using: str, queue: str = "", key: str | None = None) -> None:
     """Wake workers with a PostgreSQL NOTIFY about a waiting job, once the current transaction commits.
 
-    If the job waits for a concurrency or rate limit, `key` identifies that limit. The notification is skipped
-    if this process sent one very recently. In a transaction, an `on_commit()` callback is registered either
-    way, so that tests can count callbacks reliably.
+    Args:
+        state: The job's state. Nothing is sent unless it is ready, scheduled or blocked.
+        using: The database alias.
+        queue: The job's queue. By default, the workers of all queues are woken.
+        key: The key of the concurrency or rate limit that a blocked job waits for.
     """
-    channel = CHANNELS.get(state)
-    if channel is None:
-        return
-    connection = connections[using]
-    if not connection.in_atomic_block and (
-        _is_channel_throttled(using, channel) or not connection.get_autocommit()
-    ):
-        return  # on_commit() is unavailable without autocommit. Polling finds the job.
-    connection.on_commit(
-        _get_commit_callback(channel, using, key if state == State.BLOCKED else None), robust=True
-    )
+    if state in CHANNELS:
+        _notify_on_commit(CHANNELS[state], using, queue, key if state == State.BLOCKED else None)
+
+
+def notify_backlog(queue: str, *, using: str) -> None:
+    """Ask all idle workers of a queue to claim now, because it may have more jobs than one worker can start."""
+    _notify_on_commit(BACKLOG, using, queue, None)
 
 
 def notify_cancellation(*, using: str) -> None:
@@ -72,33 +79,47 @@ def notify_queue_changed(*, using: str) -> None:
         )
 
 
+def parse_payload(payload: str) -> tuple[str, str]:
+    """Return the queue name and the limit key in a notification's payload. Either may be empty."""
+    queue, _, key = payload.partition(KEY_SEPARATOR)
+    return queue, key
+
+
+def _notify_on_commit(channel: str, using: str, queue: str, key: str | None) -> None:
+    # In a transaction, the callback is registered even if throttled, so that tests can count callbacks reliably.
+    connection = connections[using]
+    if not connection.in_atomic_block and (
+        _is_throttled(using, channel, queue) or not connection.get_autocommit()
+    ):
+        return  # on_commit() is unavailable without autocommit. Polling finds the job.
+    connection.on_commit(_get_commit_callback(channel, using, queue, key), robust=True)
+
+
 @lru_cache(maxsize=32)
-def _get_commit_callback(channel: str, using: str, key: str | None) -> Callable[[], None]:
+def _get_commit_callback(channel: str, using: str, queue: str, key: str | None) -> Callable[[], None]:
     """Return an `on_commit()` callback that sends a notification to the workers on `channel`.
 
     The callback is cached, so that a transaction that enqueues many jobs does not create one per job.
     """
     # Avoid partial(): if it raises, Django 5.2 fails while logging the error and raises into the caller.
-    return lambda: _notify_unless_throttled(channel, using, key)
+    return lambda: _notify_unless_throttled(channel, using, queue, key)
 
 
-def _is_channel_throttled(using: str, channel: str) -> bool:
-    """Return whether this process notified `channel` too recently to send another notification.
-
-    Skipping the notification is safe, because workers poll frequently just after receiving one.
-    """
-    return time.monotonic() - _sent_at.get((using, channel), -THROTTLE_SECONDS) < THROTTLE_SECONDS
+def _is_throttled(using: str, channel: str, queue: str) -> bool:
+    """Return whether this process sent a notification about `queue` on `channel` too recently to send another."""
+    return time.monotonic() - _sent_at.get((using, channel, queue), -THROTTLE_SECONDS) < THROTTLE_SECONDS
 
 
-def _notify_unless_throttled(channel: str, using: str, key: str | None) -> None:
-    if _is_channel_throttled(using, channel):
-        return
+def _notify_unless_throttled(channel: str, using: str, queue: str, key: str | None) -> None:
     with _lock:
-        if _is_channel_throttled(using, channel):
+        if _is_throttled(using, channel, queue):
             return
-        _sent_at[using, channel] = time.monotonic()
+        if len(_sent_at) >= MAX_THROTTLED_QUEUES:
+            _sent_at.clear()
+        _sent_at[using, channel, queue] = time.monotonic()
+    payload = queue if key is None else f"{queue}{KEY_SEPARATOR}{key}"
     _send_notification(
-        channel if key is None else f"{channel}, {Literal(key).as_string()}", connections[using]
+        f"{channel}, {Literal(payload).as_string()}" if payload else channel, connections[using]
     )
 
 

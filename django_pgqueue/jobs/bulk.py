@@ -84,7 +84,7 @@ def enqueue_many(
                     copy.write(_format_copy_rows(request, batch_ids, batch, state, run_after))
             ids.extend(batch_ids)
         if ids and notify:
-            notify_after_commit(state, using=using)
+            notify_after_commit(state, using=using, queue=request.queue)
     return ids
 
 
@@ -174,7 +174,7 @@ def _enqueue_sorted_requests(
                 batch, result, run_after, exclusive=exclusive, notify=notify, using=using
             )
         for state in sorted(states) if notify else ():
-            notify_after_commit(state, using=using)
+            notify_after_commit(state, using=using, queue=ordered[0].request.queue)
     return result
 
 
@@ -317,8 +317,9 @@ def enqueue_jobs_with_different_options(
             inserted = cursor.fetchall()
         for position, (job_id, state, enqueued_at) in zip(batch, inserted, strict=True):
             jobs[position] = EnqueuedJob(job_id=job_id, state=state, enqueued_at=enqueued_at)
-            if notify and not requests[position].awaits_prerequisites:
-                notify_after_commit(state, using=using, key=requests[position].limit_key)
+            request = requests[position]
+            if notify and not request.awaits_prerequisites:
+                notify_after_commit(state, using=using, queue=request.queue, key=request.limit_key)
     return [jobs[position] for position in range(len(requests))]
 
 

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.db import DatabaseError, OperationalError, connections, transaction
 from django.db.models import BooleanField, QuerySet
@@ -289,13 +289,19 @@ EXCLUDE_OWN_LEASES = f"""
 # that heartbeats remain HOT updates. RECLAIM also records the lost attempt as a failure. SKIP LOCKED skips
 # jobs that their owner is renewing or finishing. The caller's own leases are excluded, so that its heartbeat
 # can still renew them after the whole process was paused.
-_FROM_RECLAIMABLE = f"""
+FROM_EXPIRED_LEASES = f"""
         FROM django_pgqueue_job AS j
-        WHERE j.state = 'running' AND j.lease_until < statement_timestamp() AND j.attempts < j.max_attempts
-          AND j.cancel_requested_at IS NULL AND j.generation < {MAX_GENERATION}
-          AND (%(queues)s::text[] IS NULL OR j.queue = ANY (%(queues)s::text[]))
-          AND NOT j.queue = ANY (%(excluded)s::text[]) {EXCLUDE_OWN_LEASES}
+        WHERE j.state = 'running' AND j.lease_until < statement_timestamp() {EXCLUDE_OWN_LEASES}
 """
+# The job cannot run again: it is out of attempts or generations, or cancellation was requested.
+IS_EXHAUSTED = (
+    f"(j.attempts >= j.max_attempts OR j.cancel_requested_at IS NOT NULL OR j.generation >= {MAX_GENERATION})"
+)
+_IS_RECLAIMABLE = f"""NOT {IS_EXHAUSTED}
+          AND (%(queues)s::text[] IS NULL OR j.queue = ANY (%(queues)s::text[]))
+          AND NOT j.queue = ANY (%(excluded)s::text[])
+"""
+_FROM_RECLAIMABLE = f"{FROM_EXPIRED_LEASES} AND {_IS_RECLAIMABLE}"
 RECLAIM = f"""
     WITH candidate AS MATERIALIZED (
         SELECT j.id, j.generation, COALESCE(j.worker_ids[cardinality(j.worker_ids)], '') AS worker, j.lease_until,
@@ -345,6 +351,35 @@ def reclaim(
         "worker": worker,
     }
     return sort_by_priority(_fetch_leases(RECLAIM, params, worker, lease, using))
+
+
+class ExpiredLeases(NamedTuple):
+    """Whether there are jobs with an expired lease that the caller could reclaim, and any that cannot run again."""
+
+    has_reclaimable_jobs: bool
+    has_exhausted_jobs: bool
+
+
+# The only scan of the running jobs while no lease has expired. Reads pgqueue_job_running without locks.
+CHECK_FOR_EXPIRED_LEASES = f"""
+    SELECT count(*) FILTER (WHERE {_IS_RECLAIMABLE}) > 0, count(*) FILTER (WHERE {IS_EXHAUSTED}) > 0
+    {FROM_EXPIRED_LEASES}
+"""
+
+
+def check_for_expired_leases(
+    *, queues: Sequence[str] | None, excluded_queues: Collection[str], held: Collection[LeaseKey], using: str
+) -> ExpiredLeases:
+    """Return which kinds of expired leases exist. For the arguments, see `reclaim()`.
+
+    Jobs that cannot run again are reported for all queues, because any worker can finish them.
+    """
+    params = {
+        "queues": None if queues is None else list(queues),
+        "excluded": list(excluded_queues),
+        **build_lease_exclusion_params(held),
+    }
+    return ExpiredLeases(*fetch_all(CHECK_FOR_EXPIRED_LEASES, params, using)[0])
 
 
 # Selects the jobs that RECLAIM could claim now. FOR SHARE conflicts with every write lock, so rows that are
@@ -406,6 +441,10 @@ class ReclaimGracePeriod:
             if is_lock_timeout(error):
                 self.record_outage()
             raise
+        return self.record_expired_leases(keys)
+
+    def record_expired_leases(self, keys: Sequence[LeaseKey]) -> list[LeaseKey]:
+        """Record all the leases that a scan found expired, and return those whose grace period has ended."""
         now = time.monotonic()
         self._needs_rescan = False
         if self._in_outage:

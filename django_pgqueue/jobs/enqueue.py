@@ -86,7 +86,7 @@ def enqueue(request: EnqueueRequest, *, notify: bool = True, using: str | None =
             row = cursor.fetchone()
         if row is not None:
             if notify:
-                notify_after_commit(row[1], using=using, key=request.limit_key)
+                notify_after_commit(row[1], using=using, queue=request.queue, key=request.limit_key)
             return EnqueuedJob(job_id=row[0], state=row[1], enqueued_at=row[2])
         for holder in find_or_replace_duplicates([request], notify=notify, using=using).values():
             return holder
@@ -367,7 +367,7 @@ def _replace_waiting_jobs(
         cursor.execute(REPLACE, build_batch_params(requests))
         jobs_by_key = _map_jobs_by_unique_key(cursor.fetchall())
     for state in {holder.state for holder in jobs_by_key.values()} if notify else ():
-        notify_after_commit(state, using=using)
+        notify_after_commit(state, using=using, queue=requests[0].queue)
     return jobs_by_key
 
 

@@ -1,8 +1,7 @@
 """Finish jobs that can no longer run. Every worker runs this periodically.
 
 `cancel_expired_jobs()` cancels jobs that did not start before their expiry time.
-`finalize_exhausted_jobs()` finishes jobs
-whose lease has expired and that cannot be attempted again.
+`finalize_exhausted_jobs()` finishes jobs whose lease has expired and that cannot be attempted again.
 """
 
 from __future__ import annotations
@@ -13,14 +12,13 @@ from typing import Any
 
 from django.db import DatabaseError, transaction
 
-from ..constants import MAX_GENERATION
 from ..db.connections import atomic_with_lock_timeout
 from ..db.errors import RowErrorBackoff, bisect_on_error, is_transient_error
 from ..db.routing import queue_database
 from ..db.sql import CLAIM_TIME, fetch_all
 from ..jobs import reporting
 from ..jobs.callbacks import enqueue_failure_callbacks
-from ..jobs.claim import EXCLUDE_OWN_LEASES, JOB_ID_FILTER, ReclaimGracePeriod
+from ..jobs.claim import FROM_EXPIRED_LEASES, IS_EXHAUSTED, JOB_ID_FILTER, ReclaimGracePeriod
 from ..jobs.lease import LeaseKey, build_lease_exclusion_params
 from ..jobs.outcomes import TerminatedJob
 from ..policies.workflows import update_dependents_and_report_cancellations
@@ -103,14 +101,9 @@ class JobExpirer:
         return len(cancelled_rows)
 
 
-# Jobs whose lease has expired and that cannot run again: they are out of attempts or generations, or
-# cancellation was requested. The index and locks are the same as for reclaiming in `jobs.claim`.
-_FROM_EXHAUSTED = f"""
-        FROM django_pgqueue_job AS j
-        WHERE j.state = 'running' AND j.lease_until < statement_timestamp()
-          AND (j.attempts >= j.max_attempts OR j.cancel_requested_at IS NOT NULL
-               OR j.generation >= {MAX_GENERATION}) {EXCLUDE_OWN_LEASES}
-"""
+# Jobs whose lease has expired and that cannot run again. The index and locks are the same as for reclaiming in
+# `jobs.claim`.
+_FROM_EXHAUSTED = f"{FROM_EXPIRED_LEASES} AND {IS_EXHAUSTED}"
 FINALIZE_EXHAUSTED = f"""
     WITH exhausted AS MATERIALIZED (
         SELECT j.id, j.generation, COALESCE(j.worker_ids[cardinality(j.worker_ids)], '') AS worker, j.lease_until,

@@ -8,7 +8,9 @@ from typing import Any
 
 from django.db import DatabaseError
 
+from ..constants import State
 from ..db.errors import RowErrorBackoff, bisect_on_error, is_transient_error
+from ..db.notify import notify_after_commit
 from ..db.routing import queue_database
 from ..db.sql import fetch_all, ready_or_blocked_state_sql
 
@@ -89,7 +91,9 @@ class JobPromoter:
             if is_transient_error(error):
                 raise
             promoted = self._promote_jobs_skipping_errors(params)
-        keys = {row[1]: None for row in promoted if row[1] is not None}
+        for queue in {queue for queue, key in promoted if key is None}:
+            notify_after_commit(State.READY, using=self.using, queue=queue)  # Other workers may serve it.
+        keys = {key: None for _, key in promoted if key is not None}
         if keys and self.on_blocked is not None:
             self.on_blocked(list(keys))
         return len(promoted)

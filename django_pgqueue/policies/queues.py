@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import time
 from bisect import bisect_left, bisect_right
+from collections import deque
 from collections.abc import Collection, Sequence
-from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
 
 from django.db import connections, transaction
 
 from ..constants import ALL_QUEUES
+from ..db.sql import fetch_all
 from ..jobs.claim import READY_QUEUES, claim, claim_skipping_bad_rows, get_ready_queues
 from ..jobs.lease import QUEUE_START, Lease, QueuePosition
 from ..log import log_extra, logger
@@ -25,12 +26,13 @@ class QueueSettings(NamedTuple):
     """A snapshot of which queues are paused or have a concurrency limit.
 
     `paused` contains `*` if all queues are paused. `ready` optionally lists the queues that have jobs ready
-    to run.
+    to run, and `lookup_seconds` is how long the server took to find them.
     """
 
     ready: frozenset[str] = frozenset()
     paused: frozenset[str] = frozenset()
     limited: frozenset[str] = frozenset()
+    lookup_seconds: float = 0.0
 
     def exclude_paused(self, names: Collection[str]) -> list[str]:
         """Return the given queue names without the paused queues."""
@@ -50,29 +52,38 @@ class ClaimResult(NamedTuple):
 # Uses the database clock, so that a timed pause expires for all workers simultaneously.
 IS_PAUSED = "q.paused_at IS NOT NULL AND (q.resume_at IS NULL OR q.resume_at > statement_timestamp())"
 
-# The queues with ready jobs, and the settings of all queues. A paused queue matters even without ready jobs,
-# because its expired leases must not be reclaimed. Raw SQL, because the ORM has no FULL JOIN. Scans the small
-# queue table without locks.
-READY_QUEUES_AND_SETTINGS = f"""
-    SELECT COALESCE(ready.queue, q.name), ready.queue IS NOT NULL, COALESCE({IS_PAUSED}, false),
-           q.concurrency IS NOT NULL
-    FROM ({READY_QUEUES}) AS ready FULL JOIN django_pgqueue_queue AS q ON q.name = ready.queue
+# The queues with ready jobs, the paused queues and the queues with a concurrency limit. A paused queue matters
+# even without ready jobs, because its expired leases must not be reclaimed. Scans the small queue table without
+# locks. The lookup is timed on the server, to exclude the network and waits for the GIL.
+_QUEUE_SETTINGS = f"""
+    SELECT clock_timestamp(), ARRAY({{ready_queues}}), clock_timestamp(),
+           ARRAY(SELECT q.name FROM django_pgqueue_queue AS q WHERE {IS_PAUSED}),
+           ARRAY(SELECT q.name FROM django_pgqueue_queue AS q WHERE q.concurrency IS NOT NULL)
 """
-# The same columns for a worker with explicit queue names, which does not need to discover queues.
-QUEUE_SETTINGS = (
-    f"SELECT q.name, false, {IS_PAUSED}, q.concurrency IS NOT NULL FROM django_pgqueue_queue AS q"
+ALL_READY_QUEUES_AND_SETTINGS = _QUEUE_SETTINGS.format(ready_queues=READY_QUEUES)
+# Probes pgqueue_job_ready once per name.
+NAMED_READY_QUEUES_AND_SETTINGS = _QUEUE_SETTINGS.format(
+    ready_queues="""
+        SELECT wanted.queue FROM unnest(%(names)s::text[]) AS wanted (queue) CROSS JOIN LATERAL (
+            SELECT FROM django_pgqueue_job AS j WHERE j.state = 'ready' AND j.queue = wanted.queue
+            ORDER BY (-j.priority), j.id LIMIT 1) AS first_job
+    """
 )
 
 
-def load_queue_settings(*, ready: bool, using: str) -> QueueSettings:
+def load_queue_settings(*, check_ready: Sequence[str] | None, using: str) -> QueueSettings:
     """Load which queues are paused or have a concurrency limit.
 
-    If `ready` is true, also find out which queues have jobs ready to run.
+    Also find out which of the queues in `check_ready` have jobs ready to run. None means all queues.
     """
-    with connections[using].cursor() as cursor:
-        cursor.execute(READY_QUEUES_AND_SETTINGS if ready else QUEUE_SETTINGS)
-        rows = cursor.fetchall()
-    return QueueSettings(*(frozenset(row[0] for row in rows if row[column]) for column in (1, 2, 3)))
+    if check_ready is None:
+        rows = fetch_all(ALL_READY_QUEUES_AND_SETTINGS, None, using)
+    else:
+        rows = fetch_all(NAMED_READY_QUEUES_AND_SETTINGS, {"names": list(check_ready)}, using)
+    ((start, ready, end, paused, limited),) = rows
+    return QueueSettings(
+        frozenset(ready), frozenset(paused), frozenset(limited), (end - start).total_seconds()
+    )
 
 
 def claim_within_limits(
@@ -190,53 +201,84 @@ CACHE_SECONDS = 1.0
 class QueueSelector:
     """Chooses the queues that a worker claims jobs from, rotating their order so that each gets a turn.
 
-    Paused queues are skipped. If the worker was not given queue names, all queues with ready jobs are used.
+    A *lookup* is one query for the queues that have ready jobs, and for the paused and limited queues. Its
+    result is cached for up to one second. To start new jobs sooner, a claim after a notification may skip the
+    lookup, but never twice in a row. Only the worker's main loop uses this class, except for `request_lookup()`.
 
-    The list is cached for up to one second. To start new jobs sooner, the first claim after a notification
-    may use an older list, but never twice in a row.
+    Args:
+        names: The queues to serve, or None for all queues.
+        excluded: The queues not to serve.
+        using: The database alias.
     """
 
     def __init__(self, names: Sequence[str] | None, excluded: frozenset[str], *, using: str) -> None:
         self._names = None if names is None else [name for name in names if name not in excluded]
         self._excluded = excluded
         self._using = using
+        self._cursor = ClaimCursor()
         self.queue_settings = QueueSettings()
-        self._queues: list[str] = []
+        self._candidates: set[str] = set()  # The queues that may have ready jobs.
+        self._notified: set[str] = set()  # The queues that have received jobs since the last claim.
         self._turn = ""  # The queue that came first in the latest claim.
         self._repeat_turn = False
-        self._cache_expires_at = 0.0
-        self._last_claimed_queues: list[str] = []
-        self._notified = False  # Any thread may set this flag and the next. The loop thread reads them.
-        self._settings_changed = True
-        self._skipped_refresh = False
+        self._lookup_at = 0.0
+        self._settings_expire_at = 0.0
+        self._is_lookup_requested = True
+        self._skipped_lookup = False
         self._newly_paused = False
-
-    def handle_notification(self, *, settings_changed: bool = False) -> None:
-        """Record that a PostgreSQL notification has announced new jobs or changed queue settings.
-
-        If `settings_changed` is true, the queue settings are reloaded before the next claim.
-        """
-        self._settings_changed = self._settings_changed or settings_changed
-        self._notified = True
 
     def get_next_queues(self) -> list[str]:
         """Return the queue names for the next claim, rotating their order so that no queue is starved."""
-        notified, self._notified = self._notified, False
+        notified, self._notified = self._notified, set()
         repeat, self._repeat_turn = self._repeat_turn, False
-        if self._is_queue_cache_stale:
-            if (
-                notified
-                and self._last_claimed_queues
-                and not (self._skipped_refresh or self._settings_changed or repeat)
-            ):
-                self._skipped_refresh = True
-                return self._last_claimed_queues
-            self._refresh_queue_cache()
-        first = (bisect_left if repeat else bisect_right)(self._queues, self._turn)
-        names = self._queues[first:] + self._queues[:first]
-        if names:
-            self._turn = names[0]
-        return names
+        now = time.monotonic()
+        if self._is_lookup_requested:
+            self._look_up_queues()
+        elif now >= min(self._lookup_at, self._settings_expire_at):
+            if notified and not (self._skipped_lookup or repeat):
+                self._skipped_lookup = True
+            elif now >= self._lookup_at:
+                self._look_up_queues()
+            else:
+                self._load_settings(check_ready=[])
+        queues = sorted(self.queue_settings.exclude_paused(self._candidates))
+        first = (bisect_left if repeat else bisect_right)(queues, self._turn)
+        queues = queues[first:] + queues[:first]
+        if queues:
+            self._turn = queues[0]
+        return queues
+
+    def get_start_positions(self) -> dict[str, QueuePosition]:
+        """Return the position in each queue after which the next claim searches. See `ClaimCursor`."""
+        return self._cursor.get_start_positions()
+
+    def record_claim(self, leases: Sequence[Lease], requested: int) -> None:
+        """Update the queues that may have ready jobs, after a claim for `requested` jobs."""
+        self._cursor.advance(leases)
+        is_short = len(leases) < requested
+        if self._cursor.is_active:
+            if is_short:  # Until the next lookup, search only the queues where that is cheap.
+                self._candidates = set(self._cursor.get_start_positions())
+        elif self._names is not None:
+            self._candidates = set(self._names)
+        elif is_short:
+            self._candidates, self._lookup_at = set(), 0.0
+
+    def record_ready_queue(self, name: str) -> None:
+        """Include a queue in the next claim, because it has received jobs."""
+        if name not in self._excluded and (self._names is None or name in self._names):
+            self._notified.add(name)
+            self._candidates.add(name)
+
+    def record_unblocked_jobs(self, jobs: Sequence[tuple[str, QueuePosition]]) -> None:
+        """Make sure that the next claim finds these newly ready jobs, given as (queue name, position) pairs."""
+        for name, _ in jobs:
+            self.record_ready_queue(name)
+        self._cursor.rewind(jobs)
+
+    def request_lookup(self) -> None:
+        """Look up the queues and their settings before the next claim. Any thread may call this."""
+        self._is_lookup_requested = True
 
     def skip_next_queue_rotation(self) -> None:
         """Make the next claim try the same queue first, instead of rotating to the following queue."""
@@ -244,8 +286,8 @@ class QueueSelector:
 
     def get_queue_filter(self) -> dict[str, Any]:
         """Return the SQL parameters `queues` and `excluded`, which select the worker's unpaused queues."""
-        if self._is_queue_cache_stale:
-            self._refresh_queue_cache()
+        if self._is_lookup_requested or time.monotonic() >= self._settings_expire_at:
+            self._load_settings(check_ready=[])
         names = None if self._names is None else list(self._names)
         paused = self.queue_settings.paused
         return {"queues": [] if ALL_QUEUES in paused else names, "excluded": sorted(self._excluded | paused)}
@@ -258,35 +300,20 @@ class QueueSelector:
         newly_paused, self._newly_paused = self._newly_paused, False
         return newly_paused
 
-    def record_claim(self, leases: Sequence[Lease], requested: int) -> None:
-        """Remember which queues the latest claim took jobs from.
+    def _look_up_queues(self) -> None:
+        self._is_lookup_requested = False
+        self._load_settings(check_ready=self._names)
+        self._candidates = set(self.queue_settings.ready - self._excluded)
+        self._cursor.record_lookup(self._candidates, self.queue_settings.lookup_seconds)
+        seconds = self._cursor.lookup_interval if self._cursor.is_active else CACHE_SECONDS
+        self._lookup_at = time.monotonic() + seconds
 
-        If the claim found fewer jobs than `requested`, a queue may now be empty, so the cached list of queues
-        with ready jobs is discarded. This does nothing for a worker with explicit queue names.
-        """
-        if self._names is not None:
-            return
-        if leases:
-            self._last_claimed_queues = list({lease.queue: None for lease in leases})
-        if len(leases) < requested:
-            self._cache_expires_at = 0.0
-
-    @property
-    def _is_queue_cache_stale(self) -> bool:
-        return self._settings_changed or time.monotonic() >= self._cache_expires_at
-
-    def _refresh_queue_cache(self) -> None:
-        self._skipped_refresh = self._settings_changed = False
-        queue_settings = load_queue_settings(ready=self._names is None, using=self._using)
+    def _load_settings(self, *, check_ready: Sequence[str] | None) -> None:
+        queue_settings = load_queue_settings(check_ready=check_ready, using=self._using)
         self._record_pause_changes(queue_settings.paused)
         self.queue_settings = queue_settings
-        self._queues = sorted(
-            queue_settings.exclude_paused(
-                queue_settings.ready - self._excluded if self._names is None else self._names
-            )
-        )
-        self._last_claimed_queues = queue_settings.exclude_paused(self._last_claimed_queues)
-        self._cache_expires_at = time.monotonic() + CACHE_SECONDS
+        self._settings_expire_at = time.monotonic() + CACHE_SECONDS
+        self._skipped_lookup = False
 
     def _record_pause_changes(self, paused: frozenset[str]) -> None:
         """Log which of the worker's queues were paused or resumed, and flag any new pause."""
@@ -316,81 +343,62 @@ def _format_queue_names(names: frozenset[str]) -> str:
     return ", ".join("every queue" if name == ALL_QUEUES else f"queue {name}" for name in sorted(names))
 
 
-# The claim cursor is used while finding the first ready jobs takes the server longer than this.
-SLOW_SCAN = timedelta(milliseconds=2)
-# The cursor is dropped after this time or this many claims, to find the jobs that have appeared before it.
-CURSOR_SECONDS = 1.0
-CURSOR_CLAIMS = 50
+# The claim cursor is used while this many consecutive lookups have each taken the server longer than this time.
+# One sample is not enough, because a cold cache or a busy server can slow down any query.
+SLOW_LOOKUP_SAMPLES = 3
+SLOW_LOOKUP_SECONDS = 0.002
+# While lookups are slow, the interval between them is this multiple of their duration, up to the maximum.
+LOOKUP_INTERVAL_FACTOR = 50
+MAX_LOOKUP_INTERVAL_SECONDS = 10.0
 
 
 class ClaimCursor:
     """Remembers where the latest claim stopped in each queue, so that the next claim can resume there.
 
     A long-running transaction keeps PostgreSQL from removing dead index entries, which makes searching from
-    the start of a queue slow. Resuming is faster, but can miss new jobs with a higher priority. It is
-    therefore used only while searches are slow, and the positions are reset regularly. Not thread-safe.
+    the start of a queue slow. Resuming is fast, but skips jobs with a higher priority or a lower ID, such as
+    retries and jobs that were committed late. The cursor is therefore active only while lookups are slow.
+    Lookups still search from the start, and find the skipped jobs.
     """
 
-    def __init__(self, *, using: str) -> None:
-        self._using = using
+    def __init__(self) -> None:
         self._positions: dict[str, QueuePosition] = {}
-        self._expires_at = 0.0
-        self._claims_left = 0
-        self._is_scan_slow = False
-        self._measure_at = 0.0
+        self._queues_to_rescan: set[str] = set()
+        self._lookup_seconds = deque([0.0], maxlen=SLOW_LOOKUP_SAMPLES)
+
+    @property
+    def is_active(self) -> bool:
+        """Whether searching from the start of the queues is slow."""
+        return min(self._lookup_seconds) > SLOW_LOOKUP_SECONDS
+
+    @property
+    def lookup_interval(self) -> float:
+        """The seconds between lookups while the cursor is active, which is how long a skipped job can wait."""
+        return min(min(self._lookup_seconds) * LOOKUP_INTERVAL_FACTOR, MAX_LOOKUP_INTERVAL_SECONDS)
+
+    def record_lookup(self, ready_queues: Collection[str], seconds: float) -> None:
+        """Record how long a lookup took. The next claim searches `ready_queues` from the start."""
+        self._lookup_seconds.append(seconds)
+        self._queues_to_rescan = set(ready_queues)
+        if seconds <= SLOW_LOOKUP_SECONDS:
+            self._positions.clear()
 
     def get_start_positions(self) -> dict[str, QueuePosition]:
-        """Return the position in each queue after which the next claim should search for jobs.
+        """Return the position after which the next claim searches, for each queue that can be resumed."""
+        if not self.is_active:
+            return {}
+        return {
+            name: position for name, position in self._positions.items() if name not in self._queues_to_rescan
+        }
 
-        An empty mapping means that the claim searches from the start. The saved positions are used only while
-        searching from the start is slow, and are reset regularly so that no job is overlooked.
-        """
-        now = time.monotonic()
-        if now >= self._expires_at or self._claims_left <= 0:
-            self._positions = {}
-            self._expires_at = now + CURSOR_SECONDS
-            self._claims_left = CURSOR_CLAIMS
-        self._claims_left -= 1
-        if self._positions and now >= self._measure_at:
-            self._measure_at = now + CURSOR_SECONDS
-            # A cold cache or a busy server can slow down one scan, so confirm it before turning the cursor on.
-            samples = 1 if self._is_scan_slow else 3
-            self._is_scan_slow = all(self._measure_index_scan_time() > SLOW_SCAN for _ in range(samples))
-        if not self._is_scan_slow:
-            self._positions = {}
-        return self._positions
-
-    def advance(self, leases: Sequence[Lease], limit: int) -> None:
-        """Save the position of the last claimed job in each queue, so that the next claim starts there.
-
-        If fewer than `limit` jobs were claimed, the next claim starts from the beginning instead.
-        """
-        if len(leases) < limit:
-            self._expires_at = 0.0
-            return
-        for queue, last in {lease.queue: lease for lease in leases}.items():
-            self._positions[queue] = last.position
+    def advance(self, leases: Sequence[Lease]) -> None:
+        """Save the position of the last claimed job in each queue, so that the next claim starts there."""
+        self._queues_to_rescan.clear()
+        for name, last in {lease.queue: lease for lease in leases}.items():
+            self._positions[name] = last.position
 
     def rewind(self, jobs: Sequence[tuple[str, QueuePosition]]) -> None:
-        """Move the next claim's starting positions back, so that it finds these newly ready jobs.
-
-        Each job is given as a (queue name, position in the queue) pair.
-        """
-        for queue, (priority, job_id) in jobs:
-            if (priority, job_id) <= self._positions.get(queue, QUEUE_START):
-                self._positions[queue] = (priority, job_id - 1)
-
-    def _measure_index_scan_time(self) -> timedelta:
-        # Timed on the server, to exclude the network and waits for the GIL. Reads pgqueue_job_ready without locks.
-        sql = """
-            SELECT clock_timestamp(),
-                   (SELECT count(*) FROM unnest(%s::text[]) AS wanted (queue) CROSS JOIN LATERAL (
-                        SELECT FROM django_pgqueue_job AS j WHERE j.state = 'ready' AND j.queue = wanted.queue
-                        ORDER BY (-j.priority), j.id LIMIT 1) AS first_job),
-                   clock_timestamp()
-        """
-        with connections[self._using].cursor() as cursor:
-            cursor.execute(sql, [list(self._positions)])
-            start, _count, end = cursor.fetchone()
-        duration: timedelta = end - start
-        return duration
+        """Move the positions back to before these newly ready jobs, given as (queue name, position) pairs."""
+        for name, (priority, job_id) in jobs:
+            if (priority, job_id) <= self._positions.get(name, QUEUE_START):
+                self._positions[name] = (priority, job_id - 1)

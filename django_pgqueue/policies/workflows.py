@@ -202,8 +202,8 @@ class UnblockedJobs(NamedTuple):
 
     def notify_workers(self, *, using: str) -> None:
         """Notify listening workers of the unblocked jobs after the transaction commits."""
-        if self.ready:
-            notify_after_commit(State.READY, using=using)
+        for queue in {queue for queue, _ in self.ready}:
+            notify_after_commit(State.READY, using=using, queue=queue)
         if self.is_scheduled:
             notify_after_commit(State.SCHEDULED, using=using)
         for key in self.keys:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice, takewhile
 from operator import attrgetter
 from typing import Any, NamedTuple
@@ -25,11 +25,12 @@ from ..db.errors import (
     is_lock_timeout,
     is_transaction_conflict,
 )
-from ..db.notify import notify_after_commit
+from ..db.notify import notify_after_commit, notify_backlog
 from ..jobs.claim import (
     GRACE_AFTER_LOCK_SECONDS,
     SELECT_RECLAIMABLE,
     ReclaimGracePeriod,
+    check_for_expired_leases,
     find_orphaned_leases,
     reclaim,
 )
@@ -37,7 +38,6 @@ from ..jobs.lease import Lease, LeaseKey, QueuePosition, build_lease_exclusion_p
 from ..jobs.outcomes import AttemptOutcome
 from ..log import log_extra, logger
 from ..policies.queues import (
-    ClaimCursor,
     QueueSelector,
     claim_within_limits,
     claim_within_limits_skipping_bad_rows,
@@ -46,6 +46,7 @@ from ..policies.queues import (
 from .executor import UnknownTasks
 from .leases import LeaseRegistry
 from .options import WorkerSettings
+from .polling import ClaimThrottle, FleetSize
 from .pools.base import Pool
 
 # The minimum interval between checks for lost claims after a database error.
@@ -87,13 +88,13 @@ class Claimer:
     """
 
     def __init__(
-        self, settings: WorkerSettings, registry: LeaseRegistry, unknown_tasks: UnknownTasks
+        self, settings: WorkerSettings, registry: LeaseRegistry, unknown_tasks: UnknownTasks, fleet: FleetSize
     ) -> None:
         self._settings = settings
         self._registry = registry
         self._unknown_tasks = unknown_tasks
         self._selector = QueueSelector(settings.queues, settings.excluded, using=settings.using)
-        self._cursor = ClaimCursor(using=settings.using)
+        self._throttle = ClaimThrottle(fleet, settings.interval.total_seconds())
         self.reclaimer = Reclaimer(settings, registry, self._selector)
         self._prefetch_suspended = False
         self._is_contended = False
@@ -109,6 +110,9 @@ class Claimer:
         if not size.limit or (self._prefetch_suspended and not size.free_slots):
             return []
         selector, settings, started_at = self._selector, self._settings, time.monotonic()
+        # A batch worker exits after an empty claim, so it must not skip any.
+        if not self._throttle.start_claim() and not settings.batch:
+            return []
         leases, self._is_contended = claim_within_limits(
             selector.get_next_queues(),
             selector.queue_settings,
@@ -116,7 +120,7 @@ class Claimer:
             free_slots=size.free_slots,
             worker=settings.id,
             lease=settings.lease,
-            after=self._cursor.get_start_positions(),
+            after=selector.get_start_positions(),
             skip_ids=self._row_errors.get_skipped_rows(),
             skip_tasks=self._unknown_tasks.get_skipped_tasks(),
             using=settings.using,
@@ -124,7 +128,11 @@ class Claimer:
         if leases:
             self._registry.stats.claims.add(time.monotonic() - started_at)
         selector.record_claim(leases, size.limit)
-        self._cursor.advance(leases, size.limit)
+        if self._throttle.finish_claim(claimed=len(leases), free_slots=size.free_slots):
+            for queue in {lease.queue for lease in leases}:
+                notify_backlog(queue, using=settings.using)
+        if self._is_contended:
+            self._throttle.request_claim()
         # A prefetch comes up short if the queues are empty or the next job requires a free slot. Keep the next
         # slot for that job's queue, or jobs prefetched from other queues would starve it.
         self._prefetch_suspended = not size.free_slots and len(leases) < size.limit
@@ -132,9 +140,34 @@ class Claimer:
             selector.skip_next_queue_rotation()
         return leases
 
-    def handle_notification(self, *, settings_changed: bool = False) -> None:
-        """Handle a notification about new jobs or changed queue settings. This is thread-safe."""
-        self._selector.handle_notification(settings_changed=settings_changed)
+    def handle_new_jobs(self, queue: str) -> None:
+        """Handle a notification about ready jobs in `queue`, or in unknown queues if the name is empty."""
+        if queue:
+            self._selector.record_ready_queue(queue)
+            self._throttle.record_notification()
+        else:
+            self.request_claim()
+
+    def request_claim(self, *, settings_changed: bool = False) -> None:
+        """Claim in the loop's next iteration, even if the worker is pausing its claims. This is thread-safe.
+
+        If `settings_changed` is true, first reload which queues are paused or have a concurrency limit.
+        """
+        if settings_changed:
+            self._selector.request_lookup()
+        self._throttle.request_claim()
+
+    def pop_deferred_claim_delay(self) -> float | None:
+        """Return the seconds until the worker may make a claim that it has just skipped, or None."""
+        return self._throttle.pop_deferred_claim_delay()
+
+    def record_finished_attempts(self, outcomes: Sequence[AttemptOutcome]) -> None:
+        """Prepare the claim that follows saving these outcomes."""
+        self.reclaimer.record_finished_attempts(outcomes)
+        limited = self.concurrency_limited_queues
+        # Such outcomes can make a job claimable without a notification.
+        if any(outcome.state != State.DONE or outcome.lease.queue in limited for outcome in outcomes):
+            self._throttle.request_claim()
 
     def consume_queue_paused_flag(self) -> bool:
         """Return whether a queue was paused since the last call, and reset that flag.
@@ -157,7 +190,8 @@ class Claimer:
         A claim normally searches only from where the previous claim ended, so this moves that starting point
         back. `jobs` contains (queue name, position in the queue) pairs.
         """
-        self._cursor.rewind(jobs)
+        self._selector.record_unblocked_jobs(jobs)
+        self._throttle.request_claim()
 
     def claim_in_separate_transactions(self, free: int) -> list[Lease]:
         """Claim up to `free` jobs in small transactions, skipping any job whose row causes a database error."""
@@ -188,6 +222,7 @@ class Claimer:
         """
         self._latest_claim_before_error = self._latest_claim
         self._error_at = self._check_orphans_at = time.monotonic()
+        self._throttle.request_claim()
         self.reclaimer.record_outage()
 
     def find_orphaned_claims(self) -> list[AttemptOutcome]:
@@ -244,6 +279,7 @@ class Claimer:
         """
         if len(self._row_errors) >= MAX_TRACKED_ROWS:
             return False  # Too many rows have errors to distinguish them from locked jobs.
+        self._selector.request_lookup()  # The claim cursor may have skipped a job that this query finds.
         settings = self._settings
         params = {
             **self.get_queue_filter_params(),
@@ -277,8 +313,8 @@ class Claimer:
         if not limited:
             return
         freed_queues = {outcome.lease.queue for outcome in outcomes} & limited
-        if freed_queues - {lease.queue for lease in claimed}:
-            notify_after_commit(State.READY, using=self._settings.using)
+        for queue in freed_queues - {lease.queue for lease in claimed}:
+            notify_after_commit(State.READY, using=self._settings.using, queue=queue)
 
 
 class JobWithExpiredLease(NamedTuple):
@@ -309,9 +345,10 @@ class Reclaimer:
         self._scan_at = 0.0
         self._needs_rescan = False  # The latest scan or reclaim failed, so expired jobs may remain.
 
-    def scan_for_expired_leases_if_due(self) -> None:
+    def scan_for_expired_leases_if_due(self, on_exhausted_jobs: Callable[[], object] = lambda: None) -> None:
         """Query the database for jobs whose lease has expired, if it is time for the next scan.
 
+        `on_exhausted_jobs` is called if any of them cannot run again, so that maintenance can finish them.
         Raise DatabaseError if a table is locked.
         """
         # A scan reads all running jobs, so it runs only every few seconds and its result is kept.
@@ -320,9 +357,18 @@ class Reclaimer:
         self._scan_at = time.monotonic() + self._settings.reclaim_interval_seconds * random.uniform(0.8, 1.0)
         self._expired, self._needs_rescan = [], True
         skipped = [*self._registry.keys(), *self._row_errors.get_skipped_rows()]
-        keys = self._grace.find_leases_past_grace_period(
-            {**self._selector.get_queue_filter(), **build_lease_exclusion_params(skipped)}
+        settings = self._settings
+        expired = check_for_expired_leases(
+            queues=settings.queues, excluded_queues=settings.excluded, held=skipped, using=settings.using
         )
+        if expired.has_exhausted_jobs:
+            on_exhausted_jobs()
+        if expired.has_reclaimable_jobs:
+            keys = self._grace.find_leases_past_grace_period(
+                {**self._selector.get_queue_filter(), **build_lease_exclusion_params(skipped)}
+            )
+        else:
+            keys = self._grace.record_expired_leases([])
         if (seconds := self._grace.seconds_until_next_scan) is not None:
             self._schedule_next_scan(seconds)
         if keys:
@@ -389,6 +435,11 @@ class Reclaimer:
         Reclaiming waits for a grace period, in which the job's worker can still renew the lease.
         """
         return self._grace.seconds_until_next_scan
+
+    @property
+    def seconds_until_next_scan(self) -> float:
+        """The seconds until the next scan for expired leases is due, or 0 if it is due now."""
+        return max(self._scan_at - time.monotonic(), 0.0)
 
     def _schedule_next_scan(self, seconds: float) -> None:
         self._scan_at = min(self._scan_at, time.monotonic() + seconds)

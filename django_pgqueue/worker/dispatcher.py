@@ -127,8 +127,9 @@ class Dispatcher:
                 self._claimer.record_unblocked_jobs(unblocked)
             leases = self._claimer.claim(size)
             # Notify other workers of the unblocked jobs that this worker did not claim.
-            if unblocked and {job_id for _, (_, job_id) in unblocked} - {lease.job_id for lease in leases}:
-                notify_after_commit(State.READY, using=self._using)
+            claimed_ids = {lease.job_id for lease in leases} if unblocked else set()
+            for queue in {queue for queue, (_, job_id) in unblocked if job_id not in claimed_ids}:
+                notify_after_commit(State.READY, using=self._using, queue=queue)
             if workflow_result is not None and workflow_result.is_scheduled:
                 notify_after_commit(State.SCHEDULED, using=self._using)
         has_waiters = (

@@ -34,6 +34,7 @@ from ..log import escape_unprintable, log_extra, logger
 from ..models import Job, Worker
 from ..monitoring.stats import Histogram
 from ..signals import lease_lost, send_signal
+from .polling import FleetSize
 from .service import ServiceThread
 
 MAX_RETRY_SECONDS = 2.0
@@ -43,13 +44,23 @@ MIN_STUCK_TIMEOUT_SECONDS = 1.0
 MIN_CONNECT_TIMEOUT_SECONDS = 2  # The minimum that the driver supports.
 
 # Writes this worker's row, by primary key, on each heartbeat. Returns the name of the actor that requested a
-# drain ("" if anonymous), or NULL if there is no request.
+# drain ("" if anonymous), or NULL if there is no request. Also counts the other live workers, and those among
+# them that serve the same queues, by scanning the small table without locks.
 UPSERT_WORKER_SQL = """
-    INSERT INTO django_pgqueue_worker (id, host, pid, queues, excluded, concurrency, running, draining)
-    VALUES (%(id)s, %(host)s, %(pid)s, %(queues)s, %(excluded)s, %(concurrency)s, %(running)s, %(draining)s)
-    ON CONFLICT (id) DO UPDATE
-    SET seen_at = statement_timestamp(), running = EXCLUDED.running, draining = EXCLUDED.draining
-    RETURNING CASE WHEN drain_requested_at IS NOT NULL THEN drain_requested_by END
+    WITH own AS (
+        INSERT INTO django_pgqueue_worker (id, host, pid, queues, excluded, concurrency, running, draining)
+        VALUES (%(id)s, %(host)s, %(pid)s, %(queues)s, %(excluded)s, %(concurrency)s, %(running)s, %(draining)s)
+        ON CONFLICT (id) DO UPDATE
+        SET seen_at = statement_timestamp(), running = EXCLUDED.running, draining = EXCLUDED.draining
+        RETURNING id, queues, excluded, CASE WHEN drain_requested_at IS NOT NULL THEN drain_requested_by END AS actor
+    )
+    SELECT own.actor, others.workers, others.peers FROM own CROSS JOIN LATERAL (
+        SELECT count(*) AS workers,
+               count(*) FILTER (WHERE w.queues @> own.queues AND w.queues <@ own.queues
+                                  AND w.excluded = own.excluded) AS peers
+        FROM django_pgqueue_worker AS w
+        WHERE w.id <> own.id AND NOT w.draining AND w.seen_at > statement_timestamp() - %(lease)s::interval
+    ) AS others
 """
 
 
@@ -62,6 +73,7 @@ class Heartbeat:
         on_cancelled: Called when cancellation has been requested for a running job.
         on_drain: Called once when the worker has been asked to shut down.
         margins: A histogram of the fraction of each lease that was left when it was renewed.
+        fleet: Updated with the number of live workers after each heartbeat.
     """
 
     def __init__(
@@ -76,6 +88,7 @@ class Heartbeat:
         on_drain: Callable[[], object] = lambda: None,
         lease: timedelta = constants.LEASE.default,
         margins: Histogram | None = None,
+        fleet: FleetSize | None = None,
     ) -> None:
         self._using = using
         self._interval_seconds = interval_seconds
@@ -85,6 +98,7 @@ class Heartbeat:
         self._on_drain = on_drain
         self._drain_requested = False
         self._margins = margins
+        self._fleet = fleet or FleetSize()
         self._lease_seconds = lease.total_seconds()
         connect_timeout = max(
             math.ceil((self._lease_seconds - interval_seconds) / 3), MIN_CONNECT_TIMEOUT_SECONDS
@@ -132,19 +146,21 @@ class Heartbeat:
         self._save_rejected_renewals()
         try:
             with atomic_with_lock_timeout(self._using), connections[self._using].cursor() as cursor:
-                cursor.execute(UPSERT_WORKER_SQL, self._get_worker_row())
-                row = cursor.fetchone()
+                lease = timedelta(seconds=self._lease_seconds)
+                cursor.execute(UPSERT_WORKER_SQL, {**self._get_worker_row(), "lease": lease})
+                drain_actor, other_workers, peers = cursor.fetchone() or (None, 0, 0)
         except DatabaseError as error:
             if is_transient_error(error) and not is_lock_timeout(error):
                 raise
             self._log_worker_row_error(error)
             return
-        if row is not None and row[0] is not None and not self._drain_requested:
+        self._fleet.workers, self._fleet.peers = other_workers + 1, peers
+        if drain_actor is not None and not self._drain_requested:
             self._drain_requested = True
             self._on_drain()  # Before logging, which blocks if the log's pipe is full.
             logger.info(
                 "Stopping at the request of %s. Waiting for running jobs until the shutdown timeout.",
-                escape_unprintable(row[0]) or "an unknown user",
+                escape_unprintable(drain_actor) or "an unknown user",
                 extra=log_extra("stopping"),
             )
 

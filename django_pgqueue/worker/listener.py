@@ -6,6 +6,7 @@ Notifications come from other threads, and from PostgreSQL through `LISTEN` on t
 from __future__ import annotations
 
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 
@@ -16,7 +17,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from ..constants import FailureKind, State
 from ..db.driver import execute_raw
 from ..db.errors import first_line_of_error, is_transient_error
-from ..db.notify import CANCELLED, CHANNELS, QUEUE_CHANGED
+from ..db.notify import BACKLOG, CANCELLED, CHANNELS, QUEUE_CHANGED, parse_payload
 from ..db.sql import CLAIM_TIME
 from ..exceptions import JobCancelled
 from ..jobs.lease import ClaimedJob, build_lease_params
@@ -30,8 +31,6 @@ from .options import WorkerSettings
 from .pools.base import CancelStatus, Pool
 from .service import ServiceThread
 
-# A frozen connection delivers no notifications. Detect that early, even with a long poll interval.
-MAX_LISTEN_WAIT_SECONDS = 10.0
 _MAINTENANCE_CHANNELS = CHANNELS[State.SCHEDULED], CHANNELS[State.BLOCKED]  # Unless a limit key is sent.
 
 # How soon to retry the cancellation of a job that is starting or committing.
@@ -43,7 +42,8 @@ class NotificationListener:
 
     A lost notification only delays a job until the next poll. On each new connection, the listener runs
     LISTEN and then calls every handler, to cover notifications that it missed. It does not listen through a
-    connection pooler, which cannot deliver notifications.
+    connection pooler, which cannot deliver notifications. Notifications about queues that the worker does not
+    serve are discarded without waking the loop.
     """
 
     def __init__(
@@ -58,31 +58,32 @@ class NotificationListener:
     ) -> None:
         self._using = settings.using
         self._is_enabled = settings.listen and not settings.batch
+        self._serves_queue = settings.serves_queue
         self._service = service
         self._claimer = claimer
         self._limits = limits
         self._cancellations = cancellations
         self._wake_maintenance = wake_maintenance
-        # One handler per channel. Each receives the payload, which is a limit key or empty.
-        self._handlers: Mapping[str, Callable[[str], object]] = {
-            CHANNELS[State.READY]: lambda _: claimer.handle_notification(),
-            CHANNELS[State.BLOCKED]: self._handle_blocked_job_notification,
-            CHANNELS[State.SCHEDULED]: lambda _: wake_maintenance(State.SCHEDULED),
-            CANCELLED: lambda _: cancellations.request_check(),
-            QUEUE_CHANGED: lambda _: claimer.handle_notification(settings_changed=True),
+        # One handler per channel. Each receives a queue name and a limit key, which may be empty.
+        self._handlers: Mapping[str, Callable[[str, str], object]] = {
+            CHANNELS[State.READY]: lambda queue, _: claimer.handle_new_jobs(queue),
+            CHANNELS[State.BLOCKED]: lambda _, key: self._handle_blocked_job_notification(key),
+            CHANNELS[State.SCHEDULED]: lambda *_: wake_maintenance(State.SCHEDULED),
+            BACKLOG: lambda *_: claimer.request_claim(),
+            CANCELLED: lambda *_: cancellations.request_check(),
+            QUEUE_CHANGED: lambda *_: claimer.request_claim(settings_changed=True),
         }
         self._raw_connection: psycopg.Connection | None = None  # The loop's most recent connection.
         self._is_listening = False  # Whether LISTEN succeeded on that connection.
         self._has_logged_pooler = False
-        self._is_readable = False  # Whether the connection's socket has unread data.
         self._notifications: deque[psycopg.Notify] = deque()
-        self._fatal_message = ""  # The message with which the server closed the connection.
+        self._connection_error = ""  # Why the connection was closed between two statements.
 
     # Methods that any thread may call.
 
     def notify_jobs_ready(self) -> None:
         """Wake the worker's main loop to claim ready jobs."""
-        self._claimer.handle_notification()
+        self._claimer.request_claim()
         self._service.wakeup.set()
 
     def notify_cancellation(self) -> None:
@@ -106,22 +107,23 @@ class NotificationListener:
         Return False if the wait timed out.
         """
         wakeup, raw_connection = self._service.wakeup, self._raw_connection
-        if not self._is_listening or raw_connection is None or raw_connection.closed or wakeup.is_set():
+        if not self._is_listening or raw_connection is None or raw_connection.closed:
             wakeup.wait(seconds)
         else:
+            deadline = time.monotonic() + seconds
             self._collect_notifications(raw_connection)  # The last query may have received some.
-            seconds = min(seconds, MAX_LISTEN_WAIT_SECONDS)
-            self._is_readable = not self._notifications and wakeup.wait_for_event_or_socket(
-                raw_connection.pgconn.socket, seconds
-            )
+            while not self.has_unprocessed_notifications and wakeup.wait_for_event_or_socket(
+                raw_connection.pgconn.socket, deadline - time.monotonic()
+            ):
+                self._read_socket(raw_connection)
         has_work = self.has_unprocessed_notifications or wakeup.is_set()
         wakeup.clear()
         return has_work
 
     @property
     def has_unprocessed_notifications(self) -> bool:
-        """Whether PostgreSQL may have sent notifications that have not been processed yet."""
-        return self._is_readable or bool(self._notifications)
+        """Whether PostgreSQL has sent a notification or an error that has not been processed yet."""
+        return bool(self._notifications or self._connection_error)
 
     def process_notifications(self) -> bool:
         """Call the handler of each PostgreSQL notification that has been received.
@@ -138,26 +140,19 @@ class NotificationListener:
         if not self._is_listening:
             return False
         with connection.wrap_database_errors:
-            if self._is_readable:
-                self._is_readable = False
-                raw_connection.pgconn.consume_input()
             self._collect_notifications(raw_connection)
-            if self._fatal_message:
-                raise psycopg.OperationalError(self._fatal_message)
+            if self._connection_error:
+                raise psycopg.OperationalError(self._connection_error)
         is_for_loop = False
         while self._notifications:
             channel, payload, _ = self._notifications.popleft()
-            self._handlers[channel](payload)
-            is_for_loop |= bool(payload) or channel not in _MAINTENANCE_CHANNELS
+            queue, key = parse_payload(payload)
+            self._handlers[channel](queue, key)
+            is_for_loop |= bool(key) or channel not in _MAINTENANCE_CHANNELS
         return is_for_loop
 
     def _start_listening(self, connection: BaseDatabaseWrapper, raw_connection: psycopg.Connection) -> None:
-        self._raw_connection, self._is_listening, self._is_readable, self._fatal_message = (
-            raw_connection,
-            False,
-            False,
-            "",
-        )
+        self._raw_connection, self._is_listening, self._connection_error = raw_connection, False, ""
         self._notifications.clear()
         if not self._service.is_direct:
             if not self._has_logged_pooler:
@@ -167,9 +162,7 @@ class NotificationListener:
                 )
             self._has_logged_pooler = True
             return
-        raw_connection.add_notify_handler(
-            self._notifications.append
-        )  # For notifications that arrive during a query.
+        raw_connection.add_notify_handler(self._add_notification)  # For those that arrive during a query.
         raw_connection.add_notice_handler(self._handle_server_notice)
         try:
             with connection.wrap_database_errors:
@@ -187,17 +180,30 @@ class NotificationListener:
             return
         self._is_listening = True
         for handler in self._handlers.values():
-            handler("")
+            handler("", "")
+
+    def _read_socket(self, raw_connection: psycopg.Connection) -> None:
+        """Read the data that the server has sent. An error is kept for `process_notifications()` to raise."""
+        try:
+            raw_connection.pgconn.consume_input()
+            self._collect_notifications(raw_connection)
+        except psycopg.OperationalError as error:
+            self._connection_error = self._connection_error or str(error)
 
     def _collect_notifications(self, raw_connection: psycopg.Connection) -> None:
         """Move received notifications from libpq's buffer to this listener's queue, without blocking."""
         while (raw := raw_connection.pgconn.notifies()) is not None:
             payload = raw.extra.decode(errors="replace")
-            self._notifications.append(psycopg.Notify(raw.relname.decode(), payload, raw.be_pid))
+            self._add_notification(psycopg.Notify(raw.relname.decode(), payload, raw.be_pid))
+
+    def _add_notification(self, notification: psycopg.Notify) -> None:
+        queue, _ = parse_payload(notification.payload)
+        if not queue or self._serves_queue(queue):
+            self._notifications.append(notification)
 
     def _handle_server_notice(self, notice: psycopg.errors.Diagnostic) -> None:
         if notice.severity_nonlocalized == "FATAL":  # Between statements, a fatal error arrives as a notice.
-            self._fatal_message = notice.message_primary or "the server closed the connection"
+            self._connection_error = notice.message_primary or "the server closed the connection"
 
     def _handle_blocked_job_notification(self, key: str) -> None:
         if key:

@@ -6,7 +6,6 @@ exits. All state here belongs to the loop thread, unless a method says that othe
 
 from __future__ import annotations
 
-import random
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -34,15 +33,19 @@ from .executor import JobExecutor
 from .leases import LeaseRegistry
 from .listener import CancellationHandler, NotificationListener
 from .options import WorkerSettings
+from .polling import MIN_POLL_SECONDS, FleetSize, PollBackoff
 from .pools.base import Pool
 from .reporter import Reporter
 from .service import OutageTracker, ServiceThread
 
 # Bounds on the wait between iterations.
-MIN_POLL_SECONDS = 0.005
-MIN_LIMIT_WAIT_SECONDS = 0.001
+MIN_WAIT_SECONDS = 0.001
 MAX_POLL_SECONDS_WITH_TIMEOUTS = 0.25
 MAX_POLL_SECONDS_WITH_LOCKED_ROWS = 0.25
+
+# How late a scan for expired leases may be. An idle worker with the default poll interval then scans during a
+# regular poll, and needs no extra iteration.
+MAX_SCAN_DELAY_SECONDS = 1.0
 
 # The minimum interval between checks for job timeouts. Each check visits every lease of the worker.
 TIMEOUT_CHECK_SECONDS = 0.05
@@ -72,6 +75,7 @@ class WorkerLoop:
         pool: Pool,
         executor: JobExecutor,
         reporter: Reporter,
+        fleet: FleetSize,
         stopping: threading.Event,
         wake_maintenance: Callable[[State], object],
     ) -> None:
@@ -85,7 +89,7 @@ class WorkerLoop:
 
         using = settings.using
         self._limits = LimitUnblocker(using=using)
-        self._claimer = Claimer(settings, registry, executor.unknown_tasks)
+        self._claimer = Claimer(settings, registry, executor.unknown_tasks, fleet)
         self._capacity = WorkerCapacity(
             pool, slots=settings.concurrency, prefetch=settings.prefetch, max_tasks=settings.max_tasks
         )
@@ -254,9 +258,16 @@ class WorkerLoop:
         if self._is_finished():
             return
         seconds = self._poll.seconds
-        if not self._outage.is_active and (recheck_in := self._limits.seconds_until_next_check) is not None:
-            # No jitter applies, because a late check lowers the rate that a small token bucket delivers.
-            seconds = min(seconds, max(recheck_in, MIN_LIMIT_WAIT_SECONDS))
+        if not self._outage.is_active:
+            # No jitter applies to these deadlines. For example, a late check of a rate limit lowers its rate.
+            deadlines = (
+                self._limits.seconds_until_next_check,
+                self._claimer.pop_deferred_claim_delay(),
+                self._claimer.reclaimer.seconds_until_next_scan + MAX_SCAN_DELAY_SECONDS,
+            )
+            seconds = min(
+                seconds, *(max(delay, MIN_WAIT_SECONDS) for delay in deadlines if delay is not None)
+            )
         if self.listener.wait(seconds) and not self.listener.has_unprocessed_notifications:
             self._poll.reset()  # Another thread woke the loop, and may soon have more work.
 
@@ -303,7 +314,9 @@ class WorkerLoop:
             return
         was_recovering = self._claimer.reclaimer.has_reclaimable_jobs
         with self._suppress_lock_errors():
-            self._claimer.reclaimer.scan_for_expired_leases_if_due()
+            self._claimer.reclaimer.scan_for_expired_leases_if_due(
+                on_exhausted_jobs=partial(self._wake_maintenance, State.RUNNING)
+            )
         if self._claimer.reclaimer.has_reclaimable_jobs and not was_recovering:
             # One of the first jobs may have caused the crash. If it crashes again, few others should lose a lease.
             self._capacity.reset_prefetch()
@@ -316,7 +329,7 @@ class WorkerLoop:
         self._dispatcher.requeue_unsaved_outcomes(is_stopping=self._stopping.is_set())
         sent_at = uptime()
         outcomes = self._registry.take_outcomes()
-        self._claimer.reclaimer.record_finished_attempts(outcomes)
+        self._claimer.record_finished_attempts(outcomes)
         try:
             if self._claimer.reclaimer.has_reclaimable_jobs:
                 size = ClaimSize()  # Keep the capacity for the expired jobs.
@@ -335,8 +348,8 @@ class WorkerLoop:
         # Waiting to save more outcomes per transaction would delay retries, and jobs that wait for a limit
         # or a dependency. Allow it only if the last batch was plain: all succeeded, with no such waiters.
         self._capacity.may_gather = result.is_plain
-        if any(outcome.delay is not None and outcome.delay < self._settings.interval for outcome in outcomes):
-            self._wake_maintenance(State.SCHEDULED)  # A job is due before the next poll for scheduled jobs.
+        if any(outcome.delay is not None for outcome in outcomes):
+            self._wake_maintenance(State.SCHEDULED)  # A retry may be due before the next check for due jobs.
         # Report before starting new jobs, so that signal receivers do not have to wait for those jobs.
         self._capacity.claimed -= self._dispatcher.handle_accepted_outcomes(outcomes, result.accepted)
         self._start_jobs(result.leases, sent_at)
@@ -450,36 +463,6 @@ class WorkerLoop:
                 self._dispatcher.record_table_lock_timeout(error)
             elif not is_transaction_conflict(error):
                 raise
-
-
-class PollBackoff:
-    """The delay between polls. It is short after activity, and doubles up to the poll interval while idle."""
-
-    def __init__(self, interval: float) -> None:
-        self._interval = interval
-        self._seconds = MIN_POLL_SECONDS
-
-    @property
-    def seconds(self) -> float:
-        """The current delay, with jitter so that workers do not all poll at the same time."""
-        return self._seconds * random.uniform(0.9, 1.1)
-
-    def reset(self) -> None:
-        """Reset the delay between polls to its minimum."""
-        self._seconds = MIN_POLL_SECONDS
-
-    def increase(self, *limits: float | None) -> None:
-        """Double the delay between polls.
-
-        The delay is capped by the poll interval and by each value in `limits` (in seconds), but is never less
-        than `MIN_POLL_SECONDS`.
-        """
-        longest = min([self._interval, *(limit for limit in limits if limit is not None)])
-        self._seconds = max(min(self._seconds * 2, longest), MIN_POLL_SECONDS)
-
-    def set_delay(self, seconds: float) -> None:
-        """Set the delay before the next poll. It may exceed the poll interval, as during a database outage."""
-        self._seconds = seconds
 
 
 class GracefulShutdown:

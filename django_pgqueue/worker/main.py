@@ -29,6 +29,7 @@ from .loop import WorkerLoop
 from .maintenance import MaintenanceRunner, build_maintenance_steps
 from .options import PoolKind, WorkerSettings
 from .os_signals import ShutdownSignalHandler
+from .polling import FleetSize
 from .pools.base import Pool
 from .pools.processes import ProcessPool
 from .pools.spawn import ChildSettings, RecycleLimits, get_memory_mb
@@ -66,6 +67,7 @@ class Worker:
         self._registry = LeaseRegistry(self._loop_service.wakeup)
         self._executor = JobExecutor(settings.options, on_options=self._on_task_options_applied)
         self._pool, self._reporter = self._create_pool_and_reporter()
+        fleet = FleetSize()
         self._loop = WorkerLoop(
             settings,
             service=self._loop_service,
@@ -73,6 +75,7 @@ class Worker:
             pool=self._pool,
             executor=self._executor,
             reporter=self._reporter,
+            fleet=fleet,
             stopping=self._stopping,
             wake_maintenance=lambda state: self._maintenance.wake(state),
         )
@@ -86,11 +89,13 @@ class Worker:
             on_cancelled=self._loop.listener.notify_cancellation,
             on_drain=self.stop,
             margins=self._registry.stats.renewals,
+            fleet=fleet,
         )
         self._maintenance = MaintenanceRunner(
             using=settings.using,
             name=settings.get_application_name("maintenance"),
             lease=settings.lease,
+            fleet=fleet,
             timers=build_maintenance_steps(
                 settings,
                 get_lease_keys=self._registry.keys,

@@ -1,7 +1,8 @@
 """The worker thread that runs each maintenance step at its own interval, on a separate connection.
 
 `Worker` passes the result of `build_maintenance_steps()` to a `MaintenanceRunner`. The steps are implemented
-in `maintenance`, `policies` and `monitoring.stats`. There is no leader, so every worker runs them.
+in `maintenance`, `policies` and `monitoring.stats`. There is no leader, so every worker runs them. In a larger
+fleet, each worker runs the shared steps less often, so that their total cost grows more slowly than the fleet.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from django.db import OperationalError
 from .. import constants
 from ..constants import State
 from ..db.errors import is_lock_timeout, retry_on_conflict
+from ..db.notify import THROTTLE_SECONDS
 from ..jobs.claim import GRACE_AFTER_LOCK_SECONDS
 from ..jobs.lease import LeaseKey
 from ..log import log_extra, logger
@@ -36,18 +38,23 @@ from ..policies.limits import BlockedJobScanner, LimitStatePruner
 from ..policies.schedules import Scheduler, ScheduleSyncChecker
 from ..policies.workflows import WorkflowScanner
 from .options import WorkerSettings
+from .polling import FleetSize
 from .service import ServiceThread
 
 PRUNE_SECONDS = 60.0
 EXPIRE_SECONDS = 5.0  # Workers also check the expiry of each job that they claim.
-# Pause for this multiple of a batch's duration, so that pruning a large backlog does not starve other
-# queries.
-PRUNE_PAUSE_FACTOR = 4.0
 PRUNE_STATS_SECONDS = 600.0
 SCHEDULE_SYNC_CHECK_SECONDS = 5.0
 WORKFLOW_SCAN_SECONDS = 5.0  # The scan only finds work that a crash left unfinished.
 # Delay the scan after a notification, so that a burst of notifications causes only one scan.
 BLOCKED_SCAN_DELAY_SECONDS = 0.1
+# The worker loop triggers the finalizer when it finds such a job. A periodic run is only a fallback.
+FINALIZE_SECONDS = 60.0
+# The longest intervals in a large fleet: for steps that can make a job start, for the other scans, and for
+# pruning. They bound the delay if most of the fleet has just died.
+MAX_DUE_CHECK_SECONDS = 5.0
+MAX_SCAN_SECONDS = 30.0
+MAX_PRUNE_SECONDS = 600.0
 RETRY_SECONDS = 0.5
 MAX_RETRY_SECONDS = 5.0
 # Bounds on the exponential backoff when another transaction has locked the rows that are due.
@@ -67,9 +74,11 @@ class MaintenanceRunner:
         name: str,
         timers: Sequence[StepTimer],
         lease: timedelta = constants.LEASE.default,
+        fleet: FleetSize | None = None,
     ) -> None:
         self.service = ServiceThread("maintenance", name=name, using=using, lease=lease)
         self._timers = timers
+        self._fleet = fleet or FleetSize()
 
     def run(self) -> None:
         """Run each maintenance step when it is due, until the thread is stopped.
@@ -113,12 +122,12 @@ class MaintenanceRunner:
 
     def _run_step_and_handle_errors(self, timer: StepTimer) -> None:
         timer.is_locked = False
-        pause = timer.every_seconds * random.uniform(0.85, 1.15)
+        pause = timer.get_interval(self._fleet.workers) * random.uniform(0.8, 1.0)
         timer.next_at = time.monotonic() + pause
         if (error := self.service.run_with_connection(lambda: self._run_step(timer))) is not None:
             self.service.log_failure("maintenance_failed", "Maintenance failed (%s); trying again", error)
             timer.next_at = time.monotonic() + max(
-                pause, self.service.get_retry_delay(MAX_RETRY_SECONDS, RETRY_SECONDS)
+                timer.every_seconds, self.service.get_retry_delay(MAX_RETRY_SECONDS, RETRY_SECONDS)
             )
         if error is not None or self.service.was_slow:
             for other in self._timers:
@@ -126,7 +135,8 @@ class MaintenanceRunner:
                     other.on_outage()
 
     def _run_step(self, timer: StepTimer) -> None:
-        started_at = time.monotonic()
+        if timer.run_only_if_due and self._schedule_next_run(timer) != 0:
+            return
         try:
             processed = retry_on_conflict(timer.step.run_once)
         except OperationalError as error:
@@ -135,19 +145,24 @@ class MaintenanceRunner:
             timer.is_locked = True
             logger.info("Maintenance is waiting for a lock", extra=log_extra("maintenance_waits"))
             return
-        if processed and timer.repeat:
-            now = time.monotonic()
-            timer.next_at = now + timer.pause_factor * (now - started_at)
+        if processed and timer.should_repeat():
+            timer.next_at = time.monotonic()
             timer.locked_retry_seconds = MIN_LOCKED_RETRY_SECONDS
             if timer.on_progress is not None:
                 timer.on_progress()
-        elif timer.get_next_delay is not None and (seconds := timer.get_next_delay()) is not None:
-            if seconds > 0:
-                timer.locked_retry_seconds = MIN_LOCKED_RETRY_SECONDS
-            else:
-                seconds = timer.locked_retry_seconds
-                timer.locked_retry_seconds = min(seconds * 2, MAX_LOCKED_RETRY_SECONDS)
+        elif not timer.run_only_if_due:
+            self._schedule_next_run(timer)
+
+    def _schedule_next_run(self, timer: StepTimer) -> float | None:
+        """Bring a step's next run forward to when it has work. Return the seconds until then, if known."""
+        seconds = None if timer.get_next_delay is None else timer.get_next_delay()
+        if seconds == 0:  # If the work is still due after a run, another transaction has locked its rows.
+            timer.next_at = min(timer.next_at, time.monotonic() + timer.locked_retry_seconds)
+            timer.locked_retry_seconds = min(timer.locked_retry_seconds * 2, MAX_LOCKED_RETRY_SECONDS)
+        elif seconds is not None:
             timer.next_at = min(timer.next_at, time.monotonic() + seconds)
+            timer.locked_retry_seconds = MIN_LOCKED_RETRY_SECONDS
+        return seconds
 
 
 def build_maintenance_steps(
@@ -182,21 +197,23 @@ def build_maintenance_steps(
         BlockedJobScanner(using=using, on_capacity=on_limit_capacity),
         WorkflowScanner(using=using),
     )
+    poll_seconds = settings.interval.total_seconds()
+    pruning_timer = partial(StepTimer, every_seconds=PRUNE_SECONDS, max_seconds=MAX_PRUNE_SECONDS)
     timers = [
         StepTimer(
-            step=JobExpirer(using=using, on_limits_freed=on_limit_capacity), every_seconds=EXPIRE_SECONDS
+            step=JobExpirer(using=using, on_limits_freed=on_limit_capacity),
+            every_seconds=EXPIRE_SECONDS,
+            max_seconds=MAX_SCAN_SECONDS,
         ),
-        StepTimer(
-            step=pruner,
-            every_seconds=PRUNE_SECONDS,
-            pause_factor=PRUNE_PAUSE_FACTOR,
-            get_next_delay=pruner.get_next_delay,
+        pruning_timer(
+            step=pruner, should_repeat=lambda: pruner.is_scanning, get_next_delay=pruner.get_next_delay
         ),
-        StepTimer(step=LimitStatePruner(using=using), every_seconds=PRUNE_SECONDS),
+        pruning_timer(step=LimitStatePruner(using=using)),
         StepTimer(
             step=blocked_scanner,
-            every_seconds=settings.interval.total_seconds(),
-            repeat=False,
+            every_seconds=poll_seconds,
+            max_seconds=MAX_DUE_CHECK_SECONDS,
+            should_repeat=lambda: False,
             get_next_delay=blocked_scanner.get_next_delay,
             wake_on=State.BLOCKED,
             wake_delay=BLOCKED_SCAN_DELAY_SECONDS,
@@ -204,7 +221,8 @@ def build_maintenance_steps(
         StepTimer(
             step=workflow_scanner,
             every_seconds=WORKFLOW_SCAN_SECONDS,
-            repeat=False,
+            max_seconds=MAX_SCAN_SECONDS,
+            should_repeat=lambda: False,
             get_next_delay=workflow_scanner.get_next_delay,
         ),
         StepTimer(
@@ -219,38 +237,37 @@ def build_maintenance_steps(
         ),
         StepTimer(step=StatsPruner(using=using), every_seconds=PRUNE_STATS_SECONDS),
     ]
+    keep_history = get_history_retention_period(rules)
     for records in (Event, Rejection):
-        step = HistoryRecordPruner(records=records, using=using, keep=get_history_retention_period(rules))
-        timers.append(StepTimer(step=step, every_seconds=PRUNE_SECONDS, pause_factor=PRUNE_PAUSE_FACTOR))
-    if not settings.batch:  # With --batch, BatchExitCheck runs these steps.
         timers.append(
+            pruning_timer(step=HistoryRecordPruner(records=records, using=using, keep=keep_history))
+        )
+    if not settings.batch:  # With --batch, BatchExitCheck runs these steps.
+        scheduler = Scheduler(using=using, within=2 * max(poll_seconds, MAX_DUE_CHECK_SECONDS))
+        promoter = JobPromoter(using=using, on_blocked=partial(on_limit_capacity, is_new=True))
+        due_check_timer = partial(
+            StepTimer,
+            every_seconds=poll_seconds,
+            max_seconds=MAX_DUE_CHECK_SECONDS,
+            on_progress=on_jobs_ready,
+        )
+        timers += [
             StepTimer(
                 step=finalizer,
-                every_seconds=settings.reclaim_interval_seconds,
+                every_seconds=FINALIZE_SECONDS,
                 get_next_delay=finalizer.get_next_delay,
                 on_outage=finalizer.record_outage,
-            )
-        )
-        poll = settings.interval.total_seconds()
-        scheduler = Scheduler(using=using, within=2 * poll)
-        timers.append(
-            StepTimer(
-                step=scheduler,
-                every_seconds=poll,
-                on_progress=on_jobs_ready,
-                get_next_delay=scheduler.get_next_delay,
-            )
-        )
-        promoter = JobPromoter(using=using, on_blocked=partial(on_limit_capacity, is_new=True))
-        timers.append(
-            StepTimer(
+                wake_on=State.RUNNING,
+            ),
+            due_check_timer(step=scheduler, get_next_delay=scheduler.get_next_delay),
+            due_check_timer(
                 step=promoter,
-                every_seconds=settings.interval.total_seconds(),
-                on_progress=on_jobs_ready,
                 get_next_delay=promoter.get_next_delay,
+                run_only_if_due=True,
                 wake_on=State.SCHEDULED,
-            )
-        )
+                wake_delay=THROTTLE_SECONDS,  # Also find the jobs whose notification was dropped.
+            ),
+        ]
     return timers
 
 
@@ -267,10 +284,12 @@ class StepTimer:
 
     step: MaintenanceStep
     every_seconds: float
+    # If set, the interval is multiplied by the number of live workers, up to this many seconds.
+    max_seconds: float = 0.0
     on_progress: Callable[[], object] | None = None  # Called after a repeating step has done work.
-    repeat: bool = True  # Run again after doing work, because there may be more.
-    pause_factor: float = 0.0  # The pause before repeating, as a multiple of the last run's duration.
+    should_repeat: Callable[[], bool] = lambda: True  # Whether more work may remain after a productive run.
     get_next_delay: Callable[[], float | None] | None = None  # Can bring the next run forward.
+    run_only_if_due: bool = False  # Skip the step unless get_next_delay() returns 0.
     on_outage: Callable[[], object] | None = None  # Called when the database was unavailable or slow.
     wake_on: State | None = None  # Notifications about jobs in this state trigger the step.
     wake_delay: float = 0.0  # Seconds from such a notification to the run.
@@ -278,3 +297,7 @@ class StepTimer:
     next_at: float = field(default=0.0)  # Written by the maintenance thread and by wake().
     locked_retry_seconds: float = field(default=MIN_LOCKED_RETRY_SECONDS)
     is_locked: bool = field(default=False)  # Whether the last run hit a lock timeout.
+
+    def get_interval(self, workers: int) -> float:
+        """Return the seconds between two runs, given the number of live workers."""
+        return max(min(self.every_seconds * workers, self.max_seconds), self.every_seconds)

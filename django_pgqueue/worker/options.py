@@ -79,6 +79,10 @@ class WorkerSettings:
         """The interval between scans for expired leases: a quarter of the lease, up to three seconds."""
         return min(self.lease.total_seconds() / 4, MAX_RECLAIM_INTERVAL_SECONDS)
 
+    def serves_queue(self, name: str) -> bool:
+        """Return whether the worker runs jobs from the queue `name`."""
+        return name not in self.excluded and (self.queues is None or name in self.queues)
+
     def get_application_name(self, role: str) -> str:
         """Return the PostgreSQL `application_name` for this worker's connection with the given role."""
         return f"pgqueue {self.id} {role}"

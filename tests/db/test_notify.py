@@ -15,6 +15,7 @@ from django.test import TestCase
 
 from django_pgqueue import task
 from django_pgqueue.db import notify
+from django_pgqueue.maintenance.promote import JobPromoter
 from django_pgqueue.models import Job
 from django_pgqueue.operations import transitions
 from testproject.shop.models import Order
@@ -82,14 +83,14 @@ def test_notification_is_sent_after_commit(sent, get_notifications):
         noop.enqueue()
         noop.using(run_after=HOUR).enqueue()
         assert sent == []
-    assert sent == [(f"NOTIFY {READY}", False), (f"NOTIFY {SCHEDULED}", False)]
-    assert get_notifications() == [(READY, ""), (SCHEDULED, "")]
+    assert sent == [(f"NOTIFY {READY}, 'default'", False), (f"NOTIFY {SCHEDULED}, 'default'", False)]
+    assert get_notifications() == [(READY, "default"), (SCHEDULED, "default")]
 
 
 def test_notification_is_sent_immediately_in_autocommit(sent, get_notifications):
     noop.enqueue()
-    assert sent == [(f"NOTIFY {READY}", False)]
-    assert get_notifications() == [(READY, "")]
+    assert sent == [(f"NOTIFY {READY}, 'default'", False)]
+    assert get_notifications() == [(READY, "default")]
 
 
 def test_rolled_back_enqueue_sends_no_notification(sent, get_notifications):
@@ -106,10 +107,18 @@ def test_rolled_back_enqueue_sends_no_notification(sent, get_notifications):
     assert len(sent) == 1
 
 
-def test_notification_has_no_payload(sent):
-    noop.enqueue("x" * 1_000_000)
-    noop.using(queue_name="reports").enqueue("ж" * 10_000)
-    assert set(sent) == {(f"NOTIFY {READY}", False)}  # a second one, if 50 ms have passed
+def test_notification_names_only_the_queue_and_is_throttled_per_queue(get_notifications, monkeypatch):
+    monkeypatch.setattr(notify, "THROTTLE_SECONDS", 600.0)
+    for _ in range(2):
+        noop.enqueue("x" * 1_000_000)
+        noop.using(queue_name="reports").enqueue_many(["ж" * 10_000])
+    assert get_notifications() == [(READY, "default"), (READY, "reports")]
+
+
+def test_promoting_a_due_job_notifies_the_workers_of_its_queue(get_notifications):
+    Job.objects.filter(pk=new_job(queue="it's")).update(state="scheduled")
+    assert JobPromoter(using="default").run_once() == 1
+    assert get_notifications() == [(READY, "it's")]
 
 
 @pytest.mark.parametrize("inside", [True, False])
@@ -128,7 +137,7 @@ def test_notification_error_does_not_fail_enqueue(inside, monkeypatch, caplog):
     else:
         result = noop.enqueue()
     assert Job.objects.get().pk == int(result.id)  # The connection is still usable.
-    assert tried == [READY]
+    assert tried == [f"{READY}, 'default'"]
     assert Order.objects.count() == inside
 
 
@@ -200,12 +209,15 @@ def test_each_notification_channel_is_throttled_separately(sent):
     for _ in range(3):
         noop.enqueue()
         noop.using(run_after=HOUR).enqueue()
-    assert {statement for statement, _ in sent} == {f"NOTIFY {READY}", f"NOTIFY {SCHEDULED}"}
+    assert {statement for statement, _ in sent} == {
+        f"NOTIFY {READY}, 'default'",
+        f"NOTIFY {SCHEDULED}, 'default'",
+    }
 
 
 def test_bulk_enqueue_sends_one_notification(sent):
     noop.enqueue_many("text" for _ in range(5000))
-    assert sent == [(f"NOTIFY {READY}", False)]
+    assert sent == [(f"NOTIFY {READY}, 'default'", False)]
 
 
 def test_duplicate_unique_job_sends_no_notification(sent):

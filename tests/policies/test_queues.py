@@ -50,7 +50,9 @@ def test_pause_expires_by_database_clock() -> None:
     assert operations.pause_queue("emails", until=HOUR).is_paused
     assert claim_ids() == []
     Queue.objects.update(resume_at="2000-01-01T00:00Z")
-    assert load_queue_settings(ready=True, using="default") == QueueSettings(ready=frozenset({"emails"}))
+    for names in (None, ["emails", "reports"]):
+        queue_settings = load_queue_settings(check_ready=names, using="default")
+        assert queue_settings._replace(lookup_seconds=0.0) == QueueSettings(ready=frozenset({"emails"}))
     assert claim_ids() == [job]
 
 
@@ -81,7 +83,7 @@ def test_claim_skips_queue_locked_by_another_transaction() -> None:
     new_job(queue="few")
     other = new_job(queue="many")
     operations.set_queue_concurrency("few", 1)
-    queue_settings = load_queue_settings(ready=True, using="default")
+    queue_settings = load_queue_settings(check_ready=None, using="default")
     params = {"limit": 5, "free_slots": 5, "worker": "w", "using": "default"}
     with psycopg.connect(build_database_url(connection.settings_dict["NAME"])) as session:
         session.execute("SELECT FROM django_pgqueue_queue FOR NO KEY UPDATE")
@@ -144,7 +146,7 @@ def test_batch_worker_logs_paused_queue_and_exits(
 def test_empty_queue_with_concurrency_limit_does_not_prevent_prefetching_jobs() -> None:
     new_jobs(10, queue="many")
     operations.set_queue_concurrency("few", 1)
-    queue_settings = load_queue_settings(ready=False, using="default")
+    queue_settings = load_queue_settings(check_ready=[], using="default")
     options = {"limit": 5, "free_slots": 0, "worker": "w", "using": "default"}
     assert len(claim_within_limits(["few", "many"], queue_settings, **options).leases) == 5
     new_job(queue="few")

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 
 from django_pgqueue.jobs import claim as jobs_claim
-from django_pgqueue.policies.queues import ClaimCursor, QueueSelector, QueueSettings
+from django_pgqueue.policies.queues import SLOW_LOOKUP_SAMPLES, QueueSelector, QueueSettings
 from testproject.lab.waiting import until
 from tests.support.harness import ProcessHarness
 from tests.support.tools import new_job, new_jobs
@@ -44,33 +45,31 @@ def test_queue_rotation_is_fair(monkeypatch, looks_up_each_time: bool) -> None:
     monkeypatch.setattr("django_pgqueue.policies.queues.CACHE_SECONDS", seconds)
     queue_settings = QueueSettings(ready=frozenset("abc"))
     monkeypatch.setattr(
-        "django_pgqueue.policies.queues.load_queue_settings", lambda ready, using: queue_settings
+        "django_pgqueue.policies.queues.load_queue_settings", lambda check_ready, using: queue_settings
     )
     selector = QueueSelector(None, frozenset(), using="default")
     first = [selector.get_next_queues()[0] for _ in range(30)]
     assert {name: first.count(name) for name in "abc"} == {"a": 10, "b": 10, "c": 10}
 
 
-def test_first_claim_after_notification_uses_cached_queue_settings(
-    monkeypatch,
-) -> None:
+def test_claim_after_notification_skips_the_lookup_but_not_twice_in_a_row(monkeypatch) -> None:
     lookups = []
 
-    def load_settings(ready: bool, using: str) -> QueueSettings:
+    def load_settings(check_ready: list[str] | None, using: str) -> QueueSettings:
         lookups.append(using)
         return QueueSettings(ready=frozenset("ab"))
 
     monkeypatch.setattr("django_pgqueue.policies.queues.load_queue_settings", load_settings)
     selector = QueueSelector(None, frozenset(), using="default")
-    selector.handle_notification()
-    assert (selector.get_next_queues(), len(lookups)) == (["a", "b"], 1)  # nothing is known yet
+    selector.record_ready_queue("b")
+    assert (selector.get_next_queues(), len(lookups)) == (["a", "b"], 1)  # The settings are not known yet.
     selector.record_claim([make_lease_for_queue("b")], requested=2)
 
-    for rounds in (1, 2, 3):  # Repeated notifications cannot defer the lookup further.
-        selector.handle_notification()
-        assert (selector.get_next_queues(), len(lookups)) == (["b"], rounds)
-        selector.record_claim([make_lease_for_queue("b")], requested=2)
-        selector.handle_notification()
+    for rounds in (1, 2, 3):
+        selector.record_ready_queue("c")
+        assert (selector.get_next_queues(), len(lookups)) == (["c"], rounds)
+        selector.record_claim([make_lease_for_queue("c")], requested=2)
+        selector.record_ready_queue("b")
         assert (sorted(selector.get_next_queues()), len(lookups)) == (["a", "b"], rounds + 1)
         selector.record_claim([], requested=2)
 
@@ -80,7 +79,7 @@ def make_selector(
 ) -> QueueSelector:
     """Return a queue selector whose lookups return the last item of `queue_settings`."""
     monkeypatch.setattr(
-        "django_pgqueue.policies.queues.load_queue_settings", lambda ready, using: queue_settings[-1]
+        "django_pgqueue.policies.queues.load_queue_settings", lambda check_ready, using: queue_settings[-1]
     )
     return QueueSelector(names, frozenset(), using="default")
 
@@ -93,7 +92,7 @@ def test_paused_queue_is_excluded_from_claim_and_reclaim(monkeypatch, names) -> 
     assert selector.get_queue_filter() == {"queues": names, "excluded": ["a"]}
     assert selector.was_queue_paused_since_last_call() and not selector.was_queue_paused_since_last_call()
     queue_settings.append(QueueSettings(ready=frozenset("ab"), paused=frozenset("*")))
-    selector.handle_notification(settings_changed=True)
+    selector.request_lookup()
     assert selector.get_next_queues() == []
     assert selector.get_queue_filter()["queues"] == []
 
@@ -102,14 +101,14 @@ def test_queue_settings_are_cached_for_explicit_queue_list(monkeypatch) -> None:
     lookups = []
     monkeypatch.setattr(
         "django_pgqueue.policies.queues.load_queue_settings",
-        lambda ready, using: lookups.append(ready) or QueueSettings(),
+        lambda check_ready, using: lookups.append(check_ready) or QueueSettings(ready=frozenset("ab")),
     )
     selector = QueueSelector(["a", "b"], frozenset(), using="default")
     for _ in range(20):
         assert sorted(selector.get_next_queues()) == ["a", "b"]
         selector.record_claim([], requested=5)
-        selector.handle_notification()
-    assert lookups == [False]
+        selector.record_ready_queue("a")
+    assert lookups == [["a", "b"]]
 
 
 def test_notification_does_not_make_worker_claim_from_paused_queue(monkeypatch) -> None:
@@ -120,18 +119,43 @@ def test_notification_does_not_make_worker_claim_from_paused_queue(monkeypatch) 
     queue_settings.append(QueueSettings(ready=frozenset("a"), paused=frozenset("a")))
     assert selector.get_next_queues() == []
     selector.record_claim([], requested=2)
-    selector.handle_notification()
+    selector.record_ready_queue("a")
     assert selector.get_next_queues() == []
 
 
 def test_scan_for_expired_jobs_does_not_change_which_queue_is_served_next(monkeypatch) -> None:
-    selector = make_selector(monkeypatch, ["a", "b"], [QueueSettings()])
+    selector = make_selector(monkeypatch, ["a", "b"], [QueueSettings(ready=frozenset("ab"))])
     first_queues = []
     for _ in range(4):
-        selector.handle_notification(settings_changed=True)
+        selector.request_lookup()
         selector.get_queue_filter()
         first_queues.append(selector.get_next_queues()[0])
     assert first_queues == ["a", "b", "a", "b"]
+
+
+@pytest.mark.parametrize("names", [None, ["a", "b"]])
+@pytest.mark.parametrize(("lookup_seconds", "interval"), [(0.1, 5), (3, 10)])
+def test_slow_lookups_are_spaced_by_their_cost_and_the_cursor_survives_short_claims(
+    monkeypatch, names, lookup_seconds, interval
+) -> None:
+    clock = SimpleNamespace(now=1000.0)
+    monkeypatch.setattr("django_pgqueue.policies.queues.time", SimpleNamespace(monotonic=lambda: clock.now))
+    queue_settings = [QueueSettings(ready=frozenset("a"), lookup_seconds=lookup_seconds)]
+    selector = make_selector(monkeypatch, names, queue_settings)
+    for _ in range(SLOW_LOOKUP_SAMPLES):
+        selector.request_lookup()
+        selector.get_next_queues()
+    lease = make_lease_for_queue("a")
+    selector.record_claim([lease], requested=4)
+
+    # Jobs that only a lookup can find: one before the cursor, and one without a notification in another queue.
+    queue_settings.append(QueueSettings(ready=frozenset("ab"), lookup_seconds=lookup_seconds))
+    for _ in range(interval - 1):
+        clock.now += 1
+        assert (selector.get_next_queues(), selector.get_start_positions()) == (["a"], {"a": lease.position})
+        selector.record_claim([], requested=4)
+    clock.now += 1.01
+    assert (sorted(selector.get_next_queues()), selector.get_start_positions()) == (["a", "b"], {})
 
 
 @pytest.mark.slow
@@ -139,10 +163,12 @@ def test_claim_skips_already_scanned_rows_only_while_vacuum_is_blocked(
     harness: ProcessHarness,
 ) -> None:
     def get_positions_after_claim() -> dict:
-        cursor = ClaimCursor(using="default")
-        claimed = jobs_claim.claim(worker="A", queues=["default"], after=cursor.get_start_positions())
-        cursor.advance(claimed, limit=1)
-        return cursor.get_start_positions()
+        selector = QueueSelector(None, frozenset(), using="default")
+        for _ in range(SLOW_LOOKUP_SAMPLES):
+            selector.request_lookup()
+            queues = selector.get_next_queues()
+        selector.record_claim(jobs_claim.claim(worker="A", queues=queues), requested=1)
+        return selector.get_start_positions()
 
     new_jobs(2, priority=-1)
     harness.enqueue_many("noop", 100_000)

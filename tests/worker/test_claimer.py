@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from datetime import timedelta
 from typing import Any
+from unittest import mock
 
 import psycopg
 import pytest
@@ -19,6 +20,7 @@ from django_pgqueue.worker.claimer import Claimer, ClaimSize
 from django_pgqueue.worker.executor import UnknownTasks
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.options import WorkerSettings
+from django_pgqueue.worker.polling import FleetSize
 from tests.support.harness import ProcessHarness
 from tests.support.tools import claim_one, expire, new_job, new_jobs
 from tests.worker.factories import make_claimed_job
@@ -27,7 +29,7 @@ from tests.worker.factories import make_claimed_job
 def make_claimer(monkeypatch, worker: str = "A") -> Claimer:
     monkeypatch.setattr("django_pgqueue.worker.claimer.ORPHAN_CHECK_SECONDS", 0.0)
     settings = WorkerSettings(using="default", options=Options(), id=worker)
-    return Claimer(settings, LeaseRegistry(threading.Event()), UnknownTasks())
+    return Claimer(settings, LeaseRegistry(threading.Event()), UnknownTasks(), FleetSize())
 
 
 @pytest.mark.django_db(transaction=True)
@@ -225,7 +227,9 @@ def test_jobs_that_repeatedly_lose_their_lease_are_reclaimed_one_at_a_time(clock
         for lease in take(worker="gone", limit=2):
             expire(lease.job_id)
     registry = LeaseRegistry(threading.Event())
-    claimer = Claimer(WorkerSettings(using="default", options=Options()), registry, UnknownTasks())
+    claimer = Claimer(
+        WorkerSettings(using="default", options=Options()), registry, UnknownTasks(), FleetSize()
+    )
     assert not reclaim(claimer)
     clock.now += 1
     (first,) = reclaim(claimer)
@@ -235,6 +239,24 @@ def test_jobs_that_repeatedly_lose_their_lease_are_reclaimed_one_at_a_time(clock
     claimer.reclaimer.record_finished_attempts([AttemptOutcome.done(first)])
     assert claimer.reclaimer.has_reclaimable_jobs
     assert [lease.job_id for lease in (first, *reclaim(claimer))] == job_ids
+
+
+@pytest.mark.django_db(transaction=True)
+def test_one_statement_checks_for_both_kinds_of_expired_lease(
+    monkeypatch, clock, django_assert_num_queries
+) -> None:
+    last_attempt_id = new_job(max_attempts=1, queue="reports")
+    new_job()
+    claim.claim(worker="owner", limit=2)
+    reclaimer, on_exhausted_jobs = make_claimer(monkeypatch).reclaimer, mock.Mock()
+    for is_expired in (False, True):
+        if is_expired:
+            expire(last_attempt_id)
+        clock.now += 4
+        with django_assert_num_queries(1):
+            reclaimer.scan_for_expired_leases_if_due(on_exhausted_jobs)
+        assert on_exhausted_jobs.called == is_expired
+        assert reclaimer.has_nothing_to_reclaim
 
 
 class FakeClock:

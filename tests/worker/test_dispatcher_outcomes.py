@@ -15,6 +15,7 @@ from django_pgqueue.worker.dispatcher import Dispatcher
 from django_pgqueue.worker.executor import UnknownTasks
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.options import WorkerSettings
+from django_pgqueue.worker.polling import FleetSize
 from django_pgqueue.worker.reporter import Reporter
 from tests.support.tools import claim_one, expire_and_reclaim, new_job, session
 from tests.worker.factories import make_claimed_job
@@ -32,7 +33,7 @@ class DispatcherHarness:
             using="default",
             registry=self.registry,
             claimer=Claimer(
-                WorkerSettings(using="default", options=Options()), self.registry, UnknownTasks()
+                WorkerSettings(using="default", options=Options()), self.registry, UnknownTasks(), FleetSize()
             ),
             limits=LimitUnblocker(using="default"),
             reporter=reporter,

@@ -48,8 +48,11 @@ class FakeWorkerLoop:
             wake_maintenance=self.calls.append,
         )
 
-    def handle_notification(self, *, settings_changed: bool = False) -> None:
-        self.calls.append("queues" if settings_changed else "jobs")
+    def handle_new_jobs(self, queue: str) -> None:
+        self.calls.append(f"jobs {queue}".strip())
+
+    def request_claim(self, *, settings_changed: bool = False) -> None:
+        self.calls.append("queues" if settings_changed else "claim")
 
     def request_unblock(self, keys: list[str], *, is_new: bool = False) -> None:
         self.calls.append(f"limits {keys} {is_new}")
@@ -107,7 +110,7 @@ def terminate_backend(process: int) -> None:
 def test_listener_checks_for_missed_work_after_connecting(start_loop) -> None:
     loop = start_loop()
     calls = loop.cycle()
-    assert sorted(calls) == sorted(["jobs", "blocked", "scheduled", "cancelled", "queues"])
+    assert sorted(calls) == sorted(["jobs", "claim", "blocked", "scheduled", "cancelled", "queues"])
     assert loop.cycle() == []
     with connections["default"].cursor() as cursor:
         cursor.execute("SELECT pg_listening_channels()")
@@ -119,7 +122,9 @@ def test_notification_interrupts_wait_and_reaches_its_handler(start_loop) -> Non
     loop.cycle()
     for channel, payload, calls, was_notified in (
         (CHANNELS[State.READY], "", ["jobs"], True),
-        (CHANNELS[State.BLOCKED], "käse", ["limits ['käse'] True", "blocked"], True),
+        (CHANNELS[State.READY], "emails", ["jobs emails"], True),
+        (db_notify.BACKLOG, "emails", ["claim"], True),
+        (CHANNELS[State.BLOCKED], "emails\nkäse", ["limits ['käse'] True", "blocked"], True),
         (
             CHANNELS[State.BLOCKED],
             "",
@@ -135,6 +140,19 @@ def test_notification_interrupts_wait_and_reaches_its_handler(start_loop) -> Non
         assert loop.cycle() == calls
         assert loop.was_notified == was_notified
         assert not loop.listener.wait(0.01)
+
+
+@pytest.mark.parametrize("settings", [{"queues": ["emails"]}, {"excluded": frozenset({"reports"})}])
+def test_notifications_about_other_queues_do_not_wake_the_loop(start_loop, settings) -> None:
+    loop = start_loop(**settings)
+    loop.cycle()
+    for channel in (*CHANNELS.values(), db_notify.BACKLOG):
+        notify(channel, "reports")
+    notify(CHANNELS[State.BLOCKED], "reports\nkey")
+    assert not loop.listener.wait(0.05)
+    notify(CHANNELS[State.READY], "emails")
+    assert loop.listener.wait(LONG)
+    assert loop.cycle() == ["jobs emails"]
 
 
 def run_query() -> None:
@@ -166,7 +184,7 @@ def test_other_thread_can_wake_listener(start_loop) -> None:
     loop = start_loop()
     loop.cycle()
     for wake, calls in (
-        (loop.listener.notify_jobs_ready, "jobs"),
+        (loop.listener.notify_jobs_ready, "claim"),
         (loop.listener.notify_cancellation, "cancelled"),
         (lambda: loop.listener.request_limit_check(["a"]), "limits ['a'] False"),
     ):

@@ -9,7 +9,7 @@ from datetime import timedelta
 import psutil
 import pytest
 
-from django_pgqueue.worker.loop import MIN_POLL_SECONDS, PollBackoff
+from django_pgqueue.worker.polling import MIN_POLL_SECONDS, PollBackoff
 from tests.support.harness import ProcessHarness
 from tests.worker.latency import QUICK_SECONDS, enqueue_noop, measure_pickup_seconds, wait_for_idle_workers
 

@@ -3,19 +3,27 @@
 from __future__ import annotations
 
 import threading
+import time
 
 import psycopg
 import pytest
 from django.db import OperationalError
 from django.db.models.functions import Now
 
+from django_pgqueue.conf import Options
 from django_pgqueue.maintenance.promote import JobPromoter
+from django_pgqueue.maintenance.prune import JobPruner
 from django_pgqueue.models import Event
+from django_pgqueue.monitoring.stats import StatsCollector, StatsFlusher
+from django_pgqueue.policies.schedules import Scheduler
 from django_pgqueue.worker import maintenance
+from django_pgqueue.worker.main import Worker as RunningWorker
 from django_pgqueue.worker.maintenance import MaintenanceRunner, StepTimer
+from django_pgqueue.worker.options import WorkerSettings
+from testproject.lab.waiting import until
 from tests.support.harness import ProcessHarness
 from tests.support.rows import DAY, get_remaining_job_ids, insert_finished_jobs
-from tests.support.tools import DatabaseThread
+from tests.support.tools import WAIT_TIMEOUT, DatabaseThread
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -24,11 +32,6 @@ def test_worker_prunes_old_rows_automatically(settings):
     insert_finished_jobs("done", 2 * DAY, 3)
     for age in (15, 13):  # The retention period is 14 days.
         Event.objects.create(job_id=age, generation=1, kind="snoozed", created_at=Now() - age * DAY)
-    from django_pgqueue.conf import Options
-    from django_pgqueue.worker.main import Worker as RunningWorker
-    from django_pgqueue.worker.options import WorkerSettings
-    from testproject.lab.waiting import until
-    from tests.support.tools import WAIT_TIMEOUT
 
     worker = RunningWorker(WorkerSettings(using="default", options=Options(), concurrency=1, listen=False))
     running = DatabaseThread(worker.run)
@@ -97,6 +100,37 @@ def test_maintenance_at_shutdown_is_retried_only_after_lock_timeout(
     runner.stop()
     DatabaseThread(runner.run).result()
     assert step.call_count == runs
+
+
+def build_timers() -> dict[type, StepTimer]:
+    """Return a default worker's maintenance timers by the class of their step."""
+    timers = maintenance.build_maintenance_steps(
+        WorkerSettings(using="default", options=Options()),
+        get_lease_keys=tuple,
+        stats=StatsCollector(),
+        on_jobs_ready=lambda: None,
+        on_limit_capacity=lambda *args, **kwargs: None,
+    )
+    return {type(timer.step): timer for timer in timers}
+
+
+def test_checks_for_due_jobs_and_schedules_are_spread_over_the_fleet_but_at_most_five_seconds_apart() -> None:
+    timers = build_timers()
+    for step in (JobPromoter, Scheduler):
+        assert [timers[step].get_interval(workers) for workers in (1, 3, 1000)] == [1, 3, 5]
+    assert timers[StatsFlusher].get_interval(1000) == timers[StatsFlusher].get_interval(1)
+
+
+def test_pruning_rests_only_after_it_has_caught_up() -> None:
+    insert_finished_jobs("done", 2 * DAY, 25)
+    timer = build_timers()[JobPruner]
+    timer.step.page = 10
+    runner = MaintenanceRunner(using="default", name="pgqueue test maintenance", timers=[timer])
+    for remaining in (15, 5, 0):
+        assert timer.next_at <= time.monotonic()
+        runner._run_step_and_handle_errors(timer)
+        assert len(get_remaining_job_ids()) == remaining
+    assert timer.next_at > time.monotonic() + 10
 
 
 def test_database_lock_does_not_delay_shutdown_indefinitely(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -212,14 +212,14 @@ def test_listing_queue_names_does_not_scan_every_job(buffer_counts):
     assert plan.indexes == {"pgqueue_job_ready"}
 
 
-@pytest.mark.parametrize("ready", [True, False], ids=["every queue", "a list"])
-def test_queue_settings_lookup_reads_few_pages(ready, buffer_counts):
+@pytest.mark.parametrize(("names", "budget"), [(None, 26), (["default", "rare", "empty"], 26), ([], 2)])
+def test_queue_settings_lookup_reads_few_pages(names, budget, buffer_counts):
     """Every worker runs this query once per second."""
     Queue.objects.using(LARGE_DB).create(name="emails", concurrency=5)
-    plan = get_plan(lambda: queues.load_queue_settings(ready=ready, using=LARGE_DB))
+    plan = get_plan(lambda: queues.load_queue_settings(check_ready=names, using=LARGE_DB))
     buffer_counts["look-up, 3 queues"] = plan.buffers
-    assert plan.buffers <= (26 if ready else 2), plan
-    assert "pgqueue_job_ready" in plan.indexes or not ready
+    assert plan.buffers <= budget, plan
+    assert "pgqueue_job_ready" in plan.indexes or names == []
 
 
 def test_counting_running_jobs_of_a_queue_uses_an_index(buffer_counts):
@@ -446,6 +446,9 @@ def test_saving_progress_avoids_sequential_scan(buffer_counts):
 
 
 PROBES = {
+    "any expired": lambda: claim.check_for_expired_leases(
+        queues=None, excluded_queues=[], held=(), using=LARGE_DB
+    ),
     "reclaim": lambda: claim.reclaim(worker="w", limit=10, using=LARGE_DB),
     "reclaim of queues": lambda: claim.reclaim(
         worker="w", queues=["rare"], excluded_queues=["x"], limit=10, using=LARGE_DB
@@ -470,7 +473,7 @@ PROBES = {
 def test_expired_lease_query_reads_only_running_jobs(probe, prepared, buffer_counts):
     plan = get_plan(PROBES[probe], prepared=prepared)
     buffer_counts[probe] = plan.buffers
-    assert plan.rows == 0
+    assert plan.rows == (1 if probe == "any expired" else 0)
     assert plan.buffers <= RUNNING * 0.3, plan
     assert "pgqueue_job_running" in plan.indexes
     assert not plan.scans_the_table

@@ -13,6 +13,7 @@ from django_pgqueue.worker.dispatcher import Dispatcher, DispatchResult
 from django_pgqueue.worker.executor import UnknownTasks
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.options import WorkerSettings
+from django_pgqueue.worker.polling import FleetSize
 from django_pgqueue.worker.reporter import Reporter
 
 USING = "default"
@@ -26,7 +27,7 @@ class SteppedWorker:
         self.name = name
         self.registry = LeaseRegistry(threading.Event())
         self._unblocker = LimitUnblocker(using=USING)
-        self._claimer = Claimer(settings, self.registry, UnknownTasks())
+        self._claimer = Claimer(settings, self.registry, UnknownTasks(), FleetSize())
         self.dispatcher = Dispatcher(
             using=USING,
             registry=self.registry,
@@ -56,7 +57,7 @@ class SteppedWorker:
 
     def dispatch(self, free: int) -> None:
         """Save outcomes and claim up to `free` jobs in one transaction, without handling the results."""
-        self._claimer.handle_notification(settings_changed=True)
+        self._claimer.request_claim(settings_changed=True)
         self._unblocker.request_unblock(get_limit_keys_with_blocked_jobs(limit=10, using=USING), is_new=True)
         self._sent = self.registry.take_outcomes()
         self._result = self.dispatcher.save_outcomes_and_claim_jobs(self._sent, ClaimSize(free, free))

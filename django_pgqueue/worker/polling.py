@@ -1,0 +1,136 @@
+"""Decide when a worker with a free slot polls for jobs.
+
+A worker on its own polls after every notification and every finished job, and then at growing intervals
+(`PollBackoff`). If every worker of a fleet did that, one job would cause a hundred statements. `ClaimThrottle`
+therefore spaces out the claims of a worker that has *peers*, which are workers that serve the same queues:
+
+- After a notification, all idle workers race to claim the job.
+- A loser ignores notifications for a random time that grows with the number of peers. The fleet as a whole
+  then polls at a rate that hardly depends on its size.
+- The winner keeps reacting to notifications. It also polls again after the sender's throttle period, in which
+  further notifications were dropped (see `db.notify`).
+- If the winner finds enough jobs to fill its slots, it sends a backlog notification, which no peer ignores.
+
+The number of peers comes from the worker table. A wrong number can delay a claim by at most one poll interval.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+import time
+from dataclasses import dataclass
+
+from ..db.notify import THROTTLE_SECONDS
+
+MIN_POLL_SECONDS = 0.005
+# The longest pause after an empty claim is this long per peer, up to MAX_PAUSE_SECONDS.
+PAUSE_PER_PEER_SECONDS = 0.1
+MAX_PAUSE_SECONDS = 0.9
+# A worker that has just claimed jobs pauses for this long per peer, up to THROTTLE_SECONDS.
+WINNER_PAUSE_PER_PEER_SECONDS = 0.004
+
+
+@dataclass(slots=True)
+class FleetSize:
+    """The number of live workers. The heartbeat updates it, and the worker's other threads read it.
+
+    Attributes:
+        workers: All workers, including this one.
+        peers: The other workers that serve exactly the same queues as this one.
+    """
+
+    workers: int = 1
+    peers: int = 0
+
+
+class ClaimThrottle:
+    """Makes a worker with peers pause after a claim that found too few jobs to fill its free slots.
+
+    Only the worker's main loop uses this class, except that any thread may call `request_claim()`.
+
+    Args:
+        fleet: The number of live workers.
+        interval: The worker's poll interval in seconds, which no pause exceeds.
+    """
+
+    def __init__(self, fleet: FleetSize, interval: float) -> None:
+        self._fleet = fleet
+        self._interval = interval
+        self._is_requested = False
+        self._is_notified = False  # A notification has arrived since the last claim.
+        self._is_racing = False  # The claim in progress responds to a notification.
+        self._has_lost_race = False
+        self._is_deferred = False  # A claim was skipped during the current pause.
+        self._was_idle = False  # The last claim left a slot free.
+        self._claimed_at = -math.inf
+        self._pause_until = 0.0
+
+    def request_claim(self) -> None:
+        """Allow the next claim, even during a pause."""
+        self._is_requested = True
+
+    def record_notification(self) -> None:
+        """Allow the next claim, unless the worker is pausing because it has lost a race."""
+        self._is_notified = True
+
+    def start_claim(self) -> bool:
+        """Return whether the worker may claim now. If it may, call `finish_claim()` afterwards."""
+        is_woken = self._is_requested or (self._is_notified and not self._has_lost_race)
+        self._is_deferred = not is_woken and time.monotonic() < self._pause_until
+        if self._is_deferred:
+            return False
+        self._is_racing, self._is_notified, self._is_requested = self._is_notified, False, False
+        return True
+
+    def finish_claim(self, *, claimed: int, free_slots: int) -> bool:
+        """Start a pause if the claim left a slot free, and return whether to send a backlog notification."""
+        now, peers = time.monotonic(), self._fleet.peers
+        if claimed:
+            self._claimed_at = now
+        is_winner = now < self._claimed_at + THROTTLE_SECONDS
+        was_idle, self._was_idle = self._was_idle, claimed < free_slots
+        if not self._was_idle:
+            pause = 0.0
+        elif is_winner:
+            pause = min(peers * WINNER_PAUSE_PER_PEER_SECONDS, THROTTLE_SECONDS)
+        else:
+            pause = min(peers * PAUSE_PER_PEER_SECONDS, MAX_PAUSE_SECONDS) * random.uniform(0.25, 1.0)
+        self._pause_until = now + min(pause, self._interval)
+        self._has_lost_race = self._is_racing and not is_winner
+        return peers > 0 and was_idle and claimed >= max(free_slots, 2)
+
+    def pop_deferred_claim_delay(self) -> float | None:
+        """Return the seconds until the pause ends if a claim was skipped since the last call, otherwise None."""
+        is_deferred, self._is_deferred = self._is_deferred, False
+        return max(self._pause_until - time.monotonic(), 0.0) if is_deferred else None
+
+
+class PollBackoff:
+    """The delay between polls. It is short after activity, and doubles up to the poll interval while idle."""
+
+    def __init__(self, interval: float) -> None:
+        self._interval = interval
+        self._seconds = MIN_POLL_SECONDS
+
+    @property
+    def seconds(self) -> float:
+        """The current delay, with jitter so that workers do not all poll at the same time."""
+        return self._seconds * random.uniform(0.9, 1.1)
+
+    def reset(self) -> None:
+        """Reset the delay between polls to its minimum."""
+        self._seconds = MIN_POLL_SECONDS
+
+    def increase(self, *limits: float | None) -> None:
+        """Double the delay between polls.
+
+        The delay is capped by the poll interval and by each value in `limits` (in seconds), but is never less
+        than `MIN_POLL_SECONDS`.
+        """
+        longest = min([self._interval, *(limit for limit in limits if limit is not None)])
+        self._seconds = max(min(self._seconds * 2, longest), MIN_POLL_SECONDS)
+
+    def set_delay(self, seconds: float) -> None:
+        """Set the delay before the next poll. It may exceed the poll interval, as during a database outage."""
+        self._seconds = seconds
