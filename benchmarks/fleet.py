@@ -169,4 +169,9 @@ def read_totals(connection: psycopg.Connection, since: Load | None = None) -> Lo
 
 def wait_until_jobs_are_done(connection: psycopg.Connection) -> None:
     """Wait until the workers have finished every job in the default queue."""
-    until(lambda: not connection.execute(UNFINISHED_JOBS).fetchone()[0], "the jobs are done", within=TIMEOUT)
+    until(
+        lambda: not connection.execute(UNFINISHED_JOBS).fetchone()[0],
+        "the jobs are done",
+        within=TIMEOUT,
+        every=timedelta(seconds=1),
+    )

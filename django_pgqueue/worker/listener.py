@@ -141,8 +141,9 @@ class NotificationListener:
             return False
         with connection.wrap_database_errors:
             self._collect_notifications(raw_connection)
-            if self._connection_error:
-                raise psycopg.OperationalError(self._connection_error)
+            message, self._connection_error = self._connection_error, ""
+            if message:
+                raise psycopg.OperationalError(message)
         is_for_loop = False
         while self._notifications:
             channel, payload, _ = self._notifications.popleft()
