@@ -291,7 +291,7 @@ class StepTimer:
     get_next_delay: Callable[[], float | None] | None = None  # Can bring the next run forward.
     run_only_if_due: bool = False  # Skip the step unless get_next_delay() returns 0.
     on_outage: Callable[[], object] | None = None  # Called when the database was unavailable or slow.
-    wake_on: State | None = None  # Notifications about jobs in this state trigger the step.
+    wake_on: State | None = None  # wake() triggers the step when it is called with this state.
     wake_delay: float = 0.0  # Seconds from such a notification to the run.
     run_at_shutdown: bool = False
     next_at: float = field(default=0.0)  # Written by the maintenance thread and by wake().
