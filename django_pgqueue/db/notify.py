@@ -53,7 +53,7 @@ def notify_after_commit(state: str, *, using: str, queue: str = "", key: str | N
 
 
 def notify_backlog(queue: str, *, using: str) -> None:
-    """Ask all idle workers of a queue to claim now, because it may have more jobs than one worker can start."""
+    """Ask all idle workers of a queue to claim now, because it has jobs that the calling worker cannot start."""
     _notify_on_commit(BACKLOG, using, queue, None)
 
 

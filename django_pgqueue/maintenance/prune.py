@@ -168,7 +168,7 @@ class JobPruner:
         self._nothing_due_soon = self._nothing_due_soon and not page.more_due_soon
         if self._nothing_due_soon:
             self._start = self.after
-        if not (self.is_scanning or page.deleted):  # Only on the last run of a scan.
+        if not self.is_scanning:  # Once per scan.
             self._prune_workers()
         return page.deleted
 

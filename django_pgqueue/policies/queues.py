@@ -218,7 +218,7 @@ class QueueSelector:
         self._cursor = ClaimCursor()
         self.queue_settings = QueueSettings()
         self._candidates: set[str] = set()  # The queues that may have ready jobs.
-        self._notified: set[str] = set()  # The queues that have received jobs since the last claim.
+        self._was_notified = False  # Whether a queue has received jobs since the last claim.
         self._turn = ""  # The queue that came first in the latest claim.
         self._repeat_turn = False
         self._lookup_at = 0.0
@@ -229,13 +229,14 @@ class QueueSelector:
 
     def get_next_queues(self) -> list[str]:
         """Return the queue names for the next claim, rotating their order so that no queue is starved."""
-        notified, self._notified = self._notified, set()
+        was_notified, self._was_notified = self._was_notified, False
         repeat, self._repeat_turn = self._repeat_turn, False
         now = time.monotonic()
         if self._is_lookup_requested:
             self._look_up_queues()
         elif now >= min(self._lookup_at, self._settings_expire_at):
-            if notified and not (self._skipped_lookup or repeat):
+            are_settings_recent = now < self._settings_expire_at + CACHE_SECONDS
+            if was_notified and are_settings_recent and not (self._skipped_lookup or repeat):
                 self._skipped_lookup = True
             elif now >= self._lookup_at:
                 self._look_up_queues()
@@ -252,22 +253,24 @@ class QueueSelector:
         """Return the position in each queue after which the next claim searches. See `ClaimCursor`."""
         return self._cursor.get_start_positions()
 
-    def record_claim(self, leases: Sequence[Lease], requested: int) -> None:
-        """Update the queues that may have ready jobs, after a claim for `requested` jobs."""
-        self._cursor.advance(leases)
-        is_short = len(leases) < requested
+    def record_claim(self, leases: Sequence[Lease], requested: int, *, is_drained: bool = False) -> None:
+        """Update the queues that may have ready jobs, after a claim for `requested` jobs.
+
+        `is_drained` means that the claim searched all its queues and still left a slot free.
+        """
+        self._cursor.advance(leases, is_drained=is_drained)
         if self._cursor.is_active:
-            if is_short:  # Until the next lookup, search only the queues where that is cheap.
+            if is_drained:  # Until the next lookup, search only the queues where that is cheap.
                 self._candidates = set(self._cursor.get_start_positions())
         elif self._names is not None:
             self._candidates = set(self._names)
-        elif is_short:
+        elif len(leases) < requested:
             self._candidates, self._lookup_at = set(), 0.0
 
     def record_ready_queue(self, name: str) -> None:
         """Include a queue in the next claim, because it has received jobs."""
         if name not in self._excluded and (self._names is None or name in self._names):
-            self._notified.add(name)
+            self._was_notified = True
             self._candidates.add(name)
 
     def record_unblocked_jobs(self, jobs: Sequence[tuple[str, QueuePosition]]) -> None:
@@ -391,10 +394,12 @@ class ClaimCursor:
             name: position for name, position in self._positions.items() if name not in self._queues_to_rescan
         }
 
-    def advance(self, leases: Sequence[Lease]) -> None:
+    def advance(self, leases: Sequence[Lease], *, is_drained: bool) -> None:
         """Save the position of the last claimed job in each queue, so that the next claim starts there."""
-        self._queues_to_rescan.clear()
+        if is_drained:  # Otherwise the claim may not have reached every queue.
+            self._queues_to_rescan.clear()
         for name, last in {lease.queue: lease for lease in leases}.items():
+            self._queues_to_rescan.discard(name)
             self._positions[name] = last.position
 
     def rewind(self, jobs: Sequence[tuple[str, QueuePosition]]) -> None:

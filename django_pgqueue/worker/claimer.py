@@ -25,10 +25,11 @@ from ..db.errors import (
     is_lock_timeout,
     is_transaction_conflict,
 )
-from ..db.notify import notify_after_commit, notify_backlog
+from ..db.notify import notify_backlog
 from ..jobs.claim import (
     GRACE_AFTER_LOCK_SECONDS,
     SELECT_RECLAIMABLE,
+    ExpiredLeases,
     ReclaimGracePeriod,
     check_for_expired_leases,
     find_orphaned_leases,
@@ -127,7 +128,8 @@ class Claimer:
         )
         if leases:
             self._registry.stats.claims.add(time.monotonic() - started_at)
-        selector.record_claim(leases, size.limit)
+        is_drained = len(leases) < size.free_slots and not self._is_contended
+        selector.record_claim(leases, size.limit, is_drained=is_drained)
         if self._throttle.finish_claim(claimed=len(leases), free_slots=size.free_slots):
             for queue in {lease.queue for lease in leases}:
                 notify_backlog(queue, using=settings.using)
@@ -140,13 +142,20 @@ class Claimer:
             selector.skip_next_queue_rotation()
         return leases
 
-    def handle_new_jobs(self, queue: str) -> None:
-        """Handle a notification about ready jobs in `queue`, or in unknown queues if the name is empty."""
-        if queue:
+    def handle_new_jobs(self, queue: str, *, is_backlog: bool = False) -> None:
+        """Handle a notification about ready jobs in `queue`, or in unknown queues if the name is empty.
+
+        If `is_backlog` is true, the worker claims even if it has recently lost a race for that queue.
+        """
+        if not queue:
+            self._selector.request_lookup()
+            self._throttle.request_claim()
+        elif self._selector.queue_settings.exclude_paused([queue]):
             self._selector.record_ready_queue(queue)
-            self._throttle.record_notification()
-        else:
-            self.request_claim()
+            if is_backlog:
+                self._throttle.request_claim()
+            else:
+                self._throttle.record_notification(queue)
 
     def request_claim(self, *, settings_changed: bool = False) -> None:
         """Claim in the loop's next iteration, even if the worker is pausing its claims. This is thread-safe.
@@ -279,7 +288,8 @@ class Claimer:
         """
         if len(self._row_errors) >= MAX_TRACKED_ROWS:
             return False  # Too many rows have errors to distinguish them from locked jobs.
-        self._selector.request_lookup()  # The claim cursor may have skipped a job that this query finds.
+        # If this query finds a job, the caller claims again. That claim must not skip it because of the cursor.
+        self._selector.request_lookup()
         settings = self._settings
         params = {
             **self.get_queue_filter_params(),
@@ -314,7 +324,7 @@ class Claimer:
             return
         freed_queues = {outcome.lease.queue for outcome in outcomes} & limited
         for queue in freed_queues - {lease.queue for lease in claimed}:
-            notify_after_commit(State.READY, using=self._settings.using, queue=queue)
+            notify_backlog(queue, using=self._settings.using)
 
 
 class JobWithExpiredLease(NamedTuple):
@@ -357,10 +367,7 @@ class Reclaimer:
         self._scan_at = time.monotonic() + self._settings.reclaim_interval_seconds * random.uniform(0.8, 1.0)
         self._expired, self._needs_rescan = [], True
         skipped = [*self._registry.keys(), *self._row_errors.get_skipped_rows()]
-        settings = self._settings
-        expired = check_for_expired_leases(
-            queues=settings.queues, excluded_queues=settings.excluded, held=skipped, using=settings.using
-        )
+        expired = self._check_for_expired_leases(skipped)
         if expired.has_exhausted_jobs:
             on_exhausted_jobs()
         if expired.has_reclaimable_jobs:
@@ -440,6 +447,22 @@ class Reclaimer:
     def seconds_until_next_scan(self) -> float:
         """The seconds until the next scan for expired leases is due, or 0 if it is due now."""
         return max(self._scan_at - time.monotonic(), 0.0)
+
+    def _check_for_expired_leases(self, skipped: Sequence[LeaseKey]) -> ExpiredLeases:
+        settings = self._settings
+        try:
+            # A worker with jobs must not wait for a table lock, because its loop also enforces their timeouts.
+            with atomic_with_lock_timeout(settings.using, wait=len(self._registry) == 0):
+                return check_for_expired_leases(
+                    queues=settings.queues,
+                    excluded_queues=settings.excluded,
+                    held=skipped,
+                    using=settings.using,
+                )
+        except DatabaseError as error:
+            if is_lock_timeout(error):
+                self._grace.record_outage()
+            raise
 
     def _schedule_next_scan(self, seconds: float) -> None:
         self._scan_at = min(self._scan_at, time.monotonic() + seconds)

@@ -21,7 +21,7 @@ from ..db.errors import (
     is_transient_error,
     retry_on_conflict,
 )
-from ..db.notify import notify_after_commit
+from ..db.notify import notify_after_commit, notify_backlog
 from ..jobs.finish import (
     AcceptedWrites,
     check_which_outcomes_were_saved,
@@ -129,7 +129,7 @@ class Dispatcher:
             # Notify other workers of the unblocked jobs that this worker did not claim.
             claimed_ids = {lease.job_id for lease in leases} if unblocked else set()
             for queue in {queue for queue, (_, job_id) in unblocked if job_id not in claimed_ids}:
-                notify_after_commit(State.READY, using=self._using, queue=queue)
+                notify_backlog(queue, using=self._using)
             if workflow_result is not None and workflow_result.is_scheduled:
                 notify_after_commit(State.SCHEDULED, using=self._using)
         has_waiters = (

@@ -69,7 +69,7 @@ class NotificationListener:
             CHANNELS[State.READY]: lambda queue, _: claimer.handle_new_jobs(queue),
             CHANNELS[State.BLOCKED]: lambda _, key: self._handle_blocked_job_notification(key),
             CHANNELS[State.SCHEDULED]: lambda *_: wake_maintenance(State.SCHEDULED),
-            BACKLOG: lambda *_: claimer.request_claim(),
+            BACKLOG: lambda queue, _: claimer.handle_new_jobs(queue, is_backlog=True),
             CANCELLED: lambda *_: cancellations.request_check(),
             QUEUE_CHANGED: lambda *_: claimer.request_claim(settings_changed=True),
         }

@@ -314,6 +314,7 @@ class WorkerLoop:
             return
         was_recovering = self._claimer.reclaimer.has_reclaimable_jobs
         with self._suppress_lock_errors():
+            # Maintenance finishes the running jobs whose lease has expired and that cannot run again.
             self._claimer.reclaimer.scan_for_expired_leases_if_due(
                 on_exhausted_jobs=partial(self._wake_maintenance, State.RUNNING)
             )

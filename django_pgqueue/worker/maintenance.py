@@ -104,7 +104,8 @@ class MaintenanceRunner:
         """Ask the maintenance thread to process jobs in the given state soon. This is thread-safe."""
         for timer in self._timers:
             if timer.wake_on == state:
-                timer.next_at = min(timer.next_at, time.monotonic() + timer.wake_delay)
+                timer.wake_at = time.monotonic() + timer.wake_delay
+                timer.next_at = min(timer.next_at, timer.wake_at)
         self.service.wakeup.set()
 
     def _run_step_at_shutdown(self, timer: StepTimer) -> None:
@@ -123,7 +124,10 @@ class MaintenanceRunner:
     def _run_step_and_handle_errors(self, timer: StepTimer) -> None:
         timer.is_locked = False
         pause = timer.get_interval(self._fleet.workers) * random.uniform(0.8, 1.0)
-        timer.next_at = time.monotonic() + pause
+        now = time.monotonic()
+        timer.next_at = now + pause
+        if timer.wake_at > now:  # This run is too early to replace the one that wake() requested.
+            timer.next_at = min(timer.next_at, timer.wake_at)
         if (error := self.service.run_with_connection(lambda: self._run_step(timer))) is not None:
             self.service.log_failure("maintenance_failed", "Maintenance failed (%s); trying again", error)
             timer.next_at = time.monotonic() + max(
@@ -135,8 +139,10 @@ class MaintenanceRunner:
                     other.on_outage()
 
     def _run_step(self, timer: StepTimer) -> None:
-        if timer.run_only_if_due and self._schedule_next_run(timer) != 0:
-            return
+        if timer.run_only_if_due:
+            seconds_until_due = self._schedule_next_run(timer)
+            if seconds_until_due != 0:
+                return
         try:
             processed = retry_on_conflict(timer.step.run_once)
         except OperationalError as error:
@@ -295,6 +301,7 @@ class StepTimer:
     wake_delay: float = 0.0  # Seconds from such a notification to the run.
     run_at_shutdown: bool = False
     next_at: float = field(default=0.0)  # Written by the maintenance thread and by wake().
+    wake_at: float = field(default=0.0)  # The time of the run that wake() last requested.
     locked_retry_seconds: float = field(default=MIN_LOCKED_RETRY_SECONDS)
     is_locked: bool = field(default=False)  # Whether the last run hit a lock timeout.
 

@@ -5,8 +5,8 @@ A worker on its own polls after every notification and every finished job, and t
 therefore spaces out the claims of a worker that has *peers*, which are workers that serve the same queues:
 
 - After a notification, all idle workers race to claim the job.
-- A loser ignores notifications for a random time that grows with the number of peers. The fleet as a whole
-  then polls at a rate that hardly depends on its size.
+- A loser ignores that queue's notifications for a random time that grows with the number of peers. The fleet
+  as a whole then polls at a rate that hardly depends on its size.
 - The winner keeps reacting to notifications. It also polls again after the sender's throttle period, in which
   further notifications were dropped (see `db.notify`).
 - If the winner finds enough jobs to fill its slots, it sends a backlog notification, which no peer ignores.
@@ -58,9 +58,10 @@ class ClaimThrottle:
         self._fleet = fleet
         self._interval = interval
         self._is_requested = False
-        self._is_notified = False  # A notification has arrived since the last claim.
-        self._is_racing = False  # The claim in progress responds to a notification.
-        self._has_lost_race = False
+        self._notified_queues: set[str] = set()  # The notifications since the last claim.
+        self._ignored_queues: set[str] = (
+            set()
+        )  # The queues whose race this worker lost before the current pause.
         self._is_deferred = False  # A claim was skipped during the current pause.
         self._was_idle = False  # The last claim left a slot free.
         self._claimed_at = -math.inf
@@ -70,17 +71,18 @@ class ClaimThrottle:
         """Allow the next claim, even during a pause."""
         self._is_requested = True
 
-    def record_notification(self) -> None:
-        """Allow the next claim, unless the worker is pausing because it has lost a race."""
-        self._is_notified = True
+    def record_notification(self, queue: str) -> None:
+        """Allow the next claim, unless the worker is pausing because it has lost a race for this queue."""
+        self._notified_queues.add(queue)
 
     def start_claim(self) -> bool:
         """Return whether the worker may claim now. If it may, call `finish_claim()` afterwards."""
-        is_woken = self._is_requested or (self._is_notified and not self._has_lost_race)
-        self._is_deferred = not is_woken and time.monotonic() < self._pause_until
-        if self._is_deferred:
+        if time.monotonic() >= self._pause_until:
+            self._ignored_queues.clear()
+        elif not self._is_requested and self._notified_queues <= self._ignored_queues:
+            self._is_deferred = True
             return False
-        self._is_racing, self._is_notified, self._is_requested = self._is_notified, False, False
+        self._is_requested = self._is_deferred = False
         return True
 
     def finish_claim(self, *, claimed: int, free_slots: int) -> bool:
@@ -95,9 +97,10 @@ class ClaimThrottle:
         elif is_winner:
             pause = min(peers * WINNER_PAUSE_PER_PEER_SECONDS, THROTTLE_SECONDS)
         else:
-            pause = min(peers * PAUSE_PER_PEER_SECONDS, MAX_PAUSE_SECONDS) * random.uniform(0.25, 1.0)
+            pause = min(peers * PAUSE_PER_PEER_SECONDS, MAX_PAUSE_SECONDS) * random.uniform(0.1, 1.0)
         self._pause_until = now + min(pause, self._interval)
-        self._has_lost_race = self._is_racing and not is_winner
+        self._ignored_queues = set() if is_winner else self._ignored_queues | self._notified_queues
+        self._notified_queues.clear()
         return peers > 0 and was_idle and claimed >= max(free_slots, 2)
 
     def pop_deferred_claim_delay(self) -> float | None:

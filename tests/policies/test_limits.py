@@ -461,11 +461,11 @@ def test_workers_are_notified_when_concurrency_limit_has_room_again(monkeypatch)
     (job, _) = create_blocked_jobs(2, "it's", concurrency=1)
     run_unblock("it's")
     transitions.cancel(job)
-    assert sent == ["django_pgqueue_blocked, 'it''s'"]
+    assert sent == ["django_pgqueue_blocked, '\nit''s'"]
     run_unblock("it's")
     sent.clear()
     consumer.complete(claim_one())  # A custom consumer has no worker loop to unblock the next job.
-    assert sent == ["django_pgqueue_blocked, 'it''s'"]
+    assert sent == ["django_pgqueue_blocked, '\nit''s'"]
 
 
 def test_lease_expiry_on_last_attempt_frees_limit_capacity():

@@ -146,16 +146,35 @@ def test_slow_lookups_are_spaced_by_their_cost_and_the_cursor_survives_short_cla
         selector.request_lookup()
         selector.get_next_queues()
     lease = make_lease_for_queue("a")
-    selector.record_claim([lease], requested=4)
+    selector.record_claim([lease], requested=4, is_drained=True)
 
     # Jobs that only a lookup can find: one before the cursor, and one without a notification in another queue.
     queue_settings.append(QueueSettings(ready=frozenset("ab"), lookup_seconds=lookup_seconds))
     for _ in range(interval - 1):
         clock.now += 1
         assert (selector.get_next_queues(), selector.get_start_positions()) == (["a"], {"a": lease.position})
-        selector.record_claim([], requested=4)
+        selector.record_claim([], requested=4, is_drained=True)
     clock.now += 1.01
     assert (sorted(selector.get_next_queues()), selector.get_start_positions()) == (["a", "b"], {})
+
+    # A claim that stops early may not have reached queue "a", which must still be searched from the start.
+    other_lease = make_lease_for_queue("b")
+    selector.record_claim([other_lease], requested=4)
+    assert sorted(selector.get_next_queues()) == ["a", "b"]
+    assert selector.get_start_positions() == {"b": other_lease.position}
+
+
+def test_claim_after_a_long_job_reloads_the_queue_settings(monkeypatch) -> None:
+    """Behind a pooler, no notification announces the pause."""
+    clock = SimpleNamespace(now=1000.0)
+    monkeypatch.setattr("django_pgqueue.policies.queues.time", SimpleNamespace(monotonic=lambda: clock.now))
+    queue_settings = [QueueSettings(ready=frozenset("a"))]
+    selector = make_selector(monkeypatch, None, queue_settings)
+    assert selector.get_next_queues() == ["a"]
+    queue_settings.append(QueueSettings(ready=frozenset("a"), paused=frozenset("a")))
+    clock.now += 600
+    selector.record_unblocked_jobs([("a", (0, 1))])
+    assert selector.get_next_queues() == []
 
 
 @pytest.mark.slow

@@ -9,7 +9,8 @@ from unittest import mock
 
 import psycopg
 import pytest
-from django.db import InternalError, OperationalError
+from django.db import InternalError, OperationalError, connection
+from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import consumer
 from django_pgqueue.conf import Options
@@ -242,9 +243,7 @@ def test_jobs_that_repeatedly_lose_their_lease_are_reclaimed_one_at_a_time(clock
 
 
 @pytest.mark.django_db(transaction=True)
-def test_one_statement_checks_for_both_kinds_of_expired_lease(
-    monkeypatch, clock, django_assert_num_queries
-) -> None:
+def test_one_statement_checks_for_both_kinds_of_expired_lease(monkeypatch, clock) -> None:
     last_attempt_id = new_job(max_attempts=1, queue="reports")
     new_job()
     claim.claim(worker="owner", limit=2)
@@ -253,8 +252,9 @@ def test_one_statement_checks_for_both_kinds_of_expired_lease(
         if is_expired:
             expire(last_attempt_id)
         clock.now += 4
-        with django_assert_num_queries(1):
+        with CaptureQueriesContext(connection) as queries:
             reclaimer.scan_for_expired_leases_if_due(on_exhausted_jobs)
+        assert sum(query["sql"] not in ("BEGIN", "COMMIT") for query in queries) == 1
         assert on_exhausted_jobs.called == is_expired
         assert reclaimer.has_nothing_to_reclaim
 

@@ -48,8 +48,8 @@ class FakeWorkerLoop:
             wake_maintenance=self.calls.append,
         )
 
-    def handle_new_jobs(self, queue: str) -> None:
-        self.calls.append(f"jobs {queue}".strip())
+    def handle_new_jobs(self, queue: str, *, is_backlog: bool = False) -> None:
+        self.calls.append(f"{'backlog' if is_backlog else 'jobs'} {queue}".strip())
 
     def request_claim(self, *, settings_changed: bool = False) -> None:
         self.calls.append("queues" if settings_changed else "claim")
@@ -110,7 +110,7 @@ def terminate_backend(process: int) -> None:
 def test_listener_checks_for_missed_work_after_connecting(start_loop) -> None:
     loop = start_loop()
     calls = loop.cycle()
-    assert sorted(calls) == sorted(["jobs", "claim", "blocked", "scheduled", "cancelled", "queues"])
+    assert sorted(calls) == sorted(["jobs", "backlog", "blocked", "scheduled", "cancelled", "queues"])
     assert loop.cycle() == []
     with connections["default"].cursor() as cursor:
         cursor.execute("SELECT pg_listening_channels()")
@@ -123,7 +123,7 @@ def test_notification_interrupts_wait_and_reaches_its_handler(start_loop) -> Non
     for channel, payload, calls, was_notified in (
         (CHANNELS[State.READY], "", ["jobs"], True),
         (CHANNELS[State.READY], "emails", ["jobs emails"], True),
-        (db_notify.BACKLOG, "emails", ["claim"], True),
+        (db_notify.BACKLOG, "emails", ["backlog emails"], True),
         (CHANNELS[State.BLOCKED], "emails\nkäse", ["limits ['käse'] True", "blocked"], True),
         (
             CHANNELS[State.BLOCKED],
@@ -253,7 +253,7 @@ def test_worker_keeps_running_if_listen_statement_fails(
 
 @pytest.mark.slow
 def test_idle_worker_starts_jobs_promptly_after_reconnecting(harness: ProcessHarness) -> None:
-    worker = harness.worker("--interval", "30", "--lease", "120")
+    worker = harness.worker("--interval", "30", "--lease", "120", faults="rare-polls")
     wait_for_idle_workers(harness)
     assert measure_pickup_seconds(harness, enqueue_noop()) < QUICK_SECONDS
 

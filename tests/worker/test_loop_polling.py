@@ -94,7 +94,7 @@ def test_scheduled_jobs_start_on_time_although_the_worker_polls_rarely(
 
 @pytest.mark.slow
 def test_briefly_snoozed_job_runs_before_next_poll(harness: ProcessHarness) -> None:
-    harness.worker("--interval", "600", "--lease", "120")
+    harness.worker("--interval", "600", "--lease", "120", faults="rare-polls")
     wait_for_idle_workers(harness)
     job = harness.enqueue("snooze_once")
     harness.sql("NOTIFY django_pgqueue_ready")

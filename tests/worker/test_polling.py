@@ -11,6 +11,7 @@ from django.db import connection, transaction
 from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
 
+from django_pgqueue import operations
 from django_pgqueue.conf import Options
 from django_pgqueue.db.notify import THROTTLE_SECONDS
 from django_pgqueue.jobs.outcomes import AttemptOutcome
@@ -73,7 +74,7 @@ def test_worker_that_loses_a_race_ignores_notifications_for_less_than_a_second(c
     job_id = new_job()
     assert [count_statements(claimer, "default") for _ in range(5)] == [0] * 5
     delay = claimer.pop_deferred_claim_delay()
-    assert THROTTLE_SECONDS < delay < 1
+    assert 0 < delay < 1
     clock.now += delay + 0.001
     assert claim(claimer) == [job_id]
 
@@ -95,6 +96,18 @@ def test_winner_keeps_reacting_to_notifications_about_any_queue(clock) -> None:
         job_id = new_job(queue=queue)
         assert claim(claimer, queue) == [job_id]
         assert claim(claimer, queue) == []
+
+
+def test_loser_still_reacts_to_notifications_about_other_queues(clock) -> None:
+    claimer = make_idle_claimer()
+    assert claim(claimer, "default") == []
+    job_id = new_job(queue="reports")
+    assert claim(claimer, "reports") == [job_id]
+
+
+def test_notification_about_a_paused_queue_starts_no_race(clock) -> None:
+    operations.pause_queue("reports")
+    assert count_statements(make_idle_claimer(), "reports") == 0
 
 
 def test_worker_without_peers_never_pauses(clock) -> None:
@@ -119,7 +132,7 @@ def test_pause_ends_early_if_the_worker_has_reason_to_expect_jobs(clock, reason)
     lease, job_id = claim_one(), new_job()
     assert claim(claimer) == []
     if reason == "backlog":
-        claimer.request_claim()
+        claimer.handle_new_jobs("default", is_backlog=True)
     elif reason == "released job":
         claimer.record_finished_attempts([AttemptOutcome.released(lease)])
     else:
@@ -180,7 +193,10 @@ def test_fleet_starts_both_of_two_jobs_enqueued_10_ms_apart(harness: ProcessHarn
     Worker.objects.bulk_create(
         Worker(id=f"peer-{number}", host="h", pid=1, queues=["*"], concurrency=1) for number in range(14)
     )
-    workers = [harness.worker("--interval", "600", "--lease", "120", wait=False) for _ in range(2)]
+    workers = [
+        harness.worker("--interval", "600", "--lease", "120", wait=False, faults="rare-polls")
+        for _ in range(2)
+    ]
     harness.wait_until_registered(*workers)
     for second_queue in ("default", "reports"):
         wait_for_idle_workers(harness)

@@ -15,6 +15,7 @@ PROCESS_FAULTS is a comma-separated list of these names:
 - `no-watcher`: Prevent the watchdog process from starting.
 - `shorten-NAME`: Set the process pool's timeout constant NAME to one second.
 - `no-sweep`: Disable the periodic scan for blocked jobs.
+- `rare-polls`: Keep the scan for expired leases from shortening a long poll interval.
 - `quick-flushes`: Flush statistics several times a second.
 - `short-idle-timeout`: Close idle job connections after half a second.
 """
@@ -65,6 +66,10 @@ class ProcessesConfig(AppConfig):
             # On a busy machine, a prefetched job could be released while it waits for a slot. That would add
             # a generation that the tests do not expect.
             replace_attribute(claimer, "MAX_PREFETCH_WAIT_SECONDS", 5.0)
+        if "rare-polls" in FAULTS:
+            from django_pgqueue.worker import loop
+
+            replace_attribute(loop, "MAX_SCAN_DELAY_SECONDS", 600.0)
         if FAULTS & {"impatient", "patient"}:
             from django_pgqueue.jobs import lease
             from django_pgqueue.worker import service

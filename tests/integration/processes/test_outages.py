@@ -280,7 +280,7 @@ def test_worker_can_be_stopped_when_all_connections_are_unresponsive(
 
 def test_worker_listens_for_notifications_after_reconnecting(isolated_harness: ProcessHarness) -> None:
     """The poll interval is long, so only a notification can start each job in time."""
-    worker = isolated_harness.worker("--interval", "30")
+    worker = isolated_harness.worker("--interval", "30", faults="rare-polls")
     for _ in range(3):
         job = isolated_harness.enqueue("noop")
         isolated_harness.sql("NOTIFY django_pgqueue_ready")

@@ -56,7 +56,7 @@ def test_ten_workers_never_exceed_queue_concurrency(harness: ProcessHarness) -> 
 @pytest.mark.parametrize("names", [[], ["--queue-name", "emails,other"]], ids=["every queue", "a list"])
 def test_worker_applies_queue_pause_and_resume_immediately(harness: ProcessHarness, names: list[str]) -> None:
     """The poll interval is one minute, so the worker must react to the notifications."""
-    worker = harness.worker("--interval", "60", "--lease", "60", *names)
+    worker = harness.worker("--interval", "60", "--lease", "60", *names, faults="rare-polls")
     first = harness.enqueue("hold", "gate", queue="emails")
     harness.sql("NOTIFY django_pgqueue_ready")
     harness.wait_note("started", first)

@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 
 from psycopg.conninfo import conninfo_to_dict
 
+from django_pgqueue.db.notify import KEY_SEPARATOR
 from testproject import MANAGE, embedded
 from testproject.lab.target import Target, temporary_database
 from tests.support.harness import ProcessHarness
@@ -80,7 +81,7 @@ def monitor_limits(harness: ProcessHarness) -> None:
                 )
             if counts["blocked"] < REFILL_THRESHOLD:
                 harness.sql(INSERT_BLOCKED_JOBS, key, concurrency, REFILL_SIZE)
-                harness.sql("SELECT pg_notify('django_pgqueue_blocked', %s)", key)
+                harness.sql("SELECT pg_notify('django_pgqueue_blocked', %s)", f"{KEY_SEPARATOR}{key}")
         threading.Event().wait(1)
     lines = [line for worker in workers for line in worker.log_lines]
     if lines:
