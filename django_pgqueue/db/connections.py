@@ -117,6 +117,9 @@ def enable_prepared_statements(alias: str) -> bool:
     """Speed up this thread's queries by having PostgreSQL prepare and plan each statement only once.
 
     Sequential scans are disabled, so that a plan made while a table was small still works when it is large.
+    JIT is disabled too. Before version 18, PostgreSQL gives an unavoidable sequential scan a huge cost, and would
+    compile such a statement on every execution.
+
     Return False if the connection goes through a pooler such as PgBouncer, where this is not possible.
     """
     if not is_direct_connection(alias):
@@ -125,7 +128,7 @@ def enable_prepared_statements(alias: str) -> bool:
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT set_config('plan_cache_mode', 'force_generic_plan', false),"
-            " set_config('enable_seqscan', 'off', false)"
+            " set_config('enable_seqscan', 'off', false), set_config('jit', 'off', false)"
         )
     raw = connection.connection
     # Binary timestamps are always timezone-aware.

@@ -118,6 +118,13 @@ def test_prepared_claim_always_uses_generic_plan():
     assert fetch_row(PLAN_COUNTS_SQL) == (8, 0)
 
 
+def test_prepared_statements_are_not_compiled_just_in_time():
+    """The queue lookup scans the small queue table. With JIT, each lookup would take tens of milliseconds."""
+    fetch_row("SELECT set_config('jit', 'on', false)")
+    assert enable_prepared_statements("default")
+    assert fetch_row("SELECT current_setting('jit')") == ("off",)
+
+
 def test_prepared_statements_are_disabled_behind_pooler():
     """A pooler is detected because the PID in its handshake differs from the backend's PID."""
     with mock.patch.object(psycopg.ConnectionInfo, "backend_pid", 1):
