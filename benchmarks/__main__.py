@@ -8,6 +8,7 @@ from pathlib import Path
 
 from .bench import QUICK, BenchmarkRun, WorkloadSizes
 from .comparison import measure_comparison
+from .fleet import measure_fleet
 from .overhead import measure_overhead
 from .pruning import measure_pruning
 from .publish import PUBLISHED_RESULTS, update_pages
@@ -19,6 +20,7 @@ BENCHMARKS = {
     "overhead": measure_overhead,
     "rate-limits": measure_rate_limits,
     "pruning": measure_pruning,
+    "fleet": measure_fleet,
 }
 
 

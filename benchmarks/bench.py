@@ -14,7 +14,14 @@ from .project import Project
 from .results import Results
 from .server import connect, database
 
-PUBLISHED_SETTINGS = ("fsync", "synchronous_commit", "shared_buffers", "checkpoint_timeout")
+PUBLISHED_SETTINGS = (
+    "fsync",
+    "synchronous_commit",
+    "shared_buffers",
+    "checkpoint_timeout",
+    "max_wal_size",
+    "max_connections",
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,6 +36,9 @@ class WorkloadSizes:
     latency_samples: int = 30
     rate_seconds: int = 5
     pruning_jobs: int = 60_000
+    fleets: tuple[int, ...] = (1, 4, 16, 64)
+    fleet_seconds: int = 18
+    snapshot_jobs: int = 100_000
 
 
 QUICK = WorkloadSizes(
@@ -40,6 +50,9 @@ QUICK = WorkloadSizes(
     latency_samples=5,
     rate_seconds=2,
     pruning_jobs=5_000,
+    fleets=(2,),
+    fleet_seconds=3,
+    snapshot_jobs=2_000,
 )
 
 

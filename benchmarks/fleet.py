@@ -35,6 +35,9 @@ TOTALS = """
     WHERE dbid = (SELECT oid FROM pg_database WHERE datname = current_database())
       AND query !~* '^\\s*(BEGIN|COMMIT|ROLLBACK|SAVEPOINT|RELEASE)'
 """
+WORKER_CONNECTIONS = """
+    SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name LIKE 'pgqueue %'
+"""
 UNFINISHED_JOBS = "SELECT count(*) FROM django_pgqueue_job WHERE state <> 'done' AND queue = 'default'"
 WAIT_PERCENTILES = """
     SELECT percentile_cont(ARRAY[0.5, 0.95])
@@ -71,6 +74,9 @@ def measure_fleet_size(bench: BenchmarkRun, workers: int) -> None:
     with run_fleet(bench, workers) as (project, connection):
         idle = measure_idle_load(connection, seconds)
         bench.results.add(f"{name}, idle", idle.statements_per_second / workers, "statements/s per worker")
+
+        (count,) = connection.execute(WORKER_CONNECTIONS).fetchone()
+        bench.results.add(f"{name}, connections", count, "connections")
 
         jobs = round(seconds / SINGLE_JOB_INTERVAL_SECONDS)
         load = measure_enqueuing(project, connection, jobs, SINGLE_JOB_INTERVAL_SECONDS, spacing="even")

@@ -11,6 +11,7 @@ from pathlib import Path
 from statistics import median
 
 from .chart import render_chart
+from .fleet import JOBS_PER_SECOND
 from .libraries import LIBRARIES
 from .overhead import PGQUEUER_OPTIONS
 from .project import ROOT
@@ -22,6 +23,7 @@ PAGES = (ROOT / "README.md", ROOT / "docs" / "reference" / "benchmarks.md")
 CHART = ROOT / "docs" / "images" / "benchmarks.svg"
 # A page marks where each of the SECTIONS belongs.
 SECTION_PATTERN = re.compile(r"(<!-- benchmark: ([\w-]+) -->).*?(<!-- end benchmark -->)", re.DOTALL)
+EXTRAPOLATED_WORKERS = 1000
 LABELS = ("defaults", "tuned")
 # The title, measurement and baseline of each row.
 OVERHEAD_ROWS = (
@@ -116,6 +118,58 @@ def render_pruning(results: Results) -> str:
     return render_table(("Finished", "Deleted", "Ratio"), [row])
 
 
+def render_fleet(results: Results) -> str:
+    sizes = sorted(
+        int(match[1])
+        for name in results.samples
+        if (match := re.fullmatch(r"fleet/(\d+) workers, idle", name))
+    )
+    columns = ("connections", "idle", "one enqueue", "steady", "wait p50", "wait p95")
+    medians = {size: [results.median(f"fleet/{size} workers, {name}") for name in columns] for size in sizes}
+    rows = [
+        (str(size), f"{connections:.0f}", *map(format_number, values))
+        for size, (connections, *values) in medians.items()
+    ]
+    connections, idle, one_enqueue, steady = medians[sizes[-1]][:4]
+    scale = EXTRAPOLATED_WORKERS / sizes[-1]
+    estimates = (connections * scale, idle, one_enqueue * scale, steady * scale)
+    rows.append(
+        (
+            f"{EXTRAPOLATED_WORKERS:,} (extrapolated, not measured)",
+            *(f"about {format_number(float(f'{value:.2g}'))}" for value in estimates),
+            *("unknown", "unknown"),
+        )
+    )
+    header = (
+        "Workers",
+        "Idle connections",
+        "Statements/s per idle worker",
+        "Statements caused by one job",
+        f"Statements per job at {JOBS_PER_SECOND} jobs/s",
+        "Wait, p50 (ms)",
+        "Wait, p95 (ms)",
+    )
+    return render_table(header, rows)
+
+
+def render_fleet_cases(results: Results) -> str:
+    rows = (
+        ("One worker whose queue is empty", "idle queue, no jobs"),
+        (
+            f"The same, while another queue receives {JOBS_PER_SECOND} jobs/s",
+            "idle queue, jobs in another queue",
+        ),
+        (
+            f"Two workers at {JOBS_PER_SECOND} jobs/s, after 100,000 jobs under an old snapshot",
+            "old snapshot",
+        ),
+        ("The wait of those jobs, p95", "old snapshot, wait p95"),
+    )
+    return render_table(
+        ("Case", "Result"), [(title, format_median(results, f"fleet/{name}")) for title, name in rows]
+    )
+
+
 def render_server(results: Results) -> str:
     return f"PostgreSQL ran with {results.facts['server']}."
 
@@ -126,6 +180,8 @@ SECTIONS = {
     "overhead": render_overhead,
     "rate-limits": render_rate_limits,
     "pruning": render_pruning,
+    "fleet": render_fleet,
+    "fleet-cases": render_fleet_cases,
     "server": render_server,
 }
 

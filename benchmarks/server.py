@@ -22,6 +22,7 @@ REDIS_SOCKET = Path(tempfile.gettempdir()) / f"pgqueue-benchmark-redis-{os.getpi
 # a checkpoint, which affect all libraries similarly.
 SETTINGS = {
     "shared_buffers": "1GB",
+    "max_connections": "400",
     "max_wal_size": "16GB",
     "checkpoint_timeout": "1h",
     "shared_preload_libraries": "pg_stat_statements",

@@ -95,11 +95,6 @@ PRUNE = f"""{_PAGE_WITH_DUE_TIMES}, prunable AS MATERIALIZED (
                                               AND statement_timestamp() + %(soon)s::interval)
 """
 
-# Delete workers that have not been seen for a day. The table is small, so this needs no index.
-PRUNE_WORKERS = """
-    DELETE FROM django_pgqueue_worker WHERE seen_at < statement_timestamp() - interval '1 day'
-"""
-
 
 @dataclass(slots=True, kw_only=True)
 class JobPruner:
@@ -168,8 +163,6 @@ class JobPruner:
         self._nothing_due_soon = self._nothing_due_soon and not page.more_due_soon
         if self._nothing_due_soon:
             self._start = self.after
-        if not self.is_scanning:  # Once per scan.
-            self._prune_workers()
         return page.deleted
 
     def _start_scan(self) -> None:
@@ -177,18 +170,6 @@ class JobPruner:
         if now >= self._next_full_scan_at:
             self._next_full_scan_at, self._start = now + FULL_SCAN_INTERVAL_SECONDS, 0
         self.after, self._nothing_due_soon = self._start, True
-
-    def _prune_workers(self) -> None:
-        """Delete the rows of workers not seen for a day, ignoring lock timeouts and errors from triggers."""
-        try:
-            with (
-                atomic_with_lock_timeout(self.using, wait=self.wait),
-                connections[self.using].cursor() as cursor,
-            ):
-                cursor.execute(PRUNE_WORKERS)
-        except DatabaseError as error:
-            if is_transient_error(error) and not is_lock_timeout(error):
-                raise
 
     def _delete_job_page(self, params: dict[str, Any]) -> PagePruneResult:
         try:
@@ -312,6 +293,28 @@ class HistoryRecordPruner:
     def is_scanning(self) -> bool:
         """Whether pruning is partway through the table, so that more old rows may remain to be deleted."""
         return self.after > 0
+
+
+# The table is small, so this needs no index.
+PRUNE_WORKERS = "DELETE FROM django_pgqueue_worker WHERE seen_at < statement_timestamp() - interval '1 day'"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeadWorkerPruner:
+    """Delete the rows of workers that have not been seen for a day."""
+
+    using: str
+
+    def run_once(self) -> int:
+        """Delete the rows and return their number. Lock timeouts and errors from triggers are ignored."""
+        try:
+            with atomic_with_lock_timeout(self.using), connections[self.using].cursor() as cursor:
+                cursor.execute(PRUNE_WORKERS)
+                return int(cursor.rowcount)
+        except DatabaseError as error:
+            if is_transient_error(error) and not is_lock_timeout(error):
+                raise
+            return 0
 
 
 PREVIEW_PAGE = 10_000

@@ -59,7 +59,8 @@ UPSERT_WORKER_SQL = """
                count(*) FILTER (WHERE w.queues @> own.queues AND w.queues <@ own.queues
                                   AND w.excluded = own.excluded) AS peers
         FROM django_pgqueue_worker AS w
-        WHERE w.id <> own.id AND NOT w.draining AND w.seen_at > statement_timestamp() - %(lease)s::interval
+        WHERE w.id <> own.id AND NOT w.draining
+          AND w.seen_at > statement_timestamp() - make_interval(secs => %(lease_seconds)s)
     ) AS others
 """
 
@@ -146,8 +147,9 @@ class Heartbeat:
         self._save_rejected_renewals()
         try:
             with atomic_with_lock_timeout(self._using), connections[self._using].cursor() as cursor:
-                lease = timedelta(seconds=self._lease_seconds)
-                cursor.execute(UPSERT_WORKER_SQL, {**self._get_worker_row(), "lease": lease})
+                cursor.execute(
+                    UPSERT_WORKER_SQL, {**self._get_worker_row(), "lease_seconds": self._lease_seconds}
+                )
                 drain_actor, other_workers, peers = cursor.fetchone() or (None, 0, 0)
         except DatabaseError as error:
             if is_transient_error(error) and not is_lock_timeout(error):

@@ -27,6 +27,7 @@ from ..log import log_extra, logger
 from ..maintenance.expire import ExhaustedJobFinalizer, JobExpirer
 from ..maintenance.promote import JobPromoter
 from ..maintenance.prune import (
+    DeadWorkerPruner,
     HistoryRecordPruner,
     JobPruner,
     get_all_retention_rules,
@@ -215,6 +216,7 @@ def build_maintenance_steps(
             step=pruner, should_repeat=lambda: pruner.is_scanning, get_next_delay=pruner.get_next_delay
         ),
         pruning_timer(step=LimitStatePruner(using=using)),
+        pruning_timer(step=DeadWorkerPruner(using=using)),
         StepTimer(
             step=blocked_scanner,
             every_seconds=poll_seconds,

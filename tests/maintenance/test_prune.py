@@ -14,6 +14,7 @@ from django_pgqueue import consumer
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs import claim
 from django_pgqueue.maintenance.prune import (
+    DeadWorkerPruner,
     HistoryRecordPruner,
     JobPruner,
     count_prunable_jobs,
@@ -256,7 +257,7 @@ def test_rows_of_workers_that_were_not_seen_for_a_day_are_deleted():
     for name, hours in (("dead", 25), ("alive", 1)):
         Worker.objects.create(id=name, host="h", pid=1, concurrency=1)
         Worker.objects.filter(pk=name).update(seen_at=Now() - timedelta(hours=hours))
-    prune()
+    assert DeadWorkerPruner(using="default").run_once() == 1
     assert [worker.pk for worker in Worker.objects.all()] == ["alive"]
 
 

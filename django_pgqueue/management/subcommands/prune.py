@@ -10,6 +10,7 @@ from django.db.models.functions import Now
 
 from ...db.connections import enable_autocommit
 from ...maintenance.prune import (
+    DeadWorkerPruner,
     HistoryRecordPruner,
     JobPruner,
     RetentionRule,
@@ -60,6 +61,7 @@ class Command(QueueCommand):
                 self._print_dry_run_counts(rules, using)
                 return
             jobs = _run_pruner_until_done(JobPruner(using=using, rules=rules, wait=True))
+            DeadWorkerPruner(using=using).run_once()
             events, rejections = (
                 _run_pruner_until_done(
                     HistoryRecordPruner(
