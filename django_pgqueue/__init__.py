@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from . import operations
+    from .db.routing import QueueRouter, use_database
     from .exceptions import DoNotRetry, InvalidPayload, JobCancelled, JobTimeout, LeaseLost, Retry, Snooze
     from .jobs.context import JobContext
     from .jobs.results import JobResult
@@ -40,6 +41,7 @@ _EXPORT_MODULES = {
     "Middleware": ".tasks.middleware",
     "PgQueueInstrumentor": ".monitoring.tracing",
     "PgTask": ".tasks.base",
+    "QueueRouter": ".db.routing",
     "Rate": ".tasks.limits",
     "Retry": ".exceptions",
     "RunningAttempt": ".tasks.middleware",
@@ -49,6 +51,7 @@ _EXPORT_MODULES = {
     "operations": ".operations",
     "step": ".tasks.workflows",
     "task": ".tasks.base",
+    "use_database": ".db.routing",
 }
 
 __all__ = [
@@ -67,6 +70,7 @@ __all__ = [
     "Middleware",
     "PgQueueInstrumentor",
     "PgTask",
+    "QueueRouter",
     "Rate",
     "Retry",
     "RunningAttempt",
@@ -76,6 +80,7 @@ __all__ = [
     "operations",
     "step",
     "task",
+    "use_database",
 ]
 
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.apps import apps
 from django.core.checks import CheckMessage
+from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 from django.utils.asyncio import async_unsafe
 
@@ -24,7 +25,12 @@ from .checks import check_backend, require_app_installed
 from .compat import BaseTaskBackend, InvalidTask, Task, TaskResult, TaskResultDoesNotExist, TaskResultStatus
 from .conf import Options, backend_aliases, read_options
 from .constants import parse_id
-from .db.routing import get_database_from_routers
+from .db.routing import (
+    SELECTED_DATABASE,
+    get_backend_databases,
+    get_database_from_routers,
+    require_selected_database,
+)
 from .exceptions import InvalidPayload
 from .serialization import decode_headers, encode_normalized_payload, encode_payload
 from .tasks.arguments import (
@@ -66,8 +72,17 @@ class PgQueueBackend(BaseTaskBackend):
 
     @property
     def database(self) -> str:
-        """The alias of the queue's database, from the DATABASE option or the database routers."""
-        return self.conf.database or get_database_from_routers()
+        """The alias of the database for new jobs, from the backend's options or the database routers."""
+        if not self.conf.databases:
+            return self.conf.database or get_database_from_routers()
+        using = SELECTED_DATABASE.get() or get_database_from_routers()
+        if using not in self.conf.databases:
+            raise ImproperlyConfigured(
+                f"The job would be stored in the database {using!r}, which is not in the DATABASES option of"
+                f" TASKS[{self.alias!r}] ({', '.join(self.conf.databases)}). Make a router choose one of those"
+                " for django_pgqueue's models, or select one with django_pgqueue.use_database()."
+            )
+        return using
 
     def validate_task(self, task: Task) -> None:
         """Raise InvalidTask if the task's options, queue name or import path are invalid for this backend."""
@@ -106,6 +121,7 @@ class PgQueueBackend(BaseTaskBackend):
     def _enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
         from .jobs.reporting import send_task_enqueued
         from .jobs.results import (
+            RecentWorkerIds,
             copy_task_unvalidated,
             make_result,
             mark_result_as_existing_job,
@@ -115,12 +131,13 @@ class PgQueueBackend(BaseTaskBackend):
         self.validate_task(task)
         normalized_args, normalized_kwargs = normalize_task_arguments(task, args, kwargs)
         request = self.build_request(task, normalized_args, normalized_kwargs)
-        enqueued = self._insert_job(request)
+        using = self.database
+        enqueued = self._insert_job(request, using)
         while enqueued.existing:
-            job_and_failures = self._find_jobs([enqueued.job_id]).get(enqueued.job_id)
+            job_and_failures = self._find_jobs([enqueued.job_id], using).get(enqueued.job_id)
             if job_and_failures is not None:
                 return mark_result_as_existing_job(result_from_job(*job_and_failures))
-            enqueued = self._insert_job(request)  # The duplicate finished and was pruned in the meantime.
+            enqueued = self._insert_job(request, using)  # The duplicate has since been pruned.
         if request.headers is not None and has_middleware(self.conf.middleware, task):
             task = copy_task_unvalidated(task, headers=dict(decode_headers(request.headers)))
         result = make_result(
@@ -130,6 +147,7 @@ class PgQueueBackend(BaseTaskBackend):
             normalized_kwargs,
             status=TaskResultStatus.READY,
             enqueued_at=enqueued.enqueued_at,
+            worker_ids=RecentWorkerIds(database=using),
         )
         send_task_enqueued(type(self), [result])
         return result
@@ -160,6 +178,8 @@ class PgQueueBackend(BaseTaskBackend):
         self.validate_task(task)
         request = self._build_base_enqueue_request(task, "")
         payload_options = self._get_payload_options(task)
+        using = self.database
+        find_jobs = partial(self._find_jobs, using=using)
         results: EnqueuedMany[Any]
         if isinstance(task, PgTask) and not task.has_no_unique_key_limit_or_expiry:
 
@@ -174,9 +194,9 @@ class PgQueueBackend(BaseTaskBackend):
 
             results = EnqueuedMany(
                 *self._bulk_insert_jobs_with_keys(
-                    _convert_call_arguments(calls, build_enqueue_request_for_arguments)
+                    _convert_call_arguments(calls, build_enqueue_request_for_arguments), using
                 ),
-                self._find_jobs,
+                find_jobs,
             )
         else:
             ids = self._bulk_insert_jobs(
@@ -185,8 +205,9 @@ class PgQueueBackend(BaseTaskBackend):
                     calls,
                     partial(encode_payload, extended_types=allows_extended_types(task), **payload_options),
                 ),
+                using,
             )
-            results = EnqueuedMany(ids, (), self._find_jobs)
+            results = EnqueuedMany(ids, (), find_jobs)
         send_task_enqueued(type(self), results.new())
         return results
 
@@ -197,26 +218,42 @@ class PgQueueBackend(BaseTaskBackend):
 
         tasks = [step.task for stage in workflow.stages for step in stage.steps]
         if not tasks:
-            return WorkflowResults((), (), self._find_jobs)
+            return WorkflowResults((), (), lambda job_ids: {})
         return self._enqueue_with_middleware(tasks, partial(self._enqueue_workflow, workflow))
 
     def _enqueue_workflow(self, workflow: Workflow) -> WorkflowResults:
         from .jobs.reporting import send_task_enqueued
         from .jobs.results import WorkflowResults
 
-        results = WorkflowResults(
-            self._insert_workflow(self._build_workflow_stages(workflow)), (), self._find_jobs
-        )
+        using = self.database
+        ids = self._insert_workflow(self._build_workflow_stages(workflow), using)
+        results = WorkflowResults(ids, (), partial(self._find_jobs, using=using))
         send_task_enqueued(type(self), results.new())
         return results
 
     @async_unsafe("In async code, use `await task.aget_result(id)` and `await result.arefresh()`.")
-    def get_result(self, result_id: str) -> TaskResult:
-        """Return the result of the job with this ID, or raise TaskResultDoesNotExist."""
+    def get_result(self, result_id: str, *, using: str | None = None) -> TaskResult:
+        """Load the result of a job.
+
+        Args:
+            result_id: The job's ID.
+            using: The alias of the job's database. Defaults to the backend's database or, if the backend has
+                several, to the one that `use_database()` or the worker has selected.
+
+        Returns:
+            The job's result.
+
+        Raises:
+            TaskResultDoesNotExist: If there is no such job.
+            ValueError: If the backend has several databases and none is given or selected.
+        """
         from .jobs.results import result_from_job
 
+        if using is None and len(self.conf.databases) > 1:
+            using = require_selected_database(self.conf.databases, f"The job ID {result_id!r:.50}")
+        using = using or get_backend_databases(self.conf)[0]
         job_id = parse_id(result_id)
-        job_and_failures = None if job_id is None else self._find_jobs([job_id]).get(job_id)
+        job_and_failures = None if job_id is None else self._find_jobs([job_id], using).get(job_id)
         if job_and_failures is None:
             raise TaskResultDoesNotExist(result_id)
         return result_from_job(*job_and_failures)
@@ -328,7 +365,7 @@ class PgQueueBackend(BaseTaskBackend):
         The task is validated too. `relation` is a phrase for the error message, such as "in a workflow with".
         """
         backend = task.get_backend()
-        if type(backend) is not type(self) or backend.database != self.database:
+        if type(backend) is not type(self) or (backend is not self and backend.database != self.database):
             raise InvalidTask(
                 f"{task.name} cannot be {relation} tasks of the backend {self.alias!r}, because"
                 f" its backend {task.backend!r} has a different class or database."
@@ -336,33 +373,35 @@ class PgQueueBackend(BaseTaskBackend):
         backend.validate_task(task)
         return backend
 
-    def _insert_job(self, request: EnqueueRequest) -> EnqueuedJob:
+    def _insert_job(self, request: EnqueueRequest, using: str) -> EnqueuedJob:
         from .jobs.enqueue import enqueue
 
-        return enqueue(request, notify=self.conf.listen, using=self.database)
+        return enqueue(request, notify=self.conf.listen, using=using)
 
-    def _bulk_insert_jobs(self, request: EnqueueRequest, payloads: Iterable[str]) -> Sequence[int]:
+    def _bulk_insert_jobs(
+        self, request: EnqueueRequest, payloads: Iterable[str], using: str
+    ) -> Sequence[int]:
         from .jobs.bulk import enqueue_many
 
-        return enqueue_many(request, payloads, notify=self.conf.listen, using=self.database)
+        return enqueue_many(request, payloads, notify=self.conf.listen, using=using)
 
-    def _bulk_insert_jobs_with_keys(self, requests: Iterable[EnqueueRequest]) -> BulkInsertResult:
+    def _bulk_insert_jobs_with_keys(self, requests: Iterable[EnqueueRequest], using: str) -> BulkInsertResult:
         from .jobs.bulk import bulk_enqueue_requests
 
-        return bulk_enqueue_requests(requests, notify=self.conf.listen, using=self.database)
+        return bulk_enqueue_requests(requests, notify=self.conf.listen, using=using)
 
-    def _insert_workflow(self, stages: Sequence[WorkflowStage]) -> Sequence[int]:
+    def _insert_workflow(self, stages: Sequence[WorkflowStage], using: str) -> Sequence[int]:
         from .policies.workflows import enqueue_workflow
 
-        return enqueue_workflow(stages, notify=self.conf.listen, using=self.database)
+        return enqueue_workflow(stages, notify=self.conf.listen, using=using)
 
-    def _find_jobs(self, job_ids: Sequence[int]) -> Mapping[int, tuple[Any, ...]]:
+    def _find_jobs(self, job_ids: Sequence[int], using: str) -> Mapping[int, tuple[Any, ...]]:
         """Return a `(job, failures)` tuple for each of these jobs that exists, by job ID."""
         from .models import Failure, Job
 
-        jobs = Job.objects.using(self.database).filter(pk__in=job_ids)
+        jobs = Job.objects.using(using).filter(pk__in=job_ids)
         found: dict[int, tuple[Job, list[Failure]]] = {job.pk: (job, []) for job in jobs}
-        for failure in Failure.objects.using(self.database).filter(job_id__in=list(found)).order_by("id"):
+        for failure in Failure.objects.using(using).filter(job_id__in=list(found)).order_by("id"):
             found[failure.job_id][1].append(failure)
         return found
 

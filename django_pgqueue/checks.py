@@ -12,6 +12,7 @@ import json
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta
+from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -30,12 +31,13 @@ from .conf import (
     get_queues_setting_error,
     get_task_modules,
     is_debug,
+    iter_valid_backend_options,
     raw_options,
     read_options,
 )
 from .db.connections import is_direct_connection, server_encoding
 from .db.readiness import find_database_problem
-from .db.routing import queue_database, queue_databases
+from .db.routing import QueueRouter, get_backend_databases, queue_databases
 from .db.sessions import find_undersized_pools
 
 APP = "django_pgqueue"
@@ -91,6 +93,7 @@ def check_queue_configuration(app_configs: Any = None, **kwargs: Any) -> list[Ch
         messages += check_backend(alias)
     if is_installed:
         messages += _check_queues_shared_by_backends()
+        messages += _check_databases_option()
         messages += _check_foreign_keys_to_jobs()
         messages += _check_duplicate_runworker_command()
     if is_installed and not any(message.is_serious() for message in messages):
@@ -199,10 +202,9 @@ def check_backend(alias: str) -> list[CheckMessage]:
     if messages := check_settings(alias):
         return messages
     options = read_options(alias, raw_options(alias))
-    return [
-        *_check_database(alias, queue_database(options.database)),
-        *_check_queue_names_in_retention_options(alias, options),
-    ]
+    for database in get_backend_databases(options):
+        messages += _check_database(alias, database)
+    return [*messages, *_check_queue_names_in_retention_options(alias, options)]
 
 
 def check_settings(alias: str) -> list[CheckMessage]:
@@ -282,6 +284,8 @@ def _check_routers(alias: str, database: str) -> Iterator[CheckMessage]:
                 id="django_pgqueue.E006",
             )
             return
+    if raw_options(alias).get("DATABASES"):
+        return  # The routers' choice depends on the request.
     write_database = router.db_for_write(job)
     if write_database != database and not (
         job._meta.can_migrate(write_database) and router.allow_migrate_model(write_database, job)
@@ -337,10 +341,10 @@ def _check_queues_shared_by_backends() -> Iterable[CheckMessage]:
     owners: dict[tuple[str, str], str] = {}
     for alias in backend_aliases():
         try:
-            database = queue_database(read_options(alias, raw_options(alias)).database)
+            databases = get_backend_databases(read_options(alias, raw_options(alias)))
         except ImproperlyConfigured:
             continue
-        for queue in sorted(get_backend_queues(alias)):
+        for database, queue in product(databases, sorted(get_backend_queues(alias))):
             other = owners.setdefault((database, queue), alias)
             if other != alias:
                 yield Error(
@@ -348,6 +352,25 @@ def _check_queues_shared_by_backends() -> Iterable[CheckMessage]:
                     hint="Give each backend distinct QUEUES, so that only one backend's options apply to each job.",
                     id="django_pgqueue.E003",
                 )
+
+
+def _check_databases_option() -> Iterable[CheckMessage]:
+    """Report settings with which a project that lists several databases could use the wrong one."""
+    backends = list(iter_valid_backend_options())
+    if not any(options.databases for options in backends):
+        return
+    if not (router.routers and isinstance(router.routers[0], QueueRouter)):
+        yield Error(
+            "The DATABASES option in TASKS requires QueueRouter, which keeps each job in its own database.",
+            hint="Add 'django_pgqueue.QueueRouter' at the start of DATABASE_ROUTERS.",
+            id="django_pgqueue.E009",
+        )
+    if not all(options.database or options.databases for options in backends):
+        yield Error(
+            "One backend in TASKS has the DATABASES option, but another does not name its database.",
+            hint="Set DATABASE or DATABASES in the OPTIONS of every PgQueueBackend.",
+            id="django_pgqueue.E010",
+        )
 
 
 def _check_duplicate_runworker_command() -> Iterable[CheckMessage]:

@@ -74,6 +74,9 @@ class Options:
 
     #: The alias of the database that stores the jobs. By default, the database routers choose it.
     database: str | None = None
+    #: Instead of `DATABASE`, the aliases of several databases that each store an independent queue. The database
+    #: routers choose one for each job. See [One queue per database](../howto/multiple-databases.md).
+    databases: Sequence[str] = ()
     #: How long a claim lasts without a heartbeat.
     lease: timedelta = constants.LEASE.default
     #: The interval between lease renewals. Defaults to one third of `LEASE`, and must not exceed half of it.
@@ -175,14 +178,23 @@ class Options:
                 yield f"{name.upper()} must be True or False, not {value!r}"
         if (problem := get_retry_policy_error(self.backoff)) is not None:
             yield f"BACKOFF {problem}"
-        if not _is_module_list(self.middleware):
+        if not _is_list_of_names(self.middleware):
             yield f"MIDDLEWARE must be a list of dotted paths to Middleware subclasses, not {self.middleware!r}"
-        if not _is_module_list(self.task_modules):
+        if not _is_list_of_names(self.task_modules):
             yield f"TASK_MODULES must be a tuple of module names, such as ('company.jobs',), not {self.task_modules!r}"
         if not isinstance(self.schedules, Mapping):  # The entries are validated once tasks can be imported.
             yield f"SCHEDULES must be a dict with schedule names as keys, not {self.schedules!r:.100}"
         if self.database is not None and self.database not in list(settings.DATABASES):
             yield f"DATABASE must be one of DATABASES ({', '.join(settings.DATABASES)}), not {self.database!r}"
+        if not _is_list_of_names(self.databases) or len({*self.databases} & {*settings.DATABASES}) != len(
+            self.databases
+        ):
+            yield (
+                f"DATABASES must be a list of distinct database aliases ({', '.join(settings.DATABASES)}),"
+                f" not {self.databases!r}"
+            )
+        elif self.databases and self.database is not None:
+            yield "DATABASE and DATABASES cannot both be set"
 
 
 def _iter_duration_errors(name: str, value: object, bound: constants.OptionRange) -> Iterator[str]:
@@ -332,7 +344,7 @@ def get_settings_module_name() -> str | None:
 def get_task_modules() -> list[str]:
     """Return the module names in every backend's TASK_MODULES option, ignoring invalid options."""
     options = _iter_raw_option_values("TASK_MODULES")
-    return [name for _alias, modules in options if _is_module_list(modules) for name in modules]
+    return [name for _alias, modules in options if _is_list_of_names(modules) for name in modules]
 
 
 def iter_schedule_settings() -> Iterator[tuple[str, str, object]]:
@@ -358,7 +370,7 @@ def _iter_raw_option_values(name: str) -> Iterator[tuple[str, Any]]:
             yield alias, options[name]
 
 
-def _is_module_list(value: object) -> bool:
+def _is_list_of_names(value: object) -> bool:
     return isinstance(value, list | tuple) and all(isinstance(name, str) and name for name in value)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import timedelta
 from importlib.util import find_spec
 from typing import Any, ClassVar
@@ -18,7 +18,8 @@ from django.utils.decorators import classonlymethod, method_decorator
 from django.views import View
 
 from .db.connections import atomic_with_statement_timeout
-from .db.routing import queue_database
+from .db.routing import queue_database, queue_databases
+from .monitoring.databases import query_databases
 from .monitoring.demand import fetch_worker_demand_by_queue
 from .operations import Overview, overview
 
@@ -28,6 +29,8 @@ PERMISSION = "django_pgqueue.view_job"
 # request.
 CACHE_SECONDS = 5.0
 
+MetricsData = tuple[Overview, dict[str, int]]
+
 
 class MetricsView(View):
     """Serve queue metrics in the Prometheus text format.
@@ -36,7 +39,8 @@ class MetricsView(View):
 
     Attributes:
         token: The token expected in the `Authorization: Bearer` header. By default, only staff have access.
-        using: The database alias. Defaults to the queue's database.
+        using: The database alias. Defaults to all of the queue's databases. If there are several, each
+            metric has a `database` label.
 
     Example::
 
@@ -46,7 +50,7 @@ class MetricsView(View):
     http_method_names = ["get", "head", "options"]
     token: str | None = None
     using: str | None = None
-    _cache: ClassVar[dict[str, tuple[float, tuple[Overview, dict[str, int]]]]] = {}
+    _cache: ClassVar[dict[str, tuple[float, Mapping[str, MetricsData | Exception]]]] = {}
     _locks: ClassVar[dict[str, threading.Lock]] = {}  # Per database, so an outage does not block the others.
 
     @classonlymethod
@@ -78,7 +82,7 @@ class MetricsView(View):
         return super().dispatch(request, *args, **kwargs)
 
     def get(self, request: HttpRequest) -> HttpResponse:
-        """Return the metrics, a 401 response if unauthorized, or a 503 response if the database is
+        """Return the metrics, a 401 response if unauthorized, or a 503 response if the only database is
         unavailable.
         """
         if not self._is_authorized(request):
@@ -87,13 +91,19 @@ class MetricsView(View):
                 text, status=401, content_type=TEXT_CONTENT_TYPE, headers={"WWW-Authenticate": "Bearer"}
             )
         # Imported here because it takes up to 100 ms, and most web processes never serve metrics.
-        from .monitoring.prometheus import QueueMetrics, render_metrics
+        from .monitoring.prometheus import MultiDatabaseMetrics, QueueMetrics, render_metrics
 
         try:
-            snapshot = self._get_cached_metrics_data()
+            snapshots = self._get_cached_metrics_data()
         except (DatabaseError, InterfaceError, TimeoutError):
             return HttpResponse("The database is unavailable.\n", status=503, content_type=TEXT_CONTENT_TYPE)
-        body, content_type = render_metrics(QueueMetrics(*snapshot), accept=request.headers.get("Accept", ""))
+        by_alias = {
+            alias: None if isinstance(data, Exception) else QueueMetrics(*data)
+            for alias, data in snapshots.items()
+        }
+        first, *others = by_alias.values()
+        collector = first if first and not others else MultiDatabaseMetrics(by_alias)
+        body, content_type = render_metrics(collector, accept=request.headers.get("Accept", ""))
         return HttpResponse(body, content_type=content_type, headers={"Cache-Control": "no-store"})
 
     def _is_authorized(self, request: HttpRequest) -> bool:
@@ -105,22 +115,32 @@ class MetricsView(View):
         user = getattr(request, "user", None)
         return user is not None and user.is_active and user.is_staff and user.has_perm(PERMISSION)
 
-    def _get_cached_metrics_data(self) -> tuple[Overview, dict[str, int]]:
-        """Return the queue statistics to export as metrics, querying the database only if the cache is stale.
+    def _get_cached_metrics_data(self) -> Mapping[str, MetricsData | Exception]:
+        """Return the statistics to export as metrics by database alias, querying only if the cache is stale.
 
         Raise TimeoutError if another request's refresh takes too long. Otherwise, repeated scrapes during a
         database outage would occupy all of the web server's threads.
         """
-        using = queue_database(self.using)
-        lock = self._locks.setdefault(using, threading.Lock())
+        aliases = [self.using] if self.using else queue_databases() or [queue_database()]
+        key = ",".join(aliases)
+        lock = self._locks.setdefault(key, threading.Lock())
         if not lock.acquire(timeout=CACHE_SECONDS):
             raise TimeoutError
         try:
-            cached_at, snapshot = self._cache.get(using, (None, None))
-            if cached_at is None or snapshot is None or time.monotonic() - cached_at > CACHE_SECONDS:
-                with atomic_with_statement_timeout(using, timedelta(seconds=CACHE_SECONDS)):
-                    snapshot = overview(using=using), fetch_worker_demand_by_queue(using=using)
-                self._cache[using] = time.monotonic(), snapshot
-            return snapshot
+            cached_at, snapshots = self._cache.get(key, (None, None))
+            if cached_at is None or snapshots is None or time.monotonic() - cached_at > CACHE_SECONDS:
+                timeout = timedelta(seconds=CACHE_SECONDS)
+                if len(aliases) > 1:
+                    # Finish before the requests that are waiting for the lock time out.
+                    snapshots = query_databases(_fetch_metrics_data, aliases, timeout=timeout * 0.8)
+                else:
+                    with atomic_with_statement_timeout(aliases[0], timeout):
+                        snapshots = {aliases[0]: _fetch_metrics_data(aliases[0])}
+                self._cache[key] = time.monotonic(), snapshots
+            return snapshots
         finally:
             lock.release()
+
+
+def _fetch_metrics_data(using: str) -> MetricsData:
+    return overview(using=using), fetch_worker_demand_by_queue(using=using)

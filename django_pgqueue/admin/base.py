@@ -14,14 +14,16 @@ from django.contrib.admin.utils import flatten_fieldsets
 from django.contrib.admin.views.main import ChangeList
 from django.db.models import Exists, IntegerField, Model, OuterRef, QuerySet
 from django.db.models.functions import Now
-from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
 from django.urls import URLPattern
+from django.utils.http import urlencode
 
 from ..constants import parse_id
 from ..db.routing import queue_database
 from ..models import Job
 from . import display
 from .changelist import BoundedChangeList, IndexScan
+from .databases import DATABASE_PARAM, PRESERVED_FILTERS_PARAM, get_page_database, with_selected_database
 from .display import admin_url
 from .redaction import redact_secrets
 
@@ -60,12 +62,15 @@ class ReadOnlyAdmin(ModelAdmin):
     def urls(self) -> list[URLPattern]:
         """The admin's URL patterns, with each view wrapped to return 404 for a malformed object ID.
 
-        The wrapper also stores the request, so that list columns can link to pages on the same admin site.
+        The wrapper also stores the request, so that list columns can link to pages on the same admin site,
+        and selects the database if the queue has several.
         """
         site = self.admin_site.name
-        return [
-            display.wrap_url_pattern(pattern, site, is_valid_pk=self.is_valid_pk) for pattern in super().urls
-        ]
+        patterns = super().urls
+        for pattern in patterns:
+            if isinstance(pattern, URLPattern):
+                pattern.callback = with_selected_database(pattern.callback, self.admin_site)
+        return [display.wrap_url_pattern(pattern, site, is_valid_pk=self.is_valid_pk) for pattern in patterns]
 
     def is_valid_pk(self, text: str) -> bool:
         """Return whether `text` can be used in a primary key lookup without causing a database error."""
@@ -142,6 +147,15 @@ class ReadOnlyAdmin(ModelAdmin):
         request.POST = data  # type: ignore[assignment]
         return super().response_action(request, queryset, *args, **kwargs)
 
+    def get_preserved_filters(self, request: HttpRequest) -> str:
+        """Include the database in the filters that Django adds to its links, form actions and redirects."""
+        filters = super().get_preserved_filters(request)
+        if not (alias := get_page_database(request)):
+            return filters
+        query = QueryDict(QueryDict(filters).get(PRESERVED_FILTERS_PARAM, ""), mutable=True)
+        query[DATABASE_PARAM] = alias
+        return urlencode({PRESERVED_FILTERS_PARAM: query.urlencode()})
+
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
         """Make every field read-only."""
         return flatten_fieldsets(self.get_fieldsets(request, obj)) if self.fieldsets else ()
@@ -178,6 +192,9 @@ class ReadOnlyAdmin(ModelAdmin):
     def with_preserved_filters(self, request: HttpRequest, url: str) -> str:
         """Add the current change list filters to `url`, so that the user can return to the same list."""
         context: Any = {"preserved_filters": self.get_preserved_filters(request), "opts": self.opts}
+        if get_page_database(request):
+            # The filters include the database, and Django does not recognize a list's URL if it has a query.
+            url = url.partition("?")[0]
         return str(add_preserved_filters(context, url))
 
     def response_delete(self, request: HttpRequest, obj_display: str, obj_id: Any) -> HttpResponse:

@@ -23,6 +23,7 @@ from django.utils.translation import gettext_lazy
 
 from ..constants import State
 from ..models.querysets import Negated
+from .databases import DATABASE_PARAM
 from .filters import BEFORE_PARAM, PaginationCursorFilter, StateFilter
 
 # The maximum number of rows that a list shows, counts and acts on. A link leads to older rows.
@@ -51,6 +52,12 @@ class BoundedChangeList(ChangeList):
     index_rows_scanned: int = 0  # Zero unless an index scan reached its limit.
 
     model_admin: Any
+
+    def get_filters_params(self, params: Any = None) -> Any:
+        """Return the query parameters that are filters, which excludes the choice of database."""
+        filters = super().get_filters_params(params)
+        filters.pop(DATABASE_PARAM, None)
+        return filters
 
     def get_filters(self, request: HttpRequest) -> Any:
         """Return the filters, raising `IncorrectLookupParameters` if a value contains a NUL character.

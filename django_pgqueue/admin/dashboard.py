@@ -27,6 +27,7 @@ from ..monitoring.status import FailureGroup, WorkerHealth, format_job_count
 from . import display
 from .base import ReadOnlyAdmin
 from .charts import PERIODS, build_charts
+from .databases import add_database_to_url, get_page_database, select_page_database
 from .display import admin_url
 
 # Every open browser tab polls this page. Without a timeout, a locked table would tie up web server threads.
@@ -56,7 +57,7 @@ class DashboardAdmin(ReadOnlyAdmin):
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         """Redirect to the app's index page, which shows the dashboard."""
         url = reverse("admin:app_list", args=[self.opts.app_label], current_app=self.admin_site.name)
-        return HttpResponseRedirect(url)
+        return HttpResponseRedirect(add_database_to_url(url, get_page_database(request)))
 
     def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         """Show the menu entry to users who can view any part of the dashboard."""
@@ -84,7 +85,7 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
     if not any(can_view.values()):
         return {}
     period = PERIODS.get(request.GET.get("period", ""), PERIODS["hour"])
-    using = queue_database()
+    using = queue_database(select_page_database(request))
     try:
         # This is an atomic block, so a failed query does not break the request's transaction.
         with atomic_with_statement_timeout(using, STATEMENT_TIMEOUT):

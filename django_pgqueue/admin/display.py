@@ -32,6 +32,7 @@ from ..jobs.progress import get_job_progress
 from ..monitoring import history
 from ..monitoring.history import ExplanationText, ExplanationValue, ModelObjectReference
 from ..serialization import TYPE_TAG, from_tagged_json
+from .databases import DATABASE_PARAM, get_page_database
 
 EMPTY_VALUE = "-"
 MAX_WORKER_NAME_CHARS = 40
@@ -70,6 +71,8 @@ def admin_url(page: str, *args: Any, **query: Any) -> str:
     url = reverse(
         f"admin:django_pgqueue_{page}", args=[*row, *others], current_app=get_current_admin_site_name()
     )
+    if (request := _request.get()) and (alias := get_page_database(request)):
+        query[DATABASE_PARAM] = alias
     return f"{url}?{urlencode(query)}" if query else url
 
 

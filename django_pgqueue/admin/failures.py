@@ -25,6 +25,7 @@ from ..models import Failure
 from ..monitoring.status import FailureGroup, fetch_failed_job_ids, fetch_failure_groups, format_failure_cause
 from . import actions, confirmation, display
 from .base import JobHistoryRecordAdmin
+from .databases import PRESERVED_FILTERS_PARAM
 from .filters import (
     BEFORE_PARAM,
     PERIODS,
@@ -44,8 +45,6 @@ MAX_GROUPS = 100
 PERIOD_PARAM, GROUP_FIELDS = "over", ("task", "exception_class", "kind")
 # The filters that the grouped page shares with the change list.
 SHARED_FILTERS = (PERIOD_PARAM, "task", "exception_class")
-# Django's parameter for preserved filters, used to return to the same page after a retry.
-PRESERVED_FILTERS_PARAM = "_changelist_filters"
 
 
 @admin.display(description=_("task"))
@@ -276,7 +275,7 @@ def retry_failure_group_view(failure_admin: Any, request: HttpRequest) -> HttpRe
         ids = [job_id for job_id in ids if job_id in confirmed]
     back_url = display.admin_url("failure_groups")
     if query := QueryDict(request.GET.get(PRESERVED_FILTERS_PARAM, "")).urlencode():
-        back_url = f"{back_url}?{query}"
+        back_url = f"{back_url.partition('?')[0]}?{query}"  # The preserved query includes the database.
     if not ids:
         messages.warning(request, gettext("This group has no failed jobs left to retry."))
     elif confirmation.is_confirmed(request):

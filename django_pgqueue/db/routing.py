@@ -1,23 +1,87 @@
-"""Find the alias of the database that holds the queue, for callers that were not given one."""
+"""Find the alias of the database that holds the queue, for callers that were not given one.
+
+A project can run an independent queue in each of several databases, so a job ID alone does not identify a job.
+The *selected* database resolves such IDs. `use_database()` selects one, as do workers and the admin.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
-from django.core.exceptions import ImproperlyConfigured
-from django.db import router
+from django.db import connections, router
 
-from ..conf import backend_aliases, get_configured_database_alias, raw_options, read_options
+from ..conf import Options, get_configured_database_alias, iter_valid_backend_options
+
+if TYPE_CHECKING:
+    from django.db.models import Model
+
+SELECTED_DATABASE: ContextVar[str | None] = ContextVar("django_pgqueue_database", default=None)
+
+
+@contextmanager
+def use_database(alias: str) -> Iterator[None]:
+    """Select one of the queue's databases for the duration of a `with` block.
+
+    In the block, job IDs and `operations` refer to that database, and backends with the `DATABASES` option
+    enqueue their jobs there. A worker selects its own database for each job.
+
+    Args:
+        alias: The alias of the database.
+
+    Raises:
+        ValueError: If `alias` is not in the `DATABASES` setting.
+
+    Example::
+
+        with use_database("shard2"):
+            result = send_receipt.get_result(job_id)
+    """
+    if alias not in connections:
+        raise ValueError(f"There is no alias {alias!r} in DATABASES ({', '.join(connections)}).")
+    token = SELECTED_DATABASE.set(alias)
+    try:
+        yield
+    finally:
+        SELECTED_DATABASE.reset(token)
+
+
+class QueueRouter:
+    """A database router that the `DATABASES` option requires as the first entry of `DATABASE_ROUTERS`.
+
+    It keeps a job and its related rows in the database that they were loaded from, and sends other queries
+    on the queue's models to the database that `use_database()` or the worker has selected. The project's
+    routers decide in all other cases.
+    """
+
+    def db_for_write(self, model: type[Model], **hints: Any) -> str | None:
+        """Choose the database for a query. `db_for_read()` is the same method.
+
+        Args:
+            model: The model to query.
+            **hints: Django's routing hints.
+
+        Returns:
+            A database alias, or None to let the next router decide.
+        """
+        if model._meta.app_label != "django_pgqueue":
+            return None
+        loaded_from: str | None = hints["instance"]._state.db if hints.get("instance") else None
+        return loaded_from if loaded_from and loaded_from in queue_databases() else SELECTED_DATABASE.get()
+
+    db_for_read = db_for_write
 
 
 def queue_database(using: str | None = None) -> str:
     """Return the alias of the database that stores the jobs.
 
-    This is `using` if given, or else the task backend's DATABASE option. If neither is set, Django's database
-    routers decide.
+    This is `using` if given, or else the selected database or the task backend's DATABASE option. If none is
+    set, Django's database routers decide.
     """
-    return using or get_configured_database_alias() or get_database_from_routers()
+    return using or SELECTED_DATABASE.get() or get_configured_database_alias() or get_database_from_routers()
 
 
 def get_database_from_routers() -> str:
@@ -25,13 +89,29 @@ def get_database_from_routers() -> str:
     return router.db_for_write(apps.get_model("django_pgqueue", "Job"))
 
 
-def queue_databases() -> Iterator[str]:
-    """Yield the database alias of each task backend, skipping backends whose options are invalid."""
+def get_backend_databases(options: Options) -> Sequence[str]:
+    """Return the aliases of the databases in which a backend with these options stores jobs."""
+    return options.databases or [options.database or get_database_from_routers()]
+
+
+def queue_databases() -> list[str]:
+    """Return the distinct database aliases of all task backends, skipping backends whose options are invalid."""
     # If the package is imported but is not in INSTALLED_APPS, it has no tables or models to route.
     if not apps.is_installed("django_pgqueue"):
-        return
-    for alias in backend_aliases():
-        try:
-            yield queue_database(read_options(alias, raw_options(alias)).database)
-        except ImproperlyConfigured:
-            continue  # Another system check reports this.
+        return []
+    aliases = (alias for options in iter_valid_backend_options() for alias in get_backend_databases(options))
+    return list(dict.fromkeys(aliases))
+
+
+def require_selected_database(aliases: Sequence[str], subject: str) -> str:
+    """Return the selected database, or raise ValueError if it is not among `aliases`.
+
+    `subject` names what the caller needs to find, such as "Job 42".
+    """
+    selected = SELECTED_DATABASE.get()
+    if selected is None or selected not in aliases:
+        raise ValueError(
+            f"{subject} is ambiguous, because each of the databases {', '.join(aliases)} has its own job IDs."
+            " Select one with `with django_pgqueue.use_database(alias):`."
+        )
+    return selected

@@ -95,6 +95,11 @@ class JobContext(TaskContext):
         return self.claimed_job.lease.job_id
 
     @property
+    def database(self) -> str:
+        """The alias of the database that stores the job."""
+        return self.claimed_job.using
+
+    @property
     def generation(self) -> int:
         """The value of the job's claim counter for this attempt.
 

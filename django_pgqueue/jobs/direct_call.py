@@ -21,7 +21,7 @@ from ..tasks.base import PgTask
 from .context import JobContext
 from .fence import Completion, TransactionBlock
 from .lease import ClaimedJob, Lease, to_epoch_microseconds
-from .results import get_job_database, make_result
+from .results import get_database_for_new_jobs, make_result
 
 
 class DirectCallContext(JobContext):
@@ -40,7 +40,7 @@ class DirectCallContext(JobContext):
             _build_placeholder_lease(task),
             sent_at=math.inf,
             stopping=threading.Event(),
-            using=get_job_database(result),
+            using=get_database_for_new_jobs(task.backend),
         )
         super().__init__(task_result=result, claimed_job=claimed_job)
         self._idempotency_key = str(uuid.uuid4())

@@ -96,7 +96,7 @@ def send_terminated_job_signals(terminated: TerminatedJob, *, using: str) -> Non
         if job is not None:
             # Importing the task may be what killed its worker, and Django's log record needs only the path.
             result = result_from_job(
-                job, job.failures.order_by("pk"), import_task=has_receivers(task_finished)
+                job, job.failures.using(using).order_by("pk"), import_task=has_receivers(task_finished)
             )
             send_signal(task_finished, get_signal_sender(terminated.backend), task_result=result)
     except BaseException:  # An unreadable row or a failing import must not stop maintenance.

@@ -38,7 +38,7 @@ from ..compat import (
 from ..conf import BACKEND_PATH, raw_options, read_options
 from ..constants import FINISHED_STATES, State, parse_id
 from ..db.connections import in_test_transaction
-from ..db.routing import queue_database
+from ..db.routing import SELECTED_DATABASE, get_backend_databases, queue_database, queue_databases
 from ..db.sql import ROW_IS_UNCOMMITTED
 from ..models import Failure, Job
 from ..serialization import (
@@ -112,6 +112,32 @@ class JobResult(TaskResult, Generic[R_co]):
     def headers(self) -> Mapping[str, Any]:
         """A read-only mapping of the headers set with `using(headers=...)`. Empty if the job has none."""
         return freeze_headers(getattr(self.task, "headers", None))
+
+    @property
+    def database(self) -> str | None:
+        """The alias of the database that stores the job. Job IDs are unique only within one database."""
+        return getattr(self.worker_ids, "database", None)
+
+    def refresh(self) -> None:
+        """Reload the job's status from its own database, whichever database the routers would now choose.
+
+        Raises:
+            TaskResultDoesNotExist: If the job was deleted.
+        """
+        backend: Any = self.task.get_backend()
+        if not hasattr(backend, "has_workers"):  # The alias now names another kind of backend.
+            return TaskResult.refresh(self)
+        latest = backend.get_result(self.id, using=self.database)
+        for name in _REFRESHED_FIELDS:
+            object.__setattr__(self, name, getattr(latest, name))
+
+    async def arefresh(self) -> None:
+        """Reload the job's status from async code. See `refresh()`.
+
+        Raises:
+            TaskResultDoesNotExist: If the job was deleted.
+        """
+        await sync_to_async(self.refresh)()
 
     @async_unsafe("In async code, use `await result.acancel()`, not `result.cancel()`.")
     def cancel(self, *, force: bool = False, by: str = "") -> OperationResult:
@@ -197,8 +223,8 @@ class JobResult(TaskResult, Generic[R_co]):
 class RecentWorkerIds(list[str]):
     """A list of the IDs of the workers that most recently claimed a job.
 
-    It also stores the job's total number of `claims`, its `progress` and its `cancelled` flag,
-    so that Django's `TaskResult.refresh()` copies them along with `worker_ids`.
+    It also stores the job's total number of `claims`, its `progress`, its `cancelled` flag and its `database`,
+    so that refreshing, copying or pickling a result preserves them along with `worker_ids`.
     """
 
     def __init__(
@@ -208,17 +234,37 @@ class RecentWorkerIds(list[str]):
         claims: int = 0,
         progress: Progress | None = None,
         cancelled: bool = False,
+        database: str | None = None,
     ) -> None:
         super().__init__(workers)
         self.claims = claims
         self.progress = progress
         self.cancelled = cancelled
+        self.database = database
 
 
-def get_job_database(job: TaskResult | Job | ScheduleDeclaration) -> str:
-    """Return the alias of the database used by the task backend of the given job or schedule."""
-    is_configured = job.backend in task_backends
-    return queue_database(getattr(task_backends[job.backend], "database", None) if is_configured else None)
+def get_job_database(result: TaskResult) -> str:
+    """Return the alias of the database that stores a result's job."""
+    return getattr(result, "database", None) or get_database_for_new_jobs(result.backend)
+
+
+def get_database_for_new_jobs(backend: str) -> str:
+    """Return the alias of the database in which the named task backend would now store a job."""
+    return queue_database(
+        getattr(task_backends[backend], "database", None) if backend in task_backends else None
+    )
+
+
+def get_task_backend_databases(backend: str) -> Sequence[str]:
+    """Return the aliases of all databases in which the named task backend stores jobs."""
+    options = getattr(task_backends[backend], "conf", None) if backend in task_backends else None
+    return get_backend_databases(options) if options else queue_databases() or [queue_database()]
+
+
+def get_schedule_databases(schedule: ScheduleDeclaration) -> Sequence[str]:
+    """Return the aliases of the databases that a schedule declared in code belongs to."""
+    aliases = get_task_backend_databases(schedule.backend)
+    return aliases if schedule.all_databases else aliases[:1]
 
 
 def _get_queue_backend(alias: str) -> PgQueueBackend:
@@ -304,14 +350,20 @@ def result_from_job(
             claims=job.generation,
             progress=get_job_progress(job),
             cancelled=job.state == State.CANCELLED,
+            database=job.database,
         ),
         value=from_tagged_json(job.result),
         result_class=result_class,
     )
 
 
-def result_from_lease(lease: Lease, *, task: Task | None = None, **extra_fields: Any) -> TaskResult:
-    """Build a TaskResult from a lease without a query. `extra_fields` are passed to `make_result()`."""
+def result_from_lease(
+    lease: Lease, *, task: Task | None = None, using: str | None = None, **extra_fields: Any
+) -> TaskResult:
+    """Build a TaskResult from a lease without a query.
+
+    `using` defaults to the database that the worker has selected. `extra_fields` are passed to `make_result()`.
+    """
     payload = load_json_lenient(lease.payload)
     args, kwargs = get_payload_arguments(payload)
     changes = {
@@ -332,7 +384,9 @@ def result_from_lease(lease: Lease, *, task: Task | None = None, **extra_fields:
         enqueued_at=lease.enqueued_at,
         started_at=lease.started_at,
         last_attempted_at=lease.claimed_at,
-        worker_ids=RecentWorkerIds(lease.worker_ids, claims=lease.generation),
+        worker_ids=RecentWorkerIds(
+            lease.worker_ids, claims=lease.generation, database=using or SELECTED_DATABASE.get()
+        ),
         **extra_fields,
     )
 
@@ -444,6 +498,7 @@ setting_changed.connect(_clear_backend_caches, dispatch_uid="django_pgqueue.jobs
 
 
 _NO_TIMESTAMPS = {"enqueued_at": None, "started_at": None, "finished_at": None, "last_attempted_at": None}
+_REFRESHED_FIELDS = ("status", "_return_value", "errors", "worker_ids", *_NO_TIMESTAMPS)
 
 
 def make_result(

@@ -32,12 +32,13 @@ from django.utils.connection import ConnectionDoesNotExist
 from ..checks import check_queue_configuration
 from ..constants import MAX_QUEUE_NAME, OptionRange
 from ..db.errors import first_line_of_error, sqlstate
-from ..db.routing import queue_database
+from ..db.routing import SELECTED_DATABASE, queue_database, queue_databases
 from ..formatting import clamp_datetime_for_display
 from ..serialization import sanitize_text
 from ..worker.options import Address
 
 USAGE_EXIT_CODE = 2
+DATABASE_HELP = "The database to use. Required if the queue has several."
 
 
 class BrokenPipeSafeCommand(BaseCommand):
@@ -114,8 +115,12 @@ def _is_stdout_pipe_closed() -> bool:
 def get_database_alias(alias: str | None) -> str:
     """Return `alias`, or the alias of the queue's database if it is None.
 
-    Raises a usage error if the database is not configured or is not PostgreSQL.
+    Raises a usage error if the database is ambiguous, is not configured or is not PostgreSQL.
     """
+    if not (alias or SELECTED_DATABASE.get()) and len(aliases := queue_databases()) > 1:
+        raise usage_error(
+            f"--database is required, because the queue has several databases ({', '.join(aliases)})."
+        )
     using = queue_database(alias)
     if using not in connections:
         raise usage_error(f"There is no alias {using!r} in DATABASES ({', '.join(connections)}).")
@@ -126,6 +131,12 @@ def get_database_alias(alias: str | None) -> str:
     if vendor != "postgresql":
         raise usage_error(f"DATABASES[{using!r}] is not PostgreSQL.")
     return using
+
+
+def get_database_aliases(alias: str | None) -> list[str]:
+    """Return a list that contains `alias`, or all of the queue's databases if it is None."""
+    aliases = [] if alias else queue_databases()
+    return [get_database_alias(each) for each in aliases] or [get_database_alias(alias)]
 
 
 def _collapse_whitespace(text: str) -> str:
@@ -257,11 +268,9 @@ class ActionSubparsers:
         return parser
 
 
-def add_database_option(parser: CommandParser) -> None:
+def add_database_option(parser: CommandParser, help: str = DATABASE_HELP) -> None:
     """Add the `--database` option."""
-    parser.add_argument(
-        "--database", metavar="ALIAS", help="The database to use (default: the queue's database)."
-    )
+    parser.add_argument("--database", metavar="ALIAS", help=help)
 
 
 def add_changed_by_option(parser: CommandParser) -> None:

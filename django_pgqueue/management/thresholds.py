@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import timedelta
-from queue import Empty, SimpleQueue
-from threading import Thread
 from typing import Any
 
 from django.core.management.base import CommandParser
-from django.utils import translation
+from django.db import DatabaseError, InterfaceError
 
 from ..conf import Thresholds, get_health_thresholds
 from ..constants import FAILURE_THRESHOLD, HEALTH_THRESHOLD, STATUS_TIMEOUT
-from ..db.connections import atomic_with_statement_timeout, close_all_connections, use_dedicated_connection
-from ..db.sessions import shut_down_socket
+from ..monitoring.databases import query_databases
 from ..monitoring.overview import Overview, overview
-from .base import add_database_option, parse_integer, parse_seconds
+from .base import add_database_option, format_database_error, parse_integer, parse_seconds
 
 # Maps fields of Thresholds to their help text.
 _DURATION_OPTIONS = {
@@ -34,7 +30,7 @@ _DURATION_OPTIONS = {
 
 def add_health_check_options(parser: CommandParser) -> None:
     """Add `--database`, `--timeout` and the thresholds for reporting a problem."""
-    add_database_option(parser)
+    add_database_option(parser, "The database to check (default: all of the queue's databases).")
     parser.add_argument(
         "--timeout",
         default=STATUS_TIMEOUT.default.total_seconds(),
@@ -70,43 +66,29 @@ def parse_thresholds(options: dict[str, Any]) -> Thresholds:
     return replace(get_health_thresholds(), **overrides)
 
 
-def fetch_overview(
-    queues: Sequence[str] | None = None, /, *, thresholds: Thresholds, using: str, timeout: timedelta
-) -> Overview:
-    """Fetch a status overview of the given queues (by default, all), waiting at most `timeout`.
+def fetch_overviews(
+    queues: Sequence[str] | None = None,
+    /,
+    *,
+    thresholds: Thresholds,
+    aliases: Sequence[str],
+    timeout: timedelta,
+) -> dict[str, Overview | str]:
+    """Fetch a status overview of the given queues (by default, all) from each database, by alias.
 
-    The queries use a separate thread and connection, so an unresponsive server or a locked table cannot block
-    the caller. Messages are not translated, because commands print English. Raises TimeoutError after
-    `timeout`. Database errors propagate.
+    The value is an error message if the database raises an error or does not respond within `timeout`.
     """
-    results: SimpleQueue[Overview | Exception] = SimpleQueue()
-    open_connections = []
+    results = query_databases(
+        lambda using: overview(queues, thresholds=thresholds, using=using), aliases, timeout=timeout
+    )
+    return {
+        alias: result if isinstance(result, Overview) else _format_error(result)
+        for alias, result in results.items()
+    }
 
-    def run_overview_queries() -> None:
-        try:
-            open_connections.append(
-                use_dedicated_connection(
-                    using, name="pgqueue status", connect_timeout=math.ceil(timeout.total_seconds())
-                )
-            )
-            with atomic_with_statement_timeout(using, timeout), translation.override(None):
-                result = overview(queues, thresholds=thresholds, using=using)
-            results.put(result)
-        except Exception as error:  # Re-raised in the calling thread.
-            results.put(error)
-        finally:
-            close_all_connections()
 
-    Thread(target=run_overview_queries, name="pgqueue-status", daemon=True).start()
-    try:
-        result = results.get(timeout=timeout.total_seconds())
-    except Empty:
-        for connection in open_connections:
-            shut_down_socket(connection)
-        raise TimeoutError(f"The database did not respond within {timeout.total_seconds():g} s.") from None
-    if isinstance(result, Exception):
-        raise result
-    return result
+def _format_error(error: Exception) -> str:
+    return format_database_error(error) if isinstance(error, DatabaseError | InterfaceError) else str(error)
 
 
 def _field_name_to_cli_flag(name: str) -> str:

@@ -11,7 +11,7 @@ from django.core.management.base import CommandParser
 
 from .. import constants
 from ..conf import Options, backend_aliases, get_backend_queues, raw_options, read_options
-from ..db.routing import queue_database
+from ..db.routing import get_backend_databases
 from ..worker.options import Address, PoolKind, WorkerSettings, generate_worker_id
 from ..worker.pools.spawn import get_memory_mb
 from .base import (
@@ -43,6 +43,7 @@ def add_worker_arguments(parser: CommandParser) -> None:
         metavar="ALIAS",
         help='The backend in TASKS to read options from (default: "default", or the only PgQueueBackend).',
     )
+    add("--database", metavar="ALIAS", help="The database to serve. Required if the backend has several.")
 
     add = parser.add_argument_group("execution").add_argument
     add(
@@ -122,7 +123,7 @@ def add_worker_arguments(parser: CommandParser) -> None:
 
 def build_worker_settings(options: dict[str, Any]) -> WorkerSettings:
     """Combine the command's options with the backend's options. Raise a usage error for an invalid value."""
-    backend, backend_options, using = resolve_backend(options["backend"])
+    backend, backend_options, using = resolve_backend(options["backend"], options["database"])
     lease = backend_options.lease
     if options["lease"] is not None:
         lease = parse_seconds("--lease", options["lease"], constants.LEASE)
@@ -169,11 +170,23 @@ def get_queues_missing_from_settings(settings: WorkerSettings) -> list[str]:
     return [name for name in settings.queues or () if configured and name not in configured]
 
 
-def resolve_backend(value: str | None) -> tuple[str, Options, str]:
-    """Return the backend alias, options and database alias for a `--backend` value, or raise a usage error."""
+def resolve_backend(value: str | None, database: str | None) -> tuple[str, Options, str]:
+    """Return the backend alias, options and database alias for `--backend` and `--database`.
+
+    Raise a usage error if either is invalid or ambiguous.
+    """
     backend = _select_backend(value)
     backend_options = _read_backend_options(backend)
-    return backend, backend_options, get_database_alias(backend_options.database)
+    aliases = get_backend_databases(backend_options)
+    if database is None and len(aliases) == 1:
+        database = aliases[0]
+    if database not in aliases:
+        problem = "is required" if database is None else f"cannot be {database!r}"
+        raise usage_error(
+            f"--database {problem}, because TASKS[{backend!r}] stores its jobs in: {', '.join(aliases)}."
+            " The backend's DATABASES option lists the choices."
+        )
+    return backend, backend_options, get_database_alias(database)
 
 
 def _parse_health_file(value: str | None) -> Path | None:
@@ -267,7 +280,7 @@ def _get_other_backends_queues(backend: str, using: str) -> set[str]:
     """
     other_queues: set[str] = set()
     for alias in backend_aliases():
-        if alias != backend and queue_database(_read_backend_options(alias).database) == using:
+        if alias != backend and using in get_backend_databases(_read_backend_options(alias)):
             other_queues |= get_backend_queues(alias)
     return other_queues - get_backend_queues(backend)
 

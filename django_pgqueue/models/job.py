@@ -191,3 +191,8 @@ class Job(models.Model):
 
     def __str__(self) -> str:
         return f"{self.task} #{self.pk}"
+
+    @property
+    def database(self) -> str | None:
+        """The alias of the database that the job was loaded from, or None if the job is unsaved."""
+        return self._state.db

@@ -150,6 +150,31 @@ class QueueMetrics(Collector):
         )
 
 
+class MultiDatabaseMetrics(Collector):
+    """A Prometheus collector that exports the `QueueMetrics` of several databases, with a `database` label.
+
+    Args:
+        collectors: The metrics by database alias, with None for a database that is unavailable.
+    """
+
+    def __init__(self, collectors: Mapping[str, QueueMetrics | None]) -> None:
+        self._collectors = collectors
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield whether each database is available, and then each metric with the samples of all databases."""
+        up = GaugeMetricFamily("pgqueue_database_up", "Whether the database responded.", labels=("database",))
+        merged: dict[str, Metric] = {}
+        for alias, collector in self._collectors.items():
+            up.add_metric((alias,), int(collector is not None))
+            for metric in collector.collect() if collector else ():
+                family = merged.setdefault(
+                    metric.name, Metric(metric.name, metric.documentation, metric.type)
+                )
+                for sample in metric.samples:
+                    family.add_sample(sample.name, {"database": alias, **sample.labels}, sample.value)
+        yield from (up, *merged.values())
+
+
 def _build_job_age_gauges(queues: Sequence[QueueOverview]) -> Iterator[Metric]:
     running = GaugeMetricFamily(
         "pgqueue_running_job_age_seconds", "Duration of the longest-running attempt.", labels=("queue",)

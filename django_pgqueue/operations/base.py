@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import TypeAlias, cast
@@ -13,8 +13,8 @@ from django.utils.translation import gettext_noop
 
 from ..compat import TaskResult
 from ..constants import RUN_AFTER, State, parse_id
-from ..db.routing import queue_database, queue_databases
-from ..jobs.results import get_job_database
+from ..db.routing import queue_database, require_selected_database
+from ..jobs.results import get_task_backend_databases
 from ..models import Job
 
 JobReference: TypeAlias = "int | str | TaskResult | Job"
@@ -119,21 +119,44 @@ def summarize_results(results: Iterable[OperationResult]) -> BulkResult:
     )
 
 
-def resolve_job_reference(job: JobReference, using: str | None) -> tuple[int | None, str]:
+def resolve_job_reference(
+    job: JobReference, using: str | None, aliases: Sequence[str]
+) -> tuple[int | None, str]:
     """Return a job's ID and database alias. The ID is `None` if it is malformed or out of range.
 
-    Raises `TypeError` unless `job` is an ID, a `TaskResult` or a `Job`.
+    `aliases` is the result of `queue_databases()`. Raises `TypeError` unless `job` is an ID, a `TaskResult` or
+    a `Job`, and `ValueError` if its database is ambiguous.
     """
     if isinstance(job, Job):
-        read_from = job._state.db  # May be a replica.
-        return job.pk, using or (
-            read_from if read_from in {*queue_databases()} else None
-        ) or get_job_database(job)
+        loaded_from = job.database if job.database in aliases else None  # Ignore a replica.
+        if not (using or loaded_from) and len(candidates := get_task_backend_databases(job.backend)) == 1:
+            loaded_from = candidates[0]
+        return job.pk, choose_job_database(f"Job {job.pk}", loaded_from, using, aliases)
     if isinstance(job, bool) or not isinstance(job, (int, str, cast(type, TaskResult))):
         raise TypeError(f"Expected a job ID, TaskResult or Job instance, got {job!r:.100}.")
     if isinstance(job, int | str):
-        return parse_id(job), queue_database(using)
-    return parse_id(job.id), using or get_job_database(job)
+        return parse_id(job), choose_job_database(f"The job ID {job!r:.50}", None, using, aliases)
+    return parse_id(job.id), choose_job_database(
+        f"Job {job.id}", getattr(job, "database", None), using, aliases
+    )
+
+
+def choose_job_database(
+    subject: str, loaded_from: str | None, using: str | None, aliases: Sequence[str]
+) -> str:
+    """Return the database for an operation on jobs, or raise ValueError if that could be the wrong one.
+
+    Args:
+        subject: A description of the jobs, for error messages.
+        loaded_from: The database that the jobs came from, if known.
+        using: The database that the caller asked for, if any.
+        aliases: The result of `queue_databases()`.
+    """
+    if using != loaded_from and using in aliases and loaded_from in aliases:
+        raise ValueError(f"{subject} belongs to the database {loaded_from!r}, but using={using!r} was given.")
+    if not (using or loaded_from) and len(aliases) > 1:
+        return require_selected_database(aliases, subject)
+    return queue_database(using or loaded_from)
 
 
 def validate_datetime_or_delay(

@@ -3,6 +3,9 @@
 A single job is identified by its id, result or model instance. If its row stays locked, the result reports
 that it is locked. `by` names the actor in the job's events, and `using` is the alias of the queue's database.
 
+If the queue has several databases, results and model instances refer to their own database. An ID, or a queryset
+without `using()`, raises `ValueError` unless `using` is given or `use_database()` or a worker has selected one.
+
 The `*_many()` functions process jobs in id order, with one transaction per batch unless the caller has
 opened one. Committed batches remain if a later batch fails. Locked rows are skipped, then retried for up to
 ten seconds.
@@ -24,7 +27,7 @@ from django.db.models import Model, ProtectedError, QuerySet, RestrictedError
 
 from .. import conf
 from ..constants import ALL_QUEUES, PRIORITY, State
-from ..db.routing import queue_database
+from ..db.routing import queue_database, queue_databases
 from ..log import log_extra, logger
 from ..models import Event, Job, Prerequisite, Rejection
 from ..policies.workflows import unblock_or_cancel_dependents_on_commit
@@ -35,6 +38,7 @@ from .base import (
     JobReference,
     OperationResult,
     build_job_unchanged_result,
+    choose_job_database,
     resolve_job_reference,
     summarize_results,
     validate_datetime_or_delay,
@@ -216,7 +220,7 @@ def revoke_lease(
 def _resolve_job_and_apply_operation(
     operation: Operation, job: JobReference, by: str, using: str | None, generation: int = ANY_GENERATION
 ) -> OperationResult:
-    job_id, using = resolve_job_reference(job, using)
+    job_id, using = resolve_job_reference(job, using, queue_databases())
     if job_id is None:
         return JOB_NOT_FOUND
     return apply_operation_to_job(
@@ -363,8 +367,10 @@ def _get_job_generations_and_database(jobs: Jobs, using: str | None) -> tuple[It
     IDs that match no job are kept, so that a bulk operation can report them as skipped. Malformed IDs are
     replaced with 0, which matches no job.
     """
+    databases = queue_databases()
     if isinstance(jobs, QuerySet) and issubclass(jobs.model, Job):
-        using = queue_database(using or getattr(jobs, "_db", None))  # `jobs.db` could be a read replica.
+        loaded_from = getattr(jobs, "_db", None)  # `jobs.db` could be a read replica.
+        using = choose_job_database("The queryset", loaded_from, using, databases)
         return iter_job_generations(jobs, using), using
     if isinstance(jobs, QuerySet) and not any(isinstance(row, Model) for row in jobs[:1]):
         jobs = [job_id for job_id in jobs if job_id is not None]  # Another model's column of job IDs.
@@ -373,7 +379,7 @@ def _get_job_generations_and_database(jobs: Jobs, using: str | None) -> tuple[It
             f"Expected a queryset of jobs or a list of job IDs, got {jobs!r:.100}."
             " For a single job, use the function without the _many suffix."
         )
-    references = [resolve_job_reference(job, using) for job in jobs]
+    references = [resolve_job_reference(job, using, databases) for job in jobs]
     aliases = sorted({alias for _, alias in references}) or [queue_database(using)]
     if len(aliases) > 1:
         raise ValueError(f"The jobs are in different databases, {aliases}. Make one call for each database.")
@@ -411,7 +417,7 @@ def delete(job: JobReference, /, *, by: str = "", using: str | None = None) -> O
     Raises:
         TypeError: If `job` has the wrong type.
     """
-    job_id, using = resolve_job_reference(job, using)
+    job_id, using = resolve_job_reference(job, using, queue_databases())
     if job_id is None:
         return JOB_NOT_FOUND
     (result,) = _delete_jobs_and_log([job_id], by, using)

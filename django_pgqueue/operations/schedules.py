@@ -22,12 +22,12 @@ from ..compat import Task, TaskResult
 from ..conf import are_schedules_enabled, get_settings_module_name
 from ..constants import MAX_ACTOR, EventKind
 from ..db.errors import first_line_of_error
-from ..db.routing import queue_database
+from ..db.routing import queue_database, use_database
 from ..exceptions import INTERRUPTIONS
 from ..jobs.enqueue import EnqueueRequest, enqueue
 from ..jobs.lease import EPOCH
 from ..jobs.reporting import send_task_enqueued
-from ..jobs.results import get_job_database, mark_result_as_existing_job, result_from_job
+from ..jobs.results import get_schedule_databases, mark_result_as_existing_job, result_from_job
 from ..models import Event, Failure, Job, Schedule
 from ..policies.schedules import (
     EPOCH_MICROS,
@@ -164,7 +164,8 @@ def run_schedule(name: str, /, by: str = "", *, using: str | None = None) -> Tas
         `operations.run_schedule("shop.tasks.send_report", by="alice")`
     """
     using = queue_database(using)
-    task, request = _build_enqueue_request(_get_schedule(name, using))
+    with use_database(using):
+        task, request = _build_enqueue_request(_get_schedule(name, using))
     with transaction.atomic(using=using):
         # Lock the schedule before inserting the job, in the same order as workers, to avoid deadlocks.
         rows = Schedule.objects.using(using).filter(name=name)
@@ -372,7 +373,7 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
     _valid_entries, invalid_entries = load_schedules_from_settings()
     errors = [*invalid_entries.values()]
     declarations = {
-        name: each for name, each in get_declared_schedules().items() if get_job_database(each) == using
+        name: each for name, each in get_declared_schedules().items() if using in get_schedule_databases(each)
     }
     if not (known or declarations or errors):
         return SyncResult()

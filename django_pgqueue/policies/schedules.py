@@ -28,7 +28,7 @@ from ..jobs.bulk import enqueue_jobs_with_different_options
 from ..jobs.enqueue import EnqueuedJob, EnqueueRequest
 from ..jobs.lease import EPOCH
 from ..jobs.reporting import send_task_enqueued
-from ..jobs.results import get_job_database
+from ..jobs.results import get_schedule_databases
 from ..log import log_extra, logger
 from ..models import Schedule
 from ..serialization import encode_headers, get_payload_arguments, load_json_lenient
@@ -335,7 +335,8 @@ class ScheduleSyncChecker:
         unsaved = [
             declaration
             for name, declaration in new.items()
-            if get_job_database(declaration) == self.using and declaration.get_changes_since(saved.get(name))
+            if self.using in get_schedule_databases(declaration)
+            and declaration.get_changes_since(saved.get(name))
         ]
         for declaration in unsaved:
             problem = (

@@ -75,6 +75,8 @@ class Cron:
         overlap: Whether to `"allow"` or `"skip"` an occurrence while the previous job is unfinished.
         name: The schedule's unique name. Defaults to the task's import path.
         kwargs: The keyword arguments for each job.
+        all_databases: Whether to run in each database of the backend's `DATABASES` option, instead of only
+            the first.
 
     Example::
 
@@ -89,6 +91,7 @@ class Cron:
     overlap: Literal["allow", "skip"] = "allow"
     name: str = ""
     kwargs: Mapping[str, Any] = field(default_factory=dict, hash=False, repr=False)
+    all_databases: bool = field(default=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +108,8 @@ class Every:
         overlap: Whether to `"allow"` or `"skip"` an occurrence while the previous job is unfinished.
         name: The schedule's unique name. Defaults to the task's import path.
         kwargs: The keyword arguments for each job.
+        all_databases: Whether to run in each database of the backend's `DATABASES` option, instead of only
+            the first.
 
     Example::
 
@@ -118,6 +123,7 @@ class Every:
     overlap: Literal["allow", "skip"] = "allow"
     name: str = ""
     kwargs: Mapping[str, Any] = field(default_factory=dict, hash=False, repr=False)
+    all_databases: bool = field(default=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +140,7 @@ class ScheduleDeclaration:
     args: list[Any] = field(default_factory=list, hash=False, repr=False)
     queue: str = ""
     backend: str = DEFAULT_TASK_BACKEND_ALIAS
+    all_databases: bool = False
 
     @property
     def field_values(self) -> dict[str, Any]:
@@ -295,6 +302,8 @@ def _build_schedule_declaration(
         rule, time_zone = _get_rule_and_time_zone(schedule)
         if not isinstance(schedule.kwargs, Mapping):
             raise TypeError(f"kwargs must be a dict, not {schedule.kwargs!r:.100}")
+        if not isinstance(schedule.all_databases, bool):
+            raise TypeError(f"all_databases must be True or False, not {schedule.all_databases!r:.100}")
         check_task_arguments(task, args, schedule.kwargs)
         args, kwargs = normalize_task_arguments(task, args, schedule.kwargs)
     except (TypeError, ValueError) as error:
@@ -310,6 +319,7 @@ def _build_schedule_declaration(
         args,
         queue,
         task.backend,
+        schedule.all_databases,
     )
 
 

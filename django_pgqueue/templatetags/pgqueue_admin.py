@@ -8,8 +8,9 @@ from django import template
 from django.http import HttpRequest
 
 from ..admin.dashboard import build_dashboard_context
+from ..admin.databases import select_page_database
 from ..admin.display import render_explanation, render_link
-from ..admin.navigation import build_navigation_links
+from ..admin.navigation import build_database_links, build_navigation_links
 from ..formatting import format_duration
 
 register = template.Library()
@@ -28,7 +29,9 @@ def queue_navigation(context: template.RequestContext) -> dict[str, Any]:
     """Render the navigation bar that links the queue's admin pages, except in a popup window."""
     if context.get("is_popup"):
         return {}
-    return {"links": build_navigation_links(context.get("available_apps") or (), context.request.path)}
+    database = select_page_database(context.request)
+    links = build_navigation_links(context.get("available_apps") or (), context.request.path, database)
+    return {"links": links, "database": database, "database_links": build_database_links(links, database)}
 
 
 @register.filter

@@ -70,12 +70,12 @@ class ImmediateBackend(PgQueueBackend):
         Raises:
             InvalidPayload: If `PgQueueBackend` could not store the arguments.
         """
-        from ..jobs.results import mark_result_as_existing_job  # imports models
+        from ..jobs.results import get_job_database, mark_result_as_existing_job  # imports models
         from .memory import collect_and_run_jobs  # imports models
 
         with collect_and_run_jobs():
             result = super().enqueue(task, args, kwargs)
-        latest = self.get_result(result.id)
+        latest = self.get_result(result.id, using=get_job_database(result))
         return mark_result_as_existing_job(latest) if getattr(result, "existing", False) else latest
 
     def enqueue_many(self, task: Task, calls: Iterable[Any]) -> Sequence[TaskResult]:
@@ -114,26 +114,29 @@ class ImmediateBackend(PgQueueBackend):
         with collect_and_run_jobs():
             return super().enqueue_workflow(workflow)
 
-    def _insert_job(self, request: EnqueueRequest) -> EnqueuedJob:
+    def _insert_job(self, request: EnqueueRequest, using: str) -> EnqueuedJob:
         from .memory import collect_and_run_jobs  # imports models
 
         with collect_and_run_jobs() as queue:
-            return queue.insert(request, options=self.conf, using=self.database)
+            return queue.insert(request, options=self.conf, using=using)
 
-    def _bulk_insert_jobs(self, request: EnqueueRequest, payloads: Iterable[str]) -> Sequence[int]:
+    def _bulk_insert_jobs(
+        self, request: EnqueueRequest, payloads: Iterable[str], using: str
+    ) -> Sequence[int]:
         return array(
-            "q", [self._insert_job(request._replace(payload=payload)).job_id for payload in [*payloads]]
+            "q",
+            [self._insert_job(request._replace(payload=payload), using).job_id for payload in [*payloads]],
         )
 
-    def _bulk_insert_jobs_with_keys(self, requests: Iterable[EnqueueRequest]) -> BulkInsertResult:
+    def _bulk_insert_jobs_with_keys(self, requests: Iterable[EnqueueRequest], using: str) -> BulkInsertResult:
         from ..jobs.bulk import BulkInsertResult  # imports models
 
-        jobs = [self._insert_job(request) for request in [*requests]]
+        jobs = [self._insert_job(request, using) for request in [*requests]]
         return BulkInsertResult(
             array("q", [job.job_id for job in jobs]), bytearray(job.existing for job in jobs)
         )
 
-    def _insert_workflow(self, stages: Sequence[WorkflowStage]) -> Sequence[int]:
+    def _insert_workflow(self, stages: Sequence[WorkflowStage], using: str) -> Sequence[int]:
         from ..policies.workflows import (
             iter_stage_dependencies,  # imports models
             validate_stages,  # imports models
@@ -144,7 +147,7 @@ class ImmediateBackend(PgQueueBackend):
         )
 
         validate_stages(stages)
-        ids = [self._insert_job(request).job_id for stage in stages for request in stage.requests]
+        ids = [self._insert_job(request, using).job_id for stage in stages for request in stage.requests]
         for dependencies in iter_stage_dependencies(stages):
             prerequisite_jobs = [job for index in dependencies.prerequisites if (job := JOBS.get(ids[index]))]
             prerequisites = InMemoryJobPrerequisites(
@@ -155,7 +158,7 @@ class ImmediateBackend(PgQueueBackend):
                     job.prerequisites = prerequisites
         return ids
 
-    def _find_jobs(self, job_ids: Sequence[int]) -> Mapping[int, tuple[Any, ...]]:
+    def _find_jobs(self, job_ids: Sequence[int], using: str) -> Mapping[int, tuple[Any, ...]]:
         from .memory import JOBS, InMemoryJobResult  # imports models
 
         return {job.pk: (job, job.failures, InMemoryJobResult) for job in map(JOBS.get, job_ids) if job}

@@ -166,17 +166,17 @@ class InMemoryQueue:
     def _run_attempt(self, job: InMemoryJob) -> None:
         executor = JobExecutor(job.options, on_options=lambda claimed_job: None)
         claimed_job = InMemoryClaimedJob(
-            job.claim(), sent_at=math.inf, stopping=threading.Event(), using=job.using
+            job.claim(), sent_at=math.inf, stopping=threading.Event(), using=job.database
         )
         job.lease_state = claimed_job.lease_state
         outcome = run_claimed_job(executor, claimed_job)
         if outcome is not None:
-            log_outcome_and_send_signals(job.finish_attempt(outcome))
+            log_outcome_and_send_signals(job.finish_attempt(outcome), using=job.database)
         if job.state == State.FAILED and (
             request := decode_failure_callback(job.pk, claimed_job.lease.payload)
         ):
             backend: Any = task_backends[request.backend]
-            callback = JOBS.add(request, options=backend.conf, using=job.using, parent=job)
+            callback = JOBS.add(request, options=backend.conf, using=job.database, parent=job)
             self._unfinished.append(callback)
             self._schedule_job(callback)
 
@@ -243,7 +243,7 @@ class InMemoryJob:
         self.is_abandoned = False  # True if the job is unfinished but will never run.
         self.prerequisites = InMemoryJobPrerequisites()
         self.options = options
-        self.using = using
+        self.database = using
         # The tasks that directly or indirectly enqueued this job, used to detect loops.
         self.ancestor_tasks: frozenset[str] = parent.ancestor_tasks | {parent.task} if parent else frozenset()
         self.apply_enqueue_request(request)

@@ -21,6 +21,7 @@ from psycopg.pq import TransactionStatus
 
 from ..conf import Options, backend_aliases, raw_options, read_options
 from ..db.errors import is_transient_error
+from ..db.routing import use_database
 from ..exceptions import JobTimeout
 from ..jobs.claim import claim
 from ..jobs.finish import (
@@ -108,7 +109,7 @@ class InlineWorker:
             (write_result,) = check_which_outcomes_were_saved(
                 [outcome], self._write_outcome(outcome), using=self._using
             )
-        log_outcome_and_send_signals(write_result)
+        log_outcome_and_send_signals(write_result, using=self._using)
         return write_result
 
     def _write_outcome(self, outcome: AttemptOutcome) -> AcceptedWrites:
@@ -143,9 +144,9 @@ def run_claimed_job(executor: JobExecutor, claimed_job: ClaimedJob) -> AttemptOu
     return outcome._replace(progress=claimed_job.unsaved_progress)
 
 
-def log_outcome_and_send_signals(write_result: WriteResult) -> None:
+def log_outcome_and_send_signals(write_result: WriteResult, *, using: str) -> None:
     """Log how a job's attempt ended, and send signals such as `task_finished` where they apply."""
-    with emulate_autocommit():
+    with emulate_autocommit(), use_database(using):
         if write_result.state is not None and should_log_outcome(write_result):
             log_outcome(write_result)
         if needs_finish_signals(write_result.state):

@@ -32,6 +32,7 @@ from ..compat import Task, TaskResultStatus
 from ..conf import Options, get_middleware_by_backend
 from ..constants import EventKind, FailureKind, Fencing, State
 from ..db.errors import first_line_of_error, is_connect_failure
+from ..db.routing import SELECTED_DATABASE
 from ..db.sessions import CURRENT_TRACKER
 from ..exceptions import (
     INTERRUPTIONS,
@@ -146,6 +147,7 @@ class JobExecutor:
             function = None if self.should_report_start is not False else self._functions.get(lease.task)
             if function is not None and not (process_middleware or may_have_option_overrides(lease.payload)):
                 CURRENT_TRACKER.set(job.connections)
+                SELECTED_DATABASE.set(job.using)
                 run = job.run
                 run.started = time.monotonic()
                 args, kwargs = decode_payload(lease.payload)
@@ -206,6 +208,7 @@ class JobExecutor:
 
     def _start_attempt(self, job: ClaimedJob) -> Task:
         CURRENT_TRACKER.set(job.connections)
+        SELECTED_DATABASE.set(job.using)
         task = self._loader.load_task(job)
         _check_job_arguments(task, job.lease)
         self._apply_task_options(job, task)
@@ -502,7 +505,9 @@ def _prepare_arguments(task: Task, job: ClaimedJob) -> tuple[list[Any], dict[str
 
 
 def _create_job_context(task: Task, job: ClaimedJob) -> JobContext:
-    result = partial(result_from_lease, job.lease, status=TaskResultStatus.RUNNING, task=task)
+    result = partial(
+        result_from_lease, job.lease, status=TaskResultStatus.RUNNING, task=task, using=job.using
+    )
     return JobContext(task_result=result, claimed_job=job)
 
 

@@ -17,6 +17,7 @@ from typing import Any
 
 from django.db import connections
 
+from ..db.routing import SELECTED_DATABASE
 from ..db.sessions import configure_worker_connections
 from ..jobs.lease import ClaimedJob
 from ..log import get_console_log_levels, log_extra, logger
@@ -226,6 +227,7 @@ class Worker:
 
     def _run_loop(self, loop_finished: threading.Event, os_signals: ShutdownSignalHandler) -> None:
         SIGNAL_DISPATCHER.set(self._reporter.send)
+        SELECTED_DATABASE.set(self.settings.using)
         try:
             self._run_and_stop_worker_on_error("loop", self._loop.run)
         finally:
@@ -241,6 +243,7 @@ class Worker:
 
         def target() -> None:
             SIGNAL_DISPATCHER.set(None if role == "reporter" else self._reporter.send)
+            SELECTED_DATABASE.set(self.settings.using)
             self._loop.first_iteration_done.wait()
             if not self.startup_error:
                 self._run_and_stop_worker_on_error(role, run)

@@ -13,6 +13,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID, uuid4
 
+from django.db import OperationalError
+
 from ...compat import (
     DEFAULT_TASK_BACKEND_ALIAS,
     TaskError,
@@ -51,6 +53,31 @@ def rebuild_exception(error: TaskError) -> BaseException:
         return error.exception_class(message)
     except Exception:  # The class cannot be imported, or needs arguments that were not stored.
         return Exception(f"{error.exception_class_path}: {message}")
+
+
+def _find_job(task_id: UUID) -> JobResult[Any] | None:
+    """Return the result of the job with this task ID, or None if there is no such job.
+
+    The ID's random prefix identifies the job among all of the backend's databases. An unavailable database
+    causes an error only if no other database has the job. An ID without a prefix is as ambiguous as a job ID.
+    """
+    backend: Any = task_backends[DEFAULT_TASK_BACKEND_ALIAS]
+    prefix, job_id = divmod(task_id.int, 2**62)
+    aliases = backend.conf.databases if prefix and hasattr(backend, "conf") else ()
+    database_error = None
+    for options in [{"using": alias} for alias in aliases] or [{}]:
+        try:
+            job: JobResult[Any] = backend.get_result(str(job_id), **options)
+        except TaskResultDoesNotExist:
+            continue
+        except OperationalError as error:
+            database_error = error
+            continue
+        if format_task_id(job.id, job.headers) == str(task_id):
+            return job
+    if database_error:
+        raise database_error
+    return None
 
 
 class TaskOutcome(NamedTuple):
@@ -94,10 +121,9 @@ class AsyncResult:
         """The job's `JobResult`, whose `id` appears in the admin and logs. None if the job does not exist."""
         try:
             task_id = UUID(self.id)
-            job: Any = task_backends[DEFAULT_TASK_BACKEND_ALIAS].get_result(str(task_id.int % 2**62))
-        except (ValueError, TaskResultDoesNotExist):
+        except ValueError:
             return None
-        return job if format_task_id(job.id, job.headers) == str(task_id) else None
+        return _find_job(task_id)
 
     @property
     def state(self) -> str:

@@ -13,7 +13,7 @@ from django.db import connections
 
 from ...conf import are_schedules_enabled, is_debug
 from ...db.sessions import find_undersized_pools
-from ...jobs.results import get_job_database
+from ...jobs.results import get_schedule_databases
 from ...log import LogLevels, enable_console_logging, log_extra, logger
 from ...monitoring import tracing
 from ...tasks.registry import discover_tasks, get_imported_task_paths
@@ -67,7 +67,7 @@ class Command(QueueCommand):
         schedules = [
             each
             for each in get_declared_schedules().values()
-            if get_job_database(each) == worker.settings.using
+            if worker.settings.using in get_schedule_databases(each)
         ]
         owns_process = getattr(self, "_called_from_command_line", False)
         if owns_process:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import IntEnum
 from typing import Any, NoReturn
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, CommandParser
-from django.db import DatabaseError, InterfaceError
 from django.utils import translation
 
 from ... import conf
@@ -27,12 +27,11 @@ from ...monitoring.status import WorkerHealth, format_job_count
 from ..base import (
     QueueCommand,
     format_count,
-    format_database_error,
-    get_database_alias,
+    get_database_aliases,
     parse_queue_names,
     parse_seconds,
 )
-from ..thresholds import add_health_check_options, fetch_overview, parse_thresholds
+from ..thresholds import add_health_check_options, fetch_overviews, parse_thresholds
 
 QUEUE_PROBLEM_KINDS = {*QueueHealth.values, NO_WORKER, REJECTIONS, STALLED_LIMIT, LONG_RUNNING}
 
@@ -46,10 +45,14 @@ class ExitCode(IntEnum):
     UNKNOWN = 3
 
 
+MOST_SEVERE_FIRST = (ExitCode.CRITICAL, ExitCode.UNKNOWN, ExitCode.WARNING, ExitCode.OK)
+
+
 class Command(QueueCommand):
     """Check the queue's health and report the result as a Nagios-style exit status.
 
-    If the check itself fails, for example on a database error, the result is UNKNOWN.
+    If the check itself fails, for example on a database error, the result is UNKNOWN. With several databases,
+    the most severe result counts.
     """
 
     help = "Prints the queue's most severe problem in one line, and sets the exit status for monitoring."
@@ -88,10 +91,8 @@ class Command(QueueCommand):
         """Run the health check, print a one-line result, and exit with the corresponding status."""
         try:
             code, text = _check_health(options)
-        except (CommandError, ImproperlyConfigured, TimeoutError) as error:
+        except (CommandError, ImproperlyConfigured) as error:
             code, text = ExitCode.UNKNOWN, str(error)
-        except (DatabaseError, InterfaceError) as error:
-            code, text = ExitCode.UNKNOWN, format_database_error(error)
         self.stdout.write(f"{code.name}: {escape_unprintable(' '.join(text.split()))}")
         if code and not (code == ExitCode.WARNING and options["critical_only"]):
             raise SystemExit(int(code))
@@ -103,14 +104,28 @@ class Command(QueueCommand):
 
 def _check_health(options: dict[str, Any]) -> tuple[ExitCode, str]:
     names = parse_queue_names("--queue-name", options["queue_name"])
-    overview = fetch_overview(
+    overviews = fetch_overviews(
         names,
         thresholds=parse_thresholds(options),
-        using=get_database_alias(options["database"]),
+        aliases=get_database_aliases(options["database"]),
         timeout=parse_seconds("--timeout", options["timeout"], STATUS_TIMEOUT),
     )
-    if names and (unknown_queue := _find_unknown_queue(overview)):
+    if names and (unknown_queue := _find_unknown_queue(names, overviews.values())):
         return ExitCode.UNKNOWN, f"Queue {unknown_queue!r} is not configured in TASKS and has no jobs."
+    results = [(*_check_database_health(overview, names), alias) for alias, overview in overviews.items()]
+    results.sort(key=lambda result: MOST_SEVERE_FIRST.index(result[0]))
+    worst_code, worst_text, _alias = results[0]
+    if len(results) == 1:
+        return worst_code, worst_text
+    # Healthy databases are listed only if there is nothing else to report.
+    return worst_code, "; ".join(
+        f"[{alias}] {text}" for code, text, alias in results if code or not worst_code
+    )
+
+
+def _check_database_health(overview: Overview | str, names: list[str] | None) -> tuple[ExitCode, str]:
+    if isinstance(overview, str):
+        return ExitCode.UNKNOWN, overview
     problems = [
         problem for problem in overview.problems if names is None or problem.kind in QUEUE_PROBLEM_KINDS
     ]
@@ -119,14 +134,20 @@ def _check_health(options: dict[str, Any]) -> tuple[ExitCode, str]:
     )
 
 
-def _find_unknown_queue(overview: Overview) -> str | None:
+def _find_unknown_queue(names: list[str], overviews: Iterable[Overview | str]) -> str | None:
     """Return the first queue name that has no jobs and is not configured in `TASKS`, or None.
 
-    Such a name is probably misspelled. The check is skipped if a backend accepts any queue name.
+    Such a name is probably misspelled. The check is skipped if a backend accepts any queue name, or if a
+    database is unavailable.
     """
     if not all(conf.get_backend_queues(alias) for alias in conf.backend_aliases()):
         return None
-    return next((queue.name for queue in overview.queues if not queue.status.is_known), None)
+    unknown = set(names)
+    for overview in overviews:
+        if isinstance(overview, str):
+            return None
+        unknown &= {queue.name for queue in overview.queues if not queue.status.is_known}
+    return min(unknown, default=None)
 
 
 def _summarize_problems(problems: list[Problem]) -> tuple[ExitCode, str]:

@@ -21,6 +21,7 @@ from ...maintenance.prune import (
 from ...models import Event, Rejection
 from ..base import (
     QueueCommand,
+    add_database_option,
     format_count,
     report_database_errors,
 )
@@ -40,7 +41,7 @@ class Command(QueueCommand):
     examples = ("", "--dry-run")
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the `--backend` and `--dry-run` options."""
+        """Add the `--backend`, `--database` and `--dry-run` options."""
         parser.add_argument(
             "--backend",
             metavar="ALIAS",
@@ -49,11 +50,12 @@ class Command(QueueCommand):
                 " to jobs whose backend is no longer configured."
             ),
         )
+        add_database_option(parser, "The database to prune. Required if the backend has several.")
         parser.add_argument("--dry-run", action="store_true", help="Count the rows without deleting them.")
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Delete the rows in batches, or only count them if `--dry-run` is given."""
-        alias, backend_options, using = resolve_backend(options["backend"])
+        alias, backend_options, using = resolve_backend(options["backend"], options["database"])
         rules = get_all_retention_rules(backend_options, alias, lease=backend_options.lease)
         with report_database_errors():
             enable_autocommit(using)

@@ -13,7 +13,6 @@ from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
 from django.core.management.color import Style, no_style
-from django.db import DatabaseError, InterfaceError
 from django.utils import translation
 from django.utils.formats import number_format
 
@@ -33,16 +32,15 @@ from ...monitoring.status import (
 from ..base import (
     QueueCommand,
     format_count,
-    format_database_error,
     format_datetime,
     format_json,
     format_queues,
     format_table,
-    get_database_alias,
+    get_database_aliases,
     parse_seconds,
     usage_error,
 )
-from ..thresholds import add_health_check_options, fetch_overview, parse_thresholds
+from ..thresholds import add_health_check_options, fetch_overviews, parse_thresholds
 
 # ANSI escape sequences. Overwriting the previous output avoids the flicker of clearing the screen.
 _CURSOR_HOME, _ERASE_LINE_END, _ERASE_BELOW = "\x1b[H", "\x1b[K", "\x1b[J"
@@ -78,9 +76,9 @@ class Command(QueueCommand):
     @translation.override(None)
     def handle(self, *args: Any, **options: Any) -> None:
         """Print the status once, or repeatedly if `--watch` is given."""
-        query_options = {
+        query_options: dict[str, Any] = {
             "thresholds": parse_thresholds(options),
-            "using": get_database_alias(options["database"]),
+            "aliases": get_database_aliases(options["database"]),
             "timeout": parse_seconds("--timeout", options["timeout"], STATUS_TIMEOUT),
         }
         interval = parse_seconds("--interval", options["interval"], WATCH_INTERVAL)
@@ -89,29 +87,26 @@ class Command(QueueCommand):
                 raise usage_error("--json and --watch cannot be used together.")
             self._refresh_status_until_interrupted(query_options, interval)
             return
-        overview, error_message = _try_fetch_overview(query_options)
-        if overview is None:
-            raise CommandError(error_message, returncode=1)
+        overviews = fetch_overviews(**query_options)
+        errors = {alias: error for alias, error in overviews.items() if isinstance(error, str)}
+        if errors and len(overviews) == 1:
+            raise CommandError(*errors.values(), returncode=1)
         self.stdout.write(
-            format_json(_convert_dataclasses_to_dicts(overview))
-            if options["json"]
-            else self._render_status_report(overview)
+            _format_overviews_as_json(overviews) if options["json"] else self._render_databases(overviews, {})
         )
+        if errors:
+            raise CommandError(f"These databases are unavailable: {', '.join(errors)}.", returncode=1)
 
     def _refresh_status_until_interrupted(self, query_options: dict[str, Any], interval: timedelta) -> None:
         """Redisplay the queue's status until interrupted. If a query fails, show the error and the last
         status.
         """
-        last_overview, text = None, ""
+        last_known: dict[str, Overview] = {}
         try:
             while True:
-                overview, error_message = _try_fetch_overview(query_options)
-                last_overview = overview or last_overview
-                text = "" if last_overview is None else self._render_status_report(last_overview)
-                if error_message:
-                    notice = "Showing the last known status." if text else ""
-                    text = f"UNAVAILABLE  {error_message}\n{notice}\n{text}"
-                self._redraw_terminal(text)
+                overviews = fetch_overviews(**query_options)
+                last_known |= {alias: each for alias, each in overviews.items() if isinstance(each, Overview)}
+                self._redraw_terminal(self._render_databases(overviews, last_known))
                 Event().wait(interval.total_seconds())
         except KeyboardInterrupt:
             self.stdout.write("")
@@ -133,18 +128,30 @@ class Command(QueueCommand):
             )
         return render_sections(build_report_sections(overview), get_terminal_size().columns, self.style)
 
+    def _render_databases(self, overviews: dict[str, Overview | str], last_known: dict[str, Overview]) -> str:
+        """Render each database's report, or its error followed by its last known status."""
+        reports = []
+        for alias, overview in overviews.items():
+            if isinstance(overview, Overview):
+                text = self._render_status_report(overview)
+            elif alias in last_known:
+                text = self._render_status_report(last_known[alias])
+                text = f"UNAVAILABLE  {overview}\nShowing the last known status.\n{text}"
+            else:
+                text = f"UNAVAILABLE  {overview}\n\n"
+            if len(overviews) > 1:
+                text = f"{self.style.MIGRATE_HEADING(f'DATABASE  {alias}')}\n{text.rstrip()}"
+            reports.append(text)
+        return "\n\n".join(reports)
 
-def _try_fetch_overview(query_options: dict[str, Any]) -> tuple[Overview | None, str]:
-    """Fetch the queue's status overview, returning an error message instead of raising.
 
-    Return `(overview, "")` on success, or `(None, message)` after a database error or a timeout.
-    """
-    try:
-        return fetch_overview(**query_options), ""
-    except (DatabaseError, InterfaceError) as error:
-        return None, format_database_error(error)
-    except TimeoutError as error:
-        return None, str(error)
+def _format_overviews_as_json(overviews: dict[str, Overview | str]) -> str:
+    """Return a single database's overview, or an object with each database's overview or error."""
+    by_alias = {
+        alias: {"error": overview} if isinstance(overview, str) else _convert_dataclasses_to_dicts(overview)
+        for alias, overview in overviews.items()
+    }
+    return format_json({"databases": by_alias} if len(by_alias) > 1 else next(iter(by_alias.values())))
 
 
 def _convert_dataclasses_to_dicts(value: Any) -> Any:

@@ -20,9 +20,11 @@ document.addEventListener("DOMContentLoaded", () => {
         const requestId = ++latestRequestId;
         let texts = [];
         if (rule.value.trim()) {
-            const query = new URLSearchParams({ rule: rule.value, time_zone: zone ? zone.value : "" });
+            const url = new URL(rule.dataset.pgqueuePreview, location.href);
+            url.searchParams.set("rule", rule.value);
+            url.searchParams.set("time_zone", zone ? zone.value : "");
             try {
-                const response = await fetch(`${rule.dataset.pgqueuePreview}?${query}`, { credentials: "same-origin" });
+                const response = await fetch(url, { credentials: "same-origin" });
                 texts = response.ok ? lines(await response.json()) : [];
             } catch {
                 texts = [];  // The server is unavailable. The rule is still validated on submit.

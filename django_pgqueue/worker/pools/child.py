@@ -22,6 +22,7 @@ from typing import Any
 from django.db import connections
 
 from ...conf import raw_options, read_options
+from ...db.routing import use_database
 from ...db.sessions import configure_worker_connections
 from ...exceptions import JobCrashed, JobTimeout
 from ...jobs.lease import ClaimedJob, Lease, LeaseKey
@@ -104,7 +105,8 @@ class ChildJobRunner:
         self._send_to_parent(ControlMessage.READY)
         while (item := self._todo.get()) is not None:
             if isinstance(item, WriteResult):
-                send_finish_signals(item)
+                with use_database(self._using):
+                    send_finish_signals(item)
                 self._sync_runner.clean_connections()
             else:
                 self._run_batch(*item)

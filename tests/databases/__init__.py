@@ -1,0 +1,1 @@
+"""Tests for running an independent queue in each of several databases."""
