@@ -75,7 +75,7 @@ class Options:
     #: The alias of the database that stores the jobs. By default, the database routers choose it.
     database: str | None = None
     #: Instead of `DATABASE`, the aliases of several databases that each store an independent queue. The database
-    #: routers choose one for each job. See [One queue per database](../howto/multiple-databases.md).
+    #: routers choose one for each job. See [sharding](../howto/multiple-databases.md).
     databases: Sequence[str] = ()
     #: How long a claim lasts without a heartbeat.
     lease: timedelta = constants.LEASE.default

@@ -85,6 +85,13 @@ groups:
           severity: warning
         annotations:
           summary: There are too many queues for the health check to cover.
+      - alert: DatabaseUnavailable
+        expr: min by (database) (pgqueue_database_up) == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: The queue's database {{ $labels.database }} is unavailable.
       - alert: QueueMetricsMissing
         expr: absent(pgqueue_workers)
         for: 5m

@@ -86,6 +86,7 @@ def second_server(monkeypatch):
 
 
 @pytest.mark.nightly
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("pool", ["threads", "processes"])
 def test_stopping_one_server_affects_only_its_queue(second_server, worker_process, pool):
     def count_done(alias):

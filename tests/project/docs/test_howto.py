@@ -74,6 +74,14 @@ def test_scaling_guide_examples_work(open_page, rf) -> None:
         assert (job.state, job.payload["args"]) == ("done", [examples.order.pk])
 
 
+def test_sharding_guide_examples_work(open_page) -> None:
+    with open_page("docs/howto/multiple-databases.md") as page:
+        examples = page.run()
+        run_jobs(using="other", raise_errors=True)
+        assert examples.result.wait(timeout=0).return_value == "7"
+        assert not Job.objects.using("default").exists()
+
+
 def test_monitoring_examples_export_metrics_and_spans(open_page, rf, monkeypatch, request) -> None:
     monkeypatch.setenv("METRICS_TOKEN", "secret")
     monkeypatch.setattr(MetricsView, "_cache", {})
