@@ -186,9 +186,8 @@ class Options:
             yield f"SCHEDULES must be a dict with schedule names as keys, not {self.schedules!r:.100}"
         if self.database is not None and self.database not in list(settings.DATABASES):
             yield f"DATABASE must be one of DATABASES ({', '.join(settings.DATABASES)}), not {self.database!r}"
-        if not _is_list_of_names(self.databases) or len({*self.databases} & {*settings.DATABASES}) != len(
-            self.databases
-        ):
+        listed = self.databases
+        if not _is_list_of_names(listed) or len({*listed} & {*settings.DATABASES}) != len(listed):
             yield (
                 f"DATABASES must be a list of distinct database aliases ({', '.join(settings.DATABASES)}),"
                 f" not {self.databases!r}"

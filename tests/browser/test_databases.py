@@ -17,15 +17,12 @@ pytestmark = [pytest.mark.browser, pytest.mark.django_db(databases=ALIASES, tran
 def test_job_is_retried_in_the_selected_database(checker: PageChecker, settings: Any) -> None:
     settings.TASKS, settings.DATABASE_ROUTERS = build_tasks_setting(), ROUTERS
     for alias in ALIASES:
-        Job.objects.using(alias).create(pk=1, task=f"shop.{alias}", state="cancelled", finished_at="2026-01-01T00:00Z")
+        Job.objects.using(alias).create(
+            pk=1, task=f"shop.{alias}", state="cancelled", finished_at="2026-01-01T00:00Z"
+        )
     page = checker.page
-    checker.open("/admin/django_pgqueue/job/1/change/")  # SHOT
-    page.screenshot(path="/tmp/mdb_0.png")  # SHOT
-    checker.open("/admin/django_pgqueue/?database=other")  # SHOT
-    page.screenshot(path="/tmp/mdb_1.png")  # SHOT
     checker.open("/admin/django_pgqueue/job/")
     page.click(".pgqueue-databases summary")
-    page.screenshot(path="/tmp/mdb_2.png")  # SHOT
     page.click(".pgqueue-databases a:text('other')")
     page.click("#result_list tbody th a")
     page.click("button:text('Retry')")
@@ -33,5 +30,4 @@ def test_job_is_retried_in_the_selected_database(checker: PageChecker, settings:
     assert [Job.objects.using(alias).get().state for alias in ALIASES] == ["cancelled", "ready"]
     page.click(".pgqueue-databases summary")
     checker.check_page()
-    page.screenshot(path="/tmp/mdb_3.png")  # SHOT
     assert checker.problems == []
