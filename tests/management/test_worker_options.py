@@ -25,6 +25,7 @@ INVALID_VALUES = {
     "--exclude-queues": ["*", "a,,b", ",", "x*", "q" * 101],
     "--worker-id": ["", "  ", "a\nb", "\x07", "w" * 101],
     "--backend": ["", "missing", "DEFAULT"],
+    "--database": ["", "missing", "other"],
     "--health-port": [
         "",
         "abc",
