@@ -409,7 +409,6 @@ class ScheduleRule:
 
     def after(self, moment: datetime) -> datetime:
         """Return the schedule's next run time after `moment`, in UTC.
-        interval`.
 
         Raise ValueError if `moment` is naive or there is no later occurrence within the range of `datetime`.
         """
