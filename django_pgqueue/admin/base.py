@@ -80,7 +80,8 @@ class ReadOnlyAdmin(ModelAdmin):
         """Hide secrets in arguments, headers or a result before they are displayed, searched or downloaded.
 
         By default, this hides passwords in URLs and the values of keys that look sensitive, such as
-        "password" or "token". Override it to hide more.
+        "password" or "token". Override it to hide more. The arguments and headers of a job's failure
+        callback are also passed to this method separately, so a value can be redacted more than once.
 
         Args:
             value: The parsed JSON value. Arguments have the form `{"args": [...], "kwargs": {...}}`.

@@ -38,6 +38,7 @@ from . import actions, display
 from .arguments import format_value
 from .changelist import format_number
 from .display import EMPTY_VALUE, admin_url, render_link, truncate
+from .redaction import redact_nested_calls
 
 # JSON up to this size is displayed, possibly truncated. Larger values can only be downloaded.
 MAX_DISPLAY_BYTES = 1024 * 1024
@@ -200,7 +201,7 @@ def _format_payload(payload: Any) -> str:
 
 def _format_redacted_json(text: str, redact: Callable[[Any], Any], formatter: Callable[[Any], str]) -> str:
     try:
-        return formatter(redact(display.parse_json(text)))
+        return formatter(redact(redact_nested_calls(display.parse_json(text), redact)))
     except RecursionError:
         return _("This value is too deeply nested to display.")
 

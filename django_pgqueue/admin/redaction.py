@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
@@ -52,4 +53,25 @@ def redact_secrets(value: Any) -> Any:
         return [redact_secrets(item) for item in value]
     if isinstance(value, str) and "://" in value:
         return URL_PASSWORD_RE.sub(rf"\1:{REDACTED}@", value)
+    return value
+
+
+def redact_nested_calls(value: Any, redact: Callable[[Any], Any]) -> Any:
+    """Return a copy of `value` in which `redact` has been applied to each nested call's arguments and headers.
+
+    A job's payload and headers can contain the call of a failure callback. A project's `redact()` method
+    usually examines only the top level of a value, so it would miss that call.
+    """
+
+    def redact_item(name: str | None, item: Any) -> Any:
+        item = redact_nested_calls(item, redact)
+        match name, item:
+            case (_, {"args": list(), "kwargs": dict()}) | ("headers", dict()):
+                return redact(item)
+        return item
+
+    if isinstance(value, dict):
+        return {name: redact_item(name, item) for name, item in value.items()}
+    if isinstance(value, list):
+        return [redact_item(None, item) for item in value]
     return value

@@ -255,6 +255,24 @@ def test_admin_redacts_the_arguments_of_link_error(admin_client):
         assert "hunter2" not in page
 
 
+def test_custom_redact_method_applies_to_the_arguments_and_headers_of_link_error(admin_client):
+    def redact(self, value):
+        value.pop("patient", None)
+        value.get("kwargs", {}).pop("diagnosis", None)
+        return value
+
+    callback = record.si("visible-label", diagnosis="hunter2")
+    fail.apply_async(link_error=callback, headers={"patient": "hunter2"})
+    run_jobs(until_idle=True)
+    failed_job, callback_job = Job.objects.order_by("pk")[:2]
+    for job, column in ((failed_job, "payload"), (callback_job, "headers")):
+        for view, args in (("change", [job.pk]), ("download", [job.pk, column])):
+            with patch("django_pgqueue.admin.JobAdmin.redact", redact):
+                text = admin_client.get(reverse(f"admin:django_pgqueue_job_{view}", args=args)).text
+            assert "visible-label" in text
+            assert "hunter2" not in text
+
+
 def test_failing_error_callback_does_not_stop_the_next_callback():
     fail.apply_async(link_error=[fail.s(), record.si("called")])
     assert len(run_jobs(until_idle=True).failed) == 2
