@@ -28,7 +28,8 @@ _DURATION_UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 
 def add_job_filter_options(parser: CommandParser, default_states: Sequence[State]) -> None:
     """Add the arguments that select jobs: job IDs, filters such as `--state`, and `--limit`."""
-    parser.add_argument("ids", nargs="*", metavar="ID", help="Job IDs.")
+    # Without a default, argparse marks the argument as required, and call_command() cannot pass it by keyword.
+    parser.add_argument("ids", nargs="*", default=(), metavar="ID", help="Job IDs.")
     add = parser.add_argument_group("filters", "A job must match all of the given filters.").add_argument
     default = f"{', '.join(default_states)}, unless IDs are given" if default_states else "all"
     add("--state", metavar="STATES", help=f"Comma-separated job states (default: {default}).")
@@ -56,6 +57,8 @@ def select_jobs(options: dict[str, Any], default_states: Sequence[State], *, usi
     applies the ordering and `--limit`. Raises a usage error for an invalid filter.
     """
     jobs = Job.objects.using(using)
+    if isinstance(options["ids"], str | bytes | int):  # The string "34" would select the jobs 3 and 4.
+        raise usage_error(f"ids must be a list of job IDs, got {options['ids']!r}.")
     if options["ids"]:
         jobs = jobs.filter(pk__in=[parse_job_id(text) for text in options["ids"]])
     if options["state"] is not None:

@@ -93,6 +93,16 @@ def test_call_command_accepts_keyword_options() -> None:
         call_command("pgqueue", "runworker", concurrency=0)
 
 
+@pytest.mark.django_db(transaction=True)
+def test_call_command_accepts_a_list_of_job_ids_as_a_keyword() -> None:
+    selected_id, _other_id = new_job(), new_job()
+    for ids in (selected_id, str(selected_id)):
+        with pytest.raises(CommandError, match="ids must be a list of job IDs"):
+            call_command("pgqueue", "jobs", "cancel", ids=ids)
+    call_command("pgqueue", "jobs", "cancel", ids=[selected_id])
+    assert Job.objects.get(state="cancelled").pk == selected_id
+
+
 @pytest.mark.parametrize("args", ["queues pause emails", "jobs list", "status"])
 def test_call_command_rejects_keyword_of_another_subcommand_or_action(args: str) -> None:
     with pytest.raises(TypeError, match=r"Unknown option\(s\) for pgqueue [a-z ]+: dry_run\."):
