@@ -561,8 +561,14 @@ def find_overdue_schedule_problems(
 ) -> Iterator[Problem]:
     """Yield one critical problem that lists the schedules that are late in enqueueing their next job.
 
-    Schedules with a recorded error are left out, because they are reported separately.
+    If none is late and no worker is alive, yield a warning about the schedules that have no next run time,
+    which would otherwise never become late. Schedules with a recorded error are reported separately.
     """
+    has_live_worker = any(worker.health == WorkerHealth.ALIVE for worker in workers)
+    if has_live_worker:
+        hint = _("check the workers' logs, and look for a transaction that locks the schedule")
+    else:
+        hint = _("start a worker: %(command)s") % {"command": "manage.py runworker"}
     delays = {
         schedule.name: schedule.overdue_by
         for schedule in schedules
@@ -571,6 +577,14 @@ def find_overdue_schedule_problems(
         and not schedule.error
     }
     if not delays:
+        names = [item.name for item in schedules if item.overdue_by == timedelta(0) and not item.error]
+        if names and not has_live_worker:
+            text = _("no worker is running to compute the next run time of %(names)s") % {
+                "names": _format_name_list(names)
+            }
+            yield Problem(
+                severity=Severity.WARNING, kind=SCHEDULE_OVERDUE, subject=names[0], text=text, hint=hint
+            )
         return
     names = sorted(delays, key=lambda name: delays[name], reverse=True)
     text = ngettext(
@@ -578,10 +592,6 @@ def find_overdue_schedule_problems(
         "%(count)s schedules are overdue by up to %(time)s: %(names)s",
         len(names),
     ) % {"count": len(names), "time": format_duration(delays[names[0]]), "names": _format_name_list(names)}
-    if any(worker.health == WorkerHealth.ALIVE for worker in workers):
-        hint = _("check the workers' logs, and look for a transaction that locks the schedule")
-    else:
-        hint = _("start a worker: %(command)s") % {"command": "manage.py runworker"}
     yield Problem(severity=Severity.CRITICAL, kind=SCHEDULE_OVERDUE, subject=names[0], text=text, hint=hint)
 
 

@@ -161,6 +161,7 @@ class ScheduleHealth:
         name: The schedule's name.
         error: The reason why the schedule cannot enqueue jobs, or an empty string.
         overdue_by: How long ago a worker should have enqueued the next job, or None if no job is due.
+            Zero if no worker has computed the next run time since the schedule was created, changed or enabled.
         failed_job_id: The ID of the schedule's latest finished job, if that job failed permanently.
         failed_for: How long ago that job failed, or None.
         failing_for: How long ago the current series of failed runs began, or None.
@@ -179,8 +180,11 @@ class ScheduleHealth:
 DUE_OR_FAILING_SCHEDULES = f"""
     WITH checked AS MATERIALIZED (
         SELECT s.name, s.error,
-               CASE WHEN %(schedules_enabled)s AND s.enabled AND s.next_run_at < statement_timestamp()
-                         AND isfinite(s.next_run_at) THEN statement_timestamp() - s.next_run_at END AS overdue_by,
+               CASE WHEN %(schedules_enabled)s AND s.enabled THEN
+                   CASE WHEN s.next_run_at IS NULL THEN interval '0'
+                        WHEN s.next_run_at < statement_timestamp() AND isfinite(s.next_run_at)
+                        THEN statement_timestamp() - s.next_run_at END
+               END AS overdue_by,
                failed.id, statement_timestamp() - failed.at AS failed_for,
                CASE WHEN failed.id IS NOT NULL THEN statement_timestamp() - LEAST(s.failing_since, failed.at) END
         FROM (SELECT * FROM django_pgqueue_schedule WHERE enabled OR error <> ''

@@ -222,6 +222,14 @@ def test_retrying_job_clears_warning_about_failed_schedule():
     assert problem_kinds() == []
 
 
+def test_schedule_without_a_next_run_time_is_reported_only_if_no_worker_is_alive():
+    Schedule.objects.create(name="hourly", task="t", rule="0 * * * *")
+    (problem,) = operations.overview().problems
+    assert (problem.kind, problem.severity, problem.subject) == ("schedule_overdue", "warning", "hourly")
+    add_worker(ago=-HOUR)
+    assert problem_kinds() == []
+
+
 def test_schedule_is_not_reported_while_scheduling_is_disabled(settings):
     stage_overdue_schedule()
     stage_failed_schedule()
