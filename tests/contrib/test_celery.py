@@ -478,10 +478,22 @@ def test_failed_step_stops_the_workflow_and_runs_the_error_callback(workflow):
 
 
 @pytest.mark.parametrize("ignore_result", [False, True])
-def test_unsupported_return_value_is_discarded(ignore_result, caplog):
-    with patch.multiple(echo, run=object, ignore_result=ignore_result):
+@pytest.mark.parametrize("value", [object(), b"\xff", float("nan")], ids=["object", "bytes", "nan"])
+def test_unsupported_return_value_is_discarded(value, ignore_result, caplog):
+    with patch.multiple(echo, run=lambda: value, ignore_result=ignore_result):
         assert finish(echo.delay()) is None
     assert ("stored as None" in caplog.text) is not ignore_result
+
+
+@pytest.mark.parametrize("ignore_result", [False, True])
+def test_unsupported_return_value_fails_a_job_that_has_dependents(ignore_result):
+    result = (echo.s() | record.s()).delay()
+    with (
+        patch.multiple(echo, run=object, ignore_result=ignore_result),
+        pytest.raises(TypeError, match="return value"),
+    ):
+        finish(result)
+    assert events == []
 
 
 def test_group_result_has_an_id_and_counts_successful_tasks():

@@ -39,7 +39,6 @@ from ...exceptions import (
     JobTimeout,
     LeaseLost,
     Snooze,
-    UnsupportedType,
 )
 from ...log import log_extra, logger
 from ...serialization import decode_payload, encode_payload, encode_result
@@ -502,14 +501,16 @@ class Task:
         """Return a task's result, or None if it cannot be stored as JSON.
 
         Many Celery projects store no results, so their tasks return arbitrary objects and must still succeed.
+        If other jobs wait for this job, the value is returned unchanged, so that the worker fails the job instead
+        of passing None to the next step.
         """
+        if context.claimed_job.lease.has_dependents:
+            return value
         try:
             encode_result(value, extended_types=True)
         except InvalidPayload as error:
             if self.ignore_result or celery_settings.task_ignore_result:
                 return None
-            if not isinstance(error, UnsupportedType):  # For example, the value is too large.
-                raise
             logger.warning(
                 "Job %s (%s): its result is stored as None. Set ignore_result=True if nothing reads it. %s",
                 *(context.job_id, self.name, error),
