@@ -127,6 +127,12 @@ def catch_timeout_and_retry(self, is_interrupted=True):
     raise self.retry(countdown=0.25)
 
 
+@shared_task(bind=True, base=RecordingTask, soft_time_limit=0.1, autoretry_for=(Exception,), max_retries=1)
+def return_after_timeout(self):
+    while self.request.context.remaining:
+        time.sleep(0.01)
+
+
 @shared_task(bind=True)
 def replace_retry_exception(self):
     try:

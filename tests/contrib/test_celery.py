@@ -385,6 +385,12 @@ def test_retry_after_the_soft_time_limit_sets_the_delay_and_records_a_timeout():
     assert [failure.kind for failure in Failure.objects.all()] == ["timeout"] * 2
 
 
+def test_task_that_returns_after_its_soft_time_limit_runs_on_failure_only_in_the_last_attempt():
+    tasks.return_after_timeout.delay()
+    assert run_and_get_retry_seconds() == [180]
+    assert events == ["before_start", "call", "on_retry", "before_start", "call", "on_failure", "FAILURE"]
+
+
 def test_celery_time_limits_are_converted_to_job_timeout_options(settings):
     def get_seconds(task):
         return task.timeout.total_seconds(), task.timeout_grace.total_seconds()

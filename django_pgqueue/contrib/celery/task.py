@@ -445,7 +445,17 @@ class Task:
         )
 
     def _build_retry_options(self) -> dict[str, Any]:
-        """Convert the task's Celery retry settings to django_pgqueue's `backoff` and `max_attempts` options."""
+        """Convert the task's Celery retry settings to django_pgqueue's `backoff` and `max_attempts` options.
+
+        The meaning of `max_attempts` depends on the task:
+
+        - If timeouts are retried automatically, it is Celery's retry limit plus the first attempt. The worker
+          enforces this limit, so crashes count toward it and `retry()` cannot raise it.
+        - For any other bound task, it is the largest allowed value, because `retry()` can be given any limit.
+        - Otherwise, it is an upper bound: Celery's retry limit plus the number of crashes that fail a job.
+
+        In the last two cases, `retry()` enforces the retry limit and `_run_job()` enforces the crash limit.
+        """
         policy, attempts = RETRY_ONLY_CRASHES, self._max_automatic_retries + _get_max_crashes_per_job()
         if self._should_retry_on_timeout:
             # A thread that is blocked in a system call never sees the timeout, so it cannot request the retry.
@@ -457,7 +467,7 @@ class Task:
                 jitter=1 if self.retry_backoff and self.retry_jitter else 0,
             )
             policy, attempts = {**policy, JobTimeout: backoff}, self._max_automatic_retries + 1
-        elif self.bind:  # A bound task can pass any limit to retry() while it runs.
+        elif self.bind:
             attempts = MAX_ATTEMPTS.maximum
         return {"backoff": policy, "max_attempts": min(attempts, MAX_ATTEMPTS.maximum)}
 
@@ -537,6 +547,8 @@ class Task:
                 info = ExceptionInfo(error)
                 if request.pending_retry:
                     self._call_hook("on_retry", request.pending_retry.exc, *call, info)
+                elif request.has_timed_out and self._should_retry_on_timeout and not request.is_last_attempt:
+                    self._call_hook("on_retry", error, *call, info)  # The worker retries the timeout itself.
                 else:
                     self._call_hook("on_failure", error, *call, info)
                     self._call_hook("after_return", "FAILURE", error, *call, info)
