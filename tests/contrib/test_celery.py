@@ -13,6 +13,7 @@ from uuid import UUID, uuid4
 import pytest
 from asgiref.sync import async_to_sync
 from django.core.checks import run_checks
+from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 from django.db.models import UUIDField
 from django.urls import reverse
@@ -20,7 +21,7 @@ from django.utils.translation import gettext_lazy
 
 import django_pgqueue
 from django_pgqueue import Backoff, operations
-from django_pgqueue.compat import InvalidTask
+from django_pgqueue.compat import BaseTaskBackend, InvalidTask
 from django_pgqueue.contrib.celery import (
     AsyncResult,
     Celery,
@@ -602,6 +603,15 @@ def test_task_that_workers_cannot_import_is_not_enqueued():
         with pytest.raises(InvalidTask, match=f"cannot import the task {task.name}.*module-level"):
             task.delay()
     assert not Job.objects.exists()
+
+
+@pytest.mark.parametrize("name", ["dummy.DummyBackend", "immediate.ImmediateBackend"])
+def test_enqueueing_with_a_backend_of_django_suggests_an_alternative(settings, name):
+    package = BaseTaskBackend.__module__.removesuffix(".base")
+    settings.TASKS = {"default": {"BACKEND": f"{package}.{name}"}}
+    for call in (echo.s(), echo.s() | echo.s()):
+        with pytest.raises(ImproperlyConfigured, match=r"django_pgqueue\.testing\.ImmediateBackend"):
+            call.delay()
 
 
 def test_celery_style_tasks_are_discovered_like_other_tasks(settings):

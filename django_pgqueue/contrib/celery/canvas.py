@@ -10,8 +10,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from copy import copy
 from typing import TYPE_CHECKING, Any, Self
 
+from django.core.exceptions import ImproperlyConfigured
+
 import django_pgqueue
 
+from ...backend import PgQueueBackend
 from ...serialization import normalize_json, to_tagged_json
 from .blocking import run_in_thread_if_called_from_async
 from .config import celery_settings
@@ -337,6 +340,11 @@ def _signature_to_workflow_step(
     """
     task, args = signature.type, signature.args
     task.check_importable()
+    if not isinstance(backend := task.native_task.get_backend(), PgQueueBackend):
+        raise ImproperlyConfigured(
+            f"{task.name} cannot be enqueued with {type(backend).__module__}.{type(backend).__name__}. In the TASKS "
+            "setting, use django_pgqueue.backend.PgQueueBackend, or django_pgqueue.testing.ImmediateBackend for tests."
+        )
     options = {name: value for name, value in signature.options.items() if value not in (None, [])}
     reject_unsupported_options(f"A workflow step of {task.name}", options, CALL_OPTIONS - {"link"})
     headers = {**options.get("headers", {}), **headers}

@@ -183,6 +183,7 @@ class Task:
         Raises:
             TypeError: If an option is unsupported, or the function does not accept the arguments.
             InvalidPayload: If an argument cannot be stored as JSON.
+            ImproperlyConfigured: If the task's backend is not one of django_pgqueue's backends.
         """
         reject_unsupported_options(f"{self.name}.apply_async()", options, CALL_OPTIONS)
         args, kwargs = tuple(args or ()), kwargs or {}
