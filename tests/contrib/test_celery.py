@@ -32,6 +32,7 @@ from django_pgqueue.contrib.celery import (
     group,
     shared_task,
 )
+from django_pgqueue.contrib.celery.config import check_ignored_settings
 from django_pgqueue.contrib.celery.exceptions import (
     ChordError,
     MaxRetriesExceededError,
@@ -630,6 +631,23 @@ def test_celery_settings_can_be_used_like_a_dictionary():
 def test_leftover_beat_schedule_causes_a_warning(settings):
     settings.CELERY_BEAT_SCHEDULE = {"cleanup": {}}
     assert "django_pgqueue.W030" in [message.id for message in run_checks()]
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("task_annotations", {"*": {"max_retries": 1}}),
+        ("task_default_rate_limit", "1/s"),
+        ("timezone", "Asia/Tokyo"),
+    ],
+)
+def test_ignored_setting_causes_a_warning(settings, name, value):
+    settings.CELERY_TIMEZONE = settings.TIME_ZONE
+    assert check_ignored_settings() == []
+    setattr(settings, f"CELERY_{name.upper()}", value)
+    (warning,) = check_ignored_settings()
+    assert warning.id == "django_pgqueue.W030"
+    assert name in warning.msg
 
 
 def test_application_module_can_be_imported_without_settings_or_celery():

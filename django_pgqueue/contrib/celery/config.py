@@ -9,15 +9,19 @@ from typing import Any
 
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
+from django.utils.timezone import get_default_timezone_name
 
 _OLD_SETTING_NAMES = {
     "beat_schedule": "CELERYBEAT_SCHEDULE",
     "task_always_eager": "CELERY_ALWAYS_EAGER",
+    "task_annotations": "CELERY_ANNOTATIONS",
     "task_default_queue": "CELERY_DEFAULT_QUEUE",
+    "task_default_rate_limit": "CELERY_DEFAULT_RATE_LIMIT",
     "task_eager_propagates": "CELERY_EAGER_PROPAGATES_EXCEPTIONS",
     "task_routes": "CELERY_ROUTES",
     "task_soft_time_limit": "CELERYD_TASK_SOFT_TIME_LIMIT",
     "task_time_limit": "CELERYD_TASK_TIME_LIMIT",
+    "timezone": "CELERY_TIMEZONE",
 }
 
 
@@ -85,14 +89,18 @@ def get_routed_queue(task_name: str) -> str | None:
 
 
 @checks.register
-def check_beat_schedule(**kwargs: Any) -> list[checks.CheckMessage]:
-    """Warn about periodic tasks that would stop running when Celery beat is turned off."""
-    if not celery_settings.beat_schedule:
-        return []
-    return [
-        checks.Warning(
-            f"Workers do not run the entries in Celery's beat_schedule: {', '.join(celery_settings.beat_schedule)}.",
-            hint="Move the entries to SCHEDULES in the OPTIONS of the TASKS setting.",
-            id="django_pgqueue.W030",
-        )
-    ]
+def check_ignored_settings(**kwargs: Any) -> list[checks.CheckMessage]:
+    """Warn about Celery settings that change how or when tasks run, but that workers ignore."""
+    hints = {}
+    if entries := celery_settings.beat_schedule:
+        message = f"Workers do not run the entries in Celery's beat_schedule: {', '.join(entries)}."
+        hints[message] = "Move the entries to SCHEDULES in the OPTIONS of the TASKS setting."
+    if celery_settings.task_annotations:
+        hints["Workers ignore Celery's task_annotations."] = "Move the options to the tasks' decorators."
+    if rate := celery_settings.task_default_rate_limit:
+        message = f"Workers ignore Celery's task_default_rate_limit of {rate!r}."
+        hints[message] = "Pass native_options={'rate': Rate(...)} to each task that needs a limit."
+    if (zone := celery_settings.timezone) and str(zone) != (default_zone := get_default_timezone_name()):
+        message = f"Schedules use the TIME_ZONE {default_zone!r}, not Celery's timezone {str(zone)!r}."
+        hints[message] = f"Pass tz={str(zone)!r} to each crontab(), and remove Celery's setting."
+    return [checks.Warning(message, hint=hint, id="django_pgqueue.W030") for message, hint in hints.items()]
