@@ -202,6 +202,12 @@ def test_expires_of_a_task_applies_to_periodic_jobs_and_can_be_overridden():
     assert job.expires_at > job.run_after
 
 
+def test_expires_of_a_later_step_counts_from_when_the_chain_is_enqueued():
+    (echo.s() | echo.s().set(expires=60)).delay()
+    job = Job.objects.get(state="blocked")
+    assert job.expires_at - job.enqueued_at == MINUTE
+
+
 def test_queue_passed_to_apply_async_overrides_task_and_settings(settings):
     def get_queue(task_queue=None, call_queue=None):
         return declare(queue=task_queue).apply_async(queue=call_queue).native_result.task.queue_name
