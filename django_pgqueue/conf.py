@@ -385,6 +385,11 @@ def get_configured_database_alias() -> str | None:
     return databases[0] if databases and all(item == databases[0] for item in databases) else None
 
 
+def is_databases_option_set() -> bool:
+    """Return whether any queue backend lists its databases in the DATABASES option."""
+    return any(aliases for _backend, aliases in _iter_raw_option_values("DATABASES"))
+
+
 def uses_bundled_migrations() -> bool:
     """Return whether the app uses its bundled migrations, without an override in MIGRATION_MODULES."""
     return "django_pgqueue" not in settings.MIGRATION_MODULES

@@ -17,7 +17,7 @@ from django.template.response import SimpleTemplateResponse, TemplateResponse
 from django.utils.http import urlencode
 from django.utils.translation import gettext as _
 
-from ..db.routing import queue_database, queue_databases, use_database
+from ..db.routing import get_database_from_routers, queue_databases, use_database
 
 DATABASE_PARAM = "database"
 # The parameter in which Django's admin preserves a list's filters on other pages.
@@ -100,4 +100,4 @@ def _get_database_from_query(query: QueryDict) -> str:
 
 
 def _get_default_database(aliases: Sequence[str]) -> str:
-    return alias if (alias := queue_database()) in aliases else aliases[0]
+    return alias if (alias := get_database_from_routers()) in aliases else aliases[0]

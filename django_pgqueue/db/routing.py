@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from django.apps import apps
 from django.db import connections, router
 
-from ..conf import Options, get_configured_database_alias, iter_valid_backend_options
+from ..conf import Options, get_configured_database_alias, is_databases_option_set, iter_valid_backend_options
 
 if TYPE_CHECKING:
     from django.db.models import Model
@@ -79,9 +79,21 @@ def queue_database(using: str | None = None) -> str:
     """Return the alias of the database that stores the jobs.
 
     This is `using` if given, or else the selected database or the task backend's DATABASE option. If none is
-    set, Django's database routers decide.
+    set, Django's database routers decide. Raise ValueError if the queue has several databases and the routers
+    choose none of them.
     """
-    return using or SELECTED_DATABASE.get() or get_configured_database_alias() or get_database_from_routers()
+    if alias := using or SELECTED_DATABASE.get() or get_configured_database_alias():
+        return alias
+    alias = get_database_from_routers()
+    if not is_databases_option_set() or alias in (aliases := queue_databases() or [alias]):
+        return alias
+    # Outside a shard, routers usually fall back to "default". It may have the queue's tables, but no workers.
+    if len(aliases) > 1:
+        raise ValueError(
+            f"The routers chose the database {alias!r}, which is not one of the queue's ({', '.join(aliases)})."
+            " Select one with `with django_pgqueue.use_database(alias):`."
+        )
+    return aliases[0]
 
 
 def get_database_from_routers() -> str:

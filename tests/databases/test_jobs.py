@@ -181,6 +181,17 @@ def test_enqueueing_to_an_unlisted_database_is_an_error(settings):
         echo.enqueue()
 
 
+def test_only_listed_database_is_used_when_the_router_chooses_another(result, settings):
+    settings.TASKS = build_tasks_setting(DATABASES=["other"])
+    operations.cancel(result.id)
+    assert get_states() == [["ready"], ["cancelled"]]
+
+
+def test_pausing_a_queue_in_an_unlisted_database_is_an_error():
+    with shard("central"), pytest.raises(ValueError, match="'central', which is not one of the queue's"):
+        operations.pause_queue("emails")
+
+
 def test_migrate_saves_schedules_to_the_first_database_unless_they_opt_in(settings):
     hour = timedelta(hours=1)
     schedules = {"once": Every(hour), "each": Every(hour, all_databases=True)}
