@@ -41,7 +41,8 @@ def add_worker_arguments(parser: CommandParser) -> None:
     add(
         "--backend",
         metavar="ALIAS",
-        help='The backend in TASKS to read options from (default: "default", or the only PgQueueBackend).',
+        help='The backend in TASKS to read options from (default: "default", or the only PgQueueBackend'
+        " that uses the database).",
     )
     add("--database", metavar="ALIAS", help="The database to serve. Required if the backend has several.")
 
@@ -175,16 +176,16 @@ def resolve_backend(value: str | None, database: str | None) -> tuple[str, Optio
 
     Raise a usage error if either is invalid or ambiguous.
     """
-    backend = _select_backend(value)
+    backend = _select_backend(value, database)
     backend_options = _read_backend_options(backend)
     aliases = get_backend_databases(backend_options)
     if database is None and len(aliases) == 1:
         database = aliases[0]
     if database not in aliases:
         problem = "is required" if database is None else f"cannot be {database!r}"
+        hint = "" if backend_options.databases else " To use several databases, set its DATABASES option."
         raise usage_error(
-            f"--database {problem}, because TASKS[{backend!r}] stores its jobs in: {', '.join(aliases)}."
-            " The backend's DATABASES option lists the choices."
+            f"--database {problem}, because TASKS[{backend!r}] stores its jobs in: {', '.join(aliases)}.{hint}"
         )
     return backend, backend_options, get_database_alias(database)
 
@@ -232,7 +233,7 @@ def _parse_max_tasks_per_child(value: str | None, pool: PoolKind) -> int | None:
     return limit
 
 
-def _select_backend(value: str | None) -> str:
+def _select_backend(value: str | None, database: str | None) -> str:
     aliases = backend_aliases()
     configured = ", ".join(aliases) or "none"
     if value is not None and value not in aliases:
@@ -241,6 +242,9 @@ def _select_backend(value: str | None) -> str:
         return value
     if not aliases:
         raise usage_error("No backend in TASKS uses django_pgqueue.backend.PgQueueBackend.")
+    if database is not None:
+        matches = [each for each in aliases if database in get_backend_databases(_read_backend_options(each))]
+        aliases = matches or aliases
     if len(aliases) > 1 and "default" not in aliases:
         raise usage_error(
             f"--backend is required because TASKS has several PgQueueBackend aliases ({configured})."

@@ -16,6 +16,7 @@ from django_pgqueue.checks import check_queue_configuration
 from django_pgqueue.compat import task_finished
 from django_pgqueue.conf import read_options
 from django_pgqueue.contrib.celery.result import ID_PREFIX_HEADER, AsyncResult, format_task_id
+from django_pgqueue.management.worker_options import resolve_backend
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.testing import assert_enqueued, run_jobs
 
@@ -230,6 +231,18 @@ def test_runworker_rejects_a_database_that_the_backend_does_not_list(settings):
     settings.TASKS = build_tasks_setting(DATABASES=[])
     with pytest.raises(CommandError, match="--database cannot be 'other'"):
         call_command("runworker", database="other", batch=True)
+
+
+def test_database_option_selects_the_backend_that_uses_the_database(settings):
+    settings.TASKS = {
+        **build_tasks_setting(DATABASES=[]),
+        "reports": build_tasks_setting(DATABASES=[], DATABASE="other")["default"],
+    }
+    assert [resolve_backend(None, alias)[0] for alias in (None, *ALIASES)] == [
+        "default",
+        "default",
+        "reports",
+    ]
 
 
 @pytest.mark.parametrize(
