@@ -16,7 +16,7 @@ from django.utils.translation import gettext as _
 
 from ..db.connections import atomic_with_statement_timeout
 from ..db.errors import first_line_of_error
-from ..db.routing import queue_database
+from ..db.routing import format_command, queue_database
 from ..formatting import format_duration
 from ..models import Dashboard
 from ..monitoring import health
@@ -99,6 +99,7 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
         "can_view_all": all(can_view.values()),
         "period": period,
         "periods": PERIODS,
+        "runworker_command": format_command("runworker", using),
         "figures": [
             *(_build_job_summary_cards(data) if can_view["job"] else ()),
             *([_build_rejected_completions_card(data)] if can_view["rejection"] else ()),

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from shlex import quote
 from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
@@ -113,6 +114,12 @@ def queue_databases() -> list[str]:
         return []
     aliases = (alias for options in iter_valid_backend_options() for alias in get_backend_databases(options))
     return list(dict.fromkeys(aliases))
+
+
+def format_command(command: str, using: str) -> str:
+    """Return a `manage.py` command line for a hint, with `--database` if the queue has several databases."""
+    option = f" --database {quote(using)}" if len(queue_databases()) > 1 else ""
+    return f"manage.py {command}{option}"
 
 
 def require_selected_database(aliases: Sequence[str], subject: str) -> str:

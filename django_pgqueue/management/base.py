@@ -32,7 +32,7 @@ from django.utils.connection import ConnectionDoesNotExist
 from ..checks import check_queue_configuration
 from ..constants import MAX_QUEUE_NAME, OptionRange
 from ..db.errors import first_line_of_error, sqlstate
-from ..db.routing import SELECTED_DATABASE, queue_database, queue_databases
+from ..db.routing import SELECTED_DATABASE, format_command, queue_database, queue_databases
 from ..formatting import clamp_datetime_for_display
 from ..serialization import sanitize_text
 from ..worker.options import Address
@@ -220,10 +220,11 @@ def parse_queue_names(option: str, text: str) -> list[str] | None:
 _MISSING_SCHEMA_SQLSTATES = ("42P01", "42703")  # undefined_table, undefined_column
 
 
-def format_database_error(error: DatabaseError | InterfaceError) -> str:
+def format_database_error(error: DatabaseError | InterfaceError, using: str | None = None) -> str:
     """Return a one-line error message, which suggests `migrate` if a table or column is missing."""
     if sqlstate(error) in _MISSING_SCHEMA_SQLSTATES:
-        return f"The queue's tables are missing or out of date; run manage.py migrate ({first_line_of_error(error)})."
+        migrate = format_command("migrate", using) if using else "manage.py migrate"
+        return f"The queue's tables are missing or out of date; run {migrate} ({first_line_of_error(error)})."
     return f"Database error: {first_line_of_error(error)}"
 
 

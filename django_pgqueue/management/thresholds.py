@@ -82,13 +82,15 @@ def fetch_overviews(
         lambda using: overview(queues, thresholds=thresholds, using=using), aliases, timeout=timeout
     )
     return {
-        alias: result if isinstance(result, Overview) else _format_error(result)
+        alias: result if isinstance(result, Overview) else _format_error(result, alias)
         for alias, result in results.items()
     }
 
 
-def _format_error(error: Exception) -> str:
-    return format_database_error(error) if isinstance(error, DatabaseError | InterfaceError) else str(error)
+def _format_error(error: Exception, using: str) -> str:
+    if isinstance(error, DatabaseError | InterfaceError):
+        return format_database_error(error, using)
+    return str(error)
 
 
 def _field_name_to_cli_flag(name: str) -> str:

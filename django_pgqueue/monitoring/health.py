@@ -13,6 +13,7 @@ from django.utils.translation import gettext_lazy, gettext_noop, ngettext
 
 from ..conf import Thresholds
 from ..constants import FailureKind
+from ..db.routing import format_command
 from ..formatting import format_duration
 from .stalls import JobAge, ScheduleHealth, StalledLimit
 from .stats import RecentStats
@@ -327,7 +328,7 @@ OLD_SNAPSHOT_TRANSACTIONS = 1_000_000
 
 
 def find_queue_problems(
-    queues: Sequence[QueueOverview], workers: Sequence[WorkerStatus], thresholds: Thresholds
+    queues: Sequence[QueueOverview], workers: Sequence[WorkerStatus], thresholds: Thresholds, *, using: str
 ) -> Iterator[Problem]:
     """Yield a problem for each queue whose jobs are delayed or have no worker, longest delay first.
 
@@ -351,7 +352,7 @@ def find_queue_problems(
             kind=NO_WORKER,
             subject="",
             text=text % {"queues": _format_name_list(unserved)},
-            hint=_("start a worker: %(command)s") % {"command": "manage.py runworker"},
+            hint=_("start a worker: %(command)s") % {"command": format_command("runworker", using)},
         )
     for queue in queues:
         if queue.health == QueueHealth.UNSERVED and no_worker_alive:
@@ -368,7 +369,7 @@ def find_queue_problems(
                 kind=str(queue.health),
                 subject=queue.name,
                 text=text % {"queue": queue.name, "health": queue.health.label, "reason": queue.reason},
-                hint=_suggest_fix_for_queue(queue),
+                hint=_suggest_fix_for_queue(queue, using),
             )
     for queue in queues:
         if rejected := queue.hour.rejected:
@@ -557,7 +558,11 @@ def find_schedule_problems(schedules: Sequence[ScheduleHealth], thresholds: Thre
 
 
 def find_overdue_schedule_problems(
-    schedules: Sequence[ScheduleHealth], workers: Sequence[WorkerStatus], thresholds: Thresholds
+    schedules: Sequence[ScheduleHealth],
+    workers: Sequence[WorkerStatus],
+    thresholds: Thresholds,
+    *,
+    using: str,
 ) -> Iterator[Problem]:
     """Yield one critical problem that lists the schedules that are late in enqueueing their next job.
 
@@ -568,7 +573,7 @@ def find_overdue_schedule_problems(
     if has_live_worker:
         hint = _("check the workers' logs, and look for a transaction that locks the schedule")
     else:
-        hint = _("start a worker: %(command)s") % {"command": "manage.py runworker"}
+        hint = _("start a worker: %(command)s") % {"command": format_command("runworker", using)}
     delays = {
         schedule.name: schedule.overdue_by
         for schedule in schedules
@@ -600,11 +605,11 @@ def sort_problems_by_severity(problems: Iterator[Problem]) -> tuple[Problem, ...
     return tuple(sorted(problems, key=lambda problem: problem.severity != Severity.CRITICAL))
 
 
-def _suggest_fix_for_queue(queue: QueueOverview) -> str:
+def _suggest_fix_for_queue(queue: QueueOverview, using: str) -> str:
     if queue.health == QueueHealth.BEHIND:
         return _("start more workers, or give them a higher --concurrency")
     return _("start a worker: %(command)s") % {
-        "command": f"manage.py runworker --queue-name {quote(queue.name)}"
+        "command": format_command(f"runworker --queue-name {quote(queue.name)}", using)
     }
 
 

@@ -162,8 +162,8 @@ def overview(
         status.expired for status in statuses.values()
     ) or is_any_job_owned_by_dead_worker(worker_statuses, using=using)
     problems = chain(
-        health.find_queue_problems(queues, worker_statuses, thresholds),
-        health.find_overdue_schedule_problems(schedules, worker_statuses, thresholds),
+        health.find_queue_problems(queues, worker_statuses, thresholds, using=using),
+        health.find_overdue_schedule_problems(schedules, worker_statuses, thresholds, using=using),
         health.find_hung_job_problems(hung_jobs, stalled_limits),
         health.report_unchecked_queues(len(queues) if more_queues else 0),
         health.find_frequent_failure_problems(failures, thresholds),

@@ -23,6 +23,7 @@ from ..conf import are_schedules_enabled
 from ..constants import CatchUp, Overlap
 from ..db.connections import atomic_with_lock_timeout
 from ..db.errors import bisect_on_error, first_line_of_error, is_lock_timeout, is_transient_error
+from ..db.routing import format_command
 from ..exceptions import InvalidPayload
 from ..jobs.bulk import enqueue_jobs_with_different_options
 from ..jobs.enqueue import EnqueuedJob, EnqueueRequest
@@ -345,12 +346,13 @@ class ScheduleSyncChecker:
                 else "Schedule %s has not been saved to the database, so it will not run."
             )
             message = (
-                f"{problem} Run `manage.py pgqueue schedules sync` with the current code. If that does not"
-                " help, add %r to TASK_MODULES first."
+                f"{problem} Run `%s` with the current code. If that does not help,"
+                " add %r to TASK_MODULES first."
             )
             logger.warning(
                 message,
                 declaration.name,
+                format_command("pgqueue schedules sync", self.using),
                 declaration.task.rpartition(".")[0],
                 extra=log_extra("schedule_out_of_sync"),
             )

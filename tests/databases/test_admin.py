@@ -44,6 +44,12 @@ def test_links_to_objects_and_form_actions_keep_the_database(admin_client, job_i
         assert [url for url in urls if not re.search("database(=|%3D)other", url)] == []
 
 
+def test_dashboard_suggests_a_worker_for_its_database(admin_client):
+    assert (
+        "<code>manage.py runworker --database other</code>" in admin_client.get(f"{APP}?database=other").text
+    )
+
+
 def test_job_page_shows_the_job_of_the_database_in_the_url(admin_client, job_id):
     for alias in ALIASES:
         assert f"tenant-{alias}" in admin_client.get(f"{APP}job/{job_id}/change/?database={alias}").text

@@ -147,7 +147,7 @@ def test_queue_without_workers_becomes_critical_when_jobs_wait_too_long(workers:
     """Otherwise, every restart of the only worker would trigger an alert."""
     for waits, severity in ((SECOND, Severity.WARNING), (2 * MINUTE, Severity.CRITICAL)):
         found = make_overview(make_status(ready=2, oldest_due_age=waits), *workers)
-        (problem,) = find_queue_problems([found], workers, Thresholds())
+        (problem,) = find_queue_problems([found], workers, Thresholds(), using="default")
         assert problem.severity == severity
     assert found.reason.endswith("; 2 jobs are due, the oldest for 2 min 0 s")
 
@@ -157,7 +157,8 @@ def test_queue_problems_are_ordered_by_longest_wait() -> None:
         make_overview(make_status(name=str(minutes), ready=1, oldest_due_age=minutes * MINUTE), make_worker())
         for minutes in (7, 9, 8)
     ]
-    assert [problem.subject for problem in find_queue_problems(late, [make_worker()], Thresholds())] == [
+    problems = find_queue_problems(late, [make_worker()], Thresholds(), using="default")
+    assert [problem.subject for problem in problems] == [
         "9",
         "8",
         "7",
