@@ -19,7 +19,12 @@ from django_pgqueue.jobs.outcomes import AttemptOutcome, WriteResult
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring import prometheus
 from django_pgqueue.monitoring.overview import overview
-from django_pgqueue.monitoring.prometheus import QueueMetrics, WorkerMetrics, render_metrics
+from django_pgqueue.monitoring.prometheus import (
+    MultiDatabaseMetrics,
+    QueueMetrics,
+    WorkerMetrics,
+    render_metrics,
+)
 from django_pgqueue.monitoring.stats import MAX_TRACKED_ATTEMPTS, StatsCollector
 from tests.worker.factories import make_lease_for_queue
 
@@ -182,6 +187,11 @@ def test_dashboard_and_alerts_use_only_exported_metrics(
     dashboard = json.loads((DOCS / "grafana.json").read_text())
     expressions = [*queries(dashboard), *re.findall(r"expr: (.*)", ALERT_RULES)]
     assert len(expressions) > 20
+    # With several databases, the view adds a metric, and a label to each of the queue's metrics.
+    exported_labels = {name: labels for name, (_type, labels) in exported.items()}
+    for family in scrape(MultiDatabaseMetrics({"default": QueueMetrics(overview(), {})})).values():
+        for sample in family.samples:
+            exported_labels.setdefault(sample.name, set()).update(sample.labels)
     for query in expressions:
         names = re.findall(r"pgqueue_\w+", query)
         labels = {
@@ -190,8 +200,8 @@ def test_dashboard_and_alerts_use_only_exported_metrics(
         }
         assert names, query
         for name in names:
-            assert name in exported, query
-            assert labels <= exported[name][1], query
+            assert name in exported_labels, query
+            assert labels <= exported_labels[name], query
 
 
 def test_dashboard_has_no_hardcoded_data_source() -> None:
