@@ -271,9 +271,10 @@ def test_locked_worker_rows_do_not_block_pruning():
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_worker FOR UPDATE")
         assert prune() == 3
+        assert DeadWorkerPruner(using="default").run_once() == 0
     with connection.cursor() as cursor:
         cursor.execute("RESET statement_timeout")
-    prune()
+    DeadWorkerPruner(using="default").run_once()
     assert not Worker.objects.exists()
 
 
