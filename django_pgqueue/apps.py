@@ -36,10 +36,10 @@ def sync_schedules_after_migrate(
     Database and validation errors are logged instead of raised, so that later `post_migrate` receivers can
     still create content types and permissions.
     """
-    from .db.routing import queue_databases  # The imports in this function need a ready app registry.
+    from .db.routing import iter_queue_databases  # The imports in this function need a ready app registry.
 
     is_backwards = any(backwards for _migration, backwards in plan)
-    if is_backwards or using not in queue_databases() or connections[using].vendor != "postgresql":
+    if is_backwards or using not in iter_queue_databases() or connections[using].vendor != "postgresql":
         return
     from .log import escape_unprintable, log_extra, logger
     from .operations import sync_schedules

@@ -123,9 +123,9 @@ class PgQueueBackend(BaseTaskBackend):
         from .jobs.results import (
             RecentWorkerIds,
             copy_task_unvalidated,
-            make_result,
+            make_task_result,
             mark_result_as_existing_job,
-            result_from_job,
+            task_result_from_job,
         )
 
         self.validate_task(task)
@@ -136,11 +136,11 @@ class PgQueueBackend(BaseTaskBackend):
         while enqueued.existing:
             job_and_failures = self._find_jobs([enqueued.job_id], using).get(enqueued.job_id)
             if job_and_failures is not None:
-                return mark_result_as_existing_job(result_from_job(*job_and_failures))
+                return mark_result_as_existing_job(task_result_from_job(*job_and_failures))
             enqueued = self._insert_job(request, using)  # The duplicate has since been pruned.
         if request.headers is not None and has_middleware(self.conf.middleware, task):
             task = copy_task_unvalidated(task, headers=dict(decode_headers(request.headers)))
-        result = make_result(
+        result = make_task_result(
             task if task.backend == self.alias else copy_task_unvalidated(task, backend=self.alias),
             enqueued.job_id,
             normalized_args,
@@ -247,7 +247,7 @@ class PgQueueBackend(BaseTaskBackend):
             TaskResultDoesNotExist: If there is no such job.
             ValueError: If the backend has several databases and none is given or selected.
         """
-        from .jobs.results import result_from_job
+        from .jobs.results import task_result_from_job
 
         if using is None and len(self.conf.databases) > 1:
             using = require_selected_database(self.conf.databases, f"The job ID {result_id!r:.50}")
@@ -256,7 +256,7 @@ class PgQueueBackend(BaseTaskBackend):
         job_and_failures = None if job_id is None else self._find_jobs([job_id], using).get(job_id)
         if job_and_failures is None:
             raise TaskResultDoesNotExist(result_id)
-        return result_from_job(*job_and_failures)
+        return task_result_from_job(*job_and_failures)
 
     def cancel(self, result: TaskResult, *, force: bool = False, by: str = "") -> OperationResult:
         """Cancel a job on behalf of `JobResult.cancel()`.

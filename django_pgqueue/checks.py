@@ -35,9 +35,9 @@ from .conf import (
     raw_options,
     read_options,
 )
-from .db.connections import is_direct_connection, server_encoding
+from .db.connections import get_server_encoding, is_direct_connection
 from .db.readiness import find_database_problem
-from .db.routing import QueueRouter, get_backend_databases, queue_databases
+from .db.routing import QueueRouter, get_backend_databases, iter_queue_databases
 from .db.sessions import find_undersized_pools
 
 APP = "django_pgqueue"
@@ -119,7 +119,7 @@ def check_encoding(
             id="django_pgqueue.E008",
         )
         for using in _databases_to_check(databases)
-        if (encoding := server_encoding(using)) != "UTF8"
+        if (encoding := get_server_encoding(using)) != "UTF8"
     ]
 
 
@@ -173,7 +173,7 @@ def check_database_servers(
 
 def _databases_to_check(databases: Sequence[str] | None) -> list[str]:
     """Filter the database aliases in `databases` to the PostgreSQL databases that store jobs."""
-    aliases = sorted({*queue_databases()} & {*(databases or ())})
+    aliases = sorted({*iter_queue_databases()} & {*(databases or ())})
     return [using for using in aliases if connections[using].vendor == "postgresql"]
 
 

@@ -14,8 +14,8 @@ from typing import Any
 from django.db import transaction
 
 from .constants import ALL_QUEUES, LEASE, State, Verdict
-from .db.notify import notify_after_commit
-from .db.routing import queue_database
+from .db.notify import notify_workers_after_commit
+from .db.routing import get_queue_database
 from .jobs.claim import Renewal, renew
 from .jobs.claim import reclaim as reclaim_expired
 from .jobs.finish import check_which_outcomes_were_saved, save_outcomes
@@ -65,7 +65,7 @@ def claim(
             args, kwargs = lease.arguments()
             consumer.complete(lease, export(*args, **kwargs))
     """
-    using = queue_database(using)
+    using = get_queue_database(using)
     queue_settings = load_queue_settings(check_ready=None if queues is None else [], using=using)
     names = queue_settings.exclude_paused(sorted(queue_settings.ready) if queues is None else queues)
     if not names or limit < 1:
@@ -74,7 +74,7 @@ def claim(
         names, queue_settings, limit=limit, free_slots=limit, worker=worker, lease=lease, using=using
     ).leases
     for key in get_rate_limit_keys(leases):
-        notify_after_commit(State.BLOCKED, using=using, key=key)
+        notify_workers_after_commit(State.BLOCKED, using=using, key=key)
     return leases
 
 
@@ -106,7 +106,7 @@ def reclaim(
     Raises:
         DatabaseError: If the statement fails.
     """
-    using = queue_database(using)
+    using = get_queue_database(using)
     queue_settings = load_queue_settings(check_ready=[], using=using)
     if ALL_QUEUES in queue_settings.paused:
         return []
@@ -206,12 +206,12 @@ def release(
 
 
 def _save_outcome(outcome: AttemptOutcome, using: str | None) -> Verdict:
-    using = queue_database(using)
+    using = get_queue_database(using)
     for _ in range(_MAX_SAVE_TRIES):
         with transaction.atomic(using=using):
             accepted = save_outcomes([outcome], using=using, wait=True)
             if outcome.lease.limit_key is not None:
-                notify_after_commit(State.BLOCKED, using=using, key=outcome.lease.limit_key)
+                notify_workers_after_commit(State.BLOCKED, using=using, key=outcome.lease.limit_key)
             if outcome.lease.has_dependents:
                 unblock_or_cancel_dependents_on_commit([outcome.lease.job_id], using=using)
         (write_result,) = check_which_outcomes_were_saved([outcome], accepted, using=using)

@@ -18,7 +18,7 @@ from django.utils.decorators import classonlymethod, method_decorator
 from django.views import View
 
 from .db.connections import atomic_with_statement_timeout
-from .db.routing import queue_database, queue_databases
+from .db.routing import get_queue_database, iter_queue_databases
 from .monitoring.databases import query_databases
 from .monitoring.demand import fetch_worker_demand_by_queue
 from .operations import Overview, overview
@@ -121,7 +121,7 @@ class MetricsView(View):
         Raise TimeoutError if another request's refresh takes too long. Otherwise, repeated scrapes during a
         database outage would occupy all of the web server's threads.
         """
-        aliases = [self.using] if self.using else queue_databases() or [queue_database()]
+        aliases = [self.using] if self.using else iter_queue_databases() or [get_queue_database()]
         key = ",".join(aliases)
         lock = self._locks.setdefault(key, threading.Lock())
         if not lock.acquire(timeout=CACHE_SECONDS):

@@ -11,7 +11,7 @@ from django.db import OperationalError
 
 from django_pgqueue.db.errors import first_line_of_error
 from django_pgqueue.jobs import claim
-from django_pgqueue.jobs.outcomes import TerminatedJob
+from django_pgqueue.jobs.outcomes import JobEndedByQueue
 from django_pgqueue.log import log_extra, logger
 from django_pgqueue.models import Job
 from tests.support.tools import new_job
@@ -27,7 +27,7 @@ def test_log_fields_identify_job_and_worker_but_omit_task_arguments() -> None:
 
 
 def test_log_extra_omits_unavailable_fields() -> None:
-    terminated = TerminatedJob(job_id=1, generation=2, state="failed", task="t", queue="q", backend="b")
+    terminated = JobEndedByQueue(job_id=1, generation=2, state="failed", task="t", queue="q", backend="b")
     assert log_extra("exhausted", terminated) == {
         "event": "exhausted",
         "job_id": 1,

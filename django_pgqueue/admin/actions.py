@@ -27,7 +27,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
 
 from ..constants import State, parse_id
-from ..db.routing import queue_database
+from ..db.routing import get_queue_database
 from ..models import Failure, Job
 from ..operations import transitions
 from ..operations.base import OperationResult
@@ -301,7 +301,7 @@ def apply_operation(
 
     Return the results by job ID and the number of jobs left unprocessed.
     """
-    using = queue_database()
+    using = get_queue_database()
     deadline = time.monotonic() + time_limit.total_seconds()
     jobs = Job.objects.using(using).filter(pk__in=job_ids).order_by("pk")
     generations = dict(jobs.values_list("pk", "generation"))
@@ -321,7 +321,7 @@ def apply_operation(
 
 def log_admin_action(request: HttpRequest, job_action: JobAction, job_ids: Sequence[int]) -> None:
     """Record the action and the user in each job's admin history."""
-    jobs = Job.objects.using(queue_database()).filter(pk__in=job_ids).only("pk", "task")
+    jobs = Job.objects.using(get_queue_database()).filter(pk__in=job_ids).only("pk", "task")
     if request.user.pk is not None and job_ids:
         LogEntry.objects.log_actions(
             user_id=request.user.pk,
@@ -385,7 +385,7 @@ def delete_jobs(
     Each batch is one transaction, which locks its rows in ID order and passes the jobs to the `before`
     callback before deleting them.
     """
-    using, counts = queue_database(), DeletionCounts()
+    using, counts = get_queue_database(), DeletionCounts()
     deadline = time.monotonic() + time_limit.total_seconds()
     for start in range(0, len(job_ids), DELETE_BATCH_SIZE):
         batch = list(job_ids[start : start + DELETE_BATCH_SIZE])
@@ -408,7 +408,7 @@ def delete_job(job: Any) -> None:
         OperationalError: If the lock timeout expires.
         IntegrityError: If a database constraint that Django does not manage prevents the deletion.
     """
-    using = queue_database()
+    using = get_queue_database()
     with atomic_with_lock_timeout(using, LOCK_TIMEOUT):
         job.delete(using=using)
         connections[using].check_constraints()
@@ -416,12 +416,12 @@ def delete_job(job: Any) -> None:
 
 def count_running_jobs(job_ids: Sequence[int]) -> int:
     """Return how many of the jobs are running."""
-    return Job.objects.using(queue_database()).filter(pk__in=job_ids, state=State.RUNNING).count()
+    return Job.objects.using(get_queue_database()).filter(pk__in=job_ids, state=State.RUNNING).count()
 
 
 def describe_deleted_objects(job: Any) -> list[str]:
     """Return lines that describe a job and its failures for the delete confirmation page."""
-    using = queue_database()
+    using = get_queue_database()
     failures = Failure.objects.using(using).filter(job_id=job.pk)[: MAX_COUNTED_FAILURES + 1].count()
     count_text = f"{MAX_COUNTED_FAILURES}+" if failures > MAX_COUNTED_FAILURES else str(failures)
     lines = [str(job)]
@@ -444,7 +444,7 @@ def format_running_job_deletion_warning(count: int) -> str:
 def get_protected_objects(job: Any) -> list[str]:
     """Describe the objects whose PROTECT or RESTRICT foreign keys prevent deleting the job."""
     try:
-        Collector(using=queue_database(), origin=job).collect([job])
+        Collector(using=get_queue_database(), origin=job).collect([job])
     except ProtectedError as error:
         return [str(row) for row in error.protected_objects]
     except RestrictedError as error:

@@ -19,7 +19,7 @@ from django.urls import URLPattern
 from django.utils.http import urlencode
 
 from ..constants import parse_id
-from ..db.routing import queue_database
+from ..db.routing import get_queue_database
 from ..models import Job
 from . import display
 from .changelist import BoundedChangeList, IndexScan
@@ -104,7 +104,7 @@ class ReadOnlyAdmin(ModelAdmin):
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         """Return the model's rows from the queue's database, deferring the `large_columns` fields."""
-        queryset = super().get_queryset(request).using(queue_database()).defer(*self.large_columns)
+        queryset = super().get_queryset(request).using(get_queue_database()).defer(*self.large_columns)
         with_clock: QuerySet[Any] = queryset.annotate(clock=Now())
         return with_clock
 
@@ -222,7 +222,7 @@ class JobHistoryRecordAdmin(ReadOnlyAdmin):
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         """Return the rows, each annotated with `has_job`, which is False if its job was deleted."""
-        job = Job.objects.using(queue_database()).filter(pk=OuterRef("job_id"))
+        job = Job.objects.using(get_queue_database()).filter(pk=OuterRef("job_id"))
         with_job: QuerySet[Any] = super().get_queryset(request).annotate(has_job=Exists(job))
         return with_job
 

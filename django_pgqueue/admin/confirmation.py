@@ -16,7 +16,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from ..constants import MAX_QUEUE_NAME, PRIORITY, State
-from ..db.routing import queue_database
+from ..db.routing import get_queue_database
 from ..models import Job
 from ..operations import queue_has_worker, transitions
 from ..operations.jobs import validate_and_build_move_operation
@@ -80,7 +80,7 @@ class MoveJobsForm(forms.Form):
     def get_warning(self) -> str:
         """Return a warning if no worker serves the target queue, and an empty string otherwise."""
         queue = self.cleaned_data["queue"]
-        if not queue or queue_has_worker(queue, using=queue_database()):
+        if not queue or queue_has_worker(queue, using=get_queue_database()):
             return ""
         return _("No worker is serving queue %(queue)s. The jobs will wait until a worker is available.") % {
             "queue": queue
@@ -130,7 +130,7 @@ def _encode_job_generations(generations: Mapping[int, int]) -> str:
 
 def get_warning_for_retrying_successful_jobs(job_ids: list[int]) -> str:
     """Return a warning if a retry would repeat jobs that succeeded, and an empty string otherwise."""
-    count = Job.objects.using(queue_database()).filter(pk__in=job_ids, state=State.DONE).count()
+    count = Job.objects.using(get_queue_database()).filter(pk__in=job_ids, state=State.DONE).count()
     text = ngettext(
         "%(count)s job has already succeeded. Retrying it will repeat its side effects.",
         "%(count)s jobs have already succeeded. Retrying them will repeat their side effects.",
@@ -161,7 +161,7 @@ def render_confirmation_page(
     select_across = is_select_all_requested(request)
     hidden = {"action": action, "seen_generation": request.POST.get("seen_generation", "")}
     if include_generations:
-        jobs = Job.objects.using(queue_database()).filter(pk__in=ids).values_list("pk", "generation")
+        jobs = Job.objects.using(get_queue_database()).filter(pk__in=ids).values_list("pk", "generation")
         generations = get_confirmed_jobs(request) or dict(jobs)
         hidden[CONFIRMED_JOBS_FIELD] = _encode_job_generations(generations)
     context = {

@@ -16,7 +16,7 @@ from django.utils.translation import gettext as _
 
 from ..db.connections import atomic_with_statement_timeout
 from ..db.errors import first_line_of_error
-from ..db.routing import format_command, queue_database
+from ..db.routing import format_command, get_queue_database
 from ..formatting import format_duration
 from ..models import Dashboard
 from ..monitoring import health
@@ -85,7 +85,7 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
     if not any(can_view.values()):
         return {}
     period = PERIODS.get(request.GET.get("period", ""), PERIODS["hour"])
-    using = queue_database(select_page_database(request))
+    using = get_queue_database(select_page_database(request))
     try:
         # This is an atomic block, so a failed query does not break the request's transaction.
         with atomic_with_statement_timeout(using, STATEMENT_TIMEOUT):

@@ -17,7 +17,7 @@ from django.template.response import SimpleTemplateResponse, TemplateResponse
 from django.utils.http import urlencode
 from django.utils.translation import gettext as _
 
-from ..db.routing import get_database_from_routers, queue_databases, use_database
+from ..db.routing import get_database_from_routers, iter_queue_databases, use_database
 
 DATABASE_PARAM = "database"
 # The parameter in which Django's admin preserves a list's filters on other pages.
@@ -34,7 +34,7 @@ def select_page_database(request: HttpRequest) -> str | None:
 
     Raise Http404 if the URL names a database that is not one of the queue's.
     """
-    aliases = queue_databases()
+    aliases = iter_queue_databases()
     if len(aliases) < 2:
         return None
     alias = _get_database_from_query(request.GET) or _get_default_database(aliases)
@@ -54,7 +54,7 @@ def with_selected_database(view: Callable[..., HttpResponse], site: AdminSite) -
 
     @wraps(view)
     def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
-        aliases = queue_databases()
+        aliases = iter_queue_databases()
         if len(aliases) < 2 or not site.has_permission(request):
             return view(request, *args, **kwargs)
         if not _get_database_from_query(request.GET):

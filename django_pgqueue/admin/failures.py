@@ -19,7 +19,7 @@ from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
 from ..constants import MAX_ID, FailureKind, parse_id
-from ..db.routing import queue_database
+from ..db.routing import get_queue_database
 from ..formatting import format_duration
 from ..models import Failure
 from ..monitoring.status import FailureGroup, fetch_failed_job_ids, fetch_failure_groups, format_failure_cause
@@ -213,7 +213,7 @@ class FailureGroupsPageFilter:
     @property
     def failure_query_kwargs(self) -> dict[str, Any]:
         """The query arguments (database, row limit and upper ID bound) that select this page's failures."""
-        return {"using": queue_database(), "max_failures": MAX_GROUPED_FAILURES, "before": self.before}
+        return {"using": get_queue_database(), "max_failures": MAX_GROUPED_FAILURES, "before": self.before}
 
 
 def failure_groups_view(failure_admin: Any, request: HttpRequest) -> HttpResponse:
@@ -227,7 +227,7 @@ def failure_groups_view(failure_admin: Any, request: HttpRequest) -> HttpRespons
     failed = (
         fetch_failed_job_ids(failure_filter.duration, **failure_filter.failure_query_kwargs) if groups else {}
     )
-    clock = Failure.objects.using(queue_database()).order_by("-pk").values_list(Now(), flat=True).first()
+    clock = Failure.objects.using(get_queue_database()).order_by("-pk").values_list(Now(), flat=True).first()
     group_filters = {name: request.GET[name] for name in GROUP_FIELDS if name in request.GET}
     rows = [
         _build_failure_group_row(
@@ -345,5 +345,5 @@ def _build_failure_groups_url(request: HttpRequest, **changes: Any) -> str:
 
 
 def _get_oldest_grouped_failure_id(failure_filter: FailureGroupsPageFilter) -> int | None:
-    ids = Failure.objects.using(queue_database()).filter(pk__lt=failure_filter.before).order_by("-pk")
+    ids = Failure.objects.using(get_queue_database()).filter(pk__lt=failure_filter.before).order_by("-pk")
     return ids.values_list("pk", flat=True)[MAX_GROUPED_FAILURES - 1 : MAX_GROUPED_FAILURES].first()

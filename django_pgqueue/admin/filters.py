@@ -17,7 +17,7 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from ..constants import WAITING_STATES, State, parse_id
-from ..db.routing import queue_database
+from ..db.routing import get_queue_database
 from ..jobs.claim import READY_QUEUES
 from ..monitoring.status import configured_queues
 
@@ -81,7 +81,7 @@ class RecentValuesFilter(ChoiceFilter):
         columns = [str(cls.parameter_name) for cls in filter_classes if issubclass(cls, RecentValuesFilter)]
         rows = getattr(request, "pgqueue_newest", None)
         if rows is None:
-            newest = model_admin.model.objects.using(queue_database()).order_by("-pk")
+            newest = model_admin.model.objects.using(get_queue_database()).order_by("-pk")
             rows = list(newest.values_list(*columns)[:SAMPLED_ROWS])
             request.pgqueue_newest = rows  # type: ignore[attr-defined]
         index = columns.index(str(self.parameter_name))
@@ -189,7 +189,7 @@ class QueueFilter(RecentValuesFilter):
         return super().values(request, model_admin) | configured_queues() | self._get_ready_queue_names()
 
     def _get_ready_queue_names(self) -> set[str]:
-        with connections[queue_database()].cursor() as cursor:
+        with connections[get_queue_database()].cursor() as cursor:
             cursor.execute(f"{READY_QUEUES} LIMIT %s", [MAX_CHOICES])
             return {name for (name,) in cursor.fetchall()}
 

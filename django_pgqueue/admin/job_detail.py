@@ -21,7 +21,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, pgettext
 
 from ..constants import FINISHED_STATES, UNFINISHED_STATES, WAITING_STATES, State
-from ..db.routing import queue_database
+from ..db.routing import get_queue_database
 from ..db.sql import HOLDS_UNIQUE_KEY
 from ..formatting import format_duration
 from ..models import Job
@@ -65,7 +65,7 @@ def build_job_page_context(job: Any, *, redact: Callable[[Any], Any]) -> dict[st
 
     The context is empty if the job was deleted while the page was loading.
     """
-    using = queue_database()
+    using = get_queue_database()
     row = fetch_annotated_job(job.pk, using=using, **_build_json_size_and_text_annotations())
     if row is None:
         return {}
@@ -150,7 +150,7 @@ def get_json_download(job_id: int, column: str, *, redact: Callable[[Any], Any])
     Return None if the job does not exist or the value is NULL.
     """
     text = (
-        Job.objects.using(queue_database())
+        Job.objects.using(get_queue_database())
         .filter(pk=job_id)
         .annotate(text=Cast(column, TextField()))
         .values_list("text", flat=True)
@@ -241,7 +241,7 @@ def _find_other_job_with_unique_key(job: Any) -> int | None:
     """
     if job.state not in FINISHED_STATES:
         return None
-    others = Job.objects.using(queue_database()).with_unique_key(job.task, job.unique_key)
+    others = Job.objects.using(get_queue_database()).with_unique_key(job.task, job.unique_key)
     holder_id: int | None = others.values_list("pk", flat=True).first()
     return holder_id
 
@@ -267,7 +267,7 @@ UNIQUE_KEY_HOLDERS_SQL = f"""
 
 def find_jobs_by_unique_key(key: str) -> list[int]:
     """Return the IDs of the unfinished jobs that reserve this deduplication key, newest first."""
-    with connections[queue_database()].cursor() as cursor:
+    with connections[get_queue_database()].cursor() as cursor:
         cursor.execute(UNIQUE_KEY_HOLDERS_SQL, {"key": key, "limit": MAX_UNIQUE_KEY_MATCHES})
         return [job_id for (job_id,) in cursor.fetchall()]
 

@@ -18,7 +18,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..constants import FINISHED_STATES, WAITING_STATES, FailureKind, State, parse_id
-from ..db.routing import queue_database
+from ..db.routing import get_queue_database
 from ..models import Failure
 from ..models.failure import IS_PERMANENT
 from ..monitoring.status import MAX_SCANNED_ROWS, RECENTLY_FAILED_JOB_IDS
@@ -221,7 +221,7 @@ def count_jobs_by_state(queue: str | None = None, task: str | None = None) -> di
         "newest": MAX_COUNTED_NEWEST_JOBS,
         "older": MAX_COUNTED_OLDER_JOBS,
     }
-    with connections[queue_database()].cursor() as cursor:
+    with connections[get_queue_database()].cursor() as cursor:
         cursor.execute(COUNT_JOBS_BY_STATE, params)
         rows = cursor.fetchall()
     counts = dict.fromkeys(State.values, 0)

@@ -21,7 +21,7 @@ from django.utils.translation import gettext_lazy
 
 from ..constants import Action, State, parse_id
 from ..db.errors import is_lock_timeout
-from ..db.routing import queue_database
+from ..db.routing import get_queue_database
 from ..formatting import clamp_datetime_for_display
 from ..models import Job, Rejection, Worker
 from ..models.querysets import count_subquery
@@ -55,7 +55,7 @@ def count_recent_rejected_completions() -> dict[str, Any]:
     `created_at` has no index, so only the newest `MAX_COUNTED_REJECTIONS` rows are read. Return a dict with
     `count` and `at_least`, which is True if the real number may be higher.
     """
-    newest = Rejection.objects.using(queue_database()).order_by("-pk").annotate(clock=Now())
+    newest = Rejection.objects.using(get_queue_database()).order_by("-pk").annotate(clock=Now())
     rows = newest.values_list("action", "created_at", "clock")[:MAX_COUNTED_REJECTIONS]
     recent = [action for action, created_at, clock in rows if clock - created_at < RECENT_PERIOD]
     return {

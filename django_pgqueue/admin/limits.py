@@ -13,12 +13,12 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..constants import BURST, LIMIT_CONCURRENCY, RATE_COUNT, RATE_PER, State
-from ..db.routing import queue_database
+from ..db.routing import get_queue_database
 from ..formatting import format_duration
 from ..models import LimitState
 from ..monitoring.status import MAX_COUNTED_PER_LIMIT, format_limit_rule, limit_status
 from ..operations.limits import save_limit_overrides
-from ..tasks.limits import get_default_burst
+from ..tasks.limits import get_default_rate_limit_burst
 from . import display
 from .base import ChangeTrackingModelForm, ReadOnlyAdmin
 from .filters import ChoiceFilter
@@ -195,13 +195,13 @@ class LimitAdmin(ReadOnlyAdmin):
             and obj.rate_override
             and not obj.burst_override
         ):
-            changes["burst_override"] = get_default_burst(obj.rate_override)
+            changes["burst_override"] = get_default_rate_limit_burst(obj.rate_override)
         if changes:
             save_limit_overrides(obj.key, changes, by=request.user.get_username())
 
 
 def _attach_status_to_limits(limits: list[Any]) -> list[Any]:
-    statuses = limit_status([limit.key for limit in limits], using=queue_database())
+    statuses = limit_status([limit.key for limit in limits], using=get_queue_database())
     for limit, status in zip(limits, statuses, strict=True):
         limit.status = status
     return limits

@@ -8,7 +8,7 @@ from typing import Any
 
 from django.utils.translation import gettext as _
 
-from ..db.routing import queue_databases
+from ..db.routing import iter_queue_databases
 from .databases import add_database_to_url
 
 MODEL_ORDER = ("Job", "Queue", "Worker", "Schedule", "LimitState", "Failure", "Rejection", "Event")
@@ -53,5 +53,5 @@ def build_database_links(links: Sequence[NavigationLink], database: str | None) 
     url = next((link for link in links if link.is_current), links[0]).url.partition("?")[0]
     return [
         NavigationLink(label=alias, url=add_database_to_url(url, alias), is_current=alias == database)
-        for alias in queue_databases()
+        for alias in iter_queue_databases()
     ]

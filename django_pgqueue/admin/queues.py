@@ -18,7 +18,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..constants import ALL_QUEUES, LIMIT_CONCURRENCY, State
-from ..db.routing import queue_database
+from ..db.routing import get_queue_database
 from ..formatting import clamp_datetime_for_display, format_duration
 from ..models import Queue
 from ..models.querysets import IS_PAUSED
@@ -164,7 +164,7 @@ class QueueChangeList(BoundedChangeList):
 
     def get_results(self, request: HttpRequest) -> None:
         """Fill the list with every queue and its status, plus the `*` row that stands for all queues."""
-        statuses = fetch_queue_statuses(None, extra_names=[ALL_QUEUES], using=queue_database())
+        statuses = fetch_queue_statuses(None, extra_names=[ALL_QUEUES], using=get_queue_database())
         statuses.sort(key=lambda status: status.name != ALL_QUEUES)
         queues = [queue_from_status(status) for status in statuses]
         self.result_list = queues
@@ -206,7 +206,7 @@ class QueueAdmin(ReadOnlyAdmin):
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
         """Return the named queue, even if it has no database row, or None if the name is unknown."""
-        (status,) = queue_status([object_id], using=queue_database())
+        (status,) = queue_status([object_id], using=get_queue_database())
         return (
             queue_from_status(status) if status.is_known or status.has_pause or status.concurrency else None
         )

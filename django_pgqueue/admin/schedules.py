@@ -18,7 +18,7 @@ from django.utils.translation import gettext_lazy, ngettext
 
 from ..conf import are_schedules_enabled
 from ..constants import State
-from ..db.routing import queue_database
+from ..db.routing import get_queue_database
 from ..exceptions import InvalidPayload
 from ..models import Schedule
 from ..operations import disable_schedule, enable_schedule, run_schedule, schedule_status
@@ -131,7 +131,7 @@ class ScheduleForm(ChangeTrackingModelForm):
 
     def validate_unique(self) -> None:
         """Check that the name is unique, using the queue's database instead of the default one."""
-        others = Schedule.objects.using(queue_database()).exclude(pk=self.instance.pk)
+        others = Schedule.objects.using(get_queue_database()).exclude(pk=self.instance.pk)
         if "name" in self.cleaned_data and others.filter(name=self.cleaned_data["name"]).exists():
             self.add_error("name", _("A schedule with this name already exists."))
 
@@ -270,7 +270,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
         """Create the schedule, or save only its changed fields to preserve concurrent updates by workers."""
         if not change:
-            obj.save(using=queue_database())
+            obj.save(using=get_queue_database())
         elif form.changed_data:
             change_schedule(obj, {name: form.cleaned_data[name] for name in form.changed_data})
 
@@ -381,7 +381,7 @@ def _normalize_schedule_rule(rule: str, time_zone: str) -> str:
 
 def attach_status_to_schedules(schedules: list[Any]) -> list[Any]:
     """Set each schedule's `status` attribute to its current status, and return those that still exist."""
-    statuses = schedule_status([schedule.name for schedule in schedules], using=queue_database())
+    statuses = schedule_status([schedule.name for schedule in schedules], using=get_queue_database())
     by_id = {status.schedule.pk: status for status in statuses}
     existing = [schedule for schedule in schedules if schedule.pk in by_id]
     for schedule in existing:

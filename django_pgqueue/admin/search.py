@@ -23,7 +23,7 @@ from django.utils.text import smart_split
 from psycopg.errors import QueryCanceled
 
 from ..db.connections import atomic_with_statement_timeout
-from ..db.errors import sqlstate
+from ..db.errors import get_sqlstate
 from ..models import Failure, Job
 from .arguments import format_arguments, select_payload_text
 
@@ -88,7 +88,7 @@ class JobSearch:
                 else:
                     result.is_complete = True
         except OperationalError as error:
-            if sqlstate(error) != QueryCanceled.sqlstate:
+            if get_sqlstate(error) != QueryCanceled.sqlstate:
                 raise
         return result
 

@@ -17,7 +17,7 @@ from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from ..db.routing import queue_database
+from ..db.routing import get_queue_database
 from ..formatting import format_duration
 from ..models import Job, Worker
 from ..monitoring.history import LastArrayItem
@@ -88,7 +88,7 @@ def current_jobs(worker: Any) -> str:
     """List the worker's running jobs, oldest first, using the partial index on running jobs."""
     if not display.can_view("job"):
         return display.EMPTY_VALUE
-    jobs = Job.objects.using(queue_database()).running().alias(last_worker=LastArrayItem(F("worker_ids")))
+    jobs = Job.objects.using(get_queue_database()).running().alias(last_worker=LastArrayItem(F("worker_ids")))
     rows = list(
         jobs.filter(last_worker=worker.pk).order_by("pk").values_list("pk", "task")[: MAX_LISTED_JOBS + 1]
     )
@@ -211,7 +211,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         ids_by_message: dict[str, list[str]] = defaultdict(list)
         for worker_id in ids:
             try:
-                worker = drain_worker(worker_id, by=request.user.get_username(), using=queue_database())
+                worker = drain_worker(worker_id, by=request.user.get_username(), using=get_queue_database())
             except ValueError:
                 ids_by_message[_("no longer registered.")].append(worker_id)
             else:

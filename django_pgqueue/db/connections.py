@@ -19,7 +19,7 @@ from psycopg.pq import Format
 
 from .driver import StaleStatementRetryCursor
 from .hosts import prefer_last_primary
-from .sessions import STALE_PID_KEY, get_stale_backend_pid, terminate_stale_backend
+from .sessions import STALE_PID_KEY, get_broken_connection_pid, terminate_stale_db_session
 
 
 def use_dedicated_connection(
@@ -177,7 +177,7 @@ def force_close_connection(connection: BaseDatabaseWrapper) -> int | None:
     After a lost connection, the PostgreSQL server process may still be running. Return the PID of that
     process so that the caller can terminate it, or None if there is no such process.
     """
-    lost_pid = get_stale_backend_pid(connection) or connection.settings_dict.get(STALE_PID_KEY)
+    lost_pid = get_broken_connection_pid(connection) or connection.settings_dict.get(STALE_PID_KEY)
     with suppress(Exception):
         connection.connection.close()  # Close this first, or a pool would reuse it in its current state.
     with suppress(Exception):
@@ -261,7 +261,7 @@ def replace_connection(alias: str, pid: int) -> None:
     connection = connections[alias]
     connection.ensure_connection()
     with connection.wrap_database_errors:
-        terminate_stale_backend(connection, pid)
+        terminate_stale_db_session(connection, pid)
 
 
 def get_backend_pid(alias: str) -> int:
@@ -362,7 +362,7 @@ def bypass_current_transaction(alias: str) -> Iterator[None]:
         inner.close()
 
 
-def server_encoding(using: str) -> str:
+def get_server_encoding(using: str) -> str:
     """Return the database's encoding, as PostgreSQL reported it when the connection was opened."""
     connection = connections[using]
     if connection.vendor != "postgresql":

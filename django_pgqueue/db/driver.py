@@ -193,7 +193,7 @@ def ping_and_set_application_name(raw: RawConnection, name: str, *, timeout: flo
                 pgconn.consume_input()
             if (reply := pgconn.get_result()) is None:
                 break
-            raise_on_error([reply])
+            raise_on_failed_result([reply])
     except psycopg.Error:
         return False
     state = _INITIAL_STATES[raw]
@@ -323,7 +323,7 @@ def prepare_statement(raw: RawConnection, name: str, text: str) -> None:
     """Create a named prepared statement, bypassing psycopg's statement cache. Raise psycopg.Error on failure."""
     with raw.lock:
         raw.pgconn.send_prepare(name.encode(), text.encode())
-        raise_on_error(_wait_for_results(raw))
+        raise_on_failed_result(_wait_for_results(raw))
 
 
 def execute_raw(raw: RawConnection, statements: bytes) -> PGresult:
@@ -354,7 +354,7 @@ def _wait_for_results(raw: RawConnection) -> list[PGresult]:
     return results
 
 
-def raise_on_error(results: Sequence[PGresult]) -> None:
+def raise_on_failed_result(results: Sequence[PGresult]) -> None:
     """Raise the psycopg.Error for the first failed result, or OperationalError if the connection was lost."""
     for result in results:
         if result.status == ExecStatus.FATAL_ERROR:
@@ -365,7 +365,7 @@ def raise_on_error(results: Sequence[PGresult]) -> None:
 
 def _check_query_results(raw: RawConnection, replies: Sequence[PGresult]) -> None:
     try:
-        raise_on_error(replies)
+        raise_on_failed_result(replies)
     except psycopg.errors.InvalidSqlStatementName:
         state = _INITIAL_STATES.get(raw)
         if state and state.prepared_names:

@@ -1,7 +1,7 @@
 """Classify database errors and recover from them in the queue's own transactions.
 
-`retry_on_conflict()` retries a transaction a limited number of times. `bisect_on_error()` splits a failed batch
-to isolate the rows that caused the error, for example through a project's trigger.
+`retry_on_conflict()` retries a transaction a limited number of times. `process_batch_isolating_errors()` splits
+a failed batch to isolate the rows that caused the error, for example through a project's trigger.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ LOCK_NOT_AVAILABLE = "55P03"
 _CONFLICTS = frozenset({"40001", "40P01"})
 
 
-def sqlstate(error: BaseException) -> str | None:
+def get_sqlstate(error: BaseException) -> str | None:
     """Return the SQLSTATE of a database error, or None if the server sent none, as with a lost connection."""
     cause = error.__cause__
     # A custom SQLSTATE, such as one raised by a trigger, has no psycopg class and appears only in `diag`.
@@ -45,9 +45,9 @@ def is_transaction_conflict(error: BaseException) -> bool:
     # Reading attributes of a job's exception may raise.
     if not issubclass(type(error), Error | psycopg.Error):
         return False
-    return (sqlstate(error) or getattr(error, "sqlstate", None)) in _CONFLICTS or is_stale_statement_error(
-        error
-    )
+    return (
+        get_sqlstate(error) or getattr(error, "sqlstate", None)
+    ) in _CONFLICTS or is_stale_statement_error(error)
 
 
 MAX_LINE_CHARS = 300
@@ -97,7 +97,7 @@ def is_transient_error(error: BaseException) -> bool:
 
     Examples are a lost connection, a read-only server, a deadlock and a lock timeout.
     """
-    state = sqlstate(error)
+    state = get_sqlstate(error)
     if state is None:
         return isinstance(error, OperationalError | InterfaceError)
     return state[:2] in _OUTAGE_CLASSES or state == LOCK_NOT_AVAILABLE
@@ -109,7 +109,7 @@ def is_database_unavailable(error: BaseException) -> bool:
     Unlike `is_transient_error()`, this excludes errors that a new connection cannot fix,
     such as lock and statement timeouts.
     """
-    state = sqlstate(error)
+    state = get_sqlstate(error)
     if state is None:
         return isinstance(error, OperationalError | InterfaceError)
     # Connection exceptions, sessions terminated by the server, and read_only_sql_transaction.
@@ -118,7 +118,7 @@ def is_database_unavailable(error: BaseException) -> bool:
 
 def is_lock_timeout(error: BaseException) -> bool:
     """Return whether a statement failed because of `lock_timeout` or `NOWAIT`."""
-    return sqlstate(error) == LOCK_NOT_AVAILABLE
+    return get_sqlstate(error) == LOCK_NOT_AVAILABLE
 
 
 MAX_CONFLICT_ATTEMPTS = 6
@@ -140,7 +140,7 @@ def retry_on_conflict(work: Callable[[], T]) -> T:
     raise AssertionError("unreachable")
 
 
-def bisect_on_error(
+def process_batch_isolating_errors(
     work: Callable[[Sequence[T]], object],
     items: Sequence[T],
     on_error: Callable[[T, DatabaseError], object],
@@ -170,8 +170,8 @@ def bisect_on_error(
             on_error(items[0], error)
             return
         middle = len(items) // 2
-        bisect_on_error(work, items[:middle], on_error, split_on=split_on)
-        bisect_on_error(work, items[middle:], on_error, split_on=split_on)
+        process_batch_isolating_errors(work, items[:middle], on_error, split_on=split_on)
+        process_batch_isolating_errors(work, items[middle:], on_error, split_on=split_on)
 
 
 # A row ID, or a lease key, whose first item is the job ID.

@@ -39,7 +39,7 @@ _lock = threading.Lock()
 _sent_at: dict[tuple[str, str, str], float] = {}  # By database alias, channel and queue.
 
 
-def notify_after_commit(state: str, *, using: str, queue: str = "", key: str | None = None) -> None:
+def notify_workers_after_commit(state: str, *, using: str, queue: str = "", key: str | None = None) -> None:
     """Wake workers with a PostgreSQL NOTIFY about a waiting job, once the current transaction commits.
 
     Args:
@@ -52,7 +52,7 @@ def notify_after_commit(state: str, *, using: str, queue: str = "", key: str | N
         _notify_on_commit(CHANNELS[state], using, queue, key if state == State.BLOCKED else None)
 
 
-def notify_backlog(queue: str, *, using: str) -> None:
+def notify_workers_of_backlog(queue: str, *, using: str) -> None:
     """Ask all idle workers of a queue to claim now, because it has jobs that the calling worker cannot start."""
     _notify_on_commit(BACKLOG, using, queue, None)
 
@@ -79,7 +79,7 @@ def notify_queue_changed(*, using: str) -> None:
         )
 
 
-def parse_payload(payload: str) -> tuple[str, str]:
+def parse_notification_payload(payload: str) -> tuple[str, str]:
     """Return the queue name and the limit key in a notification's payload. Either may be empty."""
     queue, _, key = payload.partition(KEY_SEPARATOR)
     return queue, key
@@ -89,14 +89,14 @@ def _notify_on_commit(channel: str, using: str, queue: str, key: str | None) -> 
     # In a transaction, the callback is registered even if throttled, so that tests can count callbacks reliably.
     connection = connections[using]
     if not connection.in_atomic_block and (
-        _is_throttled(using, channel, queue) or not connection.get_autocommit()
+        _is_notification_throttled(using, channel, queue) or not connection.get_autocommit()
     ):
         return  # on_commit() is unavailable without autocommit. Polling finds the job.
-    connection.on_commit(_get_commit_callback(channel, using, queue, key), robust=True)
+    connection.on_commit(_build_notify_callback(channel, using, queue, key), robust=True)
 
 
 @lru_cache(maxsize=32)
-def _get_commit_callback(channel: str, using: str, queue: str, key: str | None) -> Callable[[], None]:
+def _build_notify_callback(channel: str, using: str, queue: str, key: str | None) -> Callable[[], None]:
     """Return an `on_commit()` callback that sends a notification to the workers on `channel`.
 
     The callback is cached, so that a transaction that enqueues many jobs does not create one per job.
@@ -105,14 +105,14 @@ def _get_commit_callback(channel: str, using: str, queue: str, key: str | None) 
     return lambda: _notify_unless_throttled(channel, using, queue, key)
 
 
-def _is_throttled(using: str, channel: str, queue: str) -> bool:
+def _is_notification_throttled(using: str, channel: str, queue: str) -> bool:
     """Return whether this process sent a notification about `queue` on `channel` too recently to send another."""
     return time.monotonic() - _sent_at.get((using, channel, queue), -THROTTLE_SECONDS) < THROTTLE_SECONDS
 
 
 def _notify_unless_throttled(channel: str, using: str, queue: str, key: str | None) -> None:
     with _lock:
-        if _is_throttled(using, channel, queue):
+        if _is_notification_throttled(using, channel, queue):
             return
         if len(_sent_at) >= MAX_THROTTLED_QUEUES:
             _sent_at.clear()

@@ -15,7 +15,7 @@ from django.apps import apps
 from django.db import DatabaseError
 
 from ..conf import uses_bundled_migrations
-from .connections import server_encoding
+from .connections import get_server_encoding
 from .errors import is_transient_error
 from .sql import fetch_all
 
@@ -27,7 +27,7 @@ def find_database_problem(using: str) -> str | None:
 
     A schema that is newer than this code is accepted. Raise DatabaseError during an outage.
     """
-    if (encoding := server_encoding(using)) != "UTF8":
+    if (encoding := get_server_encoding(using)) != "UTF8":
         return f"Database {using!r} has the encoding {encoding}. The queue requires a UTF8 database."
     tables = _inspect_tables(using)
     hidden = next((table for table in tables if table.schema), None)
@@ -41,11 +41,12 @@ def find_database_problem(using: str) -> str | None:
         text = f"The queue's tables are missing in database {using!r}"
         if applied:  # A database router prevented the migrations from creating the tables.
             return (
-                f"{text}, though their migrations are recorded there: run manage.py migrate {APP} zero --fake"
+                f"{text}, although their migrations are recorded as applied. To create the tables,"
+                f" run manage.py migrate {APP} zero --fake"
                 f" --database={using}, then manage.py migrate --database={using}"
             )
         return f"{text}: {migrate}"
-    missing = sorted(_get_disk_migrations() - applied) if applied else []
+    missing = sorted(_get_migration_names_on_disk() - applied) if applied else []
     missing = missing or [f"{table.name}.{column}" for table in tables for column in table.missing_columns]
     if missing:
         return (
@@ -140,6 +141,6 @@ def _get_applied_migrations(using: str) -> set[str]:
         return set()
 
 
-def _get_disk_migrations() -> set[str]:
+def _get_migration_names_on_disk() -> set[str]:
     folder = f"{apps.get_app_config(APP).path}/migrations"
     return {module.name for module in iter_modules([folder]) if module.name[0] not in "_~"}

@@ -71,12 +71,14 @@ class QueueRouter:
         if model._meta.app_label != "django_pgqueue":
             return None
         loaded_from: str | None = hints["instance"]._state.db if hints.get("instance") else None
-        return loaded_from if loaded_from and loaded_from in queue_databases() else SELECTED_DATABASE.get()
+        return (
+            loaded_from if loaded_from and loaded_from in iter_queue_databases() else SELECTED_DATABASE.get()
+        )
 
     db_for_read = db_for_write
 
 
-def queue_database(using: str | None = None) -> str:
+def get_queue_database(using: str | None = None) -> str:
     """Return the alias of the database that stores the jobs.
 
     This is `using` if given, or else the selected database or the task backend's DATABASE option. If none is
@@ -86,7 +88,7 @@ def queue_database(using: str | None = None) -> str:
     if alias := using or SELECTED_DATABASE.get() or get_configured_database_alias():
         return alias
     alias = get_database_from_routers()
-    if not is_databases_option_set() or alias in (aliases := queue_databases() or [alias]):
+    if not is_databases_option_set() or alias in (aliases := iter_queue_databases() or [alias]):
         return alias
     # Outside a shard, routers usually fall back to "default". It may have the queue's tables, but no workers.
     if len(aliases) > 1:
@@ -107,7 +109,7 @@ def get_backend_databases(options: Options) -> Sequence[str]:
     return options.databases or [options.database or get_database_from_routers()]
 
 
-def queue_databases() -> list[str]:
+def iter_queue_databases() -> list[str]:
     """Return the distinct database aliases of all task backends, skipping backends whose options are invalid."""
     # If the package is imported but is not in INSTALLED_APPS, it has no tables or models to route.
     if not apps.is_installed("django_pgqueue"):
@@ -118,7 +120,7 @@ def queue_databases() -> list[str]:
 
 def format_command(command: str, using: str) -> str:
     """Return a `manage.py` command line for a hint, with `--database` if the queue has several databases."""
-    option = f" --database {quote(using)}" if len(queue_databases()) > 1 else ""
+    option = f" --database {quote(using)}" if len(iter_queue_databases()) > 1 else ""
     return f"manage.py {command}{option}"
 
 

@@ -85,7 +85,7 @@ def configure_worker_connections(*, lease: timedelta, name: str, slots: int = 1)
             if applied is not None:
                 _BACKEND_PIDS[raw] = raw.info.backend_pid
         if STALE_PID_KEY in connection.settings_dict and raw in _BACKEND_PIDS:
-            terminate_stale_backend(connection, connection.settings_dict.pop(STALE_PID_KEY))
+            terminate_stale_db_session(connection, connection.settings_dict.pop(STALE_PID_KEY))
 
     connection_created.connect(on_connection_created, weak=False)
     OPTIONS_OVERRIDE.enable(slots)
@@ -121,7 +121,7 @@ def _record_reusable_connection_state(
     record_initial_session_state(raw, settings, role=role, is_direct=applied is not None)
 
 
-def get_client_timeout(lease: timedelta) -> timedelta:
+def get_unresponsive_worker_timeout(lease: timedelta) -> timedelta:
     """Return how long PostgreSQL should wait before disconnecting an unresponsive worker.
 
     This is the lease duration, but at least 10 and at most 60 seconds.
@@ -134,7 +134,7 @@ def get_keepalive_settings(lease: timedelta) -> dict[str, str]:
 
     No idle timeout is included, because a job may keep a transaction open for any length of time.
     """
-    seconds = int(get_client_timeout(lease).total_seconds())
+    seconds = int(get_unresponsive_worker_timeout(lease).total_seconds())
     return {
         "tcp_keepalives_idle": str(seconds // 2),
         "tcp_keepalives_interval": str(max(seconds // 2 // KEEPALIVE_PROBES, 1)),
@@ -182,7 +182,7 @@ def set_idle_timeouts(connection: BaseDatabaseWrapper, lease: timedelta) -> None
     worker.
     """
     raw: RawConnection = connection.connection
-    milliseconds = int(get_client_timeout(lease) / timedelta(milliseconds=1))
+    milliseconds = int(get_unresponsive_worker_timeout(lease) / timedelta(milliseconds=1))
     with raw.cursor() as cursor:
         row = cursor.execute(_GET_IDLE_TIMEOUT, prepare=False).fetchone()
     settings = {"idle_session_timeout": "0"}
@@ -234,7 +234,7 @@ class ConnectionTracker:
         if is_abandoned:
             shut_down_socket(connection)
 
-    def get_backend_identifiers(self) -> tuple[list[int], list[str]]:
+    def get_pids_and_application_names(self) -> tuple[list[int], list[str]]:
         """Return `(pids, application_names)` for finding the tracked connections in `pg_stat_activity`.
 
         A direct connection is identified by its server process ID. A pooler such as PgBouncer hides that ID,
@@ -307,7 +307,7 @@ class ConnectionTracker:
                 pool.putconn(raw)
 
 
-def get_stale_backend_pid(connection: BaseDatabaseWrapper) -> int | None:
+def get_broken_connection_pid(connection: BaseDatabaseWrapper) -> int | None:
     """Return the backend PID of a broken connection, or None if it is not broken or its PID is unknown."""
     raw: RawConnection | None = connection.connection
     return _BACKEND_PIDS.get(raw) if raw is not None and raw.broken else None
@@ -336,7 +336,7 @@ _TERMINATE_BACKEND = """
 """
 
 
-def terminate_stale_backend(connection: BaseDatabaseWrapper, pid: int, *, timeout: float = 5.0) -> None:
+def terminate_stale_db_session(connection: BaseDatabaseWrapper, pid: int, *, timeout: float = 5.0) -> None:
     """Terminate the backend `pid` of a lost connection, and wait up to `timeout` seconds for it to exit.
 
     Until it exits, the backend may hold row locks or still commit. This does nothing behind a pooler, if the
@@ -353,7 +353,7 @@ def terminate_stale_backend(connection: BaseDatabaseWrapper, pid: int, *, timeou
             ).fetchone()
     except psycopg.errors.InsufficientPrivilege as error:
         logger.info(
-            "Could not terminate the backend of a lost database connection: %s",
+            "A database connection was lost, and its PostgreSQL server process could not be terminated: %s",
             error,
             extra=log_extra("stale_connection"),
         )
@@ -362,7 +362,8 @@ def terminate_stale_backend(connection: BaseDatabaseWrapper, pid: int, *, timeou
         raise psycopg.OperationalError("the last commit is still waiting for a synchronous standby")
     if row is not None and row[0] == "stays":
         logger.warning(
-            "PostgreSQL backend %s of a lost connection did not terminate. It may still hold row locks.",
+            "A database connection was lost, and its PostgreSQL server process (PID %s) did not terminate. "
+            "The process may still hold row locks.",
             pid,
             extra=log_extra("stale_connection"),
         )

@@ -14,8 +14,8 @@ from typing import NamedTuple, TypeVar
 
 from django.db import connections, transaction
 
-from ..db.notify import notify_after_commit
-from ..db.routing import queue_database
+from ..db.notify import notify_workers_after_commit
+from ..db.routing import get_queue_database
 from .enqueue import (
     COLUMNS,
     DUE_TIME,
@@ -27,8 +27,8 @@ from .enqueue import (
     EnqueuedJob,
     EnqueueRequest,
     ExclusiveLockRequired,
-    build_batch_params,
-    build_insert_values,
+    build_batch_enqueue_params,
+    build_job_values_sql,
     enqueue,
     find_or_replace_duplicates,
     make_unique_key_contention_error,
@@ -63,11 +63,11 @@ def enqueue_many(
     IDs (8 bytes per job) stay in memory. Raise ValueError if the request has a unique key, a limit or an
     expiry time, which require `bulk_enqueue_requests()`.
     """
-    if not request._replace(run_after=None, delay=None, headers=None).has_no_options:
+    if not request._replace(run_after=None, delay=None, headers=None).has_only_basic_options:
         raise ValueError(
             f"{request} has options that enqueue_many() does not support. Use bulk_enqueue_requests() instead."
         )
-    using = queue_database(using)
+    using = get_queue_database(using)
     connection = connections[using]
     params = request._asdict()
     statement = COPY_JOBS if request.headers is None else COPY_JOBS_WITH_HEADERS
@@ -81,14 +81,14 @@ def enqueue_many(
                 cursor.execute(ALLOCATE_JOB_IDS, {"sequence": sequence, "count": len(batch)})
                 batch_ids = sorted(row[0] for row in cursor.fetchall())
                 with connection.wrap_database_errors, cursor.copy(statement) as copy:
-                    copy.write(_format_copy_rows(request, batch_ids, batch, state, run_after))
+                    copy.write(_format_rows_for_sql_copy(request, batch_ids, batch, state, run_after))
             ids.extend(batch_ids)
         if ids and notify:
-            notify_after_commit(state, using=using, queue=request.queue)
+            notify_workers_after_commit(state, using=using, queue=request.queue)
     return ids
 
 
-def _format_copy_rows(
+def _format_rows_for_sql_copy(
     request: EnqueueRequest, ids: list[int], payloads: list[str], state: str, run_after: str
 ) -> str:
     """Return the rows in the text format of COPY."""
@@ -102,14 +102,14 @@ def _format_copy_rows(
         request.backend,
         *(() if request.headers is None else (request.headers,)),
     )
-    shared_columns = "\t".join(_escape_copy_text(str(value)) for value in shared)
+    shared_columns = "\t".join(_escape_text_for_sql_copy(str(value)) for value in shared)
     return "".join(
-        f"{job_id}\t{_escape_copy_text(payload)}\t{shared_columns}\n"
+        f"{job_id}\t{_escape_text_for_sql_copy(payload)}\t{shared_columns}\n"
         for job_id, payload in zip(ids, payloads, strict=True)
     )
 
 
-def _escape_copy_text(text: str) -> str:
+def _escape_text_for_sql_copy(text: str) -> str:
     return text.replace("\\", r"\\").replace("\t", r"\t").replace("\n", r"\n").replace("\r", r"\r")
 
 
@@ -124,7 +124,7 @@ class BulkInsertResult(NamedTuple):
     existing: bytearray
 
 
-class IndexedRequest(NamedTuple):
+class EnqueueRequestWithPosition(NamedTuple):
     """An enqueue request and its position in the caller's input, before sorting by unique key."""
 
     position: int
@@ -140,12 +140,13 @@ def bulk_enqueue_requests(
     unfinished job already has a request's unique key, that job's ID is returned and no duplicate is created.
     All requests are held in memory.
     """
-    using = queue_database(using)
+    using = get_queue_database(using)
     with transaction.atomic(using=using):
         # Concurrent calls must insert keys in the same order, across all batches, or they could deadlock.
         # The sort is stable, so requests with the same key keep their order.
         ordered = sorted(
-            starmap(IndexedRequest, enumerate(requests)), key=lambda item: item.request.unique_key or ""
+            starmap(EnqueueRequestWithPosition, enumerate(requests)),
+            key=lambda item: item.request.unique_key or "",
         )
         if not ordered:
             return BulkInsertResult(array("q"), bytearray())
@@ -158,7 +159,7 @@ def bulk_enqueue_requests(
 
 
 def _enqueue_sorted_requests(
-    ordered: list[IndexedRequest], *, exclusive: bool, notify: bool, using: str
+    ordered: list[EnqueueRequestWithPosition], *, exclusive: bool, notify: bool, using: str
 ) -> BulkInsertResult:
     """Insert a job for each enqueue request. The requests must be sorted by unique key to avoid deadlocks.
 
@@ -174,7 +175,7 @@ def _enqueue_sorted_requests(
                 batch, result, run_after, exclusive=exclusive, notify=notify, using=using
             )
         for state in sorted(states) if notify else ():
-            notify_after_commit(state, using=using, queue=ordered[0].request.queue)
+            notify_workers_after_commit(state, using=using, queue=ordered[0].request.queue)
     return result
 
 
@@ -188,7 +189,7 @@ LOCK_TASK_FOR_BULK_INSERT = """
 
 
 def _prepare_bulk_insert(
-    ordered: list[IndexedRequest], result: BulkInsertResult, exclusive: bool, using: str
+    ordered: list[EnqueueRequestWithPosition], result: BulkInsertResult, exclusive: bool, using: str
 ) -> str:
     """Reserve job IDs for a bulk insert, and return the time at which the jobs should run.
 
@@ -207,7 +208,7 @@ def _prepare_bulk_insert(
 
 
 def _enqueue_batch(
-    batch: list[IndexedRequest],
+    batch: list[EnqueueRequestWithPosition],
     result: BulkInsertResult,
     run_after: str,
     *,
@@ -245,7 +246,7 @@ def _enqueue_batch(
 
 INSERT_BATCH = f"""
     INSERT INTO django_pgqueue_job (id, {COLUMNS})
-    SELECT own.id, {build_insert_values("own.{}")}
+    SELECT own.id, {build_job_values_sql("own.{}")}
     FROM {DUE_TIME}, unnest(%(ids)s::bigint[], {PER_JOB_ARRAYS}) WITH ORDINALITY AS own (id, {PER_JOB_COLUMNS}, place)
     ORDER BY own.place
     {SKIP_DUPLICATE_KEY} RETURNING id, state
@@ -253,12 +254,12 @@ INSERT_BATCH = f"""
 
 
 def _insert_batch(
-    batch: list[IndexedRequest], result: BulkInsertResult, run_after: str, using: str
+    batch: list[EnqueueRequestWithPosition], result: BulkInsertResult, run_after: str, using: str
 ) -> dict[int, str]:
     """Insert the jobs whose unique keys are not in use, and return their states by job ID."""
     if not batch:
         return {}
-    params = build_batch_params([item.request for item in batch])
+    params = build_batch_enqueue_params([item.request for item in batch])
     params |= {"ids": [result.ids[item.position] for item in batch], "run_after": run_after}
     with connections[using].cursor() as cursor:
         cursor.execute(INSERT_BATCH, params)
@@ -286,7 +287,7 @@ _SQL_TYPES = {
     "has_dependents": "boolean",
 }
 _SELECT_MIXED_JOBS = re.sub(
-    r"%\((\w+)\)s", r"own.\1", f"SELECT {build_insert_values('%({})s')} FROM own, LATERAL {DUE_TIME}"
+    r"%\((\w+)\)s", r"own.\1", f"SELECT {build_job_values_sql('%({})s')} FROM own, LATERAL {DUE_TIME}"
 )
 # Inserts unrelated jobs that have no unique key, in the order given. Locks only the new rows.
 INSERT_MIXED_JOBS = f"""
@@ -319,7 +320,7 @@ def enqueue_jobs_with_different_options(
             jobs[position] = EnqueuedJob(job_id=job_id, state=state, enqueued_at=enqueued_at)
             request = requests[position]
             if notify and not request.awaits_prerequisites:
-                notify_after_commit(state, using=using, queue=request.queue, key=request.limit_key)
+                notify_workers_after_commit(state, using=using, queue=request.queue, key=request.limit_key)
     return [jobs[position] for position in range(len(requests))]
 
 

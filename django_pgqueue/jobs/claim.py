@@ -20,8 +20,8 @@ from psycopg.sql import Literal
 
 from ..constants import LEASE, MAX_GENERATION, MAX_WORKER_IDS, Action, Verdict
 from ..db.connections import atomic_with_lock_timeout
-from ..db.errors import RowErrorBackoff, bisect_on_error, is_lock_timeout
-from ..db.routing import queue_database
+from ..db.errors import RowErrorBackoff, is_lock_timeout, process_batch_isolating_errors
+from ..db.routing import get_queue_database
 from ..db.sql import CLAIM_ARRAYS, CLAIM_TIME, claimed_at_sql, fetch_all, unnest_sql
 from ..models import Job
 from .lease import (
@@ -31,11 +31,11 @@ from .lease import (
     LeaseKey,
     QueuePosition,
     build_lease_exclusion_params,
-    build_lease_params,
+    build_lease_sql_params,
     leases_from_rows,
     sort_by_priority,
 )
-from .rejections import RejectedWrite, classify_failed_writes, record_rejections
+from .rejections import RejectedWrite, diagnose_failed_job_updates, record_rejections
 
 # Conditions on the claim's candidates. They refer to the "wanted" row and the parameters of the outer statement.
 _IN_QUEUE_AFTER_CURSOR = RawSQL(
@@ -45,7 +45,7 @@ _IN_QUEUE_AFTER_CURSOR = RawSQL(
     output_field=BooleanField(),
 )
 # COALESCE hides this condition from the planner, which would otherwise expect no rows and sort the whole
-# queue. The `%%` here and in _IN_ONLY_IDS is doubled because the SQL is formatted twice: _compile_queryset()
+# queue. The `%%` here and in _IN_ONLY_IDS is doubled because the SQL is formatted twice: _queryset_to_inline_sql()
 # reduces `%%(name)s` to `%(name)s`, which psycopg fills in when the claim runs.
 _NOT_SKIPPED = RawSQL(
     "COALESCE(django_pgqueue_job.id <> ALL (%%(skip_ids)s::bigint[])"
@@ -119,9 +119,9 @@ def claim(
     Raises:
         DatabaseError: If the statement or the commit fails.
     """
-    using = queue_database(using)
+    using = get_queue_database(using)
     if queues is None:
-        queues = get_ready_queues(using=using)
+        queues = get_queues_with_ready_jobs(using=using)
     if not queues or limit < 1:
         return []
     params = {
@@ -147,7 +147,7 @@ def claim(
         if cache_key not in _candidates_sql:
             jobs = Job.objects.using(using).claimable().filter(*conditions)
             jobs = jobs.select_for_update(skip_locked=True)
-            _candidates_sql[cache_key] = _compile_queryset(
+            _candidates_sql[cache_key] = _queryset_to_inline_sql(
                 jobs.values("id", "attempts", "max_attempts", "has_rate_limit")
             )
         # LATERAL scans the index pgqueue_job_ready once per queue. Without MATERIALIZED, a plan based on stale
@@ -173,10 +173,10 @@ def claim(
             ))
             RETURNING {LEASE_COLUMNS}, {SECONDS_WAITED}
         """
-        return sort_by_priority(_fetch_leases(sql, params, worker, lease, using))
+        return sort_by_priority(_execute_claim_query(sql, params, worker, lease, using))
 
 
-def _compile_queryset(queryset: QuerySet[Job, Any]) -> str:
+def _queryset_to_inline_sql(queryset: QuerySet[Job, Any]) -> str:
     """Return the SQL of a queryset with its parameter values written inline.
 
     PostgreSQL needs the literal values to choose a partial index for a prepared statement.
@@ -185,7 +185,7 @@ def _compile_queryset(queryset: QuerySet[Job, Any]) -> str:
     return str(sql % tuple(Literal(value).as_string() for value in params))
 
 
-def _fetch_leases(
+def _execute_claim_query(
     statement: str, params: Mapping[str, Any], worker: str, duration: timedelta, using: str
 ) -> list[Lease]:
     with connections[using].cursor() as cursor:
@@ -207,7 +207,7 @@ READY_QUEUES = """
 """
 
 
-def get_ready_queues(*, using: str) -> list[str]:
+def get_queues_with_ready_jobs(*, using: str) -> list[str]:
     """Return the names of the queues that have ready jobs; the cost is per queue, not per job."""
     with connections[using].cursor() as cursor:
         cursor.execute(READY_QUEUES)
@@ -250,7 +250,7 @@ def claim_skipping_bad_rows(
             batch = claim(worker=worker, queues=[queue], limit=count, lease=lease, only_ids=ids, using=using)
         leases.extend(batch)
 
-    bisect_on_error(claim_batch, job_ids, row_errors.record_error)
+    process_batch_isolating_errors(claim_batch, job_ids, row_errors.record_error)
     return leases
 
 
@@ -272,7 +272,7 @@ def find_orphaned_leases(
     This happens if a claim commits and the connection fails before the reply arrives. `known` lists the
     leases that the worker is aware of. Call this only from the worker's main loop, between claims.
     """
-    held = _fetch_leases(SELECT_WORKER_LEASES, {"worker": worker}, worker, lease, using)
+    held = _execute_claim_query(SELECT_WORKER_LEASES, {"worker": worker}, worker, lease, using)
     return [item for item in held if item.key not in known]
 
 
@@ -340,7 +340,7 @@ def reclaim(
     """
     if limit < 1:
         return []
-    using = queue_database(using)
+    using = get_queue_database(using)
     params = {
         "queues": None if queues is None else list(queues),
         "excluded": list(excluded_queues),
@@ -350,10 +350,10 @@ def reclaim(
         "lease": lease,
         "worker": worker,
     }
-    return sort_by_priority(_fetch_leases(RECLAIM, params, worker, lease, using))
+    return sort_by_priority(_execute_claim_query(RECLAIM, params, worker, lease, using))
 
 
-class ExpiredLeases(NamedTuple):
+class ExpiredLeaseCheckResult(NamedTuple):
     """Whether there are jobs with an expired lease that the caller could reclaim, and any that cannot run again."""
 
     has_reclaimable_jobs: bool
@@ -369,7 +369,7 @@ CHECK_FOR_EXPIRED_LEASES = f"""
 
 def check_for_expired_leases(
     *, queues: Sequence[str] | None, excluded_queues: Collection[str], held: Collection[LeaseKey], using: str
-) -> ExpiredLeases:
+) -> ExpiredLeaseCheckResult:
     """Return which kinds of expired leases exist. For the arguments, see `reclaim()`.
 
     Jobs that cannot run again are reported for all queues, because any worker can finish them.
@@ -379,7 +379,7 @@ def check_for_expired_leases(
         "excluded": list(excluded_queues),
         **build_lease_exclusion_params(held),
     }
-    return ExpiredLeases(*fetch_all(CHECK_FOR_EXPIRED_LEASES, params, using)[0])
+    return ExpiredLeaseCheckResult(*fetch_all(CHECK_FOR_EXPIRED_LEASES, params, using)[0])
 
 
 # Selects the jobs that RECLAIM could claim now. FOR SHARE conflicts with every write lock, so rows that are
@@ -506,7 +506,7 @@ def renew(leases: Sequence[Lease], *, using: str | None = None) -> Renewal:
     Raises:
         DatabaseError: If the database is unavailable, or the update fails inside the caller's transaction.
     """
-    using = queue_database(using)
+    using = get_queue_database(using)
     renewal = extend_leases(leases, using=using)
     record_rejections(renewal.lost, using=using)
     return renewal
@@ -524,16 +524,18 @@ def extend_leases(leases: Sequence[Lease], *, using: str) -> Renewal:
     errors: dict[LeaseKey, DatabaseError] = {}
 
     def extend_lease_batch(batch: Sequence[Lease]) -> None:
-        rows.extend(_execute_renewal(batch, using))
+        rows.extend(_execute_lease_renewal(batch, using))
 
     if connections[using].in_atomic_block:  # An error aborts the caller's transaction, so do not retry.
         extend_lease_batch(ordered)
     else:
-        bisect_on_error(extend_lease_batch, ordered, lambda lease, error: errors.update({lease.key: error}))
+        process_batch_isolating_errors(
+            extend_lease_batch, ordered, lambda lease, error: errors.update({lease.key: error})
+        )
     renewed = frozenset((row[0], row[1], row[2]) for row in rows)
     missing = [lease for lease in ordered if lease.key not in renewed and lease.key not in errors]
     rejections = _ignore_lease_expiry_of_locked_jobs(
-        classify_failed_writes(missing, Action.RENEW, using=using), using
+        diagnose_failed_job_updates(missing, Action.RENEW, using=using), using
     )
     return Renewal(
         renewed=renewed,
@@ -569,9 +571,9 @@ RENEW = f"""
 """
 
 
-def _execute_renewal(leases: Sequence[Lease], using: str) -> list[Any]:
+def _execute_lease_renewal(leases: Sequence[Lease], using: str) -> list[Any]:
     params = {
-        **build_lease_params(leases),
+        **build_lease_sql_params(leases),
         "leases": [lease.duration for lease in leases],
         "stricts": [lease.is_strict for lease in leases],
     }

@@ -25,7 +25,7 @@ from ..exceptions import JobCancelled, LeaseLost
 from ..serialization import decode_headers, decode_result, encode_result, from_tagged_json
 from .fence import (
     Completion,
-    TransactionBlock,
+    SyncOrAsyncTransaction,
     atomic_if_job_owned,
     atomic_with_job_completion,
     fenced_atomic,
@@ -223,7 +223,7 @@ class JobContext(TaskContext):
         """
         self.claimed_job.run.progress = validate_progress(fraction, note)
 
-    def fence(self) -> TransactionBlock[None]:
+    def fence(self) -> SyncOrAsyncTransaction[None]:
         """Return a transaction that commits only if this worker still owns the job.
 
         The block locks the job's row, so keep it short. If the database is unreachable or read-only, entering the
@@ -245,9 +245,9 @@ class JobContext(TaskContext):
             with context.fence():
                 Order.objects.filter(pk=order_id).update(status="packing")
         """
-        return TransactionBlock(lambda: atomic_if_job_owned(self.claimed_job))
+        return SyncOrAsyncTransaction(lambda: atomic_if_job_owned(self.claimed_job))
 
-    def complete(self, result: Any = None) -> TransactionBlock[Completion]:
+    def complete(self, result: Any = None) -> SyncOrAsyncTransaction[Completion]:
         """Return a transaction that also marks the job as done when it commits.
 
         The block waits for the database and raises exceptions in the same way as `fence()`.
@@ -269,7 +269,7 @@ class JobContext(TaskContext):
             with context.complete() as completion:
                 completion.result = Receipt.objects.create(order_id=order_id).pk
         """
-        return TransactionBlock(lambda: atomic_with_job_completion(self.claimed_job, result))
+        return SyncOrAsyncTransaction(lambda: atomic_with_job_completion(self.claimed_job, result))
 
     def once(self, name: str, func: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a function and save its result, or return the result that this job has already saved.

@@ -19,9 +19,9 @@ from ..constants import Fencing
 from ..serialization import encode_headers
 from ..tasks.base import PgTask
 from .context import JobContext
-from .fence import Completion, TransactionBlock
+from .fence import Completion, SyncOrAsyncTransaction
 from .lease import ClaimedJob, Lease, to_epoch_microseconds
-from .results import get_database_for_new_jobs, make_result
+from .results import get_database_for_new_jobs, make_task_result
 
 
 class DirectCallContext(JobContext):
@@ -35,7 +35,7 @@ class DirectCallContext(JobContext):
     __setattr__ = object.__setattr__
 
     def __init__(self, task: PgTask[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> None:
-        result = make_result(task, 0, list(args), kwargs, status=TaskResultStatus.RUNNING)
+        result = make_task_result(task, 0, list(args), kwargs, status=TaskResultStatus.RUNNING)
         claimed_job = ClaimedJob(
             _build_placeholder_lease(task),
             sent_at=math.inf,
@@ -61,11 +61,11 @@ class DirectCallContext(JobContext):
         """An empty list, because a direct call is not a step of a workflow."""
         return []
 
-    def fence(self) -> TransactionBlock[None]:
+    def fence(self) -> SyncOrAsyncTransaction[None]:
         """Return an atomic block on the queue's database."""
-        return TransactionBlock(lambda: transaction.atomic(using=self.claimed_job.using))
+        return SyncOrAsyncTransaction(lambda: transaction.atomic(using=self.claimed_job.using))
 
-    def complete(self, result: Any = None) -> TransactionBlock[Completion]:
+    def complete(self, result: Any = None) -> SyncOrAsyncTransaction[Completion]:
         """Return an atomic block whose `result` becomes the task's result if the block succeeds."""
 
         @contextmanager
@@ -75,7 +75,7 @@ class DirectCallContext(JobContext):
                 yield completion
             self._completion = completion
 
-        return TransactionBlock(completion_transaction)
+        return SyncOrAsyncTransaction(completion_transaction)
 
     def once(self, name: str, func: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call `func` and remember its result under `name`. Later calls with that name return the same

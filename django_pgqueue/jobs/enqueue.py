@@ -15,8 +15,8 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ..compat import task_backends
-from ..db.notify import notify_after_commit
-from ..db.routing import queue_database
+from ..db.notify import notify_workers_after_commit
+from ..db.routing import get_queue_database
 from ..db.sql import HOLDS_UNIQUE_KEY, ROW_IS_UNCOMMITTED, fetch_all
 from .reporting import send_task_enqueued
 
@@ -38,7 +38,7 @@ PER_JOB_ARRAYS = """%(payload)s::text[], %(unique_key)s::text[], %(limit_key)s::
                   %(limit_rate)s::float8[], %(limit_burst)s::float8[]"""
 
 
-def build_insert_values(
+def build_job_values_sql(
     field_template: str,
     until_start: str = "%(unique_until_start)s::boolean",
 ) -> str:
@@ -61,7 +61,7 @@ RETURNING_NEW = "RETURNING id, state, enqueued_at"
 
 # Raw SQL, because the initial state depends on the database clock. Locks only the new row.
 ENQUEUE = f"""
-    INSERT INTO django_pgqueue_job ({COLUMNS}) SELECT {build_insert_values("%({})s")} FROM {DUE_TIME} {RETURNING_NEW}
+    INSERT INTO django_pgqueue_job ({COLUMNS}) SELECT {build_job_values_sql("%({})s")} FROM {DUE_TIME} {RETURNING_NEW}
 """
 
 SKIP_DUPLICATE_KEY = f"ON CONFLICT (task, unique_key) WHERE {HOLDS_UNIQUE_KEY} DO NOTHING"
@@ -78,7 +78,7 @@ def enqueue(request: EnqueueRequest, *, notify: bool = True, using: str | None =
     duplicate. If `request.replaces` is true and the existing job is still waiting to run, overwrite it with
     the new values.
     """
-    using = queue_database(using)
+    using = get_queue_database(using)
     statement = ENQUEUE if request.unique_key is None else ENQUEUE_UNIQUE
     for _ in range(MAX_INSERT_TRIES):
         with connections[using].cursor() as cursor:
@@ -86,7 +86,7 @@ def enqueue(request: EnqueueRequest, *, notify: bool = True, using: str | None =
             row = cursor.fetchone()
         if row is not None:
             if notify:
-                notify_after_commit(row[1], using=using, queue=request.queue, key=request.limit_key)
+                notify_workers_after_commit(row[1], using=using, queue=request.queue, key=request.limit_key)
             return EnqueuedJob(job_id=row[0], state=row[1], enqueued_at=row[2])
         for holder in find_or_replace_duplicates([request], notify=notify, using=using).values():
             return holder
@@ -121,7 +121,7 @@ class EnqueueRequest(NamedTuple):
     has_dependents: bool | None = None
 
     @property
-    def has_no_options(self) -> bool:
+    def has_only_basic_options(self) -> bool:
         """Whether the request uses no optional features, such as a delay, unique key or concurrency limit."""
         return self[_FIRST_OPTIONAL_FIELD:] == _NO_OPTIONS
 
@@ -212,7 +212,7 @@ def find_or_replace_duplicates(
             remaining.setdefault(request.unique_key, request)
     if not remaining:
         return jobs_by_key
-    rows = fetch_all(SELECT_KEY_HOLDERS, build_batch_params([*remaining.values()]), using)
+    rows = fetch_all(SELECT_KEY_HOLDERS, build_batch_enqueue_params([*remaining.values()]), using)
     holders = [DuplicateJob(*row) for row in rows]
     if expired_keys := {holder.unique_key for holder in holders if holder.is_expired}:
         if not exclusive:
@@ -327,7 +327,7 @@ def _recheck_duplicates(requests: Mapping[int, EnqueueRequest], *, notify: bool,
 # ON CONFLICT DO UPDATE is unsuitable, because it locks the row before checking its condition and would wait
 # for a running job's fenced transaction. Rows are locked in key order, like inserts. LATERAL forces the use
 # of pgqueue_job_unique_key regardless of the table statistics.
-_REPLACEMENT_VALUES = build_insert_values(
+_REPLACEMENT_VALUES = build_job_values_sql(
     "own.{}",
     until_start="CASE WHEN own.started_at IS NULL THEN %(unique_until_start)s::boolean END",
 )
@@ -364,14 +364,14 @@ def _replace_waiting_jobs(
 ) -> dict[str | None, EnqueuedJob]:
     """Overwrite the waiting jobs that have the requests' unique keys, and return the updated jobs by key."""
     with connections[using].cursor() as cursor:
-        cursor.execute(REPLACE, build_batch_params(requests))
+        cursor.execute(REPLACE, build_batch_enqueue_params(requests))
         jobs_by_key = _map_jobs_by_unique_key(cursor.fetchall())
     for state in {holder.state for holder in jobs_by_key.values()} if notify else ():
-        notify_after_commit(state, using=using, queue=requests[0].queue)
+        notify_workers_after_commit(state, using=using, queue=requests[0].queue)
     return jobs_by_key
 
 
-def build_batch_params(requests: Sequence[EnqueueRequest]) -> dict[str, Any]:
+def build_batch_enqueue_params(requests: Sequence[EnqueueRequest]) -> dict[str, Any]:
     """Build the SQL parameters for a statement that handles several enqueue requests.
 
     Each field that can differ between jobs, such as the payload, becomes a list. The other fields are taken

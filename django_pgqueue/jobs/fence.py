@@ -1,7 +1,7 @@
 """Transactions inside a task that commit only if the worker still owns the job ("fenced" transactions).
 
 `fenced_atomic()` runs the transaction, `atomic_with_job_completion()` also marks the job as done, and
-`TransactionBlock` adapts both for `async with`. Their SQL is in `jobs.store`. If a task returns or raises
+`SyncOrAsyncTransaction` adapts both for `async with`. Their SQL is in `jobs.store`. If a task returns or raises
 without completing its job, the worker saves the outcome with the fenced `UPDATE` in `jobs.finish`.
 
 A task's writes in these blocks commit only if its worker still owns the job. Writes to other databases raise
@@ -40,19 +40,19 @@ from ..db.connections import (
 )
 from ..db.errors import (
     first_line_of_error,
+    get_sqlstate,
     is_database_unavailable,
     is_transaction_conflict,
     retry_on_conflict,
-    sqlstate,
 )
-from ..db.sessions import terminate_stale_backend
+from ..db.sessions import terminate_stale_db_session
 from ..exceptions import CrossDatabaseWrite, JobCancelled, LeaseLost, Snooze
 from ..log import log_extra, logger
 from ..models import Event
 from ..serialization import encode_result
-from .lease import ClaimedJob, Lease, LeaseKey, uptime
+from .lease import ClaimedJob, Lease, LeaseKey, seconds_since_boot
 from .outcomes import AttemptOutcome
-from .rejections import classify_failed_writes
+from .rejections import diagnose_failed_job_updates
 from .store import get_job_store, get_transaction_id, renew_lease_of_locked_job
 
 T = TypeVar("T")
@@ -253,7 +253,7 @@ def _was_completion_committed(claimed_job: ClaimedJob, pid: int) -> bool:
         claimed_job.run.committing_since = time.monotonic()
         try:
             replace_connection(claimed_job.using, pid)
-            (rejection,) = classify_failed_writes(
+            (rejection,) = diagnose_failed_job_updates(
                 [claimed_job.lease], Action.COMPLETE, using=claimed_job.using
             )
         except (OperationalError, InterfaceError):
@@ -299,7 +299,7 @@ class FencedTransaction:
         self._uses_savepoint = bool(blocks)
         self._is_committed = False
         self.transaction_id = 0  # Set when this block locks the row.
-        self._expires: float | None = None  # In `uptime()` seconds. None until the row is locked.
+        self._expires: float | None = None  # In `seconds_since_boot()` seconds. None until the row is locked.
         self._renewed_at: float | None = None
         self._block = transaction.atomic(using=claimed_job.using)
         _BLOCK_CLAIMS[self._block] = claimed_job.lease.key
@@ -339,7 +339,7 @@ class FencedTransaction:
         if lock is None or (lease.is_strict and lock.lease_remaining.total_seconds() <= 0):
             raise LeaseLost(lease.job_id, lease.generation)
         self._claimed_job.run.fenced = True
-        self._expires = uptime() + lock.lease_remaining.total_seconds()
+        self._expires = seconds_since_boot() + lock.lease_remaining.total_seconds()
         self.transaction_id = lock.transaction_id
 
     def require_same_transaction(self) -> None:
@@ -414,13 +414,13 @@ class FencedTransaction:
             return
         duration = self._claimed_job.lease.duration.total_seconds()
         expires = self._expires if self._renewed_at is None else self._renewed_at + duration
-        now = uptime()
+        now = seconds_since_boot()
         if expires - now < duration / 2:
             renew_lease_of_locked_job(self._claimed_job.lease, using=self._claimed_job.using)
             self._renewed_at = now
 
 
-class TransactionBlock(Generic[T]):
+class SyncOrAsyncTransaction(Generic[T]):
     """A single-use transaction context manager that supports both `with` and `async with`.
 
     With `async with`, the database calls run on a thread. If the coroutine is cancelled, it first waits for
@@ -529,14 +529,14 @@ def retry_while_database_unavailable(claimed_job: ClaimedJob, operation: Callabl
             with connection.wrap_database_errors:
                 if lost_pid is not None:
                     # If only the reply was lost, the previous server process still holds the lock on the job's row.
-                    terminate_stale_backend(connection, lost_pid)
+                    terminate_stale_db_session(connection, lost_pid)
                     lost_pid = None
                 pid = get_backend_pid(claimed_job.using)
             return operation()
         except (DatabaseError, InterfaceError) as error:
             if not is_database_unavailable(error) or claimed_job.outcome_flags.abandoned:
                 raise
-            if pid is not None and sqlstate(error) is None:  # The server did not reply.
+            if pid is not None and get_sqlstate(error) is None:  # The server did not reply.
                 lost_pid = pid
             # Close a read-only connection too, because a new connection may reach the new primary.
             lost_pid = force_close_connection(connection) or lost_pid
@@ -622,8 +622,8 @@ def _reject_writes_to_databases(other_aliases: list[str], using: str) -> Iterato
             # Django's "outside of a transaction" message would mislead: there is one, but only on the queue's
             # database.
             raise CrossDatabaseWrite(
-                f"The job's transaction locks rows (select_for_update) outside the queue's database, {using!r}, "
-                f"but it cannot hold locks in other databases. {_CROSS_DATABASE_HINT}"
+                f"Cannot use select_for_update() on another database, because the job's transaction covers only "
+                f"the queue's database, {using!r}. {_CROSS_DATABASE_HINT}"
             ) from error
 
 

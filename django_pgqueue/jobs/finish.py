@@ -24,10 +24,10 @@ from ..log import log_extra, logger
 from ..models import Event, Job
 from ..serialization import ErrorText
 from .callbacks import enqueue_failure_callbacks
-from .lease import LeaseKey, build_lease_params
-from .outcomes import AttemptOutcome, WriteResult
+from .lease import LeaseKey, build_lease_sql_params
+from .outcomes import AttemptOutcome, OutcomeSaveResult
 from .progress import save_progress
-from .rejections import RejectedWrite, classify_failed_writes, record_rejections
+from .rejections import RejectedWrite, diagnose_failed_job_updates, record_rejections
 
 # The job's new state and finish time, for each lease whose outcome was saved.
 AcceptedWrites = dict[LeaseKey, tuple[str, datetime | None]]
@@ -123,7 +123,7 @@ def save_outcomes(outcomes: Sequence[AttemptOutcome], *, using: str, wait: bool 
     params = (
         _build_successful_job_params(ordered)
         if success_only
-        else build_lease_params([item.lease for item in ordered])
+        else build_lease_sql_params([item.lease for item in ordered])
     )
     if not success_only:
         params |= {
@@ -170,15 +170,15 @@ def _build_successful_job_params(outcomes: Sequence[AttemptOutcome]) -> dict[str
     """Return the SQL parameters for a batch in which all jobs succeeded."""
     results = [item.result for item in outcomes]
     return {
-        **build_lease_params([item.lease for item in outcomes]),
+        **build_lease_sql_params([item.lease for item in outcomes]),
         "results": results if any(results) else [],
     }
 
 
 def check_which_outcomes_were_saved(
     outcomes: Sequence[AttemptOutcome], accepted: AcceptedWrites, *, using: str, from_worker: bool = False
-) -> list[WriteResult]:
-    """Return a WriteResult for each job outcome, saying whether it was saved and, if not, why.
+) -> list[OutcomeSaveResult]:
+    """Return a OutcomeSaveResult for each job outcome, saying whether it was saved and, if not, why.
 
     `accepted` is the return value of `save_outcomes()`. A `Rejection` row is recorded for each outcome that
     was not saved because the lease was lost.
@@ -186,23 +186,27 @@ def check_which_outcomes_were_saved(
     With `from_worker`, a job that the task itself has already completed counts as saved, and a locked
     Rejection table results in a later retry instead of a wait.
     """
-    write_results: list[WriteResult] = []
+    write_results: list[OutcomeSaveResult] = []
     unsaved: dict[Action, list[AttemptOutcome]] = {}
     for item in outcomes:
         if item.lease.key in accepted:
             state, finished_at = accepted[item.lease.key]
             write_results.append(
-                WriteResult(outcome=item, verdict=Verdict.ACCEPTED, state=state, finished_at=finished_at)
+                OutcomeSaveResult(
+                    outcome=item, verdict=Verdict.ACCEPTED, state=state, finished_at=finished_at
+                )
             )
         else:
             unsaved.setdefault(item.action, []).append(item)
     rejections: dict[LeaseKey, RejectedWrite] = {}
     for action, group in unsaved.items():
         for item, rejection in zip(
-            group, classify_failed_writes([each.lease for each in group], action, using=using), strict=True
+            group,
+            diagnose_failed_job_updates([each.lease for each in group], action, using=using),
+            strict=True,
         ):
             if rejection is None:
-                write_results.append(WriteResult(outcome=item))
+                write_results.append(OutcomeSaveResult(outcome=item))
                 continue
             outcome, verdict = item, rejection.verdict
             if from_worker and rejection.current_job_state == State.DONE:
@@ -213,7 +217,7 @@ def check_which_outcomes_were_saved(
                 rejection.snapshot.finished_at if rejection.current_job_state and rejection.snapshot else None
             )
             write_results.append(
-                WriteResult(
+                OutcomeSaveResult(
                     outcome=outcome,
                     verdict=verdict,
                     state=rejection.current_job_state,
@@ -226,7 +230,7 @@ def check_which_outcomes_were_saved(
         if not is_lock_timeout(error):
             raise
         return [
-            WriteResult(outcome=reply.outcome) if reply.outcome.lease.key in rejections else reply
+            OutcomeSaveResult(outcome=reply.outcome) if reply.outcome.lease.key in rejections else reply
             for reply in write_results
         ]
     return write_results
@@ -244,7 +248,7 @@ def save_outcomes_individually(
     accepted: AcceptedWrites = {}
     for item in outcomes:
         first_error: DatabaseError | None = None
-        for outcome in _iter_simplified_outcomes(item):
+        for outcome in _iter_fallback_outcomes(item):
             try:
                 accepted |= _save_single_outcome(outcome, using)
                 break
@@ -277,7 +281,7 @@ OUTCOME_NOT_SAVED_ERROR = ErrorText(
 )
 
 
-def _iter_simplified_outcomes(outcome: AttemptOutcome) -> Iterator[AttemptOutcome]:
+def _iter_fallback_outcomes(outcome: AttemptOutcome) -> Iterator[AttemptOutcome]:
     """Yield a job's outcome, then simpler versions of it to try if the database cannot store it.
 
     The first version omits the progress report. The next replaces the result or exception with a generic
@@ -321,7 +325,7 @@ def save_failures_and_events(
     if failures:
         with connections[using].cursor() as cursor:
             cursor.execute(RECORD_FAILURES, [json.dumps(failures, ensure_ascii=False)])
-    events = [_build_event(item, item.event) for item in outcomes if item.event]
+    events = [_build_event_row(item, item.event) for item in outcomes if item.event]
     if events:
         Event.objects.using(using).bulk_create(events)
 
@@ -345,7 +349,7 @@ def _build_failure_row(outcome: AttemptOutcome, saved_state: str) -> dict[str, A
     }
 
 
-def _build_event(outcome: AttemptOutcome, kind: EventKind) -> Event:
+def _build_event_row(outcome: AttemptOutcome, kind: EventKind) -> Event:
     lease = outcome.lease
     return Event(
         job_id=lease.job_id,

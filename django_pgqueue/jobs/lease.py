@@ -169,7 +169,7 @@ def sort_by_priority(leases: list[Lease]) -> list[Lease]:
     return leases
 
 
-def build_lease_params(leases: Sequence[Lease]) -> dict[str, Any]:
+def build_lease_sql_params(leases: Sequence[Lease]) -> dict[str, Any]:
     """Return the SQL array parameters that identify the leases: `ids`, `generations` and `claims`."""
     return {
         "ids": _format_bigint_array([lease[0] for lease in leases]),
@@ -209,7 +209,7 @@ def _format_bigint_array(numbers: list[int]) -> str:
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
-def uptime() -> float:
+def seconds_since_boot() -> float:
     """Return the seconds since the host booted, including time in suspend. Lease deadlines use this clock."""
     return time.clock_gettime(_CLOCK)
 
@@ -221,13 +221,14 @@ class LeaseState:
     the heartbeat updates this state. In a child process, the updates arrive from the parent.
     """
 
-    # Defaults are class attributes, as in RunState and OutcomeFlags, because most jobs never change them.
+    # Defaults are class attributes, as in AttemptExecutionState and AttemptEndFlags,
+    # because most jobs never change them.
     # The job's thread, and the thread that updates child processes, read the next two flags and `deadline`.
     lost = False  # Also set when one of the task's own writes is rejected.
     cancel_requested = False  # Also set by the worker loop after a notification.
     # The monotonic time at which the heartbeat first saw the job done under this claim. Read by the worker loop.
     completion_seen_at: float | None = None
-    # The last saved value of `RunState.progress`. Read by the thread that finishes the attempt.
+    # The last saved value of `AttemptExecutionState.progress`. Read by the thread that finishes the attempt.
     progress: Progress | None = None
 
     def __init__(self, deadline: float) -> None:
@@ -235,7 +236,7 @@ class LeaseState:
         self.renewed_until = deadline  # Like `deadline`, but not extended while the row is locked.
 
 
-class RunState:
+class AttemptExecutionState:
     """The execution state of one attempt.
 
     The job's thread writes this state. In a parent process, the thread that receives child messages writes
@@ -284,7 +285,7 @@ class RunState:
         return time.monotonic() - self.started if self.started is not None else 0.0
 
 
-class OutcomeFlags:
+class AttemptEndFlags:
     """Flags that tell a worker's threads whether an attempt to run a job is over.
 
     `timed_out_at` is when the job was told to stop because of its timeout. `abandoned` means that the worker
@@ -319,8 +320,8 @@ class ClaimedJob:
         self.held_since = sent_at
         self.stopping = stopping
         self.lease_state = LeaseState(sent_at + lease.duration.total_seconds())
-        self.run = RunState()
-        self.outcome_flags = OutcomeFlags()
+        self.run = AttemptExecutionState()
+        self.outcome_flags = AttemptEndFlags()
 
     def record_renewal(self, *, sent_at: float) -> None:
         """Update the in-memory expiry time of the lease after a successful renewal.
@@ -360,7 +361,7 @@ class ClaimedJob:
         """Whether the job's lease is known to be lost, or may have expired because it was not renewed in
         time.
         """
-        return self.lease_state.lost or uptime() > self.lease_state.deadline
+        return self.lease_state.lost or seconds_since_boot() > self.lease_state.deadline
 
     @property
     def may_start(self) -> bool:
@@ -368,13 +369,17 @@ class ClaimedJob:
 
         A lease can expire between the claim and the start, for example while the process is suspended.
         """
-        return not self.lease_state.lost and uptime() < self.lease_state.renewed_until
+        return not self.lease_state.lost and seconds_since_boot() < self.lease_state.renewed_until
 
     @property
     def has_missed_start_deadline(self) -> bool:
         """Whether this is the job's first attempt and the deadline for starting it has passed."""
         expires_in = self.lease.expires_in
-        return expires_in is not None and self.lease.attempt == 1 and uptime() - self.held_since >= expires_in
+        return (
+            expires_in is not None
+            and self.lease.attempt == 1
+            and seconds_since_boot() - self.held_since >= expires_in
+        )
 
     def get_lease_with_adjusted_start_deadline(self, held_since: float) -> Lease:
         """Return a copy of the lease whose `expires_in` counts from `held_since` instead of from the claim.
@@ -454,7 +459,7 @@ class ClaimedJob:
         lease = self.lease
         try:
             if self.connections is None or has_active_query(
-                self.using, *self.connections.get_backend_identifiers()
+                self.using, *self.connections.get_pids_and_application_names()
             ):
                 return
         except (DatabaseError, InterfaceError):

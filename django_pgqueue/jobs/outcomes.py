@@ -163,7 +163,7 @@ class AttemptOutcome(NamedTuple):
 _SUCCESS_DEFAULTS = tuple(AttemptOutcome._field_defaults.values())[2:]
 
 
-class WriteResult(NamedTuple):
+class OutcomeSaveResult(NamedTuple):
     """The result of trying to save how a job's attempt ended.
 
     `verdict` says whether the write was accepted or why it was rejected. It is None if a lock prevented the
@@ -181,7 +181,7 @@ class WriteResult(NamedTuple):
         return self.verdict is None
 
 
-class TerminatedJob(NamedTuple):
+class JobEndedByQueue(NamedTuple):
     """A job that the queue itself failed or cancelled, for example because its last lease expired.
 
     `worker` and `attempt` describe the job's last attempt, and `seconds` is the time since that attempt
@@ -201,6 +201,6 @@ class TerminatedJob(NamedTuple):
     has_dependents: bool | None = None
 
     @classmethod
-    def from_unstarted_job_row(cls, row: Sequence[Any]) -> TerminatedJob:
-        """Build a TerminatedJob from the database row of a job that was cancelled while waiting to run."""
+    def from_unstarted_job_row(cls, row: Sequence[Any]) -> JobEndedByQueue:
+        """Build a JobEndedByQueue from the database row of a job that was cancelled while waiting to run."""
         return cls(*row[:6])._replace(limit_key=row[6], has_dependents=row[7])

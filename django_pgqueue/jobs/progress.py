@@ -15,7 +15,7 @@ from ..db.sql import CLAIM_ARRAYS, claimed_at_sql, unnest_sql
 from ..models import Job
 from ..serialization import sanitize_text
 from .claim import LOCK_OWNED_JOBS
-from .lease import Lease, LeaseKey, build_lease_params
+from .lease import Lease, LeaseKey, build_lease_sql_params
 
 MAX_NOTE_LENGTH = 500
 # Floating-point sums can fall slightly outside the range from 0 to 1.
@@ -67,7 +67,7 @@ def save_progress(reports: Sequence[ProgressReport], *, using: str) -> set[Lease
     ordered = sorted(reports, key=lambda report: report[0].job_id)
     leases = [lease for lease, _ in ordered]
     params = {
-        **build_lease_params(leases),
+        **build_lease_sql_params(leases),
         "stricts": [lease.is_strict for lease in leases],
         "progress": [json.dumps(serialize_progress(*report), ensure_ascii=False) for report in ordered],
     }

@@ -23,10 +23,10 @@ from ..log import log_extra, logger
 from ..models import Rejection
 from ..models.querysets import FromEpochMicroseconds
 from ..signals import completion_rejected, send_signal
-from .lease import Lease, LeaseKey, build_lease_params
+from .lease import Lease, LeaseKey, build_lease_sql_params
 
 
-def classify_failed_writes(
+def diagnose_failed_job_updates(
     leases: Sequence[Lease], action: Action, *, using: str
 ) -> list[RejectedWrite | None]:
     """Look up why a worker's updates to these leased jobs changed no rows.
@@ -152,7 +152,7 @@ SELECT_JOB_SNAPSHOTS = f"""
 def fetch_job_snapshots(leases: Sequence[Lease], *, using: str) -> dict[LeaseKey, JobSnapshot]:
     """Return the current state of each lease's job, by lease key. Deleted jobs are omitted."""
     with connections[using].cursor() as cursor:
-        cursor.execute(SELECT_JOB_SNAPSHOTS, build_lease_params(leases))
+        cursor.execute(SELECT_JOB_SNAPSHOTS, build_lease_sql_params(leases))
         rows = cursor.fetchall()
     return {(row[0], row[1], row[2]): JobSnapshot(row[0], *row[3:]) for row in rows}
 
@@ -220,7 +220,7 @@ def record_rejections(rejections: Sequence[RejectedWrite], *, using: str, wait: 
         if is_transient_error(error):
             raise
         logger.error(
-            "Job updates rejected after a lost lease could not be recorded (%s); the jobs are not affected",
+            "Could not record rejected writes in the Rejection table (%s). The jobs are not affected.",
             first_line_of_error(error),
             exc_info=True,
             extra=log_extra("rejection_not_saved"),
@@ -234,7 +234,7 @@ def record_rejections(rejections: Sequence[RejectedWrite], *, using: str, wait: 
 def _report_rejection(item: RejectedWrite) -> None:
     fields = _get_rejection_fields(item)
     logger.warning(
-        "Job %(job_id)s (%(task)s): '%(action)s' was rejected because the lease from claim number "
+        "Job %(job_id)s (%(task)s): '%(action)s' was rejected because the lease for generation "
         "%(generation)s is no longer valid (%(verdict)s; %(why)s)",
         {**fields, "task": item.lease.task, "why": _describe_rejection(item)},
         extra=log_extra("rejected", item.lease),
@@ -247,8 +247,8 @@ def _describe_rejection(item: RejectedWrite) -> str:
     if snapshot is None:
         return "the job no longer exists"
     if item.verdict == Verdict.SUPERSEDED and snapshot.generation == item.lease.generation:
-        return "the database reissued this claim number to another claim"
-    return f"the job's latest claim is number {snapshot.generation}"
+        return "the database gave the same generation to another claim"
+    return f"the job is now at generation {snapshot.generation}"
 
 
 def _get_latest_claim_time(item: RejectedWrite) -> FromEpochMicroseconds | None:

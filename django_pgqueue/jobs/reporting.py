@@ -19,8 +19,8 @@ from ..serialization import decode_result, get_loggable_exception
 from ..signals import has_receivers, job_failed, send_signal, should_send_signal
 from ..tasks.registry import find_imported_task, find_task_or_none
 from .lease import Lease
-from .outcomes import AttemptOutcome, TerminatedJob, WriteResult
-from .results import JobError, get_signal_sender, result_from_job, result_from_lease
+from .outcomes import AttemptOutcome, JobEndedByQueue, OutcomeSaveResult
+from .results import JobError, get_signal_sender, task_result_from_job, task_result_from_lease
 
 
 def send_task_enqueued(sender: type, results: Iterable[TaskResult]) -> None:
@@ -43,11 +43,11 @@ def needs_task_started_signal() -> bool:
 def send_task_started(lease: Lease, task: Task) -> None:
     """Send Django's `task_started` signal for a job that is about to run."""
     if needs_task_started_signal():
-        result = result_from_lease(lease, status=TaskResultStatus.RUNNING, task=task)
+        result = task_result_from_lease(lease, status=TaskResultStatus.RUNNING, task=task)
         send_signal(task_started, get_signal_sender(lease.backend), task_result=result)
 
 
-def needs_finish_signals(state: str | None) -> bool:
+def needs_job_finished_signals(state: str | None) -> bool:
     """Return whether the `task_finished` or `job_failed` signal must be sent for a job in `state`."""
     return _needs_task_finished_signal(state) or (state == State.FAILED and job_failed.has_listeners(Job))
 
@@ -61,7 +61,7 @@ def _needs_task_finished_signal(state: str | None) -> bool:
     return state == State.CANCELLED and has_receivers(task_finished)
 
 
-def send_finish_signals(write_result: WriteResult) -> None:
+def send_job_finished_signals(write_result: OutcomeSaveResult) -> None:
     """Send the `task_finished` and `job_failed` signals, as applicable, after a job's attempt has ended."""
     lease = write_result.outcome.lease
     try:
@@ -81,7 +81,7 @@ def send_finish_signals(write_result: WriteResult) -> None:
         _log_signal_error(lease)
 
 
-def send_terminated_job_signals(terminated: TerminatedJob, *, using: str) -> None:
+def send_terminated_job_signals(terminated: JobEndedByQueue, *, using: str) -> None:
     """Send `task_finished` and `job_failed`, as applicable, for a job that the queue itself ended.
 
     An example is a job whose last lease expired. `task_finished` is skipped if the job has since been deleted
@@ -95,7 +95,7 @@ def send_terminated_job_signals(terminated: TerminatedJob, *, using: str) -> Non
         job = Job.objects.using(using).filter(pk=terminated.job_id, state=terminated.state).first()
         if job is not None:
             # Importing the task may be what killed its worker, and Django's log record needs only the path.
-            result = result_from_job(
+            result = task_result_from_job(
                 job, job.failures.using(using).order_by("pk"), import_task=has_receivers(task_finished)
             )
             send_signal(task_finished, get_signal_sender(terminated.backend), task_result=result)
@@ -103,10 +103,10 @@ def send_terminated_job_signals(terminated: TerminatedJob, *, using: str) -> Non
         _log_signal_error(terminated)
 
 
-def _build_task_result(write_result: WriteResult) -> TaskResult:
+def _build_task_result(write_result: OutcomeSaveResult) -> TaskResult:
     outcome = write_result.outcome
     error = outcome.error
-    return result_from_lease(
+    return task_result_from_lease(
         outcome.lease,
         status=TaskResultStatus.SUCCESSFUL if write_result.state == State.DONE else TaskResultStatus.FAILED,
         value=decode_result(outcome.result),
@@ -123,7 +123,7 @@ def _build_task_result(write_result: WriteResult) -> TaskResult:
     )
 
 
-def _send_job_failed_signal(job: Lease | TerminatedJob, kind: FailureKind | None) -> None:
+def _send_job_failed_signal(job: Lease | JobEndedByQueue, kind: FailureKind | None) -> None:
     fields: dict[str, Any] = {
         "job_id": job.job_id,
         "generation": job.generation,
@@ -133,7 +133,7 @@ def _send_job_failed_signal(job: Lease | TerminatedJob, kind: FailureKind | None
     send_signal(job_failed, Job, **fields, kind=kind)
 
 
-def _log_signal_error(job: Lease | TerminatedJob) -> None:
+def _log_signal_error(job: Lease | JobEndedByQueue) -> None:
     logger.exception(
         "Job %s (%s): could not send the task_finished or job_failed signal",
         *(job.job_id, job.task),
@@ -141,7 +141,7 @@ def _log_signal_error(job: Lease | TerminatedJob) -> None:
     )
 
 
-def should_log_outcome(write_result: WriteResult) -> bool:
+def should_log_outcome(write_result: OutcomeSaveResult) -> bool:
     """Return whether the end of a job's attempt should be logged.
 
     Return False if it was already logged, or if the job succeeded and INFO logging is disabled.
@@ -156,7 +156,7 @@ def is_success_logging_enabled() -> bool:
     return would_be_logged(jobs_logger.logger, logging.INFO)
 
 
-def log_outcome(write_result: WriteResult) -> None:
+def log_outcome(write_result: OutcomeSaveResult) -> None:
     """Log how a job's attempt ended. Jobs that were only put back in the queue are not logged here."""
     outcome, lease = write_result.outcome, write_result.outcome.lease
     if write_result.state == State.DONE:
@@ -197,24 +197,24 @@ def log_permanent_failure(outcome: AttemptOutcome) -> None:
     )
 
 
-def log_job_ended_by_lease_expiry(terminated: TerminatedJob) -> None:
+def log_job_ended_by_lease_expiry(terminated: JobEndedByQueue) -> None:
     """Log a job that failed or was cancelled because its last lease expired."""
     log_args = (terminated.job_id, terminated.task, terminated.worker or "?", terminated.attempt)
     if terminated.state == State.CANCELLED:
         logger.warning(
-            "Job %s (%s): cancelled on request after the lease of worker %s for attempt %s expired",
+            "Job %s (%s): cancelled on request after the lease of worker %s expired during attempt %s",
             *log_args,
             extra=_build_log_fields("cancelled", terminated, terminated.seconds),
         )
         return
     logger.error(
-        "Job %s (%s): failed permanently: the lease of worker %s for attempt %s expired, and no attempts remain",
+        "Job %s (%s): failed permanently: the lease of worker %s expired during attempt %s, and no attempts remain",
         *log_args,
         extra=_build_log_fields("failed", terminated, terminated.seconds, kind=FailureKind.LEASE_EXPIRED),
     )
 
 
-def log_expired_job(job: Lease | TerminatedJob) -> None:
+def log_expired_job(job: Lease | JobEndedByQueue) -> None:
     """Log a job that was cancelled because it expired before it started."""
     logger.info(
         "Job %s (%s): cancelled because it expired before it started",
@@ -223,7 +223,7 @@ def log_expired_job(job: Lease | TerminatedJob) -> None:
     )
 
 
-def log_prerequisite_failure(job: TerminatedJob) -> None:
+def log_prerequisite_failure(job: JobEndedByQueue) -> None:
     """Log a job that was cancelled because one of its prerequisites did not succeed."""
     logger.warning(
         "Job %s (%s): cancelled because a prerequisite job failed, was cancelled or was deleted",
@@ -244,7 +244,7 @@ def _summarize_error(outcome: AttemptOutcome) -> str:
 
 
 def _build_log_fields(
-    event: str, job: Lease | TerminatedJob, seconds: float, kind: FailureKind | None = None
+    event: str, job: Lease | JobEndedByQueue, seconds: float, kind: FailureKind | None = None
 ) -> dict[str, Any]:
     """Return the `extra` fields for an attempt's log record. `duration` is in seconds."""
     fields = log_extra(event, job)

@@ -38,7 +38,7 @@ from ..compat import (
 from ..conf import BACKEND_PATH, raw_options, read_options
 from ..constants import FINISHED_STATES, State, parse_id
 from ..db.connections import in_test_transaction
-from ..db.routing import SELECTED_DATABASE, get_backend_databases, queue_database, queue_databases
+from ..db.routing import SELECTED_DATABASE, get_backend_databases, get_queue_database, iter_queue_databases
 from ..db.sql import ROW_IS_UNCOMMITTED
 from ..models import Failure, Job
 from ..serialization import (
@@ -250,7 +250,7 @@ def get_job_database(result: TaskResult) -> str:
 
 def get_database_for_new_jobs(backend: str) -> str:
     """Return the alias of the database in which the named task backend would now store a job."""
-    return queue_database(
+    return get_queue_database(
         getattr(task_backends[backend], "database", None) if backend in task_backends else None
     )
 
@@ -258,7 +258,7 @@ def get_database_for_new_jobs(backend: str) -> str:
 def get_task_backend_databases(backend: str) -> Sequence[str]:
     """Return the aliases of all databases in which the named task backend stores jobs."""
     options = getattr(task_backends[backend], "conf", None) if backend in task_backends else None
-    return get_backend_databases(options) if options else queue_databases() or [queue_database()]
+    return get_backend_databases(options) if options else iter_queue_databases() or [get_queue_database()]
 
 
 def get_schedule_databases(schedule: ScheduleDeclaration) -> Sequence[str]:
@@ -315,7 +315,7 @@ STATUS_BY_STATE = {
 }
 
 
-def result_from_job(
+def task_result_from_job(
     job: Job,
     failures: Iterable[Failure] = (),
     result_class: type[JobResult[Any]] = JobResult,
@@ -328,7 +328,7 @@ def result_from_job(
     imported.
     """
     args, kwargs = get_payload_arguments(job.payload)
-    return make_result(
+    return make_task_result(
         task_from_job(job, import_task=import_task),
         job.pk,
         args,
@@ -357,12 +357,12 @@ def result_from_job(
     )
 
 
-def result_from_lease(
+def task_result_from_lease(
     lease: Lease, *, task: Task | None = None, using: str | None = None, **extra_fields: Any
 ) -> TaskResult:
     """Build a TaskResult from a lease without a query.
 
-    `using` defaults to the database that the worker has selected. `extra_fields` are passed to `make_result()`.
+    `using` defaults to the database that the worker has selected. `extra_fields` are passed to `make_task_result()`.
     """
     payload = load_json_lenient(lease.payload)
     args, kwargs = get_payload_arguments(payload)
@@ -374,7 +374,7 @@ def result_from_lease(
         **(get_requested_start_time(payload) or {}),
         **decode_option_overrides(payload),
     }
-    return make_result(
+    return make_task_result(
         copy_task_unvalidated(task, **changes)
         if task
         else copy_task_unvalidated(None, func=_make_placeholder_function(lease.task), **changes),
@@ -423,10 +423,14 @@ def task_from_job(job: Job, *, import_task: bool = True) -> Task:
 
 
 def _get_unique_key_option(job: Job, task: Task | None) -> KeyRule | None:
-    """Return the `unique_key` option for a Task object that is rebuilt from a stored job.
+    """Return the value for `result.task.unique_key` when a result is loaded from the database.
 
-    If the task declares a template, such as "order-{order_id}", that produces the job's key, return the
-    template. Otherwise return the key stored on the job.
+    A job stores only its final key, such as "order-42". If the task's template, such as "order-{order_id}",
+    gives that key for the job's arguments, return the template, so that enqueueing `result.task` with other
+    arguments gives a different key.
+
+    Otherwise return the stored key, or None if the job has none. A key that contains "{" is returned as a
+    function, so that it is not mistaken for a template.
     """
     if isinstance(task, PgTask) and isinstance(task.unique_key, str):
         with suppress(InvalidTask):
@@ -436,11 +440,11 @@ def _get_unique_key_option(job: Job, task: Task | None) -> KeyRule | None:
             ):
                 return task.unique_key
     if job.unique_key and "{" in job.unique_key:  # As a string, the key would be treated as a template.
-        return partial(_get_constant_key, job.unique_key)
+        return partial(_return_fixed_unique_key, job.unique_key)
     return job.unique_key
 
 
-def _get_constant_key(key: str, /, *args: Any, **kwargs: Any) -> str:
+def _return_fixed_unique_key(key: str, /, *args: Any, **kwargs: Any) -> str:
     return key
 
 
@@ -470,7 +474,7 @@ def copy_task_unvalidated(task: Task | None, **changes: Any) -> Task:
         values[item.name] = value
     if values.get("on_duplicate") == "replace":
         values["unique_until"] = "start"
-    return _create_without_init(cls, values)
+    return _create_dataclass_without_init(cls, values)
 
 
 def _make_placeholder_function(path: str) -> FunctionType:
@@ -501,7 +505,7 @@ _NO_TIMESTAMPS = {"enqueued_at": None, "started_at": None, "finished_at": None, 
 _REFRESHED_FIELDS = ("status", "_return_value", "errors", "worker_ids", *_NO_TIMESTAMPS)
 
 
-def make_result(
+def make_task_result(
     task: Task,
     job_id: int,
     args: list[Any],
@@ -518,10 +522,10 @@ def make_result(
     """
     values = {"task": task, "id": str(job_id), "status": status, "backend": task.backend}
     values |= {"args": args, "kwargs": kwargs, "_return_value": value, "errors": [], "worker_ids": []}
-    return _create_without_init(result_class, values | _NO_TIMESTAMPS | extra_fields)
+    return _create_dataclass_without_init(result_class, values | _NO_TIMESTAMPS | extra_fields)
 
 
-def _create_without_init(cls: type[T], values: Mapping[str, Any]) -> T:
+def _create_dataclass_without_init(cls: type[T], values: Mapping[str, Any]) -> T:
     """Create a frozen dataclass instance from field values, without calling `__init__()`."""
     instance = object.__new__(cls)
     for name, value in values.items():
@@ -552,7 +556,7 @@ class EnqueuedMany(Sequence[JobResult[R_co]]):
     ) -> None:
         self._ids = ids
         self._existing = existing  # 1 for each job that already existed. May be empty if none did.
-        self._find_jobs = find_jobs  # Returns the arguments for result_from_job(), by job ID.
+        self._find_jobs = find_jobs  # Returns the arguments for task_result_from_job(), by job ID.
 
     def __len__(self) -> int:
         return len(self._ids)
@@ -607,7 +611,7 @@ class EnqueuedMany(Sequence[JobResult[R_co]]):
         for index, job_id in zip(indexes, job_ids, strict=True):
             if job_id not in jobs:
                 raise TaskResultDoesNotExist(str(job_id))
-            result = result_from_job(*jobs[job_id])
+            result = task_result_from_job(*jobs[job_id])
             results.append(
                 mark_result_as_existing_job(result) if self._job_already_existed(index) else result
             )
@@ -648,7 +652,7 @@ class ResultPoller:
     def __init__(self, job_id: int, *, timeout: timedelta | float | None, using: str) -> None:
         self._job_id = job_id
         self._using = using
-        self._timeout_seconds = _timeout_seconds(timeout)
+        self._timeout_seconds = _timeout_to_seconds(timeout)
         self._deadline = time.monotonic() + self._timeout_seconds
         self._pause = FIRST_POLL_SECONDS
 
@@ -701,7 +705,7 @@ class ResultPoller:
             )
 
 
-def _timeout_seconds(timeout: timedelta | float | None) -> float:
+def _timeout_to_seconds(timeout: timedelta | float | None) -> float:
     if timeout is None:
         return math.inf
     if isinstance(timeout, timedelta):

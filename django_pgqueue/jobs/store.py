@@ -31,7 +31,7 @@ from . import finish
 from .finish import AcceptedWrites
 from .lease import ClaimedJob, Lease, from_epoch_microseconds
 from .outcomes import AttemptOutcome
-from .rejections import classify_failed_writes, record_rejections
+from .rejections import diagnose_failed_job_updates, record_rejections
 
 
 def get_job_store(claimed_job: ClaimedJob) -> JobStore:
@@ -45,7 +45,7 @@ class JobStore:
     The in-memory test backend replaces it with a subclass.
     """
 
-    def lock_job(self, claimed_job: ClaimedJob, connection: BaseDatabaseWrapper) -> RowLock | None:
+    def lock_job(self, claimed_job: ClaimedJob, connection: BaseDatabaseWrapper) -> JobRowLock | None:
         """Lock the job's row and return the lock, or return None if this worker no longer owns the job."""
         return lock_job(claimed_job.lease, connection)
 
@@ -62,7 +62,7 @@ class JobStore:
         the worker still owns the job.
         """
         with bypass_current_transaction(claimed_job.using):
-            (rejection,) = classify_failed_writes([claimed_job.lease], action, using=claimed_job.using)
+            (rejection,) = diagnose_failed_job_updates([claimed_job.lease], action, using=claimed_job.using)
             if rejection is None:
                 return None
             if rejection.verdict.is_rejection:
@@ -127,7 +127,7 @@ _DATABASE_STORE = JobStore()
 
 
 @dataclass(frozen=True, slots=True)
-class RowLock:
+class JobRowLock:
     """Information about the lock that a transaction holds on a job's row.
 
     `lease_remaining` is the time that was left on the lease when the row was locked, or negative if it had
@@ -184,7 +184,7 @@ _PLAN_PREPARED_STATEMENTS = (
 _tasks_that_deallocate: set[str] = set()
 
 
-def lock_job(lease: Lease, connection: BaseDatabaseWrapper) -> RowLock | None:
+def lock_job(lease: Lease, connection: BaseDatabaseWrapper) -> JobRowLock | None:
     """Lock the job's row until the transaction ends. Return None if this worker no longer owns the job.
 
     When possible, a prepared statement is sent together with BEGIN to save a round trip.
@@ -199,7 +199,7 @@ def lock_job(lease: Lease, connection: BaseDatabaseWrapper) -> RowLock | None:
                 row = execute_raw(raw, b"BEGIN; EXECUTE pgqueue_hold(%d, %d, %d)" % lease.key)
                 if row.ntuples:
                     remaining = timedelta(seconds=float(row.get_value(0, 0) or 0))
-                    return RowLock(remaining, int(row.get_value(0, 1) or 0))
+                    return JobRowLock(remaining, int(row.get_value(0, 1) or 0))
                 # Check again: if the table was rewritten during the lock wait, EXECUTE used an outdated
                 # snapshot.
             except InvalidSqlStatementName:  # The task deallocated it. The transaction is still empty.
@@ -207,7 +207,7 @@ def lock_job(lease: Lease, connection: BaseDatabaseWrapper) -> RowLock | None:
     return lock_job_without_prepared_statement(lease, using=connection.alias)
 
 
-def lock_job_without_prepared_statement(lease: Lease, *, using: str) -> RowLock | None:
+def lock_job_without_prepared_statement(lease: Lease, *, using: str) -> JobRowLock | None:
     """Lock the job's row with an ordinary query, waiting for any other lock on the row.
 
     The lock lasts until the transaction ends. Return None if this worker no longer owns the job.
@@ -216,7 +216,7 @@ def lock_job_without_prepared_statement(lease: Lease, *, using: str) -> RowLock 
     with connections[using].cursor() as cursor:
         cursor.execute(LOCK_JOB, params)
         row = cursor.fetchone()
-    return None if row is None else RowLock(*row)
+    return None if row is None else JobRowLock(*row)
 
 
 def complete_job(

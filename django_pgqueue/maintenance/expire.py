@@ -13,14 +13,14 @@ from typing import Any
 from django.db import DatabaseError, transaction
 
 from ..db.connections import atomic_with_lock_timeout
-from ..db.errors import RowErrorBackoff, bisect_on_error, is_transient_error
-from ..db.routing import queue_database
+from ..db.errors import RowErrorBackoff, is_transient_error, process_batch_isolating_errors
+from ..db.routing import get_queue_database
 from ..db.sql import CLAIM_TIME, fetch_all
 from ..jobs import reporting
 from ..jobs.callbacks import enqueue_failure_callbacks
 from ..jobs.claim import FROM_EXPIRED_LEASES, IS_EXHAUSTED, JOB_ID_FILTER, ReclaimGracePeriod
 from ..jobs.lease import LeaseKey, build_lease_exclusion_params
-from ..jobs.outcomes import TerminatedJob
+from ..jobs.outcomes import JobEndedByQueue
 from ..policies.workflows import update_dependents_and_report_cancellations
 
 EXPIRE_BATCH = 500
@@ -56,7 +56,7 @@ EXPIRE = f"""
 
 def cancel_expired_jobs(*, limit: int = EXPIRE_BATCH, using: str | None = None) -> int:
     """Cancel up to `limit` waiting jobs whose `expires_at` time has passed, and return their number."""
-    return JobExpirer(using=queue_database(using)).run_once(limit)
+    return JobExpirer(using=get_queue_database(using)).run_once(limit)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,10 +90,10 @@ class JobExpirer:
                 raise
             with atomic_with_lock_timeout(self.using):
                 expired_ids = [row[0] for row in fetch_all(SELECT_EXPIRED_JOBS, params, self.using)]
-            bisect_on_error(cancel_expired_batch, expired_ids, self.row_errors.record_error)
+            process_batch_isolating_errors(cancel_expired_batch, expired_ids, self.row_errors.record_error)
         if keys := {row[6]: None for row in cancelled_rows if row[6] is not None}:
             self.on_limits_freed(list(keys))
-        jobs = [TerminatedJob.from_unstarted_job_row(row) for row in cancelled_rows]
+        jobs = [JobEndedByQueue.from_unstarted_job_row(row) for row in cancelled_rows]
         for job in jobs:
             reporting.log_expired_job(job)
             reporting.send_terminated_job_signals(job, using=self.using)
@@ -136,7 +136,7 @@ def finalize_exhausted_jobs(
     job_ids: Sequence[int] | None = None,
     limit: int = EXHAUST_BATCH,
     using: str | None = None,
-) -> list[TerminatedJob]:
+) -> list[JobEndedByQueue]:
     """Mark jobs as failed or cancelled if their lease has expired and they cannot be retried.
 
     A job is cancelled if cancellation was requested, and fails otherwise. At most `limit` jobs are updated
@@ -148,11 +148,11 @@ def finalize_exhausted_jobs(
         "only_ids": None if job_ids is None else list(job_ids),
         **build_lease_exclusion_params(held),
     }
-    using = queue_database(using)
+    using = get_queue_database(using)
     with transaction.atomic(using=using, savepoint=False):
         rows = fetch_all(FINALIZE_EXHAUSTED, params, using)
         enqueue_failure_callbacks([(job_id, payload) for job_id, *_, payload in rows if payload], using=using)
-    return [TerminatedJob(*row[:-1]) for row in rows]
+    return [JobEndedByQueue(*row[:-1]) for row in rows]
 
 
 # The jobs that FINALIZE_EXHAUSTED would finish. The locks are the same as for finding reclaimable jobs in
@@ -179,7 +179,7 @@ class ExhaustedJobFinalizer:
     held: Callable[[], Collection[LeaseKey]] = tuple
     grace: float = 0.0
     on_limits_freed: Callable[[Sequence[str]], object] | None = None
-    on_finished: Callable[[Sequence[TerminatedJob]], object] | None = None
+    on_finished: Callable[[Sequence[JobEndedByQueue]], object] | None = None
     row_errors: RowErrorBackoff[LeaseKey] = field(
         default_factory=lambda: RowErrorBackoff(
             "Job %s, whose lease has expired, could not be marked as failed or cancelled"
@@ -196,7 +196,7 @@ class ExhaustedJobFinalizer:
         Return the number of jobs updated.
         """
         held = [*self.held(), *self.row_errors.get_skipped_rows()]
-        finished: list[TerminatedJob] = []
+        finished: list[JobEndedByQueue] = []
 
         def finalize_job_batch(part: Sequence[LeaseKey]) -> None:
             with atomic_with_lock_timeout(self.using):
@@ -204,7 +204,7 @@ class ExhaustedJobFinalizer:
                     finalize_exhausted_jobs(held=held, job_ids=[key[0] for key in part], using=self.using)
                 )
 
-        bisect_on_error(
+        process_batch_isolating_errors(
             finalize_job_batch,
             self._grace.find_leases_past_grace_period(
                 {"limit": EXHAUST_BATCH, **build_lease_exclusion_params(held)}
@@ -223,7 +223,7 @@ class ExhaustedJobFinalizer:
             self.on_limits_freed(list(keys))
         return len(finished)
 
-    def get_next_delay(self) -> float | None:
+    def get_seconds_until_next_run(self) -> float | None:
         """Return the seconds until expired leases should be checked again, or None if no check is pending.
 
         A worker gets a grace period to renew an expired lease. The next check is due when the earliest grace

@@ -9,9 +9,9 @@ from typing import Any
 from django.db import DatabaseError
 
 from ..constants import State
-from ..db.errors import RowErrorBackoff, bisect_on_error, is_transient_error
-from ..db.notify import notify_after_commit
-from ..db.routing import queue_database
+from ..db.errors import RowErrorBackoff, is_transient_error, process_batch_isolating_errors
+from ..db.notify import notify_workers_after_commit
+from ..db.routing import get_queue_database
 from ..db.sql import fetch_all, ready_or_blocked_state_sql
 
 _SCHEDULED = "j.state = 'scheduled'"
@@ -35,7 +35,7 @@ def promote_due_jobs(*, limit: int = 1000, using: str | None = None) -> int:
 
     A job becomes blocked instead if it waits for other jobs or has a concurrency or rate limit.
     """
-    return len(fetch_all(PROMOTE, {"limit": limit}, queue_database(using)))
+    return len(fetch_all(PROMOTE, {"limit": limit}, get_queue_database(using)))
 
 
 # Reads the first entry of the index pgqueue_job_scheduled.
@@ -47,10 +47,10 @@ NEXT_DUE = f"""
 
 def seconds_until_next_due_job(*, using: str | None = None) -> float | None:
     """Return the seconds until the next scheduled job is due, or None if no job is scheduled."""
-    return _get_delay_seconds_from_rows(fetch_all(NEXT_DUE, {}, queue_database(using)))
+    return _parse_seconds_until_due(fetch_all(NEXT_DUE, {}, get_queue_database(using)))
 
 
-def _get_delay_seconds_from_rows(rows: list[Any]) -> float | None:
+def _parse_seconds_until_due(rows: list[Any]) -> float | None:
     return max(float(rows[0][0]), 0.0) if rows else None
 
 
@@ -92,17 +92,19 @@ class JobPromoter:
                 raise
             promoted = self._promote_jobs_skipping_errors(params)
         for queue in {queue for queue, key in promoted if key is None}:
-            notify_after_commit(State.READY, using=self.using, queue=queue)  # Other workers may serve it.
+            notify_workers_after_commit(
+                State.READY, using=self.using, queue=queue
+            )  # Other workers may serve it.
         keys = {key: None for _, key in promoted if key is not None}
         if keys and self.on_blocked is not None:
             self.on_blocked(list(keys))
         return len(promoted)
 
-    def get_next_delay(self) -> float | None:
+    def get_seconds_until_next_run(self) -> float | None:
         """Return the seconds until the next scheduled job is due, or None if there is none."""
         skipped_ids = self.row_errors.get_skipped_rows()  # Skipped jobs would always appear due.
         statement = NEXT_DUE_EXCLUDING if skipped_ids else NEXT_DUE
-        return _get_delay_seconds_from_rows(fetch_all(statement, {"skipped_ids": skipped_ids}, self.using))
+        return _parse_seconds_until_due(fetch_all(statement, {"skipped_ids": skipped_ids}, self.using))
 
     def _promote_jobs_skipping_errors(self, params: dict[str, Any]) -> list[Any]:
         """Update due jobs in smaller groups after a batch update failed, skipping rows that cause errors."""
@@ -113,5 +115,5 @@ class JobPromoter:
             promoted.extend(fetch_all(PROMOTE_BY_ID, part_params, self.using))
 
         due = [row[0] for row in fetch_all(SELECT_DUE_EXCLUDING, params, self.using)]
-        bisect_on_error(promote_jobs_by_id, due, self.row_errors.record_error)
+        process_batch_isolating_errors(promote_jobs_by_id, due, self.row_errors.record_error)
         return promoted

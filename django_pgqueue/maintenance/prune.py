@@ -21,10 +21,10 @@ from ..constants import FINISHED_STATES, State
 from ..db.connections import atomic_with_lock_timeout
 from ..db.errors import (
     RowErrorBackoff,
-    bisect_on_error,
     first_line_of_error,
     is_lock_timeout,
     is_transient_error,
+    process_batch_isolating_errors,
 )
 from ..log import log_extra, logger
 from ..models import Event, Job, Rejection
@@ -128,12 +128,12 @@ class JobPruner:
         """
         error_count = len(self.row_errors)  # Isolating failing rows is slow, so a new error ends the run.
         for _ in range(MAX_PAGES_PER_RUN):
-            deleted = self._prune_page()
+            deleted = self._prune_next_page_of_jobs()
             if deleted or not self.is_scanning or len(self.row_errors) > error_count:
                 return deleted
         return 0
 
-    def get_next_delay(self) -> float:
+    def get_seconds_until_next_run(self) -> float:
         """Return the seconds to wait before deleting old jobs again.
 
         The delay is minimal while a scan of the job table is unfinished. Otherwise it is a fraction of the
@@ -147,9 +147,9 @@ class JobPruner:
     def _shortest_retention(self) -> timedelta:
         return min(rule.keep for rule in self.rules)
 
-    def _prune_page(self) -> int:
+    def _prune_next_page_of_jobs(self) -> int:
         if not self.is_scanning:
-            self._start_scan()
+            self._start_job_table_scan()
         params: dict[str, Any] = {
             "after": self.after,
             "limit": self.page,
@@ -157,7 +157,7 @@ class JobPruner:
             "soon": timedelta(seconds=FULL_SCAN_INTERVAL_SECONDS),
             **retention_rules_to_sql_params(self.rules),
         }
-        page = self._delete_job_page(params)
+        page = self._delete_page_of_jobs(params)
         self.is_scanning = page.size == self.page and bool(page.all_old)
         self.after = page.last_id or self.after
         self._nothing_due_soon = self._nothing_due_soon and not page.more_due_soon
@@ -165,15 +165,15 @@ class JobPruner:
             self._start = self.after
         return page.deleted
 
-    def _start_scan(self) -> None:
+    def _start_job_table_scan(self) -> None:
         now = time.monotonic()
         if now >= self._next_full_scan_at:
             self._next_full_scan_at, self._start = now + FULL_SCAN_INTERVAL_SECONDS, 0
         self.after, self._nothing_due_soon = self._start, True
 
-    def _delete_job_page(self, params: dict[str, Any]) -> PagePruneResult:
+    def _delete_page_of_jobs(self, params: dict[str, Any]) -> PagePruneResult:
         try:
-            return execute_prune(
+            return execute_prune_statement(
                 {**params, "skipped_ids": self.row_errors.get_skipped_rows()},
                 self._build_prune_sql(),
                 using=self.using,
@@ -396,7 +396,7 @@ def prune_page_of_rows(
     """
     params = {**params, "skipped_ids": row_errors.get_skipped_rows()}
     try:
-        return execute_prune(params, statement, using=using, wait=wait)
+        return execute_prune_statement(params, statement, using=using, wait=wait)
     except DatabaseError as error:
         if is_transient_error(error):
             raise
@@ -408,7 +408,9 @@ def prune_page_of_rows(
     def delete_rows_by_id(part: Sequence[int]) -> None:
         nonlocal deleted
         part_params = {**params, "ids": list(part)}
-        deleted += execute_prune(part_params, restrict_prune_sql_to_ids(statement), using=using, wait=wait)[0]
+        deleted += execute_prune_statement(
+            part_params, restrict_prune_sql_to_ids(statement), using=using, wait=wait
+        )[0]
 
     def record_error(row_id: int, error: DatabaseError) -> None:
         nonlocal found
@@ -418,14 +420,16 @@ def prune_page_of_rows(
             raise TooManyRowErrors
 
     try:
-        bisect_on_error(delete_rows_by_id, ids, record_error)
+        process_batch_isolating_errors(delete_rows_by_id, ids, record_error)
     except TooManyRowErrors:
         if deleted:
             return PagePruneResult(deleted, params["after"], len(ids), True, more_due_soon=True)
     return PagePruneResult(deleted, ids[-1] if ids else None, len(ids), True, more_due_soon=True)
 
 
-def execute_prune(params: dict[str, Any], statement: str, *, using: str, wait: bool) -> PagePruneResult:
+def execute_prune_statement(
+    params: dict[str, Any], statement: str, *, using: str, wait: bool
+) -> PagePruneResult:
     """Execute a statement that deletes one batch of old rows, and return a summary of the batch.
 
     The statement runs in a transaction with a short lock timeout, unless `wait` is true.

@@ -31,8 +31,8 @@ from django.utils.connection import ConnectionDoesNotExist
 
 from ..checks import check_queue_configuration
 from ..constants import MAX_QUEUE_NAME, OptionRange
-from ..db.errors import first_line_of_error, sqlstate
-from ..db.routing import SELECTED_DATABASE, format_command, queue_database, queue_databases
+from ..db.errors import first_line_of_error, get_sqlstate
+from ..db.routing import SELECTED_DATABASE, format_command, get_queue_database, iter_queue_databases
 from ..formatting import clamp_datetime_for_display
 from ..serialization import sanitize_text
 from ..worker.options import Address
@@ -117,11 +117,11 @@ def get_database_alias(alias: str | None) -> str:
 
     Raises a usage error if the database is ambiguous, is not configured or is not PostgreSQL.
     """
-    if not (alias or SELECTED_DATABASE.get()) and len(aliases := queue_databases()) > 1:
+    if not (alias or SELECTED_DATABASE.get()) and len(aliases := iter_queue_databases()) > 1:
         raise usage_error(
             f"--database is required, because the queue has several databases ({', '.join(aliases)})."
         )
-    using = queue_database(alias)
+    using = get_queue_database(alias)
     if using not in connections:
         raise usage_error(f"There is no alias {using!r} in DATABASES ({', '.join(connections)}).")
     try:
@@ -135,7 +135,7 @@ def get_database_alias(alias: str | None) -> str:
 
 def get_database_aliases(alias: str | None) -> list[str]:
     """Return a list that contains `alias`, or all of the queue's databases if it is None."""
-    aliases = [] if alias else queue_databases()
+    aliases = [] if alias else iter_queue_databases()
     return [get_database_alias(each) for each in aliases] or [get_database_alias(alias)]
 
 
@@ -222,7 +222,7 @@ _MISSING_SCHEMA_SQLSTATES = ("42P01", "42703")  # undefined_table, undefined_col
 
 def format_database_error(error: DatabaseError | InterfaceError, using: str | None = None) -> str:
     """Return a one-line error message, which suggests `migrate` if a table or column is missing."""
-    if sqlstate(error) in _MISSING_SCHEMA_SQLSTATES:
+    if get_sqlstate(error) in _MISSING_SCHEMA_SQLSTATES:
         migrate = format_command("migrate", using) if using else "manage.py migrate"
         return f"The queue's tables are missing or out of date; run {migrate} ({first_line_of_error(error)})."
     return f"Database error: {first_line_of_error(error)}"

@@ -13,7 +13,7 @@ from .. import constants
 from ..conf import Options, backend_aliases, get_backend_queues, raw_options, read_options
 from ..db.routing import get_backend_databases
 from ..worker.options import Address, PoolKind, WorkerSettings, generate_worker_id
-from ..worker.pools.spawn import get_memory_mb
+from ..worker.pools.spawn import get_process_memory_mb
 from .base import (
     get_database_alias,
     parse_address,
@@ -214,7 +214,7 @@ def _parse_pool_option(value: str) -> PoolKind:
 def _parse_max_memory(value: str | None) -> int | None:
     if value is None:
         return None
-    limit, current_usage = parse_integer("--max-memory", value, constants.MAX_MEMORY), get_memory_mb()
+    limit, current_usage = parse_integer("--max-memory", value, constants.MAX_MEMORY), get_process_memory_mb()
     if limit <= current_usage:  # The worker would be restarted in an endless loop.
         raise usage_error(
             f"--max-memory must exceed the {current_usage} MB that the worker uses at startup, got {limit}."

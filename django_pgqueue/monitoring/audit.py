@@ -13,7 +13,7 @@ from django.db.backends.utils import CursorWrapper
 
 from ..constants import MAX_WORKER_IDS
 from ..db.connections import in_nested_atomic_block
-from ..db.routing import queue_database
+from ..db.routing import get_queue_database
 from ..db.sql import HOLDS_UNIQUE_KEY
 from ..policies.limits import KEYS_WITH_CAPACITY
 from ..policies.queues import IS_PAUSED
@@ -46,7 +46,7 @@ class InvariantResult:
 
 def audit(*, using: str | None = None) -> list[InvariantResult]:
     """Run all consistency checks on the queue's tables in one read-only transaction, and return the results."""
-    using = queue_database(using)
+    using = get_queue_database(using)
     with transaction.atomic(using=using), connections[using].cursor() as cursor:
         if not in_nested_atomic_block(connections[using]):
             cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")

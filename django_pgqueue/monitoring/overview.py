@@ -15,7 +15,7 @@ from django.db.models.functions import Now
 from .. import conf
 from ..conf import Thresholds
 from ..constants import ALL_QUEUES, Action
-from ..db.routing import queue_database
+from ..db.routing import get_queue_database
 from ..models import Failure, Rejection
 from ..models.failure import IS_PERMANENT
 from . import health, stalls
@@ -104,7 +104,7 @@ def overview(
             for problem in operations.overview().problems:
                 print(problem.severity, problem.text, problem.hint)
     """
-    using, thresholds = queue_database(using), thresholds or conf.get_health_thresholds()
+    using, thresholds = get_queue_database(using), thresholds or conf.get_health_thresholds()
     hour, five_minutes = fetch_recent_stats(HOUR, using=using), fetch_recent_stats(FIVE_MINUTES, using=using)
     schedules = stalls.fetch_due_or_failing_schedules(
         schedules_enabled=conf.are_schedules_enabled(), using=using

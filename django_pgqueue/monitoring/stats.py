@@ -20,7 +20,7 @@ from ..constants import State
 from ..db.connections import atomic_with_lock_timeout
 from ..db.errors import first_line_of_error, is_lock_timeout, is_transient_error
 from ..jobs.lease import Lease
-from ..jobs.outcomes import AttemptOutcome, TerminatedJob, WriteResult
+from ..jobs.outcomes import AttemptOutcome, JobEndedByQueue, OutcomeSaveResult
 from ..log import log_extra, logger
 
 # The number of (queue, task) pairs that a worker counts separately. Further pairs share OVERFLOW_KEY.
@@ -154,7 +154,7 @@ class StatsCollector:
             for lease in leases:
                 self._get_or_create_task_counters(lease).reclaimed += 1
 
-    def record_outcomes(self, results: Iterable[WriteResult]) -> None:
+    def record_outcomes(self, results: Iterable[OutcomeSaveResult]) -> None:
         """Add finished attempts to the statistics, counting their outcomes and recording their run times.
 
         Call this after trying to save the outcomes, when it is known which of them the database rejected.
@@ -179,7 +179,7 @@ class StatsCollector:
                 count.run_max = max(count.run_max, seconds)
                 count.run_histogram[bisect_left(DURATION_BOUNDS, seconds)] += 1
 
-    def record_terminated_jobs(self, jobs: Iterable[TerminatedJob]) -> None:
+    def record_terminated_jobs(self, jobs: Iterable[JobEndedByQueue]) -> None:
         """Count jobs that were marked failed or cancelled, instead of retried, when their lease expired."""
         with self._lock:
             for job in jobs:
@@ -208,7 +208,7 @@ class StatsCollector:
                     count.wait_max = count.run_max = 0.0
             return copies
 
-    def _get_or_create_task_counters(self, job: Lease | TerminatedJob) -> TaskCounters:
+    def _get_or_create_task_counters(self, job: Lease | JobEndedByQueue) -> TaskCounters:
         key = (job.queue, job.task)
         count = self._counts.get(key)
         if count is None:

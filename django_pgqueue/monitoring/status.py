@@ -15,7 +15,7 @@ from django.utils.translation import gettext_lazy
 from .. import conf
 from ..constants import ALL_QUEUES, MAX_ID, FailureKind
 from ..db.connections import atomic_without_jit
-from ..db.routing import queue_database
+from ..db.routing import get_queue_database
 from ..db.sql import fetch_all
 from ..jobs.claim import READY_QUEUES
 from ..policies.limits import ACTIVE_JOB_KEY, BLOCKED_JOB_KEY, EFFECTIVE_LIMITS
@@ -187,7 +187,7 @@ def queue_status(names: Sequence[str] | None = None, /, *, using: str | None = N
             (status,) = operations.queue_status(["emails"])
             print(status.ready)
     """
-    return fetch_queue_statuses(names, using=queue_database(using))
+    return fetch_queue_statuses(names, using=get_queue_database(using))
 
 
 def fetch_queue_statuses(
@@ -605,7 +605,7 @@ def limit_status(keys: Sequence[str], /, *, using: str | None = None) -> list[Li
         A list with one `LimitStatus` per key, in the order of `keys`. `is_known` is false for a key that has
         no stored limit.
     """
-    with connections[queue_database(using)].cursor() as cursor:
+    with connections[get_queue_database(using)].cursor() as cursor:
         cursor.execute(LIMIT_STATUS, {"keys": list(keys), "most": MAX_COUNTED_PER_LIMIT + 1})
         names = LimitStatus.__dataclass_fields__
         return [LimitStatus(**dict(zip(names, row, strict=True))) for row in cursor.fetchall()]

@@ -13,7 +13,7 @@ from django.utils.translation import gettext_noop
 
 from ..compat import TaskResult
 from ..constants import RUN_AFTER, State, parse_id
-from ..db.routing import queue_database, require_selected_database
+from ..db.routing import get_queue_database, require_selected_database
 from ..jobs.results import get_task_backend_databases
 from ..models import Job
 
@@ -124,7 +124,7 @@ def resolve_job_reference(
 ) -> tuple[int | None, str]:
     """Return a job's ID and database alias. The ID is `None` if it is malformed or out of range.
 
-    `aliases` is the result of `queue_databases()`. Raises `TypeError` unless `job` is an ID, a `TaskResult` or
+    `aliases` is the result of `iter_queue_databases()`. Raises `TypeError` unless `job` is an ID, a `TaskResult` or
     a `Job`, and `ValueError` if its database is ambiguous.
     """
     if isinstance(job, Job):
@@ -150,13 +150,13 @@ def choose_job_database(
         subject: A description of the jobs, for error messages.
         loaded_from: The database that the jobs came from, if known.
         using: The database that the caller asked for, if any.
-        aliases: The result of `queue_databases()`.
+        aliases: The result of `iter_queue_databases()`.
     """
     if using != loaded_from and using in aliases and loaded_from in aliases:
         raise ValueError(f"{subject} belongs to the database {loaded_from!r}, but using={using!r} was given.")
     if not (using or loaded_from) and len(aliases) > 1:
         return require_selected_database(aliases, subject)
-    return queue_database(using or loaded_from)
+    return get_queue_database(using or loaded_from)
 
 
 def validate_datetime_or_delay(

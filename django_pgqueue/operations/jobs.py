@@ -27,7 +27,7 @@ from django.db.models import Model, ProtectedError, QuerySet, RestrictedError
 
 from .. import conf
 from ..constants import ALL_QUEUES, PRIORITY, State
-from ..db.routing import queue_database, queue_databases
+from ..db.routing import get_queue_database, iter_queue_databases
 from ..log import log_extra, logger
 from ..models import Event, Job, Prerequisite, Rejection
 from ..policies.workflows import unblock_or_cancel_dependents_on_commit
@@ -220,7 +220,7 @@ def revoke_lease(
 def _resolve_job_and_apply_operation(
     operation: Operation, job: JobReference, by: str, using: str | None, generation: int = ANY_GENERATION
 ) -> OperationResult:
-    job_id, using = resolve_job_reference(job, using, queue_databases())
+    job_id, using = resolve_job_reference(job, using, iter_queue_databases())
     if job_id is None:
         return JOB_NOT_FOUND
     return apply_operation_to_job(
@@ -367,7 +367,7 @@ def _get_job_generations_and_database(jobs: Jobs, using: str | None) -> tuple[It
     IDs that match no job are kept, so that a bulk operation can report them as skipped. Malformed IDs are
     replaced with 0, which matches no job.
     """
-    databases = queue_databases()
+    databases = iter_queue_databases()
     if isinstance(jobs, QuerySet) and issubclass(jobs.model, Job):
         loaded_from = getattr(jobs, "_db", None)  # `jobs.db` could be a read replica.
         using = choose_job_database("The queryset", loaded_from, using, databases)
@@ -380,7 +380,7 @@ def _get_job_generations_and_database(jobs: Jobs, using: str | None) -> tuple[It
             " For a single job, use the function without the _many suffix."
         )
     references = [resolve_job_reference(job, using, databases) for job in jobs]
-    aliases = sorted({alias for _, alias in references}) or [queue_database(using)]
+    aliases = sorted({alias for _, alias in references}) or [get_queue_database(using)]
     if len(aliases) > 1:
         raise ValueError(f"The jobs are in different databases, {aliases}. Make one call for each database.")
     ids = sorted({job_id or 0 for job_id, _ in references})
@@ -417,7 +417,7 @@ def delete(job: JobReference, /, *, by: str = "", using: str | None = None) -> O
     Raises:
         TypeError: If `job` has the wrong type.
     """
-    job_id, using = resolve_job_reference(job, using, queue_databases())
+    job_id, using = resolve_job_reference(job, using, iter_queue_databases())
     if job_id is None:
         return JOB_NOT_FOUND
     (result,) = _delete_jobs_and_log([job_id], by, using)

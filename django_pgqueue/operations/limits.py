@@ -11,8 +11,8 @@ from typing import Any
 from django.db.models.functions import Now
 
 from ..constants import BURST, LIMIT_CONCURRENCY, MAX_ACTOR, MAX_LIMIT_KEY, State
-from ..db.notify import notify_after_commit
-from ..db.routing import queue_database
+from ..db.notify import notify_workers_after_commit
+from ..db.routing import get_queue_database
 from ..models import LimitState
 from ..serialization import sanitize_text
 from ..tasks.limits import Rate
@@ -79,7 +79,7 @@ def clear_limit(key: str, /, *, by: str = "", using: str | None = None) -> bool:
     Returns:
         Whether the limit had any overrides.
     """
-    using = queue_database(using)
+    using = get_queue_database(using)
     limit = LimitState.objects.using(using).filter(pk=str(key)).first()
     if limit is None or not limit.has_overrides:
         return False
@@ -92,7 +92,7 @@ def save_limit_overrides(key: str, changes: dict[str, Any], *, by: str, using: s
 
     Only the override columns of an existing row are updated, because workers write to the other columns.
     """
-    using = queue_database(using)
+    using = get_queue_database(using)
     actor = sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR)
     LimitState.objects.using(using).update_or_create(
         key=key,
@@ -100,7 +100,7 @@ def save_limit_overrides(key: str, changes: dict[str, Any], *, by: str, using: s
         # Start with a full token bucket. The value is capped at the burst when it is read.
         create_defaults={**changes, "set_by": actor, "set_at": Now(), "tokens": BURST.maximum},
     )
-    notify_after_commit(State.BLOCKED, using=using, key=key)
+    notify_workers_after_commit(State.BLOCKED, using=using, key=key)
 
 
 def _validate_limit_key(key: object) -> None:

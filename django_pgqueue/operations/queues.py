@@ -14,7 +14,7 @@ from django.db.models.functions import Now
 
 from ..constants import ALL_QUEUES, LIMIT_CONCURRENCY, MAX_ACTOR, MAX_QUEUE_NAME
 from ..db.notify import notify_queue_changed
-from ..db.routing import queue_database
+from ..db.routing import get_queue_database
 from ..models import Queue
 from ..monitoring.status import QueueStatus, queue_status
 from ..serialization import sanitize_text
@@ -90,7 +90,7 @@ def set_queue_concurrency(queue: str, concurrency: int | None, /, *, using: str 
 
 
 def _update_queue(queue: str, using: str | None, **columns: Any) -> QueueStatus:
-    using = queue_database(using)
+    using = get_queue_database(using)
     validate_queue_name(queue)
     Queue.objects.using(using).update_or_create(name=queue, defaults=columns)
     notify_queue_changed(using=using)

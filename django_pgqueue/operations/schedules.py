@@ -22,12 +22,12 @@ from ..compat import Task, TaskResult
 from ..conf import are_schedules_enabled, get_settings_module_name
 from ..constants import MAX_ACTOR, EventKind
 from ..db.errors import first_line_of_error
-from ..db.routing import queue_database, use_database
+from ..db.routing import get_queue_database, use_database
 from ..exceptions import INTERRUPTIONS
 from ..jobs.enqueue import EnqueueRequest, enqueue
 from ..jobs.lease import EPOCH
 from ..jobs.reporting import send_task_enqueued
-from ..jobs.results import get_schedule_databases, mark_result_as_existing_job, result_from_job
+from ..jobs.results import get_schedule_databases, mark_result_as_existing_job, task_result_from_job
 from ..models import Event, Failure, Job, Schedule
 from ..policies.schedules import (
     EPOCH_MICROS,
@@ -136,7 +136,7 @@ def schedule_status(
         The status of each schedule, ordered by name.
     """
     params = {"names": None if names is None else list(names)}
-    rows = Schedule.objects.using(queue_database(using)).raw(SCHEDULE_STATUS, params)
+    rows = Schedule.objects.using(get_queue_database(using)).raw(SCHEDULE_STATUS, params)
     return [_build_schedule_status(row, occurrences) for row in rows]
 
 
@@ -163,7 +163,7 @@ def run_schedule(name: str, /, by: str = "", *, using: str | None = None) -> Tas
     Example:
         `operations.run_schedule("shop.tasks.send_report", by="alice")`
     """
-    using = queue_database(using)
+    using = get_queue_database(using)
     with use_database(using):
         task, request = _build_enqueue_request(_get_schedule(name, using))
     with transaction.atomic(using=using):
@@ -181,7 +181,7 @@ def run_schedule(name: str, /, by: str = "", *, using: str | None = None) -> Tas
         # Read the job here: the task's backend may use another database, and the job may be deleted after the
         # commit.
         job_row = Job.objects.using(using).get(pk=job.job_id)
-        result = result_from_job(
+        result = task_result_from_job(
             job_row, Failure.objects.using(using).filter(job_id=job_row.pk).order_by("id")
         )
     if job.existing:
@@ -203,7 +203,7 @@ def enable_schedule(name: str, /, *, using: str | None = None) -> ScheduleStatus
     Raises:
         ValueError: If the schedule does not exist.
     """
-    row = _get_schedule(name, queue_database(using))
+    row = _get_schedule(name, get_queue_database(using))
     if not row.enabled:  # Resetting an enabled schedule could drop an occurrence that is due.
         _update_schedule(row, enabled=True, next_run_at=None, error="", disabled_by_sync=False)
     return _fetch_schedule_status(row)
@@ -222,7 +222,7 @@ def disable_schedule(name: str, /, *, using: str | None = None) -> ScheduleStatu
     Raises:
         ValueError: If the schedule does not exist.
     """
-    row = _get_schedule(name, queue_database(using))
+    row = _get_schedule(name, get_queue_database(using))
     # Clear the reasons for which sync_schedules() would enable the schedule again.
     _update_schedule(row, enabled=False, error="", disabled_by_sync=False)
     return _fetch_schedule_status(row)
@@ -363,7 +363,7 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
         ValueError: If a declared schedule has the same name as a manually created one, or an entry in
             `SCHEDULES` is invalid. The other schedules are still saved.
     """
-    using = queue_database(using)
+    using = get_queue_database(using)
     rows = Schedule.objects.using(using)
     known = list(rows.filter(declared__isnull=False))
     # Schedules may be declared in modules that this process has not imported yet.
@@ -484,7 +484,7 @@ def _update_schedule_from_declaration(row: Schedule, declaration: ScheduleDeclar
 
     A declared field is written only if the code has changed since the last sync, which preserves manual edits.
     """
-    changes = declaration.get_changes_since(row.declared)
+    changes = declaration.get_fields_changed_since(row.declared)
     if row.name != declaration.name:
         changes["name"] = declaration.name
     if not row.enabled and (row.error or row.disabled_by_sync):

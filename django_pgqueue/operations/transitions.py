@@ -24,9 +24,9 @@ from django.db import DatabaseError, connections, transaction
 from django.utils.translation import gettext_noop
 
 from ..constants import FINISHED_STATES, MAX_ACTOR, UNFINISHED_STATES, WAITING_STATES, State
-from ..db.errors import bisect_on_error, is_lock_timeout, retry_on_conflict
-from ..db.notify import notify_after_commit, notify_cancellation
-from ..db.routing import queue_database
+from ..db.errors import is_lock_timeout, process_batch_isolating_errors, retry_on_conflict
+from ..db.notify import notify_cancellation, notify_workers_after_commit
+from ..db.routing import get_queue_database
 from ..db.sql import HOLDS_UNIQUE_KEY, ready_or_blocked_state_sql
 from ..policies.workflows import (
     AWAITS_PREREQUISITES,
@@ -298,7 +298,7 @@ def apply_operation_to_job(
     `within` is the longest time to wait for the job's row lock. If `generation` (the job's claim counter) is
     given, a retry or lease revocation is rejected when the job has been claimed again since.
     """
-    using = queue_database(using)
+    using = get_queue_database(using)
     generations = {job_id: generation}
 
     def apply_in_transaction() -> Mapping[int, OperationResult]:
@@ -362,9 +362,9 @@ def apply_operation(
         if state == State.RUNNING:
             notify_cancellation(using=using)
         elif state != State.BLOCKED:
-            notify_after_commit(state, using=using)
+            notify_workers_after_commit(state, using=using)
     for key in sorted(keys):
-        notify_after_commit(State.BLOCKED, using=using, key=key)
+        notify_workers_after_commit(State.BLOCKED, using=using, key=key)
     return results
 
 
@@ -611,7 +611,7 @@ def _apply_operation_to_batch(
             ):
                 raise
 
-    bisect_on_error(
+    process_batch_isolating_errors(
         apply_operation_unless_locked,
         list(batch.items()),
         lambda job, error: None,

@@ -9,7 +9,7 @@ from django.db.models.functions import Now
 from django.utils.translation import gettext as _
 
 from ..constants import MAX_ACTOR
-from ..db.routing import queue_database
+from ..db.routing import get_queue_database
 from ..models import Worker
 from ..monitoring.status import WorkerHealth, WorkerStatus, fetch_workers
 from ..serialization import sanitize_text
@@ -24,7 +24,7 @@ def worker_status(*, using: str | None = None) -> list[WorkerStatus]:
     Returns:
         The status of each worker, most recently seen first.
     """
-    return fetch_workers(using=queue_database(using))
+    return fetch_workers(using=get_queue_database(using))
 
 
 def queue_has_worker(queue: str, /, *, using: str | None = None) -> bool:
@@ -54,7 +54,7 @@ def drain_worker(worker_id: str, /, *, by: str = "", using: str | None = None) -
     Raises:
         ValueError: If the worker does not exist.
     """
-    using = queue_database(using)
+    using = get_queue_database(using)
     if not isinstance(worker_id, str) or sanitize_text(worker_id, len(worker_id)) != worker_id:
         raise _unknown_worker_error(worker_id)
     queryset = Worker.objects.using(using).filter(pk=worker_id, drain_requested_at=None)

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from django.db import DatabaseError, connections, transaction
 
 from ..db.connections import atomic_with_lock_timeout
-from ..db.errors import bisect_on_error, first_line_of_error, is_lock_timeout
+from ..db.errors import first_line_of_error, is_lock_timeout, process_batch_isolating_errors
 from ..db.sql import fetch_all
 from ..jobs.lease import Lease, QueuePosition
 from ..jobs.outcomes import AttemptOutcome
@@ -34,7 +34,7 @@ from ..log import log_extra, logger
 MAX_KEYS_PER_BATCH = 100
 
 
-class UnblockResult(NamedTuple):
+class LimitUnblockResult(NamedTuple):
     """The result of trying to unblock jobs that wait for concurrency or rate limits.
 
     Attributes:
@@ -148,7 +148,7 @@ UNBLOCK_JOBS = f"""
 """
 
 
-def unblock_jobs(keys: Sequence[str], *, using: str) -> UnblockResult:
+def unblock_jobs(keys: Sequence[str], *, using: str) -> LimitUnblockResult:
     """Make the highest-priority blocked jobs ready, as far as their concurrency or rate limits allow.
 
     Call this in a READ COMMITTED transaction, for at most MAX_KEYS_PER_BATCH limits. Limits that another
@@ -164,7 +164,7 @@ def unblock_jobs(keys: Sequence[str], *, using: str) -> UnblockResult:
             jobs.append((queue, (priority, job_id)))
         if seconds is not None:
             recheck_in[key] = seconds
-    return UnblockResult(
+    return LimitUnblockResult(
         jobs=jobs,
         recheck_in=recheck_in,
         locked=[key for key, is_acquired in lock_results.items() if not is_acquired],
@@ -253,7 +253,7 @@ def update_limit_settings_from_jobs(keys: Sequence[str], *, using: str) -> list[
         with atomic_with_lock_timeout(using), connections[using].cursor() as cursor:
             cursor.execute(SYNC_LIMIT_RULES, {"keys": list(batch)})
 
-    bisect_on_error(
+    process_batch_isolating_errors(
         update_batch_of_limits, keys, lambda key, error: locked_keys.append(key), split_on=is_lock_timeout
     )
     return locked_keys
@@ -347,7 +347,7 @@ class BlockedJobScanner:
             update_limit_settings_from_jobs(keys, using=self.using)
         return keys
 
-    def get_next_delay(self) -> float | None:
+    def get_seconds_until_next_run(self) -> float | None:
         """Return the seconds until the next batch of limits should be checked, or None if all have been
         checked.
         """
@@ -416,7 +416,7 @@ MAX_SHUTDOWN_DELAY_SECONDS = 1.0
 class LimitUnblocker:
     """Decides when a worker checks whether concurrency or rate limits allow blocked jobs to run.
 
-    Any thread may call `request_unblock()`. The other methods are only for the worker's main loop.
+    Any thread may call `request_unblock_check()`. The other methods are only for the worker's main loop.
     """
 
     def __init__(self, *, using: str) -> None:
@@ -432,7 +432,7 @@ class LimitUnblocker:
         self._unsynced_keys: set[str] = set()  # Keys whose rule may have changed.
         self._shutdown_deadline: float | None = None
 
-    def request_unblock(self, keys: Iterable[str], *, is_new: bool = False) -> None:
+    def request_unblock_check(self, keys: Iterable[str], *, is_new: bool = False) -> None:
         """Ask the worker to check whether the limits with these keys now allow blocked jobs to run.
 
         With `is_new`, each limit's stored settings are first updated from its newest blocked job. Any thread
@@ -466,7 +466,7 @@ class LimitUnblocker:
             self._schedule_limit_check(RULE_RETRY_SECONDS, key)
         return [key for key in keys if key not in locked]
 
-    def record_result(self, keys: Sequence[str], result: UnblockResult) -> None:
+    def record_result(self, keys: Sequence[str], result: LimitUnblockResult) -> None:
         """Schedule the next check of these concurrency or rate limits, after trying to unblock their jobs.
 
         Call this after the transaction that produced `result` has committed.
@@ -510,7 +510,7 @@ class LimitUnblocker:
                 result = unblock_jobs(batch, using=self._using)
             self.record_result(batch, result)
 
-        bisect_on_error(unblock_batch, keys, self._log_unblock_error_and_retry_later)
+        process_batch_isolating_errors(unblock_batch, keys, self._log_unblock_error_and_retry_later)
 
     def _log_unblock_error_and_retry_later(self, key: str, error: DatabaseError) -> None:
         logger.error(

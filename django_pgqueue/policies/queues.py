@@ -17,7 +17,7 @@ from django.db import connections, transaction
 
 from ..constants import ALL_QUEUES
 from ..db.sql import fetch_all
-from ..jobs.claim import READY_QUEUES, claim, claim_skipping_bad_rows, get_ready_queues
+from ..jobs.claim import READY_QUEUES, claim, claim_skipping_bad_rows, get_queues_with_ready_jobs
 from ..jobs.lease import QUEUE_START, Lease, QueuePosition
 from ..log import log_extra, logger
 
@@ -117,7 +117,7 @@ def claim_within_limits(
                 and (capacity := get_queue_capacity(name, concurrency[name], using=using)) > 0
             ):
                 batch = claim(queues=[name], limit=min(capacity, slots), using=using, **options)
-                if batch or (not free_slots and name in get_ready_queues(using=using)):
+                if batch or (not free_slots and name in get_queues_with_ready_jobs(using=using)):
                     # Prefetching from other queues would keep the next free slot from this one.
                     limit = free_slots
                 claimed += batch
@@ -203,7 +203,7 @@ class QueueSelector:
 
     A *lookup* is one query for the queues that have ready jobs, and for the paused and limited queues. Its
     result is cached for up to one second. To start new jobs sooner, a claim after a notification may skip the
-    lookup, but never twice in a row. Only the worker's main loop uses this class, except for `request_lookup()`.
+    lookup, but never twice in a row. Only the worker's main loop uses this class, except for `request_queue_lookup()`.
 
     Args:
         names: The queues to serve, or None for all queues.
@@ -233,13 +233,13 @@ class QueueSelector:
         repeat, self._repeat_turn = self._repeat_turn, False
         now = time.monotonic()
         if self._is_lookup_requested:
-            self._look_up_queues()
+            self._look_up_ready_queues()
         elif now >= min(self._lookup_at, self._settings_expire_at):
             are_settings_recent = now < self._settings_expire_at + CACHE_SECONDS
             if was_notified and are_settings_recent and not (self._skipped_lookup or repeat):
                 self._skipped_lookup = True
             elif now >= self._lookup_at:
-                self._look_up_queues()
+                self._look_up_ready_queues()
             else:
                 self._load_settings(check_ready=[])
         queues = sorted(self.queue_settings.exclude_paused(self._candidates))
@@ -249,9 +249,9 @@ class QueueSelector:
             self._turn = queues[0]
         return queues
 
-    def get_start_positions(self) -> dict[str, QueuePosition]:
+    def get_claim_start_positions(self) -> dict[str, QueuePosition]:
         """Return the position in each queue after which the next claim searches. See `ClaimCursor`."""
-        return self._cursor.get_start_positions()
+        return self._cursor.get_claim_start_positions()
 
     def record_claim(self, leases: Sequence[Lease], requested: int, *, is_drained: bool = False) -> None:
         """Update the queues that may have ready jobs, after a claim for `requested` jobs.
@@ -261,7 +261,7 @@ class QueueSelector:
         self._cursor.advance(leases, is_drained=is_drained)
         if self._cursor.is_active:
             if is_drained:  # Until the next lookup, search only the queues where that is cheap.
-                self._candidates = set(self._cursor.get_start_positions())
+                self._candidates = set(self._cursor.get_claim_start_positions())
         elif self._names is not None:
             self._candidates = set(self._names)
         elif len(leases) < requested:
@@ -279,7 +279,7 @@ class QueueSelector:
             self.record_ready_queue(name)
         self._cursor.rewind(jobs)
 
-    def request_lookup(self) -> None:
+    def request_queue_lookup(self) -> None:
         """Look up the queues and their settings before the next claim. Any thread may call this."""
         self._is_lookup_requested = True
 
@@ -303,12 +303,12 @@ class QueueSelector:
         newly_paused, self._newly_paused = self._newly_paused, False
         return newly_paused
 
-    def _look_up_queues(self) -> None:
+    def _look_up_ready_queues(self) -> None:
         self._is_lookup_requested = False
         self._load_settings(check_ready=self._names)
         self._candidates = set(self.queue_settings.ready - self._excluded)
-        self._cursor.record_lookup(self._candidates, self.queue_settings.lookup_seconds)
-        seconds = self._cursor.lookup_interval if self._cursor.is_active else CACHE_SECONDS
+        self._cursor.record_queue_lookup(self._candidates, self.queue_settings.lookup_seconds)
+        seconds = self._cursor.queue_lookup_interval if self._cursor.is_active else CACHE_SECONDS
         self._lookup_at = time.monotonic() + seconds
 
     def _load_settings(self, *, check_ready: Sequence[str] | None) -> None:
@@ -375,18 +375,18 @@ class ClaimCursor:
         return min(self._lookup_seconds) > SLOW_LOOKUP_SECONDS
 
     @property
-    def lookup_interval(self) -> float:
+    def queue_lookup_interval(self) -> float:
         """The seconds between lookups while the cursor is active, which is how long a skipped job can wait."""
         return min(min(self._lookup_seconds) * LOOKUP_INTERVAL_FACTOR, MAX_LOOKUP_INTERVAL_SECONDS)
 
-    def record_lookup(self, ready_queues: Collection[str], seconds: float) -> None:
+    def record_queue_lookup(self, ready_queues: Collection[str], seconds: float) -> None:
         """Record how long a lookup took. The next claim searches `ready_queues` from the start."""
         self._lookup_seconds.append(seconds)
         self._queues_to_rescan = set(ready_queues)
         if seconds <= SLOW_LOOKUP_SECONDS:
             self._positions.clear()
 
-    def get_start_positions(self) -> dict[str, QueuePosition]:
+    def get_claim_start_positions(self) -> dict[str, QueuePosition]:
         """Return the position after which the next claim searches, for each queue that can be resumed."""
         if not self.is_active:
             return {}

@@ -22,7 +22,12 @@ from ..compat import InvalidTask, Task, TaskResult, TaskResultDoesNotExist
 from ..conf import are_schedules_enabled
 from ..constants import CatchUp, Overlap
 from ..db.connections import atomic_with_lock_timeout
-from ..db.errors import bisect_on_error, first_line_of_error, is_lock_timeout, is_transient_error
+from ..db.errors import (
+    first_line_of_error,
+    is_lock_timeout,
+    is_transient_error,
+    process_batch_isolating_errors,
+)
 from ..db.routing import format_command
 from ..exceptions import InvalidPayload
 from ..jobs.bulk import enqueue_jobs_with_different_options
@@ -143,7 +148,7 @@ class Scheduler:
         while plans is None:
             plans = self._plan_due_schedules()
         executed: list[ExecutedPlan] = []
-        bisect_on_error(
+        process_batch_isolating_errors(
             lambda part: executed.extend(self._enqueue_planned_jobs(part)),
             plans,
             self._postpone_schedule,
@@ -174,7 +179,7 @@ class Scheduler:
                 occurrences += len(plan.occurrences)
         return plans if plans or len(schedules) < MAX_DUE_SCHEDULES else None
 
-    def get_next_delay(self) -> float | None:
+    def get_seconds_until_next_run(self) -> float | None:
         """Return the seconds until a schedule is next due, or `None` if that is over `self.within` seconds."""
         return self._next_delay
 
@@ -337,7 +342,7 @@ class ScheduleSyncChecker:
             declaration
             for name, declaration in new.items()
             if self.using in get_schedule_databases(declaration)
-            and declaration.get_changes_since(saved.get(name))
+            and declaration.get_fields_changed_since(saved.get(name))
         ]
         for declaration in unsaved:
             problem = (

@@ -1,7 +1,7 @@
 """Enqueue workflows, and unblock or cancel dependent jobs when their prerequisites finish.
 
 The backend calls `enqueue_workflow()`. The worker loop uses `DependencyResolver`, and maintenance runs
-`WorkflowScanner` to recover jobs that a crash left waiting.
+`StuckWorkflowScanner` to recover jobs that a crash left waiting.
 
 A blocked or scheduled job waits for other jobs while `awaits_prerequisites` is set. There is no counter of
 remaining prerequisites, because every worker that finished one would contend for the same row.
@@ -19,14 +19,14 @@ from django.db import DatabaseError, connections, transaction
 from ..compat import InvalidTask
 from ..constants import State, Verdict
 from ..db.connections import atomic_with_lock_timeout
-from ..db.errors import RowErrorBackoff, bisect_on_error, is_transient_error
-from ..db.notify import notify_after_commit
-from ..db.routing import queue_database
+from ..db.errors import RowErrorBackoff, is_transient_error, process_batch_isolating_errors
+from ..db.notify import notify_workers_after_commit
+from ..db.routing import get_queue_database
 from ..jobs import reporting
 from ..jobs.bulk import bulk_enqueue_requests, enqueue_jobs_with_different_options, enqueue_many
 from ..jobs.enqueue import PER_JOB_FIELDS, EnqueueRequest, enqueue
 from ..jobs.lease import QueuePosition
-from ..jobs.outcomes import AttemptOutcome, TerminatedJob, WriteResult
+from ..jobs.outcomes import AttemptOutcome, JobEndedByQueue, OutcomeSaveResult
 
 # The maximum per workflow. Each dependency is one Prerequisite row.
 MAX_DEPENDENCIES = 1_000_000
@@ -40,7 +40,7 @@ def enqueue_workflow(
     Raises `InvalidTask` if `validate_stages()` fails.
     """
     validate_stages(stages)
-    using = queue_database(using)
+    using = get_queue_database(using)
     all_requests: list[EnqueueRequest] = []
     nonempty_stages = [stage.requests for stage in stages if stage.requests]
     for number, requests in enumerate(nonempty_stages):
@@ -144,7 +144,7 @@ def _insert_jobs(all_requests: Sequence[EnqueueRequest], *, notify: bool, using:
         new_ids: Sequence[int]
         if len(requests) == 1:
             new_ids = [enqueue(requests[0], notify=should_notify, using=using).job_id]
-        elif all(request.has_no_options for request in requests):
+        elif all(request.has_only_basic_options for request in requests):
             payloads = [request.payload for request in requests]
             new_ids = enqueue_many(common, payloads, notify=should_notify, using=using)
         else:
@@ -184,7 +184,7 @@ UNBLOCK_BATCH_SIZE = 500
 CANCEL_BATCH_SIZE = 5000
 
 
-class UnblockedJobs(NamedTuple):
+class DependentUnblockResult(NamedTuple):
     """The result of checking whether dependent jobs can be unblocked.
 
     Attributes:
@@ -203,11 +203,11 @@ class UnblockedJobs(NamedTuple):
     def notify_workers(self, *, using: str) -> None:
         """Notify listening workers of the unblocked jobs after the transaction commits."""
         for queue in {queue for queue, _ in self.ready}:
-            notify_after_commit(State.READY, using=using, queue=queue)
+            notify_workers_after_commit(State.READY, using=using, queue=queue)
         if self.is_scheduled:
-            notify_after_commit(State.SCHEDULED, using=using)
+            notify_workers_after_commit(State.SCHEDULED, using=using)
         for key in self.keys:
-            notify_after_commit(State.BLOCKED, using=using, key=key)
+            notify_workers_after_commit(State.BLOCKED, using=using, key=key)
 
 
 AWAITS_PREREQUISITES = "j.awaits_prerequisites IS NOT NULL AND j.state IN ('blocked', 'scheduled')"
@@ -229,7 +229,7 @@ UNMET_PREREQUISITES = """
 # that limit. Raw SQL, to add only one round trip to the worker's transaction.
 #
 # For each candidate, returns whether it was checked, whether it is still waiting, and its new state. Only
-# changed rows are locked. Rows that are already locked are left to WorkflowScanner. A prerequisite that
+# changed rows are locked. Rows that are already locked are left to StuckWorkflowScanner. A prerequisite that
 # another transaction is finishing is not visible, so callers must check again after committing.
 _DELAY = """CASE WHEN jsonb_typeof(j.payload -> 'delay') = 'number' AND j.state = 'blocked'
                  THEN LEAST((j.payload ->> 'delay')::float8, 3e9) * interval '1 second' END"""
@@ -265,7 +265,7 @@ UNBLOCK_DEPENDENTS = f"""
 
 def unblock_dependents(
     finished: Iterable[int] = (), *, children: Iterable[int] = (), limit: int = UNBLOCK_BATCH_SIZE, using: str
-) -> UnblockedJobs:
+) -> DependentUnblockResult:
     """Unblock waiting workflow jobs whose prerequisites have all been met.
 
     Up to `limit` jobs are checked. The candidates are the job IDs in `children`, and the jobs that depend on
@@ -289,7 +289,7 @@ def unblock_dependents(
             elif state == State.BLOCKED:
                 keys[key] = None
             is_scheduled = is_scheduled or state == State.SCHEDULED
-    return UnblockedJobs(ready, list(keys), recheck_ids, is_scheduled)
+    return DependentUnblockResult(ready, list(keys), recheck_ids, is_scheduled)
 
 
 _UNSUCCESSFUL_STATES = "('failed', 'cancelled')"
@@ -302,7 +302,7 @@ JOIN_DEPENDENTS = """CROSS JOIN LATERAL (
 
 # Recursively cancel the dependents of failed, cancelled or deleted jobs, and record a Failure that names the
 # prerequisite. UNION deduplicates jobs that are reached by several paths. Locks in ID order, and leaves rows
-# that are already locked to WorkflowScanner. Returns the columns of TerminatedJob.
+# that are already locked to StuckWorkflowScanner. Returns the columns of JobEndedByQueue.
 #
 # FOR SHARE serializes this with a retry of the prerequisite: either the retry comes first and nothing is
 # cancelled, or it comes second and sees the cancellations.
@@ -347,21 +347,21 @@ CANCEL_DEPENDENTS = f"""
 """
 
 
-def cancel_dependents(finished: Iterable[int], *, using: str) -> list[TerminatedJob]:
+def cancel_dependents(finished: Iterable[int], *, using: str) -> list[JobEndedByQueue]:
     """Cancel and return the direct and indirect dependents of the given failed, cancelled or deleted jobs."""
     ids = list(finished)
-    cancelled: list[TerminatedJob] = []
+    cancelled: list[JobEndedByQueue] = []
     while True:
         with connections[using].cursor() as cursor:
             cursor.execute(CANCEL_DEPENDENTS, {"ids": ids, "limit": CANCEL_BATCH_SIZE})
-            batch = [TerminatedJob.from_unstarted_job_row(row) for row in cursor.fetchall()]
+            batch = [JobEndedByQueue.from_unstarted_job_row(row) for row in cursor.fetchall()]
         cancelled += batch
         if len(batch) < CANCEL_BATCH_SIZE:
             return cancelled
         ids += [job.job_id for job in batch if job.has_dependents]
 
 
-def unblock_or_cancel_dependents(finished: Collection[int], *, using: str) -> list[TerminatedJob]:
+def unblock_or_cancel_dependents(finished: Collection[int], *, using: str) -> list[JobEndedByQueue]:
     """Unblock or cancel the jobs that wait for these finished jobs, and return the cancelled jobs.
 
     Call this after the final states of the finished jobs have been committed.
@@ -380,7 +380,7 @@ def unblock_or_cancel_dependents(finished: Collection[int], *, using: str) -> li
 def unblock_or_cancel_dependents_on_commit(finished: Collection[int], *, using: str) -> None:
     """After the transaction commits, unblock or cancel the jobs that wait for these finished jobs.
 
-    If that fails, the periodic scan by `WorkflowScanner` handles the waiting jobs later.
+    If that fails, the periodic scan by `StuckWorkflowScanner` handles the waiting jobs later.
     """
     if finished:
         transaction.on_commit(
@@ -393,7 +393,7 @@ def _update_dependents_of_job_ids(finished: list[int], using: str) -> None:
     report_cancelled_dependents(cancelled, using=using)
 
 
-def update_dependents_and_report_cancellations(finished: Collection[TerminatedJob], *, using: str) -> None:
+def update_dependents_and_report_cancellations(finished: Collection[JobEndedByQueue], *, using: str) -> None:
     """Unblock or cancel the workflow jobs that wait for these finished jobs.
 
     Log each cancellation and send its signals.
@@ -402,7 +402,7 @@ def update_dependents_and_report_cancellations(finished: Collection[TerminatedJo
         report_cancelled_dependents(unblock_or_cancel_dependents(ids, using=using), using=using)
 
 
-def report_cancelled_dependents(cancelled: Collection[TerminatedJob], *, using: str) -> None:
+def report_cancelled_dependents(cancelled: Collection[JobEndedByQueue], *, using: str) -> None:
     """Log and send signals for jobs that were cancelled because a prerequisite did not succeed."""
     for job in cancelled:
         reporting.log_prerequisite_failure(job)
@@ -426,7 +426,7 @@ WAITING_DEPENDENTS = f"""
 
 
 @dataclass(slots=True, kw_only=True)
-class WorkflowScanner:
+class StuckWorkflowScanner:
     """Finds workflow jobs that still wait although their prerequisites have finished.
 
     A worker crash or a locked row can leave a job in that state. The scanner reads the waiting jobs one page
@@ -475,8 +475,8 @@ class WorkflowScanner:
             cancelled_prerequisites = [job.job_id for job in cancelled if job.has_dependents]
             unblock_dependents(cancelled_prerequisites, using=self.using).notify_workers(using=self.using)
 
-        bisect_on_error(unblock_batch, unblockable_ids, self.row_errors.record_error)
-        bisect_on_error(cancel_batch, [*unsuccessful], self.row_errors.record_error)
+        process_batch_isolating_errors(unblock_batch, unblockable_ids, self.row_errors.record_error)
+        process_batch_isolating_errors(cancel_batch, [*unsuccessful], self.row_errors.record_error)
         return len(unblockable_ids) + len(unsuccessful)
 
     def scan_all(self) -> int:
@@ -488,12 +488,12 @@ class WorkflowScanner:
             count += self.run_once()
         return count
 
-    def get_next_delay(self) -> float | None:
+    def get_seconds_until_next_run(self) -> float | None:
         """Return the seconds until the next batch of waiting jobs should be checked, or None if none remain."""
         return PAUSE_SECONDS if self.after else None
 
 
-class DependencyCheck(NamedTuple):
+class DependencyCheckBatch(NamedTuple):
     """A batch of waiting workflow jobs to check, to see whether their prerequisites are met.
 
     `children` lists waiting jobs by ID. `finished` lists the IDs of finished jobs, all of whose dependent
@@ -519,7 +519,7 @@ class DependencyResolver:
         self._recheck_ids: dict[int, None] = {}  # Dependents that need a second check.
         self._unsuccessful_ids: dict[int, None] = {}  # Failed or cancelled prerequisites.
 
-    def get_pending_dependency_check(self, outcomes: Sequence[AttemptOutcome]) -> DependencyCheck | None:
+    def get_pending_dependency_check(self, outcomes: Sequence[AttemptOutcome]) -> DependencyCheckBatch | None:
         """Select the waiting workflow jobs whose prerequisites the worker should check next.
 
         These are the jobs that depend on a successful job in `outcomes`, and any left over from earlier
@@ -530,9 +530,9 @@ class DependencyResolver:
         ]
         if not (finished or self._done_ids or self._recheck_ids):
             return None
-        return DependencyCheck([*self._done_ids, *finished], [*self._recheck_ids][:UNBLOCK_BATCH_SIZE])
+        return DependencyCheckBatch([*self._done_ids, *finished], [*self._recheck_ids][:UNBLOCK_BATCH_SIZE])
 
-    def record_result(self, check: DependencyCheck, unblocked: UnblockedJobs) -> None:
+    def record_result(self, check: DependencyCheckBatch, unblocked: DependentUnblockResult) -> None:
         """Record which waiting workflow jobs have been checked, and which need another check.
 
         Call this after the transaction that checked their prerequisites has committed.
@@ -543,7 +543,7 @@ class DependencyResolver:
             self._recheck_ids.pop(child, None)
         self._recheck_ids.update(dict.fromkeys(unblocked.recheck_ids))
 
-    def unblock_in_separate_transaction(self, check: DependencyCheck) -> None:
+    def unblock_in_separate_transaction(self, check: DependencyCheckBatch) -> None:
         """Retry unblocking workflow jobs in their own transaction, after a database error.
 
         If the retry fails too, a periodic scan unblocks the jobs later. Connection errors propagate.
@@ -555,10 +555,10 @@ class DependencyResolver:
         except DatabaseError as error:
             if is_transient_error(error):
                 raise
-            unblocked = UnblockedJobs([], [], [])
+            unblocked = DependentUnblockResult([], [], [])
         self.record_result(check, unblocked)
 
-    def record_finished_jobs(self, results: Sequence[WriteResult]) -> None:
+    def record_finished_jobs(self, results: Sequence[OutcomeSaveResult]) -> None:
         """Remember which jobs have finished, so that the jobs waiting for them are unblocked or cancelled
         later.
 
@@ -584,7 +584,7 @@ class DependencyResolver:
             except DatabaseError as error:
                 if is_transient_error(error):
                     raise
-                cancelled = []  # WorkflowScanner will isolate the job that caused the error.
+                cancelled = []  # StuckWorkflowScanner will isolate the job that caused the error.
             for job_id in unsuccessful:
                 del self._unsuccessful_ids[job_id]
             if cancelled:

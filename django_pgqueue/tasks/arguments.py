@@ -131,7 +131,8 @@ def build_unique_or_limit_key(
         except KeyError as error:
             raise InvalidTask(
                 f"{option}={rule!r}: {{{error.args[0]}}} is not an argument of this call to {task.name}. Correct"
-                f" the name or, to keep the braces as text, use a key function: {option}=lambda *args, **kwargs: key."
+                " the name. If the braces are part of the key, use a key function:"
+                f" {option}=lambda *args, **kwargs: key."
             ) from None
     else:
         try:

@@ -787,7 +787,7 @@ def _check_pgqueue_options(task: PgTask[..., Any]) -> None:
     ):
         raise InvalidTask(f"max_attempts must be between 1 and {MAX_ATTEMPTS.maximum}, not {attempts!r}.")
     if not (task.lease is task.timeout is task.timeout_grace is task.expires is task.run_in is None):
-        _check_durations(task)
+        _check_duration_options(task)
     if task.no_retry_on != () and not (
         isinstance(task.no_retry_on, tuple) and all(_is_exception_class(item) for item in task.no_retry_on)
     ):
@@ -846,7 +846,7 @@ def _check_failure_callback(callback: object) -> None:
         )
 
 
-def _check_durations(task: PgTask[..., Any]) -> None:
+def _check_duration_options(task: PgTask[..., Any]) -> None:
     for name, value, bound in (
         ("lease", task.lease, LEASE),
         ("timeout", task.timeout, TIMEOUT),

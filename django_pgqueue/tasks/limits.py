@@ -19,7 +19,7 @@ DEFAULT_BURST_PERIOD = timedelta(milliseconds=50)
 _SHARED_LIMITS: dict[str, Limit] = {}
 
 
-def get_default_burst(count: float, per: timedelta = timedelta(seconds=1)) -> int:
+def get_default_rate_limit_burst(count: float, per: timedelta = timedelta(seconds=1)) -> int:
     """Return the burst for a rate limit of `count` starts per period that does not specify one."""
     burst = ceil(count * DEFAULT_BURST_PERIOD / per)
     return int(min(max(burst, BURST.minimum), BURST.maximum))
@@ -60,7 +60,7 @@ class Rate:
                 f"Rate(per=…) must be between {RATE_PER.minimum} and {RATE_PER.maximum}, not {self.per}"
             )
         if self.burst is None:
-            object.__setattr__(self, "burst", get_default_burst(self.count, self.per))
+            object.__setattr__(self, "burst", get_default_rate_limit_burst(self.count, self.per))
         _check_integer("Rate burst", self.burst, BURST)
 
     @property

@@ -108,7 +108,7 @@ def discover_tasks(*extra_modules: str, log_errors: bool = True) -> dict[str, Ba
     names = [*app_modules, *get_task_modules(), *filter(_is_project_module, extra_modules)]
     for name in names:
         if name not in _IMPORT_RESULTS or isinstance(_IMPORT_RESULTS[name], DatabaseError):
-            error = _IMPORT_RESULTS[name] = _try_import(name)
+            error = _IMPORT_RESULTS[name] = _try_import_module(name)
             if error is not None and log_errors:
                 logger.warning(
                     "%s cannot be imported, so its tasks are unavailable in this process: %s",
@@ -118,7 +118,7 @@ def discover_tasks(*extra_modules: str, log_errors: bool = True) -> dict[str, Ba
     return {name: error for name in names if (error := _IMPORT_RESULTS[name]) is not None}
 
 
-def _try_import(name: str) -> BaseException | None:
+def _try_import_module(name: str) -> BaseException | None:
     """Import a module and return the exception, or None if the module was imported or does not exist."""
     try:
         import_module(name)

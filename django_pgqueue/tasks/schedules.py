@@ -155,7 +155,7 @@ class ScheduleDeclaration:
             "overlap": self.overlap,
         }
 
-    def get_changes_since(self, previous: Mapping[str, Any] | None) -> dict[str, Any]:
+    def get_fields_changed_since(self, previous: Mapping[str, Any] | None) -> dict[str, Any]:
         """Return the schedule's fields that have changed in code since `previous`, the last saved
         declaration.
         """

@@ -9,8 +9,8 @@ from unittest.mock import ANY
 
 from ..compat import Task, TaskResult, get_signature, is_task
 from ..constants import WAITING_STATES, State
-from ..db.routing import queue_database
-from ..jobs.results import result_from_job
+from ..db.routing import get_queue_database
+from ..jobs.results import task_result_from_job
 from ..models import Job
 from ..models.querysets import JobQuerySet
 from ..serialization import get_payload_arguments, get_requested_start_time, normalize_json
@@ -44,7 +44,7 @@ def enqueued(
     Raises:
         ImproperlyConfigured: If `TASKS` has no `PgQueueBackend`.
     """
-    return [result_from_job(job) for job in _iter_waiting_jobs(task, queue, using, filters)]
+    return [task_result_from_job(job) for job in _iter_waiting_jobs(task, queue, using, filters)]
 
 
 def assert_enqueued(task: Task, *args: Any, using: str | None = None, **kwargs: Any) -> TaskResult:
@@ -74,7 +74,7 @@ def assert_enqueued(task: Task, *args: Any, using: str | None = None, **kwargs: 
     """
     __tracebackhide__ = True
     for job in _iter_matching_jobs(task, args, kwargs, using):
-        return result_from_job(job)
+        return task_result_from_job(job)
     raise AssertionError(
         f"No waiting job matches {_format_expected_job(task, args, kwargs)}\n{_describe_existing_jobs(task, using)}"
     )
@@ -109,7 +109,9 @@ def _iter_waiting_jobs(
     task: Task | None, queue: str | None, using: str | None, filters: dict[str, Any]
 ) -> Iterator[Job]:
     get_options_by_backend()
-    jobs: JobQuerySet = Job.objects.using(queue_database(using)).filter(state__in=WAITING_STATES, **filters)
+    jobs: JobQuerySet = Job.objects.using(get_queue_database(using)).filter(
+        state__in=WAITING_STATES, **filters
+    )
     if queue is not None:
         jobs = jobs.filter(queue=queue)
     overrides = _get_option_overrides(task)
@@ -234,7 +236,7 @@ def _format_expected_job(task: Task, args: tuple[Any, ...], kwargs: dict[str, An
 
 def _describe_existing_jobs(task: Task, using: str | None) -> str:
     """List the existing jobs for an assertion message, starting with the jobs of `task`."""
-    using = queue_database(using)
+    using = get_queue_database(using)
     jobs = sorted(
         Job.objects.using(using).order_by("pk")[:1000], key=lambda job: job.task != task.module_path
     )

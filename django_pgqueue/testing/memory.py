@@ -31,10 +31,10 @@ from ..jobs.callbacks import decode_failure_callback
 from ..jobs.enqueue import EnqueuedJob, EnqueueRequest
 from ..jobs.finish import AcceptedWrites
 from ..jobs.lease import ClaimedJob, Lease, LeaseState, to_epoch_microseconds
-from ..jobs.outcomes import AttemptOutcome, TerminatedJob, WriteResult
+from ..jobs.outcomes import AttemptOutcome, JobEndedByQueue, OutcomeSaveResult
 from ..jobs.progress import serialize_progress
-from ..jobs.results import JobResult, ResultPoller, get_signal_sender, result_from_job
-from ..jobs.store import JobStore, RowLock, get_transaction_id
+from ..jobs.results import JobResult, ResultPoller, get_signal_sender, task_result_from_job
+from ..jobs.store import JobRowLock, JobStore, get_transaction_id
 from ..log import log_extra, logger
 from ..operations.base import (
     JOB_NOT_FOUND,
@@ -117,11 +117,11 @@ class InMemoryQueue:
             job.cancel()
             self._unfinished.remove(job)
         elif job.due_in and job.task in job.ancestor_tasks:
-            self._abandon_job(job, "its task re-enqueues itself with a delay, which could loop forever")
+            self._leave_job_waiting(job, "its task re-enqueues itself with a delay, which could loop forever")
         else:
             self._waiting.append(job)
 
-    def _abandon_job(self, job: InMemoryJob, reason: str) -> None:
+    def _leave_job_waiting(self, job: InMemoryJob, reason: str) -> None:
         job.is_abandoned = True
         self._unfinished.remove(job)
         logger.warning(
@@ -143,7 +143,9 @@ class InMemoryQueue:
             job = self._running = self._waiting.popleft()
             if job.is_unfinished and (prerequisite := job.prerequisites.get_first_unfinished_job()):
                 if prerequisite.is_abandoned:
-                    self._abandon_job(job, f"it depends on job {prerequisite.pk}, which was left waiting")
+                    self._leave_job_waiting(
+                        job, f"it depends on job {prerequisite.pk}, which was left waiting"
+                    )
                 else:
                     self._waiting.append(job)
                 continue
@@ -157,9 +159,9 @@ class InMemoryQueue:
             if not job.is_unfinished:
                 self._unfinished.remove(job)
             elif job.state == State.RUNNING:
-                self._abandon_job(job, "its task raised LeaseLost")
+                self._leave_job_waiting(job, "its task raised LeaseLost")
             elif job.postponements >= MAX_POSTPONEMENTS:
-                self._abandon_job(job, f"it was postponed {MAX_POSTPONEMENTS} times")
+                self._leave_job_waiting(job, f"it was postponed {MAX_POSTPONEMENTS} times")
             else:
                 self._waiting.append(job)
 
@@ -189,11 +191,11 @@ class InMemoryQueue:
 def _report_cancelled_dependent(job: InMemoryJob) -> None:
     """Log and send `task_finished` for a job that was cancelled because a prerequisite failed."""
     reporting.log_prerequisite_failure(
-        TerminatedJob(job.pk, job.generation, job.state, job.task, job.queue, job.backend)
+        JobEndedByQueue(job.pk, job.generation, job.state, job.task, job.queue, job.backend)
     )
     if signals.has_receivers(task_finished):
         row: Any = job
-        result = result_from_job(row, row.failures, InMemoryJobResult)
+        result = task_result_from_job(row, row.failures, InMemoryJobResult)
         signals.send_signal(task_finished, get_signal_sender(job.backend), task_result=result)
 
 
@@ -339,7 +341,7 @@ class InMemoryJob:
         self.failures.append(ErrorText(exception_class=path, message=message, traceback=""))
         self.cancel()
 
-    def finish_attempt(self, outcome: AttemptOutcome) -> WriteResult:
+    def finish_attempt(self, outcome: AttemptOutcome) -> OutcomeSaveResult:
         """Store an attempt's outcome. If cancellation was requested, cancel the job instead of retrying it."""
         self.state = outcome.state
         if self.is_unfinished and self.lease_state is not None and self.lease_state.cancel_requested:
@@ -352,7 +354,7 @@ class InMemoryJob:
             self.progress = serialize_progress(outcome.lease, outcome.progress)
         if outcome.error is not None:
             self.failures.append(outcome.error)
-        return WriteResult(outcome, Verdict.ACCEPTED, str(self.state), self.finished_at)
+        return OutcomeSaveResult(outcome, Verdict.ACCEPTED, str(self.state), self.finished_at)
 
 
 _UNLIMITED_LEASE = timedelta(days=36500)
@@ -457,8 +459,8 @@ class InMemoryResultPoller(ResultPoller):
         if job.is_unfinished:
             raise RuntimeError(
                 f"Job {job.job_id} ({job.task}) is {job.state}, and waiting for it would block forever. "
-                "ImmediateBackend either runs it after the job that enqueued it, or has skipped it and "
-                "logged the reason."
+                "ImmediateBackend runs a job only after the job that enqueued it has returned. "
+                "If this job was left waiting for another reason, see the log."
             )
         return job.state, job.queue
 
@@ -473,10 +475,12 @@ class InMemoryJobStore(JobStore):
     The task's own writes in `with context.fence()` still use a real database transaction.
     """
 
-    def lock_job(self, claimed_job: ClaimedJob, connection: BaseDatabaseWrapper) -> RowLock | None:
+    def lock_job(self, claimed_job: ClaimedJob, connection: BaseDatabaseWrapper) -> JobRowLock | None:
         """Simulate locking the job's row. Return a dummy lock, or None if the job is already completed."""
         return (
-            None if claimed_job.run.completed else RowLock(_UNLIMITED_LEASE, get_transaction_id(connection))
+            None
+            if claimed_job.run.completed
+            else JobRowLock(_UNLIMITED_LEASE, get_transaction_id(connection))
         )
 
     def complete_job(

@@ -17,9 +17,9 @@ from django.db.models import F
 from django.db.models.functions import Now
 
 from ..constants import FINISHED_STATES, EventKind, State
-from ..db.routing import queue_database
+from ..db.routing import get_queue_database
 from ..jobs.lease import ClaimedJob
-from ..jobs.outcomes import WriteResult
+from ..jobs.outcomes import OutcomeSaveResult
 from ..serialization import decode_result, get_payload_arguments, load_json_lenient, render_exception
 from .clock import (
     DueJob,
@@ -78,7 +78,7 @@ def run_jobs(
     """
     _ensure_no_event_loop()
     validate_queue_name(queue)
-    using = queue_database(using)
+    using = get_queue_database(using)
     deadline = time.monotonic() + timeout.total_seconds()
     worker = InlineWorker(using=using)
     attempts: list[Attempt] = []
@@ -144,7 +144,7 @@ def _run_due_job(worker: InlineWorker, selector: DueJobSelector, due_job: DueJob
         return None
     attempt_outcome = worker.run(claimed_job)
     write_result = attempt_outcome and worker.save_outcome(attempt_outcome)
-    attempt = Attempt.from_write_result(claimed_job, write_result)
+    attempt = Attempt.from_save_result(claimed_job, write_result)
     if attempt.outcome == Outcome.RELEASED:
         selector.released_ids.add(due_job.job_id)
     with exclude_from_query_count(selector.using):
@@ -257,7 +257,7 @@ class Attempt:
         return text if self.delay is None else f"{text}; next attempt in {self.delay}"
 
     @classmethod
-    def from_write_result(cls, claimed_job: ClaimedJob, write_result: WriteResult | None) -> Attempt:
+    def from_save_result(cls, claimed_job: ClaimedJob, write_result: OutcomeSaveResult | None) -> Attempt:
         """Build an `Attempt` from a job that ran and the result of saving its outcome.
 
         Args:
@@ -383,7 +383,7 @@ def truncated_repr(value: Any) -> str:
     return text if len(text) <= MAX_REPR_LENGTH else f"{text[:MAX_REPR_LENGTH]}…"
 
 
-def _classify_outcome(write_result: WriteResult | None) -> Outcome:
+def _classify_outcome(write_result: OutcomeSaveResult | None) -> Outcome:
     if write_result is None or write_result.verdict is None or write_result.verdict.is_rejection:
         return Outcome.REJECTED
     if write_result.state in (State.DONE, State.FAILED, State.CANCELLED):

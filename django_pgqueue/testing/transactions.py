@@ -121,7 +121,7 @@ def _reset_dirty_connection(alias: str) -> None:
     is_open = connection.connection is not None  # Closing would destroy an in-memory database.
     if is_open:
         connection.connection.rollback()
-    for name, value in _initial_transaction_state().items():
+    for name, value in _get_initial_transaction_state().items():
         setattr(connection, name, value)
     if is_open:
         connection._set_autocommit(True)
@@ -154,7 +154,7 @@ class _AutocommitEmulator:
             "_set_autocommit": self._set_autocommit,
             "connection": self._raw,
             "run_commit_hooks_on_set_autocommit_on": False,
-            **_initial_transaction_state(),
+            **_get_initial_transaction_state(),
         }
         if hasattr(connection, "_start_transaction_under_autocommit"):  # SQLite
             patches["_start_transaction_under_autocommit"] = self._begin
@@ -270,7 +270,7 @@ class _AutocommitEmulator:
 
     def _connect(self) -> None:
         """Reuse the existing connection, because a new connection could not see the test's uncommitted rows."""
-        for name, value in _initial_transaction_state().items():
+        for name, value in _get_initial_transaction_state().items():
             setattr(self._connection, name, value)
         self._connection.connection = self._raw
 
@@ -306,7 +306,7 @@ class _AutocommitEmulator:
                 (cursor.executemany if many else cursor.execute)(sql, params)
 
 
-def _initial_transaction_state() -> dict[str, Any]:
+def _get_initial_transaction_state() -> dict[str, Any]:
     """Return the transaction-related attributes of a newly opened Django connection."""
     return {
         "autocommit": True,

@@ -30,9 +30,14 @@ from ..jobs.finish import (
     save_outcomes,
     save_outcomes_individually,
 )
-from ..jobs.lease import ClaimedJob, LeaseState, uptime
-from ..jobs.outcomes import AttemptOutcome, WriteResult
-from ..jobs.reporting import log_outcome, needs_finish_signals, send_finish_signals, should_log_outcome
+from ..jobs.lease import ClaimedJob, LeaseState, seconds_since_boot
+from ..jobs.outcomes import AttemptOutcome, OutcomeSaveResult
+from ..jobs.reporting import (
+    log_outcome,
+    needs_job_finished_signals,
+    send_job_finished_signals,
+    should_log_outcome,
+)
 from ..worker.executor import JobExecutor
 from ..worker.options import generate_worker_id
 from .transactions import check_deferred_constraints, emulate_autocommit
@@ -70,7 +75,7 @@ class InlineWorker:
             for alias, backend_options in options.items()
         }
 
-    def process_job(self, job_id: int) -> WriteResult | None:
+    def process_job(self, job_id: int) -> OutcomeSaveResult | None:
         """Claim and run a job, then save its outcome.
 
         Return None if the job is not ready, or if the task found that this worker no longer owns the job.
@@ -86,14 +91,14 @@ class InlineWorker:
 
         If the job's queue is known, pass it in `queues` to avoid a query to look it up.
         """
-        sent_at = uptime()
+        sent_at = seconds_since_boot()
         with exclude_from_query_count(self._using):
             claimed = claim(
                 only_ids=[job_id], queues=queues, worker=self.id, lease=self._lease, using=self._using
             )
         for lease in claimed:
             claimed_job = ClaimedJob(lease, sent_at=sent_at, stopping=self.stopping, using=self._using)
-            claimed_job.lease_state = PollingLeaseState(claimed_job)
+            claimed_job.lease_state = DatabasePolledLeaseState(claimed_job)
             return claimed_job
         return None
 
@@ -103,7 +108,7 @@ class InlineWorker:
             self._executors.get(claimed_job.lease.backend, self._executors[self._default_alias]), claimed_job
         )
 
-    def save_outcome(self, outcome: AttemptOutcome) -> WriteResult:
+    def save_outcome(self, outcome: AttemptOutcome) -> OutcomeSaveResult:
         """Save an attempt's outcome, log it and send the corresponding signals."""
         with exclude_from_query_count(self._using):
             (write_result,) = check_which_outcomes_were_saved(
@@ -144,13 +149,13 @@ def run_claimed_job(executor: JobExecutor, claimed_job: ClaimedJob) -> AttemptOu
     return outcome._replace(progress=claimed_job.unsaved_progress)
 
 
-def log_outcome_and_send_signals(write_result: WriteResult, *, using: str) -> None:
+def log_outcome_and_send_signals(write_result: OutcomeSaveResult, *, using: str) -> None:
     """Log how a job's attempt ended, and send signals such as `task_finished` where they apply."""
     with emulate_autocommit(), use_database(using):
         if write_result.state is not None and should_log_outcome(write_result):
             log_outcome(write_result)
-        if needs_finish_signals(write_result.state):
-            send_finish_signals(write_result)
+        if needs_job_finished_signals(write_result.state):
+            send_job_finished_signals(write_result)
 
 
 _CANCEL_REQUESTED_SQL = """
@@ -158,7 +163,7 @@ _CANCEL_REQUESTED_SQL = """
 """
 
 
-class PollingLeaseState(LeaseState):
+class DatabasePolledLeaseState(LeaseState):
     """A job's lease in tests, where no heartbeat runs. Cancellation is detected by querying the database.
 
     The lease never expires locally, so a developer can pause the job in a debugger.
@@ -191,6 +196,7 @@ def get_options_by_backend() -> dict[str, Options]:
     if not options:
         raise ImproperlyConfigured(
             "This test helper requires django_pgqueue.backend.PgQueueBackend in TASKS. ImmediateBackend "
-            "runs jobs as they are enqueued, so it has none to list or run. Does the test override TASKS?"
+            "runs jobs as they are enqueued, so there are no waiting jobs to list or run. Does the test "
+            "override TASKS?"
         )
     return options

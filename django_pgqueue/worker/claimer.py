@@ -21,15 +21,15 @@ from ..db.connections import atomic_with_lock_timeout
 from ..db.errors import (
     MAX_TRACKED_ROWS,
     RowErrorBackoff,
-    bisect_on_error,
     is_lock_timeout,
     is_transaction_conflict,
+    process_batch_isolating_errors,
 )
-from ..db.notify import notify_backlog
+from ..db.notify import notify_workers_of_backlog
 from ..jobs.claim import (
     GRACE_AFTER_LOCK_SECONDS,
     SELECT_RECLAIMABLE,
-    ExpiredLeases,
+    ExpiredLeaseCheckResult,
     ReclaimGracePeriod,
     check_for_expired_leases,
     find_orphaned_leases,
@@ -44,10 +44,10 @@ from ..policies.queues import (
     claim_within_limits_skipping_bad_rows,
     get_queues_at_concurrency_limit,
 )
-from .executor import UnknownTasks
+from .executor import UnimportableTaskTracker
 from .leases import LeaseRegistry
 from .options import WorkerSettings
-from .polling import ClaimThrottle, FleetSize
+from .polling import ClaimThrottle, LiveWorkerCounts
 from .pools.base import Pool
 
 # The minimum interval between checks for lost claims after a database error.
@@ -82,21 +82,25 @@ HAS_DUE_JOBS_SQL = (
 )
 
 
-class Claimer:
+class JobClaimer:
     """Claims ready jobs for this worker.
 
     After a database error, it also finds claims that were committed although the worker got no response.
     """
 
     def __init__(
-        self, settings: WorkerSettings, registry: LeaseRegistry, unknown_tasks: UnknownTasks, fleet: FleetSize
+        self,
+        settings: WorkerSettings,
+        registry: LeaseRegistry,
+        unknown_tasks: UnimportableTaskTracker,
+        fleet: LiveWorkerCounts,
     ) -> None:
         self._settings = settings
         self._registry = registry
         self._unknown_tasks = unknown_tasks
         self._selector = QueueSelector(settings.queues, settings.excluded, using=settings.using)
         self._throttle = ClaimThrottle(fleet, settings.interval.total_seconds())
-        self.reclaimer = Reclaimer(settings, registry, self._selector)
+        self.reclaimer = ExpiredLeaseReclaimer(settings, registry, self._selector)
         self._prefetch_suspended = False
         self._is_contended = False
         self._row_errors: RowErrorBackoff[int] = RowErrorBackoff("Job %s cannot be claimed")
@@ -121,7 +125,7 @@ class Claimer:
             free_slots=size.free_slots,
             worker=settings.id,
             lease=settings.lease,
-            after=selector.get_start_positions(),
+            after=selector.get_claim_start_positions(),
             skip_ids=self._row_errors.get_skipped_rows(),
             skip_tasks=self._unknown_tasks.get_skipped_tasks(),
             using=settings.using,
@@ -132,7 +136,7 @@ class Claimer:
         selector.record_claim(leases, size.limit, is_drained=is_drained)
         if self._throttle.finish_claim(claimed=len(leases), free_slots=size.free_slots):
             for queue in {lease.queue for lease in leases}:
-                notify_backlog(queue, using=settings.using)
+                notify_workers_of_backlog(queue, using=settings.using)
         if self._is_contended:
             self._throttle.request_claim()
         # A prefetch comes up short if the queues are empty or the next job requires a free slot. Keep the next
@@ -148,7 +152,7 @@ class Claimer:
         If `is_backlog` is true, the worker claims even if it has recently lost a race for that queue.
         """
         if not queue:
-            self._selector.request_lookup()
+            self._selector.request_queue_lookup()
             self._throttle.request_claim()
         elif self._selector.queue_settings.exclude_paused([queue]):
             self._selector.record_ready_queue(queue)
@@ -163,7 +167,7 @@ class Claimer:
         If `settings_changed` is true, first reload which queues are paused or have a concurrency limit.
         """
         if settings_changed:
-            self._selector.request_lookup()
+            self._selector.request_queue_lookup()
         self._throttle.request_claim()
 
     def pop_deferred_claim_delay(self) -> float | None:
@@ -259,11 +263,12 @@ class Claimer:
 
     def _build_outcome_for_orphaned_claim(self, lease: Lease) -> AttemptOutcome:
         has_run = lease.claimed <= self._latest_claim_before_error
-        note = "the database lost its committed outcome" if has_run else ""
+        note = "the database lost the job's saved outcome" if has_run else ""
         logger.warning(
-            "Job %s (%s): the database lost its committed outcome; released to run again"
+            "Job %s (%s): released to run again, because the database lost the job's saved outcome, "
+            "as can happen in a failover"
             if has_run
-            else "Job %s (%s): its claim was committed but the response was lost; released to the queue",
+            else "Job %s (%s): released to the queue, because the database's reply to the claim was lost",
             *(lease.job_id, lease.task),
             extra=log_extra("claim_recovered", lease),
         )
@@ -289,7 +294,7 @@ class Claimer:
         if len(self._row_errors) >= MAX_TRACKED_ROWS:
             return False  # Too many rows have errors to distinguish them from locked jobs.
         # If this query finds a job, the caller claims again. That claim must not skip it because of the cursor.
-        self._selector.request_lookup()
+        self._selector.request_queue_lookup()
         settings = self._settings
         params = {
             **self.get_queue_filter_params(),
@@ -324,7 +329,7 @@ class Claimer:
             return
         freed_queues = {outcome.lease.queue for outcome in outcomes} & limited
         for queue in freed_queues - {lease.queue for lease in claimed}:
-            notify_backlog(queue, using=self._settings.using)
+            notify_workers_of_backlog(queue, using=self._settings.using)
 
 
 class JobWithExpiredLease(NamedTuple):
@@ -335,7 +340,7 @@ class JobWithExpiredLease(NamedTuple):
     is_last_attempt: bool  # Reclaiming the job starts its last attempt.
 
 
-class Reclaimer:
+class ExpiredLeaseReclaimer:
     """Finds jobs whose lease has expired, and claims them for this worker ahead of ready jobs.
 
     A job whose lease has expired twice is suspected of crashing its workers. A worker runs only one such job
@@ -379,7 +384,7 @@ class Reclaimer:
         if (seconds := self._grace.seconds_until_next_scan) is not None:
             self._schedule_next_scan(seconds)
         if keys:
-            self._expired = self._classify_expired_jobs(keys)
+            self._expired = self._load_jobs_in_reclaim_order(keys)
         self._needs_rescan = False
 
     def reclaim(self, size: ClaimSize) -> list[Lease]:
@@ -448,7 +453,7 @@ class Reclaimer:
         """The seconds until the next scan for expired leases is due, or 0 if it is due now."""
         return max(self._scan_at - time.monotonic(), 0.0)
 
-    def _check_for_expired_leases(self, skipped: Sequence[LeaseKey]) -> ExpiredLeases:
+    def _check_for_expired_leases(self, skipped: Sequence[LeaseKey]) -> ExpiredLeaseCheckResult:
         settings = self._settings
         try:
             # A worker with jobs must not wait for a table lock, because its loop also enforces their timeouts.
@@ -480,7 +485,7 @@ class Reclaimer:
         batch = takewhile(lambda job: get_restrictions(job) == get_restrictions(jobs[0]), jobs)
         return list(islice(batch, MAX_RECLAIM_CANDIDATES))
 
-    def _classify_expired_jobs(self, keys: Sequence[LeaseKey]) -> list[JobWithExpiredLease]:
+    def _load_jobs_in_reclaim_order(self, keys: Sequence[LeaseKey]) -> list[JobWithExpiredLease]:
         # Raw, so that the IDs are one parameter and the statement is prepared once. It uses the primary key of the
         # jobs and the foreign key index of the failures, and locks no rows.
         sql = """
@@ -516,11 +521,11 @@ class Reclaimer:
             leases.extend(batch)
 
         try:
-            bisect_on_error(reclaim_subset_of_jobs, keys, self._row_errors.record_error)
+            process_batch_isolating_errors(reclaim_subset_of_jobs, keys, self._row_errors.record_error)
         except DatabaseError as error:
             self._expired, self._needs_rescan = [], True  # Ready jobs proceed until the next scan.
             if not (leases and (is_lock_timeout(error) or is_transaction_conflict(error))):
-                raise  # After an outage, Claimer.find_orphaned_claims() finds the jobs that were already reclaimed.
+                raise  # After an outage, JobClaimer.find_orphaned_claims() finds the jobs that were already reclaimed.
         return leases
 
     def _report_reclaimed_jobs(self, leases: Sequence[Lease]) -> None:
@@ -553,7 +558,7 @@ class WorkerCapacity:
     def __init__(self, pool: Pool, *, slots: int, prefetch: int, max_tasks: int | None) -> None:
         self._pool = pool
         self._slots = slots
-        self._prefetch = PrefetchSizer(slots, prefetch)
+        self._prefetch = PrefetchCountEstimator(slots, prefetch)
         self._max_tasks = max_tasks
         self.claimed = 0  # Excludes jobs that were released without starting. Also read by the main thread.
         self.may_gather = False  # True if no other job was waiting for the last saved outcomes.
@@ -598,7 +603,7 @@ class WorkerCapacity:
             stopping.wait(min(seconds, MAX_GATHER_SECONDS))
 
 
-class PrefetchSizer:
+class PrefetchCountEstimator:
     """Decides how many jobs to claim in advance (prefetch), based on how long recent jobs took.
 
     The worker prefetches many jobs when they are very short, and none when they are long. The number grows by

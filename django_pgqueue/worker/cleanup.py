@@ -183,7 +183,7 @@ class ReusableConnection:
         # A third-party backend may store state on the wrapper even without an open connection. For example,
         # django-tenants stores the current schema there.
         self._is_third_party_backend = not type(connection).__module__.startswith("django.")
-        self._initial_state = _copy_wrapper_attributes(vars(connection))
+        self._initial_state = _snapshot_connection_attributes(vars(connection))
         self._attribute_count = len(self._initial_state)
 
     @property
@@ -219,13 +219,13 @@ class ReusableConnection:
         for name in vars(wrapper).keys() - self._initial_state.keys():
             if not hasattr(type(wrapper), name):  # Keep cached properties, such as the server version.
                 delattr(wrapper, name)
-        vars(wrapper).update(_copy_wrapper_attributes(self._initial_state))
+        vars(wrapper).update(_snapshot_connection_attributes(self._initial_state))
         if wrapper.settings_dict != self._settings:
             wrapper.settings_dict = deepcopy(self._settings)
         self._attribute_count = len(vars(wrapper))
 
 
-def _copy_wrapper_attributes(state: dict[str, Any]) -> dict[str, Any]:
+def _snapshot_connection_attributes(state: dict[str, Any]) -> dict[str, Any]:
     return {name: copy(value) if isinstance(value, _COLLECTIONS) else value for name, value in state.items()}
 
 
@@ -342,7 +342,7 @@ class _PooledConnection(NamedTuple):
     idle_since: float = 0.0
 
 
-class IdleConnections:
+class IdleConnectionPool:
     """A thread-safe pool of open database connections that are waiting to be reused by a job."""
 
     def __init__(self) -> None:
@@ -425,4 +425,4 @@ class IdleConnections:
                 delay = self._entries[0].idle_since - cutoff if self._entries else IDLE_TIMEOUT_SECONDS
 
 
-IDLE_CONNECTIONS = IdleConnections()
+IDLE_CONNECTIONS = IdleConnectionPool()

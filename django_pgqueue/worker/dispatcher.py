@@ -21,7 +21,7 @@ from ..db.errors import (
     is_transient_error,
     retry_on_conflict,
 )
-from ..db.notify import notify_after_commit, notify_backlog
+from ..db.notify import notify_workers_after_commit, notify_workers_of_backlog
 from ..jobs.finish import (
     AcceptedWrites,
     check_which_outcomes_were_saved,
@@ -29,13 +29,18 @@ from ..jobs.finish import (
     save_outcomes_individually,
 )
 from ..jobs.lease import Lease, LeaseKey
-from ..jobs.outcomes import AttemptOutcome, WriteResult
+from ..jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from ..log import log_extra, logger
-from ..policies.limits import LimitUnblocker, UnblockResult, unblock_jobs
-from ..policies.workflows import DependencyCheck, DependencyResolver, UnblockedJobs, unblock_dependents
-from .claimer import Claimer, ClaimSize
+from ..policies.limits import LimitUnblocker, LimitUnblockResult, unblock_jobs
+from ..policies.workflows import (
+    DependencyCheckBatch,
+    DependencyResolver,
+    DependentUnblockResult,
+    unblock_dependents,
+)
+from .claimer import ClaimSize, JobClaimer
 from .leases import LeaseRegistry
-from .reporter import Reporter
+from .reporter import JobOutcomeReporter
 
 # After a lock timeout on the failure or event table, how long to postpone the outcomes that write there.
 TABLE_LOCK_PAUSE_SECONDS = 0.25
@@ -55,9 +60,9 @@ class Dispatcher:
         *,
         using: str,
         registry: LeaseRegistry,
-        claimer: Claimer,
+        claimer: JobClaimer,
         limits: LimitUnblocker,
-        reporter: Reporter,
+        reporter: JobOutcomeReporter,
     ) -> None:
         self._using = using
         self._registry = registry
@@ -94,7 +99,7 @@ class Dispatcher:
             return self._retry_in_separate_transactions(outcomes, dependents, limit_keys, size)
         if dependents is not None and workflow_result is not None:
             self._workflows.record_result(dependents, workflow_result)
-            self._limits.request_unblock(workflow_result.keys, is_new=True)
+            self._limits.request_unblock_check(workflow_result.keys, is_new=True)
         if limit_result is not None:
             self._limits.record_result(limit_keys, limit_result)
         return result
@@ -102,10 +107,10 @@ class Dispatcher:
     def _save_and_claim_in_one_transaction(
         self,
         outcomes: list[AttemptOutcome],
-        dependents: DependencyCheck | None,
+        dependents: DependencyCheckBatch | None,
         limit_keys: list[str],
         size: ClaimSize,
-    ) -> tuple[DispatchResult, UnblockedJobs | None, UnblockResult | None]:
+    ) -> tuple[DispatchResult, DependentUnblockResult | None, LimitUnblockResult | None]:
         """Save job outcomes, make waiting jobs ready, and claim new jobs, all in one transaction.
 
         Return three values: the new leases and saved outcomes, the jobs that no longer wait for a dependency,
@@ -129,9 +134,9 @@ class Dispatcher:
             # Notify other workers of the unblocked jobs that this worker did not claim.
             claimed_ids = {lease.job_id for lease in leases} if unblocked else set()
             for queue in {queue for queue, (_, job_id) in unblocked if job_id not in claimed_ids}:
-                notify_backlog(queue, using=self._using)
+                notify_workers_of_backlog(queue, using=self._using)
             if workflow_result is not None and workflow_result.is_scheduled:
-                notify_after_commit(State.SCHEDULED, using=self._using)
+                notify_workers_after_commit(State.SCHEDULED, using=self._using)
         has_waiters = (
             dependents is not None or bool(limit_keys) or bool(self._claimer.concurrency_limited_queues)
         )
@@ -141,7 +146,7 @@ class Dispatcher:
     def _retry_in_separate_transactions(
         self,
         outcomes: list[AttemptOutcome],
-        dependents: DependencyCheck | None,
+        dependents: DependencyCheckBatch | None,
         limit_keys: list[str],
         size: ClaimSize,
     ) -> DispatchResult:
@@ -192,7 +197,7 @@ class Dispatcher:
             [result for result in results if not result.was_blocked_by_lock]
         )
 
-    def _drop_leases_and_report_outcomes(self, results: Sequence[WriteResult]) -> int:
+    def _drop_leases_and_report_outcomes(self, results: Sequence[OutcomeSaveResult]) -> int:
         """Stop renewing the leases of finished jobs, and queue log messages and signals for saved outcomes.
 
         Return how many of these jobs were released without starting.
@@ -240,7 +245,7 @@ class Dispatcher:
             self._log_table_lock_at = now + TABLE_LOCK_LOG_INTERVAL_SECONDS
             logger.warning(
                 "The Failure or Event table is locked (%s). "
-                "The worker will record failed attempts and reclaim jobs later.",
+                "Recording failed attempts and reclaiming jobs are delayed until the lock is released.",
                 first_line_of_error(error),
                 extra=log_extra("records_locked"),
             )

@@ -5,7 +5,7 @@ released without using an attempt after a transaction conflict, when no connecti
 task is unknown or does not accept its arguments. During a deployment, another worker may have matching code.
 
 A pool's threads share one `JobExecutor`. The state of an attempt is on its `ClaimedJob`. The task caches need
-no lock, because a race only repeats a lookup. `UnknownTasks`, which the worker loop reads, has its own lock.
+no lock, because a race only repeats a lookup. `UnimportableTaskTracker`, which the worker loop reads, has its own lock.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ from ..exceptions import (
     unwrap_control_exception,
 )
 from ..jobs.context import JobContext
-from ..jobs.fence import TransactionBlock, atomic_with_job_completion
+from ..jobs.fence import SyncOrAsyncTransaction, atomic_with_job_completion
 from ..jobs.lease import ClaimedJob, Lease
 from ..jobs.outcomes import AttemptOutcome
 from ..jobs.reporting import has_task_started_receivers, log_permanent_failure, send_task_started
-from ..jobs.results import copy_task_unvalidated, result_from_lease
+from ..jobs.results import copy_task_unvalidated, task_result_from_lease
 from ..log import escape_unprintable, log_extra, logger
 from ..models import Event, Failure, Job
 from ..models.querysets import ClockTimestamp
@@ -68,7 +68,7 @@ from ..tasks.base import PgTask, decode_execution_option_overrides, may_have_opt
 from ..tasks.middleware import Middleware, RunningAttempt, get_middleware, has_middleware, process_middleware
 from ..tasks.registry import describe_import_error, find_task, is_dotted_path
 from .cleanup import clear_traceback_locals
-from .timeouts import TimeoutScope, cancel_current_task_on_timeout
+from .timeouts import JobTimeoutScope, cancel_current_task_on_timeout
 
 # Import failures are cached, so that a broken module is not executed again for every job.
 IMPORT_RETRY_SECONDS = 5.0
@@ -111,7 +111,7 @@ class JobExecutor:
         on_options: Callable[[ClaimedJob], object],
         on_unknown: Callable[[str, str], object] | None = None,
     ) -> None:
-        self.unknown_tasks = UnknownTasks()
+        self.unknown_tasks = UnimportableTaskTracker()
         self._on_unknown = on_unknown or self.unknown_tasks.record
         self._options = options
         self._on_options = on_options
@@ -214,7 +214,7 @@ class JobExecutor:
         self._apply_task_options(job, task)
         if self.should_report_start is not False:
             send_task_started(job.lease, task)
-        if not (task.takes_context or _is_transactional(task) or self._functions.get(job.lease.task)):
+        if not (task.takes_context or _is_transactional_task(task) or self._functions.get(job.lease.task)):
             self._cache_task_function(job, task)
         job.run.started = time.monotonic()
         return task
@@ -506,19 +506,19 @@ def _prepare_arguments(task: Task, job: ClaimedJob) -> tuple[list[Any], dict[str
 
 def _create_job_context(task: Task, job: ClaimedJob) -> JobContext:
     result = partial(
-        result_from_lease, job.lease, status=TaskResultStatus.RUNNING, task=task, using=job.using
+        task_result_from_lease, job.lease, status=TaskResultStatus.RUNNING, task=task, using=job.using
     )
     return JobContext(task_result=result, claimed_job=job)
 
 
-def _is_transactional(task: Task) -> bool:
+def _is_transactional_task(task: Task) -> bool:
     return isinstance(task, PgTask) and task.transactional
 
 
 def _call_task(task: Task, job: ClaimedJob) -> Any:
     args, kwargs = _prepare_arguments(task, job)
-    with TimeoutScope(job) if job.run.timeout_grace else _NO_TIMEOUT_SCOPE:
-        if not _is_transactional(task):
+    with JobTimeoutScope(job) if job.run.timeout_grace else _NO_TIMEOUT_SCOPE:
+        if not _is_transactional_task(task):
             return _call_task_synchronously(task, args, kwargs)
         # The task and its fenced completion share one transaction, which locks the job's row throughout.
         with atomic_with_job_completion(job) as completion:
@@ -548,10 +548,10 @@ def _call_task_synchronously(task: Task, args: list[Any], kwargs: dict[str, Any]
 
 async def _acall_task(task: Task, job: ClaimedJob) -> Any:
     args, kwargs = _prepare_arguments(task, job)
-    with TimeoutScope(job, current_task()) if job.run.timeout_grace else _NO_TIMEOUT_SCOPE:
-        if not _is_transactional(task):
+    with JobTimeoutScope(job, current_task()) if job.run.timeout_grace else _NO_TIMEOUT_SCOPE:
+        if not _is_transactional_task(task):
             return await task.func(*args, **kwargs)
-        async with TransactionBlock(lambda: atomic_with_job_completion(job)) as completion:
+        async with SyncOrAsyncTransaction(lambda: atomic_with_job_completion(job)) as completion:
             completion.result = await task.func(*args, **kwargs)
     return None
 
@@ -636,7 +636,7 @@ class TaskLoader:
             self._import_failures.pop(next(iter(self._import_failures)), None)
 
 
-class UnknownTasks:
+class UnimportableTaskTracker:
     """Tracks the tasks that this worker cannot import, so that it temporarily stops claiming their jobs.
 
     Otherwise a backlog of such jobs would delay all other jobs, and would be kept from workers that can run

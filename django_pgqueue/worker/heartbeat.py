@@ -21,20 +21,20 @@ from ..constants import State
 from ..db.connections import atomic_with_lock_timeout
 from ..db.errors import (
     RowErrorBackoff,
-    bisect_on_error,
     first_line_of_error,
     is_lock_timeout,
     is_transient_error,
+    process_batch_isolating_errors,
 )
 from ..jobs.claim import extend_leases
-from ..jobs.lease import ClaimedJob, LeaseKey, uptime
+from ..jobs.lease import ClaimedJob, LeaseKey, seconds_since_boot
 from ..jobs.progress import ProgressReport, save_progress
 from ..jobs.rejections import RejectedWrite, record_rejections
 from ..log import escape_unprintable, log_extra, logger
 from ..models import Job, Worker
 from ..monitoring.stats import Histogram
 from ..signals import lease_lost, send_signal
-from .polling import FleetSize
+from .polling import LiveWorkerCounts
 from .service import ServiceThread
 
 MAX_RETRY_SECONDS = 2.0
@@ -89,7 +89,7 @@ class Heartbeat:
         on_drain: Callable[[], object] = lambda: None,
         lease: timedelta = constants.LEASE.default,
         margins: Histogram | None = None,
-        fleet: FleetSize | None = None,
+        fleet: LiveWorkerCounts | None = None,
     ) -> None:
         self._using = using
         self._interval_seconds = interval_seconds
@@ -99,7 +99,7 @@ class Heartbeat:
         self._on_drain = on_drain
         self._drain_requested = False
         self._margins = margins
-        self._fleet = fleet or FleetSize()
+        self._fleet = fleet or LiveWorkerCounts()
         self._lease_seconds = lease.total_seconds()
         connect_timeout = max(
             math.ceil((self._lease_seconds - interval_seconds) / 3), MIN_CONNECT_TIMEOUT_SECONDS
@@ -116,7 +116,7 @@ class Heartbeat:
 
     def run(self) -> None:
         """Send heartbeats until stopped, then delete the worker's row."""
-        with self.service.connection_scope():
+        with self.service.dedicated_connection_scope():
             while not self.service.stopping:
                 if (error := self.service.run_with_connection(self._send_heartbeat)) is not None:
                     self.service.log_failure("heartbeat_failed", "Heartbeat failed (%s); trying again", error)
@@ -138,12 +138,12 @@ class Heartbeat:
         The timeout is at least one second. If possible, it leaves time for a retry before any lease expires.
         """
         shortest = min([self._lease_seconds, *self._get_lease_durations()])
-        return max((shortest - self._interval) / 3, MIN_STUCK_TIMEOUT_SECONDS)
+        return max((shortest - self._renewal_interval) / 3, MIN_STUCK_TIMEOUT_SECONDS)
 
     def _send_heartbeat(self) -> None:
         jobs = self._get_jobs()
         self._renew_leases(jobs)
-        self._write_progress(jobs)
+        self._save_job_progress(jobs)
         self._save_rejected_renewals()
         try:
             with atomic_with_lock_timeout(self._using), connections[self._using].cursor() as cursor:
@@ -191,7 +191,7 @@ class Heartbeat:
             delay = self.service.get_retry_delay(min(MAX_RETRY_SECONDS, self._interval_seconds))
             self.service.wait(max(delay - self.service.last_attempt_seconds, 0.0))
             return
-        beat_at = time.monotonic() + self._interval
+        beat_at = time.monotonic() + self._renewal_interval
         while self._expiring_locked_jobs and (remaining := beat_at - time.monotonic()) > 0:
             if self.service.wait(min(remaining, LOCKED_RETRY_SECONDS)):
                 return
@@ -204,7 +204,7 @@ class Heartbeat:
 
     def _renew_leases(self, jobs: list[ClaimedJob]) -> None:
         jobs_by_key = {job.lease.key: job for job in jobs if not (job.lease_state.lost or job.run.completed)}
-        sent_at = uptime()
+        sent_at = seconds_since_boot()
         result = extend_leases([job.lease for job in jobs_by_key.values()], using=self._using)
         for failed_key, error in result.errors.items():
             self._row_errors.record_error(failed_key, error)
@@ -214,7 +214,7 @@ class Heartbeat:
             jobs_by_key[key].record_renewal(sent_at=sent_at)
         for key in result.busy:
             jobs_by_key[key].extend_deadline_for_locked_row(sent_at=sent_at)
-        next_renewal_at = sent_at + self._interval + LOCKED_RETRY_SECONDS
+        next_renewal_at = sent_at + self._renewal_interval + LOCKED_RETRY_SECONDS
         self._expiring_locked_jobs = [
             jobs_by_key[key] for key in result.busy if jobs_by_key[key].lease_expires_before(next_renewal_at)
         ]
@@ -234,7 +234,7 @@ class Heartbeat:
         for rejection in lost:
             self._mark_lease_lost(jobs_by_key[rejection.key])
 
-    def _write_progress(self, jobs: list[ClaimedJob]) -> None:
+    def _save_job_progress(self, jobs: list[ClaimedJob]) -> None:
         """Save the progress that jobs have reported since the last heartbeat.
 
         If a job's row is locked, the next heartbeat tries again.
@@ -252,7 +252,7 @@ class Heartbeat:
         def discard_progress_report(report: ProgressReport, error: DatabaseError) -> None:
             written.add(report[0].key)  # An error, for example in a trigger, must not affect any job.
 
-        bisect_on_error(
+        process_batch_isolating_errors(
             write_progress_batch,
             [(job.lease, progress) for job, progress in unsaved.values()],
             discard_progress_report,
@@ -293,7 +293,7 @@ class Heartbeat:
             )
 
     @property
-    def _interval(self) -> float:
+    def _renewal_interval(self) -> float:
         return min([self._interval_seconds, *(seconds / 3 for seconds in self._get_lease_durations())])
 
     def _get_lease_durations(self) -> Iterator[float]:

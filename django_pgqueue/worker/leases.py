@@ -77,7 +77,7 @@ class LeaseRegistry:
             self._wake.set()
         return True
 
-    def take_outcomes(self) -> list[AttemptOutcome]:
+    def pop_pending_outcomes(self) -> list[AttemptOutcome]:
         """Remove and return the job outcomes that are waiting to be saved.
 
         Only the worker's main loop may call this.

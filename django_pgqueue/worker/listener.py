@@ -17,15 +17,15 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from ..constants import FailureKind, State
 from ..db.driver import execute_raw
 from ..db.errors import first_line_of_error, is_transient_error
-from ..db.notify import BACKLOG, CANCELLED, CHANNELS, QUEUE_CHANGED, parse_payload
+from ..db.notify import BACKLOG, CANCELLED, CHANNELS, QUEUE_CHANGED, parse_notification_payload
 from ..db.sql import CLAIM_TIME
 from ..exceptions import JobCancelled
-from ..jobs.lease import ClaimedJob, build_lease_params
+from ..jobs.lease import ClaimedJob, build_lease_sql_params
 from ..jobs.outcomes import AttemptOutcome
 from ..log import log_extra, logger
 from ..policies.limits import LimitUnblocker
 from ..serialization import render_exception
-from .claimer import Claimer
+from .claimer import JobClaimer
 from .leases import LeaseRegistry
 from .options import WorkerSettings
 from .pools.base import CancelStatus, Pool
@@ -51,7 +51,7 @@ class NotificationListener:
         settings: WorkerSettings,
         service: ServiceThread,
         *,
-        claimer: Claimer,
+        claimer: JobClaimer,
         limits: LimitUnblocker,
         cancellations: CancellationHandler,
         wake_maintenance: Callable[[State], object],
@@ -96,7 +96,7 @@ class NotificationListener:
 
         `keys` identifies the limits. `is_new` means that their configuration may have changed.
         """
-        self._limits.request_unblock(keys, is_new=is_new)
+        self._limits.request_unblock_check(keys, is_new=is_new)
         self._service.wakeup.set()
 
     # Methods for the loop thread.
@@ -147,7 +147,7 @@ class NotificationListener:
         is_for_loop = False
         while self._notifications:
             channel, payload, _ = self._notifications.popleft()
-            queue, key = parse_payload(payload)
+            queue, key = parse_notification_payload(payload)
             self._handlers[channel](queue, key)
             is_for_loop |= bool(key) or channel not in _MAINTENANCE_CHANNELS
         return is_for_loop
@@ -198,7 +198,7 @@ class NotificationListener:
             self._add_notification(psycopg.Notify(raw.relname.decode(), payload, raw.be_pid))
 
     def _add_notification(self, notification: psycopg.Notify) -> None:
-        queue, _ = parse_payload(notification.payload)
+        queue, _ = parse_notification_payload(notification.payload)
         if not queue or self._serves_queue(queue):
             self._notifications.append(notification)
 
@@ -208,7 +208,7 @@ class NotificationListener:
 
     def _handle_blocked_job_notification(self, key: str) -> None:
         if key:
-            self._limits.request_unblock([key], is_new=True)
+            self._limits.request_unblock_check([key], is_new=True)
         self._wake_maintenance(State.BLOCKED)  # Notifications are throttled, so scan for other keys too.
 
 
@@ -272,7 +272,7 @@ class CancellationHandler:
             return
         with connections[self._using].cursor() as cursor:
             cursor.execute(
-                CANCEL_REQUESTS_SQL, build_lease_params([item.lease for item in jobs_by_key.values()])
+                CANCEL_REQUESTS_SQL, build_lease_sql_params([item.lease for item in jobs_by_key.values()])
             )
             rows = cursor.fetchall()
         for *key, forced in rows:

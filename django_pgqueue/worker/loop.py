@@ -18,7 +18,7 @@ from ..constants import State
 from ..db.errors import first_line_of_error, is_lock_timeout, is_transaction_conflict
 from ..db.readiness import find_database_problem
 from ..jobs.claim import GRACE_AFTER_LOCK_SECONDS
-from ..jobs.lease import ClaimedJob, Lease, uptime
+from ..jobs.lease import ClaimedJob, Lease, seconds_since_boot
 from ..jobs.outcomes import AttemptOutcome
 from ..jobs.reporting import needs_task_started_signal
 from ..log import log_extra, logger
@@ -26,16 +26,16 @@ from ..maintenance.expire import ExhaustedJobFinalizer
 from ..maintenance.promote import JobPromoter
 from ..policies.limits import LimitUnblocker, get_rate_limit_keys
 from ..policies.schedules import Scheduler
-from ..policies.workflows import WorkflowScanner
-from .claimer import MAX_PREFETCH_WAIT_SECONDS, Claimer, ClaimSize, WorkerCapacity
+from ..policies.workflows import StuckWorkflowScanner
+from .claimer import MAX_PREFETCH_WAIT_SECONDS, ClaimSize, JobClaimer, WorkerCapacity
 from .dispatcher import Dispatcher, DispatchResult
 from .executor import JobExecutor
 from .leases import LeaseRegistry
 from .listener import CancellationHandler, NotificationListener
 from .options import WorkerSettings
-from .polling import MIN_POLL_SECONDS, FleetSize, PollBackoff
+from .polling import MIN_POLL_SECONDS, LiveWorkerCounts, PollBackoff
 from .pools.base import Pool
-from .reporter import Reporter
+from .reporter import JobOutcomeReporter
 from .service import OutageTracker, ServiceThread
 
 # Bounds on the wait between iterations.
@@ -74,8 +74,8 @@ class WorkerLoop:
         registry: LeaseRegistry,
         pool: Pool,
         executor: JobExecutor,
-        reporter: Reporter,
-        fleet: FleetSize,
+        reporter: JobOutcomeReporter,
+        fleet: LiveWorkerCounts,
         stopping: threading.Event,
         wake_maintenance: Callable[[State], object],
     ) -> None:
@@ -89,7 +89,7 @@ class WorkerLoop:
 
         using = settings.using
         self._limits = LimitUnblocker(using=using)
-        self._claimer = Claimer(settings, registry, executor.unknown_tasks, fleet)
+        self._claimer = JobClaimer(settings, registry, executor.unknown_tasks, fleet)
         self._capacity = WorkerCapacity(
             pool, slots=settings.concurrency, prefetch=settings.prefetch, max_tasks=settings.max_tasks
         )
@@ -112,7 +112,7 @@ class WorkerLoop:
         self._graceful_shutdown = GracefulShutdown(
             settings.shutdown_timeout.total_seconds(), registry=registry, pool=pool
         )
-        self._batch_exit = BatchExitCheck(
+        self._batch_exit = BatchModeExitCheck(
             using=using,
             registry=registry,
             claimer=self._claimer,
@@ -130,9 +130,9 @@ class WorkerLoop:
 
     def run(self) -> None:
         """Claim jobs and save their outcomes until the worker has stopped and finished shutting down."""
-        with self.service.connection_scope():
-            while not self._is_finished():
-                self._enforce_timeouts()
+        with self.service.dedicated_connection_scope():
+            while not self._has_finished_shutdown():
+                self._enforce_job_timeouts()
                 error = self.service.run_with_connection(self._run_iteration)
                 self._update_outage_state(error)
                 self.first_iteration_done.set()
@@ -148,9 +148,9 @@ class WorkerLoop:
         self._handle_notifications()
         self._release_jobs()
         self._recover_lost_claims()
-        self._scan_for_expired_jobs()
+        self._scan_for_expired_leases()
         has_dispatched = self._save_outcomes_and_claim()
-        has_reclaimed = self._reclaim_expired_jobs()
+        has_reclaimed = self._reclaim_jobs_with_expired_leases()
         is_busy = has_dispatched or has_reclaimed
         self._schedule_next_iteration(is_busy=is_busy)
         self._stop_if_work_is_done(is_busy=is_busy)
@@ -185,7 +185,7 @@ class WorkerLoop:
 
     # The steps of run(), in order.
 
-    def _is_finished(self) -> bool:
+    def _has_finished_shutdown(self) -> bool:
         """Return whether the worker has finished shutting down, so that its main loop may exit.
 
         As a side effect, this can start the shutdown timeout if the worker is stopping.
@@ -199,7 +199,7 @@ class WorkerLoop:
             self._dispatcher.has_pending_dependents or self._limits.should_delay_shutdown()
         )
 
-    def _enforce_timeouts(self) -> None:
+    def _enforce_job_timeouts(self) -> None:
         """Stop jobs that have exceeded their timeout. This runs no query, so it also works during an outage."""
         now = time.monotonic()
         if now < self._check_timeouts_at and not self._graceful_shutdown.has_timed_out:
@@ -255,7 +255,7 @@ class WorkerLoop:
     def _wait_for_work(self) -> None:
         """Wait for a notification, a wake-up from another thread, or the next poll."""
         self._capacity.wait_for_more_outcomes(self._stopping)
-        if self._is_finished():
+        if self._has_finished_shutdown():
             return
         seconds = self._poll.seconds
         if not self._outage.is_active:
@@ -304,12 +304,12 @@ class WorkerLoop:
 
         This happens, for example, when a claim commits but the connection fails before the response arrives.
         """
-        sent_at = uptime()
+        sent_at = seconds_since_boot()
         for outcome in self._claimer.find_orphaned_claims():
             (job,) = self._register_leases([outcome.lease], sent_at)
             self._registry.submit_outcome(job, outcome)
 
-    def _scan_for_expired_jobs(self) -> None:
+    def _scan_for_expired_leases(self) -> None:
         if self._stopping.is_set():
             return
         was_recovering = self._claimer.reclaimer.has_reclaimable_jobs
@@ -328,8 +328,8 @@ class WorkerLoop:
         Return whether any outcome was saved or any job was claimed.
         """
         self._dispatcher.requeue_unsaved_outcomes(is_stopping=self._stopping.is_set())
-        sent_at = uptime()
-        outcomes = self._registry.take_outcomes()
+        sent_at = seconds_since_boot()
+        outcomes = self._registry.pop_pending_outcomes()
         self._claimer.record_finished_attempts(outcomes)
         try:
             if self._claimer.reclaimer.has_reclaimable_jobs:
@@ -360,14 +360,14 @@ class WorkerLoop:
         )
         self._dispatcher.cancel_dependents()
 
-    def _reclaim_expired_jobs(self) -> bool:
+    def _reclaim_jobs_with_expired_leases(self) -> bool:
         """Claim and start jobs whose lease has expired, and return whether there were any.
 
         This uses its own transaction, so that a lock on the Failure table cannot delay ordinary claims.
         """
         if not self._claimer.reclaimer.has_reclaimable_jobs:
             return False
-        sent_at = uptime()
+        sent_at = seconds_since_boot()
         leases: list[Lease] = []
         with self._suppress_lock_errors():
             leases = self._claimer.reclaimer.reclaim(self._get_claim_size())
@@ -400,13 +400,13 @@ class WorkerLoop:
 
     def _stop_if_work_is_done(self, *, is_busy: bool) -> None:
         """Stop the worker once it has run `--max-tasks` jobs or, with `--batch`, once no jobs are left."""
-        if self._settings.batch and not is_busy and self._is_batch_finished():
+        if self._settings.batch and not is_busy and self._may_exit_in_batch_mode():
             self._stopping.set()
         # Wait for the last jobs first, because stopping would limit them to the shutdown timeout.
         if self._capacity.has_reached_max_tasks and self._count_jobs_in_progress() <= 0:
             self._stopping.set()
 
-    def _is_batch_finished(self) -> bool:
+    def _may_exit_in_batch_mode(self) -> bool:
         if (
             self._count_jobs_in_progress() > 0
             or self._registry.has_pending_outcomes
@@ -438,7 +438,7 @@ class WorkerLoop:
             # prefetch would lock many rows only to leave them unclaimed.
             leases = sorted(leases, key=self._claimer.requires_free_slot, reverse=True)
             self._capacity.reset_prefetch()
-            self._limits.request_unblock(get_rate_limit_keys(leases))
+            self._limits.request_unblock_check(get_rate_limit_keys(leases))
         self._claimer.record_committed_claims(leases)
         self._executor.should_report_start = needs_task_started_signal()
         self._pool.submit(self._register_leases(leases, sent_at))
@@ -446,7 +446,7 @@ class WorkerLoop:
     def _register_leases(self, leases: Sequence[Lease], sent_at: float) -> list[ClaimedJob]:
         """Start tracking newly claimed jobs, so that the heartbeat renews their leases, and return the jobs.
 
-        `sent_at` is the reading of the `uptime()` clock just before the claim query was sent.
+        `sent_at` is the reading of the `seconds_since_boot()` clock just before the claim query was sent.
         """
         self._capacity.claimed += len(leases)
         using = self._settings.using
@@ -546,7 +546,7 @@ class GracefulShutdown:
         return self._timeout_at is not None and time.monotonic() >= self._timeout_at
 
 
-class BatchExitCheck:
+class BatchModeExitCheck:
     """Decides whether a worker started with `--batch` has run out of jobs and may exit.
 
     The check first runs maintenance, such as making due scheduled jobs ready, so that the decision does not
@@ -558,7 +558,7 @@ class BatchExitCheck:
         *,
         using: str,
         registry: LeaseRegistry,
-        claimer: Claimer,
+        claimer: JobClaimer,
         limits: LimitUnblocker,
         on_table_lock: Callable[[BaseException], object],
     ) -> None:
@@ -570,11 +570,13 @@ class BatchExitCheck:
             using=using,
             held=registry.keys,
             grace=GRACE_AFTER_LOCK_SECONDS,
-            on_limits_freed=limits.request_unblock,
+            on_limits_freed=limits.request_unblock_check,
             on_finished=registry.stats.record_terminated_jobs,
         )
-        self._promoter = JobPromoter(using=using, on_blocked=partial(limits.request_unblock, is_new=True))
-        self._workflow_scanner = WorkflowScanner(using=using)
+        self._promoter = JobPromoter(
+            using=using, on_blocked=partial(limits.request_unblock_check, is_new=True)
+        )
+        self._workflow_scanner = StuckWorkflowScanner(using=using)
         self._locked_since: float | None = None
 
     def record_outage(self) -> None:
@@ -637,7 +639,7 @@ class BatchExitCheck:
         Return True if any job was updated or the check needs to be repeated later.
         """
         try:
-            return self._finalizer.run_once() > 0 or self._finalizer.get_next_delay() is not None
+            return self._finalizer.run_once() > 0 or self._finalizer.get_seconds_until_next_run() is not None
         except OperationalError as error:
             if not is_lock_timeout(error):
                 raise

@@ -30,13 +30,13 @@ from .loop import WorkerLoop
 from .maintenance import MaintenanceRunner, build_maintenance_steps
 from .options import PoolKind, WorkerSettings
 from .os_signals import ShutdownSignalHandler
-from .polling import FleetSize
+from .polling import LiveWorkerCounts
 from .pools.base import Pool
 from .pools.processes import ProcessPool
-from .pools.spawn import ChildSettings, RecycleLimits, get_memory_mb
+from .pools.spawn import ChildSettings, ProcessRecycleLimits, get_process_memory_mb
 from .pools.threads import ThreadPool
 from .probes import MonitoringEndpoints
-from .reporter import Reporter
+from .reporter import JobOutcomeReporter
 from .service import ServiceThread
 from .watchdog import WatchdogClient
 
@@ -68,7 +68,7 @@ class Worker:
         self._registry = LeaseRegistry(self._loop_service.wakeup)
         self._executor = JobExecutor(settings.options, on_options=self._on_task_options_applied)
         self._pool, self._reporter = self._create_pool_and_reporter()
-        fleet = FleetSize()
+        fleet = LiveWorkerCounts()
         self._loop = WorkerLoop(
             settings,
             service=self._loop_service,
@@ -148,7 +148,7 @@ class Worker:
             loop_finished = threading.Event()
             if use_watchdog:
                 self._watchdog.start(lambda run: lambda: self._run_and_stop_worker_on_error("watchdog", run))
-            components: list[Heartbeat | MaintenanceRunner | Reporter]
+            components: list[Heartbeat | MaintenanceRunner | JobOutcomeReporter]
             components = [self._heartbeat, self._maintenance, self._reporter]
             for component in components:
                 component.service.start(self._make_thread_target(component.service.role, component.run))
@@ -190,7 +190,7 @@ class Worker:
         """The URLs of the worker's health and metrics endpoints."""
         return self._endpoints.urls
 
-    def _create_pool_and_reporter(self) -> tuple[Pool, Reporter]:
+    def _create_pool_and_reporter(self) -> tuple[Pool, JobOutcomeReporter]:
         """Create the thread or process pool that runs jobs, and the reporter that logs their outcomes.
 
         The reporter also sends the Django signals for finished jobs. With a process pool, it delegates that
@@ -205,7 +205,7 @@ class Worker:
                 on_finished=self._registry.submit_outcome,
                 name=settings.get_application_name("job"),
                 guard=self._run_and_stop_worker_on_error,
-            ), Reporter(name=name)
+            ), JobOutcomeReporter(name=name)
         children = ProcessPool(
             settings.concurrency,
             child=ChildSettings(
@@ -220,10 +220,12 @@ class Worker:
             on_finished=self._registry.submit_outcome,
             on_options=self._on_task_options_applied,
             wake=self._loop_service.wakeup.set,
-            recycle_limits=RecycleLimits(memory=settings.max_memory, tasks=settings.max_tasks_per_child),
+            recycle_limits=ProcessRecycleLimits(
+                memory=settings.max_memory, tasks=settings.max_tasks_per_child
+            ),
             guard=self._run_and_stop_worker_on_error,
         )
-        return children, Reporter(name=name, delegate=children.send_django_signals)
+        return children, JobOutcomeReporter(name=name, delegate=children.send_django_signals)
 
     def _run_loop(self, loop_finished: threading.Event, os_signals: ShutdownSignalHandler) -> None:
         SIGNAL_DISPATCHER.set(self._reporter.send)
@@ -317,7 +319,8 @@ class Worker:
     def _exit_on_second_signal(self, os_signals: ShutdownSignalHandler) -> None:
         if os_signals.count > 1 and os_signals.last is not None:
             logger.warning(
-                "Received a second signal. Exiting immediately. Jobs to be reclaimed after their leases expire: %s",
+                "Received a second signal. Exiting immediately. "
+                "%s unfinished job(s) will be reclaimed after their leases expire.",
                 len(self._registry),
                 extra=log_extra("worker_force_quit"),
             )
@@ -348,7 +351,7 @@ class MemoryMonitor:
     """Periodically compares this process's memory use with --max-memory, on the main thread."""
 
     def __init__(self, limit: int | None) -> None:
-        self._limits = RecycleLimits(memory=limit)
+        self._limits = ProcessRecycleLimits(memory=limit)
         self._started_at = self._checked_at = time.monotonic()
         self._is_disabled = limit is None
 
@@ -361,7 +364,7 @@ class MemoryMonitor:
         if self._is_disabled or now - self._checked_at < MEMORY_CHECK_SECONDS:
             return False
         self._checked_at = now
-        reason = self._limits.get_recycle_reason(memory=get_memory_mb(), tasks=jobs)
+        reason = self._limits.get_recycle_reason(memory=get_process_memory_mb(), tasks=jobs)
         if reason is None:
             return False
         self._is_disabled = True

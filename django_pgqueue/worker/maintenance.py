@@ -37,9 +37,9 @@ from ..models import Event, Rejection
 from ..monitoring.stats import FLUSH_SECONDS, StatsCollector, StatsFlusher, StatsPruner
 from ..policies.limits import BlockedJobScanner, LimitStatePruner
 from ..policies.schedules import Scheduler, ScheduleSyncChecker
-from ..policies.workflows import WorkflowScanner
+from ..policies.workflows import StuckWorkflowScanner
 from .options import WorkerSettings
-from .polling import FleetSize
+from .polling import LiveWorkerCounts
 from .service import ServiceThread
 
 PRUNE_SECONDS = 60.0
@@ -73,20 +73,20 @@ class MaintenanceRunner:
         *,
         using: str,
         name: str,
-        timers: Sequence[StepTimer],
+        timers: Sequence[MaintenanceStepTimer],
         lease: timedelta = constants.LEASE.default,
-        fleet: FleetSize | None = None,
+        fleet: LiveWorkerCounts | None = None,
     ) -> None:
         self.service = ServiceThread("maintenance", name=name, using=using, lease=lease)
         self._timers = timers
-        self._fleet = fleet or FleetSize()
+        self._fleet = fleet or LiveWorkerCounts()
 
     def run(self) -> None:
         """Run each maintenance step when it is due, until the thread is stopped.
 
         Before returning, run the steps that are required at shutdown, such as saving statistics.
         """
-        with self.service.connection_scope():
+        with self.service.dedicated_connection_scope():
             while not self.service.stopping:
                 for timer in self._timers:
                     if time.monotonic() >= timer.next_at and not self.service.stopping:
@@ -109,7 +109,7 @@ class MaintenanceRunner:
                 timer.next_at = min(timer.next_at, timer.wake_at)
         self.service.wakeup.set()
 
-    def _run_step_at_shutdown(self, timer: StepTimer) -> None:
+    def _run_step_at_shutdown(self, timer: MaintenanceStepTimer) -> None:
         """Run a maintenance step for the last time before the worker exits.
 
         For up to `FINAL_RUN_TIMEOUT_SECONDS`, repeat the step if it hits a lock timeout or has more work. Do
@@ -122,7 +122,7 @@ class MaintenanceRunner:
                 self.service.wait(random.uniform(0.05, 0.25))
             self._run_step_and_handle_errors(timer)
 
-    def _run_step_and_handle_errors(self, timer: StepTimer) -> None:
+    def _run_step_and_handle_errors(self, timer: MaintenanceStepTimer) -> None:
         timer.is_locked = False
         pause = timer.get_interval(self._fleet.workers) * random.uniform(0.8, 1.0)
         now = time.monotonic()
@@ -139,7 +139,7 @@ class MaintenanceRunner:
                 if other.on_outage is not None:
                     other.on_outage()
 
-    def _run_step(self, timer: StepTimer) -> None:
+    def _run_step(self, timer: MaintenanceStepTimer) -> None:
         if timer.run_only_if_due:
             seconds_until_due = self._schedule_next_run(timer)
             if seconds_until_due != 0:
@@ -160,9 +160,9 @@ class MaintenanceRunner:
         elif not timer.run_only_if_due:
             self._schedule_next_run(timer)
 
-    def _schedule_next_run(self, timer: StepTimer) -> float | None:
+    def _schedule_next_run(self, timer: MaintenanceStepTimer) -> float | None:
         """Bring a step's next run forward to when it has work. Return the seconds until then, if known."""
-        seconds = None if timer.get_next_delay is None else timer.get_next_delay()
+        seconds = None if timer.get_seconds_until_next_run is None else timer.get_seconds_until_next_run()
         if seconds == 0:  # If the work is still due after a run, another transaction has locked its rows.
             timer.next_at = min(timer.next_at, time.monotonic() + timer.locked_retry_seconds)
             timer.locked_retry_seconds = min(timer.locked_retry_seconds * 2, MAX_LOCKED_RETRY_SECONDS)
@@ -179,7 +179,7 @@ def build_maintenance_steps(
     stats: StatsCollector,
     on_jobs_ready: Callable[[], object],
     on_limit_capacity: Callable[..., object],
-) -> list[StepTimer]:
+) -> list[MaintenanceStepTimer]:
     """Return the worker's maintenance steps with their timers.
 
     Args:
@@ -202,75 +202,77 @@ def build_maintenance_steps(
     pruner = JobPruner(using=using, rules=rules)
     blocked_scanner, workflow_scanner = (
         BlockedJobScanner(using=using, on_capacity=on_limit_capacity),
-        WorkflowScanner(using=using),
+        StuckWorkflowScanner(using=using),
     )
     poll_seconds = settings.interval.total_seconds()
-    pruning_timer = partial(StepTimer, every_seconds=PRUNE_SECONDS, max_seconds=MAX_PRUNE_SECONDS)
+    pruning_timer = partial(MaintenanceStepTimer, every_seconds=PRUNE_SECONDS, max_seconds=MAX_PRUNE_SECONDS)
     timers = [
-        StepTimer(
+        MaintenanceStepTimer(
             step=JobExpirer(using=using, on_limits_freed=on_limit_capacity),
             every_seconds=EXPIRE_SECONDS,
             max_seconds=MAX_SCAN_SECONDS,
         ),
         pruning_timer(
-            step=pruner, should_repeat=lambda: pruner.is_scanning, get_next_delay=pruner.get_next_delay
+            step=pruner,
+            should_repeat=lambda: pruner.is_scanning,
+            get_seconds_until_next_run=pruner.get_seconds_until_next_run,
         ),
         pruning_timer(step=LimitStatePruner(using=using)),
         pruning_timer(step=DeadWorkerPruner(using=using)),
-        StepTimer(
+        MaintenanceStepTimer(
             step=blocked_scanner,
             every_seconds=poll_seconds,
             max_seconds=MAX_DUE_CHECK_SECONDS,
             should_repeat=lambda: False,
-            get_next_delay=blocked_scanner.get_next_delay,
+            get_seconds_until_next_run=blocked_scanner.get_seconds_until_next_run,
             wake_on=State.BLOCKED,
             wake_delay=BLOCKED_SCAN_DELAY_SECONDS,
         ),
-        StepTimer(
+        MaintenanceStepTimer(
             step=workflow_scanner,
             every_seconds=WORKFLOW_SCAN_SECONDS,
             max_seconds=MAX_SCAN_SECONDS,
             should_repeat=lambda: False,
-            get_next_delay=workflow_scanner.get_next_delay,
+            get_seconds_until_next_run=workflow_scanner.get_seconds_until_next_run,
         ),
-        StepTimer(
+        MaintenanceStepTimer(
             step=StatsFlusher(stats=stats, worker=settings.id, using=using),
             every_seconds=FLUSH_SECONDS,
             run_at_shutdown=True,
         ),
-        StepTimer(
+        MaintenanceStepTimer(
             step=ScheduleSyncChecker(using=using),
             every_seconds=SCHEDULE_SYNC_CHECK_SECONDS,
             run_at_shutdown=True,
         ),
-        StepTimer(step=StatsPruner(using=using), every_seconds=PRUNE_STATS_SECONDS),
+        MaintenanceStepTimer(step=StatsPruner(using=using), every_seconds=PRUNE_STATS_SECONDS),
     ]
     keep_history = get_history_retention_period(rules)
     for records in (Event, Rejection):
         timers.append(
             pruning_timer(step=HistoryRecordPruner(records=records, using=using, keep=keep_history))
         )
-    if not settings.batch:  # With --batch, BatchExitCheck runs these steps.
+    if not settings.batch:  # With --batch, BatchModeExitCheck runs these steps.
         scheduler = Scheduler(using=using, within=2 * max(poll_seconds, MAX_DUE_CHECK_SECONDS))
         promoter = JobPromoter(using=using, on_blocked=partial(on_limit_capacity, is_new=True))
         due_check_timer = partial(
-            StepTimer,
+            MaintenanceStepTimer,
             every_seconds=poll_seconds,
             max_seconds=MAX_DUE_CHECK_SECONDS,
             on_progress=on_jobs_ready,
         )
         timers += [
-            StepTimer(
+            MaintenanceStepTimer(
                 step=finalizer,
                 every_seconds=FINALIZE_SECONDS,
-                get_next_delay=finalizer.get_next_delay,
+                get_seconds_until_next_run=finalizer.get_seconds_until_next_run,
                 on_outage=finalizer.record_outage,
                 wake_on=State.RUNNING,
             ),
-            due_check_timer(step=scheduler, get_next_delay=scheduler.get_next_delay),
+            due_check_timer(step=scheduler, get_seconds_until_next_run=scheduler.get_seconds_until_next_run),
             due_check_timer(
                 step=promoter,
-                get_next_delay=promoter.get_next_delay,
+                get_seconds_until_next_run=promoter.get_seconds_until_next_run,
                 run_only_if_due=True,
                 wake_on=State.SCHEDULED,
                 wake_delay=THROTTLE_SECONDS,  # Also find the jobs whose notification was dropped.
@@ -287,7 +289,7 @@ class MaintenanceStep(Protocol):
 
 
 @dataclass(slots=True, kw_only=True)
-class StepTimer:
+class MaintenanceStepTimer:
     """The schedule of one recurring maintenance operation, including its interval and next run time."""
 
     step: MaintenanceStep
@@ -296,8 +298,8 @@ class StepTimer:
     max_seconds: float = 0.0
     on_progress: Callable[[], object] | None = None  # Called after a repeating step has done work.
     should_repeat: Callable[[], bool] = lambda: True  # Whether more work may remain after a productive run.
-    get_next_delay: Callable[[], float | None] | None = None  # Can bring the next run forward.
-    run_only_if_due: bool = False  # Skip the step unless get_next_delay() returns 0.
+    get_seconds_until_next_run: Callable[[], float | None] | None = None  # Can bring the next run forward.
+    run_only_if_due: bool = False  # Skip the step unless get_seconds_until_next_run() returns 0.
     on_outage: Callable[[], object] | None = None  # Called when the database was unavailable or slow.
     wake_on: State | None = None  # wake() triggers the step when it is called with this state.
     wake_delay: float = 0.0  # Seconds from such a notification to the run.

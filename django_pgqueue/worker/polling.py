@@ -32,7 +32,7 @@ WINNER_PAUSE_PER_PEER_SECONDS = 0.004
 
 
 @dataclass(slots=True)
-class FleetSize:
+class LiveWorkerCounts:
     """The number of live workers. The heartbeat updates it, and the worker's other threads read it.
 
     Attributes:
@@ -54,7 +54,7 @@ class ClaimThrottle:
         interval: The worker's poll interval in seconds, which no pause exceeds.
     """
 
-    def __init__(self, fleet: FleetSize, interval: float) -> None:
+    def __init__(self, fleet: LiveWorkerCounts, interval: float) -> None:
         self._fleet = fleet
         self._interval = interval
         self._is_requested = False

@@ -116,11 +116,11 @@ class MonitoringEndpoints:
             service.stop()
 
 
-def _build_health_response(result: HealthResult) -> ProbeResponse:
+def _build_health_response(result: HealthCheckResult) -> ProbeResponse:
     return ProbeResponse(200 if result.is_ok else 503, f"{result.text}\n".encode())
 
 
-class HealthResult(NamedTuple):
+class HealthCheckResult(NamedTuple):
     """Whether a health check passed, and a short explanation."""
 
     is_ok: bool
@@ -138,27 +138,27 @@ class HealthCheck:
         self._stuck_after = interval + STUCK_AFTER
         self._is_stopping = is_stopping
 
-    def check_liveness(self) -> HealthResult:
+    def check_liveness(self) -> HealthCheckResult:
         """Check that the worker's main loop has run recently. If not, the worker needs a restart."""
         elapsed = timedelta(seconds=time.monotonic() - self._loop.last_attempt_at)
         if elapsed > self._stuck_after:
-            return HealthResult(
+            return HealthCheckResult(
                 False, f"the worker's main loop has been stuck for {elapsed.total_seconds():.0f} s"
             )
         ready = self.check_readiness()
-        return HealthResult(True, "ok" if ready.is_ok else f"ok, but {ready.text}")
+        return HealthCheckResult(True, "ok" if ready.is_ok else f"ok, but {ready.text}")
 
-    def check_readiness(self) -> HealthResult:
+    def check_readiness(self) -> HealthCheckResult:
         """Check that the worker can use the database and is not shutting down."""
         if self._is_stopping():
-            return HealthResult(False, "the worker is shutting down")
+            return HealthCheckResult(False, "the worker is shutting down")
         if self._loop.failures:
-            return HealthResult(
+            return HealthCheckResult(
                 False, "the database is unavailable or is rejecting the worker's queries; retrying"
             )
         if not self._loop.has_succeeded:
-            return HealthResult(False, "the worker has not reached the database yet")
-        return HealthResult(True, "ok")
+            return HealthCheckResult(False, "the worker has not reached the database yet")
+        return HealthCheckResult(True, "ok")
 
 
 class HealthFile:

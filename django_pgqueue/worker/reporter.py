@@ -10,38 +10,38 @@ from django.db import close_old_connections
 
 from ..constants import State
 from ..db.connections import configure_thread_connections
-from ..jobs.outcomes import WriteResult
+from ..jobs.outcomes import OutcomeSaveResult
 from ..jobs.reporting import (
     is_success_logging_enabled,
     log_outcome,
-    needs_finish_signals,
-    send_finish_signals,
+    needs_job_finished_signals,
+    send_job_finished_signals,
     should_log_outcome,
 )
 from .service import ServiceThread
 
 
-class Reporter:
+class JobOutcomeReporter:
     """Logs job outcomes and sends Django signals on a background thread, to avoid delaying jobs.
 
     If `delegate` is given, it is called to send the signals for finished jobs, for example in a child
     process.
     """
 
-    def __init__(self, *, name: str, delegate: Callable[[WriteResult], object] | None = None) -> None:
+    def __init__(self, *, name: str, delegate: Callable[[OutcomeSaveResult], object] | None = None) -> None:
         self.service = ServiceThread("reporter")
         self._name = name
         self._delegate = delegate
         # None stops the thread.
         self._queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
 
-    def report_outcomes(self, accepted: Sequence[WriteResult]) -> None:
+    def report_outcomes(self, accepted: Sequence[OutcomeSaveResult]) -> None:
         """Queue the log messages and Django signals for job outcomes that have been saved.
 
         Messages that would not be logged and signals that have no receiver are skipped.
         """
         # Checked once, because most jobs succeed.
-        log_done, signal_done = is_success_logging_enabled(), needs_finish_signals(State.DONE)
+        log_done, signal_done = is_success_logging_enabled(), needs_job_finished_signals(State.DONE)
         to_log = [
             result
             for result in accepted
@@ -50,11 +50,11 @@ class Reporter:
         if to_log:
             self._queue.put(partial(_log_outcomes, to_log))
         for result in accepted:
-            if signal_done if result.state == State.DONE else needs_finish_signals(result.state):
+            if signal_done if result.state == State.DONE else needs_job_finished_signals(result.state):
                 if self._delegate is not None:
                     self._delegate(result)
                 else:
-                    self._queue.put(partial(send_finish_signals, result))
+                    self._queue.put(partial(send_job_finished_signals, result))
 
     def send(self, signal: Callable[[], None]) -> None:
         """Queue a function that sends a Django signal, to be called on the reporter's background thread."""
@@ -66,14 +66,14 @@ class Reporter:
 
     def run(self) -> None:
         """Send the queued signals and log messages until stopped."""
-        with self.service.connection_scope():
+        with self.service.dedicated_connection_scope():
             configure_thread_connections(self._name)
             while (callback := self._queue.get()) is not None:
                 callback()
                 close_old_connections()
 
 
-def _log_outcomes(results: Sequence[WriteResult]) -> None:
+def _log_outcomes(results: Sequence[OutcomeSaveResult]) -> None:
     """Log the outcome of each finished job in `results`."""
     for result in results:
         log_outcome(result)

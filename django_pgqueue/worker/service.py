@@ -36,7 +36,7 @@ from ..db.sessions import (
     get_keepalive_settings,
     set_idle_timeouts,
     shut_down_socket,
-    terminate_stale_backend,
+    terminate_stale_db_session,
 )
 from ..log import log_extra, logger
 from ..monitoring.tracing import suppress_query_spans
@@ -115,7 +115,7 @@ class ServiceThread:
         self.wakeup.set()
 
     @contextmanager
-    def connection_scope(self) -> Iterator[None]:
+    def dedicated_connection_scope(self) -> Iterator[None]:
         """Set up the current thread's dedicated connection, and close all its connections on exit."""
         if self._using:
             self.connection = use_dedicated_connection(
@@ -171,7 +171,7 @@ class ServiceThread:
             if self.is_direct:
                 set_idle_timeouts(connection, self._lease)
                 if self._pid is not None:
-                    terminate_stale_backend(connection, self._pid, timeout=STUCK_SECONDS / 4)
+                    terminate_stale_db_session(connection, self._pid, timeout=STUCK_SECONDS / 4)
         self._pid = get_backend_pid(self._using)
         # An attempt that only reads would succeed on a demoted primary, and be reported as a recovery.
         if self.failures and is_read_only_connection(self._using):
@@ -214,7 +214,7 @@ class ServiceThread:
             self._seen_connecting_at = time.monotonic()
         elif time.monotonic() - max(since, self._seen_connecting_at) > max_seconds:
             logger.warning(
-                "A statement of the %s thread has not returned for %.0f s; closing its connection and retrying",
+                "The worker's %s thread has waited %.0f s for a query; closing its connection and retrying",
                 *(self.role, max_seconds),
                 extra=log_extra("statement_stuck"),
             )

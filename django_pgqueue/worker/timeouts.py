@@ -3,7 +3,7 @@
 The worker loop decides when a job has timed out, and the pool calls `interrupt_timed_out_job()` in the process that
 runs the job. If the job is still running after the grace period, the pool abandons or kills it instead.
 
-The executor calls the task inside a `TimeoutScope`. A short-lived thread interrupts the job and cancels its
+The executor calls the task inside a `JobTimeoutScope`. A short-lived thread interrupts the job and cancels its
 queries while holding the scope's lock. The job takes the same lock before it sees the exception and before it
 leaves the scope, so the cancellation cannot hit a cleanup query or a later job.
 """
@@ -28,7 +28,7 @@ from ..jobs.lease import ClaimedJob
 
 COMMIT_POLL_SECONDS = 0.02
 
-_current_scope: ContextVar[TimeoutScope | None] = ContextVar("django_pgqueue_timeout_scope", default=None)
+_current_scope: ContextVar[JobTimeoutScope | None] = ContextVar("django_pgqueue_timeout_scope", default=None)
 
 
 def interrupt_timed_out_job(job: ClaimedJob) -> None:
@@ -49,7 +49,7 @@ def raise_in_thread(thread: threading.Thread, error: type[BaseException]) -> Non
     ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident or 0), ctypes.py_object(error))
 
 
-class TimeoutScope:
+class JobTimeoutScope:
     """A context manager around the code that a job's timeout may interrupt.
 
     After a timeout, the block raises JobTimeout even if the task returned or raised a different exception.

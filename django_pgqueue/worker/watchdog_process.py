@@ -39,7 +39,7 @@ class GilStallTimer:
         self.thread = thread
         self._previous_sample: tuple[int, float] | None = None
 
-    def add_sample(self, *, wakeups: int, cpu_seconds: float, states: set[str]) -> None:
+    def record_process_stats(self, *, wakeups: int, cpu_seconds: float, states: set[str]) -> None:
         """Update the estimate of how long the GIL has been held, using new process statistics from /proc."""
         previous, self._previous_sample = self._previous_sample, (wakeups, cpu_seconds)
         # A thread that waits for the GIL wakes at every switch interval (5 ms), whether the holder computes or
@@ -101,7 +101,7 @@ def monitor_worker(pid: int, worker: str) -> None:
                 wakeups, cpu_seconds, states = read_process_stats(pid, stall.thread)
             except OSError:
                 continue  # The worker is exiting.
-            stall.add_sample(wakeups=wakeups, cpu_seconds=cpu_seconds, states=states)
+            stall.record_process_stats(wakeups=wakeups, cpu_seconds=cpu_seconds, states=states)
             poll_seconds = TICK_SECONDS
             if stall.has_timed_out:
                 abort_worker(pid, worker, stall.seconds)

@@ -9,7 +9,7 @@ import pytest
 from django.db import DatabaseError, OperationalError
 
 from django_pgqueue.db import errors
-from django_pgqueue.db.errors import RowErrorBackoff, bisect_on_error, is_lock_timeout
+from django_pgqueue.db.errors import RowErrorBackoff, is_lock_timeout, process_batch_isolating_errors
 
 
 def test_bad_rows_do_not_prevent_processing_the_rest_of_a_batch() -> None:
@@ -24,7 +24,7 @@ def test_bad_rows_do_not_prevent_processing_the_rest_of_a_batch() -> None:
             raise DatabaseError("not these")
         done.extend(batch)
 
-    bisect_on_error(work, range(1000), lambda item, error: failed_rows.append(item))
+    process_batch_isolating_errors(work, range(1000), lambda item, error: failed_rows.append(item))
     assert failed_rows == [17, 400]
     assert done == [item for item in range(1000) if item not in failed_rows]
     assert steps < 45
@@ -40,7 +40,9 @@ def test_failed_batch_is_split_only_for_the_specified_errors() -> None:
             raise DatabaseError("invalid row")
 
     with pytest.raises(DatabaseError, match="invalid row"):
-        bisect_on_error(work, range(8), lambda item, error: locked.append(item), split_on=is_lock_timeout)
+        process_batch_isolating_errors(
+            work, range(8), lambda item, error: locked.append(item), split_on=is_lock_timeout
+        )
     assert locked == [2]
 
 
@@ -49,7 +51,9 @@ def test_database_outage_is_raised_instead_of_splitting_the_batch() -> None:
         raise OperationalError("gone") from psycopg.OperationalError("gone")
 
     with pytest.raises(OperationalError):
-        bisect_on_error(work, [1, 2], lambda item, error: pytest.fail("an outage was attributed to a row"))
+        process_batch_isolating_errors(
+            work, [1, 2], lambda item, error: pytest.fail("an outage was attributed to a row")
+        )
 
 
 def test_failing_row_backs_off_exponentially_and_is_logged_once(monkeypatch, caplog) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from django_pgqueue.db.routing import queue_database
+from django_pgqueue.db.routing import get_queue_database
 
 BACKEND = "django_pgqueue.backend.PgQueueBackend"
 
@@ -34,5 +34,5 @@ def test_queue_database_follows_backend_option_or_routers(settings, tasks, route
     """The DATABASE option applies if all backends agree on it. Otherwise the routers decide."""
     settings.TASKS = tasks
     settings.DATABASE_ROUTERS = routers
-    assert queue_database() == expected
-    assert queue_database("default") == "default"
+    assert get_queue_database() == expected
+    assert get_queue_database("default") == "default"

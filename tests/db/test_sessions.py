@@ -19,9 +19,9 @@ from django_pgqueue.db.sessions import (
     KEEPALIVE_OPTIONS,
     ConnectionTracker,
     configure_worker_connections,
-    get_client_timeout,
     get_keepalive_settings,
-    terminate_stale_backend,
+    get_unresponsive_worker_timeout,
+    terminate_stale_db_session,
 )
 from django_pgqueue.worker.service import ServiceThread
 
@@ -49,7 +49,7 @@ def fresh_connection() -> Iterator[None]:
     ("lease", "expected"), [(0.1, 10), (10, 10), (30, 30), (60, 60), (3600, 60), (365 * 86400, 60)]
 )
 def test_network_timeout_is_derived_from_lease_duration(lease: float, expected: int) -> None:
-    assert get_client_timeout(timedelta(seconds=lease)) == timedelta(seconds=expected)
+    assert get_unresponsive_worker_timeout(timedelta(seconds=lease)) == timedelta(seconds=expected)
     keepalives = {
         name: int(value) for name, value in get_keepalive_settings(timedelta(seconds=lease)).items()
     }
@@ -120,7 +120,7 @@ def test_unsupported_session_setting_is_skipped() -> None:
 def get_service_settings(service: ServiceThread) -> dict[str, str]:
     original = connections["default"]
     values = {}
-    with service.connection_scope():
+    with service.dedicated_connection_scope():
         assert (
             service.run_with_connection(
                 lambda: values.update(
@@ -173,7 +173,7 @@ def test_internal_worker_connection_is_terminated_if_left_idle_in_transaction() 
             "tester", name="pgqueue w tester", using="default", lease=timedelta(milliseconds=100)
         )
         original = connections["default"]
-        with service.connection_scope():
+        with service.dedicated_connection_scope():
 
             def leave_it_open() -> None:
                 with connections["default"].cursor() as cursor:
@@ -208,17 +208,17 @@ def test_old_database_session_cannot_commit_after_being_terminated() -> None:
         cursor.execute("SET application_name = 'the same'")
         pid = before.info.backend_pid
         assert is_alive(pid)
-        terminate_stale_backend(connection, pid)
+        terminate_stale_db_session(connection, pid)
         assert not is_alive(pid)
         with pytest.raises(psycopg.OperationalError):
             before.commit()
-        terminate_stale_backend(connection, pid)  # it is gone: nothing to do
+        terminate_stale_db_session(connection, pid)  # it is gone: nothing to do
 
 
 def test_unrelated_database_session_with_reused_pid_is_not_terminated() -> None:
     connection.ensure_connection()
     with open_connection("somebody else") as other:
-        terminate_stale_backend(connection, other.info.backend_pid)
+        terminate_stale_db_session(connection, other.info.backend_pid)
         assert is_alive(other.info.backend_pid)
 
 
@@ -229,7 +229,7 @@ def test_database_session_waiting_for_replication_is_not_terminated() -> None:
     ):
         connection.ensure_connection()
         with pytest.raises(psycopg.OperationalError, match="synchronous standby"):
-            terminate_stale_backend(connection, 1)
+            terminate_stale_db_session(connection, 1)
         with pytest.raises(OperationalError, match="synchronous standby"):
             replace_connection("default", 1)
 

@@ -76,7 +76,7 @@ def test_queue_names_match_literally(name):
     """Queue names are not interpreted as LIKE patterns, array syntax or format strings."""
     new_job(queue="other")
     job_id = new_job(queue=name)
-    assert set(claim.get_ready_queues(using="default")) == {"other", name}
+    assert set(claim.get_queues_with_ready_jobs(using="default")) == {"other", name}
     assert claimed_ids(queues=[name], limit=10) == [job_id]
 
 

@@ -8,7 +8,7 @@ from django.db import transaction
 
 from django_pgqueue import JobCancelled, LeaseLost, consumer
 from django_pgqueue.jobs import claim
-from django_pgqueue.jobs.lease import uptime
+from django_pgqueue.jobs.lease import seconds_since_boot
 from django_pgqueue.models import Job, Rejection
 from django_pgqueue.operations import transitions
 from testproject.lab.waiting import until
@@ -84,11 +84,13 @@ def test_lease_counts_as_lost_if_not_renewed_in_time():
     new_job()
     context = build_job_context(claim_one(lease=timedelta(seconds=30)))
     claimed_job = context.claimed_job
-    claimed_job.record_renewal(sent_at=uptime() - 31)
+    claimed_job.record_renewal(sent_at=seconds_since_boot() - 31)
     assert context.lease_lost
     with pytest.raises(LeaseLost):
         context.check()
-    claimed_job.record_renewal(sent_at=uptime())  # A successful renewal makes the lease valid again.
+    claimed_job.record_renewal(
+        sent_at=seconds_since_boot()
+    )  # A successful renewal makes the lease valid again.
     context.check()
 
 

@@ -12,7 +12,7 @@ from django.db.models.functions import Now
 from django_pgqueue import consumer, task
 from django_pgqueue.compat import InvalidTask, task_enqueued
 from django_pgqueue.jobs.claim import claim
-from django_pgqueue.jobs.results import result_from_lease
+from django_pgqueue.jobs.results import task_result_from_lease
 from django_pgqueue.maintenance.expire import cancel_expired_jobs
 from django_pgqueue.models import Job
 from django_pgqueue.testing import assert_enqueued, run_jobs
@@ -154,7 +154,7 @@ def test_duplicate_is_enqueued_if_original_job_expires_before_commit(enqueue: En
 
 def test_replaceable_job_stops_preventing_duplicates_once_it_starts() -> None:
     result = invoice.using(on_duplicate="replace").enqueue(1)
-    running_task = result_from_lease(claim_one(), task=invoice, status=result.status).task
+    running_task = task_result_from_lease(claim_one(), task=invoice, status=result.status).task
     assert not running_task.enqueue(1).existing
     assert get_states() == ["running", "ready"]
 

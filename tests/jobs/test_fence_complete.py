@@ -374,7 +374,7 @@ def test_worker_keeps_checking_whether_commit_succeeded_during_outage(abandoned,
 
     monkeypatch.setattr(fence, "RECONNECT_INTERVAL_SECONDS", 0.01)
     with disconnect_at_commit(at="reply"):
-        monkeypatch.setattr(fence, "classify_failed_writes", raise_unavailable)
+        monkeypatch.setattr(fence, "diagnose_failed_job_updates", raise_unavailable)
         with pytest.raises(OperationalError) if abandoned else nullcontext(), context.complete("once"):
             create_order()
     assert len(calls) == 3

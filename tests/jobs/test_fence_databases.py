@@ -166,4 +166,4 @@ def test_select_for_update_on_other_database_fails_job_without_retry():
     failure = Failure.objects.get()
     assert failure.exception_class == "django_pgqueue.exceptions.CrossDatabaseWrite"
     assert "select_for_update" in failure.message
-    assert "outside the queue's database, 'default'" in failure.message
+    assert "covers only the queue's database, 'default'" in failure.message

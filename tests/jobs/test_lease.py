@@ -14,9 +14,9 @@ from django_pgqueue import JobContext, consumer
 from django_pgqueue.compat import TaskResultStatus
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.enqueue import EnqueueRequest
-from django_pgqueue.jobs.lease import Lease, build_lease_exclusion_params, build_lease_params
-from django_pgqueue.jobs.outcomes import AttemptOutcome, WriteResult
-from django_pgqueue.jobs.results import result_from_lease
+from django_pgqueue.jobs.lease import Lease, build_lease_exclusion_params, build_lease_sql_params
+from django_pgqueue.jobs.outcomes import AttemptOutcome, OutcomeSaveResult
+from django_pgqueue.jobs.results import task_result_from_lease
 from django_pgqueue.models import Job
 from django_pgqueue.serialization import render_exception
 from django_pgqueue.worker.pools.ipc import JobCompletedMessage, OutcomeMessage, RunJobsMessage
@@ -79,7 +79,7 @@ def test_all_queries_that_return_leases_return_the_same_columns(job: Job) -> Non
 
 def test_leases_are_encoded_as_array_parameters(job: Job) -> None:
     (lease,) = claim.claim(worker="me")
-    assert build_lease_params([lease, lease]) == {
+    assert build_lease_sql_params([lease, lease]) == {
         "ids": f"{{{job.pk},{job.pk}}}",
         "generations": "{12,12}",
         "claims": f"{{{lease.claimed},{lease.claimed}}}",
@@ -128,13 +128,13 @@ def test_reprs_do_not_expose_payload_result_or_error() -> None:
         lease,
         done,
         failed,
-        WriteResult(outcome=done),
+        OutcomeSaveResult(outcome=done),
         RunJobsMessage(leases=[lease], sent_at=0.0, start_deadline=0.0),
         OutcomeMessage.from_outcome(lease.key, failed, 0.0, {}),
         JobCompletedMessage(key=lease.key, result=f'"{secret}"', finished_at=None),
         make_claimed_job(lease),
         JobContext(
-            task_result=result_from_lease(lease, status=TaskResultStatus.RUNNING),
+            task_result=task_result_from_lease(lease, status=TaskResultStatus.RUNNING),
             claimed_job=make_claimed_job(lease),
         ),
         request,

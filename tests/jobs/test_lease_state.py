@@ -18,7 +18,10 @@ from tests.worker.factories import make_claimed_job
 
 def test_lease_clock_includes_system_suspend() -> None:
     """CLOCK_MONOTONIC stops during suspend. A time namespace simulates that by offsetting CLOCK_BOOTTIME."""
-    code = "import time; from django_pgqueue.jobs.lease import uptime; print(uptime() - time.monotonic())"
+    code = (
+        "import time; from django_pgqueue.jobs.lease import seconds_since_boot; "
+        "print(seconds_since_boot() - time.monotonic())"
+    )
     process = subprocess.run(
         ["unshare", "--time", "--boottime", "3600", sys.executable, "-c", f"import django; {code}"],
         env={**os.environ, "DJANGO_SETTINGS_MODULE": "testproject.settings"},

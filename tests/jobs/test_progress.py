@@ -35,7 +35,7 @@ def flush_progress(*claimed_jobs: ClaimedJob) -> None:
     heartbeat = Heartbeat(
         using="default", name="test", interval_seconds=1, get_jobs=list, get_worker_row=dict
     )
-    heartbeat._write_progress(list(claimed_jobs))
+    heartbeat._save_job_progress(list(claimed_jobs))
 
 
 def test_progress_appears_in_result_after_heartbeat() -> None:

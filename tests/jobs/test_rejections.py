@@ -113,15 +113,15 @@ def test_write_after_lost_lease_logs_a_one_line_warning(write, lease, caplog):
     assert "hunter2" not in caplog.text
     assert all(
         part in text
-        for part in (f"Job {lease.job_id}", "claim number 1", "superseded", "latest claim is number 2")
+        for part in (f"Job {lease.job_id}", "for generation 1", "superseded", "now at generation 2")
     )
 
 
 @pytest.mark.parametrize(
     ("move", "reason"),
     [
-        (expire_and_reclaim, "superseded; the job's latest claim is number 2"),
-        (claim_after_failover, "superseded; the database reissued this claim number to another claim"),
+        (expire_and_reclaim, "superseded; the job is now at generation 2"),
+        (claim_after_failover, "superseded; the database gave the same generation to another claim"),
         (lambda lease: Job.objects.all().delete(), "missing; the job no longer exists"),
     ],
 )
@@ -129,7 +129,7 @@ def test_rejection_log_message_includes_reason(move, reason, lease, caplog):
     move(lease)
     complete(lease)
     assert (
-        f"'complete' was rejected because the lease from claim number 1 is no longer valid ({reason})"
+        f"'complete' was rejected because the lease for generation 1 is no longer valid ({reason})"
         in caplog.text
     )
 

@@ -14,7 +14,7 @@ from django_pgqueue import Backoff, JobContext, task
 from django_pgqueue.compat import TASKS_PACKAGE, task_finished
 from django_pgqueue.constants import State
 from django_pgqueue.jobs import claim
-from django_pgqueue.jobs.outcomes import AttemptOutcome, WriteResult
+from django_pgqueue.jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from django_pgqueue.jobs.reporting import should_log_outcome
 from django_pgqueue.maintenance.expire import ExhaustedJobFinalizer
 from django_pgqueue.models import Job
@@ -121,7 +121,7 @@ def test_successful_job_logs_one_record_with_duration(logs) -> None:
 
 def test_success_is_not_logged_when_info_is_disabled(caplog) -> None:
     new_job()
-    done = WriteResult(outcome=AttemptOutcome.done(claim_one("A")), state=State.DONE)
+    done = OutcomeSaveResult(outcome=AttemptOutcome.done(claim_one("A")), state=State.DONE)
     with caplog.at_level(logging.INFO, "django_pgqueue"):
         assert should_log_outcome(done)
         with caplog.at_level(logging.WARNING, "django_pgqueue.jobs"):

@@ -17,7 +17,7 @@ from django_pgqueue.compat import TASKS_PACKAGE, TaskResult, TaskResultStatus, t
 from django_pgqueue.constants import State, Verdict
 from django_pgqueue.consumer import complete, fail, release
 from django_pgqueue.jobs.claim import claim
-from django_pgqueue.jobs.results import get_signal_sender, result_from_lease
+from django_pgqueue.jobs.results import get_signal_sender, task_result_from_lease
 from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
 from django_pgqueue.models import Job
 from django_pgqueue.operations.transitions import cancel, retry
@@ -85,7 +85,7 @@ def test_fetched_result_equals_enqueue_result(changes: dict[str, Any]) -> None:
 
     Job.objects.update(state="ready", run_after="2020-01-01T00:00Z")
     (lease,) = claim(worker=WORKER)
-    running_task = result_from_lease(lease, status=TaskResultStatus.RUNNING, task=succeed).task
+    running_task = task_result_from_lease(lease, status=TaskResultStatus.RUNNING, task=succeed).task
     assert (running_task.run_after, running_task.run_in) == (task.run_after, task.run_in)
     fail(lease, ValueError("no"), delay=timedelta(days=1))
     assert succeed.get_result(result.id).task == task
@@ -355,7 +355,9 @@ def test_task_and_result_objects_have_every_field_that_django_defines(task_exist
         Job.objects.update(task=f"{__name__}.removed")
     (lease,) = claim(worker=WORKER)
     fetched = task_backends["default"].get_result(enqueued.id)
-    running = result_from_lease(lease, status=TaskResultStatus.RUNNING, task=succeed if task_exists else None)
+    running = task_result_from_lease(
+        lease, status=TaskResultStatus.RUNNING, task=succeed if task_exists else None
+    )
     for result in (enqueued, fetched, running):
         for instance in (result, result.task):
             assert [field.name for field in fields(instance) if not hasattr(instance, field.name)] == []

@@ -205,8 +205,8 @@ def test_later_pruning_run_does_not_rescan_jobs_with_long_retention():
 
 
 def test_pruning_runs_more_often_with_short_retention_period():
-    assert build_job_pruner(timedelta(0)).get_next_delay() < 5
-    assert build_job_pruner(DAY).get_next_delay() > 60
+    assert build_job_pruner(timedelta(0)).get_seconds_until_next_run() < 5
+    assert build_job_pruner(DAY).get_seconds_until_next_run() > 60
 
 
 def test_count_prunable_jobs_groups_by_state_and_queue_without_deleting():

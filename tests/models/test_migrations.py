@@ -498,6 +498,6 @@ def test_commands_suggested_by_missing_tables_error_create_the_tables(
     project.run("call_command('migrate', verbosity=0)", DATABASE_ROUTERS="['own_router.Denies']")
     output = project.run(f"call_command('migrate', verbosity=0)\n{START_WORKER_CODE}")
     commands = re.findall(r"manage\.py (.*?)(?:, then|$)", output)
-    assert len(commands) == 2 and "though their migrations are recorded there" in output
+    assert len(commands) == 2 and "although their migrations are recorded as applied" in output
     advised = "\n".join(f"call_command(*{command.split()!r}, verbosity=0)" for command in commands)
     assert project.run(f"{advised}\n{START_WORKER_CODE}") == "works"

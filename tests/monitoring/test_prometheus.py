@@ -15,7 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from django_pgqueue import consumer
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim
-from django_pgqueue.jobs.outcomes import AttemptOutcome, WriteResult
+from django_pgqueue.jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring import prometheus
 from django_pgqueue.monitoring.overview import overview
@@ -52,9 +52,9 @@ def get_sample_value(family: Metric, suffix: str = "", **labels: str) -> float:
     return found.value
 
 
-def make_done_result(attempt: int, queue: str = "q", seconds: float = 0.2) -> WriteResult:
+def make_done_result(attempt: int, queue: str = "q", seconds: float = 0.2) -> OutcomeSaveResult:
     lease = make_lease_for_queue(queue)._replace(attempt=attempt)
-    return WriteResult(
+    return OutcomeSaveResult(
         outcome=AttemptOutcome.done(lease, seconds=seconds), verdict=Verdict.ACCEPTED, state="done"
     )
 

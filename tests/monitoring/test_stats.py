@@ -15,7 +15,7 @@ from django.db.models.functions import Now
 from django_pgqueue.constants import State, Verdict
 from django_pgqueue.db.connections import atomic_with_lock_timeout
 from django_pgqueue.jobs.lease import Lease
-from django_pgqueue.jobs.outcomes import AttemptOutcome, WriteResult
+from django_pgqueue.jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from django_pgqueue.models import JobStats, StatsFlush
 from django_pgqueue.monitoring import stats
 from django_pgqueue.monitoring.stats import (
@@ -43,8 +43,8 @@ def totals(**filters: Any) -> dict[str, int]:
     return JobStats.objects.filter(**filters).aggregate(**{name: Sum(name) for name in names})
 
 
-def accepted(outcome: AttemptOutcome, state: State) -> WriteResult:
-    return WriteResult(outcome=outcome, verdict=Verdict.ACCEPTED, state=str(state))
+def accepted(outcome: AttemptOutcome, state: State) -> OutcomeSaveResult:
+    return OutcomeSaveResult(outcome=outcome, verdict=Verdict.ACCEPTED, state=str(state))
 
 
 def test_outcomes_are_counted_by_resulting_job_state() -> None:
@@ -59,7 +59,7 @@ def test_outcomes_are_counted_by_resulting_job_state() -> None:
             accepted(AttemptOutcome.released(lease), State.READY),
             accepted(AttemptOutcome.snoozed(lease, soon), State.SCHEDULED),
             accepted(AttemptOutcome.snoozed(lease, soon), State.CANCELLED),
-            WriteResult(outcome=AttemptOutcome.done(lease), verdict=Verdict.SUPERSEDED),
+            OutcomeSaveResult(outcome=AttemptOutcome.done(lease), verdict=Verdict.SUPERSEDED),
         ]
     )
     collector.record_rejection(lease)

@@ -20,7 +20,7 @@ from django_pgqueue.operations import transitions
 from django_pgqueue.policies.limits import (
     BlockedJobScanner,
     LimitStatePruner,
-    UnblockResult,
+    LimitUnblockResult,
     unblock_jobs,
     update_limit_settings_from_jobs,
 )
@@ -81,7 +81,7 @@ def create_blocked_jobs(
     return [new_job(state="blocked", limit_key=key, **rule, **columns) for _ in range(number)]
 
 
-def run_unblock(*keys: str, rules: bool = True) -> UnblockResult:
+def run_unblock(*keys: str, rules: bool = True) -> LimitUnblockResult:
     """Save the limit rules and unblock jobs for the keys, as a worker does."""
     if rules:
         update_limit_settings_from_jobs(keys, using="default")
@@ -187,11 +187,11 @@ def test_new_jobs_update_limit_settings_after_id_sequence_is_reset():
 
 def test_unblocking_jobs_reports_limits_it_could_not_check():
     create_blocked_jobs(concurrency=1)
-    assert run_unblock("key", "unused", rules=False) == UnblockResult([], {}, [], ["key", "unused"])
+    assert run_unblock("key", "unused", rules=False) == LimitUnblockResult([], {}, [], ["key", "unused"])
     update_limit_settings_from_jobs(["key"], using="default")
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_limitstate FOR NO KEY UPDATE")
-        assert run_unblock("key") == UnblockResult([], {}, ["key"], [])
+        assert run_unblock("key") == LimitUnblockResult([], {}, ["key"], [])
     assert len(run_unblock("key").jobs) == 1
 
 

@@ -11,7 +11,7 @@ from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Job, LimitState
 from django_pgqueue.policies import limits
-from django_pgqueue.policies.limits import LimitUnblocker, UnblockResult, unblock_jobs
+from django_pgqueue.policies.limits import LimitUnblocker, LimitUnblockResult, unblock_jobs
 from tests.support.tools import claim_one, new_job, session
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -22,7 +22,7 @@ def create_blocked_jobs(*keys: str) -> None:
         new_job(state="blocked", limit_key=key, limit_concurrency=1)
 
 
-def dispatch(unblocker: LimitUnblocker, *outcomes: AttemptOutcome) -> UnblockResult | None:
+def dispatch(unblocker: LimitUnblocker, *outcomes: AttemptOutcome) -> LimitUnblockResult | None:
     """Unblock jobs for the due keys, as the dispatcher does. Return None if no key is due."""
     keys = unblocker.collect_limit_keys_to_check(outcomes)
     if not keys:
@@ -48,7 +48,7 @@ def test_jobs_without_limit_need_no_extra_query(lease: Lease, django_assert_num_
 def test_worker_rechecks_concurrency_limit_once_after_job_finishes() -> None:
     create_blocked_jobs("key", "key")
     unblocker = LimitUnblocker(using="default")
-    unblocker.request_unblock(["key"], is_new=True)
+    unblocker.request_unblock_check(["key"], is_new=True)
     assert len(dispatch(unblocker).jobs) == 1
     assert dispatch(unblocker) is None
     lease = claim_one()
@@ -64,7 +64,7 @@ def test_locked_limit_key_is_retried_until_unlocked(monkeypatch) -> None:
     create_blocked_jobs("key")
     LimitState.objects.create(key="key", concurrency=1)
     unblocker = LimitUnblocker(using="default")
-    unblocker.request_unblock(["key"])
+    unblocker.request_unblock_check(["key"])
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_limitstate FOR NO KEY UPDATE")
         for _ in range(3):
@@ -78,7 +78,7 @@ def test_locked_limit_key_is_retried_until_unlocked(monkeypatch) -> None:
 def test_worker_creates_limit_record_only_if_jobs_use_the_limit() -> None:
     create_blocked_jobs("key")
     unblocker = LimitUnblocker(using="default")
-    unblocker.request_unblock(["key", "unused"])
+    unblocker.request_unblock_check(["key", "unused"])
     assert dispatch(unblocker).unknown == ["key", "unused"]
     result = dispatch(unblocker)
     assert (len(result.jobs), result.unknown) == (1, ["unused"])
@@ -90,13 +90,13 @@ def test_exhausted_rate_limit_schedules_a_single_recheck() -> None:
         new_job(state="blocked", limit_key="key", limit_rate=1 / 3600, limit_burst=1)
     unblocker = LimitUnblocker(using="default")
     for _ in range(4):
-        unblocker.request_unblock(["key"], is_new=True)
+        unblocker.request_unblock_check(["key"], is_new=True)
         dispatch(unblocker)
         Job.objects.filter(state="ready").update(state="done")
     assert 3000 < unblocker.seconds_until_next_check <= 3600
     LimitState.objects.update(tokens=1)
     Job.objects.filter(state="blocked").update(state="cancelled")
-    unblocker.request_unblock(["key"])
+    unblocker.request_unblock_check(["key"])
     dispatch(unblocker)
     assert unblocker.seconds_until_next_check is None
 
@@ -104,7 +104,7 @@ def test_exhausted_rate_limit_schedules_a_single_recheck() -> None:
 def test_limit_keys_are_checked_in_batches_of_100() -> None:
     create_blocked_jobs(*(f"key {number}" for number in range(130)))
     unblocker = LimitUnblocker(using="default")
-    unblocker.request_unblock([f"key {number}" for number in range(130)], is_new=True)
+    unblocker.request_unblock_check([f"key {number}" for number in range(130)], is_new=True)
     assert [len(dispatch(unblocker).jobs) for _ in range(2)] == [100, 30]
     assert dispatch(unblocker) is None
 
@@ -131,13 +131,13 @@ def test_locked_limit_key_is_retried_with_backoff(clock: SimpleNamespace) -> Non
     create_blocked_jobs("key")
     LimitState.objects.create(key="key", concurrency=1)
     unblocker = LimitUnblocker(using="default")
-    unblocker.request_unblock(["key"])
+    unblocker.request_unblock_check(["key"])
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_limitstate FOR NO KEY UPDATE")
         pauses = collect_retry_delays(unblocker, clock, 50)
     assert pauses[1] == pytest.approx(limits.MIN_LOCK_RETRY_SECONDS)
     assert pauses[-1] == pytest.approx(limits.MAX_LOCK_RETRY_SECONDS)
-    unblocker.request_unblock(["key"])
+    unblocker.request_unblock_check(["key"])
     assert len(dispatch(unblocker).jobs) == 1
     assert unblocker.seconds_until_next_check is None
 
@@ -149,11 +149,11 @@ def test_worker_stops_polling_rate_limit_while_its_jobs_go_unclaimed(
     for _ in range(3):
         new_job(state="blocked", limit_key="key", limit_rate=1000, limit_burst=1)
     unblocker = LimitUnblocker(using="default")
-    unblocker.request_unblock(["key"], is_new=True)
+    unblocker.request_unblock_check(["key"], is_new=True)
     assert len(dispatch(unblocker).jobs) == 1
     assert len(collect_retry_delays(unblocker, clock, 50)) == 1
     claim_one()
-    unblocker.request_unblock(["key"])
+    unblocker.request_unblock_check(["key"])
     dispatch(unblocker)
     clock.now += unblocker.seconds_until_next_check
     LimitState.objects.update(tokens=1)
@@ -188,11 +188,11 @@ def test_uncommitted_limit_row_does_not_block_other_keys(monkeypatch) -> None:
     monkeypatch.setattr(limits, "RULE_RETRY_SECONDS", 0.0)
     create_blocked_jobs("key", "another")
     unblocker = LimitUnblocker(using="default")
-    unblocker.request_unblock(["key"], is_new=True)
+    unblocker.request_unblock_check(["key"], is_new=True)
     with session() as other:
         other.execute("INSERT INTO django_pgqueue_limitstate (key) VALUES ('key')")
         assert dispatch(unblocker) is None
         assert not connection.in_atomic_block
-        unblocker.request_unblock(["key", "another"], is_new=True)
+        unblocker.request_unblock_check(["key", "another"], is_new=True)
         assert len(dispatch(unblocker).jobs) == 1
     assert len(dispatch(unblocker).jobs) == 1

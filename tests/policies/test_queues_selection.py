@@ -92,7 +92,7 @@ def test_paused_queue_is_excluded_from_claim_and_reclaim(monkeypatch, names) -> 
     assert selector.get_queue_filter() == {"queues": names, "excluded": ["a"]}
     assert selector.was_queue_paused_since_last_call() and not selector.was_queue_paused_since_last_call()
     queue_settings.append(QueueSettings(ready=frozenset("ab"), paused=frozenset("*")))
-    selector.request_lookup()
+    selector.request_queue_lookup()
     assert selector.get_next_queues() == []
     assert selector.get_queue_filter()["queues"] == []
 
@@ -127,7 +127,7 @@ def test_scan_for_expired_jobs_does_not_change_which_queue_is_served_next(monkey
     selector = make_selector(monkeypatch, ["a", "b"], [QueueSettings(ready=frozenset("ab"))])
     first_queues = []
     for _ in range(4):
-        selector.request_lookup()
+        selector.request_queue_lookup()
         selector.get_queue_filter()
         first_queues.append(selector.get_next_queues()[0])
     assert first_queues == ["a", "b", "a", "b"]
@@ -143,7 +143,7 @@ def test_slow_lookups_are_spaced_by_their_cost_and_the_cursor_survives_short_cla
     queue_settings = [QueueSettings(ready=frozenset("a"), lookup_seconds=lookup_seconds)]
     selector = make_selector(monkeypatch, names, queue_settings)
     for _ in range(SLOW_LOOKUP_SAMPLES):
-        selector.request_lookup()
+        selector.request_queue_lookup()
         selector.get_next_queues()
     lease = make_lease_for_queue("a")
     selector.record_claim([lease], requested=4, is_drained=True)
@@ -152,16 +152,19 @@ def test_slow_lookups_are_spaced_by_their_cost_and_the_cursor_survives_short_cla
     queue_settings.append(QueueSettings(ready=frozenset("ab"), lookup_seconds=lookup_seconds))
     for _ in range(interval - 1):
         clock.now += 1
-        assert (selector.get_next_queues(), selector.get_start_positions()) == (["a"], {"a": lease.position})
+        assert (selector.get_next_queues(), selector.get_claim_start_positions()) == (
+            ["a"],
+            {"a": lease.position},
+        )
         selector.record_claim([], requested=4, is_drained=True)
     clock.now += 1.01
-    assert (sorted(selector.get_next_queues()), selector.get_start_positions()) == (["a", "b"], {})
+    assert (sorted(selector.get_next_queues()), selector.get_claim_start_positions()) == (["a", "b"], {})
 
     # A claim that stops early may not have reached queue "a", which must still be searched from the start.
     other_lease = make_lease_for_queue("b")
     selector.record_claim([other_lease], requested=4)
     assert sorted(selector.get_next_queues()) == ["a", "b"]
-    assert selector.get_start_positions() == {"b": other_lease.position}
+    assert selector.get_claim_start_positions() == {"b": other_lease.position}
 
 
 def test_claim_after_a_long_job_reloads_the_queue_settings(monkeypatch) -> None:
@@ -184,10 +187,10 @@ def test_claim_skips_already_scanned_rows_only_while_vacuum_is_blocked(
     def get_positions_after_claim() -> dict:
         selector = QueueSelector(None, frozenset(), using="default")
         for _ in range(SLOW_LOOKUP_SAMPLES):
-            selector.request_lookup()
+            selector.request_queue_lookup()
             queues = selector.get_next_queues()
         selector.record_claim(jobs_claim.claim(worker="A", queues=queues), requested=1)
-        return selector.get_start_positions()
+        return selector.get_claim_start_positions()
 
     new_jobs(2, priority=-1)
     harness.enqueue_many("noop", 100_000)

@@ -196,7 +196,7 @@ def test_many_due_schedules_are_processed_in_batches() -> None:
     scheduler = Scheduler(using="default")
     assert [scheduler.run_once() for _ in range(6)] == [MAX_DUE_SCHEDULES] * 5 + [0]
     assert occurrences() == [occurrence] * 500
-    assert scheduler.get_next_delay() is None
+    assert scheduler.get_seconds_until_next_run() is None
 
 
 def test_catch_up_after_outage_is_split_across_scheduler_runs() -> None:

@@ -71,7 +71,7 @@ def states() -> list[str]:
 
 
 def run_workflow_scan() -> int:
-    return workflows.WorkflowScanner(using="default").run_once()
+    return workflows.StuckWorkflowScanner(using="default").run_once()
 
 
 def test_chain_runs_in_order_and_passes_results() -> None:

@@ -7,7 +7,7 @@ import pytest
 from django_pgqueue import chain, task
 from django_pgqueue.compat import task_finished
 from django_pgqueue.models import Job
-from django_pgqueue.policies.workflows import WorkflowScanner
+from django_pgqueue.policies.workflows import StuckWorkflowScanner
 
 pytestmark = pytest.mark.django_db
 
@@ -25,17 +25,17 @@ def create_chains(count: int, *, state: str) -> None:
 
 def test_scan_processes_blocked_jobs_one_batch_at_a_time() -> None:
     create_chains(5, state="done")
-    scanner = WorkflowScanner(using="default", page_size=2)
+    scanner = StuckWorkflowScanner(using="default", page_size=2)
     runs = []
     for _ in range(4):
-        runs.append((scanner.run_once(), scanner.get_next_delay() is None))
+        runs.append((scanner.run_once(), scanner.get_seconds_until_next_run() is None))
     assert runs == [(2, False), (2, False), (1, True), (0, True)]
     assert Job.objects.filter(state="ready").count() == 5
 
 
 def test_scan_skips_jobs_with_unfinished_prerequisites() -> None:
     create_chains(2, state="ready")
-    assert WorkflowScanner(using="default").run_once() == 0
+    assert StuckWorkflowScanner(using="default").run_once() == 0
     assert Job.objects.filter(state="blocked").count() == 2
 
 
@@ -48,7 +48,7 @@ def test_scan_sends_task_finished_signal_for_jobs_it_cancels(caplog: pytest.LogC
     create_chains(1, state="failed")
     task_finished.connect(receiver)
     try:
-        assert WorkflowScanner(using="default").run_once() == 1
+        assert StuckWorkflowScanner(using="default").run_once() == 1
     finally:
         task_finished.disconnect(receiver)
     assert len(received) == 1

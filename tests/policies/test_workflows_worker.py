@@ -9,15 +9,15 @@ from django_pgqueue import chain, consumer, group, task
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import finish
 from django_pgqueue.jobs.lease import Lease
-from django_pgqueue.jobs.outcomes import AttemptOutcome, WriteResult
+from django_pgqueue.jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from django_pgqueue.models import Job
 from django_pgqueue.policies.workflows import (
-    DependencyCheck,
+    DependencyCheckBatch,
     DependencyResolver,
-    UnblockedJobs,
+    DependentUnblockResult,
     unblock_dependents,
 )
-from django_pgqueue.worker.reporter import Reporter
+from django_pgqueue.worker.reporter import JobOutcomeReporter
 from tests.support.tools import claim_one
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -30,10 +30,10 @@ def plain() -> None:
 
 @pytest.fixture
 def resolver() -> DependencyResolver:
-    return DependencyResolver(using="default", send=Reporter(name="test").send)
+    return DependencyResolver(using="default", send=JobOutcomeReporter(name="test").send)
 
 
-def dispatch(resolver: DependencyResolver, *outcomes: AttemptOutcome) -> UnblockedJobs | None:
+def dispatch(resolver: DependencyResolver, *outcomes: AttemptOutcome) -> DependentUnblockResult | None:
     """Save the outcomes and unblock dependents, as the dispatcher does. Return None if no check is due."""
     pending = resolver.get_pending_dependency_check(outcomes)
     with transaction.atomic():
@@ -73,7 +73,7 @@ def test_blocked_dependent_is_rechecked_after_commit(
         finish.save_outcomes(
             [AttemptOutcome.done(second)], using="default"
         )  # The other worker saves its outcome without checking dependents.
-    assert resolver.get_pending_dependency_check([]) == DependencyCheck([], [child])
+    assert resolver.get_pending_dependency_check([]) == DependencyCheckBatch([], [child])
     dispatch(resolver)
     assert (resolver.has_pending_checks, states()) == (False, ["done", "done", "ready"])
 
@@ -83,7 +83,7 @@ def test_workflow_continues_if_database_reply_to_commit_is_lost(resolver: Depend
     outcome = AttemptOutcome.done(claim_one())
     with transaction.atomic():
         finish.save_outcomes([outcome], using="default")
-    resolver.record_finished_jobs([WriteResult(outcome, Verdict.ALREADY_ACCEPTED, "done")])
+    resolver.record_finished_jobs([OutcomeSaveResult(outcome, Verdict.ALREADY_ACCEPTED, "done")])
     assert resolver.has_pending_checks
     dispatch(resolver)
     assert (resolver.has_pending_checks, states()) == (False, ["done", "ready"])
@@ -97,7 +97,7 @@ def test_dependents_of_failed_job_are_cancelled_after_its_failure_is_saved(
     assert consumer.fail(lease, ValueError("no")) == Verdict.ACCEPTED
     outcome = AttemptOutcome.done(lease)._replace(state="failed")
     assert resolver.get_pending_dependency_check([outcome]) is None
-    resolver.record_finished_jobs([WriteResult(outcome, Verdict.ACCEPTED, "failed")])
+    resolver.record_finished_jobs([OutcomeSaveResult(outcome, Verdict.ACCEPTED, "failed")])
     assert resolver.has_pending_checks
     resolver.update_dependents_of_unsuccessful_jobs()
     assert (resolver.has_pending_checks, states()) == (False, ["failed", "cancelled", "cancelled"])

@@ -11,7 +11,7 @@ from django.db import connection, connections
 
 from django_pgqueue import consumer
 from django_pgqueue.jobs.context import JobContext
-from django_pgqueue.jobs.lease import ClaimedJob, Lease, uptime
+from django_pgqueue.jobs.lease import ClaimedJob, Lease, seconds_since_boot
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Job
 from django_pgqueue.operations import transitions
@@ -24,7 +24,7 @@ BEAT_SECONDS = 0.05
 
 
 def build_claimed_job(lease: Lease, using: str = "default") -> ClaimedJob:
-    return ClaimedJob(lease, sent_at=uptime(), stopping=threading.Event(), using=using)
+    return ClaimedJob(lease, sent_at=seconds_since_boot(), stopping=threading.Event(), using=using)
 
 
 def build_job_context(lease: Lease, using: str = "default") -> JobContext:

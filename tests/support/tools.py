@@ -144,9 +144,9 @@ def run_concurrently(*functions: Callable[[], Any]) -> list[Any]:
     return [thread.result() for thread in threads]
 
 
-def save_outcome_batch(pending: list[outcomes.AttemptOutcome]) -> list[outcomes.WriteResult]:
+def save_outcome_batch(pending: list[outcomes.AttemptOutcome]) -> list[outcomes.OutcomeSaveResult]:
     """Save attempt outcomes as the worker loop does, retrying those whose job rows are locked."""
-    results: list[outcomes.WriteResult] = []
+    results: list[outcomes.OutcomeSaveResult] = []
     while pending:
         with transaction.atomic():
             accepted = finish.save_outcomes(pending, using="default")

@@ -11,7 +11,7 @@ from django_pgqueue.checks import check_queue_configuration
 from django_pgqueue.compat import TaskResultDoesNotExist
 from django_pgqueue.conf import Options
 from django_pgqueue.exceptions import INTERRUPTIONS
-from django_pgqueue.jobs.results import JobError, result_from_job
+from django_pgqueue.jobs.results import JobError, task_result_from_job
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.tasks import registry
 from django_pgqueue.worker.executor import TaskLoader
@@ -56,7 +56,7 @@ def test_external_module_is_imported_only_if_in_task_modules(import_marker: Path
 def test_job_result_does_not_import_external_module(import_marker: Path) -> None:
     job = Job.objects.create(task="foreign_jobs.send")
     failure = Failure(job=job, generation=1, kind="error", exception_class="foreign_jobs.Broken")
-    result = result_from_job(job, [failure])
+    result = task_result_from_job(job, [failure])
     with pytest.raises(ImportError, match="TASK_MODULES"):
         result.errors[0].exception_class  # noqa: B018
     with pytest.raises((ImportError, TaskResultDoesNotExist)):

@@ -7,11 +7,11 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from django_pgqueue.constants import Fencing
-from django_pgqueue.jobs.lease import ClaimedJob, Lease, to_epoch_microseconds, uptime
+from django_pgqueue.jobs.lease import ClaimedJob, Lease, seconds_since_boot, to_epoch_microseconds
 
 
 def make_claimed_job(lease: Lease) -> ClaimedJob:
-    return ClaimedJob(lease, sent_at=uptime(), stopping=threading.Event(), using="default")
+    return ClaimedJob(lease, sent_at=seconds_since_boot(), stopping=threading.Event(), using="default")
 
 
 def make_lease_for_queue(queue: str) -> Lease:

@@ -17,20 +17,22 @@ from django_pgqueue.conf import Options
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.jobs.outcomes import AttemptOutcome
-from django_pgqueue.worker.claimer import Claimer, ClaimSize
-from django_pgqueue.worker.executor import UnknownTasks
+from django_pgqueue.worker.claimer import ClaimSize, JobClaimer
+from django_pgqueue.worker.executor import UnimportableTaskTracker
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.options import WorkerSettings
-from django_pgqueue.worker.polling import FleetSize
+from django_pgqueue.worker.polling import LiveWorkerCounts
 from tests.support.harness import ProcessHarness
 from tests.support.tools import claim_one, expire, new_job, new_jobs
 from tests.worker.factories import make_claimed_job
 
 
-def make_claimer(monkeypatch, worker: str = "A") -> Claimer:
+def make_claimer(monkeypatch, worker: str = "A") -> JobClaimer:
     monkeypatch.setattr("django_pgqueue.worker.claimer.ORPHAN_CHECK_SECONDS", 0.0)
     settings = WorkerSettings(using="default", options=Options(), id=worker)
-    return Claimer(settings, LeaseRegistry(threading.Event()), UnknownTasks(), FleetSize())
+    return JobClaimer(
+        settings, LeaseRegistry(threading.Event()), UnimportableTaskTracker(), LiveWorkerCounts()
+    )
 
 
 @pytest.mark.django_db(transaction=True)
@@ -100,12 +102,12 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> FakeClock:
     return clock
 
 
-def reclaim(claimer: Claimer, free_slots: int = 5, limit: int = 5) -> list[Lease]:
+def reclaim(claimer: JobClaimer, free_slots: int = 5, limit: int = 5) -> list[Lease]:
     claimer.reclaimer.scan_for_expired_leases_if_due()
     return claimer.reclaimer.reclaim(ClaimSize(limit, free_slots))
 
 
-def advance_and_reclaim(claimer: Claimer, clock: FakeClock, *, after: float) -> bool:
+def advance_and_reclaim(claimer: JobClaimer, clock: FakeClock, *, after: float) -> bool:
     clock.now += after
     return bool(reclaim(claimer))
 
@@ -228,8 +230,11 @@ def test_jobs_that_repeatedly_lose_their_lease_are_reclaimed_one_at_a_time(clock
         for lease in take(worker="gone", limit=2):
             expire(lease.job_id)
     registry = LeaseRegistry(threading.Event())
-    claimer = Claimer(
-        WorkerSettings(using="default", options=Options()), registry, UnknownTasks(), FleetSize()
+    claimer = JobClaimer(
+        WorkerSettings(using="default", options=Options()),
+        registry,
+        UnimportableTaskTracker(),
+        LiveWorkerCounts(),
     )
     assert not reclaim(claimer)
     clock.now += 1

@@ -7,13 +7,13 @@ from collections import Counter
 import pytest
 
 from django_pgqueue.constants import PREFETCH
-from django_pgqueue.worker.claimer import PREFETCH_SECONDS, PrefetchSizer
+from django_pgqueue.worker.claimer import PREFETCH_SECONDS, PrefetchCountEstimator
 from tests.support.harness import ProcessHarness
 from tests.worker.tools import TASKS, enqueue
 
 
 def prefetch_size_after(*samples: tuple[int, float], slots: int = 4) -> int:
-    prefetch = PrefetchSizer(slots)
+    prefetch = PrefetchCountEstimator(slots)
     for jobs, seconds in samples:
         prefetch.record_job_durations(jobs, seconds)
     return prefetch.prefetch_count
@@ -53,7 +53,7 @@ def test_single_long_job_does_not_disable_prefetch():
 
 
 def test_prefetch_restarts_from_zero_after_reset():
-    prefetch = PrefetchSizer(4)
+    prefetch = PrefetchCountEstimator(4)
     prefetch.record_job_durations(50, 0.05)
     prefetch.reset()
     assert prefetch.prefetch_count == 0
@@ -64,7 +64,7 @@ def test_prefetch_restarts_from_zero_after_reset():
 
 
 def test_worker_does_not_claim_until_half_of_prefetched_jobs_have_started():
-    prefetch = PrefetchSizer(4)
+    prefetch = PrefetchCountEstimator(4)
     assert (prefetch.get_claim_limit(4), prefetch.get_claim_limit(0), prefetch.get_claim_limit(-1)) == (
         4,
         0,

@@ -10,13 +10,13 @@ from django_pgqueue.conf import Options
 from django_pgqueue.jobs import finish
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.policies.limits import LimitUnblocker
-from django_pgqueue.worker.claimer import Claimer
+from django_pgqueue.worker.claimer import JobClaimer
 from django_pgqueue.worker.dispatcher import Dispatcher
-from django_pgqueue.worker.executor import UnknownTasks
+from django_pgqueue.worker.executor import UnimportableTaskTracker
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.options import WorkerSettings
-from django_pgqueue.worker.polling import FleetSize
-from django_pgqueue.worker.reporter import Reporter
+from django_pgqueue.worker.polling import LiveWorkerCounts
+from django_pgqueue.worker.reporter import JobOutcomeReporter
 from tests.support.tools import claim_one, expire_and_reclaim, new_job, session
 from tests.worker.factories import make_claimed_job
 
@@ -27,13 +27,16 @@ class DispatcherHarness:
     """A Dispatcher and its lease registry, without a running worker."""
 
     def __init__(self) -> None:
-        reporter = Reporter(name="test")
+        reporter = JobOutcomeReporter(name="test")
         self.registry = LeaseRegistry(threading.Event())
         self.dispatcher = Dispatcher(
             using="default",
             registry=self.registry,
-            claimer=Claimer(
-                WorkerSettings(using="default", options=Options()), self.registry, UnknownTasks(), FleetSize()
+            claimer=JobClaimer(
+                WorkerSettings(using="default", options=Options()),
+                self.registry,
+                UnimportableTaskTracker(),
+                LiveWorkerCounts(),
             ),
             limits=LimitUnblocker(using="default"),
             reporter=reporter,
@@ -45,7 +48,7 @@ class DispatcherHarness:
         claimed_job = make_claimed_job(claim_one())
         self.registry.add([claimed_job])
         self.registry.submit_outcome(claimed_job, AttemptOutcome.done(claimed_job.lease))
-        (outcome,) = self.registry.take_outcomes()
+        (outcome,) = self.registry.pop_pending_outcomes()
         return outcome
 
 
@@ -63,7 +66,7 @@ def test_worker_drops_lease_without_retrying_if_job_outcome_is_rejected() -> Non
     expire_and_reclaim(outcome.lease)
     accepted = finish.save_outcomes([outcome], using="default")
     assert harness.dispatcher.handle_unaccepted_outcomes([outcome], accepted, is_stopping=False) == 0
-    assert (harness.registry.keys(), harness.registry.take_outcomes()) == ([], [])
+    assert (harness.registry.keys(), harness.registry.pop_pending_outcomes()) == ([], [])
 
 
 def test_saving_outcome_is_retried_if_job_row_is_locked() -> None:
@@ -74,4 +77,4 @@ def test_saving_outcome_is_retried_if_job_row_is_locked() -> None:
         accepted = finish.save_outcomes([outcome], using="default")
         harness.dispatcher.handle_unaccepted_outcomes([outcome], accepted, is_stopping=False)
     assert harness.registry.keys() == [outcome.lease.key]
-    assert harness.registry.take_outcomes() == [outcome]
+    assert harness.registry.pop_pending_outcomes() == [outcome]

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from django_pgqueue.conf import Options
-from django_pgqueue.jobs.lease import uptime
+from django_pgqueue.jobs.lease import seconds_since_boot
 from django_pgqueue.models import Event, Job
 from django_pgqueue.worker.executor import JobExecutor
 from tests.support.harness import ProcessHarness
@@ -48,7 +48,7 @@ def test_job_that_expires_just_before_its_first_attempt_is_cancelled(
     assert lease.expires_in is not None and lease.expires_in > 10**9
     claimed_job = build_claimed_job(lease._replace(expires_in=5.0))
     assert not claimed_job.has_missed_start_deadline
-    claimed_job.held_since = uptime() - 6
+    claimed_job.held_since = seconds_since_boot() - 6
     outcome = JobExecutor(Options(), on_options=lambda claimed_job: None).run(claimed_job)
     assert outcome is not None
     save_outcome_batch([outcome])

@@ -19,7 +19,7 @@ from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Event, Failure, Job
 from django_pgqueue.operations.transitions import retry
 from django_pgqueue.worker import executor
-from django_pgqueue.worker.executor import UnknownTasks, postpone_job_with_unknown_task
+from django_pgqueue.worker.executor import UnimportableTaskTracker, postpone_job_with_unknown_task
 from tests.support.tools import claim_one, new_job, new_jobs
 from tests.worker.batches import run_worker, succeed
 
@@ -216,7 +216,7 @@ def test_retry_delay_grows_while_task_stays_unknown(monkeypatch) -> None:
 def test_worker_skips_unknown_task_for_increasing_periods(monkeypatch, caplog) -> None:
     now = 1000.0
     monkeypatch.setattr(executor, "time", SimpleNamespace(monotonic=lambda: now))
-    tasks = UnknownTasks()
+    tasks = UnimportableTaskTracker()
     assert tasks.get_skipped_tasks() == []
     pauses = []
     for _ in range(8):

@@ -18,9 +18,9 @@ def test_only_first_outcome_reported_for_a_job_is_kept() -> None:
     assert registry.submit_outcome(claimed_job, AttemptOutcome.done(claimed_job.lease))
     assert not registry.submit_outcome(claimed_job, AttemptOutcome.released(claimed_job.lease))
     assert (claimed_job.outcome_flags.decided, woken.is_set(), len(registry)) == (True, True, 1)
-    (outcome,) = registry.take_outcomes()
+    (outcome,) = registry.pop_pending_outcomes()
     assert outcome.state == "done"
-    assert registry.take_outcomes() == []
+    assert registry.pop_pending_outcomes() == []
 
 
 def test_only_one_concurrent_outcome_is_accepted() -> None:
@@ -41,7 +41,7 @@ def test_only_one_concurrent_outcome_is_accepted() -> None:
         for thread in threads:
             thread.join()
         assert sorted(accepted) == [False, False, False, True]
-        assert len(registry.take_outcomes()) == 1
+        assert len(registry.pop_pending_outcomes()) == 1
 
 
 def test_job_outcomes_keep_their_order_when_saving_is_retried() -> None:
@@ -52,10 +52,10 @@ def test_job_outcomes_keep_their_order_when_saving_is_retried() -> None:
     )
     registry.add([first, second])
     registry.submit_outcome(first, AttemptOutcome.done(first.lease))
-    taken = registry.take_outcomes()
+    taken = registry.pop_pending_outcomes()
     registry.submit_outcome(second, AttemptOutcome.done(second.lease))
     registry.requeue_outcomes(taken)
-    assert [outcome.lease.queue for outcome in registry.take_outcomes()] == ["a", "b"]
+    assert [outcome.lease.queue for outcome in registry.pop_pending_outcomes()] == ["a", "b"]
 
 
 def test_worker_tracks_lease_until_job_has_nothing_left_to_save() -> None:

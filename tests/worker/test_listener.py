@@ -54,7 +54,7 @@ class FakeWorkerLoop:
     def request_claim(self, *, settings_changed: bool = False) -> None:
         self.calls.append("queues" if settings_changed else "claim")
 
-    def request_unblock(self, keys: list[str], *, is_new: bool = False) -> None:
+    def request_unblock_check(self, keys: list[str], *, is_new: bool = False) -> None:
         self.calls.append(f"limits {keys} {is_new}")
 
     def request_check(self) -> None:
@@ -82,7 +82,7 @@ def start_loop() -> Iterator[Callable[..., FakeWorkerLoop]]:
 
     def start_loop(**settings: Any) -> FakeWorkerLoop:
         loop = FakeWorkerLoop(**settings)
-        scopes.append(loop.service.connection_scope())
+        scopes.append(loop.service.dedicated_connection_scope())
         scopes[-1].__enter__()
         return loop
 

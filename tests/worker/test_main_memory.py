@@ -35,7 +35,7 @@ def test_worker_over_memory_limit_finishes_jobs_and_stops_claiming(
     started.clear()
     may_end.clear()
     memory_mb = [50]
-    monkeypatch.setattr(main, "get_memory_mb", lambda: memory_mb[0])
+    monkeypatch.setattr(main, "get_process_memory_mb", lambda: memory_mb[0])
     monkeypatch.setattr(main, "MEMORY_CHECK_SECONDS", 0.0)
     worker = Worker(
         WorkerSettings(
@@ -58,14 +58,14 @@ def test_worker_over_memory_limit_finishes_jobs_and_stops_claiming(
     assert not Event.objects.exists()
     (line,) = [record for record in caplog.records if getattr(record, "event", "") == "recycled"]
     assert (
-        "120 MB, more than --max-memory 100 (jobs so far: 1); the limit was reached after"
+        "memory use of 120 MB exceeds --max-memory 100 (jobs so far: 1); the limit was reached after"
         in line.getMessage()
     )
     assert line.levelname == "WARNING"
 
 
 def test_memory_limit_does_not_stop_worker_before_its_first_job(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(main, "get_memory_mb", lambda: 500)
+    monkeypatch.setattr(main, "get_process_memory_mb", lambda: 500)
     monkeypatch.setattr(main, "MEMORY_CHECK_SECONDS", 0.0)
     monitor = MemoryMonitor(100)
     assert not monitor.should_restart_worker(jobs=0)
@@ -79,5 +79,5 @@ def test_worker_whose_jobs_leak_memory_exits_with_code_0(harness: ProcessHarness
     job = harness.enqueue("leak", 250)
     worker = harness.worker("--max-memory", "250", wait=False)
     assert worker.wait(60) == 0
-    assert "more than --max-memory 250" in worker.output
+    assert "exceeds --max-memory 250" in worker.output
     assert harness.brief(job) == ("done", 1, 1)

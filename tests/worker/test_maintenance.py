@@ -18,7 +18,7 @@ from django_pgqueue.monitoring.stats import StatsCollector, StatsFlusher
 from django_pgqueue.policies.schedules import Scheduler
 from django_pgqueue.worker import maintenance
 from django_pgqueue.worker.main import Worker as RunningWorker
-from django_pgqueue.worker.maintenance import MaintenanceRunner, StepTimer
+from django_pgqueue.worker.maintenance import MaintenanceRunner, MaintenanceStepTimer
 from django_pgqueue.worker.options import WorkerSettings
 from testproject.lab.waiting import until
 from tests.support.harness import ProcessHarness
@@ -60,7 +60,9 @@ def test_locked_due_job_does_not_cause_maintenance_busy_loop(
     monkeypatch.setattr(JobPromoter, "run_once", counted)
     job = harness.enqueue("noop", state="scheduled")
     step = JobPromoter(using="default")
-    timer = StepTimer(step=step, every_seconds=60, get_next_delay=step.get_next_delay)
+    timer = MaintenanceStepTimer(
+        step=step, every_seconds=60, get_seconds_until_next_run=step.get_seconds_until_next_run
+    )
     runner = MaintenanceRunner(using="default", name="pgqueue test maintenance", timers=[timer])
     with harness.connect() as other_connection, other_connection.transaction():
         other_connection.execute("SELECT FROM django_pgqueue_job FOR UPDATE")
@@ -95,14 +97,14 @@ def test_maintenance_at_shutdown_is_retried_only_after_lock_timeout(
             raise OperationalError from result
 
     step = FakeStep()
-    timer = StepTimer(step=step, every_seconds=60, run_at_shutdown=True)
+    timer = MaintenanceStepTimer(step=step, every_seconds=60, run_at_shutdown=True)
     runner = MaintenanceRunner(using="default", name="pgqueue test maintenance", timers=[timer])
     runner.stop()
     DatabaseThread(runner.run).result()
     assert step.call_count == runs
 
 
-def build_timers() -> dict[type, StepTimer]:
+def build_timers() -> dict[type, MaintenanceStepTimer]:
     """Return a default worker's maintenance timers by the class of their step."""
     timers = maintenance.build_maintenance_steps(
         WorkerSettings(using="default", options=Options()),
@@ -140,7 +142,7 @@ def test_database_lock_does_not_delay_shutdown_indefinitely(monkeypatch: pytest.
         def run_once(self) -> int:
             raise OperationalError from psycopg.errors.LockNotAvailable()
 
-    timer = StepTimer(step=LockedStep(), every_seconds=60, run_at_shutdown=True)
+    timer = MaintenanceStepTimer(step=LockedStep(), every_seconds=60, run_at_shutdown=True)
     runner = MaintenanceRunner(using="default", name="pgqueue test maintenance", timers=[timer])
     runner.stop()
     DatabaseThread(runner.run).result()

@@ -16,12 +16,12 @@ from django_pgqueue.conf import Options
 from django_pgqueue.db.notify import THROTTLE_SECONDS
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Worker
-from django_pgqueue.worker.claimer import Claimer, ClaimSize
-from django_pgqueue.worker.executor import UnknownTasks
+from django_pgqueue.worker.claimer import ClaimSize, JobClaimer
+from django_pgqueue.worker.executor import UnimportableTaskTracker
 from django_pgqueue.worker.heartbeat import Heartbeat
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.options import WorkerSettings
-from django_pgqueue.worker.polling import FleetSize
+from django_pgqueue.worker.polling import LiveWorkerCounts
 from tests.integration.processes.tasks import noop
 from tests.support.harness import ProcessHarness
 from tests.support.tools import claim_one, new_job, new_jobs
@@ -41,19 +41,19 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     return clock
 
 
-def make_idle_claimer(peers: int = 15, **settings: object) -> Claimer:
+def make_idle_claimer(peers: int = 15, **settings: object) -> JobClaimer:
     """Return the claimer of a worker whose last poll found no jobs."""
-    claimer = Claimer(
+    claimer = JobClaimer(
         WorkerSettings(using="default", options=Options(), **settings),
         LeaseRegistry(threading.Event()),
-        UnknownTasks(),
-        FleetSize(workers=peers + 1, peers=peers),
+        UnimportableTaskTracker(),
+        LiveWorkerCounts(workers=peers + 1, peers=peers),
     )
     assert claim(claimer) == []
     return claimer
 
 
-def claim(claimer: Claimer, notified: str | None = None) -> list[int]:
+def claim(claimer: JobClaimer, notified: str | None = None) -> list[int]:
     """Try to claim jobs, optionally after a notification about a queue, and return their IDs."""
     if notified is not None:
         claimer.handle_new_jobs(notified)
@@ -61,7 +61,7 @@ def claim(claimer: Claimer, notified: str | None = None) -> list[int]:
         return [lease.job_id for lease in claimer.claim(ClaimSize(SLOTS, SLOTS))]
 
 
-def count_statements(claimer: Claimer, notified: str | None = None) -> int:
+def count_statements(claimer: JobClaimer, notified: str | None = None) -> int:
     with CaptureQueriesContext(connection) as queries:
         claim(claimer, notified)
     return sum(query["sql"] not in ("BEGIN", "COMMIT") for query in queries)
@@ -146,7 +146,8 @@ def test_idle_worker_announces_a_backlog_once_if_it_fills_its_slots(
 ) -> None:
     announced = []
     monkeypatch.setattr(
-        "django_pgqueue.worker.claimer.notify_backlog", lambda queue, using: announced.append(queue)
+        "django_pgqueue.worker.claimer.notify_workers_of_backlog",
+        lambda queue, using: announced.append(queue),
     )
     claimer = make_idle_claimer()
     new_jobs(jobs)
@@ -172,7 +173,7 @@ def test_heartbeat_counts_live_workers_and_those_that_serve_the_same_queues() ->
         "dead": {"seen_at": Now() - timedelta(minutes=5)},
     }.items():
         Worker.objects.create(id=worker_id, **{**row, **changes})
-    fleet = FleetSize()
+    fleet = LiveWorkerCounts()
     heartbeat = Heartbeat(
         using="default",
         name="test",
@@ -183,7 +184,7 @@ def test_heartbeat_counts_live_workers_and_those_that_serve_the_same_queues() ->
     )
     for _ in range(2):  # The first heartbeat inserts the row, and the second updates it.
         heartbeat._send_heartbeat()
-        assert fleet == FleetSize(workers=3, peers=1)
+        assert fleet == LiveWorkerCounts(workers=3, peers=1)
 
 
 @pytest.mark.slow

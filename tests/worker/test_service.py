@@ -26,7 +26,7 @@ def service() -> Iterator[ServiceThread]:
     """Yield a service that is connected on this thread, and restore the test's connection afterwards."""
     original = connections["default"]
     service = ServiceThread("tester", name="a service under test", using="default")
-    with service.connection_scope():
+    with service.dedicated_connection_scope():
         yield service
     connections["default"] = original
 
@@ -47,7 +47,7 @@ def terminate_backend(pid: int) -> None:
 def test_connection_has_application_name_and_is_closed_on_exit() -> None:
     original = connections["default"]
     service = ServiceThread("tester", name="a service under test", using="default")
-    with service.connection_scope():
+    with service.dedicated_connection_scope():
         with connections["default"].cursor() as cursor:
             cursor.execute("SELECT current_setting('application_name')")
             assert cursor.fetchone() == ("a service under test",)
@@ -74,7 +74,7 @@ def test_connection_uses_read_committed_regardless_of_default(
             levels.append(cursor.fetchone()[0])
 
     service = ServiceThread("tester", name="a service under test", using="default")
-    with service.connection_scope():
+    with service.dedicated_connection_scope():
         assert service.run_with_connection(record_isolation_level) is None
     connections["default"] = original
     assert levels == ["read committed"]
@@ -205,7 +205,7 @@ def test_heartbeat_connect_timeout_is_shorter_than_lease() -> None:
         get_jobs=list,
         get_worker_row=dict,
     )
-    with socket.create_server(("127.0.0.1", 0)) as silent, heartbeat.service.connection_scope():
+    with socket.create_server(("127.0.0.1", 0)) as silent, heartbeat.service.dedicated_connection_scope():
         settings = connections["default"].settings_dict
         settings["HOST"], settings["PORT"] = silent.getsockname()
         start_time = time.monotonic()

@@ -38,7 +38,7 @@ def simulate_ticks(
     """Return a timer after `ticks` ticks, each with `wakes` wakeups and `share` cores of CPU usage."""
     timer = GilStallTimer(timeout=timeout, thread=1)
     for tick in range(ticks + 1):
-        timer.add_sample(
+        timer.record_process_stats(
             wakeups=7 + tick * wakes, cpu_seconds=7.0 + tick * TICK_SECONDS * share, states=set(states)
         )
     return timer

@@ -23,7 +23,7 @@ from psycopg.sql import Composable
 from ... import conf
 from ...compat import Task
 from ...jobs.context import JobContext, load_side_effect_result, save_side_effect_result
-from ...jobs.fence import TransactionBlock, atomic_with_job_completion, fenced_atomic, is_read_only_sql
+from ...jobs.fence import SyncOrAsyncTransaction, atomic_with_job_completion, fenced_atomic, is_read_only_sql
 from ...jobs.lease import ClaimedJob
 from ..worker import InlineWorker
 
@@ -315,7 +315,10 @@ _API_CALLS = {
         "when `context.fence()` begins", "`with context.fence()`"
     ),
 }
-_BLOCKS = {_get_code_object(TransactionBlock.__enter__), _get_code_object(TransactionBlock.__exit__)}
+_BLOCKS = {
+    _get_code_object(SyncOrAsyncTransaction.__enter__),
+    _get_code_object(SyncOrAsyncTransaction.__exit__),
+}
 
 
 def find_queue_api_call(stack: Sequence[CodeType]) -> QueueApiCallDescription | None:

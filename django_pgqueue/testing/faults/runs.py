@@ -14,10 +14,10 @@ from django.db import connections, transaction
 from ...compat import Task
 from ...conf import get_middleware_by_backend
 from ...constants import LEASE, UNFINISHED_STATES, EventKind, State
-from ...db.routing import queue_database
+from ...db.routing import get_queue_database
 from ...jobs.claim import reclaim
 from ...jobs.enqueue import EnqueueRequest, enqueue
-from ...jobs.lease import ClaimedJob, uptime
+from ...jobs.lease import ClaimedJob, seconds_since_boot
 from ...log import jobs_logger, logger
 from ...models import Event, Failure, Job
 from ...operations.transitions import run_now
@@ -66,7 +66,7 @@ class IdempotencyTestJob:
         self.task = task
         self.inject_after_writes = inject_after_writes
         self.state = ""
-        self.using = queue_database()
+        self.using = get_queue_database()
         self._args, self._kwargs = normalize_task_arguments(task, args, kwargs)
         self._raw_connection: Any = None
         self.job_id = 0
@@ -153,7 +153,7 @@ class IdempotencyTestJob:
         if self.state != State.RUNNING:
             return worker.claim(self.job_id) if self.state in UNFINISHED_STATES else None
         self._raw_connection.execute(_EXPIRE_LEASE_SQL, [self.job_id])
-        sent_at = uptime()
+        sent_at = seconds_since_boot()
         (lease,) = reclaim(worker=worker.id, only_ids=[self.job_id], lease=LEASE.default, using=self.using)
         return ClaimedJob(lease, sent_at=sent_at, stopping=worker.stopping, using=self.using)
 

@@ -102,15 +102,15 @@ class SideEffectTracker:
         )
 
     def _call_observe_callback(self) -> Any:
-        return None if self._observe is None else _snapshot_value(self._observe())
+        return None if self._observe is None else _copy_observed_value(self._observe())
 
 
-def _snapshot_value(value: Any) -> Any:
+def _copy_observed_value(value: Any) -> Any:
     """Evaluate querysets and copy containers, so that later runs cannot change the value."""
     if isinstance(value, QuerySet | list):
-        return [_snapshot_value(item) for item in value]
+        return [_copy_observed_value(item) for item in value]
     if type(value) is tuple:
-        return tuple(_snapshot_value(item) for item in value)
+        return tuple(_copy_observed_value(item) for item in value)
     return value.copy() if isinstance(value, dict | set) else value
 
 
@@ -141,14 +141,14 @@ _EMPTY: tuple[Any, ...] = (None, "", [], {})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TableChange:
+class TableRowChanges:
     """The rows that a job added to or removed from one table. An updated row counts as removed and added."""
 
     new: Rows
     removed: Rows
 
 
-TableChanges = dict[str, TableChange]
+TableChanges = dict[str, TableRowChanges]
 
 
 class TableChangeTracker:
@@ -175,7 +175,9 @@ class TableChangeTracker:
             if name not in self._initial_rows:
                 self._initial_rows[name] = self._fetch_rows(name)
         changes = {
-            name: TableChange(new=rows - self._initial_rows[name], removed=self._initial_rows[name] - rows)
+            name: TableRowChanges(
+                new=rows - self._initial_rows[name], removed=self._initial_rows[name] - rows
+            )
             for name, rows in current_rows.items()
         }
         return {name: change for name, change in changes.items() if change.new or change.removed}
@@ -215,16 +217,16 @@ class TableChangeTracker:
             lines += table_lines
         return "\n".join(lines)
 
-    def _omit_nondeterministic_columns(self, table: str, change: TableChange | None) -> TableChange:
+    def _omit_nondeterministic_columns(self, table: str, change: TableRowChanges | None) -> TableRowChanges:
         """Return a table's changed rows without the columns that vary between runs, such as timestamps."""
         if change is None:
-            return TableChange(new=Counter(), removed=Counter())
+            return TableRowChanges(new=Counter(), removed=Counter())
         ignored = self._varying_columns.get(table, set())
         new: Rows = Counter()
         for text, count in change.new.items():
             row = {name: value for name, value in _parse_row(text).items() if name not in ignored}
             new[json.dumps(row, ensure_ascii=False)] += count
-        return TableChange(new=new, removed=change.removed)
+        return TableRowChanges(new=new, removed=change.removed)
 
     def _get_write_counts_by_table(self) -> Counter[str]:
         return Counter(

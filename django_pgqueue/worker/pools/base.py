@@ -117,7 +117,7 @@ class SyncJobRunner:
             self.cleanup_error = error  # The job has finished, so its outcome is still valid.
         return outcome, seconds
 
-    def clean_connections(self) -> None:
+    def reset_db_connections(self) -> None:
         """Reset this thread's database connections after running signal receivers or other non-job code."""
         self._cleaner.clean_up_after_job()
 

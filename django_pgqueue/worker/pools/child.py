@@ -26,10 +26,10 @@ from ...db.routing import use_database
 from ...db.sessions import configure_worker_connections
 from ...exceptions import JobCrashed, JobTimeout
 from ...jobs.lease import ClaimedJob, Lease, LeaseKey
-from ...jobs.outcomes import AttemptOutcome, WriteResult
+from ...jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from ...jobs.progress import Progress
 from ...jobs.rejections import REJECTION_COUNTER
-from ...jobs.reporting import needs_task_started_signal, send_finish_signals
+from ...jobs.reporting import needs_task_started_signal, send_job_finished_signals
 from ...retry import remove_callables_from_retry_policy
 from ...tasks.schedules import get_schedules_of_imported_tasks
 from ..cleanup import IDLE_CONNECTIONS
@@ -38,11 +38,11 @@ from ..os_signals import get_handled_signals, ignore_signal
 from ..timeouts import interrupt_timed_out_job
 from .base import SyncJobRunner
 from .ipc import (
-    ControlMessage,
+    ChildControlMessage,
     DeclaredSchedulesMessage,
     JobCompletedMessage,
     JobNotStartedMessage,
-    LeaseUpdate,
+    LeaseUpdateMessage,
     OutcomeMessage,
     ProgressMessage,
     RunJobsMessage,
@@ -50,13 +50,13 @@ from .ipc import (
     TaskOptionsMessage,
     UnknownTaskMessage,
 )
-from .spawn import ChildSettings, MessageChannel, SharedCounters
+from .spawn import ChildProcessCounters, ChildSettings, MessageChannel
 
 WATCH_SECONDS = 1.0
 PARENT_REPORTED_ERRORS = (JobTimeout, JobCrashed)
 
 
-def main(channel: MessageChannel, counters: SharedCounters, settings: ChildSettings) -> None:
+def main(channel: MessageChannel, counters: ChildProcessCounters, settings: ChildSettings) -> None:
     """Run jobs in a child process until the parent stops it or exits."""
     for number in get_handled_signals():
         signal.signal(number, ignore_signal)
@@ -75,7 +75,9 @@ class ChildJobRunner:
     that the child can no longer run or control.
     """
 
-    def __init__(self, channel: MessageChannel, counters: SharedCounters, settings: ChildSettings) -> None:
+    def __init__(
+        self, channel: MessageChannel, counters: ChildProcessCounters, settings: ChildSettings
+    ) -> None:
         self._channel = channel
         self._counters = counters
         self._send_lock = threading.Lock()
@@ -88,7 +90,7 @@ class ChildJobRunner:
         self._sent_progress: Progress | None = None  # Written under _send_lock.
         # Work for the main thread: a batch of jobs with its message, a saved outcome to send signals for, or
         # None to exit.
-        self._todo: queue.SimpleQueue[tuple[list[ClaimedJob], RunJobsMessage] | WriteResult | None] = (
+        self._todo: queue.SimpleQueue[tuple[list[ClaimedJob], RunJobsMessage] | OutcomeSaveResult | None] = (
             queue.SimpleQueue()
         )
         options = read_options(settings.backend, raw_options(settings.backend))
@@ -102,12 +104,12 @@ class ChildJobRunner:
         threading.Thread(
             target=_run_and_exit_on_error, args=(self._listen_to_parent,), name="pgqueue-parent", daemon=True
         ).start()
-        self._send_to_parent(ControlMessage.READY)
+        self._send_to_parent(ChildControlMessage.READY)
         while (item := self._todo.get()) is not None:
-            if isinstance(item, WriteResult):
+            if isinstance(item, OutcomeSaveResult):
                 with use_database(self._using):
-                    send_finish_signals(item)
-                self._sync_runner.clean_connections()
+                    send_job_finished_signals(item)
+                self._sync_runner.reset_db_connections()
             else:
                 self._run_batch(*item)
         self._sync_runner.close()
@@ -120,7 +122,7 @@ class ChildJobRunner:
                 if job.outcome_flags.timed_out_at is not None:
                     return  # The parent now kills this process and reassigns the remaining jobs.
         if self._nothing_sent:
-            self._send_to_parent(ControlMessage.READY)
+            self._send_to_parent(ChildControlMessage.READY)
 
     def _try_start_job(self, job: ClaimedJob, position: int, start_deadline: float) -> bool:
         """Mark a job as started and return True, unless this child process must skip it.
@@ -196,11 +198,11 @@ class ChildJobRunner:
                 self._todo.put(
                     ([self._register_job(lease, message.sent_at) for lease in message.leases], message)
                 )
-            case LeaseUpdate():
+            case LeaseUpdateMessage():
                 self._apply_lease_update(message)
             case SendDjangoSignalsMessage():
                 self._todo.put(message.write_result)
-            case ControlMessage.STOP:
+            case ChildControlMessage.STOP:
                 self._todo.put(None)
             case _:
                 raise TypeError(f"Unexpected message from the parent process: {message!r:.200}")
@@ -219,7 +221,7 @@ class ChildJobRunner:
                     JobCompletedMessage(key=job.lease.key, result=run.result, finished_at=run.finished_at)
                 )
 
-    def _apply_lease_update(self, update: LeaseUpdate) -> None:
+    def _apply_lease_update(self, update: LeaseUpdateMessage) -> None:
         if update.stopping:
             self._stopping.set()
         job = self._jobs.get(update.key)

@@ -26,13 +26,13 @@ from typing import Any, NamedTuple
 from ...constants import Fencing
 from ...db.errors import first_line_of_error
 from ...jobs.lease import ClaimedJob, Lease, LeaseKey
-from ...jobs.outcomes import AttemptOutcome, WriteResult
+from ...jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from ...jobs.progress import Progress
 from ...jobs.rejections import REJECTION_COUNTER, RejectionCounts
 from ...log import log_extra, logger
 from ...retry import Backoff
 from ...tasks.schedules import ScheduleDeclaration
-from .spawn import MessageChannel, RecycleLimits, SharedCounters
+from .spawn import ChildProcessCounters, MessageChannel, ProcessRecycleLimits
 
 # A job that its child has not started within this time is reassigned. It may be queued behind a long job, or
 # the child may be unresponsive.
@@ -55,7 +55,7 @@ class ChildProcess:
     messages.
     """
 
-    def __init__(self, process: BaseProcess, channel: MessageChannel, counters: SharedCounters) -> None:
+    def __init__(self, process: BaseProcess, channel: MessageChannel, counters: ChildProcessCounters) -> None:
         self.process = process
         self.channel = channel
         self.assigned: deque[ClaimedJob] = deque()
@@ -63,7 +63,7 @@ class ChildProcess:
         self.ready = False  # Whether the child is believed to be responsive.
         self.has_been_ready = False
         self.spawned_at = self._silent_since = time.monotonic()
-        self.sent_updates: dict[LeaseKey, LeaseUpdate] = {}
+        self.sent_updates: dict[LeaseKey, LeaseUpdateMessage] = {}
         self._counters = counters
         self._finished_count = 0
         self._assigned_count = 0  # The total over the child's lifetime.
@@ -93,9 +93,9 @@ class ChildProcess:
         return self.ready and not (self.assigned or self.killed_for)
 
     def send_lease_updates(self) -> None:
-        """Send the child a `LeaseUpdate` for each assigned job whose lease state has changed."""
+        """Send the child a `LeaseUpdateMessage` for each assigned job whose lease state has changed."""
         for job in self.assigned:
-            update = LeaseUpdate(
+            update = LeaseUpdateMessage(
                 key=job.lease.key,
                 deadline=job.lease_state.deadline,
                 lost=job.lease_state.lost,
@@ -148,7 +148,7 @@ class ChildProcess:
         leases = [job.get_lease_with_adjusted_start_deadline(sent_at) for job in jobs]
         for lease in leases:  # The child derives this initial state itself, so it needs no update.
             until = sent_at + lease.duration.total_seconds()
-            self.sent_updates[lease.key] = LeaseUpdate(
+            self.sent_updates[lease.key] = LeaseUpdateMessage(
                 lease.key, until, lost=False, cancel_requested=False, stopping=False
             )
         self.send(
@@ -224,11 +224,11 @@ class ChildProcess:
         if rejections:
             REJECTION_COUNTER.add(rejections)
 
-    def count_jobs_left_before_restart(self, limits: RecycleLimits) -> int:
+    def count_jobs_left_before_restart(self, limits: ProcessRecycleLimits) -> int:
         """Return how many more jobs the child may run before it is replaced."""
         return sys.maxsize if limits.tasks is None else limits.tasks - self._finished_count
 
-    def recycle_if_needed(self, limits: RecycleLimits) -> None:
+    def recycle_if_needed(self, limits: ProcessRecycleLimits) -> None:
         """Ask an idle child to exit if it has reached its memory or job limit.
 
         The pool starts a replacement without waiting for the exit.
@@ -240,7 +240,7 @@ class ChildProcess:
         )
         if self.recycle_reason is not None:
             self.ready, self._silent_since = False, time.monotonic()
-            self.send(ControlMessage.STOP)
+            self.send(ChildControlMessage.STOP)
             logger.log(
                 logging.DEBUG if limits.tasks == self._finished_count else logging.INFO,
                 "Replacing a child process: %s",
@@ -322,7 +322,7 @@ class ChildProcess:
             self.kill_after_channel_error(error)
 
 
-class ControlMessage(Enum):
+class ChildControlMessage(Enum):
     """The simple STOP and READY messages that the parent and its child processes exchange."""
 
     STOP = "parent: exit after the assigned jobs"
@@ -341,7 +341,7 @@ class RunJobsMessage(NamedTuple):
     position: int = 1  # The first job's sequence number among all jobs sent to this child.
 
 
-class LeaseUpdate(NamedTuple):
+class LeaseUpdateMessage(NamedTuple):
     """A message from the parent to a child with the current state of a job's lease."""
 
     key: LeaseKey
@@ -356,7 +356,7 @@ class LeaseUpdate(NamedTuple):
 class SendDjangoSignalsMessage:
     """A request from the parent to a child to send the Django signals for a job's saved outcome."""
 
-    write_result: WriteResult
+    write_result: OutcomeSaveResult
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,15 +20,15 @@ from contextlib import suppress
 from multiprocessing.connection import wait
 from typing import Any
 
-from ...jobs.lease import ClaimedJob, uptime
-from ...jobs.outcomes import AttemptOutcome, WriteResult
+from ...jobs.lease import ClaimedJob, seconds_since_boot
+from ...jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from ...log import log_extra, logger
 from ...tasks.schedules import register_schedules_from_child_process
 from ..executor import JobExecutor
 from .base import CancelStatus, ThreadGuard, run_without_error_handling
 from .ipc import (
+    ChildControlMessage,
     ChildProcess,
-    ControlMessage,
     DeclaredSchedulesMessage,
     JobCompletedMessage,
     JobNotStartedMessage,
@@ -38,7 +38,7 @@ from .ipc import (
     TaskOptionsMessage,
     UnknownTaskMessage,
 )
-from .spawn import ChildSettings, RecycleLimits, spawn
+from .spawn import ChildSettings, ProcessRecycleLimits, spawn_child_process
 
 TICK_SECONDS = 0.25
 
@@ -70,7 +70,7 @@ class ProcessPool:
         on_finished: Callable[[ClaimedJob, AttemptOutcome | None], object],
         on_options: Callable[[ClaimedJob], object],
         wake: Callable[[], object],
-        recycle_limits: RecycleLimits = RecycleLimits(),  # noqa: B008 - immutable
+        recycle_limits: ProcessRecycleLimits = ProcessRecycleLimits(),  # noqa: B008 - immutable
         guard: ThreadGuard = run_without_error_handling,
     ) -> None:
         self._size = size
@@ -83,7 +83,7 @@ class ProcessPool:
         self._lock = threading.RLock()  # Protects the state shared by the worker loop and the pool's thread.
         self._waiting: deque[ClaimedJob] = deque()
         self._children: list[ChildProcess] = []
-        self._pending_signals: deque[WriteResult] = deque()
+        self._pending_signals: deque[OutcomeSaveResult] = deque()
         self._finished_jobs = 0  # Reset by pop_job_duration_stats(), as is the next attribute.
         self._finished_seconds = 0.0
         self._mean_seconds: float | None = None  # A moving average of job durations.
@@ -124,7 +124,7 @@ class ProcessPool:
         with self._lock:
             since = [job.held_since for job in self._waiting]
             since += [job.held_since for child in self._children for job in list(child.assigned)[1:]]
-            return uptime() - min(since) if since else 0.0
+            return seconds_since_boot() - min(since) if since else 0.0
 
     def submit(self, jobs: Sequence[ClaimedJob]) -> None:
         """Queue claimed jobs to run as soon as a child process is free."""
@@ -141,7 +141,7 @@ class ProcessPool:
             self._waiting.clear()
             return unstarted
 
-    def send_django_signals(self, write_result: WriteResult) -> None:
+    def send_django_signals(self, write_result: OutcomeSaveResult) -> None:
         """Ask an idle child process to send the Django signals for a job whose outcome has been saved."""
         with self._lock:
             self._pending_signals.append(write_result)
@@ -226,7 +226,7 @@ class ProcessPool:
         active = sum(child.recycle_reason is None for child in self._children)
         while active < self._size and self._respawn_backoff.can_spawn and not self._stopping:
             try:
-                self._children.append(ChildProcess(*spawn(self._child_settings)))
+                self._children.append(ChildProcess(*spawn_child_process(self._child_settings)))
                 active += 1
             except (OSError, RuntimeError, MemoryError) as error:  # The system is out of resources.
                 logger.error(
@@ -312,7 +312,7 @@ class ProcessPool:
             case JobCompletedMessage() | ProgressMessage() | TaskOptionsMessage():
                 if head is not None and head.lease.key == message.key:
                     self._update_running_job(head, message)
-            case ControlMessage.READY:
+            case ChildControlMessage.READY:
                 pass  # The child was marked as responsive above.
             case _:
                 raise TypeError(f"Unexpected message from a child process: {message!r:.200}")
@@ -411,7 +411,7 @@ class ProcessPool:
         This runs on the pool's thread, because Linux kills the children as soon as that thread exits.
         """
         for child in self._children:
-            child.send(ControlMessage.STOP)
+            child.send(ChildControlMessage.STOP)
         deadline = time.monotonic() + IDLE_EXIT_TIMEOUT_SECONDS
         for child in self._children:
             if (child.ready or child.recycle_reason) and not child.assigned:

@@ -1,7 +1,7 @@
 """Start a child of the process pool, with its message channel, shared counters and recycling limits.
 
-The pool's thread calls `spawn()`. Each process owns one end of the `MessageChannel`. The child writes the
-`SharedCounters`, except for `last_recalled_job_number`, which the parent writes.
+The pool's thread calls `spawn_child_process()`. Each process owns one end of the `MessageChannel`. The child writes the
+`ChildProcessCounters`, except for `last_recalled_job_number`, which the parent writes.
 
 The child imports this module before Django is set up, so it must not import models.
 """
@@ -46,9 +46,9 @@ _MAX_MESSAGE_BYTES = 1 << 40  # A larger length means that other code has writte
 _MEGABYTE = 1 << 20
 
 
-def spawn(settings: ChildSettings) -> tuple[BaseProcess, MessageChannel, SharedCounters]:
+def spawn_child_process(settings: ChildSettings) -> tuple[BaseProcess, MessageChannel, ChildProcessCounters]:
     """Start a child process in a new interpreter, so that it inherits no threads or database connections."""
-    counters = SharedCounters()
+    counters = ChildProcessCounters()
     parent_socket, child_socket = socket.socketpair()
     args = (os.getpid(), child_socket, counters, asdict(settings))
     process = ProcessGroupLeader(target=_bootstrap_child, args=args, name="pgqueue-child")
@@ -105,7 +105,7 @@ def die_with_parent(parent: int) -> None:
 
 
 def _bootstrap_child(
-    parent: int, sock: socket.socket, counters: SharedCounters, settings: dict[str, Any]
+    parent: int, sock: socket.socket, counters: ChildProcessCounters, settings: dict[str, Any]
 ) -> None:
     die_with_parent(parent)
     # Start a session, not only a group. A terminal suspends a background group when a program such as ffmpeg uses it.
@@ -136,7 +136,7 @@ class ChildSettings:
     log_levels: LogLevels | None = None
 
 
-class SharedCounters:
+class ChildProcessCounters:
     """A child process's job counters and memory usage, stored in memory shared with the parent.
 
     This is cheaper than sending messages, and the parent can read the values even if the child hangs or dies.
@@ -179,7 +179,7 @@ class SharedCounters:
         """Record this process's memory usage, at most once per second."""
         now = time.monotonic()
         if now - self._memory_sampled_at >= 1.0:
-            self._memory_sampled_at, self._shared[2] = now, get_memory_mb()
+            self._memory_sampled_at, self._shared[2] = now, get_process_memory_mb()
 
     def record_job_start(self) -> None:
         """Record that the child is starting a job."""
@@ -275,7 +275,7 @@ class MessageChannel:
         self._socket.close()
 
 
-def get_memory_mb() -> int:
+def get_process_memory_mb() -> int:
     """Return this process's resident memory in MB, or its peak usage on systems without /proc."""
     try:
         with open("/proc/self/statm", "rb") as statm:
@@ -286,7 +286,7 @@ def get_memory_mb() -> int:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RecycleLimits:
+class ProcessRecycleLimits:
     """The memory usage (MB) and number of jobs at which a process should be replaced. None means no limit."""
 
     memory: int | None = None
@@ -300,7 +300,7 @@ class RecycleLimits:
         if not tasks:
             return None
         if self.memory is not None and memory > self.memory:
-            return f"{memory} MB, more than --max-memory {self.memory} (jobs so far: {tasks})"
+            return f"memory use of {memory} MB exceeds --max-memory {self.memory} (jobs so far: {tasks})"
         if self.tasks is not None and tasks >= self.tasks:
             return f"--max-tasks-per-child {self.tasks} was reached"
         return None

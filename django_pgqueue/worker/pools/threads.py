@@ -21,7 +21,7 @@ from functools import partial
 from queue import SimpleQueue
 
 from ...exceptions import INTERRUPTIONS, JobCancelled, JobTimeout
-from ...jobs.lease import ClaimedJob, uptime
+from ...jobs.lease import ClaimedJob, seconds_since_boot
 from ...jobs.outcomes import AttemptOutcome
 from ...log import log_extra, logger
 from ..executor import JobExecutor
@@ -78,7 +78,7 @@ class ThreadPool:
         self._threads = [JobThreadState(number, self._run_job_thread, guard) for number in range(size)]
         self._next_thread_number = size
         self._waker = IdleThreadWaker(
-            count_finished=lambda: self._finished_count,
+            count_finished=lambda: self._finished_job_count,
             count_runnable=self._count_runnable_jobs,
             wake_threads=self._wake_threads,
         )
@@ -95,10 +95,10 @@ class ThreadPool:
         """The number of additional jobs that the pool could start now. Negative if jobs are waiting."""
         # Read this first, so that a job that is moving to a thread may be counted twice but is never missed.
         waiting = len(self._waiting)
-        return len(self._threads) - waiting - self._busy_slots
+        return len(self._threads) - waiting - self._busy_slot_count
 
     @property
-    def _busy_slots(self) -> int:
+    def _busy_slot_count(self) -> int:
         return sum([state.busy for state in self._threads]) + len(self._coroutines)
 
     def pop_job_duration_stats(self) -> tuple[int, float]:
@@ -109,7 +109,7 @@ class ThreadPool:
         if len(self._threads) < self._size:
             self._start_missing_threads()
         totals = (
-            self._finished_count,
+            self._finished_job_count,
             self._coroutines.seconds + sum(state.seconds for state in self._threads),
         )
         before, self._last_totals = self._last_totals, totals
@@ -119,20 +119,20 @@ class ThreadPool:
         return finished_count, seconds
 
     @property
-    def _finished_count(self) -> int:
+    def _finished_job_count(self) -> int:
         return self._coroutines.finished_count + sum([state.finished_count for state in self._threads])
 
     def get_longest_wait_seconds(self) -> float:
         """Return how many seconds the oldest unstarted job has been waiting for a thread."""
         try:
-            return uptime() - self._waiting[0].held_since
+            return seconds_since_boot() - self._waiting[0].held_since
         except IndexError:
             return 0.0
 
     @property
     def is_busy(self) -> bool:
         """Whether any job is running, including jobs that were interrupted but have not stopped yet."""
-        return self._busy_slots + len(self._stuck) + self._coroutines.abandoned_job_count > 0
+        return self._busy_slot_count + len(self._stuck) + self._coroutines.abandoned_job_count > 0
 
     def clean_up_stuck_jobs(self) -> list[str]:
         """Close the database connections of jobs that were interrupted but are still running.
@@ -233,7 +233,7 @@ class ThreadPool:
 
     def _count_runnable_jobs(self) -> int:
         """Return the number of jobs waiting to start, or 0 if the pool has no capacity to start any."""
-        return len(self._waiting) if self._busy_slots < len(self._threads) else 0
+        return len(self._waiting) if self._busy_slot_count < len(self._threads) else 0
 
     def _wake_threads(self, count: int) -> None:
         """Wake up to `count` idle job threads, preferring those that were used most recently."""
@@ -298,13 +298,15 @@ class ThreadPool:
         """Block until a job is available and return it. Return None when the pool is stopping."""
         while not self._stopping:
             state.busy = True  # Before dequeuing, so that `free_slots` always counts the job.
-            if not len(self._coroutines) or self._busy_slots <= self._size:  # Async jobs may fill all slots.
+            if (
+                not len(self._coroutines) or self._busy_slot_count <= self._size
+            ):  # Async jobs may fill all slots.
                 try:
                     return self._waiting.popleft()
                 except IndexError:
                     pass
             state.busy = False
-            if not self._waiting or self._busy_slots >= self._size:  # A job may have just arrived.
+            if not self._waiting or self._busy_slot_count >= self._size:  # A job may have just arrived.
                 state.wakeups.get()
                 state.wakeup_pending = False
         return None
@@ -322,7 +324,7 @@ class ThreadPool:
             return
         self._coroutines.reserve_slot()  # Reserve before dequeuing, so that the job is always counted.
         try:
-            if self._busy_slots > self._size:
+            if self._busy_slot_count > self._size:
                 raise ValueError("A job thread has already taken the free slot.")
             self._waiting.remove(next_job)
         except ValueError:  # A job thread took the slot or the job first.

@@ -25,7 +25,11 @@ from django_pgqueue.constants import LEASE
 from django_pgqueue.jobs import claim, finish, outcomes, rejections, store
 from django_pgqueue.jobs.claim import SELECT_RECLAIMABLE, ReclaimGracePeriod
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
-from django_pgqueue.jobs.lease import build_lease_exclusion_params, build_lease_params, to_epoch_microseconds
+from django_pgqueue.jobs.lease import (
+    build_lease_exclusion_params,
+    build_lease_sql_params,
+    to_epoch_microseconds,
+)
 from django_pgqueue.jobs.progress import Progress, save_progress
 from django_pgqueue.jobs.store import COMPLETE_LOCKED_JOB
 from django_pgqueue.maintenance import expire as maintenance_expire
@@ -205,7 +209,7 @@ def test_claim_on_empty_queues_reads_few_pages_per_queue(prepared, buffer_counts
 
 def test_listing_queue_names_does_not_scan_every_job(buffer_counts):
     """The query must not run DISTINCT over 200,000 ready jobs."""
-    plan = get_plan(lambda: claim.get_ready_queues(using=LARGE_DB))
+    plan = get_plan(lambda: claim.get_queues_with_ready_jobs(using=LARGE_DB))
     buffer_counts["ready_queues, 3 queues"] = plan.buffers
     assert plan.rows == 3
     assert plan.buffers <= 24, plan
@@ -288,7 +292,7 @@ def test_cancellation_poll_finds_rows_by_primary_key(buffer_counts):
 
     def query() -> None:
         with connections[LARGE_DB].cursor() as cursor:
-            cursor.execute(CANCEL_REQUESTS_SQL, build_lease_params(batch))
+            cursor.execute(CANCEL_REQUESTS_SQL, build_lease_sql_params(batch))
 
     plan = get_plan(query)
     buffer_counts["cancellations 50"] = plan.buffers
@@ -481,7 +485,7 @@ def test_expired_lease_query_reads_only_running_jobs(probe, prepared, buffer_cou
 
 def test_looking_up_why_job_updates_were_rejected_uses_the_primary_key_index(buffer_counts):
     batch = get_running_leases(50)
-    plan = get_plan(lambda: rejections.classify_failed_writes(batch, "complete", using=LARGE_DB))
+    plan = get_plan(lambda: rejections.diagnose_failed_job_updates(batch, "complete", using=LARGE_DB))
     buffer_counts["observe 50"] = plan.buffers
     assert plan.buffers <= 400, plan
     assert "django_pgqueue_job_pkey" in plan.indexes

@@ -52,7 +52,9 @@ def test_million_blocked_jobs_do_not_slow_claiming_or_unblocking() -> None:
             lambda: jobs_claim.claim(worker="A", queues=["default"]), using="default", prepared=prepared
         )
         assert claim.buffers <= 40, claim
-    assert explain(lambda: jobs_claim.get_ready_queues(using="default"), using="default").buffers <= 12
+    assert (
+        explain(lambda: jobs_claim.get_queues_with_ready_jobs(using="default"), using="default").buffers <= 12
+    )
 
     keys = get_limit_keys_with_blocked_jobs(limit=500, using="default")
     assert keys[0] == "crowded"

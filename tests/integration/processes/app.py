@@ -143,15 +143,15 @@ def record_finished_slowly(task_result: Any, **kwargs: Any) -> None:
 
 
 def slow_down_reporter() -> None:
-    from django_pgqueue.worker.reporter import Reporter
+    from django_pgqueue.worker.reporter import JobOutcomeReporter
 
-    report_outcomes = Reporter.report_outcomes
+    report_outcomes = JobOutcomeReporter.report_outcomes
 
-    def report_slowly(self: Reporter, outcomes: Any) -> None:
+    def report_slowly(self: JobOutcomeReporter, outcomes: Any) -> None:
         threading.Event().wait(0.2)
         report_outcomes(self, outcomes)
 
-    Reporter.report_outcomes = report_slowly
+    JobOutcomeReporter.report_outcomes = report_slowly
 
 
 def is_gate_open(gate: str) -> bool:
@@ -203,7 +203,7 @@ def fail_child_spawns() -> None:
 
     from .notes import note, wait_for_gate
 
-    spawn = pools_spawn.spawn
+    spawn = pools_spawn.spawn_child_process
 
     def fail_until_gate_opens(settings: Any) -> Any:
         try:
@@ -213,7 +213,7 @@ def fail_child_spawns() -> None:
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN)) from None
         return spawn(settings)
 
-    replace_attribute(processes, "spawn", fail_until_gate_opens)
+    replace_attribute(processes, "spawn_child_process", fail_until_gate_opens)
 
 
 def query_backend_pid() -> int:

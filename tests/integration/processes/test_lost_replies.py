@@ -74,7 +74,7 @@ def test_claim_with_lost_reply_is_recovered_before_lease_expires(
     assert {(row["generation"], row["attempts"]) for row in rows} == {(2, 1)}
     assert {worker_id for row in rows for worker_id in row["worker_ids"]} == {worker.id}
     assert len(harness.notes("ran")) == 10
-    assert worker.output.count("its claim was committed") == 10
+    assert worker.output.count("reply to the claim was lost") == 10
     harness.open("end")
     harness.wait_state(running_job, "done")
     assert harness.brief(running_job) == ("done", 1, 1)
@@ -101,7 +101,7 @@ def test_worker_whose_claim_rolled_back_leaves_job_to_its_new_owner(
     later = harness.enqueue("noop", queue="later")
     harness.wait_state(later, "done")
 
-    assert "its claim was committed" not in first.output
+    assert "reply to the claim was lost" not in first.output
     assert (harness.brief(job), harness.job(job)["worker_ids"]) == (("running", 1, 1), [second.id])
     harness.open("end")
     harness.wait_state(job, "done")

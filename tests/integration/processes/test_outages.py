@@ -94,7 +94,7 @@ def test_completion_lost_in_database_crash_is_recorded_as_event(
         isolated_harness.wait_state(job, "done")
         assert len(isolated_harness.notes("started", job)) == 2
         assert isolated_harness.events(job) == [
-            (1, "released", worker.id, "the database lost its committed outcome")
+            (1, "released", worker.id, "the database lost the job's saved outcome")
         ]
         assert isolated_harness.rejections(job) == isolated_harness.failures(job) == []
     finally:

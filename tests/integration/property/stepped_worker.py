@@ -5,16 +5,16 @@ from __future__ import annotations
 import threading
 
 from django_pgqueue.conf import Options
-from django_pgqueue.jobs.lease import ClaimedJob, Lease, uptime
+from django_pgqueue.jobs.lease import ClaimedJob, Lease, seconds_since_boot
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.policies.limits import LimitUnblocker, get_limit_keys_with_blocked_jobs
-from django_pgqueue.worker.claimer import Claimer, ClaimSize
+from django_pgqueue.worker.claimer import ClaimSize, JobClaimer
 from django_pgqueue.worker.dispatcher import Dispatcher, DispatchResult
-from django_pgqueue.worker.executor import UnknownTasks
+from django_pgqueue.worker.executor import UnimportableTaskTracker
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.options import WorkerSettings
-from django_pgqueue.worker.polling import FleetSize
-from django_pgqueue.worker.reporter import Reporter
+from django_pgqueue.worker.polling import LiveWorkerCounts
+from django_pgqueue.worker.reporter import JobOutcomeReporter
 
 USING = "default"
 
@@ -27,13 +27,13 @@ class SteppedWorker:
         self.name = name
         self.registry = LeaseRegistry(threading.Event())
         self._unblocker = LimitUnblocker(using=USING)
-        self._claimer = Claimer(settings, self.registry, UnknownTasks(), FleetSize())
+        self._claimer = JobClaimer(settings, self.registry, UnimportableTaskTracker(), LiveWorkerCounts())
         self.dispatcher = Dispatcher(
             using=USING,
             registry=self.registry,
             claimer=self._claimer,
             limits=self._unblocker,
-            reporter=Reporter(name=name),
+            reporter=JobOutcomeReporter(name=name),
         )
         self._sent: list[AttemptOutcome] = []
         self._result = DispatchResult([], {})
@@ -52,14 +52,19 @@ class SteppedWorker:
         """Add claimed jobs to the lease registry."""
         stopping = threading.Event()
         self.registry.add(
-            [ClaimedJob(lease, sent_at=uptime(), stopping=stopping, using=USING) for lease in leases]
+            [
+                ClaimedJob(lease, sent_at=seconds_since_boot(), stopping=stopping, using=USING)
+                for lease in leases
+            ]
         )
 
     def dispatch(self, free: int) -> None:
         """Save outcomes and claim up to `free` jobs in one transaction, without handling the results."""
         self._claimer.request_claim(settings_changed=True)
-        self._unblocker.request_unblock(get_limit_keys_with_blocked_jobs(limit=10, using=USING), is_new=True)
-        self._sent = self.registry.take_outcomes()
+        self._unblocker.request_unblock_check(
+            get_limit_keys_with_blocked_jobs(limit=10, using=USING), is_new=True
+        )
+        self._sent = self.registry.pop_pending_outcomes()
         self._result = self.dispatcher.save_outcomes_and_claim_jobs(self._sent, ClaimSize(free, free))
 
     def handle_results(self) -> None:

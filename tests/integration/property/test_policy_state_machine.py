@@ -121,7 +121,7 @@ class PolicyStateMachine(JobStateMachine):
     @requires_job("blocked")
     @rule(number=sessions, asked=st.sets(keys, min_size=1))
     def unblock(self, number: int, asked: set[str]) -> None:
-        def work() -> limits.UnblockResult:
+        def work() -> limits.LimitUnblockResult:
             limits.update_limit_settings_from_jobs(sorted(asked), using="default")
             with transaction.atomic():
                 return limits.unblock_jobs(sorted(asked), using="default")

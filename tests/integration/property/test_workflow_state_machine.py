@@ -21,7 +21,7 @@ from django_pgqueue.maintenance import promote
 from django_pgqueue.maintenance.expire import ExhaustedJobFinalizer, JobExpirer
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring.audit import audit
-from django_pgqueue.policies.workflows import WorkflowScanner
+from django_pgqueue.policies.workflows import StuckWorkflowScanner
 from django_pgqueue.tasks.workflows import Workflow
 from tests.integration.property.connections import ConnectionThread
 from tests.integration.property.stepped_worker import SteppedWorker
@@ -204,7 +204,7 @@ class WorkflowStateMachine(RuleBasedStateMachine):
 
     @rule()
     def scan_blocked_jobs(self) -> None:
-        self.admin_connection.do(WorkflowScanner(using="default").run_once)
+        self.admin_connection.do(StuckWorkflowScanner(using="default").run_once)
 
     @precondition(lambda self: self.open is None)
     @rule(column=st.sampled_from(["run_after", "expires_at"]))

@@ -8,7 +8,7 @@ from django.db import connection, transaction
 from django.db.utils import DatabaseError
 
 from django_pgqueue import consumer
-from django_pgqueue.db.errors import retry_on_conflict, sqlstate
+from django_pgqueue.db.errors import get_sqlstate, retry_on_conflict
 from django_pgqueue.jobs import claim, finish, outcomes
 from django_pgqueue.maintenance import expire
 from django_pgqueue.maintenance.promote import promote_due_jobs
@@ -127,7 +127,7 @@ def test_mixed_concurrent_queue_operations_never_deadlock():
                 try:
                     work(number)
                 except DatabaseError as error:
-                    errors.append(sqlstate(error))
+                    errors.append(get_sqlstate(error))
 
         return run
 

@@ -9,9 +9,9 @@ import pytest
 
 from django_pgqueue.jobs.lease import ClaimedJob
 from django_pgqueue.jobs.outcomes import AttemptOutcome
-from django_pgqueue.worker.pools.ipc import RECALL_AFTER_SECONDS, ControlMessage, JobNotStartedMessage
+from django_pgqueue.worker.pools.ipc import RECALL_AFTER_SECONDS, ChildControlMessage, JobNotStartedMessage
 from django_pgqueue.worker.pools.processes import ProcessPool
-from django_pgqueue.worker.pools.spawn import RESULT_BUFFER_SIZE, SharedCounters
+from django_pgqueue.worker.pools.spawn import RESULT_BUFFER_SIZE, ChildProcessCounters
 from testproject.lab.waiting import until
 from tests.support.harness import ProcessHarness
 from tests.worker.factories import make_claimed_job, make_lease_for_queue
@@ -57,7 +57,7 @@ def test_child_process_reports_successful_jobs_through_shared_memory(child: Call
 
 def test_job_does_not_get_an_earlier_jobs_result_from_shared_memory() -> None:
     """The results are stored in a ring buffer, so an entry may belong to an earlier job."""
-    counters = SharedCounters()
+    counters = ChildProcessCounters()
     for number in range(1, 2 * RESULT_BUFFER_SIZE):
         assert counters.get_job_duration(number) is None
         counters.record_job_start()
@@ -125,7 +125,7 @@ def test_message_from_child_process_is_attributed_to_the_job_it_is_running(
     pool, jobs, _ = assign_short_jobs(fake_child, 3)
     run_next(fake_child)
     fake_child.member._counters.record_job_start()
-    message: Any = ControlMessage.READY
+    message: Any = ChildControlMessage.READY
     pool._handle_message(fake_child.member, message)
     assert fake_child.member.assigned[0] is jobs[1]
 

@@ -16,14 +16,14 @@ from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.jobs.rejections import REJECTION_COUNTER
 from django_pgqueue.worker.pools import ipc
 from django_pgqueue.worker.pools.ipc import (
+    ChildControlMessage,
     ChildProcess,
-    ControlMessage,
     JobNotStartedMessage,
     OutcomeMessage,
     RunJobsMessage,
 )
 from django_pgqueue.worker.pools.processes import ProcessPool
-from django_pgqueue.worker.pools.spawn import MessageChannel, RecycleLimits, SharedCounters
+from django_pgqueue.worker.pools.spawn import ChildProcessCounters, MessageChannel, ProcessRecycleLimits
 from testproject.lab.waiting import until
 from tests.worker.factories import make_claimed_job, make_lease_for_queue
 
@@ -91,7 +91,7 @@ class FakeChild:
     def __init__(self) -> None:
         ours, theirs = socket.socketpair()
         process: Any = SimpleNamespace(exitcode=None, kill=lambda: None, join=lambda: None)
-        self.member = ChildProcess(process, MessageChannel(ours), SharedCounters())
+        self.member = ChildProcess(process, MessageChannel(ours), ChildProcessCounters())
         self.member.mark_responsive()
         self._channel = MessageChannel(theirs)
 
@@ -162,7 +162,7 @@ def test_outdated_message_from_child_process_does_not_assign_job_twice(
 
 
 def test_child_process_due_for_replacement_is_stopped_after_its_job(child: Callable[[], FakeChild]) -> None:
-    fake_child, limits = child(), RecycleLimits(tasks=1)
+    fake_child, limits = child(), ProcessRecycleLimits(tasks=1)
     member = fake_child.member
     assert member.count_jobs_left_before_restart(limits) == 1
     member.assign_jobs([make_claimed_job(make_lease_for_queue("default"))])
@@ -174,7 +174,7 @@ def test_child_process_due_for_replacement_is_stopped_after_its_job(child: Calla
     assert member.recycle_reason == "--max-tasks-per-child 1 was reached"
     member.mark_responsive()  # A late reply to an earlier message.
     assert not member.ready
-    assert fake_child.receive_messages()[-1] == ControlMessage.STOP
+    assert fake_child.receive_messages()[-1] == ChildControlMessage.STOP
 
 
 def test_writes_rejected_in_child_process_are_counted_by_parent(child: Callable[[], FakeChild]) -> None:

@@ -224,7 +224,7 @@ def test_waiting_job_starts_when_async_job_frees_pool_capacity(make_harness, mon
             "a thread has woken",
         )
         harness.wait(
-            lambda: harness.pool._busy_slots == 2, "the thread is idle again"
+            lambda: harness.pool._busy_slot_count == 2, "the thread is idle again"
         )  # The blocking job and the reserved slot.
         release()
 

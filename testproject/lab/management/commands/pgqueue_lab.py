@@ -10,7 +10,7 @@ from django.core.management.base import CommandError, CommandParser
 from django.db import OperationalError, connections
 
 from django_pgqueue.constants import OptionRange
-from django_pgqueue.db.routing import queue_database
+from django_pgqueue.db.routing import get_queue_database
 from django_pgqueue.management.base import BrokenPipeSafeCommand, parse_integer, usage_error
 
 from ...keypress import wait_for_key
@@ -79,7 +79,7 @@ def _parse_options(options: dict[str, Any]) -> LabOptions:
         scenarios = select_scenarios(names)
     except UnknownScenario as error:
         raise usage_error(f"--only: {error}") from None
-    using = options["database"] or queue_database()
+    using = options["database"] or get_queue_database()
     if using not in connections:
         raise usage_error(f"--database: there is no alias {using!r} in DATABASES")
     if options["embedded"] is None and connections[using].vendor != "postgresql":
