@@ -1,7 +1,7 @@
 """The `django.tasks` backend, which Django calls to enqueue jobs and fetch their results.
 
 The backend validates each call and turns it into a request, which `jobs.enqueue`, `jobs.bulk` or
-`policies.workflows` inserts. `testing.backend` overrides the insert methods and `_find_jobs()`
+`policies.workflows` inserts. `testing.backend` overrides the insert methods and `_fetch_jobs_with_failures()`
 to keep jobs in memory.
 
 Modules that import models are imported inside methods, so that `@task` works in any `models.py`.
@@ -23,8 +23,8 @@ from django.utils.asyncio import async_unsafe
 
 from .checks import check_backend, require_app_installed
 from .compat import BaseTaskBackend, InvalidTask, Task, TaskResult, TaskResultDoesNotExist, TaskResultStatus
-from .conf import Options, backend_aliases, read_options
-from .constants import parse_id
+from .conf import Options, backend_aliases, parse_backend_options
+from .constants import parse_row_id
 from .db.routing import (
     SELECTED_DATABASE,
     get_backend_databases,
@@ -68,7 +68,7 @@ class PgQueueBackend(BaseTaskBackend):
     @cached_property
     def conf(self) -> Options:
         """The backend's validated OPTIONS. Raises ImproperlyConfigured if an option is invalid."""
-        return read_options(self.alias, self.options)
+        return parse_backend_options(self.alias, self.options)
 
     @property
     def database(self) -> str:
@@ -134,7 +134,7 @@ class PgQueueBackend(BaseTaskBackend):
         using = self.database
         enqueued = self._insert_job(request, using)
         while enqueued.existing:
-            job_and_failures = self._find_jobs([enqueued.job_id], using).get(enqueued.job_id)
+            job_and_failures = self._fetch_jobs_with_failures([enqueued.job_id], using).get(enqueued.job_id)
             if job_and_failures is not None:
                 return mark_result_as_existing_job(task_result_from_job(*job_and_failures))
             enqueued = self._insert_job(request, using)  # The duplicate has since been pruned.
@@ -177,9 +177,9 @@ class PgQueueBackend(BaseTaskBackend):
 
         self.validate_task(task)
         request = self._build_base_enqueue_request(task, "")
-        payload_options = self._get_payload_options(task)
+        payload_options = self._get_options_stored_in_payload(task)
         using = self.database
-        find_jobs = partial(self._find_jobs, using=using)
+        find_jobs = partial(self._fetch_jobs_with_failures, using=using)
         results: EnqueuedMany[Any]
         if isinstance(task, PgTask) and not task.has_no_unique_key_limit_or_expiry:
 
@@ -193,15 +193,15 @@ class PgQueueBackend(BaseTaskBackend):
                 )
 
             results = EnqueuedMany(
-                *self._bulk_insert_jobs_with_keys(
-                    _convert_call_arguments(calls, build_enqueue_request_for_arguments), using
+                *self._bulk_insert_jobs_with_unique_keys(
+                    _convert_bulk_enqueue_arguments(calls, build_enqueue_request_for_arguments), using
                 ),
                 find_jobs,
             )
         else:
             ids = self._bulk_insert_jobs(
                 request,
-                _convert_call_arguments(
+                _convert_bulk_enqueue_arguments(
                     calls,
                     partial(encode_payload, extended_types=allows_extended_types(task), **payload_options),
                 ),
@@ -227,7 +227,7 @@ class PgQueueBackend(BaseTaskBackend):
 
         using = self.database
         ids = self._insert_workflow(self._build_workflow_stages(workflow), using)
-        results = WorkflowResults(ids, (), partial(self._find_jobs, using=using))
+        results = WorkflowResults(ids, (), partial(self._fetch_jobs_with_failures, using=using))
         send_task_enqueued(type(self), results.new())
         return results
 
@@ -252,8 +252,10 @@ class PgQueueBackend(BaseTaskBackend):
         if using is None and len(self.conf.databases) > 1:
             using = require_selected_database(self.conf.databases, f"The job ID {result_id!r:.50}")
         using = using or get_backend_databases(self.conf)[0]
-        job_id = parse_id(result_id)
-        job_and_failures = None if job_id is None else self._find_jobs([job_id], using).get(job_id)
+        job_id = parse_row_id(result_id)
+        job_and_failures = (
+            None if job_id is None else self._fetch_jobs_with_failures([job_id], using).get(job_id)
+        )
         if job_and_failures is None:
             raise TaskResultDoesNotExist(result_id)
         return task_result_from_job(*job_and_failures)
@@ -287,7 +289,7 @@ class PgQueueBackend(BaseTaskBackend):
         The caller must already have validated the task and normalized the arguments.
         """
         request = self._build_base_enqueue_request(
-            task, encode_normalized_payload(args, kwargs, **self._get_payload_options(task))
+            task, encode_normalized_payload(args, kwargs, **self._get_options_stored_in_payload(task))
         )
         if isinstance(task, PgTask) and not task.has_no_unique_key_limit_expiry_or_headers:
             return request._replace(**get_unique_key_limit_and_expiry_fields(task, args, kwargs))
@@ -320,7 +322,7 @@ class PgQueueBackend(BaseTaskBackend):
             headers=build_headers(self.conf.middleware, task),
         )
 
-    def _get_payload_options(self, task: Task) -> dict[str, Any]:
+    def _get_options_stored_in_payload(self, task: Task) -> dict[str, Any]:
         """Return the task options that are stored alongside a job's arguments, such as its start time."""
         if not isinstance(task, PgTask):
             return {"run_after": task.run_after}
@@ -385,7 +387,9 @@ class PgQueueBackend(BaseTaskBackend):
 
         return enqueue_many(request, payloads, notify=self.conf.listen, using=using)
 
-    def _bulk_insert_jobs_with_keys(self, requests: Iterable[EnqueueRequest], using: str) -> BulkInsertResult:
+    def _bulk_insert_jobs_with_unique_keys(
+        self, requests: Iterable[EnqueueRequest], using: str
+    ) -> BulkInsertResult:
         from .jobs.bulk import bulk_enqueue_requests
 
         return bulk_enqueue_requests(requests, notify=self.conf.listen, using=using)
@@ -395,7 +399,7 @@ class PgQueueBackend(BaseTaskBackend):
 
         return enqueue_workflow(stages, notify=self.conf.listen, using=using)
 
-    def _find_jobs(self, job_ids: Sequence[int], using: str) -> Mapping[int, tuple[Any, ...]]:
+    def _fetch_jobs_with_failures(self, job_ids: Sequence[int], using: str) -> Mapping[int, tuple[Any, ...]]:
         """Return a `(job, failures)` tuple for each of these jobs that exists, by job ID."""
         from .models import Failure, Job
 
@@ -406,7 +410,7 @@ class PgQueueBackend(BaseTaskBackend):
         return found
 
 
-def _convert_call_arguments(
+def _convert_bulk_enqueue_arguments(
     calls: Iterable[Any], convert: Callable[[Sequence[Any], Mapping[str, Any]], T]
 ) -> Iterator[T]:
     """Yield `convert(args, kwargs)` for each item passed to `enqueue_many()`.

@@ -1,6 +1,6 @@
 """System checks for the queue's settings and databases, registered when the app is loaded.
 
-`check_queue_configuration()` needs no database. `check_encoding()` runs with `migrate` and `check --database`.
+`check_queue_configuration()` needs no database. `check_database_encoding()` runs with `migrate` and `check --database`.
 
 The deployment checks report configurations that work but are unsafe. They run with `manage.py check
 --deploy`, and query the server if `--database` is given.
@@ -29,11 +29,11 @@ from .conf import (
     backend_aliases,
     get_backend_queues,
     get_queues_setting_error,
+    get_raw_backend_options,
     get_task_modules,
     is_debug,
     iter_valid_backend_options,
-    raw_options,
-    read_options,
+    parse_backend_options,
 )
 from .db.connections import get_server_encoding, is_direct_connection
 from .db.readiness import find_database_problem
@@ -101,14 +101,14 @@ def check_queue_configuration(app_configs: Any = None, **kwargs: Any) -> list[Ch
         messages += _check_task_modules()
         messages += _check_schedules_option()
     messages += _check_connection_pool_sizes()
-    messages += _check_task_aliases()
+    messages += _check_renamed_task_aliases()
     messages += _check_for_conflicting_limits()
     messages += _check_schedule_names()
     return messages
 
 
 @register(Tags.database)
-def check_encoding(
+def check_database_encoding(
     app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> list[Error]:
     """Check that the queue's databases use UTF-8. This runs with `migrate` and `check --database`."""
@@ -124,7 +124,7 @@ def check_encoding(
 
 
 @register(deploy=True)
-def check_deployment(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
+def check_production_settings(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     """Warn if DEBUG is enabled or a lease is too short for production, without querying the database."""
     messages: list[CheckMessage] = []
     aliases = backend_aliases() if apps.is_installed(APP) else []
@@ -141,7 +141,7 @@ def check_deployment(app_configs: Any = None, **kwargs: Any) -> list[CheckMessag
         )
     for alias in aliases:
         try:
-            lease = read_options(alias, raw_options(alias)).lease
+            lease = parse_backend_options(alias, get_raw_backend_options(alias)).lease
         except ImproperlyConfigured:
             continue  # Reported as E001.
         if lease < MIN_SAFE_LEASE:
@@ -201,9 +201,9 @@ def check_backend(alias: str) -> list[CheckMessage]:
     """Check one backend's settings and database configuration, and that the app is installed."""
     if messages := check_settings(alias):
         return messages
-    options = read_options(alias, raw_options(alias))
+    options = parse_backend_options(alias, get_raw_backend_options(alias))
     for database in get_backend_databases(options):
-        messages += _check_database(alias, database)
+        messages += _check_database_settings(alias, database)
     return [*messages, *_check_queue_names_in_retention_options(alias, options)]
 
 
@@ -216,7 +216,7 @@ def check_settings(alias: str) -> list[CheckMessage]:
             Error(_APP_MISSING_MESSAGE % params, hint=_APP_MISSING_HINT % params, id="django_pgqueue.E005")
         )
     try:
-        for path in read_options(alias, raw_options(alias)).middleware:
+        for path in parse_backend_options(alias, get_raw_backend_options(alias)).middleware:
             from .tasks.middleware import import_middleware  # Requires the Tasks framework.
 
             import_middleware(path)
@@ -240,7 +240,7 @@ def _check_queue_names_in_retention_options(alias: str, options: Options) -> Ite
         )
 
 
-def _check_database(alias: str, database: str) -> Iterator[CheckMessage]:
+def _check_database_settings(alias: str, database: str) -> Iterator[CheckMessage]:
     if connections[database].vendor != "postgresql":
         yield Error(
             f"TASKS[{alias!r}] stores its jobs in DATABASES[{database!r}], which is not PostgreSQL.",
@@ -257,10 +257,10 @@ def _check_database(alias: str, database: str) -> Iterator[CheckMessage]:
             ),
             id="django_pgqueue.W002",
         )
-    yield from _check_routers(alias, database)
+    yield from _check_database_routers(alias, database)
 
 
-def _check_routers(alias: str, database: str) -> Iterator[CheckMessage]:
+def _check_database_routers(alias: str, database: str) -> Iterator[CheckMessage]:
     job, params = apps.get_model(APP, "Job"), {"alias": alias, "database": database, "app": APP}
     for model in apps.get_app_config(APP).get_models():
         if not router.allow_migrate_model(database, model):
@@ -284,7 +284,7 @@ def _check_routers(alias: str, database: str) -> Iterator[CheckMessage]:
                 id="django_pgqueue.E006",
             )
             return
-    if raw_options(alias).get("DATABASES"):
+    if get_raw_backend_options(alias).get("DATABASES"):
         return  # The routers' choice depends on the request.
     write_database = router.db_for_write(job)
     if write_database != database and not (
@@ -296,8 +296,8 @@ def _check_routers(alias: str, database: str) -> Iterator[CheckMessage]:
             " DATABASES[%(asked)r], where the tables do not exist."
         )
         hint = (
-            "Add a router that for the app label %(app)r returns %(database)r from db_for_read() and"
-            " db_for_write(), and db == %(database)r from allow_migrate()."
+            "Add a router for the app label %(app)r. Its db_for_read() and db_for_write() should return"
+            " %(database)r, and its allow_migrate() should return db == %(database)r."
         )
         yield Warning(
             text % {**params, "asked": write_database}, hint=hint % params, id="django_pgqueue.W003"
@@ -341,7 +341,7 @@ def _check_queues_shared_by_backends() -> Iterable[CheckMessage]:
     owners: dict[tuple[str, str], str] = {}
     for alias in backend_aliases():
         try:
-            databases = get_backend_databases(read_options(alias, raw_options(alias)))
+            databases = get_backend_databases(parse_backend_options(alias, get_raw_backend_options(alias)))
         except ImproperlyConfigured:
             continue
         for database, queue in product(databases, sorted(get_backend_queues(alias))):
@@ -416,7 +416,7 @@ def _is_in_third_party_app(module: str) -> bool:
     return config is not None and not {"site-packages", "dist-packages"}.isdisjoint(Path(config.path).parts)
 
 
-def _check_task_aliases() -> Iterable[CheckMessage]:
+def _check_renamed_task_aliases() -> Iterable[CheckMessage]:
     """Report renamed tasks whose former import path, listed in `aliases`, still points to another task.
 
     Only modules that are already imported are checked.
@@ -512,7 +512,7 @@ def _check_database_server(using: str) -> Iterator[CheckMessage]:
             "%(where)s is behind a pooler, so workers cannot configure their connections, and the role %(role)s"
             " lacks settings that they rely on: %(settings)s."
         )
-        hint = "Run %(statements)s Then make the pooler reconnect. See docs/howto/pgbouncer.md."
+        hint = "Run this SQL, then make the pooler reconnect (see docs/howto/pgbouncer.md): %(statements)s"
         yield Warning(
             text % {"where": database_label, "role": server.role, "settings": ", ".join(missing)},
             hint=hint % {"statements": alter},
@@ -521,7 +521,7 @@ def _check_database_server(using: str) -> Iterator[CheckMessage]:
     yield from _check_server_settings(database_label, server)
 
 
-def _check_server_settings(database_label: str, server: ServerConfig) -> Iterator[CheckMessage]:
+def _check_server_settings(database_label: str, server: DatabaseServerConfig) -> Iterator[CheckMessage]:
     role, settings = server.role, server.settings
     params = {"where": database_label, "role": role}
     if server.is_read_only:
@@ -585,7 +585,7 @@ def _format_disabled_settings(names: list[str]) -> str:
     return ", ".join(f"{name} is off" for name in names)
 
 
-def _get_missing_role_settings(server: ServerConfig) -> dict[str, str]:
+def _get_missing_role_settings(server: DatabaseServerConfig) -> dict[str, str]:
     recommended = {**_ROLE_TIMEOUTS, **(_ROLE_TCP_TIMEOUTS if server.is_remote else {})}
     missing = {name: value for name, value in recommended.items() if server.settings.get(name) == "0"}
     if server.settings[_ISOLATION] != "read committed":
@@ -593,7 +593,7 @@ def _get_missing_role_settings(server: ServerConfig) -> dict[str, str]:
     return missing
 
 
-class ServerConfig(NamedTuple):
+class DatabaseServerConfig(NamedTuple):
     """The PostgreSQL settings and role properties that the deployment checks inspect."""
 
     settings: dict[str, str]
@@ -604,7 +604,7 @@ class ServerConfig(NamedTuple):
     tables_without_autovacuum: list[str]
 
 
-# The columns match ServerConfig. `reset_val` is the value that a new connection starts with, in the setting's
+# The columns match DatabaseServerConfig. `reset_val` is the value that a new connection starts with, in the setting's
 # base unit. The client address is NULL on a Unix socket, where TCP settings do not apply.
 SERVER_CONFIG_SQL = """
     SELECT (SELECT jsonb_object_agg(name, reset_val) FROM pg_settings WHERE name = ANY (%(names)s))::text,
@@ -618,10 +618,10 @@ SERVER_CONFIG_SQL = """
 """
 
 
-def _fetch_server_config(using: str) -> ServerConfig:
+def _fetch_server_config(using: str) -> DatabaseServerConfig:
     names = [*_TIMEOUTS, *_DURABILITY, *_AUTOVACUUM, *_ROLE_TIMEOUTS, *_ROLE_TCP_TIMEOUTS, _ISOLATION]
     tables = [model._meta.db_table for model in apps.get_app_config(APP).get_models()]
     with connections[using].cursor() as cursor:
         cursor.execute(SERVER_CONFIG_SQL, {"names": names, "tables": tables})
         settings, *rest = cursor.fetchone()
-    return ServerConfig(json.loads(settings), *rest)
+    return DatabaseServerConfig(json.loads(settings), *rest)

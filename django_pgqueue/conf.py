@@ -14,7 +14,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from . import constants
-from .constants import MAX_QUEUE_NAME, Fencing
+from .constants import MAX_QUEUE_NAME, FencingMode
 from .retry import DEFAULT_BACKOFF, RetryPolicy, get_retry_policy_error
 
 BACKEND_PATH = "django_pgqueue.backend.PgQueueBackend"
@@ -89,7 +89,7 @@ class Options:
     backoff: RetryPolicy = DEFAULT_BACKOFF
     #: With `"token"`, a late completion is accepted if its claim is still current. `"strict"` also requires
     #: an unexpired lease.
-    fencing: Fencing = Fencing.TOKEN
+    fencing: FencingMode = FencingMode.TOKEN
     #: The maximum time between an idle worker's checks for new jobs.
     poll_interval: timedelta = constants.POLL_INTERVAL.default
     #: Whether to wake workers with `NOTIFY` when a job is committed. Workers poll in either case.
@@ -131,7 +131,7 @@ class Options:
     def __post_init__(self) -> None:
         for problem in self._iter_validation_errors():
             raise ImproperlyConfigured(problem)
-        object.__setattr__(self, "fencing", Fencing(self.fencing))  # Settings contain a plain string.
+        object.__setattr__(self, "fencing", FencingMode(self.fencing))  # Settings contain a plain string.
         for name, bound in _RETENTION_OPTIONS.items():
             if isinstance(by_queue := getattr(self, name), Mapping):
                 object.__setattr__(self, name, {ALL_QUEUES: bound.default, **by_queue})
@@ -171,8 +171,8 @@ class Options:
             yield f"MAX_ATTEMPTS must be an integer, not {self.max_attempts!r}"
         elif not constants.MAX_ATTEMPTS.contains(self.max_attempts):
             yield f"MAX_ATTEMPTS must be between 1 and {constants.MAX_ATTEMPTS.maximum}, not {self.max_attempts}"
-        if self.fencing not in Fencing.values:
-            yield f"FENCING must be one of {', '.join(Fencing.values)}, not {self.fencing!r}"
+        if self.fencing not in FencingMode.values:
+            yield f"FENCING must be one of {', '.join(FencingMode.values)}, not {self.fencing!r}"
         for name in ("listen", "reuse_connections", "schedules_enabled"):
             if not isinstance(value := getattr(self, name), bool):
                 yield f"{name.upper()} must be True or False, not {value!r}"
@@ -239,7 +239,7 @@ def iter_valid_backend_options() -> Iterator[Options]:
     """
     for alias in backend_aliases():
         try:
-            yield read_options(alias, raw_options(alias))
+            yield parse_backend_options(alias, get_raw_backend_options(alias))
         except ImproperlyConfigured:
             continue
 
@@ -252,7 +252,7 @@ def get_health_thresholds() -> Thresholds:
     return Thresholds()
 
 
-def read_options(alias: str, raw: Mapping[str, Any]) -> Options:
+def parse_backend_options(alias: str, raw: Mapping[str, Any]) -> Options:
     """Validate and return the OPTIONS of the backend `alias`. Raise ImproperlyConfigured if any is invalid."""
     field_names = {item.name.upper(): item.name for item in fields(Options)}
     if not isinstance(raw, Mapping):
@@ -312,7 +312,7 @@ def _get_raw_queues_setting(alias: str) -> Any:
     return settings.TASKS[alias].get("QUEUES", ["default"])
 
 
-def raw_options(alias: str) -> Mapping[str, Any]:
+def get_raw_backend_options(alias: str) -> Mapping[str, Any]:
     """Return the OPTIONS of one backend as written in the settings."""
     params: Mapping[str, Any] = settings.TASKS[alias]
     options: Mapping[str, Any] = params.get("OPTIONS", {})
@@ -321,7 +321,7 @@ def raw_options(alias: str) -> Mapping[str, Any]:
 
 def get_middleware_by_backend() -> dict[str, Sequence[str]]:
     """Return a dictionary that maps each queue backend's alias to its MIDDLEWARE option."""
-    return {alias: raw_options(alias).get("MIDDLEWARE", ()) for alias in backend_aliases()}
+    return {alias: get_raw_backend_options(alias).get("MIDDLEWARE", ()) for alias in backend_aliases()}
 
 
 def get_project_module_names() -> set[str]:
@@ -364,7 +364,7 @@ def are_schedules_enabled() -> bool:
 def _iter_raw_option_values(name: str) -> Iterator[tuple[str, Any]]:
     """Yield `(backend alias, unvalidated value)` for each backend that sets the option `name`."""
     for alias in backend_aliases():
-        options = raw_options(alias)
+        options = get_raw_backend_options(alias)
         if isinstance(options, Mapping) and name in options:
             yield alias, options[name]
 
@@ -380,7 +380,7 @@ def is_debug() -> bool:
 
 def get_configured_database_alias() -> str | None:
     """Return the DATABASE option if it is the same for every queue backend, otherwise None."""
-    options = [raw_options(alias) for alias in backend_aliases()]
+    options = [get_raw_backend_options(alias) for alias in backend_aliases()]
     databases = [item.get("DATABASE") if isinstance(item, Mapping) else None for item in options]
     return databases[0] if databases and all(item == databases[0] for item in databases) else None
 

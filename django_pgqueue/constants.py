@@ -32,7 +32,7 @@ MAX_ID = 2**63 - 1
 MAX_GENERATION = MAX_ID - 1
 
 
-def parse_id(value: object) -> int | None:
+def parse_row_id(value: object) -> int | None:
     """Convert an integer or a string of digits to a row ID. Return None if `value` is not a valid ID."""
     text = str(value) if isinstance(value, str | int) else ""
     if not (text.isascii() and text.isdigit()) or len(text) > len(str(MAX_ID)):
@@ -57,7 +57,7 @@ UNFINISHED_STATES = (*WAITING_STATES, State.RUNNING)
 FINISHED_STATES = (State.DONE, State.FAILED, State.CANCELLED)
 
 
-class Action(TextChoices):
+class JobWriteKind(TextChoices):
     """A kind of database write that a worker may make only while it still owns the job."""
 
     COMPLETE = "complete", _("complete")
@@ -115,7 +115,7 @@ class EventKind(TextChoices):
     EXPIRED = "expired", _("expired")
 
 
-class Fencing(TextChoices):
+class FencingMode(TextChoices):
     """The values of the `FENCING` option, which decides when a worker may still write to its job.
 
     With TOKEN, the worker's claim must be the job's current claim. With STRICT, the worker's lease must also
@@ -126,7 +126,7 @@ class Fencing(TextChoices):
     STRICT = "strict", _("strict")
 
 
-class CatchUp(TextChoices):
+class ScheduleCatchUpPolicy(TextChoices):
     """The policy for schedule runs that were missed, as during downtime: enqueue none, the latest or all."""
 
     NONE = "none", pgettext_lazy("occurrences", "none")
@@ -134,7 +134,7 @@ class CatchUp(TextChoices):
     ALL = "all", pgettext_lazy("occurrences", "all")
 
 
-class Overlap(TextChoices):
+class ScheduleOverlapPolicy(TextChoices):
     """The policy for a schedule that is due while its previous job is unfinished: allow the run or skip it."""
 
     ALLOW = "allow", _("allow")

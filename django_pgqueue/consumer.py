@@ -24,7 +24,7 @@ from .jobs.outcomes import AttemptOutcome
 from .policies.limits import get_rate_limit_keys
 from .policies.queues import claim_within_limits, load_queue_settings
 from .policies.workflows import unblock_or_cancel_dependents_on_commit
-from .serialization import encode_result, render_exception
+from .serialization import encode_result, format_exception_as_text
 
 __all__ = ["Lease", "Renewal", "Verdict", "claim", "complete", "fail", "reclaim", "release", "renew"]
 
@@ -176,7 +176,7 @@ def fail(
         DatabaseError: If the update fails.
         RuntimeError: If concurrent changes to the job repeatedly prevent the update.
     """
-    return _save_outcome(AttemptOutcome.failed(lease, render_exception(error), delay), using)
+    return _save_outcome(AttemptOutcome.failed(lease, format_exception_as_text(error), delay), using)
 
 
 def release(

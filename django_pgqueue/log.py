@@ -111,7 +111,7 @@ def _uses_default_traceback_format(target: logging.Logger) -> bool:
     )
 
 
-def would_be_logged(target: logging.Logger, level: int) -> bool:
+def has_handler_for_log_level(target: logging.Logger, level: int) -> bool:
     """Return whether any log handler might output a message at `level`.
 
     Unlike `Logger.isEnabledFor()`, this considers handlers that are active only when DEBUG is on. A worker
@@ -137,7 +137,7 @@ def _log_filter_may_accept_records(item: object) -> bool:
     return not isinstance(item, RequireDebugTrue | RequireDebugFalse) or bool(item.filter(_DUMMY_RECORD))
 
 
-class LogLevels(NamedTuple):
+class ConsoleLogLevels(NamedTuple):
     """The log levels of the `django_pgqueue` and `django_pgqueue.jobs` loggers."""
 
     worker: int
@@ -148,7 +148,7 @@ class _ConsoleHandler(logging.StreamHandler[Any]):
     """The stderr log handler that a worker installs if the project has not configured a handler."""
 
 
-def enable_console_logging(levels: LogLevels) -> None:
+def enable_console_logging(levels: ConsoleLogLevels) -> None:
     """Send the queue's logs to stderr, unless the project has configured a handler for them."""
     if logger.logger.hasHandlers():
         return
@@ -159,8 +159,8 @@ def enable_console_logging(levels: LogLevels) -> None:
     jobs_logger.setLevel(levels.jobs)
 
 
-def get_console_log_levels() -> LogLevels | None:
+def get_console_log_levels() -> ConsoleLogLevels | None:
     """Return the console log levels to pass to a child process, or None if console logging is not enabled."""
     if any(isinstance(handler, _ConsoleHandler) for handler in logger.logger.handlers):
-        return LogLevels(logger.logger.level, jobs_logger.logger.level)
+        return ConsoleLogLevels(logger.logger.level, jobs_logger.logger.level)
     return None

@@ -53,7 +53,8 @@ class Backoff:
                 raise TypeError(f"Backoff {name} must be a number, not {value!r}")
         if not timedelta(0) <= self.base <= self.cap <= RETRY_DELAY.maximum:
             raise ValueError(
-                f"Backoff needs 0 <= base <= cap <= {RETRY_DELAY.maximum.days} days, not {self.base}, {self.cap}"
+                f"Backoff base and cap must satisfy 0 <= base <= cap <= {RETRY_DELAY.maximum.days} days,"
+                f" got base={self.base} and cap={self.cap}"
             )
         if not (math.isfinite(self.factor) and self.factor >= 1):
             raise ValueError(f"Backoff factor must be a finite number of at least 1, not {self.factor}")

@@ -560,7 +560,7 @@ MAX_TRACEBACK_CHARS = 40_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ErrorText:
+class FormattedException:
     """An exception's class name, message and traceback, as text that PostgreSQL can store."""
 
     exception_class: str
@@ -569,7 +569,7 @@ class ErrorText:
     is_fallback: bool = False  # Whether formatting the exception raised an error.
 
 
-def render_exception(error: BaseException) -> ErrorText:
+def format_exception_as_text(error: BaseException) -> FormattedException:
     """Convert an exception to length-limited text that PostgreSQL can store. Never raises.
 
     If the traceback cannot be formatted, a plain list of frames is used, without chained exceptions or notes.
@@ -584,7 +584,9 @@ def render_exception(error: BaseException) -> ErrorText:
         traceback = _render_text_or_placeholder(
             lambda: f"{format_plain_stack(error)}{name}: {message}\n", MAX_TRACEBACK_CHARS
         )
-    return ErrorText(exception_class=name, message=message, traceback=traceback, is_fallback=is_fallback)
+    return FormattedException(
+        exception_class=name, message=message, traceback=traceback, is_fallback=is_fallback
+    )
 
 
 def _render_text_or_placeholder(render: Any, limit: int) -> str:
@@ -594,7 +596,9 @@ def _render_text_or_placeholder(render: Any, limit: int) -> str:
         return UNRENDERABLE
 
 
-def get_loggable_exception(error: BaseException | None, text: ErrorText | None) -> BaseException | None:
+def get_loggable_exception(
+    error: BaseException | None, text: FormattedException | None
+) -> BaseException | None:
     """Return `error` for logging, or a substitute if an earlier attempt to format it failed.
 
     `text` is the result of that attempt. The substitute is a RuntimeError with the same traceback, which log

@@ -15,7 +15,7 @@ from typing import Any
 from django.dispatch import Signal
 
 from .compat import TASKS_PACKAGE
-from .log import would_be_logged
+from .log import has_handler_for_log_level
 
 _LOGGER = logging.getLogger(TASKS_PACKAGE)
 _BUILTIN_RECEIVERS_MODULE = f"{TASKS_PACKAGE}.signals"
@@ -46,10 +46,10 @@ def send_signal(signal: Signal, sender: Any, **named: Any) -> None:
         with suppress(BaseException):  # send_robust() does not catch SystemExit.
             signal.send_robust(sender, **named)
 
-    (SIGNAL_DISPATCHER.get() or _send_immediately)(send)
+    (SIGNAL_DISPATCHER.get() or _send_signal_immediately)(send)
 
 
-def _send_immediately(send: Callable[[], None]) -> None:
+def _send_signal_immediately(send: Callable[[], None]) -> None:
     send()
 
 
@@ -59,7 +59,7 @@ def should_send_signal(signal: Signal, level: int) -> bool:
     Django's built-in receiver only logs a message at `level`. That receiver is ignored unless a log handler
     would output the message.
     """
-    return (would_be_logged(_LOGGER, level) and _LOGGER.hasHandlers()) or has_receivers(signal)
+    return (has_handler_for_log_level(_LOGGER, level) and _LOGGER.hasHandlers()) or has_receivers(signal)
 
 
 def has_receivers(signal: Signal) -> bool:

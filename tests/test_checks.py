@@ -237,7 +237,7 @@ def test_routing_queries_to_database_without_tables_warns(settings) -> None:
         "to DATABASES['other']" in message.msg
         and "DATABASES['default'], where the tables do not" in message.msg
     )
-    assert "db == 'other' from allow_migrate()" in message.hint
+    assert "allow_migrate() should return db == 'other'" in message.hint
 
 
 # Foreign keys

@@ -11,7 +11,7 @@ from django.core import checks
 from django.db import connection
 
 from django_pgqueue import checks as pgqueue_checks
-from django_pgqueue.checks import check_database_servers, check_deployment
+from django_pgqueue.checks import check_database_servers, check_production_settings
 
 ROLE = "pgqueue_deployed"
 
@@ -47,7 +47,7 @@ def override_server_settings(monkeypatch: pytest.MonkeyPatch) -> Any:
     fetch_config = pgqueue_checks._fetch_server_config
 
     def change(**settings: str) -> None:
-        def changed(using: str) -> pgqueue_checks.ServerConfig:
+        def changed(using: str) -> pgqueue_checks.DatabaseServerConfig:
             config = fetch_config(using)
             return config._replace(settings={**config.settings, **settings})
 
@@ -57,7 +57,7 @@ def override_server_settings(monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 def test_valid_deployment_has_no_warnings(worker_role: None) -> None:
-    assert check_deployment() == []
+    assert check_production_settings() == []
     assert run_server_checks() == []
 
 
@@ -72,7 +72,7 @@ def test_deployment_checks_run_only_with_deploy_flag(settings: Any) -> None:
 def test_very_short_lease_warns(settings: Any) -> None:
     backend = settings.TASKS["default"]
     settings.TASKS = {"default": {**backend, "OPTIONS": {"LEASE": timedelta(seconds=2)}}}
-    (message,) = check_deployment()
+    (message,) = check_production_settings()
     assert get_warning_ids([message]) == ["W012"]
     assert "LEASE of TASKS['default'] is 2 s" in message.msg
 

@@ -13,14 +13,14 @@ from django_pgqueue.conf import (
     backend_aliases,
     get_backend_queues,
     get_queues_setting_error,
-    read_options,
+    parse_backend_options,
 )
 
 SECOND = timedelta(seconds=1)
 
 
 def test_option_defaults_match_documentation() -> None:
-    options = read_options("default", {})
+    options = parse_backend_options("default", {})
     assert options.lease == timedelta(seconds=30)
     assert options.effective_heartbeat_interval == timedelta(seconds=10)
     assert (options.max_attempts, options.fencing, options.listen) == (5, "token", True)
@@ -32,11 +32,11 @@ def test_option_defaults_match_documentation() -> None:
 
 def test_unlisted_queues_use_default_retention() -> None:
     day = timedelta(days=1)
-    assert read_options("default", {"KEEP_DONE": {"emails": SECOND}}).keep_done == {
+    assert parse_backend_options("default", {"KEEP_DONE": {"emails": SECOND}}).keep_done == {
         "emails": SECOND,
         "*": day,
     }
-    assert read_options("default", {"KEEP_FAILED": {}}).keep_failed == {"*": 14 * day}
+    assert parse_backend_options("default", {"KEEP_FAILED": {}}).keep_failed == {"*": 14 * day}
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ def test_unlisted_queues_use_default_retention() -> None:
     ],
 )
 def test_valid_option_is_accepted(raw: dict[str, Any]) -> None:
-    options = read_options("default", raw)
+    options = parse_backend_options("default", raw)
     assert {name: getattr(options, name.lower()) for name in raw} == raw
 
 
@@ -112,7 +112,7 @@ def test_valid_option_is_accepted(raw: dict[str, Any]) -> None:
 )
 def test_invalid_option_raises_error_naming_the_option(raw: Any, message: str) -> None:
     with pytest.raises(ImproperlyConfigured, match=message) as error:
-        read_options("pg", raw)
+        parse_backend_options("pg", raw)
     assert str(error.value).startswith("TASKS['pg']['OPTIONS']")
 
 
@@ -121,7 +121,7 @@ def test_heartbeat_interval_above_half_the_lease_is_invalid(interval: int) -> No
     with pytest.raises(ImproperlyConfigured, match="HEARTBEAT_INTERVAL .* must be at most half of LEASE"):
         Options(lease=timedelta(seconds=30), heartbeat_interval=timedelta(seconds=interval))
     with pytest.raises(ImproperlyConfigured, match="HEARTBEAT_INTERVAL"):
-        read_options("default", {"HEARTBEAT_INTERVAL": timedelta(seconds=interval)})
+        parse_backend_options("default", {"HEARTBEAT_INTERVAL": timedelta(seconds=interval)})
 
 
 def test_heartbeat_interval_defaults_to_third_of_lease() -> None:

@@ -12,7 +12,7 @@ from django.core.management.base import CommandError
 
 from django_pgqueue import constants, task
 from django_pgqueue.compat import InvalidTask
-from django_pgqueue.conf import Options, read_options
+from django_pgqueue.conf import Options, parse_backend_options
 from django_pgqueue.management.worker_options import add_worker_arguments, build_worker_settings
 from django_pgqueue.worker.options import WorkerSettings
 
@@ -38,11 +38,11 @@ def parse_worker_flags(*flags: str) -> WorkerSettings:
 @pytest.mark.parametrize("end", ["minimum", "maximum"])
 def test_settings_and_task_options_accept_the_same_range_of_values(name: str, end: str) -> None:
     value: Any = getattr(SHARED_BOUNDS[name], end)
-    assert getattr(read_options("default", {name.upper(): value}), name) == value
+    assert getattr(parse_backend_options("default", {name.upper(): value}), name) == value
     assert getattr(task(**{name: value})(noop), name) == value
     out_of_range = value + STEP[name] if end == "maximum" else value - STEP[name]
     with pytest.raises(ImproperlyConfigured, match=name.upper()):
-        read_options("default", {name.upper(): out_of_range})
+        parse_backend_options("default", {name.upper(): out_of_range})
     with pytest.raises(InvalidTask, match=name):
         task(**{name: out_of_range})(noop)
 
@@ -50,7 +50,7 @@ def test_settings_and_task_options_accept_the_same_range_of_values(name: str, en
 @pytest.mark.parametrize(("name", "days"), [("lease", 3000), ("timeout", 20_000)])
 def test_excessive_duration_is_rejected_wherever_it_is_configured(name: str, days: int) -> None:
     with pytest.raises(ImproperlyConfigured, match=name.upper()):
-        read_options("default", {name.upper(): timedelta(days=days)})
+        parse_backend_options("default", {name.upper(): timedelta(days=days)})
     with pytest.raises(InvalidTask, match=name):
         task(**{name: timedelta(days=days)})(noop)
     if name == "lease":
@@ -60,11 +60,11 @@ def test_excessive_duration_is_rejected_wherever_it_is_configured(name: str, day
 
 def test_poll_interval_setting_and_flag_share_bounds() -> None:
     for value in (constants.POLL_INTERVAL.minimum, constants.POLL_INTERVAL.maximum):
-        assert read_options("default", {"POLL_INTERVAL": value}).poll_interval == value
+        assert parse_backend_options("default", {"POLL_INTERVAL": value}).poll_interval == value
         assert parse_worker_flags("--interval", str(value.total_seconds())).interval == value
     out_of_range = constants.POLL_INTERVAL.maximum + timedelta(seconds=1)
     with pytest.raises(ImproperlyConfigured, match="POLL_INTERVAL"):
-        read_options("default", {"POLL_INTERVAL": out_of_range})
+        parse_backend_options("default", {"POLL_INTERVAL": out_of_range})
     with pytest.raises(CommandError, match="--interval"):
         parse_worker_flags("--interval", str(out_of_range.total_seconds()))
 

@@ -30,9 +30,9 @@ from django_pgqueue.serialization import (
     decode_payload,
     encode_payload,
     encode_result,
+    format_exception_as_text,
     get_payload_arguments,
     normalize_arguments,
-    render_exception,
     sanitize_text,
 )
 from tests.support.tools import claim_one, new_job, row
@@ -519,7 +519,7 @@ PATHOLOGICAL_EXCEPTIONS = {
 @pytest.mark.parametrize("case", PATHOLOGICAL_EXCEPTIONS)
 def test_oversized_or_malformed_exception_can_be_stored(case):
     error = PATHOLOGICAL_EXCEPTIONS[case]()
-    text = render_exception(error)
+    text = format_exception_as_text(error)
     assert len(text.exception_class) <= 600
     assert len(text.message) <= MAX_MESSAGE_CHARS + 100
     assert len(text.traceback) <= MAX_TRACEBACK_CHARS + 100
@@ -538,7 +538,7 @@ def test_rendered_exception_has_class_message_and_traceback():
     try:
         raise ValueError("wrong") from KeyError("cause")
     except ValueError as error:
-        text = render_exception(error)
+        text = format_exception_as_text(error)
     assert (text.exception_class, text.message) == ("builtins.ValueError", "wrong")
     assert "KeyError: 'cause'" in text.traceback
     assert "raise ValueError" in text.traceback
@@ -549,7 +549,7 @@ def test_rendered_traceback_omits_local_variables():
         secret = "hunter2-marker"
         raise ValueError(len(secret))
     except ValueError as error:
-        assert "hunter2-marker" not in render_exception(error).traceback.replace(
+        assert "hunter2-marker" not in format_exception_as_text(error).traceback.replace(
             'secret = "hunter2-marker"', ""
         )
 

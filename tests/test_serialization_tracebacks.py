@@ -14,7 +14,7 @@ from django_pgqueue import serialization
 from django_pgqueue.compat import TASKS_PACKAGE
 from django_pgqueue.log import logger
 from django_pgqueue.models import Failure
-from django_pgqueue.serialization import render_exception
+from django_pgqueue.serialization import format_exception_as_text
 from tests.jobs.test_reporting_logs import fail
 from tests.test_serialization import PATHOLOGICAL_EXCEPTIONS
 
@@ -103,7 +103,7 @@ def test_stack_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_traceback_is_complete_even_if_traceback_cache_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(serialization._FormattedStack, "format", None)
     error = capture_exception(lambda: raise_at_depth(2))
-    assert render_exception(error).traceback == "".join(traceback.format_exception(error))
+    assert format_exception_as_text(error).traceback == "".join(traceback.format_exception(error))
 
 
 class RedactingFormatter(logging.Formatter):
@@ -127,7 +127,7 @@ def test_logging_reuses_the_already_rendered_traceback(
     monkeypatch: pytest.MonkeyPatch, formatter: logging.Formatter | None
 ) -> None:
     error = capture_exception(lambda: raise_at_depth(1))
-    rendered = render_exception(error).traceback
+    rendered = format_exception_as_text(error).traceback
     handler = RecordingHandler()
     handler.setFormatter(formatter)
     logger.logger.addHandler(handler)

@@ -26,16 +26,16 @@ from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpR
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
 
-from ..constants import State, parse_id
+from ..constants import State, parse_row_id
 from ..db.routing import get_queue_database
 from ..models import Failure, Job
 from ..operations import transitions
 from ..operations.base import OperationResult
 from ..operations.jobs import DELETE_BATCH_SIZE, JOB_PROTECTED, delete_job_batch
-from ..operations.transitions import Operation, apply_operation_in_batches, atomic_with_lock_timeout
+from ..operations.transitions import JobOperation, apply_operation_in_batches, atomic_with_lock_timeout
 from . import confirmation, display
 from .changelist import MAX_LISTED_ROWS
-from .confirmation import get_confirmed_jobs
+from .confirmation import get_confirmed_job_generations
 
 # Web servers commonly time out after 30 seconds. Stop earlier and report the unprocessed jobs.
 REQUEST_TIME_LIMIT = timedelta(seconds=20)
@@ -56,7 +56,7 @@ class JobAction:
     name: str
     label: Any
     question: Any
-    operation: Operation | None = None
+    operation: JobOperation | None = None
 
 
 RETRY = JobAction(
@@ -152,7 +152,7 @@ def delete_selected(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any
     This replaces Django's built-in action, whose confirmation page lists every row.
     """
     ids = get_selected_job_ids(request, job_admin.get_queryset(request), queryset)
-    if not confirmation.is_confirmed(request):
+    if not confirmation.is_action_confirmed(request):
         return _render_delete_confirmation(job_admin, request, ids)
     result = delete_jobs(ids, before=partial(job_admin.log_deletions, request))
     for line, is_success in get_deletion_messages(result):
@@ -166,16 +166,18 @@ def has_action_permission(request: HttpRequest, job_action: JobAction) -> bool:
 
 
 def perform_job_action(
-    request: HttpRequest, job_action: JobAction, job_ids: list[int], *, operation: Operation | None = None
+    request: HttpRequest, job_action: JobAction, job_ids: list[int], *, operation: JobOperation | None = None
 ) -> int:
     """Apply an action to the jobs, log and report the results, and return the number of jobs changed."""
     operation = operation or job_action.operation
     assert operation is not None
-    generation = parse_id(request.POST.get("seen_generation", ""))
+    generation = parse_row_id(request.POST.get("seen_generation", ""))
     expected_generations = (
-        confirmation.get_confirmed_jobs(request) if generation is None else dict.fromkeys(job_ids, generation)
+        confirmation.get_confirmed_job_generations(request)
+        if generation is None
+        else dict.fromkeys(job_ids, generation)
     )
-    results, unprocessed = apply_operation(
+    results, unprocessed = apply_operation_within_time_limit(
         operation, job_ids, by=request.user.get_username(), expected_generations=expected_generations
     )
     changed_ids = [job_id for job_id, result in results.items() if result.accepted]
@@ -235,12 +237,12 @@ def _confirm_and_perform_job_action(
         form = form_class(request.POST if form_class.base_fields.keys() & request.POST.keys() else None)
         if not form.is_valid():
             return render_page(form=form)
-        if perform_job_action(request, job_action, ids, operation=form.get_operation()) and (
-            warning := form.get_warning()
+        if perform_job_action(request, job_action, ids, operation=form.build_job_operation()) and (
+            warning := form.get_warning_message()
         ):
             messages.warning(request, warning)
         return None
-    if not confirmation.is_confirmed(request):
+    if not confirmation.is_action_confirmed(request):
         note = confirmation.get_warning_for_retrying_successful_jobs(ids) if job_action is RETRY else ""
         if note or confirmation.is_select_all_requested(request):
             return render_page(notes=[note])
@@ -277,16 +279,18 @@ def get_selected_job_ids(request: HttpRequest, visible: QuerySet[Any], listed: Q
     Use the IDs submitted by the confirmation page if there are any. Otherwise, use the whole list if the user
     chose "Select all", or else the checked rows, even those that no longer match the list's filters.
     """
-    if confirmed := get_confirmed_jobs(request):
+    if confirmed := get_confirmed_job_generations(request):
         return sorted(visible.filter(pk__in=confirmed).values_list("pk", flat=True))
     if request.POST.get("select_across") == "1":
         return sorted(listed.values_list("pk", flat=True)[:MAX_LISTED_ROWS])
-    checked_ids = {parse_id(value.strip()) for value in request.POST.getlist(ACTION_CHECKBOX_NAME)} - {None}
+    checked_ids = {parse_row_id(value.strip()) for value in request.POST.getlist(ACTION_CHECKBOX_NAME)} - {
+        None
+    }
     return sorted(visible.filter(pk__in=checked_ids).values_list("pk", flat=True))
 
 
-def apply_operation(
-    operation: Operation,
+def apply_operation_within_time_limit(
+    operation: JobOperation,
     job_ids: Sequence[int],
     *,
     by: str = "",

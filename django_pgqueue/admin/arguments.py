@@ -13,7 +13,7 @@ from django.db.models.lookups import LessThanOrEqual
 from .display import parse_json, truncate
 
 
-def select_payload_text(max_size: int) -> Case:
+def build_payload_text_expression(max_size: int) -> Case:
     """Return a query expression that reads a job's stored arguments as JSON text.
 
     The result is NULL if the text is longer than `max_size` characters. The stored size is checked first, so

@@ -18,11 +18,11 @@ from django.http import HttpRequest, HttpResponse, HttpResponseRedirect, QueryDi
 from django.urls import URLPattern
 from django.utils.http import urlencode
 
-from ..constants import parse_id
+from ..constants import parse_row_id
 from ..db.routing import get_queue_database
 from ..models import Job
 from . import display
-from .changelist import BoundedChangeList, IndexScan
+from .changelist import BoundedChangeList, JobListIndexScan
 from .databases import DATABASE_PARAM, PRESERVED_FILTERS_PARAM, get_page_database, with_selected_database
 from .display import admin_url
 from .redaction import redact_secrets
@@ -70,11 +70,16 @@ class ReadOnlyAdmin(ModelAdmin):
         for pattern in patterns:
             if isinstance(pattern, URLPattern):
                 pattern.callback = with_selected_database(pattern.callback, self.admin_site)
-        return [display.wrap_url_pattern(pattern, site, is_valid_pk=self.is_valid_pk) for pattern in patterns]
+        return [
+            display.add_request_tracking_and_id_check(pattern, site, is_valid_pk=self.is_valid_pk)
+            for pattern in patterns
+        ]
 
     def is_valid_pk(self, text: str) -> bool:
         """Return whether `text` can be used in a primary key lookup without causing a database error."""
-        return parse_id(text) is not None if isinstance(self.opts.pk, IntegerField) else "\x00" not in text
+        return (
+            parse_row_id(text) is not None if isinstance(self.opts.pk, IntegerField) else "\x00" not in text
+        )
 
     def redact(self, value: Any) -> Any:
         """Hide secrets in arguments, headers or a result before they are displayed, searched or downloaded.
@@ -108,7 +113,7 @@ class ReadOnlyAdmin(ModelAdmin):
         with_clock: QuerySet[Any] = queryset.annotate(clock=Now())
         return with_clock
 
-    def get_page_objects(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
+    def prepare_changelist_rows(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
         """Fetch the objects for one change list page in a single query, in the order of `ids`."""
         rows_by_pk = {
             row.pk: row
@@ -125,12 +130,12 @@ class ReadOnlyAdmin(ModelAdmin):
 
         If not, the change list searches only the newest rows, to avoid scanning the whole table.
         """
-        return parse_id(term.strip()) is not None or "job" in active_filters
+        return parse_row_id(term.strip()) is not None or "job" in active_filters
 
-    def get_index_scans(self, active_filters: Mapping[str, str]) -> Sequence[IndexScan]:
+    def get_job_list_index_scans(self, active_filters: Mapping[str, str]) -> Sequence[JobListIndexScan]:
         """Let a subclass choose database indexes that list the filtered rows without sorting the table.
 
-        Return an `IndexScan` for each index. By default, there are none and the admin's `ordering` applies.
+        Return an `JobListIndexScan` for each index. By default, there are none and the admin's `ordering` applies.
         """
         return ()
 
@@ -231,7 +236,7 @@ class JobHistoryRecordAdmin(ReadOnlyAdmin):
     ) -> tuple[QuerySet[Any], bool]:
         """Filter by job ID if the search term is numeric, and by `search_lookup` otherwise."""
         term = search_term.strip()
-        job_id = parse_id(term)
+        job_id = parse_row_id(term)
         if job_id is not None:
             return queryset.filter(job_id=job_id), False
         return (queryset.filter(**{self.search_lookup: term}) if term else queryset), False

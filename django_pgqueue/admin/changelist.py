@@ -48,7 +48,7 @@ class BoundedChangeList(ChangeList):
     older_than: int | None = None
     is_truncated: bool = False
     scan_cutoff_id: int | None = None
-    index_scans: Sequence[IndexScan] = ()
+    index_scans: Sequence[JobListIndexScan] = ()
     index_rows_scanned: int = 0  # Zero unless an index scan reached its limit.
 
     model_admin: Any
@@ -74,7 +74,7 @@ class BoundedChangeList(ChangeList):
     def get_ordering(self, request: HttpRequest, queryset: QuerySet[Any]) -> list[Any]:
         """Return a fixed sort order that can use a database index, ignoring any order that the user requests."""
         self.index_scans = (
-            self.model_admin.get_index_scans(self._get_active_filters())
+            self.model_admin.get_job_list_index_scans(self._get_active_filters())
             if self._has_no_search_or_pagination_cursor()
             else ()
         )
@@ -87,9 +87,9 @@ class BoundedChangeList(ChangeList):
 
         A filter that has no database index is applied to a limited number of rows only.
         """
-        return self.limit_scan(request, super().get_queryset(request, exclude_parameters))
+        return self.limit_scanned_rows(request, super().get_queryset(request, exclude_parameters))
 
-    def limit_scan(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+    def limit_scanned_rows(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Restrict the filtered rows to the first entries of an index, or to the newest rows of the table."""
         if self.index_scans:
             return queryset.filter(self._build_index_scan_condition())
@@ -121,7 +121,7 @@ class BoundedChangeList(ChangeList):
         # An action can empty the last page. get_page() then falls back to the new last page.
         page = self.paginator.get_page(self.page_num if self.multi_page else 1)
         self.page_num = page.number
-        self.result_list = self.model_admin.get_page_objects(request, list(page.object_list))
+        self.result_list = self.model_admin.prepare_changelist_rows(request, list(page.object_list))
         self.result_count = len(ids)
         # Django hides the count next to the search box if it equals the full count. Hide it for a truncated
         # list, because `truncation_notice` shows it instead.
@@ -212,7 +212,7 @@ class BoundedChangeList(ChangeList):
             return READY_SCAN.condition  # Every entry matches, so the list's own LIMIT ends the scan.
         filters = self._get_active_filters()
         queries = [
-            scan.select_first_unlisted_entry(self.root_queryset, filters)
+            scan.select_first_omitted_sort_key(self.root_queryset, filters)
             for scan in self.index_scans
             if not scan.is_small
         ]
@@ -233,7 +233,7 @@ class BoundedChangeList(ChangeList):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class IndexScan:
+class JobListIndexScan:
     """A description of how to list jobs in the order of a partial index.
 
     Attributes:
@@ -255,7 +255,7 @@ class IndexScan:
     max_rows: int | None = None
     ordering_note: Any = gettext_lazy("The jobs that will run next are listed first.")
 
-    def select_first_unlisted_entry(
+    def select_first_omitted_sort_key(
         self, jobs: QuerySet[Any], active_filters: Mapping[str, str]
     ) -> QuerySet[Any]:
         """Return a query for the sort key of the first job in this index that does not fit in the list."""
@@ -282,33 +282,33 @@ class IndexScan:
         return condition & Q(before)
 
 
-READY_SCAN = IndexScan(
+READY_SCAN = JobListIndexScan(
     condition=Q(state=State.READY),
     order=("queue", Negated("priority"), "pk"),
     columns="django_pgqueue_job.queue, (-django_pgqueue_job.priority), django_pgqueue_job.id",
     leading_column="queue",
     max_rows=8_000,  # A filtered list reads each row twice: to find the last entry, and to apply the filter.
 )
-SCHEDULED_SCAN = IndexScan(
+SCHEDULED_SCAN = JobListIndexScan(
     condition=Q(state=State.SCHEDULED),
     order=("run_after", "pk"),
     columns="django_pgqueue_job.run_after, django_pgqueue_job.id",
 )
-LIMIT_BLOCKED_SCAN = IndexScan(
+LIMIT_BLOCKED_SCAN = JobListIndexScan(
     condition=Q(state=State.BLOCKED, awaits_prerequisites__isnull=True, limit_key__isnull=False),
     order=("limit_key", Negated("priority"), "pk"),
     columns="django_pgqueue_job.limit_key, (-django_pgqueue_job.priority), django_pgqueue_job.id",
     leading_column="limit_key",
     max_rows=1_000,
 )
-DEPENDENCY_BLOCKED_SCAN = IndexScan(
+DEPENDENCY_BLOCKED_SCAN = JobListIndexScan(
     condition=Q(state=State.BLOCKED, awaits_prerequisites__isnull=False),
     order=("pk",),
     columns="django_pgqueue_job.id",
     max_rows=1_000,
 )
 # This index is small: one entry per busy worker slot, plus the jobs of dead workers.
-RUNNING_SCAN = IndexScan(
+RUNNING_SCAN = JobListIndexScan(
     condition=Q(state=State.RUNNING),
     order=("pk",),
     columns="django_pgqueue_job.id",
@@ -324,10 +324,10 @@ OLDEST_FIRST = (F("pk") + 0,)
 SECONDARY_FILTERS = {"queue", "task", "age", "ran"}
 
 
-def get_index_scans(active_filters: Mapping[str, str]) -> Sequence[IndexScan]:
+def get_job_list_index_scans(active_filters: Mapping[str, str]) -> Sequence[JobListIndexScan]:
     """Choose the database indexes that can efficiently list the jobs matching the admin's filters.
 
-    Return an `IndexScan` for each index, or an empty list if no index fits the filters.
+    Return an `JobListIndexScan` for each index, or an empty list if no index fits the filters.
     """
     match active_filters.get("state"), sorted(active_filters.keys() - {"state", *SECONDARY_FILTERS}):
         case State.READY, []:

@@ -20,7 +20,7 @@ from ..db.routing import get_queue_database
 from ..models import Job
 from ..operations import queue_has_worker, transitions
 from ..operations.jobs import validate_and_build_move_operation
-from ..operations.transitions import Operation
+from ..operations.transitions import JobOperation
 
 CONFIRM_LABEL = gettext_lazy("Yes, I’m sure")
 # The hidden field that holds the delta-encoded IDs and the generations of the jobs being confirmed. It uses
@@ -35,11 +35,11 @@ class RescheduleForm(forms.Form):
         label=gettext_lazy("Run after"), widget=forms.DateTimeInput(attrs={"type": "datetime-local"})
     )
 
-    def get_operation(self) -> Operation:
+    def build_job_operation(self) -> JobOperation:
         """Return the operation that reschedules jobs to the submitted time."""
         return transitions.build_reschedule_operation(self.cleaned_data["run_after"])
 
-    def get_warning(self) -> str:
+    def get_warning_message(self) -> str:
         """Return an empty string, because rescheduling never needs a warning."""
         return ""
 
@@ -66,18 +66,18 @@ class MoveJobsForm(forms.Form):
         cleaned_data: dict[str, Any] = super().clean() or self.cleaned_data
         if not self.errors:
             try:
-                self.get_operation()
+                self.build_job_operation()
             except (TypeError, ValueError) as error:
                 raise ValidationError(str(error)) from None
         return cleaned_data
 
-    def get_operation(self) -> Operation:
+    def build_job_operation(self) -> JobOperation:
         """Return the operation that moves the jobs. Invalid input raises TypeError or ValueError."""
         return validate_and_build_move_operation(
             self.cleaned_data["queue"] or None, self.cleaned_data["priority"]
         )
 
-    def get_warning(self) -> str:
+    def get_warning_message(self) -> str:
         """Return a warning if no worker serves the target queue, and an empty string otherwise."""
         queue = self.cleaned_data["queue"]
         if not queue or queue_has_worker(queue, using=get_queue_database()):
@@ -94,7 +94,7 @@ ACTION_FORMS: dict[str, type[RescheduleForm | MoveJobsForm]] = {
 }
 
 
-def is_confirmed(request: HttpRequest) -> bool:
+def is_action_confirmed(request: HttpRequest) -> bool:
     """Return whether the request was submitted from the confirmation page."""
     return request.POST.get("post") == "yes"
 
@@ -104,7 +104,7 @@ def is_select_all_requested(request: HttpRequest) -> bool:
     return request.POST.get("select_across") == "1"
 
 
-def get_confirmed_jobs(request: HttpRequest) -> dict[int, int]:
+def get_confirmed_job_generations(request: HttpRequest) -> dict[int, int]:
     """Read the jobs that the user confirmed from the confirmation form's signed hidden field.
 
     Return a dict that maps each job ID to the job's generation (its claim counter) when the form was shown.
@@ -162,7 +162,7 @@ def render_confirmation_page(
     hidden = {"action": action, "seen_generation": request.POST.get("seen_generation", "")}
     if include_generations:
         jobs = Job.objects.using(get_queue_database()).filter(pk__in=ids).values_list("pk", "generation")
-        generations = get_confirmed_jobs(request) or dict(jobs)
+        generations = get_confirmed_job_generations(request) or dict(jobs)
         hidden[CONFIRMED_JOBS_FIELD] = _encode_job_generations(generations)
     context = {
         **model_admin.admin_site.each_context(request),

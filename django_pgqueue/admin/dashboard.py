@@ -22,7 +22,7 @@ from ..models import Dashboard
 from ..monitoring import health
 from ..monitoring.health import Problem, QueueHealth, QueueOverview
 from ..monitoring.overview import Overview, overview
-from ..monitoring.stats import fetch_time_series
+from ..monitoring.stats import fetch_job_stats_time_series
 from ..monitoring.status import FailureGroup, WorkerHealth, format_job_count
 from . import display
 from .base import ReadOnlyAdmin
@@ -81,7 +81,7 @@ class SummaryCard:
 def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
     """Return the dashboard's template context, or an empty dict if the user can view no part of it."""
     display.set_current_request(request)
-    can_view = {model: display.can_view(model) for model in DISPLAYED_MODELS}
+    can_view = {model: display.current_user_can_view(model) for model in DISPLAYED_MODELS}
     if not any(can_view.values()):
         return {}
     period = PERIODS.get(request.GET.get("period", ""), PERIODS["hour"])
@@ -90,7 +90,7 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
         # This is an atomic block, so a failed query does not break the request's transaction.
         with atomic_with_statement_timeout(using, STATEMENT_TIMEOUT):
             data = overview(using=using)
-            points = fetch_time_series(period.length, step=period.step, using=using)
+            points = fetch_job_stats_time_series(period.length, step=period.step, using=using)
     except DatabaseError as error:
         return {"error": first_line_of_error(error), "period": period}
     return {
@@ -106,7 +106,7 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
             *([_build_worker_count_card(data)] if can_view["worker"] else ()),
         ],
         "problems": [
-            (problem, *_get_problem_link(problem, data))
+            (problem, *_get_health_problem_link(problem, data))
             for problem in data.problems
             if can_view[MODEL_BY_PROBLEM_KIND.get(problem.kind, "job")]
         ],
@@ -151,7 +151,7 @@ def _build_job_summary_cards(data: Overview) -> Iterator[SummaryCard]:
     yield SummaryCard(
         label=_("Running"),
         value=format_job_count(statuses, "running"),
-        note=_("longest for %(time)s") % {"time": format_duration(longest.age)} if longest else "",
+        note=_("oldest started %(time)s ago") % {"time": format_duration(longest.age)} if longest else "",
         url=admin_url("job_changelist", state="running"),
     )
     failed = sum(queue.failed for queue in data.queues)
@@ -224,7 +224,7 @@ def _format_failed_count(count: int, data: Overview) -> str:
     return f"{count}+" if data.is_failed_count_partial else str(count)
 
 
-def _get_problem_link(problem: Problem, data: Overview) -> tuple[str, str]:
+def _get_health_problem_link(problem: Problem, data: Overview) -> tuple[str, str]:
     """Return the URL and text of the link for investigating a problem. The URL is empty if there is no page."""
     if problem.job_id is not None and (url := admin_url("job_change", problem.job_id)):
         return url, _("View job")

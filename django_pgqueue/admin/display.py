@@ -30,7 +30,7 @@ from ..constants import WAITING_STATES, State
 from ..formatting import clamp_datetime_for_display, format_duration
 from ..jobs.progress import get_job_progress
 from ..monitoring import history
-from ..monitoring.history import ExplanationText, ExplanationValue, ModelObjectReference
+from ..monitoring.history import JobHistoryMessage, JobHistoryMessageValue, ModelObjectReference
 from ..serialization import TYPE_TAG, from_tagged_json
 from .databases import DATABASE_PARAM, get_page_database
 
@@ -63,7 +63,7 @@ def admin_url(page: str, *args: Any, **query: Any) -> str:
     empty string if the site does not register the model or the user cannot view it.
     """
     model, _underscore, view = page.partition("_")
-    if view in ("changelist", "change") and not can_view(model):
+    if view in ("changelist", "change") and not current_user_can_view(model):
         return ""
     if not is_model_registered(model):
         return ""
@@ -90,7 +90,7 @@ def truncate(text: str, limit: int) -> str:
     return text if len(text) <= limit else f"{text[:limit]}…"
 
 
-def render_time(at: datetime, text: str) -> str:
+def render_time_element(at: datetime, text: str) -> str:
     """Render `text` in a `<time>` element whose tooltip shows the exact timestamp."""
     return format_html('<time datetime="{}" title="{}">{}</time>', at.isoformat(), format_timestamp(at), text)
 
@@ -104,21 +104,21 @@ def format_timestamp(at: datetime) -> str:
     return f"{at.replace(tzinfo=None).isoformat(sep=' ', timespec='milliseconds')} {at.tzname()}"
 
 
-def timestamp_field(model: type[Model], name: str) -> Callable[[Any], str]:
+def build_timestamp_field(model: type[Model], name: str) -> Callable[[Any], str]:
     """Return a read-only admin field that shows a datetime field, with milliseconds in its tooltip."""
 
     def render_field(row: Any) -> str:
         at = getattr(row, name)
-        return EMPTY_VALUE if at is None else render_time(at, history.format_timestamp(at))
+        return EMPTY_VALUE if at is None else render_time_element(at, history.format_timestamp(at))
 
     render_field.__name__ = name
     field: Any = model._meta.get_field(name)
     return admin.display(description=field.verbose_name)(render_field)
 
 
-def timestamp_fields(model: type[Model], *names: str) -> tuple[Callable[[Any], str], ...]:
+def build_timestamp_fields(model: type[Model], *names: str) -> tuple[Callable[[Any], str], ...]:
     """Return read-only admin fields for the named datetime fields, to be displayed side by side."""
-    return tuple(timestamp_field(model, name) for name in names)
+    return tuple(build_timestamp_field(model, name) for name in names)
 
 
 def render_worker_name(name: str | None, *, url: str = "") -> str:
@@ -161,13 +161,13 @@ def job_link(row: Any) -> str:
 @admin.display(description=gettext_lazy("time"))
 def created_ago(row: Any) -> str:
     """Show how long ago the row was created, according to the database clock."""
-    return render_time(
+    return render_time_element(
         row.created_at, _("%(age)s ago") % {"age": format_duration(row.clock - row.created_at)}
     )
 
 
 @admin.display(description=gettext_lazy("task"))
-def task(job: Any) -> str:
+def task_name_and_module(job: Any) -> str:
     """Show the task's function name and module path, allowing line breaks in long paths."""
     *modules, name = job.task.split(".")
     html = format_html('<span title="{}">{}</span>', job.task, name)
@@ -194,7 +194,7 @@ def state(job: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("progress"))
-def progress(job: Any) -> str:
+def job_progress(job: Any) -> str:
     """Show the progress percentage and note that the job's latest attempt reported."""
     reported = get_job_progress(job)
     return EMPTY_VALUE if reported is None else f"{reported.fraction:.0%} {reported.note}".strip()
@@ -221,7 +221,7 @@ def age(job: Any) -> str:
         since, phrase = job.finished_at, _("finished %(age)s ago")
     if since is None:
         return EMPTY_VALUE
-    return render_time(since, phrase % {"age": format_duration(job.clock - since)})
+    return render_time_element(since, phrase % {"age": format_duration(job.clock - since)})
 
 
 @admin.display(description=gettext_lazy("attempts"))
@@ -234,7 +234,7 @@ def attempts(job: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("lease"))
-def lease(job: Any) -> str:
+def lease_time_left(job: Any) -> str:
     """Show the time left on the lease or since its expiry, according to the database clock."""
     if job.lease_until is None:
         return EMPTY_VALUE
@@ -267,20 +267,22 @@ def rejected_completions(job: Any) -> str:
     return render_link(url, str(job.rejected_completions), css_class="pgqueue-count")
 
 
-def render_explanation(part: ExplanationValue) -> str:
+def render_job_history_message(part: JobHistoryMessageValue) -> str:
     """Render a message from a job's history as HTML, with links to the objects that it mentions.
 
     The function calls itself to render the values inside the message, such as timestamps.
     """
-    if isinstance(part, ExplanationText):
-        placeholders: dict[str, Any] = {name: render_explanation(each) for name, each in part.parts.items()}
+    if isinstance(part, JobHistoryMessage):
+        placeholders: dict[str, Any] = {
+            name: render_job_history_message(each) for name, each in part.parts.items()
+        }
         return (
             format_html(part.template, **placeholders) if placeholders else conditional_escape(part.template)
         )
     if isinstance(part, tuple):
-        return format_html_join("; ", "{}", ((render_explanation(each),) for each in part))
+        return format_html_join("; ", "{}", ((render_job_history_message(each),) for each in part))
     if isinstance(part, datetime):
-        return render_time(part, history.format_timestamp(part))
+        return render_time_element(part, history.format_timestamp(part))
     if isinstance(part, ModelObjectReference):
         link = render_link(_get_object_url(part), part.key)
         return format_html("{} {}", link, render_badge(part.state, State)) if part.state else link
@@ -330,14 +332,14 @@ def clear_current_request(**signal: Any) -> None:
 request_finished.connect(clear_current_request, dispatch_uid="django_pgqueue.admin.display")
 
 
-def wrap_url_pattern(pattern: Any, site: str, *, is_valid_pk: Callable[[str], bool]) -> Any:
+def add_request_tracking_and_id_check(pattern: Any, site: str, *, is_valid_pk: Callable[[str], bool]) -> Any:
     """Wrap a URL pattern's view so that it stores the current request and returns 404 for invalid IDs."""
     if isinstance(pattern, URLPattern):
-        pattern.callback = _wrap_admin_view(pattern.callback, site, is_valid_pk)
+        pattern.callback = _track_request_and_check_ids(pattern.callback, site, is_valid_pk)
     return pattern
 
 
-def _wrap_admin_view(
+def _track_request_and_check_ids(
     view: Callable[..., HttpResponse], site: str, is_valid_pk: Callable[[str], bool]
 ) -> Callable[..., HttpResponse]:
     @wraps(view)
@@ -357,7 +359,7 @@ def get_current_admin_site_name() -> str | None:
     return getattr(_request.get(), "current_app", None)
 
 
-def can_view(model: str) -> bool:
+def current_user_can_view(model: str) -> bool:
     """Return whether the current admin user may view the named model, such as "job".
 
     Return True if no request is being handled, because there is no user to check.

@@ -13,25 +13,25 @@ from ..constants import EventKind
 from ..models import Event
 from . import display
 from .base import JobHistoryRecordAdmin
-from .filters import ChoiceFilter, CreationTimeFilter, JobFilter, PaginationCursorFilter
+from .filters import ChoiceFilter, CreationTimeFilter, JobIdFilter, PaginationCursorFilter
 
 MAX_NOTE_CHARS = 200
 
 
 @admin.display(description=_("kind"))
-def kind(event: Any) -> str:
+def event_kind_badge(event: Any) -> str:
     """Show the kind of event as a badge."""
     return display.render_badge(event.kind, EventKind, variant="plain")
 
 
 @admin.display(description=_("actor"))
-def actor(event: Any) -> str:
+def event_actor(event: Any) -> str:
     """Show the worker or user that caused the event."""
     return display.render_worker_name(event.actor)
 
 
 @admin.display(description=_("note"))
-def note(event: Any) -> str:
+def truncated_note(event: Any) -> str:
     """Show the event's note, truncated for the change list."""
     return display.truncate(event.note, MAX_NOTE_CHARS) or display.EMPTY_VALUE
 
@@ -62,11 +62,11 @@ class EventAdmin(JobHistoryRecordAdmin):
         display.created_ago,
         display.job_link,
         display.generation,
-        kind,
-        actor,
-        note,
+        event_kind_badge,
+        event_actor,
+        truncated_note,
     ]
-    list_filter = [CreationTimeFilter, EventKindFilter, JobFilter, PaginationCursorFilter]
+    list_filter = [CreationTimeFilter, EventKindFilter, JobIdFilter, PaginationCursorFilter]
     search_lookup = "actor__startswith"
     search_help_text = _("Search by job ID or by the start of a user or worker name.")
     fieldsets = [
@@ -76,10 +76,10 @@ class EventAdmin(JobHistoryRecordAdmin):
                 "fields": [
                     display.job_link,
                     "generation",
-                    kind,
+                    event_kind_badge,
                     "actor",
                     full_note,
-                    display.timestamp_field(Event, "created_at"),
+                    display.build_timestamp_field(Event, "created_at"),
                 ]
             },
         ),

@@ -18,7 +18,7 @@ from django.utils.html import format_html
 from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
-from ..constants import MAX_ID, FailureKind, parse_id
+from ..constants import MAX_ID, FailureKind, parse_row_id
 from ..db.routing import get_queue_database
 from ..formatting import format_duration
 from ..models import Failure
@@ -31,7 +31,7 @@ from .filters import (
     PERIODS,
     ChoiceFilter,
     CreationTimeFilter,
-    JobFilter,
+    JobIdFilter,
     PaginationCursorFilter,
     RecentValuesFilter,
     TaskFilter,
@@ -50,17 +50,17 @@ SHARED_FILTERS = (PERIOD_PARAM, "task", "exception_class")
 @admin.display(description=_("task"))
 def job_task(failure: Any) -> str:
     """Show the task of the job that failed."""
-    return display.task(failure.job)
+    return display.task_name_and_module(failure.job)
 
 
 @admin.display(description=_("kind"))
-def kind(failure: Any) -> str:
+def failure_kind_badge(failure: Any) -> str:
     """Show the kind of failure as a badge."""
     return display.render_badge(failure.kind, FailureKind, variant="failed")
 
 
 @admin.display(description=_("message"))
-def message(failure: Any) -> str:
+def truncated_error_message(failure: Any) -> str:
     """Show the exception's class name and the start of its message."""
     name = failure.exception_class.rpartition(".")[2]
     text = " ".join(display.truncate(failure.message_start, 160).split())
@@ -114,8 +114,8 @@ class FailureAdmin(JobHistoryRecordAdmin):
         display.job_link,
         job_task,
         display.generation,
-        kind,
-        message,
+        failure_kind_badge,
+        truncated_error_message,
         display.worker,
     ]
     list_filter = [
@@ -123,7 +123,7 @@ class FailureAdmin(JobHistoryRecordAdmin):
         TaskFilter,
         ExceptionFilter,
         FailureKindFilter,
-        JobFilter,
+        JobIdFilter,
         PaginationCursorFilter,
     ]
     search_lookup = "exception_class__icontains"
@@ -136,9 +136,9 @@ class FailureAdmin(JobHistoryRecordAdmin):
                     display.job_link,
                     job_task,
                     "generation",
-                    kind,
+                    failure_kind_badge,
                     "worker",
-                    display.timestamp_field(Failure, "created_at"),
+                    display.build_timestamp_field(Failure, "created_at"),
                 ]
             },
         ),
@@ -189,7 +189,7 @@ class FailureGroupRow:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FailureGroupsPageFilter:
+class FailureGroupsSelection:
     """Selects the failures that the "Failures by cause" page includes.
 
     A failure is included if it occurred within `period`, such as the last hour, and its ID is below `before`.
@@ -199,10 +199,10 @@ class FailureGroupsPageFilter:
     before: int
 
     @classmethod
-    def from_request(cls, request: HttpRequest) -> FailureGroupsPageFilter:
+    def from_request(cls, request: HttpRequest) -> FailureGroupsSelection:
         """Read the time period (default: one hour) and the upper ID bound from the query string."""
         period = request.GET.get(PERIOD_PARAM, "")
-        before = parse_id(request.GET.get(BEFORE_PARAM, "").strip())
+        before = parse_row_id(request.GET.get(BEFORE_PARAM, "").strip())
         return cls(period=period if period in PERIODS else next(iter(PERIODS)), before=before or MAX_ID)
 
     @property
@@ -220,7 +220,7 @@ def failure_groups_view(failure_admin: Any, request: HttpRequest) -> HttpRespons
     """Show failures grouped by task and cause, most frequent first, with a retry button per group."""
     if not failure_admin.has_view_permission(request):
         raise PermissionDenied
-    failure_filter = FailureGroupsPageFilter.from_request(request)
+    failure_filter = FailureGroupsSelection.from_request(request)
     groups, count = fetch_failure_groups(
         failure_filter.duration, max_groups=MAX_GROUPS, **failure_filter.failure_query_kwargs
     )
@@ -266,19 +266,19 @@ def retry_failure_group_view(failure_admin: Any, request: HttpRequest) -> HttpRe
         return HttpResponseNotAllowed(["POST"])
     if not (failure_admin.has_view_permission(request) and user_can_retry_jobs(request)):
         raise PermissionDenied
-    failure_filter = FailureGroupsPageFilter.from_request(request)
+    failure_filter = FailureGroupsSelection.from_request(request)
     task, exception_class, kind = (request.GET.get(name, "") for name in GROUP_FIELDS)
     ids = fetch_failed_job_ids(failure_filter.duration, **failure_filter.failure_query_kwargs).get(
         (task, exception_class, kind), []
     )
-    if confirmed := confirmation.get_confirmed_jobs(request):
+    if confirmed := confirmation.get_confirmed_job_generations(request):
         ids = [job_id for job_id in ids if job_id in confirmed]
     back_url = display.admin_url("failure_groups")
     if query := QueryDict(request.GET.get(PRESERVED_FILTERS_PARAM, "")).urlencode():
         back_url = f"{back_url.partition('?')[0]}?{query}"  # The preserved query includes the database.
     if not ids:
         messages.warning(request, gettext("This group has no failed jobs left to retry."))
-    elif confirmation.is_confirmed(request):
+    elif confirmation.is_action_confirmed(request):
         actions.perform_job_action(request, actions.RETRY, ids)
     else:
         question = ngettext(
@@ -302,12 +302,12 @@ def retry_failure_group_view(failure_admin: Any, request: HttpRequest) -> HttpRe
 
 def user_can_retry_jobs(request: HttpRequest) -> bool:
     """Return whether the user has permission to both view and retry jobs."""
-    return display.can_view("job") and actions.has_action_permission(request, actions.RETRY)
+    return display.current_user_can_view("job") and actions.has_action_permission(request, actions.RETRY)
 
 
 def _build_failure_group_row(
     request: HttpRequest,
-    failure_filter: FailureGroupsPageFilter,
+    failure_filter: FailureGroupsSelection,
     group: FailureGroup,
     failed: int,
     clock: Any,
@@ -319,7 +319,7 @@ def _build_failure_group_row(
     filters = {name: value for name, value in {**range_params, **group_params}.items() if value}
     return FailureGroupRow(
         group=group,
-        last_seen=display.render_time(
+        last_seen=display.render_time_element(
             group.at, gettext("%(age)s ago") % {"age": format_duration(clock - group.at)}
         ),
         failed=failed,
@@ -344,6 +344,6 @@ def _build_failure_groups_url(request: HttpRequest, **changes: Any) -> str:
     )
 
 
-def _get_oldest_grouped_failure_id(failure_filter: FailureGroupsPageFilter) -> int | None:
+def _get_oldest_grouped_failure_id(failure_filter: FailureGroupsSelection) -> int | None:
     ids = Failure.objects.using(get_queue_database()).filter(pk__lt=failure_filter.before).order_by("-pk")
     return ids.values_list("pk", flat=True)[MAX_GROUPED_FAILURES - 1 : MAX_GROUPED_FAILURES].first()

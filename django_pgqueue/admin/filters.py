@@ -16,10 +16,10 @@ from django.http import HttpRequest
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from ..constants import WAITING_STATES, State, parse_id
+from ..constants import WAITING_STATES, State, parse_row_id
 from ..db.routing import get_queue_database
 from ..jobs.claim import READY_QUEUES
-from ..monitoring.status import configured_queues
+from ..monitoring.status import get_configured_queue_names
 
 BEFORE_PARAM = "before"
 HOUR, DAY, WEEK = timedelta(hours=1), timedelta(days=1), timedelta(days=7)
@@ -123,7 +123,7 @@ class IdFilter(ChoiceFilter):
         value = self.value()
         if value is None:
             return None
-        pk = parse_id(str(value).strip())
+        pk = parse_row_id(str(value).strip())
         if pk is None:
             raise IncorrectLookupParameters(
                 f"The filter {self.parameter_name!r} requires a numeric ID, not {value[:50]!r}"
@@ -136,7 +136,7 @@ class IdFilter(ChoiceFilter):
         return [] if value is None else [(value, f"#{value}")]
 
 
-class JobFilter(IdFilter):
+class JobIdFilter(IdFilter):
     """Filter records by job ID."""
 
     title = _("job")
@@ -186,7 +186,11 @@ class QueueFilter(RecentValuesFilter):
 
     def values(self, request: HttpRequest, model_admin: Any) -> set[str]:
         """Return the queue names that appear in the `TASKS` setting, in recent jobs or in ready jobs."""
-        return super().values(request, model_admin) | configured_queues() | self._get_ready_queue_names()
+        return (
+            super().values(request, model_admin)
+            | get_configured_queue_names()
+            | self._get_ready_queue_names()
+        )
 
     def _get_ready_queue_names(self) -> set[str]:
         with connections[get_queue_database()].cursor() as cursor:

@@ -30,7 +30,7 @@ from ..monitoring.history import (
     MAX_HISTORY_ROWS,
     Attempt,
     AttemptStatus,
-    fetch_annotated_job,
+    fetch_job_with_history_fields,
     format_timestamp,
 )
 from ..monitoring.workflows import StageProgress, get_workflow_progress
@@ -51,7 +51,7 @@ MAX_UNIQUE_KEY_MATCHES = 50
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class JsonSection:
+class JobJsonSection:
     """A section of the job page that displays the arguments, headers or result."""
 
     title: str
@@ -66,14 +66,14 @@ def build_job_page_context(job: Any, *, redact: Callable[[Any], Any]) -> dict[st
     The context is empty if the job was deleted while the page was loading.
     """
     using = get_queue_database()
-    row = fetch_annotated_job(job.pk, using=using, **_build_json_size_and_text_annotations())
+    row = fetch_job_with_history_fields(job.pk, using=using, **_build_json_size_and_text_annotations())
     if row is None:
         return {}
     history = get_job_history(
         row,
-        failures=display.can_view("failure"),
-        rejections=display.can_view("rejection"),
-        events=display.can_view("event"),
+        failures=display.current_user_can_view("failure"),
+        rejections=display.current_user_can_view("rejection"),
+        events=display.current_user_can_view("event"),
         using=using,
     )
     titles = {"payload": _("Arguments"), "result": _("Result"), "headers": _("Headers")}
@@ -128,7 +128,7 @@ def _get_history_link_labels() -> dict[str, str]:
     return {"failures": _("All failures"), "rejections": _("All rejections"), "events": _("All events")}
 
 
-def get_available_actions(job: Any) -> list[actions.JobAction]:
+def get_available_job_actions(job: Any) -> list[actions.JobAction]:
     """Return the admin actions, such as retry or cancel, that apply to the job's current state."""
     available = []
     if job.state in FINISHED_STATES:
@@ -144,7 +144,7 @@ def get_available_actions(job: Any) -> list[actions.JobAction]:
     return available
 
 
-def get_json_download(job_id: int, column: str, *, redact: Callable[[Any], Any]) -> str | None:
+def get_job_json_for_download(job_id: int, column: str, *, redact: Callable[[Any], Any]) -> str | None:
     """Return a job's arguments, headers or result as JSON text for download, with secrets hidden.
 
     Return None if the job does not exist or the value is NULL.
@@ -170,11 +170,11 @@ def _build_json_size_and_text_annotations() -> dict[str, Any]:
     return {**sizes, **{f"{column}_text": select_json_text_if_small(column) for column in JSON_COLUMNS}}
 
 
-def _build_json_section(job: Any, column: str, title: str, redact: Callable[[Any], Any]) -> JsonSection:
+def _build_json_section(job: Any, column: str, title: str, redact: Callable[[Any], Any]) -> JobJsonSection:
     size = getattr(job, f"{column}_size")
     url = admin_url("job_download", job.pk, column)
     if size > MAX_DISPLAY_BYTES:
-        return JsonSection(
+        return JobJsonSection(
             title=title, text="", note=_("Too large to show: %(size)s bytes.") % {"size": size}, url=url
         )
     formatter = _format_payload if column == "payload" else display.format_json
@@ -185,7 +185,7 @@ def _build_json_section(job: Any, column: str, title: str, redact: Callable[[Any
             "shown": MAX_DISPLAY_CHARS,
             "all": len(text),
         }
-    return JsonSection(title=title, text=truncate(text, MAX_DISPLAY_CHARS), note=note, url=url)
+    return JobJsonSection(title=title, text=truncate(text, MAX_DISPLAY_CHARS), note=note, url=url)
 
 
 def _format_payload(payload: Any) -> str:
@@ -207,7 +207,7 @@ def _format_redacted_json(text: str, redact: Callable[[Any], Any], formatter: Ca
 
 
 @admin.display(description=gettext_lazy("limit"))
-def limit(job: Any) -> str:
+def limit_key_link(job: Any) -> str:
     """Show the key of the job's concurrency or rate limit, as a link to the jobs with the same key."""
     if job.limit_key is None:
         return EMPTY_VALUE

@@ -17,7 +17,7 @@ from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from ..constants import FINISHED_STATES, WAITING_STATES, FailureKind, State, parse_id
+from ..constants import FINISHED_STATES, WAITING_STATES, FailureKind, State, parse_row_id
 from ..db.routing import get_queue_database
 from ..models import Failure
 from ..models.failure import IS_PERMANENT
@@ -25,10 +25,10 @@ from ..monitoring.status import MAX_SCANNED_ROWS, RECENTLY_FAILED_JOB_IDS
 from . import changelist, display
 from .arguments import format_arguments
 from .changelist import BoundedChangeList, format_number
-from .confirmation import get_confirmed_jobs, is_select_all_requested
+from .confirmation import get_confirmed_job_generations, is_select_all_requested
 from .filters import BEFORE_PARAM, ChoiceFilter, StateFilter
 from .job_detail import find_jobs_by_unique_key
-from .search import JobSearch, SearchResult
+from .search import JobSearch, JobSearchResult
 
 # A payload must be read completely to be redacted, so the list omits larger ones.
 MAX_LISTED_PAYLOAD_CHARS = 64_000
@@ -40,7 +40,7 @@ MAX_COUNTED_OLDER_JOBS = 50
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StateTab:
+class JobStateTab:
     """A link above the job list that filters by state. `count` is text such as "12" or "100+", or empty."""
 
     label: str
@@ -49,7 +49,7 @@ class StateTab:
     is_selected: bool
 
 
-class InSubqueryArray(Func):
+class EqualsAnyInSubquery(Func):
     """`value = ANY (ARRAY(subquery))`. Unlike IN, PostgreSQL cannot turn it into a join that reads every job."""
 
     template = "%(expressions)s)"
@@ -60,18 +60,18 @@ class InSubqueryArray(Func):
 class JobChangeList(BoundedChangeList):
     """The change list for jobs, which adds state tabs and a time-limited search of arguments and errors."""
 
-    search_result: SearchResult | None = None
+    search_result: JobSearchResult | None = None
     # The jobs whose ID or reserved unique key is the search term. Indexes find these jobs at any age.
     exact_match_ids: tuple[int, ...] = ()
 
-    def limit_scan(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+    def limit_scanned_rows(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Search the filtered jobs until the time limit or, without a search term, limit the rows to read.
 
         The list of failed jobs also includes older jobs that failed recently, because the dashboard counts them.
         """
         if term := self.query.strip():
             return self._search(request, queryset.order_by("-pk"), term)
-        newest = super().limit_scan(request, queryset)
+        newest = super().limit_scanned_rows(request, queryset)
         is_failed_tab = self._get_active_filters().get("state") == State.FAILED
         if not is_failed_tab or self.scan_cutoff_id is None or BEFORE_PARAM in request.GET:
             return newest
@@ -79,24 +79,27 @@ class JobChangeList(BoundedChangeList):
         ids = newest.values("pk")[: changelist.MAX_LISTED_ROWS + 1].union(
             failures.values("job_id")[:MAX_SCANNED_ROWS]
         )
-        return queryset.filter(InSubqueryArray("pk", Subquery(ids)))
+        return queryset.filter(EqualsAnyInSubquery("pk", Subquery(ids)))
 
     def _search(self, request: HttpRequest, jobs: QuerySet[Any], term: str) -> QuerySet[Any]:
         # An action applies to the jobs that the user saw. Another search could stop at a different job.
         field = "found_job_ids" if is_select_all_requested(request) else ACTION_CHECKBOX_NAME
-        posted_ids = [parse_id(value) for value in " ".join(request.POST.getlist(field)).split()]
-        if selected_ids := list(get_confirmed_jobs(request)) or posted_ids:
+        posted_ids = [parse_row_id(value) for value in " ".join(request.POST.getlist(field)).split()]
+        if selected_ids := list(get_confirmed_job_generations(request)) or posted_ids:
             return jobs.filter(pk__in=selected_ids)
-        job_id = parse_id(term.removeprefix("#"))
+        job_id = parse_row_id(term.removeprefix("#"))
         if job_id is not None and term.startswith("#"):
             return jobs.filter(pk=job_id)
         if self.search_result is None:  # Django calls this method again to run an action.
             self.exact_match_ids = (*find_jobs_by_unique_key(term), *([] if job_id is None else [job_id]))
             search = JobSearch(
-                jobs, term, redact=self.model_admin.redact, include_errors=display.can_view("failure")
+                jobs,
+                term,
+                redact=self.model_admin.redact,
+                include_errors=display.current_user_can_view("failure"),
             )
             self.search_result = search.run(
-                before_id=parse_id(request.GET.get(BEFORE_PARAM, "").strip()),
+                before_id=parse_row_id(request.GET.get(BEFORE_PARAM, "").strip()),
                 time_limit=self.model_admin.search_time_limit,
                 max_matches=changelist.MAX_LISTED_ROWS + 1,
             )
@@ -134,7 +137,7 @@ class JobChangeList(BoundedChangeList):
         """The IDs of the jobs on all pages, separated by spaces, which "Select all" submits after a search."""
         return " ".join(map(str, self.paginator.object_list))
 
-    def get_state_tabs(self) -> list[StateTab]:
+    def get_state_tabs(self) -> list[JobStateTab]:
         """Return the tabs above the job list, one for each job state.
 
         The tabs show job counts unless the list is being searched, or filtered by anything other than state,
@@ -148,7 +151,7 @@ class JobChangeList(BoundedChangeList):
         if selected in (State.RUNNING, StateFilter.expired):
             choices.append((StateFilter.expired, _("lease expired")))
         return [
-            StateTab(
+            JobStateTab(
                 label=str(label),
                 url=self.get_query_string({"state": state or None}, remove=[BEFORE_PARAM]),
                 count=counts.get(state, ""),
@@ -239,7 +242,7 @@ def count_jobs_by_state(queue: str | None = None, task: str | None = None) -> di
     }
 
 
-def select_last_error() -> Case:
+def build_last_error_expression() -> Case:
     """Return an expression for the kind, class and message of a job's latest failure. It is NULL for done jobs."""
     # Ordering by `id + 0` makes PostgreSQL use the index on the job ID instead of the primary key.
     failures = Failure.objects.filter(job_id=OuterRef("pk")).order_by((F("id") + 0).desc())
@@ -260,13 +263,13 @@ def task_summary(job: Any) -> str:
 
 
 def _iter_job_summary_lines(job: Any) -> Iterator[tuple[str, str]]:
-    yield "task", display.task(job)
+    yield "task", display.task_name_and_module(job)
     if job.arguments_text:
         yield "arguments", _render_shortened_line(job.arguments_text)
     if error := getattr(job, "last_error", None):
         yield "error", _render_shortened_line(_format_error(**error))
     if job.state == State.RUNNING:
-        lease = format_html(_("lease: {}"), display.lease(job))
+        lease = format_html(_("lease: {}"), display.lease_time_left(job))
         yield "lease", format_html("<bdi>{}</bdi> <bdi>{}</bdi>", display.last_worker(job), lease)
 
 

@@ -19,7 +19,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from ..constants import Action, State, parse_id
+from ..constants import JobWriteKind, State, parse_row_id
 from ..db.errors import is_lock_timeout
 from ..db.routing import get_queue_database
 from ..formatting import clamp_datetime_for_display
@@ -28,9 +28,9 @@ from ..models.querysets import count_subquery
 from ..monitoring.history import LastArrayItem
 from . import actions as admin_actions
 from . import display, job_detail, job_list
-from .arguments import select_payload_text
+from .arguments import build_payload_text_expression
 from .base import ReadOnlyAdmin
-from .changelist import IndexScan, get_index_scans
+from .changelist import JobListIndexScan, get_job_list_index_scans
 from .filters import (
     ClaimedMoreThanOnceFilter,
     JobAgeFilter,
@@ -59,7 +59,7 @@ def count_recent_rejected_completions() -> dict[str, Any]:
     rows = newest.values_list("action", "created_at", "clock")[:MAX_COUNTED_REJECTIONS]
     recent = [action for action, created_at, clock in rows if clock - created_at < RECENT_PERIOD]
     return {
-        "count": sum(action in (Action.COMPLETE, Action.FAIL) for action in recent),
+        "count": sum(action in (JobWriteKind.COMPLETE, JobWriteKind.FAIL) for action in recent),
         "at_least": len(recent) == MAX_COUNTED_REJECTIONS,
     }
 
@@ -115,13 +115,13 @@ class JobAdmin(ReadOnlyAdmin):
                     display.queue,
                     "priority",
                     display.age,
-                    display.progress,
+                    display.job_progress,
                     display.attempts,
                     display.generation,
                     display.last_worker,
-                    display.lease,
+                    display.lease_time_left,
                     unique_key,
-                    job_detail.limit,
+                    job_detail.limit_key_link,
                     "backend",
                 ]
             },
@@ -130,9 +130,9 @@ class JobAdmin(ReadOnlyAdmin):
             gettext_lazy("Times"),
             {
                 "fields": [
-                    *display.timestamp_fields(Job, "enqueued_at", "run_after", "expires_at"),
-                    *display.timestamp_fields(Job, "started_at", "last_attempted_at"),
-                    *display.timestamp_fields(Job, "lease_until", "cancel_requested_at", "finished_at"),
+                    *display.build_timestamp_fields(Job, "enqueued_at", "run_after", "expires_at"),
+                    *display.build_timestamp_fields(Job, "started_at", "last_attempted_at"),
+                    *display.build_timestamp_fields(Job, "lease_until", "cancel_requested_at", "finished_at"),
                 ],
             },
         ),
@@ -161,7 +161,7 @@ class JobAdmin(ReadOnlyAdmin):
         return [
             name
             for name in columns
-            if name is not REJECTED_COMPLETIONS_COLUMN or display.can_view("rejection")
+            if name is not REJECTED_COMPLETIONS_COLUMN or display.current_user_can_view("rejection")
         ]
 
     def annotate_changelist_queryset(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
@@ -169,10 +169,12 @@ class JobAdmin(ReadOnlyAdmin):
 
         Failures and rejections are read, through their indexes on the job ID, only if the user can view them.
         """
-        queryset = queryset.annotate(payload_text=select_payload_text(job_list.MAX_LISTED_PAYLOAD_CHARS))
-        if display.can_view("failure"):
-            queryset = queryset.annotate(last_error=job_list.select_last_error())
-        if display.can_view("rejection"):
+        queryset = queryset.annotate(
+            payload_text=build_payload_text_expression(job_list.MAX_LISTED_PAYLOAD_CHARS)
+        )
+        if display.current_user_can_view("failure"):
+            queryset = queryset.annotate(last_error=job_list.build_last_error_expression())
+        if display.current_user_can_view("rejection"):
             rejected = count_subquery(Rejection.objects.completions().for_job_in_outer_query())
             queryset = queryset.annotate(rejected_completions=rejected)
         return queryset
@@ -188,7 +190,7 @@ class JobAdmin(ReadOnlyAdmin):
         if SEARCH_VAR in request.GET:  # Autocomplete requests use a different parameter.
             return queryset, False
         term = search_term.strip()
-        if (job_id := parse_id(term)) is not None:
+        if (job_id := parse_row_id(term)) is not None:
             return queryset.filter(pk=job_id), False
         return (queryset.filter(Q(task__icontains=term) | Q(unique_key=term)) if term else queryset), False
 
@@ -202,16 +204,16 @@ class JobAdmin(ReadOnlyAdmin):
             StateFilter.expired,
         )
 
-    def get_index_scans(self, active_filters: Mapping[str, str]) -> Sequence[IndexScan]:
+    def get_job_list_index_scans(self, active_filters: Mapping[str, str]) -> Sequence[JobListIndexScan]:
         """Choose the database indexes that can efficiently list the jobs matching the admin's filters."""
-        return get_index_scans(active_filters)
+        return get_job_list_index_scans(active_filters)
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
         """Show the job list, with a count of the results recently rejected because a worker had lost its
         lease.
         """
         extra: dict[str, Any] = {"title": capfirst(self.opts.verbose_name_plural)}
-        if display.can_view("rejection"):
+        if display.current_user_can_view("rejection"):
             extra |= {
                 "recent_rejected_completions": count_recent_rejected_completions,
                 "rejected_completions_url": display.admin_url("rejection_changelist", action="completions"),
@@ -234,7 +236,7 @@ class JobAdmin(ReadOnlyAdmin):
                         request, display.admin_url(f"job_{job_action.name}", job.pk)
                     ),
                 }
-                for job_action in job_detail.get_available_actions(job)
+                for job_action in job_detail.get_available_job_actions(job)
                 if admin_actions.has_action_permission(request, job_action)
             ]
         return super().render_change_form(request, context, *args, **kwargs)
@@ -266,7 +268,7 @@ class JobAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         if column not in job_detail.JSON_COLUMNS or not self.get_queryset(request).filter(pk=job_id).exists():
             raise Http404
-        text = job_detail.get_json_download(job_id, column, redact=self.redact)
+        text = job_detail.get_job_json_for_download(job_id, column, redact=self.redact)
         if text is None:
             raise Http404
         response = HttpResponse(text, content_type="application/json")

@@ -34,7 +34,7 @@ def format_capped_count(count: int) -> str:
 
 
 @admin.display(description=gettext_lazy("key"))
-def key(limit: Any) -> str:
+def limit_key(limit: Any) -> str:
     """Show the key that identifies a concurrency or rate limit, wrapping long keys across lines."""
     return format_html('<span class="pgqueue-worker">{}</span>', limit.key)
 
@@ -76,7 +76,7 @@ def overridden_by(limit: Any) -> str:
         return display.EMPTY_VALUE
     ago = _("%(age)s ago") % {"age": format_duration(limit.clock - limit.set_at)}
     actor = limit.set_by if limit.has_overrides else _("cleared by %(name)s") % {"name": limit.set_by}
-    return format_html("{} {}", actor, display.render_time(limit.set_at, ago))
+    return format_html("{} {}", actor, display.render_time_element(limit.set_at, ago))
 
 
 @admin.display(description=gettext_lazy("next start allowed"))
@@ -143,7 +143,14 @@ class LimitAdmin(ReadOnlyAdmin):
 
     ordering = ("pk",)
     form = LimitOverrideForm
-    list_display = [key, active_job_count, blocked_job_count, effective_limit, declared_limit, overridden_by]
+    list_display = [
+        limit_key,
+        active_job_count,
+        blocked_job_count,
+        effective_limit,
+        declared_limit,
+        overridden_by,
+    ]
     list_filter = [HasOverrideFilter]
     search_fields = ["key"]
     search_help_text = gettext_lazy("Search by any part of the limit key, such as the task path.")
@@ -178,9 +185,9 @@ class LimitAdmin(ReadOnlyAdmin):
         """Whether the user may change limits."""
         return bool(request.user.has_perm("django_pgqueue.change_limitstate"))
 
-    def get_page_objects(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
+    def prepare_changelist_rows(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
         """Fetch one page of limits, and set `status` on each to its current job counts and settings."""
-        return _attach_status_to_limits(super().get_page_objects(request, ids))
+        return _attach_status_to_limits(super().prepare_changelist_rows(request, ids))
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
         """Return the limit with its status attached, or None if it does not exist."""

@@ -38,13 +38,13 @@ JOB_QUEUE_IS_PAUSED = Exists(Queue.objects.filter(IS_PAUSED, Q(name=OuterRef("qu
 
 
 @admin.display(description=gettext_lazy("queue"))
-def name(queue: Any) -> str:
+def queue_display_name(queue: Any) -> str:
     """Show the queue name, or a descriptive label for the wildcard `*`."""
     return _("all queues") if queue.name == ALL_QUEUES else str(queue.name)
 
 
 @admin.display(description=gettext_lazy("state"))
-def state(queue: Any) -> str:
+def queue_pause_state(queue: Any) -> str:
     """Show whether the queue is paused and, if so, by whom, since when and until when."""
     status: QueueStatus = queue.status
     if not status.is_paused:
@@ -88,16 +88,18 @@ COUNT_COLUMNS = [
 @admin.action(permissions=["change"], description=gettext_lazy("Pause selected queues"))
 def pause_queues(queue_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
     """Stop workers from starting jobs in the selected queues."""
-    queue_admin.apply_to_selected(request, partial(pause_queue, by=request.user.get_username()), _("Paused"))
+    queue_admin.apply_to_selected_queues(
+        request, partial(pause_queue, by=request.user.get_username()), _("Paused")
+    )
 
 
 @admin.action(permissions=["change"], description=gettext_lazy("Resume selected queues"))
 def resume_queues(queue_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
     """Allow workers to start jobs in the selected queues again."""
-    queue_admin.apply_to_selected(request, resume_queue, _("Resumed"))
+    queue_admin.apply_to_selected_queues(request, resume_queue, _("Resumed"))
 
 
-def queue_from_status(status: QueueStatus) -> Queue:
+def build_queue_from_status(status: QueueStatus) -> Queue:
     """Build an unsaved `Queue` instance from a `QueueStatus`, which is stored as its `status`.
 
     The admin needs model instances to display, but most queues have no database row.
@@ -166,7 +168,7 @@ class QueueChangeList(BoundedChangeList):
         """Fill the list with every queue and its status, plus the `*` row that stands for all queues."""
         statuses = fetch_queue_statuses(None, extra_names=[ALL_QUEUES], using=get_queue_database())
         statuses.sort(key=lambda status: status.name != ALL_QUEUES)
-        queues = [queue_from_status(status) for status in statuses]
+        queues = [build_queue_from_status(status) for status in statuses]
         self.result_list = queues
         self.result_count = len(queues)
         self.paginator = Paginator(queues, max(len(queues), 1))
@@ -181,10 +183,10 @@ class QueueAdmin(ReadOnlyAdmin):
 
     ordering = ("pk",)
     form = QueueForm
-    list_display = [name, state, concurrency_limit, *COUNT_COLUMNS]
+    list_display = [queue_display_name, queue_pause_state, concurrency_limit, *COUNT_COLUMNS]
     actions = [pause_queues, resume_queues]
     fieldsets = [
-        (None, {"fields": [name, state, *COUNT_COLUMNS]}),
+        (None, {"fields": [queue_display_name, queue_pause_state, *COUNT_COLUMNS]}),
         (gettext_lazy("Settings"), {"fields": ["is_paused", "resume_at", "concurrency"]}),
     ]
 
@@ -208,7 +210,9 @@ class QueueAdmin(ReadOnlyAdmin):
         """Return the named queue, even if it has no database row, or None if the name is unknown."""
         (status,) = queue_status([object_id], using=get_queue_database())
         return (
-            queue_from_status(status) if status.is_known or status.has_pause or status.concurrency else None
+            build_queue_from_status(status)
+            if status.is_known or status.has_pause or status.concurrency
+            else None
         )
 
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
@@ -222,7 +226,7 @@ class QueueAdmin(ReadOnlyAdmin):
         if "concurrency" in form.changed_data:
             set_queue_concurrency(obj.name, cleaned_data["concurrency"])
 
-    def apply_to_selected(
+    def apply_to_selected_queues(
         self, request: HttpRequest, operation: Callable[[str], QueueStatus], label: str
     ) -> None:
         """Apply an operation to each selected queue, showing an error for invalid queue names."""
@@ -234,8 +238,8 @@ class QueueAdmin(ReadOnlyAdmin):
 
     def log_and_report_queue_change(self, request: HttpRequest, queue: QueueStatus, label: str) -> None:
         """Record a change in the queue's admin history and show a message to the user."""
-        self.log_change(request, queue_from_status(queue), label)
-        message = f"{label}: {name(queue)}."
+        self.log_change(request, build_queue_from_status(queue), label)
+        message = f"{label}: {queue_display_name(queue)}."
         if queue.are_all_paused and not queue.has_pause:
             self.message_user(
                 request,

@@ -10,12 +10,12 @@ from django.http import HttpRequest
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from ..constants import Action, State, Verdict
+from ..constants import JobWriteKind, State, Verdict
 from ..formatting import format_duration
 from ..models import Rejection
 from . import display
 from .base import JobHistoryRecordAdmin
-from .filters import ChoiceFilter, CreationTimeFilter, JobFilter, PaginationCursorFilter
+from .filters import ChoiceFilter, CreationTimeFilter, JobIdFilter, PaginationCursorFilter
 
 
 @admin.display(description=gettext_lazy("reason"))
@@ -27,7 +27,7 @@ def rejection_reason(rejection: Any) -> str:
 @admin.display(description=gettext_lazy("rejected write"))
 def rejected_write_type(rejection: Any) -> str:
     """Show what the worker was trying to do when it was rejected, such as completing the job."""
-    return display.render_badge(rejection.action, Action, variant="plain")
+    return display.render_badge(rejection.action, JobWriteKind, variant="plain")
 
 
 @admin.display(description=gettext_lazy("fencing token"))
@@ -40,7 +40,7 @@ def fencing_token(rejection: Any) -> str:
         return str(rejection.generation)
     if rejection.verdict == Verdict.SUPERSEDED and rejection.current_generation == rejection.generation:
         # A token can be issued twice after a failover that lost the first claim, a restore or a TRUNCATE.
-        return _("%(generation)s (reissued to another claim)") % {"generation": rejection.generation}
+        return _("%(generation)s (also used by a newer claim)") % {"generation": rejection.generation}
     return _("%(generation)s (current: %(current)s)") % {
         "generation": rejection.generation,
         "current": rejection.current_generation,
@@ -68,7 +68,7 @@ class RejectedWriteTypeFilter(ChoiceFilter):
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
         """Return a filter choice for each type of job update, and one that combines completions and failures."""
-        return [(self.completions, gettext_lazy("complete or fail")), *Action.choices]
+        return [(self.completions, gettext_lazy("complete or fail")), *JobWriteKind.choices]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the rejected job updates of the type selected in the filter."""
@@ -107,7 +107,7 @@ class RejectionAdmin(JobHistoryRecordAdmin):
         CreationTimeFilter,
         RejectedWriteTypeFilter,
         RejectionReasonFilter,
-        JobFilter,
+        JobIdFilter,
         PaginationCursorFilter,
     ]
     search_lookup = "worker__startswith"
@@ -122,8 +122,8 @@ class RejectionAdmin(JobHistoryRecordAdmin):
             {
                 "fields": [
                     job_state_at_rejection,
-                    display.timestamp_field(Rejection, "seen_claimed_at"),
-                    display.timestamp_field(Rejection, "seen_lease_until"),
+                    display.build_timestamp_field(Rejection, "seen_claimed_at"),
+                    display.build_timestamp_field(Rejection, "seen_lease_until"),
                 ]
             },
         ),
@@ -132,8 +132,8 @@ class RejectionAdmin(JobHistoryRecordAdmin):
             {
                 "fields": [
                     "worker",
-                    display.timestamp_field(Rejection, "claimed_at"),
-                    display.timestamp_field(Rejection, "created_at"),
+                    display.build_timestamp_field(Rejection, "claimed_at"),
+                    display.build_timestamp_field(Rejection, "created_at"),
                 ]
             },
         ),

@@ -22,7 +22,12 @@ from ..db.routing import get_queue_database
 from ..exceptions import InvalidPayload
 from ..models import Schedule
 from ..operations import disable_schedule, enable_schedule, run_schedule, schedule_status
-from ..operations.schedules import LISTED_OCCURRENCES, change_schedule, check_schedule, format_time
+from ..operations.schedules import (
+    LISTED_OCCURRENCES,
+    format_time,
+    save_schedule_changes,
+    validate_schedule_task,
+)
 from ..serialization import normalize_arguments
 from ..tasks.schedules import parse_schedule
 from . import confirmation, display
@@ -38,7 +43,7 @@ MANUAL_SCHEDULE_FIELDS = ("name", "task", "arguments", "queue", "rule", "time_zo
 def run_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Run the selected schedules now, asking for confirmation first if the user chose "Select all"."""
     schedules = list(queryset)
-    if confirmation.is_select_all_requested(request) and not confirmation.is_confirmed(request):
+    if confirmation.is_select_all_requested(request) and not confirmation.is_action_confirmed(request):
         question = ngettext("Run %(count)s schedule now?", "Run %(count)s schedules now?", len(schedules))
         return confirmation.render_confirmation_page(
             schedule_admin,
@@ -57,13 +62,13 @@ def run_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[
 @admin.action(permissions=["change"], description=gettext_lazy("Enable selected schedules"))
 def enable_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
     """Enable the selected schedules. Each one enqueues its next job at its next scheduled time."""
-    schedule_admin.apply_to_selected(request, queryset, enable_schedule, _("Enabled"))
+    schedule_admin.apply_to_selected_schedules(request, queryset, enable_schedule, _("Enabled"))
 
 
 @admin.action(permissions=["change"], description=gettext_lazy("Disable selected schedules"))
 def disable_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
     """Stop the selected schedules from enqueueing jobs."""
-    schedule_admin.apply_to_selected(request, queryset, disable_schedule, _("Disabled"))
+    schedule_admin.apply_to_selected_schedules(request, queryset, disable_schedule, _("Disabled"))
 
 
 class EnabledFilter(ChoiceFilter):
@@ -124,7 +129,7 @@ class ScheduleForm(ChangeTrackingModelForm):
         job_fields = {"task", "arguments", "queue"}
         if {"name", *job_fields} <= data.keys() and job_fields & {*self.changed_data}:
             try:
-                check_schedule(Schedule(**{name: data[name] for name in ("name", *job_fields)}))
+                validate_schedule_task(Schedule(**{name: data[name] for name in ("name", *job_fields)}))
             except ValueError as error:
                 self.add_error(None, str(error))
         return data
@@ -137,7 +142,7 @@ class ScheduleForm(ChangeTrackingModelForm):
 
 
 @admin.display(description=gettext_lazy("state"))
-def state(schedule: Any) -> str:
+def schedule_state_badge(schedule: Any) -> str:
     """Show whether the schedule is enabled, disabled, overdue or unable to enqueue jobs."""
     if not schedule.enabled:
         variant, text = ("failed", _("disabled")) if schedule.error else ("cancelled", _("disabled"))
@@ -153,7 +158,7 @@ def state(schedule: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("schedule"))
-def description(schedule: Any) -> str:
+def schedule_rule_description(schedule: Any) -> str:
     """Show a readable description of the schedule's rule, or the error if the rule is invalid."""
     return str(schedule.status.description or schedule.status.problem)
 
@@ -199,12 +204,12 @@ class ScheduleAdmin(ReadOnlyAdmin):
     deletable = True
     list_display = [
         "name",
-        state,
-        description,
+        schedule_state_badge,
+        schedule_rule_description,
         next_run_at,
         last_run_at,
         last_job,
-        display.task,
+        display.task_name_and_module,
     ]
     list_filter = [EnabledFilter]
     search_fields = ["name", "task"]
@@ -257,9 +262,9 @@ class ScheduleAdmin(ReadOnlyAdmin):
         """Disallow deleting a schedule declared in code, because the next `migrate` would recreate it."""
         return not getattr(obj, "declared", None) and super().has_delete_permission(request, obj)
 
-    def get_page_objects(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
+    def prepare_changelist_rows(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
         """Fetch one page of schedules with their status attached, in two queries."""
-        return attach_status_to_schedules(super().get_page_objects(request, ids))
+        return attach_status_to_schedules(super().prepare_changelist_rows(request, ids))
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
         """Return the schedule with its status attached, or None if it does not exist."""
@@ -272,7 +277,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         if not change:
             obj.save(using=get_queue_database())
         elif form.changed_data:
-            change_schedule(obj, {name: form.cleaned_data[name] for name in form.changed_data})
+            save_schedule_changes(obj, {name: form.cleaned_data[name] for name in form.changed_data})
 
     def render_change_form(self, request: HttpRequest, context: Any, *args: Any, **kwargs: Any) -> Any:
         """Add the "Run now" button if the user has permission to run schedules."""
@@ -333,7 +338,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         link = display.render_link(display.admin_url("job_change", result.id), result.id)
         self.message_user(request, format_html(text, link, schedule.name))
 
-    def apply_to_selected(
+    def apply_to_selected_schedules(
         self, request: HttpRequest, queryset: QuerySet[Any], operation: Callable[..., Any], label: str
     ) -> None:
         """Apply an operation to each selected schedule and record it in the admin history."""
@@ -390,7 +395,7 @@ def attach_status_to_schedules(schedules: list[Any]) -> list[Any]:
 
 
 def _render_scheduled_time(schedule: Any, moment: Any) -> str:
-    return display.render_time(moment, schedule.status.format_time(moment))
+    return display.render_time_element(moment, schedule.status.format_time(moment))
 
 
 @admin.display(description=gettext_lazy("next runs"))
@@ -401,13 +406,13 @@ def next_occurrences(schedule: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("error"))
-def error(schedule: Any) -> str:
+def schedule_error(schedule: Any) -> str:
     """Show the error that disabled the schedule or prevents it from enqueueing jobs."""
     return schedule.error or display.EMPTY_VALUE
 
 
 @admin.display(description=gettext_lazy("source"))
-def origin(schedule: Any) -> str:
+def where_schedule_is_defined(schedule: Any) -> str:
     """Show whether the schedule was declared in code or created manually."""
     if schedule.status.is_removed_from_code:
         return _("no longer declared in code")
@@ -416,4 +421,12 @@ def origin(schedule: Any) -> str:
     return _("created manually")
 
 
-STATUS_FIELDS = [state, description, next_occurrences, last_run_at, last_job, error, origin]
+STATUS_FIELDS = [
+    schedule_state_badge,
+    schedule_rule_description,
+    next_occurrences,
+    last_run_at,
+    last_job,
+    schedule_error,
+    where_schedule_is_defined,
+]

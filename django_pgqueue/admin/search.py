@@ -25,7 +25,7 @@ from psycopg.errors import QueryCanceled
 from ..db.connections import atomic_with_statement_timeout
 from ..db.errors import get_sqlstate
 from ..models import Failure, Job
-from .arguments import format_arguments, select_payload_text
+from .arguments import build_payload_text_expression, format_arguments
 
 # One statement applies the list filters to at most this many rows, so a rare filter still makes progress.
 MAX_ROWS_PER_STATEMENT = 50_000
@@ -35,7 +35,7 @@ MAX_BATCHED_PAYLOAD_CHARS = 16_000
 
 
 @dataclass(slots=True, kw_only=True)
-class SearchResult:
+class JobSearchResult:
     """The jobs that a search found, and where the search stopped.
 
     Attributes:
@@ -71,12 +71,12 @@ class JobSearch:
             for word in map(_remove_quotes, smart_split(term))
         }
 
-    def run(self, *, before_id: int | None, time_limit: timedelta, max_matches: int) -> SearchResult:
+    def run(self, *, before_id: int | None, time_limit: timedelta, max_matches: int) -> JobSearchResult:
         """Search the jobs newest first, stopping after `time_limit` or once `max_matches` are found.
 
         Pass `before_id` to search only jobs with a lower ID.
         """
-        result = SearchResult()
+        result = JobSearchResult()
         deadline = monotonic() + time_limit.total_seconds()
         try:
             with atomic_with_statement_timeout(self._jobs.db, time_limit):
@@ -105,7 +105,9 @@ class JobSearch:
             before_id = lowest_id
 
     def _search_id_range(self, jobs: QuerySet[Any]) -> Iterator[tuple[int, list[int]]]:
-        rows = jobs.values_list("pk", "task", "unique_key", select_payload_text(MAX_BATCHED_PAYLOAD_CHARS))
+        rows = jobs.values_list(
+            "pk", "task", "unique_key", build_payload_text_expression(MAX_BATCHED_PAYLOAD_CHARS)
+        )
         batch = list(rows[:BATCH_SIZE])
         while batch:
             lowest_id, highest_id = batch[-1][0], batch[0][0]

@@ -22,7 +22,7 @@ from ..formatting import format_duration
 from ..models import Job, Worker
 from ..monitoring.history import LastArrayItem
 from ..monitoring.status import WorkerHealth, classify_worker_health, describe_served_queues
-from ..operations.workers import drain_worker, get_drain_message
+from ..operations.workers import describe_worker_shutdown_request, drain_worker
 from . import confirmation, display
 from .base import ReadOnlyAdmin
 
@@ -30,9 +30,9 @@ MAX_LISTED_JOBS = 50
 
 
 @admin.display(description=gettext_lazy("status"))
-def status(worker: Any) -> str:
+def worker_status_badge(worker: Any) -> str:
     """Show whether the worker is alive, draining (shutting down gracefully) or presumed dead."""
-    health = _get_health(worker)
+    health = _get_worker_health(worker)
     variant = {WorkerHealth.ALIVE: "done", WorkerHealth.DRAINING: "scheduled", WorkerHealth.DEAD: "failed"}[
         health
     ]
@@ -42,14 +42,16 @@ def status(worker: Any) -> str:
     return format_html('<span class="pgqueue-badge pgqueue-{}">{}</span>', variant, label)
 
 
-def _get_health(worker: Any) -> WorkerHealth:
+def _get_worker_health(worker: Any) -> WorkerHealth:
     return classify_worker_health(unseen_for=worker.unseen_for, draining=worker.draining)
 
 
 @admin.display(description=gettext_lazy("last seen"))
 def last_seen(worker: Any) -> str:
     """Show how long ago the worker last reported its status."""
-    return display.render_time(worker.seen_at, _("%(age)s ago") % {"age": format_duration(worker.unseen_for)})
+    return display.render_time_element(
+        worker.seen_at, _("%(age)s ago") % {"age": format_duration(worker.unseen_for)}
+    )
 
 
 @admin.display(description=gettext_lazy("uptime"))
@@ -59,7 +61,7 @@ def uptime(worker: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("queues"))
-def queues(worker: Any) -> str:
+def served_queue_names(worker: Any) -> str:
     """Show the names of the queues from which the worker takes jobs."""
     return display.truncate(describe_served_queues(worker.queues or (), worker.excluded or ()), 200)
 
@@ -68,7 +70,7 @@ def queues(worker: Any) -> str:
 def drain_workers(worker_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Ask the selected workers to shut down gracefully, confirming first if the user chose "Select all"."""
     ids = list(queryset.values_list("pk", flat=True))
-    if confirmation.is_select_all_requested(request) and not confirmation.is_confirmed(request):
+    if confirmation.is_select_all_requested(request) and not confirmation.is_action_confirmed(request):
         question = ngettext("Drain %(count)s worker?", "Drain %(count)s workers?", len(ids))
         return confirmation.render_confirmation_page(
             worker_admin,
@@ -79,14 +81,14 @@ def drain_workers(worker_admin: Any, request: HttpRequest, queryset: QuerySet[An
             action="drain_workers",
             back_url=request.get_full_path(),
         )
-    worker_admin.drain(request, ids)
+    worker_admin.drain_and_report(request, ids)
     return None
 
 
 @admin.display(description=gettext_lazy("current jobs"))
 def current_jobs(worker: Any) -> str:
     """List the worker's running jobs, oldest first, using the partial index on running jobs."""
-    if not display.can_view("job"):
+    if not display.current_user_can_view("job"):
         return display.EMPTY_VALUE
     jobs = Job.objects.using(get_queue_database()).running().alias(last_worker=LastArrayItem(F("worker_ids")))
     rows = list(
@@ -111,7 +113,16 @@ class WorkerAdmin(ReadOnlyAdmin):
     """
 
     ordering = ("-seen_at", "-pk")
-    list_display = ["id", status, last_seen, "host", "process_id", queues, "slot_usage", uptime]
+    list_display = [
+        "id",
+        worker_status_badge,
+        last_seen,
+        "host",
+        "process_id",
+        served_queue_names,
+        "slot_usage",
+        uptime,
+    ]
     actions = [drain_workers]
     search_fields = ["id"]
     search_help_text = gettext_lazy("Search by worker ID or host.")
@@ -121,12 +132,12 @@ class WorkerAdmin(ReadOnlyAdmin):
             {
                 "fields": [
                     "id",
-                    status,
+                    worker_status_badge,
                     last_seen,
                     uptime,
                     "host",
                     "process_id",
-                    queues,
+                    served_queue_names,
                     "slot_usage",
                     "draining",
                 ]
@@ -137,8 +148,8 @@ class WorkerAdmin(ReadOnlyAdmin):
             gettext_lazy("Times"),
             {
                 "fields": [
-                    *display.timestamp_fields(Worker, "started_at", "seen_at"),
-                    (display.timestamp_field(Worker, "drain_requested_at"), "drain_requested_by"),
+                    *display.build_timestamp_fields(Worker, "started_at", "seen_at"),
+                    (display.build_timestamp_field(Worker, "drain_requested_at"), "drain_requested_by"),
                 ]
             },
         ),
@@ -155,7 +166,7 @@ class WorkerAdmin(ReadOnlyAdmin):
 
         A dash is shown for a dead worker, because its last reported count is out of date.
         """
-        if _get_health(worker) == WorkerHealth.DEAD:
+        if _get_worker_health(worker) == WorkerHealth.DEAD:
             return display.EMPTY_VALUE
         text = _("%(running)s of %(concurrency)s") % {
             "running": worker.running,
@@ -201,12 +212,12 @@ class WorkerAdmin(ReadOnlyAdmin):
             return HttpResponseNotAllowed(["POST"])
         if not (self.has_view_permission(request) and self.has_drain_permission(request)):
             raise PermissionDenied
-        self.drain(request, [unquote(worker_id)])
+        self.drain_and_report(request, [unquote(worker_id)])
         return HttpResponseRedirect(
             self.with_preserved_filters(request, display.admin_url("worker_changelist"))
         )
 
-    def drain(self, request: HttpRequest, ids: Sequence[str]) -> None:
+    def drain_and_report(self, request: HttpRequest, ids: Sequence[str]) -> None:
         """Ask the workers to shut down gracefully, log each request, and show the results to the user."""
         ids_by_message: dict[str, list[str]] = defaultdict(list)
         for worker_id in ids:
@@ -216,7 +227,7 @@ class WorkerAdmin(ReadOnlyAdmin):
                 ids_by_message[_("no longer registered.")].append(worker_id)
             else:
                 self.log_change(request, Worker(pk=worker.id), _("Drain"))
-                ids_by_message[get_drain_message(worker)].append(worker.id)
+                ids_by_message[describe_worker_shutdown_request(worker)].append(worker.id)
         for message, worker_ids in ids_by_message.items():
             # Django capitalizes the first letter of each message, so a message must not start with an ID.
             text = ngettext("Worker %(ids)s: %(message)s", "Workers %(ids)s: %(message)s", len(worker_ids))

@@ -18,7 +18,7 @@ from django.db.models import BooleanField, QuerySet
 from django.db.models.expressions import RawSQL
 from psycopg.sql import Literal
 
-from ..constants import LEASE, MAX_GENERATION, MAX_WORKER_IDS, Action, Verdict
+from ..constants import LEASE, MAX_GENERATION, MAX_WORKER_IDS, JobWriteKind, Verdict
 from ..db.connections import atomic_with_lock_timeout
 from ..db.errors import RowErrorBackoff, is_lock_timeout, process_batch_isolating_errors
 from ..db.routing import get_queue_database
@@ -535,7 +535,7 @@ def extend_leases(leases: Sequence[Lease], *, using: str) -> Renewal:
     renewed = frozenset((row[0], row[1], row[2]) for row in rows)
     missing = [lease for lease in ordered if lease.key not in renewed and lease.key not in errors]
     rejections = _ignore_lease_expiry_of_locked_jobs(
-        diagnose_failed_job_updates(missing, Action.RENEW, using=using), using
+        diagnose_failed_job_updates(missing, JobWriteKind.RENEW, using=using), using
     )
     return Renewal(
         renewed=renewed,

@@ -19,7 +19,7 @@ from django.db import connections
 from django.utils.asyncio import async_unsafe
 
 from ..compat import TaskContext, TaskResult
-from ..constants import MAX_EFFECT_KEY, Action
+from ..constants import MAX_EFFECT_KEY, JobWriteKind
 from ..db.errors import retry_on_conflict
 from ..exceptions import JobCancelled, LeaseLost
 from ..serialization import decode_headers, decode_result, encode_result, from_tagged_json
@@ -407,7 +407,7 @@ def load_side_effect_result(claimed_job: ClaimedJob, key: str) -> tuple[bool, An
     )
     is_saved, result, is_running = get_job_store(claimed_job).get_side_effect_result(claimed_job, key)
     if not is_saved and not is_running:
-        raise record_rejected_write(claimed_job, Action.EFFECT)
+        raise record_rejected_write(claimed_job, JobWriteKind.EFFECT)
     return is_saved, from_tagged_json(result)
 
 
@@ -420,7 +420,7 @@ def save_side_effect_result(claimed_job: ClaimedJob, key: str, value: Any) -> An
     text = encode_result(value, extended_types=claimed_job.run.extended_types)
 
     def save_result() -> None:
-        with fenced_atomic(claimed_job, Action.EFFECT):
+        with fenced_atomic(claimed_job, JobWriteKind.EFFECT):
             get_job_store(claimed_job).insert_side_effect_result(claimed_job, key, text)
 
     retry_on_conflict(save_result)

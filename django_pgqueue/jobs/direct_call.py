@@ -15,7 +15,7 @@ from django.db import transaction
 from django.utils import timezone
 
 from ..compat import TaskResultStatus
-from ..constants import Fencing
+from ..constants import FencingMode
 from ..serialization import encode_headers
 from ..tasks.base import PgTask
 from .context import JobContext
@@ -106,5 +106,5 @@ def _build_placeholder_lease(task: PgTask[..., Any]) -> Lease:
         enqueued=now,
         headers=encode_headers(task.headers or {}),
         duration=timedelta.max,
-        fencing=Fencing.TOKEN,
+        fencing=FencingMode.TOKEN,
     )

@@ -30,7 +30,7 @@ from django.utils.asyncio import async_unsafe
 from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 
-from ..constants import Action, EventKind, Fencing, Verdict
+from ..constants import EventKind, FencingMode, JobWriteKind, Verdict
 from ..db.connections import (
     force_close_connection,
     get_atomic_blocks,
@@ -61,7 +61,7 @@ RECONNECT_INTERVAL_SECONDS = 0.5
 
 
 @contextmanager
-def fenced_atomic(claimed_job: ClaimedJob, action: Action) -> Iterator[int]:
+def fenced_atomic(claimed_job: ClaimedJob, action: JobWriteKind) -> Iterator[int]:
     """Run a transaction that commits only if this worker still owns the job, and yield the transaction ID.
 
     The job's row is locked first, so other workers cannot claim the job. The lease is renewed before the
@@ -69,7 +69,7 @@ def fenced_atomic(claimed_job: ClaimedJob, action: Action) -> Iterator[int]:
     LeaseLost.
     """
     connection = connections[claimed_job.using]
-    fence = FencedTransaction(claimed_job, connection, completes_job=action == Action.COMPLETE)
+    fence = FencedTransaction(claimed_job, connection, completes_job=action == JobWriteKind.COMPLETE)
     stack = ExitStack()
 
     def begin_transaction() -> None:
@@ -83,7 +83,7 @@ def fenced_atomic(claimed_job: ClaimedJob, action: Action) -> Iterator[int]:
             yield fence.transaction_id
             claimed_job.run.committing_since = time.monotonic()  # Suspends the job's timeout.
             # complete() compares the transaction ID in its UPDATE, and once() runs no task code in the block.
-            if action == Action.FENCE:
+            if action == JobWriteKind.FENCE:
                 fence.require_same_transaction()
             fence.prepare_commit()
     except TransactionEndedByTask:
@@ -106,7 +106,9 @@ def fenced_atomic(claimed_job: ClaimedJob, action: Action) -> Iterator[int]:
             raise record_rejected_write(claimed_job, action) from None
         raise
     except Exception as error:
-        if action != Action.EFFECT:  # The side effect of once() has happened, so that attempt must count.
+        if (
+            action != JobWriteKind.EFFECT
+        ):  # The side effect of once() has happened, so that attempt must count.
             fence.record_transaction_conflict(error)
         raise
     finally:
@@ -116,7 +118,7 @@ def fenced_atomic(claimed_job: ClaimedJob, action: Action) -> Iterator[int]:
 @contextmanager
 def atomic_if_job_owned(claimed_job: ClaimedJob) -> Iterator[None]:
     """Run the transaction for `JobContext.fence()`, which commits only if this worker owns the job."""
-    with fenced_atomic(claimed_job, Action.FENCE):
+    with fenced_atomic(claimed_job, JobWriteKind.FENCE):
         yield
 
 
@@ -164,7 +166,7 @@ def atomic_with_job_completion(claimed_job: ClaimedJob, result: Any = None) -> I
         "block, or use fence() inside other transactions",
     )
     try:
-        with fenced_atomic(claimed_job, Action.COMPLETE) as transaction_id:
+        with fenced_atomic(claimed_job, JobWriteKind.COMPLETE) as transaction_id:
             # The heartbeat ignores a lost lease while this is set, so it must not be set while waiting to connect.
             claimed_job.run.completing = True
             # Register this callback first, so that the completion is recorded even if a task's callback
@@ -177,7 +179,7 @@ def atomic_with_job_completion(claimed_job: ClaimedJob, result: Any = None) -> I
             _raise_if_marked_for_rollback(connection)
             lease = claimed_job.lease
             if lease.is_strict:  # Expiry was checked when the row was locked, and the lock is still held.
-                lease = lease._replace(fencing=Fencing.TOKEN)
+                lease = lease._replace(fencing=FencingMode.TOKEN)
             outcome = AttemptOutcome.done(
                 lease, encode_result(completion.result, extended_types=claimed_job.run.extended_types)
             )
@@ -225,7 +227,7 @@ def _raise_if_marked_for_rollback(connection: BaseDatabaseWrapper) -> None:
         ) from connection.rollback_exc
 
 
-def record_rejected_write(claimed_job: ClaimedJob, action: Action) -> LeaseLost:
+def record_rejected_write(claimed_job: ClaimedJob, action: JobWriteKind) -> LeaseLost:
     """Record that a task tried to write after losing its lease, and return a LeaseLost error to raise.
 
     The record survives a rollback of the task's transaction. If the worker turns out to still own the job,
@@ -254,7 +256,7 @@ def _was_completion_committed(claimed_job: ClaimedJob, pid: int) -> bool:
         try:
             replace_connection(claimed_job.using, pid)
             (rejection,) = diagnose_failed_job_updates(
-                [claimed_job.lease], Action.COMPLETE, using=claimed_job.using
+                [claimed_job.lease], JobWriteKind.COMPLETE, using=claimed_job.using
             )
         except (OperationalError, InterfaceError):
             threading.Event().wait(RECONNECT_INTERVAL_SECONDS)

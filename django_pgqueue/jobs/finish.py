@@ -16,13 +16,13 @@ from typing import Any
 
 from django.db import DatabaseError, OperationalError, connections, transaction
 
-from ..constants import WAITING_STATES, Action, EventKind, State, Verdict
+from ..constants import WAITING_STATES, EventKind, JobWriteKind, State, Verdict
 from ..db.connections import set_short_lock_timeout
 from ..db.errors import first_line_of_error, is_lock_timeout, is_transient_error
 from ..db.sql import CLAIM_ARRAYS, claimed_at_sql, unnest_sql
 from ..log import log_extra, logger
 from ..models import Event, Job
-from ..serialization import ErrorText
+from ..serialization import FormattedException
 from .callbacks import enqueue_failure_callbacks
 from .lease import LeaseKey, build_lease_sql_params
 from .outcomes import AttemptOutcome, OutcomeSaveResult
@@ -187,7 +187,7 @@ def check_which_outcomes_were_saved(
     Rejection table results in a later retry instead of a wait.
     """
     write_results: list[OutcomeSaveResult] = []
-    unsaved: dict[Action, list[AttemptOutcome]] = {}
+    unsaved: dict[JobWriteKind, list[AttemptOutcome]] = {}
     for item in outcomes:
         if item.lease.key in accepted:
             state, finished_at = accepted[item.lease.key]
@@ -274,7 +274,7 @@ def save_outcomes_individually(
     return accepted
 
 
-OUTCOME_NOT_SAVED_ERROR = ErrorText(
+OUTCOME_NOT_SAVED_ERROR = FormattedException(
     exception_class="django_pgqueue.exceptions.InvalidPayload",
     message="The outcome of this attempt could not be stored.",
     traceback="",
@@ -290,7 +290,7 @@ def _iter_fallback_outcomes(outcome: AttemptOutcome) -> Iterator[AttemptOutcome]
     yield outcome
     if outcome.progress is not None:
         yield (outcome := outcome._replace(progress=None))
-    if outcome.action == Action.COMPLETE:
+    if outcome.action == JobWriteKind.COMPLETE:
         outcome = AttemptOutcome.failed(outcome.lease, OUTCOME_NOT_SAVED_ERROR, None)
     elif outcome.error is not None:
         outcome = outcome._replace(error=OUTCOME_NOT_SAVED_ERROR)
@@ -330,7 +330,7 @@ def save_failures_and_events(
         Event.objects.using(using).bulk_create(events)
 
 
-_NO_ERROR = ErrorText(exception_class="", message="", traceback="")
+_NO_ERROR = FormattedException(exception_class="", message="", traceback="")
 
 
 def _build_failure_row(outcome: AttemptOutcome, saved_state: str) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 from django.db import DatabaseError, InterfaceError
 from django.utils import timezone
 
-from ..constants import Fencing
+from ..constants import FencingMode
 from ..db.connections import has_active_query
 from ..db.sessions import ConnectionTracker
 from ..exceptions import JobTimeout
@@ -92,7 +92,7 @@ class Lease(NamedTuple):
     waited: float | None
     worker: str
     duration: timedelta
-    fencing: Fencing
+    fencing: FencingMode
 
     def __repr__(self) -> str:
         """Identify the lease without exposing the job's arguments in logs and tracebacks."""
@@ -139,7 +139,7 @@ class Lease(NamedTuple):
 
         Otherwise, it can still update the job until another worker claims it.
         """
-        return self.fencing == Fencing.STRICT
+        return self.fencing == FencingMode.STRICT
 
     def arguments(self) -> tuple[list[Any], dict[str, Any]]:
         """Decode the task's arguments from the payload.
@@ -158,7 +158,7 @@ _PRIORITY = itemgetter(Lease._fields.index("priority"))
 
 def leases_from_rows(rows: Sequence[tuple[Any, ...]], worker: str, duration: timedelta) -> list[Lease]:
     """Build a worker's leases from the rows that a claim statement returned."""
-    claimant = (worker, duration, Fencing.TOKEN)
+    claimant = (worker, duration, FencingMode.TOKEN)
     return [Lease._make(row + claimant) for row in rows]
 
 

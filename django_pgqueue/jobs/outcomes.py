@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
-from ..constants import RETRY_DELAY, Action, EventKind, FailureKind, Fencing, State, Verdict
-from ..serialization import ErrorText
+from ..constants import RETRY_DELAY, EventKind, FailureKind, FencingMode, JobWriteKind, State, Verdict
+from ..serialization import FormattedException
 from .lease import ClaimedJob, Lease
 from .progress import Progress
 
@@ -32,12 +32,12 @@ class AttemptOutcome(NamedTuple):
     lease: Lease
     seconds: float = 0.0
     result: str | None = None
-    action: Action = Action.COMPLETE
+    action: JobWriteKind = JobWriteKind.COMPLETE
     state: State = State.DONE
     delay: timedelta | None = None
     refunds_attempt: bool = False
     kind: FailureKind | None = None
-    error: ErrorText | None = None
+    error: FormattedException | None = None
     cause: BaseException | None = None
     event: EventKind | None = None
     note: str = ""
@@ -70,7 +70,7 @@ class AttemptOutcome(NamedTuple):
 
         That query saves only the return value, and does not check whether the lease has expired.
         """
-        return self[3:] == _SUCCESS_DEFAULTS and self.lease.fencing == Fencing.TOKEN
+        return self[3:] == _SUCCESS_DEFAULTS and self.lease.fencing == FencingMode.TOKEN
 
     @classmethod
     def done(cls, lease: Lease, result: str | None = None, seconds: float = 0.0) -> AttemptOutcome:
@@ -89,7 +89,7 @@ class AttemptOutcome(NamedTuple):
     def failed(
         cls,
         lease: Lease,
-        error: ErrorText,
+        error: FormattedException,
         delay: timedelta | None,
         kind: FailureKind = FailureKind.ERROR,
         cause: BaseException | None = None,
@@ -105,7 +105,13 @@ class AttemptOutcome(NamedTuple):
             delay = min(delay, RETRY_DELAY.maximum)
             state = State.SCHEDULED if delay > timedelta(0) else State.READY
         return cls(
-            lease=lease, action=Action.FAIL, state=state, delay=delay, kind=kind, error=error, cause=cause
+            lease=lease,
+            action=JobWriteKind.FAIL,
+            state=state,
+            delay=delay,
+            kind=kind,
+            error=error,
+            cause=cause,
         )
 
     @classmethod
@@ -116,7 +122,7 @@ class AttemptOutcome(NamedTuple):
         """
         return cls(
             lease=lease,
-            action=Action.RELEASE,
+            action=JobWriteKind.RELEASE,
             state=State.READY,
             delay=timedelta(0) if started else None,
             refunds_attempt=True,
@@ -138,7 +144,7 @@ class AttemptOutcome(NamedTuple):
         """Return an outcome that cancels a claimed job because it expired before it started."""
         return cls(
             lease=lease,
-            action=Action.RELEASE,
+            action=JobWriteKind.RELEASE,
             state=State.CANCELLED,
             refunds_attempt=True,
             event=EventKind.EXPIRED,
@@ -151,7 +157,7 @@ class AttemptOutcome(NamedTuple):
         delay = min(max(delay, timedelta(0)), RETRY_DELAY.maximum)
         return cls(
             lease=lease,
-            action=Action.RELEASE,
+            action=JobWriteKind.RELEASE,
             state=State.SCHEDULED,
             delay=delay,
             refunds_attempt=True,

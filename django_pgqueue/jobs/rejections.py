@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from django.db import connections
 
-from ..constants import WAITING_STATES, Action, FailureKind, State, Verdict
+from ..constants import WAITING_STATES, FailureKind, JobWriteKind, State, Verdict
 from ..db.connections import atomic_with_lock_timeout, bypass_current_transaction
 from ..db.errors import first_line_of_error, is_transient_error
 from ..db.sql import CLAIM_TIME, claimed_at_sql
@@ -27,7 +27,7 @@ from .lease import Lease, LeaseKey, build_lease_sql_params
 
 
 def diagnose_failed_job_updates(
-    leases: Sequence[Lease], action: Action, *, using: str
+    leases: Sequence[Lease], action: JobWriteKind, *, using: str
 ) -> list[RejectedWrite | None]:
     """Look up why a worker's updates to these leased jobs changed no rows.
 
@@ -40,7 +40,9 @@ def diagnose_failed_job_updates(
     return [_build_rejected_write(lease, action, snapshots.get(lease.key)) for lease in leases]
 
 
-def _build_rejected_write(lease: Lease, action: Action, row: JobSnapshot | None) -> RejectedWrite | None:
+def _build_rejected_write(
+    lease: Lease, action: JobWriteKind, row: JobSnapshot | None
+) -> RejectedWrite | None:
     verdict = determine_failed_write_reason(row, lease, action)
     return (
         None if verdict is None else RejectedWrite(lease=lease, action=action, verdict=verdict, snapshot=row)
@@ -83,7 +85,7 @@ class RejectedWrite:
     """
 
     lease: Lease
-    action: Action
+    action: JobWriteKind
     verdict: Verdict
     snapshot: JobSnapshot | None
 
@@ -158,7 +160,7 @@ def fetch_job_snapshots(leases: Sequence[Lease], *, using: str) -> dict[LeaseKey
 
 
 def determine_failed_write_reason(
-    snapshot: JobSnapshot | None, lease: Lease, action: Action
+    snapshot: JobSnapshot | None, lease: Lease, action: JobWriteKind
 ) -> Verdict | None:
     """Work out from a job's current state why a worker's update to the job changed no row.
 
@@ -176,7 +178,7 @@ def determine_failed_write_reason(
             and snapshot.claimed_by in (None, lease.worker)
             and not snapshot.was_retried
         )
-        was_accepted = {Action.FAIL: has_failed, Action.RELEASE: was_released}.get(action, False)
+        was_accepted = {JobWriteKind.FAIL: has_failed, JobWriteKind.RELEASE: was_released}.get(action, False)
         return Verdict.ALREADY_ACCEPTED if was_accepted else Verdict.SUPERSEDED
     if snapshot.generation < lease.generation:
         return Verdict.NOT_RUNNING  # The claim never committed, or was lost in a failover.
@@ -187,9 +189,9 @@ def determine_failed_write_reason(
         return Verdict.EXPIRED if lease.is_strict and expired else None
     is_released = snapshot.state in (*WAITING_STATES, State.CANCELLED)
     repeated = {
-        Action.COMPLETE: snapshot.state == State.DONE,
-        Action.FAIL: has_failed and snapshot.state != State.DONE,
-        Action.RELEASE: snapshot.failure_kind is None and is_released and not snapshot.was_retried,
+        JobWriteKind.COMPLETE: snapshot.state == State.DONE,
+        JobWriteKind.FAIL: has_failed and snapshot.state != State.DONE,
+        JobWriteKind.RELEASE: snapshot.failure_kind is None and is_released and not snapshot.was_retried,
     }.get(action, False)
     return Verdict.ALREADY_ACCEPTED if repeated else Verdict.NOT_RUNNING
 
@@ -227,7 +229,7 @@ def record_rejections(rejections: Sequence[RejectedWrite], *, using: str, wait: 
         )
     REJECTION_COUNTER.add(Counter((str(item.action), str(item.verdict)) for item in rejections))
     for item in rejections:
-        if item.action != Action.RENEW:  # The heartbeat reports lost leases itself.
+        if item.action != JobWriteKind.RENEW:  # The heartbeat reports lost leases itself.
             _report_rejection(item)
 
 

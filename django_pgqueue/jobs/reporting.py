@@ -13,7 +13,7 @@ from typing import Any
 
 from ..compat import Task, TaskResult, TaskResultStatus, task_enqueued, task_finished, task_started
 from ..constants import EventKind, FailureKind, State
-from ..log import jobs_logger, log_extra, logger, would_be_logged
+from ..log import has_handler_for_log_level, jobs_logger, log_extra, logger
 from ..models import Job
 from ..serialization import decode_result, get_loggable_exception
 from ..signals import has_receivers, job_failed, send_signal, should_send_signal
@@ -153,7 +153,7 @@ def should_log_outcome(write_result: OutcomeSaveResult) -> bool:
 
 def is_success_logging_enabled() -> bool:
     """Return whether a log handler would receive the INFO records of successful jobs."""
-    return would_be_logged(jobs_logger.logger, logging.INFO)
+    return has_handler_for_log_level(jobs_logger.logger, logging.INFO)
 
 
 def log_outcome(write_result: OutcomeSaveResult) -> None:

@@ -35,8 +35,8 @@ from ..compat import (
     TaskResultStatus,
     task_backends,
 )
-from ..conf import BACKEND_PATH, raw_options, read_options
-from ..constants import FINISHED_STATES, State, parse_id
+from ..conf import BACKEND_PATH, get_raw_backend_options, parse_backend_options
+from ..constants import FINISHED_STATES, State, parse_row_id
 from ..db.connections import in_test_transaction
 from ..db.routing import SELECTED_DATABASE, get_backend_databases, get_queue_database, iter_queue_databases
 from ..db.sql import ROW_IS_UNCOMMITTED
@@ -214,7 +214,7 @@ class JobResult(TaskResult, Generic[R_co]):
         return self
 
     def _create_poller(self, timeout: timedelta | float | None) -> ResultPoller:
-        job_id = parse_id(self.id)
+        job_id = parse_row_id(self.id)
         if job_id is None:
             raise TaskResultDoesNotExist(self.id)
         return ResultPoller(job_id, timeout=timeout, using=get_job_database(self))
@@ -452,7 +452,7 @@ def _return_fixed_unique_key(key: str, /, *args: Any, **kwargs: Any) -> str:
 def _get_backend_max_attempts(alias: str) -> int | None:
     """Return the MAX_ATTEMPTS of a backend, None if its options cannot be read."""
     try:
-        return read_options(alias, raw_options(alias)).max_attempts
+        return parse_backend_options(alias, get_raw_backend_options(alias)).max_attempts
     except (ImproperlyConfigured, LookupError):
         return None
 

@@ -21,7 +21,7 @@ from psycopg.errors import DivisionByZero, InvalidSqlStatementName
 from psycopg.pq import Escaping, TransactionStatus
 from psycopg.rows import tuple_row
 
-from ..constants import Action, State, Verdict
+from ..constants import JobWriteKind, State, Verdict
 from ..db.connections import bypass_current_transaction, get_backend_pid, in_nested_atomic_block
 from ..db.driver import RawConnection, ensure_statements_prepared, execute_raw, execute_raw_with_all_results
 from ..db.sql import claimed_at_sql
@@ -55,7 +55,7 @@ class JobStore:
         """Mark the job as done, provided that the connection is still in transaction `transaction_id`."""
         return complete_job(outcome, connection, transaction_id)
 
-    def record_rejection(self, claimed_job: ClaimedJob, action: Action) -> Verdict | None:
+    def record_rejection(self, claimed_job: ClaimedJob, action: JobWriteKind) -> Verdict | None:
         """Look up why a write for this job was rejected, record the rejection, and return the reason.
 
         The record is saved outside the caller's transaction, so that it survives a rollback. Return None if
@@ -287,7 +287,7 @@ def renew_lease_of_locked_job(lease: Lease, *, using: str) -> None:
     worker no longer owns the job.
     """
     duration = Value(lease.duration, DurationField())
-    Job.objects.using(using).held_by(lease).update(lease_until=ClockTimestamp() + duration)
+    Job.objects.using(using).held_by_lease(lease).update(lease_until=ClockTimestamp() + duration)
 
 
 def get_transaction_id(connection: BaseDatabaseWrapper) -> int:

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from django.db import DatabaseError, connections
 
-from ..conf import ALL_QUEUES, Options, backend_aliases, raw_options, read_options
+from ..conf import ALL_QUEUES, Options, backend_aliases, get_raw_backend_options, parse_backend_options
 from ..constants import FINISHED_STATES, State
 from ..db.connections import atomic_with_lock_timeout
 from ..db.errors import (
@@ -483,7 +483,7 @@ def get_all_retention_rules(worker_options: Options, alias: str, *, lease: timed
     backends = {"": worker_options}
     for other in backend_aliases():
         if other != alias:
-            backends[other] = read_options(other, raw_options(other))
+            backends[other] = parse_backend_options(other, get_raw_backend_options(other))
     minimum = max(MIN_RETENTION, lease, *(options.lease for options in backends.values()))
     return [
         rule

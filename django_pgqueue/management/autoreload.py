@@ -24,7 +24,7 @@ MIN_POLL_SECONDS = 1.0
 MAX_SCAN_FRACTION = 0.05  # Poll less often in large projects, to spend at most 5% of the time scanning.
 
 
-class Reloader:
+class WorkerReloader:
     """Run the worker in a subprocess, and restart it whenever a project file changes.
 
     A worker that crashes, for example on a syntax error, is restarted after the next change. Whole project

@@ -62,7 +62,7 @@ class ExampleHelpFormatter(DjangoHelpFormatter, RawDescriptionHelpFormatter):
     """A help formatter that preserves the line breaks in examples."""
 
 
-class QueueCommand(BrokenPipeSafeCommand):
+class BasePgQueueCommand(BrokenPipeSafeCommand):
     """The base class for `runworker` and the subcommands of `pgqueue`.
 
     Attributes:
@@ -180,7 +180,7 @@ ADDRESS_PATTERN = re.compile(r"(?:(?:\[(?P<v6>[0-9A-Fa-f:.]+)\]|(?P<host>[\w.-]+
 MAX_PORT = 65_535
 
 
-def parse_address(option: str, text: str | None) -> Address | None:
+def parse_host_and_port(option: str, text: str | None) -> Address | None:
     """Parse PORT, HOST:PORT or [IPv6]:PORT, or raise a usage error. The host defaults to 127.0.0.1."""
     if text is None:
         return None
@@ -229,7 +229,7 @@ def format_database_error(error: DatabaseError | InterfaceError, using: str | No
 
 
 @contextmanager
-def report_database_errors() -> Iterator[None]:
+def database_errors_as_command_error() -> Iterator[None]:
     """Convert database errors to a one-line CommandError with exit status 1."""
     try:
         yield
@@ -307,7 +307,7 @@ def format_count(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
-def format_queues(queues: Sequence[str] | None, excluded: Collection[str]) -> str:
+def format_served_queues(queues: Sequence[str] | None, excluded: Collection[str]) -> str:
     """Describe the queues that a worker serves, such as "* except reports"."""
     names = ", ".join(queues or ["*"])
     return f"{names} except {', '.join(sorted(excluded))}" if excluded else names

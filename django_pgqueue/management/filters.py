@@ -14,7 +14,7 @@ from django.db.models import Q
 from django.db.models.functions import Now
 from django.utils.dateparse import parse_datetime
 
-from ..constants import MAX_TASKS, PRIORITY, RUN_AFTER, State, parse_id
+from ..constants import MAX_TASKS, PRIORITY, RUN_AFTER, State, parse_row_id
 from ..models import Job
 from ..operations.jobs import validate_and_build_move_operation
 from .base import is_valid_postgres_text, parse_integer, parse_queue_names, usage_error
@@ -159,7 +159,7 @@ def parse_time(option: str, text: str) -> datetime | timedelta:
 
 def parse_job_id(text: str) -> int:
     """Parse a job ID, or raise a usage error."""
-    job_id = parse_id(text)
+    job_id = parse_row_id(text)
     if job_id is None:
         raise usage_error(f"A job ID must be a positive 64-bit integer, got {text!r}.")
     return job_id

@@ -19,9 +19,9 @@ from .base import add_database_option, format_database_error, parse_integer, par
 # Maps fields of Thresholds to their help text.
 _DURATION_OPTIONS = {
     "behind_after": "Report a queue as behind when a job has been due for this long",
-    "stuck_after": "Report a queue as stuck when a job has been due, and none has been claimed, for this long",
+    "stuck_after": "Report a queue as stuck when jobs are due but none has been claimed for this long",
     "long_running_after": "Warn when a job has run for this long without reporting progress",
-    "stalled_limit_after": "Warn when jobs that report no progress have blocked a limit for this long",
+    "stalled_limit_after": "Warn when jobs fill a concurrency limit for this long without reporting progress",
     "schedule_overdue_after": "Report a critical problem when a schedule has been overdue for this long",
     "schedule_failed_after": "Warn when a schedule's runs have been failing for this long",
     "snapshot_after": "Warn when a database snapshot has held back VACUUM for this long",

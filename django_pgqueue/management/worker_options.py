@@ -10,13 +10,19 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandParser
 
 from .. import constants
-from ..conf import Options, backend_aliases, get_backend_queues, raw_options, read_options
+from ..conf import (
+    Options,
+    backend_aliases,
+    get_backend_queues,
+    get_raw_backend_options,
+    parse_backend_options,
+)
 from ..db.routing import get_backend_databases
 from ..worker.options import Address, PoolKind, WorkerSettings, generate_worker_id
 from ..worker.pools.spawn import get_process_memory_mb
 from .base import (
     get_database_alias,
-    parse_address,
+    parse_host_and_port,
     parse_integer,
     parse_queue_names,
     parse_seconds,
@@ -64,7 +70,7 @@ def add_worker_arguments(parser: CommandParser) -> None:
         "--prefetch",
         default=constants.PREFETCH.default,
         metavar="N",
-        help="Claim at most N short jobs before a slot is free; 0 disables prefetch (default: %(default)s).",
+        help="Claim up to N extra short jobs while all slots are busy; 0 disables this (default: %(default)s).",
     )
     add("--lease", metavar="SECONDS", help="The lease duration (default: the LEASE option).")
 
@@ -124,7 +130,7 @@ def add_worker_arguments(parser: CommandParser) -> None:
 
 def build_worker_settings(options: dict[str, Any]) -> WorkerSettings:
     """Combine the command's options with the backend's options. Raise a usage error for an invalid value."""
-    backend, backend_options, using = resolve_backend(options["backend"], options["database"])
+    backend, backend_options, using = resolve_backend_option(options["backend"], options["database"])
     lease = backend_options.lease
     if options["lease"] is not None:
         lease = parse_seconds("--lease", options["lease"], constants.LEASE)
@@ -156,7 +162,7 @@ def build_worker_settings(options: dict[str, Any]) -> WorkerSettings:
         max_tasks=max_tasks,
         max_memory=_parse_max_memory(options["max_memory"]),
         max_tasks_per_child=_parse_max_tasks_per_child(options["max_tasks_per_child"], pool),
-        health_port=parse_address("--health-port", options["health_port"]),
+        health_port=parse_host_and_port("--health-port", options["health_port"]),
         health_file=_parse_health_file(options["health_file"]),
         metrics_port=_parse_metrics_port(options["metrics_port"]),
     )
@@ -171,7 +177,7 @@ def get_queues_missing_from_settings(settings: WorkerSettings) -> list[str]:
     return [name for name in settings.queues or () if configured and name not in configured]
 
 
-def resolve_backend(value: str | None, database: str | None) -> tuple[str, Options, str]:
+def resolve_backend_option(value: str | None, database: str | None) -> tuple[str, Options, str]:
     """Return the backend alias, options and database alias for `--backend` and `--database`.
 
     Raise a usage error if either is invalid or ambiguous.
@@ -201,7 +207,7 @@ def _parse_metrics_port(value: str | None) -> Address | None:
         raise usage_error(
             "--metrics-port requires prometheus_client: pip install 'django-pgqueue-leases[metrics]'"
         )
-    return parse_address("--metrics-port", value)
+    return parse_host_and_port("--metrics-port", value)
 
 
 def _parse_pool_option(value: str) -> PoolKind:
@@ -254,7 +260,7 @@ def _select_backend(value: str | None, database: str | None) -> str:
 
 def _read_backend_options(backend: str) -> Options:
     try:
-        return read_options(backend, raw_options(backend))
+        return parse_backend_options(backend, get_raw_backend_options(backend))
     except ImproperlyConfigured as error:
         raise usage_error(str(error)) from None
 

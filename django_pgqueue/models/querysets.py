@@ -18,7 +18,7 @@ from django.db.models import (
 )
 from django.db.models.functions import Now
 
-from ..constants import MAX_GENERATION, UNFINISHED_STATES, Action, State
+from ..constants import MAX_GENERATION, UNFINISHED_STATES, JobWriteKind, State
 
 if TYPE_CHECKING:
     from . import Job  # noqa: F401 - named in the base class of JobQuerySet
@@ -85,11 +85,11 @@ class JobQuerySet(QuerySet["Job"]):
         claimed_at = FromEpochMicroseconds(lease.claimed)
         return self.filter(pk=lease.job_id, generation=lease.generation, last_attempted_at=claimed_at)
 
-    def held_by(self, lease: Any) -> Self:
+    def held_by_lease(self, lease: Any) -> Self:
         """Filter to the job that is still running under `lease`, even if the lease has expired."""
         return self.last_claimed_by(lease).running()
 
-    def unexpired(self) -> Self:
+    def with_unexpired_lease(self) -> Self:
         """Return the jobs whose lease is still valid when the database evaluates the row."""
         return self.filter(lease_until__gt=ClockTimestamp())
 
@@ -113,7 +113,7 @@ class RejectionQuerySet(QuerySet[Any]):
         """Return the records of workers that tried to report a job's success or failure after losing the
         lease.
         """
-        return self.filter(action__in=(Action.COMPLETE, Action.FAIL))
+        return self.filter(action__in=(JobWriteKind.COMPLETE, JobWriteKind.FAIL))
 
     def for_job_in_outer_query(self) -> Self:
         """Filter to the rejected writes of one job, for use as a subquery inside a `Job` query.

@@ -6,7 +6,7 @@ from django.db import models
 from django.db.models.functions import Now
 from django.utils.translation import gettext_lazy as _
 
-from ..constants import Action, State, Verdict
+from ..constants import JobWriteKind, State, Verdict
 from .querysets import RejectionQuerySet
 
 
@@ -34,7 +34,7 @@ class Rejection(models.Model):
     created_at = models.DateTimeField(_("created at"), db_default=Now())
     seen_lease_until = models.DateTimeField(_("lease expiry at rejection"), null=True, blank=True)
     late_by = models.DurationField(_("late by"), null=True, blank=True)
-    action = models.CharField(_("action"), max_length=20, choices=Action)
+    action = models.CharField(_("action"), max_length=20, choices=JobWriteKind)
     verdict = models.CharField(_("verdict"), max_length=20, choices=Verdict)
     seen_state = models.CharField(_("job state at rejection"), max_length=10, choices=State, blank=True)
     worker = models.TextField(_("worker"), blank=True)

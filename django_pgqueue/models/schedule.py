@@ -14,8 +14,8 @@ from ..constants import (
     MAX_SCHEDULE_NAME,
     MAX_TASK_PATH,
     MAX_TIME_ZONE,
-    CatchUp,
-    Overlap,
+    ScheduleCatchUpPolicy,
+    ScheduleOverlapPolicy,
 )
 from .fields import ReadableJSONField
 from .job import empty_payload
@@ -75,17 +75,17 @@ class Schedule(models.Model):
     catch_up = models.CharField(
         _("catch up"),
         max_length=10,
-        choices=CatchUp,
-        default=CatchUp.ONE,
-        db_default=CatchUp.ONE,
+        choices=ScheduleCatchUpPolicy,
+        default=ScheduleCatchUpPolicy.ONE,
+        db_default=ScheduleCatchUpPolicy.ONE,
         help_text=_("Which missed occurrences to run after downtime: none, the latest one, or all."),
     )
     overlap = models.CharField(
         _("overlap"),
         max_length=10,
-        choices=Overlap,
-        default=Overlap.ALLOW,
-        db_default=Overlap.ALLOW,
+        choices=ScheduleOverlapPolicy,
+        default=ScheduleOverlapPolicy.ALLOW,
+        db_default=ScheduleOverlapPolicy.ALLOW,
         help_text=_("Whether to run or skip an occurrence while the previous job is unfinished."),
     )
     next_run_at = models.DateTimeField(_("next run"), null=True, blank=True, editable=False)

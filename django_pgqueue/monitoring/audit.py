@@ -266,7 +266,7 @@ INVARIANTS = (
     ),
     Invariant(
         name="superseded-by-newer",
-        text="Every write rejected as superseded had a stale fencing token from an actual claim",
+        text="Every write rejected as superseded came from an earlier claim of the job",
         statement="""
             SELECT r.job_id AS id FROM django_pgqueue_rejection AS r
             LEFT JOIN django_pgqueue_job AS j ON j.id = r.job_id

@@ -15,23 +15,31 @@ from django.db.models import Case, Q, QuerySet, When
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from ..constants import ALL_QUEUES, UNFINISHED_STATES, WAITING_STATES, Action, EventKind, FailureKind, State
+from ..constants import (
+    ALL_QUEUES,
+    UNFINISHED_STATES,
+    WAITING_STATES,
+    EventKind,
+    FailureKind,
+    JobWriteKind,
+    State,
+)
 from ..formatting import format_duration
 from ..models import Job, Prerequisite, Queue
 from ..models.querysets import IS_PAUSED
 from .history import (
     Attempt,
     AttemptStatus,
-    ExplanationText,
-    ExplanationValue,
     HistoryEntry,
+    JobHistoryMessage,
+    JobHistoryMessageValue,
     JobHistoryRecords,
     ModelObjectReference,
     RejectedWriteRecord,
     build_attempts,
     build_failure_entry,
     build_history_entries,
-    describe_rejection_delay,
+    describe_rejected_write_lateness,
     fetch_job_history_records,
     get_attempt_end_event,
     get_attempt_failure,
@@ -47,9 +55,9 @@ EXPECTED_CLAIM_DELAY = timedelta(seconds=10)
 # With more earlier attempts than this, count them by reason and describe only the last.
 MAX_LISTED_REASONS = 3
 MAX_SHOWN_BLOCKING_JOBS = 5
-_OUTCOME_ACTIONS = (Action.COMPLETE, Action.FAIL)
+_OUTCOME_ACTIONS = (JobWriteKind.COMPLETE, JobWriteKind.FAIL)
 # A worker can make these writes before the task's code has started.
-_ACTIONS_POSSIBLE_BEFORE_START = (Action.RENEW, Action.RELEASE, Action.FAIL)
+_ACTIONS_POSSIBLE_BEFORE_START = (JobWriteKind.RENEW, JobWriteKind.RELEASE, JobWriteKind.FAIL)
 _EVENTS_AFTER_START = (EventKind.SNOOZED, EventKind.CONFLICT)
 
 
@@ -77,16 +85,16 @@ class JobHistory:
     enqueued_at: datetime
     at: datetime
     waiting_since: datetime | None
-    state_summary: tuple[ExplanationText, ...]
-    attempt_summary: tuple[ExplanationText, ...]
+    state_summary: tuple[JobHistoryMessage, ...]
+    attempt_summary: tuple[JobHistoryMessage, ...]
     last_failure: HistoryEntry | None
     attempts: tuple[Attempt, ...]
     entries: tuple[HistoryEntry, ...]
-    prerequisites: RelatedJobList | None
+    prerequisites: PrerequisiteOrDependentList | None
     has_more: frozenset[str]
 
     @property
-    def summary(self) -> tuple[ExplanationText, ...]:
+    def summary(self) -> tuple[JobHistoryMessage, ...]:
         """The sentences about the job's current state, followed by those about its earlier attempts."""
         return (*self.state_summary, *self.attempt_summary)
 
@@ -94,7 +102,7 @@ class JobHistory:
 def get_job_history(job: Any, *, failures: bool, rejections: bool, events: bool, using: str) -> JobHistory:
     """Return a job's attempts and timeline, with an explanation of its current state.
 
-    `job` must come from `fetch_annotated_job()`. Pass False for `failures`, `rejections` or `events` to leave
+    `job` must come from `fetch_job_with_history_fields()`. Pass False for `failures`, `rejections` or `events` to leave
     out records that the user may not view.
     """
     records = fetch_job_history_records(
@@ -112,8 +120,11 @@ def get_job_history(job: Any, *, failures: bool, rejections: bool, events: bool,
         waiting_since=get_job_wait_start_time(records, job.generation + 1)
         if job.state in WAITING_STATES
         else None,
-        state_summary=explain_current_state(records, prerequisites, using),
-        attempt_summary=(*explain_repeated_claims(records, attempts), *explain_requeue(records, attempts)),
+        state_summary=explain_current_job_state(records, prerequisites, using),
+        attempt_summary=(
+            *explain_repeated_claims(records, attempts),
+            *explain_why_job_was_requeued(records, attempts),
+        ),
         last_failure=build_failure_entry(records.failures[-1]) if records.failures else None,
         attempts=attempts,
         entries=build_history_entries(records, attempts),
@@ -122,9 +133,9 @@ def get_job_history(job: Any, *, failures: bool, rejections: bool, events: bool,
     )
 
 
-def explain_current_state(
-    records: JobHistoryRecords, prerequisites: RelatedJobList | None, using: str
-) -> tuple[ExplanationText, ...]:
+def explain_current_job_state(
+    records: JobHistoryRecords, prerequisites: PrerequisiteOrDependentList | None, using: str
+) -> tuple[JobHistoryMessage, ...]:
     """Describe the job's current state, including any prerequisite, limit or pause that delays it."""
     job = records.job
     blocker = describe_blocking_prerequisite(job, prerequisites, records.failures)
@@ -139,7 +150,7 @@ def explain_current_state(
     return tuple(sentences)
 
 
-def _describe_job_state(records: JobHistoryRecords, using: str) -> Iterator[ExplanationText]:
+def _describe_job_state(records: JobHistoryRecords, using: str) -> Iterator[JobHistoryMessage]:
     job = records.job
     match job.state:
         case State.SCHEDULED | State.READY:
@@ -148,7 +159,7 @@ def _describe_job_state(records: JobHistoryRecords, using: str) -> Iterator[Expl
             yield from _describe_running_job(records)
         case State.DONE if job.finished_at and job.last_attempted_at:
             duration = format_duration(job.finished_at - job.last_attempted_at)
-            yield _make_explanation(
+            yield _build_history_message(
                 _("Done at {at}, {time} after it was claimed."), at=job.finished_at, time=duration
             )
         case State.FAILED:
@@ -157,32 +168,32 @@ def _describe_job_state(records: JobHistoryRecords, using: str) -> Iterator[Expl
             yield _describe_cancelled_job(records)
 
 
-def _describe_waiting_job(records: JobHistoryRecords, using: str) -> Iterator[ExplanationText]:
+def _describe_waiting_job(records: JobHistoryRecords, using: str) -> Iterator[JobHistoryMessage]:
     job = records.job
     last_event = next(
         (event for event in reversed(records.events) if event.generation == job.generation), None
     )
     if last_event is not None and last_event.kind == EventKind.UNKNOWN_TASK:
-        yield _make_explanation(
+        yield _build_history_message(
             _("No worker that claimed the job since {at} could find its task: {note}."),
             at=last_event.created_at,
             note=last_event.note_start,
         )
     if job.run_after > job.clock:
-        yield _make_explanation(
+        yield _build_history_message(
             _("Scheduled for {at}, in {time}."),
             at=job.run_after,
             time=format_duration(job.run_after - job.clock),
         )
     elif job.state == State.SCHEDULED:
-        yield _make_explanation(
+        yield _build_history_message(
             _("Was due at {at}; waiting for a worker to mark it as ready."), at=job.run_after
         )
     else:
         yield from _describe_queue_at_concurrency_limit(job, using) or [_describe_ready_job(job, using)]
 
 
-def _describe_queue_at_concurrency_limit(job: Any, using: str) -> list[ExplanationText]:
+def _describe_queue_at_concurrency_limit(job: Any, using: str) -> list[JobHistoryMessage]:
     """Return sentences explaining that the job is waiting because its queue is at its concurrency limit.
 
     The sentences name the queue's running jobs. Return an empty list if the limit has not been reached.
@@ -190,62 +201,66 @@ def _describe_queue_at_concurrency_limit(job: Any, using: str) -> list[Explanati
     running = Job.objects.using(using).running().filter(queue=job.queue)
     if job.queue_concurrency is None or running.count() < job.queue_concurrency:
         return []
-    sentence = _make_explanation(
+    sentence = _build_history_message(
         _("Ready, but queue {queue} has reached its concurrency limit of {concurrency}."),
         queue=ModelObjectReference(model_name="queue", key=job.queue),
         concurrency=str(job.queue_concurrency),
     )
-    return [sentence, *_describe_blocking_jobs(running, job.clock)]
+    return [sentence, *_describe_jobs_occupying_limit(running, job.clock)]
 
 
-def _describe_ready_job(job: Any, using: str) -> ExplanationText:
+def _describe_ready_job(job: Any, using: str) -> JobHistoryMessage:
     queue = ModelObjectReference(model_name="queue", key=job.queue)
     if job.is_queue_paused or job.clock - job.run_after < EXPECTED_CLAIM_DELAY:
-        return _make_explanation(_("Ready: waiting for a worker that serves queue {queue}."), queue=queue)
+        return _build_history_message(
+            _("Ready: waiting for a worker that serves queue {queue}."), queue=queue
+        )
     if any(worker.serves(job.queue) for worker in fetch_workers(using=using)):
         template = _(
             "Ready, and due since {at}: all workers of queue {queue} are busy, or other jobs are ahead of this job."
         )
     else:
         template = _("Ready, and due since {at}: no running worker serves queue {queue}.")
-    return _make_explanation(template, at=job.run_after, queue=queue)
+    return _build_history_message(template, at=job.run_after, queue=queue)
 
 
-def _describe_running_job(records: JobHistoryRecords) -> Iterator[ExplanationText]:
+def _describe_running_job(records: JobHistoryRecords) -> Iterator[JobHistoryMessage]:
     job = records.job
     worker = next(reversed(records.workers), "") or _("a worker")
     if job.lease_until < job.clock:
         template = _("Held by {worker}, whose lease expired at {until}; no worker has reclaimed the job yet.")
     else:
         template = _("Running on {worker}, whose lease expires at {until} unless it is renewed.")
-    yield _make_explanation(template, worker=worker, until=job.lease_until)
+    yield _build_history_message(template, worker=worker, until=job.lease_until)
     if job.cancel_requested_at:
         actor, _note = _get_last_event_actor_and_note(records, EventKind.CANCEL_REQUESTED)
         template = _(
             "{who} requested cancellation at {at}. The task will see the request when it next checks."
         )
-        yield _make_explanation(template, who=actor, at=job.cancel_requested_at)
+        yield _build_history_message(template, who=actor, at=job.cancel_requested_at)
 
 
-def _describe_failed_job(records: JobHistoryRecords) -> ExplanationText:
+def _describe_failed_job(records: JobHistoryRecords) -> JobHistoryMessage:
     job = records.job
-    at: ExplanationValue = job.finished_at or _("an unknown time")
+    at: JobHistoryMessageValue = job.finished_at or _("an unknown time")
     failure = next((each for each in reversed(records.failures) if each.generation == job.generation), None)
     if failure is None:
-        return _make_explanation(_("Failed at {at}."), at=at)
+        return _build_history_message(_("Failed at {at}."), at=at)
     if job.attempts >= job.max_attempts:
         template = _("Failed at {at} on attempt {attempts}, with no attempts left ({why}).")
     else:
         template = _("Failed at {at} and will not be retried ({why}).")
-    return _make_explanation(template, at=at, attempts=str(job.attempts), why=get_failure_name(failure))
+    return _build_history_message(
+        template, at=at, attempts=str(job.attempts), why=get_failure_display_name(failure)
+    )
 
 
-def _describe_cancelled_job(records: JobHistoryRecords) -> ExplanationText:
+def _describe_cancelled_job(records: JobHistoryRecords) -> JobHistoryMessage:
     job = records.job
-    at: ExplanationValue = job.finished_at or _("an unknown time")
+    at: JobHistoryMessageValue = job.finished_at or _("an unknown time")
     if job.cancel_requested_at:
         actor, _note = _get_last_event_actor_and_note(records, EventKind.CANCEL_REQUESTED)
-        return _make_explanation(
+        return _build_history_message(
             _("Cancelled at {at}, as requested by {who} at {asked}."),
             at=at,
             who=actor,
@@ -253,18 +268,18 @@ def _describe_cancelled_job(records: JobHistoryRecords) -> ExplanationText:
         )
     _actor, note = _get_last_event_actor_and_note(records, EventKind.EXPIRED)
     if note:
-        return _make_explanation(_("Cancelled at {at}: it had expired ({note})."), at=at, note=note)
+        return _build_history_message(_("Cancelled at {at}: it had expired ({note})."), at=at, note=note)
     if any(failure.kind == FailureKind.PREREQUISITE for failure in records.failures):
-        return _make_explanation(_("Cancelled at {at}: a prerequisite did not succeed."), at=at)
+        return _build_history_message(_("Cancelled at {at}: a prerequisite did not succeed."), at=at)
     if not records.can_view_failures:
-        return _make_explanation(
+        return _build_history_message(
             _("Cancelled at {at}; showing the reason requires permission to view failures."), at=at
         )
     if not records.can_view_events:
-        return _make_explanation(
+        return _build_history_message(
             _("Cancelled at {at}; showing the reason requires permission to view events."), at=at
         )
-    return _make_explanation(_("Cancelled at {at}; the reason was not recorded."), at=at)
+    return _build_history_message(_("Cancelled at {at}; the reason was not recorded."), at=at)
 
 
 def _get_last_event_actor_and_note(records: JobHistoryRecords, kind: EventKind) -> tuple[str, str]:
@@ -275,11 +290,11 @@ def _get_last_event_actor_and_note(records: JobHistoryRecords, kind: EventKind) 
     return _("an unknown user"), ""
 
 
-def _describe_blocking_limit(job: Any, using: str) -> Iterator[ExplanationText]:
+def _describe_blocking_limit(job: Any, using: str) -> Iterator[JobHistoryMessage]:
     (limit,) = limit_status([job.limit_key], using=using)
     reference = ModelObjectReference(model_name="limitstate", key=limit.key)
     if not limit.is_known:
-        yield _make_explanation(
+        yield _build_history_message(
             _("blocked: waiting for a worker to check the limit {limit}"), limit=limit.key
         )
     elif limit.concurrency is not None and limit.active >= limit.concurrency:
@@ -291,28 +306,33 @@ def _describe_blocking_limit(job: Any, using: str) -> Iterator[ExplanationText]:
         template = _(
             "blocked: the concurrency limit {limit} is reached ({active} of {concurrency} jobs active)"
         )
-        yield _make_explanation(template, active=active, concurrency=str(limit.concurrency), limit=reference)
+        yield _build_history_message(
+            template, active=active, concurrency=str(limit.concurrency), limit=reference
+        )
         # This condition matches the index pgqueue_job_limited.
         active_jobs = Job.objects.using(using).filter(
             limit_key=limit.key, state__in=(State.READY, State.RUNNING)
         )
-        yield from _describe_blocking_jobs(active_jobs, job.clock)
+        yield from _describe_jobs_occupying_limit(active_jobs, job.clock)
     elif limit.next_token_in is not None:
         template = _("blocked: rate limit {limit} allows the next job in {time}")
-        yield _make_explanation(template, limit=reference, time=format_duration(limit.next_token_in))
+        yield _build_history_message(template, limit=reference, time=format_duration(limit.next_token_in))
     else:
-        yield _make_explanation(
-            _("blocked: limit {limit} has free capacity and unblocks jobs in priority order"), limit=reference
+        yield _build_history_message(
+            _(
+                "blocked: waiting for a worker to unblock jobs in priority order; limit {limit} has free capacity"
+            ),
+            limit=reference,
         )
 
 
-def _describe_blocking_jobs(jobs: QuerySet[Any], now: datetime) -> Iterator[ExplanationText]:
+def _describe_jobs_occupying_limit(jobs: QuerySet[Any], now: datetime) -> Iterator[JobHistoryMessage]:
     """Yield a sentence that lists the jobs using up a concurrency limit, longest-running first."""
     claimed_at = Case(When(state=State.RUNNING, then="last_attempted_at"))
     rows = jobs.values_list("pk", "state", claimed_at)[:MAX_FETCHED_RELATED_JOBS]
     run_times = [(now - (since or now), job_id, state) for job_id, state, since in rows]
     clauses = [
-        _make_explanation(
+        _build_history_message(
             _("job {job} for {time}") if run_time else _("job {job}"),
             job=ModelObjectReference(model_name="job", key=str(job_id), state=state),
             time=format_duration(run_time),
@@ -320,33 +340,33 @@ def _describe_blocking_jobs(jobs: QuerySet[Any], now: datetime) -> Iterator[Expl
         for run_time, job_id, state in sorted(run_times, reverse=True)[:MAX_SHOWN_BLOCKING_JOBS]
     ]
     if len(run_times) > MAX_SHOWN_BLOCKING_JOBS:
-        clauses.append(_make_explanation(_("and others")))
+        clauses.append(_build_history_message(_("and others")))
     if clauses:
-        yield _make_explanation(_("The limit is occupied by {jobs}."), jobs=tuple(clauses))
+        yield _build_history_message(_("The limit is occupied by {jobs}."), jobs=tuple(clauses))
 
 
-def _describe_queue_pauses(job: Any, using: str) -> Iterator[ExplanationText]:
+def _describe_queue_pauses(job: Any, using: str) -> Iterator[JobHistoryMessage]:
     rows = Queue.objects.using(using).filter(IS_PAUSED, Q(name=job.queue) | Q(name=ALL_QUEUES))
     for queue in rows.order_by("-name")[:2]:
-        name: ExplanationValue = ModelObjectReference(model_name="queue", key=queue.name)
+        name: JobHistoryMessageValue = ModelObjectReference(model_name="queue", key=queue.name)
         if queue.name == ALL_QUEUES:
             template = _("All queues were paused by {who} at {at}.")
         else:
             template = _("Queue {queue} was paused by {who} at {at}.")
-        yield _make_explanation(
+        yield _build_history_message(
             template, queue=name, who=queue.paused_by or _("an unknown user"), at=queue.paused_at or "?"
         )
         if queue.resume_at:
-            yield _make_explanation(_("Processing resumes at {at}."), at=queue.resume_at)
+            yield _build_history_message(_("Processing resumes at {at}."), at=queue.resume_at)
 
 
-def _make_explanation(template: str, **parts: ExplanationValue) -> ExplanationText:
-    return ExplanationText(template=template, parts=parts)
+def _build_history_message(template: str, **parts: JobHistoryMessageValue) -> JobHistoryMessage:
+    return JobHistoryMessage(template=template, parts=parts)
 
 
 def explain_repeated_claims(
     records: JobHistoryRecords, attempts: Sequence[Attempt]
-) -> tuple[ExplanationText, ...]:
+) -> tuple[JobHistoryMessage, ...]:
     """Return sentences that explain why a job was claimed more than once, if it was.
 
     They say how each earlier attempt ended, and mention updates that were rejected because a worker had lost
@@ -365,15 +385,16 @@ def explain_repeated_claims(
         all_started = len(attempts) == claims and all(
             _has_task_code_started(records, attempt) for attempt in attempts
         )
-        parts: dict[str, ExplanationValue] = {"count": str(claims), "why": clauses}
+        parts: dict[str, JobHistoryMessageValue] = {"count": str(claims), "why": clauses}
         if len(earlier_attempts) > MAX_LISTED_REASONS:
             parts |= {
                 "reasons": _format_attempt_outcome_counts(records, earlier_attempts),
                 "shown": str(len(earlier_attempts)),
             }
         sentences.append(
-            ExplanationText(
-                template=_get_claim_summary_template(all_started, claims, len(earlier_attempts)), parts=parts
+            JobHistoryMessage(
+                template=_get_repeated_claims_template(all_started, claims, len(earlier_attempts)),
+                parts=parts,
             )
         )
     rejections = [
@@ -387,7 +408,9 @@ def explain_repeated_claims(
     return tuple(sentences)
 
 
-def explain_requeue(records: JobHistoryRecords, attempts: Sequence[Attempt]) -> tuple[ExplanationText, ...]:
+def explain_why_job_was_requeued(
+    records: JobHistoryRecords, attempts: Sequence[Attempt]
+) -> tuple[JobHistoryMessage, ...]:
     """Explain why a job is waiting again: how its last attempt ended, and who changed the job since.
 
     Return an empty tuple if the job is not waiting or there is nothing to explain.
@@ -397,12 +420,12 @@ def explain_requeue(records: JobHistoryRecords, attempts: Sequence[Attempt]) -> 
         return ()
     if attempts:
         clauses = tuple(_explain_attempt(records, attempts[-1]))
-        return (ExplanationText(template=_("Waiting to run again: {why}."), parts={"why": clauses}),)
-    clauses = tuple(_describe_job_changes(records, job.generation))
-    return (ExplanationText(template="{why}.", parts={"why": clauses}),) if clauses else ()
+        return (JobHistoryMessage(template=_("Waiting to run again: {why}."), parts={"why": clauses}),)
+    clauses = tuple(_describe_changes_between_claims(records, job.generation))
+    return (JobHistoryMessage(template="{why}.", parts={"why": clauses}),) if clauses else ()
 
 
-def _get_claim_summary_template(all_started: bool, claims: int, earlier_count: int) -> str:
+def _get_repeated_claims_template(all_started: bool, claims: int, earlier_count: int) -> str:
     if earlier_count > MAX_LISTED_REASONS and earlier_count < claims - 1:
         return _("Claimed {count} times. Outcomes of the previous {shown} attempts: {reasons}. Last: {why}.")
     if earlier_count > MAX_LISTED_REASONS:
@@ -443,7 +466,7 @@ def _get_attempt_outcome_label(records: JobHistoryRecords, attempt: Attempt) -> 
     return str(attempt.outcome.label if event is None else EventKind(event.kind).label)
 
 
-def _explain_attempt(records: JobHistoryRecords, attempt: Attempt) -> Iterator[ExplanationText]:
+def _explain_attempt(records: JobHistoryRecords, attempt: Attempt) -> Iterator[JobHistoryMessage]:
     """Yield phrases that describe one attempt to run the job.
 
     The phrases cover how the attempt ended, a write that was rejected after its worker lost the job (if any),
@@ -452,10 +475,10 @@ def _explain_attempt(records: JobHistoryRecords, attempt: Attempt) -> Iterator[E
     yield _describe_attempt_outcome(records, attempt)
     if rejection := _get_most_relevant_rejected_write(attempt):
         yield _describe_rejected_write(rejection, attempt)
-    yield from _describe_job_changes(records, attempt.generation)
+    yield from _describe_changes_between_claims(records, attempt.generation)
 
 
-def _describe_attempt_outcome(records: JobHistoryRecords, attempt: Attempt) -> ExplanationText:
+def _describe_attempt_outcome(records: JobHistoryRecords, attempt: Attempt) -> JobHistoryMessage:
     generation = str(attempt.generation)
     failure, event = (
         get_attempt_failure(records, attempt.generation),
@@ -466,13 +489,13 @@ def _describe_attempt_outcome(records: JobHistoryRecords, attempt: Attempt) -> E
         template = (
             _("the lease of generation {generation} expired at {at}")
             if expired_at
-            else _("the lease of generation {generation} was found expired at {at}")
+            else _("the lease of generation {generation} expired before {at}")
         )
-        return ExplanationText(
+        return JobHistoryMessage(
             template=template, parts={"generation": generation, "at": expired_at or failure.created_at}
         )
     if failure is not None:
-        parts = {"generation": generation, "at": failure.created_at, "why": get_failure_name(failure)}
+        parts = {"generation": generation, "at": failure.created_at, "why": get_failure_display_name(failure)}
         # A manual retry resets the attempt count.
         is_automatic_retry = records.job.attempts > records.job.generation - attempt.generation
         template = (
@@ -480,14 +503,14 @@ def _describe_attempt_outcome(records: JobHistoryRecords, attempt: Attempt) -> E
             if is_automatic_retry
             else _("generation {generation} failed at {at} ({why})")
         )
-        return ExplanationText(template=template, parts=parts)
+        return JobHistoryMessage(template=template, parts=parts)
     if event is not None:
-        return ExplanationText(
+        return JobHistoryMessage(
             template=_get_attempt_end_message_template(event),
             parts={"generation": generation, **_get_event_template_values(event)},
         )
     templates = {
-        AttemptStatus.DONE: _("generation {generation} was done"),
+        AttemptStatus.DONE: _("generation {generation} succeeded"),
         AttemptStatus.FAILED: _("generation {generation} failed"),
         AttemptStatus.CANCELLED: _("generation {generation} was cancelled"),
     }
@@ -499,10 +522,12 @@ def _describe_attempt_outcome(records: JobHistoryRecords, attempt: Attempt) -> E
         unknown = _(
             "generation {generation} has no recorded outcome (released before starting, or the record was pruned)"
         )
-    return ExplanationText(template=templates.get(attempt.outcome, unknown), parts={"generation": generation})
+    return JobHistoryMessage(
+        template=templates.get(attempt.outcome, unknown), parts={"generation": generation}
+    )
 
 
-def get_failure_name(failure: Any) -> str:
+def get_failure_display_name(failure: Any) -> str:
     """Return the exception's unqualified class name, or the kind of failure if there was no exception."""
     kind = str(FailureKind(failure.kind).label) if failure.kind in FailureKind.values else failure.kind
     return failure.exception_class.rpartition(".")[2] or kind
@@ -519,7 +544,9 @@ def _get_attempt_end_message_template(event: Any) -> str:
     return templates.get(event.kind, _("generation {generation} did not start before the job expired"))
 
 
-def _describe_job_changes(records: JobHistoryRecords, generation: int) -> Iterator[ExplanationText]:
+def _describe_changes_between_claims(
+    records: JobHistoryRecords, generation: int
+) -> Iterator[JobHistoryMessage]:
     """Yield a phrase for each change made to the job between one claim and the next.
 
     `generation` is the number of the earlier claim. Examples of changes are a manual retry, a move to another
@@ -534,7 +561,7 @@ def _describe_job_changes(records: JobHistoryRecords, generation: int) -> Iterat
     }
     for event in get_events_for_claim(records, generation):
         if event.kind in templates:
-            yield ExplanationText(template=templates[event.kind], parts=_get_event_template_values(event))
+            yield JobHistoryMessage(template=templates[event.kind], parts=_get_event_template_values(event))
 
 
 def _get_event_template_values(event: Any) -> dict[str, str | datetime]:
@@ -557,37 +584,41 @@ def _get_most_relevant_rejected_write(attempt: Attempt) -> RejectedWriteRecord |
     return next(iter(rejected_outcomes or attempt.rejections), None)
 
 
-def _describe_rejected_write(rejection: RejectedWriteRecord, attempt: Attempt) -> ExplanationText:
+def _describe_rejected_write(rejection: RejectedWriteRecord, attempt: Attempt) -> JobHistoryMessage:
     templates: dict[str, str] = {
-        Action.COMPLETE: _("its completion by {worker} was rejected {later}"),
-        Action.FAIL: _("its failure report by {worker} was rejected {later}"),
+        JobWriteKind.COMPLETE: _("its completion by {worker} was rejected {later}"),
+        JobWriteKind.FAIL: _("its failure report by {worker} was rejected {later}"),
     }
     template = templates.get(rejection.action, _("its write by {worker} was rejected {later}"))
-    later: ExplanationText | str
+    later: JobHistoryMessage | str
     if rejection.late_by is None:
-        later = ExplanationText(template=_("at {at}"), parts={"at": rejection.created_at})
+        later = JobHistoryMessage(template=_("at {at}"), parts={"at": rejection.created_at})
     else:
-        later = describe_rejection_delay(rejection.verdict, rejection.late_by)
-    return ExplanationText(
+        later = describe_rejected_write_lateness(rejection.verdict, rejection.late_by)
+    return JobHistoryMessage(
         template=template, parts={"worker": attempt.worker or _("its worker"), "later": later}
     )
 
 
-def _summarize_rejected_writes(rejections: Sequence[tuple[RejectedWriteRecord, Attempt]]) -> ExplanationText:
+def _summarize_rejected_writes(
+    rejections: Sequence[tuple[RejectedWriteRecord, Attempt]],
+) -> JobHistoryMessage:
     rejection, attempt = max(rejections, key=lambda each: each[0].created_at)
-    action = Action(rejection.action).label if rejection.action in Action.values else rejection.action
+    action = (
+        JobWriteKind(rejection.action).label if rejection.action in JobWriteKind.values else rejection.action
+    )
     template = (
         _("A stale write was rejected: {action} by generation {generation} at {at}.")
         if len(rejections) == 1
         else _("{count} stale writes were rejected, the last at {at}: {action} by generation {generation}.")
     )
-    parts: dict[str, ExplanationValue] = {
+    parts: dict[str, JobHistoryMessageValue] = {
         "count": str(len(rejections)),
         "at": rejection.created_at,
         "action": str(action),
         "generation": str(attempt.generation),
     }
-    return ExplanationText(template=template, parts=parts)
+    return JobHistoryMessage(template=template, parts=parts)
 
 
 MAX_SHOWN_RELATED_JOBS = 20
@@ -596,7 +627,7 @@ MAX_FETCHED_RELATED_JOBS = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RelatedJob:
+class PrerequisiteOrDependent:
     """A prerequisite or a dependent of the job that is being viewed.
 
     `task` and `state` are empty if the related job has been deleted.
@@ -621,26 +652,26 @@ class RelatedJob:
         return self.state in UNFINISHED_STATES
 
     @property
-    def id_and_state_for_display(self) -> ExplanationValue:
+    def id_and_state_for_display(self) -> JobHistoryMessageValue:
         """The job's ID and state for use in a message. The admin links to the job if it still exists."""
         if not self.state:
-            return ExplanationText(template=_("{job} (deleted)"), parts={"job": str(self.job_id)})
+            return JobHistoryMessage(template=_("{job} (deleted)"), parts={"job": str(self.job_id)})
         return ModelObjectReference(model_name="job", key=str(self.job_id), state=self.state)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RelatedJobList:
+class PrerequisiteOrDependentList:
     """A job's prerequisites or dependents, up to MAX_FETCHED_RELATED_JOBS.
 
     Unsuccessful jobs are listed first, followed by unfinished jobs.
     """
 
     title: str
-    jobs: Sequence[RelatedJob]
+    jobs: Sequence[PrerequisiteOrDependent]
     has_more: bool
 
     @property
-    def visible_jobs(self) -> Sequence[RelatedJob]:
+    def visible_jobs(self) -> Sequence[PrerequisiteOrDependent]:
         """The jobs to display, up to MAX_SHOWN_RELATED_JOBS."""
         return self.jobs[:MAX_SHOWN_RELATED_JOBS]
 
@@ -654,23 +685,27 @@ class RelatedJobList:
         return text % {"count": count} if count > 0 else ""
 
 
-def get_prerequisites(job: Any, using: str) -> RelatedJobList:
+def get_prerequisites(job: Any, using: str) -> PrerequisiteOrDependentList:
     """Return the jobs that this job depends on, including those that have finished."""
     rows = Prerequisite.objects.using(using).filter(job_id=job.pk).order_by("-position")
-    return _fetch_related_jobs(_("Prerequisites"), rows.values_list("depends_on_id", "allow_failure"), using)
+    return _fetch_prerequisites_or_dependents(
+        _("Prerequisites"), rows.values_list("depends_on_id", "allow_failure"), using
+    )
 
 
-def get_dependents(job: Any, using: str) -> RelatedJobList | None:
+def get_dependents(job: Any, using: str) -> PrerequisiteOrDependentList | None:
     """Return the jobs that depend on this job, or None if there are none."""
     if not job.has_dependents:
         return None
     rows = Prerequisite.objects.using(using).filter(depends_on_id=job.pk).order_by("job_id")
-    return _fetch_related_jobs(_("Prerequisite of"), rows.values_list("job_id", "allow_failure"), using)
+    return _fetch_prerequisites_or_dependents(
+        _("Prerequisite of"), rows.values_list("job_id", "allow_failure"), using
+    )
 
 
-def _fetch_related_jobs(
+def _fetch_prerequisites_or_dependents(
     title: str, rows: QuerySet[Any, tuple[int, bool | None]], using: str
-) -> RelatedJobList:
+) -> PrerequisiteOrDependentList:
     dependencies = list(rows[: MAX_FETCHED_RELATED_JOBS + 1])
     allow_failures = {
         job_id: bool(allow_failure) for job_id, allow_failure in dependencies[:MAX_FETCHED_RELATED_JOBS]
@@ -681,17 +716,19 @@ def _fetch_related_jobs(
     for job_id in sorted(allow_failures):
         task, state = details_by_id.get(job_id, ("", ""))
         related_jobs.append(
-            RelatedJob(job_id=job_id, allow_failure=allow_failures[job_id], task=task, state=state)
+            PrerequisiteOrDependent(
+                job_id=job_id, allow_failure=allow_failures[job_id], task=task, state=state
+            )
         )
     related_jobs.sort(key=lambda each: (not each.is_failed_prerequisite, not each.is_unfinished))
-    return RelatedJobList(
+    return PrerequisiteOrDependentList(
         title=title, jobs=related_jobs, has_more=len(dependencies) > MAX_FETCHED_RELATED_JOBS
     )
 
 
 def describe_blocking_prerequisite(
-    job: Any, prerequisites: RelatedJobList | None, failures: Iterable[Any]
-) -> ExplanationText | None:
+    job: Any, prerequisites: PrerequisiteOrDependentList | None, failures: Iterable[Any]
+) -> JobHistoryMessage | None:
     """Describe the prerequisite job that this job is waiting for or was cancelled because of.
 
     Return None if the job was neither blocked nor cancelled by a prerequisite.
@@ -700,18 +737,18 @@ def describe_blocking_prerequisite(
         return None
     if job.state == State.BLOCKED:
         if unfinished := [each for each in prerequisites.jobs if each.is_unfinished]:
-            return ExplanationText(
+            return JobHistoryMessage(
                 template=_("blocked: waiting for job {job}"),
                 parts={"job": unfinished[0].id_and_state_for_display},
             )
         if prerequisites.has_more:
-            return ExplanationText(template=_("blocked: waiting for other jobs"))
-        return ExplanationText(template=_("blocked: waiting for a worker to recheck its prerequisites"))
+            return JobHistoryMessage(template=_("blocked: waiting for other jobs"))
+        return JobHistoryMessage(template=_("blocked: waiting for a worker to recheck its prerequisites"))
     if job.state == State.CANCELLED and any(failure.kind == FailureKind.PREREQUISITE for failure in failures):
         if failed := [each for each in prerequisites.jobs if each.is_failed_prerequisite]:
-            return ExplanationText(
+            return JobHistoryMessage(
                 template=_("cancelled: it depends on job {job}"),
                 parts={"job": failed[0].id_and_state_for_display},
             )
-        return ExplanationText(template=_("cancelled: a prerequisite did not succeed"))
+        return JobHistoryMessage(template=_("cancelled: a prerequisite did not succeed"))
     return None

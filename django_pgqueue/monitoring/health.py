@@ -15,8 +15,8 @@ from ..conf import Thresholds
 from ..constants import FailureKind
 from ..db.routing import format_command
 from ..formatting import format_duration
-from .stalls import JobAge, ScheduleHealth, StalledLimit
-from .stats import RecentStats
+from .stalls import JobWithAge, ScheduleHealth, StalledConcurrencyLimit
+from .stats import RecentQueueStats
 from .status import (
     MAX_COUNTED_BLOCKED_JOBS,
     FailureGroup,
@@ -42,7 +42,7 @@ class QueueHealth(TextChoices):
 def classify_queue_health(
     queue: QueueStatus,
     *,
-    recent_stats: RecentStats,
+    recent_stats: RecentQueueStats,
     workers: Sequence[WorkerStatus],
     thresholds: Thresholds,
     wildcard_status: QueueStatus | None = None,
@@ -93,7 +93,7 @@ def _can_queue_start_job(queue: QueueStatus, workers: Sequence[WorkerStatus]) ->
     return any(worker.running < worker.concurrency for worker in workers if worker.serves(queue.name))
 
 
-def _time_since_last_claim(queue: QueueStatus, recent_stats: RecentStats) -> timedelta:
+def _time_since_last_claim(queue: QueueStatus, recent_stats: RecentQueueStats) -> timedelta:
     """Estimate how long ago a worker last claimed a job from the queue.
 
     Statistics are stored per minute, so the time is measured from the end of that minute. Return
@@ -161,14 +161,14 @@ class QueueOverview:
     """
 
     status: QueueStatus
-    five_minutes: RecentStats
-    hour: RecentStats
+    five_minutes: RecentQueueStats
+    hour: RecentQueueStats
     served_by: tuple[str, ...]
     health: QueueHealth
     reason: str
     failed: int = 0
-    longest_running: JobAge | None = None
-    oldest_blocked: JobAge | None = None
+    longest_running: JobWithAge | None = None
+    oldest_blocked: JobWithAge | None = None
 
     @property
     def name(self) -> str:
@@ -177,7 +177,7 @@ class QueueOverview:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rerun:
+class ReclaimedJob:
     """A job that was claimed again because the previous worker lost its lease.
 
     `worker` is the previous worker, and `generation` is the number of that worker's claim. `task` can be
@@ -223,7 +223,7 @@ class Rerun:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class OldestSnapshot:
+class OldestDatabaseSnapshot:
     """The database's oldest snapshot, which prevents VACUUM from removing dead rows.
 
     Attributes:
@@ -390,7 +390,7 @@ def find_queue_problems(
 
 
 def find_hung_job_problems(
-    hung_jobs: Sequence[JobAge], stalled_limits: Sequence[StalledLimit]
+    hung_jobs: Sequence[JobWithAge], stalled_limits: Sequence[StalledConcurrencyLimit]
 ) -> Iterator[Problem]:
     """Yield a warning for each concurrency limit that hung jobs use up, and for each other hung job."""
     hint = _("if the job is hung, cancel it and set a timeout; if it is only slow, make it report progress")
@@ -427,7 +427,7 @@ def find_hung_job_problems(
             )
 
 
-def report_unchecked_queues(checked_count: int) -> Iterator[Problem]:
+def warn_about_unchecked_queues(checked_count: int) -> Iterator[Problem]:
     """Yield a warning if there were too many queues for the health check to cover.
 
     `checked_count` is the number of queues at which the check stopped, or 0 if no queue was left out.
@@ -508,7 +508,7 @@ def find_worker_problems(
 
 
 def find_old_snapshot_problems(
-    snapshot: OldestSnapshot, at: datetime, thresholds: Thresholds
+    snapshot: OldestDatabaseSnapshot, at: datetime, thresholds: Thresholds
 ) -> Iterator[Problem]:
     """Yield a warning if the oldest database snapshot has been held too long, which slows down claims."""
     if snapshot.since is None:
@@ -613,7 +613,7 @@ def _suggest_fix_for_queue(queue: QueueOverview, using: str) -> str:
     }
 
 
-def _get_snapshot_release_sql(snapshot: OldestSnapshot) -> str:
+def _get_snapshot_release_sql(snapshot: OldestDatabaseSnapshot) -> str:
     """Return SQL that an administrator can run to release the old database snapshot that blocks VACUUM."""
     name = snapshot.name.replace("'", "''")
     if snapshot.holder == "prepared transaction":

@@ -19,9 +19,9 @@ from ..constants import (
     ALL_QUEUES,
     FINISHED_STATES,
     UNFINISHED_STATES,
-    Action,
     EventKind,
     FailureKind,
+    JobWriteKind,
     State,
     Verdict,
 )
@@ -68,24 +68,24 @@ class ModelObjectReference:
         return f"{self.key} ({_(self.state)})" if self.state else self.key
 
 
-ExplanationValue: TypeAlias = (
-    "str | int | datetime | ModelObjectReference | ExplanationText | tuple[ExplanationText, ...]"
+JobHistoryMessageValue: TypeAlias = (
+    "str | int | datetime | ModelObjectReference | JobHistoryMessage | tuple[JobHistoryMessage, ...]"
 )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ExplanationText:
+class JobHistoryMessage:
     """A message that explains a job's history, stored as a format string and its values.
 
     The values are kept separate so that the admin can render them as HTML. `str()` returns plain text.
     """
 
     template: str
-    parts: Mapping[str, ExplanationValue] = field(default_factory=dict)
+    parts: Mapping[str, JobHistoryMessageValue] = field(default_factory=dict)
 
     def __str__(self) -> str:
         return self.template.format(
-            **{name: format_explanation_value(part) for name, part in self.parts.items()}
+            **{name: format_history_message_value(part) for name, part in self.parts.items()}
         )
 
 
@@ -147,7 +147,7 @@ class HistoryEntry:
     traceback: str = ""
 
 
-def format_explanation_value(part: ExplanationValue) -> str:
+def format_history_message_value(part: JobHistoryMessageValue) -> str:
     """Format a value, such as a datetime or a nested message, for a plain-text job explanation."""
     if isinstance(part, tuple):
         return "; ".join(map(str, part))
@@ -200,7 +200,7 @@ def fetch_job_history_records(
 ) -> JobHistoryRecords:
     """Fetch a job's recent failures, rejected writes and events.
 
-    Each boolean argument selects one kind of record. `job` must come from `fetch_annotated_job()`.
+    Each boolean argument selects one kind of record. `job` must come from `fetch_job_with_history_fields()`.
     """
     rows_by_kind = {
         "failures": _fetch_failures(job.pk, using) if failures else [],
@@ -217,7 +217,7 @@ def fetch_job_history_records(
     )
 
 
-def fetch_annotated_job(job_id: int, *, using: str, **extra_annotations: Any) -> Any:
+def fetch_job_with_history_fields(job_id: int, *, using: str, **extra_annotations: Any) -> Any:
     """Fetch a job with the annotations that its history needs. Return None if the job does not exist."""
     pauses = Queue.objects.using(using).filter(IS_PAUSED, Q(name=OuterRef("queue")) | Q(name=ALL_QUEUES))
     rows = Job.objects.using(using).filter(pk=job_id).only(*_COLUMNS)
@@ -507,7 +507,7 @@ def build_failure_entry(failure: Any) -> HistoryEntry:
     )
 
 
-def describe_rejection_delay(verdict: str, late_by: timedelta) -> str:
+def describe_rejected_write_lateness(verdict: str, late_by: timedelta) -> str:
     """Return text that says how late a worker's rejected update was, such as "5 s after the lease expired"."""
     templates: dict[str, str] = {
         Verdict.SUPERSEDED: _("%(time)s after the job was claimed again"),
@@ -518,15 +518,19 @@ def describe_rejection_delay(verdict: str, late_by: timedelta) -> str:
 
 
 def _build_rejected_write_entry(rejection: Rejection) -> HistoryEntry:
-    action = Action(rejection.action).label if rejection.action in Action.values else rejection.action
+    action = (
+        JobWriteKind(rejection.action).label if rejection.action in JobWriteKind.values else rejection.action
+    )
     verdict = Verdict(rejection.verdict).label if rejection.verdict in Verdict.values else rejection.verdict
     detail = []
     if rejection.verdict == Verdict.SUPERSEDED and rejection.current_generation == rejection.generation:
-        detail.append(_("the fencing token had been reissued to another claim"))
+        detail.append(
+            _("a newer claim had the same generation, which can happen after a database failover or restore")
+        )
     elif rejection.current_generation is not None:
         detail.append(_("the job was at generation %(current)s") % {"current": rejection.current_generation})
     if rejection.late_by is not None:
-        detail.append(describe_rejection_delay(rejection.verdict, rejection.late_by))
+        detail.append(describe_rejected_write_lateness(rejection.verdict, rejection.late_by))
     return HistoryEntry(
         at=rejection.created_at,
         category="rejected",

@@ -14,14 +14,14 @@ from django.db.models.functions import Now
 
 from .. import conf
 from ..conf import Thresholds
-from ..constants import ALL_QUEUES, Action
+from ..constants import ALL_QUEUES, JobWriteKind
 from ..db.routing import get_queue_database
 from ..models import Failure, Rejection
 from ..models.failure import IS_PERMANENT
 from . import health, stalls
-from .health import OldestSnapshot, Problem, QueueOverview, Rerun, classify_queue_health
-from .stalls import JobAge, ScheduleHealth, StalledLimit
-from .stats import RecentStats, fetch_recent_stats
+from .health import OldestDatabaseSnapshot, Problem, QueueOverview, ReclaimedJob, classify_queue_health
+from .stalls import JobWithAge, ScheduleHealth, StalledConcurrencyLimit
+from .stats import RecentQueueStats, fetch_recent_stats
 from .status import (
     MAX_LISTED_QUEUES,
     MAX_SCANNED_ROWS,
@@ -68,16 +68,16 @@ class Overview:
     queues: tuple[QueueOverview, ...]
     more_queues: bool
     is_failed_count_partial: bool
-    longest_running: JobAge | None
-    oldest_blocked: JobAge | None
-    stalled_limits: tuple[StalledLimit, ...]
+    longest_running: JobWithAge | None
+    oldest_blocked: JobWithAge | None
+    stalled_limits: tuple[StalledConcurrencyLimit, ...]
     schedules: tuple[ScheduleHealth, ...]
     rejected_completions: int
     workers: tuple[WorkerStatus, ...]
     failures: tuple[FailureGroup, ...]
     more_failures: bool
-    reruns: tuple[Rerun, ...]
-    snapshot: OldestSnapshot
+    reruns: tuple[ReclaimedJob, ...]
+    snapshot: OldestDatabaseSnapshot
     thresholds: Thresholds
     problems: tuple[Problem, ...]
 
@@ -135,7 +135,7 @@ def overview(
         stalled_jobs = [
             limit.oldest_blocked for limit in stalled_limits if limit.oldest_blocked.queue == name
         ]
-        hour_stats = hour.get(status.name, RecentStats(period=HOUR))
+        hour_stats = hour.get(status.name, RecentQueueStats(period=HOUR))
         queue_health, reason = classify_queue_health(
             status,
             recent_stats=hour_stats,
@@ -146,7 +146,7 @@ def overview(
         queues.append(
             QueueOverview(
                 status=status,
-                five_minutes=five_minutes.get(status.name, RecentStats(period=FIVE_MINUTES)),
+                five_minutes=five_minutes.get(status.name, RecentQueueStats(period=FIVE_MINUTES)),
                 hour=hour_stats,
                 served_by=tuple(worker.id for worker in worker_statuses if worker.serves(status.name)),
                 health=queue_health,
@@ -165,7 +165,7 @@ def overview(
         health.find_queue_problems(queues, worker_statuses, thresholds, using=using),
         health.find_overdue_schedule_problems(schedules, worker_statuses, thresholds, using=using),
         health.find_hung_job_problems(hung_jobs, stalled_limits),
-        health.report_unchecked_queues(len(queues) if more_queues else 0),
+        health.warn_about_unchecked_queues(len(queues) if more_queues else 0),
         health.find_frequent_failure_problems(failures, thresholds),
         health.find_worker_problems(worker_statuses, at, has_orphaned_jobs=has_orphaned_jobs),
         health.find_schedule_problems(schedules, thresholds),
@@ -208,13 +208,13 @@ def _fetch_queue_statuses_by_name(
     return {status.name: status for status in statuses}
 
 
-def _get_oldest_job(jobs: Iterable[JobAge | None]) -> JobAge | None:
+def _get_oldest_job(jobs: Iterable[JobWithAge | None]) -> JobWithAge | None:
     return max((job for job in jobs if job is not None), key=lambda job: job.age, default=None)
 
 
 def _count_recent_rejected_completions(using: str) -> int:
     newest = Rejection.objects.using(using).order_by("-pk")[:MAX_SCANNED_ROWS]
-    is_counted = Q(action__in=(Action.COMPLETE, Action.FAIL), created_at__gt=Now() - HOUR)
+    is_counted = Q(action__in=(JobWriteKind.COMPLETE, JobWriteKind.FAIL), created_at__gt=Now() - HOUR)
     return int(newest.aggregate(count=Count("pk", filter=is_counted))["count"])
 
 
@@ -245,12 +245,12 @@ RECENT_RERUNS = """
 """
 
 
-def _fetch_recently_reclaimed_jobs(using: str) -> Iterator[Rerun]:
+def _fetch_recently_reclaimed_jobs(using: str) -> Iterator[ReclaimedJob]:
     params: dict[str, Any] = {"over": HOUR, "most": MAX_SCANNED_ROWS, "jobs": MAX_RERUNS}
     with connections[using].cursor() as cursor:
         cursor.execute(RECENT_RERUNS, params)
         for row in cursor.fetchall():
-            yield Rerun(**dict(zip(Rerun.__dataclass_fields__, row, strict=True)))
+            yield ReclaimedJob(**dict(zip(ReclaimedJob.__dataclass_fields__, row, strict=True)))
 
 
 def _fetch_database_time(using: str) -> Any:
@@ -282,11 +282,11 @@ OLDEST_SNAPSHOT = """
 """
 
 
-def _fetch_oldest_snapshot(using: str) -> OldestSnapshot:
+def _fetch_oldest_snapshot(using: str) -> OldestDatabaseSnapshot:
     with connections[using].cursor() as cursor:
         cursor.execute(OLDEST_SNAPSHOT)
         holder, name, since, transactions, all_sessions_visible = cursor.fetchone()
-    return OldestSnapshot(
+    return OldestDatabaseSnapshot(
         holder=holder or "",
         name=name or "",
         since=since,

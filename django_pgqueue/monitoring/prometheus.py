@@ -15,7 +15,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
-from ..constants import Action, Verdict
+from ..constants import JobWriteKind, Verdict
 from ..jobs.rejections import REJECTION_COUNTER
 from .demand import ANY_QUEUE
 from .health import PROBLEM_TITLES, QueueOverview
@@ -27,7 +27,7 @@ from .stats import (
     CountersByTask,
     Histogram,
     StatsCollector,
-    TaskCounters,
+    TaskStatsCounters,
 )
 
 # Limits label cardinality. Each (queue, task) pair has about 30 series; further pairs share OVERFLOW_LABEL.
@@ -36,7 +36,7 @@ OVERFLOW_LABEL = "(others)"
 OUTCOMES = ("done", "failed", "cancelled", "retried", "released", "rejected")
 # Export each series as 0 from the start. Otherwise, Prometheus's `increase()` misses the first rejection.
 INITIAL_REJECTION_COUNTS = {
-    (str(action), str(verdict)): 0 for action in Action for verdict in Verdict if verdict.is_rejection
+    (str(action), str(verdict)): 0 for action in JobWriteKind for verdict in Verdict if verdict.is_rejection
 }
 ATTEMPT_BUCKET_BOUNDS = tuple(map(float, range(1, MAX_TRACKED_ATTEMPTS)))
 
@@ -248,7 +248,7 @@ def _build_queue_status_gauges(queues: Sequence[QueueOverview]) -> Iterator[Metr
     yield from (jobs, failed, age, expired, health, attempts, waits)
 
 
-CountersByLabels = dict[tuple[str, ...], list[TaskCounters]]
+CountersByLabels = dict[tuple[str, ...], list[TaskStatsCounters]]
 
 
 def _group_counters_by_labels(counts: CountersByTask, labels: Sequence[str]) -> CountersByLabels:
@@ -308,7 +308,7 @@ def _build_queue_metrics(groups: CountersByLabels) -> Iterator[Metric]:
             _build_cumulative_buckets(DURATION_BOUNDS, [count.wait_histogram for count in counts]),
             total,
         )
-        total = sum(count.attempts_sum for count in counts)
+        total = sum(count.total_attempts_of_finished_jobs for count in counts)
         attempts.add_metric(
             labels,
             _build_cumulative_buckets(

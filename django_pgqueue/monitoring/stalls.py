@@ -18,7 +18,7 @@ MAX_STALLED_LIMITS = 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class JobAge:
+class JobWithAge:
     """A running or blocked job. `age` is how long its current attempt has run, or how long it has been blocked."""
 
     job_id: int
@@ -48,7 +48,7 @@ LONGEST_RUNNING_JOBS = f"""
 """
 
 
-def fetch_longest_running_jobs(*, using: str) -> dict[str, JobAge]:
+def fetch_longest_running_jobs(*, using: str) -> dict[str, JobWithAge]:
     """Return each queue's longest-running job, among the first MAX_SCANNED_RUNNING_JOBS running jobs."""
     return _fetch_job_per_queue(LONGEST_RUNNING_JOBS, using)
 
@@ -58,9 +58,9 @@ HUNG_JOBS = f"""
 """
 
 
-def fetch_hung_jobs(threshold: timedelta, *, using: str) -> list[JobAge]:
+def fetch_hung_jobs(threshold: timedelta, *, using: str) -> list[JobWithAge]:
     """Return each queue's oldest job that has run for `threshold` without reporting progress."""
-    return [_build_job_age(*row) for row in fetch_all(HUNG_JOBS, {"threshold": threshold}, using)]
+    return [_build_job_with_age(*row) for row in fetch_all(HUNG_JOBS, {"threshold": threshold}, using)]
 
 
 # Reads the first entries of pgqueue_job_blocked and pgqueue_job_awaits_prereqs.
@@ -76,7 +76,7 @@ OLDEST_BLOCKED_JOBS = f"""
 """
 
 
-def fetch_oldest_blocked_jobs(*, using: str) -> dict[str, JobAge]:
+def fetch_oldest_blocked_jobs(*, using: str) -> dict[str, JobWithAge]:
     """Return the job in each queue that has waited longest for a limit or for prerequisite jobs.
 
     To keep the query fast, only a limited number of blocked jobs is examined.
@@ -84,17 +84,17 @@ def fetch_oldest_blocked_jobs(*, using: str) -> dict[str, JobAge]:
     return _fetch_job_per_queue(OLDEST_BLOCKED_JOBS, using)
 
 
-def _fetch_job_per_queue(sql: str, using: str) -> dict[str, JobAge]:
-    jobs = [_build_job_age(*row) for row in fetch_all(sql, {}, using)]
+def _fetch_job_per_queue(sql: str, using: str) -> dict[str, JobWithAge]:
+    jobs = [_build_job_with_age(*row) for row in fetch_all(sql, {}, using)]
     return {job.queue: job for job in jobs}
 
 
-def _build_job_age(job_id: int, task: str, queue: str, age: timedelta) -> JobAge:
-    return JobAge(job_id=job_id, task=task, queue=queue, age=age)
+def _build_job_with_age(job_id: int, task: str, queue: str, age: timedelta) -> JobWithAge:
+    return JobWithAge(job_id=job_id, task=task, queue=queue, age=age)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StalledLimit:
+class StalledConcurrencyLimit:
     """A concurrency limit that long-running jobs occupy completely while other jobs wait.
 
     Attributes:
@@ -106,8 +106,8 @@ class StalledLimit:
 
     key: str
     blocked: int
-    longest_running: JobAge
-    oldest_blocked: JobAge
+    longest_running: JobWithAge
+    oldest_blocked: JobWithAge
 
 
 # The search starts from the running jobs, so that the backlogs of healthy limits cannot hide a stalled limit.
@@ -137,17 +137,17 @@ STALLED_LIMITS = f"""
 """
 
 
-def fetch_stalled_limits(threshold: timedelta, *, using: str) -> list[StalledLimit]:
+def fetch_stalled_limits(threshold: timedelta, *, using: str) -> list[StalledConcurrencyLimit]:
     """Return the concurrency limits that are used up by possibly hung jobs while other jobs wait.
 
     A job may be hung if it has reported no progress for longer than `threshold`.
     """
     return [
-        StalledLimit(
+        StalledConcurrencyLimit(
             key=key,
             blocked=blocked,
-            longest_running=_build_job_age(*job_columns[:4]),
-            oldest_blocked=_build_job_age(*job_columns[4:]),
+            longest_running=_build_job_with_age(*job_columns[:4]),
+            oldest_blocked=_build_job_with_age(*job_columns[4:]),
         )
         for key, *job_columns, blocked in fetch_all(STALLED_LIMITS, {"threshold": threshold}, using)
     ]

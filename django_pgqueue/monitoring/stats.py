@@ -47,7 +47,7 @@ BUCKET_COUNT = len(DURATION_BOUNDS) + 1
 FLUSH_SECONDS = 10.0
 
 
-class TaskCounters:
+class TaskStatsCounters:
     """A worker's in-memory statistics for one task in one queue, such as job counts and run times.
 
     Most are saved to the `JobStats` model. The `multi_attempt_*` attributes, which track how many attempts
@@ -71,10 +71,10 @@ class TaskCounters:
         self.multi_attempt_histogram = [0] * (MAX_TRACKED_ATTEMPTS - 1)
         self.multi_attempt_sum = 0
 
-    def subtract(self, other: TaskCounters | None) -> TaskCounters:
+    def subtract(self, other: TaskStatsCounters | None) -> TaskStatsCounters:
         """Return the difference between these counters and `other`, or a copy if `other` is None."""
-        difference = TaskCounters()
-        other = other or TaskCounters()
+        difference = TaskStatsCounters()
+        other = other or TaskStatsCounters()
         for name in (*self.SCALARS, "multi_attempt_sum"):
             setattr(difference, name, getattr(self, name) - getattr(other, name))
         for name in (*self.HISTOGRAMS, "multi_attempt_histogram"):
@@ -106,7 +106,7 @@ class TaskCounters:
         ]
 
     @property
-    def attempts_sum(self) -> int:
+    def total_attempts_of_finished_jobs(self) -> int:
         """The total number of attempts used by finished jobs."""
         return self.attempts_per_job_histogram[0] + self.multi_attempt_sum
 
@@ -117,7 +117,7 @@ class TaskCounters:
 
 
 # Keyed by (queue, task).
-CountersByTask = dict[tuple[str, str], TaskCounters]
+CountersByTask = dict[tuple[str, str], TaskStatsCounters]
 
 
 class StatsCollector:
@@ -208,13 +208,13 @@ class StatsCollector:
                     count.wait_max = count.run_max = 0.0
             return copies
 
-    def _get_or_create_task_counters(self, job: Lease | JobEndedByQueue) -> TaskCounters:
+    def _get_or_create_task_counters(self, job: Lease | JobEndedByQueue) -> TaskStatsCounters:
         key = (job.queue, job.task)
         count = self._counts.get(key)
         if count is None:
             if len(self._counts) >= MAX_COUNTER_KEYS:
                 key = OVERFLOW_KEY
-            count = self._counts.setdefault(key, TaskCounters())
+            count = self._counts.setdefault(key, TaskStatsCounters())
         return count
 
 
@@ -239,7 +239,9 @@ class Histogram:
         self.total += value
 
 
-def quantile(counts: Sequence[int], fraction: float, maximum: float = 0.0) -> timedelta | None:
+def estimate_duration_quantile(
+    counts: Sequence[int], fraction: float, maximum: float = 0.0
+) -> timedelta | None:
     """Estimate a quantile (0.5 for the median) of a duration histogram. Return None if it is empty.
 
     The result is interpolated linearly within its bucket, and capped at the highest bound. It never exceeds
@@ -263,19 +265,23 @@ def quantile(counts: Sequence[int], fraction: float, maximum: float = 0.0) -> ti
 _COUNT_COLUMNS = ("claimed", "reclaimed", "done", "failed", "cancelled", "retried", "released", "rejected")
 _DURATION_COLUMNS = ("wait_seconds", "run_seconds")
 _HISTOGRAM_COLUMNS = ("wait_histogram", "run_histogram")
-_COLUMNS = ", ".join((*TaskCounters.SCALARS, *TaskCounters.MAXIMA, *_HISTOGRAM_COLUMNS))
+_COLUMNS = ", ".join((*TaskStatsCounters.SCALARS, *TaskStatsCounters.MAXIMA, *_HISTOGRAM_COLUMNS))
 # Histograms are passed as text, because unnest() would flatten an array of arrays.
 _FLUSH_ARRAYS = ", ".join(
     [f"%({name})s::bigint[]" for name in _COUNT_COLUMNS]
-    + [f"%({name})s::float8[]" for name in (*_DURATION_COLUMNS, *TaskCounters.MAXIMA)]
+    + [f"%({name})s::float8[]" for name in (*_DURATION_COLUMNS, *TaskStatsCounters.MAXIMA)]
     + [f"%({name})s::text[]" for name in _HISTOGRAM_COLUMNS]
 )
 _FLUSH_VALUES = ", ".join(
-    [*TaskCounters.SCALARS, *TaskCounters.MAXIMA, *(f"{name}::int[]" for name in _HISTOGRAM_COLUMNS)]
+    [
+        *TaskStatsCounters.SCALARS,
+        *TaskStatsCounters.MAXIMA,
+        *(f"{name}::int[]" for name in _HISTOGRAM_COLUMNS),
+    ]
 )
 _FLUSH_ASSIGNMENTS = ", ".join(
-    [f"{name} = m.{name} + EXCLUDED.{name}" for name in TaskCounters.SCALARS]
-    + [f"{name} = GREATEST(m.{name}, EXCLUDED.{name})" for name in TaskCounters.MAXIMA]
+    [f"{name} = m.{name} + EXCLUDED.{name}" for name in TaskStatsCounters.SCALARS]
+    + [f"{name} = GREATEST(m.{name}, EXCLUDED.{name})" for name in TaskStatsCounters.MAXIMA]
     + [
         f"{name} = ARRAY(SELECT COALESCE(o, 0) + COALESCE(n, 0) FROM unnest(m.{name}, EXCLUDED.{name})"
         " WITH ORDINALITY AS z (o, n, i) ORDER BY i)"
@@ -352,11 +358,11 @@ class StatsFlusher:
             "task": [task for _, task in deltas],
             **{
                 name: [getattr(count, name) for count in deltas.values()]
-                for name in (*TaskCounters.SCALARS, *TaskCounters.MAXIMA)
+                for name in (*TaskStatsCounters.SCALARS, *TaskStatsCounters.MAXIMA)
             },
             **{
                 name: [f"{{{','.join(map(str, getattr(count, name)))}}}" for count in deltas.values()]
-                for name in TaskCounters.HISTOGRAMS
+                for name in TaskStatsCounters.HISTOGRAMS
             },
         }
 
@@ -426,7 +432,7 @@ _QUEUE_TOTALS = build_queue_totals_sql(BUCKET_COUNT)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RecentStats:
+class RecentQueueStats:
     """A queue's job counts and timings over a recent `period`, such as the last five minutes.
 
     The counts have the same meaning as the fields of `JobStats`. The `_p50` and `_p95` fields are the median
@@ -465,7 +471,7 @@ class RecentStats:
         return self.failed_attempts / ended if ended else None
 
 
-def fetch_recent_stats(period: timedelta, *, using: str) -> dict[str, RecentStats]:
+def fetch_recent_stats(period: timedelta, *, using: str) -> dict[str, RecentQueueStats]:
     """Return the statistics for the most recent `period`, keyed by queue name."""
     with connections[using].cursor() as cursor:
         params: dict[str, Any] = {"over": period}
@@ -481,7 +487,7 @@ def fetch_recent_stats(period: timedelta, *, using: str) -> dict[str, RecentStat
             claimed_at,
         ) in cursor.fetchall():
             claimed, reclaimed, done, failed, cancelled, retried, released, rejected = counters
-            stats_by_queue[queue] = RecentStats(
+            stats_by_queue[queue] = RecentQueueStats(
                 period=period,
                 claimed=claimed,
                 reclaimed=reclaimed,
@@ -491,10 +497,10 @@ def fetch_recent_stats(period: timedelta, *, using: str) -> dict[str, RecentStat
                 retried=retried,
                 released=released,
                 rejected=rejected,
-                wait_p50=quantile(wait_histogram, 0.5, wait_max),
-                wait_p95=quantile(wait_histogram, 0.95, wait_max),
-                run_p50=quantile(run_histogram, 0.5, run_max),
-                run_p95=quantile(run_histogram, 0.95, run_max),
+                wait_p50=estimate_duration_quantile(wait_histogram, 0.5, wait_max),
+                wait_p95=estimate_duration_quantile(wait_histogram, 0.95, wait_max),
+                run_p50=estimate_duration_quantile(run_histogram, 0.5, run_max),
+                run_p95=estimate_duration_quantile(run_histogram, 0.95, run_max),
                 claimed_at=claimed_at,
             )
         return stats_by_queue
@@ -533,7 +539,7 @@ TIME_SERIES = """
 """
 
 
-def fetch_time_series(period: timedelta, *, step: timedelta, using: str) -> list[TimeSeriesPoint]:
+def fetch_job_stats_time_series(period: timedelta, *, step: timedelta, using: str) -> list[TimeSeriesPoint]:
     """Return job statistics for the last `period`, summed over intervals of length `step`.
 
     The oldest interval comes first. Intervals without activity are omitted.

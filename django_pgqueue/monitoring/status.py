@@ -90,7 +90,7 @@ class QueueStatus:
     def is_known(self) -> bool:
         """Whether the queue is listed in TASKS or has unfinished jobs. If not, its name may be a typo."""
         has_jobs = self.ready or self.running or self.scheduled or self.blocked
-        return self.name == ALL_QUEUES or bool(has_jobs) or self.name in configured_queues()
+        return self.name == ALL_QUEUES or bool(has_jobs) or self.name in get_configured_queue_names()
 
 
 # Select the status of the named queues or, if `names` is NULL, of all queues that are configured, paused,
@@ -203,7 +203,7 @@ def fetch_queue_statuses(
     """
     params = {
         "names": None if names is None else list(names),
-        "always_listed": sorted({*configured_queues(), *extra_names}),
+        "always_listed": sorted({*get_configured_queue_names(), *extra_names}),
         "most": MAX_COUNTED_JOBS + 1,
         "few": MAX_COUNTED_BLOCKED_JOBS + 1,
         "queues": limit,
@@ -215,7 +215,7 @@ def fetch_queue_statuses(
         return [QueueStatus(**dict(zip(fields, row, strict=True))) for row in rows]
 
 
-def configured_queues() -> set[str]:
+def get_configured_queue_names() -> set[str]:
     """Return the names of the queues in TASKS."""
     return {name for alias in conf.backend_aliases() for name in conf.get_backend_queues(alias)}
 

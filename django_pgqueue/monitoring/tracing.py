@@ -53,7 +53,7 @@ class PgQueueInstrumentor:
             )
         from .spans import TracingMiddleware  # imports OpenTelemetry
 
-        _replace_middleware(TracingMiddleware(tracer_provider, same_trace=same_trace))
+        _set_tracing_middleware(TracingMiddleware(tracer_provider, same_trace=same_trace))
 
     def uninstrument(self, **others: Any) -> None:
         """Stop creating spans.
@@ -61,10 +61,10 @@ class PgQueueInstrumentor:
         Args:
             **others: Ignored. Accepted for compatibility with other OpenTelemetry instrumentors.
         """
-        _replace_middleware(None)
+        _set_tracing_middleware(None)
 
 
-def _replace_middleware(middleware: TracingMiddleware | None) -> None:
+def _set_tracing_middleware(middleware: TracingMiddleware | None) -> None:
     global _installed
     if _installed is not None:
         process_middleware.remove(_installed)

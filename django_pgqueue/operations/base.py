@@ -12,7 +12,7 @@ from django.utils import timezone
 from django.utils.translation import gettext_noop
 
 from ..compat import TaskResult
-from ..constants import RUN_AFTER, State, parse_id
+from ..constants import RUN_AFTER, State, parse_row_id
 from ..db.routing import get_queue_database, require_selected_database
 from ..jobs.results import get_task_backend_databases
 from ..models import Job
@@ -105,7 +105,7 @@ class BulkResult:
 REASON_PREFIX = "the job "
 
 
-def summarize_results(results: Iterable[OperationResult]) -> BulkResult:
+def summarize_operation_results(results: Iterable[OperationResult]) -> BulkResult:
     """Summarize the results of a bulk operation as counts of changed and skipped jobs, grouped by message."""
     outcomes: Counter[str] = Counter()
     skipped: Counter[str] = Counter()
@@ -119,7 +119,7 @@ def summarize_results(results: Iterable[OperationResult]) -> BulkResult:
     )
 
 
-def resolve_job_reference(
+def get_job_id_and_database(
     job: JobReference, using: str | None, aliases: Sequence[str]
 ) -> tuple[int | None, str]:
     """Return a job's ID and database alias. The ID is `None` if it is malformed or out of range.
@@ -135,8 +135,8 @@ def resolve_job_reference(
     if isinstance(job, bool) or not isinstance(job, (int, str, cast(type, TaskResult))):
         raise TypeError(f"Expected a job ID, TaskResult or Job instance, got {job!r:.100}.")
     if isinstance(job, int | str):
-        return parse_id(job), choose_job_database(f"The job ID {job!r:.50}", None, using, aliases)
-    return parse_id(job.id), choose_job_database(
+        return parse_row_id(job), choose_job_database(f"The job ID {job!r:.50}", None, using, aliases)
+    return parse_row_id(job.id), choose_job_database(
         f"Job {job.id}", getattr(job, "database", None), using, aliases
     )
 

@@ -39,8 +39,8 @@ from .base import (
     OperationResult,
     build_job_unchanged_result,
     choose_job_database,
-    resolve_job_reference,
-    summarize_results,
+    get_job_id_and_database,
+    summarize_operation_results,
     validate_datetime_or_delay,
 )
 from .queues import validate_queue_name
@@ -51,7 +51,7 @@ from .transitions import (
     RETRY_OPERATION,
     REVOKE_LEASE_OPERATION,
     RUN_NOW_OPERATION,
-    Operation,
+    JobOperation,
     apply_operation_in_batches,
     apply_operation_to_job,
     build_cancel_operation,
@@ -218,9 +218,9 @@ def revoke_lease(
 
 
 def _resolve_job_and_apply_operation(
-    operation: Operation, job: JobReference, by: str, using: str | None, generation: int = ANY_GENERATION
+    operation: JobOperation, job: JobReference, by: str, using: str | None, generation: int = ANY_GENERATION
 ) -> OperationResult:
-    job_id, using = resolve_job_reference(job, using, iter_queue_databases())
+    job_id, using = get_job_id_and_database(job, using, iter_queue_databases())
     if job_id is None:
         return JOB_NOT_FOUND
     return apply_operation_to_job(
@@ -355,10 +355,10 @@ def revoke_lease_many(jobs: Jobs, /, *, by: str = "", using: str | None = None) 
     return _apply_operation_to_jobs(REVOKE_LEASE_OPERATION, jobs, by, using)
 
 
-def _apply_operation_to_jobs(operation: Operation, jobs: Jobs, by: str, using: str | None) -> BulkResult:
+def _apply_operation_to_jobs(operation: JobOperation, jobs: Jobs, by: str, using: str | None) -> BulkResult:
     generations, using = _get_job_generations_and_database(jobs, using)
     batches = apply_operation_in_batches(operation, generations, by=str(by), using=using)
-    return summarize_results(result for batch in batches for result in batch.values())
+    return summarize_operation_results(result for batch in batches for result in batch.values())
 
 
 def _get_job_generations_and_database(jobs: Jobs, using: str | None) -> tuple[Iterable[tuple[int, int]], str]:
@@ -379,7 +379,7 @@ def _get_job_generations_and_database(jobs: Jobs, using: str | None) -> tuple[It
             f"Expected a queryset of jobs or a list of job IDs, got {jobs!r:.100}."
             " For a single job, use the function without the _many suffix."
         )
-    references = [resolve_job_reference(job, using, databases) for job in jobs]
+    references = [get_job_id_and_database(job, using, databases) for job in jobs]
     aliases = sorted({alias for _, alias in references}) or [get_queue_database(using)]
     if len(aliases) > 1:
         raise ValueError(f"The jobs are in different databases, {aliases}. Make one call for each database.")
@@ -417,7 +417,7 @@ def delete(job: JobReference, /, *, by: str = "", using: str | None = None) -> O
     Raises:
         TypeError: If `job` has the wrong type.
     """
-    job_id, using = resolve_job_reference(job, using, iter_queue_databases())
+    job_id, using = get_job_id_and_database(job, using, iter_queue_databases())
     if job_id is None:
         return JOB_NOT_FOUND
     (result,) = _delete_jobs_and_log([job_id], by, using)
@@ -439,7 +439,7 @@ def delete_many(jobs: Jobs, /, *, by: str = "", using: str | None = None) -> Bul
         TypeError: If `jobs` has the wrong type.
     """
     generations, using = _get_job_generations_and_database(jobs, using)
-    return summarize_results(
+    return summarize_operation_results(
         _delete_jobs_and_log(array("q", (job_id for job_id, _ in generations)), by, using)
     )
 
@@ -525,7 +525,7 @@ def delete_job_batch(
     return results
 
 
-def validate_and_build_move_operation(queue: str | None, priority: int | None) -> Operation:
+def validate_and_build_move_operation(queue: str | None, priority: int | None) -> JobOperation:
     """Validate a target queue and priority, and return the operation that moves jobs there.
 
     `None` keeps the current value. Raises `TypeError` or `ValueError` as described in `move()`.

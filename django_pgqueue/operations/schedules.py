@@ -228,7 +228,7 @@ def disable_schedule(name: str, /, *, using: str | None = None) -> ScheduleStatu
     return _fetch_schedule_status(row)
 
 
-def change_schedule(row: Schedule, columns: dict[str, Any], /) -> None:
+def save_schedule_changes(row: Schedule, columns: dict[str, Any], /) -> None:
     """Save edits to a schedule without overwriting the columns that workers update concurrently.
 
     The next run time is recalculated if the timing or time zone changed, or if the schedule was re-enabled.
@@ -241,7 +241,7 @@ def change_schedule(row: Schedule, columns: dict[str, Any], /) -> None:
             stored.save(using=using, update_fields=columns)
 
 
-def check_schedule(row: Schedule, /) -> None:
+def validate_schedule_task(row: Schedule, /) -> None:
     """Raise `ValueError` if the schedule's task cannot be imported or enqueued with its arguments."""
     _build_enqueue_request(row)
 
@@ -368,7 +368,7 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
     known = list(rows.filter(declared__isnull=False))
     # Schedules may be declared in modules that this process has not imported yet.
     import_errors = discover_tasks(
-        *{row.task.rpartition(".")[0] for row in known if _may_still_be_declared(row)}
+        *{row.task.rpartition(".")[0] for row in known if _may_still_be_declared_in_code(row)}
     )
     _valid_entries, invalid_entries = load_schedules_from_settings()
     errors = [*invalid_entries.values()]
@@ -402,9 +402,9 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
         for name, row in matched.items():
             if row.declared is None:
                 errors.append(
-                    f"The schedule name {name!r} (declared for {declarations[name].task}, exists for {row.task})"
-                    " conflicts with a manually created schedule. Set a different name in the declaration, or"
-                    " delete the existing schedule."
+                    f"The schedule {name!r} of {declarations[name].task} conflicts with a manually created schedule"
+                    f" of {row.task} that has the same name. Rename the schedule in your code, or delete the"
+                    " manually created one."
                 )
             elif changes := _update_schedule_from_declaration(row, declarations[name]):
                 names[_classify_schedule_change(changes)].append(name)
@@ -419,7 +419,7 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
     return SyncResult(**{change: tuple(sorted(each)) for change, each in names.items()})
 
 
-def _may_still_be_declared(row: Schedule) -> bool:
+def _may_still_be_declared_in_code(row: Schedule) -> bool:
     """Return whether a schedule was declared at the last sync, and its app, if it has one, is still installed.
 
     The files of an uninstalled app may remain, and importing them would declare its schedules again.

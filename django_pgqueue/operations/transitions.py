@@ -55,7 +55,7 @@ _MAX_TRIES = 50
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Operation:
+class JobOperation:
     """A change that an operator can make to jobs, such as cancelling or retrying them.
 
     Holds the SQL statement, its parameters, and the job states in which the change is allowed.
@@ -97,12 +97,12 @@ CANCEL = f"""
 """
 
 
-def build_cancel_operation(*, force: bool = False) -> Operation:
+def build_cancel_operation(*, force: bool = False) -> JobOperation:
     """Build the operation that cancels waiting jobs and asks running jobs to stop.
 
     With `force`, running jobs are interrupted instead of stopping when they next check for cancellation.
     """
-    return Operation(statement=CANCEL, states=UNFINISHED_STATES, params={"force": force})
+    return JobOperation(statement=CANCEL, states=UNFINISHED_STATES, params={"force": force})
 
 
 def _build_rescheduled_expiry_sql(at: str) -> str:
@@ -133,10 +133,10 @@ RESCHEDULE = f"""
 """
 
 
-def build_reschedule_operation(run_after: datetime | timedelta) -> Operation:
+def build_reschedule_operation(run_after: datetime | timedelta) -> JobOperation:
     """Return the operation that reschedules waiting jobs to an aware datetime, or to a timedelta from now."""
     at, delay = (None, run_after) if isinstance(run_after, timedelta) else (run_after, None)
-    return Operation(statement=RESCHEDULE, states=WAITING_STATES, params={"at": at, "delay": delay})
+    return JobOperation(statement=RESCHEDULE, states=WAITING_STATES, params={"at": at, "delay": delay})
 
 
 # A NULL parameter keeps the current value. The limit key is unchanged, and a ready job still counts against
@@ -158,13 +158,13 @@ MOVE = f"""
 """
 
 
-def build_move_operation(*, queue: str | None = None, priority: int | None = None) -> Operation:
+def build_move_operation(*, queue: str | None = None, priority: int | None = None) -> JobOperation:
     """Build the operation that changes the queue or priority of waiting jobs.
 
     An argument that is `None` leaves the corresponding field unchanged.
     """
     params = {"queue": queue, "priority": priority}
-    return Operation(statement=MOVE, states=WAITING_STATES, params=params)
+    return JobOperation(statement=MOVE, states=WAITING_STATES, params=params)
 
 
 _GENERATION_MATCHES = (
@@ -206,7 +206,7 @@ RETRY = f"""
     SELECT id, state, limit_key, has_dependents FROM changed
 """
 
-RETRY_OPERATION = Operation(statement=RETRY, states=FINISHED_STATES)
+RETRY_OPERATION = JobOperation(statement=RETRY, states=FINISHED_STATES)
 
 _IS_DEFERRED = "(j.state = 'scheduled' OR j.state = 'ready' AND j.run_after > statement_timestamp())"
 RUN_NOW = f"""
@@ -222,7 +222,7 @@ RUN_NOW = f"""
     SELECT id, state, limit_key, has_dependents FROM changed
 """
 
-RUN_NOW_OPERATION = Operation(statement=RUN_NOW, states=(State.SCHEDULED,))
+RUN_NOW_OPERATION = JobOperation(statement=RUN_NOW, states=(State.SCHEDULED,))
 
 # Revoke only the given generation. The attempt still counts, so a job on its last attempt is not changed,
 # because it could not run again. A job whose cancellation was requested is cancelled.
@@ -246,7 +246,7 @@ REVOKE_LEASE = f"""
     SELECT id, state, limit_key, has_dependents FROM changed
 """
 
-REVOKE_LEASE_OPERATION = Operation(statement=REVOKE_LEASE, states=(State.RUNNING,))
+REVOKE_LEASE_OPERATION = JobOperation(statement=REVOKE_LEASE, states=(State.RUNNING,))
 
 
 def cancel(
@@ -285,7 +285,7 @@ def run_now(
 
 
 def apply_operation_to_job(
-    operation: Operation,
+    operation: JobOperation,
     job_id: int,
     *,
     generation: int = ANY_GENERATION,
@@ -332,7 +332,7 @@ RESERVE_UNIQUE_KEYS = f"""
 
 
 def apply_operation(
-    operation: Operation, generations: Mapping[int, int], *, by: str, using: str, wait: bool = False
+    operation: JobOperation, generations: Mapping[int, int], *, by: str, using: str, wait: bool = False
 ) -> dict[int, OperationResult]:
     """Apply an operation to jobs in the caller's transaction, and return the results by job ID.
 
@@ -381,7 +381,7 @@ UNCHANGED_JOBS = f"""
 
 def _execute_job_state_change(
     cursor: Any,
-    operation: Operation,
+    operation: JobOperation,
     generations: Mapping[int, int],
     params: Mapping[str, Any],
     keys: set[str],
@@ -454,7 +454,7 @@ def _get_skip_locked_clause(wait: bool) -> str:
 
 
 def _explain_why_job_is_unchanged(
-    operation: Operation,
+    operation: JobOperation,
     expected_generation: int,
     state: str,
     generation: int,
@@ -549,7 +549,7 @@ def iter_job_generations(queryset: QuerySet[Any, Any], using: str) -> Iterator[t
 
 
 def apply_operation_in_batches(
-    operation: Operation,
+    operation: JobOperation,
     generations: Iterable[tuple[int, int]],
     *,
     by: str,
@@ -585,7 +585,7 @@ def apply_operation_in_batches(
 
 
 def _apply_operation_to_batch(
-    operation: Operation, batch: Mapping[int, int], by: str, using: str
+    operation: JobOperation, batch: Mapping[int, int], by: str, using: str
 ) -> Mapping[int, OperationResult]:
     """Apply an operation to a batch of jobs and return the results by job ID.
 

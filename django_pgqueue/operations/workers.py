@@ -56,17 +56,17 @@ def drain_worker(worker_id: str, /, *, by: str = "", using: str | None = None) -
     """
     using = get_queue_database(using)
     if not isinstance(worker_id, str) or sanitize_text(worker_id, len(worker_id)) != worker_id:
-        raise _unknown_worker_error(worker_id)
+        raise _build_unknown_worker_error(worker_id)
     queryset = Worker.objects.using(using).filter(pk=worker_id, drain_requested_at=None)
     queryset.update(
         drain_requested_at=Now(), drain_requested_by=sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR)
     )
     for status in fetch_workers(worker_id, using=using):
         return status
-    raise _unknown_worker_error(worker_id)
+    raise _build_unknown_worker_error(worker_id)
 
 
-def get_drain_message(worker: WorkerStatus) -> str:
+def describe_worker_shutdown_request(worker: WorkerStatus) -> str:
     """Return a translated message that says how the worker will react to a graceful shutdown request."""
     if worker.health == WorkerHealth.DEAD:
         return _(
@@ -79,7 +79,7 @@ def get_drain_message(worker: WorkerStatus) -> str:
     )
 
 
-def _unknown_worker_error(worker_id: object) -> ValueError:
+def _build_unknown_worker_error(worker_id: object) -> ValueError:
     return ValueError(
         f"There is no worker {worker_id!r:.210}. It may have exited. See `manage.py pgqueue workers list`."
     )

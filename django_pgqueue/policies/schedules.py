@@ -20,7 +20,7 @@ from django.db import DatabaseError, connections, transaction
 
 from ..compat import InvalidTask, Task, TaskResult, TaskResultDoesNotExist
 from ..conf import are_schedules_enabled
-from ..constants import CatchUp, Overlap
+from ..constants import ScheduleCatchUpPolicy, ScheduleOverlapPolicy
 from ..db.connections import atomic_with_lock_timeout
 from ..db.errors import (
     first_line_of_error,
@@ -227,7 +227,8 @@ class Scheduler:
             locked_plans = [plan for plan in plans if plan.schedule.id in has_unfinished_job]
             requests = [
                 []
-                if plan.schedule.overlap == Overlap.SKIP and has_unfinished_job[plan.schedule.id]
+                if plan.schedule.overlap == ScheduleOverlapPolicy.SKIP
+                and has_unfinished_job[plan.schedule.id]
                 else plan.build_requests()
                 for plan in locked_plans
             ]
@@ -476,7 +477,11 @@ def plan_schedule(schedule: DueSchedule, now: datetime) -> SchedulePlan:
         next_run_at = rule.after(occurrences[-1] if occurrences else now)
     except ValueError as error:
         raise InvalidSchedule(str(error)) from None
-    if schedule.catch_up == CatchUp.NONE and occurrences and now - occurrences[-1] > MISSED_AFTER:
+    if (
+        schedule.catch_up == ScheduleCatchUpPolicy.NONE
+        and occurrences
+        and now - occurrences[-1] > MISSED_AFTER
+    ):
         occurrences = []
     if not occurrences:
         return SchedulePlan(schedule, next_run_at)
@@ -496,4 +501,8 @@ def plan_schedule(schedule: DueSchedule, now: datetime) -> SchedulePlan:
 
 def _get_max_catch_up_runs(schedule: DueSchedule) -> int:
     """Return the maximum number of overdue runs to enqueue when a schedule has fallen behind."""
-    return MAX_OCCURRENCES if schedule.catch_up == CatchUp.ALL and schedule.overlap == Overlap.ALLOW else 1
+    return (
+        MAX_OCCURRENCES
+        if schedule.catch_up == ScheduleCatchUpPolicy.ALL and schedule.overlap == ScheduleOverlapPolicy.ALLOW
+        else 1
+    )

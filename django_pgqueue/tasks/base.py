@@ -52,7 +52,7 @@ from ..constants import (
     RUN_AFTER,
     TIMEOUT,
     TIMEOUT_GRACE,
-    Fencing,
+    FencingMode,
 )
 from ..exceptions import InvalidPayload
 from ..retry import Backoff, RetryPolicy, get_retry_policy_error
@@ -792,8 +792,8 @@ def _check_pgqueue_options(task: PgTask[..., Any]) -> None:
         isinstance(task.no_retry_on, tuple) and all(_is_exception_class(item) for item in task.no_retry_on)
     ):
         raise InvalidTask(f"no_retry_on must be a tuple of exception classes, not {task.no_retry_on!r}.")
-    if task.fencing is not None and task.fencing not in Fencing.values:
-        raise InvalidTask(f"fencing must be one of {', '.join(Fencing.values)}, not {task.fencing!r}.")
+    if task.fencing is not None and task.fencing not in FencingMode.values:
+        raise InvalidTask(f"fencing must be one of {', '.join(FencingMode.values)}, not {task.fencing!r}.")
     if task.unique_until not in ("end", "start"):
         raise InvalidTask(f"unique_until must be 'end' or 'start', not {task.unique_until!r:.100}.")
     if task.on_duplicate not in ("existing", "replace"):

@@ -23,7 +23,13 @@ from django.utils.timezone import get_default_timezone
 
 from ..compat import DEFAULT_TASK_BACKEND_ALIAS, InvalidTask, Task
 from ..conf import iter_schedule_settings
-from ..constants import MAX_RULE, MAX_SCHEDULE_NAME, SCHEDULE_INTERVAL, CatchUp, Overlap
+from ..constants import (
+    MAX_RULE,
+    MAX_SCHEDULE_NAME,
+    SCHEDULE_INTERVAL,
+    ScheduleCatchUpPolicy,
+    ScheduleOverlapPolicy,
+)
 from ..serialization import sanitize_text, to_tagged_json
 from .arguments import check_task_arguments, normalize_task_arguments
 from .registry import find_task
@@ -262,9 +268,14 @@ def _parse_schedule_from_settings(name: str, entry: object) -> ScheduleDeclarati
             f"'schedule' must be a cron expression, a timedelta, a Cron or an Every, not {schedule!r:.100}."
         )
     if schedule.name not in ("", name):
-        raise InvalidTask(f"The entry's key is the name of the schedule. Remove name={schedule.name!r}.")
+        raise InvalidTask(
+            f"Remove name={schedule.name!r}. A schedule in SCHEDULES is named by its dictionary key."
+        )
     if schedule.kwargs and "kwargs" in entry:
-        raise InvalidTask(f"Both the entry and its {type(schedule).__name__} set kwargs. Remove one of them.")
+        raise InvalidTask(
+            f"kwargs is set twice: in the 'kwargs' key and in {type(schedule).__name__}(kwargs=...)."
+            " Remove one of them."
+        )
     if not isinstance(args, list | tuple):
         raise InvalidTask(f"'args' must be a list or a tuple, not {args!r:.100}.")
     if not isinstance(queue, str):
@@ -291,8 +302,8 @@ def _build_schedule_declaration(
             f" characters with no null bytes, got {name!r:.100}. For example, use name='nightly'."
         )
     for option, value, choices in (
-        ("catch_up", schedule.catch_up, CatchUp.values),
-        ("overlap", schedule.overlap, Overlap.values),
+        ("catch_up", schedule.catch_up, ScheduleCatchUpPolicy.values),
+        ("overlap", schedule.overlap, ScheduleOverlapPolicy.values),
     ):
         if value not in choices:
             raise InvalidTask(

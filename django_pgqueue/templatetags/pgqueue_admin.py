@@ -9,13 +9,13 @@ from django.http import HttpRequest
 
 from ..admin.dashboard import build_dashboard_context
 from ..admin.databases import select_page_database
-from ..admin.display import render_explanation, render_link
+from ..admin.display import render_job_history_message, render_link
 from ..admin.navigation import build_database_links, build_navigation_links
 from ..formatting import format_duration
 
 register = template.Library()
 register.filter("link", render_link)
-register.filter("render_explanation", render_explanation)
+register.filter("render_job_history_message", render_job_history_message)
 
 
 @register.simple_tag

@@ -128,7 +128,9 @@ class ImmediateBackend(PgQueueBackend):
             [self._insert_job(request._replace(payload=payload), using).job_id for payload in [*payloads]],
         )
 
-    def _bulk_insert_jobs_with_keys(self, requests: Iterable[EnqueueRequest], using: str) -> BulkInsertResult:
+    def _bulk_insert_jobs_with_unique_keys(
+        self, requests: Iterable[EnqueueRequest], using: str
+    ) -> BulkInsertResult:
         from ..jobs.bulk import BulkInsertResult  # imports models
 
         jobs = [self._insert_job(request, using) for request in [*requests]]
@@ -158,7 +160,7 @@ class ImmediateBackend(PgQueueBackend):
                     job.prerequisites = prerequisites
         return ids
 
-    def _find_jobs(self, job_ids: Sequence[int], using: str) -> Mapping[int, tuple[Any, ...]]:
+    def _fetch_jobs_with_failures(self, job_ids: Sequence[int], using: str) -> Mapping[int, tuple[Any, ...]]:
         from .memory import JOBS, InMemoryJobResult  # imports models
 
         return {job.pk: (job, job.failures, InMemoryJobResult) for job in map(JOBS.get, job_ids) if job}

@@ -25,7 +25,7 @@ from django.utils import timezone
 from .. import signals
 from ..compat import TaskResultDoesNotExist, task_backends, task_finished
 from ..conf import Options
-from ..constants import MAX_WORKER_IDS, UNFINISHED_STATES, Action, State, Verdict, parse_id
+from ..constants import MAX_WORKER_IDS, UNFINISHED_STATES, JobWriteKind, State, Verdict, parse_row_id
 from ..jobs import reporting
 from ..jobs.callbacks import decode_failure_callback
 from ..jobs.enqueue import EnqueuedJob, EnqueueRequest
@@ -42,7 +42,7 @@ from ..operations.base import (
     build_job_changed_result,
     build_wrong_job_state_result,
 )
-from ..serialization import ErrorText
+from ..serialization import FormattedException
 from ..worker.executor import JobExecutor
 from .transactions import ignore_existing_constraint_violations
 from .worker import log_outcome_and_send_signals, run_claimed_job
@@ -239,7 +239,7 @@ class InMemoryJob:
         self.last_attempted_at: datetime | None = None
         self.finished_at: datetime | None = None
         self.result: Any = None
-        self.failures: list[ErrorText] = []
+        self.failures: list[FormattedException] = []
         self.lease_state: LeaseState | None = None  # Set when an attempt starts.
         self.postponements = 0
         self.is_abandoned = False  # True if the job is unfinished but will never run.
@@ -338,7 +338,7 @@ class InMemoryJob:
         status = "has failed" if prerequisite.state == State.FAILED else "was cancelled"
         message = f"Job {prerequisite.pk} ({prerequisite.task}), a prerequisite of this job, {status}."
         path = "django_pgqueue.exceptions.PrerequisiteFailed"
-        self.failures.append(ErrorText(exception_class=path, message=message, traceback=""))
+        self.failures.append(FormattedException(exception_class=path, message=message, traceback=""))
         self.cancel()
 
     def finish_attempt(self, outcome: AttemptOutcome) -> OutcomeSaveResult:
@@ -443,7 +443,7 @@ class InMemoryJobResult(JobResult[Any]):
         return JOB_NOT_FOUND if job is None else job.cancel()
 
     def _create_poller(self, timeout: timedelta | float | None) -> ResultPoller:
-        return InMemoryResultPoller(parse_id(self.id) or 0, timeout=timeout, using="")
+        return InMemoryResultPoller(parse_row_id(self.id) or 0, timeout=timeout, using="")
 
 
 class InMemoryResultPoller(ResultPoller):
@@ -466,7 +466,7 @@ class InMemoryResultPoller(ResultPoller):
 
 
 def _find_job(result_id: object) -> InMemoryJob | None:
-    return JOBS.get(parse_id(result_id) or 0)
+    return JOBS.get(parse_row_id(result_id) or 0)
 
 
 class InMemoryJobStore(JobStore):
@@ -495,7 +495,7 @@ class InMemoryJobStore(JobStore):
             return {}
         return {outcome.lease.key: (str(outcome.state), timezone.now())}
 
-    def record_rejection(self, claimed_job: ClaimedJob, action: Action) -> Verdict | None:
+    def record_rejection(self, claimed_job: ClaimedJob, action: JobWriteKind) -> Verdict | None:
         """Return `NOT_RUNNING` if a task's write must be rejected because its job is complete, otherwise
         None.
 

@@ -20,7 +20,7 @@ from ..constants import FINISHED_STATES, EventKind, State
 from ..db.routing import get_queue_database
 from ..jobs.lease import ClaimedJob
 from ..jobs.outcomes import OutcomeSaveResult
-from ..serialization import decode_result, get_payload_arguments, load_json_lenient, render_exception
+from ..serialization import decode_result, format_exception_as_text, get_payload_arguments, load_json_lenient
 from .clock import (
     DueJob,
     DueJobSelector,
@@ -252,7 +252,7 @@ class Attempt:
         if self.number > 1:
             text += f", attempt {self.number}"
         if self.error is not None and self.outcome != Outcome.SNOOZED:
-            text += f": {type(self.error).__name__}: {render_exception(self.error).message[:MAX_REPR_LENGTH]}"
+            text += f": {type(self.error).__name__}: {format_exception_as_text(self.error).message[:MAX_REPR_LENGTH]}"
         text += self.note and f": {self.note}"
         return text if self.delay is None else f"{text}; next attempt in {self.delay}"
 

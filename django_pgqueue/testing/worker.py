@@ -19,7 +19,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import DatabaseError, connections, transaction
 from psycopg.pq import TransactionStatus
 
-from ..conf import Options, backend_aliases, raw_options, read_options
+from ..conf import Options, backend_aliases, get_raw_backend_options, parse_backend_options
 from ..db.errors import is_transient_error
 from ..db.routing import use_database
 from ..exceptions import JobTimeout
@@ -192,7 +192,9 @@ class DatabasePolledLeaseState(LeaseState):
 
 def get_options_by_backend() -> dict[str, Options]:
     """Return the options of each `PgQueueBackend` by alias. Raise ImproperlyConfigured if there are none."""
-    options = {alias: read_options(alias, raw_options(alias)) for alias in backend_aliases()}
+    options = {
+        alias: parse_backend_options(alias, get_raw_backend_options(alias)) for alias in backend_aliases()
+    }
     if not options:
         raise ImproperlyConfigured(
             "This test helper requires django_pgqueue.backend.PgQueueBackend in TASKS. ImmediateBackend "

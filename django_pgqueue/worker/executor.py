@@ -30,7 +30,7 @@ from django.db.models.fields import DurationField
 
 from ..compat import Task, TaskResultStatus
 from ..conf import Options, get_middleware_by_backend
-from ..constants import EventKind, FailureKind, Fencing, State
+from ..constants import EventKind, FailureKind, FencingMode, State
 from ..db.errors import first_line_of_error, is_connect_failure
 from ..db.routing import SELECTED_DATABASE
 from ..db.sessions import CURRENT_TRACKER
@@ -59,9 +59,9 @@ from ..serialization import (
     decode_payload,
     decode_result,
     encode_result,
+    format_exception_as_text,
     get_loggable_exception,
     get_raw_exception_attribute,
-    render_exception,
 )
 from ..tasks.arguments import allows_extended_types, check_task_arguments
 from ..tasks.base import PgTask, decode_execution_option_overrides, may_have_option_overrides
@@ -247,7 +247,7 @@ class JobExecutor:
         """Return the outcome of an attempt that raised `error`. Never raises."""
         lease = job.lease
         if job.run.completed:  # The job has already committed its completion.
-            text = render_exception(error)
+            text = format_exception_as_text(error)
             logger.warning(
                 "Job %s (%s): was already saved as done, but then raised %s: %s",
                 *(
@@ -331,8 +331,8 @@ class JobExecutor:
             overrides = decode_execution_option_overrides(lease.payload)  # Empty for almost every job.
             options: Any = copy_task_unvalidated(task, **overrides) if overrides else task
             duration = options.lease or duration
-            if options.fencing is not None and options.fencing in Fencing.values:
-                fencing = Fencing(options.fencing)
+            if options.fencing is not None and options.fencing in FencingMode.values:
+                fencing = FencingMode(options.fencing)
             timeout = options.timeout or timeout
             grace = grace if options.timeout_grace is None else options.timeout_grace
             run.extended_types = task.extended_types
@@ -393,7 +393,7 @@ class JobExecutor:
         cause = get_raw_exception_attribute(error, "__cause__")
         if issubclass(type(error), Retry) and cause is not None:
             error = cause
-        outcome = AttemptOutcome.failed(lease, render_exception(error), delay, kind, error)
+        outcome = AttemptOutcome.failed(lease, format_exception_as_text(error), delay, kind, error)
         return outcome._replace(seconds=job.run.elapsed_seconds)
 
 

@@ -24,7 +24,7 @@ from ..jobs.lease import ClaimedJob, build_lease_sql_params
 from ..jobs.outcomes import AttemptOutcome
 from ..log import log_extra, logger
 from ..policies.limits import LimitUnblocker
-from ..serialization import render_exception
+from ..serialization import format_exception_as_text
 from .claimer import JobClaimer
 from .leases import LeaseRegistry
 from .options import WorkerSettings
@@ -312,5 +312,7 @@ def _build_cancelled_outcome(job: ClaimedJob) -> AttemptOutcome:
     if job.run.completed:
         return AttemptOutcome.from_completed_job(job)
     error = JobCancelled(job.lease.job_id)
-    outcome = AttemptOutcome.failed(job.lease, render_exception(error), None, FailureKind.CANCELLED, error)
+    outcome = AttemptOutcome.failed(
+        job.lease, format_exception_as_text(error), None, FailureKind.CANCELLED, error
+    )
     return outcome._replace(seconds=job.run.elapsed_seconds)

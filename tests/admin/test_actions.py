@@ -209,7 +209,7 @@ def test_select_all_action_affects_only_the_listed_jobs(
 
 def test_action_stops_at_time_limit_and_counts_remaining_jobs(make_job: MakeJob) -> None:
     jobs = [make_job("failed").pk for _ in range(3)]
-    replies, not_reached = actions.apply_operation(
+    replies, not_reached = actions.apply_operation_within_time_limit(
         transitions.RETRY_OPERATION, jobs, time_limit=timedelta(seconds=-1)
     )
     assert (replies, not_reached) == ({}, 3)

@@ -70,7 +70,7 @@ def test_blocked_job_page_shows_blocking_reason(superuser_client: Client, blocke
         in get_job_page_text(superuser_client, blocked_job)
     )
     LimitState.objects.update(rate=None)
-    assert "has free capacity and unblocks jobs in priority order" in get_job_page_text(
+    assert "waiting for a worker to unblock jobs in priority order" in get_job_page_text(
         superuser_client, blocked_job
     )
     LimitState.objects.all().delete()

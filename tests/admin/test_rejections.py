@@ -60,10 +60,11 @@ def test_admin_distinguishes_two_claims_given_the_same_number_after_failover(
         verdict="superseded",
         worker="lost",
     )
-    assert "1 (reissued to another claim)" in get_page_text(superuser_client.get(f"{BASE}rejection/"))
+    assert "1 (also used by a newer claim)" in get_page_text(superuser_client.get(f"{BASE}rejection/"))
     page = get_page_text(superuser_client.get(f"{BASE}rejection/{rejection.pk}/change/"))
     assert "Claimed at:" in page
     assert "Claim time at rejection:" in page
-    assert "the fencing token had been reissued to another claim" in get_page_text(
-        superuser_client.get(f"{JOBS}{job.pk}/change/")
+    assert (
+        "a newer claim had the same generation, which can happen after a database failover or restore"
+        in get_page_text(superuser_client.get(f"{JOBS}{job.pk}/change/"))
     )

@@ -14,9 +14,9 @@ from django_pgqueue import Every, chain, operations, step, use_database
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.checks import check_queue_configuration
 from django_pgqueue.compat import task_finished
-from django_pgqueue.conf import read_options
+from django_pgqueue.conf import parse_backend_options
 from django_pgqueue.contrib.celery.result import ID_PREFIX_HEADER, AsyncResult, format_task_id
-from django_pgqueue.management.worker_options import resolve_backend
+from django_pgqueue.management.worker_options import resolve_backend_option
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.testing import assert_enqueued, run_jobs
 
@@ -238,7 +238,7 @@ def test_database_option_selects_the_backend_that_uses_the_database(settings):
         **build_tasks_setting(DATABASES=[]),
         "reports": build_tasks_setting(DATABASES=[], DATABASE="other")["default"],
     }
-    assert [resolve_backend(None, alias)[0] for alias in (None, *ALIASES)] == [
+    assert [resolve_backend_option(None, alias)[0] for alias in (None, *ALIASES)] == [
         "default",
         "default",
         "reports",
@@ -256,7 +256,7 @@ def test_database_option_selects_the_backend_that_uses_the_database(settings):
 )
 def test_invalid_databases_option_is_rejected(options):
     with pytest.raises(ImproperlyConfigured, match="DATABASES"):
-        read_options("default", options)
+        parse_backend_options("default", options)
 
 
 def test_checks_require_the_router_and_a_database_for_every_backend(settings):

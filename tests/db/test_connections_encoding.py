@@ -12,7 +12,7 @@ from django.db import connection, connections
 
 from django_pgqueue import task
 from django_pgqueue.backend import PgQueueBackend
-from django_pgqueue.checks import check_encoding
+from django_pgqueue.checks import check_database_encoding
 from django_pgqueue.models import Job
 from tests.support.tools import session
 
@@ -66,11 +66,11 @@ def test_system_check_reports_non_utf8_database(latin: str, settings: Any) -> No
     assert [
         message.id for message in checks.run_checks(databases=[latin]) if "pgqueue" in str(message.id)
     ] == ["django_pgqueue.E008"]
-    (message,) = check_encoding(databases=[latin, "default"])
+    (message,) = check_database_encoding(databases=[latin, "default"])
     assert message.level == checks.ERROR
     assert (
         "DATABASES['latin'], which holds the queue's jobs, has the encoding LATIN1, not UTF8" in message.msg
     )
-    assert check_encoding(databases=["default"]) == check_encoding() == []
+    assert check_database_encoding(databases=["default"]) == check_database_encoding() == []
     settings.INSTALLED_APPS = [name for name in settings.INSTALLED_APPS if "pgqueue" not in name]
-    assert check_encoding(databases=["default", latin]) == []
+    assert check_database_encoding(databases=["default", latin]) == []

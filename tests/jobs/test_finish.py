@@ -134,7 +134,7 @@ def test_job_that_finishes_despite_cancel_request_is_not_marked_cancelled(outcom
 
 def test_cancellation_of_running_job_is_recorded_in_its_failure_history(lease):
     transitions.cancel(lease.job_id)
-    error = serialization.render_exception(ValueError("told to stop"))
+    error = serialization.format_exception_as_text(ValueError("told to stop"))
     (reply,) = save_outcome_batch([outcomes.AttemptOutcome.failed(lease, error, None, "cancelled")])
     assert (reply.verdict, reply.state) == ("accepted", "cancelled")
     assert Failure.objects.get().kind == "cancelled"

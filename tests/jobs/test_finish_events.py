@@ -19,7 +19,7 @@ from tests.support.writes import complete, fail, fail_and_retry, release, snooze
 pytestmark = pytest.mark.django_db(transaction=True)
 
 HOUR = timedelta(hours=1)
-ERROR = serialization.render_exception(ValueError("boom"))
+ERROR = serialization.format_exception_as_text(ValueError("boom"))
 
 
 def events() -> list[tuple[int, int, str, str, str]]:

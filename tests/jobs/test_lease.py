@@ -18,7 +18,7 @@ from django_pgqueue.jobs.lease import Lease, build_lease_exclusion_params, build
 from django_pgqueue.jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from django_pgqueue.jobs.results import task_result_from_lease
 from django_pgqueue.models import Job
-from django_pgqueue.serialization import render_exception
+from django_pgqueue.serialization import format_exception_as_text
 from django_pgqueue.worker.pools.ipc import JobCompletedMessage, OutcomeMessage, RunJobsMessage
 from tests.worker.factories import make_claimed_job, make_lease_for_queue
 
@@ -119,7 +119,7 @@ def test_reprs_do_not_expose_payload_result_or_error() -> None:
     """Reprs can appear in logs, tracebacks and monitoring tools."""
     secret = "hunter2"
     lease = make_lease_for_queue("default")._replace(payload=f'{{"args": ["{secret}"], "kwargs": {{}}}}')
-    error = render_exception(ValueError(secret))
+    error = format_exception_as_text(ValueError(secret))
     done, failed = AttemptOutcome.done(lease, f'"{secret}"'), AttemptOutcome.failed(lease, error, None)
     request = EnqueueRequest(
         task="t", payload=lease.payload, queue="default", priority=0, max_attempts=1, backend="default"

@@ -15,7 +15,7 @@ from django.dispatch import Signal
 from django_pgqueue import Backoff, JobContext, task
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.compat import TaskResultStatus, task_enqueued, task_finished, task_started
-from django_pgqueue.constants import Action, FailureKind, State, Verdict
+from django_pgqueue.constants import FailureKind, JobWriteKind, State, Verdict
 from django_pgqueue.consumer import complete
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.jobs.reporting import send_terminated_job_signals
@@ -249,7 +249,7 @@ def test_rejected_completion_sends_rejection_signal_instead_of_task_finished(
         signal_kwargs["generation"],
         signal_kwargs["current_generation"],
     ) == (result.id, 1, 2)
-    assert (signal_kwargs["action"], signal_kwargs["verdict"]) == (Action.COMPLETE, Verdict.SUPERSEDED)
+    assert (signal_kwargs["action"], signal_kwargs["verdict"]) == (JobWriteKind.COMPLETE, Verdict.SUPERSEDED)
     assert Job.objects.get().state == State.RUNNING
 
 

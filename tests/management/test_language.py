@@ -20,16 +20,16 @@ from django.utils.translation import trans_real
 
 from django_pgqueue import operations, task
 from django_pgqueue.checks import (
-    ServerConfig,
+    DatabaseServerConfig,
     _check_server_settings,
-    check_deployment,
+    check_production_settings,
     check_queue_configuration,
 )
 from django_pgqueue.management.subcommands import SUBCOMMANDS
 from django_pgqueue.models import Failure, Job, Rejection, Schedule, Worker
 from django_pgqueue.monitoring import overview
 from django_pgqueue.monitoring.audit import INVARIANTS
-from django_pgqueue.monitoring.health import OldestSnapshot
+from django_pgqueue.monitoring.health import OldestDatabaseSnapshot
 from tests.management.test_pgqueue import get_parsers
 from tests.support.languages import FullwidthTranslations
 from tests.support.tools import new_job, new_jobs
@@ -96,7 +96,7 @@ def sample_rows(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> None
     ):
         fields = {"task": task, "rule": "0 3 * * *", "time_zone": "UTC", "last_run_at": Now(), **overrides}
         Schedule.objects.create(name=name, **fields)
-    snapshot = OldestSnapshot(
+    snapshot = OldestDatabaseSnapshot(
         holder="session", name="42", since=None, transactions=7, all_sessions_visible=False
     )
     monkeypatch.setattr(overview, "_fetch_oldest_snapshot", lambda using: snapshot)
@@ -200,7 +200,7 @@ def test_system_check_messages_are_not_translated(settings: Any) -> None:
     options = {"LEASE": timedelta(seconds=1), "KEEP_DONE": {"2": timedelta(0)}}
     settings.TASKS = {"default": {**backend, "OPTIONS": options}, "other": backend}
     settings.DEBUG = True
-    server = ServerConfig(
+    server = DatabaseServerConfig(
         settings={"fsync": "off", "statement_timeout": "1"},
         role="1",
         is_superuser=True,
@@ -208,7 +208,11 @@ def test_system_check_messages_are_not_translated(settings: Any) -> None:
         is_read_only=True,
         tables_without_autovacuum=["1"],
     )
-    messages = [*check_queue_configuration(), *check_deployment(), *_check_server_settings("1", server)]
+    messages = [
+        *check_queue_configuration(),
+        *check_production_settings(),
+        *_check_server_settings("1", server),
+    ]
     ids = sorted(message.id.partition(".")[2] for message in messages)
     assert ids == ["E003", "W011", "W012", "W015", "W016", "W017", "W018", "W019", "W020"]
     for message in messages:

@@ -18,9 +18,9 @@ from django.utils import translation
 
 from django_pgqueue import operations
 from django_pgqueue.management.subcommands import status as status_module
-from django_pgqueue.management.subcommands.status import build_report_sections, render_sections
+from django_pgqueue.management.subcommands.status import build_report_sections, render_report_sections
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Worker
-from django_pgqueue.monitoring.health import OldestSnapshot
+from django_pgqueue.monitoring.health import OldestDatabaseSnapshot
 from django_pgqueue.monitoring.overview import Overview
 from django_pgqueue.monitoring.stats import BUCKET_COUNT, get_histogram_bucket_index
 from tests.support.tools import new_job, new_jobs
@@ -146,12 +146,14 @@ def test_report_works_without_time_zone_support(incident: None) -> None:
 
 def test_report_names_privilege_needed_to_see_oldest_transaction() -> None:
     data = operations.overview()
-    hidden = OldestSnapshot(holder="", name="", since=None, transactions=0, all_sessions_visible=False)
-    assert "SNAPSHOT  unknown (requires pg_read_all_stats)" in render_sections(
+    hidden = OldestDatabaseSnapshot(
+        holder="", name="", since=None, transactions=0, all_sessions_visible=False
+    )
+    assert "SNAPSHOT  unknown (requires pg_read_all_stats)" in render_report_sections(
         build_report_sections(replace(data, snapshot=hidden)), 80
     )
     visible = replace(hidden, holder="session", name="42 shop psql", since=data.at - MINUTE, transactions=7)
-    text = render_sections(build_report_sections(replace(data, snapshot=visible)), 200)
+    text = render_report_sections(build_report_sections(replace(data, snapshot=visible)), 200)
     assert "session 42 shop psql, for 1 min 0 s, 7 transactions; other roles: unknown" in text
 
 

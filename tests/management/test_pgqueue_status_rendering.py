@@ -7,7 +7,7 @@ import re
 import pytest
 from django.core.management.color import make_style
 
-from django_pgqueue.management.subcommands.status import StatusReportSection, render_sections
+from django_pgqueue.management.subcommands.status import StatusReportSection, render_report_sections
 
 TABLE = StatusReportSection(
     heading="HEADING",
@@ -18,7 +18,7 @@ COLOUR = re.compile(r"\x1b\[([\d;]*)m")
 
 
 def test_table_that_fits_is_not_split() -> None:
-    assert render_sections([TABLE], 80).splitlines() == [
+    assert render_report_sections([TABLE], 80).splitlines() == [
         "HEADING",
         "QUEUE    STATE  DUE  WHAT",
         "busy     stuck  1    a long story, told at length",
@@ -27,7 +27,7 @@ def test_table_that_fits_is_not_split() -> None:
 
 
 def test_wide_table_is_split_and_repeats_first_column() -> None:
-    assert render_sections([TABLE], 30).splitlines() == [
+    assert render_report_sections([TABLE], 30).splitlines() == [
         "HEADING",
         "QUEUE    STATE  DUE",
         "busy     stuck  1",
@@ -41,8 +41,8 @@ def test_wide_table_is_split_and_repeats_first_column() -> None:
 
 @pytest.mark.parametrize("width", [30, 80])
 def test_colours_do_not_change_the_layout(width: int) -> None:
-    output = render_sections([TABLE], width, make_style("dark"))
-    assert COLOUR.sub("", output) == render_sections([TABLE], width)
+    output = render_report_sections([TABLE], width, make_style("dark"))
+    assert COLOUR.sub("", output) == render_report_sections([TABLE], width)
     assert "\x1b[31;1mbusy     stuck" in output
     assert "\nreports " in output
 
@@ -51,6 +51,6 @@ def test_row_is_coloured_by_its_state_and_not_by_its_name() -> None:
     style = make_style("dark")
     problems = StatusReportSection(heading="1 problem", rows=[("warning", "text")])
     queues = StatusReportSection(heading="QUEUES", header=("QUEUE", "STATE"), rows=[("stuck", "idle")])
-    lines = render_sections([problems, queues], 80, style).splitlines()
+    lines = render_report_sections([problems, queues], 80, style).splitlines()
     assert style.WARNING("warning  text") in lines
     assert "stuck  idle" in lines

@@ -35,9 +35,7 @@ def test_explanation_gives_lease_expiry_as_reason_for_second_claim() -> None:
     consumer.complete(expire_and_reclaim(claim_one("box-1")))
     assert get_history_summary(job_id)[1] == "Claimed twice: the lease of generation 1 expired at T."
     Failure.objects.update(message="")  # the record of an older version, or in another language
-    assert (
-        get_history_summary(job_id)[1] == "Claimed twice: the lease of generation 1 was found expired at T."
-    )
+    assert get_history_summary(job_id)[1] == "Claimed twice: the lease of generation 1 expired before T."
 
 
 def test_explanation_distinguishes_automatic_and_manual_retries() -> None:
@@ -89,7 +87,7 @@ def test_explanation_shows_who_revoked_lease_and_which_write_was_rejected() -> N
     consumer.complete(newer)
     operations.retry(job_id, by="cleo")
     claim_one("box-3")
-    assert "generation 2 was done; cleo retried it at T." in get_history_summary(job_id)[1]
+    assert "generation 2 succeeded; cleo retried it at T." in get_history_summary(job_id)[1]
 
 
 def test_explanation_says_when_earlier_attempt_has_no_recorded_outcome() -> None:

@@ -16,7 +16,7 @@ from django_pgqueue.monitoring.health import (
     find_queue_problems,
     find_worker_problems,
 )
-from django_pgqueue.monitoring.stats import RecentStats
+from django_pgqueue.monitoring.stats import RecentQueueStats
 from django_pgqueue.monitoring.status import MAX_COUNTED_JOBS, QueueStatus, WorkerHealth, WorkerStatus
 
 NOW = datetime(2026, 3, 4, 5, 6, tzinfo=UTC)
@@ -64,7 +64,7 @@ def make_status(**overrides: Any) -> QueueStatus:
 def classify(
     queue: QueueStatus, *, workers: Any = None, claimed: timedelta | None = None, **limits: Any
 ) -> QueueHealth:
-    recent_stats = RecentStats(period=HOUR, claimed_at=None if claimed is None else NOW - claimed)
+    recent_stats = RecentQueueStats(period=HOUR, claimed_at=None if claimed is None else NOW - claimed)
     processes = [make_worker()] if workers is None else workers
     return classify_queue_health(
         queue, recent_stats=recent_stats, workers=processes, thresholds=Thresholds(**limits)
@@ -119,7 +119,7 @@ def test_queue_is_reported_as_unserved_when_no_live_worker_processes_it(other: d
 def test_capped_count_is_shown_with_plus_sign() -> None:
     many = make_status(running=MAX_COUNTED_JOBS + 1, capped_counts=("running", "expired"))
     _, reason = classify_queue_health(
-        many, recent_stats=RecentStats(period=HOUR), workers=[make_worker()], thresholds=Thresholds()
+        many, recent_stats=RecentQueueStats(period=HOUR), workers=[make_worker()], thresholds=Thresholds()
     )
     assert reason == f"0 due, {MAX_COUNTED_JOBS}+ running"
 
@@ -133,7 +133,7 @@ def test_queue_without_workers_is_healthy_if_no_jobs_are_due() -> None:
 
 
 def make_overview(found: QueueStatus, *workers: WorkerStatus) -> QueueOverview:
-    recent_stats = RecentStats(period=HOUR, claimed_at=NOW)
+    recent_stats = RecentQueueStats(period=HOUR, claimed_at=NOW)
     health, reason = classify_queue_health(
         found, recent_stats=recent_stats, workers=workers, thresholds=Thresholds()
     )
@@ -199,7 +199,7 @@ def test_pause_reason_includes_actor_and_duration() -> None:
     every = make_status(name="*", **pause)
     _, reason = classify_queue_health(
         make_status(are_all_paused=True),
-        recent_stats=RecentStats(period=HOUR),
+        recent_stats=RecentQueueStats(period=HOUR),
         workers=(),
         thresholds=Thresholds(),
         wildcard_status=every,

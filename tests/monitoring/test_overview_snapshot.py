@@ -9,7 +9,7 @@ import pytest
 from django_pgqueue.conf import Thresholds
 from django_pgqueue.monitoring.health import (
     OLD_SNAPSHOT_TRANSACTIONS,
-    OldestSnapshot,
+    OldestDatabaseSnapshot,
     find_old_snapshot_problems,
 )
 from django_pgqueue.monitoring.overview import OLDEST_SNAPSHOT
@@ -87,7 +87,7 @@ def test_connection_holding_oldest_database_snapshot_is_identified() -> None:
 def test_long_held_database_snapshot_is_reported_as_a_problem(
     since: datetime | None, transactions: int, span: str | None
 ) -> None:
-    snapshot = OldestSnapshot(
+    snapshot = OldestDatabaseSnapshot(
         holder="slot", name="left", since=since, transactions=transactions, all_sessions_visible=True
     )
     found = [
@@ -100,5 +100,7 @@ def test_long_held_database_snapshot_is_reported_as_a_problem(
 
 
 def test_no_problem_is_reported_if_no_connection_holds_a_snapshot() -> None:
-    no_snapshot = OldestSnapshot(holder="", name="", since=None, transactions=0, all_sessions_visible=True)
+    no_snapshot = OldestDatabaseSnapshot(
+        holder="", name="", since=None, transactions=0, all_sessions_visible=True
+    )
     assert list(find_old_snapshot_problems(no_snapshot, NOW, Thresholds())) == []

@@ -12,7 +12,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db.models.functions import Now
 
 from django_pgqueue import operations, task
-from django_pgqueue.conf import read_options
+from django_pgqueue.conf import parse_backend_options
 from django_pgqueue.jobs.progress import Progress, save_progress
 from django_pgqueue.models import Job, LimitState, Schedule
 from django_pgqueue.monitoring.demand import fetch_worker_demand_by_queue
@@ -256,7 +256,7 @@ def test_disabled_schedule_is_not_reported_as_overdue_or_failed():
 )
 def test_invalid_health_thresholds_are_rejected(thresholds, message):
     with pytest.raises(ImproperlyConfigured, match=message):
-        read_options("default", {"HEALTH_THRESHOLDS": thresholds})
+        parse_backend_options("default", {"HEALTH_THRESHOLDS": thresholds})
 
 
 @pytest.mark.slow

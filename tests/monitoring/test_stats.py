@@ -27,11 +27,11 @@ from django_pgqueue.monitoring.stats import (
     StatsPruner,
     get_histogram_bucket_index,
 )
-from django_pgqueue.serialization import ErrorText
+from django_pgqueue.serialization import FormattedException
 from tests.support.tools import claim_one, new_job
 from tests.worker.factories import make_lease_for_queue
 
-ERROR = ErrorText(exception_class="builtins.ValueError", message="", traceback="")
+ERROR = FormattedException(exception_class="builtins.ValueError", message="", traceback="")
 
 
 def make_flusher(collector: StatsCollector, worker: str = "w-1") -> StatsFlusher:

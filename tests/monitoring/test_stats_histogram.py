@@ -9,8 +9,8 @@ import pytest
 from django_pgqueue.monitoring.stats import (
     BUCKET_COUNT,
     DURATION_BOUNDS,
+    estimate_duration_quantile,
     get_histogram_bucket_index,
-    quantile,
 )
 
 
@@ -28,7 +28,7 @@ def test_estimated_quantile_lies_within_the_bounds_of_its_bucket() -> None:
     counts = [0] * BUCKET_COUNT
     counts[get_histogram_bucket_index(0.2)] = 90
     counts[get_histogram_bucket_index(50.0)] = 10
-    p50, p95 = quantile(counts, 0.5), quantile(counts, 0.95)
+    p50, p95 = estimate_duration_quantile(counts, 0.5), estimate_duration_quantile(counts, 0.95)
     assert p50 is not None and timedelta(seconds=0.1) < p50 <= timedelta(seconds=0.25)
     assert p95 is not None and timedelta(seconds=30) < p95 <= timedelta(seconds=60)
 
@@ -37,8 +37,8 @@ def test_estimated_quantile_lies_within_the_bounds_of_its_bucket() -> None:
 def test_quantile_is_capped_at_the_highest_bucket_bound(share: float) -> None:
     counts = [0] * BUCKET_COUNT
     counts[-1] = 3
-    assert quantile(counts, share) == timedelta(seconds=DURATION_BOUNDS[-1])
+    assert estimate_duration_quantile(counts, share) == timedelta(seconds=DURATION_BOUNDS[-1])
 
 
 def test_quantile_of_empty_histogram_is_none() -> None:
-    assert quantile([0] * BUCKET_COUNT, 0.5) is None
+    assert estimate_duration_quantile([0] * BUCKET_COUNT, 0.5) is None

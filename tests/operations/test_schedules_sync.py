@@ -117,7 +117,7 @@ def test_name_conflict_with_manual_schedule_raises_and_keeps_row(
     before = Schedule.objects.values().get()
     declare(nightly(), nightly(name="other"))
     with pytest.raises(
-        ValueError, match=rf"'nightly' \(declared for {__name__}.clean, exists for shop.tasks.other"
+        ValueError, match=rf"'nightly' of {__name__}.clean conflicts with .* schedule of shop.tasks.other"
     ):
         sync_schedules()
     assert Schedule.objects.filter(name="nightly").values().get() == before

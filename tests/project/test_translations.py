@@ -19,7 +19,7 @@ from django.utils import timezone
 
 from django_pgqueue import operations
 from django_pgqueue.admin import JobAdmin
-from django_pgqueue.constants import Action, EventKind, FailureKind, Verdict
+from django_pgqueue.constants import EventKind, FailureKind, JobWriteKind, Verdict
 from django_pgqueue.models import Event, Failure, Job, LimitState, Queue, Rejection, Schedule, Worker
 from django_pgqueue.tasks.schedules import parse_schedule
 from testproject.shop.tasks import summarize_orders
@@ -71,7 +71,7 @@ def create_history_records(job: Job) -> None:
     Failure.objects.bulk_create(Failure(**fields, kind=kind, task=job.task) for kind in FailureKind)
     Rejection.objects.bulk_create(
         Rejection(**fields, action=action, verdict=verdict, current_generation=current, late_by=HOUR)
-        for action, verdict, current in product(Action, Verdict, (None, 1, 2))
+        for action, verdict, current in product(JobWriteKind, Verdict, (None, 1, 2))
     )
 
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import re
 
 from django_pgqueue.monitoring.explain import JobHistory, get_job_history
-from django_pgqueue.monitoring.history import fetch_annotated_job
+from django_pgqueue.monitoring.history import fetch_job_with_history_fields
 
 
 def load_job_history(
     job_id: int, *, failures: bool = True, rejections: bool = True, events: bool = True
 ) -> JobHistory:
-    job = fetch_annotated_job(job_id, using="default")
+    job = fetch_job_with_history_fields(job_id, using="default")
     return get_job_history(job, failures=failures, rejections=rejections, events=events, using="default")
 
 

@@ -66,7 +66,7 @@ def test_schedules_option_accepts_each_type_of_rule(set_options, schedule, expec
         ({**ENTRY, "schedule": "0 24 * * *"}, "the hour must be 0 to 23"),
         ({**ENTRY, "schedule": "@reboot"}, "The nicknames are @hourly"),
         ({**ENTRY, "schedule": Every(HOUR, name="other")}, "Remove name='other'"),
-        ({**ENTRY, "schedule": Every(HOUR, kwargs={"a": 1}), "kwargs": {}}, "Remove one of them"),
+        ({**ENTRY, "schedule": Every(HOUR, kwargs={"a": 1}), "kwargs": {}}, "kwargs is set twice"),
         ({**ENTRY, "args": "12"}, "'args' must be a list"),
         ({**ENTRY, "args": [1, 2, 3]}, "too many positional arguments"),
         ({**ENTRY, "queue": None}, "'queue' must be the name of a queue"),

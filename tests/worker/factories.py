@@ -6,7 +6,7 @@ import threading
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from django_pgqueue.constants import Fencing
+from django_pgqueue.constants import FencingMode
 from django_pgqueue.jobs.lease import ClaimedJob, Lease, seconds_since_boot, to_epoch_microseconds
 
 
@@ -35,6 +35,6 @@ def make_lease(**overrides: Any) -> Lease:
         "worker": "w",
         "enqueued": to_epoch_microseconds(datetime.now(UTC)),
         "duration": timedelta(seconds=30),
-        "fencing": Fencing.TOKEN,
+        "fencing": FencingMode.TOKEN,
     }
     return Lease(**{**defaults, **overrides})

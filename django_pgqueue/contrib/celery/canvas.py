@@ -20,7 +20,7 @@ from .blocking import run_in_thread_if_called_from_async
 from .config import celery_settings
 from .options import (
     CALL_OPTIONS,
-    apply_start_and_expiry,
+    apply_countdown_eta_and_expires,
     convert_celery_time_limits,
     reject_unsupported_options,
     to_list,
@@ -351,7 +351,7 @@ def _signature_to_workflow_step(
     if previous is not None and not signature.immutable:
         args = (None, *args)
         headers[INPUT_HEADER] = "results" if isinstance(previous, group) else "result"
-    native_task = apply_start_and_expiry(task.native_task, {"expires": task.expires, **options})
+    native_task = apply_countdown_eta_and_expires(task.native_task, {"expires": task.expires, **options})
     overrides: dict[str, Any] = {}
     if options.keys() & {"soft_time_limit", "time_limit"}:
         overrides |= convert_celery_time_limits(*task.get_time_limits(options))

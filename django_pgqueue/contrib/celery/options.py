@@ -101,7 +101,7 @@ def convert_celery_time_limits(soft_limit: float | None, hard_limit: float | Non
     return {"timeout": timeout, "timeout_grace": to_timedelta(hard_limit) - timeout}
 
 
-def apply_start_and_expiry(task: PgTask[..., Any], options: Mapping[str, Any]) -> PgTask[..., Any]:
+def apply_countdown_eta_and_expires(task: PgTask[..., Any], options: Mapping[str, Any]) -> PgTask[..., Any]:
     """Return a copy of a task with Celery's `countdown`, `eta` and `expires` options applied."""
     start = options.get("countdown") or options.get("eta")
     delay = max(to_timedelta(start or 0), timedelta(0))

@@ -88,7 +88,7 @@ class Request(SimpleNamespace):
         return getattr(self, name, default)
 
 
-def count_crashes(context: JobContext) -> int:
+def count_crashed_attempts(context: JobContext) -> int:
     """Return how many of a job's earlier attempts ended because their process died or lost its lease."""
     earlier_attempts = context.attempt - 1
     if not earlier_attempts:

@@ -54,7 +54,7 @@ from .options import (
     to_list,
     to_timedelta,
 )
-from .request import Request, build_celery_request_for_job, count_crashes
+from .request import Request, build_celery_request_for_job, count_crashed_attempts
 from .result import AsyncResult, EagerResult, running_task_id
 
 if TYPE_CHECKING:
@@ -307,7 +307,7 @@ class Task:
         limit = self.max_retries if max_retries is None else max_retries
         if request.is_last_attempt or (limit is not None and request.retries >= limit):
             raise exc or MaxRetriesExceededError(
-                f"{self.name} cannot be retried again after {request.retries} retries."
+                f"{self.name} has reached its retry limit after {request.retries} retries."
             )
         request.pending_retry = Retry(
             exc=exc, when=eta or (self.default_retry_delay if countdown is None else countdown)
@@ -484,7 +484,7 @@ class Task:
 
     def _run_job(self, context: JobContext, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """Run one attempt of a job, converting Celery's `Retry` exception to `django_pgqueue.Retry`."""
-        crashes = count_crashes(context)
+        crashes = count_crashed_attempts(context)
         if crashes and crashes >= _get_max_crashes_per_job():
             raise DoNotRetry(
                 f"The job crashed or lost its lease {crashes} times and has reached the MAX_ATTEMPTS limit."
@@ -523,7 +523,8 @@ class Task:
             if self.ignore_result or celery_settings.task_ignore_result:
                 return None
             logger.warning(
-                "Job %s (%s): its result is stored as None. Set ignore_result=True if nothing reads it. %s",
+                "Job %s (%s): the return value has an unsupported type and was stored as None."
+                " If you do not need the result, set ignore_result=True. %s",
                 *(context.job_id, self.name, error),
                 extra=log_extra("celery_result_discarded"),
             )
@@ -547,23 +548,25 @@ class Task:
             if call_error_hooks:
                 info = ExceptionInfo(error)
                 if request.pending_retry:
-                    self._call_hook("on_retry", request.pending_retry.exc, *call, info)
+                    self._call_task_hook("on_retry", request.pending_retry.exc, *call, info)
                 elif request.has_timed_out and self._should_retry_on_timeout and not request.is_last_attempt:
-                    self._call_hook("on_retry", error, *call, info)  # The worker retries the timeout itself.
+                    self._call_task_hook(
+                        "on_retry", error, *call, info
+                    )  # The worker retries the timeout itself.
                 else:
-                    self._call_hook("on_failure", error, *call, info)
-                    self._call_hook("after_return", "FAILURE", error, *call, info)
+                    self._call_task_hook("on_failure", error, *call, info)
+                    self._call_task_hook("after_return", "FAILURE", error, *call, info)
             if request.pending_retry and request.pending_retry is not error:
                 raise request.pending_retry from error
             raise
         else:
-            self._call_hook("on_success", value, *call)
-            self._call_hook("after_return", "SUCCESS", value, *call, None)
+            self._call_task_hook("on_success", value, *call)
+            self._call_task_hook("after_return", "SUCCESS", value, *call, None)
             return value
         finally:
             _requests.reset(token)
 
-    def _call_hook(self, name: str, *args: Any) -> None:
+    def _call_task_hook(self, name: str, *args: Any) -> None:
         """Call a Celery hook such as `on_success()`. When running as a job, log its errors instead of
         raising.
         """

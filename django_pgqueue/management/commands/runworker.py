@@ -14,7 +14,7 @@ from django.db import connections
 from ...conf import are_schedules_enabled, is_debug
 from ...db.sessions import find_undersized_pools
 from ...jobs.results import get_schedule_databases
-from ...log import LogLevels, enable_console_logging, log_extra, logger
+from ...log import ConsoleLogLevels, enable_console_logging, log_extra, logger
 from ...monitoring import tracing
 from ...tasks.registry import discover_tasks, get_imported_task_paths
 from ...tasks.schedules import ScheduleDeclaration, get_declared_schedules
@@ -22,10 +22,10 @@ from ...worker.executor import is_threading_patched_by_gevent
 from ...worker.main import Worker
 from ...worker.options import PoolKind
 from ...worker.os_signals import schedule_forced_exit
-from ..autoreload import Reloader
+from ..autoreload import WorkerReloader
 from ..base import (
-    QueueCommand,
-    format_queues,
+    BasePgQueueCommand,
+    format_served_queues,
     format_table,
     usage_error,
 )
@@ -36,7 +36,7 @@ MAX_BANNER_ITEMS = 10
 LOG_LEVELS = {0: logging.ERROR, 1: logging.INFO, 2: logging.INFO, 3: logging.DEBUG}
 
 
-class Command(QueueCommand):
+class Command(BasePgQueueCommand):
     """The `runworker` command, which runs a worker in the current process.
 
     When run from the command line, the command may force the process to exit after the worker stops. When run
@@ -46,7 +46,7 @@ class Command(QueueCommand):
     help = "Starts a worker, which runs jobs until it receives SIGTERM or SIGINT."
     examples = ("-Q emails,reports -c 8", "--pool processes --max-memory 500", "--batch", "--reload")
     exit_codes = {
-        **QueueCommand.exit_codes,
+        **BasePgQueueCommand.exit_codes,
         0: "The worker shut down gracefully.",
         1: "The worker crashed or could not start.",
         130: "A repeated SIGINT forced the exit (128 + N for another signal N).",
@@ -61,7 +61,7 @@ class Command(QueueCommand):
         """Run the worker, or supervise it in a subprocess if `--reload` is given."""
         if options["reload"]:
             build_worker_settings(options)  # Fail now, because reloading cannot fix an invalid option.
-            sys.exit(Reloader().run())
+            sys.exit(WorkerReloader().run())
         worker = self.make_worker(options)
         discover_tasks()
         schedules = [
@@ -135,7 +135,7 @@ class Command(QueueCommand):
         rules = sorted(f"{each.name}: {each.rule} {each.time_zone}" for each in schedules)
         sections = {
             "Pool": [f"{settings.pool}, concurrency {settings.concurrency}"],
-            "Queues": [format_queues(settings.queues, settings.excluded)],
+            "Queues": [format_served_queues(settings.queues, settings.excluded)],
             "Tasks": _truncate_list_for_startup_banner(tasks, verbosity)
             or ["none found in the apps' tasks modules"],
             "Schedules": _truncate_list_for_startup_banner(rules, verbosity) or ["none declared in code"],
@@ -169,7 +169,7 @@ def should_log_every_job(verbosity: int) -> bool:
     return verbosity > 1 or is_debug()
 
 
-def get_log_levels(verbosity: int) -> LogLevels:
+def get_log_levels(verbosity: int) -> ConsoleLogLevels:
     """Return the console log levels for the worker and for jobs."""
     level = LOG_LEVELS.get(verbosity, logging.DEBUG)
-    return LogLevels(level, level if should_log_every_job(verbosity) else max(level, logging.WARNING))
+    return ConsoleLogLevels(level, level if should_log_every_job(verbosity) else max(level, logging.WARNING))

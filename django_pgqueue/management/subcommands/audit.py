@@ -8,20 +8,23 @@ from django.core.management.base import CommandError, CommandParser
 
 from ...monitoring.audit import audit
 from ..base import (
-    QueueCommand,
+    BasePgQueueCommand,
     add_database_option,
+    database_errors_as_command_error,
     format_json,
     get_database_alias,
-    report_database_errors,
 )
 
 
-class Command(QueueCommand):
+class Command(BasePgQueueCommand):
     """Run consistency checks on the queue's tables and report whether each one passes."""
 
     help = "Checks the queue's invariants with read-only queries, and lists jobs that violate them."
     examples = ("", "--json")
-    exit_codes = {**QueueCommand.exit_codes, 1: "An invariant is violated, or a database error occurred."}
+    exit_codes = {
+        **BasePgQueueCommand.exit_codes,
+        1: "An invariant is violated, or a database error occurred.",
+    }
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the `--json` and `--database` options."""
@@ -31,7 +34,7 @@ class Command(QueueCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         """Run the audit and print its findings."""
         using = get_database_alias(options["database"])
-        with report_database_errors():
+        with database_errors_as_command_error():
             findings = audit(using=using)
         violations = [finding for finding in findings if not finding.is_satisfied]
         if options["json"]:

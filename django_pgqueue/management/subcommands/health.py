@@ -25,7 +25,7 @@ from ...monitoring.health import (
 from ...monitoring.overview import Overview
 from ...monitoring.status import WorkerHealth, format_job_count
 from ..base import (
-    QueueCommand,
+    BasePgQueueCommand,
     format_count,
     get_database_aliases,
     parse_queue_names,
@@ -48,7 +48,7 @@ class ExitCode(IntEnum):
 MOST_SEVERE_FIRST = (ExitCode.CRITICAL, ExitCode.UNKNOWN, ExitCode.WARNING, ExitCode.OK)
 
 
-class Command(QueueCommand):
+class Command(BasePgQueueCommand):
     """Check the queue's health and report the result as a Nagios-style exit status.
 
     If the check itself fails, for example on a database error, the result is UNKNOWN. With several databases,

@@ -23,11 +23,11 @@ from ...serialization import decode_headers, encode_headers, normalize_arguments
 from ...tasks.arguments import check_task_arguments
 from ...tasks.registry import find_task
 from ..base import (
-    QueueCommand,
+    BasePgQueueCommand,
+    database_errors_as_command_error,
     format_count,
     format_table,
     parse_queue_names,
-    report_database_errors,
     usage_error,
 )
 
@@ -43,7 +43,7 @@ _UNSCHEDULED_YEAR = 9998
 _COLUMNS = ("pk", "task_path", "args_kwargs", "queue_name", "priority", "run_after", "backend_name")
 
 
-class Command(QueueCommand):
+class Command(BasePgQueueCommand):
     """Move waiting tasks from the django-tasks-db table into this queue.
 
     Each waiting row is enqueued as a job and then deleted. Running and finished rows are not changed.
@@ -52,7 +52,7 @@ class Command(QueueCommand):
     help = "Moves waiting jobs from django-tasks-db into this queue."
     examples = ("--dry-run", "--queue-name emails,reports")
     exit_codes = {
-        **QueueCommand.exit_codes,
+        **BasePgQueueCommand.exit_codes,
         1: "A waiting job cannot be moved, or a database error occurred.",
     }
 
@@ -79,7 +79,7 @@ class Command(QueueCommand):
         except LookupError:
             text = "django_tasks_db is not in INSTALLED_APPS. Keep it installed until its jobs are moved."
             raise usage_error(text) from None
-        with report_database_errors():
+        with database_errors_as_command_error():
             result = move_waiting_rows_to_queue(rows, dry_run=options["dry_run"])
             running = count_running_tasks_in_source_table(rows)
             finished = count_finished_django_tasks_db_rows(rows)

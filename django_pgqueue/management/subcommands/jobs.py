@@ -16,19 +16,19 @@ from ...constants import UNFINISHED_STATES, WAITING_STATES, State
 from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...monitoring.explain import JobHistory, get_job_history
-from ...monitoring.history import Attempt, HistoryEntry, fetch_annotated_job, format_timestamp
+from ...monitoring.history import Attempt, HistoryEntry, fetch_job_with_history_fields, format_timestamp
 from .. import filters
 from ..base import (
     ActionSubparsers,
-    QueueCommand,
+    BasePgQueueCommand,
     add_changed_by_option,
+    database_errors_as_command_error,
     format_count,
     format_datetime,
     format_json,
     format_table,
     get_database_alias,
     get_system_user,
-    report_database_errors,
     usage_error,
 )
 
@@ -48,7 +48,7 @@ TABLE_COLUMNS = (
 UNKNOWN_TIME = "?"
 
 
-class BulkAction(NamedTuple):
+class BulkJobAction(NamedTuple):
     """The definition of a `pgqueue jobs` action that changes jobs, such as `retry` or `cancel`.
 
     The action selects jobs in `default_states` unless the user passes job IDs or `--state`.
@@ -61,37 +61,37 @@ class BulkAction(NamedTuple):
 
 
 BULK_ACTIONS = {
-    "cancel": BulkAction(
+    "cancel": BulkJobAction(
         operations.cancel_many,
         UNFINISHED_STATES,
         "Cancel waiting jobs, and request cancellation of running jobs.",
         ("42 --force", "--queue-name emails --dry-run"),
     ),
-    "retry": BulkAction(
+    "retry": BulkJobAction(
         operations.retry_many,
         (State.FAILED,),
         "Run finished jobs again, with a full set of attempts. Jobs that succeeded require --state done.",
         ("42 43", "--task send_receipt"),
     ),
-    "run-now": BulkAction(
+    "run-now": BulkJobAction(
         operations.run_now_many, (State.SCHEDULED,), "Make scheduled jobs ready immediately.", ("42",)
     ),
-    "reschedule": BulkAction(
+    "reschedule": BulkJobAction(
         operations.reschedule_many, WAITING_STATES, "Change when waiting jobs run.", ("42 --run-after 2h",)
     ),
-    "move": BulkAction(
+    "move": BulkJobAction(
         operations.move_many,
         WAITING_STATES,
         "Change the queue or priority of waiting jobs.",
         ("42 --to-priority 10", "--queue-name default --to-queue reports"),
     ),
-    "revoke-lease": BulkAction(
+    "revoke-lease": BulkJobAction(
         operations.revoke_lease_many,
         (State.RUNNING,),
         "Revoke the leases of running jobs and make the jobs ready. The current attempt still counts.",
         ("42",),
     ),
-    "delete": BulkAction(
+    "delete": BulkJobAction(
         operations.delete_many,
         (),
         "Delete jobs with their failures, effects, events and rejections. Running jobs are skipped.",
@@ -100,13 +100,13 @@ BULK_ACTIONS = {
 }
 
 
-class Command(QueueCommand):
+class Command(BasePgQueueCommand):
     """Inspect jobs, and change them with the same operations as the admin."""
 
     help = "Lists, explains, retries, cancels and otherwise changes jobs, selected by ID or by filters."
     examples = ("list --state failed", "explain 42", "retry 42", "cancel --queue-name emails --dry-run")
     exit_codes = {
-        **QueueCommand.exit_codes,
+        **BasePgQueueCommand.exit_codes,
         1: "A job was not found or not changed, or a database error occurred.",
     }
 
@@ -138,10 +138,12 @@ class Command(QueueCommand):
         for name, bulk_action in BULK_ACTIONS.items():
             parsers[name] = action = actions.add(name, bulk_action.help, examples=bulk_action.examples)
             filters.add_job_filter_options(action, bulk_action.default_states)
+            states = "/".join(bulk_action.default_states)
+            all_jobs = f"all {states} jobs" if states else "all jobs"
             action.add_argument(
                 "--all",
                 action="store_true",
-                help="Select all jobs in the default states. Required if no IDs or filters are given.",
+                help=f"Select {all_jobs}. Required if no IDs or filters are given.",
             )
             action.add_argument(
                 "--dry-run", action="store_true", help="List the selected jobs without changing them."
@@ -163,7 +165,7 @@ class Command(QueueCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         """List, explain or change jobs, depending on the action given on the command line."""
         using = get_database_alias(options["database"])
-        with report_database_errors():
+        with database_errors_as_command_error():
             if options["action"] == "list":
                 jobs = filters.select_jobs(options, (), using=using).order_by("-pk")
                 jobs = jobs[: filters.parse_limit_option(options, DEFAULT_LIST_LIMIT)]
@@ -178,7 +180,7 @@ class Command(QueueCommand):
     @translation.override(None)
     def _print_job_history(self, using: str, options: dict[str, Any]) -> None:
         job_id = filters.parse_job_id(options["id"])
-        job = fetch_annotated_job(job_id, using=using)
+        job = fetch_job_with_history_fields(job_id, using=using)
         if job is None:
             raise CommandError(
                 f"Job {job_id} does not exist in database {using!r}. It may have been pruned or deleted.",
@@ -190,7 +192,7 @@ class Command(QueueCommand):
         else:
             self.stdout.write("\n".join(format_history(history, tracebacks=options["verbosity"] > 1)))
 
-    def _apply_action_to_jobs(self, action: BulkAction, using: str, options: dict[str, Any]) -> None:
+    def _apply_action_to_jobs(self, action: BulkJobAction, using: str, options: dict[str, Any]) -> None:
         if not (
             options["all"]
             or options["ids"]
@@ -266,7 +268,7 @@ class Command(QueueCommand):
         self.stdout.write(format_json(list(jobs.values(*columns))))
 
 
-def _build_no_jobs_selected_error(action: BulkAction) -> CommandError:
+def _build_no_jobs_selected_error(action: BulkJobAction) -> CommandError:
     flags = ", ".join(f"--{name.replace('_', '-')}" for name in filters.FILTER_OPTIONS)
     condition = f" that is {' or '.join(action.default_states)}" if action.default_states else ""
     return usage_error(f"Specify job IDs, filters ({flags}), or --all for every job{condition}.")

@@ -18,14 +18,14 @@ from ...policies.limits import get_limit_keys_with_blocked_jobs
 from ...tasks.limits import Rate
 from ..base import (
     ActionSubparsers,
-    QueueCommand,
+    BasePgQueueCommand,
     add_changed_by_option,
+    database_errors_as_command_error,
     format_json,
     format_table,
     get_database_alias,
     get_system_user,
     parse_integer,
-    report_database_errors,
     usage_error,
 )
 from ..filters import parse_duration
@@ -33,13 +33,13 @@ from ..filters import parse_duration
 DEFAULT_LIST_LIMIT = 50
 
 
-class Command(QueueCommand):
+class Command(BasePgQueueCommand):
     """List concurrency and rate limits, and override them at runtime without changing task code."""
 
     help = "Lists concurrency and rate limits, and sets or clears overrides."
     examples = ("list", "set shop.tasks.send_mail:tenant-42 --rate 100/m")
     exit_codes = {
-        **QueueCommand.exit_codes,
+        **BasePgQueueCommand.exit_codes,
         1: "There is no override to clear, or a database error occurred.",
     }
 
@@ -75,7 +75,10 @@ class Command(QueueCommand):
         add(
             "--burst",
             metavar="N",
-            help="With --rate, the number of jobs that may start together (default: 50 ms of the rate, rounded up).",
+            help=(
+                "With --rate, the number of jobs that may start together"
+                " (default: as many as the rate allows in 50 ms, rounded up)."
+            ),
         )
 
         action = actions.add(
@@ -88,7 +91,7 @@ class Command(QueueCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         """Run the selected action and print the status of the affected limits."""
         using = get_database_alias(options["database"])
-        with report_database_errors():
+        with database_errors_as_command_error():
             if options["action"] == "list":
                 self._list_limits(using, options)
                 return

@@ -20,18 +20,18 @@ from ...maintenance.prune import (
 )
 from ...models import Event, Rejection
 from ..base import (
-    QueueCommand,
+    BasePgQueueCommand,
     add_database_option,
+    database_errors_as_command_error,
     format_count,
-    report_database_errors,
 )
-from ..worker_options import resolve_backend
+from ..worker_options import resolve_backend_option
 
 RecordModel = type[Event] | type[Rejection]
 RECORD_MODELS: tuple[RecordModel, ...] = (Event, Rejection)
 
 
-class Command(QueueCommand):
+class Command(BasePgQueueCommand):
     """Delete finished jobs and history records that are older than their retention period.
 
     Workers do this automatically, so the command is only needed if workers rarely run.
@@ -55,9 +55,9 @@ class Command(QueueCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Delete the rows in batches, or only count them if `--dry-run` is given."""
-        alias, backend_options, using = resolve_backend(options["backend"], options["database"])
+        alias, backend_options, using = resolve_backend_option(options["backend"], options["database"])
         rules = get_all_retention_rules(backend_options, alias, lease=backend_options.lease)
-        with report_database_errors():
+        with database_errors_as_command_error():
             enable_autocommit(using)
             if options["dry_run"]:
                 self._print_dry_run_counts(rules, using)

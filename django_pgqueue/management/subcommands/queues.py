@@ -14,15 +14,15 @@ from ...log import escape_unprintable
 from ...monitoring.status import QueueStatus, format_job_count
 from ..base import (
     ActionSubparsers,
-    QueueCommand,
+    BasePgQueueCommand,
     add_changed_by_option,
+    database_errors_as_command_error,
     format_datetime,
     format_json,
     format_table,
     get_database_alias,
     get_system_user,
     parse_integer,
-    report_database_errors,
     usage_error,
 )
 from ..filters import parse_time
@@ -30,7 +30,7 @@ from ..filters import parse_time
 NO_LIMIT = "none"
 
 
-class Command(QueueCommand):
+class Command(BasePgQueueCommand):
     """Inspect queues, and change the queue settings that all workers share."""
 
     help = "Lists, pauses and resumes queues, and limits their concurrency across all workers."
@@ -76,7 +76,7 @@ class Command(QueueCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         """Run the selected action and print the status of the affected queues."""
         using, action, names = get_database_alias(options["database"]), options["action"], options["queues"]
-        with report_database_errors():
+        with database_errors_as_command_error():
             if action == "list":
                 statuses = operations.queue_status(names or None, using=using)
                 self._print_json(statuses) if options["json"] else self._print_table(statuses)

@@ -15,13 +15,13 @@ from ...models import Schedule
 from ...operations import ScheduleStatus
 from ..base import (
     ActionSubparsers,
-    QueueCommand,
+    BasePgQueueCommand,
     add_changed_by_option,
+    database_errors_as_command_error,
     format_json,
     get_database_alias,
     get_system_user,
     is_valid_postgres_text,
-    report_database_errors,
     usage_error,
 )
 
@@ -39,13 +39,13 @@ JSON_FIELDS = (
 )
 
 
-class Command(QueueCommand):
+class Command(BasePgQueueCommand):
     """Inspect and manage the schedules of periodic tasks."""
 
     help = "Lists, runs, enables, disables and synchronizes the schedules of periodic tasks."
     examples = ("list", "run nightly", "disable shop.tasks.clean_up", "sync")
     exit_codes = {
-        **QueueCommand.exit_codes,
+        **BasePgQueueCommand.exit_codes,
         1: "The action failed, or a database error occurred.",
         2: "Invalid arguments or settings, or an unknown schedule.",
     }
@@ -80,18 +80,18 @@ class Command(QueueCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         """List, run, enable, disable or synchronize schedules, as requested on the command line."""
         using = get_database_alias(options["database"])
-        with report_database_errors():
+        with database_errors_as_command_error():
             if options["action"] == "list":
                 statuses = _get_schedule_statuses(options["names"], using)
                 self._print_json(statuses) if options["json"] else self._print_schedules_as_text(statuses)
                 return
             enable_autocommit(using)
             try:
-                self._apply_action(options["action"], using, options)
+                self._apply_action_to_schedule(options["action"], using, options)
             except ValueError as error:
                 raise CommandError(escape_unprintable(str(error)), returncode=1) from None
 
-    def _apply_action(self, action: str, using: str, options: dict[str, Any]) -> None:
+    def _apply_action_to_schedule(self, action: str, using: str, options: dict[str, Any]) -> None:
         if action == "sync":
             self.stdout.write(escape_unprintable(str(operations.sync_schedules(using=using))))
             return

@@ -19,7 +19,7 @@ from django.utils.formats import number_format
 from ...constants import STATUS_TIMEOUT, WATCH_INTERVAL
 from ...formatting import format_duration
 from ...log import escape_unprintable
-from ...monitoring.health import OldestSnapshot, QueueHealth, QueueOverview, Severity
+from ...monitoring.health import OldestDatabaseSnapshot, QueueHealth, QueueOverview, Severity
 from ...monitoring.overview import Overview
 from ...monitoring.status import (
     MAX_COUNTED_JOBS,
@@ -30,11 +30,11 @@ from ...monitoring.status import (
     format_job_count,
 )
 from ..base import (
-    QueueCommand,
+    BasePgQueueCommand,
     format_count,
     format_datetime,
     format_json,
-    format_queues,
+    format_served_queues,
     format_table,
     get_database_aliases,
     parse_seconds,
@@ -54,7 +54,7 @@ _SEVERITY_ORDER = (
 )
 
 
-class Command(QueueCommand):
+class Command(BasePgQueueCommand):
     """Print the monitoring overview as text or JSON."""
 
     help = "Shows current problems, queues, workers and the failures of the last hour."
@@ -123,10 +123,12 @@ class Command(QueueCommand):
 
     def _render_status_report(self, overview: Overview) -> str:
         if not self.stdout.isatty():
-            return render_sections(
+            return render_report_sections(
                 build_report_sections(overview), get_terminal_size((PIPED_OUTPUT_WIDTH, 0)).columns
             )
-        return render_sections(build_report_sections(overview), get_terminal_size().columns, self.style)
+        return render_report_sections(
+            build_report_sections(overview), get_terminal_size().columns, self.style
+        )
 
     def _render_databases(self, overviews: dict[str, Overview | str], last_known: dict[str, Overview]) -> str:
         """Render each database's report, or its error followed by its last known status."""
@@ -290,7 +292,7 @@ def _build_worker_section(workers: Sequence[WorkerStatus], now: datetime) -> Sta
             f"{worker.running}/{worker.concurrency}",
             _format_age(now - worker.seen_at),
             format_duration(now - worker.started_at),
-            escape_unprintable(format_queues(worker.queues, worker.excluded)),
+            escape_unprintable(format_served_queues(worker.queues, worker.excluded)),
         )
         for worker in workers
     ]
@@ -339,7 +341,7 @@ def _build_reclaimed_jobs_section(overview: Overview) -> StatusReportSection:
     return StatusReportSection(heading="RECLAIMED JOBS", header=header, rows=rows)
 
 
-def _describe_oldest_database_snapshot(snapshot: OldestSnapshot, now: datetime) -> str:
+def _describe_oldest_database_snapshot(snapshot: OldestDatabaseSnapshot, now: datetime) -> str:
     unknown = "unknown (requires pg_read_all_stats)"
     if not snapshot.holder:
         return "none" if snapshot.all_sessions_visible else unknown
@@ -382,7 +384,9 @@ STYLE_ROLES = {
 }
 
 
-def render_sections(sections: Iterable[StatusReportSection], width: int, style: Style | None = None) -> str:
+def render_report_sections(
+    sections: Iterable[StatusReportSection], width: int, style: Style | None = None
+) -> str:
     """Render the sections as text wrapped to `width` columns.
 
     If `style` is given, headings and rows that need attention are coloured.

@@ -12,27 +12,27 @@ from ... import operations
 from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...monitoring.status import WorkerStatus
-from ...operations.workers import get_drain_message
+from ...operations.workers import describe_worker_shutdown_request
 from ..base import (
     ActionSubparsers,
-    QueueCommand,
+    BasePgQueueCommand,
     add_changed_by_option,
+    database_errors_as_command_error,
     format_datetime,
     format_json,
-    format_queues,
+    format_served_queues,
     format_table,
     get_database_alias,
     get_system_user,
-    report_database_errors,
 )
 
 
-class Command(QueueCommand):
+class Command(BasePgQueueCommand):
     """List the registered workers, or ask workers to shut down gracefully."""
 
     help = "Lists workers, or shuts them down gracefully."
     examples = ("list", "drain WORKER_ID")
-    exit_codes = {**QueueCommand.exit_codes, 1: "A worker was not found, or a database error occurred."}
+    exit_codes = {**BasePgQueueCommand.exit_codes, 1: "A worker was not found, or a database error occurred."}
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the `list` and `drain` (graceful shutdown) actions and their options."""
@@ -52,7 +52,7 @@ class Command(QueueCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         """List workers or request their graceful shutdown, as requested on the command line."""
         using = get_database_alias(options["database"])
-        with report_database_errors():
+        with database_errors_as_command_error():
             if options["action"] == "drain":
                 self._request_worker_shutdown(using, options)
                 return
@@ -73,7 +73,9 @@ class Command(QueueCommand):
             except ValueError as error:
                 errors.append(str(error))
             else:
-                self.stdout.write(f"{escape_unprintable(worker.id)}: {get_drain_message(worker)}")
+                self.stdout.write(
+                    f"{escape_unprintable(worker.id)}: {describe_worker_shutdown_request(worker)}"
+                )
         if errors:
             raise CommandError("; ".join(errors), returncode=1)
 
@@ -83,7 +85,7 @@ class Command(QueueCommand):
             state = str(worker.health.label)
             if worker.is_drain_pending:
                 state = f"{state}, drain requested"
-            queues = format_queues(worker.queues, worker.excluded)
+            queues = format_served_queues(worker.queues, worker.excluded)
             running = f"{worker.running} of {worker.concurrency}"
             rows.append(
                 (

@@ -21,7 +21,7 @@ from typing import Any
 
 from django.db import connections
 
-from ...conf import raw_options, read_options
+from ...conf import get_raw_backend_options, parse_backend_options
 from ...db.routing import use_database
 from ...db.sessions import configure_worker_connections
 from ...exceptions import JobCrashed, JobTimeout
@@ -62,7 +62,7 @@ def main(channel: MessageChannel, counters: ChildProcessCounters, settings: Chil
         signal.signal(number, ignore_signal)
     for alias, name in settings.database_names.items():
         connections[alias].settings_dict["NAME"] = name
-    options = read_options(settings.backend, raw_options(settings.backend))
+    options = parse_backend_options(settings.backend, get_raw_backend_options(settings.backend))
     reuse = IDLE_CONNECTIONS.connection_reuse_scope(name=settings.name, enabled=options.reuse_connections)
     with configure_worker_connections(lease=settings.lease, name=settings.name), reuse:
         _run_and_exit_on_error(ChildJobRunner(channel, counters, settings).run_until_stopped)
@@ -93,7 +93,7 @@ class ChildJobRunner:
         self._todo: queue.SimpleQueue[tuple[list[ClaimedJob], RunJobsMessage] | OutcomeSaveResult | None] = (
             queue.SimpleQueue()
         )
-        options = read_options(settings.backend, raw_options(settings.backend))
+        options = parse_backend_options(settings.backend, get_raw_backend_options(settings.backend))
         self._executor = JobExecutor(
             options, on_options=self._send_task_options, on_unknown=self._report_unknown_task
         )

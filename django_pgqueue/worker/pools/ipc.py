@@ -23,7 +23,7 @@ from math import inf
 from multiprocessing.process import BaseProcess
 from typing import Any, NamedTuple
 
-from ...constants import Fencing
+from ...constants import FencingMode
 from ...db.errors import first_line_of_error
 from ...jobs.lease import ClaimedJob, Lease, LeaseKey
 from ...jobs.outcomes import AttemptOutcome, OutcomeSaveResult
@@ -401,7 +401,7 @@ class TaskOptionsMessage:
     key: LeaseKey
     since: float  # When the options took effect.
     duration: timedelta
-    fencing: Fencing
+    fencing: FencingMode
     timeout: float | None
     timeout_grace: float
     backoff: Backoff | dict[type[BaseException], Backoff | None] | None

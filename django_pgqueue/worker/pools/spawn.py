@@ -31,7 +31,7 @@ from typing import Any
 
 import django
 
-from ...log import LogLevels, enable_console_logging
+from ...log import ConsoleLogLevels, enable_console_logging
 
 PR_SET_PDEATHSIG = 1  # prctl(2)
 
@@ -115,7 +115,7 @@ def _bootstrap_child(
     multiprocessing.set_start_method(None, force=True)
     django.setup()
     if settings["log_levels"] is not None:
-        enable_console_logging(LogLevels(*settings["log_levels"]))
+        enable_console_logging(ConsoleLogLevels(*settings["log_levels"]))
     child = import_module("django_pgqueue.worker.pools.child")  # Imports models, so it must follow setup().
     child.main(MessageChannel(sock), counters, ChildSettings(**settings))
 
@@ -133,7 +133,7 @@ class ChildSettings:
     name: str
     lease: timedelta
     database_names: dict[str, str]
-    log_levels: LogLevels | None = None
+    log_levels: ConsoleLogLevels | None = None
 
 
 class ChildProcessCounters:

@@ -9,7 +9,7 @@ from typing import Any
 from django.db import connections, transaction
 
 from django_pgqueue import consumer
-from django_pgqueue.constants import LEASE, Fencing
+from django_pgqueue.constants import LEASE, FencingMode
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Rejection
@@ -31,8 +31,8 @@ SHORT = timedelta(milliseconds=150)
 def late_completion(lab: ScenarioContext) -> None:
     lab.enqueue("plain", 2)
     for fencing, verdict, state in (
-        (Fencing.TOKEN, "accepted", "done"),
-        (Fencing.STRICT, "expired", "running"),
+        (FencingMode.TOKEN, "accepted", "done"),
+        (FencingMode.STRICT, "expired", "running"),
     ):
         lease = _claim(lab, "A", lease=SHORT)._replace(fencing=fencing)
         lab.wait_for_query(

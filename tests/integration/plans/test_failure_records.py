@@ -6,7 +6,7 @@ import pytest
 
 from django_pgqueue.jobs import claim, outcomes
 from django_pgqueue.jobs.finish import save_failures_and_events
-from django_pgqueue.serialization import render_exception
+from django_pgqueue.serialization import format_exception_as_text
 from tests.integration.plans.explain import explain
 from tests.support.tools import new_job
 
@@ -17,7 +17,7 @@ JOBS = 50
 def test_failure_batch_is_inserted_without_table_reads() -> None:
     for _ in range(JOBS):
         new_job()
-    error = render_exception(LookupError("no such order"))
+    error = format_exception_as_text(LookupError("no such order"))
     ended = [
         outcomes.AttemptOutcome.failed(lease, error, None) for lease in claim.claim(worker="w", limit=JOBS)
     ]

@@ -41,7 +41,7 @@ from django_pgqueue.models import Event, Job, Queue
 from django_pgqueue.operations import transitions
 from django_pgqueue.operations.transitions import RETRY_OPERATION, apply_operation, build_cancel_operation
 from django_pgqueue.policies import queues
-from django_pgqueue.serialization import ErrorText
+from django_pgqueue.serialization import FormattedException
 from django_pgqueue.worker.listener import CANCEL_REQUESTS_SQL
 from tests.integration.plans.explain import explain
 from tests.worker.factories import make_lease
@@ -237,7 +237,7 @@ def test_counting_running_jobs_of_a_queue_uses_an_index(buffer_counts):
     assert not plan.scans_the_table
 
 
-ERROR = ErrorText(exception_class="ValueError", message="wrong", traceback="")
+ERROR = FormattedException(exception_class="ValueError", message="wrong", traceback="")
 HOUR = timedelta(hours=1)
 OUTCOME_FACTORIES = {
     "complete without result": outcomes.AttemptOutcome.done,

@@ -25,7 +25,7 @@ from hypothesis.stateful import (
 )
 
 from django_pgqueue import consumer, serialization
-from django_pgqueue.constants import Action, FailureKind
+from django_pgqueue.constants import FailureKind, JobWriteKind
 from django_pgqueue.jobs import claim as jobs_claim
 from django_pgqueue.jobs import finish as jobs_finish
 from django_pgqueue.jobs import outcomes
@@ -361,7 +361,7 @@ class JobStateMachine(RuleBasedStateMachine):
         def begin() -> None:
             connection.set_autocommit(False)
             if how == "fence":
-                assert Row.objects.held_by(lease).select_for_update(no_key=True).values_list("pk")
+                assert Row.objects.held_by_lease(lease).select_for_update(no_key=True).values_list("pk")
             else:
                 assert jobs_finish.save_outcomes([build_outcome(lease, how)], using="default", wait=True)
 
@@ -461,7 +461,7 @@ def fenced(lease: Lease, strict: bool) -> Lease:
 
 
 def build_outcome(lease: Lease, how: str) -> outcomes.AttemptOutcome:
-    text = serialization.render_exception(ValueError("boom"))
+    text = serialization.format_exception_as_text(ValueError("boom"))
     match how:
         case "complete":
             return outcomes.AttemptOutcome.done(lease, f'{{"by": {lease.generation}}}')
@@ -489,7 +489,7 @@ WRITES: dict[str, Callable[[Lease], Any]] = {
 
 
 def apply(job: Job, outcome: outcomes.AttemptOutcome) -> None:
-    done = outcome.action == Action.COMPLETE
+    done = outcome.action == JobWriteKind.COMPLETE
     job.end(
         str(outcome.action),
         str(outcome.state),

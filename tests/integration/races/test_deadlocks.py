@@ -14,7 +14,7 @@ from django_pgqueue.maintenance import expire
 from django_pgqueue.maintenance.promote import promote_due_jobs
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.operations import transitions
-from django_pgqueue.serialization import render_exception
+from django_pgqueue.serialization import format_exception_as_text
 from testproject.shop.models import Order
 from tests.support.tools import WAIT_TIMEOUT, new_jobs, run_concurrently
 
@@ -39,7 +39,7 @@ def test_deadlocked_queue_transactions_are_retried_and_apply_once():
             runs.append(own)
             with transaction.atomic():
                 shorten_deadlock_timeout()
-                error = render_exception(ValueError("once"))
+                error = format_exception_as_text(ValueError("once"))
                 finish.save_outcomes(
                     [outcomes.AttemptOutcome.failed(own, error, None)], using="default", wait=True
                 )

@@ -93,7 +93,7 @@ def process_jobs_randomly() -> None:
         elif choice == 3:
             consumer.release(lease)
         else:
-            Job.objects.held_by(lease).update(lease_until=lease.started_at)
+            Job.objects.held_by_lease(lease).update(lease_until=lease.started_at)
 
 
 def run_maintenance() -> None:

@@ -13,7 +13,7 @@ from asgiref.sync import sync_to_async
 from django.db import transaction
 
 from django_pgqueue import JobContext, task
-from django_pgqueue.conf import read_options
+from django_pgqueue.conf import parse_backend_options
 from django_pgqueue.jobs import finish
 from django_pgqueue.jobs.lease import ClaimedJob
 from django_pgqueue.jobs.outcomes import AttemptOutcome
@@ -90,7 +90,7 @@ def runner_and_outcomes() -> Iterator[tuple[AsyncJobRunner, queue.SimpleQueue[At
     reached.clear()
     gate.clear()
     ended: queue.SimpleQueue[AttemptOutcome | None] = queue.SimpleQueue()
-    executor = JobExecutor(read_options("default", {}), on_options=lambda claimed_job: None)
+    executor = JobExecutor(parse_backend_options("default", {}), on_options=lambda claimed_job: None)
     runner = AsyncJobRunner(executor, on_finished=lambda claimed_job, outcome: ended.put(outcome))
     yield runner, ended
     gate.set()
