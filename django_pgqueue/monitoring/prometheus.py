@@ -171,9 +171,7 @@ class MultiDatabaseMetrics(Collector):
                     metric.name, Metric(metric.name, metric.documentation, metric.type)
                 )
                 for sample in metric.samples:
-                    family.record_process_stats(
-                        sample.name, {"database": alias, **sample.labels}, sample.value
-                    )
+                    family.add_sample(sample.name, {"database": alias, **sample.labels}, sample.value)
         yield from (up, *merged.values())
 
 

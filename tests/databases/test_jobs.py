@@ -161,7 +161,7 @@ def test_celery_id_finds_its_job_in_any_available_database(monkeypatch):
         with shard(alias):
             job = echo.using(headers={ID_PREFIX_HEADER: prefix}).enqueue(alias)
         ids[alias] = format_task_id(job.id, job.headers)
-    find_jobs = PgQueueBackend._find_jobs
+    find_jobs = PgQueueBackend._fetch_jobs_with_failures
 
     def find_jobs_unless_default(backend, job_ids, using):
         if using == "default":
@@ -169,7 +169,7 @@ def test_celery_id_finds_its_job_in_any_available_database(monkeypatch):
         return find_jobs(backend, job_ids, using)
 
     assert AsyncResult(ids["other"]).native_result.args == ["other"]
-    monkeypatch.setattr(PgQueueBackend, "_find_jobs", find_jobs_unless_default)
+    monkeypatch.setattr(PgQueueBackend, "_fetch_jobs_with_failures", find_jobs_unless_default)
     AsyncResult(ids["other"]).revoke()
     assert get_states() == [["ready"], ["cancelled"]]
     with pytest.raises(OperationalError):

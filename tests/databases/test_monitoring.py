@@ -56,7 +56,7 @@ def test_backlog_in_the_second_database_is_reported():
     first, second = run("status")[1].split("DATABASE  other\n")
     assert "no problems" in first
     assert "No worker is alive" in second
-    assert "start a worker: manage.py runworker --database other\n" in second
+    assert "start a worker: manage.py runworker --database other " in " ".join(second.split())  # May wrap.
     databases = json.loads(run("status", "--json")[1])["databases"]
     assert [len(databases[alias]["problems"]) for alias in ALIASES] == [0, 1]
     metrics = scrape()

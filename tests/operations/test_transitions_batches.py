@@ -10,7 +10,7 @@ from django.db import transaction
 
 from django_pgqueue.models import Event, Job
 from django_pgqueue.operations import transitions
-from django_pgqueue.operations.transitions import RETRY_OPERATION, Operation, build_cancel_operation
+from django_pgqueue.operations.transitions import RETRY_OPERATION, JobOperation, build_cancel_operation
 from tests.support.rows import build_job_pruner, prune_until_done
 from tests.support.tools import DatabaseThread, new_job, new_jobs, row, session, wait_until_blocked
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 INSERT = "INSERT INTO django_pgqueue_job (task, unique_key) VALUES ('shop.tasks.nothing', %s)"
 
 
-def apply_to_all_jobs(operation: Operation, within: timedelta = timedelta(0)) -> Counter[str]:
+def apply_to_all_jobs(operation: JobOperation, within: timedelta = timedelta(0)) -> Counter[str]:
     """Apply the operation to all jobs and count the result messages."""
     job_keys = transitions.iter_job_generations(Job.objects.all(), "default")
     batches = transitions.apply_operation_in_batches(

@@ -51,8 +51,8 @@ def run(*jobs: Job) -> list[Any]:
         thread = threading.Thread(target=body)
         thread.start()
         thread.join(60)
-        if connection.settings_dict["OPTIONS"].get("pool"):
-            connection.close_pool()
+        # An earlier test may have replaced this thread's connection with a copy that ignores the pool option.
+        connections.create_connection("default").close_pool()
     if errors:
         raise errors[0]
     return results
