@@ -220,7 +220,7 @@ class JobResult(TaskResult, Generic[R_co]):
         return ResultPoller(job_id, timeout=timeout, using=get_job_database(self))
 
 
-class RecentWorkerIds(list[str]):
+class WorkerIdsWithJobDetails(list[str]):
     """A list of the IDs of the workers that most recently claimed a job.
 
     It also stores the job's total number of `claims`, its `progress`, its `cancelled` flag and its `database`,
@@ -345,7 +345,7 @@ def task_result_from_job(
             )
             for failure in failures
         ],
-        worker_ids=RecentWorkerIds(
+        worker_ids=WorkerIdsWithJobDetails(
             job.worker_ids,
             claims=job.generation,
             progress=get_job_progress(job),
@@ -384,7 +384,7 @@ def task_result_from_lease(
         enqueued_at=lease.enqueued_at,
         started_at=lease.started_at,
         last_attempted_at=lease.claimed_at,
-        worker_ids=RecentWorkerIds(
+        worker_ids=WorkerIdsWithJobDetails(
             lease.worker_ids, claims=lease.generation, database=using or SELECTED_DATABASE.get()
         ),
         **extra_fields,

@@ -66,7 +66,7 @@ def parse_thresholds(options: dict[str, Any]) -> Thresholds:
     return replace(get_health_thresholds(), **overrides)
 
 
-def fetch_overviews(
+def fetch_status_of_databases(
     queues: Sequence[str] | None = None,
     /,
     *,

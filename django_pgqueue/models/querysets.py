@@ -89,10 +89,6 @@ class JobQuerySet(QuerySet["Job"]):
         """Filter to the job that is still running under `lease`, even if the lease has expired."""
         return self.last_claimed_by(lease).running()
 
-    def with_unexpired_lease(self) -> Self:
-        """Return the jobs whose lease is still valid when the database evaluates the row."""
-        return self.filter(lease_until__gt=ClockTimestamp())
-
     def claimable(self) -> Self:
         """Return the ready jobs that a worker can claim now, ordered by highest priority and then by ID."""
         # A ready job fails these conditions only if its row was edited by hand.

@@ -427,12 +427,14 @@ def explain_why_job_was_requeued(
 
 def _get_repeated_claims_template(all_started: bool, claims: int, earlier_count: int) -> str:
     if earlier_count > MAX_LISTED_REASONS and earlier_count < claims - 1:
-        return _("Claimed {count} times. Outcomes of the previous {shown} attempts: {reasons}. Last: {why}.")
+        return _(
+            "Claimed {count} times. Outcomes of the previous {shown} attempts: {reasons}. Latest outcome: {why}."
+        )
     if earlier_count > MAX_LISTED_REASONS:
         return (
-            _("Ran {count} times. Earlier outcomes: {reasons}. Last: {why}.")
+            _("Ran {count} times. Earlier outcomes: {reasons}. Latest outcome: {why}.")
             if all_started
-            else _("Claimed {count} times. Earlier outcomes: {reasons}. Last: {why}.")
+            else _("Claimed {count} times. Earlier outcomes: {reasons}. Latest outcome: {why}.")
         )
     if claims == 2:
         return _("Ran twice: {why}.") if all_started else _("Claimed twice: {why}.")
@@ -538,7 +540,9 @@ def _get_attempt_end_message_template(event: Any) -> str:
         EventKind.RELEASED: _("generation {generation} was released at {at} ({note})"),
         EventKind.SNOOZED: _("generation {generation} snoozed at {at} ({note})"),
         EventKind.CONFLICT: _("generation {generation} was rolled back in a conflict at {at}"),
-        EventKind.UNKNOWN_TASK: _("the worker of generation {generation} could not find the task at {at}"),
+        EventKind.UNKNOWN_TASK: _(
+            "at {at}, the worker that claimed generation {generation} could not import the task"
+        ),
         EventKind.LEASE_REVOKED: _("{who} revoked the lease of generation {generation} at {at}"),
     }
     return templates.get(event.kind, _("generation {generation} did not start before the job expired"))

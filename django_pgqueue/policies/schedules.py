@@ -203,7 +203,7 @@ class Scheduler:
             return plan_schedule(schedule, now)
         except InvalidSchedule as error:
             self._record_error(schedule, str(error), disable=True)
-        except ScheduleTaskMismatch as error:
+        except ScheduledTaskCannotBeEnqueued as error:
             self._record_error(schedule, str(error))
         except (Exception, SystemExit) as error:
             # Raised by project code, such as a task module or a key function.
@@ -422,7 +422,7 @@ class InvalidSchedule(Exception):
     """The schedule's rule or time zone is invalid, so it cannot run until it is corrected."""
 
 
-class ScheduleTaskMismatch(Exception):
+class ScheduledTaskCannotBeEnqueued(Exception):
     """This worker cannot import the schedule's task, or cannot enqueue it with the schedule's arguments.
 
     During a rolling deployment, a worker with different code may succeed.
@@ -464,7 +464,7 @@ def add_schedule_headers(task_headers: str | None, name: str, occurrence: dateti
 def plan_schedule(schedule: DueSchedule, now: datetime) -> SchedulePlan:
     """Work out which runs of a schedule are due at `now`, and when the next run is.
 
-    Raise InvalidSchedule if its timing is invalid, or ScheduleTaskMismatch if this worker cannot enqueue its
+    Raise InvalidSchedule if its timing is invalid, or ScheduledTaskCannotBeEnqueued if this worker cannot enqueue its
     task.
     """
     try:
@@ -488,7 +488,7 @@ def plan_schedule(schedule: DueSchedule, now: datetime) -> SchedulePlan:
     try:
         task = find_task(schedule.task)
     except (ImportError, AttributeError) as error:
-        raise ScheduleTaskMismatch(
+        raise ScheduledTaskCannotBeEnqueued(
             f"the schedule's task could not be imported: {first_line_of_error(error)}"
         ) from None
     try:
@@ -496,7 +496,7 @@ def plan_schedule(schedule: DueSchedule, now: datetime) -> SchedulePlan:
             schedule, next_run_at, occurrences, task, build_schedule_request(schedule, task, occurrences[-1])
         )
     except (InvalidTask, InvalidPayload, TypeError) as error:
-        raise ScheduleTaskMismatch(str(error)) from None
+        raise ScheduledTaskCannotBeEnqueued(str(error)) from None
 
 
 def _get_max_catch_up_runs(schedule: DueSchedule) -> int:

@@ -176,7 +176,7 @@ class JobClaimer:
 
     def record_finished_attempts(self, outcomes: Sequence[AttemptOutcome]) -> None:
         """Prepare the claim that follows saving these outcomes."""
-        self.reclaimer.record_finished_attempts(outcomes)
+        self.reclaimer.end_isolation_of_finished_job(outcomes)
         limited = self.concurrency_limited_queues
         # Such outcomes can make a job claimable without a notification.
         if any(outcome.state != State.DONE or outcome.lease.queue in limited for outcome in outcomes):
@@ -414,7 +414,7 @@ class ExpiredLeaseReclaimer:
         self._report_reclaimed_jobs(leases)
         return leases
 
-    def record_finished_attempts(self, outcomes: Sequence[AttemptOutcome]) -> None:
+    def end_isolation_of_finished_job(self, outcomes: Sequence[AttemptOutcome]) -> None:
         """Allow the worker to reclaim another suspect job if the current one has finished.
 
         A job is suspect if its lease has expired twice, because it may be crashing its workers. A worker runs

@@ -86,7 +86,11 @@ class ClaimThrottle:
         return True
 
     def finish_claim(self, *, claimed: int, free_slots: int) -> bool:
-        """Start a pause if the claim left a slot free, and return whether to send a backlog notification."""
+        """Record a claim's result. If there were too few jobs to fill the free slots, pause further claims.
+
+        Return True if an idle worker has just filled all its slots. More jobs may then be waiting, so the caller
+        should wake the other workers of those queues.
+        """
         now, peers = time.monotonic(), self._fleet.peers
         if claimed:
             self._claimed_at = now

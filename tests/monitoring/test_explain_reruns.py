@@ -62,7 +62,7 @@ def test_explanation_distinguishes_automatic_and_manual_retries() -> None:
         (EventKind.RELEASED, "generation 1 was released at T (why)"),
         (EventKind.SNOOZED, "generation 1 snoozed at T (why)"),
         (EventKind.CONFLICT, "generation 1 was rolled back in a conflict at T"),
-        (EventKind.UNKNOWN_TASK, "the worker of generation 1 could not find the task at T"),
+        (EventKind.UNKNOWN_TASK, "at T, the worker that claimed generation 1 could not import the task"),
     ],
 )
 def test_explanation_of_released_job_gives_reason(event: EventKind, reason: str) -> None:
@@ -105,7 +105,8 @@ def test_many_attempts_are_summarized_with_last_outcome() -> None:
     newer = expire_and_reclaim(lost)
     consumer.complete(lost)
     assert get_history_summary(job_id)[1] == (
-        "Claimed 6 times. Earlier outcomes: 4 × error, 1 × lease expired. Last: the lease of generation 5 expired at T;"
+        "Claimed 6 times. Earlier outcomes: 4 × error, 1 × lease expired. Latest outcome:"
+        " the lease of generation 5 expired at T;"
         " its completion by box-1 was rejected N s after the job was claimed again."
     )
     consumer.fail(newer, ValueError("no"), delay=NO_DELAY)

@@ -242,7 +242,7 @@ def test_jobs_that_repeatedly_lose_their_lease_are_reclaimed_one_at_a_time(clock
     registry.add([make_claimed_job(first)])
     assert not reclaim(claimer)
     assert not claimer.reclaimer.has_reclaimable_jobs  # Ready jobs may use the other slots.
-    claimer.reclaimer.record_finished_attempts([AttemptOutcome.done(first)])
+    claimer.reclaimer.end_isolation_of_finished_job([AttemptOutcome.done(first)])
     assert claimer.reclaimer.has_reclaimable_jobs
     assert [lease.job_id for lease in (first, *reclaim(claimer))] == job_ids
 

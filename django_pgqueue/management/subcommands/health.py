@@ -31,7 +31,7 @@ from ..base import (
     parse_queue_names,
     parse_seconds,
 )
-from ..thresholds import add_health_check_options, fetch_overviews, parse_thresholds
+from ..thresholds import add_health_check_options, fetch_status_of_databases, parse_thresholds
 
 QUEUE_PROBLEM_KINDS = {*QueueHealth.values, NO_WORKER, REJECTIONS, STALLED_LIMIT, LONG_RUNNING}
 
@@ -104,7 +104,7 @@ class Command(BasePgQueueCommand):
 
 def _check_health(options: dict[str, Any]) -> tuple[ExitCode, str]:
     names = parse_queue_names("--queue-name", options["queue_name"])
-    overviews = fetch_overviews(
+    overviews = fetch_status_of_databases(
         names,
         thresholds=parse_thresholds(options),
         aliases=get_database_aliases(options["database"]),

@@ -40,7 +40,7 @@ from ..base import (
     parse_seconds,
     usage_error,
 )
-from ..thresholds import add_health_check_options, fetch_overviews, parse_thresholds
+from ..thresholds import add_health_check_options, fetch_status_of_databases, parse_thresholds
 
 # ANSI escape sequences. Overwriting the previous output avoids the flicker of clearing the screen.
 _CURSOR_HOME, _ERASE_LINE_END, _ERASE_BELOW = "\x1b[H", "\x1b[K", "\x1b[J"
@@ -87,7 +87,7 @@ class Command(BasePgQueueCommand):
                 raise usage_error("--json and --watch cannot be used together.")
             self._refresh_status_until_interrupted(query_options, interval)
             return
-        overviews = fetch_overviews(**query_options)
+        overviews = fetch_status_of_databases(**query_options)
         errors = {alias: error for alias, error in overviews.items() if isinstance(error, str)}
         if errors and len(overviews) == 1:
             raise CommandError(*errors.values(), returncode=1)
@@ -104,7 +104,7 @@ class Command(BasePgQueueCommand):
         last_known: dict[str, Overview] = {}
         try:
             while True:
-                overviews = fetch_overviews(**query_options)
+                overviews = fetch_status_of_databases(**query_options)
                 last_known |= {alias: each for alias, each in overviews.items() if isinstance(each, Overview)}
                 self._redraw_terminal(self._render_databases(overviews, last_known))
                 Event().wait(interval.total_seconds())
