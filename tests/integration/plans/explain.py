@@ -66,11 +66,12 @@ class Plan:
 def explain(work: Callable[[], Any], *, using: str, prepared: bool = False) -> Plan:
     """Return the plan of the first data query that `work` executes, and roll it back.
 
-    The query runs twice because the first run also reads the catalog. With `prepared`, return the generic
-    plan that a worker's prepared statement uses.
+    The first run also reads the catalog, and any run may happen to split an index page or extend the table.
+    The result is therefore the cheaper of the next two runs. With `prepared`, return the generic plan that a
+    worker's prepared statement uses.
     """
     _explain_once(work, using, prepared)
-    return _explain_once(work, using, prepared)
+    return min((_explain_once(work, using, prepared) for _ in range(2)), key=lambda plan: plan.buffers)
 
 
 def _prepare_statement(execute: Any, statement: str, params: Any, context: dict[str, Any]) -> str:

@@ -108,7 +108,8 @@ def vacuum_jobs(big_table, django_db_blocker):
     with django_db_blocker.unblock():
         parameters = connections[LARGE_DB].get_connection_params()
         with psycopg.connect(**{**parameters, "cursor_factory": None}, autocommit=True) as session:
-            session.execute("VACUUM django_pgqueue_job")
+            # By default, a few dead index entries are kept, and buffer counts would depend on the test order.
+            session.execute("VACUUM (INDEX_CLEANUP ON) django_pgqueue_job")
 
 
 @pytest.fixture
