@@ -61,7 +61,7 @@ def test_overview_and_failed_job_pass_accessibility_and_csp_checks(
 
 @pytest.mark.parametrize(
     ("url", "selector"),
-    [("job/", "#searchbar"), ("limitstate/", "tbody .field-key")],
+    [("job/", "#searchbar"), ("limitstate/", "tbody .field-limit_key")],
     ids=["job search", "limit key"],
 )
 def test_text_has_usable_width_on_phone_and_tablet(url: str, selector: str, checker: PageChecker) -> None:
