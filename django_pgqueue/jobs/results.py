@@ -127,7 +127,10 @@ class JobResult(TaskResult, Generic[R_co]):
         backend: Any = self.task.get_backend()
         if not hasattr(backend, "has_workers"):  # The alias now names another kind of backend.
             return TaskResult.refresh(self)
-        latest = backend.get_result(self.id, using=self.database)
+        if list(get_backend_databases(backend.conf)) == [self.database]:
+            latest = backend.get_result(self.id)  # A subclass may override this with Django's signature.
+        else:
+            latest = backend.get_result(self.id, using=self.database)
         for name in _REFRESHED_FIELDS:
             object.__setattr__(self, name, getattr(latest, name))
 
