@@ -15,6 +15,7 @@ from django.db import connection, connections
 from django.db.backends.postgresql.creation import DatabaseCreation
 from django.test import TransactionTestCase
 
+from django_pgqueue.db.connections import force_close_connection
 from django_pgqueue.jobs.lease import Lease
 from testproject import MANAGE
 from testproject.lab.processes import WorkerProcess
@@ -88,6 +89,20 @@ def fast_database_teardown() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(TransactionTestCase, "_fixture_teardown", clean)
         yield
+
+
+@pytest.fixture(autouse=True)
+def restore_connections() -> Iterator[None]:
+    """Put back the main thread's connection objects, so that no test inherits another test's copy.
+
+    The worker's code replaces a thread's connection with a copy, which ignores later changes to DATABASES.
+    """
+    originals = {alias: connections[alias] for alias in connections}
+    yield
+    for alias, original in originals.items():
+        if connections[alias] is not original:
+            force_close_connection(connections[alias])
+            connections[alias] = original
 
 
 @pytest.fixture

@@ -449,14 +449,15 @@ class _DatabaseOptionsOverride:
                 if connections[alias].vendor == "postgresql":
                     shared = connections.settings[alias]  # Shared by the connections of all threads.
                     self._original_options[alias] = shared["OPTIONS"]
-                    wrapper: Any = connections[alias]
+                    # This thread's own connection may be a copy with other settings, such as no pool.
+                    wrapper: Any = connections.create_connection(alias)
                     with suppress(ImproperlyConfigured):  # Raised again when the database is used.
                         wrapper.close_pool()  # A pool may have been opened during Django's startup.
                     shared["OPTIONS"] = add_connection_pool_options(
                         {**KEEPALIVE_OPTIONS, **shared["OPTIONS"]}, slots=slots
                     )
                     with suppress(ImproperlyConfigured):
-                        install_pool_health_check(wrapper.copy().pool)
+                        install_pool_health_check(wrapper.pool)
 
     def disable(self) -> None:
         """Restore the original OPTIONS when the last worker in this process stops."""

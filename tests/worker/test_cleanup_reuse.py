@@ -17,6 +17,7 @@ from psycopg import sql
 from psycopg.rows import dict_row
 from psycopg.types.numeric import FloatLoader
 
+from django_pgqueue.db.connections import use_dedicated_connection
 from django_pgqueue.db.sessions import CURRENT_TRACKER, ConnectionTracker, configure_worker_connections
 from django_pgqueue.worker.cleanup import IDLE_CONNECTIONS, ConnectionCleaner
 from testproject.shop.models import Order
@@ -51,7 +52,6 @@ def run(*jobs: Job) -> list[Any]:
         thread = threading.Thread(target=body)
         thread.start()
         thread.join(60)
-        # An earlier test may have replaced this thread's connection with a copy that ignores the pool option.
         connections.create_connection("default").close_pool()
     if errors:
         raise errors[0]
@@ -305,8 +305,11 @@ def test_django_connection_is_reset_even_if_job_never_connects(reuse_mode: str, 
     assert [after, last, end] == [before] * 3
 
 
-def test_terminated_connection_is_not_reused(reuse_mode: str) -> None:
+@pytest.mark.parametrize("has_dedicated_connection", [False, True])
+def test_terminated_connection_is_not_reused(reuse_mode: str, has_dedicated_connection: bool) -> None:
     processes = []
+    if has_dedicated_connection:  # The thread that starts the worker then has no pool in its settings.
+        use_dedicated_connection("default", name="pgqueue test")
 
     def use() -> None:
         processes.append(get_backend_pid())
