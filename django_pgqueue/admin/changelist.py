@@ -104,9 +104,13 @@ class BoundedChangeList(ChangeList):
         )
         return queryset if self.scan_cutoff_id is None else queryset.filter(pk__gt=self.scan_cutoff_id)
 
+    def select_matching_ids(self) -> QuerySet[Any, Any]:
+        """Return a query for the IDs of the matching rows, in the order of the list."""
+        return self.queryset.values_list("pk", flat=True)
+
     def get_results(self, request: HttpRequest) -> None:
         """Fetch the IDs of the matching rows, paginate them, and load the current page's objects."""
-        ids = list(self.queryset.values_list("pk", flat=True)[: MAX_LISTED_ROWS + 1])
+        ids = list(self.select_matching_ids()[: MAX_LISTED_ROWS + 1])
         self.is_truncated = len(ids) > MAX_LISTED_ROWS
         ids = ids[:MAX_LISTED_ROWS]
         if self._is_newest_first():

@@ -63,6 +63,8 @@ class JobChangeList(BoundedChangeList):
     search_result: JobSearchResult | None = None
     # The jobs whose ID or reserved unique key is the search term. Indexes find these jobs at any age.
     exact_match_ids: tuple[int, ...] = ()
+    # The query for the list of failed jobs, if the table is too large to scan completely.
+    failed_job_ids: QuerySet[Any, Any] | None = None
 
     def limit_scanned_rows(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Search the filtered jobs until the time limit or, without a search term, limit the rows to read.
@@ -76,10 +78,17 @@ class JobChangeList(BoundedChangeList):
         if not is_failed_tab or self.scan_cutoff_id is None or BEFORE_PARAM in request.GET:
             return newest
         failures = Failure.objects.using(queryset.db).filter(IS_PERMANENT).order_by("-pk")
-        ids = newest.values("pk")[: changelist.MAX_LISTED_ROWS + 1].union(
-            failures.values("job_id")[:MAX_SCANNED_ROWS]
-        )
-        return queryset.filter(EqualsAnyInSubquery("pk", Subquery(ids)))
+        failed_ids = Subquery(failures.values("job_id")[:MAX_SCANNED_ROWS])
+        older = queryset.filter(EqualsAnyInSubquery("pk", failed_ids))
+        newest_ids = newest.values_list("pk", flat=True)[: changelist.MAX_LISTED_ROWS + 1]
+        self.failed_job_ids = newest_ids.union(older.order_by().values_list("pk", flat=True))
+        return queryset.filter(EqualsAnyInSubquery("pk", Subquery(self.failed_job_ids)))
+
+    def select_matching_ids(self) -> QuerySet[Any, Any]:
+        """Return a query for the IDs of the matching jobs, without reading the failed jobs a second time."""
+        if self.failed_job_ids is None:
+            return super().select_matching_ids()
+        return self.failed_job_ids.order_by("-pk")
 
     def _search(self, request: HttpRequest, jobs: QuerySet[Any], term: str) -> QuerySet[Any]:
         # An action applies to the jobs that the user saw. Another search could stop at a different job.
