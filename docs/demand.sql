@@ -7,6 +7,9 @@ SELECT COALESCE(sum(jobs), 0)::bigint FROM (
     ), due AS MATERIALIZED (
         SELECT queue FROM django_pgqueue_job WHERE state = 'scheduled' AND run_after <= statement_timestamp()
         ORDER BY run_after, id LIMIT 10000
+    ), running AS MATERIALIZED (
+        SELECT queue, lease_until > statement_timestamp() AS has_worker FROM django_pgqueue_job
+        WHERE state = 'running' ORDER BY id LIMIT 10000
     ), blocked_keys AS MATERIALIZED (
     WITH RECURSIVE keys AS (
         (SELECT j.limit_key AS key, 1 AS n FROM django_pgqueue_job AS j
@@ -44,7 +47,7 @@ SELECT COALESCE(sum(jobs), 0)::bigint FROM (
             SELECT LEAST(rule.concurrency - active.count, floor(rule.burst) - ready.count) AS max_new_ready
         ) AS free
     )
-, work AS (
+, waiting AS (
         -- Ready jobs.
         SELECT names.queue FROM (
     WITH RECURSIVE names AS (
@@ -59,8 +62,8 @@ SELECT COALESCE(sum(jobs), 0)::bigint FROM (
             SELECT FROM django_pgqueue_job AS j WHERE j.state = 'ready' AND j.queue = names.queue
             ORDER BY (-j.priority), j.id LIMIT 10000) AS ready
         UNION ALL
-        -- Running jobs, which must keep their worker or be reclaimed.
-        (SELECT queue FROM django_pgqueue_job WHERE state = 'running' ORDER BY id LIMIT 10000)
+        -- Jobs whose lease has expired.
+        SELECT queue FROM running WHERE NOT has_worker
         UNION ALL
         -- Delayed jobs and retries that are due. Beyond the cap their queues are unknown, so ask for any worker.
         SELECT queue FROM due
@@ -93,7 +96,14 @@ SELECT COALESCE(sum(jobs), 0)::bigint FROM (
            AND enabled AND (next_run_at IS NULL OR next_run_at <= statement_timestamp())
            AND queue NOT IN (SELECT name FROM paused)
          LIMIT 10000)
+    ), work AS (
+        SELECT queue, count(*) AS jobs FROM waiting
+        GROUP BY queue HAVING NOT EXISTS (SELECT FROM paused WHERE name IN (waiting.queue, '*'))
+        UNION ALL
+        -- Running jobs must keep their worker, even if their queue is paused.
+        SELECT queue, count(*) FROM running WHERE has_worker GROUP BY queue
     )
-    SELECT queue, LEAST(count(*), (SELECT concurrency FROM django_pgqueue_queue WHERE name = work.queue)) AS jobs
-    FROM work GROUP BY queue HAVING NOT EXISTS (SELECT FROM paused WHERE name IN (work.queue, '*'))
+    SELECT queue,
+           LEAST(sum(jobs)::bigint, (SELECT concurrency FROM django_pgqueue_queue WHERE name = work.queue)) AS jobs
+    FROM work GROUP BY queue
 ) AS demand

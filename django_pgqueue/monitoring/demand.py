@@ -32,14 +32,17 @@ DEMAND = f"""
     ), due AS MATERIALIZED (
         SELECT queue FROM django_pgqueue_job WHERE state = 'scheduled' AND run_after <= statement_timestamp()
         ORDER BY run_after, id LIMIT {MAX_COUNTED_JOBS}
-    ), blocked_keys AS MATERIALIZED ({_BLOCKED_KEYS}), {_LIMIT_CAPACITY}, work AS (
+    ), running AS MATERIALIZED (
+        SELECT queue, lease_until > statement_timestamp() AS has_worker FROM django_pgqueue_job
+        WHERE state = 'running' ORDER BY id LIMIT {MAX_COUNTED_JOBS}
+    ), blocked_keys AS MATERIALIZED ({_BLOCKED_KEYS}), {_LIMIT_CAPACITY}, waiting AS (
         -- Ready jobs.
         SELECT names.queue FROM ({READY_QUEUES} LIMIT {MAX_LISTED_QUEUES}) AS names CROSS JOIN LATERAL (
             SELECT FROM django_pgqueue_job AS j WHERE j.state = 'ready' AND j.queue = names.queue
             ORDER BY (-j.priority), j.id LIMIT {MAX_COUNTED_JOBS}) AS ready
         UNION ALL
-        -- Running jobs, which must keep their worker or be reclaimed.
-        (SELECT queue FROM django_pgqueue_job WHERE state = 'running' ORDER BY id LIMIT {MAX_COUNTED_JOBS})
+        -- Jobs whose lease has expired.
+        SELECT queue FROM running WHERE NOT has_worker
         UNION ALL
         -- Delayed jobs and retries that are due. Beyond the cap their queues are unknown, so ask for any worker.
         SELECT queue FROM due
@@ -72,16 +75,24 @@ DEMAND = f"""
            AND enabled AND (next_run_at IS NULL OR next_run_at <= statement_timestamp())
            AND queue NOT IN (SELECT name FROM paused)
          LIMIT {MAX_COUNTED_JOBS})
+    ), work AS (
+        SELECT queue, count(*) AS jobs FROM waiting
+        GROUP BY queue HAVING NOT EXISTS (SELECT FROM paused WHERE name IN (waiting.queue, '*'))
+        UNION ALL
+        -- Running jobs must keep their worker, even if their queue is paused.
+        SELECT queue, count(*) FROM running WHERE has_worker GROUP BY queue
     )
-    SELECT queue, LEAST(count(*), (SELECT concurrency FROM django_pgqueue_queue WHERE name = work.queue)) AS jobs
-    FROM work GROUP BY queue HAVING NOT EXISTS (SELECT FROM paused WHERE name IN (work.queue, '*'))
+    SELECT queue,
+           LEAST(sum(jobs)::bigint, (SELECT concurrency FROM django_pgqueue_queue WHERE name = work.queue)) AS jobs
+    FROM work GROUP BY queue
 """
 
 
 def fetch_worker_demand_by_queue(*, using: str) -> dict[str, int]:
     """Count each queue's jobs that are running or waiting for a worker, for use in autoscaling.
 
-    Each count is capped at the queue's concurrency limit. Paused queues and queues without work are omitted.
-    Periodic tasks that are due but not yet enqueued are counted under the special key `ANY_QUEUE`.
+    Each count is capped at the queue's concurrency limit. In a paused queue, only the jobs that a worker is
+    still running count. Queues without work are omitted. Periodic tasks that are due but not yet enqueued are
+    counted under the special key `ANY_QUEUE`.
     """
     return dict(fetch_all(DEMAND, {"schedules_enabled": are_schedules_enabled()}, using))

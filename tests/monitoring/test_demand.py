@@ -15,7 +15,7 @@ from django_pgqueue.db.sql import fetch_all
 from django_pgqueue.models import Job, LimitState, Prerequisite, Schedule
 from django_pgqueue.views import MetricsView
 from tests.project.docs.blocks import ROOT
-from tests.support.tools import new_job, new_jobs
+from tests.support.tools import claim_one, new_job, new_jobs
 
 pytestmark = pytest.mark.django_db
 HOUR = timedelta(hours=1)
@@ -58,6 +58,17 @@ def test_paused_queues_add_no_demand_for_workers():
     assert get_demand() == {"b": 1, "": 1}
     operations.pause_queue("*")
     assert get_demand() == {}
+
+
+def test_running_job_of_a_paused_queue_keeps_its_worker_until_the_lease_expires():
+    new_jobs(3)
+    lease = claim_one()
+    operations.pause_queue("default")
+    assert get_demand() == {"default": 1}
+    Job.objects.filter(pk=lease.job_id).update(lease_until=Now() - HOUR)
+    assert get_demand() == {}
+    operations.resume_queue("default")
+    assert get_demand() == {"default": 3}
 
 
 def test_demand_for_workers_respects_concurrency_and_rate_limits():
