@@ -228,7 +228,7 @@ def _build_queue_status_gauges(queues: Sequence[QueueOverview]) -> Iterator[Metr
     waits = GaugeMetricFamily(
         "pgqueue_recent_wait_seconds",
         "Wait time of the jobs claimed in the last five minutes.",
-        labels=("queue", "quantile"),
+        labels=("queue", "percentile"),
     )
     for queue in queues:
         status, recent_stats = queue.status, queue.five_minutes
@@ -240,9 +240,9 @@ def _build_queue_status_gauges(queues: Sequence[QueueOverview]) -> Iterator[Metr
         health.add_metric((queue.name, str(queue.health)), 1)
         for outcome in OUTCOMES:
             attempts.add_metric((queue.name, outcome), getattr(recent_stats, outcome))
-        for quantile, wait in (("0.5", recent_stats.wait_p50), ("0.95", recent_stats.wait_p95)):
+        for percentile, wait in (("50", recent_stats.wait_p50), ("95", recent_stats.wait_p95)):
             if wait is not None:
-                waits.add_metric((queue.name, quantile), wait.total_seconds())
+                waits.add_metric((queue.name, percentile), wait.total_seconds())
     yield from (jobs, failed, age, expired, health, attempts, waits)
 
 

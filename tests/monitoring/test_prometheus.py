@@ -166,7 +166,7 @@ def exported(queue_metrics: dict[str, Metric]) -> dict[str, tuple[str, set[str]]
         for sample in family.samples:
             _, labels = found.get(sample.name, ("", set[str]()))
             found[sample.name] = family.type, labels | set(sample.labels)
-    found["pgqueue_recent_wait_seconds"] = "gauge", {"queue", "quantile"}
+    found["pgqueue_recent_wait_seconds"] = "gauge", {"queue", "percentile"}
     return found
 
 
