@@ -30,7 +30,7 @@ from ..db.connections import (
     is_read_only_connection,
     use_dedicated_connection,
 )
-from ..db.errors import first_line_of_error, is_transient_error
+from ..db.errors import first_line_of_error, is_database_unavailable
 from ..db.sessions import (
     apply_session_settings,
     get_keepalive_settings,
@@ -279,7 +279,7 @@ class OutageTracker:
         self._is_logged = False  # Whether the current outage has been logged.
         self._logged_at = -math.inf
         self._start_logged_at = -math.inf  # When the start of an outage was last logged.
-        self._pause = 0.0
+        self._retry_seconds = 0.0
 
     @property
     def is_active(self) -> bool:
@@ -299,27 +299,27 @@ class OutageTracker:
         if self._since is None:
             self._since = now - attempt_seconds
             self._is_logged = False
-            self._pause = OUTAGE_MIN_RETRY_SECONDS
+            self._retry_seconds = OUTAGE_MIN_RETRY_SECONDS
             should_log = (
                 attempt_seconds > SLOW_ATTEMPT_SECONDS
                 or now - self._start_logged_at >= TRANSIENT_ERROR_LOG_SECONDS
             )
             self._start_logged_at = now if should_log else self._start_logged_at
         else:
-            self._pause = min(self._pause * 2, OUTAGE_MAX_RETRY_SECONDS)
+            self._retry_seconds = min(self._retry_seconds * 2, OUTAGE_MAX_RETRY_SECONDS)
             should_log = not self._is_logged or now - self._logged_at >= OUTAGE_LOG_INTERVAL_SECONDS
         if should_log:
             self._is_logged, self._logged_at = True, now
             logger.warning(
                 "The database is unavailable (%s: %s). Retrying; jobs are delayed until it recovers."
-                if is_transient_error(error)
+                if is_database_unavailable(error)
                 else "The database is rejecting the worker's queries (%s: %s). "
                 "Retrying; jobs are delayed until it recovers.",
                 type(error).__name__,
                 first_line_of_error(error),
                 extra=log_extra("outage"),
             )
-        return max(self._pause - attempt_seconds, OUTAGE_MIN_RETRY_SECONDS)
+        return max(self._retry_seconds - attempt_seconds, OUTAGE_MIN_RETRY_SECONDS)
 
     def record_success(self) -> None:
         """End the current outage, if any, and log the recovery if the outage was logged."""

@@ -6,6 +6,8 @@ import logging
 from types import SimpleNamespace
 
 import pytest
+from django.db import OperationalError
+from psycopg import errors
 
 from django_pgqueue.worker import service
 from django_pgqueue.worker.service import OutageTracker
@@ -60,3 +62,20 @@ def test_long_outage_is_retried_every_two_seconds_including_failed_attempt(attem
     outage = OutageTracker()
     delays = [outage.record_failure(OSError("gone"), attempt_seconds) for _ in range(20)]
     assert max(delays) == delays[-1] == delay
+
+
+@pytest.mark.parametrize(
+    ("cause", "state"),
+    [
+        (errors.ConnectionTimeout, "unavailable"),
+        (errors.AdminShutdown, "unavailable"),
+        (errors.ReadOnlySqlTransaction, "unavailable"),
+        (errors.QueryCanceled, "rejecting"),
+        (errors.LockNotAvailable, "rejecting"),
+    ],
+)
+def test_database_is_only_called_unavailable_if_it_is_down_or_read_only(caplog, cause, state) -> None:
+    error = OperationalError("failed")
+    error.__cause__ = cause()
+    OutageTracker().record_failure(error)
+    assert caplog.messages[0].startswith(f"The database is {state} ")
