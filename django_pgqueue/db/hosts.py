@@ -33,16 +33,19 @@ def prefer_last_primary(connection: BaseDatabaseWrapper) -> None:
 
     def open_connection_to_primary(params: dict[str, Any]) -> RawConnection:
         key = tuple(str(params.get(name) or "") for name in _HOST_PARAMETERS)
-        lists = {
+        items_by_parameter = {
             name: text.split(",") for name, text in zip(_HOST_PARAMETERS, key, strict=True) if "," in text
         }
         first = _PRIMARY_INDEXES.get(key, 0)
-        rotated = {name: ",".join(items[first:] + items[:first]) for name, items in lists.items()}
+        rotated = {
+            name: ",".join(items[first:] + items[:first]) for name, items in items_by_parameter.items()
+        }
         raw: RawConnection = open_connection({**params, **rotated})
-        for index, values in enumerate(zip(*lists.values(), strict=False)):
+        for index, values in enumerate(zip(*items_by_parameter.values(), strict=False)):
             # An empty item stands for libpq's default.
             if all(
-                value in ("", str(getattr(raw.info, name))) for name, value in zip(lists, values, strict=True)
+                value in ("", str(getattr(raw.info, name)))
+                for name, value in zip(items_by_parameter, values, strict=True)
             ):
                 _PRIMARY_INDEXES[key] = index
                 break

@@ -1,7 +1,7 @@
 """Clean up after each job that a pool runs, and reuse its PostgreSQL connections.
 
-A thread that runs sync jobs calls `ConnectionCleaner.clean_up_after_job()`. Async jobs use `enable_connection_reuse()`
-and `release_connections()` instead.
+A thread that runs sync jobs calls `ConnectionCleaner.clean_up_after_job()`. Async jobs use
+`configure_async_job_connections()` and `release_connections()` instead.
 
 After a job, its psycopg connections are reset, detached from Django's wrappers and stored in
 `IDLE_CONNECTIONS`. The next job that calls Django's `connect()` receives one of them. Django's own setup and
@@ -147,8 +147,8 @@ def clear_traceback_locals(error: BaseException) -> None:
         pending += get_exception_group_members(current)
 
 
-def enable_connection_reuse(sessions: ConnectionTracker | None) -> None:
-    """Make the current thread reuse idle PostgreSQL connections instead of opening new ones.
+def configure_async_job_connections(sessions: ConnectionTracker | None) -> None:
+    """Make the current thread reuse idle PostgreSQL connections, and open new ones to the last known primary.
 
     Call this before the thread runs synchronous code for an async job. `sessions` tracks that job's
     connections.

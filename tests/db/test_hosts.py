@@ -7,9 +7,13 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from datetime import timedelta
+from queue import SimpleQueue
+from types import SimpleNamespace
 
 import psycopg
 import pytest
+from asgiref.sync import sync_to_async
 from django.db import OperationalError, connections
 
 from django_pgqueue.db import hosts
@@ -20,8 +24,11 @@ from django_pgqueue.db.connections import (
     use_dedicated_connection,
 )
 from django_pgqueue.db.errors import first_line_of_error
-from django_pgqueue.db.sessions import ConnectionTracker
-from django_pgqueue.worker.cleanup import ConnectionCleaner, enable_connection_reuse
+from django_pgqueue.db.sessions import CURRENT_TRACKER, ConnectionTracker, configure_worker_connections
+from django_pgqueue.jobs.lease import ClaimedJob
+from django_pgqueue.worker.cleanup import ConnectionCleaner, configure_async_job_connections
+from django_pgqueue.worker.pools.coroutines import AsyncJobRunner
+from tests.worker.factories import make_claimed_job, make_lease_for_queue
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
 
@@ -81,7 +88,7 @@ def connect_as_sync_job() -> None:
 
 
 def connect_as_async_job() -> None:
-    enable_connection_reuse(ConnectionTracker())
+    configure_async_job_connections(ConnectionTracker())
     connect()
 
 
@@ -123,6 +130,25 @@ def test_broken_first_host_is_tried_only_until_primary_is_found(
 ) -> None:
     for _ in range(3):
         run_in_new_thread(open_connection)
+    assert broken_host.attempts == 1
+
+
+def test_async_jobs_remember_primary_if_connections_are_not_reused(broken_host: BrokenHost) -> None:
+    async def run_job(job: ClaimedJob) -> None:
+        CURRENT_TRACKER.set(job.connections)
+        await sync_to_async(connect)()
+
+    finished: SimpleQueue[object] = SimpleQueue()
+    runner = AsyncJobRunner(SimpleNamespace(arun=run_job), on_finished=lambda job, outcome: finished.put(job))
+    try:
+        with configure_worker_connections(lease=timedelta(seconds=30), name="pgqueue test"):
+            for _ in range(3):
+                job = make_claimed_job(make_lease_for_queue("default"))
+                runner.add(job)
+                runner.start(job)
+                assert finished.get(timeout=30) is job
+    finally:
+        runner.stop(timeout=30)
     assert broken_host.attempts == 1
 
 

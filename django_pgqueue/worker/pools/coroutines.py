@@ -31,10 +31,9 @@ from ...jobs.lease import ClaimedJob
 from ...jobs.outcomes import AttemptOutcome
 from ...log import log_extra, logger
 from ..cleanup import (
-    IDLE_CONNECTIONS,
     clear_traceback_locals,
     close_leaked_atomic_blocks,
-    enable_connection_reuse,
+    configure_async_job_connections,
     release_connections,
 )
 from ..executor import JobExecutor
@@ -235,9 +234,9 @@ class AsyncJobRunner:
             async with ThreadSensitiveContext() as context:
                 # The job counts as started only after this await. Until then, it moves to a new event loop if
                 # another job blocks this one and times out.
-                if IDLE_CONNECTIONS.is_reuse_enabled and self._uses_database.get(task, True):
+                if self._uses_database.get(task, True):
                     with suppress(RuntimeError):  # No thread can be started, but the job may not need one.
-                        await sync_to_async(enable_connection_reuse)(sessions)
+                        await sync_to_async(configure_async_job_connections)(sessions)
                 with self._lock:
                     if attempt.is_finished or job.lease_state.cancel_requested:
                         return  # The job has moved to another loop, or _release_job_if_unstarted() releases it.
@@ -437,7 +436,7 @@ def _call_and_release_connections(
     sessions: ConnectionTracker | None, function: Callable[..., Any], /, *args: Any, **kwargs: Any
 ) -> Any:
     try:
-        enable_connection_reuse(sessions)
+        configure_async_job_connections(sessions)
         return function(*args, **kwargs)
     finally:
         release_connections()

@@ -338,7 +338,7 @@ def test_job_that_is_starting_moves_off_a_blocked_event_loop(
 
     blocker = harness.start(block_the_loop)
     until(lambda: harness.started == [blocker], "the first job has started")
-    monkeypatch.setattr(coroutines, "enable_connection_reuse", prepare)
+    monkeypatch.setattr(coroutines, "configure_async_job_connections", prepare)
     with coroutines.IDLE_CONNECTIONS.connection_reuse_scope(name="test"):
         other = harness.start(noop)
         assert blocked.wait(60)
