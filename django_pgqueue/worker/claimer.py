@@ -116,7 +116,7 @@ class JobClaimer:
             return []
         selector, settings, started_at = self._selector, self._settings, time.monotonic()
         # A batch worker exits after an empty claim, so it must not skip any.
-        if not self._throttle.start_claim() and not settings.batch:
+        if not self._throttle.try_start_claim() and not settings.batch:
             return []
         leases, self._is_contended = claim_within_limits(
             selector.get_next_queues(),

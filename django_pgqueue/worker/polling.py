@@ -9,7 +9,7 @@ therefore spaces out the claims of a worker that has *peers*, which are workers 
   as a whole then polls at a rate that hardly depends on its size.
 - The winner keeps reacting to notifications. It also polls again after the sender's throttle period, in which
   further notifications were dropped (see `db.notify`).
-- If the winner finds enough jobs to fill its slots, it sends a backlog notification, which no peer ignores.
+- If the winner fills its slots with two or more jobs, it sends a backlog notification, which no peer ignores.
 
 The number of peers comes from the worker table. A wrong number can delay a claim by at most one poll interval.
 """
@@ -59,11 +59,10 @@ class ClaimThrottle:
         self._interval = interval
         self._is_requested = False
         self._notified_queues: set[str] = set()  # The notifications since the last claim.
-        self._ignored_queues: set[str] = (
-            set()
-        )  # The queues whose race this worker lost before the current pause.
+        # The queues whose race this worker lost before the current pause.
+        self._ignored_queues: set[str] = set()
         self._is_deferred = False  # A claim was skipped during the current pause.
-        self._was_idle = False  # The last claim left a slot free.
+        self._had_free_slot = False  # The last claim left a slot free.
         self._claimed_at = -math.inf
         self._pause_until = 0.0
 
@@ -75,7 +74,7 @@ class ClaimThrottle:
         """Allow the next claim, unless the worker is pausing because it has lost a race for this queue."""
         self._notified_queues.add(queue)
 
-    def start_claim(self) -> bool:
+    def try_start_claim(self) -> bool:
         """Return whether the worker may claim now. If it may, call `finish_claim()` afterwards."""
         if time.monotonic() >= self._pause_until:
             self._ignored_queues.clear()
@@ -95,17 +94,19 @@ class ClaimThrottle:
         if claimed:
             self._claimed_at = now
         is_winner = now < self._claimed_at + THROTTLE_SECONDS
-        was_idle, self._was_idle = self._was_idle, claimed < free_slots
-        if not self._was_idle:
+        had_free_slot, self._had_free_slot = self._had_free_slot, claimed < free_slots
+        if not self._had_free_slot:
             pause = 0.0
         elif is_winner:
             pause = min(peers * WINNER_PAUSE_PER_PEER_SECONDS, THROTTLE_SECONDS)
         else:
-            pause = min(peers * PAUSE_PER_PEER_SECONDS, MAX_PAUSE_SECONDS) * random.uniform(0.1, 1.0)
+            pause = min(peers * PAUSE_PER_PEER_SECONDS, MAX_PAUSE_SECONDS)
+            if self._notified_queues:  # The losers of a race must not all return at the same time.
+                pause *= random.uniform(0.1, 1.0)
         self._pause_until = now + min(pause, self._interval)
         self._ignored_queues = set() if is_winner else self._ignored_queues | self._notified_queues
         self._notified_queues.clear()
-        return peers > 0 and was_idle and claimed >= max(free_slots, 2)
+        return peers > 0 and had_free_slot and claimed >= max(free_slots, 2)
 
     def pop_deferred_claim_delay(self) -> float | None:
         """Return the seconds until the pause ends if a claim was skipped since the last call, otherwise None."""

@@ -21,7 +21,7 @@ from django_pgqueue.worker.executor import UnimportableTaskTracker
 from django_pgqueue.worker.heartbeat import Heartbeat
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.options import WorkerSettings
-from django_pgqueue.worker.polling import LiveWorkerCounts
+from django_pgqueue.worker.polling import MAX_PAUSE_SECONDS, LiveWorkerCounts
 from tests.integration.processes.tasks import noop
 from tests.support.harness import ProcessHarness
 from tests.support.tools import claim_one, new_job, new_jobs
@@ -77,6 +77,14 @@ def test_worker_that_loses_a_race_ignores_notifications_for_less_than_a_second(c
     assert 0 < delay < 1
     clock.now += delay + 0.001
     assert claim(claimer) == [job_id]
+
+
+def test_worker_takes_the_longest_pause_after_an_empty_poll_but_reacts_to_notifications(clock) -> None:
+    claimer = make_idle_claimer()
+    assert count_statements(claimer) == 0
+    assert claimer.pop_deferred_claim_delay() == pytest.approx(MAX_PAUSE_SECONDS)
+    job_id = new_job()
+    assert claim(claimer, "default") == [job_id]
 
 
 def test_winner_polls_again_after_the_throttle_period(clock) -> None:
