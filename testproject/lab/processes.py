@@ -68,11 +68,17 @@ class Process:
         self.name = name
         self.log = log
         log.parent.mkdir(parents=True, exist_ok=True)
-        with log.open("ab") as output:
+        self._process = self.start_process(command, env={**env, "PYTHONUNBUFFERED": "1"}, cwd=cwd, user=user)
+
+    def start_process(
+        self, command: Sequence[str | Path], *, env: Mapping[str, str], cwd: Path | None, user: str | None
+    ) -> subprocess.Popen[bytes]:
+        """Start the program. Subclasses can override how it is started."""
+        with self.log.open("ab") as output:
             # Use a new session so that Ctrl-C reaches only the parent, which then stops its children.
-            self._process = subprocess.Popen(
+            return subprocess.Popen(
                 command,
-                env={**env, "PYTHONUNBUFFERED": "1"},
+                env=env,
                 cwd=cwd,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
@@ -220,7 +226,8 @@ class WorkerProcess(Process):
 class Children:
     """A group of subprocesses, each with a numbered log file in `folder`."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, worker_class: type[WorkerProcess] = WorkerProcess) -> None:
+        self._worker_class = worker_class
         self.folder = folder
         self.all: list[Process] = []
         folder.mkdir(parents=True, exist_ok=True)
@@ -244,7 +251,7 @@ class Children:
         """Start a worker in `folder`, so that it cannot import a project from the caller's working directory."""
         flags = ("--worker-id", name, *flags)
         log = self._log(name)
-        worker = WorkerProcess(*flags, log=log, env=env, name=name, manage=manage, cwd=self.folder)
+        worker = self._worker_class(*flags, log=log, env=env, name=name, manage=manage, cwd=self.folder)
         self.all.append(worker)
         return worker
 

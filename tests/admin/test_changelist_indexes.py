@@ -79,8 +79,8 @@ def test_listing_waiting_jobs_does_not_scan_finished_jobs(
 ) -> None:
     """The query must use the state's partial index instead of the primary key, as it would on a large table."""
     monkeypatch.setattr(changelist, "MAX_LISTED_ROWS", 100)
-    with connection.cursor() as cursor:  # Dead index entries from earlier tests would add to the cost.
-        cursor.execute("TRUNCATE django_pgqueue_job CASCADE")
+    with connection.cursor() as cursor:  # Dead rows from earlier tests would add to the cost.
+        cursor.execute("TRUNCATE django_pgqueue_job, django_pgqueue_rejection, django_pgqueue_failure CASCADE")
     insert_jobs(3_000, "ready")
     with connection.cursor() as cursor:
         cursor.execute(

@@ -5,7 +5,6 @@ It uses psycopg connections instead of Django's, so that it also works with a se
 
 import json
 import os
-import signal
 import subprocess
 import sys
 import threading
@@ -23,6 +22,7 @@ from testproject import MANAGE
 from testproject.lab.processes import Children
 from testproject.lab.processes import WorkerProcess as Worker
 from testproject.lab.waiting import until
+from tests.support.forkserver import ForkedWorkerProcess
 
 WAIT_TIMEOUT_SECONDS = 60.0  # Long enough for a heavily loaded machine.
 
@@ -43,7 +43,7 @@ class ProcessHarness:
     def __init__(self, url: str, folder: Path) -> None:
         self.url = url
         self.folder = folder
-        self._children = Children(folder)
+        self._children = Children(folder, ForkedWorkerProcess)
         self._session: psycopg.Connection[Row] | None = None
 
     @property
@@ -110,23 +110,6 @@ class ProcessHarness:
                 yield process
             finally:
                 process.kill()
-
-    @contextmanager
-    def forks(self) -> Iterator["ForkServerClient"]:
-        """Start a fork server, which can start many workers quickly, and yield its client."""
-        with subprocess.Popen(
-            [sys.executable, "-m", "tests.integration.processes.forking"],
-            env=self.environment,
-            cwd=MANAGE.parent,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-            start_new_session=True,
-        ) as server:
-            try:
-                yield ForkServerClient(server, self.folder)
-            finally:
-                os.killpg(server.pid, signal.SIGKILL)  # Also kills the remaining workers.
 
     # notes and gates
 
@@ -302,28 +285,6 @@ class ProcessHarness:
             f"--- {log.name}\n" + "\n".join(log.read_text(errors="replace").splitlines()[-30:])
             for log in sorted(self.folder.glob("*.log"))
         )
-
-
-class ForkServerClient:
-    """A client that starts workers through the fork server in `tests.integration.processes.forking`."""
-
-    def __init__(self, server: subprocess.Popen[str], folder: Path) -> None:
-        self._server = server
-        self._folder = folder
-
-    def start(self, name: str, *flags: str) -> int:
-        """Start a worker; return its process id."""
-        return self._send_command("start", str(self._folder / f"{name}.log"), *flags)
-
-    def wait(self, pid: int) -> int:
-        """Wait for a worker to exit, and return its exit code."""
-        return self._send_command("wait", str(pid))
-
-    def _send_command(self, *words: str) -> int:
-        assert self._server.stdin and self._server.stdout
-        self._server.stdin.write(" ".join(words) + "\n")
-        self._server.stdin.flush()
-        return int(self._server.stdout.readline())
 
 
 def is_alive(pid: int) -> bool:

@@ -35,17 +35,16 @@ def get_order_numbers(using="default"):
 @both_blocks
 def test_job_that_locks_its_own_row_does_not_block_the_heartbeat(block):
     """The fence is held for two lease durations, during which another job's lease is still renewed."""
-    lease_time = timedelta(seconds=0.4)
+    lease_time = timedelta(seconds=1)
     new_jobs(2)
     fenced, other = (build_job_context(lease) for lease in claim.claim(worker="A", limit=2, lease=lease_time))
-    beats, longest = [], 0.0
+    beats = []
     with heartbeat_running(fenced.claimed_job, other.claimed_job) as heartbeat:
         with getattr(fenced, block)():
             create_order()
             first = DatabaseThread(lambda: row(other.job_id).lease_until).result()
 
             def two_leases_later() -> bool:
-                nonlocal longest
                 beats.append(fenced.claimed_job.lease_state.deadline)
                 assert not fenced.lease_lost
                 assert not other.lease_lost

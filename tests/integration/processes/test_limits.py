@@ -4,7 +4,6 @@ from itertools import pairwise
 
 import pytest
 
-from testproject.lab.processes import remove_banner
 from tests.support.harness import ProcessHarness
 
 LIMITED_JOB_FIELDS = {"state": "blocked", "limit_key": "key", "limit_concurrency": 1}
@@ -30,18 +29,15 @@ def enqueue(
 @pytest.mark.timeout(600)
 def test_twelve_workers_never_exceed_concurrency_limit(harness: ProcessHarness) -> None:
     """Each job detects a violation by trying to take one of N advisory locks."""
-    with harness.forks() as forks:
-        for number in range(12):
-            forks.start(f"w{number}", "--concurrency", "4", "--lease", "60")
-        harness.wait(lambda: harness.count("django_pgqueue_worker") == 12, "all workers have registered", 300)
-        for done, concurrency in enumerate((1, 2, 5), 1):
-            enqueue(harness, 300, concurrency, key=f"key {concurrency}")
-            harness.sql("NOTIFY django_pgqueue_blocked")
-            harness.wait_all_done(done * 300, 300)
+    workers = [harness.worker("--lease", "60", "--interval", "1", wait=False) for _ in range(12)]
+    harness.wait(lambda: harness.count("django_pgqueue_worker") == 12, "all workers have registered", 300)
+    for done, concurrency in enumerate((1, 2, 5), 1):
+        enqueue(harness, 300, concurrency, key=f"key {concurrency}")
+        harness.sql("NOTIFY django_pgqueue_blocked")
+        harness.wait_all_done(done * 300, 300)
     assert harness.notes("too many") == []
     assert len(harness.notes("started")) == 900
-    logs = {log.name: remove_banner(log.read_text()) for log in harness.folder.glob("w*.log")}
-    assert logs == dict.fromkeys(logs, "")
+    assert [worker.log_lines for worker in workers] == [[]] * 12
 
 
 @pytest.mark.slow

@@ -1,8 +1,5 @@
 """Queue concurrency limits and pauses, with real workers."""
 
-import os
-import signal
-
 import pytest
 
 from tests.support.harness import ProcessHarness
@@ -35,20 +32,16 @@ def test_ten_workers_never_exceed_queue_concurrency(harness: ProcessHarness) -> 
     """Each job detects a violation by trying to take one of N advisory locks. One worker is killed midway."""
     for queue, concurrency in (("one", 1), ("two", 2), ("five", 5)):
         update_queue(harness, queue, concurrency=concurrency)
-    with harness.forks() as forks:
-        workers = [
-            forks.start(f"w{number}", "--concurrency", "4", "--lease", "5", "--interval", "1")
-            for number in range(10)
-        ]
-        harness.wait(lambda: harness.count("django_pgqueue_worker") == 10, "all workers have registered", 300)
-        for done, (queue, concurrency) in enumerate((("one", 1), ("two", 2), ("five", 5)), 1):
-            enqueue(harness, 200, concurrency, queue)
-            harness.enqueue_many("noop", 100)  # In a queue without a limit.
-            harness.sql("NOTIFY django_pgqueue_ready")
-            if queue == "two":
-                harness.wait(lambda: len(harness.notes("started")) > 250, "some jobs have run", 300)
-                os.kill(workers[0], signal.SIGKILL)
-            harness.wait_all_done(done * 300, 300)
+    workers = [harness.worker("--lease", "5", "--interval", "1", wait=False) for _ in range(10)]
+    harness.wait(lambda: harness.count("django_pgqueue_worker") == 10, "all workers have registered", 300)
+    for done, (queue, concurrency) in enumerate((("one", 1), ("two", 2), ("five", 5)), 1):
+        enqueue(harness, 200, concurrency, queue)
+        harness.enqueue_many("noop", 100)  # In a queue without a limit.
+        harness.sql("NOTIFY django_pgqueue_ready")
+        if queue == "two":
+            harness.wait(lambda: len(harness.notes("started")) > 250, "some jobs have run", 300)
+            workers[0].kill()
+        harness.wait_all_done(done * 300, 300)
     assert harness.notes("too many") == []
 
 

@@ -158,25 +158,19 @@ def test_sigterm_during_claim_leaves_no_job_running(harness: ProcessHarness, rou
     """Send SIGTERM at a random time up to 60 ms after an enqueue. Set PROCESS_ROUNDS for more rounds."""
     seed = random.randrange(2**32)
     rng = random.Random(seed)
-    with harness.forks() as forks:
-        for number in range(rounds):
-            name = f"round{number}"
-            pid = forks.start(name, "--lease", "60", "--interval", "0.02", "--worker-id", name)
-            harness.wait(
-                lambda name=name: harness.count("django_pgqueue_worker", "id LIKE %s", f"{name}-%") == 1,
-                "the worker has registered",
-            )
-            job = harness.enqueue("noop")
-            threading.Event().wait(rng.uniform(0, 0.06))
-            os.kill(pid, TERM)
+    for _ in range(rounds):
+        worker = harness.worker("--lease", "60", "--interval", "0.02")
+        job = harness.enqueue("noop")
+        threading.Event().wait(rng.uniform(0, 0.06))
+        worker.send(TERM)
 
-            assert forks.wait(pid) == 0, f"seed {seed}\n{harness.logs()}"
-            row = harness.brief(job)
-            assert row in {("done", 1, 1), ("ready", 0, 0), ("ready", 1, 0)}, (
-                f"seed {seed}: {row}\n{harness.logs()}"
-            )
-            assert harness.job(job)["lease_until"] is None
-            harness.sql("DELETE FROM django_pgqueue_job")
+        assert worker.wait() == 0, f"seed {seed}\n{harness.logs()}"
+        row = harness.brief(job)
+        assert row in {("done", 1, 1), ("ready", 0, 0), ("ready", 1, 0)}, (
+            f"seed {seed}: {row}\n{harness.logs()}"
+        )
+        assert harness.job(job)["lease_until"] is None
+        harness.sql("DELETE FROM django_pgqueue_job")
 
 
 @pytest.mark.slow
