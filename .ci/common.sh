@@ -23,11 +23,11 @@ install_from_conda_forge() {
     micromamba create -q -y -p "$TEMP_DIR/$package-$version" -c conda-forge --override-channels "$package=$version"
 }
 
-# Run tox in new environments, with any Python versions that were installed from conda-forge.
+# Run a tox subcommand in new environments, with any Python versions that were installed from conda-forge.
 run_tox() {
     local directory search_path=$PATH
     for directory in "$TEMP_DIR"/python-*/bin; do
         [ ! -d "$directory" ] || search_path="$directory:$search_path"
     done
-    PATH=$search_path .venv/bin/python -m tox run --workdir "$TEMP_DIR/tox" "$@"
+    PATH=$search_path .venv/bin/python -m tox "$1" --workdir "$TEMP_DIR/tox" "${@:2}"
 }
