@@ -118,6 +118,7 @@ def try_enqueue(backend: str, name: str) -> Any:
     return json.loads(json.dumps([result.args, result.kwargs]))
 
 
+@pytest.mark.slow
 @pytest.mark.django_db
 @pytest.mark.parametrize("name", VALUES)
 def test_argument_validation_matches_immediate_backend(name: str) -> None:

@@ -171,6 +171,7 @@ def run_check_in_subprocess(apps: list[str], *, before: str = "", after: str = "
     return done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_backport", [True, False])
 def test_missing_app_and_invalid_options_are_both_reported(
     with_backport: bool,
@@ -182,6 +183,7 @@ def test_missing_app_and_invalid_options_are_both_reported(
     assert "Add 'django_pgqueue' to INSTALLED_APPS" in stderr
 
 
+@pytest.mark.slow
 def test_missing_installed_apps_entry_is_reported_even_if_tasks_are_imported_late(tmp_path: Path) -> None:
     """The URLconf is imported after Django collects the checks, so the task checks are not yet registered."""
     view = "from django_pgqueue import task\n\n@task\ndef send():\n    pass\n\nurlpatterns = []\n"
@@ -195,6 +197,7 @@ def test_missing_installed_apps_entry_is_reported_even_if_tasks_are_imported_lat
     assert "Add 'django_pgqueue' to INSTALLED_APPS" in stderr
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(django.VERSION >= (6, 0), reason="Django 6.0 includes django.tasks")
 def test_missing_django_tasks_backport_reports_install_hint() -> None:
     stderr = run_check_in_subprocess(["django_pgqueue"], before="sys.modules['django_tasks'] = None")

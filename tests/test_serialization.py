@@ -85,6 +85,7 @@ def test_unstorable_text_error_names_its_location(location, text):
     str(exc_info.value).encode()
 
 
+@pytest.mark.slow
 @pytest.mark.django_db
 @pytest.mark.parametrize("location", PAYLOAD_LOCATIONS)
 @pytest.mark.parametrize("text", STORABLE_TEXTS, ids=ascii)
@@ -325,6 +326,7 @@ def get_nested_types(value):
     return [get_nested_types(item) for item in value] if isinstance(value, list) else type(value)
 
 
+@pytest.mark.slow
 @pytest.mark.django_db
 @settings(max_examples=150, deadline=None, database=None)
 @given(value=json_values)
@@ -515,6 +517,7 @@ PATHOLOGICAL_EXCEPTIONS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("case", PATHOLOGICAL_EXCEPTIONS)
 def test_oversized_or_malformed_exception_can_be_stored(case):

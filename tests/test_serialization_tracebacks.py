@@ -82,6 +82,7 @@ def try_render(render: Callable[[], str]) -> str:
         return repr(type(error))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_rendered_traceback_matches_standard_python_output(case: str) -> None:
     serialization._stack_cache.clear()

@@ -36,6 +36,7 @@ def states(jobs: dict[str, Job]) -> dict[str, str]:
     return {old: now[job.pk] for old, job in jobs.items()}
 
 
+@pytest.mark.slow
 def test_retry_action_changes_only_finished_jobs(
     superuser_client: Client, jobs_by_state: dict[str, Job], run_action: RunAction
 ) -> None:
@@ -101,6 +102,7 @@ def test_detail_page_buttons_change_job_state(
     assert Job.objects.get().state == after
 
 
+@pytest.mark.slow
 def test_detail_page_offers_only_actions_valid_for_state(
     superuser_client: Client, jobs_by_state: dict[str, Job]
 ) -> None:
@@ -299,6 +301,7 @@ def test_retrying_done_jobs_requires_confirmation(
     assert Job.objects.get(pk=done.pk).state == "ready"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("across", ["0", "1"])
 def test_resubmitted_confirmation_retries_done_jobs_once(
     across: str, superuser_client: Client, make_job: MakeJob
@@ -317,6 +320,7 @@ def test_resubmitted_confirmation_retries_done_jobs_once(
     assert set(Job.objects.values_list("state", flat=True)) == {"done"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["cancel_jobs", "run_jobs_now", "revoke_leases"])
 def test_action_on_all_pages_requires_confirmation_showing_job_count(
     action: str, superuser_client: Client, make_job: MakeJob
@@ -352,6 +356,7 @@ def test_move_validates_queue_and_warns_if_it_has_no_worker(
     assert LogEntry.objects.get().change_message == "Move"
 
 
+@pytest.mark.slow
 def test_actions_preserve_changelist_filters(
     superuser_client: Client, make_job: MakeJob, insert_jobs: Callable[..., None], run_action: RunAction
 ) -> None:

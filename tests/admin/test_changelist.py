@@ -32,6 +32,7 @@ def create_rows(count: int, make_job: MakeJob) -> None:
     Worker.objects.bulk_create(Worker(id=f"w{job}", host="h", pid=1, concurrency=1) for job in jobs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LISTS)
 def test_changelist_query_count_is_constant(name: str, superuser_client: Client, make_job: MakeJob) -> None:
     create_rows(5, make_job)
@@ -41,6 +42,7 @@ def test_changelist_query_count_is_constant(name: str, superuser_client: Client,
     assert len(few) == len(many) <= 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "url",
     [
@@ -65,6 +67,7 @@ def test_job_list_does_not_load_large_columns(superuser_client: Client, make_job
         assert not re.search(r'"(headers|result|traceback)"|"payload",', statement)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["1", "-3.2", "5", "x"])
 def test_ordering_parameter_is_ignored(order: str, superuser_client: Client, make_job: MakeJob) -> None:
     create_rows(5, make_job)
@@ -73,6 +76,7 @@ def test_ordering_parameter_is_ignored(order: str, superuser_client: Client, mak
     assert {item for items in ordered for item in items} == {'"id" DESC'}
 
 
+@pytest.mark.slow
 def test_search_matches_exact_id_or_partial_task_name(superuser_client: Client, make_job: MakeJob) -> None:
     job = make_job(task="shop.tasks.mail")
     other = make_job(task="shop.tasks.print")
@@ -87,6 +91,7 @@ def test_search_matches_exact_id_or_partial_task_name(superuser_client: Client, 
         assert search(term) == []
 
 
+@pytest.mark.slow
 def test_following_pagination_links_lists_every_job(
     superuser_client: Client, insert_jobs: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -146,6 +151,7 @@ def test_unindexed_filter_scans_bounded_number_of_rows(
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("query", ["before=x", "before=-1", "queue=%00", "state=%00", "p=99", "nothing=1"])
 def test_invalid_query_string_falls_back_to_changelist(
     query: str, superuser_client: Client, insert_jobs: Callable[..., None]

@@ -60,6 +60,7 @@ def test_blocked_filter_lists_jobs_waiting_for_another_job_or_a_limit(
     assert get_listed_ids(superuser_client, "state=blocked&limit_key=k") == [high_priority.pk, limited.pk]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["ready", "scheduled", "blocked"])
 def test_long_list_of_waiting_jobs_is_truncated_with_notice(
     state: str, superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
@@ -74,13 +75,16 @@ def test_long_list_of_waiting_jobs_is_truncated_with_notice(
     assert 'href="None"' not in page.content.decode()
 
 
+@pytest.mark.slow
 def test_listing_waiting_jobs_does_not_scan_finished_jobs(
     superuser_client: Client, insert_jobs: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The query must use the state's partial index instead of the primary key, as it would on a large table."""
     monkeypatch.setattr(changelist, "MAX_LISTED_ROWS", 100)
     with connection.cursor() as cursor:  # Dead rows from earlier tests would add to the cost.
-        cursor.execute("TRUNCATE django_pgqueue_job, django_pgqueue_rejection, django_pgqueue_failure CASCADE")
+        cursor.execute(
+            "TRUNCATE django_pgqueue_job, django_pgqueue_rejection, django_pgqueue_failure CASCADE"
+        )
     insert_jobs(3_000, "ready")
     with connection.cursor() as cursor:
         cursor.execute(

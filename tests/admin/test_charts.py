@@ -38,6 +38,7 @@ def read_chart_tables(client: Client, period: str) -> list[list[list[str]]]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("use_tz", [True, False])
 def test_charts_combine_all_queues_for_selected_period(superuser_client: Client, settings, use_tz) -> None:
     settings.USE_TZ, settings.TIME_ZONE = use_tz, "Asia/Kathmandu"

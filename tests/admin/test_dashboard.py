@@ -53,6 +53,7 @@ def test_dashboard_shows_problems_with_links(client, unserved_job):
     assert f'href="{reverse("admin:django_pgqueue_job_change", args=[unserved_job.pk])}"' in page
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "permission, visible, hidden",
     [
@@ -84,6 +85,7 @@ def test_no_problems_message_mentions_that_user_cannot_view_all_data(
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["node_23", "web_2F/1:7", "two\nlines", "é?#%"])
 def test_worker_link_supports_special_characters_in_id(superuser_client, name):
     Worker.objects.create(id=name, host="h", pid=1, concurrency=1)
@@ -123,6 +125,7 @@ def test_dashboard_restores_statement_timeout(client):
         assert cursor.fetchone() == ("1min",)
 
 
+@pytest.mark.slow
 def test_dashboard_totals_include_all_queues(superuser_client):
     create_incident()
     text = get_page_text(superuser_client.get(DASHBOARD_URL))

@@ -58,6 +58,7 @@ def test_events_are_filtered_by_kind_job_and_actor(superuser_client: Client) -> 
     assert get_listed_ids(superuser_client, kind="nothing") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("action", "button_name", "state", "kind"),
     [

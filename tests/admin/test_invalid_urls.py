@@ -36,6 +36,7 @@ def test_action_and_download_urls_return_404_for_invalid_id(superuser_client: Cl
     assert superuser_client.get(f"{BASE}job/1/download/{NUL}/").status_code == 404
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", MODELS)
 def test_invalid_query_parameters_do_not_crash_changelist(model: Any, superuser_client: Client) -> None:
     filters = [spec.parameter_name for spec in admin.site.get_model_admin(model).list_filter]
@@ -46,6 +47,7 @@ def test_invalid_query_parameters_do_not_crash_changelist(model: Any, superuser_
             assert not response.has_header("Location") or response["Location"].endswith("?e=1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [Job, Queue, Schedule])
 def test_invalid_selection_does_not_crash_action(model: Any, superuser_client: Client) -> None:
     for action in admin.site.get_model_admin(model).actions:

@@ -54,6 +54,7 @@ def test_query_count_does_not_grow_with_number_of_limits(superuser_client: Clien
     assert len(capture_queries(superuser_client, LIMITS)) == len(one)
 
 
+@pytest.mark.slow
 def test_blocked_job_page_shows_blocking_reason(superuser_client: Client, blocked_job: Job) -> None:
     page = superuser_client.get(f"{JOBS}{blocked_job.pk}/change/")
     assert (
@@ -116,6 +117,7 @@ def test_limit_form_saves_only_the_override_fields(make_staff_client: Any, block
     assert LimitState.objects.get().concurrency_override is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "wrong",
     [
@@ -154,6 +156,7 @@ def test_view_only_user_cannot_change_limits(make_staff_client: Any, blocked_job
     assert make_staff_client("view_job").get(LIMITS).status_code == 403
 
 
+@pytest.mark.slow
 def test_job_counts_shown_for_a_limit_are_capped(superuser_client: Client, blocked_job: Job) -> None:
     Job.objects.bulk_create([Job(task="t", state="blocked", limit_key=KEY) for _ in range(1000)])
     assert "over 1000" in get_page_text(superuser_client.get(LIMITS))

@@ -82,6 +82,7 @@ def test_view_only_staff_can_open_list_and_detail_pages(make_staff_client: Staff
     assert "/retry/" not in client.get(f"{JOBS}{job.pk}/change/").content.decode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ACTION_REQUIREMENTS)
 def test_view_only_staff_cannot_run_actions_by_posting_directly(
     action: str, make_staff_client: Staff, make_job: MakeJob
@@ -108,6 +109,7 @@ def test_each_action_requires_its_own_permission(
     assert snapshot() != before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("button_name", BUTTON_ACTIONS)
 def test_each_button_requires_its_own_permission(
     button_name: str, make_staff_client: Staff, make_job: MakeJob
@@ -130,6 +132,7 @@ def test_each_button_requires_its_own_permission(
     assert snapshot() != before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("button_name", BUTTON_ACTIONS)
 def test_get_requests_do_not_change_jobs(
     button_name: str, superuser_client: Client, make_job: MakeJob
@@ -228,6 +231,7 @@ def job_with_records(make_job: MakeJob) -> Job:
     return job
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["failure", "rejection", "event"])
 def test_each_job_history_model_requires_its_own_view_permission(
     model: str, make_staff_client: Staff, job_with_records: Job

@@ -42,6 +42,7 @@ def test_passwords_in_urls_are_redacted() -> None:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["a" * 500_000, "://" * 200_000, "://a:" * 100_000, "A" * 500_000])
 def test_redacting_long_strings_is_fast(text: str) -> None:
     started = time.process_time()

@@ -104,6 +104,7 @@ def test_adding_schedule_normalizes_rule(make_staff_client: Staff) -> None:
     assert found.declared is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "field", "message"),
     [

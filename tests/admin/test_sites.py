@@ -96,6 +96,7 @@ def get_linked_models(urls: set[str]) -> set[str]:
     return {found[1] for each in urls if (found := re.search(r"/django_pgqueue/(?!dashboard)(\w+)/", each))}
 
 
+@pytest.mark.slow
 def test_links_on_custom_admin_site_stay_within_that_site(
     superuser_client: Client, incident: Job, second_site: Callable[..., None]
 ) -> None:
@@ -107,6 +108,7 @@ def test_links_on_custom_admin_site_stay_within_that_site(
     assert SECOND_SITE_URL not in superuser_client.get("/admin/django_pgqueue/failure/").content.decode()
 
 
+@pytest.mark.slow
 def test_custom_admin_site_works_with_only_one_model_registered(
     superuser_client: Client, incident: Job, second_site: Callable[..., None]
 ) -> None:
@@ -138,6 +140,7 @@ def test_actions_on_custom_admin_site_redirect_within_that_site(
         assert response["Location"] == target
 
 
+@pytest.mark.slow
 def test_pages_omit_links_to_models_without_view_permission(
     make_staff_client: Callable[..., Client], incident: Job
 ) -> None:

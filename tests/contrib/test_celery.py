@@ -656,6 +656,7 @@ def test_ignored_setting_causes_a_warning(settings, name, value):
     assert name in warning.msg
 
 
+@pytest.mark.slow
 def test_application_module_can_be_imported_without_settings_or_celery():
     code = """
 import sys

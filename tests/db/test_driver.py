@@ -284,6 +284,7 @@ chain(noop.s(5), noop.s(6)).enqueue()
 """
 
 
+@pytest.mark.slow
 def test_import_and_enqueue_use_no_private_psycopg_api(tmp_path: Path) -> None:
     (tmp_path / "web_tasks.py").write_text("from django_pgqueue import task\n@task\ndef noop(number): ...\n")
     names = ("ENGINE", "NAME", "USER", "PASSWORD", "HOST", "PORT")

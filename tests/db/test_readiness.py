@@ -73,6 +73,7 @@ def outdated_db(harness: ProcessHarness) -> Iterator[ProcessHarness]:
         harness.sql("UPDATE django_migrations SET name = '0001_initial' WHERE name = '0000_older'")
 
 
+@pytest.mark.slow
 def test_outdated_schema_exits_worker_and_suggests_migrate(outdated_db: ProcessHarness) -> None:
     worker = outdated_db.worker(wait=False)
     assert worker.wait() == 1

@@ -291,6 +291,7 @@ def wait_for_blocked_insert() -> None:
     raise AssertionError("Timed out waiting for an INSERT to block on a lock.")
 
 
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 def test_unique_enqueue_succeeds_during_concurrent_completions() -> None:
     stop = threading.Event()

@@ -291,6 +291,7 @@ def test_on_commit_callback_error_does_not_fail_job():
     assert (order_numbers(), Failure.objects.count(), Rejection.objects.count()) == ({str(job.pk)}, 0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("job_task", "args"),
     [

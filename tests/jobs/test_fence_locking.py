@@ -240,6 +240,7 @@ def run_until_finished(job_id):
     return row(job_id)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", ["40001", "40P01"], ids=["serialization", "deadlock"])
 @pytest.mark.parametrize(
     ("job_task", "args"),
@@ -263,6 +264,7 @@ def test_conflict_in_lease_checked_transaction_does_not_use_up_an_attempt(job_ta
     ]
 
 
+@pytest.mark.slow
 def test_attempt_fails_after_too_many_transaction_conflicts():
     job_id = int(write_in_a_transaction.enqueue().id)
     with inject_insert_conflicts("shop_order", times=1000):

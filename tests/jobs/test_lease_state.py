@@ -16,6 +16,7 @@ from tests.support.tools import claim_one
 from tests.worker.factories import make_claimed_job
 
 
+@pytest.mark.slow
 def test_lease_clock_includes_system_suspend() -> None:
     """CLOCK_MONOTONIC stops during suspend. A time namespace simulates that by offsetting CLOCK_BOOTTIME."""
     code = (

@@ -89,6 +89,7 @@ EQUIVALENT_OUTCOMES += [
 EQUIVALENT_OUTCOMES += [("fail_and_retry", "fail_and_retry")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "second"), [(first, second) for first in OUTCOME_WRITES for second in OUTCOME_WRITES]
 )

@@ -227,6 +227,7 @@ def test_raw_sql_commit_does_not_let_worker_complete_a_job_it_lost(
     assert row(contexts[1].job_id).generation == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prepared", [True, False])
 @pytest.mark.parametrize("block", ["fence", "complete", "complete with progress"])
 @pytest.mark.parametrize("statement", ["ROLLBACK", "COMMIT", "ROLLBACK AND CHAIN", "COMMIT AND CHAIN"])

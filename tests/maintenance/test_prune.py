@@ -230,6 +230,7 @@ def test_concurrent_pruners_delete_each_job_once():
     assert get_remaining_job_ids() == set(kept)
 
 
+@pytest.mark.slow
 def test_pruning_does_not_interfere_with_workers():
     insert_finished_jobs("done", 2 * DAY, 200)
     new_jobs(100)
@@ -404,6 +405,7 @@ def insert_uploads(ids: list[int]) -> None:
         cursor.execute('INSERT INTO "shop_Up%%load" (job_id) SELECT unnest(%s)', [ids])
 
 
+@pytest.mark.slow
 def test_jobs_referenced_by_foreign_key_are_skipped_and_logged_once(upload, caplog):
     referenced, plain = insert_finished_jobs("done", 2 * DAY, 1500), insert_finished_jobs("done", 2 * DAY, 30)
     upload(referenced)
@@ -450,6 +452,7 @@ def test_job_protected_by_trigger_is_skipped_and_logged_once(delete_blocking_tri
         assert caplog.text.count(f"Job {job_id} cannot be pruned: database error (kept for") == 1
 
 
+@pytest.mark.slow
 def test_many_undeletable_jobs_do_not_starve_pruning(delete_blocking_trigger):
     """Each run isolates a limited number of failing rows, then continues after them."""
     kept = insert_finished_jobs("done", 2 * DAY, 500)

@@ -26,6 +26,7 @@ class UnknownAliasRouter:
         return "lost"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [

@@ -102,6 +102,7 @@ def sample_rows(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(overview, "_fetch_oldest_snapshot", lambda using: snapshot)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "args",
     [
@@ -128,6 +129,7 @@ def test_command_output_is_not_translated(args: str, sample_rows: None) -> None:
     assert_english(out.getvalue())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "args",
     [

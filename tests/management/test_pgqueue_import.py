@@ -144,6 +144,7 @@ def test_jobs_can_be_imported_one_queue_at_a_time(source_model: Any) -> None:
     assert Job.objects.count() == 2
 
 
+@pytest.mark.slow
 def test_enqueue_order_is_preserved_across_batches(source_model: Any) -> None:
     source_model.objects.bulk_create(
         source_model(

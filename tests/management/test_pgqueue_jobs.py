@@ -153,6 +153,7 @@ def test_move_updates_job_and_warns_if_queue_has_no_worker() -> None:
     assert run_command("move", str(job_id), "--to-priority", "5") == "1 job changed (1 ready)\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("args", "message"),
     [

@@ -53,6 +53,7 @@ def test_setting_limit_warns_if_no_job_uses_its_key(capsys) -> None:
     assert "with the task's path" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("args", "code", "message"),
     [

@@ -120,6 +120,7 @@ def test_invalid_configuration_prints_one_error_and_exits_with_2(harness: Proces
     assert "HEARTBEAT_INTERVAL" in line
 
 
+@pytest.mark.slow
 @pytest.mark.django_db(databases=["default", "other"], transaction=True)
 def test_batch_worker_does_not_commit_transactions_of_other_threads(
     monkeypatch: pytest.MonkeyPatch,

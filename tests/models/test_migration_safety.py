@@ -133,6 +133,7 @@ NEW_TABLE = CreateModel(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "operation",
     [
@@ -160,6 +161,7 @@ def test_concurrent_index_operations_require_non_atomic_migration(operation: Ope
     assert "set atomic = False" in check_operations(operation)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("operation", "reason"),
     [

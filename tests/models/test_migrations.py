@@ -334,6 +334,7 @@ for name in names:
 """
 
 
+@pytest.mark.slow
 def test_imports_and_system_checks_run_no_database_queries(project: Project) -> None:
     code = f"{IMPORT_ALL}\nimport testproject.shop.tasks\ncall_command('check', verbosity=0)\nprint(len(names) > 40)"
     assert project.run(code, before=NO_QUERY) == "True"
@@ -355,6 +356,7 @@ def test_commands_work_on_a_fresh_database_with_tasks_imported(project: Project)
     assert project.run(code, STATIC_ROOT="'static-root'") == "done"
 
 
+@pytest.mark.slow
 def test_commands_that_need_no_database_work_without_one(project: Project) -> None:
     code = (
         "import warnings\n"
@@ -370,6 +372,7 @@ def test_commands_that_need_no_database_work_without_one(project: Project) -> No
     assert project.run(code, url=nowhere, STATIC_ROOT="'static-root'") == "done"
 
 
+@pytest.mark.slow
 def test_worker_suggests_migrate_when_tables_are_missing(project: Project) -> None:
     code = (
         "from django.core.management import CommandError\n"

@@ -391,6 +391,7 @@ def test_every_audit_invariant_has_a_test_case_that_violates_it():
     assert {name for name, _ in VIOLATIONS} == set(NAMES)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_constraints")
 @pytest.mark.parametrize(
     "number", range(len(VIOLATIONS)), ids=[f"{name}-{at}" for at, (name, _) in enumerate(VIOLATIONS)]

@@ -74,6 +74,7 @@ def get_samples():
     return dict(line.rsplit(" ", 1) for line in get_metrics_text().splitlines() if not line.startswith("#"))
 
 
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize(
     "stage, kind, threshold, exit_status, text",
@@ -125,6 +126,7 @@ def test_status_and_metrics_show_job_ages_and_failed_jobs():
         assert minutes <= float(samples[name]) / 60 < minutes + 3
 
 
+@pytest.mark.slow
 def test_large_backlog_does_not_hide_jobs_stuck_behind_another_concurrency_limit():
     stage_stalled_limit()
     add_blocked_jobs(1002, "api")

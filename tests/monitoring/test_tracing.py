@@ -273,6 +273,7 @@ def test_broken_tracer_is_logged_once_and_does_not_affect_jobs(
     assert line.getMessage().startswith("OpenTelemetry raised ")
 
 
+@pytest.mark.slow
 def test_opentelemetry_is_imported_lazily() -> None:
     code = (
         "import sys, django; django.setup(); from django_pgqueue import PgQueueInstrumentor, backend\n"

@@ -19,6 +19,7 @@ def claimed_ids(**params):
     return [lease.job_id for lease in jobs_claim.claim(worker="A", **params)]
 
 
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 def test_small_queue_is_not_starved_by_large_queues():
     """The queue order rotates with each claim, so every queue regularly comes first."""

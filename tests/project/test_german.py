@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 import polib
+import pytest
 from django.contrib.auth.models import User
 from django.test import Client
 from django.utils import timezone, translation
@@ -18,6 +19,7 @@ JOBS = "/admin/django_pgqueue/job/"
 PLACEHOLDER = re.compile(r"%\(\w+\)[a-z]|\{\w*\}")
 
 
+@pytest.mark.slow
 def test_every_message_is_translated() -> None:
     """If this fails after a message changes, update the catalog as described in CONTRIBUTING.md."""
     messages = {

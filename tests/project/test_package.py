@@ -57,6 +57,7 @@ print(len(first))
 """
 
 
+@pytest.mark.slow
 def test_task_decorator_is_exported_in_any_import_order() -> None:
     names = (
         "tasks.base",

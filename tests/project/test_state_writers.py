@@ -9,6 +9,8 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 import django_pgqueue
 
 PACKAGE = Path(django_pgqueue.__file__).parent
@@ -84,6 +86,7 @@ def parse_modules() -> Iterator[tuple[str, ast.Module, dict[str, object]]]:
             )
 
 
+@pytest.mark.slow
 def test_only_core_modules_write_job_state() -> None:
     names = find_state_writing_statements()
     found = [
@@ -95,6 +98,7 @@ def test_only_core_modules_write_job_state() -> None:
     assert found == []
 
 
+@pytest.mark.slow
 def test_source_scan_finds_the_known_sql_statements_that_change_job_state() -> None:
     """The check for state writes would pass trivially if it detected no statements."""
     names = find_state_writing_statements()

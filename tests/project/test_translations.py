@@ -199,6 +199,7 @@ def test_model_admin_pages_are_translatable(
     assert reader.untranslated == {}
 
 
+@pytest.mark.slow
 def test_overview_page_is_translatable(
     fullwidth_incident: Incident, reader: TranslationCheckingClient
 ) -> None:
@@ -206,6 +207,7 @@ def test_overview_page_is_translatable(
     assert reader.untranslated == {}
 
 
+@pytest.mark.slow
 def test_untranslatable_text_is_detected(
     fullwidth_incident: Incident, reader: TranslationCheckingClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

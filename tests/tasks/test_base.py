@@ -149,6 +149,7 @@ def test_too_long_task_path_raises() -> None:
         task(long_name)
 
 
+@pytest.mark.slow
 def test_task_defined_in_main_script_raises(tmp_path: Path) -> None:
     """A worker has a different __main__ module, so it could not import the task."""
     script = tmp_path / "script.py"
@@ -361,6 +362,7 @@ def run_python(code: str, folder: Path, **settings: object) -> str:
     return process.stdout.strip()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "more",
     ["", "from django_pgqueue.backend import PgQueueBackend"],

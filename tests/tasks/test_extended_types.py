@@ -87,6 +87,7 @@ scalars = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(
     deadline=None, derandomize=True, database=None, max_examples=50, suppress_health_check=list(HealthCheck)
 )

@@ -163,6 +163,7 @@ def test_frequent_schedules_keep_their_interval_across_daylight_saving_changes(
         assert list(islice(times, len(expected))) == expected, hours
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "zone", ["Europe/Berlin", "America/New_York", "Australia/Lord_Howe", "Asia/Kolkata", "America/Santiago"]
 )

@@ -86,6 +86,7 @@ def test_same_schedule_name_in_settings_and_on_task_fails_system_check(set_optio
     assert [error.id for error in check_queue_configuration()] == ["django_pgqueue.E014"]
 
 
+@pytest.mark.slow
 def test_cron_and_every_can_be_created_before_settings_are_configured() -> None:
     code = "import datetime, django_pgqueue as q; q.Cron('@daily'); q.Every(datetime.timedelta(1))"
     subprocess.run([sys.executable, "-c", code], env={**os.environ, "DJANGO_SETTINGS_MODULE": ""}, check=True)

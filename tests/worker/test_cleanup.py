@@ -117,6 +117,7 @@ def count_orders() -> int:
     return Order.objects.count()
 
 
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("name", DAMAGE)
 def test_broken_connection_does_not_affect_next_job(name: str) -> None:

@@ -57,6 +57,7 @@ def test_error_saving_one_jobs_outcome_does_not_block_other_jobs(
     worker.stop()
 
 
+@pytest.mark.slow
 def test_shutdown_does_not_wait_for_outcome_that_cannot_be_saved(trigger_harness: ProcessHarness) -> None:
     bad = trigger_harness.enqueue("noop")
     fail_job_updates(trigger_harness, f"NEW.id = {bad} AND OLD.state = 'running' AND NEW.state <> 'running'")
@@ -104,6 +105,7 @@ def test_row_that_cannot_be_updated_is_skipped_and_logged_once(
     assert "database is unavailable" not in worker.output and "Maintenance failed" not in worker.output
 
 
+@pytest.mark.slow
 def test_failed_lease_renewal_does_not_affect_other_leases(trigger_harness: ProcessHarness) -> None:
     bad, good = trigger_harness.enqueue("hold", "open"), trigger_harness.enqueue("hold", "open")
     fail_job_updates(
@@ -143,6 +145,7 @@ def test_heartbeat_keeps_connection_if_worker_row_cannot_be_written(trigger_harn
     trigger_harness.wait_state(held, "done")
 
 
+@pytest.mark.slow
 def test_batch_worker_skips_unclaimable_rows_and_exits(trigger_harness: ProcessHarness) -> None:
     trigger_harness.enqueue_many("noop", 150, priority=7)
     fail_job_updates(trigger_harness, "NEW.priority = 7")

@@ -61,6 +61,7 @@ def test_job_cancelled_during_task_import_does_not_start() -> None:
 # Through a worker
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "payload", ["[]", "null", "5", '{"args": 5}', '{"args": {"a": 1}}', '{"kwargs": [1]}', '{"args": null}']
 )
@@ -121,6 +122,7 @@ def raise_cause(name: str) -> None:
     raise CAUSES[name]()
 
 
+@pytest.mark.slow
 def test_any_exception_is_recorded_and_worker_continues() -> None:
     results = {name: raise_cause.enqueue(name) for name in [*CAUSES, "recursion"]}
     good = succeed.enqueue("good")

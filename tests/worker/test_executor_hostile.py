@@ -24,6 +24,7 @@ RECORDED = {
 }
 
 
+@pytest.mark.slow
 def test_worker_records_and_logs_exceptions_that_cannot_be_formatted(
     harness: ProcessHarness, start: StartWorker
 ) -> None:
@@ -48,6 +49,7 @@ def test_worker_records_and_logs_exceptions_that_cannot_be_formatted(
     assert "--- Logging error ---" not in output
 
 
+@pytest.mark.slow
 def test_import_error_that_cannot_be_formatted_postpones_the_job(
     harness: ProcessHarness, start: StartWorker, tmp_path: Path
 ) -> None:
@@ -68,6 +70,7 @@ def test_import_error_that_cannot_be_formatted_postpones_the_job(
     assert all("Hostile" in str(harness.events(job)) for job in jobs)
 
 
+@pytest.mark.slow
 @pytest.mark.django_db
 @pytest.mark.parametrize("member", hostile.MEMBERS)
 @pytest.mark.parametrize("task", [hostile.raise_directly, hostile.raise_async], ids=["sync", "async"])

@@ -128,6 +128,7 @@ def negate_in_transaction(context, number):
     return -number
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("old_task", [negate, anegate, negate_in_transaction], ids=lambda each: each.name)
 def test_job_with_mismatched_arguments_fails_only_after_a_grace_period(old_task, caplog) -> None:
     old_task.enqueue(1)

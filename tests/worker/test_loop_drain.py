@@ -95,6 +95,7 @@ def test_releasing_running_job_at_shutdown_records_event(harness: ProcessHarness
     assert row["started_at"] < event["created_at"] < row["last_attempted_at"]
 
 
+@pytest.mark.slow
 def test_shutdown_releases_unstarted_jobs_without_recording_events(
     harness: ProcessHarness, start: StartWorker
 ) -> None:
@@ -121,6 +122,7 @@ def test_shutdown_releases_unstarted_jobs_without_recording_events(
     assert harness.count("django_pgqueue_event") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
 def test_shutdown_does_not_requeue_job_that_already_marked_itself_done(
     harness: ProcessHarness, start: StartWorker, pool: str

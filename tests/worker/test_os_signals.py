@@ -50,6 +50,7 @@ def test_worker_command_runs_in_any_thread_and_leaves_signal_handlers_unchanged(
     assert [item.name for item in threading.enumerate() if item.name.startswith("pgqueue")] == []
 
 
+@pytest.mark.slow
 def test_worker_outside_main_thread_installs_no_signal_handlers(harness: ProcessHarness) -> None:
     """Running the command outside the main thread must not make the process ignore SIGTERM."""
     job = harness.enqueue("hold", "never")
@@ -101,6 +102,7 @@ def test_second_signal_stops_worker_blocked_on_logging(harness: ProcessHarness, 
         worker.wait()
 
 
+@pytest.mark.slow
 def test_duplicate_signal_in_quick_succession_counts_once(harness: ProcessHarness) -> None:
     """The `timeout` command signals the worker and then its process group."""
     held = harness.enqueue("hold", "end")

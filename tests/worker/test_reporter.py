@@ -8,6 +8,7 @@ from tests.support.harness import ProcessHarness
 from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker, enqueue
 
 
+@pytest.mark.slow
 def test_signals_are_sent_for_jobs_finishing_during_shutdown(
     harness: ProcessHarness, start: StartWorker, pool: str
 ) -> None:

@@ -15,6 +15,7 @@ TASKS = "tests.worker.timeout_tasks"
 TIMEOUT_FAILURES = [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
 def test_timed_out_job_can_write_to_database_while_cleaning_up(harness: ProcessHarness, pool: str) -> None:
     cases = [

@@ -321,6 +321,7 @@ def test_forked_process_does_not_keep_watchdog_alive(harness: ProcessHarness, di
     assert is_running(left)
 
 
+@pytest.mark.slow
 def test_watchdog_ignores_shutdown_signals(harness: ProcessHarness) -> None:
     """Service managers signal all processes, but a job may still hold the GIL while the worker drains."""
     worker = harness.worker("--lease", "30", "--shutdown-timeout", "60")
@@ -354,6 +355,7 @@ def test_worker_keeps_running_if_watchdog_process_is_unavailable(harness: Proces
     assert worker.wait() == 0, worker.output
 
 
+@pytest.mark.slow
 def test_watchdog_detects_proc_filesystem_from_another_pid_namespace() -> None:
     """The PIDs would refer to other processes, so a healthy worker could appear stalled."""
     unshare = ["unshare", "--pid", "--fork"]
@@ -367,6 +369,7 @@ def test_watchdog_detects_proc_filesystem_from_another_pid_namespace() -> None:
         assert done.stdout.strip() == problem, done.stderr
 
 
+@pytest.mark.slow
 def test_worker_running_as_pid_1_exits_with_stack_dump_on_sigabrt() -> None:
     """The kernel does not apply the default action of SIGABRT to PID 1."""
     code = """

@@ -36,6 +36,7 @@ def immediate(settings) -> None:
     settings.TASKS = tasks
 
 
+@pytest.mark.slow
 @pytest.mark.django_db
 @pytest.mark.parametrize("name", CASES)
 def test_shared_backend_scenario_passes_with_run_jobs_helper(name: str) -> None:
@@ -44,6 +45,7 @@ def test_shared_backend_scenario_passes_with_run_jobs_helper(name: str) -> None:
     finish(case)
 
 
+@pytest.mark.slow
 @pytest.mark.django_db
 @pytest.mark.usefixtures("immediate")
 @pytest.mark.parametrize("name", CASES)

@@ -86,6 +86,7 @@ def test_plans_prepared_on_empty_table_use_indexes_on_full_table():
     assert fetched < 1000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("work", ["complete", "mixed outcomes", "renew"])
 def test_batch_update_query_plan_has_no_nested_loop_join(work):
     """The statistics show no running jobs, which makes a quadratic nested loop look cheap to the planner."""

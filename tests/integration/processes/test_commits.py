@@ -67,6 +67,7 @@ def test_slow_query_in_on_commit_callback_is_not_interrupted(harness: ProcessHar
     assert harness.brief(job) == ("done", 1, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
 @pytest.mark.parametrize(
     ("block", "state"),

@@ -30,6 +30,7 @@ def test_sync_and_async_jobs_reuse_the_same_connections(harness: ProcessHarness,
         run(harness, task)
 
 
+@pytest.mark.slow
 def test_connection_is_reset_before_async_job_reuses_it(
     harness: ProcessHarness,
 ) -> None:
@@ -40,6 +41,7 @@ def test_connection_is_reset_before_async_job_reuses_it(
     assert [run(harness, "change_search_path") for _ in range(2)] == [first] * 2
 
 
+@pytest.mark.slow
 @both_pools
 def test_idle_worker_closes_job_connections(harness: ProcessHarness, pool: str) -> None:
     settings = {"database": {"CONN_MAX_AGE": None}}
@@ -49,6 +51,7 @@ def test_idle_worker_closes_job_connections(harness: ProcessHarness, pool: str) 
         harness.wait(lambda: not harness.sessions(worker, "job"), "the idle connection is closed")
 
 
+@pytest.mark.slow
 @both_pools
 def test_connection_reuse_can_be_disabled(harness: ProcessHarness, pool: str) -> None:
     worker = harness.worker(*FLAGS, "--pool", pool, settings={"tasks": {"REUSE_CONNECTIONS": False}})
@@ -56,6 +59,7 @@ def test_connection_reuse_can_be_disabled(harness: ProcessHarness, pool: str) ->
     harness.wait(lambda: not harness.sessions(worker, "job"), "the last connection is closed")
 
 
+@pytest.mark.slow
 def test_forked_process_does_not_take_idle_connection(harness: ProcessHarness) -> None:
     harness.worker(*FLAGS)
     pid = run(harness, "ask")

@@ -77,6 +77,7 @@ def test_worker_opens_a_bounded_number_of_connections(harness: ProcessHarness, a
     assert unnamed == 0
 
 
+@pytest.mark.slow
 def test_exhausted_connection_pool_does_not_block_heartbeat(harness: ProcessHarness) -> None:
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "max_size": 4}}}
     worker = harness.worker("--concurrency", "8", settings=settings)
@@ -128,6 +129,7 @@ def test_connection_pool_timeout_releases_job_without_using_attempt(harness: Pro
     assert "no database connection available: couldn't get a connection" in note
 
 
+@pytest.mark.slow
 def test_job_timeout_does_not_close_pooled_connection_used_by_another_job(harness: ProcessHarness) -> None:
     """Both threads have used the pool's only connection. One is using it when the other's job times out."""
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "max_size": 1}}}
@@ -150,6 +152,7 @@ def test_job_timeout_does_not_close_pooled_connection_used_by_another_job(harnes
     assert harness.brief(holding_job) == ("done", 1, 1), harness.logs()
 
 
+@pytest.mark.slow
 def test_startup_connection_is_not_shared_with_job_threads(harness: ProcessHarness) -> None:
     worker = harness.worker(
         "--concurrency", "4", faults="ready-query", settings={"database": {"CONN_MAX_AGE": None}}
@@ -337,6 +340,7 @@ def test_connections_of_killed_worker_close_while_waiting_for_lock(
 POOLED = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "max_size": 1}}}
 
 
+@pytest.mark.slow
 def test_pooled_connection_settings_are_reset_between_jobs(harness: ProcessHarness) -> None:
     harness.worker("--concurrency", "1", settings=POOLED)
     before = harness.wait_state(harness.enqueue("report_traces"), "done")["result"]
@@ -344,6 +348,7 @@ def test_pooled_connection_settings_are_reset_between_jobs(harness: ProcessHarne
     assert harness.wait_state(harness.enqueue("report_traces"), "done")["result"] == before
 
 
+@pytest.mark.slow
 def test_connection_is_reset_after_job_replaces_connection_object(
     harness: ProcessHarness,
 ) -> None:
@@ -385,6 +390,7 @@ def test_worker_commits_when_autocommit_setting_is_off(
     assert not harness.count("django_pgqueue_worker")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["fence", "complete"])
 def test_lease_checked_transaction_raises_if_job_disabled_autocommit(
     harness: ProcessHarness, how: str

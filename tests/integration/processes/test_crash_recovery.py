@@ -68,6 +68,7 @@ def test_unstarted_jobs_of_crashed_worker_are_reclaimed_promptly(harness: Proces
     assert row["duration"].total_seconds() < row["count"] / SLOTS / 4  # Several batches per scan, not one.
 
 
+@pytest.mark.slow
 @both_pools
 @pytest.mark.parametrize("max_attempts", [5, pytest.param(2, marks=pytest.mark.nightly)])
 def test_queue_backlog_does_not_delay_recovery_of_crashed_workers_jobs(
@@ -158,6 +159,7 @@ def test_worker_resumed_after_suspension_does_not_start_its_prefetched_jobs(
     assert len([note for note in harness.notes("started") if note["pid"] != replacement.pid]) == SLOTS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefetch", [0, 3])
 def test_prefetch_option_bounds_the_claimed_jobs(harness: ProcessHarness, prefetch: int) -> None:
     start_prefetching_worker(harness, "--prefetch", str(prefetch))
@@ -189,6 +191,7 @@ def test_batch_worker_exits_even_if_a_due_job_stays_locked(harness: ProcessHarne
     assert (harness.brief(locked_id), harness.brief(other_id)) == ((columns["state"], 0, 0), ("done", 1, 1))
 
 
+@pytest.mark.slow
 def test_batch_worker_fails_if_the_database_does_not_exist(harness: ProcessHarness) -> None:
     with harness.child(
         "runworker", "--batch", PGQUEUE_DATABASE_URL=build_database_url("misspelled")

@@ -53,6 +53,7 @@ def stop_gracefully(worker: Worker) -> None:
     assert worker.wait() == 0, worker.output
 
 
+@pytest.mark.slow
 def test_next_job_gets_healthy_connection_after_previous_job_misused_it(harness: ProcessHarness) -> None:
     jobs: dict[str, tuple[int, int]] = {}
     for how in CONNECTION_MISUSES:
@@ -72,6 +73,7 @@ def test_next_job_gets_healthy_connection_after_previous_job_misused_it(harness:
     stop_gracefully(worker)
 
 
+@pytest.mark.slow
 def test_unusual_exceptions_and_results_fail_job_but_not_worker(harness: ProcessHarness) -> None:
     jobs = {
         ("leave_with", how): harness.enqueue("leave_with", how, max_attempts=1) for how in EXPECTED_EXCEPTIONS
@@ -115,6 +117,7 @@ def broken_modules(tmp_path: Path) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_task_that_cannot_be_loaded_fails_with_its_name_in_error(
     harness: ProcessHarness, broken_modules: Path
 ) -> None:
@@ -173,6 +176,7 @@ def test_thread_and_connection_state_does_not_leak_to_next_job(harness: ProcessH
     assert environments == dict.fromkeys(after, clean)
 
 
+@pytest.mark.slow
 def test_errors_in_receivers_and_log_handlers_do_not_change_outcomes(harness: ProcessHarness) -> None:
     worker = harness.worker("--concurrency", "2", faults="receivers,handler", wait=False)
     harness.wait_until_registered(worker)
@@ -200,6 +204,7 @@ def test_errors_in_receivers_and_log_handlers_do_not_change_outcomes(harness: Pr
     stop_gracefully(worker)
 
 
+@pytest.mark.slow
 def test_adding_job_column_does_not_break_running_worker(harness: ProcessHarness) -> None:
     worker = harness.worker("--concurrency", "2", settings={"options": {"prepare_threshold": 1}})
     held = harness.enqueue("hold", "end")

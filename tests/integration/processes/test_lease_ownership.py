@@ -184,6 +184,7 @@ def test_worker_with_shorter_lease_setting_does_not_take_over_running_job(harnes
     assert harness.brief(job) == ("done", 1, 1)
 
 
+@pytest.mark.slow
 def test_completion_of_deleted_job_is_rejected_and_worker_continues(harness: ProcessHarness) -> None:
     worker = harness.worker()
     job = harness.enqueue("hold", "end")

@@ -120,6 +120,7 @@ OUTCOMES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", ["reply", pytest.param("request", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("outcome", OUTCOMES)
 def test_outcome_is_saved_once_when_connection_drops_during_commit(
@@ -176,6 +177,7 @@ def test_job_state_stays_consistent_if_connection_drops_during_shutdown(
     assert harness.count("django_pgqueue_rejection") == 0
 
 
+@pytest.mark.slow
 def test_resent_completion_is_rejected_after_reclaim(harness: ProcessHarness, proxy: Proxy) -> None:
     worker = start_proxied_worker(harness, proxy)
     trap = proxy.set_trap(END, at="request")

@@ -116,6 +116,7 @@ def test_job_timeout_applies_during_database_outage(isolated_harness: ProcessHar
     assert isolated_harness.failures(job) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
 
 
+@pytest.mark.slow
 def test_completion_is_accepted_after_lease_expired_during_outage(
     isolated_harness: ProcessHarness, server: Server
 ) -> None:
@@ -197,6 +198,7 @@ def test_worker_started_before_database_logs_and_waits(
         assert len(each.log_lines) <= 11, each.output
 
 
+@pytest.mark.slow
 def test_worker_started_before_migrate_exits_with_one_line_error(
     isolated_harness: ProcessHarness, server: Server
 ) -> None:
@@ -278,6 +280,7 @@ def test_worker_can_be_stopped_when_all_connections_are_unresponsive(
     assert time.monotonic() - started_at < 15
 
 
+@pytest.mark.slow
 def test_worker_listens_for_notifications_after_reconnecting(isolated_harness: ProcessHarness) -> None:
     """The poll interval is long, so only a notification can start each job in time."""
     worker = isolated_harness.worker("--interval", "30", faults="rare-polls")

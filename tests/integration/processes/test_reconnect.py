@@ -116,6 +116,7 @@ def test_job_context_methods_wait_for_database_when_using_connection_pool(isolat
     assert_done_in_first_attempt(isolated_harness, jobs)
 
 
+@pytest.mark.slow
 def test_transactional_task_waits_for_the_database(isolated_harness, server):
     worker = start_worker(isolated_harness)
     with read_only(isolated_harness, server):
@@ -124,6 +125,7 @@ def test_transactional_task_waits_for_the_database(isolated_harness, server):
     assert_done_in_first_attempt(isolated_harness, jobs)
 
 
+@pytest.mark.slow
 def test_connection_lost_in_a_transaction_fails_the_attempt(isolated_harness):
     start_worker(isolated_harness)
     jobs = [start(isolated_harness, "enter_in_transaction", raw) for raw in (False, True)]
@@ -187,6 +189,7 @@ def test_asyncio_timeout_interrupts_wait_for_database(isolated_harness, server, 
             assert isolated_harness.failures(job)[0][2].endswith("TimeoutError")
 
 
+@pytest.mark.slow
 @pools
 def test_transactional_task_fails_if_it_runs_rollback_in_raw_sql(isolated_harness, pool):
     start_worker(isolated_harness, pool)

@@ -106,6 +106,7 @@ def run_signal_case(harness: ProcessHarness, number: int, case: SignalCase) -> l
     return problems
 
 
+@pytest.mark.slow
 def test_job_released_at_shutdown_is_claimed_immediately_without_using_attempt(
     harness: ProcessHarness,
 ) -> None:
@@ -123,6 +124,7 @@ def test_job_released_at_shutdown_is_claimed_immediately_without_using_attempt(
     assert harness.failures(job) == []
 
 
+@pytest.mark.slow
 def test_job_can_detect_worker_shutdown(harness: ProcessHarness) -> None:
     job = harness.enqueue("tidy_up_when_stopping")
     worker = harness.worker(wait=False)
@@ -215,12 +217,14 @@ def test_batch_worker_fails_job_whose_last_attempt_crashed(harness: ProcessHarne
     assert harness.brief(job) == ("failed", 1, 1)
 
 
+@pytest.mark.slow
 def test_worker_runs_exactly_max_tasks_jobs(harness: ProcessHarness) -> None:
     harness.enqueue_many("noop", 7)
     assert harness.worker("--max-tasks", "5", wait=False).wait() == 0
     assert harness.states() == {"done": 5, "ready": 2}
 
 
+@pytest.mark.slow
 def test_worker_finishes_running_job_after_reaching_max_tasks(
     harness: ProcessHarness,
 ) -> None:

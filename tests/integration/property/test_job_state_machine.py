@@ -528,6 +528,7 @@ def snapshot() -> tuple[Any, ...]:
     return rows, failures, rejections, broken
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(max(120, NIGHTLY_EXAMPLES * STEPS // 5))
 @pytest.mark.parametrize(
     "examples",

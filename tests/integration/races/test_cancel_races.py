@@ -25,6 +25,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 ROUNDS = 100
 
 
+@pytest.mark.slow
 def test_cancel_racing_with_claim_prevents_start_or_requests_cancellation():
     job_ids = [new_job(queue=f"q{number}") for number in range(ROUNDS)]
     replies, claims = run_in_lockstep(
@@ -69,6 +70,7 @@ def test_cancel_racing_with_completion_never_overwrites_result():
     assert not Rejection.objects.exists()
 
 
+@pytest.mark.slow
 def test_cancellation_succeeds_while_worker_returns_job_to_queue():
     """Either the release sees the cancellation request, or the released job is cancelled."""
     job_ids = new_jobs(ROUNDS)

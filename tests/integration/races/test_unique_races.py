@@ -143,6 +143,7 @@ def test_random_concurrent_operations_never_violate_unique_keys(request: pytest.
     assert Event.objects.filter(kind="replaced").exists() and Event.objects.filter(kind="retried").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_duplicate", ["existing", "replace"])
 def test_bulk_enqueues_with_keys_in_opposite_order_do_not_deadlock(
     on_duplicate: Any, monkeypatch: pytest.MonkeyPatch

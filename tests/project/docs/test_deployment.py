@@ -172,6 +172,7 @@ def sentry() -> Iterator[Sentry]:
         server.shutdown()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pool", "level", "expected"),
     [

@@ -228,6 +228,7 @@ def worker_row(transactional_db: None) -> None:
     Worker.objects.create(id="box-1:1:a", host="box-1", pid=1, concurrency=4, queues=["*"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", OPERATIONS)
 def test_documented_database_privileges_are_sufficient_and_necessary(
     roles: Roles, worker_row: None, role: str

@@ -113,6 +113,7 @@ def test_ctrl_c_fails_run_and_drops_database(tmp_path: Path, server_url: str) ->
     assert not database_exists(server_url, evidence["volatile"]["database"])
 
 
+@pytest.mark.slow
 def test_unknown_scenario_is_usage_error(lab: Callable[..., LabResult]) -> None:
     run = lab("--only", "no-such-thing")
     assert run.code == 2
@@ -133,6 +134,7 @@ def test_unsupported_scenario_is_skipped_with_reason(
     assert run.evidence["verdict"] == "failed"
 
 
+@pytest.mark.slow
 def test_list_option_prints_each_scenario_once() -> None:
     done = subprocess.run(lab_command("--list"), capture_output=True, text=True, check=True)
     names = [line.split()[1] for line in done.stdout.splitlines()]

@@ -144,6 +144,7 @@ def test_stale_pid_file_with_reused_pid_does_not_block_startup(folder, start_cli
     assert started_at(start_client().url())
 
 
+@pytest.mark.slow
 def test_database_server_has_expected_durability_and_connection_settings(start_client):
     url = start_client().url()
     settings = "SELECT string_agg(setting, ' ' ORDER BY name) FROM pg_settings WHERE name IN"
@@ -177,6 +178,7 @@ def test_missing_binaries_error_has_install_hint(folder, monkeypatch):
         embedded.database_url(folder)
 
 
+@pytest.mark.slow
 def test_manage_py_reports_missing_binaries_in_one_line():
     script = (
         "import runpy, sys\n"
@@ -259,6 +261,7 @@ def test_database_server_works_in_directory_readable_only_by_its_owner(folder, s
     assert (get_permissions(*folder.parents), pwd.getpwall()) == (permissions, accounts)
 
 
+@pytest.mark.slow
 @requires_root
 @pytest.mark.parametrize("change", ["removed", "owned by another user"])
 def test_unusable_external_data_directory_is_replaced(folder, change):

@@ -54,6 +54,7 @@ def test_concurrent_writes_of_same_file_leave_one_complete_copy(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["file"]
 
 
+@pytest.mark.slow
 def test_receipt_renders_with_non_latin_customer_name():
     order = Order(number="1", customer="Ευγενία", amount=Decimal("19.90"), placed_at=timezone.now())
     assert receipts.render(order).startswith(b"%PDF-")

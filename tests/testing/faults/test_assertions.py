@@ -38,6 +38,7 @@ def test_enough_idempotent_and_non_idempotent_sample_tasks_are_found() -> None:
     assert len(get_task_params(idempotent)) >= 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", get_task_params(idempotent))
 def test_idempotent_task_passes(task: Task, order: Order) -> None:
     report = assert_idempotent(task, order.pk)
@@ -123,6 +124,7 @@ def test_assert_idempotent_leaves_no_rows(order: Order) -> None:
     assert not Job.objects.exists()
 
 
+@pytest.mark.slow
 def test_comparison_of_database_rows_can_be_disabled(order: Order, settings: Any, tmp_path: Path) -> None:
     settings.SHOP_FILES = tmp_path
     with pytest.raises(

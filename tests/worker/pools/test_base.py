@@ -8,6 +8,7 @@ from tests.support.harness import ProcessHarness
 from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker, enqueue, get_effects, is_running
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("kill_forked_processes")
 @pytest.mark.parametrize("how", ["returns", "raises"])
 def test_process_forked_by_task_exits_when_task_function_ends(

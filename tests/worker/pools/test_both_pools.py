@@ -118,6 +118,7 @@ def test_every_outcome_is_recorded_and_worker_continues(
     assert worker.wait() == 0, worker.output
 
 
+@pytest.mark.slow
 def test_each_outcome_is_logged_once_in_worker_format(harness: ProcessHarness, start: StartWorker) -> None:
     """This includes failures that a child process logs because only it has the traceback."""
     done = enqueue(harness, "add", 1, 2)
@@ -193,6 +194,7 @@ def test_timed_out_job_fails_promptly_and_frees_its_slot(
     assert worker.wait() == 0, worker.output
 
 
+@pytest.mark.slow
 def test_timeout_includes_task_module_import(
     harness: ProcessHarness, start: StartWorker, tmp_path: Path
 ) -> None:

@@ -30,6 +30,7 @@ def test_coroutines_run_concurrently_on_one_event_loop(harness: ProcessHarness) 
     assert worker.wait() == 0
 
 
+@pytest.mark.slow
 def test_coroutine_concurrency_is_limited_to_slot_count(harness: ProcessHarness) -> None:
     for _ in range(4):
         enqueue(harness, "anap", 0.4)
@@ -55,6 +56,7 @@ def test_blocking_call_in_async_job_does_not_stop_lease_renewal(harness: Process
     assert worker.wait() == 0
 
 
+@pytest.mark.slow
 def test_concurrent_async_jobs_get_separate_transactions(harness: ProcessHarness) -> None:
     harness.worker("--concurrency", "2", "--lease", "60")
     good = enqueue(harness, "meet_inside_a_fence", "good", "go", False)

@@ -401,6 +401,7 @@ class LockWithReleaseHook:
             then()
 
 
+@pytest.mark.slow
 def test_repeated_job_timeouts_do_not_reduce_worker_concurrency(
     harness: ProcessHarness,
 ) -> None:
@@ -452,6 +453,7 @@ def test_stuck_job_does_not_exhaust_connection_pool(harness: ProcessHarness) -> 
     harness.wait_state(after, "done")
 
 
+@pytest.mark.slow
 def test_timed_out_job_does_not_leak_idle_database_connection(harness: ProcessHarness) -> None:
     worker = harness.worker(
         *LONG_LEASE_FLAGS, "--concurrency", "1", settings={"database": {"CONN_MAX_AGE": None}}

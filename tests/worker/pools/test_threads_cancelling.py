@@ -123,6 +123,7 @@ def test_cancelling_finished_job_does_not_interrupt_next_job(make_harness) -> No
     assert (body.error, claimed_job.outcome_flags.abandoned) == ("", False)
 
 
+@pytest.mark.slow
 def test_cancellation_racing_with_completion_does_not_interrupt_next_job(
     make_harness, frequent_thread_switches
 ) -> None:
