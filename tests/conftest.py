@@ -15,6 +15,7 @@ from django.conf import settings
 from django.db import connection, connections
 from django.db.backends.postgresql.creation import DatabaseCreation
 from django.test import TransactionTestCase
+from pytest_django import DjangoDbBlocker
 
 from django_pgqueue.db.connections import force_close_connection
 from django_pgqueue.jobs.lease import Lease
@@ -90,6 +91,15 @@ def fast_database_teardown() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(TransactionTestCase, "_fixture_teardown", clean)
         yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def remove_dead_rows(django_db_blocker: DjangoDbBlocker) -> Iterator[None]:
+    """Empty the tables after each module. Otherwise, later tests would scan all the rolled-back rows."""
+    yield
+    if connection.settings_dict["NAME"] == connection.settings_dict["TEST"]["NAME"]:  # The database exists.
+        with django_db_blocker.unblock():
+            empty_tables(connection)
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -180,7 +180,7 @@ def tables(alias):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_migrating_and_reverting_second_database_leaves_default_untouched(
     project: Project,
 ) -> None:
@@ -244,7 +244,7 @@ def shout(text):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_router_may_send_the_whole_app_to_another_database(project: Project) -> None:
     project.add("own_router.py", ROUTER)
     project.add("own_tasks.py", OWN_TASKS)
@@ -259,7 +259,7 @@ def test_router_may_send_the_whole_app_to_another_database(project: Project) -> 
     assert found == [[], sorted(TABLES), 1]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_queue_works_in_custom_schema_without_access_to_public(project: Project, server: Server) -> None:
     role = f"pgqueue_role_{os.getpid()}"
     url = build_database_url(project.url, database=server.name, user=role, options="-c search_path=app_queue")
@@ -298,7 +298,7 @@ class UuidAutoField(models.AutoField):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "field",
     [
@@ -416,7 +416,7 @@ def test_migrations_run_no_sql_on_sqlite(monkeypatch, tmp_path: Path, django_db_
     del connections["lite"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_queue_works_with_sqlite_default_database(project: Project) -> None:
     project.add("own_tasks.py", OWN_TASKS)
     code = LIST_TABLES_CODE + (

@@ -27,7 +27,7 @@ def get_snapshot_holder(server: Server) -> tuple[str | None, str | None]:
         return kind, name
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_connection_holding_oldest_database_snapshot_is_identified() -> None:
     with throwaway_server() as primary:
         with primary.target().connect() as session:

@@ -186,7 +186,7 @@ def get_sample_pks(model: type[models.Model]) -> list[Any]:
     return list(rows.values_list("pk", flat=True))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("model", MODELS, ids=lambda model: model.__name__)
 def test_model_admin_pages_are_translatable(
     model: type[models.Model], fullwidth_incident: Incident, reader: TranslationCheckingClient
@@ -222,7 +222,7 @@ VALID_FORM_DATA = {"run_after": "2200-01-01T08:00", "queue": "reports", "priorit
 INVALID_FORM_DATA = {"run_after": "?", "queue": "*", "priority": "1"}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("model", [Job, Queue, Schedule, Worker])
 def test_admin_action_forms_and_messages_are_translatable(
     model: type[models.Model],

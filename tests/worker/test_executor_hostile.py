@@ -24,7 +24,7 @@ RECORDED = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_worker_records_and_logs_exceptions_that_cannot_be_formatted(
     harness: ProcessHarness, start: StartWorker
 ) -> None:
@@ -49,7 +49,7 @@ def test_worker_records_and_logs_exceptions_that_cannot_be_formatted(
     assert "--- Logging error ---" not in output
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_import_error_that_cannot_be_formatted_postpones_the_job(
     harness: ProcessHarness, start: StartWorker, tmp_path: Path
 ) -> None:

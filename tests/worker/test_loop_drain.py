@@ -19,7 +19,7 @@ from tests.worker.tools import LONG_LEASE_FLAGS, TASKS, StartWorker, enqueue, en
 LOCK = "SELECT 1 FROM django_pgqueue_job WHERE id = ANY(%s) FOR UPDATE"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_jobs_whose_rows_are_locked_at_shutdown_are_reclaimed_later(
     harness: ProcessHarness, start: StartWorker
 ) -> None:
@@ -137,7 +137,7 @@ def test_shutdown_does_not_requeue_job_that_already_marked_itself_done(
     assert "released" not in worker.output
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_shutdown_records_no_event_for_unstarted_jobs_in_child_process(
     harness: ProcessHarness, start: StartWorker
 ) -> None:

@@ -151,7 +151,7 @@ os.execv(sys.executable, [sys.executable, *sys.argv[1:]])
 """
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("pool", ["threads", "processes"])
 def test_closing_terminal_shuts_worker_down_gracefully(harness: ProcessHarness, pool: str) -> None:
     """The kernel sends SIGHUP to the pool's child processes as well."""

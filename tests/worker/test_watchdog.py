@@ -172,7 +172,7 @@ def freezer() -> Iterator[Path]:
         group.rmdir()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("task", [pytest.param("spin", marks=pytest.mark.nightly), "nap"])
 def test_worker_in_frozen_cgroup_is_not_aborted(harness: ProcessHarness, freezer: Path, task: str) -> None:
     """The watchdog is not frozen, and sees the worker's threads as sleeping."""

@@ -79,7 +79,7 @@ def test_shared_backend_scenarios_pass_with_real_worker(worker_process: Callable
     assert failures == {}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_shared_backend_scenarios_pass_with_immediate_backend_on_sqlite() -> None:
     env = {**os.environ, "DJANGO_SETTINGS_MODULE": "tests.integration.backend_parity.sqlite_settings"}
     done = subprocess.run(

@@ -41,7 +41,7 @@ def get_plan(statement: str, keys: list[str], *, prepared: bool = False) -> Plan
     return explain(run, using="default", prepared=prepared)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(600)
 @pytest.mark.django_db
 def test_million_blocked_jobs_do_not_slow_claiming_or_unblocking() -> None:

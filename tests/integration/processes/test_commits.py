@@ -57,7 +57,7 @@ def test_job_succeeds_if_timeout_kills_its_process_during_commit(harness: Proces
     assert harness.failures(job) == []
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("block", BLOCKS)
 def test_slow_query_in_on_commit_callback_is_not_interrupted(harness: ProcessHarness, block: str) -> None:
     harness.worker("--lease", "30", faults="impatient")

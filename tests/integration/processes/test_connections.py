@@ -41,7 +41,7 @@ def test_terminated_connection_is_not_reused(harness: ProcessHarness, checks: bo
             assert harness.brief(during) == ("done", 2, 2), f"{queue}, round {round_number}\n{harness.logs()}"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 @pytest.mark.parametrize("age", [0, None])
 def test_worker_opens_a_bounded_number_of_connections(harness: ProcessHarness, age: int | None) -> None:
@@ -251,7 +251,7 @@ def assert_connections_bounded(
     return peak
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
 def test_long_table_lock_does_not_leak_connections(harness: ProcessHarness, pool: str) -> None:
     """Each stuck thread reconnects, and its old backend exits instead of continuing to wait for the lock."""
@@ -270,7 +270,7 @@ def test_long_table_lock_does_not_leak_connections(harness: ProcessHarness, pool
         assert harness.brief(job) == ("done", 1, 1)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 @pytest.mark.parametrize("alias", ["default", pytest.param("other", marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])

@@ -36,7 +36,7 @@ def transition_log(harness: ProcessHarness) -> Iterator[None]:
     harness.sql("DROP TABLE process_ledger")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.usefixtures("audit_table")
 def test_every_job_starts_exactly_once_among_three_workers(harness: ProcessHarness) -> None:
     settings = {"database": {"CONN_MAX_AGE": None}}

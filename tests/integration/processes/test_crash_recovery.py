@@ -104,7 +104,7 @@ def test_only_the_job_that_kills_its_worker_fails(harness: ProcessHarness) -> No
     assert [harness.brief(job_id) for job_id in healthy_ids] == [("done", 3, 3)] * 3
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @both_pools
 @pytest.mark.parametrize(
     ("concurrency", "max_attempts"), [(2, 5), (None, 1), pytest.param(2, 1, marks=pytest.mark.nightly)]
@@ -159,7 +159,7 @@ def test_worker_resumed_after_suspension_does_not_start_its_prefetched_jobs(
     assert len([note for note in harness.notes("started") if note["pid"] != replacement.pid]) == SLOTS
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("prefetch", [0, 3])
 def test_prefetch_option_bounds_the_claimed_jobs(harness: ProcessHarness, prefetch: int) -> None:
     start_prefetching_worker(harness, "--prefetch", str(prefetch))
@@ -168,7 +168,7 @@ def test_prefetch_option_bounds_the_claimed_jobs(harness: ProcessHarness, prefet
     assert count_running(harness) == SLOTS + prefetch
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "columns",
     [

@@ -177,7 +177,7 @@ def test_worker_recovers_if_database_never_confirms_job_completion(
     )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_child_process_recovers_if_database_never_confirms_job_completion(
     isolated_harness: ProcessHarness, proxy: Proxy
 ) -> None:

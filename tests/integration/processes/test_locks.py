@@ -60,7 +60,7 @@ def test_lock_on_another_queue_table_does_not_block_job_processing(
     assert harness.count("django_pgqueue_rejection") == 0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "lock",
     [

@@ -177,7 +177,7 @@ def test_job_timeout_interrupts_wait_for_database(isolated_harness, server, pool
                 isolated_harness.wait_note("raised", job)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pools
 def test_asyncio_timeout_interrupts_wait_for_database(isolated_harness, server, pool):
     start_worker(isolated_harness, pool)

@@ -28,7 +28,7 @@ def test_simultaneous_schedules_enqueue_one_job_per_occurrence(harness: ProcessH
     assert all(occurrence["earliest"].total_seconds() >= 0 for occurrence in occurrences)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("pool", ["threads", "processes"])
 def test_worker_warns_about_unsaved_schedule_in_lazily_imported_module(
     harness: ProcessHarness, tmp_path, pool: str

@@ -7,7 +7,7 @@ import pytest
 from tests.support.harness import ProcessHarness
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("total", [20_000, pytest.param(100_000, marks=pytest.mark.nightly)])
 def test_statistics_stay_consistent_after_connection_loss_and_worker_kill(

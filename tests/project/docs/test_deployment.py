@@ -103,7 +103,7 @@ ROWS = re.findall(r"^\| `--pool (\w+)` \| (.+?) \| ([\w +*,()]+) \|$", PAGE, re.
 CONNECTIONS = "pg_stat_activity WHERE datname = current_database() AND backend_type = 'client backend'"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(("pool", "option", "formula"), ROWS)
 def test_connection_count_matches_documented_formula(
     harness: ProcessHarness, pool: str, option: str, formula: str

@@ -192,7 +192,7 @@ def test_signal_receiver_example_reports_rejected_write(open_page, capsys, reque
     assert "Rejected a write by web-1 for job 42: not_running" in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_failure_lab_example_records_side_effects_of_both_claims_of_a_job(
     open_page, tmp_path, monkeypatch
 ) -> None:

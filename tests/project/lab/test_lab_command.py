@@ -50,7 +50,7 @@ def test_failure_scenarios_from_article_pass_and_write_report_files(
     assert not database_exists(server_url, run.evidence["volatile"]["database"])
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_worker_recovers_from_lost_claim_reply(lab: Callable[..., LabResult]) -> None:
     run = lab("--only", "lost-claim-reply", "--no-listen")
     assert run.code == 0, run.output
@@ -79,7 +79,7 @@ def test_runs_with_the_same_seed_give_the_same_results(
     assert first.evidence["volatile"] != second.evidence["volatile"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_existing_tables_are_not_touched(lab: Callable[..., LabResult], populated_database: str) -> None:
     run = lab("--only", "skip-locked,late-completion,double-run", url=populated_database)
     assert run.code == 0, run.output
@@ -90,7 +90,7 @@ def test_existing_tables_are_not_touched(lab: Callable[..., LabResult], populate
             assert session.execute(f"SELECT * FROM {name}").fetchall() == [(1, "precious")]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_ctrl_c_fails_run_and_drops_database(tmp_path: Path, server_url: str) -> None:
     path = tmp_path / "evidence.json"
     with subprocess.Popen(

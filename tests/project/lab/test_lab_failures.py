@@ -30,7 +30,7 @@ def _time_out(lab: ScenarioContext) -> None:
     lab.wait_for_query("pigs fly", "SELECT false", within=timedelta(milliseconds=100))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("scenario", "expected_output"),
     [

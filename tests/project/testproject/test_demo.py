@@ -143,7 +143,7 @@ def test_demo_fails_if_rejected_writes_are_not_recorded(scratch, manage):
     assert_demo_cleaned_up(scratch)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_demo_fails_if_it_cannot_reproduce_the_duplicate_receipt(scratch, manage):
     """A unique index prevents the duplicate receipt that the demo expects without fencing."""
     with psycopg.connect(scratch) as session:
@@ -163,7 +163,7 @@ def test_demo_fails_if_it_cannot_reproduce_the_duplicate_receipt(scratch, manage
     assert_demo_cleaned_up(scratch)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("signum", "code", "freezes"),
     [(signal.SIGTERM, 143, 1), pytest.param(signal.SIGINT, 130, 2, marks=pytest.mark.nightly)],
@@ -204,7 +204,7 @@ def test_signal_during_worker_startup_does_not_leak_the_process(tmp_path, monkey
     assert [process.returncode for process in started] == [-signal.SIGKILL] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_second_concurrent_demo_fails_and_first_continues(scratch, manage):
     first = manage("demo", "--orders", "2")
     assert "migrating the database" in first.stdout.readline()

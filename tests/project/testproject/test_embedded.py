@@ -96,7 +96,7 @@ def is_running(folder: Path) -> bool:
     return pid_file(folder).exists()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_database_server_left_by_killed_process_is_reused(folder, start_client):
     first = start_client()
     start_time = started_at(first.url())
@@ -109,7 +109,7 @@ def test_database_server_left_by_killed_process_is_reused(folder, start_client):
     assert not is_running(folder)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_concurrent_clients_share_server_until_last_exits(folder, start_client):
     clients = [start_client() for _ in range(4)]
     urls = [client.url() for client in clients]
@@ -123,7 +123,7 @@ def test_concurrent_clients_share_server_until_last_exits(folder, start_client):
     assert not is_running(folder)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_killed_server_restarts_with_committed_data(folder, start_client):
     url = start_client().url()
     fetch_value(url, "CREATE TABLE kept AS SELECT 42 AS answer")
@@ -134,7 +134,7 @@ def test_killed_server_restarts_with_committed_data(folder, start_client):
     assert fetch_value(again, "SELECT answer FROM kept") == 42
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_stale_pid_file_with_reused_pid_does_not_block_startup(folder, start_client):
     first = start_client()
     first.url()

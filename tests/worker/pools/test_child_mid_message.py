@@ -102,7 +102,7 @@ def test_invalid_message_kills_only_the_child_that_sent_it(harness: ProcessHarne
     assert worker.returncode is None
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_rerun_caused_by_broken_child_process_appears_in_job_history(
     harness: ProcessHarness,
 ) -> None:
@@ -136,7 +136,7 @@ def test_pool_thread_crash_stops_worker_and_releases_jobs(harness: ProcessHarnes
     assert harness.count("django_pgqueue_job", "state = 'running'") == 0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_starting_child_process_is_retried_if_no_thread_can_be_created(
     harness: ProcessHarness,
 ) -> None:
@@ -160,7 +160,7 @@ def test_child_crash_outside_job_is_logged_and_child_is_replaced(harness: Proces
     assert worker.wait() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_children_killed_for_timeouts_are_replaced_without_backoff(harness: ProcessHarness) -> None:
     """Respawn backoff applies only to children that exit unexpectedly soon after starting."""
     start_process_worker(harness, "--concurrency", "1", settings={"tasks": {"TIMEOUT": 0.3}})

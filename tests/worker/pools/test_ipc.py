@@ -106,7 +106,7 @@ def test_child_death_is_detected_while_forked_process_holds_its_pipe(harness: Pr
     harness.wait(lambda: not any(is_running(pid) for pid in left), "the forked processes have exited")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_suspended_child_process_does_not_block_other_jobs_or_outlive_worker(
     harness: ProcessHarness,
 ) -> None:
@@ -190,7 +190,7 @@ def test_job_stays_done_if_child_process_dies_right_after_committing_completion(
     assert harness.count("django_pgqueue_failure") == harness.count("django_pgqueue_rejection") == 0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_failed_process_spawn_is_retried_with_backoff(harness: ProcessHarness) -> None:
     worker = start_process_worker(harness, "--lease", "60", faults="no-children")
     job = enqueue(harness, "add", 1, 2)
@@ -206,7 +206,7 @@ def test_failed_process_spawn_is_retried_with_backoff(harness: ProcessHarness) -
     stop_and_assert_no_children(harness, worker)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("bad", [("hold_gil", 60), ("suspend_own_process",)], ids=lambda bad: bad[0])
 def test_jobs_waiting_in_unresponsive_child_move_to_another_child(
     harness: ProcessHarness, bad: tuple[object, ...]
@@ -222,7 +222,7 @@ def test_jobs_waiting_in_unresponsive_child_move_to_another_child(
     assert harness.count("django_pgqueue_failure") == harness.count("django_pgqueue_rejection") == 0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_slow_signal_receivers_do_not_cause_job_timeouts(harness: ProcessHarness) -> None:
     """A child running signal receivers appears idle. Timeouts must count from each job's actual start."""
     start_process_worker(harness, "--lease", "60", faults="finished-late", settings={"tasks": {"TIMEOUT": 2}})
@@ -233,7 +233,7 @@ def test_slow_signal_receivers_do_not_cause_job_timeouts(harness: ProcessHarness
     assert harness.count("django_pgqueue_failure") == 0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_jobs_that_crash_children_do_not_trigger_respawn_backoff(harness: ProcessHarness) -> None:
     """Respawn backoff applies only to children that crash outside a job."""
     start_process_worker(harness, "--lease", "60")
@@ -244,7 +244,7 @@ def test_jobs_that_crash_children_do_not_trigger_respawn_backoff(harness: Proces
     assert {harness.wait_state(job, "failed")["attempts"] for job in crashing} == {1}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("name", "fault", "message"),
     [

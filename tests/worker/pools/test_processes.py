@@ -59,7 +59,7 @@ def test_child_process_crash_fails_only_its_own_job_and_child_is_replaced(harnes
     assert worker.wait() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_killed_idle_child_is_replaced_without_job_failures(harness: ProcessHarness) -> None:
     worker = start_process_worker(harness, "--lease", "60")
     harness.wait_state(enqueue(harness, "add", 1, 2), "done")
@@ -89,7 +89,7 @@ def test_job_that_always_crashes_child_fails_after_last_attempt(harness: Process
     assert [kind for _, kind, _ in harness.failures(job)] == ["crashed", "crashed"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_module_that_exits_on_import_kills_only_the_child(harness: ProcessHarness, tmp_path: Path) -> None:
     """The parent never imports a task because of a job, even to find the backoff of a crashed job."""
     (tmp_path / "deadly").mkdir()
@@ -130,7 +130,7 @@ def test_a_stopped_worker_leaves_no_child_and_no_connection(harness: ProcessHarn
     harness.wait(lambda: harness.sessions(worker) == [], "the worker's connections are closed")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_children_that_crash_at_startup_respawn_with_backoff(harness: ProcessHarness, tmp_path: Path) -> None:
     """Simulate a broken deployment in which an import kills the process. The pool recovers after the fix."""
     broken, log = tmp_path / "broken", tmp_path / "starts"

@@ -420,7 +420,7 @@ def test_repeated_job_timeouts_do_not_reduce_worker_concurrency(
     assert worker.wait() == 0, worker.output
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_worker_with_too_many_stuck_threads_drains_and_exits_with_error(harness: ProcessHarness) -> None:
     """The threshold is the number of slots."""
     worker = harness.worker(*LONG_LEASE_FLAGS, "--concurrency", "12")
