@@ -106,7 +106,8 @@ class BoundedChangeList(ChangeList):
 
     def select_matching_ids(self) -> QuerySet[Any, Any]:
         """Return a query for the IDs of the matching rows, in the order of the list."""
-        return self.queryset.values_list("pk", flat=True)
+        rows: QuerySet[Any] = self.queryset
+        return rows.values_list("pk", flat=True)
 
     def get_results(self, request: HttpRequest) -> None:
         """Fetch the IDs of the matching rows, paginate them, and load the current page's objects."""
