@@ -6,6 +6,7 @@ delay every new connection by `connect_timeout`. All threads of a process share 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -18,14 +19,18 @@ _HOST_PARAMETERS = ("host", "hostaddr", "port")
 _PRIMARY_INDEXES: dict[tuple[str, ...], int] = {}
 
 
+def can_prefer_last_primary(options: Mapping[str, Any]) -> bool:
+    """Return whether `prefer_last_primary()` has any effect on a database with these OPTIONS."""
+    return options.get("target_session_attrs") in ("read-write", "primary") and not options.get("pool")
+
+
 def prefer_last_primary(connection: BaseDatabaseWrapper) -> None:
     """Make a Django connection try the most recently found primary before the other hosts.
 
     This applies only if `target_session_attrs` selects the primary. Otherwise, the order of the hosts
     decides which server is used, and must be kept. Django's connection pool opens its own connections.
     """
-    options = connection.settings_dict["OPTIONS"]
-    if options.get("target_session_attrs") not in ("read-write", "primary") or options.get("pool"):
+    if not can_prefer_last_primary(connection.settings_dict["OPTIONS"]):
         return
     if "get_new_connection" in vars(connection):  # This function has already been called.
         return

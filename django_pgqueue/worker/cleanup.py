@@ -40,7 +40,7 @@ from ..db.connections import (
     force_close_connection,
 )
 from ..db.driver import RawConnection, is_idle_connection_lost, ping_and_set_application_name, reset_session
-from ..db.hosts import prefer_last_primary
+from ..db.hosts import can_prefer_last_primary, prefer_last_primary
 from ..db.sessions import CONNECTOR, STALE_PID_KEY, ConnectionTracker
 from ..serialization import get_exception_group_members, get_raw_exception_attribute
 
@@ -145,6 +145,13 @@ def clear_traceback_locals(error: BaseException) -> None:
             get_raw_exception_attribute(current, "__context__"),
         ]
         pending += get_exception_group_members(current)
+
+
+def should_configure_async_job_connections() -> bool:
+    """Return whether `configure_async_job_connections()` has any effect. Calling it costs a job a thread."""
+    return IDLE_CONNECTIONS.is_reuse_enabled or any(
+        can_prefer_last_primary(database.get("OPTIONS", {})) for database in connections.settings.values()
+    )
 
 
 def configure_async_job_connections(sessions: ConnectionTracker | None) -> None:

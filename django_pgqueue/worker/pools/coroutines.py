@@ -35,6 +35,7 @@ from ..cleanup import (
     close_leaked_atomic_blocks,
     configure_async_job_connections,
     release_connections,
+    should_configure_async_job_connections,
 )
 from ..executor import JobExecutor
 from .base import STUCK_AFTER_SECONDS, CancelStatus, close_stuck_job_connections
@@ -234,7 +235,7 @@ class AsyncJobRunner:
             async with ThreadSensitiveContext() as context:
                 # The job counts as started only after this await. Until then, it moves to a new event loop if
                 # another job blocks this one and times out.
-                if self._uses_database.get(task, True):
+                if self._uses_database.get(task, True) and should_configure_async_job_connections():
                     with suppress(RuntimeError):  # No thread can be started, but the job may not need one.
                         await sync_to_async(configure_async_job_connections)(sessions)
                 with self._lock:

@@ -16,6 +16,7 @@ from asgiref.sync import sync_to_async
 from django_pgqueue.constants import State
 from django_pgqueue.jobs.lease import ClaimedJob
 from django_pgqueue.jobs.outcomes import AttemptOutcome
+from django_pgqueue.worker.cleanup import IDLE_CONNECTIONS
 from django_pgqueue.worker.pools import base, coroutines
 from django_pgqueue.worker.pools.coroutines import AsyncJobRunner
 from testproject.lab.waiting import until
@@ -339,7 +340,7 @@ def test_job_that_is_starting_moves_off_a_blocked_event_loop(
     blocker = harness.start(block_the_loop)
     until(lambda: harness.started == [blocker], "the first job has started")
     monkeypatch.setattr(coroutines, "configure_async_job_connections", prepare)
-    with coroutines.IDLE_CONNECTIONS.connection_reuse_scope(name="test"):
+    with IDLE_CONNECTIONS.connection_reuse_scope(name="test"):
         other = harness.start(noop)
         assert blocked.wait(60)
         assert harness.coroutines.terminate_job(blocker)
