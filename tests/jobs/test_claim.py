@@ -398,8 +398,8 @@ def test_job_keeps_last_100_worker_ids() -> None:
     assert finding.is_satisfied
 
 
-@pytest.mark.slow
 @pytest.mark.nightly
+@pytest.mark.timeout(600)
 def test_claim_wal_size_does_not_grow_with_claim_count() -> None:
     job_id = new_job()
     claim_and_release(200)
