@@ -106,7 +106,9 @@ def remove_dead_rows(django_db_blocker: DjangoDbBlocker) -> Iterator[None]:
 def fast_password_hasher() -> Iterator[None]:
     """Avoid Django's default password hasher, which takes a second per user."""
     with pytest.MonkeyPatch.context() as patch:  # override_settings() would hide SETTINGS_MODULE.
-        patch.setattr(settings, "PASSWORD_HASHERS", ["django.contrib.auth.hashers.MD5PasswordHasher"])
+        # The other hashers still verify the passwords that subprocesses have stored.
+        hashers = ["django.contrib.auth.hashers.MD5PasswordHasher", *settings.PASSWORD_HASHERS]
+        patch.setattr(settings, "PASSWORD_HASHERS", hashers)
         yield
 
 
