@@ -85,7 +85,11 @@ class JobChangeList(BoundedChangeList):
         return queryset.filter(EqualsAnyInSubquery("pk", Subquery(self.failed_job_ids)))
 
     def select_matching_ids(self) -> QuerySet[Any, Any]:
-        """Return a query for the IDs of the matching jobs, without reading the failed jobs a second time."""
+        """Return a query for the IDs of the jobs to list.
+
+        On a large table, `self.queryset` finds the IDs of failed jobs and then looks each job up again. Listing
+        needs only the IDs, so this method omits the second step.
+        """
         if self.failed_job_ids is None:
             return super().select_matching_ids()
         return self.failed_job_ids.order_by("-pk")

@@ -20,7 +20,7 @@ _PRIMARY_INDEXES: dict[tuple[str, ...], int] = {}
 
 
 def can_prefer_last_primary(options: Mapping[str, Any]) -> bool:
-    """Return whether `prefer_last_primary()` has any effect on a database with these OPTIONS."""
+    """Return whether a database's OPTIONS require the primary server and don't enable a connection pool."""
     return options.get("target_session_attrs") in ("read-write", "primary") and not options.get("pool")
 
 

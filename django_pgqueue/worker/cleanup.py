@@ -148,7 +148,10 @@ def clear_traceback_locals(error: BaseException) -> None:
 
 
 def should_configure_async_job_connections() -> bool:
-    """Return whether `configure_async_job_connections()` has any effect. Calling it costs a job a thread."""
+    """Return whether async jobs reuse connections, or should connect to the last known primary first.
+
+    If neither applies, the pool avoids starting a thread to call `configure_async_job_connections()`.
+    """
     return IDLE_CONNECTIONS.is_reuse_enabled or any(
         can_prefer_last_primary(database.get("OPTIONS", {})) for database in connections.settings.values()
     )

@@ -59,7 +59,7 @@ class ClaimThrottle:
         self._interval = interval
         self._is_requested = False
         self._notified_queues: set[str] = set()  # The notifications since the last claim.
-        # The queues whose race this worker lost before the current pause.
+        # Notifications for these queues are ignored during the pause, because the last one led to no job.
         self._ignored_queues: set[str] = set()
         self._is_deferred = False  # A claim was skipped during the current pause.
         self._had_free_slot = False  # The last claim left a slot free.
