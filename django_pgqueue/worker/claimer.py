@@ -176,7 +176,6 @@ class JobClaimer:
 
     def record_finished_attempts(self, outcomes: Sequence[AttemptOutcome]) -> None:
         """Prepare the claim that follows saving these outcomes."""
-        self.reclaimer.end_isolation_of_finished_job(outcomes)
         limited = self.concurrency_limited_queues
         # Such outcomes can make a job claimable without a notification.
         if any(outcome.state != State.DONE or outcome.lease.queue in limited for outcome in outcomes):
@@ -414,15 +413,6 @@ class ExpiredLeaseReclaimer:
         self._report_reclaimed_jobs(leases)
         return leases
 
-    def end_isolation_of_finished_job(self, outcomes: Sequence[AttemptOutcome]) -> None:
-        """Allow the worker to reclaim another suspect job if the current one has finished.
-
-        A job is suspect if its lease has expired twice, because it may be crashing its workers. A worker runs
-        only one suspect job at a time.
-        """
-        if self._isolated_lease and any(outcome.lease.key == self._isolated_lease for outcome in outcomes):
-            self._isolated_lease = None
-
     def record_outage(self) -> None:
         """Delay reclaiming jobs after a database outage, so that other workers can renew their leases."""
         if self._expired:
@@ -479,7 +469,7 @@ class ExpiredLeaseReclaimer:
         rest.
         """
         jobs = self._expired
-        if self._isolated_lease in self._registry:
+        if self._isolated_lease in self._registry:  # A job stays registered until its outcome is saved.
             jobs = [job for job in jobs if not job.needs_isolation]
         get_restrictions = attrgetter("needs_isolation", "is_last_attempt")
         batch = takewhile(lambda job: get_restrictions(job) == get_restrictions(jobs[0]), jobs)

@@ -104,6 +104,35 @@ def test_only_the_job_that_kills_its_worker_fails(harness: ProcessHarness) -> No
     assert [harness.brief(job_id) for job_id in healthy_ids] == [("done", 3, 3)] * 3
 
 
+@pytest.mark.slow
+@both_pools
+def test_suspect_job_starts_only_after_the_previous_suspects_outcome_is_saved(
+    harness: ProcessHarness, pool: str
+) -> None:
+    """Otherwise, a crash in the second job would lose the outcome of the first."""
+    expired = {
+        "state": "running",
+        "generation": 2,
+        "attempts": 2,
+        "lease_until": "2000-01-01",
+    }
+    first_id, second_id = harness.enqueue("hold", "gate", **expired), harness.enqueue("mark", **expired)
+    harness.sql(
+        "INSERT INTO django_pgqueue_failure (job_id, generation, kind, worker, exception_class, message, traceback)"
+        f" SELECT id, 1, 'lease_expired', 'dead', '', '', '' FROM {JOBS}"
+    )
+    harness.worker("--pool", pool, "--lease", "60")
+    harness.wait_note("started", first_id)
+    with harness.connect() as blocker, blocker.transaction():
+        blocker.execute(f"SELECT FROM {JOBS} WHERE id = %s FOR UPDATE", [first_id])
+        harness.open("gate")
+        harness.wait_note("ended", first_id)
+        harness.assert_remains_true(
+            lambda: harness.brief(second_id) == ("running", 2, 2), 1, "the second job was reclaimed"
+        )
+    harness.wait_all_done(2)
+
+
 @pytest.mark.nightly
 @both_pools
 @pytest.mark.parametrize(
