@@ -23,6 +23,21 @@ install_from_conda_forge() {
     micromamba create -q -y -p "$TEMP_DIR/$package-$version" -c conda-forge --override-channels "$package=$version"
 }
 
+# Unpack Debian packages into $TEMP_DIR and add their programs to the PATH.
+# Installing the packages would start their services.
+unpack_debian_packages() {
+    local package root=$TEMP_DIR/debian
+    mkdir -p "$root"
+    apt-get update -q || return
+    (cd "$root" && apt-get download -q "$@") || return
+    for package in "$root"/*.deb; do
+        dpkg -x "$package" "$root" || return
+    done
+    PATH="$PATH:$root/usr/bin:$root/usr/sbin"
+    LD_LIBRARY_PATH="$root/usr/lib/$(uname -m)-linux-gnu"
+    export LD_LIBRARY_PATH
+}
+
 # Run a tox subcommand in new environments, with any Python versions that were installed from conda-forge.
 run_tox() {
     local directory search_path=$PATH
