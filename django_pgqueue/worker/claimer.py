@@ -343,7 +343,8 @@ class ExpiredLeaseReclaimer:
     """Finds jobs whose lease has expired, and claims them for this worker ahead of ready jobs.
 
     A job whose lease has expired twice is suspected of crashing its workers. A worker runs only one such job
-    at a time, so that a crash does not use up the attempts of the other suspects.
+    at a time, so that a crash does not use up the attempts of the other suspects. Ready jobs may use
+    the slots in the meantime.
     """
 
     def __init__(self, settings: WorkerSettings, registry: LeaseRegistry, selector: QueueSelector) -> None:
@@ -427,8 +428,12 @@ class ExpiredLeaseReclaimer:
 
     @property
     def has_nothing_to_reclaim(self) -> bool:
-        """Whether the last scan for expired leases succeeded and no jobs remain to be reclaimed."""
-        return not self._expired and not self._needs_rescan and self.seconds_until_grace_period_ends is None
+        """Whether the last scan for expired leases succeeded and left no job that this worker can reclaim."""
+        return (
+            not self.has_reclaimable_jobs
+            and not self._needs_rescan
+            and self.seconds_until_grace_period_ends is None
+        )
 
     @property
     def seconds_until_grace_period_ends(self) -> float | None:

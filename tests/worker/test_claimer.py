@@ -16,7 +16,6 @@ from django_pgqueue import consumer
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.lease import Lease
-from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.worker.claimer import ClaimSize, JobClaimer
 from django_pgqueue.worker.executor import UnimportableTaskTracker
 from django_pgqueue.worker.leases import LeaseRegistry
@@ -242,7 +241,8 @@ def test_jobs_that_repeatedly_lose_their_lease_are_reclaimed_one_at_a_time(clock
     registry.add([make_claimed_job(first)])
     assert not reclaim(claimer)
     assert not claimer.reclaimer.has_reclaimable_jobs  # Ready jobs may use the other slots.
-    claimer.reclaimer.end_isolation_of_finished_job([AttemptOutcome.done(first)])
+    assert claimer.reclaimer.has_nothing_to_reclaim  # A batch worker can exit if the outcome is never saved.
+    registry.remove([first])  # Its outcome has been saved.
     assert claimer.reclaimer.has_reclaimable_jobs
     assert [lease.job_id for lease in (first, *reclaim(claimer))] == job_ids
 
