@@ -294,7 +294,10 @@ class WorkerLoop:
         This happens at shutdown, after a queue is paused, and when jobs have waited too long to start.
         """
         if self._stopping.is_set():
-            self._graceful_shutdown.release_jobs()
+            self._graceful_shutdown.release_unstarted_jobs()
+            if self._graceful_shutdown.has_timed_out:
+                self._enforce_job_timeouts()  # A job that has exceeded its own timeout fails instead.
+                self._graceful_shutdown.release_running_jobs()
         elif self._claimer.consume_queue_paused_flag() or self._capacity.has_stalled_prefetched_jobs():
             self._capacity.reset_prefetch()
             self._graceful_shutdown.release_unstarted_jobs()
@@ -500,12 +503,6 @@ class GracefulShutdown:
         is_late = self._exit_at is not None and time.monotonic() > self._exit_at
         return len(self._registry) == 0 or is_late or (during_outage and self.has_timed_out)
 
-    def release_jobs(self) -> None:
-        """Return unstarted jobs to the queue. After the shutdown timeout, return the running jobs too."""
-        self.release_unstarted_jobs()
-        if self.has_timed_out:
-            self._release_running_jobs()
-
     def release_unstarted_jobs(self) -> None:
         """Return the jobs that this worker has claimed but not started to the queue."""
         for job in self._pool.take_unstarted_jobs():
@@ -520,7 +517,8 @@ class GracefulShutdown:
             return None
         return max(self._timeout_at - time.monotonic(), minimum)
 
-    def _release_running_jobs(self) -> None:
+    def release_running_jobs(self) -> None:
+        """Return the running jobs to the queue, and set the deadline for saving these outcomes."""
         for job in self._registry.get_jobs():
             lease = job.lease
             if job.run.completed:  # The job has called complete() and is only cleaning up.

@@ -42,7 +42,8 @@ def test_timed_out_job_keeps_its_lease_while_cleaning_up(harness: ProcessHarness
     limit = {"state": "blocked", "limit_key": "key", "limit_concurrency": 1}
     job = harness.enqueue(f"{TASKS}.clean_up_slowly", max_attempts=1, **limit)
     harness.enqueue("noop", **limit)
-    worker = harness.worker("--pool", pool, "--concurrency", "2", "--shutdown-timeout", "0.2")
+    flags = ("--pool", pool, "--concurrency", "2", "--shutdown-timeout", "0.2")
+    worker = harness.worker(*flags, faults="late-iteration")
     harness.wait_note("cleaning up", job)
     lease_until = harness.job(job)["lease_until"]
     harness.wait(lambda: harness.job(job)["lease_until"] > lease_until, "the lease is renewed")

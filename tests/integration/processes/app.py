@@ -16,7 +16,8 @@ PROCESS_FAULTS is a comma-separated list of these names:
 - `shorten-NAME`: Set the process pool's timeout constant NAME to one second.
 - `no-sweep`: Disable the periodic scan for blocked jobs.
 - `rare-polls`: Keep the scan for expired leases from shortening a long poll interval.
-- `quick-flushes`: Flush statistics several times a second.
+- `quick-flushes`, `rare-flushes`: Flush statistics every 0.2 or 600 seconds.
+- `late-iteration`: Let the shutdown timeout pass in the middle of an iteration of the worker loop.
 - `short-idle-timeout`: Close idle job connections after half a second.
 """
 
@@ -102,10 +103,18 @@ class ProcessesConfig(AppConfig):
             from django_pgqueue.policies.limits import BlockedJobScanner
 
             replace_attribute(BlockedJobScanner, "run_once", lambda self: 0)
-        if "quick-flushes" in FAULTS:
+        if FAULTS & {"quick-flushes", "rare-flushes"}:
             from django_pgqueue.worker import maintenance
 
-            replace_attribute(maintenance, "FLUSH_SECONDS", 0.2)
+            replace_attribute(maintenance, "FLUSH_SECONDS", 0.2 if "quick-flushes" in FAULTS else 600.0)
+        if "late-iteration" in FAULTS:
+            from django_pgqueue.worker.loop import WorkerLoop
+
+            def wait_for_shutdown_timeout(loop):
+                while loop._stopping.is_set() and not loop._graceful_shutdown.has_timed_out:
+                    threading.Event().wait(0.01)
+
+            replace_attribute(WorkerLoop, "_handle_notifications", wait_for_shutdown_timeout)
         if "short-idle-timeout" in FAULTS:
             from django_pgqueue.worker import cleanup
 
