@@ -80,10 +80,7 @@ def test_job_that_always_crashes_child_fails_after_last_attempt(harness: Process
     start_process_worker(harness, "--lease", "60")
     job = harness.enqueue("kill_own_process", max_attempts=2)
     harness.sql("UPDATE django_pgqueue_job SET run_after = now()")
-    harness.wait(
-        lambda: harness.brief(job)[1] == 1 and harness.job(job)["state"] != "running",
-        "the first attempt is over",
-    )
+    harness.wait(lambda: bool(harness.failures(job)), "the first attempt is over")
     harness.sql("UPDATE django_pgqueue_job SET state = 'ready' WHERE state = 'scheduled'")
     harness.wait_state(job, "failed", 15)
     assert [kind for _, kind, _ in harness.failures(job)] == ["crashed", "crashed"]
@@ -106,13 +103,13 @@ def test_module_that_exits_on_import_kills_only_the_child(harness: ProcessHarnes
 
 @pytest.mark.slow
 def test_job_holding_gil_in_child_keeps_its_lease(harness: ProcessHarness) -> None:
-    worker = start_process_worker(harness, "--lease", "1")
-    harness.worker("--lease", "1", "--concurrency", "1", "--queue-name", "default", name="thief")
-    job = enqueue(harness, "hold_gil", 3.0, queue="held")
+    worker = start_process_worker(harness, "--lease", "2")
+    job = enqueue(harness, "hold_gil", 6.0, queue="held")
     harness.wait_note("started", job)
-    quick = enqueue(harness, "add", 1, 2)
-    harness.wait_state(quick, "done", 2)
-    harness.wait_state(job, "done", 10)
+    harness.worker("--lease", "2", "--queue-name", "held", name="thief", wait=False)
+    harness.wait_state(enqueue(harness, "add", 1, 2), "done")
+    assert harness.brief(job) == ("running", 1, 1)
+    harness.wait_state(job, "done")
     assert harness.brief(job) == ("done", 1, 1)
     assert harness.job(job)["worker_ids"] == [worker.id]
     assert harness.job(job)["result"] == "kept"
