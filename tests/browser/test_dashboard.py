@@ -32,19 +32,24 @@ def test_dashboard_refreshes_only_while_visible_and_not_paused(
     def time_shown() -> str:
         return page.locator("#pgqueue-dashboard time").first.get_attribute("datetime") or ""
 
+    def wait_for_new_time(old: str) -> None:
+        page.wait_for_function(
+            "old => document.querySelector('#pgqueue-dashboard time').dateTime !== old", arg=old
+        )
+
     first = time_shown()
     with page.expect_response(f"**{DASHBOARD_URL}"):
         page.clock.run_for(11_000)
-    page.wait_for_function(
-        "first => document.querySelector('#pgqueue-dashboard time').dateTime !== first", arg=first
-    )
+    wait_for_new_time(first)
 
     page.evaluate(SET_HIDDEN_JS, True)
     before = len(requests)
     page.clock.run_for(60_000)
     assert len(requests) == before
+    second = time_shown()
     with page.expect_response(f"**{DASHBOARD_URL}"):
         page.evaluate(SET_HIDDEN_JS, False)
+    wait_for_new_time(second)  # A click is lost if the refresh replaces the button.
 
     page.locator(".pgqueue-refresh").click()
     assert page.locator(".pgqueue-refresh").inner_text() == "Resume refreshing"

@@ -167,13 +167,14 @@ def test_notifications_are_throttled(sent):
 
 
 def test_threads_of_a_process_share_the_throttle(get_notifications):
-    def timed_enqueues() -> float:
+    def timed_enqueues() -> tuple[float, float]:
         started = time.monotonic()
         for _ in range(50):
             noop.enqueue()
-        return time.monotonic() - started
+        return started, time.monotonic()
 
-    seconds = max(run_concurrently(*[timed_enqueues] * 4))
+    starts, ends = zip(*run_concurrently(*[timed_enqueues] * 4), strict=True)
+    seconds = max(ends) - min(starts)
     assert 1 <= len(get_notifications()) <= 1 + seconds / notify.THROTTLE_SECONDS + 1
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from urllib.parse import quote, urlsplit
 
@@ -9,8 +10,8 @@ import pytest
 
 from tests.support.harness import ProcessHarness
 
-ROLE = 'pgqueue "poor" role'
-QUOTED_ROLE = '"pgqueue ""poor"" role"'
+ROLE = f'pgqueue "poor" role {os.getpid()}'  # All test processes share the server's roles.
+QUOTED_ROLE = f'"pgqueue ""poor"" role {os.getpid()}"'
 
 
 @pytest.fixture

@@ -135,13 +135,14 @@ def test_coroutine_cancelled_while_waiting_for_row_lock_leaves_no_open_transacti
 
 def test_cancellation_during_commit_still_marks_job_completed(context, monkeypatch):
     """The commit succeeds, so the attempt must not be recorded as cancelled."""
-    committing = threading.Event()
+    committing, may_commit = threading.Event(), threading.Event()
 
     async def body():
         async with ThreadSensitiveContext():
             task = asyncio.ensure_future(complete())
             await asyncio.to_thread(committing.wait, 60)
             task.cancel()
+            asyncio.get_running_loop().call_later(0.3, may_commit.set)
             with pytest.raises(asyncio.CancelledError):
                 await task
             assert context.claimed_job.run.completed
@@ -153,7 +154,7 @@ def test_cancellation_during_commit_still_marks_job_completed(context, monkeypat
 
     def encode_slowly(result, **options):
         committing.set()
-        threading.Event().wait(0.3)
+        may_commit.wait(60)
         return encode_result(result, **options)
 
     monkeypatch.setattr(fence, "encode_result", encode_slowly)

@@ -33,10 +33,12 @@ pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "othe
 for_each_fencing_mode = pytest.mark.parametrize("fencing", ["token", "strict"])
 
 
-def short_lease_context(fencing="strict"):
-    """Return a context whose lease expires in 0.3 seconds but has a long duration once renewed."""
+def short_lease_context(fencing="strict", *, may_expire_early=False):
+    """Return a context whose lease expires soon but has a long duration once renewed."""
     new_job()
-    lease = claim_one("A", lease=timedelta(seconds=0.3))
+    # A strict lease must still be valid when the test enters its block.
+    seconds = 0.3 if may_expire_early or fencing == "token" else 1.2
+    lease = claim_one("A", lease=timedelta(seconds=seconds))
     return build_job_context(lease._replace(fencing=fencing, duration=LONG))
 
 
@@ -155,7 +157,7 @@ def test_heartbeat_does_not_report_lost_lease_while_job_locks_its_row():
     """With a process pool, the row lock is the parent's only evidence of the child's fence."""
     context = short_lease_context()
     heartbeat_context = build_job_context(context.claimed_job.lease)
-    with heartbeat_running(heartbeat_context.claimed_job), context.fence():
+    with context.fence(), heartbeat_running(heartbeat_context.claimed_job):
         wait_for_lease_expiry(context)
         previous_deadline = heartbeat_context.claimed_job.lease_state.deadline
         until(
@@ -167,7 +169,7 @@ def test_heartbeat_does_not_report_lost_lease_while_job_locks_its_row():
 
 
 def test_strict_lease_checking_rejects_renewal_of_expired_lease():
-    context = short_lease_context()
+    context = short_lease_context(may_expire_early=True)
     wait_for_lease_expiry(context)
     assert [reply.verdict for reply in claim.renew([context.claimed_job.lease]).lost] == ["expired"]
 
@@ -175,7 +177,7 @@ def test_strict_lease_checking_rejects_renewal_of_expired_lease():
 @pytest.mark.parametrize("block", ["fence", "complete"])
 def test_strict_lease_checking_detects_expiry_while_waiting_for_row_lock(block):
     """The row is unchanged, so PostgreSQL does not recheck conditions evaluated before the wait."""
-    context = short_lease_context()
+    context = short_lease_context(may_expire_early=True)
 
     def enter():
         with getattr(context, block)():

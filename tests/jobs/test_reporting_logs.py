@@ -19,6 +19,7 @@ from django_pgqueue.jobs.reporting import should_log_outcome
 from django_pgqueue.maintenance.expire import ExhaustedJobFinalizer
 from django_pgqueue.models import Job
 from tests.support.tools import claim_one, new_job
+from tests.worker.batches import run_until_all_finished
 
 pytestmark = pytest.mark.django_db(transaction=True)
 SHORT_BACKOFF = Backoff(base=timedelta(milliseconds=10), cap=timedelta(milliseconds=10), jitter=0)
@@ -100,7 +101,7 @@ def test_failed_job_logs_one_error_with_traceback(logs, job, kind: str, cause: s
 
 def test_retried_attempt_logs_warning_with_delay(logs) -> None:
     fail_twice.enqueue()
-    run_worker()
+    run_until_all_finished()
     first, last = (record for record in logs.records if record.levelno >= logging.WARNING)
     assert (first.levelname, first.event, first.attempt) == ("WARNING", "attempt_failed", 1)
     assert first.getMessage().endswith("attempt 1 of 2 failed: LookupError: not yet; retrying in 0.0 s")

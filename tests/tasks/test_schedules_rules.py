@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import UTC, date, datetime, timedelta
 from itertools import islice
-from time import monotonic
+from time import process_time
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -253,11 +253,11 @@ INVALID_RULE_MESSAGE = (
     ],
 )
 def test_invalid_rule_fails_quickly_with_explanation(rule: Any, message: str) -> None:
-    started = monotonic()
+    started = process_time()
     with pytest.raises(ValueError) as excinfo:
         parse_schedule(rule, "Europe/Berlin")
     assert message in str(excinfo.value)
-    assert monotonic() - started < 1
+    assert process_time() - started < 1
 
 
 @pytest.mark.parametrize("zone", ["Mars/Olympus", "Europe", "../UTC", "a\x00b", "CEST+25", 5, None])

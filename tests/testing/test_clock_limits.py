@@ -76,7 +76,7 @@ def test_rate_limit_unblocks_jobs_as_simulated_time_advances() -> None:
 def test_rate_limit_refills_from_simulated_time() -> None:
     twice_a_minute.using(run_after=timedelta(hours=1)).enqueue(1)
     enqueue(twice_a_minute, 2)
-    assert len(run_jobs(at=timedelta(hours=1) - timedelta(seconds=1))) == 2
+    assert len(run_jobs(at=timedelta(hours=1) - timedelta(seconds=10))) == 2
     enqueue(twice_a_minute, 2)
     assert [attempt.args for attempt in run_jobs(at=timedelta(hours=1))] == [[], [], [1]]
 

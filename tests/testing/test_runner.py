@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from itertools import count
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -212,7 +214,7 @@ def test_job_with_unknown_task_is_returned_to_the_queue() -> None:
 
 
 @pytest.mark.django_db
-def test_run_jobs_raises_for_invalid_arguments_and_timeout() -> None:
+def test_run_jobs_raises_for_invalid_arguments_and_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ValueError, match="lists the queue 'reciepts'. Available queues: .*'receipts'"):
         run_jobs(queue="reciepts")
     with pytest.raises(TypeError, match="timedelta from now or a datetime, got 5"):
@@ -220,6 +222,8 @@ def test_run_jobs_raises_for_invalid_arguments_and_timeout() -> None:
     with pytest.raises(ValueError, match="past"):
         run_jobs(at=-HOUR)
     tasks.poll.enqueue(minutes=1)
+    clock = SimpleNamespace(monotonic=count(step=0.05).__next__)
+    monkeypatch.setattr("django_pgqueue.testing.runner.time", clock)
     with pytest.raises(TimeoutError, match=r"attempts: \d+ of tests.testing.tasks.poll"):
         run_jobs(until_idle=True, timeout=timedelta(seconds=0.2))
 

@@ -174,6 +174,13 @@ def spin(context: JobContext) -> None:
 
 
 @task(takes_context=True)
+def compute_until_gate_opens(context: JobContext, gate: str) -> None:
+    record_start(context)
+    while not _is_gate_open(gate):
+        sum(number * number for number in range(100_000))
+
+
+@task(takes_context=True)
 async def anap_for_long(context: JobContext) -> None:
     """Sleep until cancelled, and record the cancellation."""
     record_start(context)

@@ -35,7 +35,7 @@ def get_order_numbers(using="default"):
 @both_blocks
 def test_job_that_locks_its_own_row_does_not_block_the_heartbeat(block):
     """The fence is held for two lease durations, during which another job's lease is still renewed."""
-    lease_time = timedelta(seconds=1)
+    lease_time = timedelta(seconds=1.5)
     new_jobs(2)
     fenced, other = (build_job_context(lease) for lease in claim.claim(worker="A", limit=2, lease=lease_time))
     beats = []

@@ -47,7 +47,11 @@ def test_worker_command_runs_in_any_thread_and_leaves_signal_handlers_unchanged(
     assert outcome == [None]
     assert harness.brief(int(job.id)) == ("done", 1, 1)
     assert {number: signal.getsignal(number) for number in (TERM, INT)} == before
-    assert [item.name for item in threading.enumerate() if item.name.startswith("pgqueue")] == []
+    harness.wait(
+        lambda: not any(item.name.startswith("pgqueue") for item in threading.enumerate()),
+        lambda: f"the worker's threads have exited; {threading.enumerate()}",
+        seconds=10,
+    )
 
 
 @pytest.mark.slow

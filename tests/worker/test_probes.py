@@ -80,16 +80,17 @@ def file_probe_passes(path: Path) -> bool:
 
 
 def test_documented_health_probes_detect_stuck_worker_main_loop(start: Start, tmp_path: Path) -> None:
-    file, resume = tmp_path / "worker", threading.Event()
+    file, stuck, resume = tmp_path / "worker", threading.Event(), threading.Event()
     worker = start(health_port=ANY_PORT, health_file=file)
     origin = worker.urls[0].removesuffix("/healthz")
     live, ready = (origin + HTTP_PROBES[kind] for kind in ("liveness", "readiness"))
     until(lambda: http_get(ready) == (200, "ok\n"), "the worker is ready", within=WAIT_TIMEOUT)
-    assert http_get(live) == (200, "ok\n")
+    until(lambda: http_get(live) == (200, "ok\n"), "the worker is alive", within=WAIT_TIMEOUT)
     assert file_probe_passes(file)
 
-    worker._loop._run_iteration = lambda: resume.wait(WAIT_TIMEOUT.total_seconds())  # type: ignore[method-assign]
+    worker._loop._run_iteration = lambda: (stuck.set(), resume.wait(60))  # type: ignore[method-assign]
     try:
+        assert stuck.wait(60)
         until(lambda: http_get(live)[0] == 503, "the loop is found stuck", within=WAIT_TIMEOUT)
         assert re.fullmatch(r"the worker's main loop has been stuck for \d+ s\n", http_get(live)[1])
         long_ago = time.time() - 61

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 import pytest
 
 from django_pgqueue.worker.service import WakeupEvent
+from testproject.lab.waiting import until
 
 LONG = 30.0
 
@@ -91,7 +92,12 @@ def test_wakeup_skips_pipe_write_if_no_thread_is_waiting(
     woken.set()
     assert written == []
     woken.clear()
-    threading.Timer(0.05, woken.set).start()
+
+    def set_during_wait() -> None:
+        until(lambda: woken._is_polled, "a thread is waiting")
+        woken.set()
+
+    threading.Timer(0.05, set_during_wait).start()
     woken.wait_for_event_or_socket(receiver.fileno(), LONG)
     assert len(written) == 1
 

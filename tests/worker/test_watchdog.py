@@ -127,8 +127,7 @@ def test_suspended_and_resumed_worker_is_not_aborted(
     """The suspension lasts longer than two lease durations and longer than the stall timeout."""
     assert seconds > max(2 * LEASE, MIN_STALL_TIMEOUT.total_seconds() + 1)
     worker = harness.worker("--concurrency", str(THREADS))
-    lasts = times * (seconds + 2.0)
-    jobs = [harness.enqueue("spin" if busy else "nap", lasts) for _ in range(THREADS)]
+    jobs = [enqueue(harness, "compute_until_gate_opens" if busy else "hold", "end") for _ in range(THREADS)]
     for job in jobs:
         harness.wait_note("started", job)
 
@@ -142,8 +141,9 @@ def test_suspended_and_resumed_worker_is_not_aborted(
             lambda: harness.count("django_pgqueue_job", "lease_until > now()") > 0, "the leases are renewed"
         )
 
+    harness.open("end")
     for job in jobs:
-        harness.wait_state(job, "done", lasts)
+        harness.wait_state(job, "done")
         assert harness.brief(job) == ("done", 1, 1)
     assert get_watchdog(worker).is_running()
     worker.stop()

@@ -42,7 +42,8 @@ def clean_up(context: JobContext, activity: str) -> None:
             insert_effect(context, "completion")
 
 
-@task(**OPTIONS)
+# The query must start before the timeout, or it is not cancelled.
+@task(**{**OPTIONS, "timeout": timedelta(seconds=2)})
 async def aclean_up(context: JobContext, activity: str) -> None:
     try:
         await (sync_to_async(run_query)() if activity == "query" else asyncio.sleep(300))

@@ -5,7 +5,6 @@ the lab's article tables. Most tests backdate the lease instead of waiting for i
 """
 
 import threading
-from datetime import timedelta
 
 import psycopg
 import pytest
@@ -120,29 +119,30 @@ def test_job_writes_twice_after_lease_expiry_if_ownership_is_not_checked(a, b):
 
 
 def test_heartbeat_keeps_long_job_on_first_attempt(a, b):
-    """A thread renews the lease on its own connection for four lease durations while B polls."""
-    assert a.claim(0.6) == (1, 1)
-    started = a.conn.execute("SELECT clock_timestamp()").fetchone()[0]
+    """A thread renews the lease on its own connection for four simulated lease durations while B polls."""
+    assert a.claim(60.0) == (1, 1)
     stop, renewal_counts = threading.Event(), []
 
     def heartbeat():
         with session("A heartbeat") as conn:
             heartbeat_worker = ArticleWorker("A", conn)
             heartbeat_worker.args = a.args
-            while not stop.wait(0.1):
+            while not stop.wait(0.01):
                 renewal_counts.append(heartbeat_worker.renew_lease())
 
     thread = threading.Thread(target=heartbeat)
     thread.start()
     polls = []
 
-    def four_leases_have_passed():
+    def advance_20_seconds():
+        b.conn.execute("UPDATE lab_article_job SET lease_until = lease_until - interval '20 seconds'")
         polls.append(b.claim())
-        now = b.conn.execute("SELECT clock_timestamp()").fetchone()[0]
-        return now - started > timedelta(seconds=2.4)
+        target = len(renewal_counts) + 2  # The next renewal may have run before the update.
+        until(lambda: len(renewal_counts) >= target, "the lease is renewed", within=WAIT_TIMEOUT)
 
     try:
-        until(four_leases_have_passed, "four leases have passed", within=WAIT_TIMEOUT)
+        for _ in range(12):
+            advance_20_seconds()
         a.finish_fenced()
     finally:
         stop.set()

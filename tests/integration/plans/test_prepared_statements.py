@@ -38,6 +38,13 @@ def fresh_connection():
     connection.close()
 
 
+@pytest.fixture
+def restore_autovacuum(transactional_db):
+    yield
+    with connection.cursor() as cursor:
+        cursor.execute("ALTER TABLE django_pgqueue_job RESET (autovacuum_enabled)")
+
+
 def test_prepared_statements_do_not_change_orm_results():
     job_id = new_job(payload={"args": [1.5, "é"], "kwargs": {}}, worker_ids=["a", "b"])
     plain = Job.objects.values().get(pk=job_id)
@@ -62,7 +69,7 @@ def claim_and_complete(limit):
     return taken
 
 
-def test_plans_prepared_on_empty_table_use_indexes_on_full_table():
+def test_plans_prepared_on_empty_table_use_indexes_on_full_table(restore_autovacuum):
     """The table is not analyzed after it is filled."""
     assert enable_prepared_statements("default")
     new_job()
@@ -88,7 +95,7 @@ def test_plans_prepared_on_empty_table_use_indexes_on_full_table():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("work", ["complete", "mixed outcomes", "renew"])
-def test_batch_update_query_plan_has_no_nested_loop_join(work):
+def test_batch_update_query_plan_has_no_nested_loop_join(work, restore_autovacuum):
     """The statistics show no running jobs, which makes a quadratic nested loop look cheap to the planner."""
     many = "INSERT INTO django_pgqueue_job (task, state, lease_until, generation, attempts)"
     with connection.cursor() as cursor:

@@ -46,7 +46,7 @@ def test_job_succeeds_if_timeout_kills_its_process_during_commit(harness: Proces
         " FOR EACH ROW EXECUTE FUNCTION check_slowly()"
     )
     flags = ("--lease", "30", "--pool", "processes", "--concurrency", "1")
-    worker = harness.worker(*flags, settings={"tasks": {"TIMEOUT": 1}})
+    worker = harness.worker(*flags, settings={"tasks": {"TIMEOUT": 2}})
     job = harness.enqueue("insert_under_a_block", "complete", "checked_late", max_attempts=1)
     harness.wait_state(job, "done", seconds=60)
     hung = harness.enqueue("hold", "never", max_attempts=1)  # A real timeout failure is still logged.

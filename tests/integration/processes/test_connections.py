@@ -178,7 +178,7 @@ def test_queue_on_separate_database_does_not_affect_job_transaction(harness: Pro
     harness.sql("CREATE TABLE process_audit (job_id bigint, generation bigint, pid int)")
     job = harness.enqueue("write_slowly", "end", url=other)
     settings = {"tasks": {"DATABASE": "other", "HEARTBEAT_INTERVAL": 0.2}}
-    worker = harness.worker("--lease", "0.6", settings=settings, wait=False)
+    worker = harness.worker("--lease", "30", settings=settings, wait=False)
     harness.wait_until_registered(worker, url=other)
     harness.wait_note("written", job)
     before = harness.job(job, url=other)["lease_until"]

@@ -170,7 +170,8 @@ def run_scenarios(scenarios: Sequence[Scenario], harness: ProcessHarness, pool: 
     paused = [scenario for scenario in scenarios if "paused" in scenario.features]
     for scenario in paused:
         operations.pause_queue(scenario.queue)
-    harness.worker("--pool", pool, "--concurrency", str(len(scenarios) + 2), "--lease", "60")
+    flags = ("--pool", pool, "--concurrency", str(len(scenarios) + 2), "--lease", "60")
+    harness.worker(*flags, settings={"tasks": {"TIMEOUT_GRACE": 10}})  # A timed-out job still runs queries.
     harness.wait_state(int(work.enqueue().id), "done")  # A slow startup must not hide a missing delay.
     for scenario in scenarios:
         with transaction.atomic():

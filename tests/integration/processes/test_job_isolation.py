@@ -58,7 +58,7 @@ def test_next_job_gets_healthy_connection_after_previous_job_misused_it(harness:
     jobs: dict[str, tuple[int, int]] = {}
     for how in CONNECTION_MISUSES:
         jobs[how] = harness.enqueue("damage", how, max_attempts=2), harness.enqueue("check_health")
-    worker = harness.worker("--concurrency", "1", settings=PERSISTENT_CONNECTIONS)
+    worker = harness.worker("--concurrency", "1", "--lease", "30", settings=PERSISTENT_CONNECTIONS)
 
     outcome = {}
     for how, (job, check) in jobs.items():

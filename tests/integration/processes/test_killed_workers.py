@@ -54,7 +54,7 @@ def test_worker_restarted_under_same_name_does_not_renew_its_old_leases(harness:
 @pytest.mark.slow
 def test_jobs_of_killed_worker_do_not_reduce_concurrency_of_new_worker(harness: ProcessHarness) -> None:
     orphans = [harness.enqueue("hold_first", "never") for _ in range(2)]
-    killed = harness.worker("--concurrency", "2", wait=False)
+    killed = harness.worker("--concurrency", "2", "--lease", "600", wait=False)
     for job in orphans:
         harness.wait_note("started", job)
     killed.kill()
@@ -62,7 +62,9 @@ def test_jobs_of_killed_worker_do_not_reduce_concurrency_of_new_worker(harness: 
 
     harness.worker("--concurrency", "2")
 
-    harness.wait_state(fresh, "done", seconds=LEASE)  # The orphaned jobs do not delay it.
+    harness.wait_state(fresh, "done")
+    assert {harness.brief(job) for job in orphans} == {("running", 1, 1)}
+    harness.sql("UPDATE django_pgqueue_job SET lease_until = now() WHERE state = 'running'")
     for job in orphans:
         harness.wait_state(job, "done", RECOVERED_WITHIN)
         assert harness.brief(job) == ("done", 2, 2)

@@ -42,7 +42,7 @@ def test_resumed_worker_cannot_overwrite_outcome_and_keeps_working(harness: Proc
     harness.wait(lambda: bool(harness.rejections(job)), "the rejection is recorded")
     next_job = harness.enqueue("mark")
     assert harness.wait_state(next_job, "done")["worker_ids"] == [frozen.id]  # The worker still claims jobs.
-    harness.wait(lambda: len(harness.rejections(job)) >= 1, "the rejection is recorded")
+    harness.wait_note("completion_rejected", job)
     assert {(old, new) for old, new, _, _ in harness.rejections(job)} == {(1, 2)}
     assert "complete" in {action for _, _, action, _ in harness.rejections(job)}
     assert {verdict for *_, verdict in harness.rejections(job)} == {"superseded"}

@@ -29,7 +29,9 @@ def enqueue(
 @pytest.mark.timeout(600)
 def test_twelve_workers_never_exceed_concurrency_limit(harness: ProcessHarness) -> None:
     """Each job detects a violation by trying to take one of N advisory locks."""
-    workers = [harness.worker("--lease", "60", "--interval", "1", wait=False) for _ in range(12)]
+    flags = ("--lease", "60", "--interval", "1")
+    # Workers that flush statistics at the same time can log a lock wait.
+    workers = [harness.worker(*flags, faults="rare-flushes", wait=False) for _ in range(12)]
     harness.wait(lambda: harness.count("django_pgqueue_worker") == 12, "all workers have registered", 300)
     for done, concurrency in enumerate((1, 2, 5), 1):
         enqueue(harness, 300, concurrency, key=f"key {concurrency}")

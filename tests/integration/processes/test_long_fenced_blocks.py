@@ -12,7 +12,7 @@ from tests.support.harness import LEASE, ProcessHarness
 def test_job_is_not_reclaimed_while_its_transaction_locks_the_job_row(
     harness: ProcessHarness, block: str, fencing: str, pool: str
 ) -> None:
-    settings = {"tasks": {"FENCING": fencing}}
+    settings = {"tasks": {"FENCING": fencing, "HEARTBEAT_INTERVAL": 0.2}}
     harness.worker("--pool", pool, "--concurrency", "1", name="owner", settings=settings)
     job = harness.enqueue("outlast_the_lease_in_a_block", block, "first", "last")
     harness.wait_note("in the block", job, seconds=60)

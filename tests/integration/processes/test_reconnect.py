@@ -166,7 +166,7 @@ def test_job_stops_waiting_for_database_when_told_to_stop(isolated_harness, serv
 @pytest.mark.slow
 @pools
 def test_job_timeout_interrupts_wait_for_database(isolated_harness, server, pool):
-    worker = start_worker(isolated_harness, pool, tasks={"TIMEOUT": 2})
+    worker = start_worker(isolated_harness, pool, tasks={"TIMEOUT": 2, "TIMEOUT_GRACE": 5})
     with read_only(isolated_harness, server):
         jobs = [enqueue(isolated_harness, name, "complete") for name in ("enter", "aenter")]
         enter_blocks(isolated_harness, worker, jobs)

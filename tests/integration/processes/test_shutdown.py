@@ -66,7 +66,7 @@ def test_each_signal_gives_expected_exit_code_and_job_state(harness: ProcessHarn
             task = "ahold" if case.busy == "async" else "hold"
             case.job = harness.enqueue(task, f"{case.busy}{number}", queue=f"q{number}")
         # The drain must last long enough for a second signal to interrupt it.
-        timeout = "60" if len(case.signals) > 1 or case.busy == "short" else "1"
+        timeout = "60" if len(case.signals) > 1 or case.busy in ("idle", "short") else "1"
         flags = ("--queue-name", f"q{number}", "--shutdown-timeout", timeout, "--lease", "30")
         case.worker = harness.worker(*flags, wait=False)
     harness.wait_until_registered(*[case.worker for case in CASES])
@@ -85,12 +85,13 @@ def run_signal_case(harness: ProcessHarness, number: int, case: SignalCase) -> l
             case.worker.wait_for(
                 lambda: "Stopping" in case.worker.output, what="the first signal was received"
             )
+        started_at = time.monotonic()
         case.worker.send(item)
     if case.busy == "short":
         if case.signals != (KILL,):
             case.worker.wait_for(lambda: "Stopping" in case.worker.output, what="the worker is draining")
         harness.open(f"short{number}")
-    started_at = time.monotonic()
+        started_at = time.monotonic()
     code = case.worker.wait()
     delay = time.monotonic() - started_at
     problems = []
@@ -135,12 +136,15 @@ def test_job_can_detect_worker_shutdown(harness: ProcessHarness) -> None:
 
 
 def test_draining_worker_claims_no_new_jobs(harness: ProcessHarness) -> None:
-    first = harness.enqueue("hold", "end")
+    # Both slots are busy, so that no claim is in progress when the signal arrives.
+    first, second = harness.enqueue("hold", "end"), harness.enqueue("hold", "free a slot")
     worker = harness.worker("--concurrency", "2", wait=False)
-    harness.wait_note("started", first)
+    harness.wait_note("started", count=2)
     worker.stop()
     worker.wait_for(lambda: "Stopping" in worker.output)
     later = harness.enqueue("noop")
+    harness.open("free a slot")
+    harness.wait_state(second, "done")
     harness.assert_remains_true(
         lambda: harness.brief(later) == ("ready", 0, 0), 0.5, "the job is not claimed"
     )

@@ -2,6 +2,7 @@
 
 import threading
 from datetime import timedelta
+from itertools import count
 
 import pytest
 from django.db import connection, transaction
@@ -27,11 +28,25 @@ def shorten_deadlock_timeout():
         cursor.execute("SET LOCAL deadlock_timeout = '20ms'")
 
 
+def retry_after_winner(work, committed):
+    """Delay the retry until the other transaction has committed, so that they cannot deadlock again."""
+    tries = count()
+
+    def run():
+        if next(tries):
+            assert committed.wait(WAIT_TIMEOUT.total_seconds())
+        result = work()
+        committed.set()
+        return result
+
+    return retry_on_conflict(run)
+
+
 def test_deadlocked_queue_transactions_are_retried_and_apply_once():
     """Each transaction fails its own job and then cancels the other's job. PostgreSQL aborts one of them."""
     new_jobs(2)
     one, two = claim.claim(worker="A", limit=2)
-    barrier, runs = threading.Barrier(2), []
+    barrier, committed, runs = threading.Barrier(2), threading.Event(), []
 
     def fail_own_then_cancel_the_other(own, other):
         def work():
@@ -47,7 +62,7 @@ def test_deadlocked_queue_transactions_are_retried_and_apply_once():
                     barrier.wait(WAIT_TIMEOUT.total_seconds())
                 return transitions.cancel(other.job_id)
 
-        return retry_on_conflict(work)
+        return retry_after_winner(work, committed)
 
     replies = run_concurrently(
         lambda: fail_own_then_cancel_the_other(one, two), lambda: fail_own_then_cancel_the_other(two, one)
@@ -67,7 +82,7 @@ def test_deadlock_on_application_rows_is_retried_atomically():
     new_jobs(2)
     one, two = claim.claim(worker="A", limit=2)
     orders = [Order.objects.create(number=str(number), amount=1) for number in range(2)]
-    barrier, runs = threading.Barrier(2), []
+    barrier, committed, runs = threading.Barrier(2), threading.Event(), []
 
     def update_orders_then_complete(lease, first, second):
         def work():
@@ -83,7 +98,7 @@ def test_deadlock_on_application_rows_is_retried_atomically():
                         barrier.wait(WAIT_TIMEOUT.total_seconds())
                 return consumer.complete(lease)
 
-        return retry_on_conflict(work)
+        return retry_after_winner(work, committed)
 
     verdicts = run_concurrently(
         lambda: update_orders_then_complete(one, orders[0], orders[1]),

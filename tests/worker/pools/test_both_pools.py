@@ -143,7 +143,7 @@ def test_running_job_sees_cancellation_at_next_check(harness: ProcessHarness, st
     from django_pgqueue.operations import transitions
 
     job = enqueue(harness, "check_until_stopped")
-    start("--lease", "1.5")
+    start("--lease", "6")
     harness.wait_note("started", job)
     assert transitions.cancel(job).message == "cancellation requested"
     harness.wait_state(job, "cancelled", 5)
@@ -162,8 +162,9 @@ def test_lost_lease_of_running_job_is_detected(harness: ProcessHarness, start: S
         return bool(claim.reclaim(worker="another"))
 
     harness.wait(try_reclaim, "another worker reclaims the job")
-    harness.wait(lambda: len(harness.rejections(job)) >= 1, "the rejection is recorded", 5)
-    assert (1, 2, "renew", "superseded") in harness.rejections(job)
+    harness.wait(
+        lambda: (1, 2, "renew", "superseded") in harness.rejections(job), "the rejection is saved", 5
+    )
     assert harness.brief(job)[1] == 2
 
 

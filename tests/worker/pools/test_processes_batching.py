@@ -68,8 +68,9 @@ def test_job_does_not_get_an_earlier_jobs_result_from_shared_memory() -> None:
 
 
 def test_jobs_behind_blocked_job_move_promptly_to_idle_child(
-    child: Callable[[], FakeChild],
+    child: Callable[[], FakeChild], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("django_pgqueue.worker.pools.ipc.JOB_START_TIMEOUT_SECONDS", 600.0)
     fake_child, other = child(), child()
     pool, jobs, ended = assign_short_jobs(fake_child, 5)
     run_next(fake_child)

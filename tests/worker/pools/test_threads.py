@@ -127,6 +127,7 @@ def test_pool_uses_additional_threads_only_when_jobs_block(make_harness, monkeyp
     threads: set[int] = set()
     harness.submit(*[lambda: None] * 50)
     harness.wait(lambda: len(harness.ended) == 50, "all have ended")
+    harness.wait(lambda: not any(each.wakeup_pending for each in harness.pool._threads), "all have woken")
     harness.wait(lambda: harness.pool.free_slots == 4, "every slot is free")
     harness.pool.pop_job_duration_stats()  # The pool now treats jobs as short.
 
@@ -276,12 +277,13 @@ def test_abandoning_hung_job_makes_room_for_exactly_one_more_job(make_harness) -
     gate, started, stubborn = threading.Event(), threading.Event(), threading.Event()
 
     def ignore_timeout() -> None:
-        started.set()
-        while not gate.is_set():
-            try:
-                gate.wait(0.01)
-            except JobTimeout:
-                stubborn.set()
+        try:
+            started.set()
+            while not gate.is_set():
+                threading.Event().wait(0.01)
+        except JobTimeout:
+            stubborn.set()
+            gate.wait()
 
     (claimed_job,) = harness.submit(ignore_timeout)
     assert started.wait(60)

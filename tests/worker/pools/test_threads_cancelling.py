@@ -70,8 +70,8 @@ class LoopingJob:
         self.started, self.end, self.error = threading.Event(), threading.Event(), ""
 
     def __call__(self) -> None:
-        self.started.set()
         try:
+            self.started.set()
             while not self.end.is_set():
                 self.end.wait(0.005)
         except BaseException as error:
