@@ -4,6 +4,8 @@
 unset PGQUEUE_DATABASE_URL DJANGO_SETTINGS_MODULE
 # Without cached bytecode, each of the hundreds of worker processes would compile the package again.
 unset PYTHONDONTWRITEBYTECODE
+# Most installed modules are never imported, and compiling them takes much of the installation time.
+export PIP_COMPILE=0
 
 TEMP_DIR=$(mktemp -d)
 chmod 755 "$TEMP_DIR" # PostgreSQL runs as an unprivileged user.
