@@ -38,6 +38,8 @@ SETTINGS = f"""
 listen_addresses = ''
 port = {PORT}
 max_connections = 200
+# An immediate shutdown can wait this long for a client that has connected but sent nothing.
+authentication_timeout = 10s
 """
 
 
