@@ -11,12 +11,15 @@ from functools import wraps
 from typing import Any
 
 from django.contrib.admin import AdminSite
-from django.core.exceptions import BadRequest
+from django.core.exceptions import BadRequest, PermissionDenied
+from django.db import OperationalError, connections
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
 from django.template.response import SimpleTemplateResponse, TemplateResponse
+from django.urls import reverse
 from django.utils.http import urlencode
 from django.utils.translation import gettext as _
 
+from ..db.errors import first_line_of_error
 from ..db.routing import get_database_from_routers, iter_queue_databases, use_database
 
 DATABASE_PARAM = "database"
@@ -50,7 +53,10 @@ def add_database_to_url(url: str, alias: str | None) -> str:
 
 
 def with_selected_database(view: Callable[..., HttpResponse], site: AdminSite) -> Callable[..., HttpResponse]:
-    """Wrap an admin view so that the view and its template use the database that the URL names."""
+    """Wrap an admin view so that the view and its template use the database that the URL names.
+
+    If that database does not accept connections, respond with status 503 and links to each database.
+    """
 
     @wraps(view)
     def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
@@ -61,7 +67,14 @@ def with_selected_database(view: Callable[..., HttpResponse], site: AdminSite) -
             return site.admin_view(_handle_url_without_database)(
                 request, site, aliases, is_object_page=bool(kwargs)
             )
-        with use_database(select_page_database(request) or ""):
+        alias = select_page_database(request) or ""
+        try:
+            connections[
+                alias
+            ].cursor().close()  # Unlike ensure_connection(), this applies CONN_HEALTH_CHECKS.
+        except OperationalError as error:
+            return site.admin_view(_report_unavailable_database)(request, site, aliases, error)
+        with use_database(alias):
             response = view(request, *args, **kwargs)
             return response.render() if isinstance(response, SimpleTemplateResponse) else response
 
@@ -88,8 +101,35 @@ def _handle_url_without_database(
         return HttpResponseRedirect(urls[alias])
     if not is_object_page:
         return HttpResponseRedirect(urls[_get_default_database(aliases)])
-    context = {**site.each_context(request), "title": _("Select a database"), "urls": urls}
-    return TemplateResponse(request, "admin/django_pgqueue/select_database.html", context)
+    message = _("This link does not name a database, and each database has its own IDs.")
+    return _render_database_links(request, site, message, urls)
+
+
+def _report_unavailable_database(
+    request: HttpRequest, site: AdminSite, aliases: Sequence[str], error: OperationalError
+) -> HttpResponse:
+    """Show the connection error. Link to the dashboards rather than this page, because IDs differ by database."""
+    if not request.user.has_module_perms("django_pgqueue"):  # The error can name hosts and database users.
+        raise PermissionDenied
+    message = _("The database %(alias)s is unavailable: %(error)s") % {
+        "alias": get_page_database(request),
+        "error": first_line_of_error(error),
+    }
+    dashboard = reverse("admin:app_list", args=["django_pgqueue"], current_app=site.name)
+    urls = {alias: add_database_to_url(dashboard, alias) for alias in aliases}
+    return _render_database_links(request, site, message, urls, status=503)
+
+
+def _render_database_links(
+    request: HttpRequest, site: AdminSite, message: str, urls: dict[str, str], *, status: int = 200
+) -> HttpResponse:
+    context = {
+        **site.each_context(request),
+        "title": _("Select a database"),
+        "message": message,
+        "urls": urls,
+    }
+    return TemplateResponse(request, "admin/django_pgqueue/select_database.html", context, status=status)
 
 
 def _get_database_from_query(query: QueryDict) -> str:

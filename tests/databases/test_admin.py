@@ -4,6 +4,7 @@ import re
 from html import unescape
 
 import pytest
+from django.db import connections
 
 from django_pgqueue.models import Job, Queue, Schedule
 from django_pgqueue.testing import run_jobs
@@ -96,6 +97,33 @@ def test_url_without_database_follows_the_referring_page_or_asks(admin_client, j
 @pytest.mark.parametrize("page", ["", "job/"])
 def test_unknown_database_is_not_found(admin_client, page):
     assert admin_client.get(f"{APP}{page}?database=missing").status_code == 404
+
+
+@pytest.fixture
+def unavailable_database(shards, tmp_path):
+    """Point the alias `other` at a socket on which no server listens."""
+    original = connections["other"]
+    connections["other"] = original.copy()
+    connections["other"].settings_dict.update(HOST=str(tmp_path))
+    yield
+    connections["other"] = original
+
+
+@pytest.mark.usefixtures("unavailable_database")
+def test_unavailable_database_is_reported_with_links_to_each_database(admin_client):
+    for page in ["job/", "job/1/change/", "failure/groups/", "queue/", "schedule/", "worker/"]:
+        response = admin_client.get(f"{APP}{page}?database=other")
+        assert response.status_code == 503
+        assert "The database other is unavailable: connection" in response.text
+        assert f'href="{APP}?database=default"' in response.text
+    assert "Could not load the queue statistics" in admin_client.get(f"{APP}?database=other").text
+    assert admin_client.get(f"{APP}job/?database=default").status_code == 200
+
+
+@pytest.mark.usefixtures("unavailable_database")
+def test_connection_error_is_hidden_from_staff_without_queue_permissions(client, django_user_model):
+    client.force_login(django_user_model.objects.create_user("editor", is_staff=True))
+    assert client.get(f"{APP}job/?database=other").status_code == 403
 
 
 def test_anonymous_user_is_sent_to_the_login_page(client):
