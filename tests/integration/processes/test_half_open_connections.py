@@ -210,3 +210,26 @@ def test_job_is_retried_if_database_never_confirms_an_intermediate_commit(
     isolated_harness.wait_state(job, "done", seconds=20)
     assert isolated_harness.brief(job) == ("done", 2, 2)
     assert isolated_harness.failures(job) == [(1, "error", "django.db.utils.OperationalError")]
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("pool", ["threads", "processes"])
+@pytest.mark.parametrize(
+    "statement", ["SELECT pg_backend_pid()", "CLOSE ALL"], ids=["query", "session-reset"]
+)
+def test_timeout_retries_job_when_proxy_discards_replies(
+    isolated_harness: ProcessHarness, proxy: Proxy, pool: str, statement: str
+) -> None:
+    """Without a timeout, the job would wait indefinitely, because TCP reports no problem."""
+    options = {"tasks": {"TIMEOUT": 3, "TIMEOUT_GRACE": 1}}
+    flags = (*LONG_LEASE, "--pool", pool, "--concurrency", "1")
+    start_proxied_worker(isolated_harness, proxy, *flags, settings=options)
+    role = "job 0" if pool == "threads" else "job"
+    trap = proxy.set_trap(statement, at="before", role=role)
+    job = isolated_harness.enqueue("ask")
+    assert trap.caught.wait(60)
+    assert proxy.blackhole(role, requests=False) == 1
+    trap.forward()
+    isolated_harness.wait_state(job, "done")
+    assert isolated_harness.brief(job) == ("done", 2, 2)
+    assert [kind for _, kind, _ in isolated_harness.failures(job)] == ["timeout"]
