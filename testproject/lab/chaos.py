@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import time
 from collections import Counter, defaultdict
@@ -27,6 +28,11 @@ CONCURRENCY = 4
 # connection can exist alongside its replacement until the server times it out.
 MAX_CONNECTIONS = 3 + CONCURRENCY
 DEAD_CONNECTION_TIMEOUT_SECONDS = 25.0
+# A one-way blackhole still answers TCP keepalives, so a job without a timeout would wait forever. `clear_faults()`
+# closes such job connections after this time. It leaves other connections open, because the worker must detect
+# those failures itself.
+JOB_BLACKHOLE_SECONDS = 45.0
+JOB_APPLICATION_NAME = re.compile(r" job( \d+)?$")
 # The relative frequency of each fault. Those in NEED_A_SERVER require a server that the lab started.
 WEIGHTS = {
     "kill": 4,
@@ -79,6 +85,7 @@ class FaultInjector:
         # For each worker name, the monotonic times at which a fault that affected the worker began or ended.
         self.fault_times: defaultdict[str, list[float]] = defaultdict(list)
         self.peak_connections = 0
+        self.closed_job_connections = 0  # After JOB_BLACKHOLE_SECONDS.
         self.connection_violations: list[str] = []
         self.workers = [self._start_proxied_worker(letter, lab.proxy()) for letter in LETTERS]
 
@@ -206,7 +213,7 @@ class FaultInjector:
         self._stage.observer.reconnect()
 
     def clear_faults(self, *, force: bool = False) -> None:
-        """Clear the faults that are due to end (all with `force`), and replace workers that have exited."""
+        """Clear the faults that are due to end (all but blackholes with `force`), and replace exited workers."""
         now = time.monotonic()
         for proxied in self.workers:
             if proxied.thaw_at is not None and (force or now >= proxied.thaw_at):
@@ -219,6 +226,10 @@ class FaultInjector:
                 proxied.proxy.thaw()
                 proxied.open_at = None
             self._release_trap(proxied, force=force)
+            for link, seconds in proxied.proxy.get_one_way_blackholes():
+                if seconds > JOB_BLACKHOLE_SECONDS and JOB_APPLICATION_NAME.search(link.application):
+                    self.closed_job_connections += 1
+                    link.close()
             for child, at in [*proxied.stopped_children.items()]:
                 if force or now >= at:
                     del proxied.stopped_children[child]

@@ -20,7 +20,7 @@ from .scenario import Skip
 from .servers import Server
 from .session import Session
 from .target import Target
-from .waiting import DEFAULT_TIMEOUT, until
+from .waiting import DEFAULT_TIMEOUT, WaitTimeout, until
 
 TASKS = "testproject.lab.tasks"
 # Long enough for heartbeats on a busy machine, and short enough to wait for expiry.
@@ -32,6 +32,14 @@ ENQUEUE = (
 ENQUEUE_LIMITED = (
     "INSERT INTO django_pgqueue_job (task, payload, max_attempts, state, limit_key, limit_concurrency)"
     " SELECT %s, %s::jsonb, %s, 'blocked', 'lab', %s FROM generate_series(1, %s) RETURNING id"
+)
+FROM_UNFINISHED_JOBS = "FROM django_pgqueue_job WHERE state IN ('scheduled', 'blocked', 'ready', 'running')"
+STALL_DIAGNOSTICS = (
+    "SELECT id, task, state, generation, worker_ids[cardinality(worker_ids)] AS worker,"
+    f" lease_until - now() AS lease_remaining {FROM_UNFINISHED_JOBS} ORDER BY id LIMIT 20",
+    "SELECT application_name, state, wait_event, now() - state_change AS duration, left(query, 60) AS query"
+    " FROM pg_stat_activity WHERE datname = current_database() AND application_name LIKE 'pgqueue worker-%'"
+    " ORDER BY application_name",
 )
 
 
@@ -191,13 +199,27 @@ class ScenarioContext:
             within=within,
         )
 
-    def wait_for_all_jobs(self, *, within: timedelta = timedelta(seconds=30)) -> None:
-        """Wait until all jobs are finished."""
-        self.wait_for_query(
-            "every job has finished",
-            "SELECT count(*) = 0 FROM django_pgqueue_job WHERE state IN ('scheduled', 'blocked', 'ready', 'running')",
-            within=within,
-        )
+    def wait_for_all_jobs(
+        self, *, within: timedelta = timedelta(seconds=30), on_poll: Callable[[], object] = lambda: None
+    ) -> None:
+        """Wait until all jobs are finished, calling `on_poll` before each check.
+
+        On a timeout, print the remaining jobs and the workers' sessions, and raise WaitTimeout.
+        """
+
+        def are_finished() -> bool:
+            on_poll()
+            return bool(self.observer.value(f"SELECT count(*) = 0 {FROM_UNFINISHED_JOBS}"))
+
+        try:
+            self.until("every job has finished", are_finished, within=within)
+        except WaitTimeout:
+            for statement in STALL_DIAGNOSTICS:
+                for (row,) in self.observer.raw.execute(
+                    f"SELECT to_json(found)::text FROM ({statement}) AS found"
+                ):
+                    self.record.note(row)
+            raise
 
     def check(self, text: str, holds: object, seen: object = None) -> bool:
         """Record an assertion. `seen` is the observed value to report if it fails."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -89,6 +90,14 @@ class Proxy:
             link.blackhole(requests=requests, replies=replies)
         return len(chosen)
 
+    def get_one_way_blackholes(self) -> list[tuple[ProxyConnection, float]]:
+        """Return `(connection, seconds since the blackhole began)` for each one-way blackhole."""
+        with self._lock:
+            links = list(self._links)
+        return [
+            (link, time.monotonic() - since) for link in links if (since := link.one_way_since) is not None
+        ]
+
     def wait_until_unfrozen(self) -> None:
         """Block while forwarding is paused by `freeze()`."""
         self._open.wait()
@@ -138,6 +147,8 @@ class ProxyConnection:
         self._transaction = TransactionTracker()
         self._reply_received = threading.Condition()
         self._blackholed: set[socket.socket] = set()  # Data from these sockets is discarded.
+        # When this connection began to discard data but still answer TCP keepalives, in monotonic time.
+        self.one_way_since: float | None = None
 
     @property
     def application(self) -> str:
@@ -146,6 +157,7 @@ class ProxyConnection:
 
     def blackhole(self, *, requests: bool, replies: bool) -> None:
         """Discard the client's requests, the server's replies, or both."""
+        is_first_blackhole = not self._blackholed
         if requests:
             self._blackholed.add(self._client)
         if replies:
@@ -153,6 +165,9 @@ class ProxyConnection:
         if requests and replies:
             drop_incoming_packets(self._client)
             drop_incoming_packets(self._server)
+            self.one_way_since = None
+        elif is_first_blackhole:
+            self.one_way_since = time.monotonic()
 
     def start(self) -> None:
         """Start the two forwarding threads."""

@@ -165,10 +165,10 @@ def _soak(lab: ScenarioContext, server: Server | None) -> None:
             f"{time.monotonic() - began:6.0f} s: round {number + 1} of {rounds}, {run.enqueued} jobs enqueued,"
             f" {chaos.fault_counts.total()} faults"
         )
-    lab.wait_for_all_jobs(within=DRAINS_WITHIN)
-    chaos.clear_faults()
+    lab.wait_for_all_jobs(within=DRAINS_WITHIN, on_poll=chaos.clear_faults)
     lab.record.measurement("seconds", round(time.monotonic() - began, 1))
     lab.record.measurement("faults", dict(chaos.fault_counts))
+    lab.record.measurement("blackholed job connections that the lab closed", chaos.closed_job_connections)
     chaos.stop()
     run.check_recovery()
     _check_results(lab, run.enqueued, chaos)
