@@ -518,7 +518,10 @@ class GracefulShutdown:
         return max(self._timeout_at - time.monotonic(), minimum)
 
     def release_running_jobs(self) -> None:
-        """Return the running jobs to the queue, and set the deadline for saving these outcomes."""
+        """Return the remaining jobs to the queue, except those that have called `complete()`.
+
+        The worker has SHUTDOWN_RELEASE_SECONDS from the first call to save these changes before it exits.
+        """
         for job in self._registry.get_jobs():
             lease = job.lease
             if job.run.completed:  # The job has called complete() and is only cleaning up.

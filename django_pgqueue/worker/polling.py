@@ -59,7 +59,8 @@ class ClaimThrottle:
         self._interval = interval
         self._is_requested = False
         self._notified_queues: set[str] = set()  # The notifications since the last claim.
-        # Notifications for these queues are ignored during the pause, because the last one led to no job.
+        # Queues whose last notification led to no job, usually because another worker was faster. Further
+        # notifications for them do not end the pause between claims.
         self._ignored_queues: set[str] = set()
         self._is_deferred = False  # A claim was skipped during the current pause.
         self._had_free_slot = False  # The last claim left a slot free.
