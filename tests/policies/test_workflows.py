@@ -108,7 +108,8 @@ def test_failed_step_cancels_dependents_and_retry_restores_them() -> None:
     run_worker()
     assert states() == ["done", "failed", "cancelled", "cancelled"]
     failed, *others = (int(result.id) for result in list(results)[1:])
-    assert [(item.job_id, item.kind) for item in Failure.objects.order_by("pk")][1:] == [
+    assert [(item.job_id, item.kind) for item in Failure.objects.order_by("job_id")] == [
+        (failed, FailureKind.ERROR),
         (others[0], FailureKind.PREREQUISITE),
         (others[1], FailureKind.PREREQUISITE),
     ]
