@@ -69,9 +69,8 @@ def with_selected_database(view: Callable[..., HttpResponse], site: AdminSite) -
             )
         alias = select_page_database(request) or ""
         try:
-            connections[
-                alias
-            ].cursor().close()  # Unlike ensure_connection(), this applies CONN_HEALTH_CHECKS.
+            # Unlike ensure_connection(), opening a cursor applies CONN_HEALTH_CHECKS.
+            connections[alias].cursor().close()
         except OperationalError as error:
             return site.admin_view(_report_unavailable_database)(request, site, aliases, error)
         with use_database(alias):
@@ -108,7 +107,7 @@ def _handle_url_without_database(
 def _report_unavailable_database(
     request: HttpRequest, site: AdminSite, aliases: Sequence[str], error: OperationalError
 ) -> HttpResponse:
-    """Show the connection error. Link to the dashboards rather than this page, because IDs differ by database."""
+    """Return a 503 page with the connection error and a link to each database's dashboard."""
     if not request.user.has_module_perms("django_pgqueue"):  # The error can name hosts and database users.
         raise PermissionDenied
     message = _("The database %(alias)s is unavailable: %(error)s") % {
