@@ -1,4 +1,8 @@
-"""Template tags and filters for the queue's admin pages."""
+"""Template tags and filters for the queue's admin pages.
+
+Django imports this module in every project that renders a template. Importing the `admin` package requires
+`django.contrib.admin` and registers the queue's models, so each function imports it only when it is called.
+"""
 
 from __future__ import annotations
 
@@ -7,26 +11,41 @@ from typing import Any
 from django import template
 from django.http import HttpRequest
 
-from ..admin.dashboard import build_dashboard_context
-from ..admin.databases import select_page_database
-from ..admin.display import render_job_history_message, render_link
-from ..admin.navigation import build_database_links, build_navigation_links
 from ..formatting import format_duration
 
 register = template.Library()
-register.filter("link", render_link)
-register.filter("render_job_history_message", render_job_history_message)
+
+
+@register.filter
+def link(url: str, text: object) -> str:
+    """Render `text` as a link to `url`, or as escaped text if `url` is empty."""
+    from ..admin.display import render_link
+
+    return render_link(url, text)
+
+
+@register.filter
+def render_job_history_message(message: Any) -> str:
+    """Render a message from a job's history as HTML."""
+    from ..admin import display
+
+    return display.render_job_history_message(message)
 
 
 @register.simple_tag
 def queue_dashboard(request: HttpRequest) -> dict[str, Any]:
     """Return the data for the admin's queue dashboard, limited to what the user may view."""
+    from ..admin.dashboard import build_dashboard_context
+
     return build_dashboard_context(request)
 
 
 @register.inclusion_tag("admin/django_pgqueue/navigation.html", takes_context=True)
 def queue_navigation(context: template.RequestContext) -> dict[str, Any]:
     """Render the navigation bar that links the queue's admin pages, except in a popup window."""
+    from ..admin.databases import select_page_database
+    from ..admin.navigation import build_database_links, build_navigation_links
+
     if context.get("is_popup"):
         return {}
     database = select_page_database(context.request)
