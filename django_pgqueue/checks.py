@@ -244,7 +244,10 @@ def _check_database_settings(alias: str, database: str) -> Iterator[CheckMessage
     if connections[database].vendor != "postgresql":
         yield Error(
             f"TASKS[{alias!r}] stores its jobs in DATABASES[{database!r}], which is not PostgreSQL.",
-            hint="Set the DATABASE option to an alias of a PostgreSQL database.",
+            hint=(
+                "Set the DATABASE option to an alias of a PostgreSQL database. To run tests without PostgreSQL,"
+                " set BACKEND to 'django_pgqueue.testing.ImmediateBackend' in the test settings."
+            ),
             id="django_pgqueue.E002",
         )
         return
