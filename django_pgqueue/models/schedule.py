@@ -21,6 +21,14 @@ from .fields import ReadableJSONField
 from .job import empty_payload
 
 
+class ScheduleManager(models.Manager["Schedule"]):
+    """The manager of `Schedule`, which lets `loaddata` find the schedules that `migrate` has created."""
+
+    def get_by_natural_key(self, name: str) -> Schedule:
+        """Return the schedule with this name, or raise `Schedule.DoesNotExist`."""
+        return self.get(name=name)
+
+
 class Schedule(models.Model):
     """A cron expression or interval. Workers enqueue a job of the task for each occurrence.
 
@@ -100,6 +108,8 @@ class Schedule(models.Model):
         _("disabled by sync"), default=False, db_default=False, editable=False
     )
 
+    objects = ScheduleManager()
+
     class Meta:
         required_db_vendor = "postgresql"
         verbose_name = _("schedule")
@@ -138,3 +148,7 @@ class Schedule(models.Model):
         if update_fields is not None:
             update_fields.update(resets)
         super().save(**kwargs)
+
+    def natural_key(self) -> tuple[str]:
+        """Return the schedule's name as a tuple, which identifies the schedule in a fixture."""
+        return (self.name,)
