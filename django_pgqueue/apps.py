@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from django.apps import AppConfig
-from django.db import DatabaseError, connections
+from django.db import DatabaseError, connections, router
 from django.db.models.signals import post_migrate
 from django.utils.translation import gettext_lazy as _
 
@@ -42,8 +42,11 @@ def sync_schedules_after_migrate(
     if is_backwards or using not in iter_queue_databases() or connections[using].vendor != "postgresql":
         return
     from .log import escape_unprintable, log_extra, logger
+    from .models import Schedule
     from .operations import sync_schedules
 
+    if not router.allow_migrate_model(using, Schedule):
+        return  # For example, django-tenants has migrated a tenant's schema, possibly in a process with old code.
     if apps is not None and "schedule" not in apps.all_models["django_pgqueue"]:
         return  # The migration target precedes the creation of the schedule table.
     try:
