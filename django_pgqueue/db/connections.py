@@ -157,6 +157,28 @@ def close_all_connections() -> None:
             connection.close()
 
 
+def get_idle_pooled_connections() -> list[BaseDatabaseWrapper]:
+    """Return the current thread's open connections that belong to a pool and are not in a transaction."""
+    return [
+        connection
+        for connection in connections.all(initialized_only=True)
+        if connection.vendor == "postgresql"
+        and connection.settings_dict["OPTIONS"].get("pool")
+        and connection.connection is not None
+        and not connection_needs_replacement(connection)
+    ]
+
+
+def holds_cursor_or_advisory_lock(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the connection's session holds an advisory lock or the cursor of a `QuerySet.iterator()`."""
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT EXISTS (SELECT FROM pg_cursors WHERE is_holdable)"
+            " OR EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid())"
+        )
+        return bool(cursor.fetchone()[0])
+
+
 def discard_all_connections() -> None:
     """Close and forget this thread's database connections, so that Django creates new ones.
 

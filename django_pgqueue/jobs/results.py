@@ -37,9 +37,11 @@ from ..compat import (
 )
 from ..conf import BACKEND_PATH, get_raw_backend_options, parse_backend_options
 from ..constants import FINISHED_STATES, State, parse_row_id
-from ..db.connections import in_test_transaction
+from ..db.connections import get_idle_pooled_connections, holds_cursor_or_advisory_lock, in_test_transaction
 from ..db.routing import SELECTED_DATABASE, get_backend_databases, get_queue_database, iter_queue_databases
+from ..db.sessions import CURRENT_TRACKER
 from ..db.sql import ROW_IS_UNCOMMITTED
+from ..log import escape_unprintable
 from ..models import Failure, Job
 from ..serialization import (
     freeze_headers,
@@ -170,6 +172,8 @@ class JobResult(TaskResult, Generic[R_co]):
     @async_unsafe("In async code, use `await result.await_()`, not `result.wait()`.")
     def wait(self, timeout: timedelta | float | None = None) -> Self:
         """Block until the job is done, failed or cancelled.
+
+        Between polls, the thread's idle connections return to Django's connection pool, if there is one.
 
         Args:
             timeout: The maximum time to wait, as a timedelta or in seconds. By default, wait indefinitely.
@@ -481,6 +485,8 @@ def copy_task_unvalidated(task: Task | None, **changes: Any) -> Task:
 
 
 def _make_placeholder_function(path: str) -> FunctionType:
+    path = escape_unprintable(path)  # The column can contain any text, and Django logs the function's path.
+
     def placeholder(*args: Any, **kwargs: Any) -> None:
         raise ImportError(f"The task {path} no longer exists.")
 
@@ -658,6 +664,7 @@ class ResultPoller:
         self._timeout_seconds = _timeout_to_seconds(timeout)
         self._deadline = time.monotonic() + self._timeout_seconds
         self._pause = FIRST_POLL_SECONDS
+        self._must_keep_connection: dict[str, bool] = {}  # By database alias.
 
     def poll(self) -> float | None:
         """Check the job's state. Return the seconds until the next poll, or None if the job has finished.
@@ -673,7 +680,18 @@ class ResultPoller:
             hint = f". Check that a worker is running for queue {queue!r}." if state == State.READY else ""
             raise TimeoutError(f"job {self._job_id} is still {state} after {self._timeout_seconds:g} s{hint}")
         pause, self._pause = self._pause, min(self._pause * 1.5, MAX_POLL_SECONDS)
+        self._return_connections_to_pool()
         return min(pause, remaining)
+
+    def _return_connections_to_pool(self) -> None:
+        """Let other requests use this thread's pooled connections until the next poll."""
+        if CURRENT_TRACKER.get() is not None:
+            return  # A job's session is never replaced while the job runs.
+        for connection in get_idle_pooled_connections():
+            if connection.alias not in self._must_keep_connection:
+                self._must_keep_connection[connection.alias] = holds_cursor_or_advisory_lock(connection)
+            if not self._must_keep_connection[connection.alias]:
+                connection.close()
 
     def _fetch_job_state_and_queue(self) -> tuple[str, str]:
         connection = connections[self._using]
