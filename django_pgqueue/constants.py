@@ -162,7 +162,8 @@ HEARTBEAT_INTERVAL = OptionRange(None, _MIN_DURATION, 365 * _DAY)  # Also limite
 TIMEOUT = OptionRange(None, _MIN_DURATION, 3650 * _DAY)
 TIMEOUT_GRACE = OptionRange(timedelta(seconds=5), _ZERO, 3650 * _DAY)
 POLL_INTERVAL = OptionRange(timedelta(seconds=1), timedelta(milliseconds=10), _DAY)
-SHUTDOWN_TIMEOUT = OptionRange(timedelta(seconds=30), _ZERO, _DAY)
+# Heroku, Kubernetes and ECS send SIGKILL 30 seconds after SIGTERM. The worker must release its jobs before then.
+SHUTDOWN_TIMEOUT = OptionRange(timedelta(seconds=25), _ZERO, _DAY)
 KEEP_DONE = OptionRange(_DAY, _ZERO, 36500 * _DAY)
 KEEP_FAILED = OptionRange(14 * _DAY, _ZERO, 36500 * _DAY)
 KEEP_CANCELLED = OptionRange(14 * _DAY, _ZERO, 36500 * _DAY)
