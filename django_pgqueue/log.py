@@ -15,6 +15,15 @@ from django.utils.log import RequireDebugFalse, RequireDebugTrue
 
 
 class _ErrorSuppressingLogger(logging.LoggerAdapter[logging.Logger]):
+    def isEnabledFor(self, level: int) -> bool:
+        """Return whether the logger's level admits `level`, even after `disable_existing_loggers`.
+
+        That option disables every logger that was created before LOGGING is applied. Whether failed jobs are
+        logged must not depend on when a project first imports this package.
+        """
+        self.logger.disabled = False
+        return self.logger.isEnabledFor(level)
+
     def log(  # type: ignore[override]  # Accepts only the arguments that this package uses.
         self,
         level: int,
@@ -32,7 +41,7 @@ class _ErrorSuppressingLogger(logging.LoggerAdapter[logging.Logger]):
         target = self.logger
         # Handlers call the methods of a job's exception, which may raise anything, including SystemExit.
         with contextlib.suppress(Exception if exc_info is None else BaseException):
-            if not target.isEnabledFor(level):
+            if not self.isEnabledFor(level):
                 return
             path, number, function, _ = target.findCaller(False, stacklevel + 1)  # Skip this frame.
             if isinstance(exc_info, BaseException):
@@ -149,14 +158,17 @@ class _ConsoleHandler(logging.StreamHandler[Any]):
 
 
 def enable_console_logging(levels: ConsoleLogLevels) -> None:
-    """Send the queue's logs to stderr, unless the project has configured a handler for them."""
+    """Send the queue's logs to stderr, unless the project has configured a handler for them.
+
+    A level that the project has configured takes precedence over `levels`.
+    """
     if logger.logger.hasHandlers():
         return
     console = _ConsoleHandler()
     console.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
     logger.logger.addHandler(console)
-    logger.setLevel(levels.worker)
-    jobs_logger.setLevel(levels.jobs)
+    logger.setLevel(logger.logger.level or levels.worker)
+    jobs_logger.setLevel(jobs_logger.logger.level or max(levels.jobs, logger.logger.level))
 
 
 def get_console_log_levels() -> ConsoleLogLevels | None:
@@ -164,3 +176,9 @@ def get_console_log_levels() -> ConsoleLogLevels | None:
     if any(isinstance(handler, _ConsoleHandler) for handler in logger.logger.handlers):
         return ConsoleLogLevels(logger.logger.level, jobs_logger.logger.level)
     return None
+
+
+def enable_line_buffering() -> None:
+    """Write each line that a task prints immediately, even if standard output is a pipe or a file."""
+    if reconfigure := getattr(sys.stdout, "reconfigure", None):  # A project may have replaced the stream.
+        reconfigure(line_buffering=True)

@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import math
 import re
+import sys
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -566,6 +567,7 @@ class FormattedException:
     exception_class: str
     message: str
     traceback: str
+    location: str = ""  # The file and line that raised the exception, for the log. Empty if unknown.
     is_fallback: bool = False  # Whether formatting the exception raised an error.
 
 
@@ -585,8 +587,29 @@ def format_exception_as_text(error: BaseException) -> FormattedException:
             lambda: f"{format_plain_stack(error)}{name}: {message}\n", MAX_TRACEBACK_CHARS
         )
     return FormattedException(
-        exception_class=name, message=message, traceback=traceback, is_fallback=is_fallback
+        exception_class=name,
+        message=message,
+        traceback=traceback,
+        location=_render_text_or_placeholder(lambda: _locate_exception(error), MAX_MESSAGE_CHARS),
+        is_fallback=is_fallback,
     )
+
+
+def _locate_exception(error: BaseException) -> str:
+    """Return the file and line that raised an exception, or an empty string if only the queue's code was involved.
+
+    If a library raised the exception, the project's line that called the library is more useful.
+    """
+    in_project = in_library = ""
+    for frame, line in traceback.walk_tb(get_raw_exception_attribute(error, "__traceback__")):
+        path, package = frame.f_code.co_filename, str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package == __package__:
+            continue
+        if package in sys.stdlib_module_names or "site-packages" in path or "dist-packages" in path:
+            in_library = f"{path}, line {line}"
+        else:
+            in_project = f"{path}, line {line}"
+    return in_project or in_library
 
 
 def _render_text_or_placeholder(render: Any, limit: int) -> str:

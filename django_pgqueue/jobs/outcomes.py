@@ -55,6 +55,11 @@ class AttemptOutcome(NamedTuple):
         return self.kind is not None or self.event is not None
 
     @property
+    def is_retry(self) -> bool:
+        """Whether the attempt failed and the job is to run again."""
+        return self.kind is not None and self.state in (State.READY, State.SCHEDULED)
+
+    @property
     def has_started(self) -> bool:
         """Whether the job's own code may have run in this attempt."""
         return not self.refunds_attempt or self.event not in (None, EventKind.UNKNOWN_TASK, EventKind.EXPIRED)

@@ -148,16 +148,23 @@ def should_log_outcome(write_result: OutcomeSaveResult) -> bool:
     """
     if write_result.state == State.DONE:
         return is_success_logging_enabled()
-    return not write_result.outcome.is_logged
+    outcome = write_result.outcome
+    # A cancellation request can override a retry that was already logged.
+    return not outcome.is_logged or (write_result.state == State.CANCELLED and outcome.is_retry)
 
 
 def is_success_logging_enabled() -> bool:
     """Return whether a log handler would receive the INFO records of successful jobs."""
-    return has_handler_for_log_level(jobs_logger.logger, logging.INFO)
+    return jobs_logger.isEnabledFor(logging.INFO) and has_handler_for_log_level(
+        jobs_logger.logger, logging.INFO
+    )
 
 
-def log_outcome(write_result: OutcomeSaveResult) -> None:
-    """Log how a job's attempt ended. Jobs that were only put back in the queue are not logged here."""
+def log_outcome(write_result: OutcomeSaveResult, *, retry_tracebacks: bool = False) -> None:
+    """Log how a job's attempt ended. Jobs that were only put back in the queue are not logged here.
+
+    If `retry_tracebacks` is true, a failure that will be retried includes its traceback.
+    """
     outcome, lease = write_result.outcome, write_result.outcome.lease
     if write_result.state == State.DONE:
         jobs_logger.info(
@@ -176,13 +183,25 @@ def log_outcome(write_result: OutcomeSaveResult) -> None:
             extra=_build_log_fields("cancelled", lease, outcome.seconds),
         )
     elif outcome.kind is not None:
-        delay = outcome.delay or timedelta(0)
-        logger.warning(
-            "Job %s (%s): attempt %s of %s failed: %s; retrying in %.1f s",
-            *(lease.job_id, lease.task, lease.attempt, lease.max_attempts),
-            *(_summarize_error(outcome), delay.total_seconds()),
-            extra=_build_log_fields("attempt_failed", lease, outcome.seconds, kind=outcome.kind),
-        )
+        log_retry(outcome, with_traceback=retry_tracebacks)
+
+
+def log_retry(outcome: AttemptOutcome, *, with_traceback: bool) -> None:
+    """Log a failed attempt that will be retried, with the file and line that raised the exception."""
+    lease, error = outcome.lease, outcome.error
+    logger.warning(
+        "Job %s (%s): attempt %s of %s failed: %s; retrying in %.1f s%s",
+        lease.job_id,
+        lease.task,
+        lease.attempt,
+        lease.max_attempts,
+        _summarize_error(outcome),
+        (outcome.delay or timedelta(0)).total_seconds(),
+        f" (raised in {error.location})" if error and error.location else "",
+        exc_info=get_loggable_exception(outcome.cause, error) if with_traceback else None,
+        exc_text=error.traceback if error and with_traceback else None,
+        extra=_build_log_fields("attempt_failed", lease, outcome.seconds, kind=outcome.kind),
+    )
 
 
 def log_permanent_failure(outcome: AttemptOutcome) -> None:

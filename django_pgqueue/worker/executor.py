@@ -49,7 +49,7 @@ from ..jobs.context import JobContext
 from ..jobs.fence import SyncOrAsyncTransaction, atomic_with_job_completion
 from ..jobs.lease import ClaimedJob, Lease
 from ..jobs.outcomes import AttemptOutcome
-from ..jobs.reporting import has_task_started_receivers, log_permanent_failure, send_task_started
+from ..jobs.reporting import has_task_started_receivers, log_permanent_failure, log_retry, send_task_started
 from ..jobs.results import copy_task_unvalidated, task_result_from_lease
 from ..log import escape_unprintable, log_extra, logger
 from ..models import Event, Failure, Job
@@ -102,6 +102,7 @@ class JobExecutor:
         options: The backend's options.
         on_options: Called with the job after a timeout or other task options have been applied to it.
         on_unknown: Called with the task path and the reason when a task cannot be imported.
+        retry_tracebacks: Whether to log the traceback of a failure that will be retried.
     """
 
     def __init__(
@@ -110,7 +111,9 @@ class JobExecutor:
         *,
         on_options: Callable[[ClaimedJob], object],
         on_unknown: Callable[[str, str], object] | None = None,
+        retry_tracebacks: bool = False,
     ) -> None:
+        self._retry_tracebacks = retry_tracebacks
         self.unknown_tasks = UnimportableTaskTracker()
         self._on_unknown = on_unknown or self.unknown_tasks.record
         self._options = options
@@ -224,7 +227,9 @@ class JobExecutor:
         paths = self._middleware_by_backend.get(job.lease.backend, self._options.middleware)
         if not has_middleware(paths, task):
             return None
-        return MiddlewareRunner(get_middleware(paths, task), task, job, self._get_exception_outcome)
+        return MiddlewareRunner(
+            get_middleware(paths, task), task, job, self._get_exception_outcome, self._log_traceback
+        )
 
     def _cache_task_function(self, job: ClaimedJob, task: Task) -> None:
         """Cache the task's function so that later jobs can call it directly, which is faster.
@@ -240,8 +245,27 @@ class JobExecutor:
             self._functions[lease.task] = task.func
 
     def _handle_exception(self, error: BaseException, job: ClaimedJob) -> AttemptOutcome | None:
-        """Return the outcome of an attempt that raised `error`, and log it if the failure is permanent."""
-        return _log_if_permanent_failure(self._get_exception_outcome(error, job), job)
+        """Return the outcome of an attempt that raised `error`, and log its traceback if necessary."""
+        return self._log_traceback(self._get_exception_outcome(error, job), job)
+
+    def _log_traceback(self, outcome: AttemptOutcome | None, job: ClaimedJob) -> AttemptOutcome | None:
+        """Log the job's failure if the log record includes a traceback, and return the outcome.
+
+        Such a record is written here, where the exception object exists in both pools, and where the context that
+        the job gave to a tool like Sentry still applies. The returned outcome records whether it was logged, so
+        that it is not logged twice.
+        """
+        if outcome is None or job.is_lease_possibly_lost or job.outcome_flags.decided:
+            return outcome  # Logged after the outcome is saved.
+        if job.outcome_flags.timed_out_at is not None:
+            return outcome  # Also logged later, because a child process is killed before it flushes its log.
+        if outcome.state == State.FAILED:
+            log_permanent_failure(outcome)
+        elif outcome.is_retry and self._retry_tracebacks:
+            log_retry(outcome, with_traceback=True)
+        else:
+            return outcome
+        return outcome._replace(is_logged=True)
 
     def _get_exception_outcome(self, error: BaseException, job: ClaimedJob) -> AttemptOutcome | None:
         """Return the outcome of an attempt that raised `error`. Never raises."""
@@ -409,11 +433,13 @@ class MiddlewareRunner:
         task: Task,
         job: ClaimedJob,
         get_exception_outcome: Callable[[BaseException, ClaimedJob], AttemptOutcome | None],
+        log_traceback: Callable[[AttemptOutcome | None, ClaimedJob], AttemptOutcome | None],
     ) -> None:
         self._middleware = middleware
         self._task = task
         self._job = job
         self._get_exception_outcome = get_exception_outcome
+        self._log_traceback = log_traceback
         # Failures are logged with the task's context variables, such as a request ID that middleware has set.
         self._variables = copy_context()
         self._success: AttemptOutcome | None = None
@@ -467,26 +493,7 @@ class MiddlewareRunner:
         return self._last_error[1]
 
     def _handle_exception(self, error: BaseException) -> AttemptOutcome | None:
-        return _log_if_permanent_failure(self._get_cached_outcome(error), self._job)
-
-
-def _log_if_permanent_failure(outcome: AttemptOutcome | None, job: ClaimedJob) -> AttemptOutcome | None:
-    """Log the job's failure if it will not be retried, and return the outcome.
-
-    The returned outcome records whether it was logged, so that it is not logged twice.
-    """
-    if (
-        outcome is None
-        or outcome.state != State.FAILED
-        or job.is_lease_possibly_lost
-        or job.outcome_flags.decided
-    ):
-        return outcome  # Logged after the outcome is saved.
-    if job.outcome_flags.timed_out_at is not None:
-        return outcome  # Also logged later, because a child process is killed before it flushes its log.
-    # Logged here, where the context that the job gave to a tool like Sentry still applies.
-    log_permanent_failure(outcome)
-    return outcome._replace(is_logged=True)
+        return self._log_traceback(self._get_cached_outcome(error), self._job)
 
 
 def _build_success_outcome(job: ClaimedJob, value: Any) -> AttemptOutcome:

@@ -13,6 +13,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from django.db import connections
@@ -66,7 +67,11 @@ class Worker:
             use_prepared_statements=True,
         )
         self._registry = LeaseRegistry(self._loop_service.wakeup)
-        self._executor = JobExecutor(settings.options, on_options=self._on_task_options_applied)
+        self._executor = JobExecutor(
+            settings.options,
+            on_options=self._on_task_options_applied,
+            retry_tracebacks=settings.retry_tracebacks,
+        )
         self._pool, self._reporter = self._create_pool_and_reporter()
         fleet = LiveWorkerCounts()
         self._loop = WorkerLoop(
@@ -197,7 +202,11 @@ class Worker:
         to the child processes.
         """
         settings = self.settings
-        name = settings.get_application_name("reporter")
+        create_reporter = partial(
+            JobOutcomeReporter,
+            name=settings.get_application_name("reporter"),
+            retry_tracebacks=settings.retry_tracebacks,
+        )
         if settings.pool != PoolKind.PROCESSES:
             return ThreadPool(
                 settings.concurrency,
@@ -205,7 +214,7 @@ class Worker:
                 on_finished=self._registry.submit_outcome,
                 name=settings.get_application_name("job"),
                 guard=self._run_and_stop_worker_on_error,
-            ), JobOutcomeReporter(name=name)
+            ), create_reporter()
         children = ProcessPool(
             settings.concurrency,
             child=ChildSettings(
@@ -215,6 +224,7 @@ class Worker:
                 lease=settings.lease,
                 database_names={alias: str(connections.settings[alias]["NAME"]) for alias in connections},
                 log_levels=get_console_log_levels(),
+                retry_tracebacks=settings.retry_tracebacks,
             ),
             executor=self._executor,
             on_finished=self._registry.submit_outcome,
@@ -225,7 +235,7 @@ class Worker:
             ),
             guard=self._run_and_stop_worker_on_error,
         )
-        return children, JobOutcomeReporter(name=name, delegate=children.send_django_signals)
+        return children, create_reporter(delegate=children.send_django_signals)
 
     def _run_loop(self, loop_finished: threading.Event, os_signals: ShutdownSignalHandler) -> None:
         SIGNAL_DISPATCHER.set(self._reporter.send)

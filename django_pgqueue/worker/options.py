@@ -62,6 +62,7 @@ class WorkerSettings:
     shutdown_timeout: timedelta = constants.SHUTDOWN_TIMEOUT.default
     batch: bool = False
     listen: bool = True
+    retry_tracebacks: bool = False  # Whether to log the traceback of a failure that will be retried.
     max_tasks: int | None = None
     max_memory: int | None = None  # In MB. With a process pool, the limit applies to each child.
     max_tasks_per_child: int | None = None

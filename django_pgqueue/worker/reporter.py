@@ -25,13 +25,20 @@ class JobOutcomeReporter:
     """Logs job outcomes and sends Django signals on a background thread, to avoid delaying jobs.
 
     If `delegate` is given, it is called to send the signals for finished jobs, for example in a child
-    process.
+    process. If `retry_tracebacks` is true, failures that will be retried are logged with their traceback.
     """
 
-    def __init__(self, *, name: str, delegate: Callable[[OutcomeSaveResult], object] | None = None) -> None:
+    def __init__(
+        self,
+        *,
+        name: str,
+        delegate: Callable[[OutcomeSaveResult], object] | None = None,
+        retry_tracebacks: bool = False,
+    ) -> None:
         self.service = ServiceThread("reporter")
         self._name = name
         self._delegate = delegate
+        self._retry_tracebacks = retry_tracebacks
         # None stops the thread.
         self._queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
 
@@ -48,7 +55,7 @@ class JobOutcomeReporter:
             if (log_done if result.state == State.DONE else should_log_outcome(result))
         ]
         if to_log:
-            self._queue.put(partial(_log_outcomes, to_log))
+            self._queue.put(partial(self._log_outcomes, to_log))
         for result in accepted:
             if signal_done if result.state == State.DONE else needs_job_finished_signals(result.state):
                 if self._delegate is not None:
@@ -72,8 +79,6 @@ class JobOutcomeReporter:
                 callback()
                 close_old_connections()
 
-
-def _log_outcomes(results: Sequence[OutcomeSaveResult]) -> None:
-    """Log the outcome of each finished job in `results`."""
-    for result in results:
-        log_outcome(result)
+    def _log_outcomes(self, results: Sequence[OutcomeSaveResult]) -> None:
+        for result in results:
+            log_outcome(result, retry_tracebacks=self._retry_tracebacks)

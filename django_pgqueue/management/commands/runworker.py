@@ -6,6 +6,7 @@ import gc
 import logging
 import os
 import sys
+from dataclasses import replace
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
@@ -14,7 +15,7 @@ from django.db import connections
 from ...conf import are_schedules_enabled, is_debug
 from ...db.sessions import find_undersized_pools
 from ...jobs.results import get_schedule_databases
-from ...log import ConsoleLogLevels, enable_console_logging, log_extra, logger
+from ...log import ConsoleLogLevels, enable_console_logging, enable_line_buffering, log_extra, logger
 from ...monitoring import tracing
 from ...tasks.registry import discover_tasks, get_imported_task_paths
 from ...tasks.schedules import ScheduleDeclaration, get_declared_schedules
@@ -62,6 +63,7 @@ class Command(BasePgQueueCommand):
         if options["reload"]:
             build_worker_settings(options)  # Fail now, because reloading cannot fix an invalid option.
             sys.exit(WorkerReloader().run())
+        enable_line_buffering()
         worker = self.make_worker(options)
         discover_tasks()
         schedules = [
@@ -125,7 +127,7 @@ class Command(BasePgQueueCommand):
                 *(alias, size, settings.concurrency),
                 extra=log_extra("small_pool"),
             )
-        return Worker(settings)
+        return Worker(replace(settings, retry_tracebacks=should_log_every_job(options["verbosity"])))
 
     def _print_banner(self, worker: Worker, schedules: list[ScheduleDeclaration], verbosity: int) -> None:
         """Print the worker's ID, main settings, tasks and declared schedules, without querying the database."""
@@ -165,7 +167,7 @@ def _truncate_list_for_startup_banner(items: list[str], verbosity: int) -> list[
 
 
 def should_log_every_job(verbosity: int) -> bool:
-    """Return whether to log successful jobs as well as problems: true with DEBUG or verbosity 2 or higher."""
+    """Return whether to log successful jobs and the tracebacks of retries: true with DEBUG or verbosity 2 or higher."""
     return verbosity > 1 or is_debug()
 
 

@@ -95,7 +95,10 @@ class ChildJobRunner:
         )
         options = parse_backend_options(settings.backend, get_raw_backend_options(settings.backend))
         self._executor = JobExecutor(
-            options, on_options=self._send_task_options, on_unknown=self._report_unknown_task
+            options,
+            on_options=self._send_task_options,
+            on_unknown=self._report_unknown_task,
+            retry_tracebacks=settings.retry_tracebacks,
         )
         self._sync_runner = SyncJobRunner(self._executor, name=settings.name)
 

@@ -31,7 +31,7 @@ from typing import Any
 
 import django
 
-from ...log import ConsoleLogLevels, enable_console_logging
+from ...log import ConsoleLogLevels, enable_console_logging, enable_line_buffering
 
 PR_SET_PDEATHSIG = 1  # prctl(2)
 
@@ -113,6 +113,7 @@ def _bootstrap_child(
     _kill_process_group_on_exit()
     # Restore the default start method for any processes that jobs start.
     multiprocessing.set_start_method(None, force=True)
+    enable_line_buffering()
     django.setup()
     if settings["log_levels"] is not None:
         enable_console_logging(ConsoleLogLevels(*settings["log_levels"]))
@@ -134,6 +135,7 @@ class ChildSettings:
     lease: timedelta
     database_names: dict[str, str]
     log_levels: ConsoleLogLevels | None = None
+    retry_tracebacks: bool = False
 
 
 class ChildProcessCounters:
