@@ -177,7 +177,7 @@ class PgQueueBackend(BaseTaskBackend):
 
         self.validate_task(task)
         request = self._build_base_enqueue_request(task, "")
-        payload_options = self._get_options_stored_in_payload(task)
+        payload_options = self._get_payload_options(task)
         using = self.database
         find_jobs = partial(self._fetch_jobs_with_failures, using=using)
         results: EnqueuedMany[Any]
@@ -289,7 +289,7 @@ class PgQueueBackend(BaseTaskBackend):
         The caller must already have validated the task and normalized the arguments.
         """
         request = self._build_base_enqueue_request(
-            task, encode_normalized_payload(args, kwargs, **self._get_options_stored_in_payload(task))
+            task, encode_normalized_payload(args, kwargs, **self._get_payload_options(task))
         )
         if isinstance(task, PgTask) and not task.has_no_unique_key_limit_expiry_or_headers:
             return request._replace(**get_unique_key_limit_and_expiry_fields(task, args, kwargs))
@@ -322,12 +322,13 @@ class PgQueueBackend(BaseTaskBackend):
             headers=build_headers(self.conf.middleware, task),
         )
 
-    def _get_options_stored_in_payload(self, task: Task) -> dict[str, Any]:
-        """Return the task options that are stored alongside a job's arguments, such as its start time."""
+    def _get_payload_options(self, task: Task) -> dict[str, Any]:
+        """Return the payload's size limit, and the task options that it stores, such as the job's start time."""
+        options = {"max_bytes": self.conf.max_argument_bytes, "run_after": task.run_after}
         if not isinstance(task, PgTask):
-            return {"run_after": task.run_after}
+            return options
         return {
-            "run_after": task.run_after,
+            **options,
             "run_in": task.run_in,
             "using": encode_option_overrides(task) if task.overridden else None,
             "on_failure": task.on_failure and self._serialize_failure_callback(task.on_failure, task.headers),

@@ -26,6 +26,7 @@ _DURATIONS = {
     "timeout_grace": constants.TIMEOUT_GRACE,
     "unknown_task_grace": constants.UNKNOWN_TASK_GRACE,
 }
+_INTEGERS = {"max_attempts": constants.MAX_ATTEMPTS, "max_argument_bytes": constants.MAX_ARGUMENT_BYTES}
 _OPTIONAL = ("heartbeat_interval", "timeout")
 # Each of these accepts one duration, or a dictionary by queue name with an optional ALL_QUEUES fallback.
 _RETENTION_OPTIONS = {
@@ -83,6 +84,8 @@ class Options:
     heartbeat_interval: timedelta | None = constants.HEARTBEAT_INTERVAL.default
     #: The maximum number of attempts per job, including the first.
     max_attempts: int = constants.MAX_ATTEMPTS.default
+    #: The maximum size of a job's arguments, in bytes of JSON. Each running job holds its arguments in memory.
+    max_argument_bytes: int = constants.MAX_ARGUMENT_BYTES.default
     #: The delay before a retry: a `Backoff`, or a function of (attempt, exception) that returns a `timedelta`, or
     #: `None` to stop retrying. Functions are not called after a timeout or a crash. The default waits about
     #: 5 seconds, 40 seconds, 5 minutes and 43 minutes.
@@ -167,10 +170,12 @@ class Options:
                 f"HEARTBEAT_INTERVAL ({self.heartbeat_interval}) must be at most half of LEASE ({self.lease}), "
                 "or a healthy job would lose its lease. The default is one third of LEASE."
             )
-        if not isinstance(self.max_attempts, int) or isinstance(self.max_attempts, bool):
-            yield f"MAX_ATTEMPTS must be an integer, not {self.max_attempts!r}"
-        elif not constants.MAX_ATTEMPTS.contains(self.max_attempts):
-            yield f"MAX_ATTEMPTS must be between 1 and {constants.MAX_ATTEMPTS.maximum}, not {self.max_attempts}"
+        for name, bound in _INTEGERS.items():
+            value = getattr(self, name)
+            if not isinstance(value, int) or isinstance(value, bool):
+                yield f"{name.upper()} must be an integer, not {value!r}"
+            elif not bound.contains(value):
+                yield f"{name.upper()} must be between {bound.minimum} and {bound.maximum}, not {value}"
         if self.fencing not in FencingMode.values:
             yield f"FENCING must be one of {', '.join(FencingMode.values)}, not {self.fencing!r}"
         for name in ("listen", "reuse_connections", "schedules_enabled"):

@@ -28,9 +28,10 @@ from django.utils.dateparse import parse_duration
 from django.utils.duration import duration_iso_string
 from django.utils.functional import Promise
 
+from .constants import MAX_ARGUMENT_BYTES
 from .exceptions import InvalidPayload, UnsupportedType
 
-MAX_PAYLOAD_BYTES = 1024 * 1024
+MAX_RESULT_BYTES = 1024 * 1024
 
 
 SURROGATE = re.compile("[\ud800-\udfff]")
@@ -41,7 +42,7 @@ def encode_payload(
 ) -> str:
     """Encode a job's arguments and per-job options, such as its start time, as the JSON payload to store.
 
-    Raise InvalidPayload if an argument is invalid or the JSON exceeds MAX_PAYLOAD_BYTES. PostgreSQL preserves
+    Raise InvalidPayload if an argument is invalid or the JSON is too large. PostgreSQL preserves
     neither the order of dictionary keys nor the sign of -0.0.
     """
     return encode_normalized_payload(
@@ -75,12 +76,16 @@ def encode_normalized_payload(
     args: list[Any],
     kwargs: dict[str, Any],
     *,
+    max_bytes: int = MAX_ARGUMENT_BYTES.default,
     run_after: datetime | None = None,
     run_in: timedelta | None = None,
     using: dict[str, Any] | None = None,
     on_failure: dict[str, Any] | None = None,
 ) -> str:
-    """Encode a job's payload as JSON, given arguments that `normalize_arguments()` has already validated."""
+    """Encode a job's payload as JSON, given arguments that `normalize_arguments()` has already validated.
+
+    Raise InvalidPayload if the JSON is larger than `max_bytes`.
+    """
     payload: dict[str, Any] = {"args": args, "kwargs": kwargs}
     # Results report the start time that was requested, but the job's run_after column changes with each
     # retry.
@@ -92,7 +97,8 @@ def encode_normalized_payload(
         payload["using"] = using
     if on_failure is not None:
         payload["on_failure"] = on_failure
-    return _encode_json_with_size_limit(payload, "the arguments", tagged=True)
+    hint = ", or increase MAX_ARGUMENT_BYTES in the OPTIONS of TASKS"
+    return _encode_json_with_size_limit(payload, "the arguments", tagged=True, max_bytes=max_bytes, hint=hint)
 
 
 def decode_payload(text: str) -> tuple[list[Any], dict[str, Any]]:
@@ -283,7 +289,9 @@ _LARGE_FLOAT = 1e16
 _MARKED_FLOAT = re.compile(r'"\\u0000(-?[0-9]+\.0)"')
 
 
-def _encode_json_with_size_limit(value: Any, label: str, *, tagged: bool = False) -> str:
+def _encode_json_with_size_limit(
+    value: Any, label: str, *, tagged: bool = False, max_bytes: int = MAX_RESULT_BYTES, hint: str = ""
+) -> str:
     try:
         text = _to_json(value)
         if tagged and TYPE_TAG in text:  # Otherwise there are no user keys to escape.
@@ -294,10 +302,10 @@ def _encode_json_with_size_limit(value: Any, label: str, *, tagged: bool = False
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidPayload(f"{label} cannot be encoded as JSON: {error}") from error
     size = len(text.encode())
-    if size > MAX_PAYLOAD_BYTES:
+    if size > max_bytes:
         raise InvalidPayload(
-            f"{label}: {size} bytes of JSON exceed the limit of {MAX_PAYLOAD_BYTES}; "
-            f"store the data elsewhere and pass its ID"
+            f"{label}: {size} bytes of JSON exceed the limit of {max_bytes}; "
+            f"store the data elsewhere and pass its ID{hint}"
         )
     return text
 

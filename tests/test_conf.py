@@ -90,6 +90,8 @@ def test_valid_option_is_accepted(raw: dict[str, Any]) -> None:
         ({"TIMEOUT": timedelta(0)}, "TIMEOUT must be at least"),
         ({"TIMEOUT": timedelta.max}, "TIMEOUT must be at least"),
         ({"MAX_ATTEMPTS": 0}, "MAX_ATTEMPTS must be between 1 and 1000000, not 0"),
+        ({"MAX_ARGUMENT_BYTES": 5}, "MAX_ARGUMENT_BYTES must be between 1024 and 104857600, not 5"),
+        ({"MAX_ARGUMENT_BYTES": "5 MB"}, "MAX_ARGUMENT_BYTES must be an integer, not '5 MB'"),
         ({"MAX_ATTEMPTS": -1}, "MAX_ATTEMPTS must be between"),
         ({"MAX_ATTEMPTS": 10**12}, "MAX_ATTEMPTS must be between"),
         ({"MAX_ATTEMPTS": 1.5}, "MAX_ATTEMPTS must be an integer, not 1.5"),

@@ -19,13 +19,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_pgqueue import consumer
+from django_pgqueue.constants import MAX_ARGUMENT_BYTES
 from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.jobs import claim
 from django_pgqueue.models import Failure
 from django_pgqueue.serialization import (
     MAX_DEPTH,
     MAX_MESSAGE_CHARS,
-    MAX_PAYLOAD_BYTES,
     MAX_TRACEBACK_CHARS,
     decode_payload,
     encode_payload,
@@ -37,6 +37,7 @@ from django_pgqueue.serialization import (
 )
 from tests.support.tools import claim_one, new_job, row
 
+MAX_PAYLOAD_BYTES = MAX_ARGUMENT_BYTES.default
 NUL = chr(0)
 ESCAPED_NUL = "\\u0000"
 STORABLE_TEXTS = [

@@ -37,6 +37,9 @@ from .lease import (
 )
 from .rejections import RejectedWrite, diagnose_failed_job_updates, record_rejections
 
+# A worker stops prefetching while the payloads of its jobs take this many bytes.
+MAX_PREFETCH_BYTES = 16 * 1024 * 1024
+
 # Conditions on the claim's candidates. They refer to the "wanted" row and the parameters of the outer statement.
 _IN_QUEUE_AFTER_CURSOR = RawSQL(
     "django_pgqueue_job.queue = wanted.queue"
@@ -90,6 +93,7 @@ def claim(
     queues: Sequence[str] | None = None,
     limit: int = 1,
     free_slots: int | None = None,
+    prefetch_bytes: int = MAX_PREFETCH_BYTES,
     lease: timedelta = LEASE.default,
     after: Mapping[str, QueuePosition] = EMPTY_CURSOR,
     only_ids: Sequence[int] | None = None,
@@ -106,6 +110,7 @@ def claim(
         free_slots: How many jobs can start immediately. Defaults to `limit`. Beyond this number, the claim stops
             before the first job on its last attempt, because a crash would fail that job without running it.
             It also stops before a rate-limited job, because such jobs could accumulate and then start together.
+        prefetch_bytes: The maximum total size of the payloads of the jobs beyond `free_slots`, in bytes of JSON.
         lease: The lease duration, counted on the database clock.
         after: The claim cursor: for each queue, the index position after which the scan starts.
         only_ids: Consider only these job IDs.
@@ -129,6 +134,7 @@ def claim(
         "queues": list(queues),
         "limit": limit,
         "free_slots": limit if free_slots is None else free_slots,
+        "prefetch_bytes": prefetch_bytes,
         "lease": lease,
         "after_priorities": [after.get(queue, QUEUE_START)[0] for queue in queues],
         "after_ids": [after.get(queue, QUEUE_START)[1] for queue in queues],
@@ -148,14 +154,16 @@ def claim(
             jobs = Job.objects.using(using).claimable().filter(*conditions)
             jobs = jobs.select_for_update(skip_locked=True)
             _candidates_sql[cache_key] = _queryset_to_inline_sql(
-                jobs.values("id", "attempts", "max_attempts", "has_rate_limit")
+                jobs.values("id", "attempts", "max_attempts", "has_rate_limit", "payload")
             )
         # LATERAL scans the index pgqueue_job_ready once per queue. Without MATERIALIZED, a plan based on stale
         # statistics can repeat the scan and exceed the limit. ARRAY() makes the UPDATE use the primary key.
-        # The WHERE clause keeps the candidates before any job that needs a free slot and has none.
+        # The cutoff is the first job without a free slot that needs one, or whose payload exceeds the budget. Its
+        # LIMIT keeps PostgreSQL from reading the payloads of the remaining candidates, which may be large.
         sql = f"""
             WITH candidate AS MATERIALIZED (
-                SELECT id, attempts >= max_attempts - 1 OR has_rate_limit AS needs_slot, row_number() OVER () AS number
+                SELECT id, payload, attempts >= max_attempts - 1 OR has_rate_limit AS needs_slot,
+                       row_number() OVER () AS number
                 FROM (
                     SELECT job.*
                     FROM unnest(%(queues)s::text[], %(after_priorities)s::smallint[], %(after_ids)s::bigint[])
@@ -163,13 +171,20 @@ def claim(
                     CROSS JOIN LATERAL ({_candidates_sql[cache_key]} LIMIT %(limit)s) AS job
                     LIMIT %(limit)s
                 ) AS locked
+            ), cutoff AS (
+                SELECT number
+                FROM (
+                    SELECT number, needs_slot,
+                           sum(octet_length(payload::text)) OVER (ROWS UNBOUNDED PRECEDING) AS total_bytes
+                    FROM candidate WHERE number > %(free_slots)s
+                ) AS prefetched
+                WHERE needs_slot OR total_bytes > %(prefetch_bytes)s LIMIT 1
             )
             UPDATE django_pgqueue_job AS j
             SET state = 'running', generation = j.generation + 1,
                 lease_until = clock_timestamp() + %(lease)s::interval, {RECORD_ATTEMPT}
             WHERE j.id = ANY (ARRAY(
-                SELECT id FROM candidate
-                WHERE number < ALL (SELECT number FROM candidate WHERE needs_slot AND number > %(free_slots)s)
+                SELECT id FROM candidate WHERE COALESCE(number < (SELECT number FROM cutoff), true)
             ))
             RETURNING {LEASE_COLUMNS}, {SECONDS_WAITED}
         """

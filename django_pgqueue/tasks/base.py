@@ -307,7 +307,7 @@ class PgTask(Task, Generic[P, R_co]):
 
         Raises:
             TypeError: If the arguments do not match the function's signature.
-            InvalidPayload: If the arguments cannot be stored as JSON or exceed 1 MiB.
+            InvalidPayload: If the arguments cannot be stored as JSON or exceed `MAX_ARGUMENT_BYTES`.
             InvalidTask: If the job's unique key or limit key is invalid.
 
         Example::

@@ -28,6 +28,7 @@ from ..db.errors import (
 from ..db.notify import notify_workers_of_backlog
 from ..jobs.claim import (
     GRACE_AFTER_LOCK_SECONDS,
+    MAX_PREFETCH_BYTES,
     SELECT_RECLAIMABLE,
     ExpiredLeaseCheckResult,
     ReclaimGracePeriod,
@@ -123,6 +124,8 @@ class JobClaimer:
             selector.queue_settings,
             limit=size.limit,
             free_slots=size.free_slots,
+            prefetch_bytes=MAX_PREFETCH_BYTES
+            - sum([len(job.lease.payload) for job in self._registry.get_jobs()]),
             worker=settings.id,
             lease=settings.lease,
             after=selector.get_claim_start_positions(),
@@ -139,8 +142,8 @@ class JobClaimer:
                 notify_workers_of_backlog(queue, using=settings.using)
         if self._is_contended:
             self._throttle.request_claim()
-        # A prefetch comes up short if the queues are empty or the next job requires a free slot. Keep the next
-        # slot for that job's queue, or jobs prefetched from other queues would starve it.
+        # A prefetch comes up short if the queues are empty, or the next job is too large or requires a free slot. Keep
+        # the next slot for that job's queue, or jobs prefetched from other queues would starve it.
         self._prefetch_suspended = not size.free_slots and len(leases) < size.limit
         if self._prefetch_suspended:
             selector.skip_next_queue_rotation()

@@ -410,3 +410,15 @@ def test_claim_wal_size_does_not_grow_with_claim_count() -> None:
     job = row(job_id)
     assert (job.generation, len(job.worker_ids), job.worker_ids[-2:]) == (10_001, 100, ["A", "B"])
     assert lease.worker_ids == job.worker_ids
+
+
+@pytest.mark.parametrize(
+    ("free_slots", "prefetch_bytes", "expected"),
+    [(0, 250_000, 2), (1, 250_000, 3), (2, 0, 2), (2, -1, 2), (0, 99_999, 0), (0, 10**6, 6)],
+)
+def test_claim_stops_when_payloads_of_prefetched_jobs_exceed_budget(
+    free_slots: int, prefetch_bytes: int, expected: int
+) -> None:
+    """PostgreSQL compresses these payloads to about 1 kB, but a worker holds them uncompressed."""
+    ids = new_jobs(6, payload={"args": ["x" * 100_000], "kwargs": {}})
+    assert claimed_ids(limit=6, free_slots=free_slots, prefetch_bytes=prefetch_bytes) == ids[:expected]

@@ -19,17 +19,17 @@ from hypothesis import HealthCheck, given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
-from django_pgqueue import InvalidPayload, task
+from django_pgqueue import InvalidPayload, chain, step, task
 from django_pgqueue.compat import InvalidTask, TaskResultStatus
-from django_pgqueue.constants import State, Verdict
+from django_pgqueue.constants import MAX_ARGUMENT_BYTES, State, Verdict
 from django_pgqueue.consumer import complete
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.models import Job
-from django_pgqueue.serialization import MAX_PAYLOAD_BYTES
 from testproject.shop.models import Order
 
 T = TypeVar("T")
 WORKER = "worker-1"
+MAX_PAYLOAD_BYTES = MAX_ARGUMENT_BYTES.default
 
 
 @task
@@ -301,6 +301,25 @@ def test_maximum_size_payload_is_accepted() -> None:
     max_length = MAX_PAYLOAD_BYTES - len(json.dumps({"args": [""], "kwargs": {}}, separators=(",", ":")))
     result = noop.using(queue_name="receipts").enqueue("x" * max_length)
     assert len(Job.objects.get(pk=result.id).payload["args"][0]) == max_length
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("limit", [2000, 3 * MAX_PAYLOAD_BYTES])
+@pytest.mark.parametrize(
+    "enqueue",
+    [
+        pytest.param(lambda text: noop.enqueue(text), id="one"),
+        pytest.param(lambda text: noop.enqueue_many([(text,)]), id="bulk"),
+        pytest.param(lambda text: noop.using(unique_key="k").enqueue_many([(text,)]), id="unique bulk"),
+        pytest.param(lambda text: chain(step(noop, text)).enqueue(), id="workflow"),
+    ],
+)
+def test_max_argument_bytes_option_sets_size_limit(settings, limit: int, enqueue) -> None:
+    settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"MAX_ARGUMENT_BYTES": limit}}}
+    with pytest.raises(InvalidPayload, match=f"exceed the limit of {limit}; .* increase MAX_ARGUMENT_BYTES"):
+        enqueue("x" * limit)
+    enqueue("x" * (limit - 100))
+    assert len(Job.objects.get().payload["args"][0]) == limit - 100
 
 
 SPECIAL_STRINGS = [

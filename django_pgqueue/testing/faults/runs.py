@@ -13,7 +13,7 @@ from django.db import connections, transaction
 
 from ...compat import Task
 from ...conf import get_middleware_by_backend
-from ...constants import LEASE, UNFINISHED_STATES, EventKind, State
+from ...constants import LEASE, MAX_ARGUMENT_BYTES, UNFINISHED_STATES, EventKind, State
 from ...db.routing import get_queue_database
 from ...jobs.claim import reclaim
 from ...jobs.enqueue import EnqueueRequest, enqueue
@@ -94,7 +94,7 @@ class IdempotencyTestJob:
         """
         request = EnqueueRequest(
             task=self.task.module_path,
-            payload=encode_normalized_payload(self._args, self._kwargs),
+            payload=encode_normalized_payload(self._args, self._kwargs, max_bytes=MAX_ARGUMENT_BYTES.maximum),
             queue=self.task.queue_name,
             priority=0,
             max_attempts=MAX_ATTEMPTS,  # An injected crash must never use up the last attempt.
