@@ -6,17 +6,23 @@ runs the job. If the job is still running after the grace period, the pool aband
 The executor calls the task inside a `JobTimeoutScope`. A short-lived thread interrupts the job and cancels its
 queries while holding the scope's lock. The job takes the same lock before it sees the exception and before it
 leaves the scope, so the cancellation cannot hit a cleanup query or a later job.
+
+A thread is never interrupted inside the `logging` module. The exception could leave a handler's lock held, which
+blocks every thread that logs afterwards, or the handler could swallow the exception.
 """
 
 from __future__ import annotations
 
 import asyncio
 import ctypes
+import logging
 import signal
+import sys
 import threading
 import time
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import cache
 from types import FrameType, TracebackType
 from typing import Any
 
@@ -26,7 +32,11 @@ from ..db.driver import discard_running_query
 from ..exceptions import JobTimeout, Retry
 from ..jobs.lease import ClaimedJob
 
-COMMIT_POLL_SECONDS = 0.02
+# How often to check whether a job can be interrupted, and how long a job pauses after a logging call to allow that.
+INTERRUPT_POLL_SECONDS = 0.01
+PAUSE_AFTER_LOGGING_SECONDS = 0.05
+
+_threads_to_pause: set[threading.Thread] = set()
 
 _current_scope: ContextVar[JobTimeoutScope | None] = ContextVar("django_pgqueue_timeout_scope", default=None)
 
@@ -47,6 +57,55 @@ def cancel_current_task_on_timeout() -> None:
 def raise_in_thread(thread: threading.Thread, error: type[BaseException]) -> None:
     """Raise an exception in another thread when that thread next runs Python code."""
     ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident or 0), ctypes.py_object(error))
+
+
+def is_thread_logging(thread: threading.Thread) -> bool:
+    """Return whether another thread is inside a call to the `logging` module."""
+    return _is_inside_logging(sys._current_frames().get(thread.ident or 0))
+
+
+def wait_until_thread_is_not_logging(thread: threading.Thread) -> None:
+    """Block until another thread is outside the `logging` module.
+
+    The caller must interrupt the thread immediately, before anything releases the GIL.
+    """
+    # A job that logs in a loop releases the GIL only while it writes a record, so polling alone would never find it
+    # outside the module. Such a job therefore pauses after its next logging call.
+    while is_thread_logging(thread):
+        _install_log_record_hook()
+        _threads_to_pause.add(thread)
+        time.sleep(INTERRUPT_POLL_SECONDS)  # noqa: TID251 (a daemon thread cannot delay shutdown)
+    _threads_to_pause.discard(thread)
+
+
+def _is_inside_logging(frame: FrameType | None) -> bool:
+    while frame is not None and frame.f_code is not _pause_after_logging_call.__code__:
+        if str(frame.f_globals.get("__name__")).partition(".")[0] == "logging":
+            return True
+        frame = frame.f_back
+    return False
+
+
+@cache
+def _install_log_record_hook() -> None:
+    create_record = logging.getLogRecordFactory()
+
+    def create_record_and_watch_thread(*args: Any, **kwargs: Any) -> logging.LogRecord:
+        if _threads_to_pause and threading.current_thread() in _threads_to_pause:
+            sys.setprofile(_watch_for_end_of_logging_call)
+        return create_record(*args, **kwargs)
+
+    logging.setLogRecordFactory(create_record_and_watch_thread)
+
+
+def _watch_for_end_of_logging_call(frame: FrameType, event: str, arg: object) -> None:
+    if event == "return" and not _is_inside_logging(frame.f_back):
+        sys.setprofile(None)
+        _pause_after_logging_call()
+
+
+def _pause_after_logging_call() -> None:
+    time.sleep(PAUSE_AFTER_LOGGING_SECONDS)  # noqa: TID251 (the pause is short)
 
 
 class JobTimeoutScope:
@@ -91,8 +150,12 @@ class JobTimeoutScope:
 
     def _interrupt_job(self) -> None:
         job = self._job
-        while job.run.committing_since is not None:  # An interrupted commit would have an unknown result.
-            time.sleep(COMMIT_POLL_SECONDS)  # noqa: TID251 (a daemon thread cannot delay shutdown)
+        while True:
+            if self.asyncio_task is None:  # A coroutine is only ever cancelled at an await.
+                wait_until_thread_is_not_logging(self._thread)
+            if job.run.committing_since is None:  # An interrupted commit would have an unknown result.
+                break
+            time.sleep(INTERRUPT_POLL_SECONDS)  # noqa: TID251 (a daemon thread cannot delay shutdown)
         with self._lock:
             if not self._is_open:
                 return

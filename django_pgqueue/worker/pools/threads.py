@@ -25,7 +25,12 @@ from ...jobs.lease import ClaimedJob, seconds_since_boot
 from ...jobs.outcomes import AttemptOutcome
 from ...log import log_extra, logger
 from ..executor import JobExecutor
-from ..timeouts import interrupt_timed_out_job, raise_in_thread
+from ..timeouts import (
+    interrupt_timed_out_job,
+    is_thread_logging,
+    raise_in_thread,
+    wait_until_thread_is_not_logging,
+)
 from .base import (
     CancelStatus,
     SyncJobRunner,
@@ -195,7 +200,13 @@ class ThreadPool:
                 return False
             job.outcome_flags.abandoned = True
             self._stuck[job] = time.monotonic()
-            raise_in_thread(state.thread, error)
+            if not is_thread_logging(state.thread):
+                raise_in_thread(state.thread, error)
+            else:
+                with suppress(RuntimeError):  # Without a thread to interrupt it, the job counts as stuck.
+                    threading.Thread(
+                        target=_raise_after_logging, args=(state, error), name="pgqueue-timeout", daemon=True
+                    ).start()
             # The exception cannot interrupt a database call, which would keep the thread and connection busy.
             job.interrupt_connections(permanently=True)
         self._threads = [each for each in self._threads if each is not state]
@@ -353,6 +364,14 @@ class ThreadPool:
         if context.cleanup_error is not None:
             raise context.cleanup_error
         return True
+
+
+def _raise_after_logging(state: JobThreadState, error: type[Exception]) -> None:
+    """Raise `error` in the thread of an abandoned job, as soon as the thread leaves the `logging` module."""
+    with state.lock:  # Taken first, because waiting for a lock would let the thread start logging again.
+        wait_until_thread_is_not_logging(state.thread)
+        if state.job is not None:
+            raise_in_thread(state.thread, error)
 
 
 class JobThreadState:
