@@ -68,6 +68,7 @@ from ..tasks.base import PgTask, decode_execution_option_overrides, may_have_opt
 from ..tasks.middleware import Middleware, RunningAttempt, get_middleware, has_middleware, process_middleware
 from ..tasks.registry import describe_import_error, find_task, is_dotted_path
 from .cleanup import clear_traceback_locals
+from .event_loops import call_and_clear_leaked_loop
 from .timeouts import JobTimeoutScope, cancel_current_task_on_timeout
 
 # Import failures are cached, so that a broken module is not executed again for every job.
@@ -138,7 +139,7 @@ class JobExecutor:
         The job runs in a new `contextvars` context, so its language, time zone and context variables do not
         affect later jobs.
         """
-        return Context().run(self._run, job)
+        return Context().run(call_and_clear_leaked_loop, self._run, job)
 
     def _run(self, job: ClaimedJob) -> AttemptOutcome | None:
         if job.lease_state.cancel_requested or not job.may_start:
@@ -155,7 +156,7 @@ class JobExecutor:
                 run.started = time.monotonic()
                 args, kwargs = decode_payload(lease.payload)
                 try:
-                    value = function(*args, **kwargs)
+                    value = call_and_clear_leaked_loop(function, *args, **kwargs)
                 except TypeError:  # Bind the arguments only now, so that successful jobs do not pay for it.
                     _check_job_arguments(self._loader.load_task(job), lease)
                     raise
@@ -536,7 +537,7 @@ def _call_task(task: Task, job: ClaimedJob) -> Any:
 def _call_task_synchronously(task: Task, args: list[Any], kwargs: dict[str, Any]) -> Any:
     """Call a sync or async task from synchronous code."""
     if not iscoroutinefunction(task.func):
-        return task.call(*args, **kwargs)
+        return call_and_clear_leaked_loop(task.call, *args, **kwargs)
 
     # Task.call() passes the exception through a Future, which tests its truth value. A falsy exception,
     # such as one whose __len__() returns 0, would be dropped and the job recorded as done.

@@ -37,6 +37,7 @@ from ..cleanup import (
     release_connections,
     should_configure_async_job_connections,
 )
+from ..event_loops import call_and_clear_leaked_loop, clear_running_loop
 from ..executor import JobExecutor
 from .base import STUCK_AFTER_SECONDS, CancelStatus, close_stuck_job_connections
 
@@ -415,6 +416,7 @@ def _may_have_run_sync_code(context: ThreadSensitiveContext) -> bool:
 
 def _clean_up_sync_thread(outcome: AttemptOutcome | None) -> None:
     """Release or close the connections of the thread that ran an async job's sync code."""
+    clear_running_loop()
     if outcome is not None and outcome.cause is not None:
         clear_traceback_locals(outcome.cause)
     close_leaked_atomic_blocks()
@@ -438,7 +440,7 @@ def _call_and_release_connections(
 ) -> Any:
     try:
         configure_async_job_connections(sessions)
-        return function(*args, **kwargs)
+        return call_and_clear_leaked_loop(function, *args, **kwargs)
     finally:
         release_connections()
         discard_all_connections()
