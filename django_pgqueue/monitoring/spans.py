@@ -39,14 +39,11 @@ else:
 if TYPE_CHECKING:
     from ..jobs.lease import Lease
 
-FLUSH_TIMEOUT_MS = 2000
-
 
 class TracingMiddleware(Middleware):
     """Create OpenTelemetry spans for job attempts, and for enqueue calls made within a trace."""
 
     def __init__(self, provider: trace.TracerProvider | None, *, same_trace: bool) -> None:
-        self._provider = provider
         self._tracer = trace.get_tracer("django_pgqueue", tracer_provider=provider)
         self._same_trace = same_trace
         self._error_logged = False
@@ -79,13 +76,6 @@ class TracingMiddleware(Middleware):
             partial(self._get_attempt_span_options, attempt.context.claimed_job.lease),
             partial(_record_attempt_on_span, attempt),
         )
-
-    def flush(self) -> None:
-        """Export buffered spans, waiting up to FLUSH_TIMEOUT_MS milliseconds."""
-        with self._suppress_tracing_errors():
-            provider = self._provider or trace.get_tracer_provider()
-            if (force_flush := getattr(provider, "force_flush", None)) is not None:
-                force_flush(FLUSH_TIMEOUT_MS)
 
     def _start_span(
         self,

@@ -73,12 +73,6 @@ def _set_tracing_middleware(middleware: TracingMiddleware | None) -> None:
     _installed = middleware
 
 
-def flush_spans() -> None:
-    """Export any buffered OpenTelemetry spans now, so that they are not lost if the process exits abruptly."""
-    if _installed is not None:
-        _installed.flush()
-
-
 @contextmanager
 def suppress_query_spans() -> Iterator[None]:
     """Stop OpenTelemetry from automatically tracing queries inside the `with` block.

@@ -2,7 +2,8 @@
 
 Jobs are claimed on the thread of `worker.loop` and run in the pool. The heartbeat, maintenance, the reporter,
 the probes and the watchdog have their own threads. The thread that calls `Worker.run()` only supervises: it
-handles OS signals, closes stuck connections, and enforces the limits on memory and abandoned threads.
+handles OS signals, closes stuck connections, and enforces the limits on memory, abandoned threads and
+leaked connections.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from .maintenance import MaintenanceRunner, build_maintenance_steps
 from .options import PoolKind, WorkerSettings
 from .os_signals import ShutdownSignalHandler
 from .polling import LiveWorkerCounts
+from .pool_leaks import PoolLeakDetector, log_leaked_pool
 from .pools.base import Pool
 from .pools.processes import ProcessPool
 from .pools.spawn import ChildSettings, ProcessRecycleLimits, get_process_memory_mb
@@ -123,6 +125,7 @@ class Worker:
         self._memory_monitor = MemoryMonitor(
             settings.max_memory if settings.pool == PoolKind.THREADS else None
         )
+        self._pool_leaks = PoolLeakDetector()
         self._endpoint_error: str | None = None  # For example, a port is already in use.
         self._has_failed = False  # Set by a failing thread, and read by the main thread at exit.
 
@@ -147,7 +150,7 @@ class Worker:
         reuse = IDLE_CONNECTIONS.connection_reuse_scope(
             name=settings.get_application_name("job"), slots=slots, enabled=settings.options.reuse_connections
         )
-        with ShutdownSignalHandler() as os_signals, sessions, reuse:
+        with ShutdownSignalHandler() as os_signals, sessions, reuse, self._pool_leaks.record_checkouts():
             on_started()
             self._endpoints.start(self._run_and_stop_worker_on_error)
             loop_finished = threading.Event()
@@ -291,6 +294,7 @@ class Worker:
                 )
             self._exit_on_second_signal(os_signals)
             self._stop_if_too_many_stuck_threads()
+            self._stop_if_connection_pool_has_leaked()
             if self._memory_monitor.should_restart_worker(jobs=self._loop.claimed_job_count):
                 self._loop.stop_without_timeout()
             self._loop.disconnect_if_stuck()
@@ -315,6 +319,14 @@ class Worker:
                 *(len(abandoned), ", ".join(sorted(set(abandoned))), EXIT_ERROR),
                 extra=log_extra("threads_lost"),
             )
+            self._has_failed = True
+            self.stop()
+
+    def _stop_if_connection_pool_has_leaked(self) -> None:
+        if self._stopping.is_set():
+            return
+        if alias := self._pool_leaks.find_leaked_pool(self._registry.get_jobs()):
+            log_leaked_pool(alias)
             self._has_failed = True
             self.stop()
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import logging
-import os
 import sys
 from dataclasses import replace
 from typing import Any
@@ -16,13 +15,13 @@ from ...conf import are_schedules_enabled, is_debug
 from ...db.sessions import find_undersized_pools
 from ...jobs.results import get_schedule_databases
 from ...log import ConsoleLogLevels, enable_console_logging, enable_line_buffering, log_extra, logger
-from ...monitoring import tracing
 from ...tasks.registry import discover_tasks, get_imported_task_paths
 from ...tasks.schedules import ScheduleDeclaration, get_declared_schedules
 from ...worker.executor import is_threading_patched_by_gevent
 from ...worker.main import Worker
 from ...worker.options import PoolKind
 from ...worker.os_signals import schedule_forced_exit
+from ...worker.process_exit import EXIT_TIMEOUT_SECONDS, prepare_exit
 from ..autoreload import WorkerReloader
 from ..base import (
     BasePgQueueCommand,
@@ -32,7 +31,6 @@ from ..base import (
 )
 from ..worker_options import add_worker_arguments, build_worker_settings, get_queues_missing_from_settings
 
-THREAD_EXIT_TIMEOUT_SECONDS = 3.0
 MAX_BANNER_ITEMS = 10
 LOG_LEVELS = {0: logging.ERROR, 1: logging.INFO, 2: logging.INFO, 3: logging.DEBUG}
 
@@ -79,16 +77,10 @@ class Command(BasePgQueueCommand):
             on_started=lambda: self._print_banner(worker, schedules, options["verbosity"]),
         )
         if owns_process:
-            # Non-daemon threads started by jobs would otherwise keep the process alive.
-            schedule_forced_exit(THREAD_EXIT_TIMEOUT_SECONDS, exit_code)
+            schedule_forced_exit(EXIT_TIMEOUT_SECONDS, exit_code)
+            prepare_exit(exit_code, has_running_jobs=worker.has_running_jobs)
         if worker.startup_error:
             raise CommandError(worker.startup_error, returncode=exit_code)
-        if worker.has_running_jobs and owns_process:
-            # A released job is still running in a thread. Exit without waiting for it.
-            tracing.flush_spans()
-            logging.shutdown()
-            sys.stdout.flush()
-            os._exit(exit_code)
         if exit_code:
             raise CommandError("The worker crashed. See the log for details.", returncode=exit_code)
 

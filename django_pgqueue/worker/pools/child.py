@@ -17,7 +17,8 @@ import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from types import FrameType
+from typing import Any, NoReturn
 
 from django.db import connections
 
@@ -35,6 +36,8 @@ from ...tasks.schedules import get_schedules_of_imported_tasks
 from ..cleanup import IDLE_CONNECTIONS
 from ..executor import JobExecutor
 from ..os_signals import get_handled_signals, ignore_signal
+from ..pool_leaks import PoolLeakDetector, log_leaked_pool
+from ..process_exit import EXIT_SIGNAL, WorkerExit, prepare_exit
 from ..timeouts import interrupt_timed_out_job
 from .base import SyncJobRunner
 from .ipc import (
@@ -101,21 +104,31 @@ class ChildJobRunner:
             retry_tracebacks=settings.retry_tracebacks,
         )
         self._sync_runner = SyncJobRunner(self._executor, name=settings.name)
+        self._pool_leaks = PoolLeakDetector()
 
     def run_until_stopped(self) -> None:
         """Run the jobs that the parent process sends, until it tells this child process to stop."""
         threading.Thread(
             target=_run_and_exit_on_error, args=(self._listen_to_parent,), name="pgqueue-parent", daemon=True
         ).start()
+        signal.signal(EXIT_SIGNAL, self._abandon_jobs_and_exit)
         self._send_to_parent(ChildControlMessage.READY)
-        while (item := self._todo.get()) is not None:
-            if isinstance(item, OutcomeSaveResult):
-                with use_database(self._using):
-                    send_job_finished_signals(item)
-                self._sync_runner.reset_db_connections()
-            else:
-                self._run_batch(*item)
+        with self._pool_leaks.record_checkouts():
+            while (item := self._todo.get()) is not None:
+                if isinstance(item, OutcomeSaveResult):
+                    with use_database(self._using):
+                        send_job_finished_signals(item)
+                    self._sync_runner.reset_db_connections()
+                else:
+                    self._run_batch(*item)
         self._sync_runner.close()
+
+    def _abandon_jobs_and_exit(self, signum: int, frame: FrameType | None) -> NoReturn:
+        """Interrupt the main thread at shutdown, after the parent has released this process's jobs."""
+        for job in list(self._jobs.values()):
+            job.outcome_flags.abandoned = True
+        prepare_exit(0, has_running_jobs=True)
+        raise WorkerExit(0)
 
     def _run_batch(self, jobs: list[ClaimedJob], batch: RunJobsMessage) -> None:
         self._executor.should_report_start = needs_task_started_signal()
@@ -124,6 +137,12 @@ class ChildJobRunner:
                 self._run_job(job)
                 if job.outcome_flags.timed_out_at is not None:
                     return  # The parent now kills this process and reassigns the remaining jobs.
+                if job.outcome_flags.abandoned:
+                    raise WorkerExit(0)  # The executor has caught the first one.
+                if alias := self._pool_leaks.find_leaked_pool():
+                    log_leaked_pool(alias)
+                    prepare_exit(1, has_running_jobs=False)
+                    raise WorkerExit(1)
         if self._nothing_sent:
             self._send_to_parent(ChildControlMessage.READY)
 
@@ -262,12 +281,14 @@ class ChildJobRunner:
 
 
 def _run_and_exit_on_error(body: Callable[[], None]) -> None:
-    """Call `body`. If it raises, write the traceback to stderr and exit the process with status 1.
+    """Call `body`. If it crashes, write the traceback to stderr and exit the process with status 1.
 
     This uses `os._exit()`, because a normal exit would wait for any threads that jobs have left running.
     """
     try:
         body()
+    except WorkerExit:
+        raise
     except BaseException:
         with suppress(OSError):
             os.write(2, f"A child process of the worker crashed.\n{traceback.format_exc()}".encode())

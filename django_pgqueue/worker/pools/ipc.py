@@ -10,6 +10,7 @@ Times in messages are seconds on system-wide clocks, so they are valid in both p
 from __future__ import annotations
 
 import logging
+import os
 import queue
 import sys
 import threading
@@ -32,6 +33,7 @@ from ...jobs.rejections import REJECTION_COUNTER, RejectionCounts
 from ...log import log_extra, logger
 from ...retry import Backoff
 from ...tasks.schedules import ScheduleDeclaration
+from ..process_exit import EXIT_SIGNAL
 from .spawn import ChildProcessCounters, MessageChannel, ProcessRecycleLimits
 
 # A job that its child has not started within this time is reassigned. It may be queued behind a long job, or
@@ -301,13 +303,22 @@ class ChildProcess:
         )
         return f"the process that ran the job was killed after a communication error ({detail})"
 
-    def wait_or_kill(self, seconds: float) -> None:
-        """Wait up to `seconds` for the child process to exit, then kill it and any subprocesses that remain."""
+    def interrupt(self) -> None:
+        """Make the child process abandon its job, run its `atexit` handlers and exit, unless it has exited."""
+        if self.process.exitcode is None and self.process.pid is not None:
+            os.kill(self.process.pid, EXIT_SIGNAL)
+
+    def wait(self, seconds: float) -> None:
+        """Wait up to `seconds` for the child process to exit."""
         # Poll, because join(timeout) relies on a pipe. A job's subprocess can keep that pipe open, and if a job
         # closes it, join() waits for the process without a timeout.
         until = time.monotonic() + seconds
         while self.process.exitcode is None and time.monotonic() < until:
             threading.Event().wait(EXIT_POLL_SECONDS)
+
+    def wait_or_kill(self, seconds: float) -> None:
+        """Wait up to `seconds` for the child process to exit, then kill it and any subprocesses that remain."""
+        self.wait(seconds)
         self.process.kill()
         if self.process.exitcode is None:
             self.process.join()

@@ -25,6 +25,7 @@ from ...jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from ...log import log_extra, logger
 from ...tasks.schedules import register_schedules_from_child_process
 from ..executor import JobExecutor
+from ..process_exit import EXIT_TIMEOUT_SECONDS
 from .base import CancelStatus, ThreadGuard, run_without_error_handling
 from .ipc import (
     ChildControlMessage,
@@ -185,11 +186,11 @@ class ProcessPool:
             return CancelStatus.DEFERRED
 
     def stop(self, timeout: float) -> None:
-        """Ask the children to exit, wait up to `timeout` seconds for their jobs, and kill any that remain."""
+        """Ask the children to exit, wait up to `timeout` seconds for their jobs, and interrupt any that remain."""
         with self._lock:
             self._stopping, self._stop_timeout = True, timeout
         self._wake_pool_thread()
-        self._thread.join(TICK_SECONDS + IDLE_EXIT_TIMEOUT_SECONDS + timeout)
+        self._thread.join(TICK_SECONDS + IDLE_EXIT_TIMEOUT_SECONDS + EXIT_TIMEOUT_SECONDS + timeout)
         for child in self._children:  # Needed only if the pool's thread is stuck or has crashed.
             child.wait_or_kill(0.0)
 
@@ -412,13 +413,24 @@ class ProcessPool:
         """
         for child in self._children:
             child.send(ChildControlMessage.STOP)
-        deadline = time.monotonic() + IDLE_EXIT_TIMEOUT_SECONDS
-        for child in self._children:
-            if (child.ready or child.recycle_reason) and not child.assigned:
-                # An idle child may still be running signal receivers.
-                child.wait_or_kill(max(deadline - time.monotonic(), 0.0))
-            else:
-                child.wait_or_kill(self._stop_timeout / len(self._children))
+        now = time.monotonic()
+        idle = [
+            child for child in self._children if (child.ready or child.recycle_reason) and not child.assigned
+        ]
+        _end_children([child for child in self._children if child not in idle], now + self._stop_timeout)
+        _end_children(
+            idle, now + IDLE_EXIT_TIMEOUT_SECONDS
+        )  # An idle child may still be running signal receivers.
+
+
+def _end_children(children: Sequence[ChildProcess], interrupt_at: float) -> None:
+    """Interrupt the children that are alive at the monotonic time `interrupt_at`, and kill them if they stay alive."""
+    for child in children:
+        child.wait(interrupt_at - time.monotonic())
+        child.interrupt()
+    kill_at = time.monotonic() + EXIT_TIMEOUT_SECONDS
+    for child in children:
+        child.wait_or_kill(kill_at - time.monotonic())
 
 
 class RespawnBackoff:

@@ -1,0 +1,70 @@
+"""End a process that has run jobs, so that its `atexit` handlers run even if a job's threads do not finish.
+
+Error trackers and tracing libraries send their buffered events in those handlers, and `os._exit()` skips them. A normal
+exit has three steps: Python waits for threads, runs the handlers, and then tears down the interpreter. `prepare_exit()`
+limits the first step, and skips the last one if a job is still running.
+
+`runworker` and each child of the process pool call it on their main thread.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import signal
+import sys
+from contextlib import suppress
+from types import FrameType
+from typing import Any, NoReturn
+
+# How long a process may take to exit before it is killed. The `atexit` handlers get what the threads leave of it.
+EXIT_TIMEOUT_SECONDS = 3.0
+THREAD_WAIT_SECONDS = 1.0
+# The process pool sends this signal to a child that must exit without finishing its job.
+EXIT_SIGNAL = signal.SIGUSR2
+
+
+class WorkerExit(SystemExit):
+    """Raised in the main thread to make the process exit. A job that is running on that thread is interrupted."""
+
+
+def prepare_exit(code: int, *, has_running_jobs: bool) -> None:
+    """Make sure that the process reaches its `atexit` handlers. The caller must then let the process exit.
+
+    Until the handlers start, the main thread is interrupted every THREAD_WAIT_SECONDS. This ends Python's wait
+    for threads such as those of a `ThreadPoolExecutor`.
+    """
+
+    def stop_waiting(signum: int, frame: FrameType | None) -> NoReturn:
+        atexit.register(_TeardownSkipper(code))
+        raise WorkerExit(code)
+
+    def report_unraisable(unraisable: Any) -> None:
+        if unraisable.exc_type is not WorkerExit:
+            previous_hook(unraisable)
+
+    # Python would print the exception that ends its wait for threads.
+    previous_hook, sys.unraisablehook = sys.unraisablehook, report_unraisable
+    if has_running_jobs:
+        atexit.register(_TeardownSkipper(code))
+    atexit.register(signal.setitimer, signal.ITIMER_REAL, 0)  # The last handler to be registered runs first.
+    signal.signal(signal.SIGALRM, stop_waiting)
+    signal.setitimer(signal.ITIMER_REAL, THREAD_WAIT_SECONDS, THREAD_WAIT_SECONDS)
+
+
+class _TeardownSkipper:
+    """An `atexit` handler that ends the process when Python discards it, which is after all handlers have run.
+
+    Tearing down the interpreter while a job is running can abort the process, for example if the job is printing.
+    """
+
+    def __init__(self, code: int) -> None:
+        self._code = code
+
+    def __call__(self) -> None:
+        """Do nothing, because the handlers that were registered earlier have not run yet."""
+
+    def __del__(self) -> None:
+        with suppress(Exception):  # A job may have closed or replaced the stream.
+            sys.stdout.flush()
+        os._exit(self._code)
