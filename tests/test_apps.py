@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from io import StringIO
+from pathlib import Path
 
 import pytest
 from django.core.management import call_command
@@ -11,7 +12,7 @@ from django.db.migrations.loader import MigrationLoader
 
 from django_pgqueue import task
 from django_pgqueue.apps import sync_schedules_after_migrate
-from django_pgqueue.models import Schedule
+from django_pgqueue.models import Job, JobStats, Schedule
 from django_pgqueue.tasks import schedules
 from django_pgqueue.tasks.schedules import Cron
 
@@ -56,3 +57,27 @@ def test_schedule_name_conflict_is_logged_and_migrate_continues(
     call_command("migrate", verbosity=0)
     (line,) = [record for record in caplog.records if record.name == "django_pgqueue"]
     assert line.levelno == logging.ERROR and "shop.tasks.other" in line.getMessage()
+
+
+@pytest.mark.parametrize("format", ["json", "jsonl", "yaml"])
+def test_dump_with_natural_keys_loads_into_migrated_database(tmp_path: Path, format: str) -> None:
+    call_command("migrate", verbosity=0)
+    Schedule.objects.update(enabled=False)
+    clean.enqueue()
+    call_command("runworker", batch=True, verbosity=0)
+    fixture = str(tmp_path / f"dump.{format}")
+    call_command(
+        "dumpdata",
+        "django_pgqueue",
+        use_natural_primary_keys=True,
+        format=format,
+        output=fixture,
+        verbosity=0,
+    )
+    call_command("flush", interactive=False, verbosity=0)  # Like `migrate`, this creates the schedule.
+    assert Schedule.objects.get().enabled
+
+    call_command("loaddata", fixture, verbosity=0)
+
+    assert not Schedule.objects.get().enabled
+    assert (Job.objects.get().state, JobStats.objects.get().done) == ("done", 1)

@@ -78,7 +78,8 @@ def test_a_database_that_is_not_postgresql_is_an_error(settings) -> None:
     finally:
         connections.settings["other"] = original_settings
         connections["other"] = before
-    assert (message.id, bool(message.hint)) == ("django_pgqueue.E002", True)
+    assert message.id == "django_pgqueue.E002"
+    assert "DATABASE option" in message.hint and "django_pgqueue.testing.ImmediateBackend" in message.hint
     assert "DATABASES['other'], which is not PostgreSQL" in message.msg
 
 

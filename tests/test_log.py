@@ -9,10 +9,11 @@ import pytest
 from django.core.management import call_command
 from django.db import OperationalError
 
+from django_pgqueue.compat import TASKS_PACKAGE
 from django_pgqueue.db.errors import first_line_of_error
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.outcomes import JobEndedByQueue
-from django_pgqueue.log import log_extra, logger
+from django_pgqueue.log import ConsoleLogLevels, enable_console_logging, jobs_logger, log_extra, logger
 from django_pgqueue.models import Job
 from tests.support.tools import new_job
 
@@ -61,16 +62,36 @@ class FakeJob:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_newline_in_job_row_cannot_forge_log_line() -> None:
+@pytest.mark.parametrize("name", ["django_pgqueue", TASKS_PACKAGE])
+def test_newline_in_job_row_cannot_forge_log_line(name: str) -> None:
     """The task name must also be escaped inside tracebacks."""
     Job.objects.create(task=FORGED, queue=f"a {FORGED}"[:100], max_attempts=1)
     output = io.StringIO()
     handler = logging.StreamHandler(output)
-    logger.logger.addHandler(handler)
+    logging.getLogger(name).addHandler(handler)
     try:
         call_command("runworker", "--batch", verbosity=0)
     finally:
-        logger.logger.removeHandler(handler)
+        logging.getLogger(name).removeHandler(handler)
     assert Job.objects.get().state == "failed"
     assert "gone.task" in output.getvalue()
     assert [line for line in output.getvalue().splitlines() if line.startswith("2026")] == []
+
+
+def test_disabled_logger_still_logs_at_its_configured_level(caplog, monkeypatch) -> None:
+    """`disable_existing_loggers` sets this attribute whenever logging is configured."""
+    monkeypatch.setattr(logger.logger, "disabled", True)
+    with caplog.at_level(logging.ERROR, "django_pgqueue"):
+        logger.warning("retrying")
+        logger.error("failed")
+    assert caplog.messages == ["failed"]
+
+
+def test_console_logging_keeps_level_that_project_has_configured(monkeypatch) -> None:
+    for target, level in ((logger.logger, logging.ERROR), (jobs_logger.logger, logging.NOTSET)):
+        monkeypatch.setattr(target, "level", level)
+    monkeypatch.setattr(logger.logger, "handlers", [])
+    monkeypatch.setattr(logger.logger, "propagate", False)
+    enable_console_logging(ConsoleLogLevels(logging.INFO, logging.INFO))
+    assert logger.logger.handlers
+    assert (logger.logger.level, jobs_logger.logger.level) == (logging.ERROR, logging.ERROR)

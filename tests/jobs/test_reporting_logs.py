@@ -104,7 +104,10 @@ def test_retried_attempt_logs_warning_with_delay(logs) -> None:
     run_until_all_finished()
     first, last = (record for record in logs.records if record.levelno >= logging.WARNING)
     assert (first.levelname, first.event, first.attempt) == ("WARNING", "attempt_failed", 1)
-    assert first.getMessage().endswith("attempt 1 of 2 failed: LookupError: not yet; retrying in 0.0 s")
+    line = fail_twice.func.__code__.co_firstlineno + 2
+    assert first.getMessage().endswith(
+        f"attempt 1 of 2 failed: LookupError: not yet; retrying in 0.0 s (raised in {__file__}, line {line})"
+    )
     assert (last.levelname, last.event, last.attempt) == ("ERROR", "failed", 2)
 
 
@@ -187,3 +190,17 @@ def test_logging_failure_of_expired_job_does_not_import_its_task(caplog, monkeyp
     ExhaustedJobFinalizer(using="default").run_once()
     assert f"Task id={job} path=shop.crashing.task state=FAILED" in caplog.messages
     assert imported == []
+
+
+@task
+def load_missing_job() -> None:
+    Job.objects.get(pk=0)
+
+
+def test_retry_names_projects_line_if_library_raised_exception(logs) -> None:
+    load_missing_job.enqueue()
+    run_worker()
+    (record,) = [record for record in logs.records if record.levelno >= logging.WARNING]
+    line = load_missing_job.func.__code__.co_firstlineno + 2
+    assert record.getMessage().endswith(f"(raised in {__file__}, line {line})")
+    assert not (record.exc_info or record.exc_text)

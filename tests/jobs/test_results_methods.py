@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
 from datetime import timedelta
+from typing import Any
 
 import pytest
 from asgiref.sync import async_to_sync
 from django.core.exceptions import SynchronousOnlyOperation
-from django.db import connection, transaction
+from django.db import connection, connections, transaction
 
 from django_pgqueue import consumer
 from django_pgqueue.compat import TaskResult, TaskResultDoesNotExist, TaskResultStatus, task_backends
@@ -151,3 +155,46 @@ def test_job_can_be_cancelled_after_its_backend_is_removed_from_settings(alias: 
     assert result.cancel()
     job.refresh_from_db()
     assert job.state == "cancelled"
+
+
+@pytest.fixture
+def pooled_connection(transactional_db: None) -> Iterator[Any]:
+    """Give this thread a connection from a pool, and yield it."""
+    original, pooled = connections["default"], connections["default"].copy()
+    pooled.settings_dict["CONN_MAX_AGE"] = 0
+    pooled.settings_dict["OPTIONS"]["pool"] = {"min_size": 1, "max_size": 1}
+    connections["default"] = pooled
+    yield pooled
+    connections["default"] = original
+    pooled.close()
+    pooled.close_pool()
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_pooled_connection_is_free_between_polls(pooled_connection, is_async: bool) -> None:
+    result = succeed.enqueue()
+
+    def finish_job() -> None:
+        with pooled_connection.pool.connection(timeout=10) as other:
+            other.execute("UPDATE django_pgqueue_job SET state = 'cancelled', finished_at = now()")
+
+    with ThreadPoolExecutor() as executor:
+        executor.submit(finish_job)
+        (async_to_sync(result.await_) if is_async else result.wait)(timeout=10)
+    assert result.cancelled
+
+
+@pytest.mark.parametrize("state", ["transaction", "iterator", "advisory lock"])
+def test_waiting_keeps_pooled_connection_that_is_in_use(pooled_connection, state: str) -> None:
+    result, _ = succeed.enqueue(), succeed.enqueue()
+    with ExitStack() as stack:
+        if state == "transaction":
+            stack.enter_context(transaction.atomic())
+        elif state == "iterator":
+            next(stack.enter_context(closing(Job.objects.iterator(chunk_size=1))))
+        else:
+            pooled_connection.cursor().execute("SELECT pg_advisory_lock(1)")
+        checkouts = pooled_connection.pool.get_stats()["requests_num"]
+        with pytest.raises(TimeoutError):
+            result.wait(timeout=0.2)
+        assert pooled_connection.pool.get_stats()["requests_num"] == checkouts

@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 import yaml
 
+from django_pgqueue.worker.process_exit import EXIT_TIMEOUT_SECONDS
 from tests.management.test_worker_options import parse_worker_flags
 from tests.support.harness import ProcessHarness
 
@@ -59,6 +60,12 @@ def test_documented_process_manager_configs_allow_time_for_graceful_shutdown(sup
     assert (Path(program).name, manage, command) == ("python", "manage.py", "runworker")
     shutdown_timeout = parse_worker_flags(*flags).shutdown_timeout.total_seconds()
     assert STOP_TIMEOUTS[supervisor] >= shutdown_timeout + 10
+
+
+def test_procfile_worker_has_time_to_release_jobs_and_exit_before_sigkill() -> None:
+    (command,) = re.findall(r"^worker: python manage.py runworker(.*)$", PAGE, re.MULTILINE)
+    shutdown_timeout = parse_worker_flags(*command.split()).shutdown_timeout.total_seconds()
+    assert shutdown_timeout + EXIT_TIMEOUT_SECONDS < 30
 
 
 ENVIRONMENTS = {

@@ -16,7 +16,7 @@ from django.test.utils import isolate_apps
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from django_pgqueue import JobResult, PgQueueInstrumentor, consumer, operations, task
+from django_pgqueue import JobResult, PgQueueInstrumentor, chain, consumer, operations, step, task
 from django_pgqueue.admin.redaction import REDACTED
 from django_pgqueue.checks import _ISOLATION, _ROLE_TCP_TIMEOUTS, _ROLE_TIMEOUTS
 from django_pgqueue.models import Job
@@ -24,12 +24,19 @@ from django_pgqueue.signals import completion_rejected, job_failed
 from django_pgqueue.testing import assert_enqueued, assert_idempotent, run_jobs
 from django_pgqueue.views import MetricsView
 from testproject.shop.models import Receipt
+from tests.support.tools import expire
+from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
 
 @task
 def noop() -> None:
+    pass
+
+
+@task
+def ignore_failure(job_id: str) -> None:
     pass
 
 
@@ -50,7 +57,24 @@ def test_task_alias_example_runs_job_enqueued_under_old_import_path(open_page) -
         assert run_jobs().done
         assert examples.send_invoice.get_result(str(job.pk)).is_finished
         leftover = create_job()
-    assert Job.objects.get(pk=leftover.pk).state == "cancelled"
+        page.run(through="jobs cancel --task")
+        assert Job.objects.get(pk=leftover.pk).state == "cancelled"
+
+
+def test_staging_example_keeps_all_copied_jobs_from_running(open_page) -> None:
+    with open_page("docs/howto/deployment.md") as page:
+        page.run(through="jobs cancel --task")
+        chain(step(noop), step(noop), allow_failure=True).enqueue()
+        noop.using(on_failure=ignore_failure, max_attempts=1).enqueue()
+        assert len(consumer.claim(worker="production", limit=2)) == 2
+        noop.enqueue()
+        noop.using(run_after=timedelta(milliseconds=1)).enqueue()
+        page.run(through="jobs cancel --all")
+    expire(*Job.objects.filter(state="running").values_list("pk", flat=True))
+    run_worker()
+    assert list(Job.objects.order_by("pk").values_list("state", "generation")) == [
+        ("cancelled", generation) for generation in (1, 0, 1, 0, 0)
+    ]
 
 
 def test_documented_pgbouncer_role_settings_satisfy_system_check(open_page) -> None:

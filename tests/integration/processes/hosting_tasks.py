@@ -1,0 +1,139 @@
+"""Tasks that leave something behind in their process: a thread, a connection, a lock or an event loop."""
+
+import asyncio
+import atexit
+import logging
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+from asgiref.sync import sync_to_async
+from django.db import connection
+
+from django_pgqueue import JobContext, JobTimeout, task
+
+from .notes import note, wait_for_gate
+
+
+def query() -> None:
+    connection.cursor().execute("SELECT 1")
+
+
+def print_forever() -> None:
+    while True:
+        print(end=" ", flush=True)  # noqa: T201
+
+
+def sleep_in_executor() -> None:
+    with ThreadPoolExecutor() as executor:
+        executor.submit(time.sleep, 300)
+
+
+@task
+def register_exit_handlers() -> None:
+    """Register a handler that takes a while, as sending buffered events does."""
+    atexit.register(note, "exit handler")
+    atexit.register(time.sleep, 0.2)
+
+
+@task
+def leave_thread_running() -> None:
+    threading.Thread(target=time.sleep, args=[300], daemon=False).start()
+    note("started")
+
+
+@task
+def run_forever(activity: str) -> None:
+    note("started")
+    {"sleep": lambda: time.sleep(300), "print": print_forever, "executor": sleep_in_executor}[activity]()
+
+
+@task
+async def arun_forever() -> None:
+    note("started")
+    await sync_to_async(time.sleep)(300)
+
+
+@task
+def use_database(gate: str | None = None) -> None:
+    query()
+    if gate is not None:
+        note("connected")
+        wait_for_gate(gate)
+
+
+@task
+def leak_connections(count: int) -> None:
+    for _ in range(count):
+        thread = threading.Thread(target=query)
+        thread.start()
+        thread.join()
+
+
+class SlowHandler(logging.Handler):
+    """A handler that releases the GIL while it holds its lock, as a handler that writes to a file does."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            time.sleep(0.002)
+        except JobTimeout:
+            note("interrupted while logging")
+            raise
+
+
+chatty_logger = logging.getLogger(__name__)
+chatty_logger.propagate = False
+chatty_logger.addHandler(SlowHandler())
+
+
+@task(takes_context=True, timeout=timedelta(seconds=0.3))
+def log_forever(context: JobContext) -> None:
+    try:
+        while True:
+            chatty_logger.warning("Still working.")
+    except JobTimeout:
+        note("timed out", job=context.job_id)
+        raise
+
+
+@task
+def log_once() -> None:
+    chatty_logger.warning("Done.")
+
+
+def start_loop_and_fail() -> None:
+    """Do what `sync_playwright().start()` does to its thread, and never stop the loop."""
+    loop = asyncio.new_event_loop()
+    loop.close()
+    asyncio._set_running_loop(loop)
+    raise LookupError("no such element")
+
+
+@task
+def leak_loop() -> None:
+    query()
+    start_loop_and_fail()
+
+
+@task(transactional=True)
+def leak_loop_in_transaction() -> None:
+    start_loop_and_fail()
+
+
+@task
+async def aleak_loop(is_thread_sensitive: bool) -> None:
+    await sync_to_async(start_loop_and_fail, thread_sensitive=is_thread_sensitive)()
+
+
+@task
+async def ause_database() -> None:
+    await sync_to_async(query)()
+    await asyncio.to_thread(query)
+
+
+@task
+def measure(text: str = "") -> None:
+    """Take longer for a large argument, as real work does, so that prefetched jobs accumulate."""
+    if text:
+        time.sleep(0.001)

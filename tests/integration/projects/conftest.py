@@ -1,0 +1,13 @@
+"""Fixtures for tests that run commands in a new project."""
+
+from pathlib import Path
+
+import pytest
+
+from .project import Project
+
+
+@pytest.fixture
+def project(tmp_path: Path, scratch: str) -> Project:
+    """Return a new project with an empty database."""
+    return Project(tmp_path, scratch)

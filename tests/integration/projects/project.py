@@ -1,0 +1,96 @@
+"""A project that `django-admin startproject` creates, with settings that owe nothing to the test project."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from textwrap import dedent
+from typing import Any
+
+import psycopg
+from django.core.management import call_command
+
+TASKS = """
+    from datetime import timedelta
+
+    from django_pgqueue import Backoff, Cron, task
+
+
+    @task(schedule=Cron("0 3 29 2 *", name="leap day"))
+    def succeed():
+        print("The task has run.")
+
+
+    @task(max_attempts=2, backoff=Backoff(base=timedelta(milliseconds=1)))
+    def fail():
+        raise LookupError("no such order")
+"""
+
+
+class Project:
+    """A new project called `mysite` that has the queue installed, and tasks in `mysite.tasks`."""
+
+    def __init__(self, folder: Path, database_url: str) -> None:
+        self.folder = folder
+        self.database_url = database_url
+        call_command("startproject", "mysite", str(folder))
+        with psycopg.connect(database_url) as connection:
+            info = connection.info
+            database = {"NAME": info.dbname, "USER": info.user, "PASSWORD": info.password}
+            database |= {"HOST": info.host, "PORT": info.port, "ENGINE": "django.db.backends.postgresql"}
+        self.append("mysite/tasks.py", TASKS)
+        self.append(
+            "mysite/settings.py",
+            f"""
+            DATABASES = {{"default": {database}}}
+            INSTALLED_APPS += ["django_pgqueue"]
+            TASKS = {{"default": {{"BACKEND": "django_pgqueue.backend.PgQueueBackend"}}}}
+            TASKS["default"]["OPTIONS"] = {{"TASK_MODULES": ["mysite.tasks"]}}
+            """,
+        )
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """The environment variables of a production server, where output is buffered."""
+        ignored = ("DJANGO", "PYTEST", "PYTHONUNBUFFERED")
+        return {name: value for name, value in os.environ.items() if not name.startswith(ignored)}
+
+    def append(self, path: str, source: str) -> None:
+        """Add source code to the end of a file, which is created if necessary."""
+        file = self.folder / path
+        file.parent.mkdir(parents=True, exist_ok=True)
+        with file.open("a") as stream:
+            stream.write(dedent(source))
+
+    def start(self, *arguments: str) -> subprocess.Popen[str]:
+        """Start a `manage.py` command whose standard output and standard error go to one pipe."""
+        return subprocess.Popen(
+            [sys.executable, "manage.py", *arguments],
+            cwd=self.folder,
+            env=self.environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+
+    def manage(self, *arguments: str) -> str:
+        """Run a `manage.py` command that must succeed, and return its output."""
+        with self.start(*arguments) as process:
+            try:
+                output, _ = process.communicate(timeout=90)
+            finally:
+                process.kill()
+        assert process.returncode == 0, output
+        return output
+
+    def shell(self, source: str) -> str:
+        """Run Python code in the project, and return its output."""
+        return self.manage("shell", "--no-imports", "-c", dedent(source))
+
+    def sql(self, statement: Any) -> list[tuple[Any, ...]]:
+        """Return the rows of a query on the project's database."""
+        with psycopg.connect(self.database_url) as connection:
+            return connection.execute(statement).fetchall()

@@ -1,0 +1,184 @@
+"""The queue works in projects whose settings differ from those of the test project."""
+
+import pytest
+
+from .project import Project
+
+pytestmark = pytest.mark.slow
+
+ONLY_THE_QUEUE = """
+    INSTALLED_APPS = ["django_pgqueue"]
+    MIDDLEWARE = []
+    TEMPLATES[0]["OPTIONS"] = {}
+    ROOT_URLCONF = "mysite.metrics"
+"""
+METRICS_URLS = """
+    from django.urls import path
+
+    from django_pgqueue.views import MetricsView
+
+    urlpatterns = [path("metrics/", MetricsView.as_view(token="secret"))]
+"""
+PRODUCTION_LOGGING = """
+    import django_pgqueue.log  # Creates the queue's loggers before Django applies LOGGING.
+
+    DEBUG = False
+    ALLOWED_HOSTS = ["localhost"]
+    LOGGING = {
+        "version": 1,
+        "disable_existing_loggers": True,
+        "formatters": {"verbose": {"format": "%(levelname)s %(name)s %(message)s"}},
+        "handlers": {"console": {"class": "logging.StreamHandler", "formatter": "verbose"}},
+        "root": {"level": "INFO", "handlers": ["console"]},
+    }
+"""
+CUSTOM_USER_AND_SITE = """
+    INSTALLED_APPS[0] = "django.contrib.admin.apps.SimpleAdminConfig"
+    INSTALLED_APPS += ["accounts"]
+    AUTH_USER_MODEL = "accounts.User"
+    DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+    ROOT_URLCONF = "accounts.urls"
+"""
+USER_MODEL = """
+    import uuid
+
+    from django.contrib.auth.models import AbstractBaseUser, PermissionsMixin
+    from django.db import models
+
+    class User(AbstractBaseUser, PermissionsMixin):
+        id = models.UUIDField(primary_key=True, default=uuid.uuid4)
+        email = models.EmailField(unique=True)
+        is_staff = True
+        USERNAME_FIELD = "email"
+"""
+ADMIN_SITE = """
+    from django.contrib import admin
+    from django.urls import path
+
+    from django_pgqueue.admin import DashboardAdmin, JobAdmin
+    from django_pgqueue.models import Dashboard, Job
+
+    site = admin.AdminSite(name="operations")
+    site.register(Dashboard, DashboardAdmin)
+    site.register(Job, JobAdmin)
+    urlpatterns = [path("admin/", site.urls)]
+"""
+PROJECTS = {
+    "defaults": {},
+    "only the queue": {"mysite/settings.py": ONLY_THE_QUEUE, "mysite/metrics.py": METRICS_URLS},
+    "production logging": {"mysite/settings.py": PRODUCTION_LOGGING},
+    "custom user and admin site": {
+        "mysite/settings.py": CUSTOM_USER_AND_SITE,
+        "accounts/__init__.py": "",
+        "accounts/models.py": USER_MODEL,
+        "accounts/urls.py": ADMIN_SITE,
+    },
+}
+
+RENDER_AND_ENQUEUE = """
+    from django.template import engines
+    from mysite.tasks import fail, succeed
+
+    print(engines["django"].from_string("{{ 1|add:2 }}").render())
+    succeed.enqueue()
+    fail.enqueue()
+"""
+USE_ADMIN = """
+    from django.contrib.auth import get_user_model
+    from django.test import Client
+
+    User, client = get_user_model(), Client(headers={"host": "localhost"})
+    user = User(is_superuser=True, **{User.USERNAME_FIELD: "ada@example.com"})
+    user.is_staff = True
+    user.save()
+    client.force_login(user)
+    for page in ("", "job/", "job/2/change/"):
+        assert b"mysite.tasks.fail" in client.get(f"/admin/django_pgqueue/{page}").content, page
+    client.post("/admin/django_pgqueue/job/", {"action": "retry_jobs", "_selected_action": 2, "post": "yes"})
+"""
+USE_EVERYTHING_ELSE = """
+    import pkgutil
+    from importlib import import_module
+
+    from django.core.management import call_command
+    from django.test import Client
+
+    import django_pgqueue
+
+    for module in pkgutil.walk_packages(django_pgqueue.__path__, "django_pgqueue.", onerror=print):
+        if not module.name.startswith("django_pgqueue.admin"):
+            import_module(module.name)
+    client = Client(headers={"host": "localhost"})
+    assert client.get("/metrics/").status_code == 401
+    assert b"pgqueue_failed_jobs" in client.get("/metrics/", headers={"authorization": "Bearer secret"}).content
+    for command in ("status", "jobs explain 2", "jobs list --state failed", "schedules list", "prune", "jobs retry 2"):
+        call_command("pgqueue", *command.split())
+"""
+
+
+@pytest.mark.parametrize("pool", ["threads", "processes"])
+@pytest.mark.parametrize("name", PROJECTS)
+def test_jobs_run_and_failures_are_logged(project: Project, name: str, pool: str) -> None:
+    for path, source in PROJECTS[name].items():
+        project.append(path, source)
+    if "accounts/models.py" in PROJECTS[name]:
+        project.manage("makemigrations", "accounts")
+    assert "no issues" in project.manage("check")
+    project.manage("migrate")
+    assert project.shell(RENDER_AND_ENQUEUE).splitlines()[0] == "3"
+
+    output = project.manage("runworker", "--pool", pool, "--concurrency", "1", "--max-tasks", "3")
+
+    assert project.sql("SELECT state FROM django_pgqueue_job ORDER BY id") == [("done",), ("failed",)]
+    assert "The task has run." in output
+    assert "Job 1 (mysite.tasks.succeed): done" in output
+    retry, permanent = output.split("attempt 2 of 2 failed permanently: LookupError: no such order\n")
+    assert retry.count("attempt 1 of 2 failed: LookupError: no such order") == 1
+    assert f"(raised in {project.folder}/mysite/tasks.py, line 14)" in retry
+    assert permanent.startswith("Traceback (most recent call last):")
+    assert ("Traceback (most recent call last):" in retry) == (name != "production logging")  # With DEBUG.
+
+    project.shell(USE_EVERYTHING_ELSE if name == "only the queue" else USE_ADMIN)
+    assert project.sql("SELECT state FROM django_pgqueue_job WHERE id = 2") == [("ready",)]
+
+
+@pytest.mark.parametrize("pool", ["threads", "processes"])
+def test_printed_line_reaches_pipe_while_worker_is_running(project: Project, pool: str) -> None:
+    project.manage("migrate")
+    project.shell("from mysite.tasks import succeed; succeed.enqueue()")
+    with project.start("runworker", "--pool", pool, "--concurrency", "1", "-v", "0") as worker:
+        try:
+            assert worker.stdout.readline() == "The task has run.\n"
+            assert worker.poll() is None
+        finally:
+            worker.terminate()
+
+
+TENANT_SETTINGS = """
+    INSTALLED_APPS = SHARED_APPS = ["django_tenants", "customers", *INSTALLED_APPS]
+    TENANT_APPS = ["django.contrib.contenttypes"]
+    TENANT_MODEL, TENANT_DOMAIN_MODEL = "customers.Customer", "customers.Domain"
+    DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
+    DATABASES["default"]["ENGINE"] = "django_tenants.postgresql_backend"
+"""
+TENANT_MODELS = """
+    from django_tenants.models import DomainMixin, TenantMixin
+
+    class Customer(TenantMixin): ...
+
+    class Domain(DomainMixin): ...
+"""
+
+
+def test_creating_tenant_with_old_code_keeps_new_schedule_enabled(project: Project) -> None:
+    project.append("mysite/settings.py", TENANT_SETTINGS)
+    project.append("customers/__init__.py", "")
+    project.append("customers/models.py", TENANT_MODELS)
+    project.manage("makemigrations", "customers")
+    project.manage("migrate")
+    (project.folder / "mysite/tasks.py").write_text("")
+
+    project.shell("from customers.models import Customer; Customer(schema_name='north').save()")
+
+    assert project.sql("SELECT count(*) > 0 FROM north.django_migrations") == [(True,)]
+    assert project.sql("SELECT name, enabled FROM django_pgqueue_schedule") == [("leap day", True)]
