@@ -229,7 +229,7 @@ class JobExecutor:
         if not has_middleware(paths, task):
             return None
         return MiddlewareRunner(
-            get_middleware(paths, task), task, job, self._get_exception_outcome, self._log_traceback
+            get_middleware(paths, task), task, job, self._get_exception_outcome, self._log_failure_early
         )
 
     def _cache_task_function(self, job: ClaimedJob, task: Task) -> None:
@@ -247,9 +247,9 @@ class JobExecutor:
 
     def _handle_exception(self, error: BaseException, job: ClaimedJob) -> AttemptOutcome | None:
         """Return the outcome of an attempt that raised `error`, and log its traceback if necessary."""
-        return self._log_traceback(self._get_exception_outcome(error, job), job)
+        return self._log_failure_early(self._get_exception_outcome(error, job), job)
 
-    def _log_traceback(self, outcome: AttemptOutcome | None, job: ClaimedJob) -> AttemptOutcome | None:
+    def _log_failure_early(self, outcome: AttemptOutcome | None, job: ClaimedJob) -> AttemptOutcome | None:
         """Log the job's failure if the log record includes a traceback, and return the outcome.
 
         Such a record is written here, where the exception object exists in both pools, and where the context that
@@ -434,13 +434,13 @@ class MiddlewareRunner:
         task: Task,
         job: ClaimedJob,
         get_exception_outcome: Callable[[BaseException, ClaimedJob], AttemptOutcome | None],
-        log_traceback: Callable[[AttemptOutcome | None, ClaimedJob], AttemptOutcome | None],
+        log_failure_early: Callable[[AttemptOutcome | None, ClaimedJob], AttemptOutcome | None],
     ) -> None:
         self._middleware = middleware
         self._task = task
         self._job = job
         self._get_exception_outcome = get_exception_outcome
-        self._log_traceback = log_traceback
+        self._log_failure_early = log_failure_early
         # Failures are logged with the task's context variables, such as a request ID that middleware has set.
         self._variables = copy_context()
         self._success: AttemptOutcome | None = None
@@ -494,7 +494,7 @@ class MiddlewareRunner:
         return self._last_error[1]
 
     def _handle_exception(self, error: BaseException) -> AttemptOutcome | None:
-        return self._log_traceback(self._get_cached_outcome(error), self._job)
+        return self._log_failure_early(self._get_cached_outcome(error), self._job)
 
 
 def _build_success_outcome(job: ClaimedJob, value: Any) -> AttemptOutcome:

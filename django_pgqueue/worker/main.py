@@ -33,7 +33,7 @@ from .maintenance import MaintenanceRunner, build_maintenance_steps
 from .options import PoolKind, WorkerSettings
 from .os_signals import ShutdownSignalHandler
 from .polling import LiveWorkerCounts
-from .pool_leaks import PoolLeakDetector, log_leaked_pool
+from .pool_leaks import PoolLeakDetector
 from .pools.base import Pool
 from .pools.processes import ProcessPool
 from .pools.spawn import ChildSettings, ProcessRecycleLimits, get_process_memory_mb
@@ -150,7 +150,7 @@ class Worker:
         reuse = IDLE_CONNECTIONS.connection_reuse_scope(
             name=settings.get_application_name("job"), slots=slots, enabled=settings.options.reuse_connections
         )
-        with ShutdownSignalHandler() as os_signals, sessions, reuse, self._pool_leaks.record_checkouts():
+        with ShutdownSignalHandler() as os_signals, sessions, reuse, self._pool_leaks.watch_pools():
             on_started()
             self._endpoints.start(self._run_and_stop_worker_on_error)
             loop_finished = threading.Event()
@@ -323,10 +323,7 @@ class Worker:
             self.stop()
 
     def _stop_if_connection_pool_has_leaked(self) -> None:
-        if self._stopping.is_set():
-            return
-        if alias := self._pool_leaks.find_leaked_pool(self._registry.get_jobs()):
-            log_leaked_pool(alias)
+        if not self._stopping.is_set() and self._pool_leaks.check_for_leak(self._registry.get_jobs()):
             self._has_failed = True
             self.stop()
 

@@ -10,6 +10,7 @@ limits the first step, and skips the last one if a job is still running.
 from __future__ import annotations
 
 import atexit
+import multiprocessing
 import os
 import signal
 import sys
@@ -36,7 +37,7 @@ def prepare_exit(code: int, *, has_running_jobs: bool) -> None:
     """
 
     def stop_waiting(signum: int, frame: FrameType | None) -> NoReturn:
-        atexit.register(_TeardownSkipper(code))
+        _abandon_running_work(code)
         raise WorkerExit(code)
 
     def report_unraisable(unraisable: Any) -> None:
@@ -46,16 +47,27 @@ def prepare_exit(code: int, *, has_running_jobs: bool) -> None:
     # Python would print the exception that ends its wait for threads.
     previous_hook, sys.unraisablehook = sys.unraisablehook, report_unraisable
     if has_running_jobs:
-        atexit.register(_TeardownSkipper(code))
-    atexit.register(signal.setitimer, signal.ITIMER_REAL, 0)  # The last handler to be registered runs first.
+        _abandon_running_work(code)
+    # The last handlers to be registered run first, so no signal interrupts the project's handlers.
+    atexit.register(signal.setitimer, signal.ITIMER_REAL, 0)
+    atexit.register(signal.signal, EXIT_SIGNAL, signal.SIG_IGN)
     signal.signal(signal.SIGALRM, stop_waiting)
     signal.setitimer(signal.ITIMER_REAL, THREAD_WAIT_SECONDS, THREAD_WAIT_SECONDS)
+
+
+def _abandon_running_work(code: int) -> None:
+    for (
+        process
+    ) in multiprocessing.active_children():  # The module's own `atexit` handler would wait for them.
+        process.kill()
+    atexit.register(_TeardownSkipper(code))
 
 
 class _TeardownSkipper:
     """An `atexit` handler that ends the process when Python discards it, which is after all handlers have run.
 
     Tearing down the interpreter while a job is running can abort the process, for example if the job is printing.
+    Python has no hook between the two steps, so this relies on when CPython releases its handlers.
     """
 
     def __init__(self, code: int) -> None:

@@ -88,6 +88,10 @@ def _is_inside_logging(frame: FrameType | None) -> bool:
 
 @cache
 def _install_log_record_hook() -> None:
+    """Wrap the log record factory for the rest of the process's life, to reach the threads in `_threads_to_pause`.
+
+    A profile function then finds the end of the logging call. It replaces any profiler on the timed-out thread.
+    """
     create_record = logging.getLogRecordFactory()
 
     def create_record_and_watch_thread(*args: Any, **kwargs: Any) -> logging.LogRecord:

@@ -36,7 +36,7 @@ from ...tasks.schedules import get_schedules_of_imported_tasks
 from ..cleanup import IDLE_CONNECTIONS
 from ..executor import JobExecutor
 from ..os_signals import get_handled_signals, ignore_signal
-from ..pool_leaks import PoolLeakDetector, log_leaked_pool
+from ..pool_leaks import PoolLeakDetector
 from ..process_exit import EXIT_SIGNAL, WorkerExit, prepare_exit
 from ..timeouts import interrupt_timed_out_job
 from .base import SyncJobRunner
@@ -113,7 +113,7 @@ class ChildJobRunner:
         ).start()
         signal.signal(EXIT_SIGNAL, self._abandon_jobs_and_exit)
         self._send_to_parent(ChildControlMessage.READY)
-        with self._pool_leaks.record_checkouts():
+        with self._pool_leaks.watch_pools():
             while (item := self._todo.get()) is not None:
                 if isinstance(item, OutcomeSaveResult):
                     with use_database(self._using):
@@ -122,6 +122,8 @@ class ChildJobRunner:
                 else:
                     self._run_batch(*item)
         self._sync_runner.close()
+        if self._stopping.is_set():  # A child that is only being replaced lets its jobs' threads finish.
+            prepare_exit(0, has_running_jobs=False)
 
     def _abandon_jobs_and_exit(self, signum: int, frame: FrameType | None) -> NoReturn:
         """Interrupt the main thread at shutdown, after the parent has released this process's jobs."""
@@ -138,9 +140,8 @@ class ChildJobRunner:
                 if job.outcome_flags.timed_out_at is not None:
                     return  # The parent now kills this process and reassigns the remaining jobs.
                 if job.outcome_flags.abandoned:
-                    raise WorkerExit(0)  # The executor has caught the first one.
-                if alias := self._pool_leaks.find_leaked_pool():
-                    log_leaked_pool(alias)
+                    raise WorkerExit(0)  # The executor catches a WorkerExit that is raised inside a job.
+                if self._pool_leaks.check_for_leak():
                     prepare_exit(1, has_running_jobs=False)
                     raise WorkerExit(1)
         if self._nothing_sent:
@@ -225,6 +226,9 @@ class ChildJobRunner:
             case SendDjangoSignalsMessage():
                 self._todo.put(message.write_result)
             case ChildControlMessage.STOP:
+                self._stopping.set()
+                self._todo.put(None)
+            case ChildControlMessage.RECYCLE:
                 self._todo.put(None)
             case _:
                 raise TypeError(f"Unexpected message from the parent process: {message!r:.200}")

@@ -242,7 +242,7 @@ class ChildProcess:
         )
         if self.recycle_reason is not None:
             self.ready, self._silent_since = False, time.monotonic()
-            self.send(ChildControlMessage.STOP)
+            self.send(ChildControlMessage.RECYCLE)
             logger.log(
                 logging.DEBUG if limits.tasks == self._finished_count else logging.INFO,
                 "Replacing a child process: %s",
@@ -334,9 +334,10 @@ class ChildProcess:
 
 
 class ChildControlMessage(Enum):
-    """The simple STOP and READY messages that the parent and its child processes exchange."""
+    """The messages without data that the parent and its child processes exchange."""
 
-    STOP = "parent: exit after the assigned jobs"
+    STOP = "parent: exit after the assigned jobs, because the worker is shutting down"
+    RECYCLE = "parent: exit, because a new child is replacing this one"
     READY = "child: started up, or finished the assigned jobs"
 
 

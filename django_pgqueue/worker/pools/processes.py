@@ -418,9 +418,8 @@ class ProcessPool:
             child for child in self._children if (child.ready or child.recycle_reason) and not child.assigned
         ]
         _end_children([child for child in self._children if child not in idle], now + self._stop_timeout)
-        _end_children(
-            idle, now + IDLE_EXIT_TIMEOUT_SECONDS
-        )  # An idle child may still be running signal receivers.
+        # An idle child may still be running signal receivers.
+        _end_children(idle, now + IDLE_EXIT_TIMEOUT_SECONDS)
 
 
 def _end_children(children: Sequence[ChildProcess], interrupt_at: float) -> None:

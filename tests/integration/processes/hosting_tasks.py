@@ -3,9 +3,10 @@
 import asyncio
 import atexit
 import logging
+import multiprocessing.util
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
 from datetime import timedelta
 
 from asgiref.sync import sync_to_async
@@ -25,9 +26,10 @@ def print_forever() -> None:
         print(end=" ", flush=True)  # noqa: T201
 
 
-def sleep_in_executor() -> None:
-    with ThreadPoolExecutor() as executor:
+def sleep_in_executor(executor: Executor) -> None:
+    with executor:
         executor.submit(time.sleep, 300)
+        note("started")
 
 
 @task
@@ -35,6 +37,9 @@ def register_exit_handlers() -> None:
     """Register a handler that takes a while, as sending buffered events does."""
     atexit.register(note, "exit handler")
     atexit.register(time.sleep, 0.2)
+    # As if the settings had registered them, the handlers run after the one that waits for subprocesses.
+    atexit.unregister(multiprocessing.util._exit_function)
+    atexit.register(multiprocessing.util._exit_function)
 
 
 @task
@@ -45,8 +50,11 @@ def leave_thread_running() -> None:
 
 @task
 def run_forever(activity: str) -> None:
-    note("started")
-    {"sleep": lambda: time.sleep(300), "print": print_forever, "executor": sleep_in_executor}[activity]()
+    if activity in ("threads", "processes"):
+        sleep_in_executor(ThreadPoolExecutor() if activity == "threads" else ProcessPoolExecutor(1))
+    else:
+        note("started")
+        print_forever() if activity == "print" else time.sleep(300)
 
 
 @task

@@ -19,8 +19,9 @@ both_pools = pytest.mark.parametrize("pool", ["threads", "processes"])
         pytest.param(["run_forever", "print"], "ready", id="printing"),
         pytest.param(["arun_forever"], "ready", id="sync_to_async"),
         pytest.param(["run_forever", "sleep"], "ready", id="sleeping", marks=pytest.mark.nightly),
-        pytest.param(["run_forever", "executor"], "ready", id="executor", marks=pytest.mark.nightly),
-        pytest.param(["leave_thread_running"], "done", id="leftover thread", marks=pytest.mark.nightly),
+        pytest.param(["run_forever", "threads"], "ready", id="thread executor", marks=pytest.mark.nightly),
+        pytest.param(["run_forever", "processes"], "ready", id="process executor"),
+        pytest.param(["leave_thread_running"], "done", id="leftover thread"),
     ],
 )
 def test_exit_handlers_run_although_job_is_still_running(
@@ -48,8 +49,11 @@ LEAK_MESSAGE = "Call django.db.connections.close_all() at the end of each such t
 
 
 def test_worker_exits_with_error_when_tasks_have_leaked_its_connection_pool(harness: ProcessHarness) -> None:
-    worker = harness.worker("--lease", "60", settings=SMALL_POOL)
-    harness.wait_state(harness.enqueue(f"{TASKS}.leak_connections", 2), "done")
+    """An older job that is still running, and that holds one connection, must not hide the leak."""
+    worker = harness.worker("--lease", "60", "--shutdown-timeout", "0", settings=SMALL_POOL)
+    harness.enqueue(f"{TASKS}.use_database", "never")
+    harness.wait_note("connected")
+    harness.wait_state(harness.enqueue(f"{TASKS}.leak_connections", 1), "done")
     jobs = [harness.enqueue(f"{TASKS}.use_database") for _ in range(10)]
     assert worker.wait() == 1
     assert worker.output.count(LEAK_MESSAGE) == 1
@@ -125,7 +129,10 @@ def test_event_loop_left_running_does_not_affect_later_jobs(harness: ProcessHarn
     assert [harness.failures(job) for job in failing] == [[(1, "error", "builtins.LookupError")]] * 5
 
 
-def test_prefetch_after_small_jobs_does_not_load_hundreds_of_large_ones(harness: ProcessHarness) -> None:
+@both_pools
+def test_prefetch_after_small_jobs_does_not_load_hundreds_of_large_ones(
+    harness: ProcessHarness, pool: str
+) -> None:
     harness.sql(
         "INSERT INTO django_pgqueue_job (task, payload)"
         " SELECT %s, jsonb_build_object('args', ARRAY[repeat('x', CASE WHEN n > 1000 THEN 900000 ELSE 0 END)])"
@@ -133,7 +140,7 @@ def test_prefetch_after_small_jobs_does_not_load_hundreds_of_large_ones(harness:
         f"{TASKS}.measure",
     )
     harness.sql("UPDATE django_pgqueue_job SET queue = 'later'")
-    worker = harness.worker("--lease", "60", "--queue-name", "default")
+    worker = harness.worker("--pool", pool, "--lease", "60", "--queue-name", "default")
     process = psutil.Process(worker.pid)
     peak = baseline = process.memory_info().rss
     harness.sql("UPDATE django_pgqueue_job SET queue = 'default'")

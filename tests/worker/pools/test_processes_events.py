@@ -174,7 +174,7 @@ def test_child_process_due_for_replacement_is_stopped_after_its_job(child: Calla
     assert member.recycle_reason == "--max-tasks-per-child 1 was reached"
     member.mark_responsive()  # A late reply to an earlier message.
     assert not member.ready
-    assert fake_child.receive_messages()[-1] == ChildControlMessage.STOP
+    assert fake_child.receive_messages()[-1] == ChildControlMessage.RECYCLE
 
 
 def test_writes_rejected_in_child_process_are_counted_by_parent(child: Callable[[], FakeChild]) -> None:
