@@ -15,14 +15,14 @@ from django.utils.log import RequireDebugFalse, RequireDebugTrue
 
 
 class _ErrorSuppressingLogger(logging.LoggerAdapter[logging.Logger]):
-    def isEnabledFor(self, level: int) -> bool:
-        """Return whether the logger's level admits `level`, even after `disable_existing_loggers`.
+    def enable(self) -> logging.Logger:
+        """Undo the effect of `disable_existing_loggers` on the underlying logger, and return that logger.
 
         That option disables every logger that was created before LOGGING is applied. Whether failed jobs are
         logged must not depend on when a project first imports this package.
         """
         self.logger.disabled = False
-        return self.logger.isEnabledFor(level)
+        return self.logger
 
     def log(  # type: ignore[override]  # Accepts only the arguments that this package uses.
         self,
@@ -38,10 +38,10 @@ class _ErrorSuppressingLogger(logging.LoggerAdapter[logging.Logger]):
 
         Pass an already formatted traceback as `exc_text` to avoid formatting `exc_info` again.
         """
-        target = self.logger
+        target = self.enable()
         # Handlers call the methods of a job's exception, which may raise anything, including SystemExit.
         with contextlib.suppress(Exception if exc_info is None else BaseException):
-            if not self.isEnabledFor(level):
+            if not target.isEnabledFor(level):
                 return
             path, number, function, _ = target.findCaller(False, stacklevel + 1)  # Skip this frame.
             if isinstance(exc_info, BaseException):

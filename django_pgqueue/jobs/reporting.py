@@ -155,9 +155,7 @@ def should_log_outcome(write_result: OutcomeSaveResult) -> bool:
 
 def is_success_logging_enabled() -> bool:
     """Return whether a log handler would receive the INFO records of successful jobs."""
-    return jobs_logger.isEnabledFor(logging.INFO) and has_handler_for_log_level(
-        jobs_logger.logger, logging.INFO
-    )
+    return has_handler_for_log_level(jobs_logger.enable(), logging.INFO)
 
 
 def log_outcome(write_result: OutcomeSaveResult, *, retry_tracebacks: bool = False) -> None:

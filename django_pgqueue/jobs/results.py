@@ -173,7 +173,8 @@ class JobResult(TaskResult, Generic[R_co]):
     def wait(self, timeout: timedelta | float | None = None) -> Self:
         """Block until the job is done, failed or cancelled.
 
-        Between polls, the thread's idle connections return to Django's connection pool, if there is one.
+        Outside a job, the thread's idle connections return to Django's connection pool between polls, if the
+        project uses one. The caller may continue on another connection, whose session settings can differ.
 
         Args:
             timeout: The maximum time to wait, as a timedelta or in seconds. By default, wait indefinitely.
@@ -200,7 +201,8 @@ class JobResult(TaskResult, Generic[R_co]):
     async def await_(self, timeout: timedelta | float | None = None) -> Self:
         """Wait asynchronously until the job is done, failed or cancelled.
 
-        This is the async version of `wait()`. The name has an underscore because `await` is a keyword.
+        This is the async version of `wait()`, and frees pooled connections in the same way. The name has an
+        underscore because `await` is a keyword.
 
         Args:
             timeout: The maximum time to wait, as a timedelta or in seconds. By default, wait indefinitely.
