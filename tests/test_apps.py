@@ -59,7 +59,7 @@ def test_schedule_name_conflict_is_logged_and_migrate_continues(
     assert line.levelno == logging.ERROR and "shop.tasks.other" in line.getMessage()
 
 
-@pytest.mark.parametrize("format", ["json", "jsonl", "yaml"])
+@pytest.mark.parametrize("format", ["json", "xml", "yaml"])
 def test_dump_with_natural_keys_loads_into_migrated_database(tmp_path: Path, format: str) -> None:
     call_command("migrate", verbosity=0)
     Schedule.objects.update(enabled=False)
@@ -76,8 +76,10 @@ def test_dump_with_natural_keys_loads_into_migrated_database(tmp_path: Path, for
     )
     call_command("flush", interactive=False, verbosity=0)  # Like `migrate`, this creates the schedule.
     assert Schedule.objects.get().enabled
+    Schedule.objects.update(id=10**9)  # The two databases need not agree on the ID.
 
     call_command("loaddata", fixture, verbosity=0)
 
     assert not Schedule.objects.get().enabled
-    assert (Job.objects.get().state, JobStats.objects.get().done) == ("done", 1)
+    job, stats = Job.objects.get(), JobStats.objects.get()
+    assert (job.state, len(job.worker_ids), stats.done, sum(stats.run_histogram)) == ("done", 1, 1, 1)

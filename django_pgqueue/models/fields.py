@@ -6,8 +6,8 @@ in this module do not.
 
 from __future__ import annotations
 
+import json
 from contextlib import suppress
-from json import JSONDecodeError
 from typing import TYPE_CHECKING, Any
 
 from django.db import models
@@ -27,9 +27,13 @@ class _ArrayField(Field):
         """Return the class name, so that no backend applies the converters of a built-in field."""
         return type(self).__name__
 
-    def value_to_string(self, obj: models.Model) -> Any:
-        """Return the list unchanged, so that serializers write it as a list."""
-        return self.value_from_object(obj)
+    def value_to_string(self, obj: models.Model) -> str:
+        """Return the list as JSON text for a fixture. The XML serializer accepts only text."""
+        return json.dumps(self.value_from_object(obj))
+
+    def to_python(self, value: Any) -> Any:
+        """Convert the JSON text in a fixture to a list."""
+        return json.loads(value) if isinstance(value, str) else value
 
 
 class TextArrayField(_ArrayField):
@@ -60,7 +64,7 @@ class ReadableJSONField(models.JSONField):
     def from_db_value(self, value: Any, expression: Any, connection: Any) -> Any:
         """Decode the column's JSON text."""
         if isinstance(value, str):
-            with suppress(JSONDecodeError):
+            with suppress(json.JSONDecodeError):
                 return load_json_lenient(value)
         return value
 
