@@ -84,7 +84,8 @@ class Options:
     heartbeat_interval: timedelta | None = constants.HEARTBEAT_INTERVAL.default
     #: The maximum number of attempts per job, including the first.
     max_attempts: int = constants.MAX_ATTEMPTS.default
-    #: The maximum size of a job's arguments, in bytes of JSON. Each running job holds its arguments in memory.
+    #: The maximum size of a job's arguments, in bytes of JSON. For each running job, a worker needs up to eight
+    #: times that size in memory.
     max_argument_bytes: int = constants.MAX_ARGUMENT_BYTES.default
     #: The delay before a retry: a `Backoff`, or a function of (attempt, exception) that returns a `timedelta`, or
     #: `None` to stop retrying. Functions are not called after a timeout or a crash. The default waits about
