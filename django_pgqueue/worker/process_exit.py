@@ -56,9 +56,8 @@ def prepare_exit(code: int, *, has_running_jobs: bool) -> None:
 
 
 def _abandon_running_work(code: int) -> None:
-    for (
-        process
-    ) in multiprocessing.active_children():  # The module's own `atexit` handler would wait for them.
+    # The `atexit` handler of multiprocessing would wait for these processes, and delay the project's handlers.
+    for process in multiprocessing.active_children():
         process.kill()
     atexit.register(_TeardownSkipper(code))
 
