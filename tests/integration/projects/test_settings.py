@@ -148,7 +148,8 @@ def test_printed_line_reaches_pipe_while_worker_is_running(project: Project, poo
     project.shell("from mysite.tasks import succeed; succeed.enqueue()")
     with project.start("runworker", "--pool", pool, "--concurrency", "1", "-v", "0") as worker:
         try:
-            assert worker.stdout.readline() == "The task has run.\n"
+            # This reads until the line arrives. Django 6 logs the task's start first.
+            assert "The task has run.\n" in worker.stdout
             assert worker.poll() is None
         finally:
             worker.terminate()
