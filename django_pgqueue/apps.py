@@ -54,7 +54,7 @@ def sync_schedules_after_migrate(
     except (DatabaseError, ValueError) as error:
         logger.error(
             "Could not save some or all of the schedules declared in code: %s",
-            *(error,),
+            error,
             extra=log_extra("schedules_not_written"),
         )
         return

@@ -226,7 +226,9 @@ def _confirm_and_perform_job_action(
     question = job_action.question % {"count": len(ids)}
     render_page = partial(
         confirmation.render_confirmation_page,
-        *(job_admin, request, ids),
+        job_admin,
+        request,
+        ids,
         title=job_action.label,
         question=question,
         action=action,

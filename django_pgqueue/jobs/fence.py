@@ -549,7 +549,9 @@ def retry_while_database_unavailable(claimed_job: ClaimedJob, operation: Callabl
                 log_at = time.monotonic() + WAIT_LOG_INTERVAL_SECONDS
                 logger.warning(
                     "Job %s (%s) is waiting for the database: %s",
-                    *(claimed_job.lease.job_id, claimed_job.lease.task, first_line_of_error(error)),
+                    claimed_job.lease.job_id,
+                    claimed_job.lease.task,
+                    first_line_of_error(error),
                     extra=log_extra("job_waiting_for_database", claimed_job.lease),
                 )
             _wait_before_retry(claimed_job, error)

@@ -267,7 +267,9 @@ def save_outcomes_individually(
         if first_error is not None:
             logger.warning(
                 "Job %s (%s): some details of the attempt's result could not be stored: %s",
-                *(item.lease.job_id, item.lease.task, first_line_of_error(first_error)),
+                item.lease.job_id,
+                item.lease.task,
+                first_line_of_error(first_error),
                 exc_info=first_error,
                 extra=log_extra("result_not_saved", item.lease),
             )

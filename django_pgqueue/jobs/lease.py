@@ -468,7 +468,9 @@ class ClaimedJob:
             return  # The reply arrived during the check.
         logger.warning(
             "Job %s (%s): no reply to COMMIT after %.0f s. Closing the job's database connections.",
-            *(lease.job_id, lease.task, STUCK_SECONDS),
+            lease.job_id,
+            lease.task,
+            STUCK_SECONDS,
             extra=log_extra("commit_stuck", lease),
         )
         self.interrupt_connections()

@@ -136,7 +136,8 @@ def _send_job_failed_signal(job: Lease | JobEndedByQueue, kind: FailureKind | No
 def _log_signal_error(job: Lease | JobEndedByQueue) -> None:
     logger.exception(
         "Job %s (%s): could not send the task_finished or job_failed signal",
-        *(job.job_id, job.task),
+        job.job_id,
+        job.task,
         extra=log_extra("signal_send_failed", job),
     )
 
@@ -167,7 +168,9 @@ def log_outcome(write_result: OutcomeSaveResult, *, retry_tracebacks: bool = Fal
     if write_result.state == State.DONE:
         jobs_logger.info(
             "Job %s (%s): done in %.3f s",
-            *(lease.job_id, lease.task, outcome.seconds),
+            lease.job_id,
+            lease.task,
+            outcome.seconds,
             extra=_build_log_fields("done", lease, outcome.seconds),
         )
     elif write_result.state == State.FAILED:
@@ -177,7 +180,8 @@ def log_outcome(write_result: OutcomeSaveResult, *, retry_tracebacks: bool = Fal
     elif write_result.state == State.CANCELLED:
         logger.info(
             "Job %s (%s): cancelled on request",
-            *(lease.job_id, lease.task),
+            lease.job_id,
+            lease.task,
             extra=_build_log_fields("cancelled", lease, outcome.seconds),
         )
     elif outcome.kind is not None:
@@ -207,7 +211,11 @@ def log_permanent_failure(outcome: AttemptOutcome) -> None:
     lease = outcome.lease
     logger.error(
         "Job %s (%s): attempt %s of %s failed permanently: %s",
-        *(lease.job_id, lease.task, lease.attempt, lease.max_attempts, _summarize_error(outcome)),
+        lease.job_id,
+        lease.task,
+        lease.attempt,
+        lease.max_attempts,
+        _summarize_error(outcome),
         exc_info=get_loggable_exception(outcome.cause, outcome.error),
         exc_text=outcome.error and outcome.error.traceback,
         extra=_build_log_fields("failed", lease, outcome.seconds, kind=outcome.kind or FailureKind.ERROR),
@@ -235,7 +243,8 @@ def log_expired_job(job: Lease | JobEndedByQueue) -> None:
     """Log a job that was cancelled because it expired before it started."""
     logger.info(
         "Job %s (%s): cancelled because it expired before it started",
-        *(job.job_id, job.task),
+        job.job_id,
+        job.task,
         extra=log_extra("expired", job),
     )
 
@@ -244,7 +253,8 @@ def log_prerequisite_failure(job: JobEndedByQueue) -> None:
     """Log a job that was cancelled because one of its prerequisites did not succeed."""
     logger.warning(
         "Job %s (%s): cancelled because a prerequisite job failed, was cancelled or was deleted",
-        *(job.job_id, job.task),
+        job.job_id,
+        job.task,
         extra=log_extra("prerequisite_failed", job),
     )
 

@@ -125,7 +125,9 @@ class Job(models.Model):
             ),
             models.Index("id", name="pgqueue_job_running", condition=Q(state=State.RUNNING)),
             models.Index(
-                *("limit_key", Negated("priority"), "id"),
+                "limit_key",
+                Negated("priority"),
+                "id",
                 name="pgqueue_job_blocked",
                 condition=Q(state=State.BLOCKED, awaits_prerequisites__isnull=True, limit_key__isnull=False),
             ),
@@ -140,7 +142,8 @@ class Job(models.Model):
                 condition=Q(limit_key__isnull=False, state__in=(State.READY, State.RUNNING)),
             ),
             models.Index(
-                *("expires_at", "id"),
+                "expires_at",
+                "id",
                 name="pgqueue_job_expires",
                 condition=Q(expires_at__isnull=False, state__in=WAITING_STATES),
             ),

@@ -158,7 +158,8 @@ class TracingMiddleware(Middleware):
                 logger.warning(
                     "OpenTelemetry raised %s: %s. Spans may be missing, but jobs are unaffected. "
                     "Further tracing errors will not be logged.",
-                    *(type(error).__name__, first_line_of_error(error)),
+                    type(error).__name__,
+                    first_line_of_error(error),
                     extra=log_extra("tracing_failed"),
                 )
 

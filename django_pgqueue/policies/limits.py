@@ -515,7 +515,9 @@ class LimitUnblocker:
     def _log_unblock_error_and_retry_later(self, key: str, error: DatabaseError) -> None:
         logger.error(
             "Could not unblock jobs with the limit key %s: %s. Retrying in %.0f s.",
-            *(key, first_line_of_error(error), ERROR_RETRY_SECONDS),
+            key,
+            first_line_of_error(error),
+            ERROR_RETRY_SECONDS,
             extra=log_extra("unblock_failed"),
         )
         self._failed_keys.add(key)

@@ -298,7 +298,9 @@ class Scheduler:
             )
             logger.info(
                 "Schedule %s skipped the occurrence at %s: %s",
-                *(plan.schedule.name, plan.occurrences[-1].isoformat(), reason),
+                plan.schedule.name,
+                plan.occurrences[-1].isoformat(),
+                reason,
                 extra=log_extra("occurrence_skipped"),
             )
         if plan.task is not None:

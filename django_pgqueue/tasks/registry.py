@@ -112,7 +112,8 @@ def discover_tasks(*extra_modules: str, log_errors: bool = True) -> dict[str, Ba
             if error is not None and log_errors:
                 logger.warning(
                     "%s cannot be imported, so its tasks are unavailable in this process: %s",
-                    *(name, describe_import_error(error)),
+                    name,
+                    describe_import_error(error),
                     extra=log_extra("tasks_not_imported"),
                 )
     return {name: error for name in names if (error := _IMPORT_RESULTS[name]) is not None}

@@ -126,7 +126,9 @@ class InMemoryQueue:
         self._unfinished.remove(job)
         logger.warning(
             "Job %s (%s) was left waiting by ImmediateBackend because %s. A real worker would run it later.",
-            *(job.job_id, job.task, reason),
+            job.job_id,
+            job.task,
+            reason,
             extra=log_extra("job_left_waiting", job),
         )
 

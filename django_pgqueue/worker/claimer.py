@@ -271,7 +271,8 @@ class JobClaimer:
             "as can happen in a failover"
             if has_run
             else "Job %s (%s): released to the queue, because the database's reply to the claim was lost",
-            *(lease.job_id, lease.task),
+            lease.job_id,
+            lease.task,
             extra=log_extra("claim_recovered", lease),
         )
         return AttemptOutcome.released(lease, started=has_run, note=note)

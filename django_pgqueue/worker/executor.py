@@ -275,12 +275,10 @@ class JobExecutor:
             text = format_exception_as_text(error)
             logger.warning(
                 "Job %s (%s): was already saved as done, but then raised %s: %s",
-                *(
-                    lease.job_id,
-                    lease.task,
-                    text.exception_class.rpartition(".")[2],
-                    first_line_of_error(error),
-                ),
+                lease.job_id,
+                lease.task,
+                text.exception_class.rpartition(".")[2],
+                first_line_of_error(error),
                 exc_info=get_loggable_exception(error, text),
                 extra=log_extra("raised_after_completion", lease),
             )
@@ -319,7 +317,9 @@ class JobExecutor:
                 if isinstance(error, ArgumentMismatch) and outcome.event is not None:
                     logger.warning(
                         "Job %s (%s): postponed, because this worker's version of the task rejects its arguments: %s",
-                        *(lease.job_id, lease.task, reason),
+                        lease.job_id,
+                        lease.task,
+                        reason,
                         extra=log_extra("argument_mismatch", lease),
                     )
                 return outcome
@@ -334,7 +334,9 @@ class JobExecutor:
         if job.run.completed:
             logger.warning(
                 "Job %s (%s): terminated; it was already saved as done but kept running past its timeout of %g s",
-                *(job.lease.job_id, job.lease.task, job.run.timeout),
+                job.lease.job_id,
+                job.lease.task,
+                job.run.timeout,
                 extra=log_extra("timed_out_after_completion", job.lease),
             )
             return AttemptOutcome.from_completed_job(job)
@@ -673,7 +675,8 @@ class UnimportableTaskTracker:
         if previous is None:
             logger.warning(
                 "The task %s is unknown to this worker, so its jobs are left for other workers: %s",
-                *(task, reason),
+                task,
+                reason,
                 extra={**log_extra("unknown_task"), "task": escape_unprintable(task)},
             )
 
@@ -734,7 +737,9 @@ def postpone_after_transaction_conflict(lease: Lease, error: BaseException) -> A
     reason = first_line_of_error(error)
     logger.info(
         "Job %s (%s): rolled back in a conflict with another transaction (%s); retrying shortly",
-        *(lease.job_id, lease.task, reason),
+        lease.job_id,
+        lease.task,
+        reason,
         extra=log_extra("conflict", lease),
     )
     delay = timedelta(seconds=random.uniform(*CONFLICT_DELAY_SECONDS))
@@ -761,7 +766,10 @@ def postpone_after_connect_failure(error: BaseException, lease: Lease) -> Attemp
     reason = f"no database connection available: {first_line_of_error(error)}"
     logger.warning(
         "Job %s (%s): %s; released to run again in %.1f s",
-        *(lease.job_id, lease.task, reason, delay.total_seconds()),
+        lease.job_id,
+        lease.task,
+        reason,
+        delay.total_seconds(),
         extra=log_extra("connection_unavailable", lease),
     )
     return AttemptOutcome.postponed(lease, delay, reason)

@@ -275,7 +275,9 @@ class Heartbeat:
         logger.warning(
             "Job %s (%s): this worker has lost the lease (generation %s). The job keeps running, "
             "but its result and any writes that require the lease will be rejected",
-            *(lease.job_id, lease.task, lease.generation),
+            lease.job_id,
+            lease.task,
+            lease.generation,
             extra=log_extra("lease_lost", lease),
         )
         send_signal(lease_lost, Job, job_id=lease.job_id, generation=lease.generation, worker=lease.worker)

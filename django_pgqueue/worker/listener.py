@@ -292,7 +292,9 @@ class CancellationHandler:
         lease = job.lease
         logger.info(
             "Job %s (%s) is being cancelled: %s",
-            *(lease.job_id, lease.task, status.value),
+            lease.job_id,
+            lease.task,
+            status.value,
             extra=log_extra("cancelling", lease),
         )
         if status == CancelStatus.DEQUEUED:

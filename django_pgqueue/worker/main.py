@@ -316,7 +316,9 @@ class Worker:
             logger.error(
                 "%s threads are stuck in jobs that timed out or were cancelled (%s). "
                 "Stopping with exit code %s so that a supervisor can restart the worker.",
-                *(len(abandoned), ", ".join(sorted(set(abandoned))), EXIT_ERROR),
+                len(abandoned),
+                ", ".join(sorted(set(abandoned))),
+                EXIT_ERROR,
                 extra=log_extra("threads_lost"),
             )
             self._has_failed = True
@@ -391,10 +393,8 @@ class MemoryMonitor:
         is_early = age < EARLY_RECYCLE_SECONDS
         (logger.warning if is_early else logger.info)(
             "Exiting with code 0 after the running jobs finish, so that a supervisor can restart the worker: %s%s",
-            *(
-                reason,
-                f"; the limit was reached after only {age:.0f} s, so consider raising it" if is_early else "",
-            ),
+            reason,
+            f"; the limit was reached after only {age:.0f} s, so consider raising it" if is_early else "",
             extra=log_extra("recycled"),
         )
         return True

@@ -188,7 +188,8 @@ class HealthFile:
                 self._has_logged_error = True
                 logger.warning(
                     "The health file %s cannot be written (%s). Liveness probes may report this worker as dead.",
-                    *(path, error.strerror),
+                    path,
+                    error.strerror,
                     extra=log_extra("health_file_write_failed"),
                 )
 

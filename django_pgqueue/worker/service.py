@@ -215,7 +215,8 @@ class ServiceThread:
         elif time.monotonic() - max(since, self._seen_connecting_at) > max_seconds:
             logger.warning(
                 "The worker's %s thread has waited %.0f s for a query; closing its connection and retrying",
-                *(self.role, max_seconds),
+                self.role,
+                max_seconds,
                 extra=log_extra("statement_stuck"),
             )
             shut_down_socket(connection)

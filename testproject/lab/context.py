@@ -184,7 +184,9 @@ class ScenarioContext:
         self.wait_for_query(
             f"generation {generation} of job {job_id} has reached {point!r}",
             "SELECT EXISTS (SELECT FROM lab_marks WHERE job_id = %s AND generation = %s AND point = %s)",
-            *(job_id, generation, point),
+            job_id,
+            generation,
+            point,
         )
 
     def wait_for_state(
@@ -195,7 +197,9 @@ class ScenarioContext:
         self.wait_for_query(
             f"job {job_id} is {state}{of}",
             "SELECT state = %s AND generation = COALESCE(%s, generation) FROM django_pgqueue_job WHERE id = %s",
-            *(state, generation, job_id),
+            state,
+            generation,
+            job_id,
             within=within,
         )
 

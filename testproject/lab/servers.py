@@ -192,7 +192,7 @@ class Server:
             if self.tcp is not None:  # the socket's name has the port too
                 options += f" -c listen_addresses=127.0.0.1 -p {self.tcp}"
             self._call(
-                *("pg_ctl", "start", "-w", "-t", "5", "-D", self.data, "-l", self.data / "log", "-o", options)
+                "pg_ctl", "start", "-w", "-t", "5", "-D", self.data, "-l", self.data / "log", "-o", options
             )
         return answer == 0
 

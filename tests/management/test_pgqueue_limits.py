@@ -36,7 +36,7 @@ def test_list_shows_limits_with_blocked_jobs_first() -> None:
 
 def test_limit_override_can_be_set_and_cleared() -> None:
     assert "concurrency 3, 80/h, burst 4" in run_command(
-        *("set", "a", "--concurrency", "3", "--rate", "20/15m", "--burst", "4", "--by", "anna")
+        "set", "a", "--concurrency", "3", "--rate", "20/15m", "--burst", "4", "--by", "anna"
     )
     assert LimitState.objects.get().set_by == "anna"
     run_command("clear", "a")

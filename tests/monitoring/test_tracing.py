@@ -304,7 +304,11 @@ def test_docs_example_exports_child_process_spans_before_exit(
     origin = "4bf92f3577b34da6a3ce929d0e0e4736"
     job = harness.enqueue("noop", headers=json.dumps({"traceparent": f"00-{origin}-00f067aa0ba902b7-01"}))
     worker = harness.worker(
-        *("--batch", "--pool", "processes", "--concurrency", "1"),
+        "--batch",
+        "--pool",
+        "processes",
+        "--concurrency",
+        "1",
         wait=False,
         env={
             "DJANGO_SETTINGS_MODULE": "traced_settings",
@@ -342,7 +346,12 @@ def test_psycopg_instrumentation_traces_the_queries_of_jobs_but_not_of_the_worke
     )
     count_jobs.enqueue()
     worker = harness.worker(
-        *("--pool", pool, "--concurrency", "1", "--max-tasks", "2"),
+        "--pool",
+        pool,
+        "--concurrency",
+        "1",
+        "--max-tasks",
+        "2",
         settings={"tasks": {"TASK_MODULES": [__name__]}},
         env={"DJANGO_SETTINGS_MODULE": "traced_settings", "PYTHONPATH": f"{tmp_path}:{ROOT}"},
     )

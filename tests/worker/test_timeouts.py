@@ -74,8 +74,14 @@ def test_subprocesses_are_killed_when_their_job_is_stopped(harness: ProcessHarne
     harness.enqueue(f"{TASKS}.start_subprocesses", cause == "timeout ignored", max_attempts=1)
     options = {"timeout": {"TIMEOUT": 2, "TIMEOUT_GRACE": 300}, "timeout ignored": {"TIMEOUT": 2}}
     worker = harness.worker(
-        *("--pool", "processes", "--concurrency", "1", "--lease", "60"),
-        *("--shutdown-timeout", "0" if cause == "shutdown" else "300"),
+        "--pool",
+        "processes",
+        "--concurrency",
+        "1",
+        "--lease",
+        "60",
+        "--shutdown-timeout",
+        "0" if cause == "shutdown" else "300",
         settings={"tasks": options.get(cause, {})},
     )
     started = harness.wait_note("started")

@@ -525,7 +525,9 @@ class Task:
             logger.warning(
                 "Job %s (%s): the return value has an unsupported type and was stored as None."
                 " If you do not need the result, set ignore_result=True. %s",
-                *(context.job_id, self.name, error),
+                context.job_id,
+                self.name,
+                error,
                 extra=log_extra("celery_result_discarded"),
             )
             return None
@@ -577,7 +579,9 @@ class Task:
                 raise
             logger.exception(
                 "Job %s (%s): the %s() method raised an exception",
-                *(self.request.context.job_id, self.name, name),
+                self.request.context.job_id,
+                self.name,
+                name,
                 extra=log_extra("celery_hook_failed"),
             )
 

@@ -96,7 +96,8 @@ class Command(BasePgQueueCommand):
         for name in get_queues_missing_from_settings(settings):
             logger.warning(
                 "Queue %r is not in TASKS[%r]['QUEUES'], so that backend cannot enqueue jobs to it.",
-                *(name, settings.backend),
+                name,
+                settings.backend,
                 extra=log_extra("unknown_queue"),
             )
         if is_threading_patched_by_gevent():
@@ -116,7 +117,9 @@ class Command(BasePgQueueCommand):
             logger.warning(
                 "The pool of DATABASES[%r] allows %s connections, but the concurrency is %s. "
                 "Jobs may have to wait for a connection.",
-                *(alias, size, settings.concurrency),
+                alias,
+                size,
+                settings.concurrency,
                 extra=log_extra("small_pool"),
             )
         return Worker(replace(settings, retry_tracebacks=should_log_every_job(options["verbosity"])))

@@ -209,7 +209,10 @@ class AsyncJobRunner:
         lease = job.lease
         logger.warning(
             "Job %s (%s): could not create an event loop (%s). Retrying in %g s.",
-            *(lease.job_id, lease.task, error, NO_LOOP_DELAY.total_seconds()),
+            lease.job_id,
+            lease.task,
+            error,
+            NO_LOOP_DELAY.total_seconds(),
             extra=log_extra("job_postponed", lease),
         )
         self._on_postponed(job, AttemptOutcome.snoozed(lease, NO_LOOP_DELAY))

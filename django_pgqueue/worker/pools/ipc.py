@@ -284,7 +284,9 @@ class ChildProcess:
             reason = "was cancelled" if self.killed_for.lease_state.cancel_requested else "timed out"
             logger.info(
                 "Killed a child process because job %s (%s) %s. Starting a replacement.",
-                *(lease.job_id, lease.task, reason),
+                lease.job_id,
+                lease.task,
+                reason,
                 extra=log_extra("child_killed", lease),
             )
         elif self.channel_error is None and self.recycle_reason is None:

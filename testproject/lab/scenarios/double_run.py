@@ -137,7 +137,8 @@ def _until(lab: ScenarioContext, attempt: int, point: str, what: str = "") -> No
     lab.wait_for_query(
         what or f"attempt {attempt} has reached {point!r}",
         "SELECT EXISTS (SELECT FROM lab_marks WHERE generation = %s AND point = %s)",
-        *(attempt, point),
+        attempt,
+        point,
     )
 
 

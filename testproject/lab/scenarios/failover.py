@@ -140,7 +140,8 @@ def async_failover(lab: ScenarioContext) -> None:
                 "SELECT count(DISTINCT job_id) = %s FROM django_pgqueue_rejection WHERE action = %s"
                 " AND verdict = 'superseded' AND generation = current_generation AND claimed_at < seen_claimed_at"
                 " AND worker LIKE 'worker-A-%%'",
-                *(len(known) + len(lost), action),
+                len(known) + len(lost),
+                action,
             )
         lab.check_value(
             "all new jobs are still running",

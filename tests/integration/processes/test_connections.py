@@ -281,7 +281,7 @@ def test_jobs_that_time_out_waiting_for_lock_do_not_leak_connections(
     url = harness.url if alias == "default" else harness.url.replace("?", "_other?", 1)
     harness.sql("CREATE TABLE IF NOT EXISTS locked_by_others (n int)", url=url)
     worker = harness.worker(
-        *("--concurrency", "2", "--lease", "30", "--pool", pool), settings={"tasks": {"TIMEOUT": 1}}
+        "--concurrency", "2", "--lease", "30", "--pool", pool, settings={"tasks": {"TIMEOUT": 1}}
     )
     with harness.connect(url) as blocker, blocker.transaction():
         blocker.execute("LOCK TABLE locked_by_others IN ACCESS EXCLUSIVE MODE")

@@ -39,7 +39,11 @@ def test_worker_warns_about_unsaved_schedule_in_lazily_imported_module(
     )
     harness.enqueue("reports.jobs.send")
     worker = harness.worker(
-        *("--batch", "--pool", pool, "--concurrency", "1"),
+        "--batch",
+        "--pool",
+        pool,
+        "--concurrency",
+        "1",
         wait=False,
         settings={"tasks": {"TASK_MODULES": ["reports"]}},
         env={"PYTHONPATH": str(tmp_path)},

@@ -42,7 +42,8 @@ def test_statistics_stay_consistent_after_connection_loss_and_worker_kill(
         "django_pgqueue_job",
         "worker_ids[cardinality(worker_ids)] = %s AND finished_at > now() - interval '1 s'"
         " - (SELECT now() - flushed_at FROM django_pgqueue_statsflush WHERE worker = %s)",
-        *(killed.id, killed.id),
+        killed.id,
+        killed.id,
     )
     assert harness.states() == {"done": total - failing, "failed": failing}
     missing = total - totals["done"] - totals["failed"]

@@ -201,7 +201,12 @@ def test_sentry_receives_one_event_per_failure(
     )
     job = harness.enqueue("tests.worker.tasks.fail_with_backoff", max_attempts=2)
     worker = harness.worker(
-        *("--pool", pool, "--concurrency", "1", "--max-tasks", "2"),
+        "--pool",
+        pool,
+        "--concurrency",
+        "1",
+        "--max-tasks",
+        "2",
         wait=False,
         settings={"tasks": {"TASK_MODULES": ["tests.worker.tasks"]}},
         env={

@@ -141,7 +141,11 @@ def test_follow_up_jobs_and_callbacks_run_in_their_tenants_schema(
     for headers in ('{"schema": "north"}', '{"schema": "south"}', None):
         harness.enqueue("customers.tasks.start", headers=headers)
     worker = harness.worker(
-        *("--pool", pool, "--concurrency", "2", "--batch"),
+        "--pool",
+        pool,
+        "--concurrency",
+        "2",
+        "--batch",
         wait=False,
         env={"DJANGO_SETTINGS_MODULE": "customers.settings", "PYTHONPATH": str(tmp_path)},
     )

@@ -42,7 +42,10 @@ def test_permanent_failure_sends_one_email_with_traceback(
     (tmp_path / "recipe_settings.py").write_text(BASE_SETTINGS + settings)
     job = harness.enqueue("tests.worker.tasks.fail", max_attempts=2)
     worker = harness.worker(
-        *("--concurrency", "1", "--max-tasks", "2"),
+        "--concurrency",
+        "1",
+        "--max-tasks",
+        "2",
         wait=False,
         settings={"tasks": {"TASK_MODULES": ["tests.worker.tasks"]}},
         env={
