@@ -344,7 +344,7 @@ def atomic_without_jit(alias: str) -> Iterator[None]:
 
 
 @contextmanager
-def atomic_with_lock_timeout(alias: str, *, wait: bool = False) -> Iterator[None]:
+def atomic_with_short_lock_timeout(alias: str, *, wait: bool = False) -> Iterator[None]:
     """Run an atomic block whose statements fail quickly instead of waiting for a database lock.
 
     Use this for work that can be retried later. If `wait` is true, no lock timeout is set.

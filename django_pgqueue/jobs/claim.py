@@ -19,7 +19,7 @@ from django.db.models.expressions import RawSQL
 from psycopg.sql import Literal
 
 from ..constants import LEASE, MAX_GENERATION, MAX_WORKER_IDS, JobWriteKind, Verdict
-from ..db.connections import atomic_with_lock_timeout
+from ..db.connections import atomic_with_short_lock_timeout
 from ..db.errors import RowErrorBackoff, is_lock_timeout, process_batch_isolating_errors
 from ..db.routing import get_queue_database
 from ..db.sql import CLAIM_ARRAYS, CLAIM_TIME, claimed_at_sql, fetch_all, unnest_sql
@@ -447,7 +447,7 @@ class ReclaimGracePeriod:
         table is locked, owners cannot renew, so this records an outage and raises OperationalError.
         """
         try:
-            with atomic_with_lock_timeout(self._using), connections[self._using].cursor() as cursor:
+            with atomic_with_short_lock_timeout(self._using), connections[self._using].cursor() as cursor:
                 # Same lock as a renewal.
                 cursor.execute("LOCK TABLE django_pgqueue_job IN ROW EXCLUSIVE MODE")
                 cursor.execute(self._statement, params)

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from django.db import connections
 
 from ..constants import WAITING_STATES, FailureKind, JobWriteKind, State, Verdict
-from ..db.connections import atomic_with_lock_timeout, bypass_current_transaction
+from ..db.connections import atomic_with_short_lock_timeout, bypass_current_transaction
 from ..db.errors import first_line_of_error, is_transient_error
 from ..db.sql import CLAIM_TIME, claimed_at_sql
 from ..log import log_extra, logger
@@ -216,7 +216,7 @@ def record_rejections(rejections: Sequence[RejectedWrite], *, using: str, wait: 
         for item in rejections
     ]
     try:
-        with bypass_current_transaction(using), atomic_with_lock_timeout(using, wait=wait):
+        with bypass_current_transaction(using), atomic_with_short_lock_timeout(using, wait=wait):
             Rejection.objects.using(using).bulk_create(rows)
     except Exception as error:
         if is_transient_error(error):

@@ -12,7 +12,7 @@ from typing import Any
 
 from django.db import DatabaseError, transaction
 
-from ..db.connections import atomic_with_lock_timeout
+from ..db.connections import atomic_with_short_lock_timeout
 from ..db.errors import RowErrorBackoff, is_transient_error, process_batch_isolating_errors
 from ..db.routing import get_queue_database
 from ..db.sql import CLAIM_TIME, fetch_all
@@ -79,7 +79,7 @@ class JobExpirer:
         cancelled_rows: list[Any] = []
 
         def cancel_expired_batch(ids: Sequence[int] | None) -> None:
-            with atomic_with_lock_timeout(self.using):
+            with atomic_with_short_lock_timeout(self.using):
                 rows = fetch_all(EXPIRE, {**params, "only_ids": ids}, self.using)
             cancelled_rows.extend(rows)
 
@@ -88,7 +88,7 @@ class JobExpirer:
         except DatabaseError as error:
             if is_transient_error(error):
                 raise
-            with atomic_with_lock_timeout(self.using):
+            with atomic_with_short_lock_timeout(self.using):
                 expired_ids = [row[0] for row in fetch_all(SELECT_EXPIRED_JOBS, params, self.using)]
             process_batch_isolating_errors(cancel_expired_batch, expired_ids, self.row_errors.record_error)
         if keys := {row[6]: None for row in cancelled_rows if row[6] is not None}:
@@ -199,7 +199,7 @@ class ExhaustedJobFinalizer:
         finished: list[JobEndedByQueue] = []
 
         def finalize_job_batch(part: Sequence[LeaseKey]) -> None:
-            with atomic_with_lock_timeout(self.using):
+            with atomic_with_short_lock_timeout(self.using):
                 finished.extend(
                     finalize_exhausted_jobs(held=held, job_ids=[key[0] for key in part], using=self.using)
                 )

@@ -18,7 +18,7 @@ from django.db import DatabaseError, connections
 
 from ..conf import ALL_QUEUES, Options, backend_aliases, get_raw_backend_options, parse_backend_options
 from ..constants import FINISHED_STATES, State
-from ..db.connections import atomic_with_lock_timeout
+from ..db.connections import atomic_with_short_lock_timeout
 from ..db.errors import (
     RowErrorBackoff,
     first_line_of_error,
@@ -308,7 +308,7 @@ class DeadWorkerPruner:
     def run_once(self) -> int:
         """Delete the rows and return their number. Lock timeouts and errors from triggers are ignored."""
         try:
-            with atomic_with_lock_timeout(self.using), connections[self.using].cursor() as cursor:
+            with atomic_with_short_lock_timeout(self.using), connections[self.using].cursor() as cursor:
                 cursor.execute(PRUNE_WORKERS)
                 return int(cursor.rowcount)
         except DatabaseError as error:
@@ -434,7 +434,7 @@ def execute_prune_statement(
 
     The statement runs in a transaction with a short lock timeout, unless `wait` is true.
     """
-    with atomic_with_lock_timeout(using, wait=wait), connections[using].cursor() as cursor:
+    with atomic_with_short_lock_timeout(using, wait=wait), connections[using].cursor() as cursor:
         cursor.execute(statement, params)
         return PagePruneResult(*cursor.fetchone())
 

@@ -17,7 +17,7 @@ from typing import Any
 from django.db import DatabaseError, connections
 
 from ..constants import State
-from ..db.connections import atomic_with_lock_timeout
+from ..db.connections import atomic_with_short_lock_timeout
 from ..db.errors import first_line_of_error, is_lock_timeout, is_transient_error
 from ..jobs.lease import Lease
 from ..jobs.outcomes import AttemptOutcome, JobEndedByQueue, OutcomeSaveResult
@@ -341,7 +341,7 @@ class StatsFlusher:
         deltas = {key: count for key, count in deltas.items() if not count.is_empty}
         if deltas:
             try:
-                with atomic_with_lock_timeout(self.using), connections[self.using].cursor() as cursor:
+                with atomic_with_short_lock_timeout(self.using), connections[self.using].cursor() as cursor:
                     cursor.execute(FLUSH, self._build_flush_query_params(deltas))
             except DatabaseError as error:
                 if is_transient_error(error) or is_lock_timeout(error):
@@ -400,7 +400,7 @@ class StatsPruner:
         """Delete one batch of old statistics rows, skipping locked rows, and return the number deleted."""
         params: dict[str, Any] = {"keep": STATS_RETENTION, "limit": PRUNE_BATCH_SIZE}
         try:
-            with atomic_with_lock_timeout(self.using), connections[self.using].cursor() as cursor:
+            with atomic_with_short_lock_timeout(self.using), connections[self.using].cursor() as cursor:
                 cursor.execute(PRUNE_STATS, params)
                 return int(cursor.rowcount)
         except DatabaseError as error:

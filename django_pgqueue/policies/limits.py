@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 from django.db import DatabaseError, connections, transaction
 
-from ..db.connections import atomic_with_lock_timeout
+from ..db.connections import atomic_with_short_lock_timeout
 from ..db.errors import first_line_of_error, is_lock_timeout, process_batch_isolating_errors
 from ..db.sql import fetch_all
 from ..jobs.lease import Lease, QueuePosition
@@ -250,7 +250,7 @@ def update_limit_settings_from_jobs(keys: Sequence[str], *, using: str) -> list[
     locked_keys: list[str] = []
 
     def update_batch_of_limits(batch: Sequence[str]) -> None:
-        with atomic_with_lock_timeout(using), connections[using].cursor() as cursor:
+        with atomic_with_short_lock_timeout(using), connections[using].cursor() as cursor:
             cursor.execute(SYNC_LIMIT_RULES, {"keys": list(batch)})
 
     process_batch_isolating_errors(

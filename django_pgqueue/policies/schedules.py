@@ -21,7 +21,7 @@ from django.db import DatabaseError, connections, transaction
 from ..compat import InvalidTask, Task, TaskResult, TaskResultDoesNotExist
 from ..conf import are_schedules_enabled
 from ..constants import ScheduleCatchUpPolicy, ScheduleOverlapPolicy
-from ..db.connections import atomic_with_lock_timeout
+from ..db.connections import atomic_with_short_lock_timeout
 from ..db.errors import (
     first_line_of_error,
     is_lock_timeout,
@@ -216,7 +216,7 @@ class Scheduler:
         A schedule is skipped if its row is locked or has changed since it was read, because another worker
         may be handling it.
         """
-        with atomic_with_lock_timeout(self.using), transaction.atomic(using=self.using):
+        with atomic_with_short_lock_timeout(self.using), transaction.atomic(using=self.using):
             with connections[self.using].cursor() as cursor:
                 params: dict[str, Any] = {
                     "ids": [plan.schedule.id for plan in plans],

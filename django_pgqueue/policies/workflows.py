@@ -18,7 +18,7 @@ from django.db import DatabaseError, connections, transaction
 
 from ..compat import InvalidTask
 from ..constants import State, Verdict
-from ..db.connections import atomic_with_lock_timeout
+from ..db.connections import atomic_with_short_lock_timeout
 from ..db.errors import RowErrorBackoff, is_transient_error, process_batch_isolating_errors
 from ..db.notify import notify_workers_after_commit
 from ..db.routing import get_queue_database
@@ -465,11 +465,11 @@ class StuckWorkflowScanner:
         }
 
         def unblock_batch(batch: Sequence[int]) -> None:
-            with atomic_with_lock_timeout(self.using):
+            with atomic_with_short_lock_timeout(self.using):
                 unblock_dependents(children=batch, using=self.using).notify_workers(using=self.using)
 
         def cancel_batch(batch: Sequence[int]) -> None:
-            with atomic_with_lock_timeout(self.using):
+            with atomic_with_short_lock_timeout(self.using):
                 cancelled = cancel_dependents({unsuccessful[child] for child in batch}, using=self.using)
             report_cancelled_dependents(cancelled, using=self.using)
             cancelled_prerequisites = [job.job_id for job in cancelled if job.has_dependents]

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from django.db import DatabaseError, connections
 
 from ..constants import MAX_GENERATION, PREFETCH, State
-from ..db.connections import atomic_with_lock_timeout
+from ..db.connections import atomic_with_short_lock_timeout
 from ..db.errors import (
     MAX_TRACKED_ROWS,
     RowErrorBackoff,
@@ -456,7 +456,7 @@ class ExpiredLeaseReclaimer:
         settings = self._settings
         try:
             # A worker with jobs must not wait for a table lock, because its loop also enforces their timeouts.
-            with atomic_with_lock_timeout(settings.using, wait=len(self._registry) == 0):
+            with atomic_with_short_lock_timeout(settings.using, wait=len(self._registry) == 0):
                 return check_for_expired_leases(
                     queues=settings.queues,
                     excluded_queues=settings.excluded,
@@ -497,7 +497,7 @@ class ExpiredLeaseReclaimer:
         """
         keys_by_id = {key[0]: key for key in keys}
         using = self._settings.using
-        with atomic_with_lock_timeout(using), connections[using].cursor() as cursor:
+        with atomic_with_short_lock_timeout(using), connections[using].cursor() as cursor:
             cursor.execute(sql, [list(keys_by_id)])
             return [JobWithExpiredLease(keys_by_id[job_id], *flags) for job_id, *flags in cursor.fetchall()]
 
@@ -506,7 +506,7 @@ class ExpiredLeaseReclaimer:
         leases: list[Lease] = []
 
         def reclaim_subset_of_jobs(part: Sequence[LeaseKey]) -> None:
-            with atomic_with_lock_timeout(settings.using):
+            with atomic_with_short_lock_timeout(settings.using):
                 queue_filter = self._selector.get_queue_filter()
                 batch = reclaim(
                     queues=queue_filter["queues"],

@@ -18,7 +18,7 @@ from django.db import DatabaseError, InterfaceError, OperationalError, connectio
 
 from .. import constants
 from ..constants import State
-from ..db.connections import atomic_with_lock_timeout
+from ..db.connections import atomic_with_short_lock_timeout
 from ..db.errors import (
     RowErrorBackoff,
     first_line_of_error,
@@ -146,7 +146,7 @@ class Heartbeat:
         self._save_job_progress(jobs)
         self._save_rejected_renewals()
         try:
-            with atomic_with_lock_timeout(self._using), connections[self._using].cursor() as cursor:
+            with atomic_with_short_lock_timeout(self._using), connections[self._using].cursor() as cursor:
                 cursor.execute(
                     UPSERT_WORKER_SQL, {**self._get_worker_row(), "lease_seconds": self._lease_seconds}
                 )
@@ -285,7 +285,7 @@ class Heartbeat:
     def _deregister_worker(self) -> None:
         try:
             self._save_rejected_renewals()
-            with suppress_lock_timeout(), atomic_with_lock_timeout(self._using):
+            with suppress_lock_timeout(), atomic_with_short_lock_timeout(self._using):
                 Worker.objects.using(self._using).filter(pk=self._get_worker_row()["id"]).delete()
         except (DatabaseError, InterfaceError) as error:  # The row is only informational.
             logger.info(

@@ -13,7 +13,7 @@ from django.db.models import Sum
 from django.db.models.functions import Now
 
 from django_pgqueue.constants import State, Verdict
-from django_pgqueue.db.connections import atomic_with_lock_timeout
+from django_pgqueue.db.connections import atomic_with_short_lock_timeout
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from django_pgqueue.models import JobStats, StatsFlush
@@ -124,12 +124,12 @@ def test_flush_retried_after_lost_reply_does_not_double_count(monkeypatch: pytes
 
     @contextmanager
     def disconnect_after_commit(alias: str) -> Iterator[None]:
-        with atomic_with_lock_timeout(alias):
+        with atomic_with_short_lock_timeout(alias):
             yield
         raise OperationalError("server closed the connection unexpectedly")
 
     with monkeypatch.context() as patch, pytest.raises(OperationalError):
-        patch.setattr(stats, "atomic_with_lock_timeout", disconnect_after_commit)
+        patch.setattr(stats, "atomic_with_short_lock_timeout", disconnect_after_commit)
         flush.run_once()
     assert totals()["claimed"] == 1
     collector.record_claims([make_lease_for_queue("q")])  # Recorded before the retry.
