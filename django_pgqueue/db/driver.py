@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import select
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary
@@ -32,7 +32,6 @@ _REVALIDATION = "RevalidateCachedQuery"
 _CACHED_PLAN = "0A000"
 _NO_SUCH_STATEMENT = "26000"
 _PSYCOPG_STATEMENT_PREFIX = "_pg3_"
-STATEMENT_PREFIX = "pgqueue_"  # For statements that the queue prepares without psycopg's cursors.
 
 
 def is_stale_statement_error(error: BaseException) -> bool:
@@ -45,9 +44,7 @@ def is_stale_statement_error(error: BaseException) -> bool:
         return False
     if cause.sqlstate == _CACHED_PLAN:
         return cause.diag.source_function == _REVALIDATION
-    return cause.sqlstate == _NO_SUCH_STATEMENT and any(
-        name in str(cause) for name in (_PSYCOPG_STATEMENT_PREFIX, STATEMENT_PREFIX)
-    )
+    return cause.sqlstate == _NO_SUCH_STATEMENT and _PSYCOPG_STATEMENT_PREFIX in str(cause)
 
 
 if TYPE_CHECKING:
@@ -103,7 +100,7 @@ _RESET_SESSION = SQL(
 _UNLOCK = "SELECT pg_advisory_unlock_all()"
 # Release advisory locks and check for statements to deallocate. This is prepared, because planning it would
 # take most of the reset's time.
-_RESET_PREPARED = {"pgqueue_left": f"{_UNLOCK}, EXISTS (SELECT FROM pg_prepared_statements WHERE from_sql)"}
+_UNLOCK_AND_CHECK = f"{_UNLOCK}, EXISTS (SELECT FROM pg_prepared_statements WHERE from_sql)"
 # This takes as long as the rest of the reset.
 _DEALLOCATE = SQL(
     "DO $$ DECLARE own text; BEGIN"
@@ -125,14 +122,14 @@ if psycopg.__version__ not in ("3.2.0", "3.2.1", "3.2.2", "3.2.3"):
 class _InitialSessionState(NamedTuple):
     """The state of a database connection before any job used it, and the SQL to restore that state.
 
-    `prepared_names` lists the queue's own prepared statements on the connection. It is None if the connection
-    cannot keep such statements, for example behind PgBouncer.
+    `can_prepare` says whether the reset uses a prepared statement. It cannot behind a pooler such as PgBouncer, or
+    if psycopg also prepares statements, because psycopg sometimes deallocates them all.
     """
 
     attributes: tuple[object, ...]
     adapters: AdaptersMap
     statements: bytes
-    prepared_names: set[str] | None
+    can_prepare: bool
     settings: Mapping[str, str]
     role: str | None
 
@@ -153,11 +150,18 @@ def record_initial_session_state(
         _get_connection_attributes(raw),
         AdaptersMap(raw.adapters),
         statements,
-        set() if can_prepare else None,
+        can_prepare,
         settings,
         role,
     )
-    ensure_statements_prepared(raw, _RESET_PREPARED)
+    if can_prepare:
+        _prepare_reset_statement(raw)
+
+
+def _prepare_reset_statement(raw: RawConnection) -> None:
+    # This bypasses psycopg's statement cache. Unlike PREPARE, it also leaves `from_sql` false.
+    with raw.lock, suppress(psycopg.errors.DuplicatePreparedStatement):
+        _raise_if_failed(raw.pgconn.prepare(b"pgqueue_left", _UNLOCK_AND_CHECK.encode()))
 
 
 def _get_connection_attributes(raw: RawConnection) -> tuple[object, ...]:
@@ -193,15 +197,13 @@ def ping_and_set_application_name(raw: RawConnection, name: str, *, timeout: flo
                 pgconn.consume_input()
             if (reply := pgconn.get_result()) is None:
                 break
-            raise_on_failed_result([reply])
+            _raise_if_failed(reply)
     except psycopg.Error:
         return False
     state = _INITIAL_STATES[raw]
     if state.settings["application_name"] != name:
         settings = {**state.settings, "application_name": name}
-        statements = _build_session_reset_sql(
-            raw, settings, state.role, can_prepare=state.prepared_names is not None
-        )
+        statements = _build_session_reset_sql(raw, settings, state.role, can_prepare=state.can_prepare)
         _INITIAL_STATES[raw] = state._replace(settings=settings, statements=statements)
     return True
 
@@ -260,10 +262,10 @@ def reset_session(raw: RawConnection) -> bool:
         vars(raw)[handlers].clear()
     try:
         result = execute_raw(raw, state.statements)
-    except psycopg.errors.InvalidSqlStatementName:
-        ensure_statements_prepared(raw, _RESET_PREPARED)
+    except psycopg.errors.InvalidSqlStatementName:  # The job deallocated the statement.
+        _prepare_reset_statement(raw)
         result = execute_raw(raw, state.statements)
-    if state.prepared_names is not None and result.get_value(0, 1) == b"t":
+    if state.can_prepare and result.get_value(0, 1) == b"t":
         execute_raw(raw, _DEALLOCATE.as_bytes(raw))
     while raw.pgconn.notifies():  # Discard notifications left over from a job's LISTEN.
         pass
@@ -283,49 +285,6 @@ def reset_pooled_session(raw: RawConnection) -> None:
         )
 
 
-# Applies to the statements sent in the same query. Their plans are cached until a table is altered or
-# analyzed.
-_USE_GENERIC_PLANS = "SET LOCAL plan_cache_mode = force_generic_plan; SET LOCAL enable_seqscan = off"
-
-
-def ensure_statements_prepared(
-    raw: RawConnection, statements: Mapping[str, str], *, warmup_sql: str = ""
-) -> bool:
-    """Prepare named statements for the lifetime of the connection, unless they are already prepared.
-
-    Args:
-        raw: The psycopg connection.
-        statements: Maps statement names to SQL.
-        warmup_sql: Executes the statements without side effects, to cache plans that suit any table size.
-
-    Returns:
-        Whether the statements are available. They cannot be prepared inside a transaction, behind a pooler,
-        on a connection that is not reused, or if psycopg also prepares statements, because it sometimes
-        deallocates them all.
-    """
-    state = _INITIAL_STATES.get(raw)
-    if state is None or state.prepared_names is None:
-        return False
-    if statements.keys() <= state.prepared_names:
-        return True
-    if raw.info.transaction_status != TransactionStatus.IDLE:
-        return False
-    for name, text in statements.items():
-        with suppress(psycopg.errors.DuplicatePreparedStatement):
-            prepare_statement(raw, name, text)
-    if warmup_sql:
-        execute_raw(raw, f"{_USE_GENERIC_PLANS}; {warmup_sql}".encode())
-    state.prepared_names.update(statements)
-    return True
-
-
-def prepare_statement(raw: RawConnection, name: str, text: str) -> None:
-    """Create a named prepared statement, bypassing psycopg's statement cache. Raise psycopg.Error on failure."""
-    with raw.lock:
-        raw.pgconn.send_prepare(name.encode(), text.encode())
-        raise_on_failed_result(_wait_for_results(raw))
-
-
 def execute_raw(raw: RawConnection, statements: bytes) -> PGresult:
     """Execute SQL directly through libpq, avoiding cursor overhead, and return the last statement's result.
 
@@ -334,43 +293,16 @@ def execute_raw(raw: RawConnection, statements: bytes) -> PGresult:
     """
     with raw.lock:
         reply = raw.pgconn.exec_(statements)
-    _check_query_results(raw, [reply])
+    _raise_if_failed(reply)
     return reply
 
 
-def execute_raw_with_all_results(raw: RawConnection, statements: bytes) -> list[PGresult]:
-    """Execute statements like `execute_raw()`, but return the result of each one."""
-    with raw.lock:
-        raw.pgconn.send_query(statements)
-        replies = _wait_for_results(raw)
-    _check_query_results(raw, replies)
-    return replies
-
-
-def _wait_for_results(raw: RawConnection) -> list[PGresult]:
-    from psycopg.generators import execute  # Private, so it is imported only when a worker needs it.
-
-    results: list[PGresult] = raw.wait(execute(raw.pgconn))
-    return results
-
-
-def raise_on_failed_result(results: Sequence[PGresult]) -> None:
-    """Raise the psycopg.Error for the first failed result, or OperationalError if the connection was lost."""
-    for result in results:
-        if result.status == ExecStatus.FATAL_ERROR:
-            if result.error_field(DiagnosticField.SQLSTATE) is None:  # The error comes from libpq.
-                raise psycopg.OperationalError(result.get_error_message())
-            raise psycopg.errors.error_from_result(result)
-
-
-def _check_query_results(raw: RawConnection, replies: Sequence[PGresult]) -> None:
-    try:
-        raise_on_failed_result(replies)
-    except psycopg.errors.InvalidSqlStatementName:
-        state = _INITIAL_STATES.get(raw)
-        if state and state.prepared_names:
-            state.prepared_names.clear()  # A job has deallocated the prepared statements.
-        raise
+def _raise_if_failed(result: PGresult) -> None:
+    """Raise the psycopg.Error for a failed result, or OperationalError if the connection was lost."""
+    if result.status == ExecStatus.FATAL_ERROR:
+        if result.error_field(DiagnosticField.SQLSTATE) is None:  # The error comes from libpq.
+            raise psycopg.OperationalError(result.get_error_message())
+        raise psycopg.errors.error_from_result(result)
 
 
 def is_idle_connection_lost(raw: RawConnection) -> bool:

@@ -66,13 +66,12 @@ SAVE_OUTCOMES = f"""
         ORDER BY j.id FOR UPDATE OF j {{wait}}
     )
     UPDATE django_pgqueue_job AS j
-    SET state = {_NEXT_STATE}, lease_until = NULL,
+    SET state = {_NEXT_STATE}, lease_until = NULL, result = e.result::jsonb,
         attempts = GREATEST(j.attempts - e.refunds_attempt::int, 0),
         started_at = CASE WHEN e.state = 'cancelled' AND e.refunds_attempt THEN NULL ELSE j.started_at END,
         run_after = CASE WHEN {_NEXT_STATE} IN ('ready', 'blocked', 'scheduled')
                          THEN COALESCE(clock_timestamp() + e.delay, j.run_after) ELSE j.run_after END,
-        finished_at = CASE WHEN {_NEXT_STATE} IN ('ready', 'blocked', 'scheduled') THEN NULL ELSE clock_timestamp() END,
-        result = e.result::jsonb
+        finished_at = CASE WHEN {_NEXT_STATE} IN ('ready', 'blocked', 'scheduled') THEN NULL ELSE clock_timestamp() END
     FROM ending AS e
     WHERE j.id = ANY (ARRAY(SELECT id FROM held)) AND j.state = 'running' AND e.id = j.id
       AND e.generation = j.generation AND j.last_attempted_at = {claimed_at_sql("e")}

@@ -2,9 +2,6 @@
 
 This is the SQL behind `context.complete()` and `context.fence()`, whose transactions are in `jobs.fence`. The
 `UPDATE` that the worker runs after a task returns is in `jobs.finish`.
-
-Connections that a worker reuses lock and finish the job with prepared statements, because planning dominates
-their cost. Other connections, such as those behind a pooler, use the equivalent general statements.
 """
 
 from __future__ import annotations
@@ -13,24 +10,19 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
-from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import DurationField, FilteredRelation, JSONField, Q, Value
 from django.db.models.functions import Cast
-from psycopg.errors import DivisionByZero, InvalidSqlStatementName
-from psycopg.pq import Escaping, TransactionStatus
 from psycopg.rows import tuple_row
 
 from ..constants import JobWriteKind, State, Verdict
-from ..db.connections import bypass_current_transaction, get_backend_pid, in_nested_atomic_block
-from ..db.driver import RawConnection, ensure_statements_prepared, execute_raw, execute_raw_with_all_results
-from ..db.sql import claimed_at_sql
+from ..db.connections import bypass_current_transaction, get_backend_pid
 from ..models import Effect, Job, Prerequisite
 from ..models.querysets import ClockTimestamp
-from . import finish
 from .finish import AcceptedWrites
 from .lease import ClaimedJob, Lease, from_epoch_microseconds
 from .outcomes import AttemptOutcome
+from .progress import save_progress
 from .rejections import diagnose_failed_job_updates, record_rejections
 
 
@@ -138,85 +130,46 @@ class JobRowLock:
     transaction_id: int
 
 
-# Locks the row of one claim until the caller commits. Returns the remaining lease time and the transaction ID. The CTE
-# makes PostgreSQL read the clock after waiting for the lock, because the lease can expire during that wait.
-# Index: primary key.
-LOCK_JOB = f"""
+# Each statement below is planned on every call, so it uses no joins. Times are returned as numbers, because the
+# task may have changed DateStyle or IntervalStyle.
+
+# Locks the row of one claim until the caller commits. Returns the seconds left on the lease and the transaction
+# ID. The CTE makes PostgreSQL read the clock after waiting for the lock, because the lease can expire during that
+# wait. Index: primary key.
+LOCK_JOB = """
     WITH held AS MATERIALIZED (
-        SELECT j.lease_until
-        FROM (SELECT %(id)s::bigint, %(generation)s::bigint, %(claimed)s::bigint) AS w (id, generation, claimed)
-        JOIN django_pgqueue_job AS j
-            ON j.id = w.id AND j.generation = w.generation AND j.last_attempted_at = {claimed_at_sql("w")}
-        WHERE j.state = 'running' FOR NO KEY UPDATE OF j
+        SELECT lease_until FROM django_pgqueue_job
+        WHERE id = %(id)s AND generation = %(generation)s AND state = 'running'
+          AND last_attempted_at = 'epoch'::timestamptz + %(claimed)s * interval '1 microsecond'
+        FOR NO KEY UPDATE
     )
-    SELECT lease_until - clock_timestamp(), pg_current_xact_id()::text::bigint FROM held
+    SELECT date_part('epoch', lease_until - clock_timestamp()), pg_current_xact_id()::text FROM held
 """
+
+
+def lock_job(lease: Lease, connection: BaseDatabaseWrapper) -> JobRowLock | None:
+    """Lock the job's row until the transaction ends, waiting for any other lock on the row.
+
+    Return None if this worker no longer owns the job.
+    """
+    params = {"id": lease.job_id, "generation": lease.generation, "claimed": lease.claimed}
+    with connection.cursor() as cursor:
+        cursor.execute(LOCK_JOB, params)
+        row = cursor.fetchone()
+    return None if row is None else JobRowLock(timedelta(seconds=row[0]), int(row[1]))
+
 
 # Marks one job as done and returns the finish time in microseconds since 1970. Matches no row unless it runs
 # in the transaction in which LOCK_JOB locked the row. `finish.SAVE_OUTCOMES`, which handles batches, takes
 # several times as long. Index: primary key.
-COMPLETE_LOCKED_JOB = f"""
-    WITH ending (id, generation, claimed, result) AS NOT MATERIALIZED (
-        SELECT %(id)s::bigint, %(generation)s::bigint, %(claimed)s::bigint, %(result)s::jsonb
-    )
-    UPDATE django_pgqueue_job AS j
-    SET state = 'done', lease_until = NULL, finished_at = clock_timestamp(), result = e.result
-    FROM ending AS e
-    WHERE j.id = e.id AND j.generation = e.generation AND j.last_attempted_at = {claimed_at_sql("e")}
-      AND j.state = 'running' AND pg_current_xact_id()::text::bigint = %(transaction_id)s::bigint
-    RETURNING (extract(epoch FROM j.finished_at) * 1000000)::bigint
+COMPLETE_LOCKED_JOB = """
+    UPDATE django_pgqueue_job
+    SET state = 'done', finished_at = clock_timestamp(), lease_until = NULL, result = %(result)s::jsonb
+    WHERE id = %(id)s AND generation = %(generation)s AND state = 'running'
+      AND last_attempted_at = 'epoch'::timestamptz + %(claimed)s * interval '1 microsecond'
+      AND pg_current_xact_id() = %(transaction_id)s::xid8
+    RETURNING (extract(epoch FROM finished_at) * 1000000)::bigint
 """
-
-
-_NUMBERED_PARAMS = {"id": "$1", "generation": "$2", "claimed": "$3", "result": "$4", "transaction_id": "$5"}
-
-_PREPARED_STATEMENTS = {
-    "pgqueue_hold": f"SELECT date_part('epoch', lasts), xid FROM ({LOCK_JOB % _NUMBERED_PARAMS}) AS held (lasts, xid)",
-    # If no row was updated, the division by zero prevents the COMMIT that is sent in the same round trip.
-    "pgqueue_end": f"WITH ended (at) AS ({COMPLETE_LOCKED_JOB % _NUMBERED_PARAMS}) "
-    "SELECT max(at), 1 / count(*) FROM ended",
-}
-_PLAN_PREPARED_STATEMENTS = (
-    "EXPLAIN EXECUTE pgqueue_hold(0, 0, 0); EXPLAIN EXECUTE pgqueue_end(0, 0, 0, NULL, 0)"
-)
-# Tasks whose completion failed because they deallocated the prepared statements inside the transaction. They
-# are completed with the unprepared statement from then on.
-_tasks_that_deallocate: set[str] = set()
-
-
-def lock_job(lease: Lease, connection: BaseDatabaseWrapper) -> JobRowLock | None:
-    """Lock the job's row until the transaction ends. Return None if this worker no longer owns the job.
-
-    When possible, a prepared statement is sent together with BEGIN to save a round trip.
-    """
-    raw: Any = connection.connection
-    has_default_options = raw is not None and raw.isolation_level is raw.read_only is raw.deferrable is None
-    if not (has_default_options and raw.pgconn.transaction_status == TransactionStatus.IDLE):
-        return lock_job_without_prepared_statement(lease, using=connection.alias)
-    with connection.wrap_database_errors:
-        if ensure_statements_prepared(raw, _PREPARED_STATEMENTS, warmup_sql=_PLAN_PREPARED_STATEMENTS):
-            try:
-                row = execute_raw(raw, b"BEGIN; EXECUTE pgqueue_hold(%d, %d, %d)" % lease.key)
-                if row.ntuples:
-                    remaining = timedelta(seconds=float(row.get_value(0, 0) or 0))
-                    return JobRowLock(remaining, int(row.get_value(0, 1) or 0))
-                # Check again: if the table was rewritten during the lock wait, EXECUTE used an outdated
-                # snapshot.
-            except InvalidSqlStatementName:  # The task deallocated it. The transaction is still empty.
-                raw.rollback()
-    return lock_job_without_prepared_statement(lease, using=connection.alias)
-
-
-def lock_job_without_prepared_statement(lease: Lease, *, using: str) -> JobRowLock | None:
-    """Lock the job's row with an ordinary query, waiting for any other lock on the row.
-
-    The lock lasts until the transaction ends. Return None if this worker no longer owns the job.
-    """
-    params = {"id": lease.job_id, "generation": lease.generation, "claimed": lease.claimed}
-    with connections[using].cursor() as cursor:
-        cursor.execute(LOCK_JOB, params)
-        row = cursor.fetchone()
-    return None if row is None else JobRowLock(*row)
 
 
 def complete_job(
@@ -224,60 +177,23 @@ def complete_job(
 ) -> AcceptedWrites:
     """Mark a job as done in the transaction that locked its row.
 
-    Change nothing and return an empty result if the worker no longer owns the job, or if the transaction
-    `transaction_id` has ended. When possible, COMMIT is sent with the update to save a round trip.
+    Return an empty result if the worker no longer owns the job, or if the transaction `transaction_id` has
+    ended. The caller must then roll back.
     """
-    if outcome.progress is not None:
-        if get_transaction_id(connection) != transaction_id:
-            return {}
-        return finish.save_outcomes([outcome], using=connection.alias, wait=True)
-    lease, raw = outcome.lease, connection.connection
-    result = outcome.result
-    is_outermost = not in_nested_atomic_block(connection)
-    is_ascii = result is None or result.isascii()  # ASCII is valid in every client encoding.
-    if (
-        is_outermost
-        and is_ascii
-        and lease.task not in _tasks_that_deallocate
-        and ensure_statements_prepared(raw, _PREPARED_STATEMENTS)
-    ):
-        with connection.wrap_database_errors:
-            finished_at = _complete_and_commit(lease, result, raw, transaction_id)
-    else:
-        params = {
-            "id": lease.job_id,
-            "generation": lease.generation,
-            "claimed": lease.claimed,
-            "result": result,
-            "transaction_id": transaction_id,
-        }
-        with connection.cursor() as cursor:
-            cursor.execute(COMPLETE_LOCKED_JOB, params)
-            (finished_at,) = cursor.fetchone() or (None,)
-    return {} if finished_at is None else {lease.key: (State.DONE, from_epoch_microseconds(int(finished_at)))}
-
-
-def _complete_and_commit(
-    lease: Lease, result: str | None, raw: RawConnection, transaction_id: int
-) -> bytes | None:
-    """Mark the job as done, commit, and return its finish time.
-
-    If the job could not be updated, return None without committing.
-    """
-    result_literal = b"NULL" if result is None else Escaping(raw.pgconn).escape_literal(result.encode())
-    try:
-        update_result, _ = execute_raw_with_all_results(
-            raw,
-            b"EXECUTE pgqueue_end(%d, %d, %d, %b, %d); COMMIT" % (*lease.key, result_literal, transaction_id),
-        )
-    except InvalidSqlStatementName:
-        _tasks_that_deallocate.add(lease.task)
-        raise
-    except DivisionByZero as error:
-        if error.diag.context:  # The error came from a trigger.
-            raise
-        return None
-    return update_result.get_value(0, 0)
+    lease = outcome.lease
+    if outcome.progress is not None:  # Progress can be saved only while the job is running.
+        save_progress([(lease, outcome.progress)], using=connection.alias)
+    params = {
+        "id": lease.job_id,
+        "generation": lease.generation,
+        "claimed": lease.claimed,
+        "result": outcome.result,
+        "transaction_id": str(transaction_id),
+    }
+    with connection.cursor() as cursor:
+        cursor.execute(COMPLETE_LOCKED_JOB, params)
+        row = cursor.fetchone()
+    return {} if row is None else {lease.key: (State.DONE, from_epoch_microseconds(row[0]))}
 
 
 def renew_lease_of_locked_job(lease: Lease, *, using: str) -> None:

@@ -31,7 +31,6 @@ from django_pgqueue.jobs.lease import (
     to_epoch_microseconds,
 )
 from django_pgqueue.jobs.progress import Progress, save_progress
-from django_pgqueue.jobs.store import COMPLETE_LOCKED_JOB
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.maintenance import prune
 from django_pgqueue.maintenance.expire import SELECT_EXHAUSTED, cancel_expired_jobs
@@ -304,7 +303,7 @@ def test_cancellation_poll_finds_rows_by_primary_key(buffer_counts):
 
 def test_job_ownership_check_finds_row_by_primary_key(buffer_counts):
     (lease,) = get_running_leases(1)
-    plan = get_plan(lambda: store.lock_job_without_prepared_statement(lease, using=LARGE_DB))
+    plan = get_plan(lambda: store.lock_job(lease, connections[LARGE_DB]))
     buffer_counts["hold"] = plan.buffers
     assert plan.rows == 1
     assert plan.buffers <= 10 * get_budget_multiplier(), plan
@@ -316,17 +315,10 @@ def test_completing_job_from_task_code_finds_row_by_primary_key(buffer_counts):
     (lease,) = get_running_leases(1)
 
     def end() -> None:
-        params = {
-            "id": lease.job_id,
-            "generation": lease.generation,
-            "claimed": lease.claimed,
-            "result": None,
-        }
-        with connections[LARGE_DB].cursor() as cursor:
-            cursor.execute(
-                COMPLETE_LOCKED_JOB,
-                {**params, "transaction_id": store.get_transaction_id(connections[LARGE_DB])},
-            )
+        connection = connections[LARGE_DB]
+        store.complete_job(
+            outcomes.AttemptOutcome.done(lease), connection, store.get_transaction_id(connection)
+        )
 
     plan = get_plan(end)
     buffer_counts["end itself"] = plan.buffers
