@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from types import CodeType, MappingProxyType, TracebackType
+from types import MappingProxyType
 from typing import Any, NoReturn
 from uuid import UUID
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
@@ -588,16 +588,18 @@ def format_exception_as_text(error: BaseException) -> FormattedException:
     recorded = TypeError() if issubclass(type(error), UnsupportedType) else error
     name = _render_text_or_placeholder(lambda: get_class_path(recorded), 500)
     message = _render_text_or_placeholder(lambda: str(error), MAX_MESSAGE_CHARS)
-    traceback = _render_text_or_placeholder(lambda: format_traceback(error), MAX_TRACEBACK_CHARS)
-    is_fallback = UNRENDERABLE in (name, message, traceback)
-    if traceback == UNRENDERABLE:
-        traceback = _render_text_or_placeholder(
+    text = _render_text_or_placeholder(
+        lambda: "".join(traceback.format_exception(error)), MAX_TRACEBACK_CHARS
+    )
+    is_fallback = UNRENDERABLE in (name, message, text)
+    if text == UNRENDERABLE:
+        text = _render_text_or_placeholder(
             lambda: f"{format_plain_stack(error)}{name}: {message}\n", MAX_TRACEBACK_CHARS
         )
     return FormattedException(
         exception_class=name,
         message=message,
-        traceback=traceback,
+        traceback=text,
         location=_render_text_or_placeholder(lambda: _locate_exception(error), MAX_MESSAGE_CHARS),
         is_fallback=is_fallback,
     )
@@ -641,30 +643,6 @@ def get_loggable_exception(
     return placeholder.with_traceback(get_raw_exception_attribute(error, "__traceback__"))
 
 
-def format_traceback(error: BaseException) -> str:
-    """Format an exception and its traceback as Python does. This can raise if the exception class is faulty."""
-    try:
-        return _format_traceback_using_cache(error)
-    except (AttributeError, TypeError):  # The internals of TracebackException may change in a new Python.
-        return "".join(traceback.format_exception(error))
-
-
-def _format_traceback_using_cache(error: BaseException) -> str:
-    root = traceback.TracebackException(type(error), error, error.__traceback__, limit=0, compact=True)
-    pending: list[tuple[Any, Any]] = [(root, error)]
-    while pending:
-        summary, exception = pending.pop()
-        if exception.__traceback__ is not None:
-            summary.stack = _get_formatted_stack(exception.__traceback__)
-        if summary.__cause__ is not None:
-            pending.append((summary.__cause__, exception.__cause__))
-        if summary.__context__ is not None:
-            pending.append((summary.__context__, exception.__context__))
-        if summary.exceptions is not None:
-            pending += zip(summary.exceptions, exception.exceptions, strict=True)
-    return "".join(root.format())
-
-
 def get_raw_exception_attribute(error: BaseException, name: str) -> Any:
     """Read an exception's `__traceback__`, `__cause__` or `__context__`, ignoring subclass overrides."""
     return getattr(BaseException, name).__get__(error)
@@ -689,37 +667,3 @@ def format_plain_stack(error: BaseException) -> str:
         f'  File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}\n'
         for frame, line in traceback.walk_tb(get_raw_exception_attribute(error, "__traceback__"))
     )
-
-
-# Formatted stacks are cached because jobs tend to fail repeatedly in the same few places. Reading the source
-# and marking the error positions takes about a millisecond on Python 3.13.
-MAX_CACHED_STACKS = 500
-MAX_CACHED_FRAMES = 50  # Deeper stacks are not cached.
-_stack_cache: dict[tuple[int, ...], tuple[list[CodeType], _FormattedStack]] = {}
-
-
-class _FormattedStack(traceback.StackSummary):
-    """A `traceback.StackSummary` that holds preformatted text, so that frames are not formatted again."""
-
-    def format(self, **kwargs: Any) -> list[str]:
-        return list(self)  # type: ignore[arg-type]
-
-
-def _get_formatted_stack(first: TracebackType) -> _FormattedStack:
-    codes: list[CodeType] = []
-    locations: list[int] = []
-    current: TracebackType | None = first
-    while current is not None:
-        code = current.tb_frame.f_code
-        codes.append(code)
-        locations += id(code), current.tb_lasti
-        current = current.tb_next
-    cached = _stack_cache.get(key := tuple(locations))
-    if cached is not None:
-        return cached[1]
-    lines = _FormattedStack(["".join(traceback.extract_tb(first).format())])  # type: ignore[list-item]
-    if len(codes) <= MAX_CACHED_FRAMES:
-        if len(_stack_cache) >= MAX_CACHED_STACKS:
-            _stack_cache.clear()
-        _stack_cache[key] = codes, lines  # Keep the code objects alive so that their IDs are not reused.
-    return lines

@@ -1,4 +1,4 @@
-"""Tests that cached traceback formatting matches Python's output and avoids repeated work."""
+"""Tests that a stored traceback matches Python's output and is formatted only once."""
 
 from __future__ import annotations
 
@@ -10,13 +10,11 @@ from typing import Any
 import pytest
 from django.core.management import call_command
 
-from django_pgqueue import serialization
 from django_pgqueue.compat import TASKS_PACKAGE
 from django_pgqueue.log import logger
 from django_pgqueue.models import Failure
 from django_pgqueue.serialization import format_exception_as_text
 from tests.jobs.test_reporting_logs import fail
-from tests.test_serialization import PATHOLOGICAL_EXCEPTIONS
 
 
 def raise_at_depth(depth: int) -> None:
@@ -32,24 +30,6 @@ def raise_with_context() -> None:
         raise ValueError("while that was handled")  # noqa: B904
 
 
-def raise_from_none() -> None:
-    try:
-        raise_at_depth(2)
-    except LookupError:
-        raise ValueError("alone") from None
-
-
-def raise_group() -> None:
-    try:
-        raise_at_depth(2)
-    except LookupError as error:
-        raise ExceptionGroup("some", [error, ValueError("never raised")]) from error
-
-
-def raise_with_suggestion() -> None:
-    logging.getLoger()
-
-
 def capture_exception(raises: Callable[[], object]) -> BaseException:
     try:
         raises()
@@ -58,52 +38,8 @@ def capture_exception(raises: Callable[[], object]) -> BaseException:
     raise AssertionError("nothing was raised")
 
 
-def throw(error: BaseException) -> None:
-    raise error
-
-
-PLAIN = {
-    "single call": lambda: raise_at_depth(0),
-    "repeated frames": lambda: raise_at_depth(20),
-    "too deep to cache": lambda: raise_at_depth(serialization.MAX_CACHED_FRAMES),
-    "a context": raise_with_context,
-    "suppressed context": raise_from_none,
-    "a group": raise_group,
-    "with a suggestion": raise_with_suggestion,
-}
-CASES = {**PLAIN, **{name: lambda make=make: throw(make()) for name, make in PATHOLOGICAL_EXCEPTIONS.items()}}
-
-
-def try_render(render: Callable[[], str]) -> str:
-    """Return the rendered text, or the exception type's repr if rendering fails."""
-    try:
-        return render()
-    except BaseException as error:
-        return repr(type(error))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("case", CASES)
-def test_rendered_traceback_matches_standard_python_output(case: str) -> None:
-    serialization._stack_cache.clear()
-    error = capture_exception(CASES[case])
-    expected = try_render(lambda: "".join(traceback.format_exception(error)))
-    assert [try_render(lambda: serialization.format_traceback(error)) for _ in range(2)] == [expected] * 2
-
-
-def test_stack_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(serialization, "MAX_CACHED_STACKS", 3)
-    for depth in range(10):
-        serialization.format_traceback(capture_exception(lambda depth=depth: raise_at_depth(depth)))
-        assert len(serialization._stack_cache) <= 3
-    serialization._stack_cache.clear()
-    serialization.format_traceback(capture_exception(lambda: raise_at_depth(serialization.MAX_CACHED_FRAMES)))
-    assert not serialization._stack_cache
-
-
-def test_traceback_is_complete_even_if_traceback_cache_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(serialization._FormattedStack, "format", None)
-    error = capture_exception(lambda: raise_at_depth(2))
+def test_traceback_matches_standard_python_output() -> None:
+    error = capture_exception(raise_with_context)
     assert format_exception_as_text(error).traceback == "".join(traceback.format_exception(error))
 
 
