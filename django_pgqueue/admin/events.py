@@ -77,6 +77,7 @@ class EventAdmin(JobHistoryRecordAdmin):
                     display.job_link,
                     "generation",
                     event_kind_badge,
+                    "previous_state",
                     "actor",
                     full_note,
                     display.build_timestamp_field(Event, "created_at"),

@@ -139,6 +139,7 @@ class FailureAdmin(JobHistoryRecordAdmin):
                     failure_kind_badge,
                     "worker",
                     display.build_timestamp_field(Failure, "created_at"),
+                    display.build_timestamp_field(Failure, "lease_expired_at"),
                 ]
             },
         ),

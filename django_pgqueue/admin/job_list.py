@@ -292,7 +292,7 @@ def _render_shortened_line(text: str) -> str:
 
 def _format_error(kind: str, exception_class: str, message: str) -> str:
     label = str(dict(FailureKind.choices).get(kind, kind))
-    if kind == FailureKind.LEASE_EXPIRED:  # The message adds only a timestamp.
+    if kind == FailureKind.LEASE_EXPIRED:  # The message mostly repeats the label.
         return label
     return ": ".join(filter(None, (exception_class.rpartition(".")[2] or label, message)))
 

@@ -324,9 +324,9 @@ RECLAIM = f"""
         ORDER BY j.priority DESC, j.id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
     ), lost AS (
         INSERT INTO django_pgqueue_failure (job_id, generation, claimed_at, kind, task, worker, exception_class,
-                                            message, traceback, will_retry)
+                                            message, traceback, will_retry, lease_expired_at)
         SELECT id, generation, last_attempted_at, 'lease_expired', task, worker, '',
-               'The lease expired at ' || lease_until || '; the job was claimed again.', '', true FROM candidate
+               'The lease expired; the job was claimed again.', '', true, lease_until FROM candidate
     )
     UPDATE django_pgqueue_job AS j
     SET state = 'running', generation = j.generation + 1,

@@ -141,10 +141,10 @@ SELECT_JOB_SNAPSHOTS = f"""
            CASE WHEN j.started_at > {claimed_at_sql("asked")} THEN ''
                 WHEN j.generation - asked.generation BETWEEN 0 AND cardinality(j.worker_ids) - 1
                 THEN j.worker_ids[cardinality(j.worker_ids) - (j.generation - asked.generation)::int] END,
-           EXISTS (SELECT FROM (SELECT e.note, e.kind, e.generation FROM django_pgqueue_event AS e WHERE e.job_id = j.id
-                                ORDER BY e.id DESC LIMIT 100) AS newest
+           EXISTS (SELECT FROM (SELECT e.kind, e.generation, e.previous_state FROM django_pgqueue_event AS e
+                                WHERE e.job_id = j.id ORDER BY e.id DESC LIMIT 100) AS newest
                    WHERE newest.kind = 'retried' AND newest.generation = asked.generation
-                     AND newest.note = 'it was done')
+                     AND newest.previous_state = 'done')
     FROM unnest(%(ids)s::bigint[], %(generations)s::bigint[], %(claims)s::bigint[]) AS asked (id, generation, claimed)
     JOIN django_pgqueue_job AS j ON j.id = asked.id
     WHERE j.id = ANY (%(ids)s::bigint[])

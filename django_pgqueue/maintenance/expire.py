@@ -112,12 +112,12 @@ FINALIZE_EXHAUSTED = f"""
         ORDER BY j.id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
     ), lost AS (
         INSERT INTO django_pgqueue_failure (job_id, generation, claimed_at, kind, task, worker, exception_class,
-                                            message, traceback)
+                                            message, traceback, lease_expired_at)
         SELECT id, generation, last_attempted_at, 'lease_expired', task, worker, '',
-               'The lease expired at ' || lease_until ||
+               'The lease expired' ||
                CASE WHEN cancelled THEN '; cancellation had been requested.'
                     WHEN NOT tried THEN '; the job has reached the maximum generation and cannot be claimed again.'
-                    ELSE '; this was the last of ' || attempts || ' attempts.' END, ''
+                    ELSE '; this was the last of ' || attempts || ' attempts.' END, '', lease_until
         FROM exhausted
     )
     UPDATE django_pgqueue_job AS j

@@ -260,6 +260,25 @@ class Migration(migrations.Migration):
                         verbose_name="kind",
                     ),
                 ),
+                (
+                    "previous_state",
+                    models.CharField(
+                        blank=True,
+                        choices=[
+                            ("scheduled", "scheduled"),
+                            ("blocked", "blocked"),
+                            ("ready", "ready"),
+                            ("running", "running"),
+                            ("done", "done"),
+                            ("failed", "failed"),
+                            ("cancelled", "cancelled"),
+                        ],
+                        db_default="",
+                        default="",
+                        max_length=10,
+                        verbose_name="previous state",
+                    ),
+                ),
                 ("actor", models.TextField(blank=True, verbose_name="actor")),
                 ("note", models.TextField(blank=True, verbose_name="note")),
             ],
@@ -602,6 +621,10 @@ class Migration(migrations.Migration):
                     models.DateTimeField(
                         db_default=django.db.models.functions.datetime.Now(), verbose_name="created at"
                     ),
+                ),
+                (
+                    "lease_expired_at",
+                    models.DateTimeField(blank=True, null=True, verbose_name="lease expired at"),
                 ),
                 (
                     "will_retry",

@@ -6,7 +6,7 @@ from django.db import models
 from django.db.models.functions import Now
 from django.utils.translation import gettext_lazy as _
 
-from ..constants import EventKind
+from ..constants import EventKind, State
 
 
 class Event(models.Model):
@@ -18,6 +18,9 @@ class Event(models.Model):
         job_id: The job's ID. It is not a foreign key, so the event remains after the job is deleted.
         generation: The job's generation (its claim counter) at the time of the event.
         actor: The worker or user that made the change.
+        previous_state: The job's state before an operation, such as a retry or a cancellation, changed the
+            job. Empty for all other events.
+        note: Details for people to read. The wording may change, so code must not depend on it.
     """
 
     id = models.BigAutoField(_("id"), primary_key=True)
@@ -25,6 +28,9 @@ class Event(models.Model):
     generation = models.BigIntegerField(_("generation"))
     created_at = models.DateTimeField(_("created at"), db_default=Now())
     kind = models.CharField(_("kind"), max_length=20, choices=EventKind)
+    previous_state = models.CharField(
+        _("previous state"), max_length=10, choices=State, blank=True, default="", db_default=""
+    )
     actor = models.TextField(_("actor"), blank=True)
     note = models.TextField(_("note"), blank=True)
 

@@ -21,6 +21,8 @@ class Failure(models.Model):
     Attributes:
         generation: The value of the job's claim counter during the attempt.
         claimed_at: When the job was claimed for the attempt.
+        lease_expired_at: When the lease expired, if `kind` is `lease_expired`. `created_at` is the later time
+            at which a worker found the expired lease.
         will_retry: Whether the job was due to be retried automatically after this attempt.
         task: A copy of `Job.task`, so that failures can be grouped by task without a join.
     """
@@ -30,6 +32,7 @@ class Failure(models.Model):
     generation = models.BigIntegerField(_("generation"))
     claimed_at = models.DateTimeField(_("claimed at"), null=True, blank=True)
     created_at = models.DateTimeField(_("created at"), db_default=Now())
+    lease_expired_at = models.DateTimeField(_("lease expired at"), null=True, blank=True)
     will_retry = models.BooleanField(_("will retry"), default=False, db_default=False)
     kind = models.CharField(_("kind"), max_length=20, choices=FailureKind)
     task = models.CharField(_("task"), max_length=MAX_TASK_PATH, blank=True, default="", db_default="")

@@ -45,7 +45,6 @@ from .history import (
     get_attempt_failure,
     get_events_for_claim,
     get_job_wait_start_time,
-    parse_lease_expiry,
 )
 from .status import MAX_COUNTED_PER_LIMIT, fetch_workers, limit_status
 
@@ -233,11 +232,10 @@ def _describe_running_job(records: JobHistoryRecords) -> Iterator[JobHistoryMess
         template = _("Running on {worker}, whose lease expires at {until} unless it is renewed.")
     yield _build_history_message(template, worker=worker, until=job.lease_until)
     if job.cancel_requested_at:
-        actor, _note = _get_last_event_actor_and_note(records, EventKind.CANCEL_REQUESTED)
         template = _(
             "{who} requested cancellation at {at}. The task will see the request when it next checks."
         )
-        yield _build_history_message(template, who=actor, at=job.cancel_requested_at)
+        yield _build_history_message(template, who=_get_cancelling_actor(records), at=job.cancel_requested_at)
 
 
 def _describe_failed_job(records: JobHistoryRecords) -> JobHistoryMessage:
@@ -259,16 +257,16 @@ def _describe_cancelled_job(records: JobHistoryRecords) -> JobHistoryMessage:
     job = records.job
     at: JobHistoryMessageValue = job.finished_at or _("an unknown time")
     if job.cancel_requested_at:
-        actor, _note = _get_last_event_actor_and_note(records, EventKind.CANCEL_REQUESTED)
         return _build_history_message(
             _("Cancelled at {at}, as requested by {who} at {asked}."),
             at=at,
-            who=actor,
+            who=_get_cancelling_actor(records),
             asked=job.cancel_requested_at,
         )
-    _actor, note = _get_last_event_actor_and_note(records, EventKind.EXPIRED)
-    if note:
-        return _build_history_message(_("Cancelled at {at}: it had expired ({note})."), at=at, note=note)
+    if expiry := _get_last_event(records, EventKind.EXPIRED):
+        return _build_history_message(
+            _("Cancelled at {at}: it had expired ({note})."), at=at, note=expiry.note_start or "-"
+        )
     if any(failure.kind == FailureKind.PREREQUISITE for failure in records.failures):
         return _build_history_message(_("Cancelled at {at}: a prerequisite did not succeed."), at=at)
     if not records.can_view_failures:
@@ -282,12 +280,14 @@ def _describe_cancelled_job(records: JobHistoryRecords) -> JobHistoryMessage:
     return _build_history_message(_("Cancelled at {at}; the reason was not recorded."), at=at)
 
 
-def _get_last_event_actor_and_note(records: JobHistoryRecords, kind: EventKind) -> tuple[str, str]:
-    """Return who caused the job's most recent event of the given kind, and that event's note."""
-    for event in reversed(records.events):
-        if event.kind == kind:
-            return event.actor or _("an unknown user"), event.note_start
-    return _("an unknown user"), ""
+def _get_last_event(records: JobHistoryRecords, kind: EventKind) -> Any:
+    """Return the job's most recent event of the given kind, or None if there is none."""
+    return next((event for event in reversed(records.events) if event.kind == kind), None)
+
+
+def _get_cancelling_actor(records: JobHistoryRecords) -> str:
+    event = _get_last_event(records, EventKind.CANCEL_REQUESTED)
+    return event.actor if event and event.actor else _("an unknown user")
 
 
 def _describe_blocking_limit(job: Any, using: str) -> Iterator[JobHistoryMessage]:
@@ -487,7 +487,7 @@ def _describe_attempt_outcome(records: JobHistoryRecords, attempt: Attempt) -> J
         get_attempt_end_event(records, attempt.generation),
     )
     if failure is not None and failure.kind == FailureKind.LEASE_EXPIRED:
-        expired_at = parse_lease_expiry(failure)
+        expired_at = failure.lease_expired_at
         template = (
             _("the lease of generation {generation} expired at {at}")
             if expired_at

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
@@ -19,6 +18,7 @@ from ..constants import (
     ALL_QUEUES,
     FINISHED_STATES,
     UNFINISHED_STATES,
+    WAITING_STATES,
     EventKind,
     FailureKind,
     JobWriteKind,
@@ -52,8 +52,6 @@ _COLUMNS = (
 )
 
 RELEASE_EVENTS = (EventKind.RELEASED, EventKind.SNOOZED, EventKind.CONFLICT, EventKind.UNKNOWN_TASK)
-# Matches the failure message that is stored when a lease expires. The time is in the server's DateStyle.
-_LEASE_EXPIRY_PATTERN = re.compile(r"The lease expired at ([^;]+);")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -323,18 +321,6 @@ def get_attempt_end_event(records: JobHistoryRecords, generation: int) -> Any:
     return None
 
 
-def parse_lease_expiry(failure: Any) -> datetime | None:
-    """Parse the lease's expiry time from a `lease_expired` failure message. Return None if that fails."""
-    match = _LEASE_EXPIRY_PATTERN.match(failure.message_start)
-    try:
-        at = datetime.fromisoformat(match[1]) if match else None
-    except ValueError:  # The server's DateStyle is not ISO.
-        return None
-    if at is None or timezone.is_aware(at) == timezone.is_aware(failure.created_at):
-        return at
-    return timezone.make_naive(at) if timezone.is_aware(at) else None
-
-
 def get_job_wait_start_time(records: JobHistoryRecords, generation: int) -> datetime | None:
     """Return when the job began waiting for a worker before a given claim, or None if unknown.
 
@@ -405,7 +391,7 @@ def _get_attempt_outcome(
         return AttemptStatus.DONE, job.finished_at
     if failure := get_attempt_failure(records, generation):
         if failure.kind == FailureKind.LEASE_EXPIRED:
-            return AttemptStatus.LOST, parse_lease_expiry(failure) or failure.created_at
+            return AttemptStatus.LOST, failure.lease_expired_at or failure.created_at
         return (
             AttemptStatus.CANCELLED if failure.kind == FailureKind.CANCELLED else AttemptStatus.FAILED
         ), failure.created_at
@@ -416,9 +402,12 @@ def _get_attempt_outcome(
     events = get_events_for_claim(records, generation)
     for event in events:
         if event.kind == EventKind.RETRIED:
-            state = event.note_start.removeprefix("it was ")
+            state = event.previous_state
             return (AttemptStatus(state) if state in FINISHED_STATES else AttemptStatus.UNKNOWN), None
-    cancelled_while_waiting = any(event.note_start == "cancelled immediately" for event in events)
+    cancelled_while_waiting = any(
+        event.kind == EventKind.CANCEL_REQUESTED and event.previous_state in WAITING_STATES
+        for event in events
+    )
     if is_last and job.state in FINISHED_STATES and not cancelled_while_waiting:
         return AttemptStatus(job.state), job.finished_at
     return AttemptStatus.UNKNOWN, None
@@ -493,8 +482,9 @@ def build_failure_entry(failure: Any) -> HistoryEntry:
         )
     label = FailureKind(failure.kind).label if failure.kind in FailureKind.values else failure.kind
     message = failure.message_start
-    if expired_at := parse_lease_expiry(failure):  # Use the same time zone and precision as other entries.
-        message = _LEASE_EXPIRY_PATTERN.sub(f"The lease expired at {format_timestamp(expired_at)};", message)
+    if failure.lease_expired_at:
+        expiry = _("Lease expiry: %(at)s.") % {"at": format_timestamp(failure.lease_expired_at)}
+        message = f"{message} {expiry}".lstrip()
     text = ": ".join(filter(None, (failure.exception_class, message)))
     return HistoryEntry(
         at=failure.created_at,

@@ -73,10 +73,10 @@ _LOCK_JOBS = """MATERIALIZED (
         WHERE j.id = ANY (%(ids)s::bigint[]) AND {may}
         ORDER BY j.id FOR UPDATE {{wait}}
     )"""
-_INSERT_EVENTS = """INSERT INTO django_pgqueue_event (job_id, generation, created_at, kind, actor, note)
-        SELECT id, generation,"""
+_INSERT_EVENTS = """INSERT INTO django_pgqueue_event
+            (job_id, generation, previous_state, created_at, kind, actor, note)
+        SELECT id, generation, was,"""
 
-# Do not reword the event note for a waiting job: monitoring/history.py compares it.
 CANCEL = f"""
     WITH held AS {_LOCK_JOBS.format(may="j.state IN ('scheduled', 'blocked', 'ready', 'running')")}, changed AS (
         UPDATE django_pgqueue_job AS j
@@ -85,7 +85,7 @@ CANCEL = f"""
             cancel_forced = CASE WHEN j.state = 'running' AND %(force)s THEN true ELSE j.cancel_forced END,
             finished_at = CASE WHEN j.state = 'running' THEN NULL ELSE clock_timestamp() END
         FROM held WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = held.id
-        RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents,
+        RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents, held.was,
                   GREATEST(j.finished_at, j.cancel_requested_at) AS ended_at
     ), event AS (
         {_INSERT_EVENTS} CASE WHEN state = 'running'
@@ -125,7 +125,7 @@ RESCHEDULE = f"""
             run_after = due.time,
             expires_at = {_build_rescheduled_expiry_sql("GREATEST(due.time, statement_timestamp())")}
         FROM held, due WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = held.id
-        RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents, j.run_after
+        RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents, held.was, j.run_after
     ), event AS (
         {_INSERT_EVENTS} clock_timestamp(), 'rescheduled', %(by)s, 'to ' || run_after FROM changed
     )
@@ -146,7 +146,7 @@ MOVE = f"""
         UPDATE django_pgqueue_job AS j
         SET queue = COALESCE(%(queue)s::text, j.queue), priority = COALESCE(%(priority)s::smallint, j.priority)
         FROM held WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = held.id
-        RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents,
+        RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents, held.was,
                   CASE WHEN j.queue <> held.queue THEN 'queue ' || held.queue || ' -> ' || j.queue END AS queues,
                   CASE WHEN j.priority <> held.priority THEN 'priority ' || held.priority || ' -> ' || j.priority END
                       AS priorities
@@ -181,9 +181,6 @@ HAS_UNMET_PREREQUISITES = f"CASE WHEN EXISTS ({UNMET_PREREQUISITES}) THEN true E
 
 # `placeholder_ids` are the placeholder rows from RESERVE_UNIQUE_KEYS. A job that needs its unique key but has no
 # placeholder is not changed. A dependent job waits again for its unmet prerequisites.
-#
-# Do not reword the event note: fencing in jobs/rejections.py compares it with 'it was done', and
-# monitoring/history.py parses it.
 RETRY = f"""
     WITH held AS {_LOCK_JOBS.format(may=_RETRYABLE)}, taken AS (
         DELETE FROM django_pgqueue_job WHERE id = ANY (%(placeholder_ids)s::bigint[]) RETURNING task, unique_key
@@ -215,7 +212,7 @@ RUN_NOW = f"""
         SET state = {ready_or_blocked_state_sql("j")}, run_after = statement_timestamp(),
             expires_at = {_build_rescheduled_expiry_sql("statement_timestamp()")}
         FROM held WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = held.id
-        RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents
+        RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents, held.was
     ), event AS (
         {_INSERT_EVENTS} clock_timestamp(), 'run_now', %(by)s, '' FROM changed
     )
@@ -238,7 +235,7 @@ REVOKE_LEASE = f"""
             lease_until = NULL, run_after = statement_timestamp(),
             finished_at = CASE WHEN j.cancel_requested_at IS NULL THEN NULL ELSE clock_timestamp() END
         FROM held WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = held.id
-        RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents,
+        RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents, held.was,
                   j.worker_ids[cardinality(j.worker_ids)] AS worker
     ), event AS (
         {_INSERT_EVENTS} clock_timestamp(), 'lease_revoked', %(by)s, COALESCE('from ' || worker, '') FROM changed

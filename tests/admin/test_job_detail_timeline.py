@@ -12,6 +12,7 @@ from django_pgqueue import consumer
 from django_pgqueue.constants import EventKind
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, Job, Rejection
+from django_pgqueue.monitoring.history import format_timestamp
 from django_pgqueue.operations import transitions
 from tests.support.tools import claim_one, expire_and_reclaim, new_job, save_outcome_batch
 
@@ -60,7 +61,8 @@ def test_timeline_lists_job_history_in_chronological_order(
         kind="lease_expired",
         worker="box-2:2",
         created_at=after(65),
-        message=f"The lease expired at {after(50)}; the job was claimed again.",
+        lease_expired_at=after(50),
+        message="The lease expired; the job was claimed again.",
     )
     Rejection.objects.create(
         job_id=job.pk,
@@ -88,6 +90,7 @@ def test_timeline_lists_job_history_in_chronological_order(
     assert "was rejected 3 min 20 s after the job was claimed again" in html
     assert "3 min 35 s" not in html  # The same delay, measured from the lease's expiry.
     assert "builtins.ValueError: no such order" in html
+    assert f"the job was claimed again. Lease expiry: {format_timestamp(after(50))}." in html
     assert re.search(r"<details><summary>Traceback</summary><pre[^>]*>Traceback \(most recent", html)
     assert html.count("time not recorded") == 1  # The time of the second claim is not stored.
 

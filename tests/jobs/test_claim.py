@@ -263,7 +263,8 @@ def test_reclaim_records_lease_expired_failure(lease):
     expire_and_reclaim(lease, "B")
     failure = Failure.objects.get()
     assert (failure.generation, failure.worker, failure.kind) == (1, "A", "lease_expired")
-    assert "The lease expired at " in failure.message
+    assert failure.message == "The lease expired; the job was claimed again."
+    assert failure.lease_expired_at < failure.created_at
     assert job_before.attempts == 1
 
 

@@ -126,6 +126,7 @@ def test_event_is_recorded_only_if_operation_succeeds(operation, state):
     assert reply.accepted == ((operation, state) in EVENTS)
     expected = [(job_id, job.generation, "anna", *EVENTS[operation, state])] if reply.accepted else []
     assert list(Event.objects.values_list("job_id", "generation", "actor", "kind", "note")) == expected
+    assert list(Event.objects.values_list("previous_state", flat=True)) == [state] * len(expected)
 
 
 @pytest.mark.parametrize("operation", OPERATIONS)

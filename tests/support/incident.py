@@ -169,7 +169,7 @@ def _create_reclaimed_job(at: datetime) -> int:
     job.save(force_insert=True)
     Failure.objects.create(
         job=job, generation=1, task=job.task, kind="lease_expired", worker=DEAD, claimed_at=first, created_at=second,
-        message=f"The lease expired at {expired.isoformat(sep=' ')}; the job was claimed again.",
+        lease_expired_at=expired, message="The lease expired; the job was claimed again.",
     )  # fmt: skip
     Rejection.objects.create(
         job_id=job.pk, generation=1, current_generation=2, action="complete", verdict="superseded", worker=DEAD,
