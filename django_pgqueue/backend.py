@@ -121,7 +121,6 @@ class PgQueueBackend(BaseTaskBackend):
     def _enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
         from .jobs.reporting import send_task_enqueued
         from .jobs.results import (
-            WorkerIdsWithJobDetails,
             copy_task_unvalidated,
             make_task_result,
             mark_result_as_existing_job,
@@ -147,7 +146,7 @@ class PgQueueBackend(BaseTaskBackend):
             normalized_kwargs,
             status=TaskResultStatus.READY,
             enqueued_at=enqueued.enqueued_at,
-            worker_ids=WorkerIdsWithJobDetails(database=using),
+            database=using,
         )
         send_task_enqueued(type(self), [result])
         return result

@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import MISSING, fields
+from dataclasses import MISSING, dataclass, field, fields
 from datetime import timedelta
 from functools import lru_cache, partial
 from types import FunctionType
@@ -62,13 +62,22 @@ if TYPE_CHECKING:
     from ..operations.base import OperationResult
 
 R_co = TypeVar("R_co", covariant=True)
-T = TypeVar("T")
 
 
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class JobResult(TaskResult, Generic[R_co]):
     """The `TaskResult` that `enqueue()` returns, with methods to wait for the job and to cancel it.
 
     Like any `TaskResult`, it is a snapshot. Call `refresh()` to load the job's current status.
+
+    Attributes:
+        attempts: The number of times the job has been claimed, including claims that were released or snoozed.
+        cancelled: Whether the job had been cancelled as of the last refresh. The `status` of such a job is
+            `FAILED`.
+        database: The alias of the database that stores the job. Job IDs are unique only within one database.
+        existing: Whether `enqueue()` returned an existing job with the same unique key instead of creating one.
+        progress: The latest attempt's progress (`fraction` and `note`) as of the last refresh, or None if it
+            reported none.
 
     Example::
 
@@ -77,48 +86,29 @@ class JobResult(TaskResult, Generic[R_co]):
         print(result.status)
     """
 
-    __slots__ = ("_existing",)  # Set only when true.
+    attempts: int = 0  # Django counts `worker_ids`, but a job keeps only its most recent workers.
+    cancelled: bool = False
+    database: str | None = None
+    existing: bool = field(default=False, compare=False)  # Describes the call to enqueue(), not the job.
+    progress: Progress | None = None
+    _return_value: Any = None  # Django declares this with init=False, so dataclasses.replace() would lose it.
 
     if TYPE_CHECKING:  # Expose the task's return type, even without django-stubs.
 
         @property
         def return_value(self) -> R_co: ...
 
+    def __post_init__(self) -> None:
+        """Keep the arguments unchanged. Django would normalize them as JSON, which rejects extended types."""
+
     def __repr__(self) -> str:
         """Identify the job and its status without exposing its arguments."""
         return f"<JobResult {self.id}: {self.task.name} is {self.status}>"
 
     @property
-    def attempts(self) -> int:
-        """The number of times the job has been claimed, including claims that were released or snoozed."""
-        return getattr(self.worker_ids, "claims", len(self.worker_ids))
-
-    @property
-    def cancelled(self) -> bool:
-        """Whether the job had been cancelled as of the last refresh. The `status` of such a job is `FAILED`."""
-        return getattr(self.worker_ids, "cancelled", False)
-
-    @property
-    def existing(self) -> bool:
-        """Whether `enqueue()` returned an existing job with the same unique key instead of creating one."""
-        return getattr(self, "_existing", False)
-
-    @property
-    def progress(self) -> Progress | None:
-        """The latest attempt's progress (`fraction` and `note`) as of the last refresh, or None if it
-        reported none.
-        """
-        return getattr(self.worker_ids, "progress", None)
-
-    @property
     def headers(self) -> Mapping[str, Any]:
         """A read-only mapping of the headers set with `using(headers=...)`. Empty if the job has none."""
         return freeze_headers(getattr(self.task, "headers", None))
-
-    @property
-    def database(self) -> str | None:
-        """The alias of the database that stores the job. Job IDs are unique only within one database."""
-        return getattr(self.worker_ids, "database", None)
 
     def refresh(self) -> None:
         """Reload the job's status from its own database, whichever database the routers would now choose.
@@ -127,14 +117,14 @@ class JobResult(TaskResult, Generic[R_co]):
             TaskResultDoesNotExist: If the job was deleted.
         """
         backend: Any = self.task.get_backend()
-        if not hasattr(backend, "has_workers"):  # The alias now names another kind of backend.
-            return TaskResult.refresh(self)
-        if list(get_backend_databases(backend.conf)) == [self.database]:
+        is_queue_backend = hasattr(backend, "has_workers")  # The alias may now name another kind of backend.
+        if not is_queue_backend or list(get_backend_databases(backend.conf)) == [self.database]:
             latest = backend.get_result(self.id)  # A subclass may override this with Django's signature.
         else:
             latest = backend.get_result(self.id, using=self.database)
         for name in _REFRESHED_FIELDS:
-            object.__setattr__(self, name, getattr(latest, name))
+            if hasattr(latest, name):  # Another backend's result has only Django's fields.
+                object.__setattr__(self, name, getattr(latest, name))
 
     async def arefresh(self) -> None:
         """Reload the job's status from async code. See `refresh()`.
@@ -227,29 +217,6 @@ class JobResult(TaskResult, Generic[R_co]):
         if job_id is None:
             raise TaskResultDoesNotExist(self.id)
         return ResultPoller(job_id, timeout=timeout, using=get_job_database(self))
-
-
-class WorkerIdsWithJobDetails(list[str]):
-    """A list of the IDs of the workers that most recently claimed a job.
-
-    It also stores the job's total number of `claims`, its `progress`, its `cancelled` flag and its `database`,
-    so that refreshing, copying or pickling a result preserves them along with `worker_ids`.
-    """
-
-    def __init__(
-        self,
-        workers: Iterable[str] = (),
-        *,
-        claims: int = 0,
-        progress: Progress | None = None,
-        cancelled: bool = False,
-        database: str | None = None,
-    ) -> None:
-        super().__init__(workers)
-        self.claims = claims
-        self.progress = progress
-        self.cancelled = cancelled
-        self.database = database
 
 
 def get_job_database(result: TaskResult) -> str:
@@ -354,13 +321,11 @@ def task_result_from_job(
             )
             for failure in failures
         ],
-        worker_ids=WorkerIdsWithJobDetails(
-            job.worker_ids,
-            claims=job.generation,
-            progress=get_job_progress(job),
-            cancelled=job.state == State.CANCELLED,
-            database=job.database,
-        ),
+        worker_ids=list(job.worker_ids),
+        attempts=job.generation,
+        progress=get_job_progress(job),
+        cancelled=job.state == State.CANCELLED,
+        database=job.database,
         value=from_tagged_json(job.result),
         result_class=result_class,
     )
@@ -393,9 +358,9 @@ def task_result_from_lease(
         enqueued_at=lease.enqueued_at,
         started_at=lease.started_at,
         last_attempted_at=lease.claimed_at,
-        worker_ids=WorkerIdsWithJobDetails(
-            lease.worker_ids, claims=lease.generation, database=using or SELECTED_DATABASE.get()
-        ),
+        worker_ids=list(lease.worker_ids),
+        attempts=lease.generation,
+        database=using or SELECTED_DATABASE.get(),
         **extra_fields,
     )
 
@@ -472,7 +437,7 @@ def copy_task_unvalidated(task: Task | None, **changes: Any) -> Task:
     This lets an old job be loaded even if the current settings no longer allow its options.
     """
     cls = type(task) if task is not None else PgTask
-    values = {}
+    copy = object.__new__(cls)  # The constructor would validate the options.
     for item in fields(cls):
         if item.name in changes:
             value = changes[item.name]
@@ -480,10 +445,10 @@ def copy_task_unvalidated(task: Task | None, **changes: Any) -> Task:
             value = getattr(task, item.name)
         else:
             value = None if item.default is MISSING else item.default
-        values[item.name] = value
-    if values.get("on_duplicate") == "replace":
-        values["unique_until"] = "start"
-    return _create_dataclass_without_init(cls, values)
+        object.__setattr__(copy, item.name, value)
+    if getattr(copy, "on_duplicate", None) == "replace":
+        object.__setattr__(copy, "unique_until", "start")
+    return copy
 
 
 def _make_placeholder_function(path: str) -> FunctionType:
@@ -513,7 +478,17 @@ setting_changed.connect(_clear_backend_caches, dispatch_uid="django_pgqueue.jobs
 
 
 _NO_TIMESTAMPS = {"enqueued_at": None, "started_at": None, "finished_at": None, "last_attempted_at": None}
-_REFRESHED_FIELDS = ("status", "_return_value", "errors", "worker_ids", *_NO_TIMESTAMPS)
+_REFRESHED_FIELDS = (
+    "status",
+    "_return_value",
+    "errors",
+    "worker_ids",
+    *_NO_TIMESTAMPS,
+    "attempts",
+    "cancelled",
+    "database",
+    "progress",
+)
 
 
 def make_task_result(
@@ -527,26 +502,15 @@ def make_task_result(
     result_class: type[JobResult[Any]] = JobResult,
     **extra_fields: Any,
 ) -> TaskResult:
-    """Build a TaskResult. `extra_fields` can set its timestamps, errors and worker IDs.
-
-    The constructor is bypassed, because it would normalize arguments that are already JSON values.
-    """
-    values = {"task": task, "id": str(job_id), "status": status, "backend": task.backend}
+    """Build a `JobResult`. `extra_fields` can set its other fields, such as its timestamps and errors."""
+    values: dict[str, Any] = {"task": task, "id": str(job_id), "status": status, "backend": task.backend}
     values |= {"args": args, "kwargs": kwargs, "_return_value": value, "errors": [], "worker_ids": []}
-    return _create_dataclass_without_init(result_class, values | _NO_TIMESTAMPS | extra_fields)
-
-
-def _create_dataclass_without_init(cls: type[T], values: Mapping[str, Any]) -> T:
-    """Create a frozen dataclass instance from field values, without calling `__init__()`."""
-    instance = object.__new__(cls)
-    for name, value in values.items():
-        object.__setattr__(instance, name, value)
-    return instance
+    return result_class(**(values | _NO_TIMESTAMPS | extra_fields))
 
 
 def mark_result_as_existing_job(result: TaskResult) -> TaskResult:
     """Mark a result as referring to an existing job with the same unique key, and return the result."""
-    object.__setattr__(result, "_existing", True)
+    object.__setattr__(result, "existing", True)
     return result
 
 
