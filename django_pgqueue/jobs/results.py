@@ -254,6 +254,7 @@ def _get_queue_backend(alias: str) -> PgQueueBackend:
     return backend_class(alias, {})
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
 class JobError(TaskError):
     """The error of a failed attempt, as listed in a task result's `errors`.
 
@@ -261,7 +262,7 @@ class JobError(TaskError):
     class therefore imports only modules that TASK_MODULES allows.
     """
 
-    __slots__ = ()
+    message: str = ""  # The exception as a string, without its class or traceback.
 
     @property
     def exception_class(self) -> type[BaseException]:
@@ -318,6 +319,7 @@ def task_result_from_job(
             JobError(
                 exception_class_path=failure.exception_class or "django_pgqueue.exceptions.LeaseLost",
                 traceback=failure.traceback or failure.message,
+                message=failure.message,
             )
             for failure in failures
         ],

@@ -529,6 +529,14 @@ def test_async_result_reflects_current_job_state():
     assert retrying.state == "REVOKED"
 
 
+@pytest.mark.parametrize("traceback", ["", "ValueError: something else\n"])
+def test_exception_is_rebuilt_from_stored_message_instead_of_traceback(traceback):
+    result = fail.delay()
+    run_jobs()
+    Failure.objects.update(traceback=traceback)
+    assert (type(result.result), result.result.args) == (ValueError, ("first line\nsecond line",))
+
+
 def test_get_raises_the_does_not_exist_class_of_a_model():
     with pytest.raises(Job.DoesNotExist, match=r"^Job matching query does not exist\.$"):
         finish(tasks.load_missing_row.delay())

@@ -46,9 +46,7 @@ def format_task_id(job_id: int | str, headers: Mapping[str, Any]) -> str:
 
 def rebuild_exception(error: TaskError) -> BaseException:
     """Recreate a failed job's exception from the class name and message stored in the database."""
-    name = error.exception_class_path.removeprefix("builtins.")
-    _stack, found, rest = f"\n{error.traceback}".rpartition(f"\n{name}")
-    message = rest.removeprefix(": ").removesuffix("\n") if found else error.traceback
+    message = getattr(error, "message", "")  # Django's own TaskError has no message.
     try:
         return error.exception_class(message)
     except Exception:  # The class cannot be imported, or needs arguments that were not stored.
