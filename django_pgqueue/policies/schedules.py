@@ -65,7 +65,7 @@ EPOCH_MICROS = "(extract(epoch FROM {}) * 1000000)::bigint"
 # building the jobs comes first and may run project code.
 DUE_SCHEDULES = f"""
     SELECT s.id, s.xmin::text, s.name, s.task, s.arguments::text, s.rule, s.time_zone, s.queue, s.catch_up, s.overlap,
-           s.error, {EPOCH_MICROS.format("s.last_run_at")}, {EPOCH_MICROS.format("s.next_run_at")},
+           s.error <> '', {EPOCH_MICROS.format("s.last_run_at")}, {EPOCH_MICROS.format("s.next_run_at")},
            {EPOCH_MICROS.format("statement_timestamp()")}
     FROM django_pgqueue_schedule AS s
     WHERE s.enabled AND (s.next_run_at IS NULL OR s.next_run_at <= statement_timestamp() + %(soon)s::interval)
@@ -135,6 +135,7 @@ class Scheduler:
     using: str
     within: float = 2.0
     _skip_until: dict[int, float] = field(default_factory=dict)  # Monotonic times, by schedule ID.
+    _saved_errors: dict[int, str] = field(default_factory=dict)  # This worker's latest, by schedule ID.
     _next_delay: float | None = None
 
     def run_once(self) -> int:
@@ -266,11 +267,11 @@ class Scheduler:
     def _record_error(self, schedule: DueSchedule, reason: str, *, disable: bool = False) -> None:
         """Save and log a schedule's error, and skip the schedule for a while.
 
-        If `disable` is true, also disable the schedule. Otherwise, an unchanged error is not saved or logged
-        again.
+        If `disable` is true, also disable the schedule. Otherwise, this worker does not save or log the same
+        error again until the schedule's error has been cleared.
         """
         self._skip_until[schedule.id] = time.monotonic() + ERROR_RETRY_SECONDS
-        if reason == schedule.error and not disable:
+        if schedule.has_error and reason == self._saved_errors.get(schedule.id) and not disable:
             return
         params: dict[str, Any] = {
             "id": schedule.id,
@@ -280,6 +281,8 @@ class Scheduler:
         }
         with connections[self.using].cursor() as cursor:
             cursor.execute(RECORD_ERROR, params)
+            if cursor.rowcount:
+                self._saved_errors[schedule.id] = reason
         logger.error(
             "Schedule %s was disabled: %s"
             if disable
@@ -391,7 +394,7 @@ class DueSchedule(NamedTuple):
     queue: str
     catch_up: str
     overlap: str
-    error: str
+    has_error: bool
     last_run_at: int | None
     next_run_at: int | None
     now: int

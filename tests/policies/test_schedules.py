@@ -253,6 +253,20 @@ def test_schedule_with_unknown_task_recovers_when_a_worker_knows_the_task() -> N
     assert (schedule.error, schedule.last_run_at) == ("", occurrence)
 
 
+def test_worker_reports_same_error_again_only_after_it_was_cleared(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("django_pgqueue.policies.schedules.ERROR_RETRY_SECONDS", 0)
+    create_schedule(task="tests.worker.batches.gone", next_run_at=now())
+    scheduler = Scheduler(using="default")
+    scheduler.run_once()
+    for stored_error, report_count in [("in other words", 1), ("", 2)]:
+        Schedule.objects.update(error=stored_error)
+        scheduler.run_once()
+        assert caplog.text.count("could not enqueue a job on this worker") == report_count
+    assert "could not be imported" in Schedule.objects.get().error
+
+
 def test_schedule_with_mismatched_arguments_records_error_and_stays_enabled() -> None:
     """A rolling deploy may add an argument to both a task and its schedule."""
     schedule = create_schedule(next_run_at=now(), arguments={"args": [], "kwargs": {"hwat": 1}})
