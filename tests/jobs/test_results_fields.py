@@ -26,7 +26,7 @@ every_way_to_copy = pytest.mark.parametrize(
 )
 
 
-@task(extended_types=True, unique_key="report")
+@task(unique_key="report")
 def report(day): ...
 
 

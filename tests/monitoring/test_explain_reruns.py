@@ -34,7 +34,7 @@ def test_explanation_gives_lease_expiry_as_reason_for_second_claim() -> None:
     job_id = new_job()
     consumer.complete(expire_and_reclaim(claim_one("box-1")))
     assert get_history_summary(job_id)[1] == "Claimed twice: the lease of generation 1 expired at T."
-    Failure.objects.update(message="")  # the record of an older version, or in another language
+    Failure.objects.update(lease_expired_at=None)
     assert get_history_summary(job_id)[1] == "Claimed twice: the lease of generation 1 expired before T."
 
 
