@@ -1,7 +1,8 @@
 """Classify database errors and recover from them in the queue's own transactions.
 
 `retry_on_conflict()` retries a transaction a limited number of times. `process_batch_isolating_errors()` splits
-a failed batch to isolate the rows that caused the error, for example through a project's trigger.
+a failed batch to isolate the rows that caused the error, for example through a project's trigger. Steps that do
+not split their batches use `StepErrorHandler`, which logs such an error and lets the worker's other steps continue.
 """
 
 from __future__ import annotations
@@ -10,7 +11,8 @@ import random
 import re
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Generic, TypeVar
 
 import psycopg
@@ -121,6 +123,13 @@ def is_lock_timeout(error: BaseException) -> bool:
     return get_sqlstate(error) == LOCK_NOT_AVAILABLE
 
 
+def is_schema_error(error: BaseException) -> bool:
+    """Return whether the statement itself, and not a trigger, lacks a table, a column or a privilege."""
+    # PostgreSQL adds a context to the errors that occur inside a function.
+    context = getattr(getattr(error.__cause__, "diag", None), "context", None)
+    return (get_sqlstate(error) or "").startswith("42") and not context
+
+
 MAX_CONFLICT_ATTEMPTS = 6
 
 
@@ -228,3 +237,54 @@ class RowErrorBackoff(Generic[RowKey]):
             return []
         now = time.monotonic()
         return [key for key, (until, _) in self._delays.items() if until > now]
+
+
+STEP_RETRY_SECONDS = 1.0
+STEP_LOG_INTERVAL_SECONDS = 60.0
+
+
+class StepErrorHandler:
+    """Log the errors that stop one of the worker's steps, such as a trigger that raises for one row.
+
+    The whole batch fails with that row, so the step makes no progress until the cause is removed. This class is not
+    thread-safe.
+
+    Args:
+        action: What the step does. It completes the sentence "Could not ...".
+    """
+
+    def __init__(self, action: str) -> None:
+        self._action = action
+        self._retry_at = 0.0
+        self._log_at = 0.0
+
+    @contextmanager
+    def catch_errors(self) -> Iterator[None]:
+        """Record and suppress a database error in the block, unless the error is transient.
+
+        Open the step's transaction inside the block.
+        """
+        try:
+            yield
+        except DatabaseError as error:
+            if is_transient_error(error):
+                raise
+            self.record_error(error)
+
+    def record_error(self, error: DatabaseError) -> None:
+        """Start the delay before the step's next run, and log the error unless one was logged recently."""
+        now = time.monotonic()
+        self._retry_at = now + STEP_RETRY_SECONDS
+        if now >= self._log_at:
+            self._log_at = now + STEP_LOG_INTERVAL_SECONDS
+            logger.error(
+                "Could not %s: database error (%s). The worker keeps retrying. Check for triggers and constraints.",
+                self._action,
+                first_line_of_error(error),
+                extra=log_extra("step_failed"),
+            )
+
+    @property
+    def seconds_until_retry(self) -> float:
+        """How long a step that would otherwise run again immediately must wait. It is 0 without a recent error."""
+        return max(self._retry_at - time.monotonic(), 0.0)

@@ -8,10 +8,10 @@ each job's generation (its claim counter), so that later writes from a previous 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import Any
 
 from django.db import DatabaseError, OperationalError, connections, transaction
 from django.db.models import BooleanField, QuerySet
@@ -20,7 +20,7 @@ from psycopg.sql import Literal
 
 from ..constants import LEASE, MAX_GENERATION, MAX_WORKER_IDS, JobWriteKind, Verdict
 from ..db.connections import atomic_with_short_lock_timeout
-from ..db.errors import RowErrorBackoff, is_lock_timeout, process_batch_isolating_errors
+from ..db.errors import is_lock_timeout, process_batch_isolating_errors
 from ..db.routing import get_queue_database
 from ..db.sql import CLAIM_ARRAYS, CLAIM_TIME, claimed_at_sql, fetch_all, unnest_sql
 from ..models import Job
@@ -51,8 +51,7 @@ _IN_QUEUE_AFTER_CURSOR = RawSQL(
 # queue. The `%%` here and in _IN_ONLY_IDS is doubled because the SQL is formatted twice: _queryset_to_inline_sql()
 # reduces `%%(name)s` to `%(name)s`, which psycopg fills in when the claim runs.
 _NOT_SKIPPED = RawSQL(
-    "COALESCE(django_pgqueue_job.id <> ALL (%%(skip_ids)s::bigint[])"
-    " AND django_pgqueue_job.task <> ALL (%%(skip_tasks)s::text[]), true)",
+    "COALESCE(django_pgqueue_job.task <> ALL (%%(skip_tasks)s::text[]), true)",
     (),
     output_field=BooleanField(),
 )
@@ -97,7 +96,6 @@ def claim(
     lease: timedelta = LEASE.default,
     after: Mapping[str, QueuePosition] = EMPTY_CURSOR,
     only_ids: Sequence[int] | None = None,
-    skip_ids: Sequence[int] = (),
     skip_tasks: Sequence[str] = (),
     using: str | None = None,
 ) -> list[Lease]:
@@ -114,7 +112,6 @@ def claim(
         lease: The lease duration, counted on the database clock.
         after: The claim cursor: for each queue, the index position after which the scan starts.
         only_ids: Consider only these job IDs.
-        skip_ids: Job IDs to skip.
         skip_tasks: Task paths whose jobs to skip.
         using: The database alias. Defaults to the queue's database.
 
@@ -139,11 +136,10 @@ def claim(
         "after_priorities": [after.get(queue, QUEUE_START)[0] for queue in queues],
         "after_ids": [after.get(queue, QUEUE_START)[1] for queue in queues],
         "only_ids": list(only_ids or ()),
-        "skip_ids": list(skip_ids),
         "skip_tasks": list(skip_tasks),
     }
     conditions = [_IN_QUEUE_AFTER_CURSOR]
-    if skip_ids or skip_tasks:
+    if skip_tasks:
         conditions.append(_NOT_SKIPPED)
     if only_ids is not None:
         conditions.append(_IN_ONLY_IDS)
@@ -227,46 +223,6 @@ def get_queues_with_ready_jobs(*, using: str) -> list[str]:
     with connections[using].cursor() as cursor:
         cursor.execute(READY_QUEUES)
         return [row[0] for row in cursor.fetchall()]
-
-
-# The minimum number of jobs that claim_skipping_bad_rows() tries, to get past the rows that cannot be updated.
-MIN_JOBS_TO_TRY = 100
-
-
-def claim_skipping_bad_rows(
-    *,
-    worker: str,
-    queue: str,
-    limit: int,
-    lease: timedelta,
-    row_errors: RowErrorBackoff[int],
-    skip_tasks: Sequence[str] = (),
-    get_capacity: Callable[[], int] | None = None,
-    using: str,
-) -> list[Lease]:
-    """Claim in smaller and smaller batches, to get past rows whose update fails (in a trigger, for example).
-
-    Each batch is a separate transaction. The IDs of the failing rows are added to `row_errors`. `get_capacity` is
-    called in each transaction and returns how many more jobs the queue may run. For the other arguments, see
-    `claim()`.
-    """
-    if limit < 1:
-        return []
-    jobs = Job.objects.using(using).claimable().filter(queue=queue)
-    jobs = jobs.exclude(pk__in=row_errors.get_skipped_rows()).exclude(task__in=skip_tasks)
-    with transaction.atomic(using=using):
-        unlocked_ids = jobs.select_for_update(skip_locked=True).values_list("pk", flat=True)
-        job_ids = list(unlocked_ids[: max(limit, MIN_JOBS_TO_TRY)])
-    leases: list[Lease] = []
-
-    def claim_batch(ids: Sequence[int]) -> None:
-        with transaction.atomic(using=using):
-            count = min(limit - len(leases), limit if get_capacity is None else get_capacity())
-            batch = claim(worker=worker, queues=[queue], limit=count, lease=lease, only_ids=ids, using=using)
-        leases.extend(batch)
-
-    process_batch_isolating_errors(claim_batch, job_ids, row_errors.record_error)
-    return leases
 
 
 # Selects the running jobs that this worker claimed last. Runs only after a failed claim. No lock is needed,
@@ -368,39 +324,31 @@ def reclaim(
     return sort_by_priority(_execute_claim_query(RECLAIM, params, worker, lease, using))
 
 
-class ExpiredLeaseCheckResult(NamedTuple):
-    """Whether there are jobs with an expired lease that the caller could reclaim, and any that cannot run again."""
-
-    has_reclaimable_jobs: bool
-    has_exhausted_jobs: bool
-
-
+# The expired leases that a worker deals with: the jobs that it can reclaim, and the jobs that cannot run again. Any
+# worker can finish the latter, even if their queue is paused or is not one of its own.
+_FROM_RECOVERABLE = f"{FROM_EXPIRED_LEASES} AND ({IS_EXHAUSTED} OR {_IS_RECLAIMABLE})"
 # The only scan of the running jobs while no lease has expired. Reads pgqueue_job_running without locks.
-CHECK_FOR_EXPIRED_LEASES = f"""
-    SELECT count(*) FILTER (WHERE {_IS_RECLAIMABLE}) > 0, count(*) FILTER (WHERE {IS_EXHAUSTED}) > 0
-    {FROM_EXPIRED_LEASES}
-"""
+HAS_EXPIRED_LEASES = f"SELECT count(*) > 0 {_FROM_RECOVERABLE}"
 
 
-def check_for_expired_leases(
+def has_expired_leases(
     *, queues: Sequence[str] | None, excluded_queues: Collection[str], held: Collection[LeaseKey], using: str
-) -> ExpiredLeaseCheckResult:
-    """Return which kinds of expired leases exist. For the arguments, see `reclaim()`.
+) -> bool:
+    """Return whether a job with an expired lease can be reclaimed, or cannot run again and must be finished.
 
-    Jobs that cannot run again are reported for all queues, because any worker can finish them.
+    For the arguments, see `reclaim()`. Jobs that cannot run again count in all queues.
     """
     params = {
         "queues": None if queues is None else list(queues),
         "excluded": list(excluded_queues),
         **build_lease_exclusion_params(held),
     }
-    return ExpiredLeaseCheckResult(*fetch_all(CHECK_FOR_EXPIRED_LEASES, params, using)[0])
+    return bool(fetch_all(HAS_EXPIRED_LEASES, params, using)[0][0])
 
 
-# Selects the jobs that RECLAIM could claim now. FOR SHARE conflicts with every write lock, so rows that are
-# being written are skipped.
-SELECT_RECLAIMABLE = f"""
-    SELECT j.id, j.generation, {CLAIM_TIME} {_FROM_RECLAIMABLE} ORDER BY j.id FOR SHARE OF j SKIP LOCKED
+# FOR SHARE conflicts with every write lock, so rows that are being written are skipped.
+SELECT_EXPIRED_LEASES = f"""
+    SELECT j.id, j.generation, {CLAIM_TIME} {_FROM_RECOVERABLE} ORDER BY j.id FOR SHARE OF j SKIP LOCKED
 """
 
 # A lease owner retries a locked row every 50 ms, and reconnects within 2 seconds after an outage.
@@ -412,15 +360,13 @@ MAX_GRACE_RESTARTS = 3
 
 
 class ReclaimGracePeriod:
-    """Gives workers a short time to renew an expired lease before another worker takes over the job.
+    """Gives workers a short time to renew an expired lease before another worker reclaims or fails the job.
 
     A lease can expire while its worker is healthy, if a lock or a database outage delays the heartbeat.
     """
 
-    def __init__(self, statement: str, *, using: str, seconds: float = GRACE_AFTER_LOCK_SECONDS) -> None:
-        self._statement = statement
+    def __init__(self, *, using: str) -> None:
         self._using = using
-        self._seconds = seconds
         self._grace_started_at: dict[LeaseKey, float] = {}
         self._keys_past_grace: set[LeaseKey] = set()
         self._in_outage = False
@@ -440,8 +386,8 @@ class ReclaimGracePeriod:
             self._grace_started_at, self._keys_past_grace = {}, set()
             self._in_outage = True
 
-    def find_leases_past_grace_period(self, params: dict[str, Any]) -> list[LeaseKey]:
-        """Find the expired leases that may now be reclaimed, and return their keys.
+    def scan_expired_leases(self, params: dict[str, Any]) -> list[LeaseKey]:
+        """Start the grace period of newly expired leases, and return the keys of those whose period has ended.
 
         An expired lease first gets a short grace period in which its owner can still renew it. If the job
         table is locked, owners cannot renew, so this records an outage and raises OperationalError.
@@ -450,7 +396,7 @@ class ReclaimGracePeriod:
             with atomic_with_short_lock_timeout(self._using), connections[self._using].cursor() as cursor:
                 # Same lock as a renewal.
                 cursor.execute("LOCK TABLE django_pgqueue_job IN ROW EXCLUSIVE MODE")
-                cursor.execute(self._statement, params)
+                cursor.execute(SELECT_EXPIRED_LEASES, params)
                 keys = cursor.fetchall()
         except OperationalError as error:
             if is_lock_timeout(error):
@@ -465,13 +411,15 @@ class ReclaimGracePeriod:
         if self._in_outage:
             self._outage_grace_until = now + GRACE_AFTER_OUTAGE_SECONDS
             self._in_outage = False
-        grace_starts_at = max(now, self._outage_grace_until - self._seconds)
+        grace_starts_at = max(now, self._outage_grace_until - GRACE_AFTER_LOCK_SECONDS)
         found = {
             key: self._grace_started_at.get(key, grace_starts_at)
             for key in keys
             if key not in self._keys_past_grace
         }
-        self._grace_started_at = {key: since for key, since in found.items() if now - since < self._seconds}
+        self._grace_started_at = {
+            key: since for key, since in found.items() if now - since < GRACE_AFTER_LOCK_SECONDS
+        }
         past_grace = [key for key in keys if key not in self._grace_started_at]
         self._keys_past_grace = set(past_grace)
         if past_grace or not keys:
@@ -482,8 +430,8 @@ class ReclaimGracePeriod:
     def seconds_until_next_scan(self) -> float | None:
         """The seconds until expired leases should be checked again, or None if none awaits reclaiming."""
         if not self._grace_started_at:
-            return self._seconds if self._needs_rescan else None
-        return max(min(self._grace_started_at.values()) + self._seconds - time.monotonic(), 0.0)
+            return GRACE_AFTER_LOCK_SECONDS if self._needs_rescan else None
+        return max(min(self._grace_started_at.values()) + GRACE_AFTER_LOCK_SECONDS - time.monotonic(), 0.0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,24 +1,24 @@
-"""Finish jobs that can no longer run. Every worker runs this periodically.
+"""Finish jobs that can no longer run.
 
-`cancel_expired_jobs()` cancels jobs that did not start before their expiry time.
-`finalize_exhausted_jobs()` finishes jobs whose lease has expired and that cannot be attempted again.
+`cancel_expired_jobs()` cancels jobs that did not start before their expiry time. Every worker runs it periodically.
+`finalize_exhausted_jobs()` finishes jobs whose lease has expired and that cannot be attempted again. The
+worker loop calls it for the jobs that its scan for expired leases has found.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
-from django.db import DatabaseError, transaction
+from django.db import transaction
 
 from ..db.connections import atomic_with_short_lock_timeout
-from ..db.errors import RowErrorBackoff, is_transient_error, process_batch_isolating_errors
+from ..db.errors import StepErrorHandler
 from ..db.routing import get_queue_database
-from ..db.sql import CLAIM_TIME, fetch_all
+from ..db.sql import fetch_all
 from ..jobs import reporting
 from ..jobs.callbacks import enqueue_failure_callbacks
-from ..jobs.claim import FROM_EXPIRED_LEASES, IS_EXHAUSTED, JOB_ID_FILTER, ReclaimGracePeriod
+from ..jobs.claim import FROM_EXPIRED_LEASES, IS_EXHAUSTED, JOB_ID_FILTER
 from ..jobs.lease import LeaseKey, build_lease_exclusion_params
 from ..jobs.outcomes import JobEndedByQueue
 from ..policies.workflows import update_dependents_and_report_cancellations
@@ -32,8 +32,6 @@ EXHAUST_BATCH = 500
 SELECT_EXPIRED_JOBS = """
         SELECT j.id FROM django_pgqueue_job AS j
         WHERE j.expires_at <= statement_timestamp() AND j.state IN ('scheduled', 'blocked', 'ready') AND j.attempts = 0
-          AND NOT j.id = ANY (%(skip_ids)s::bigint[])
-          AND (%(only_ids)s::bigint[] IS NULL OR j.id = ANY (%(only_ids)s::bigint[]))
         ORDER BY j.expires_at, j.id LIMIT %(limit)s
 """
 
@@ -69,28 +67,15 @@ class JobExpirer:
 
     using: str
     on_limits_freed: Callable[[Sequence[str]], object] = lambda keys: None
-    row_errors: RowErrorBackoff[int] = field(
-        default_factory=lambda: RowErrorBackoff("Job %s has expired, but marking it as cancelled failed")
-    )
+    errors: StepErrorHandler = field(default_factory=lambda: StepErrorHandler("cancel expired jobs"))
 
     def run_once(self, limit: int = EXPIRE_BATCH) -> int:
-        """Cancel up to `limit` expired jobs, skipping rows that cannot be updated. Return the number cancelled."""
-        params = {"limit": limit, "skip_ids": self.row_errors.get_skipped_rows(), "only_ids": None}
-        cancelled_rows: list[Any] = []
-
-        def cancel_expired_batch(ids: Sequence[int] | None) -> None:
+        """Cancel up to `limit` expired jobs, and return their number."""
+        cancelled_rows = []
+        with self.errors.catch_errors():
             with atomic_with_short_lock_timeout(self.using):
-                rows = fetch_all(EXPIRE, {**params, "only_ids": ids}, self.using)
-            cancelled_rows.extend(rows)
-
-        try:
-            cancel_expired_batch(None)
-        except DatabaseError as error:
-            if is_transient_error(error):
-                raise
-            with atomic_with_short_lock_timeout(self.using):
-                expired_ids = [row[0] for row in fetch_all(SELECT_EXPIRED_JOBS, params, self.using)]
-            process_batch_isolating_errors(cancel_expired_batch, expired_ids, self.row_errors.record_error)
+                rows = fetch_all(EXPIRE, {"limit": limit}, self.using)
+            cancelled_rows = rows  # A deferred trigger can still fail the commit.
         if keys := {row[6]: None for row in cancelled_rows if row[6] is not None}:
             self.on_limits_freed(list(keys))
         jobs = [JobEndedByQueue.from_unstarted_job_row(row) for row in cancelled_rows]
@@ -155,82 +140,8 @@ def finalize_exhausted_jobs(
     return [JobEndedByQueue(*row[:-1]) for row in rows]
 
 
-# The jobs that FINALIZE_EXHAUSTED would finish. The locks are the same as for finding reclaimable jobs in
-# `jobs.claim`.
-SELECT_EXHAUSTED = f"""
-    SELECT j.id, j.generation, {CLAIM_TIME} {_FROM_EXHAUSTED} ORDER BY j.id LIMIT %(limit)s FOR SHARE OF j SKIP LOCKED
-"""
-
-
-@dataclass(slots=True, kw_only=True)
-class ExhaustedJobFinalizer:
-    """Fail or cancel jobs whose lease has expired and that cannot run again, and send their signals.
-
-    Each batch uses a short lock timeout, and updates the jobs and records their failures atomically.
-
-    Attributes:
-        held: Returns the lease keys of the jobs that this process is running, which are skipped.
-        grace: The extra seconds that a worker gets to renew an expired lease.
-        on_limits_freed: Called with the keys of the finished jobs' concurrency or rate limits.
-        on_finished: Called with the finished jobs.
-    """
-
-    using: str
-    held: Callable[[], Collection[LeaseKey]] = tuple
-    grace: float = 0.0
-    on_limits_freed: Callable[[Sequence[str]], object] | None = None
-    on_finished: Callable[[Sequence[JobEndedByQueue]], object] | None = None
-    row_errors: RowErrorBackoff[LeaseKey] = field(
-        default_factory=lambda: RowErrorBackoff(
-            "Job %s, whose lease has expired, could not be marked as failed or cancelled"
-        )
-    )
-    _grace: ReclaimGracePeriod = field(init=False)
-
-    def __post_init__(self) -> None:
-        self._grace = ReclaimGracePeriod(SELECT_EXHAUSTED, using=self.using, seconds=self.grace)
-
-    def run_once(self) -> int:
-        """Fail or cancel one batch of jobs whose lease has expired and that cannot be retried.
-
-        Return the number of jobs updated.
-        """
-        held = [*self.held(), *self.row_errors.get_skipped_rows()]
-        finished: list[JobEndedByQueue] = []
-
-        def finalize_job_batch(part: Sequence[LeaseKey]) -> None:
-            with atomic_with_short_lock_timeout(self.using):
-                finished.extend(
-                    finalize_exhausted_jobs(held=held, job_ids=[key[0] for key in part], using=self.using)
-                )
-
-        process_batch_isolating_errors(
-            finalize_job_batch,
-            self._grace.find_leases_past_grace_period(
-                {"limit": EXHAUST_BATCH, **build_lease_exclusion_params(held)}
-            ),
-            self.row_errors.record_error,
-        )
-        for job in finished:
-            reporting.log_job_ended_by_lease_expiry(job)
-            reporting.send_terminated_job_signals(job, using=self.using)
-        update_dependents_and_report_cancellations(finished, using=self.using)
-        if self.on_finished is not None and finished:
-            self.on_finished(finished)
-        if self.on_limits_freed is not None and (
-            keys := {job.limit_key for job in finished if job.limit_key is not None}
-        ):
-            self.on_limits_freed(list(keys))
-        return len(finished)
-
-    def get_seconds_until_next_run(self) -> float | None:
-        """Return the seconds until expired leases should be checked again, or None if no check is pending.
-
-        A worker gets a grace period to renew an expired lease. The next check is due when the earliest grace
-        period ends.
-        """
-        return self._grace.seconds_until_next_scan
-
-    def record_outage(self) -> None:
-        """Record a database outage, so that workers get time to reconnect and renew their leases."""
-        self._grace.record_outage()
+def report_exhausted_jobs(jobs: Sequence[JobEndedByQueue], *, using: str) -> None:
+    """Log and send signals for the jobs that `finalize_exhausted_jobs()` has finished."""
+    for job in jobs:
+        reporting.log_job_ended_by_lease_expiry(job)
+        reporting.send_terminated_job_signals(job, using=using)

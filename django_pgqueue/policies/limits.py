@@ -14,21 +14,22 @@ released or loses its lease is blocked again.
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from heapq import heappop, heappush
 from typing import Any, NamedTuple
 
 from django.db import DatabaseError, connections, transaction
 
 from ..db.connections import atomic_with_short_lock_timeout
-from ..db.errors import first_line_of_error, is_lock_timeout, process_batch_isolating_errors
+from ..db.errors import StepErrorHandler, is_lock_timeout, is_transient_error, process_batch_isolating_errors
 from ..db.sql import fetch_all
 from ..jobs.lease import Lease, QueuePosition
-from ..jobs.outcomes import AttemptOutcome
-from ..log import log_extra, logger
+from ..jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 
 # Caps the limit keys per transaction, to keep the transaction short.
 MAX_KEYS_PER_BATCH = 100
@@ -275,10 +276,10 @@ CAPACITY_DELAYS = f"""
 """
 
 
-def get_seconds_until_limits_have_capacity(
+def scan_limits_for_capacity(
     *, within: float, queues: Sequence[str] | None, excluded: Sequence[str], using: str
 ) -> dict[str, float]:
-    """Calculate how soon concurrency or rate limits will let a blocked job in these queues run.
+    """Update the stored limits, and calculate how soon they will let a blocked job in these queues run.
 
     Return a mapping from each limit's key to the wait in seconds, omitting waits longer than `within`. If
     there are many limits, only some of them are returned. `queues=None` selects all queues except `excluded`.
@@ -406,7 +407,8 @@ class LimitStatePruner:
 MIN_LOCK_RETRY_SECONDS = 0.005
 MAX_LOCK_RETRY_SECONDS = 0.5
 RULE_RETRY_SECONDS = 0.25
-ERROR_RETRY_SECONDS = 60.0
+# The shortest wait for a check, in which further requests can join it.
+MIN_CHECK_DELAY_SECONDS = 0.001
 # With --batch, the worker waits this long for a rate limit token. Jobs that need longer count as scheduled.
 MAX_BATCH_WAIT_SECONDS = 60.0
 # How long a stopping worker keeps retrying locked keys.
@@ -416,7 +418,8 @@ MAX_SHUTDOWN_DELAY_SECONDS = 1.0
 class LimitUnblocker:
     """Decides when a worker checks whether concurrency or rate limits allow blocked jobs to run.
 
-    Any thread may call `request_unblock_check()`. The other methods are only for the worker's main loop.
+    This is one of the dispatcher's `JobUnblocker`s, and its batches are lists of limit keys. Any thread may call
+    `request_unblock_check()`. The other methods are only for the worker's main loop.
     """
 
     def __init__(self, *, using: str) -> None:
@@ -424,13 +427,14 @@ class LimitUnblocker:
         self._requests: deque[tuple[str, bool]] = deque()  # Any thread may append.
         self._due_keys: dict[str, None] = {}  # An ordered set, oldest first.
         self._check_times: dict[str, float] = {}  # Monotonic times of future checks.
-        # A heap over `_check_times`. Entries that no longer match it are stale.
+        # A heap over `_check_times`. Entries that no longer match it are stale, but the first is never stale.
         self._check_heap: list[tuple[float, str]] = []
         self._locked: set[str] = set()  # Keys that were locked at their last check.
         self._retrying_since: dict[str, float] = {}  # When each key was first found locked.
         self._failed_keys: set[str] = set()  # Keys whose last check raised a database error.
         self._unsynced_keys: set[str] = set()  # Keys whose rule may have changed.
-        self._shutdown_deadline: float | None = None
+        self._shutdown_deadline = math.inf
+        self._errors = StepErrorHandler("unblock jobs that wait for a limit")
 
     def request_unblock_check(self, keys: Iterable[str], *, is_new: bool = False) -> None:
         """Ask the worker to check whether the limits with these keys now allow blocked jobs to run.
@@ -440,7 +444,7 @@ class LimitUnblocker:
         """
         self._requests.extend((key, is_new) for key in keys)
 
-    def collect_limit_keys_to_check(self, outcomes: Sequence[AttemptOutcome]) -> list[str]:
+    def prepare_batch(self, outcomes: Sequence[AttemptOutcome]) -> list[str]:
         """Return the keys of the concurrency or rate limits that may now allow more jobs to run.
 
         These are the limits of the jobs that have just ended (`outcomes`), and the limits that are due for a
@@ -455,25 +459,44 @@ class LimitUnblocker:
             self._due_keys[key] = None
             if is_new:
                 self._unsynced_keys.add(key)
-        while (check_at := self._get_next_check_time()) is not None and check_at <= time.monotonic():
+        while self._check_heap and self._check_heap[0][0] <= time.monotonic():
             self._due_keys[heappop(self._check_heap)[1]] = None
+            self._drop_stale_checks()
         if not self._due_keys:
             return []
         keys = list(self._due_keys)[:MAX_KEYS_PER_BATCH]
         unsynced = [key for key in keys if key in self._unsynced_keys]
-        locked = update_limit_settings_from_jobs(unsynced, using=self._using) if unsynced else []
+        try:
+            locked = update_limit_settings_from_jobs(unsynced, using=self._using)
+        except DatabaseError as error:
+            if is_transient_error(error):
+                raise
+            self.discard_batch(keys, error)
+            return []
         for key in locked:
             self._schedule_limit_check(RULE_RETRY_SECONDS, key)
         return [key for key in keys if key not in locked]
 
-    def record_result(self, keys: Sequence[str], result: LimitUnblockResult) -> None:
-        """Schedule the next check of these concurrency or rate limits, after trying to unblock their jobs.
+    def unblock_batch(self, keys: list[str]) -> list[tuple[str, QueuePosition]]:
+        """Make blocked jobs ready as far as these limits allow, and return their queues and positions."""
+        result = unblock_jobs(keys, using=self._using)
+        transaction.on_commit(partial(self._schedule_next_checks, keys, result), using=self._using)
+        return result.jobs
 
-        Call this after the transaction that produced `result` has committed.
-        """
+    def discard_batch(self, keys: list[str], error: DatabaseError) -> None:
+        """Log the error and stop checking these limits, until `BlockedJobScanner` or a job requests it again."""
+        self._errors.record_error(error)
+        self._schedule_next_checks(keys, LimitUnblockResult(jobs=[], recheck_in={}, locked=[], unknown=[]))
+        self._failed_keys.update(keys)
+
+    def record_saved_outcomes(self, results: Sequence[OutcomeSaveResult]) -> None:
+        """Do nothing, because `prepare_batch()` has already selected the limits of these jobs."""
+
+    def _schedule_next_checks(self, keys: Sequence[str], result: LimitUnblockResult) -> None:
         for key in keys:
             self._due_keys.pop(key, None)
             self._check_times.pop(key, None)
+        self._drop_stale_checks()
         self._locked.difference_update(keys)
         self._locked.update(result.locked)
         self._failed_keys.difference_update(keys)
@@ -497,55 +520,33 @@ class LimitUnblocker:
         self._due_keys.pop(key, None)
         self._check_times[key] = check_at = time.monotonic() + seconds
         heappush(self._check_heap, (check_at, key))
+        self._drop_stale_checks()
 
-    def unblock_in_separate_transactions(self, keys: Sequence[str]) -> None:
-        """Retry unblocking the jobs that wait for these concurrency or rate limits, after a database error.
-
-        The limits are split across smaller and smaller transactions, so that one failing limit does not hold
-        up the others.
-        """
-
-        def unblock_batch(batch: Sequence[str]) -> None:
-            with transaction.atomic(using=self._using):
-                result = unblock_jobs(batch, using=self._using)
-            self.record_result(batch, result)
-
-        process_batch_isolating_errors(unblock_batch, keys, self._log_unblock_error_and_retry_later)
-
-    def _log_unblock_error_and_retry_later(self, key: str, error: DatabaseError) -> None:
-        logger.error(
-            "Could not unblock jobs with the limit key %s: %s. Retrying in %.0f s.",
-            key,
-            first_line_of_error(error),
-            ERROR_RETRY_SECONDS,
-            extra=log_extra("unblock_failed"),
-        )
-        self._failed_keys.add(key)
-        self._schedule_limit_check(ERROR_RETRY_SECONDS, key)
-
-    def _get_next_check_time(self) -> float | None:
+    def _drop_stale_checks(self) -> None:
         while self._check_heap and self._check_times.get(self._check_heap[0][1]) != self._check_heap[0][0]:
             heappop(self._check_heap)
-        return self._check_heap[0][0] if self._check_heap else None
 
     @property
-    def seconds_until_next_check(self) -> float | None:
+    def seconds_until_wakeup(self) -> float | None:
         """The seconds until the next check for jobs that can be unblocked, or None if no check is planned."""
         if self._due_keys or self._requests:
-            return 0.0
-        check_at = self._get_next_check_time()
-        return None if check_at is None else max(check_at - time.monotonic(), 0.0)
+            return MIN_CHECK_DELAY_SECONDS
+        if not self._check_heap:
+            return None
+        return max(self._check_heap[0][0] - time.monotonic(), MIN_CHECK_DELAY_SECONDS)
 
+    def start_shutdown_timeout(self) -> None:
+        """Limit how much longer `should_delay_shutdown` can be true. Only the first call has an effect."""
+        self._shutdown_deadline = min(self._shutdown_deadline, time.monotonic() + MAX_SHUTDOWN_DELAY_SECONDS)
+
+    @property
     def should_delay_shutdown(self) -> bool:
-        """Return whether a stopping worker should wait, for at most one second, to unblock more jobs.
+        """Whether a stopping worker should stay to unblock more jobs.
 
         Its last jobs may have freed capacity under a concurrency limit, which other workers might not notice
         promptly.
         """
-        if not (self._due_keys or self._locked):
-            return False
-        self._shutdown_deadline = self._shutdown_deadline or time.monotonic() + MAX_SHUTDOWN_DELAY_SECONDS
-        return time.monotonic() < self._shutdown_deadline
+        return bool(self._due_keys or self._locked) and time.monotonic() < self._shutdown_deadline
 
     def schedule_checks_for_blocked_jobs(self, scope: Mapping[str, Any]) -> list[float]:
         """Plan to check each concurrency or rate limit at the time when it will let a blocked job run.
@@ -553,9 +554,7 @@ class LimitUnblocker:
         Return the seconds until each check. `scope` selects the queues to consider. A limit is omitted if the
         wait exceeds MAX_BATCH_WAIT_SECONDS or its last check failed.
         """
-        delays = get_seconds_until_limits_have_capacity(
-            within=MAX_BATCH_WAIT_SECONDS, **scope, using=self._using
-        )
+        delays = scan_limits_for_capacity(within=MAX_BATCH_WAIT_SECONDS, **scope, using=self._using)
         for key in delays.keys() - self._failed_keys - self._check_times.keys():
             self._schedule_limit_check(delays[key], key)
         return [seconds for key, seconds in delays.items() if key not in self._failed_keys]

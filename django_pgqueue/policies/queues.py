@@ -10,14 +10,13 @@ import time
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Collection, Sequence
-from functools import partial
 from typing import Any, NamedTuple
 
 from django.db import connections, transaction
 
 from ..constants import ALL_QUEUES
 from ..db.sql import fetch_all
-from ..jobs.claim import READY_QUEUES, claim, claim_skipping_bad_rows, get_queues_with_ready_jobs
+from ..jobs.claim import READY_QUEUES, claim, get_queues_with_ready_jobs
 from ..jobs.lease import QUEUE_START, Lease, QueuePosition
 from ..log import log_extra, logger
 
@@ -128,30 +127,6 @@ def claim_within_limits(
     return ClaimResult(claimed, is_contended=len(concurrency) < len(limited))
 
 
-def claim_within_limits_skipping_bad_rows(
-    queues: Sequence[str], queue_settings: QueueSettings, *, limit: int, using: str, **options: Any
-) -> list[Lease]:
-    """Claim up to `limit` jobs, skipping any job whose row causes a database error when updated.
-
-    Each queue's concurrency limit is respected.
-    """
-
-    def get_capacity(name: str) -> int:
-        concurrency = lock_limited_queues([name], using=using)
-        return get_queue_capacity(name, concurrency[name], using=using) if concurrency else 0
-
-    claimed: list[Lease] = []
-    for name in queues:
-        claimed += claim_skipping_bad_rows(
-            queue=name,
-            limit=limit - len(claimed),
-            get_capacity=partial(get_capacity, name) if name in queue_settings.limited else None,
-            using=using,
-            **options,
-        )
-    return claimed
-
-
 # Serialize claims from queues that have a concurrency limit: only the holder of the queue's row lock may
 # claim. Uses the primary key and skips locked rows. The locks last until the claim commits and do not block
 # writes to jobs.
@@ -225,10 +200,11 @@ class QueueSelector:
         self._settings_expire_at = 0.0
         self._is_lookup_requested = True
         self._skipped_lookup = False
-        self._newly_paused = False
+        # Set when one of the worker's queues is paused. The loop clears it after releasing its unstarted jobs.
+        self.has_new_pause = False
 
-    def get_next_queues(self) -> list[str]:
-        """Return the queue names for the next claim, rotating their order so that no queue is starved."""
+    def rotate_queues(self) -> list[str]:
+        """Give the next queue the first turn, and return the queue names for a claim. Run a lookup if one is due."""
         was_notified, self._was_notified = self._was_notified, False
         repeat, self._repeat_turn = self._repeat_turn, False
         now = time.monotonic()
@@ -287,21 +263,13 @@ class QueueSelector:
         """Make the next claim try the same queue first, instead of rotating to the following queue."""
         self._repeat_turn = True
 
-    def get_queue_filter(self) -> dict[str, Any]:
-        """Return the SQL parameters `queues` and `excluded`, which select the worker's unpaused queues."""
+    def refresh_queue_filter(self) -> dict[str, Any]:
+        """Reload stale queue settings, and return the SQL parameters that select the worker's unpaused queues."""
         if self._is_lookup_requested or time.monotonic() >= self._settings_expire_at:
             self._load_settings(check_ready=[])
         names = None if self._names is None else list(self._names)
         paused = self.queue_settings.paused
         return {"queues": [] if ALL_QUEUES in paused else names, "excluded": sorted(self._excluded | paused)}
-
-    def was_queue_paused_since_last_call(self) -> bool:
-        """Return whether one of the worker's queues was paused since the previous call, and reset the flag.
-
-        After a pause, the worker must release the jobs that it has claimed from that queue but not started.
-        """
-        newly_paused, self._newly_paused = self._newly_paused, False
-        return newly_paused
 
     def _look_up_ready_queues(self) -> None:
         self._is_lookup_requested = False
@@ -325,7 +293,7 @@ class QueueSelector:
             self._filter_to_worker_queues(paused),
         )
         if now - before:
-            self._newly_paused = True
+            self.has_new_pause = True
             logger.info(
                 "Paused claiming jobs from %s",
                 _format_queue_names(now - before),

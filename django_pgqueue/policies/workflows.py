@@ -19,7 +19,7 @@ from django.db import DatabaseError, connections, transaction
 from ..compat import InvalidTask
 from ..constants import State, Verdict
 from ..db.connections import atomic_with_short_lock_timeout
-from ..db.errors import RowErrorBackoff, is_transient_error, process_batch_isolating_errors
+from ..db.errors import StepErrorHandler
 from ..db.notify import notify_workers_after_commit
 from ..db.routing import get_queue_database
 from ..jobs import reporting
@@ -409,6 +409,8 @@ def report_cancelled_dependents(cancelled: Collection[JobEndedByQueue], *, using
         reporting.send_terminated_job_signals(job, using=using)
 
 
+_UPDATE_DEPENDENTS = "update jobs whose prerequisites have finished"
+
 PAGE_SIZE = 500
 # The pause between pages. The scan is not urgent, because most waiting jobs do have unfinished prerequisites.
 PAUSE_SECONDS = 0.2
@@ -436,11 +438,7 @@ class StuckWorkflowScanner:
     using: str
     page_size: int = PAGE_SIZE
     after: int = 0
-    row_errors: RowErrorBackoff[int] = field(
-        default_factory=lambda: RowErrorBackoff(
-            "Job %s could not be updated after its prerequisites finished"
-        )
-    )
+    errors: StepErrorHandler = field(default_factory=lambda: StepErrorHandler(_UPDATE_DEPENDENTS))
 
     def run_once(self) -> int:
         """Unblock or cancel one batch of workflow jobs whose prerequisites have finished, and return the
@@ -450,34 +448,29 @@ class StuckWorkflowScanner:
             cursor.execute(WAITING_DEPENDENTS, {"after": self.after, "limit": self.page_size})
             rows = cursor.fetchall()
         self.after = rows[-1][0] if len(rows) == self.page_size else 0
-        skipped_ids = {*self.row_errors.get_skipped_rows()}
-        unblockable_ids = [
-            child
-            for child, prerequisite_id, _ in rows
-            if prerequisite_id is None and child not in skipped_ids
+        unblockable_ids = [child for child, prerequisite_id, _ in rows if prerequisite_id is None]
+        unsuccessful_ids = [
+            prerequisite_id
+            for _, prerequisite_id, state in rows
+            if prerequisite_id is not None and state in (None, State.FAILED, State.CANCELLED)
         ]
-        unsuccessful = {
-            child: prerequisite_id
-            for child, prerequisite_id, state in rows
-            if prerequisite_id is not None
-            and state in (None, State.FAILED, State.CANCELLED)
-            and child not in skipped_ids
-        }
-
-        def unblock_batch(batch: Sequence[int]) -> None:
-            with atomic_with_short_lock_timeout(self.using):
-                unblock_dependents(children=batch, using=self.using).notify_workers(using=self.using)
-
-        def cancel_batch(batch: Sequence[int]) -> None:
-            with atomic_with_short_lock_timeout(self.using):
-                cancelled = cancel_dependents({unsuccessful[child] for child in batch}, using=self.using)
-            report_cancelled_dependents(cancelled, using=self.using)
-            cancelled_prerequisites = [job.job_id for job in cancelled if job.has_dependents]
-            unblock_dependents(cancelled_prerequisites, using=self.using).notify_workers(using=self.using)
-
-        process_batch_isolating_errors(unblock_batch, unblockable_ids, self.row_errors.record_error)
-        process_batch_isolating_errors(cancel_batch, [*unsuccessful], self.row_errors.record_error)
-        return len(unblockable_ids) + len(unsuccessful)
+        count = 0
+        if unblockable_ids:
+            with self.errors.catch_errors():
+                with atomic_with_short_lock_timeout(self.using):
+                    unblock_dependents(children=unblockable_ids, using=self.using).notify_workers(
+                        using=self.using
+                    )
+                count += len(unblockable_ids)
+        if unsuccessful_ids:
+            with self.errors.catch_errors():
+                with atomic_with_short_lock_timeout(self.using):
+                    cancelled = cancel_dependents(set(unsuccessful_ids), using=self.using)
+                count += len(unsuccessful_ids)
+                report_cancelled_dependents(cancelled, using=self.using)
+                cancelled_prerequisites = [job.job_id for job in cancelled if job.has_dependents]
+                unblock_dependents(cancelled_prerequisites, using=self.using).notify_workers(using=self.using)
+        return count
 
     def scan_all(self) -> int:
         """Unblock or cancel all remaining workflow jobs whose prerequisites have finished, and return the
@@ -510,16 +503,31 @@ class DependencyResolver:
     Dependents are checked in the transaction that finishes a prerequisite, and again in the next one. If two
     workers finish a job's last two prerequisites concurrently, neither sees the other's uncommitted change.
     The worker that commits last sees both in its second check.
+
+    This is one of the dispatcher's `JobUnblocker`s.
+
+    Args:
+        using: The database alias.
+        send: Runs a function on the thread that sends signals.
+        on_blocked: Called with the limit keys of the jobs that now wait only for a limit.
     """
 
-    def __init__(self, *, using: str, send: Callable[[Callable[[], None]], None]) -> None:
+    def __init__(
+        self,
+        *,
+        using: str,
+        send: Callable[[Callable[[], None]], None],
+        on_blocked: Callable[[Sequence[str]], object],
+    ) -> None:
         self._using = using
         self._send = send
+        self._on_blocked = on_blocked
+        self._errors = StepErrorHandler(_UPDATE_DEPENDENTS)
         self._done_ids: dict[int, None] = {}  # Prerequisites found to be done only after the transaction.
         self._recheck_ids: dict[int, None] = {}  # Dependents that need a second check.
         self._unsuccessful_ids: dict[int, None] = {}  # Failed or cancelled prerequisites.
 
-    def get_pending_dependency_check(self, outcomes: Sequence[AttemptOutcome]) -> DependencyCheckBatch | None:
+    def prepare_batch(self, outcomes: Sequence[AttemptOutcome]) -> DependencyCheckBatch | None:
         """Select the waiting workflow jobs whose prerequisites the worker should check next.
 
         These are the jobs that depend on a successful job in `outcomes`, and any left over from earlier
@@ -532,33 +540,28 @@ class DependencyResolver:
             return None
         return DependencyCheckBatch([*self._done_ids, *finished], [*self._recheck_ids][:UNBLOCK_BATCH_SIZE])
 
-    def record_result(self, check: DependencyCheckBatch, unblocked: DependentUnblockResult) -> None:
-        """Record which waiting workflow jobs have been checked, and which need another check.
+    def unblock_batch(self, batch: DependencyCheckBatch) -> list[tuple[str, QueuePosition]]:
+        """Unblock the jobs whose prerequisites are met, and return the queues and positions of the ready ones."""
+        result = unblock_dependents(batch.finished, children=batch.children, using=self._using)
+        transaction.on_commit(partial(self._record_result, batch, result), using=self._using)
+        if result.is_scheduled:
+            notify_workers_after_commit(State.SCHEDULED, using=self._using)
+        return result.ready
 
-        Call this after the transaction that checked their prerequisites has committed.
-        """
-        for job_id in check.finished:
+    def discard_batch(self, batch: DependencyCheckBatch, error: DatabaseError) -> None:
+        """Log the error, and leave the batch's jobs to `StuckWorkflowScanner`."""
+        self._errors.record_error(error)
+        self._record_result(batch, DependentUnblockResult(ready=[], keys=[], recheck_ids=[]))
+
+    def _record_result(self, batch: DependencyCheckBatch, result: DependentUnblockResult) -> None:
+        for job_id in batch.finished:
             self._done_ids.pop(job_id, None)
-        for child in check.children:
+        for child in batch.children:
             self._recheck_ids.pop(child, None)
-        self._recheck_ids.update(dict.fromkeys(unblocked.recheck_ids))
+        self._recheck_ids.update(dict.fromkeys(result.recheck_ids))
+        self._on_blocked(result.keys)
 
-    def unblock_in_separate_transaction(self, check: DependencyCheckBatch) -> None:
-        """Retry unblocking workflow jobs in their own transaction, after a database error.
-
-        If the retry fails too, a periodic scan unblocks the jobs later. Connection errors propagate.
-        """
-        try:
-            with transaction.atomic(using=self._using):
-                unblocked = unblock_dependents(check.finished, children=check.children, using=self._using)
-                unblocked.notify_workers(using=self._using)
-        except DatabaseError as error:
-            if is_transient_error(error):
-                raise
-            unblocked = DependentUnblockResult([], [], [])
-        self.record_result(check, unblocked)
-
-    def record_finished_jobs(self, results: Sequence[OutcomeSaveResult]) -> None:
+    def record_saved_outcomes(self, results: Sequence[OutcomeSaveResult]) -> None:
         """Remember which jobs have finished, so that the jobs waiting for them are unblocked or cancelled
         later.
 
@@ -572,25 +575,27 @@ class DependencyResolver:
                 elif result.state == State.DONE and result.verdict == Verdict.ALREADY_ACCEPTED:
                     self._done_ids[result.outcome.lease.job_id] = None
 
+    def record_unsuccessful_jobs(self, jobs: Sequence[JobEndedByQueue]) -> None:
+        """Remember jobs that the queue itself has failed or cancelled, so that their dependents are updated."""
+        self._unsuccessful_ids.update({job.job_id: None for job in jobs if job.has_dependents})
+
     def update_dependents_of_unsuccessful_jobs(self) -> None:
         """Cancel the workflow jobs that wait for a failed or cancelled job.
 
         A waiting job with `allow_failure` is unblocked instead.
         """
         if self._unsuccessful_ids:
-            unsuccessful = list(self._unsuccessful_ids)
-            try:
-                cancelled = unblock_or_cancel_dependents(unsuccessful, using=self._using)
-            except DatabaseError as error:
-                if is_transient_error(error):
-                    raise
-                cancelled = []  # StuckWorkflowScanner will isolate the job that caused the error.
-            for job_id in unsuccessful:
-                del self._unsuccessful_ids[job_id]
-            if cancelled:
-                self._send(partial(report_cancelled_dependents, cancelled, using=self._using))
+            with self._errors.catch_errors():  # After an error, StuckWorkflowScanner tries again.
+                if cancelled := unblock_or_cancel_dependents(self._unsuccessful_ids, using=self._using):
+                    self._send(partial(report_cancelled_dependents, cancelled, using=self._using))
+            self._unsuccessful_ids.clear()
 
     @property
     def has_pending_checks(self) -> bool:
         """Whether the worker still has to check any waiting workflow jobs for finished prerequisites."""
         return bool(self._recheck_ids or self._done_ids or self._unsuccessful_ids)
+
+    @property
+    def seconds_until_wakeup(self) -> float | None:
+        """0 if a check is pending, because no other worker may know about it. Otherwise None."""
+        return 0.0 if self.has_pending_checks else None

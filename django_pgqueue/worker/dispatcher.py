@@ -1,14 +1,15 @@
 """The transaction in which the worker loop saves outcomes, unblocks jobs and claims new ones.
 
 After the commit, finished jobs are removed from the lease registry and reported. Outcomes that the database
-cannot save are kept for a later retry, so that they do not delay other jobs.
+cannot save are kept for a later retry, so that they do not delay other jobs. Features that make jobs wait attach
+through `JobUnblocker`.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from django.db import DatabaseError, transaction
 
@@ -18,28 +19,23 @@ from ..db.errors import (
     RowErrorBackoff,
     first_line_of_error,
     is_lock_timeout,
+    is_schema_error,
     is_transient_error,
     retry_on_conflict,
 )
-from ..db.notify import notify_workers_after_commit, notify_workers_of_backlog
+from ..db.notify import notify_workers_of_backlog
 from ..jobs.finish import (
     AcceptedWrites,
     check_which_outcomes_were_saved,
     save_outcomes,
     save_outcomes_individually,
 )
-from ..jobs.lease import Lease, LeaseKey
+from ..jobs.lease import Lease, LeaseKey, QueuePosition
 from ..jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from ..log import log_extra, logger
-from ..policies.limits import LimitUnblocker, LimitUnblockResult, unblock_jobs
-from ..policies.workflows import (
-    DependencyCheckBatch,
-    DependencyResolver,
-    DependentUnblockResult,
-    unblock_dependents,
-)
-from .claimer import ClaimSize, JobClaimer
+from .claimer import JobClaimer
 from .leases import LeaseRegistry
+from .planning import NO_CLAIM, ClaimAction, ClaimPlan
 from .reporter import JobOutcomeReporter
 
 # After a lock timeout on the failure or event table, how long to postpone the outcomes that write there.
@@ -47,10 +43,41 @@ TABLE_LOCK_PAUSE_SECONDS = 0.25
 TABLE_LOCK_LOG_INTERVAL_SECONDS = 30.0
 # The maximum number of unsaved outcomes to retry in one iteration of the loop.
 UNSAVED_RETRY_BATCH_SIZE = 10
+# The longest wait before retrying an outcome whose row or table was locked.
+LOCKED_OUTCOME_RETRY_SECONDS = 0.25
+
+Batch = TypeVar("Batch")
+
+
+class JobUnblocker(Protocol[Batch]):
+    """A feature that keeps jobs blocked, and makes them ready as other jobs finish."""
+
+    def prepare_batch(self, outcomes: Sequence[AttemptOutcome]) -> Batch | None:
+        """Before the transaction that saves `outcomes`, select what to check. An empty batch is skipped."""
+
+    def unblock_batch(self, batch: Batch) -> Sequence[tuple[str, QueuePosition]]:
+        """In the transaction, make jobs ready and return their queues and positions.
+
+        The transaction may be rolled back, so change the unblocker's own state only in `transaction.on_commit()`.
+        """
+
+    def discard_batch(self, batch: Batch, error: DatabaseError) -> None:
+        """Log that `unblock_batch()` has failed, and leave the batch's jobs to a periodic scan."""
+
+    def record_saved_outcomes(self, results: Sequence[OutcomeSaveResult]) -> None:
+        """After the commit, record the states in which the jobs ended up. This must not run a query."""
+
+
+class DispatchResult(NamedTuple):
+    """The jobs that one transaction claimed, and the job outcomes that it saved."""
+
+    leases: list[Lease]
+    accepted: AcceptedWrites
+    is_plain: bool = False  # All the jobs succeeded, and no other job can be waiting for them.
 
 
 class Dispatcher:
-    """Saves the outcomes of finished jobs and claims the next jobs in a single transaction.
+    """Saves the outcomes of finished jobs, unblocks jobs and claims the next jobs, in a single transaction.
 
     Only the worker's main loop uses this class.
     """
@@ -61,138 +88,114 @@ class Dispatcher:
         using: str,
         registry: LeaseRegistry,
         claimer: JobClaimer,
-        limits: LimitUnblocker,
+        unblockers: Sequence[JobUnblocker[Any]],
         reporter: JobOutcomeReporter,
     ) -> None:
         self._using = using
         self._registry = registry
         self._claimer = claimer
-        self._limits = limits
+        self._unblockers = unblockers
         self._reporter = reporter
-        self._workflows = DependencyResolver(using=using, send=reporter.send)
+        # The outcomes for the next transaction. Each stays here until it is saved, rejected or set aside.
+        self.outcomes: Sequence[AttemptOutcome] = ()
         self._unsaved = UnsavedOutcomes(registry)
         self._table_locked_until = 0.0
         self._log_table_lock_at = 0.0
 
-    def save_outcomes_and_claim_jobs(self, outcomes: list[AttemptOutcome], size: ClaimSize) -> DispatchResult:
-        """Save the outcomes of finished jobs and claim up to `size.limit` new jobs, in one transaction.
+    def add_outcomes(self, outcomes: Sequence[AttemptOutcome], *, is_stopping: bool) -> None:
+        """Add new outcomes to the next transaction, along with the unsaved outcomes that are due for a retry."""
+        self.outcomes = [*self._unsaved.take_due_outcomes(is_stopping=is_stopping), *self.outcomes, *outcomes]
 
-        Jobs that were waiting for the finished jobs become ready. If one bad row makes the transaction fail,
-        the work is retried in smaller transactions. Raise DatabaseError if the database is unavailable.
+    def dispatch(self, plan: ClaimPlan) -> DispatchResult:
+        """Save the outcomes, unblock jobs, and claim the ready jobs that `plan` allows.
+
+        If a row makes the transaction fail, each step is retried on its own. Raise DatabaseError if the database
+        is unavailable.
         """
-        limit_keys = self._limits.collect_limit_keys_to_check(outcomes)
-        dependents = self._workflows.get_pending_dependency_check(outcomes)
-        if not outcomes and not size.limit and not limit_keys and not dependents:
+        outcomes = self.outcomes
+        batches = {
+            unblocker: batch for unblocker in self._unblockers if (batch := unblocker.prepare_batch(outcomes))
+        }
+        if not outcomes and not batches and plan.action is not ClaimAction.CLAIM:
             return DispatchResult([], {})
         if time.monotonic() < self._table_locked_until:
             outcomes = [outcome for outcome in outcomes if not outcome.needs_history_record]
         try:
-            result, workflow_result, limit_result = retry_on_conflict(
-                lambda: self._save_and_claim_in_one_transaction(outcomes, dependents, limit_keys, size)
-            )
+            return retry_on_conflict(lambda: self._run_transaction(outcomes, batches, plan))
         except DatabaseError as error:
             if is_lock_timeout(error) and any(outcome.needs_history_record for outcome in outcomes):
                 self.record_table_lock_timeout(error)
-                return self.save_outcomes_and_claim_jobs(outcomes, size)
+                return self.dispatch(plan)
             if is_transient_error(error):
                 raise
-            return self._retry_in_separate_transactions(outcomes, dependents, limit_keys, size)
-        if dependents is not None and workflow_result is not None:
-            self._workflows.record_result(dependents, workflow_result)
-            self._limits.request_unblock_check(workflow_result.keys, is_new=True)
-        if limit_result is not None:
-            self._limits.record_result(limit_keys, limit_result)
-        return result
+        return self._run_steps_separately(outcomes, batches, plan)
 
-    def _save_and_claim_in_one_transaction(
-        self,
-        outcomes: list[AttemptOutcome],
-        dependents: DependencyCheckBatch | None,
-        limit_keys: list[str],
-        size: ClaimSize,
-    ) -> tuple[DispatchResult, DependentUnblockResult | None, LimitUnblockResult | None]:
-        """Save job outcomes, make waiting jobs ready, and claim new jobs, all in one transaction.
-
-        Return three values: the new leases and saved outcomes, the jobs that no longer wait for a dependency,
-        and the jobs that no longer wait for a concurrency or rate limit.
-        """
+    def _run_transaction(
+        self, outcomes: Sequence[AttemptOutcome], batches: dict[JobUnblocker[Any], Any], plan: ClaimPlan
+    ) -> DispatchResult:
         with transaction.atomic(using=self._using):
             accepted = save_outcomes(outcomes, using=self._using)
-            workflow_result = None
-            if dependents is not None:
-                workflow_result = unblock_dependents(
-                    dependents.finished, children=dependents.children, using=self._using
-                )
-            limit_result = unblock_jobs(limit_keys, using=self._using) if limit_keys else None
             unblocked = [
-                *(workflow_result.ready if workflow_result else ()),
-                *(limit_result.jobs if limit_result else ()),
+                job for unblocker, batch in batches.items() for job in unblocker.unblock_batch(batch)
             ]
-            if unblocked:
-                self._claimer.record_unblocked_jobs(unblocked)
-            leases = self._claimer.claim(size)
-            # Notify other workers of the unblocked jobs that this worker did not claim.
-            claimed_ids = {lease.job_id for lease in leases} if unblocked else set()
-            for queue in {queue for queue, (_, job_id) in unblocked if job_id not in claimed_ids}:
-                notify_workers_of_backlog(queue, using=self._using)
-            if workflow_result is not None and workflow_result.is_scheduled:
-                notify_workers_after_commit(State.SCHEDULED, using=self._using)
-        has_waiters = (
-            dependents is not None or bool(limit_keys) or bool(self._claimer.concurrency_limited_queues)
-        )
+            leases = self._claim(plan, unblocked)
+        has_waiters = batches or self._claimer.concurrency_limited_queues
         is_plain = not has_waiters and all(outcome.state == State.DONE for outcome in outcomes)
-        return DispatchResult(leases, accepted, is_plain), workflow_result, limit_result
+        return DispatchResult(leases, accepted, is_plain)
 
-    def _retry_in_separate_transactions(
-        self,
-        outcomes: list[AttemptOutcome],
-        dependents: DependencyCheckBatch | None,
-        limit_keys: list[str],
-        size: ClaimSize,
+    def _claim(self, plan: ClaimPlan, unblocked: Sequence[tuple[str, QueuePosition]]) -> list[Lease]:
+        """Claim ready jobs, and notify other workers of the unblocked jobs that this worker leaves."""
+        if not unblocked:
+            return self._claimer.claim(plan) if plan.action is ClaimAction.CLAIM else []
+        self._claimer.record_unblocked_jobs(unblocked)
+        leases = self._claimer.claim(plan) if plan.action in (ClaimAction.CLAIM, ClaimAction.DEFER) else []
+        claimed_ids = {lease.job_id for lease in leases}
+        for queue in {queue for queue, (_, job_id) in unblocked if job_id not in claimed_ids}:
+            notify_workers_of_backlog(queue, using=self._using)
+        return leases
+
+    def _run_steps_separately(
+        self, outcomes: Sequence[AttemptOutcome], batches: dict[JobUnblocker[Any], Any], plan: ClaimPlan
     ) -> DispatchResult:
-        """Retry saving outcomes or claiming jobs in smaller transactions, to isolate a bad row."""
-        if outcomes:
-            accepted = save_outcomes_individually(
-                outcomes, using=self._using, errors=self._unsaved.new_errors
-            )
-            result = DispatchResult([], accepted)
-        else:
-            result = DispatchResult(self._claimer.claim_in_separate_transactions(size.free_slots), {})
-        self._limits.unblock_in_separate_transactions(limit_keys)
-        if dependents is not None:
-            self._workflows.unblock_in_separate_transaction(dependents)
-        return result
+        """Give each outcome and each other step its own transaction, so that an error stops only its own step."""
+        accepted = save_outcomes_individually(outcomes, using=self._using, errors=self._unsaved.new_errors)
+        for unblocker, batch in batches.items():
+            try:
+                self._run_transaction([], {unblocker: batch}, NO_CLAIM)
+            except DatabaseError as error:
+                if is_transient_error(error):
+                    raise
+                unblocker.discard_batch(batch, error)
+        if not accepted:  # Otherwise report the outcomes first. The next iteration claims.
+            try:
+                return self._run_transaction([], {}, plan)
+            except DatabaseError as error:
+                if is_transient_error(error) or is_schema_error(error):
+                    raise
+                self._claimer.errors.record_error(error)
+        return DispatchResult([], accepted)
 
-    def handle_accepted_outcomes(self, outcomes: list[AttemptOutcome], accepted: AcceptedWrites) -> int:
+    def handle_accepted_outcomes(self, accepted: AcceptedWrites) -> int:
         """Stop tracking the jobs whose outcomes were saved, and queue their log messages and signals.
 
         Return how many of these jobs went back to the queue without having started.
         """
-        saved = [outcome for outcome in outcomes if outcome.lease.key in accepted]
-        return self._drop_leases_and_report_outcomes(
-            check_which_outcomes_were_saved(saved, accepted, using=self._using)
-        )
+        saved = [outcome for outcome in self.outcomes if outcome.lease.key in accepted]
+        results = check_which_outcomes_were_saved(saved, accepted, using=self._using)
+        self.outcomes = [outcome for outcome in self.outcomes if outcome.lease.key not in accepted]
+        return self._drop_leases_and_report_outcomes(results)
 
-    def handle_unaccepted_outcomes(
-        self, outcomes: list[AttemptOutcome], accepted: AcceptedWrites, *, is_stopping: bool
-    ) -> int:
-        """Retry or discard the job outcomes that the last transaction did not save.
+    def handle_unaccepted_outcomes(self, *, is_stopping: bool) -> int:
+        """Retry or discard the job outcomes that remain after `handle_accepted_outcomes()`.
 
         An outcome is dropped if it was saved earlier or the worker has lost the job's lease. Otherwise it is
         retried later. Return how many of the dropped outcomes were for jobs that never started.
         """
-        unaccepted = [outcome for outcome in outcomes if outcome.lease.key not in accepted]
-        try:
-            results = check_which_outcomes_were_saved(
-                unaccepted, accepted, using=self._using, from_worker=True
-            )
-        except BaseException:
-            self._registry.requeue_outcomes(unaccepted)
-            raise
+        if not self.outcomes:
+            return 0
+        results = check_which_outcomes_were_saved(self.outcomes, {}, using=self._using, from_worker=True)
         unresolved = [result.outcome for result in results if result.was_blocked_by_lock]
-        self._registry.requeue_outcomes(
-            self._unsaved.keep_failed_writes_for_retry(unresolved, is_stopping=is_stopping)
-        )
+        self.outcomes = self._unsaved.keep_failed_writes_for_retry(unresolved, is_stopping=is_stopping)
         return self._drop_leases_and_report_outcomes(
             [result for result in results if not result.was_blocked_by_lock]
         )
@@ -206,25 +209,15 @@ class Dispatcher:
         saved_verdicts = (Verdict.ACCEPTED, Verdict.ALREADY_ACCEPTED)
         if saved := [result for result in results if result.verdict in saved_verdicts]:
             self._reporter.report_outcomes(saved)
-            self._workflows.record_finished_jobs(saved)
+            for unblocker in self._unblockers:
+                unblocker.record_saved_outcomes(saved)
         self._registry.stats.record_outcomes(results)
         return sum(result.outcome.is_released_before_start for result in results)
 
-    def cancel_dependents(self) -> None:
-        """Cancel the jobs that depend on a failed or cancelled job.
-
-        A job that is configured to run even if its dependency fails is unblocked instead.
-        """
-        self._workflows.update_dependents_of_unsuccessful_jobs()
-
     @property
-    def has_pending_dependents(self) -> bool:
-        """Whether the worker still has to check if jobs that depend on a finished job can now run."""
-        return self._workflows.has_pending_checks
-
-    def requeue_unsaved_outcomes(self, *, is_stopping: bool) -> None:
-        """Queue another attempt to save the job outcomes that previously caused a database error."""
-        self._unsaved.requeue(is_stopping=is_stopping)
+    def seconds_until_wakeup(self) -> float | None:
+        """The seconds until the outcomes that a lock kept from being saved are retried, or None."""
+        return LOCKED_OUTCOME_RETRY_SECONDS if self.outcomes else None
 
     @property
     def unsaved_outcome_count(self) -> int:
@@ -251,14 +244,6 @@ class Dispatcher:
             )
 
 
-class DispatchResult(NamedTuple):
-    """The jobs that one transaction claimed, and the job outcomes that it saved."""
-
-    leases: list[Lease]
-    accepted: AcceptedWrites
-    is_plain: bool = False  # All the jobs succeeded, and no other job can be waiting for them.
-
-
 class UnsavedOutcomes:
     """Holds job outcomes that could not be saved, for example because a trigger raised an error.
 
@@ -275,18 +260,15 @@ class UnsavedOutcomes:
     def __len__(self) -> int:
         return len(self._outcomes)
 
-    def requeue(self, *, is_stopping: bool) -> None:
-        """Queue a batch of job outcomes to be saved again, once their retry delay has passed.
-
-        If the worker is stopping, queue all of them immediately.
-        """
+    def take_due_outcomes(self, *, is_stopping: bool) -> list[AttemptOutcome]:
+        """Remove and return a batch of outcomes whose retry delay has passed, or all if the worker is stopping."""
         if not self._outcomes:
-            return
+            return []
         waiting = [] if is_stopping else self._backoff.get_skipped_rows()
         due = [key for key in self._outcomes if key not in waiting]
         if not is_stopping:
             due = due[:UNSAVED_RETRY_BATCH_SIZE]
-        self._registry.requeue_outcomes([self._outcomes.pop(key) for key in due])
+        return [self._outcomes.pop(key) for key in due]
 
     def keep_failed_writes_for_retry(
         self, outcomes: Sequence[AttemptOutcome], *, is_stopping: bool

@@ -241,7 +241,7 @@ class CancellationHandler:
         self._check_requested.set()
 
     @property
-    def retry_delay(self) -> float | None:
+    def seconds_until_wakeup(self) -> float | None:
         """The seconds until the worker retries cancelling jobs, or None if no cancellation is pending."""
         return CANCEL_RETRY_SECONDS if self._pending else None
 

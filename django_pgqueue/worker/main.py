@@ -106,7 +106,6 @@ class Worker:
             fleet=fleet,
             timers=build_maintenance_steps(
                 settings,
-                get_lease_keys=self._registry.keys,
                 stats=self._registry.stats,
                 on_jobs_ready=self._loop.listener.notify_jobs_ready,
                 on_limit_capacity=self._loop.listener.request_limit_check,

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
@@ -21,10 +21,8 @@ from .. import constants
 from ..constants import State
 from ..db.errors import is_lock_timeout, retry_on_conflict
 from ..db.notify import THROTTLE_SECONDS
-from ..jobs.claim import GRACE_AFTER_LOCK_SECONDS
-from ..jobs.lease import LeaseKey
 from ..log import log_extra, logger
-from ..maintenance.expire import ExhaustedJobFinalizer, JobExpirer
+from ..maintenance.expire import JobExpirer
 from ..maintenance.promote import JobPromoter
 from ..maintenance.prune import (
     DeadWorkerPruner,
@@ -49,8 +47,6 @@ SCHEDULE_SYNC_CHECK_SECONDS = 5.0
 WORKFLOW_SCAN_SECONDS = 5.0  # The scan only finds work that a crash left unfinished.
 # Delay the scan after a notification, so that a burst of notifications causes only one scan.
 BLOCKED_SCAN_DELAY_SECONDS = 0.1
-# The worker loop triggers the finalizer when it finds such a job. A periodic run is only a fallback.
-FINALIZE_SECONDS = 60.0
 # The longest intervals in a large fleet: for steps that can make a job start, for the other scans, and for
 # pruning. They bound the delay if most of the fleet has just died.
 MAX_DUE_CHECK_SECONDS = 5.0
@@ -134,10 +130,6 @@ class MaintenanceRunner:
             timer.next_at = time.monotonic() + max(
                 timer.every_seconds, self.service.get_retry_delay(MAX_RETRY_SECONDS, RETRY_SECONDS)
             )
-        if error is not None or self.service.was_slow:
-            for other in self._timers:
-                if other.on_outage is not None:
-                    other.on_outage()
 
     def _run_step(self, timer: MaintenanceStepTimer) -> None:
         if timer.run_only_if_due:
@@ -175,7 +167,6 @@ class MaintenanceRunner:
 def build_maintenance_steps(
     settings: WorkerSettings,
     *,
-    get_lease_keys: Callable[[], Collection[LeaseKey]],
     stats: StatsCollector,
     on_jobs_ready: Callable[[], object],
     on_limit_capacity: Callable[..., object],
@@ -184,20 +175,12 @@ def build_maintenance_steps(
 
     Args:
         settings: The worker's settings.
-        get_lease_keys: Returns the keys of the worker's leases.
         stats: The worker's statistics collector.
         on_jobs_ready: Called after a step has made jobs ready.
         on_limit_capacity: Called with the keys of limits that may have capacity, and with
             `is_new=True` if their rules may have changed.
     """
     options, using = settings.options, settings.using
-    finalizer = ExhaustedJobFinalizer(
-        using=using,
-        held=get_lease_keys,
-        grace=GRACE_AFTER_LOCK_SECONDS,
-        on_limits_freed=on_limit_capacity,
-        on_finished=stats.record_terminated_jobs,
-    )
     rules = get_all_retention_rules(options, settings.backend, lease=settings.lease)
     pruner = JobPruner(using=using, rules=rules)
     blocked_scanner, workflow_scanner = (
@@ -262,13 +245,6 @@ def build_maintenance_steps(
             on_progress=on_jobs_ready,
         )
         timers += [
-            MaintenanceStepTimer(
-                step=finalizer,
-                every_seconds=FINALIZE_SECONDS,
-                get_seconds_until_next_run=finalizer.get_seconds_until_next_run,
-                on_outage=finalizer.record_outage,
-                wake_on=State.RUNNING,
-            ),
             due_check_timer(step=scheduler, get_seconds_until_next_run=scheduler.get_seconds_until_next_run),
             due_check_timer(
                 step=promoter,
@@ -300,7 +276,6 @@ class MaintenanceStepTimer:
     should_repeat: Callable[[], bool] = lambda: True  # Whether more work may remain after a productive run.
     get_seconds_until_next_run: Callable[[], float | None] | None = None  # Can bring the next run forward.
     run_only_if_due: bool = False  # Skip the step unless get_seconds_until_next_run() returns 0.
-    on_outage: Callable[[], object] | None = None  # Called when the database was unavailable or slow.
     wake_on: State | None = None  # wake() triggers the step when it is called with this state.
     wake_delay: float = 0.0  # Seconds from such a notification to the run.
     run_at_shutdown: bool = False

@@ -62,7 +62,6 @@ class ClaimThrottle:
         # Queues whose last notification led to no job, usually because another worker was faster. Further
         # notifications for them do not end the pause between claims.
         self._ignored_queues: set[str] = set()
-        self._is_deferred = False  # A claim was skipped during the current pause.
         self._had_free_slot = False  # The last claim left a slot free.
         self._claimed_at = -math.inf
         self._pause_until = 0.0
@@ -75,15 +74,18 @@ class ClaimThrottle:
         """Allow the next claim, unless the worker is pausing because it has lost a race for this queue."""
         self._notified_queues.add(queue)
 
-    def try_start_claim(self) -> bool:
-        """Return whether the worker may claim now. If it may, call `finish_claim()` afterwards."""
+    @property
+    def seconds_until_claim(self) -> float:
+        """The seconds until the worker may claim, or 0 if it may claim now."""
+        if self._is_requested or not self._notified_queues <= self._ignored_queues:
+            return 0.0
+        return max(self._pause_until - time.monotonic(), 0.0)
+
+    def start_claim(self) -> None:
+        """Record that the worker is about to claim. Call `finish_claim()` afterwards."""
         if time.monotonic() >= self._pause_until:
             self._ignored_queues.clear()
-        elif not self._is_requested and self._notified_queues <= self._ignored_queues:
-            self._is_deferred = True
-            return False
-        self._is_requested = self._is_deferred = False
-        return True
+        self._is_requested = False
 
     def finish_claim(self, *, claimed: int, free_slots: int) -> bool:
         """Record a claim's result. If there were too few jobs to fill the free slots, pause further claims.
@@ -109,11 +111,6 @@ class ClaimThrottle:
         self._notified_queues.clear()
         return peers > 0 and had_free_slot and claimed >= max(free_slots, 2)
 
-    def pop_deferred_claim_delay(self) -> float | None:
-        """Return the seconds until the pause ends if a claim was skipped since the last call, otherwise None."""
-        is_deferred, self._is_deferred = self._is_deferred, False
-        return max(self._pause_until - time.monotonic(), 0.0) if is_deferred else None
-
 
 class PollBackoff:
     """The delay between polls. It is short after activity, and doubles up to the poll interval while idle."""
@@ -123,7 +120,7 @@ class PollBackoff:
         self._seconds = MIN_POLL_SECONDS
 
     @property
-    def seconds(self) -> float:
+    def seconds_until_wakeup(self) -> float:
         """The current delay, with jitter so that workers do not all poll at the same time."""
         return self._seconds * random.uniform(0.9, 1.1)
 
@@ -131,14 +128,9 @@ class PollBackoff:
         """Reset the delay between polls to its minimum."""
         self._seconds = MIN_POLL_SECONDS
 
-    def increase(self, *limits: float | None) -> None:
-        """Double the delay between polls.
-
-        The delay is capped by the poll interval and by each value in `limits` (in seconds), but is never less
-        than `MIN_POLL_SECONDS`.
-        """
-        longest = min([self._interval, *(limit for limit in limits if limit is not None)])
-        self._seconds = max(min(self._seconds * 2, longest), MIN_POLL_SECONDS)
+    def increase(self) -> None:
+        """Double the delay between polls, up to the poll interval."""
+        self._seconds = max(min(self._seconds * 2, self._interval), MIN_POLL_SECONDS)
 
     def set_delay(self, seconds: float) -> None:
         """Set the delay before the next poll. It may exceed the poll interval, as during a database outage."""

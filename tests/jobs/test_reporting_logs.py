@@ -16,9 +16,8 @@ from django_pgqueue.constants import State
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from django_pgqueue.jobs.reporting import should_log_outcome
-from django_pgqueue.maintenance.expire import ExhaustedJobFinalizer
 from django_pgqueue.models import Job
-from tests.support.tools import claim_one, new_job
+from tests.support.tools import claim_one, finalize_and_report, new_job
 from tests.worker.batches import run_until_all_finished
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -56,7 +55,7 @@ def raise_after_finalization(context: JobContext) -> None:
     """Raise after the lease has expired and maintenance has failed the job."""
     with transaction.atomic():  # Stop the heartbeat from renewing the lease in between.
         Job.objects.filter(pk=context.job_id).update(lease_until="2000-01-01T00:00Z")
-        assert ExhaustedJobFinalizer(using="default").run_once() == 1
+        assert finalize_and_report() == 1
     context.claimed_job.lease_state.lost = True
     raise LookupError("too late")
 
@@ -143,7 +142,7 @@ def test_lease_expiry_on_last_attempt_logs_one_error(logs) -> None:
     job = new_job(max_attempts=1)
     claim.claim(worker="A")
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
-    ExhaustedJobFinalizer(using="default").run_once()
+    finalize_and_report()
     (record,) = [record for record in logs.records if record.levelno >= logging.WARNING]
     assert (record.levelname, record.event, record.kind) == ("ERROR", "failed", "lease_expired")
     assert (record.job_id, record.worker, record.attempt) == (job, "A", 1)
@@ -165,7 +164,7 @@ def test_cancelled_job_logs_warning(logs) -> None:
     lease = claim_one("A")
     transitions.cancel(lease.job_id)
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
-    ExhaustedJobFinalizer(using="default").run_once()
+    finalize_and_report()
     (record,) = [record for record in logs.records if record.levelno >= logging.WARNING]
     assert (record.levelname, record.event) == ("WARNING", "cancelled")
 
@@ -187,7 +186,7 @@ def test_logging_failure_of_expired_job_does_not_import_its_task(caplog, monkeyp
     job = new_job(task="shop.crashing.task", max_attempts=1)
     claim.claim(worker="A")
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
-    ExhaustedJobFinalizer(using="default").run_once()
+    finalize_and_report()
     assert f"Task id={job} path=shop.crashing.task state=FAILED" in caplog.messages
     assert imported == []
 

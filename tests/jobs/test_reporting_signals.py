@@ -23,6 +23,7 @@ from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
 from django_pgqueue.models import Job
 from django_pgqueue.signals import completion_rejected, job_failed
 from testproject.shop.models import Order
+from tests.support.tools import finalize_and_report
 
 pytestmark = pytest.mark.compat
 
@@ -292,7 +293,6 @@ def test_task_finished_is_sent_when_lease_of_last_attempt_expires():
     from django_pgqueue.backend import PgQueueBackend
     from django_pgqueue.compat import task_finished
     from django_pgqueue.jobs import claim as jobs_claim
-    from django_pgqueue.maintenance.expire import ExhaustedJobFinalizer
     from django_pgqueue.models import Job
 
     received = []
@@ -305,7 +305,7 @@ def test_task_finished_is_sent_when_lease_of_last_attempt_expires():
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
     task_finished.connect(record_signal)
     try:
-        assert ExhaustedJobFinalizer(using="default").run_once() == 1
+        assert finalize_and_report() == 1
     finally:
         task_finished.disconnect(record_signal)
     assert received == [(PgQueueBackend, str(job.pk), "FAILED", 1)]

@@ -6,7 +6,6 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from django.db import connection
 from django.utils import timezone
 
 from django_pgqueue import consumer, operations, task
@@ -145,22 +144,12 @@ def test_expired_job_is_not_cancelled_if_operator_runs_it_now(action: str) -> No
     assert expire.cancel_expired_jobs() == 0
 
 
-def test_locked_or_failing_row_does_not_block_expiry_of_others() -> None:
-    locked, failing, free = (new_job(expires_at=PAST) for _ in range(3))
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "CREATE FUNCTION stay() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN"
-            f" IF NEW.id = {failing} THEN RAISE 'it stays'; END IF; RETURN NEW; END $$;"
-            "CREATE TRIGGER stay BEFORE UPDATE ON django_pgqueue_job FOR EACH ROW EXECUTE FUNCTION stay()"
-        )
-    try:
-        with session() as other:
-            other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [locked])
-            assert expire.cancel_expired_jobs() == 1
-    finally:
-        with connection.cursor() as cursor:
-            cursor.execute("DROP FUNCTION stay CASCADE")
-    assert [row(job_id).state for job_id in (locked, failing, free)] == ["ready", "ready", "cancelled"]
+def test_locked_row_does_not_block_expiry_of_others() -> None:
+    locked, free = (new_job(expires_at=PAST) for _ in range(2))
+    with session() as other:
+        other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [locked])
+        assert expire.cancel_expired_jobs() == 1
+    assert [row(job_id).state for job_id in (locked, free)] == ["ready", "cancelled"]
 
 
 def test_invalid_expires_option_raises() -> None:

@@ -422,29 +422,6 @@ def test_concurrency_limited_jobs_count_toward_worker_max_tasks():
     assert Counter(states())["done"] == 3
 
 
-def test_database_error_on_one_limit_key_does_not_block_others():
-    """A user-defined trigger raises an error when jobs with one limit key become ready."""
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "CREATE FUNCTION refuse_admission() RETURNS trigger LANGUAGE plpgsql AS"
-            " $$ BEGIN RAISE EXCEPTION 'not this one'; END $$;"
-            " CREATE TRIGGER refuse_admission BEFORE UPDATE ON django_pgqueue_job FOR EACH ROW"
-            " WHEN (OLD.limit_key = 'bad' AND NEW.state = 'ready') EXECUTE FUNCTION refuse_admission()"
-        )
-    try:
-        create_blocked_jobs(
-            2, "bad", concurrency=1, task=by_tenant.module_path, payload={"args": [1], "kwargs": {}}
-        )
-        for _ in range(3):
-            one_at_a_time.enqueue()
-            by_tenant.enqueue(5)
-        run_worker("--max-tasks", "6")
-        assert states() == {"blocked": 2, "done": 6}
-    finally:
-        with connection.cursor() as cursor:
-            cursor.execute("DROP FUNCTION refuse_admission CASCADE")
-
-
 def test_lease_identifies_the_concurrency_limit_of_its_job():
     create_blocked_jobs(concurrency=1)
     run_unblock("key")
@@ -473,10 +450,5 @@ def test_lease_expiry_on_last_attempt_frees_limit_capacity():
     run_unblock("key")
     claim_one()
     expire(job)
-    freed: list[str] = []
-    assert (
-        maintenance_expire.ExhaustedJobFinalizer(using="default", on_limits_freed=freed.extend).run_once()
-        == 1
-    )
-    assert freed == ["key"]
+    assert [ended.limit_key for ended in maintenance_expire.finalize_exhausted_jobs()] == ["key"]
     assert len(run_unblock("key").jobs) == 1

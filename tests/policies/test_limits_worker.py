@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from django.db import connection, transaction
@@ -24,25 +25,26 @@ def create_blocked_jobs(*keys: str) -> None:
 
 def dispatch(unblocker: LimitUnblocker, *outcomes: AttemptOutcome) -> LimitUnblockResult | None:
     """Unblock jobs for the due keys, as the dispatcher does. Return None if no key is due."""
-    keys = unblocker.collect_limit_keys_to_check(outcomes)
+    keys = unblocker.prepare_batch(outcomes)
     if not keys:
         return None
-    with transaction.atomic():
-        result = unblock_jobs(keys, using="default")
-    unblocker.record_result(keys, result)
-    return result
+    results: list[LimitUnblockResult] = []
+
+    def record_result(keys: list[str], *, using: str) -> LimitUnblockResult:
+        results.append(unblock_jobs(keys, using=using))
+        return results[0]
+
+    with mock.patch.object(limits, "unblock_jobs", record_result), transaction.atomic():
+        assert unblocker.unblock_batch(keys) == results[0].jobs
+    return results[0]
 
 
 def test_jobs_without_limit_need_no_extra_query(lease: Lease, django_assert_num_queries) -> None:
     unblocker = LimitUnblocker(using="default")
     with django_assert_num_queries(0):
-        assert (
-            unblocker.collect_limit_keys_to_check([])
-            == unblocker.collect_limit_keys_to_check([AttemptOutcome.done(lease)])
-            == []
-        )
-    assert unblocker.seconds_until_next_check is None
-    assert not unblocker.should_delay_shutdown()
+        assert unblocker.prepare_batch([]) == unblocker.prepare_batch([AttemptOutcome.done(lease)]) == []
+    assert unblocker.seconds_until_wakeup is None
+    assert not unblocker.should_delay_shutdown
 
 
 def test_worker_rechecks_concurrency_limit_once_after_job_finishes() -> None:
@@ -69,9 +71,9 @@ def test_locked_limit_key_is_retried_until_unlocked(monkeypatch) -> None:
         other.execute("SELECT FROM django_pgqueue_limitstate FOR NO KEY UPDATE")
         for _ in range(3):
             assert dispatch(unblocker).locked == ["key"]
-            assert unblocker.should_delay_shutdown()
+            assert unblocker.should_delay_shutdown
     assert len(dispatch(unblocker).jobs) == 1
-    assert not unblocker.should_delay_shutdown()
+    assert not unblocker.should_delay_shutdown
     assert dispatch(unblocker) is None
 
 
@@ -93,12 +95,12 @@ def test_exhausted_rate_limit_schedules_a_single_recheck() -> None:
         unblocker.request_unblock_check(["key"], is_new=True)
         dispatch(unblocker)
         Job.objects.filter(state="ready").update(state="done")
-    assert 3000 < unblocker.seconds_until_next_check <= 3600
+    assert 3000 < unblocker.seconds_until_wakeup <= 3600
     LimitState.objects.update(tokens=1)
     Job.objects.filter(state="blocked").update(state="cancelled")
     unblocker.request_unblock_check(["key"])
     dispatch(unblocker)
-    assert unblocker.seconds_until_next_check is None
+    assert unblocker.seconds_until_wakeup is None
 
 
 def test_limit_keys_are_checked_in_batches_of_100() -> None:
@@ -120,7 +122,7 @@ def clock(monkeypatch) -> SimpleNamespace:
 def collect_retry_delays(unblocker: LimitUnblocker, clock: SimpleNamespace, max_checks: int) -> list[float]:
     """Run each scheduled recheck, up to `max_checks`, and return the delays in seconds."""
     pauses: list[float] = []
-    while (pause := unblocker.seconds_until_next_check) is not None and len(pauses) < max_checks:
+    while (pause := unblocker.seconds_until_wakeup) is not None and len(pauses) < max_checks:
         pauses.append(pause)
         clock.now += pause
         assert dispatch(unblocker).jobs == []
@@ -139,7 +141,19 @@ def test_locked_limit_key_is_retried_with_backoff(clock: SimpleNamespace) -> Non
     assert pauses[-1] == pytest.approx(limits.MAX_LOCK_RETRY_SECONDS)
     unblocker.request_unblock_check(["key"])
     assert len(dispatch(unblocker).jobs) == 1
-    assert unblocker.seconds_until_next_check is None
+    assert unblocker.seconds_until_wakeup is None
+
+
+def test_pending_check_delays_shutdown_only_until_the_timeout(clock: SimpleNamespace) -> None:
+    unblocker = LimitUnblocker(using="default")
+    unblocker.request_unblock_check(["key"])
+    unblocker.prepare_batch([])
+    for _ in range(2):
+        clock.now += 0.6 * limits.MAX_SHUTDOWN_DELAY_SECONDS
+        assert unblocker.should_delay_shutdown
+        unblocker.start_shutdown_timeout()
+    clock.now += 0.6 * limits.MAX_SHUTDOWN_DELAY_SECONDS
+    assert not unblocker.should_delay_shutdown
 
 
 def test_worker_stops_polling_rate_limit_while_its_jobs_go_unclaimed(
@@ -155,7 +169,7 @@ def test_worker_stops_polling_rate_limit_while_its_jobs_go_unclaimed(
     claim_one()
     unblocker.request_unblock_check(["key"])
     dispatch(unblocker)
-    clock.now += unblocker.seconds_until_next_check
+    clock.now += unblocker.seconds_until_wakeup
     LimitState.objects.update(tokens=1)
     assert len(dispatch(unblocker).jobs) == 1
 
@@ -181,7 +195,7 @@ def test_batch_worker_waits_only_for_rate_limited_jobs_it_can_run_soon(
         is should_wait
     )
     if should_wait:
-        assert seconds - 10 < unblocker.seconds_until_next_check <= seconds
+        assert seconds - 10 < unblocker.seconds_until_wakeup <= seconds
 
 
 def test_uncommitted_limit_row_does_not_block_other_keys(monkeypatch) -> None:

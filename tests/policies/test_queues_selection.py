@@ -27,7 +27,7 @@ def test_small_queue_is_not_starved_by_large_queues():
     new_jobs(500, queue="fuller")
     rare = new_job(queue="rare", priority=-100)
     selector = QueueSelector(["full", "fuller", "rare"], frozenset(), using="default")
-    claims = [claimed_ids(queues=selector.get_next_queues(), limit=10) for _ in range(3)]
+    claims = [claimed_ids(queues=selector.rotate_queues(), limit=10) for _ in range(3)]
     assert sum(rare in claim for claim in claims) == 1
     assert [len(claim) for claim in claims] == [10, 10, 10]
 
@@ -37,7 +37,7 @@ def test_small_queue_is_not_starved_when_serving_all_queues():
     new_jobs(300, queue="full")
     rare = new_job(queue="rare")
     selector = QueueSelector(None, frozenset(), using="default")
-    assert any(rare in claimed_ids(queues=selector.get_next_queues(), limit=5) for _ in range(2))
+    assert any(rare in claimed_ids(queues=selector.rotate_queues(), limit=5) for _ in range(2))
 
 
 @pytest.mark.parametrize("looks_up_each_time", [True, False])
@@ -49,7 +49,7 @@ def test_queue_rotation_is_fair(monkeypatch, looks_up_each_time: bool) -> None:
         "django_pgqueue.policies.queues.load_queue_settings", lambda check_ready, using: queue_settings
     )
     selector = QueueSelector(None, frozenset(), using="default")
-    first = [selector.get_next_queues()[0] for _ in range(30)]
+    first = [selector.rotate_queues()[0] for _ in range(30)]
     assert {name: first.count(name) for name in "abc"} == {"a": 10, "b": 10, "c": 10}
 
 
@@ -63,15 +63,15 @@ def test_claim_after_notification_skips_the_lookup_but_not_twice_in_a_row(monkey
     monkeypatch.setattr("django_pgqueue.policies.queues.load_queue_settings", load_settings)
     selector = QueueSelector(None, frozenset(), using="default")
     selector.record_ready_queue("b")
-    assert (selector.get_next_queues(), len(lookups)) == (["a", "b"], 1)  # The settings are not known yet.
+    assert (selector.rotate_queues(), len(lookups)) == (["a", "b"], 1)  # The settings are not known yet.
     selector.record_claim([make_lease_for_queue("b")], requested=2)
 
     for rounds in (1, 2, 3):
         selector.record_ready_queue("c")
-        assert (selector.get_next_queues(), len(lookups)) == (["c"], rounds)
+        assert (selector.rotate_queues(), len(lookups)) == (["c"], rounds)
         selector.record_claim([make_lease_for_queue("c")], requested=2)
         selector.record_ready_queue("b")
-        assert (sorted(selector.get_next_queues()), len(lookups)) == (["a", "b"], rounds + 1)
+        assert (sorted(selector.rotate_queues()), len(lookups)) == (["a", "b"], rounds + 1)
         selector.record_claim([], requested=2)
 
 
@@ -89,13 +89,13 @@ def make_selector(
 def test_paused_queue_is_excluded_from_claim_and_reclaim(monkeypatch, names) -> None:
     queue_settings = [QueueSettings(ready=frozenset("ab"), paused=frozenset("a"))]
     selector = make_selector(monkeypatch, names, queue_settings)
-    assert selector.get_next_queues() == ["b"]
-    assert selector.get_queue_filter() == {"queues": names, "excluded": ["a"]}
-    assert selector.was_queue_paused_since_last_call() and not selector.was_queue_paused_since_last_call()
+    assert selector.rotate_queues() == ["b"]
+    assert selector.refresh_queue_filter() == {"queues": names, "excluded": ["a"]}
+    assert selector.has_new_pause
     queue_settings.append(QueueSettings(ready=frozenset("ab"), paused=frozenset("*")))
     selector.request_queue_lookup()
-    assert selector.get_next_queues() == []
-    assert selector.get_queue_filter()["queues"] == []
+    assert selector.rotate_queues() == []
+    assert selector.refresh_queue_filter()["queues"] == []
 
 
 def test_queue_settings_are_cached_for_explicit_queue_list(monkeypatch) -> None:
@@ -106,7 +106,7 @@ def test_queue_settings_are_cached_for_explicit_queue_list(monkeypatch) -> None:
     )
     selector = QueueSelector(["a", "b"], frozenset(), using="default")
     for _ in range(20):
-        assert sorted(selector.get_next_queues()) == ["a", "b"]
+        assert sorted(selector.rotate_queues()) == ["a", "b"]
         selector.record_claim([], requested=5)
         selector.record_ready_queue("a")
     assert lookups == [["a", "b"]]
@@ -115,13 +115,13 @@ def test_queue_settings_are_cached_for_explicit_queue_list(monkeypatch) -> None:
 def test_notification_does_not_make_worker_claim_from_paused_queue(monkeypatch) -> None:
     queue_settings = [QueueSettings(ready=frozenset("a"))]
     selector = make_selector(monkeypatch, None, queue_settings)
-    selector.get_next_queues()
+    selector.rotate_queues()
     selector.record_claim([make_lease_for_queue("a")], requested=2)
     queue_settings.append(QueueSettings(ready=frozenset("a"), paused=frozenset("a")))
-    assert selector.get_next_queues() == []
+    assert selector.rotate_queues() == []
     selector.record_claim([], requested=2)
     selector.record_ready_queue("a")
-    assert selector.get_next_queues() == []
+    assert selector.rotate_queues() == []
 
 
 def test_scan_for_expired_jobs_does_not_change_which_queue_is_served_next(monkeypatch) -> None:
@@ -129,8 +129,8 @@ def test_scan_for_expired_jobs_does_not_change_which_queue_is_served_next(monkey
     first_queues = []
     for _ in range(4):
         selector.request_queue_lookup()
-        selector.get_queue_filter()
-        first_queues.append(selector.get_next_queues()[0])
+        selector.refresh_queue_filter()
+        first_queues.append(selector.rotate_queues()[0])
     assert first_queues == ["a", "b", "a", "b"]
 
 
@@ -145,7 +145,7 @@ def test_slow_lookups_are_spaced_by_their_cost_and_the_cursor_survives_short_cla
     selector = make_selector(monkeypatch, names, queue_settings)
     for _ in range(SLOW_LOOKUP_SAMPLES):
         selector.request_queue_lookup()
-        selector.get_next_queues()
+        selector.rotate_queues()
     lease = make_lease_for_queue("a")
     selector.record_claim([lease], requested=4, is_drained=True)
 
@@ -153,18 +153,18 @@ def test_slow_lookups_are_spaced_by_their_cost_and_the_cursor_survives_short_cla
     queue_settings.append(QueueSettings(ready=frozenset("ab"), lookup_seconds=lookup_seconds))
     for _ in range(interval - 1):
         clock.now += 1
-        assert (selector.get_next_queues(), selector.get_claim_start_positions()) == (
+        assert (selector.rotate_queues(), selector.get_claim_start_positions()) == (
             ["a"],
             {"a": lease.position},
         )
         selector.record_claim([], requested=4, is_drained=True)
     clock.now += 1.01
-    assert (sorted(selector.get_next_queues()), selector.get_claim_start_positions()) == (["a", "b"], {})
+    assert (sorted(selector.rotate_queues()), selector.get_claim_start_positions()) == (["a", "b"], {})
 
     # A claim that stops early may not have reached queue "a", which must still be searched from the start.
     other_lease = make_lease_for_queue("b")
     selector.record_claim([other_lease], requested=4)
-    assert sorted(selector.get_next_queues()) == ["a", "b"]
+    assert sorted(selector.rotate_queues()) == ["a", "b"]
     assert selector.get_claim_start_positions() == {"b": other_lease.position}
 
 
@@ -174,11 +174,11 @@ def test_claim_after_a_long_job_reloads_the_queue_settings(monkeypatch) -> None:
     monkeypatch.setattr("django_pgqueue.policies.queues.time", SimpleNamespace(monotonic=lambda: clock.now))
     queue_settings = [QueueSettings(ready=frozenset("a"))]
     selector = make_selector(monkeypatch, None, queue_settings)
-    assert selector.get_next_queues() == ["a"]
+    assert selector.rotate_queues() == ["a"]
     queue_settings.append(QueueSettings(ready=frozenset("a"), paused=frozenset("a")))
     clock.now += 600
     selector.record_unblocked_jobs([("a", (0, 1))])
-    assert selector.get_next_queues() == []
+    assert selector.rotate_queues() == []
 
 
 @pytest.mark.slow
@@ -189,7 +189,7 @@ def test_claim_skips_already_scanned_rows_only_while_vacuum_is_blocked(
         selector = QueueSelector(None, frozenset(), using="default")
         for _ in range(SLOW_LOOKUP_SAMPLES):
             selector.request_queue_lookup()
-            queues = selector.get_next_queues()
+            queues = selector.rotate_queues()
         selector.record_claim(jobs_claim.claim(worker="A", queues=queues), requested=1)
         return selector.get_claim_start_positions()
 

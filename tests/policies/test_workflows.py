@@ -21,7 +21,7 @@ from django_pgqueue.models import Failure, Job, Prerequisite
 from django_pgqueue.policies import workflows
 from django_pgqueue.policies.workflows import unblock_dependents, unblock_or_cancel_dependents
 from testproject.lab.waiting import until
-from tests.support.tools import claim_one, expire, new_job, row, session
+from tests.support.tools import claim_one, expire, finalize_and_report, new_job, row, session
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -191,7 +191,7 @@ def test_every_unsuccessful_outcome_cancels_dependents(how: str) -> None:
             claim_one()
             Job.objects.filter(pk=job_id).update(max_attempts=1)
             expire(job_id)
-            assert maintenance_expire.ExhaustedJobFinalizer(using="default").run_once() == 1
+            assert finalize_and_report() == 1
         case "consumer":
             assert consumer.fail(claim_one(), ValueError("no")) == Verdict.ACCEPTED
         case "revoke lease":
@@ -267,30 +267,6 @@ def test_periodic_scan_handles_dependent_jobs_left_blocked_by_worker_crash() -> 
     assert run_workflow_scan() == 2
     assert states() == ["done", "done", "ready", "blocked", "failed", "cancelled", "cancelled"]
     assert run_workflow_scan() == 0
-
-
-def test_database_error_unblocking_one_step_does_not_affect_others(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    first = [chain(add.s(1), add.s(number)).enqueue()[1] for number in range(3)]
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'not this one'; END $$;"
-            f"CREATE TRIGGER refuse BEFORE UPDATE ON django_pgqueue_job FOR EACH ROW WHEN (OLD.id = {first[1].id}"
-            " AND OLD.awaits_prerequisites AND NEW.awaits_prerequisites IS NULL) EXECUTE FUNCTION refuse()"
-        )
-    try:
-        run_worker()
-        run_workflow_scan()
-        run_worker()
-        assert states() == ["done", "done", "done", "blocked", "done", "done"]
-    finally:
-        with connection.cursor() as cursor:
-            cursor.execute("DROP FUNCTION refuse CASCADE")
-    assert f"Job {first[1].id} could not be updated after its prerequisites finished" in caplog.text
-    assert run_workflow_scan() == 1
-    run_worker()
-    assert states() == ["done"] * 6
 
 
 def test_locked_group_member_does_not_block_siblings() -> None:

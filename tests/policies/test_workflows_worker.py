@@ -14,8 +14,6 @@ from django_pgqueue.models import Job
 from django_pgqueue.policies.workflows import (
     DependencyCheckBatch,
     DependencyResolver,
-    DependentUnblockResult,
-    unblock_dependents,
 )
 from django_pgqueue.worker.reporter import JobOutcomeReporter
 from tests.support.tools import claim_one
@@ -30,20 +28,16 @@ def plain() -> None:
 
 @pytest.fixture
 def resolver() -> DependencyResolver:
-    return DependencyResolver(using="default", send=JobOutcomeReporter(name="test").send)
+    return DependencyResolver(using="default", send=JobOutcomeReporter(name="test").send, on_blocked=list)
 
 
-def dispatch(resolver: DependencyResolver, *outcomes: AttemptOutcome) -> DependentUnblockResult | None:
-    """Save the outcomes and unblock dependents, as the dispatcher does. Return None if no check is due."""
-    pending = resolver.get_pending_dependency_check(outcomes)
+def dispatch(resolver: DependencyResolver, *outcomes: AttemptOutcome) -> None:
+    """Save the outcomes and unblock dependents, as the dispatcher does."""
+    pending = resolver.prepare_batch(outcomes)
     with transaction.atomic():
         finish.save_outcomes(outcomes, using="default")
-        unblocked = pending and unblock_dependents(
-            pending.finished, children=pending.children, using="default"
-        )
-    if pending and unblocked:
-        resolver.record_result(pending, unblocked)
-    return unblocked or None
+        if pending:
+            resolver.unblock_batch(pending)
 
 
 def states() -> list[str]:
@@ -53,11 +47,7 @@ def states() -> list[str]:
 def test_finishing_job_without_dependents_triggers_no_dependency_check(
     resolver: DependencyResolver, lease: Lease
 ) -> None:
-    assert (
-        resolver.get_pending_dependency_check([])
-        is resolver.get_pending_dependency_check([AttemptOutcome.done(lease)])
-        is None
-    )
+    assert resolver.prepare_batch([]) is resolver.prepare_batch([AttemptOutcome.done(lease)]) is None
     assert not resolver.has_pending_checks
 
 
@@ -73,7 +63,7 @@ def test_blocked_dependent_is_rechecked_after_commit(
         finish.save_outcomes(
             [AttemptOutcome.done(second)], using="default"
         )  # The other worker saves its outcome without checking dependents.
-    assert resolver.get_pending_dependency_check([]) == DependencyCheckBatch([], [child])
+    assert resolver.prepare_batch([]) == DependencyCheckBatch([], [child])
     dispatch(resolver)
     assert (resolver.has_pending_checks, states()) == (False, ["done", "done", "ready"])
 
@@ -83,7 +73,7 @@ def test_workflow_continues_if_database_reply_to_commit_is_lost(resolver: Depend
     outcome = AttemptOutcome.done(claim_one())
     with transaction.atomic():
         finish.save_outcomes([outcome], using="default")
-    resolver.record_finished_jobs([OutcomeSaveResult(outcome, Verdict.ALREADY_ACCEPTED, "done")])
+    resolver.record_saved_outcomes([OutcomeSaveResult(outcome, Verdict.ALREADY_ACCEPTED, "done")])
     assert resolver.has_pending_checks
     dispatch(resolver)
     assert (resolver.has_pending_checks, states()) == (False, ["done", "ready"])
@@ -96,8 +86,19 @@ def test_dependents_of_failed_job_are_cancelled_after_its_failure_is_saved(
     lease = claim_one()
     assert consumer.fail(lease, ValueError("no")) == Verdict.ACCEPTED
     outcome = AttemptOutcome.done(lease)._replace(state="failed")
-    assert resolver.get_pending_dependency_check([outcome]) is None
-    resolver.record_finished_jobs([OutcomeSaveResult(outcome, Verdict.ACCEPTED, "failed")])
+    assert resolver.prepare_batch([outcome]) is None
+    resolver.record_saved_outcomes([OutcomeSaveResult(outcome, Verdict.ACCEPTED, "failed")])
     assert resolver.has_pending_checks
     resolver.update_dependents_of_unsuccessful_jobs()
     assert (resolver.has_pending_checks, states()) == (False, ["failed", "cancelled", "cancelled"])
+
+
+def test_check_stays_pending_if_its_transaction_is_rolled_back(resolver: DependencyResolver) -> None:
+    chain(plain.s(), plain.s()).enqueue()
+    outcome = AttemptOutcome.done(claim_one())
+    finish.save_outcomes([outcome], using="default")
+    resolver.record_saved_outcomes([OutcomeSaveResult(outcome, Verdict.ALREADY_ACCEPTED, "done")])
+    with transaction.atomic():
+        assert resolver.unblock_batch(resolver.prepare_batch([]))
+        transaction.set_rollback(True)
+    assert (resolver.seconds_until_wakeup, states()) == (0, ["done", "blocked"])

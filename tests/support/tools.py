@@ -13,7 +13,9 @@ from django.db import connection, transaction
 
 from django_pgqueue.jobs import claim, finish, outcomes
 from django_pgqueue.jobs.lease import Lease
+from django_pgqueue.maintenance.expire import finalize_exhausted_jobs, report_exhausted_jobs
 from django_pgqueue.models import Job, Rejection
+from django_pgqueue.policies.workflows import update_dependents_and_report_cancellations
 from testproject.lab.waiting import until
 
 LONG = timedelta(seconds=30)
@@ -50,6 +52,14 @@ def expire_and_reclaim(lease: Lease, worker: str = "B") -> Lease:
     (newer,) = claim.reclaim(worker=worker)
     assert newer.job_id == lease.job_id
     return newer
+
+
+def finalize_and_report() -> int:
+    """Finish the exhausted jobs without a grace period, report them and update their dependents. Return the count."""
+    jobs = finalize_exhausted_jobs()
+    report_exhausted_jobs(jobs, using="default")
+    update_dependents_and_report_cancellations(jobs, using="default")
+    return len(jobs)
 
 
 def row(job_id: int) -> Job:

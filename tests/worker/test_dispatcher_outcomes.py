@@ -9,12 +9,14 @@ import pytest
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs import finish
 from django_pgqueue.jobs.outcomes import AttemptOutcome
+from django_pgqueue.models import LimitState
 from django_pgqueue.policies.limits import LimitUnblocker
 from django_pgqueue.worker.claimer import JobClaimer
 from django_pgqueue.worker.dispatcher import Dispatcher
 from django_pgqueue.worker.executor import UnimportableTaskTracker
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.options import WorkerSettings
+from django_pgqueue.worker.planning import ClaimAction, ClaimPlan
 from django_pgqueue.worker.polling import LiveWorkerCounts
 from django_pgqueue.worker.reporter import JobOutcomeReporter
 from tests.support.tools import claim_one, expire_and_reclaim, new_job, session
@@ -38,17 +40,18 @@ class DispatcherHarness:
                 UnimportableTaskTracker(),
                 LiveWorkerCounts(),
             ),
-            limits=LimitUnblocker(using="default"),
+            unblockers=[LimitUnblocker(using="default")],
             reporter=reporter,
         )
 
     def make_outcome(self) -> AttemptOutcome:
-        """Create and claim a job, and return a successful outcome for it."""
+        """Create and claim a job, and give the dispatcher a successful outcome for it."""
         new_job()
         claimed_job = make_claimed_job(claim_one())
         self.registry.add([claimed_job])
         self.registry.submit_outcome(claimed_job, AttemptOutcome.done(claimed_job.lease))
         (outcome,) = self.registry.pop_pending_outcomes()
+        self.dispatcher.add_outcomes([outcome], is_stopping=False)
         return outcome
 
 
@@ -56,7 +59,7 @@ def test_worker_stops_tracking_lease_after_job_outcome_is_saved() -> None:
     harness = DispatcherHarness()
     outcomes = [harness.make_outcome(), harness.make_outcome()]
     accepted = finish.save_outcomes(outcomes[:1], using="default")
-    assert harness.dispatcher.handle_accepted_outcomes(outcomes, accepted) == 0
+    assert harness.dispatcher.handle_accepted_outcomes(accepted) == 0
     assert harness.registry.keys() == [outcomes[1].lease.key]
 
 
@@ -64,9 +67,9 @@ def test_worker_drops_lease_without_retrying_if_job_outcome_is_rejected() -> Non
     harness = DispatcherHarness()
     outcome = harness.make_outcome()
     expire_and_reclaim(outcome.lease)
-    accepted = finish.save_outcomes([outcome], using="default")
-    assert harness.dispatcher.handle_unaccepted_outcomes([outcome], accepted, is_stopping=False) == 0
-    assert (harness.registry.keys(), harness.registry.pop_pending_outcomes()) == ([], [])
+    assert not finish.save_outcomes([outcome], using="default")
+    assert harness.dispatcher.handle_unaccepted_outcomes(is_stopping=False) == 0
+    assert (harness.registry.keys(), harness.dispatcher.outcomes) == ([], [])
 
 
 def test_saving_outcome_is_retried_if_job_row_is_locked() -> None:
@@ -74,7 +77,21 @@ def test_saving_outcome_is_retried_if_job_row_is_locked() -> None:
     outcome = harness.make_outcome()
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [outcome.lease.job_id])
-        accepted = finish.save_outcomes([outcome], using="default")
-        harness.dispatcher.handle_unaccepted_outcomes([outcome], accepted, is_stopping=False)
+        assert not finish.save_outcomes([outcome], using="default")
+        harness.dispatcher.handle_unaccepted_outcomes(is_stopping=False)
     assert harness.registry.keys() == [outcome.lease.key]
-    assert harness.registry.pop_pending_outcomes() == [outcome]
+    assert harness.dispatcher.outcomes == [outcome]
+    assert not harness.registry.pop_pending_outcomes()  # The prefetcher would count the outcome again.
+    assert harness.dispatcher.seconds_until_wakeup is not None
+
+
+def test_deferred_claim_is_made_only_if_the_transaction_unblocks_a_job() -> None:
+    harness, plan = DispatcherHarness(), ClaimPlan(ClaimAction.DEFER, 2, 2)
+    new_job(limit_key="key", limit_concurrency=1)
+    first = claim_one()
+    ready_id = new_job()
+    assert harness.dispatcher.dispatch(plan).leases == []
+    blocked_id = new_job(state="blocked", limit_key="key", limit_concurrency=1)
+    LimitState.objects.create(key="key", concurrency=1)
+    harness.dispatcher.add_outcomes([AttemptOutcome.done(first)], is_stopping=False)
+    assert [lease.job_id for lease in harness.dispatcher.dispatch(plan).leases] == [ready_id, blocked_id]

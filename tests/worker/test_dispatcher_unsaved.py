@@ -12,7 +12,7 @@ from tests.support.harness import ProcessHarness
 STATE = "HV0ZZ"
 CREATE_FAILING_FUNCTION = f"""
     CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$
-    BEGIN RAISE 'not this row' USING ERRCODE = '{STATE}', DETAIL = 'a second line'; END $$
+    BEGIN PERFORM nextval('refusals'); RAISE 'not this row' USING ERRCODE = '{STATE}', DETAIL = 'a second line'; END $$
 """
 EXPIRED = {"state": "running", "generation": 1, "lease_until": "2020-01-01", "last_attempted_at": "2020-01-01",
            "started_at": "2020-01-01", "worker_ids": ["gone"]}  # fmt: skip
@@ -22,11 +22,13 @@ ONE_SLOT = ("--concurrency", "1")
 @pytest.fixture
 def trigger_harness(harness: ProcessHarness) -> Iterator[ProcessHarness]:
     """Create a trigger function that always raises an error, and drop it after the test."""
+    harness.sql("CREATE SEQUENCE refusals")
     harness.sql(CREATE_FAILING_FUNCTION)
     try:
         yield harness
     finally:
         harness.sql("DROP FUNCTION refuse CASCADE")
+        harness.sql("DROP SEQUENCE refusals")
 
 
 def fail_job_updates(harness: ProcessHarness, when: str) -> None:
@@ -66,43 +68,114 @@ def test_shutdown_does_not_wait_for_outcome_that_cannot_be_saved(trigger_harness
     assert f"Could not save the outcome of job {bad}. Its lease will no longer be renewed." in worker.output
 
 
-KINDS = {
-    "claim": ({}, "NEW.state = 'running'", "Job {} cannot be claimed"),
-    "reclaim": (
-        {**EXPIRED, "attempts": 1},
-        "NEW.generation > OLD.generation",
-        "Job {}, whose lease has expired, cannot be claimed again",
+LIMITED = {"state": "blocked", "limit_key": "key", "limit_concurrency": 1}
+# For each step: the columns of a job that needs the step, the step's description in the log, and the job's last state.
+STEPS = {
+    "claim": ({}, "claim jobs", "done"),
+    "reclaim": ({**EXPIRED, "attempts": 1}, "reclaim jobs whose lease has expired", "done"),
+    "exhaust": ({**EXPIRED, "attempts": 5}, "fail or cancel jobs whose last lease has expired", "failed"),
+    "promote": ({"state": "scheduled", "run_after": "2020-01-01"}, "make scheduled jobs ready", "done"),
+    "expire": (
+        {"state": "scheduled", "run_after": "2100-01-01", "expires_at": "2020-01-01"},
+        "cancel expired jobs",
+        "cancelled",
     ),
-    "exhaust": (
-        {**EXPIRED, "attempts": 5},
-        "NEW.state = 'failed'",
-        "Job {}, whose lease has expired, could not be marked as failed or cancelled",
-    ),
-    "promote": (
-        {"state": "scheduled", "run_after": "2020-01-01"},
-        "NEW.state = 'ready'",
-        "Job {} is due, but marking it as ready failed",
+    "limit": (LIMITED, "unblock jobs that wait for a limit", "done"),
+    "workflow": (
+        {"state": "blocked", "awaits_prerequisites": True},
+        "update jobs whose prerequisites have finished",
+        "done",
     ),
 }
 
 
+def enqueue_failing_job(harness: ProcessHarness, **columns: object) -> int:
+    """Enqueue a job whose row cannot be updated. The sequence `refusals` counts the attempts."""
+    fail_job_updates(harness, "OLD.priority = 7")
+    return harness.enqueue("noop", priority=7, **columns)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
-def test_row_that_cannot_be_updated_is_skipped_and_logged_once(
-    trigger_harness: ProcessHarness, kind: str
+@pytest.mark.parametrize("step", STEPS)
+def test_row_error_stops_only_its_own_step_until_the_trigger_is_dropped(
+    trigger_harness: ProcessHarness, step: str
 ) -> None:
-    columns, change, message = KINDS[kind]
-    first, bad, last = [trigger_harness.enqueue("noop", **columns) for _ in range(3)]
-    fail_job_updates(trigger_harness, f"NEW.id = {bad} AND {change}")
-    worker = trigger_harness.worker(*ONE_SLOT)
-    for job in (first, last, trigger_harness.enqueue("noop")):
-        trigger_harness.wait_state(job, "failed" if kind == "exhaust" and job in (first, last) else "done")
-    assert trigger_harness.job(bad)["state"] == columns.get("state", "ready")
-    worker.wait_for(lambda: message.format(bad) in worker.output, what="the error is logged")
-    for _ in range(3):
-        trigger_harness.wait_state(trigger_harness.enqueue("noop"), "done")
-    assert worker.output.count(f"{message.format(bad)}: database error (not this row)") == 1
-    assert "database is unavailable" not in worker.output and "Maintenance failed" not in worker.output
+    harness, (columns, action, final_state) = trigger_harness, STEPS[step]
+    held = harness.enqueue("hold", "open")
+    worker = harness.worker("--concurrency", "2", "--lease", "4")
+    harness.wait_note("started", held)
+    bad = enqueue_failing_job(harness, **columns)
+    message = f"Could not {action}: database error (not this row)"
+    worker.wait_for(lambda: message in worker.output, what="the error is logged")
+
+    harness.open("open")
+    harness.wait_state(held, "done")
+    other_step = "exhaust" if step == "claim" else "claim"
+    harness.wait_state(harness.enqueue("noop", **STEPS[other_step][0]), STEPS[other_step][2])
+    harness.assert_remains_true(
+        lambda: harness.sql("SELECT last_value FROM refusals")[0]["last_value"] < 30,
+        1.2,
+        "retries are spaced out",
+    )
+    assert harness.job(bad)["state"] == columns.get("state", "ready")
+
+    harness.sql("DROP TRIGGER refuse ON django_pgqueue_job")
+    harness.wait_state(bad, final_state)
+    assert worker.output.count(message) == 1
+    assert "The database is" not in worker.output and "Maintenance failed" not in worker.output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("step", STEPS)
+def test_batch_worker_exits_although_a_step_keeps_failing(trigger_harness: ProcessHarness, step: str) -> None:
+    columns, action, _ = STEPS[step]
+    enqueue_failing_job(trigger_harness, **columns)
+    trigger_harness.enqueue("nap", 0.3)  # Gives the maintenance thread time for its first run.
+    worker = trigger_harness.worker("--batch", wait=False)
+    assert worker.wait(30) == 0
+    assert f"Could not {action}: database error (not this row)" in worker.output
+    assert trigger_harness.states().get("done", 0) == (0 if step == "claim" else 1)
+
+
+@pytest.mark.parametrize("step", ["limit", "workflow", "cancel dependents"])
+def test_outcome_is_saved_if_the_job_that_waits_for_it_cannot_be_updated(
+    trigger_harness: ProcessHarness, step: str
+) -> None:
+    harness = trigger_harness
+    if step == "limit":
+        first = harness.enqueue("noop", **{**LIMITED, "state": "ready"})
+        harness.sql("INSERT INTO django_pgqueue_limitstate (key, concurrency) VALUES ('key', 1)")
+        bad = enqueue_failing_job(harness, **LIMITED)
+    else:
+        # The task raises if its argument is not a number.
+        first = harness.enqueue(
+            "nap", "never" if step == "cancel dependents" else 0, has_dependents=True, max_attempts=1
+        )
+        bad = enqueue_failing_job(harness, **STEPS["workflow"][0])
+        harness.sql(
+            "INSERT INTO django_pgqueue_prerequisite (job_id, depends_on_id, position) VALUES (%s, %s, 0)",
+            bad,
+            first,
+        )
+    last = harness.enqueue("noop")
+    worker = harness.worker("--batch", *ONE_SLOT, wait=False)
+    assert worker.wait(30) == 0
+    first_state = "failed" if step == "cancel dependents" else "done"
+    assert [harness.job(job)["state"] for job in (first, bad, last)] == [first_state, "blocked", "done"]
+    assert "database error (not this row)" in worker.output and "The database is" not in worker.output
+
+
+@pytest.mark.slow
+def test_claim_that_lacks_a_column_is_reported_as_an_outage(harness: ProcessHarness) -> None:
+    worker = harness.worker()
+    harness.wait_state(harness.enqueue("noop"), "done")
+    harness.sql("ALTER TABLE django_pgqueue_job RENAME started_at TO renamed")
+    try:
+        job = harness.enqueue("noop")
+        worker.wait_for_output("The database is rejecting the worker's queries")
+    finally:
+        harness.sql("ALTER TABLE django_pgqueue_job RENAME renamed TO started_at")
+    harness.wait_state(job, "done")
 
 
 @pytest.mark.slow
@@ -143,14 +216,3 @@ def test_heartbeat_keeps_connection_if_worker_row_cannot_be_written(trigger_harn
     assert (worker.output.count(message), "Heartbeat failed" in worker.output) == (1, False)
     trigger_harness.open("open")
     trigger_harness.wait_state(held, "done")
-
-
-@pytest.mark.slow
-def test_batch_worker_skips_unclaimable_rows_and_exits(trigger_harness: ProcessHarness) -> None:
-    trigger_harness.enqueue_many("noop", 150, priority=7)
-    fail_job_updates(trigger_harness, "NEW.priority = 7")
-    last = trigger_harness.enqueue("noop")
-    worker = trigger_harness.worker("--batch", wait=False)
-    assert worker.wait(60) == 0
-    assert trigger_harness.job(last)["state"] == "done"
-    assert trigger_harness.states() == {"ready": 150, "done": 1}

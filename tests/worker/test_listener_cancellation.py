@@ -112,9 +112,9 @@ def test_deferred_cancellation_is_retried_without_another_query(
     harness.answers = [CancelStatus.DEFERRED, CancelStatus.DEFERRED]
     request_cancellation(harness.claim_job())
     harness.handler.request_check()
-    assert harness.handler.retry_delay is None
-    assert (harness.process(), harness.handler.retry_delay) == (1, CANCEL_RETRY_SECONDS)
-    assert (harness.process(), harness.process(), harness.handler.retry_delay) == (0, 0, None)
+    assert harness.handler.seconds_until_wakeup is None
+    assert (harness.process(), harness.handler.seconds_until_wakeup) == (1, CANCEL_RETRY_SECONDS)
+    assert (harness.process(), harness.process(), harness.handler.seconds_until_wakeup) == (0, 0, None)
     assert len(harness.calls) == 3
 
 

@@ -11,6 +11,7 @@ from psycopg.pq import TransactionStatus
 from django_pgqueue.db.errors import is_transient_error
 from django_pgqueue.jobs import claim, finish, outcomes
 from django_pgqueue.models import Job
+from tests.support.harness import ProcessHarness
 from tests.worker.batches import run_worker, succeed
 
 
@@ -64,3 +65,32 @@ def test_every_claim_runs_through_django_cursor_inside_atomic_block() -> None:
     for sql, in_atomic_block, status in claims:
         assert "FOR UPDATE SKIP LOCKED" in sql
         assert in_atomic_block and status == TransactionStatus.INTRANS
+
+
+@pytest.mark.parametrize("is_draining", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_worker_without_a_free_slot_fails_exhausted_job_and_cancels_its_dependent(
+    harness: ProcessHarness, is_draining: bool
+) -> None:
+    held = harness.enqueue("hold", "end")
+    worker = harness.worker("--concurrency", "1", "--lease", "3", "--queue-name", "default")
+    harness.wait_note("started", held)
+    if is_draining:
+        worker.stop()
+        worker.wait_for_output("Stopping")
+    exhausted = harness.enqueue(
+        "noop", queue="reports", state="running", generation=1, attempts=1, max_attempts=1, has_dependents=True,
+        lease_until="2100-01-01", last_attempted_at="2020-01-01", worker_ids=["gone"],
+    )  # fmt: skip
+    dependent = harness.sql(
+        "WITH job AS (INSERT INTO django_pgqueue_job (task, state, awaits_prerequisites)"
+        " VALUES ('x', 'blocked', true) RETURNING id)"
+        " INSERT INTO django_pgqueue_prerequisite (job_id, depends_on_id, position)"
+        " SELECT id, %s, 0 FROM job RETURNING job_id",
+        exhausted,
+    )[0]["job_id"]
+    harness.sql("UPDATE django_pgqueue_job SET lease_until = '2020-01-01' WHERE id = %s", exhausted)
+    harness.wait_state(exhausted, "failed")
+    harness.wait_state(dependent, "cancelled")
+    harness.wait_note("job_failed", exhausted)
+    harness.open("end")
+    harness.wait_state(held, "done")

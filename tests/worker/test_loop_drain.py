@@ -157,9 +157,11 @@ def test_shutdown_timeout_can_be_deferred_until_running_jobs_finish() -> None:
     claimed_job = make_claimed_job(make_lease_for_queue("default"))
     registry.add([claimed_job])
     drain.allow_jobs_to_finish_without_timeout()
+    drain.start_timeout_unless_deferred()
     assert not drain.is_complete(during_outage=True)
     assert not drain.has_timed_out
     registry.submit_outcome(claimed_job, AttemptOutcome.done(claimed_job.lease))
+    drain.start_timeout_unless_deferred()
     assert drain.is_complete(during_outage=True)
     assert drain.has_timed_out
 

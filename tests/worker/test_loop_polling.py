@@ -33,11 +33,12 @@ def test_polling_finds_job_without_notification(harness: ProcessHarness) -> None
 
 def test_poll_interval_never_gets_stuck_at_zero() -> None:
     backoff = PollBackoff(1.0)
-    backoff.increase(0.0)
-    assert backoff.seconds >= 0.9 * MIN_POLL_SECONDS
+    backoff.set_delay(0.0)
+    backoff.increase()
+    assert backoff.seconds_until_wakeup >= 0.9 * MIN_POLL_SECONDS
     for _ in range(10):
         backoff.increase()
-    assert backoff.seconds >= 0.9
+    assert backoff.seconds_until_wakeup >= 0.9
 
 
 @pytest.mark.slow

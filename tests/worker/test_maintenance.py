@@ -108,7 +108,6 @@ def build_timers() -> dict[type, MaintenanceStepTimer]:
     """Return a default worker's maintenance timers by the class of their step."""
     timers = maintenance.build_maintenance_steps(
         WorkerSettings(using="default", options=Options()),
-        get_lease_keys=tuple,
         stats=StatsCollector(),
         on_jobs_ready=lambda: None,
         on_limit_capacity=lambda *args, **kwargs: None,

@@ -16,11 +16,12 @@ from django_pgqueue.conf import Options
 from django_pgqueue.db.notify import THROTTLE_SECONDS
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Worker
-from django_pgqueue.worker.claimer import ClaimSize, JobClaimer
+from django_pgqueue.worker.claimer import JobClaimer
 from django_pgqueue.worker.executor import UnimportableTaskTracker
 from django_pgqueue.worker.heartbeat import Heartbeat
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.options import WorkerSettings
+from django_pgqueue.worker.planning import ClaimAction, ClaimSnapshot, plan_claim
 from django_pgqueue.worker.polling import MAX_PAUSE_SECONDS, LiveWorkerCounts
 from tests.integration.processes.tasks import noop
 from tests.support.harness import ProcessHarness
@@ -57,8 +58,12 @@ def claim(claimer: JobClaimer, notified: str | None = None) -> list[int]:
     """Try to claim jobs, optionally after a notification about a queue, and return their IDs."""
     if notified is not None:
         claimer.handle_new_jobs(notified)
+    plan = plan_claim(ClaimSnapshot(slots=SLOTS, free_slots=SLOTS, is_pausing=claimer.pause_seconds > 0))
+    claimer.record_plan(plan)
+    if plan.action is not ClaimAction.CLAIM:
+        return []
     with transaction.atomic():
-        return [lease.job_id for lease in claimer.claim(ClaimSize(SLOTS, SLOTS))]
+        return [lease.job_id for lease in claimer.claim(plan)]
 
 
 def count_statements(claimer: JobClaimer, notified: str | None = None) -> int:
@@ -73,7 +78,7 @@ def test_worker_that_loses_a_race_ignores_notifications_for_less_than_a_second(c
     assert count_statements(claimer, "default") == 1
     job_id = new_job()
     assert [count_statements(claimer, "default") for _ in range(5)] == [0] * 5
-    delay = claimer.pop_deferred_claim_delay()
+    delay = claimer.seconds_until_wakeup
     assert 0 < delay < 1
     clock.now += delay + 0.001
     assert claim(claimer) == [job_id]
@@ -82,7 +87,7 @@ def test_worker_that_loses_a_race_ignores_notifications_for_less_than_a_second(c
 def test_worker_takes_the_longest_pause_after_an_empty_poll_but_reacts_to_notifications(clock) -> None:
     claimer = make_idle_claimer()
     assert count_statements(claimer) == 0
-    assert claimer.pop_deferred_claim_delay() == pytest.approx(MAX_PAUSE_SECONDS)
+    assert claimer.seconds_until_wakeup == pytest.approx(MAX_PAUSE_SECONDS)
     job_id = new_job()
     assert claim(claimer, "default") == [job_id]
 
@@ -93,7 +98,7 @@ def test_winner_polls_again_after_the_throttle_period(clock) -> None:
     assert claim(claimer, "default") == [first_id]
     unannounced_id = new_job()
     assert count_statements(claimer) == 0
-    assert claimer.pop_deferred_claim_delay() == pytest.approx(THROTTLE_SECONDS)
+    assert claimer.seconds_until_wakeup == pytest.approx(THROTTLE_SECONDS)
     clock.now += THROTTLE_SECONDS
     assert claim(claimer) == [unannounced_id]
 
@@ -116,6 +121,15 @@ def test_loser_still_reacts_to_notifications_about_other_queues(clock) -> None:
 def test_notification_about_a_paused_queue_starts_no_race(clock) -> None:
     operations.pause_queue("reports")
     assert count_statements(make_idle_claimer(), "reports") == 0
+
+
+def test_end_of_pause_wakes_the_worker_only_if_it_has_deferred_a_claim(clock) -> None:
+    claimer = make_idle_claimer()
+    assert claimer.seconds_until_wakeup is None
+    claim(claimer)
+    assert claimer.seconds_until_wakeup == claimer.seconds_until_wakeup == pytest.approx(MAX_PAUSE_SECONDS)
+    claimer.record_plan(plan_claim(ClaimSnapshot(slots=SLOTS, free_slots=0, is_pausing=True)))
+    assert claimer.seconds_until_wakeup is None
 
 
 def test_worker_without_peers_never_pauses(clock) -> None:

@@ -236,6 +236,7 @@ class ThreadPool:
 
     def submit(self, jobs: Sequence[ClaimedJob]) -> None:
         """Queue claimed jobs to run as soon as a thread is free."""
+        self.pop_job_duration_stats()
         self._waiting.extend(jobs)
         if not (self._jobs_are_short and any(state.busy for state in self._threads)):
             self._wake_threads(1 if self._jobs_are_short else len(jobs))

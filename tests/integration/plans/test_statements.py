@@ -23,7 +23,7 @@ from django.db import connection, connections
 from django_pgqueue.conf import Options
 from django_pgqueue.constants import LEASE
 from django_pgqueue.jobs import claim, finish, outcomes, rejections, store
-from django_pgqueue.jobs.claim import SELECT_RECLAIMABLE, ReclaimGracePeriod
+from django_pgqueue.jobs.claim import ReclaimGracePeriod
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from django_pgqueue.jobs.lease import (
     build_lease_exclusion_params,
@@ -33,7 +33,7 @@ from django_pgqueue.jobs.lease import (
 from django_pgqueue.jobs.progress import Progress, save_progress
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.maintenance import prune
-from django_pgqueue.maintenance.expire import SELECT_EXHAUSTED, cancel_expired_jobs
+from django_pgqueue.maintenance.expire import cancel_expired_jobs
 from django_pgqueue.maintenance.promote import promote_due_jobs, seconds_until_next_due_job
 from django_pgqueue.maintenance.prune import get_retention_rules
 from django_pgqueue.models import Event, Job, Queue
@@ -443,22 +443,15 @@ def test_saving_progress_avoids_sequential_scan(buffer_counts):
 
 
 PROBES = {
-    "any expired": lambda: claim.check_for_expired_leases(
-        queues=None, excluded_queues=[], held=(), using=LARGE_DB
-    ),
+    "any expired": lambda: claim.has_expired_leases(queues=None, excluded_queues=[], held=(), using=LARGE_DB),
     "reclaim": lambda: claim.reclaim(worker="w", limit=10, using=LARGE_DB),
     "reclaim of queues": lambda: claim.reclaim(
         worker="w", queues=["rare"], excluded_queues=["x"], limit=10, using=LARGE_DB
     ),
-    "reclaimable": lambda: ReclaimGracePeriod(
-        SELECT_RECLAIMABLE, using=LARGE_DB
-    ).find_leases_past_grace_period(
-        {"queues": None, "excluded": [], "limit": 10, **build_lease_exclusion_params(())}
+    "expired leases": lambda: ReclaimGracePeriod(using=LARGE_DB).scan_expired_leases(
+        {"queues": None, "excluded": [], **build_lease_exclusion_params(())}
     ),
     "exhaust": lambda: maintenance_expire.finalize_exhausted_jobs(using=LARGE_DB),
-    "out of attempts": lambda: ReclaimGracePeriod(
-        SELECT_EXHAUSTED, using=LARGE_DB
-    ).find_leases_past_grace_period({"limit": 500, **build_lease_exclusion_params(())}),
     "orphans": lambda: claim.find_orphaned_leases(
         worker="worker-x", known=(), lease=LEASE.default, using=LARGE_DB
     ),

@@ -62,15 +62,15 @@ class ProcessesConfig(AppConfig):
         if "handler" in FAULTS:
             logging.getLogger("django_pgqueue").addHandler(RaisingHandler())
         if "runworker" in sys.argv:
-            from django_pgqueue.worker import claimer
+            from django_pgqueue.worker import planning
 
             # On a busy machine, a prefetched job could be released while it waits for a slot. That would add
             # a generation that the tests do not expect.
-            replace_attribute(claimer, "MAX_PREFETCH_WAIT_SECONDS", 5.0)
+            replace_attribute(planning, "MAX_PREFETCH_WAIT_SECONDS", 5.0)
         if "rare-polls" in FAULTS:
-            from django_pgqueue.worker import loop
+            from django_pgqueue.worker import reclaimer
 
-            replace_attribute(loop, "MAX_SCAN_DELAY_SECONDS", 600.0)
+            replace_attribute(reclaimer, "MAX_SCAN_DELAY_SECONDS", 600.0)
         if FAULTS & {"impatient", "patient"}:
             from django_pgqueue.jobs import lease
             from django_pgqueue.worker import service

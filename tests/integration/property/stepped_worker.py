@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import threading
+from functools import partial
 
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs.lease import ClaimedJob, Lease, seconds_since_boot
-from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.policies.limits import LimitUnblocker, get_limit_keys_with_blocked_jobs
-from django_pgqueue.worker.claimer import ClaimSize, JobClaimer
+from django_pgqueue.policies.workflows import DependencyResolver
+from django_pgqueue.worker.claimer import JobClaimer
 from django_pgqueue.worker.dispatcher import Dispatcher, DispatchResult
 from django_pgqueue.worker.executor import UnimportableTaskTracker
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.options import WorkerSettings
+from django_pgqueue.worker.planning import ClaimSnapshot, plan_claim
 from django_pgqueue.worker.polling import LiveWorkerCounts
 from django_pgqueue.worker.reporter import JobOutcomeReporter
 
@@ -28,20 +30,25 @@ class SteppedWorker:
         self.registry = LeaseRegistry(threading.Event())
         self._unblocker = LimitUnblocker(using=USING)
         self._claimer = JobClaimer(settings, self.registry, UnimportableTaskTracker(), LiveWorkerCounts())
+        reporter = JobOutcomeReporter(name=name)
+        self._workflows = DependencyResolver(
+            using=USING,
+            send=reporter.send,
+            on_blocked=partial(self._unblocker.request_unblock_check, is_new=True),
+        )
         self.dispatcher = Dispatcher(
             using=USING,
             registry=self.registry,
             claimer=self._claimer,
-            limits=self._unblocker,
-            reporter=JobOutcomeReporter(name=name),
+            unblockers=[self._workflows, self._unblocker],
+            reporter=reporter,
         )
-        self._sent: list[AttemptOutcome] = []
         self._result = DispatchResult([], {})
 
     @property
     def running(self) -> list[ClaimedJob]:
         """The claimed jobs that have no outcome yet."""
-        ended = {outcome.lease.key for outcome in self._sent}
+        ended = {outcome.lease.key for outcome in self.dispatcher.outcomes}
         return [
             job
             for job in self.registry.get_jobs()
@@ -64,14 +71,14 @@ class SteppedWorker:
         self._unblocker.request_unblock_check(
             get_limit_keys_with_blocked_jobs(limit=10, using=USING), is_new=True
         )
-        self._sent = self.registry.pop_pending_outcomes()
-        self._result = self.dispatcher.save_outcomes_and_claim_jobs(self._sent, ClaimSize(free, free))
+        self.dispatcher.add_outcomes(self.registry.pop_pending_outcomes(), is_stopping=False)
+        self._result = self.dispatcher.dispatch(plan_claim(ClaimSnapshot(slots=free, free_slots=free)))
 
     def handle_results(self) -> None:
         """Handle the last dispatch's results, then unblock or cancel the dependents of failed jobs."""
         leases, accepted = self._result.leases, self._result.accepted
-        self.dispatcher.handle_accepted_outcomes(self._sent, accepted)
+        self.dispatcher.handle_accepted_outcomes(accepted)
         self.register_leases(leases)
-        self.dispatcher.handle_unaccepted_outcomes(self._sent, accepted, is_stopping=False)
-        self._sent, self._result = [], DispatchResult([], {})
-        self.dispatcher.cancel_dependents()
+        self.dispatcher.handle_unaccepted_outcomes(is_stopping=False)
+        self._result = DispatchResult([], {})
+        self._workflows.update_dependents_of_unsuccessful_jobs()

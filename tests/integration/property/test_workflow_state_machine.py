@@ -18,7 +18,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from django_pgqueue import group, operations
 from django_pgqueue.jobs import claim, outcomes
 from django_pgqueue.maintenance import promote
-from django_pgqueue.maintenance.expire import ExhaustedJobFinalizer, JobExpirer
+from django_pgqueue.maintenance.expire import JobExpirer
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring.audit import audit
 from django_pgqueue.policies.workflows import StuckWorkflowScanner
@@ -49,6 +49,7 @@ from tests.integration.property.workflow_invariants import (
     snapshot_jobs,
 )
 from tests.support.rows import build_job_pruner, prune_until_done
+from tests.support.tools import finalize_and_report
 
 ENDED = ("done", "failed", "cancelled")
 links = st.tuples(
@@ -200,7 +201,7 @@ class WorkflowStateMachine(RuleBasedStateMachine):
 
     @rule()
     def finalize_exhausted_jobs(self) -> None:
-        self.admin_connection.do(ExhaustedJobFinalizer(using="default").run_once)
+        self.admin_connection.do(finalize_and_report)
 
     @rule()
     def scan_blocked_jobs(self) -> None:

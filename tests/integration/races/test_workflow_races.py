@@ -14,7 +14,7 @@ from django_pgqueue.jobs.finish import save_outcomes
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Job
-from django_pgqueue.policies.workflows import DependencyResolver, unblock_dependents
+from django_pgqueue.policies.workflows import DependencyResolver
 from tests.support.tools import run_in_lockstep
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -34,17 +34,15 @@ def make_worker_step(leases: list[Lease]) -> Callable[[int], int]:
     The function completes a job, checks its dependents again after the commit, and returns the number of jobs
     that it unblocked.
     """
-    resolver = DependencyResolver(using="default", send=None)  # type: ignore[arg-type]  # nothing is cancelled here
+    resolver = DependencyResolver(using="default", send=None, on_blocked=list)  # type: ignore[arg-type]  # nothing is cancelled here
 
     def dispatch(outcomes: list[AttemptOutcome]) -> int:
-        request = resolver.get_pending_dependency_check(outcomes)
+        request = resolver.prepare_batch(outcomes)
         if request is None:
             return 0
         with transaction.atomic():
             assert len(save_outcomes(outcomes, using="default")) == len(outcomes)
-            released = unblock_dependents(request.finished, children=request.children, using="default")
-        resolver.record_result(request, released)
-        return len(released.ready)
+            return len(resolver.unblock_batch(request))
 
     def run(number: int) -> int:
         count = dispatch([AttemptOutcome.done(leases[number])])

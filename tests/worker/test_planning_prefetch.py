@@ -3,20 +3,34 @@
 from __future__ import annotations
 
 from collections import Counter
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from django_pgqueue.constants import PREFETCH
-from django_pgqueue.worker.claimer import PREFETCH_SECONDS, PrefetchCountEstimator
+from django_pgqueue.jobs.outcomes import AttemptOutcome
+from django_pgqueue.worker.planning import MAX_GATHER_SECONDS, PREFETCH_SECONDS, Prefetcher
 from tests.support.harness import ProcessHarness
+from tests.worker.factories import make_lease
 from tests.worker.tools import TASKS, enqueue
 
 
+def make_prefetcher(slots: int = 4, *, free_slots: int = 0) -> Prefetcher:
+    pool: Any = SimpleNamespace(free_slots=free_slots)
+    return Prefetcher(pool, slots=slots)
+
+
+def finish_jobs(prefetch: Prefetcher, jobs: int, total_seconds: float) -> None:
+    lease = make_lease()
+    prefetch.record_outcomes([AttemptOutcome.done(lease, seconds=total_seconds / jobs) for _ in range(jobs)])
+
+
 def prefetch_size_after(*samples: tuple[int, float], slots: int = 4) -> int:
-    prefetch = PrefetchCountEstimator(slots)
+    prefetch = make_prefetcher(slots)
     for jobs, seconds in samples:
-        prefetch.record_job_durations(jobs, seconds)
-    return prefetch.prefetch_count
+        finish_jobs(prefetch, jobs, seconds)
+    return prefetch.count
 
 
 def test_no_jobs_are_prefetched_until_job_durations_are_measured():
@@ -38,7 +52,7 @@ def test_long_jobs_are_never_prefetched(seconds):
 
 def test_worker_prefetches_about_50_milliseconds_of_work():
     """With four slots and 20 ms per job, 50 ms of work is ten jobs."""
-    assert prefetch_size_after(*[(20, 20 * 0.02)] * 20) == int(4 * PREFETCH_SECONDS / 0.02) == 10
+    assert prefetch_size_after(*[(16, 16 * 0.02)] * 20) == int(4 * PREFETCH_SECONDS / 0.02) == 10
     assert prefetch_size_after(*[(20, 20 * 0.02)] * 20, slots=1) == 2
 
 
@@ -53,32 +67,29 @@ def test_single_long_job_does_not_disable_prefetch():
 
 
 def test_prefetch_restarts_from_zero_after_reset():
-    prefetch = PrefetchCountEstimator(4)
-    prefetch.record_job_durations(50, 0.05)
+    prefetch = make_prefetcher(4)
+    finish_jobs(prefetch, 50, 0.05)
     prefetch.reset()
-    assert prefetch.prefetch_count == 0
-    prefetch.record_job_durations(4, 0.004)
-    assert prefetch.prefetch_count == 0
-    prefetch.record_job_durations(2, 0.002)
-    assert prefetch.prefetch_count == 2
+    assert prefetch.count == 0
+    finish_jobs(prefetch, 4, 0.004)
+    assert prefetch.count == 0
+    finish_jobs(prefetch, 2, 0.002)
+    assert prefetch.count == 2
 
 
-def test_worker_does_not_claim_until_half_of_prefetched_jobs_have_started():
-    prefetch = PrefetchCountEstimator(4)
-    assert (prefetch.get_claim_limit(4), prefetch.get_claim_limit(0), prefetch.get_claim_limit(-1)) == (
-        4,
-        0,
-        0,
-    )
-    prefetch.record_job_durations(100, 1.0)  # At 10 ms per job, 20 are prefetched.
-    assert prefetch.prefetch_count == 20
-    assert [prefetch.get_claim_limit(-waiting) for waiting in (0, 10, 11, 20)] == [20, 10, 0, 0]
-    assert [round(prefetch.estimate_seconds_until_claim(-waiting), 4) for waiting in (0, 10, 14, 20)] == [
-        0,
-        0,
-        0.01,
-        0.025,
-    ]
+def test_jobs_that_never_started_do_not_count_as_short_jobs():
+    prefetch = make_prefetcher()
+    prefetch.record_outcomes([AttemptOutcome.released(make_lease()), AttemptOutcome.expired(make_lease())])
+    assert prefetch.count == 0
+
+
+@pytest.mark.parametrize(("waiting", "seconds"), [(0, 0), (10, 0), (12, 0.005), (20, MAX_GATHER_SECONDS)])
+def test_busy_worker_waits_for_more_outcomes_until_half_of_the_prefetched_jobs_have_started(waiting, seconds):
+    prefetch = make_prefetcher(free_slots=-waiting)
+    finish_jobs(prefetch, 100, 0.99)
+    assert prefetch.count == 20
+    assert prefetch.gather_seconds == pytest.approx(seconds, rel=0.02)
+    assert (prefetch.seconds_until_wakeup is None) == (waiting == 0)
 
 
 @pytest.mark.slow
