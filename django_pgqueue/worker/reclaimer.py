@@ -8,14 +8,13 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from itertools import groupby, islice
 from operator import attrgetter
 
 from django.db import DatabaseError, connections
 
 from ..db.connections import atomic_with_short_lock_timeout
-from ..db.errors import StepErrorHandler, is_lock_timeout
+from ..db.errors import StepErrorHandler, is_lock_timeout, is_transient_error
 from ..jobs.claim import (
     GRACE_AFTER_LOCK_SECONDS,
     IS_EXHAUSTED,
@@ -89,17 +88,17 @@ class ExpiredLeaseReclaimer:
         """Claim up to `limit` jobs, starting with `next_job`, and return their new leases."""
         jobs = self._get_next_reclaim_batch()
         job_ids = [job.key[0] for job in jobs]
-        leases: list[Lease] = []
-        handled_ids = {
-            job.key[0] for job in self._reclaimable
-        }  # After an error, they wait for the next scan.
-        with self._handle_errors(self._reclaim_errors):
+        try:
             leases = self._reclaim_jobs(job_ids, limit)
-            handled_ids = {lease.job_id for lease in leases}
-            if len(leases) < min(limit, len(jobs)):
-                # The others were renewed, reclaimed by another worker, or locked. The next scan shows which.
-                handled_ids = set(job_ids)
-                self._schedule_next_scan(GRACE_AFTER_LOCK_SECONDS)
+        except DatabaseError as error:
+            self._reclaimable = []  # Ready jobs proceed until the next scan.
+            self._handle_error(error, self._reclaim_errors)
+            return []
+        handled_ids = {lease.job_id for lease in leases}
+        if len(leases) < min(limit, len(jobs)):
+            # The others were renewed, reclaimed by another worker, or locked. The next scan shows which.
+            handled_ids = set(job_ids)
+            self._schedule_next_scan(GRACE_AFTER_LOCK_SECONDS)
         self._reclaimable = [job for job in self._reclaimable if job.key[0] not in handled_ids]
         if leases and jobs[0].needs_isolation:
             self._isolated_lease = leases[0].key
@@ -110,17 +109,17 @@ class ExpiredLeaseReclaimer:
         """Fail or cancel a batch of the exhausted jobs that the last scan found, and return them."""
         if not self._exhausted_ids:
             return []
-        job_ids, self._exhausted_ids = (
-            self._exhausted_ids[:EXHAUST_BATCH],
-            self._exhausted_ids[EXHAUST_BATCH:],
-        )
-        using = self._settings.using
-        with self._handle_errors(self._finalize_errors):
+        job_ids, using = self._exhausted_ids[:EXHAUST_BATCH], self._settings.using
+        del self._exhausted_ids[:EXHAUST_BATCH]
+        try:
             with atomic_with_short_lock_timeout(using):
                 jobs = finalize_exhausted_jobs(held=self._registry.keys(), job_ids=job_ids, using=using)
-            self._registry.stats.record_terminated_jobs(jobs)
-            return jobs
-        return []
+        except DatabaseError as error:
+            self._exhausted_ids = []
+            self._handle_error(error, self._finalize_errors)
+            return []
+        self._registry.stats.record_terminated_jobs(jobs)
+        return jobs
 
     def record_outage(self) -> None:
         """Restart the grace period after a database outage, so that other workers can renew their leases."""
@@ -151,15 +150,12 @@ class ExpiredLeaseReclaimer:
     def _is_in_grace_period(self) -> bool:
         return self._grace.seconds_until_next_scan is not None
 
-    @contextmanager
-    def _handle_errors(self, errors: StepErrorHandler) -> Iterator[None]:
-        """Log and suppress an error that a row caused. After other errors, claim ready jobs until the next scan."""
-        try:
-            with errors.catch_errors():
-                yield
-        except DatabaseError:
-            self._discard_scan_result()
-            raise
+    def _handle_error(self, error: DatabaseError, handler: StepErrorHandler) -> None:
+        """Raise a transient error. Log any other error, for which a `--batch` worker must not wait."""
+        if is_transient_error(error):
+            self._needs_rescan = True
+            raise error
+        handler.record_error(error)
 
     def _discard_scan_result(self) -> None:
         self._reclaimable, self._exhausted_ids, self._needs_rescan = [], [], True

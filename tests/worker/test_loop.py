@@ -68,19 +68,22 @@ def test_every_claim_runs_through_django_cursor_inside_atomic_block() -> None:
 
 
 @pytest.mark.parametrize("is_draining", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_worker_without_a_free_slot_fails_exhausted_job_and_cancels_its_dependent(
+def test_worker_without_a_free_slot_fails_exhausted_job_and_updates_the_jobs_that_wait_for_it(
     harness: ProcessHarness, is_draining: bool
 ) -> None:
     held = harness.enqueue("hold", "end")
-    worker = harness.worker("--concurrency", "1", "--lease", "3", "--queue-name", "default")
+    worker = harness.worker(
+        "--concurrency", "1", "--lease", "3", "--queue-name", "default", faults="no-sweep"
+    )
     harness.wait_note("started", held)
     if is_draining:
         worker.stop()
         worker.wait_for_output("Stopping")
     exhausted = harness.enqueue(
         "noop", queue="reports", state="running", generation=1, attempts=1, max_attempts=1, has_dependents=True,
-        lease_until="2100-01-01", last_attempted_at="2020-01-01", worker_ids=["gone"],
+        lease_until="2100-01-01", last_attempted_at="2020-01-01", worker_ids=["gone"], limit_key="key",
     )  # fmt: skip
+    limited = harness.enqueue("noop", queue="reports", state="blocked", limit_key="key", limit_concurrency=1)
     dependent = harness.sql(
         "WITH job AS (INSERT INTO django_pgqueue_job (task, state, awaits_prerequisites)"
         " VALUES ('x', 'blocked', true) RETURNING id)"
@@ -91,6 +94,7 @@ def test_worker_without_a_free_slot_fails_exhausted_job_and_cancels_its_dependen
     harness.sql("UPDATE django_pgqueue_job SET lease_until = '2020-01-01' WHERE id = %s", exhausted)
     harness.wait_state(exhausted, "failed")
     harness.wait_state(dependent, "cancelled")
+    harness.wait_state(limited, "ready")
     harness.wait_note("job_failed", exhausted)
     harness.open("end")
     harness.wait_state(held, "done")
