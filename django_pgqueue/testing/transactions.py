@@ -1,11 +1,11 @@
 """Emulate a worker's autocommit connection with savepoints, when test helpers run a job inside a transaction.
 
-Session settings and temporary tables that the job leaves behind are cleaned up, as in a worker.
+Unlike a worker, this module does not reset the session, so a job's settings and temporary tables last until the
+test ends.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -15,7 +15,6 @@ from django.db import IntegrityError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import debug_transaction
 from psycopg.pq import TransactionStatus
-from psycopg.sql import Composable
 
 from ..db.connections import OUTSIDE_TRANSACTION_HOOK, connection_needs_replacement, force_close_connection
 from ..jobs.fence import is_read_only_sql
@@ -48,14 +47,14 @@ def emulate_autocommit() -> Iterator[None]:
     checked and `on_commit()` callbacks run. A statement outside `atomic()` gets its own savepoint.
     Transactions that are left open are rolled back.
 
-    A connection that is not in a transaction commits normally and is reset on exit.
+    A connection that is not in a transaction commits normally, and is reset on exit if the job left it unusable.
     """
     with ExitStack() as stack:
         for connection in connections.all(initialized_only=True):
             if connection.in_atomic_block:
                 stack.enter_context(_AutocommitEmulator(connection).patch_connection())
             elif connection.autocommit or connection.connection is None:
-                stack.enter_context(_reset_connection_on_exit(connection))
+                stack.callback(_reset_dirty_connection, connection.alias)
         stack.callback(close_leaked_atomic_blocks)
         yield
 
@@ -82,29 +81,6 @@ def ignore_existing_constraint_violations() -> Iterator[None]:
             if connection.in_atomic_block and not _AutocommitEmulator(connection).constraints_satisfied:
                 stack.enter_context(patch.object(connection, _SKIP_CONSTRAINTS_ATTR, True, create=True))
         yield
-
-
-@contextmanager
-def _reset_connection_on_exit(connection: BaseDatabaseWrapper) -> Iterator[None]:
-    """Reset the connection on exit if the block changed session settings or created temporary tables."""
-    session_changed = False
-
-    def detect_session_changes(
-        execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any
-    ) -> Any:
-        nonlocal session_changed
-        session_changed = session_changed or may_change_session_state(sql)
-        return execute(sql, params, many, context)
-
-    try:
-        with connection.execute_wrapper(detect_session_changes):
-            yield
-    finally:
-        _reset_dirty_connection(connection.alias)
-        if session_changed and connection.vendor == "postgresql":
-            force_close_connection(
-                connections[connection.alias]
-            )  # Keep the wrapper, which the test runner owns.
 
 
 def _reset_dirty_connection(alias: str) -> None:
@@ -134,17 +110,13 @@ class _AutocommitEmulator:
         self._connection = connection
         self._raw: Any = connection.connection
         self._is_postgresql = connection.vendor == "postgresql"
-        self._cleanup = DatabaseSessionChangeTracker(self._raw)
         self._is_open = False
         self._in_independent_block = False
         self._deferred_writes: list[tuple[str, Any, bool]] = []
 
     @contextmanager
     def patch_connection(self) -> Iterator[None]:
-        """Make the connection use savepoints instead of transactions inside the `with` block.
-
-        On exit, restore the PostgreSQL settings that the job changed and drop its temporary tables.
-        """
+        """Make the connection use savepoints instead of transactions inside the `with` block."""
         connection = self._connection
         patches: dict[str, Any] = {
             "connect": self._connect,
@@ -169,7 +141,6 @@ class _AutocommitEmulator:
                 yield
             finally:
                 self._rollback()
-                self._execute_undo_sql(self._cleanup.pop_sql_to_undo_session_changes())
         connections[connection.alias] = connection  # The job may have replaced the connection.
 
     def _execute_raw(self, *statements: str) -> None:
@@ -178,10 +149,6 @@ class _AutocommitEmulator:
         with self._connection.wrap_database_errors:
             for statement in batches:
                 self._raw.cursor().execute(statement)
-
-    def _execute_undo_sql(self, statements: list[str]) -> None:
-        if statements:
-            self._execute_raw(*statements)
 
     def check_constraints(self) -> None:
         """Raise IntegrityError if a deferred constraint is violated."""
@@ -221,7 +188,6 @@ class _AutocommitEmulator:
         elif self._is_open:
             if not getattr(self._connection, _SKIP_CONSTRAINTS_ATTR, False):
                 self.check_constraints()
-            self._execute_undo_sql(self._cleanup.pop_sql_to_undo_transaction_changes())
             self._execute_raw(_COMMIT)
             self._is_open = False
             self._replay_deferred_writes()
@@ -229,7 +195,6 @@ class _AutocommitEmulator:
     def _rollback(self) -> None:
         if self._is_open:
             self._execute_raw(*_ROLLBACK)
-            self._cleanup.pop_sql_to_undo_transaction_changes()  # The rollback has already undone these changes.
             self._is_open = False
             self._replay_deferred_writes()
 
@@ -241,8 +206,6 @@ class _AutocommitEmulator:
 
     def _execute(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
         """Execute a statement. Outside a transaction, wrap it in a savepoint to emulate autocommit."""
-        if self._is_postgresql and (self._is_open or self._connection.autocommit):
-            self._cleanup.record_statement(sql, params)
         if self._is_open or (self._connection.autocommit and not self._is_postgresql):
             # SQLite needs no savepoint, because an error rolls back only the failed statement.
             return execute(sql, params, many, context)
@@ -318,89 +281,3 @@ def _get_initial_transaction_state() -> dict[str, Any]:
         "atomic_blocks": [],
         "run_on_commit": [],
     }
-
-
-_SET = re.compile(
-    r"\s*SET\s+(?!(?:TRANSACTION|CONSTRAINTS|SESSION\s+CHARACTERISTICS)\b)(?:LOCAL\s+|SESSION\s+)?([\w.]+)",
-    re.IGNORECASE,
-)
-_SET_CONFIG = re.compile(r"\bset_config\(\s*(?:'([\w.]+)'|%s)", re.IGNORECASE)
-_IS_LOCAL = re.compile(
-    r"\s*(?:SET\s+LOCAL\s|SELECT\s.*\bset_config\([^)]*,\s*true\s*\)|CREATE\s.*\sON\s+COMMIT\s+DROP\b)",
-    re.IGNORECASE | re.DOTALL,
-)
-_CREATE_TEMP_TABLE = re.compile(
-    r"\s*CREATE\s+(?:LOCAL\s+|GLOBAL\s+)?TEMP(?:ORARY)?\s+TABLE\s+(?:IF\s+NOT\s+EXISTS\s+)?"
-    r'(?:pg_temp\.)?(\w+|"[^"]+")',
-    re.IGNORECASE,
-)
-
-
-def may_change_session_state(sql: Any) -> bool:
-    """Return whether a SQL statement may leave a changed setting or a temporary table on the connection."""
-    text = sql.as_string(None) if isinstance(sql, Composable) else sql
-    if not isinstance(text, str) or not (
-        _CREATE_TEMP_TABLE.match(text) or _SET.match(text) or _SET_CONFIG.search(text)
-    ):
-        return False
-    return not _IS_LOCAL.match(text)
-
-
-class DatabaseSessionChangeTracker:
-    """Track a job's SET and CREATE TEMPORARY TABLE statements, so that a test can undo them afterwards."""
-
-    def __init__(self, connection: Any) -> None:
-        self._connection = connection
-        self._transaction_undo: list[str] = []
-        self._job_undo: list[str] = []
-
-    def record_statement(self, sql: Any, params: Any) -> None:
-        """If a SQL statement will change a setting or create a temporary table, remember how to undo that."""
-        text = sql.as_string(self._connection) if isinstance(sql, Composable) else sql
-        if not isinstance(text, str) or self._connection.info.transaction_status == TransactionStatus.INERROR:
-            return
-        undo = [
-            statement
-            for name in _parse_changed_settings(text, params)
-            for statement in self._get_restore_setting_sql(name)
-        ]
-        if table := _CREATE_TEMP_TABLE.match(text):
-            undo.append(f"DROP TABLE IF EXISTS pg_temp.{table[1]}")
-        if undo:
-            undo_log = self._transaction_undo if _IS_LOCAL.match(text) else self._job_undo
-            undo_log += undo
-
-    def pop_sql_to_undo_transaction_changes(self) -> list[str]:
-        """Return and forget the SQL that undoes transaction-scoped changes, such as `SET LOCAL`, newest
-        first.
-        """
-        statements, self._transaction_undo = self._transaction_undo[::-1], []
-        return statements
-
-    def pop_sql_to_undo_session_changes(self) -> list[str]:
-        """Return and forget the SQL that undoes a job's `SET` commands and temporary tables, newest first."""
-        statements, self._job_undo = self._job_undo[::-1], []
-        return statements
-
-    def _get_restore_setting_sql(self, name: str) -> list[str]:
-        """Return SQL that restores a setting's current value.
-
-        The list is empty if `name` is not a setting, such as `TIME` in `SET TIME ZONE`.
-        """
-        cursor = self._connection.cursor().execute(
-            "SELECT format('SELECT set_config(%%L, %%L, true)', %s::text, current_setting(%s, true))"
-            " WHERE current_setting(%s, true) IS NOT NULL OR strpos(%s, '.') > 0",
-            [name] * 4,
-        )
-        return [statement for (statement,) in cursor.fetchall()]
-
-
-def _parse_changed_settings(text: str, params: Any) -> list[str]:
-    """Return the names of the settings that a statement changes."""
-    if match := _SET.match(text):
-        return [match[1]]
-    names = []
-    for call in _SET_CONFIG.finditer(text):
-        param_index = text.count("%s", 0, call.end()) - 1
-        names.append(call[1] or (str(params[param_index]) if isinstance(params, list | tuple) else ""))
-    return names

@@ -179,13 +179,14 @@ def fails_at_first(context: JobContext, order_id: int) -> None:
 @task()
 def imports_through_a_temporary_table(order_id: int) -> None:
     with transaction.atomic(), connection.cursor() as cursor:
-        cursor.execute("CREATE TEMP TABLE given (number text) ON COMMIT DROP")
+        cursor.execute("CREATE TEMP TABLE given (number text)")
         cursor.execute("INSERT INTO given VALUES ('T-1')")
         cursor.execute(
             "INSERT INTO shop_order (number, customer, email, amount, rendering_seconds, placed_at)"
             " SELECT number, '', '', 1, 0, now() FROM given"
             " ON CONFLICT DO NOTHING"
         )
+        cursor.execute("DROP TABLE given")
 
 
 @task(
