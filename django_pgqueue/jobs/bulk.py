@@ -48,6 +48,7 @@ SELECT_BULK_DEFAULTS = f"""
     FROM {DUE_TIME}
 """
 ALLOCATE_JOB_IDS = "SELECT nextval(%(sequence)s::regclass) FROM generate_series(1, %(count)s)"
+# INSERT_BATCH was measured to make `enqueue_many()` take 1.5 to 2 times as long as it does with COPY.
 COPY_JOBS = """
     COPY django_pgqueue_job (id, payload, task, queue, priority, state, run_after, max_attempts, backend) FROM STDIN
 """
