@@ -40,6 +40,14 @@ _NEXT_STATE = """CASE WHEN e.state NOT IN ('ready', 'scheduled') THEN e.state
                      WHEN e.state = 'ready' AND j.has_rate_limit THEN 'blocked'
                      ELSE e.state END"""
 
+_OUTCOME_ARRAYS = (
+    "%(states)s::text[]",
+    "%(stricts)s::bool[]",
+    "%(refunds_attempt)s::bool[]",
+    "%(delays)s::interval[]",
+    "%(results)s::text[]",
+)
+
 # Saves the outcome of each claim (ID, generation, claim time) that still owns its job.
 #
 # Rows are locked in ID order and then updated. Both steps use `j.id = ANY`, so each is one index scan for the
@@ -51,12 +59,13 @@ _NEXT_STATE = """CASE WHEN e.state NOT IN ('ready', 'scheduled') THEN e.state
 # even of zero, sets the due time relative to now; NULL keeps it. A job with a limit is blocked again before
 # an immediate retry. A released job is blocked again only if it needs a new rate limit token. A cancellation
 # that refunds the attempt means that the job expired before it started, so started_at is cleared.
-#
-# {outcomes} is OUTCOME_ROWS, or SUCCESS_ROWS for the common batch in which all jobs succeeded. That needs
-# fewer parameters and lets the planner drop the other branches. A short or empty results array is padded with
-# NULL.
 SAVE_OUTCOMES = f"""
-    WITH ending (id, generation, claimed, state, strict, refunds_attempt, delay, result) AS {{outcomes}},
+    WITH ending AS MATERIALIZED (
+        SELECT id, generation, claimed, COALESCE(state, 'done') AS state, strict IS TRUE AS strict,
+               refunds_attempt IS TRUE AS refunds_attempt, delay, result
+        FROM {unnest_sql(*CLAIM_ARRAYS, *_OUTCOME_ARRAYS)}
+            AS e (id, generation, claimed, state, strict, refunds_attempt, delay, result)
+    ),
     held AS MATERIALIZED (
         SELECT j.id
         FROM django_pgqueue_job AS j JOIN ending AS e
@@ -78,26 +87,6 @@ SAVE_OUTCOMES = f"""
       AND (NOT e.strict OR j.lease_until > clock_timestamp())
     RETURNING e.id, e.generation, e.claimed, j.state, j.finished_at
 """
-_OUTCOME_ARRAYS = (
-    "%(states)s::text[]",
-    "%(stricts)s::bool[]",
-    "%(refunds_attempt)s::bool[]",
-    "%(delays)s::interval[]",
-)
-OUTCOME_ROWS = (
-    f"MATERIALIZED (SELECT * FROM {unnest_sql(*CLAIM_ARRAYS, *_OUTCOME_ARRAYS, '%(results)s::text[]')})"
-)
-SUCCESS_ROWS = f"""NOT MATERIALIZED (
-        SELECT id, generation, claimed, 'done'::text, false, false, NULL::interval, result
-        FROM {unnest_sql(*CLAIM_ARRAYS, "%(results)s::text[]")} AS e (id, generation, claimed, result)
-        )"""
-_SAVE_STATEMENTS = {
-    (success_only, wait): SAVE_OUTCOMES.format(
-        outcomes=SUCCESS_ROWS if success_only else OUTCOME_ROWS, wait="" if wait else "SKIP LOCKED"
-    )
-    for success_only in (False, True)
-    for wait in (False, True)
-}
 
 
 def save_outcomes(outcomes: Sequence[AttemptOutcome], *, using: str, wait: bool = False) -> AcceptedWrites:
@@ -118,27 +107,15 @@ def save_outcomes(outcomes: Sequence[AttemptOutcome], *, using: str, wait: bool 
         ordered = [item for item in ordered if item.finished_at is None]
     if not ordered:
         return accepted
-    success_only = all(item.can_use_fast_success_query for item in ordered)
-    params = (
-        _build_successful_job_params(ordered)
-        if success_only
-        else build_lease_sql_params([item.lease for item in ordered])
-    )
-    if not success_only:
-        params |= {
-            "states": [str(item.state) for item in ordered],
-            "stricts": [item.lease.is_strict for item in ordered],
-            "refunds_attempt": [item.refunds_attempt for item in ordered],
-            "delays": [item.delay for item in ordered],
-            "results": [item.result for item in ordered],
-        }
-        if reports := [(item.lease, item.progress) for item in ordered if item.progress]:
-            save_progress(reports, using=using)  # Progress can be saved only while the job is running.
+    if reports := [(item.lease, item.progress) for item in ordered if item.progress]:
+        save_progress(reports, using=using)  # Progress can be saved only while the job is running.
     with connections[using].cursor() as cursor:
-        cursor.execute(_SAVE_STATEMENTS[success_only, wait], params)
+        cursor.execute(
+            SAVE_OUTCOMES.format(wait="" if wait else "SKIP LOCKED"), _build_outcome_params(ordered)
+        )
         accepted |= {row[:3]: row[3:] for row in cursor.fetchall()}
-    if success_only:
-        return accepted
+    if {item.state for item in ordered} == {State.DONE}:
+        return accepted  # A successful attempt has no history records or callbacks.
     if not wait and any(item.needs_history_record for item in ordered):
         set_short_lock_timeout(using)
     saved = [item for item in ordered if item.lease.key in accepted]
@@ -165,12 +142,19 @@ def _clear_expiry_of_started_jobs(
         Job.objects.using(using).filter(pk__in=ids).update(expires_at=None)
 
 
-def _build_successful_job_params(outcomes: Sequence[AttemptOutcome]) -> dict[str, Any]:
-    """Return the SQL parameters for a batch in which all jobs succeeded."""
-    results = [item.result for item in outcomes]
-    return {
-        **build_lease_sql_params([item.lease for item in outcomes]),
-        "results": results if any(results) else [],
+def _build_outcome_params(outcomes: Sequence[AttemptOutcome]) -> dict[str, Any]:
+    """Return the parameters of SAVE_OUTCOMES, in which NULL stands for the values of a plain success."""
+    done = State.DONE  # Looking up an enum member for each job would be slow.
+    arrays: dict[str, list[Any]] = {
+        "states": [None if item.state == done else str(item.state) for item in outcomes],
+        "stricts": [item.lease.is_strict or None for item in outcomes],
+        "refunds_attempt": [item.refunds_attempt or None for item in outcomes],
+        "delays": [item.delay for item in outcomes],
+        "results": [item.result for item in outcomes],
+    }
+    # unnest() pads a NULL array with NULLs, and NULL is faster to send.
+    return build_lease_sql_params([item.lease for item in outcomes]) | {
+        name: None if values.count(None) == len(values) else values for name, values in arrays.items()
     }
 
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
-from ..constants import RETRY_DELAY, EventKind, FailureKind, FencingMode, JobWriteKind, State, Verdict
+from ..constants import RETRY_DELAY, EventKind, FailureKind, JobWriteKind, State, Verdict
 from ..serialization import FormattedException
 from .lease import ClaimedJob, Lease
 from .progress import Progress
@@ -68,14 +68,6 @@ class AttemptOutcome(NamedTuple):
     def is_released_before_start(self) -> bool:
         """Whether the job goes back to its queue without having started."""
         return not self.has_started and self.state != State.CANCELLED
-
-    @property
-    def can_use_fast_success_query(self) -> bool:
-        """Whether the job succeeded and can be marked as done with a simpler, faster query.
-
-        That query saves only the return value, and does not check whether the lease has expired.
-        """
-        return self[3:] == _SUCCESS_DEFAULTS and self.lease.fencing == FencingMode.TOKEN
 
     @classmethod
     def done(cls, lease: Lease, result: str | None = None, seconds: float = 0.0) -> AttemptOutcome:
@@ -169,9 +161,6 @@ class AttemptOutcome(NamedTuple):
             event=EventKind.SNOOZED,
             note=f"for {delay}",
         )
-
-
-_SUCCESS_DEFAULTS = tuple(AttemptOutcome._field_defaults.values())[2:]
 
 
 class OutcomeSaveResult(NamedTuple):
