@@ -65,7 +65,7 @@ R_co = TypeVar("R_co", covariant=True)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
-class JobResult(TaskResult, Generic[R_co]):
+class JobResult(TaskResult, Generic[R_co]):  # type: ignore[misc]  # the stubs omit frozen=True
     """The `TaskResult` that `enqueue()` returns, with methods to wait for the job and to cancel it.
 
     Like any `TaskResult`, it is a snapshot. Call `refresh()` to load the job's current status.
@@ -255,7 +255,7 @@ def _get_queue_backend(alias: str) -> PgQueueBackend:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class JobError(TaskError):
+class JobError(TaskError):  # type: ignore[misc]  # the stubs omit frozen=True
     """The error of a failed attempt, as listed in a task result's `errors`.
 
     The exception's dotted path comes from the database and is not trusted. Unlike Django's TaskError, this
@@ -507,7 +507,8 @@ def make_task_result(
     """Build a `JobResult`. `extra_fields` can set its other fields, such as its timestamps and errors."""
     values: dict[str, Any] = {"task": task, "id": str(job_id), "status": status, "backend": task.backend}
     values |= {"args": args, "kwargs": kwargs, "_return_value": value, "errors": [], "worker_ids": []}
-    return result_class(**(values | _NO_TIMESTAMPS | extra_fields))
+    values |= _NO_TIMESTAMPS | extra_fields
+    return result_class(**values)
 
 
 def mark_result_as_existing_job(result: TaskResult) -> TaskResult:
