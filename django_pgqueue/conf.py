@@ -122,6 +122,9 @@ class Options:
     #: Modules and packages from which workers may import tasks, in addition to installed apps and the
     #: project's package. Each is imported at startup, like an app's `tasks` module, so that its schedules are found.
     task_modules: Sequence[str] = ()
+    #: The dotted path of a function that each child of the process pool calls before `django.setup()`. See
+    #: [child processes](../topics/workers.md#running-code-when-a-process-starts).
+    child_initializer: str | None = None
     #: How long a job waits for a worker that has its task, and whose version of the task accepts the job's
     #: arguments, before it fails.
     unknown_task_grace: timedelta = constants.UNKNOWN_TASK_GRACE.default
@@ -188,6 +191,9 @@ class Options:
             yield f"MIDDLEWARE must be a list of dotted paths to Middleware subclasses, not {self.middleware!r}"
         if not _is_list_of_names(self.task_modules):
             yield f"TASK_MODULES must be a tuple of module names, such as ('company.jobs',), not {self.task_modules!r}"
+        initializer = self.child_initializer
+        if initializer is not None and not (isinstance(initializer, str) and "." in initializer):
+            yield f"CHILD_INITIALIZER must be a dotted path, such as 'shop.startup.prepare', not {initializer!r}"
         if not isinstance(self.schedules, Mapping):  # The entries are validated once tasks can be imported.
             yield f"SCHEDULES must be a dict with schedule names as keys, not {self.schedules!r:.100}"
         if self.database is not None and self.database not in list(settings.DATABASES):

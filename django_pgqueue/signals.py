@@ -31,6 +31,19 @@ lease_lost = Signal()
 #: Sent when a job fails permanently. Arguments: `job_id`, `generation`, `task`, `queue`, `kind`.
 job_failed = Signal()
 
+#: Sent in the worker's main process before it claims any job. Argument: `worker` (the worker's ID).
+worker_started = Signal()
+
+#: Sent in the worker's main process after it has shut down. Argument: `worker`.
+worker_stopped = Signal()
+
+#: Sent in each process that runs jobs, before its first job. That is the worker's own process with the thread pool,
+#: and every child with the process pool. Argument: `worker`.
+worker_process_started = Signal()
+
+#: Sent in each process that runs jobs, when it is about to exit, unless it is killed. Argument: `worker`.
+worker_process_stopped = Signal()
+
 
 # A thread that must not block on receivers sets this to a function that sends the signal from another thread.
 # With None, signals are sent in the current thread.

@@ -60,6 +60,7 @@ def test_unlisted_queues_use_default_retention() -> None:
         {"LISTEN": False},
         {"BACKOFF": lambda attempt, error: None},
         {"DATABASE": "other"},
+        {"CHILD_INITIALIZER": "shop.startup.prepare"},
     ],
 )
 def test_valid_option_is_accepted(raw: dict[str, Any]) -> None:
@@ -92,6 +93,8 @@ def test_valid_option_is_accepted(raw: dict[str, Any]) -> None:
         ({"MAX_ATTEMPTS": 0}, "MAX_ATTEMPTS must be between 1 and 1000000, not 0"),
         ({"MAX_ARGUMENT_BYTES": 5}, "MAX_ARGUMENT_BYTES must be between 1024 and 104857600, not 5"),
         ({"MAX_ARGUMENT_BYTES": "5 MB"}, "MAX_ARGUMENT_BYTES must be an integer, not '5 MB'"),
+        ({"CHILD_INITIALIZER": "prepare"}, "CHILD_INITIALIZER must be a dotted path, .* not 'prepare'"),
+        ({"CHILD_INITIALIZER": print}, "CHILD_INITIALIZER must be a dotted path"),
         ({"MAX_ATTEMPTS": -1}, "MAX_ATTEMPTS must be between"),
         ({"MAX_ATTEMPTS": 10**12}, "MAX_ATTEMPTS must be between"),
         ({"MAX_ATTEMPTS": 1.5}, "MAX_ATTEMPTS must be an integer, not 1.5"),
@@ -106,7 +109,7 @@ def test_valid_option_is_accepted(raw: dict[str, Any]) -> None:
         ({"BACKOFF": 2}, "BACKOFF must be a Backoff or a callable"),
         ({"DATABASE": "elsewhere"}, r"DATABASE must be one of DATABASES \(default, other\), not 'elsewhere'"),
         ({"DATABASE": ["default"]}, "DATABASE must be one of DATABASES"),
-        ({"lease": SECOND}, "unknown option lease; the options are BACKOFF, DATABASE"),
+        ({"lease": SECOND}, "unknown option lease; the options are BACKOFF, CHILD_INITIALIZER, DATABASE"),
         ({"RETRIES": 3, 5: 6}, "unknown option 5, RETRIES"),
         ([("LEASE", SECOND)], "must be a dict"),
         (None, "must be a dict, not None"),

@@ -23,6 +23,7 @@ from ..constants import MAX_EFFECT_KEY, JobWriteKind
 from ..db.errors import retry_on_conflict
 from ..exceptions import JobCancelled, LeaseLost
 from ..serialization import decode_headers, decode_result, encode_result, from_tagged_json
+from .claimed_job import ClaimedJob
 from .fence import (
     Completion,
     SyncOrAsyncTransaction,
@@ -35,7 +36,7 @@ from .fence import (
     retry_while_database_unavailable,
     run_sync_with_cancellation,
 )
-from .lease import ClaimedJob, LeaseKey
+from .lease import LeaseKey
 from .progress import validate_progress
 from .store import get_job_store
 
@@ -170,10 +171,10 @@ class JobContext(TaskContext):
     def remaining(self) -> timedelta | None:
         """The time left before the job times out, or None if it has no timeout. Never negative.
 
-        The time is measured on the worker's monotonic clock from the call of the task function. System clock
+        The time is measured on the worker's monotonic clock from the start of the attempt. System clock
         changes, `complete()` and worker shutdown do not affect it.
         """
-        timeout, seconds = self.claimed_job.run.timeout, self.claimed_job.run.elapsed_seconds
+        timeout, seconds = self.claimed_job.options.timeout, self.claimed_job.elapsed_seconds
         return None if timeout is None else timedelta(seconds=max(timeout - seconds, 0.0))
 
     @property
@@ -206,7 +207,7 @@ class JobContext(TaskContext):
         """
         if self.claimed_job.is_lease_possibly_lost:
             raise LeaseLost(self.job_id, self.generation)
-        if self.claimed_job.lease_state.cancel_requested:
+        if self.claimed_job.is_cancel_requested:
             raise JobCancelled(self.job_id)
 
     def progress(self, fraction: float, note: str = "") -> None:
@@ -221,7 +222,7 @@ class JobContext(TaskContext):
         Raises:
             ValueError: If `fraction` is not a number from 0 to 1.
         """
-        self.claimed_job.run.progress = validate_progress(fraction, note)
+        self.claimed_job.report_progress(validate_progress(fraction, note))
 
     def fence(self) -> SyncOrAsyncTransaction[None]:
         """Return a transaction that commits only if this worker still owns the job.
@@ -417,7 +418,7 @@ def save_side_effect_result(claimed_job: ClaimedJob, key: str, value: Any) -> An
     Raise LeaseLost and record a Rejection if the worker no longer owns the job. Raise InvalidPayload if the
     value is not JSON-serializable, in which case a retry repeats the side effect.
     """
-    text = encode_result(value, extended_types=claimed_job.run.extended_types)
+    text = encode_result(value, extended_types=claimed_job.options.extended_types)
 
     def save_result() -> None:
         with fenced_atomic(claimed_job, JobWriteKind.EFFECT):

@@ -50,7 +50,8 @@ from ..exceptions import CrossDatabaseWrite, JobCancelled, LeaseLost, Snooze
 from ..log import log_extra, logger
 from ..models import Event
 from ..serialization import encode_result
-from .lease import ClaimedJob, Lease, LeaseKey, seconds_since_boot
+from .claimed_job import ClaimedJob, CommittedResult, Phase
+from .lease import Lease, LeaseKey, seconds_since_boot
 from .outcomes import AttemptOutcome
 from .rejections import diagnose_failed_job_updates
 from .store import get_job_store, get_transaction_id, renew_lease_of_locked_job
@@ -81,7 +82,7 @@ def fenced_atomic(claimed_job: ClaimedJob, action: JobWriteKind) -> Iterator[int
             retry_while_database_unavailable(claimed_job, begin_transaction)
             stack.enter_context(forbid_cross_database_writes(claimed_job.using))
             yield fence.transaction_id
-            claimed_job.run.committing_since = time.monotonic()  # Suspends the job's timeout.
+            fence.begin_commit()
             # complete() compares the transaction ID in its UPDATE, and once() runs no task code in the block.
             if action == JobWriteKind.FENCE:
                 fence.require_same_transaction()
@@ -148,13 +149,10 @@ def atomic_with_job_completion(claimed_job: ClaimedJob, result: Any = None) -> I
 
     def mark_completed() -> None:
         if outcome is not None:
-            claimed_job.run.result, claimed_job.run.finished_at = outcome.result, finished_at
-            claimed_job.run.completed = True
-            if claimed_job.on_completed is not None:
-                claimed_job.on_completed(claimed_job)
+            claimed_job.record_completion(CommittedResult(outcome.result, finished_at))
 
     claimed_job.raise_if_timed_out()
-    if claimed_job.run.completing:
+    if claimed_job.phase is Phase.COMPLETING:
         raise RuntimeError(
             "complete() cannot be used inside a transactional task or another complete() block, which already "
             "completes the job. Use fence() instead."
@@ -167,21 +165,19 @@ def atomic_with_job_completion(claimed_job: ClaimedJob, result: Any = None) -> I
     )
     try:
         with fenced_atomic(claimed_job, JobWriteKind.COMPLETE) as transaction_id:
-            # The heartbeat ignores a lost lease while this is set, so it must not be set while waiting to connect.
-            claimed_job.run.completing = True
             # Register this callback first, so that the completion is recorded even if a task's callback
             # raises.
             connection.on_commit(mark_completed)
             pid = store.get_backend_pid(claimed_job)
             yield completion
-            claimed_job.run.committing_since = time.monotonic()
-            claimed_job.raise_if_timed_out()
+            claimed_job.begin_commit()
+            claimed_job.raise_if_timed_out()  # From here on, no timeout can arrive until the commit has ended.
             _raise_if_marked_for_rollback(connection)
             lease = claimed_job.lease
             if lease.is_strict:  # Expiry was checked when the row was locked, and the lock is still held.
                 lease = lease._replace(fencing=FencingMode.TOKEN)
             outcome = AttemptOutcome.done(
-                lease, encode_result(completion.result, extended_types=claimed_job.run.extended_types)
+                lease, encode_result(completion.result, extended_types=claimed_job.options.extended_types)
             )
             if claimed_job.unsaved_progress is not None:
                 outcome = outcome._replace(progress=claimed_job.unsaved_progress)
@@ -191,14 +187,13 @@ def atomic_with_job_completion(claimed_job: ClaimedJob, result: Any = None) -> I
             ((_, finished_at),) = accepted.values()
     except (OperationalError, InterfaceError) as error:
         is_commit_unknown = outcome is not None and not (
-            was_in_atomic_block or claimed_job.run.completed or is_transaction_conflict(error)
+            was_in_atomic_block or claimed_job.committed or is_transaction_conflict(error)
         )
         if not is_commit_unknown or not pid or not _was_completion_committed(claimed_job, pid):
             raise
         mark_completed()
     finally:
-        claimed_job.run.completing = False
-        claimed_job.run.committing_since = None
+        claimed_job.end_transaction()
 
 
 def require_autocommit(connection: BaseDatabaseWrapper) -> None:
@@ -237,7 +232,7 @@ def record_rejected_write(claimed_job: ClaimedJob, action: JobWriteKind) -> Leas
     verdict = get_job_store(claimed_job).record_rejection(claimed_job, action)
     if verdict is None:
         return _make_lease_lost_error(lease)
-    claimed_job.lease_state.lost = True
+    claimed_job.record_lost_lease()
     return _make_lease_lost_error(lease, verdict)
 
 
@@ -251,8 +246,8 @@ def _was_completion_committed(claimed_job: ClaimedJob, pid: int) -> bool:
     The job's row is read once the old PostgreSQL server process `pid` has exited. Retry while the database is
     unavailable, and return False if the worker stops waiting for the job.
     """
-    while not claimed_job.outcome_flags.decided:
-        claimed_job.run.committing_since = time.monotonic()
+    while not claimed_job.has_ended:
+        claimed_job.restart_commit_timer()
         try:
             replace_connection(claimed_job.using, pid)
             (rejection,) = diagnose_failed_job_updates(
@@ -340,9 +335,14 @@ class FencedTransaction:
         lock = get_job_store(self._claimed_job).lock_job(self._claimed_job, self._connection)
         if lock is None or (lease.is_strict and lock.lease_remaining.total_seconds() <= 0):
             raise LeaseLost(lease.job_id, lease.generation)
-        self._claimed_job.run.fenced = True
+        self._claimed_job.begin_transaction(completes_job=self._completes_job)
         self._expires = seconds_since_boot() + lock.lease_remaining.total_seconds()
         self.transaction_id = lock.transaction_id
+
+    def begin_commit(self) -> None:
+        """Record that the task's code in the block has finished. A nested block commits nothing."""
+        if not self._outer_block_holds_job_lock:
+            self._claimed_job.begin_commit()
 
     def require_same_transaction(self) -> None:
         """Raise an error if the task has ended this transaction with its own COMMIT or ROLLBACK."""
@@ -371,9 +371,7 @@ class FencedTransaction:
         The heartbeat could not renew the lease while the job's row was locked, and a rollback undoes any
         renewal made inside the transaction.
         """
-        self._claimed_job.run.committing_since = None
-        if not self._outer_block_holds_job_lock:
-            self._claimed_job.run.fenced = False
+        self._return_to_running_phase()
         if not self._is_committed and not self._connection.in_atomic_block:
             self._renewed_at = None
             self._renew_lease_after_unlock()
@@ -390,10 +388,15 @@ class FencedTransaction:
         events = Event.objects.using(using).filter(job_id=lease.job_id, kind=EventKind.CONFLICT)
         with suppress(DatabaseError, InterfaceError):
             if events.filter(generation__range=recent_generations).count() < MAX_UNCOUNTED_CONFLICTS:
-                self._claimed_job.run.conflict = error
+                self._claimed_job.record_conflict(error)
+
+    def _return_to_running_phase(self) -> None:
+        # complete() does this itself, once it knows whether its commit has succeeded.
+        if not (self._outer_block_holds_job_lock or self._completes_job):
+            self._claimed_job.end_transaction()
 
     def _on_commit(self) -> None:
-        self._claimed_job.run.committing_since = None
+        self._return_to_running_phase()
         self._is_committed = True
         if self._renewed_at is not None:
             self._claimed_job.record_renewal(sent_at=self._renewed_at)
@@ -404,8 +407,7 @@ class FencedTransaction:
         """Renew the lease after the row lock is released, unless the job has finished or the connection is
         closed.
         """
-        is_finished = self._claimed_job.outcome_flags.decided or self._claimed_job.run.completed
-        if self._connection.connection is not None and not is_finished:
+        if self._connection.connection is not None and not self._claimed_job.is_finished:
             with suppress(DatabaseError, InterfaceError):
                 self._renew_lease_if_due()
                 if self._renewed_at is not None:
@@ -536,7 +538,7 @@ def retry_while_database_unavailable(claimed_job: ClaimedJob, operation: Callabl
                 pid = get_backend_pid(claimed_job.using)
             return operation()
         except (DatabaseError, InterfaceError) as error:
-            if not is_database_unavailable(error) or claimed_job.outcome_flags.abandoned:
+            if not is_database_unavailable(error) or claimed_job.has_ended:
                 raise
             if pid is not None and get_sqlstate(error) is None:  # The server did not reply.
                 lost_pid = pid
@@ -574,15 +576,15 @@ def _wait_before_retry(claimed_job: ClaimedJob, error: Exception) -> None:
     """
     claimed_job.stopping.wait(RECONNECT_INTERVAL_SECONDS)
     cancelled = _caller_cancelled.get()
-    if claimed_job.outcome_flags.decided or (cancelled is not None and cancelled.is_set()):
+    if claimed_job.has_ended or (cancelled is not None and cancelled.is_set()):
         raise error
-    if claimed_job.lease_state.cancel_requested:
+    if claimed_job.is_cancel_requested:
         raise JobCancelled(claimed_job.lease.job_id) from error
     # Not `is_lease_possibly_lost`: a lease that expires during an outage still belongs to this worker
     # until it is reclaimed.
-    if claimed_job.lease_state.lost:
+    if claimed_job.validity.is_lost:
         raise _make_lease_lost_error(claimed_job.lease) from error
-    if claimed_job.has_timed_out:
+    if claimed_job.is_overdue:
         raise claimed_job.build_timeout_error() from error
     if claimed_job.stopping.is_set():
         raise Snooze(timedelta(0)) from error

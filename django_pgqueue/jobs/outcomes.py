@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from ..constants import RETRY_DELAY, EventKind, FailureKind, JobWriteKind, State, Verdict
 from ..serialization import FormattedException
-from .lease import ClaimedJob, Lease
+from .lease import Lease
 from .progress import Progress
 
 
@@ -73,14 +73,6 @@ class AttemptOutcome(NamedTuple):
     def done(cls, lease: Lease, result: str | None = None, seconds: float = 0.0) -> AttemptOutcome:
         """Return the outcome of a successful attempt. `result` is JSON text or None."""
         return cls(lease, seconds, result)
-
-    @classmethod
-    def from_completed_job(cls, claimed_job: ClaimedJob) -> AttemptOutcome:
-        """Build the outcome for a job that has already marked itself as done with `context.complete()`."""
-        run = claimed_job.run
-        return cls.done(claimed_job.lease, run.result, run.elapsed_seconds)._replace(
-            finished_at=run.finished_at
-        )
 
     @classmethod
     def failed(
@@ -174,6 +166,11 @@ class OutcomeSaveResult(NamedTuple):
     verdict: Verdict | None = None
     state: str | None = None
     finished_at: datetime | None = None
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether the database has accepted the outcome, now or earlier."""
+        return self.verdict in (Verdict.ACCEPTED, Verdict.ALREADY_ACCEPTED)
 
     @property
     def was_blocked_by_lock(self) -> bool:

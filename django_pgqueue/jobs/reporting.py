@@ -13,11 +13,12 @@ from typing import Any
 
 from ..compat import Task, TaskResult, TaskResultStatus, task_enqueued, task_finished, task_started
 from ..constants import EventKind, FailureKind, State
+from ..exceptions import JobTimeout
 from ..log import has_handler_for_log_level, jobs_logger, log_extra, logger
 from ..models import Job
 from ..serialization import decode_result, get_loggable_exception
 from ..signals import has_receivers, job_failed, send_signal, should_send_signal
-from ..tasks.registry import find_imported_task, find_task_or_none
+from ..tasks.registry import find_imported_task
 from .lease import Lease
 from .outcomes import AttemptOutcome, JobEndedByQueue, OutcomeSaveResult
 from .results import JobError, get_signal_sender, task_result_from_job, task_result_from_lease
@@ -30,19 +31,9 @@ def send_task_enqueued(sender: type, results: Iterable[TaskResult]) -> None:
             send_signal(task_enqueued, sender, task_result=result)
 
 
-def has_task_started_receivers() -> bool:
-    """Return whether the `task_started` signal has any receiver besides Django's built-in logging receiver."""
-    return has_receivers(task_started)
-
-
-def needs_task_started_signal() -> bool:
-    """Return whether the `task_started` signal must be sent, because something would receive or log it."""
-    return should_send_signal(task_started, logging.INFO)
-
-
 def send_task_started(lease: Lease, task: Task) -> None:
-    """Send Django's `task_started` signal for a job that is about to run."""
-    if needs_task_started_signal():
+    """Send Django's `task_started` signal for a job that is about to run, unless nothing would receive or log it."""
+    if should_send_signal(task_started, logging.INFO):
         result = task_result_from_lease(lease, status=TaskResultStatus.RUNNING, task=task)
         send_signal(task_started, get_signal_sender(lease.backend), task_result=result)
 
@@ -66,7 +57,7 @@ def send_job_finished_signals(write_result: OutcomeSaveResult) -> None:
     lease = write_result.outcome.lease
     try:
         result, sender = _build_task_result(write_result), get_signal_sender(lease.backend)
-        error = get_loggable_exception(write_result.outcome.cause, write_result.outcome.error)
+        error = _get_exception_for_receivers(write_result.outcome)
         try:
             if error is not None:
                 raise error
@@ -118,13 +109,18 @@ def _build_task_result(write_result: OutcomeSaveResult) -> TaskResult:
         if error
         else [],
         finished_at=write_result.finished_at,
-        # Do not import the task after a timeout or crash, which the import itself may have caused.
-        task=(
-            find_imported_task
-            if outcome.kind in (FailureKind.TIMEOUT, FailureKind.CRASHED)
-            else find_task_or_none
-        )(outcome.lease.task),
+        # Only a slot imports a task, because the import itself can hang or crash the process.
+        task=find_imported_task(outcome.lease.task),
     )
+
+
+def _get_exception_for_receivers(outcome: AttemptOutcome) -> BaseException | None:
+    """Return the attempt's exception, or a substitute if the child process that had the exception is gone."""
+    if outcome.cause is not None or outcome.error is None:
+        return get_loggable_exception(outcome.cause, outcome.error)
+    if outcome.kind == FailureKind.TIMEOUT:
+        return JobTimeout(outcome.error.message)
+    return RuntimeError(f"{outcome.error.exception_class}: {outcome.error.message}")
 
 
 def _send_job_failed_signal(job: Lease | JobEndedByQueue, kind: FailureKind | None) -> None:

@@ -19,8 +19,9 @@ from ..constants import JobWriteKind, State, Verdict
 from ..db.connections import bypass_current_transaction, get_backend_pid
 from ..models import Effect, Job, Prerequisite
 from ..models.querysets import ClockTimestamp
+from .claimed_job import ClaimedJob
 from .finish import AcceptedWrites
-from .lease import ClaimedJob, Lease, from_epoch_microseconds
+from .lease import Lease, from_epoch_microseconds
 from .outcomes import AttemptOutcome
 from .progress import save_progress
 from .rejections import diagnose_failed_job_updates, record_rejections

@@ -195,10 +195,10 @@ def _record_attempt_on_span(attempt: RunningAttempt, span: Span, error: BaseExce
     """
     job = attempt.context.claimed_job
     state = str(State.DONE) if error is None else attempt.get_next_state(error)
-    if job.outcome_flags.abandoned:
-        if not job.lease_state.cancel_requested:
+    if job.has_ended:
+        if job.is_stopped_by_timeout:
             _record_error_on_span(span, JobTimeout)
-    elif state is None or job.lease_state.lost:
+    elif state is None or job.validity.is_lost:
         _record_error_on_span(span, LeaseLost)
     else:
         span.set_attribute("pgqueue.state", state)

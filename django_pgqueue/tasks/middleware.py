@@ -62,7 +62,7 @@ class Middleware:
         return nullcontext()
 
     def wrap_attempt(self, attempt: RunningAttempt) -> AbstractContextManager[object]:
-        """Wrap an attempt to run a job, in the job's own thread or coroutine.
+        """Wrap an attempt to run a job, on the thread that runs the job's queries, also for an async task.
 
         Args:
             attempt: The task, the job's context and, afterwards, the task's result.
@@ -74,9 +74,9 @@ class Middleware:
         return nullcontext()
 
     def awrap_attempt(self, attempt: RunningAttempt) -> AbstractAsyncContextManager[object]:
-        """Wrap an attempt to run an async task. By default, this uses `wrap_attempt()` on the event loop.
+        """Wrap an attempt to run an async task. Override this method only if the middleware must await something.
 
-        Override this method if `wrap_attempt()` blocks or uses a database connection.
+        For async tasks, an override is then used instead of `wrap_attempt()`, and runs on the event loop.
 
         Args:
             attempt: The task, the job's context and, afterwards, the task's result.

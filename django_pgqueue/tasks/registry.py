@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from importlib import import_module
 from traceback import extract_tb
+from types import ModuleType
 from typing import Any, cast
 
 from django.apps import apps
@@ -139,10 +140,15 @@ def describe_import_error(error: BaseException) -> str:
     return f"{type(error).__name__}: {first_line_of_error(error)}{location}"
 
 
+def get_imported_project_modules() -> dict[str, ModuleType]:
+    """Return the imported modules of the installed apps and the project's other packages, by name."""
+    prefixes = _get_project_module_prefixes()
+    return {name: module for name, module in sys.modules.copy().items() if f"{name}.".startswith(prefixes)}
+
+
 def get_imported_task_paths() -> list[str]:
     """Return the sorted paths of the tasks in those modules of the project that are already imported."""
-    prefixes = _get_project_module_prefixes()
-    modules = [module for name, module in sys.modules.copy().items() if f"{name}.".startswith(prefixes)]
+    modules = get_imported_project_modules().values()
     values = [value for module in modules for value in getattr(module, "__dict__", {}).copy().values()]
     paths = set()
     for value in values:

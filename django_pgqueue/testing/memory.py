@@ -28,9 +28,10 @@ from ..conf import Options
 from ..constants import MAX_WORKER_IDS, UNFINISHED_STATES, JobWriteKind, State, Verdict, parse_row_id
 from ..jobs import reporting
 from ..jobs.callbacks import decode_failure_callback
+from ..jobs.claimed_job import ClaimedJob, StopReason
 from ..jobs.enqueue import EnqueuedJob, EnqueueRequest
 from ..jobs.finish import AcceptedWrites
-from ..jobs.lease import ClaimedJob, Lease, LeaseState, to_epoch_microseconds
+from ..jobs.lease import Lease, to_epoch_microseconds
 from ..jobs.outcomes import AttemptOutcome, JobEndedByQueue, OutcomeSaveResult
 from ..jobs.progress import serialize_progress
 from ..jobs.results import JobResult, ResultPoller, get_signal_sender, task_result_from_job
@@ -168,11 +169,11 @@ class InMemoryQueue:
                 self._waiting.append(job)
 
     def _run_attempt(self, job: InMemoryJob) -> None:
-        executor = JobExecutor(job.options, on_options=lambda claimed_job: None)
+        executor = JobExecutor(job.options)
         claimed_job = InMemoryClaimedJob(
             job.claim(), sent_at=math.inf, stopping=threading.Event(), using=job.database
         )
-        job.lease_state = claimed_job.lease_state
+        job.claimed_job = claimed_job
         outcome = run_claimed_job(executor, claimed_job)
         if outcome is not None:
             log_outcome_and_send_signals(job.finish_attempt(outcome), using=job.database)
@@ -242,7 +243,7 @@ class InMemoryJob:
         self.finished_at: datetime | None = None
         self.result: Any = None
         self.failures: list[FormattedException] = []
-        self.lease_state: LeaseState | None = None  # Set when an attempt starts.
+        self.claimed_job: ClaimedJob | None = None  # Set when an attempt starts.
         self.postponements = 0
         self.is_abandoned = False  # True if the job is unfinished but will never run.
         self.prerequisites = InMemoryJobPrerequisites()
@@ -329,8 +330,8 @@ class InMemoryJob:
         """Cancel a waiting job, or request cancellation of a running job."""
         if not self.is_unfinished:
             return build_wrong_job_state_result(self.state)
-        if self.state == State.RUNNING and self.lease_state is not None:
-            self.lease_state.cancel_requested = True
+        if self.state == State.RUNNING and self.claimed_job is not None:
+            self.claimed_job.request_stop(StopReason.CANCEL)
         else:
             self.state, self.finished_at = State.CANCELLED, timezone.now()
         return build_job_changed_result(self.state)
@@ -346,7 +347,7 @@ class InMemoryJob:
     def finish_attempt(self, outcome: AttemptOutcome) -> OutcomeSaveResult:
         """Store an attempt's outcome. If cancellation was requested, cancel the job instead of retrying it."""
         self.state = outcome.state
-        if self.is_unfinished and self.lease_state is not None and self.lease_state.cancel_requested:
+        if self.is_unfinished and self.claimed_job is not None and self.claimed_job.is_cancel_requested:
             self.state = State.CANCELLED
         self.attempts -= outcome.refunds_attempt
         self.postponements += outcome.refunds_attempt
@@ -479,11 +480,7 @@ class InMemoryJobStore(JobStore):
 
     def lock_job(self, claimed_job: ClaimedJob, connection: BaseDatabaseWrapper) -> JobRowLock | None:
         """Simulate locking the job's row. Return a dummy lock, or None if the job is already completed."""
-        return (
-            None
-            if claimed_job.run.completed
-            else JobRowLock(_UNLIMITED_LEASE, get_transaction_id(connection))
-        )
+        return None if claimed_job.committed else JobRowLock(_UNLIMITED_LEASE, get_transaction_id(connection))
 
     def complete_job(
         self, outcome: AttemptOutcome, connection: BaseDatabaseWrapper, transaction_id: int
@@ -503,7 +500,7 @@ class InMemoryJobStore(JobStore):
 
         Unlike the database implementation, this method does not store the rejection.
         """
-        return Verdict.NOT_RUNNING if claimed_job.run.completed else None
+        return Verdict.NOT_RUNNING if claimed_job.committed else None
 
     def get_backend_pid(self, claimed_job: ClaimedJob) -> int:
         """Return 0 in place of a PostgreSQL server process ID, which in-memory jobs do not need."""
@@ -519,7 +516,7 @@ class InMemoryJobStore(JobStore):
         Return `(whether a result exists, the result, whether the job is still running)`.
         """
         effects = _get_claimed_job(claimed_job).effects
-        return key in effects, effects.get(key), not claimed_job.run.completed
+        return key in effects, effects.get(key), not claimed_job.committed
 
     def insert_side_effect_result(self, claimed_job: ClaimedJob, key: str, result_json: str | None) -> None:
         """Save the result of a `JobContext.once()` call, so that a retry does not repeat the call."""

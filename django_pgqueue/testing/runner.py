@@ -18,7 +18,7 @@ from django.db.models.functions import Now
 
 from ..constants import FINISHED_STATES, EventKind, State
 from ..db.routing import get_queue_database
-from ..jobs.lease import ClaimedJob
+from ..jobs.claimed_job import ClaimedJob
 from ..jobs.outcomes import OutcomeSaveResult
 from ..serialization import decode_result, format_exception_as_text, get_payload_arguments, load_json_lenient
 from .clock import (

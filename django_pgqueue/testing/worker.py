@@ -10,11 +10,9 @@ import math
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from contextvars import Context
 from typing import Any
 from unittest.mock import patch
 
-from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DatabaseError, connections, transaction
 from psycopg.pq import TransactionStatus
@@ -24,13 +22,14 @@ from ..db.errors import is_transient_error
 from ..db.routing import use_database
 from ..exceptions import JobTimeout
 from ..jobs.claim import claim
+from ..jobs.claimed_job import ClaimedJob, LeaseValidity
 from ..jobs.finish import (
     AcceptedWrites,
     check_which_outcomes_were_saved,
     save_outcomes,
     save_outcomes_individually,
 )
-from ..jobs.lease import ClaimedJob, LeaseState, seconds_since_boot
+from ..jobs.lease import Lease, seconds_since_boot
 from ..jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from ..jobs.reporting import (
     log_outcome,
@@ -39,6 +38,7 @@ from ..jobs.reporting import (
     should_log_outcome,
 )
 from ..worker.executor import JobExecutor
+from ..worker.failures import build_timeout_outcome
 from ..worker.options import generate_worker_id
 from .transactions import check_deferred_constraints, emulate_autocommit
 
@@ -70,10 +70,7 @@ class InlineWorker:
             check_deferred_constraints()
         self._default_alias = "default" if "default" in options else next(iter(options))
         self._lease = options[self._default_alias].lease
-        self._executors = {
-            alias: JobExecutor(backend_options, on_options=lambda claimed_job: None)
-            for alias, backend_options in options.items()
-        }
+        self._executors = {alias: JobExecutor(backend_options) for alias, backend_options in options.items()}
 
     def process_job(self, job_id: int) -> OutcomeSaveResult | None:
         """Claim and run a job, then save its outcome.
@@ -97,9 +94,7 @@ class InlineWorker:
                 only_ids=[job_id], queues=queues, worker=self.id, lease=self._lease, using=self._using
             )
         for lease in claimed:
-            claimed_job = ClaimedJob(lease, sent_at=sent_at, stopping=self.stopping, using=self._using)
-            claimed_job.lease_state = DatabasePolledLeaseState(claimed_job)
-            return claimed_job
+            return InlineClaimedJob(lease, sent_at=sent_at, stopping=self.stopping, using=self._using)
         return None
 
     def run(self, claimed_job: ClaimedJob) -> AttemptOutcome | None:
@@ -136,17 +131,14 @@ def run_claimed_job(executor: JobExecutor, claimed_job: ClaimedJob) -> AttemptOu
     A job that exceeds its timeout is not interrupted, but its outcome is a timeout, as in a worker.
     """
     with emulate_autocommit():
-        if executor.is_async(claimed_job):
-            outcome = Context().run(async_to_sync(executor.arun), claimed_job)
-        else:
-            outcome = executor.run(claimed_job)
-    if outcome is None:
-        return None
-    if outcome.cause is not None and not issubclass(type(outcome.cause), _TASK_EXCEPTIONS):
-        raise outcome.cause
-    if claimed_job.has_timed_out and not (claimed_job.run.completed or isinstance(outcome.cause, JobTimeout)):
-        outcome = executor.build_timeout_outcome(claimed_job)
-    return outcome._replace(progress=claimed_job.unsaved_progress)
+        outcome = executor.run(claimed_job)
+    if outcome is not None:
+        if outcome.cause is not None and not issubclass(type(outcome.cause), _TASK_EXCEPTIONS):
+            raise outcome.cause
+        if claimed_job.is_overdue and not isinstance(outcome.cause, JobTimeout):
+            outcome = build_timeout_outcome(claimed_job, executor.backend)
+    claimed_job.end(outcome)
+    return claimed_job.outcome
 
 
 def log_outcome_and_send_signals(write_result: OutcomeSaveResult, *, using: str) -> None:
@@ -163,31 +155,25 @@ _CANCEL_REQUESTED_SQL = """
 """
 
 
-class DatabasePolledLeaseState(LeaseState):
-    """A job's lease in tests, where no heartbeat runs. Cancellation is detected by querying the database.
+class InlineClaimedJob(ClaimedJob):
+    """A claimed job in tests, where no heartbeat runs. Cancellation is detected by querying the database.
 
     The lease never expires locally, so a developer can pause the job in a debugger.
     """
 
-    __slots__ = ("_connection", "_job")
-
-    def __init__(self, claimed_job: ClaimedJob) -> None:
-        self._connection = connections[claimed_job.using]
-        self._job = claimed_job.lease.key[:2]
-        super().__init__(math.inf)
+    def __init__(self, lease: Lease, *, sent_at: float, stopping: threading.Event, using: str) -> None:
+        super().__init__(lease, sent_at=sent_at, stopping=stopping, using=using)
+        self.set_validity(LeaseValidity(math.inf, math.inf))
+        self._connection = connections[using]
 
     @property
-    def cancel_requested(self) -> bool:
+    def is_cancel_requested(self) -> bool:
         """Whether cancellation of the job has been requested."""
         raw: Any = self._connection.connection
         if raw is None or raw.closed or raw.info.transaction_status == TransactionStatus.INERROR:
             return False
         # Bypass Django, so that the query is not counted as the job's and also works in async tasks.
-        return bool(raw.cursor().execute(_CANCEL_REQUESTED_SQL, self._job).rowcount)
-
-    @cancel_requested.setter
-    def cancel_requested(self, value: bool) -> None:
-        """Ignore assignments, because the value is always read from the database."""
+        return bool(raw.cursor().execute(_CANCEL_REQUESTED_SQL, self.lease.key[:2]).rowcount)
 
 
 def get_options_by_backend() -> dict[str, Options]:

@@ -15,7 +15,7 @@ from ..policies.limits import LimitUnblocker
 from ..policies.queues import QueueSelector, get_queues_at_concurrency_limit
 from ..policies.schedules import Scheduler
 from ..policies.workflows import StuckWorkflowScanner
-from .executor import UnimportableTaskTracker
+from .loader import UnimportableTaskTracker
 
 # How long to wait for due jobs that cannot be claimed, because their rows are locked or a step keeps failing.
 LOCKED_JOBS_WAIT_SECONDS = 3.0

@@ -17,8 +17,8 @@ from ..jobs.lease import Lease, QueuePosition
 from ..jobs.outcomes import AttemptOutcome
 from ..log import log_extra, logger
 from ..policies.queues import QueueSelector, claim_within_limits
-from .executor import UnimportableTaskTracker
 from .leases import LeaseRegistry
+from .loader import UnimportableTaskTracker
 from .options import WorkerSettings
 from .planning import ClaimAction, ClaimPlan
 from .polling import ClaimThrottle, LiveWorkerCounts

@@ -1,14 +1,13 @@
 """Clean up after each job that a pool runs, and reuse its PostgreSQL connections.
 
-A thread that runs sync jobs calls `ConnectionCleaner.clean_up_after_job()`. Async jobs use
+A slot's thread calls `ConnectionCleaner.clean_up_after_job()`. The helper threads of `asyncio.to_thread()` use
 `configure_async_job_connections()` and `release_connections()` instead.
 
 After a job, its psycopg connections are reset, detached from Django's wrappers and stored in
 `IDLE_CONNECTIONS`. The next job that calls Django's `connect()` receives one of them. Django's own setup and
 `connection_created` receivers therefore run for every job that uses the database, and other jobs pay nothing.
 
-A wrapper and its `ConnectionReuser` belong to one thread. Idle connections are shared by all threads of the process,
-so sync and async jobs together need only one connection per slot.
+A wrapper and its `ConnectionReuser` belong to one thread. Idle connections are shared by all threads of the process.
 
 Atomic blocks that a job left open are closed on its thread. Otherwise they could be finalized later on
 another thread, inside an unrelated transaction.
@@ -40,7 +39,7 @@ from ..db.connections import (
     force_close_connection,
 )
 from ..db.driver import RawConnection, is_idle_connection_lost, ping_and_set_application_name, reset_session
-from ..db.hosts import can_prefer_last_primary, prefer_last_primary
+from ..db.hosts import prefer_last_primary
 from ..db.sessions import CONNECTOR, STALE_PID_KEY, ConnectionTracker
 from ..serialization import get_exception_group_members, get_raw_exception_attribute
 
@@ -145,16 +144,6 @@ def clear_traceback_locals(error: BaseException) -> None:
             get_raw_exception_attribute(current, "__context__"),
         ]
         pending += get_exception_group_members(current)
-
-
-def should_configure_async_job_connections() -> bool:
-    """Return whether async jobs reuse connections, or should connect to the last known primary first.
-
-    If neither applies, the pool avoids starting a thread to call `configure_async_job_connections()`.
-    """
-    return IDLE_CONNECTIONS.is_reuse_enabled or any(
-        can_prefer_last_primary(database.get("OPTIONS", {})) for database in connections.settings.values()
-    )
 
 
 def configure_async_job_connections(sessions: ConnectionTracker | None) -> None:

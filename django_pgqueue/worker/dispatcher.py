@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from django.db import DatabaseError, transaction
 
-from ..constants import State, Verdict
+from ..constants import State
 from ..db.errors import (
     MAX_TRACKED_ROWS,
     RowErrorBackoff,
@@ -206,9 +206,9 @@ class Dispatcher:
         Return how many of these jobs were released without starting.
         """
         self._registry.remove([result.outcome.lease for result in results])
-        saved_verdicts = (Verdict.ACCEPTED, Verdict.ALREADY_ACCEPTED)
-        if saved := [result for result in results if result.verdict in saved_verdicts]:
-            self._reporter.report_outcomes(saved)
+        if results:
+            self._reporter.report_outcomes(results)
+        if saved := [result for result in results if result.is_saved]:
             for unblocker in self._unblockers:
                 unblocker.record_saved_outcomes(saved)
         self._registry.stats.record_outcomes(results)

@@ -1,31 +1,472 @@
-"""Keep an event loop that a job leaves running from affecting the later jobs on its thread.
+"""Run the coroutines of async tasks on one event loop per process, so that module-level async clients work.
 
-Playwright's synchronous API marks its loop as running from `start()` until `stop()`. If a task never calls `stop()`,
-Django rejects every later query on the thread with SynchronousOnlyOperation.
+The job's slot runs the attempt, as it does for a synchronous task, and waits in `async_to_sync()` for the coroutine.
+The coroutine's `sync_to_async()` calls, such as ORM queries, return to the slot's thread and use its connections.
 
-The functions that read and clear that mark start with an underscore, but asyncio exports them for other event loops.
+`SharedEventLoop` starts the loop for the first async job, and replaces the loop if an interrupted job blocks it.
+`EventLoopThread` owns one asyncio loop and its thread. Only that thread touches asyncio tasks.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import ParamSpec, TypeVar
+import inspect
+import queue
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager, closing, nullcontext, suppress
+from contextvars import Context, ContextVar, copy_context
+from datetime import timedelta
+from functools import partial
+from typing import Any, Generic, NamedTuple, ParamSpec, TypeVar
+
+from asgiref.sync import async_to_sync, sync_to_async
+
+from ..db.connections import discard_all_connections
+from ..db.sessions import CURRENT_TRACKER, ConnectionTracker
+from ..exceptions import Snooze
+from ..jobs.claimed_job import ClaimedJob
+from ..log import log_extra, logger
+from .cleanup import configure_async_job_connections, release_connections
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
+# After a job is interrupted, its event loop is replaced if it does not respond within this time.
+BLOCKED_AFTER_SECONDS = 1.0
+WAIT_POLL_SECONDS = 0.02
+CANCEL_GRACE_SECONDS = 0.1
+NO_LOOP_DELAY = timedelta(seconds=1)
+
+_CURRENT_JOB: ContextVar[ClaimedJob | None] = ContextVar("django_pgqueue_async_job", default=None)
+
+
+class _ThreadState(threading.local):
+    remembers_loop = False  # See forget_shared_loop().
+
+
+_current_thread = _ThreadState()
+
+
+class CoroutineRunner:
+    """Runs the coroutines of one attempt from its slot's thread, and lets other threads cancel the task's.
+
+    Args:
+        job: The running job.
+        event_loop: The process's shared loop. With None, as in tests, asgiref chooses the loop.
+    """
+
+    def __init__(self, job: ClaimedJob, event_loop: SharedEventLoop | None) -> None:
+        self._job = job
+        self._event_loop = event_loop
+        self._loop_thread: EventLoopThread | None = (
+            None  # Set while one of the job's coroutines is on that loop.
+        )
+        self._task: asyncio.Task[Any] | None = None  # Used only on the event loop.
+
+    def run_task(self, function: Callable[..., Coroutine[Any, Any, R]], /, *args: Any, **kwargs: Any) -> R:
+        """Like `run()`, for the task's own function, which `cancel()` interrupts."""
+
+        async def await_task() -> R:
+            self._task = asyncio.current_task()
+            try:
+                self._raise_if_stopped()  # Until now, there was nothing to cancel.
+                return await function(*args, **kwargs)
+            finally:
+                self._task = None
+
+        return self.run(await_task)
+
+    def run(self, function: Callable[[], Coroutine[Any, Any, R]]) -> R:
+        """Await `function()` on the event loop, and return its result or raise its exception on this thread."""
+        captured: Captured[R] | None = None
+        if self._event_loop is None or self._loop_thread is not None:  # A nested call stays on the same loop.
+            return async_to_sync(_await_and_capture)(function, lambda: None).unwrap()
+        _CURRENT_JOB.set(self._job)
+        while captured is None:
+            self._loop_thread = self._get_loop_thread(self._event_loop)
+            try:
+                captured = self._loop_thread.call_with_loop(
+                    partial(async_to_sync(_await_and_capture), function), while_waiting=self._keep_waiting
+                )
+            finally:
+                self._loop_thread = None
+        return captured.unwrap()
+
+    def cancel(self, guard: AbstractContextManager[object] | None = None) -> None:
+        """Cancel the task's coroutine from any thread. The loop holds `guard` while it does so."""
+
+        def cancel_task() -> None:
+            with guard or nullcontext():
+                if self._task is not None:
+                    self._task.cancel()
+
+        if (loop_thread := self._loop_thread) is not None:
+            loop_thread.call_soon(cancel_task)
+            loop_thread.recover_from_interrupted_job(self._job)
+
+    def _get_loop_thread(self, event_loop: SharedEventLoop) -> EventLoopThread:
+        try:
+            return event_loop.get_or_start_thread()
+        except (RuntimeError, OSError) as error:  # The system is out of threads or file descriptors.
+            lease = self._job.lease
+            logger.warning(
+                "Job %s (%s): could not create an event loop (%s). Retrying in %g s.",
+                lease.job_id,
+                lease.task,
+                error,
+                NO_LOOP_DELAY.total_seconds(),
+                extra=log_extra("job_postponed", lease),
+            )
+            raise Snooze(NO_LOOP_DELAY) from error
+
+    def _keep_waiting(self) -> None:
+        self._raise_if_stopped()
+        self._job.restart_timeout()  # Another job is blocking the loop.
+
+    def _raise_if_stopped(self) -> None:
+        if self._job.stop_reason is not None or self._job.has_ended:
+            raise asyncio.CancelledError
+
+
+class Captured(NamedTuple, Generic[R]):
+    """A call's result or exception, to pass between threads.
+
+    A Future cannot carry every exception. It treats CancelledError specially, and drops an exception that is falsy.
+    """
+
+    value: R | None = None
+    error: BaseException | None = None
+
+    @classmethod
+    def call(cls, function: Callable[[], R]) -> Captured[R]:
+        """Call `function`, and return its result or exception."""
+        try:
+            return cls(function())
+        except BaseException as error:
+            return cls(error=error)
+
+    def unwrap(self) -> R:
+        """Return the result, or raise the exception."""
+        if self.error is not None:
+            raise self.error
+        return self.value  # type: ignore[return-value]
+
+
+async def _await_and_capture(
+    function: Callable[[], Coroutine[Any, Any, R]], on_started: Callable[[], object]
+) -> Captured[R]:
+    on_started()
+    try:
+        return Captured(await function())
+    except BaseException as error:
+        return Captured(error=error)
+
+
+class SharedEventLoop:
+    """The event loop for the async jobs of one process. It has no thread until a job needs it. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._threads: list[EventLoopThread] = []  # The last one starts new jobs.
+
+    def get_or_start_thread(self) -> EventLoopThread:
+        """Return the current loop, and start one if there is none or it is blocked. Raise RuntimeError or OSError."""
+        with self._lock:
+            if not self._threads or self._threads[-1].is_blocked:
+                replacement = EventLoopThread()
+                for replaced in self._threads[-1:]:
+                    replaced.stop_after_running_jobs()
+                self._threads = [*(each for each in self._threads if each.has_running_threads), replacement]
+            return self._threads[-1]
+
+    def get_stuck_tasks(self, seconds: float) -> list[str]:
+        """Return the task paths of jobs that were interrupted `seconds` ago and still have a helper thread."""
+        return [task for loop_thread in self._threads for task in loop_thread.get_stuck_tasks(seconds)]
+
+    def stop(self, timeout: float) -> None:
+        """Cancel all asyncio tasks, and wait up to `timeout` seconds for the loops' threads to exit."""
+        deadline = time.monotonic() + timeout
+        for loop_thread in self._threads:
+            loop_thread.stop()
+        for loop_thread in self._threads:
+            loop_thread.join(max(deadline - time.monotonic(), 0.0))
+
+
+class EventLoopThread:
+    """An asyncio event loop on a dedicated thread.
+
+    A job cannot terminate the loop, even by calling `loop.stop()` or raising SystemExit. The constructor
+    raises RuntimeError or OSError if the system is out of threads or file descriptors.
+    """
+
+    def __init__(self) -> None:
+        self._loop = asyncio.new_event_loop()
+        self._loop.set_task_factory(_create_task)
+        # The unfinished calls of the loop's current and former default executors.
+        self._helper_calls: dict[Future[Any], ClaimedJob | None] = {}
+        self._interrupted_at: dict[ClaimedJob, float] = {}  # Only the loop's thread replaces this dict.
+        self._executor = _ConnectionReleasingExecutor(self._helper_calls)
+        self._loop.set_default_executor(self._executor)
+        # A job cannot leave the loop once async_to_sync() has scheduled it. Only one job at a time is therefore
+        # between that call and the start of its coroutine, and the others can still move if the loop blocks.
+        self._start_lock = threading.Lock()
+        self._lock = threading.Lock()  # Protects the next three attributes.
+        self._job_count = 0
+        self._is_replaced = False
+        self._pinged_at: float | None = None  # Set until the loop has responded.
+        self._is_stopped = False
+        self._thread = threading.Thread(target=self._run_event_loop, name="pgqueue-coroutines", daemon=True)
+        try:
+            self._thread.start()
+        except RuntimeError:
+            self._loop.close()
+            raise
+
+    def call_with_loop(
+        self, function: Callable[[Callable[[], object]], R], *, while_waiting: Callable[[], object]
+    ) -> R | None:
+        """Call `function` on the current thread, in such a way that `async_to_sync()` inside it uses this loop.
+
+        asgiref uses the loop of an enclosing `sync_to_async()` call. The loop therefore makes such a call, with an
+        executor that hands the work back to the current thread.
+
+        Args:
+            function: Receives a callback, which its coroutine must call first.
+            while_waiting: Called repeatedly while the loop is busy. It may raise an exception to stop waiting.
+
+        Returns:
+            The function's result, or None if it was not called and the caller must try again with the current loop.
+        """
+        executor = _HandOverExecutor()
+
+        def should_wait() -> bool:
+            while_waiting()
+            return not (self.is_blocked or self._is_replaced)
+
+        def allow_next_start() -> None:
+            with suppress(IndexError):  # Only the first call releases the lock.
+                held_locks.pop().release()
+
+        def call_function() -> tuple[R, Context]:
+            return call_and_clear_leaked_loop(function, allow_next_start), copy_context()
+
+        def request_call() -> None:
+            call = sync_to_async(call_function, thread_sensitive=False, executor=executor)  # type: ignore[call-overload]
+            # The hand-over waits for the request to end, because cancelling the request would also cancel the job.
+            self._loop.create_task(call()).add_done_callback(lambda request: executor.hand_over())
+
+        while not self._start_lock.acquire(timeout=WAIT_POLL_SECONDS):
+            if not should_wait():
+                return None
+        held_locks = [self._start_lock]
+        self._count_job(+1)
+        try:
+            if self._is_replaced:
+                return None
+            self._loop.call_soon_threadsafe(request_call)
+            if (call := executor.wait_for_call(should_wait)) is None:
+                return None
+            _current_thread.remembers_loop = True
+            result, context = call()
+        finally:
+            allow_next_start()
+            self._count_job(-1)
+        # sync_to_async() called the function in a copy of the context.
+        for variable, value in context.items():
+            variable.set(value)
+        return result  # type: ignore[no-any-return]
+
+    def call_soon(self, function: Callable[[], object]) -> None:
+        """Schedule a call on the loop's thread, from any thread. Do nothing if the loop is closed."""
+        with suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(function, context=Context())
+
+    def recover_from_interrupted_job(self, job: ClaimedJob) -> None:
+        """Keep a job whose coroutine has been cancelled from holding up later jobs.
+
+        The job may be blocking the loop, so start to check that the loop responds. It may also be occupying the
+        default executor's limited threads, so give the loop a new executor.
+        """
+        with self._lock:
+            self._pinged_at = self._pinged_at or time.monotonic()
+        self.call_soon(partial(self._respond_and_replace_executor, job))
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the loop has not responded since a job was interrupted, for BLOCKED_AFTER_SECONDS."""
+        pinged_at = self._pinged_at
+        return pinged_at is not None and time.monotonic() - pinged_at > BLOCKED_AFTER_SECONDS
+
+    @property
+    def has_running_threads(self) -> bool:
+        """Whether the loop's thread, or a helper thread of an interrupted job, is still running."""
+        return self._thread.is_alive() or bool(self.get_stuck_tasks(0.0))
+
+    def get_stuck_tasks(self, seconds: float) -> list[str]:
+        """Return the task paths of jobs that were interrupted `seconds` ago and still have a helper thread."""
+        now, busy = time.monotonic(), set(self._helper_calls.copy().values())
+        interrupted = [job for job, at in self._interrupted_at.items() if now - at >= seconds]
+        return [job.lease.task for job in interrupted if job in busy and job.has_ended]
+
+    def stop_after_running_jobs(self) -> None:
+        """Start no more jobs, and stop the loop after the running ones have finished."""
+        with self._lock:
+            self._is_replaced = True
+        self._count_job(0)
+
+    def stop(self) -> None:
+        """Cancel all asyncio tasks and stop the loop shortly afterwards."""
+        self.call_soon(self._cancel_tasks_and_stop_loop)
+
+    def join(self, timeout: float) -> None:
+        """Wait up to `timeout` seconds for the loop's thread to exit."""
+        self._thread.join(timeout)
+
+    def _count_job(self, change: int) -> None:
+        with self._lock:
+            self._job_count += change
+            if self._is_replaced and not self._job_count:
+                self.stop()
+
+    def _run_event_loop(self) -> None:
+        while not self._is_stopped:  # Restart the loop if a job has stopped it.
+            try:
+                self._loop.run_forever()
+            except BaseException as error:  # For example, SystemExit in a task that a job created.
+                logger.warning(
+                    "A coroutine raised %s on the event loop. The loop continues to run.",
+                    type(error).__name__,
+                    extra=log_extra("event_loop_error"),
+                )
+        self._loop.close()
+
+    def _respond_and_replace_executor(self, job: ClaimedJob) -> None:
+        old, self._executor = self._executor, _ConnectionReleasingExecutor(self._helper_calls)
+        self._loop.set_default_executor(self._executor)
+        old.shutdown(wait=False)
+        with self._lock:
+            self._pinged_at = None
+        busy = set(self._helper_calls.copy().values())
+        remaining = {each: at for each, at in self._interrupted_at.items() if each in busy}
+        self._interrupted_at = remaining | {job: time.monotonic()}
+
+    def _cancel_tasks_and_stop_loop(self) -> None:
+        pending = asyncio.all_tasks(self._loop)
+        for task in pending:
+            task.cancel()
+        self._loop.call_later(CANCEL_GRACE_SECONDS if pending else 0, self._stop_loop)
+
+    def _stop_loop(self) -> None:
+        self._is_stopped = True
+        self._loop.stop()
+
+
+class _AlwaysStartingTask(asyncio.Task[Any]):
+    """An asyncio task that is not cancelled before its first step. `async_to_sync()` would wait for it forever."""
+
+    def cancel(self, msg: Any = None) -> bool:
+        """Cancel the task now, or after its first step."""
+        coroutine = self.get_coro()
+        if inspect.iscoroutine(coroutine) and inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
+            self.get_loop().call_soon(self.cancel, msg)
+            return True
+        return super().cancel(msg)
+
+
+def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+    # asgiref creates its task in a callback. The tasks that a job's coroutine creates are ordinary ones.
+    task_class = _AlwaysStartingTask if asyncio.current_task(loop) is None else asyncio.Task
+    return task_class(coroutine, loop=loop, **options)
+
+
+class _HandOverExecutor(Executor):
+    """An executor for a single call, which it hands to the thread that waits in `wait_for_call()`."""
+
+    def __init__(self) -> None:
+        self._call: Callable[[], Any] | None = None
+        self._calls: queue.SimpleQueue[Callable[[], Any] | None] = queue.SimpleQueue()
+
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        """Keep the call for `hand_over()`, and return a finished future."""
+        self._call = partial(function, *args, **kwargs)
+        future: Future[None] = Future()
+        future.set_result(None)
+        return future
+
+    def hand_over(self) -> None:
+        """Pass the submitted call, if there is one, to the waiting thread."""
+        self._calls.put(self._call)
+
+    def wait_for_call(self, should_wait: Callable[[], bool]) -> Callable[[], Any] | None:
+        """Return the submitted call, or None if none arrives while `should_wait()` is true."""
+        while True:
+            with suppress(queue.Empty):
+                return self._calls.get(timeout=WAIT_POLL_SECONDS)
+            if not should_wait():
+                return None
+
+
+def forget_shared_loop() -> None:
+    """Keep a synchronous task's `async_to_sync()` off the shared loop, if this thread has run an async job.
+
+    asgiref remembers the loop of the last `sync_to_async()` call that ran on a thread, and ignores a closed loop.
+    """
+    if not _current_thread.remembers_loop:
+        return
+    _current_thread.remembers_loop = False
+    executor = _HandOverExecutor()
+    with suppress(OSError), closing(asyncio.new_event_loop()) as loop:
+        loop.run_until_complete(sync_to_async(int, thread_sensitive=False, executor=executor)())  # type: ignore[call-overload]
+        executor.hand_over()
+        if (call := executor.wait_for_call(lambda: False)) is not None:
+            call()
+
+
+class _ConnectionReleasingExecutor(ThreadPoolExecutor):
+    """The event loop's default executor, for `asyncio.to_thread()`. It releases connections after each call.
+
+    Its threads are shared by many jobs, and one job must not inherit another's connection state.
+    `calls` receives each unfinished call, with the job that made it.
+    """
+
+    def __init__(self, calls: dict[Future[Any], ClaimedJob | None]) -> None:
+        super().__init__(thread_name_prefix="pgqueue-calls")
+        self._calls = calls
+
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        """Run `function` on an executor thread, and release its database connections afterwards."""
+        future = super().submit(
+            _call_and_release_connections, CURRENT_TRACKER.get(), function, *args, **kwargs
+        )
+        self._calls[future] = _CURRENT_JOB.get()
+        future.add_done_callback(self._calls.pop)
+        return future
+
+
+def _call_and_release_connections(
+    sessions: ConnectionTracker | None, function: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    try:
+        configure_async_job_connections(sessions)
+        return call_and_clear_leaked_loop(function, *args, **kwargs)
+    finally:
+        release_connections()
+        discard_all_connections()
+
 
 def call_and_clear_leaked_loop(function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-    """Call a job's synchronous code, and then clear any event loop that it has left running on this thread."""
+    """Call a job's synchronous code, and then clear any event loop that it has left running on this thread.
+
+    Playwright's synchronous API marks its loop as running from `start()` until `stop()`. If a task never calls
+    `stop()`, Django rejects every later query on the thread with SynchronousOnlyOperation.
+    """
+    # These functions start with an underscore, but asyncio exports them for other event loops.
     had_loop = asyncio._get_running_loop() is not None  # As in a browser test that calls run_jobs().
     try:
         return function(*args, **kwargs)
     finally:
         if not had_loop:
-            clear_running_loop()
-
-
-def clear_running_loop() -> None:
-    """Mark this thread as not running an event loop."""
-    asyncio._set_running_loop(None)
+            asyncio._set_running_loop(None)

@@ -27,7 +27,8 @@ from ..db.errors import (
     process_batch_isolating_errors,
 )
 from ..jobs.claim import extend_leases
-from ..jobs.lease import ClaimedJob, LeaseKey, seconds_since_boot
+from ..jobs.claimed_job import ClaimedJob, Phase, StopReason
+from ..jobs.lease import LeaseKey, seconds_since_boot
 from ..jobs.progress import ProgressReport, save_progress
 from ..jobs.rejections import RejectedWrite, record_rejections
 from ..log import escape_unprintable, log_extra, logger
@@ -203,32 +204,36 @@ class Heartbeat:
         self.service.wait(max(beat_at - time.monotonic(), 0.0))
 
     def _renew_leases(self, jobs: list[ClaimedJob]) -> None:
-        jobs_by_key = {job.lease.key: job for job in jobs if not (job.lease_state.lost or job.run.completed)}
+        jobs_by_key = {job.lease.key: job for job in jobs if not (job.validity.is_lost or job.committed)}
         sent_at = seconds_since_boot()
         result = extend_leases([job.lease for job in jobs_by_key.values()], using=self._using)
         for failed_key, error in result.errors.items():
             self._row_errors.record_error(failed_key, error)
         for key in result.renewed:
             if self._margins is not None:
-                self._margins.add(jobs_by_key[key].lease_fraction_left(sent_at))
+                job = jobs_by_key[key]
+                self._margins.add((job.validity.renewed_until - sent_at) / job.lease.duration.total_seconds())
             jobs_by_key[key].record_renewal(sent_at=sent_at)
         for key in result.busy:
-            jobs_by_key[key].extend_deadline_for_locked_row(sent_at=sent_at)
+            jobs_by_key[key].record_locked_row(sent_at=sent_at)
         next_renewal_at = sent_at + self._renewal_interval + LOCKED_RETRY_SECONDS
         self._expiring_locked_jobs = [
-            jobs_by_key[key] for key in result.busy if jobs_by_key[key].lease_expires_before(next_renewal_at)
+            job
+            for job in map(jobs_by_key.__getitem__, result.busy)
+            # The task's own transaction renews the lease itself.
+            if job.validity.renewed_until < next_renewal_at and not job.has_locked_row
         ]
         for key in result.cancel_requested:
-            jobs_by_key[key].lease_state.cancel_requested = True
+            jobs_by_key[key].request_stop(StopReason.CANCEL)
         if result.cancel_requested:
             self._on_cancelled()
         for rejection in result.lost:
             if rejection.current_job_state == State.DONE:
-                jobs_by_key[rejection.key].record_job_seen_as_done()
+                jobs_by_key[rejection.key].record_seen_done()
         lost = [
             rejection
             for rejection in result.lost
-            if not _has_job_finished(jobs_by_key[rejection.key], rejection)
+            if not (rejection.current_job_state == State.DONE or _is_finishing(jobs_by_key[rejection.key]))
         ]
         self._unsaved_rejections += lost
         for rejection in lost:
@@ -242,7 +247,7 @@ class Heartbeat:
         unsaved = {
             job.lease.key: (job, progress)
             for job in jobs
-            if (progress := job.unsaved_progress) and not (job.lease_state.lost or job.is_finishing)
+            if (progress := job.unsaved_progress) and not (job.validity.is_lost or _is_finishing(job))
         }
         written: set[LeaseKey] = set()
 
@@ -258,7 +263,7 @@ class Heartbeat:
             discard_progress_report,
         )
         for job, progress in [unsaved[key] for key in written]:
-            job.lease_state.progress = progress
+            job.record_saved_progress(progress)
 
     def _save_rejected_renewals(self) -> None:
         """Write a `Rejection` row for each renewal that failed because the worker had lost the lease.
@@ -270,7 +275,7 @@ class Heartbeat:
             self._unsaved_rejections = []
 
     def _mark_lease_lost(self, job: ClaimedJob) -> None:
-        job.lease_state.lost = True
+        job.record_lost_lease()
         lease = job.lease
         logger.warning(
             "Job %s (%s): this worker has lost the lease (generation %s). The job keeps running, "
@@ -302,12 +307,12 @@ class Heartbeat:
         return (job.lease.duration.total_seconds() for job in self._get_jobs())
 
 
-def _has_job_finished(job: ClaimedJob, rejection: RejectedWrite) -> bool:
-    """Return whether the job has finished or is finishing.
+def _is_finishing(job: ClaimedJob) -> bool:
+    """Return whether the job is being marked as done, or its attempt has already ended.
 
     A failed lease renewal is expected for such a job, and does not mean that the lease was lost.
     """
-    return job.is_finishing or rejection.current_job_state == State.DONE
+    return job.phase in (Phase.COMPLETING, Phase.COMMITTING) or job.is_finished
 
 
 @contextmanager

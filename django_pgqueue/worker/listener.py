@@ -14,26 +14,24 @@ import psycopg
 from django.db import DatabaseError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from ..constants import FailureKind, State
+from ..constants import State
 from ..db.driver import execute_raw
 from ..db.errors import first_line_of_error, is_transient_error
 from ..db.notify import BACKLOG, CANCELLED, CHANNELS, QUEUE_CHANGED, parse_notification_payload
 from ..db.sql import CLAIM_TIME
-from ..exceptions import JobCancelled
-from ..jobs.lease import ClaimedJob, build_lease_sql_params
-from ..jobs.outcomes import AttemptOutcome
+from ..jobs.claimed_job import ClaimedJob
+from ..jobs.lease import build_lease_sql_params
 from ..log import log_extra, logger
 from ..policies.limits import LimitUnblocker
-from ..serialization import format_exception_as_text
 from .claimer import JobClaimer
 from .leases import LeaseRegistry
 from .options import WorkerSettings
-from .pools.base import CancelStatus, Pool
 from .service import ServiceThread
+from .supervisor import JobSupervisor
 
 _MAINTENANCE_CHANNELS = CHANNELS[State.SCHEDULED], CHANNELS[State.BLOCKED]  # Unless a limit key is sent.
 
-# How soon to retry the cancellation of a job that is starting or committing.
+# How soon to retry the cancellation of a job that is committing.
 CANCEL_RETRY_SECONDS = 0.05
 
 
@@ -222,15 +220,15 @@ CANCEL_REQUESTS_SQL = f"""
 
 
 class CancellationHandler:
-    """Finds requests to cancel this worker's jobs, and tells the thread or process pool to cancel them.
+    """Finds requests to cancel this worker's jobs, and passes them to the supervisor.
 
     Each request is passed on once, and again if it is upgraded to a forced cancellation.
     """
 
-    def __init__(self, *, using: str, registry: LeaseRegistry, pool: Pool) -> None:
+    def __init__(self, *, using: str, registry: LeaseRegistry, supervisor: JobSupervisor) -> None:
         self._using = using
         self._registry = registry
-        self._pool = pool
+        self._supervisor = supervisor
         self._check_requested = threading.Event()  # Set by any thread.
         # Used only by the loop thread. The values indicate whether the cancellation is forced.
         self._pending: dict[ClaimedJob, bool] = {}
@@ -258,13 +256,11 @@ class CancellationHandler:
                 self._check_requested.set()
                 raise
         for job, forced in list(self._pending.items()):
-            if _has_job_finished(job) or self._try_cancel_job(job, forced=forced):
-                del self._pending[job]
+            if self._supervisor.cancel(job, forced=forced):
+                self._delivered[job] = self._pending.pop(job)
 
     def _fetch_cancel_requests(self) -> None:
-        jobs_by_key = {
-            item.lease.key: item for item in self._registry.get_jobs() if not _has_job_finished(item)
-        }
+        jobs_by_key = {item.lease.key: item for item in self._registry.get_jobs() if not item.is_finished}
         self._delivered = {
             item: forced for item, forced in self._delivered.items() if item.lease.key in jobs_by_key
         }
@@ -278,43 +274,4 @@ class CancellationHandler:
         for *key, forced in rows:
             job = jobs_by_key.get((key[0], key[1], key[2]))
             if job is not None and self._delivered.get(job) not in (True, forced):
-                job.lease_state.cancel_requested = True
                 self._pending[job] = forced
-
-    def _try_cancel_job(self, job: ClaimedJob, *, forced: bool) -> bool:
-        """Ask the thread or process pool to cancel the job. Return False if this must be retried later."""
-        if job.run.committing_since is not None:
-            return False  # A commit cannot be interrupted. Retry in case the job continues afterwards.
-        status = self._pool.cancel(job, forced=forced)
-        if status == CancelStatus.DEFERRED:
-            return False
-        self._delivered[job] = forced
-        lease = job.lease
-        logger.info(
-            "Job %s (%s) is being cancelled: %s",
-            lease.job_id,
-            lease.task,
-            status.value,
-            extra=log_extra("cancelling", lease),
-        )
-        if status == CancelStatus.DEQUEUED:
-            # The row has a cancellation request, so releasing the job cancels it instead of making it ready.
-            self._registry.submit_outcome(job, AttemptOutcome.released(lease))
-        elif status == CancelStatus.INTERRUPTED:
-            self._registry.submit_outcome(job, _build_cancelled_outcome(job))
-        return True
-
-
-def _has_job_finished(job: ClaimedJob) -> bool:
-    return job.outcome_flags.decided or job.run.completed
-
-
-def _build_cancelled_outcome(job: ClaimedJob) -> AttemptOutcome:
-    """Return a cancelled outcome for the job, or a successful one if it had already marked itself as done."""
-    if job.run.completed:
-        return AttemptOutcome.from_completed_job(job)
-    error = JobCancelled(job.lease.job_id)
-    outcome = AttemptOutcome.failed(
-        job.lease, format_exception_as_text(error), None, FailureKind.CANCELLED, error
-    )
-    return outcome._replace(seconds=job.run.elapsed_seconds)

@@ -1,6 +1,6 @@
 """The main loop, which `Worker` runs to save outcomes, claim jobs and pass them to the pool.
 
-The loop also enforces job timeouts and carries out a graceful shutdown. All state here belongs to the loop thread,
+The loop also drives `worker.supervisor` and the shutdown. All state here belongs to the loop thread,
 unless a method says that other threads may call it.
 """
 
@@ -17,19 +17,18 @@ from django.db import DatabaseError
 from ..constants import State
 from ..db.errors import first_line_of_error, is_lock_timeout, is_transaction_conflict
 from ..db.readiness import find_database_problem
-from ..jobs.lease import ClaimedJob, Lease, seconds_since_boot
+from ..jobs.claimed_job import ClaimedJob
+from ..jobs.lease import Lease, seconds_since_boot
 from ..jobs.outcomes import AttemptOutcome
-from ..jobs.reporting import needs_task_started_signal
-from ..log import log_extra, logger
 from ..maintenance.expire import report_exhausted_jobs
 from ..policies.limits import LimitUnblocker, get_rate_limit_keys
 from ..policies.workflows import DependencyResolver
 from .batch import BatchModeExitCheck
 from .claimer import JobClaimer
 from .dispatcher import Dispatcher
-from .executor import JobExecutor
 from .leases import LeaseRegistry
 from .listener import CancellationHandler, NotificationListener
+from .loader import UnimportableTaskTracker
 from .options import WorkerSettings
 from .planning import ClaimAction, ClaimPlan, ClaimSnapshot, Prefetcher, plan_claim
 from .polling import MIN_POLL_SECONDS, LiveWorkerCounts, PollBackoff
@@ -37,17 +36,11 @@ from .pools.base import Pool
 from .reclaimer import ExpiredLeaseReclaimer
 from .reporter import JobOutcomeReporter
 from .service import OutageTracker, ServiceThread
-
-# The longest wait between iterations while a job has a timeout.
-MAX_POLL_SECONDS_WITH_TIMEOUTS = 0.25
-
-# The minimum interval between checks for job timeouts. Each check visits every lease of the worker.
-TIMEOUT_CHECK_SECONDS = 0.05
+from .supervisor import JobSupervisor
 
 # After the shutdown timeout: how long a statement may take, and how long to keep trying to release locked jobs.
 SHUTDOWN_STATEMENT_SECONDS = 5.0
 SHUTDOWN_RELEASE_SECONDS = 1.0
-STILL_RUNNING = "still running at the shutdown timeout"
 
 
 class WorkerLoop:
@@ -64,7 +57,7 @@ class WorkerLoop:
         service: ServiceThread,
         registry: LeaseRegistry,
         pool: Pool,
-        executor: JobExecutor,
+        unknown_tasks: UnimportableTaskTracker,
         reporter: JobOutcomeReporter,
         fleet: LiveWorkerCounts,
         stopping: threading.Event,
@@ -74,7 +67,6 @@ class WorkerLoop:
         self._settings = settings
         self._registry = registry
         self._pool = pool
-        self._executor = executor
         self._reporter = reporter
         self._stopping = stopping
         self._wake_maintenance = wake_maintenance
@@ -86,7 +78,7 @@ class WorkerLoop:
             send=reporter.send,
             on_blocked=partial(self._limits.request_unblock_check, is_new=True),
         )
-        self._claimer = JobClaimer(settings, registry, executor.unknown_tasks, fleet)
+        self._claimer = JobClaimer(settings, registry, unknown_tasks, fleet)
         self._reclaimer = ExpiredLeaseReclaimer(settings, registry, self._claimer.selector)
         self._prefetcher = Prefetcher(pool, slots=settings.concurrency, maximum=settings.prefetch)
         self._dispatcher = Dispatcher(
@@ -97,7 +89,8 @@ class WorkerLoop:
             reporter=reporter,
         )
 
-        self._cancellations = CancellationHandler(using=using, registry=registry, pool=pool)
+        self._supervisor = JobSupervisor(registry=registry, pool=pool, backend=settings.options)
+        self._cancellations = CancellationHandler(using=using, registry=registry, supervisor=self._supervisor)
         self.listener = NotificationListener(
             settings,
             service,
@@ -110,18 +103,16 @@ class WorkerLoop:
         self._outage = OutageTracker()
 
         self._graceful_shutdown = GracefulShutdown(
-            settings.shutdown_timeout.total_seconds(), registry=registry, pool=pool
+            settings.shutdown_timeout.total_seconds(), registry=registry
         )
         self._batch_exit = BatchModeExitCheck(
             using=using,
             selector=self._claimer.selector,
             limits=self._limits,
-            unknown_tasks=executor.unknown_tasks,
+            unknown_tasks=unknown_tasks,
             stopping=stopping,
         )
 
-        self._check_timeouts_at = 0.0
-        self._has_jobs_with_timeout = False
         self._may_gather = False  # Whether the loop may wait for more outcomes, to save them together.
         self._has_connected = False
         self._has_succeeded = False
@@ -134,7 +125,7 @@ class WorkerLoop:
         """Claim jobs and save their outcomes until the worker has stopped and finished shutting down."""
         with self.service.dedicated_connection_scope():
             while not self._has_finished_shutdown():
-                self._enforce_job_timeouts()
+                self._supervisor.enforce_timeouts()
                 error = self.service.run_with_connection(self._run_iteration)
                 self._update_outage_state(error)
                 self.first_iteration_done.set()
@@ -201,36 +192,6 @@ class WorkerLoop:
             self._workflows.has_pending_checks or self._limits.should_delay_shutdown
         )
 
-    def _enforce_job_timeouts(self) -> None:
-        """Stop jobs that have exceeded their timeout. This runs no query, so it also works during an outage."""
-        now = time.monotonic()
-        if now < self._check_timeouts_at and not self._graceful_shutdown.has_timed_out:
-            return
-        self._check_timeouts_at = now + TIMEOUT_CHECK_SECONDS
-        self._has_jobs_with_timeout = False
-        for job in self._registry.get_jobs():
-            if job.has_timed_out:
-                self._stop_timed_out_job(job)
-            elif job.is_stuck_awaiting_commit_reply:
-                # The job committed its own completion, but its thread is still waiting for the response.
-                self._registry.submit_outcome(job, AttemptOutcome.done(job.lease))
-                self._pool.terminate_job(job)
-            if job.run.timeout is not None:
-                self._has_jobs_with_timeout = True
-
-    def _stop_timed_out_job(self, job: ClaimedJob) -> None:
-        """Interrupt a job that has timed out, or terminate it if it has used up its time for cleaning up.
-
-        The job keeps its lease while it cleans up.
-        """
-        timed_out_at = job.outcome_flags.timed_out_at
-        elapsed = 0.0 if timed_out_at is None else time.monotonic() - timed_out_at
-        if elapsed >= job.run.timeout_grace or self._graceful_shutdown.has_timed_out:
-            self._registry.submit_outcome(job, self._executor.build_timeout_outcome(job))
-            self._pool.terminate_job(job)
-        elif timed_out_at is None:
-            self._pool.interrupt_timed_out_job(job)
-
     def _update_outage_state(self, error: Exception | None) -> None:
         """Track whether the database is available, after an iteration of the worker's main loop.
 
@@ -290,7 +251,7 @@ class WorkerLoop:
             self._workflows.seconds_until_wakeup,
             self._cancellations.seconds_until_wakeup,
             self._graceful_shutdown.seconds_until_wakeup,
-            MAX_POLL_SECONDS_WITH_TIMEOUTS if self._has_jobs_with_timeout else None,
+            self._supervisor.seconds_until_wakeup,
         )
         return min([delay for delay in delays if delay is not None])
 
@@ -317,14 +278,14 @@ class WorkerLoop:
         This happens at shutdown, after a queue is paused, and when jobs have waited too long to start.
         """
         if self._stopping.is_set():
-            self._graceful_shutdown.release_unstarted_jobs()
+            self._supervisor.release_unstarted_jobs()
             if self._graceful_shutdown.has_timed_out:
-                self._enforce_job_timeouts()  # A job that has exceeded its own timeout fails instead.
-                self._graceful_shutdown.release_running_jobs()
+                self._supervisor.release_running_jobs()
+                self._graceful_shutdown.start_exit_timeout()
         elif self._claimer.selector.has_new_pause or self._prefetcher.has_stalled_jobs:
             self._claimer.selector.has_new_pause = False
             self._prefetcher.reset()
-            self._graceful_shutdown.release_unstarted_jobs()
+            self._supervisor.release_unstarted_jobs()
 
     def _recover_lost_claims(self) -> None:
         """Release jobs that the database assigns to this worker but that the worker is not tracking.
@@ -334,7 +295,7 @@ class WorkerLoop:
         sent_at = seconds_since_boot()
         for outcome in self._claimer.recover_orphaned_claims():
             (job,) = self._register_leases([outcome.lease], sent_at)
-            self._registry.submit_outcome(job, outcome)
+            job.end(outcome)
 
     def _scan_for_expired_leases(self) -> None:
         was_recovering = self._reclaimer.next_job is not None
@@ -389,7 +350,7 @@ class WorkerLoop:
         rate_limited_leases = [lease for lease in leases if lease.has_rate_limit]
         self._claimer.record_committed_claims(rate_limited_leases)
         for job in self._register_leases(rate_limited_leases, sent_at):
-            self._registry.submit_outcome(job, AttemptOutcome.released(job.lease))
+            job.end(AttemptOutcome.released(job.lease))
         if self._reclaimer.next_job is None:
             self.service.wakeup.set()  # Ready jobs can be claimed again.
         return bool(leases)
@@ -462,7 +423,6 @@ class WorkerLoop:
             self._prefetcher.reset()
             self._limits.request_unblock_check(get_rate_limit_keys(leases))
         self._claimer.record_committed_claims(leases)
-        self._executor.should_report_start = needs_task_started_signal()
         self._pool.submit(self._register_leases(leases, sent_at))
 
     def _register_leases(self, leases: Sequence[Lease], sent_at: float) -> list[ClaimedJob]:
@@ -489,12 +449,11 @@ class WorkerLoop:
 
 
 class GracefulShutdown:
-    """Shuts a worker down by waiting for its running jobs, and requeuing those that do not finish in time."""
+    """Tracks the time limits of a shutdown: for running jobs to finish, and then for releasing the others."""
 
-    def __init__(self, shutdown_timeout: float, *, registry: LeaseRegistry, pool: Pool) -> None:
+    def __init__(self, shutdown_timeout: float, *, registry: LeaseRegistry) -> None:
         self._shutdown_timeout = shutdown_timeout
         self._registry = registry
-        self._pool = pool
         self._timeout_at: float | None = None
         self._exit_at: float | None = None
         self._is_timeout_deferred = False
@@ -522,11 +481,6 @@ class GracefulShutdown:
         is_late = self._exit_at is not None and time.monotonic() > self._exit_at
         return len(self._registry) == 0 or is_late or (during_outage and self.has_timed_out)
 
-    def release_unstarted_jobs(self) -> None:
-        """Return the jobs that this worker has claimed but not started to the queue."""
-        for job in self._pool.take_unstarted_jobs():
-            self._registry.submit_outcome(job, AttemptOutcome.released(job.lease))
-
     @property
     def seconds_until_wakeup(self) -> float | None:
         """The seconds until the shutdown timeout, or None if it has not started or has already been handled."""
@@ -534,27 +488,8 @@ class GracefulShutdown:
             return None
         return max(self._timeout_at - time.monotonic(), MIN_POLL_SECONDS)
 
-    def release_running_jobs(self) -> None:
-        """Return the remaining jobs to the queue, except those that have called `complete()`.
-
-        The worker has SHUTDOWN_RELEASE_SECONDS from the first call to save these changes before it exits.
-        """
-        for job in self._registry.get_jobs():
-            lease = job.lease
-            if job.run.completed:  # The job has called complete() and is only cleaning up.
-                self._registry.submit_outcome(job, AttemptOutcome.from_completed_job(job))
-            elif job.run.started is None:
-                self._registry.submit_outcome(job, AttemptOutcome.released(lease))
-            elif self._registry.submit_outcome(
-                job, AttemptOutcome.released(lease, started=True, note=STILL_RUNNING)
-            ):
-                logger.warning(
-                    "Job %s (%s): %s; released to run again",
-                    lease.job_id,
-                    lease.task,
-                    STILL_RUNNING,
-                    extra=log_extra("job_released", lease),
-                )
+    def start_exit_timeout(self) -> None:
+        """Allow SHUTDOWN_RELEASE_SECONDS from the first call to save the outcomes of the released jobs."""
         if self._exit_at is None:
             self._exit_at = time.monotonic() + SHUTDOWN_RELEASE_SECONDS
 

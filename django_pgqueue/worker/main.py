@@ -14,20 +14,23 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
 from django.db import connections
 
 from ..db.routing import SELECTED_DATABASE
-from ..db.sessions import configure_worker_connections
-from ..jobs.lease import ClaimedJob
+from ..jobs.claimed_job import ClaimedJob
 from ..log import get_console_log_levels, log_extra, logger
-from ..signals import SIGNAL_DISPATCHER
-from .cleanup import IDLE_CONNECTIONS
+from ..signals import SIGNAL_DISPATCHER, worker_started, worker_stopped
+from ..tasks.registry import get_imported_project_modules
+from .event_loops import SharedEventLoop
 from .executor import JobExecutor
 from .heartbeat import Heartbeat
+from .job_process import manage_connections, run_jobs_in_this_process, send_signals_around
 from .leases import LeaseRegistry
+from .loader import UnimportableTaskTracker
 from .loop import WorkerLoop
 from .maintenance import MaintenanceRunner, build_maintenance_steps
 from .options import PoolKind, WorkerSettings
@@ -36,11 +39,12 @@ from .polling import LiveWorkerCounts
 from .pool_leaks import PoolLeakDetector
 from .pools.base import Pool
 from .pools.processes import ProcessPool
-from .pools.spawn import ChildSettings, ProcessRecycleLimits, get_process_memory_mb
+from .pools.spawn import ChildSettings, ProcessRecycleLimits, get_child_initializers, get_process_memory_mb
 from .pools.threads import ThreadPool
 from .probes import MonitoringEndpoints
 from .reporter import JobOutcomeReporter
 from .service import ServiceThread
+from .stuck_commits import check_for_stuck_commit, is_stuck_awaiting_commit_reply
 from .watchdog import WatchdogClient
 
 EXIT_OK = 0
@@ -68,12 +72,9 @@ class Worker:
             lease=settings.lease,
             use_prepared_statements=True,
         )
-        self._registry = LeaseRegistry(self._loop_service.wakeup)
-        self._executor = JobExecutor(
-            settings.options,
-            on_options=self._on_task_options_applied,
-            retry_tracebacks=settings.retry_tracebacks,
-        )
+        self._registry = LeaseRegistry(self._loop_service.wakeup, on_start=self._on_job_start)
+        self._unknown_tasks = UnimportableTaskTracker()
+        self._event_loop = SharedEventLoop()
         self._pool, self._reporter = self._create_pool_and_reporter()
         fleet = LiveWorkerCounts()
         self._loop = WorkerLoop(
@@ -81,7 +82,7 @@ class Worker:
             service=self._loop_service,
             registry=self._registry,
             pool=self._pool,
-            executor=self._executor,
+            unknown_tasks=self._unknown_tasks,
             reporter=self._reporter,
             fleet=fleet,
             stopping=self._stopping,
@@ -117,6 +118,7 @@ class Worker:
             is_stopping=self._stopping.is_set,
             stats=self._registry.stats,
             free=lambda: self._pool.free_slots,
+            is_pool_ready=lambda: self._pool.is_ready,
         )
         self._watchdog = WatchdogClient(
             worker=settings.id, lease=settings.lease, get_jobs=self._registry.get_jobs
@@ -142,34 +144,23 @@ class Worker:
         if (problem := self._endpoints.open()) is not None:
             self._endpoint_error = problem
             return EXIT_ERROR
-        slots = settings.concurrency if settings.pool == PoolKind.THREADS else 1
-        sessions = configure_worker_connections(
-            lease=settings.lease, name=settings.get_application_name("job"), slots=slots
+        runs_jobs_here = settings.pool == PoolKind.THREADS
+        job_connections = manage_connections(
+            settings.options,
+            lease=settings.lease,
+            name=settings.get_application_name("job"),
+            slots=settings.concurrency if runs_jobs_here else 1,
         )
-        reuse = IDLE_CONNECTIONS.connection_reuse_scope(
-            name=settings.get_application_name("job"), slots=slots, enabled=settings.options.reuse_connections
-        )
-        with ShutdownSignalHandler() as os_signals, sessions, reuse, self._pool_leaks.watch_pools():
+        job_process = run_jobs_in_this_process(self._event_loop, worker=settings.id, using=settings.using)
+        with ShutdownSignalHandler() as os_signals, job_connections, self._pool_leaks.watch_pools():
             on_started()
-            self._endpoints.start(self._run_and_stop_worker_on_error)
-            loop_finished = threading.Event()
-            if use_watchdog:
-                self._watchdog.start(lambda run: lambda: self._run_and_stop_worker_on_error("watchdog", run))
-            components: list[Heartbeat | MaintenanceRunner | JobOutcomeReporter]
-            components = [self._heartbeat, self._maintenance, self._reporter]
-            for component in components:
-                component.service.start(self._make_thread_target(component.service.role, component.run))
-            self._loop_service.start(lambda: self._run_loop(loop_finished, os_signals))
-            self._pool.start()
-            self._supervise_threads(loop_finished, os_signals)
-            self._join_threads([self._loop_service], os_signals)  # The loop still writes to the signal pipe.
-            self._heartbeat.stop()
-            self._maintenance.stop()
-            self._join_threads([self._heartbeat.service, self._maintenance.service], os_signals)
-            self._endpoints.stop()
-            self._reporter.stop()  # After the threads whose signals it sends.
-            self._pool.stop(timeout=POOL_STOP_TIMEOUT_SECONDS)
-            self._join_threads([self._reporter.service, *self._endpoints.services], os_signals)
+            with (
+                send_signals_around(worker_started, worker_stopped, settings.id, settings.using),
+                job_process if runs_jobs_here else nullcontext(),
+            ):
+                loop_finished = self._start_threads(os_signals, use_watchdog=use_watchdog)
+                self._supervise_threads(loop_finished, os_signals)
+                self._stop_threads(os_signals)
             if not self.has_running_jobs:  # A running job could still hold the GIL before the caller exits.
                 self._watchdog.stop()
                 self._join_threads([self._watchdog.service], os_signals)
@@ -198,46 +189,74 @@ class Worker:
         return self._endpoints.urls
 
     def _create_pool_and_reporter(self) -> tuple[Pool, JobOutcomeReporter]:
-        """Create the thread or process pool that runs jobs, and the reporter that logs their outcomes.
-
-        The reporter also sends the Django signals for finished jobs. With a process pool, it delegates that
-        to the child processes.
-        """
-        settings = self.settings
+        """Create the thread or process pool that runs jobs, and the reporter that logs their outcomes."""
+        settings, guard = self.settings, self._run_and_stop_worker_on_error
         create_reporter = partial(
             JobOutcomeReporter,
             name=settings.get_application_name("reporter"),
             retry_tracebacks=settings.retry_tracebacks,
         )
-        if settings.pool != PoolKind.PROCESSES:
+        if settings.pool == PoolKind.THREADS:
+            executor = JobExecutor(
+                settings.options,
+                event_loop=self._event_loop,
+                on_unknown=self._unknown_tasks.record,
+                retry_tracebacks=settings.retry_tracebacks,
+            )
+            name = settings.get_application_name("job")
             return ThreadPool(
-                settings.concurrency,
-                executor=self._executor,
-                on_finished=self._registry.submit_outcome,
-                name=settings.get_application_name("job"),
-                guard=self._run_and_stop_worker_on_error,
+                settings.concurrency, executor=executor, name=name, guard=guard
             ), create_reporter()
         children = ProcessPool(
             settings.concurrency,
             child=ChildSettings(
+                worker=settings.id,
                 using=settings.using,
                 backend=settings.backend,
-                name=settings.get_application_name("job"),
+                job_connection_name=settings.get_application_name("job"),
+                reporter_connection_name=settings.get_application_name("reporter"),
                 lease=settings.lease,
                 database_names={alias: str(connections.settings[alias]["NAME"]) for alias in connections},
+                initializers=get_child_initializers(settings.options.child_initializer),
+                modules=tuple(get_imported_project_modules()),
                 log_levels=get_console_log_levels(),
                 retry_tracebacks=settings.retry_tracebacks,
+                reports_memory=settings.max_memory is not None,
             ),
-            executor=self._executor,
-            on_finished=self._registry.submit_outcome,
-            on_options=self._on_task_options_applied,
+            backend=settings.options,
+            on_unknown=self._unknown_tasks.record,
+            send_signals_here=lambda result: self._reporter.send_finished_signals(result),
             wake=self._loop_service.wakeup.set,
             recycle_limits=ProcessRecycleLimits(
                 memory=settings.max_memory, tasks=settings.max_tasks_per_child
             ),
-            guard=self._run_and_stop_worker_on_error,
+            guard=guard,
         )
-        return children, create_reporter(delegate=children.send_django_signals)
+        return children, create_reporter(send_in_child=children.send_signals_in_child)
+
+    def _start_threads(self, os_signals: ShutdownSignalHandler, *, use_watchdog: bool) -> threading.Event:
+        """Start the worker's threads and its pool, and return an event that is set when the loop has finished."""
+        self._endpoints.start(self._run_and_stop_worker_on_error)
+        if use_watchdog:
+            self._watchdog.start(lambda run: lambda: self._run_and_stop_worker_on_error("watchdog", run))
+        components: list[Heartbeat | MaintenanceRunner | JobOutcomeReporter]
+        components = [self._heartbeat, self._maintenance, self._reporter]
+        for component in components:
+            component.service.start(self._make_thread_target(component.service.role, component.run))
+        loop_finished = threading.Event()
+        self._loop_service.start(lambda: self._run_loop(loop_finished, os_signals))
+        self._pool.start()
+        return loop_finished
+
+    def _stop_threads(self, os_signals: ShutdownSignalHandler) -> None:
+        self._join_threads([self._loop_service], os_signals)  # The loop still writes to the signal pipe.
+        self._heartbeat.stop()
+        self._maintenance.stop()
+        self._join_threads([self._heartbeat.service, self._maintenance.service], os_signals)
+        self._endpoints.stop()
+        self._pool.stop(timeout=POOL_STOP_TIMEOUT_SECONDS)
+        self._reporter.stop()  # After the threads and the pool, whose signals it sends.
+        self._join_threads([self._reporter.service, *self._endpoints.services], os_signals)
 
     def _run_loop(self, loop_finished: threading.Event, os_signals: ShutdownSignalHandler) -> None:
         SIGNAL_DISPATCHER.set(self._reporter.send)
@@ -292,6 +311,7 @@ class Worker:
                     extra=log_extra("stopping"),
                 )
             self._exit_on_second_signal(os_signals)
+            self._pool.clean_up()
             self._stop_if_too_many_stuck_threads()
             self._stop_if_connection_pool_has_leaked()
             if self._memory_monitor.should_restart_worker(jobs=self._loop.claimed_job_count):
@@ -300,8 +320,8 @@ class Worker:
             self._heartbeat.service.disconnect_if_stuck(heartbeat_timeout)
             self._maintenance.service.disconnect_if_stuck()
             for job in self._registry.get_jobs():
-                job.check_for_stuck_commit()
-                if job.is_stuck_awaiting_commit_reply:
+                check_for_stuck_commit(job)
+                if is_stuck_awaiting_commit_reply(job):
                     self._loop_service.wakeup.set()
 
     def _stop_if_too_many_stuck_threads(self) -> None:
@@ -309,7 +329,7 @@ class Worker:
 
         Python cannot kill a thread, so only exiting the process frees these threads.
         """
-        abandoned = self._pool.clean_up_stuck_jobs()
+        abandoned = self._pool.get_stuck_tasks()
         limit = max(MIN_ABANDONED_THREAD_LIMIT, self.settings.concurrency)
         if len(abandoned) >= limit and not self._has_failed:
             logger.error(
@@ -347,11 +367,11 @@ class Worker:
             logging.shutdown()
             os._exit(128 + os_signals.last)
 
-    def _on_task_options_applied(self, job: ClaimedJob) -> None:
+    def _on_job_start(self, job: ClaimedJob) -> None:
         if job.lease.duration != self.settings.lease:
             self._watchdog.wake()
             self._heartbeat.wake()
-        if job.run.timeout is not None:
+        if job.options.timeout is not None:
             self._loop_service.wakeup.set()  # The loop enforces the timeout.
 
     def _get_worker_row(self) -> dict[str, Any]:

@@ -21,7 +21,8 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
-from ..jobs.lease import ClaimedJob, seconds_since_boot
+from ..jobs.claimed_job import ClaimedJob
+from ..jobs.lease import seconds_since_boot
 from ..log import log_extra, logger
 
 CHECKOUT_TIMEOUT_SECONDS = 1.0
@@ -57,7 +58,7 @@ class PoolLeakDetector:
         """
         if not self._pools:
             return False
-        claim_times = [job.held_since for job in jobs if not job.outcome_flags.decided]
+        claim_times = [job.held_since for job in jobs if not job.has_ended]
         for alias, pool in self._pools.items():
             if pool.check_for_leak(running_since=min(claim_times, default=math.inf)):
                 logger.error(

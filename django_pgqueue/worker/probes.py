@@ -56,8 +56,11 @@ class MonitoringEndpoints:
         is_stopping: Callable[[], bool],
         stats: StatsCollector,
         free: Callable[[], int],
+        is_pool_ready: Callable[[], bool] = lambda: True,
     ) -> None:
-        health = HealthCheck(loop, interval=settings.interval, is_stopping=is_stopping)
+        health = HealthCheck(
+            loop, interval=settings.interval, is_stopping=is_stopping, is_pool_ready=is_pool_ready
+        )
         self._file = None if settings.health_file is None else HealthFile(settings.health_file, health)
         routes: defaultdict[Address, Routes] = defaultdict(dict)
         if settings.health_port is not None:
@@ -133,10 +136,18 @@ class HealthCheck:
     During a database outage, the worker is alive but not ready, because a restart would not help.
     """
 
-    def __init__(self, loop: ServiceThread, *, interval: timedelta, is_stopping: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        loop: ServiceThread,
+        *,
+        interval: timedelta,
+        is_stopping: Callable[[], bool],
+        is_pool_ready: Callable[[], bool] = lambda: True,
+    ) -> None:
         self._loop = loop
         self._stuck_after = interval + STUCK_AFTER
         self._is_stopping = is_stopping
+        self._is_pool_ready = is_pool_ready
 
     def check_liveness(self) -> HealthCheckResult:
         """Check that the worker's main loop has run recently. If not, the worker needs a restart."""
@@ -149,7 +160,7 @@ class HealthCheck:
         return HealthCheckResult(True, "ok" if ready.is_ok else f"ok, but {ready.text}")
 
     def check_readiness(self) -> HealthCheckResult:
-        """Check that the worker can use the database and is not shutting down."""
+        """Check that the worker can use the database and run jobs, and is not shutting down."""
         if self._is_stopping():
             return HealthCheckResult(False, "the worker is shutting down")
         if self._loop.failures:
@@ -158,6 +169,8 @@ class HealthCheck:
             )
         if not self._loop.has_succeeded:
             return HealthCheckResult(False, "the worker has not reached the database yet")
+        if not self._is_pool_ready():
+            return HealthCheckResult(False, "the worker has no thread or child process that can run jobs")
         return HealthCheckResult(True, "ok")
 
 

@@ -24,26 +24,28 @@ from .service import ServiceThread
 class JobOutcomeReporter:
     """Logs job outcomes and sends Django signals on a background thread, to avoid delaying jobs.
 
-    If `delegate` is given, it is called to send the signals for finished jobs, for example in a child
-    process. If `retry_tracebacks` is true, failures that will be retried are logged with their traceback.
+    Args:
+        name: The `application_name` of the thread's connections.
+        send_in_child: Asks the child process that ran a job to send its signals, and returns whether it will.
+        retry_tracebacks: Whether to log the traceback of a failure that will be retried.
     """
 
     def __init__(
         self,
         *,
         name: str,
-        delegate: Callable[[OutcomeSaveResult], object] | None = None,
+        send_in_child: Callable[[OutcomeSaveResult], bool] | None = None,
         retry_tracebacks: bool = False,
     ) -> None:
         self.service = ServiceThread("reporter")
         self._name = name
-        self._delegate = delegate
+        self._send_in_child = send_in_child
         self._retry_tracebacks = retry_tracebacks
         # None stops the thread.
         self._queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
 
-    def report_outcomes(self, accepted: Sequence[OutcomeSaveResult]) -> None:
-        """Queue the log messages and Django signals for job outcomes that have been saved.
+    def report_outcomes(self, results: Sequence[OutcomeSaveResult]) -> None:
+        """Queue the log messages and Django signals for the outcomes that were saved, and skip the rejected ones.
 
         Messages that would not be logged and signals that have no receiver are skipped.
         """
@@ -51,17 +53,20 @@ class JobOutcomeReporter:
         log_done, signal_done = is_success_logging_enabled(), needs_job_finished_signals(State.DONE)
         to_log = [
             result
-            for result in accepted
-            if (log_done if result.state == State.DONE else should_log_outcome(result))
+            for result in results
+            if (log_done if result.state == State.DONE else should_log_outcome(result)) and result.is_saved
         ]
         if to_log:
             self._queue.put(partial(self._log_outcomes, to_log))
-        for result in accepted:
-            if signal_done if result.state == State.DONE else needs_job_finished_signals(result.state):
-                if self._delegate is not None:
-                    self._delegate(result)
-                else:
-                    self._queue.put(partial(send_job_finished_signals, result))
+        for result in results:
+            is_sent_in_child = self._send_in_child is not None and self._send_in_child(result)
+            if not is_sent_in_child and (signal_done or result.state != State.DONE):
+                self.send_finished_signals(result)
+
+    def send_finished_signals(self, result: OutcomeSaveResult) -> None:
+        """Queue `task_finished` and `job_failed` for an outcome, if it was saved and they have receivers."""
+        if result.is_saved and needs_job_finished_signals(result.state):
+            self._queue.put(partial(send_job_finished_signals, result))
 
     def send(self, signal: Callable[[], None]) -> None:
         """Queue a function that sends a Django signal, to be called on the reporter's background thread."""

@@ -19,7 +19,7 @@ from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 
-from ..jobs.lease import ClaimedJob
+from ..jobs.claimed_job import ClaimedJob
 from ..log import log_extra, logger
 from .service import ServiceThread
 

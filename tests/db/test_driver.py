@@ -22,7 +22,7 @@ from django_pgqueue.db.connections import enable_prepared_statements, use_dedica
 from django_pgqueue.db.driver import is_stale_statement_error
 from django_pgqueue.db.errors import is_transaction_conflict, retry_on_conflict
 from django_pgqueue.models import Event, Failure, Job
-from django_pgqueue.worker import executor
+from django_pgqueue.worker import failures
 from django_pgqueue.worker.main import Worker
 from django_pgqueue.worker.options import WorkerSettings
 from testproject.lab.waiting import until
@@ -189,7 +189,7 @@ def prepare_job_statements(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.fixture
 def run(prepare_job_statements: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Task], None]]:
     """Provide a function that runs a task on a single long-lived worker."""
-    monkeypatch.setattr(executor, "CONFLICT_DELAY_SECONDS", (0.0, 0.01))
+    monkeypatch.setattr(failures, "CONFLICT_DELAY_SECONDS", (0.0, 0.01))
     worker = Worker(WorkerSettings(using="default", options=Options(), concurrency=1, listen=False))
     running = DatabaseThread(worker.run)
 

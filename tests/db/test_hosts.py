@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
+import json
 import socket
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
-from queue import SimpleQueue
-from types import SimpleNamespace
 
 import psycopg
 import pytest
 from asgiref.sync import sync_to_async
 from django.db import OperationalError, connections
 
+from django_pgqueue import task
+from django_pgqueue.conf import Options
 from django_pgqueue.db import hosts
 from django_pgqueue.db.connections import (
     bypass_current_transaction,
@@ -24,11 +25,11 @@ from django_pgqueue.db.connections import (
     use_dedicated_connection,
 )
 from django_pgqueue.db.errors import first_line_of_error
-from django_pgqueue.db.sessions import CURRENT_TRACKER, ConnectionTracker, configure_worker_connections
-from django_pgqueue.jobs.lease import ClaimedJob
+from django_pgqueue.db.sessions import ConnectionTracker, configure_worker_connections
 from django_pgqueue.worker.cleanup import ConnectionCleaner, configure_async_job_connections
-from django_pgqueue.worker.pools.coroutines import AsyncJobRunner
-from tests.worker.factories import make_claimed_job, make_lease_for_queue
+from django_pgqueue.worker.event_loops import SharedEventLoop
+from django_pgqueue.worker.executor import JobExecutor, Slot
+from tests.worker.factories import make_claimed_job, make_lease
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
 
@@ -133,22 +134,31 @@ def test_broken_first_host_is_tried_only_until_primary_is_found(
     assert broken_host.attempts == 1
 
 
-def test_async_jobs_remember_primary_if_connections_are_not_reused(broken_host: BrokenHost) -> None:
-    async def run_job(job: ClaimedJob) -> None:
-        CURRENT_TRACKER.set(job.connections)
-        await sync_to_async(connect)()
+@task
+async def connect_from_coroutine(on_helper_thread: bool) -> None:
+    await sync_to_async(connect, thread_sensitive=not on_helper_thread)()
 
-    finished: SimpleQueue[object] = SimpleQueue()
-    runner = AsyncJobRunner(SimpleNamespace(arun=run_job), on_finished=lambda job, outcome: finished.put(job))
+
+@pytest.mark.parametrize("on_helper_thread", [False, True])
+def test_async_jobs_remember_primary_if_connections_are_not_reused(
+    broken_host: BrokenHost, on_helper_thread: bool
+) -> None:
+    event_loop = SharedEventLoop()
+    executor = JobExecutor(Options(), event_loop=event_loop)
+    lease = make_lease(
+        task=connect_from_coroutine.module_path, payload=json.dumps({"args": [on_helper_thread]})
+    )
+
+    def run_job() -> None:
+        outcome = Slot(executor, name="pgqueue test").run(make_claimed_job(lease))
+        assert outcome is not None and (outcome.state, outcome.error) == ("done", None)
+
     try:
         with configure_worker_connections(lease=timedelta(seconds=30), name="pgqueue test"):
             for _ in range(3):
-                job = make_claimed_job(make_lease_for_queue("default"))
-                runner.add(job)
-                runner.start(job)
-                assert finished.get(timeout=30) is job
+                run_in_new_thread(run_job)
     finally:
-        runner.stop(timeout=30)
+        event_loop.stop(timeout=30)
     assert broken_host.attempts == 1
 
 

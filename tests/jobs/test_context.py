@@ -1,6 +1,5 @@
 """Tests for the job identity and lease status that `JobContext` exposes."""
 
-import time
 from datetime import timedelta
 
 import pytest
@@ -8,6 +7,7 @@ from django.db import transaction
 
 from django_pgqueue import JobCancelled, LeaseLost, consumer
 from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.claimed_job import AttemptOptions, StopReason
 from django_pgqueue.jobs.lease import seconds_since_boot
 from django_pgqueue.models import Job, Rejection
 from django_pgqueue.operations import transitions
@@ -100,7 +100,7 @@ def test_context_check_raises_after_cancellation_is_requested():
     with heartbeat_running(context.claimed_job):
         assert transitions.cancel(context.job_id).message == "cancellation requested"
         until(
-            lambda: context.claimed_job.lease_state.cancel_requested,
+            lambda: context.claimed_job.is_cancel_requested,
             "the heartbeat detects the cancellation",
             within=WAIT_TIMEOUT,
         )
@@ -114,7 +114,8 @@ def test_context_check_raises_after_cancellation_is_requested():
 def test_lost_lease_takes_precedence_over_cancellation():
     new_job()
     context = build_job_context(claim_one())
-    context.claimed_job.lease_state.cancel_requested = context.claimed_job.lease_state.lost = True
+    context.claimed_job.request_stop(StopReason.CANCEL)
+    context.claimed_job.record_lost_lease()
     with pytest.raises(LeaseLost):
         context.check()
 
@@ -131,11 +132,10 @@ def test_remaining_time_counts_down_from_job_timeout_to_zero():
     new_job()
     context = build_job_context(claim_one())
     assert (context.remaining, context.deadline) == (None, None)
-    run = context.claimed_job.run
-    run.timeout = 60.0
-    assert context.remaining == timedelta(seconds=60)  # The task has not started yet.
-    run.started = time.monotonic() - 50
+    context.claimed_job.start(AttemptOptions(timeout=60.0))
+    assert timedelta(seconds=10) < context.remaining <= timedelta(seconds=60)
+    context.claimed_job.started_at -= 50
     assert timedelta(seconds=0) < context.remaining <= timedelta(seconds=10)
     assert context.deadline.utcoffset() == timedelta(0)
-    run.started -= 50
+    context.claimed_job.started_at -= 50
     assert context.remaining == timedelta(0)

@@ -199,9 +199,9 @@ def test_committed_writes_persist_if_job_fails_later(context):
 
 def test_late_heartbeat_does_not_lose_lease_while_job_locks_its_row(context):
     """`check()` raises because no renewal was confirmed in time, but the row lock proves ownership."""
-    context.claimed_job.lease_state.deadline = 0.0
+    context.claimed_job.set_validity(context.claimed_job.validity._replace(deadline=0.0))
     with pytest.raises(LeaseLost) as caught, context.fence():
         context.check()
     assert caught.value.verdict == ""
-    assert context.claimed_job.lease_state.lost is False  # The heartbeat must keep renewing it.
+    assert context.claimed_job.validity.is_lost is False  # The heartbeat must keep renewing it.
     assert not Rejection.objects.exists()

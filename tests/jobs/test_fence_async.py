@@ -68,7 +68,7 @@ def test_result_set_on_completion_object_is_stored(context):
 
     body()
     assert row(context.job_id).result == [1, 2]
-    assert context.claimed_job.run.completed
+    assert context.claimed_job.committed
 
 
 @for_fence_and_complete
@@ -130,7 +130,7 @@ def test_coroutine_cancelled_while_waiting_for_row_lock_leaves_no_open_transacti
         asyncio.run(body(other.rollback))
     assert order_numbers() == {"1"}
     assert row(context.job_id).state == "running"
-    assert not (context.claimed_job.run.completing or context.claimed_job.run.fenced)
+    assert not context.claimed_job.has_locked_row
 
 
 def test_cancellation_during_commit_still_marks_job_completed(context, monkeypatch):
@@ -145,7 +145,7 @@ def test_cancellation_during_commit_still_marks_job_completed(context, monkeypat
             asyncio.get_running_loop().call_later(0.3, may_commit.set)
             with pytest.raises(asyncio.CancelledError):
                 await task
-            assert context.claimed_job.run.completed
+            assert context.claimed_job.committed
             await sync_to_async(close_all_connections)()
 
     async def complete():

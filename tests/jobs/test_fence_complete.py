@@ -162,7 +162,7 @@ def test_transaction_marked_for_rollback_does_not_complete_job(mark_for_rollback
     ):
         create_order()
         mark_for_rollback()
-    assert context.claimed_job.run.completed is False
+    assert context.claimed_job.committed is None
     assert get_committed_state(context.job_id) == ("running", 0)
 
 
@@ -174,7 +174,7 @@ def test_raw_commit_or_rollback_prevents_completion(statement, context):
     ):
         create_order()
         connection.cursor().execute(statement)
-    assert context.claimed_job.run.completed is False
+    assert context.claimed_job.committed is None
     assert row(context.job_id).state == "running"
 
 
@@ -260,7 +260,7 @@ def run_and_save_outcome(job_task, *args):
     """Run a task and save its outcome as a worker would. Return the job and the write's verdict."""
     job_task.enqueue(*args)
     claimed_job = build_claimed_job(claim_one("A"))
-    outcome = JobExecutor(Options(), on_options=lambda _: None).run(claimed_job)
+    outcome = JobExecutor(Options()).run(claimed_job)
     if outcome is not None:
         with transaction.atomic():
             accepted = jobs_finish.save_outcomes([outcome], using="default")
@@ -341,7 +341,7 @@ def test_lost_commit_response_is_resolved_by_reading_job_row(context):
         with context.complete("once"):
             create_order()
         assert trap.caught.is_set()
-        assert context.claimed_job.run.completed is True
+        assert context.claimed_job.committed is not None
     assert get_committed_state(context.job_id) == ("done", 1)
     assert row(context.job_id).result == "once"
     assert not Rejection.objects.exists()
@@ -354,7 +354,7 @@ def test_job_stays_running_if_commit_never_reaches_database(context):
         with pytest.raises(OperationalError), context.complete("never"):
             create_order()
         assert trap.caught.is_set()
-    assert context.claimed_job.run.completed is False
+    assert context.claimed_job.committed is None
     assert get_committed_state(context.job_id) == ("running", 0)
     assert not Rejection.objects.exists()
     with context.complete("at last"):  # the same generation, sent again
@@ -370,7 +370,8 @@ def test_worker_keeps_checking_whether_commit_succeeded_during_outage(abandoned,
         calls.append(args)
         if len(calls) == 3:
             monkeypatch.undo()
-            context.claimed_job.outcome_flags.decided = abandoned
+            if abandoned:
+                context.claimed_job.end(None)
         raise OperationalError("the server is unavailable")
 
     monkeypatch.setattr(fence, "RECONNECT_INTERVAL_SECONDS", 0.01)
@@ -379,7 +380,7 @@ def test_worker_keeps_checking_whether_commit_succeeded_during_outage(abandoned,
         with pytest.raises(OperationalError) if abandoned else nullcontext(), context.complete("once"):
             create_order()
     assert len(calls) == 3
-    assert context.claimed_job.run.completed is not abandoned
+    assert (context.claimed_job.committed is None) is abandoned
     assert consumer.complete(context.claimed_job.lease, "once") == Verdict.ALREADY_ACCEPTED
     assert get_committed_state(context.job_id) == ("done", 1)
 

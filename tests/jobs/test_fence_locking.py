@@ -159,9 +159,9 @@ def test_heartbeat_does_not_report_lost_lease_while_job_locks_its_row():
     heartbeat_context = build_job_context(context.claimed_job.lease)
     with context.fence(), heartbeat_running(heartbeat_context.claimed_job):
         wait_for_lease_expiry(context)
-        previous_deadline = heartbeat_context.claimed_job.lease_state.deadline
+        previous_deadline = heartbeat_context.claimed_job.validity.deadline
         until(
-            lambda: heartbeat_context.claimed_job.lease_state.deadline > previous_deadline,
+            lambda: heartbeat_context.claimed_job.validity.deadline > previous_deadline,
             "the next heartbeat",
         )
         assert not heartbeat_context.lease_lost

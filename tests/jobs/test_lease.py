@@ -13,13 +13,14 @@ from django.utils import timezone
 from django_pgqueue import JobContext, consumer
 from django_pgqueue.compat import TaskResultStatus
 from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.claimed_job import CommittedResult
 from django_pgqueue.jobs.enqueue import EnqueueRequest
 from django_pgqueue.jobs.lease import Lease, build_lease_exclusion_params, build_lease_sql_params
 from django_pgqueue.jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from django_pgqueue.jobs.results import task_result_from_lease
 from django_pgqueue.models import Job
 from django_pgqueue.serialization import format_exception_as_text
-from django_pgqueue.worker.pools.ipc import JobCompletedMessage, OutcomeMessage, RunJobsMessage
+from django_pgqueue.worker.pools import ipc
 from tests.worker.factories import make_claimed_job, make_lease_for_queue
 
 pytestmark = pytest.mark.django_db
@@ -124,15 +125,18 @@ def test_reprs_do_not_expose_payload_result_or_error() -> None:
     request = EnqueueRequest(
         task="t", payload=lease.payload, queue="default", priority=0, max_attempts=1, backend="default"
     )
+    completed = make_claimed_job(lease)
+    completed.record_completion(CommittedResult(done.result, None))
     objects = [
         lease,
         done,
         failed,
         OutcomeSaveResult(outcome=done),
-        RunJobsMessage(leases=[lease], sent_at=0.0, start_deadline=0.0),
-        OutcomeMessage.from_outcome(lease.key, failed, 0.0, {}),
-        JobCompletedMessage(key=lease.key, result=f'"{secret}"', finished_at=None),
-        make_claimed_job(lease),
+        ipc.RunJob(lease, 0.0, ipc.JobControl(completed.validity, None, False)),
+        ipc.JobUpdate(lease.key, completed.get_snapshot()),
+        ipc.JobEnded(failed, False, {}, 0),
+        ipc.SendSignals(OutcomeSaveResult(outcome=done)),
+        completed,
         JobContext(
             task_result=task_result_from_lease(lease, status=TaskResultStatus.RUNNING),
             claimed_job=make_claimed_job(lease),

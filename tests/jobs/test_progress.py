@@ -14,7 +14,7 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue import consumer
 from django_pgqueue.compat import task_backends
 from django_pgqueue.jobs import claim, finish
-from django_pgqueue.jobs.lease import ClaimedJob
+from django_pgqueue.jobs.claimed_job import ClaimedJob
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.jobs.progress import MAX_NOTE_LENGTH, Progress, get_job_progress, validate_progress
 from django_pgqueue.operations import transitions

@@ -184,7 +184,7 @@ def test_rejected_renewal_sends_lease_lost_signal_once(lease, received_signals, 
         expire_and_reclaim(lease)
         with caplog.at_level(logging.DEBUG, "django_pgqueue"), heartbeat_running(claimed_job):
             until(
-                lambda: claimed_job.lease_state.lost,
+                lambda: claimed_job.validity.is_lost,
                 "the heartbeat detects the lost lease",
                 within=WAIT_TIMEOUT,
             )

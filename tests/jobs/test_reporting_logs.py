@@ -56,7 +56,7 @@ def raise_after_finalization(context: JobContext) -> None:
     with transaction.atomic():  # Stop the heartbeat from renewing the lease in between.
         Job.objects.filter(pk=context.job_id).update(lease_until="2000-01-01T00:00Z")
         assert finalize_and_report() == 1
-    context.claimed_job.lease_state.lost = True
+    context.claimed_job.record_lost_lease()
     raise LookupError("too late")
 
 

@@ -122,7 +122,7 @@ def test_completion_stores_result_and_finish_time(contexts: list[JobContext], re
     run(completing_job(contexts[0], result=result))
     job = row(contexts[0].job_id)
     assert (job.result, job.lease_until) == (result, None)
-    assert contexts[0].claimed_job.run.finished_at == job.finished_at
+    assert contexts[0].claimed_job.committed.finished_at == job.finished_at
 
 
 @pytest.mark.parametrize(("at", "expected"), [("reply", DONE), ("request", ("running", False))])
@@ -138,7 +138,7 @@ def test_worker_checks_whether_job_completed_if_connection_drops_during_commit(
 
     run(interrupted_job, completing_job(contexts[1]))
     assert get_outcomes(contexts[:2]) == [expected, DONE]
-    assert contexts[0].claimed_job.run.completed is (at == "reply")
+    assert (contexts[0].claimed_job.committed is not None) is (at == "reply")
 
 
 @pytest.mark.parametrize("encoding", ["LATIN1", "SJIS"])

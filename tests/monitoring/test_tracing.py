@@ -22,6 +22,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 
 from django_pgqueue import JobContext, PgQueueInstrumentor, chain, group, operations, task
 from django_pgqueue.exceptions import JobTimeout
+from django_pgqueue.jobs.claimed_job import StopReason
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.serialization import MAX_HEADERS_BYTES
 from django_pgqueue.testing import run_jobs
@@ -90,7 +91,8 @@ def lose_lease(context: JobContext) -> None:
 
 @task(takes_context=True)
 def overrun(context: JobContext) -> None:
-    context.claimed_job.outcome_flags.abandoned = True
+    context.claimed_job.request_stop(StopReason.TIMEOUT)
+    context.claimed_job.end(None)  # The worker abandons the task.
     raise JobTimeout
 
 

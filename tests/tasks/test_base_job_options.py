@@ -88,11 +88,11 @@ def test_task_result_preserves_uniqueness_limit_and_expiry_options(changes: dict
 @pytest.mark.django_db(transaction=True)
 def test_job_overrides_still_apply_after_manual_retry() -> None:
     result = fail.using(timeout=HOUR, lease=timedelta(minutes=2), backoff=SLOW_BACKOFF).enqueue()
-    executor = JobExecutor(Options(), on_options=lambda claimed_job: None)
+    executor = JobExecutor(Options())
     for _ in range(2):
         claimed_job = make_claimed_job(claim_one())
         outcome = executor.run(claimed_job)
-        assert (claimed_job.run.timeout, claimed_job.lease.duration) == (3600, timedelta(minutes=2))
+        assert (claimed_job.options.timeout, claimed_job.lease.duration) == (3600, timedelta(minutes=2))
         assert outcome is not None and outcome.delay == timedelta(minutes=7)
         Job.objects.update(state="failed", finished_at="2030-01-01T00:00Z", lease_until=None)
         assert transitions.retry(int(result.id)).accepted
@@ -102,9 +102,9 @@ def test_job_overrides_still_apply_after_manual_retry() -> None:
 def test_job_without_overrides_uses_task_options() -> None:
     fail.enqueue('"using"')
     claimed_job = make_claimed_job(claim_one())
-    JobExecutor(Options(), on_options=lambda claimed_job: None).run(claimed_job)
-    assert (claimed_job.run.timeout, claimed_job.lease.duration) == (5, timedelta(seconds=40))
-    assert claimed_job.run.backoff is None
+    JobExecutor(Options()).run(claimed_job)
+    assert (claimed_job.options.timeout, claimed_job.lease.duration) == (5, timedelta(seconds=40))
+    assert claimed_job.options.backoff is None
 
 
 @pytest.mark.parametrize(

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import ContextVar
 from datetime import timedelta
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from asgiref.sync import async_to_sync
+from asgiref.sync import async_to_sync, sync_to_async
+from django.core.management import call_command
 
 from django_pgqueue import DoNotRetry, JobContext, Middleware, RunningAttempt, chain, operations, task
 from django_pgqueue.checks import check_settings
@@ -218,3 +221,123 @@ def test_faulty_middleware_fails_attempts_but_not_the_worker(harness: ProcessHar
     harness.wait(lambda: harness.states() == {"done": 2, "failed": 3}, harness.logs)
     errors = [failure.exception_class.rpartition(".")[2] for failure in Failure.objects.order_by("job_id")]
     assert errors == ["SystemExit", "TimeoutError", "JobTimeout"]
+
+
+# Async tasks
+
+entered: ContextVar[tuple[str, ...]] = ContextVar("entered", default=())
+
+
+class OnThread(Middleware):
+    """Adds its name to `entered`, and records the thread and the result of a query."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    @contextmanager
+    def wrap_attempt(self, attempt: RunningAttempt) -> Iterator[None]:
+        token = entered.set((*entered.get(), self.name))
+        events.append((self.name, threading.current_thread(), Job.objects.get().state))
+        yield
+        events.append((self.name, threading.current_thread(), Job.objects.get().state))
+        entered.reset(token)
+
+
+class OnLoop(OnThread):
+    """For async tasks, adds its name to `entered` and records the event loop."""
+
+    @asynccontextmanager
+    async def awrap_attempt(self, attempt: RunningAttempt) -> AsyncIterator[None]:
+        token = entered.set((*entered.get(), self.name))
+        events.append((self.name, asyncio.get_running_loop()))
+        yield
+        events.append((self.name, asyncio.get_running_loop()))
+        entered.reset(token)
+
+
+class Impatient(Middleware):
+    """Limits the attempt with `asyncio.timeout()`, which it passes to the task in `events`."""
+
+    @asynccontextmanager
+    async def awrap_attempt(self, attempt: RunningAttempt) -> AsyncIterator[None]:
+        async with asyncio.timeout(None) as timeout:
+            events.append(timeout)
+            yield
+
+
+async def describe_surroundings() -> list[str]:
+    events.append(("task", await sync_to_async(threading.current_thread)(), asyncio.get_running_loop()))
+    return list(entered.get())
+
+
+@task(middleware=[OnThread("a")])
+async def inside_sync_middleware() -> list[str]:
+    return await describe_surroundings()
+
+
+@task(middleware=[OnLoop("a")])
+async def inside_async_middleware() -> list[str]:
+    return await describe_surroundings()
+
+
+@task(middleware=[OnThread("a"), OnLoop("b"), OnThread("c"), OnLoop("d")])
+async def inside_mixed_middleware() -> list[str]:
+    return await describe_surroundings()
+
+
+async def wait_until_timed_out() -> None:
+    events.pop().reschedule(0)
+    try:
+        await asyncio.sleep(10)
+    except asyncio.CancelledError:
+        events.append("cancelled")
+        raise
+
+
+@task(middleware=[Impatient], max_attempts=1)
+async def time_out() -> None:
+    await wait_until_timed_out()
+
+
+@task(middleware=[Impatient, Middleware], max_attempts=1, transactional=True)
+async def time_out_in_transaction() -> None:
+    await plain.aenqueue()
+    await wait_until_timed_out()
+
+
+def run_worker() -> None:
+    call_command("runworker", "--batch", verbosity=0)
+
+
+@pytest.fixture(params=[run_jobs, run_worker])
+def run(request: pytest.FixtureRequest, settings: Any, install_recorder: None) -> Callable[[], object]:
+    """Return a function that runs the jobs without the backend's middleware, inline or in a worker."""
+    settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {}}}
+    return request.param
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("kind", [inside_sync_middleware, inside_async_middleware, inside_mixed_middleware])
+def test_middleware_of_async_task_runs_in_order_on_slot_thread_or_event_loop(
+    run: Callable[[], object], kind: Any
+) -> None:
+    kind.enqueue()
+    run()
+    names = [each.name for each in kind.middleware]
+    assert Job.objects.get().result == names  # The task has seen the context variable.
+    _, thread, loop = events[len(names)]
+    expected = [
+        (each.name, loop) if isinstance(each, OnLoop) else (each.name, thread, "running")
+        for each in kind.middleware
+    ]
+    assert events == [*expected, ("task", thread, loop), *reversed(expected)]
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("kind", [time_out, time_out_in_transaction])
+def test_asyncio_timeout_in_middleware_cancels_async_task(run: Callable[[], object], kind: Any) -> None:
+    kind.enqueue()
+    run()
+    assert events == ["cancelled"]
+    assert Job.objects.get().state == "failed"
+    assert Failure.objects.get().exception_class == "builtins.TimeoutError"

@@ -14,7 +14,7 @@ from django_pgqueue.exceptions import INTERRUPTIONS
 from django_pgqueue.jobs.results import JobError, task_result_from_job
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.tasks import registry
-from django_pgqueue.worker.executor import TaskLoader
+from django_pgqueue.worker.loader import TaskLoader
 from tests.worker.batches import succeed
 from tests.worker.factories import make_claimed_job, make_lease_for_queue
 
@@ -102,11 +102,11 @@ if not once.exists():
     (tmp_path / f"{module}.py").write_text(text)
     monkeypatch.syspath_prepend(tmp_path)
     allow_task_modules(settings, module)
-    loader = TaskLoader(Options(), on_options=lambda claimed_job: None)
+    loader = TaskLoader(Options(), on_unknown=lambda task, reason: pytest.fail(reason))
     claimed_job = make_claimed_job(make_lease_for_queue("default")._replace(task=f"{module}.send"))
     with pytest.raises(INTERRUPTIONS):
         loader.load_task(claimed_job)
-    assert loader.load_task(claimed_job) is succeed
+    assert loader.load_task(claimed_job).task is succeed
 
 
 def test_tasks_module_import_error_is_logged_once(tmp_path: Path, monkeypatch, caplog) -> None:

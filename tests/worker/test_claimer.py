@@ -9,8 +9,8 @@ import pytest
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs import claim
 from django_pgqueue.worker.claimer import JobClaimer
-from django_pgqueue.worker.executor import UnimportableTaskTracker
 from django_pgqueue.worker.leases import LeaseRegistry
+from django_pgqueue.worker.loader import UnimportableTaskTracker
 from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.polling import LiveWorkerCounts
 from tests.support.tools import claim_one, new_job

@@ -13,8 +13,8 @@ from django_pgqueue.models import LimitState
 from django_pgqueue.policies.limits import LimitUnblocker
 from django_pgqueue.worker.claimer import JobClaimer
 from django_pgqueue.worker.dispatcher import Dispatcher
-from django_pgqueue.worker.executor import UnimportableTaskTracker
 from django_pgqueue.worker.leases import LeaseRegistry
+from django_pgqueue.worker.loader import UnimportableTaskTracker
 from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.planning import ClaimAction, ClaimPlan
 from django_pgqueue.worker.polling import LiveWorkerCounts
@@ -49,7 +49,7 @@ class DispatcherHarness:
         new_job()
         claimed_job = make_claimed_job(claim_one())
         self.registry.add([claimed_job])
-        self.registry.submit_outcome(claimed_job, AttemptOutcome.done(claimed_job.lease))
+        claimed_job.end(AttemptOutcome.done(claimed_job.lease))
         (outcome,) = self.registry.pop_pending_outcomes()
         self.dispatcher.add_outcomes([outcome], is_stopping=False)
         return outcome

@@ -10,8 +10,12 @@ from django.db import connection, connections
 
 from django_pgqueue import Backoff, JobContext, task
 from django_pgqueue.compat import TaskResultStatus
+from django_pgqueue.conf import Options
 from django_pgqueue.constants import FailureKind, State, Verdict
+from django_pgqueue.jobs.claimed_job import AttemptOptions, Phase, StopReason
 from django_pgqueue.models import Failure, Job, Rejection
+from django_pgqueue.worker.executor import JobExecutor
+from django_pgqueue.worker.failures import build_crash_outcome, build_timeout_outcome
 from testproject.shop.models import Order
 from tests.support.tools import claim_one
 from tests.worker.batches import run_worker, succeed
@@ -27,9 +31,6 @@ def nothing() -> None:
 
 def test_custom_backoff_is_not_called_after_timeout_or_crash() -> None:
     """These outcomes are built on the worker loop's thread, which must not run user code."""
-    from django_pgqueue.conf import Options
-    from django_pgqueue.worker.executor import JobExecutor
-
     policy_calls = []
 
     def policy(attempt: int, error: BaseException) -> timedelta:
@@ -38,24 +39,24 @@ def test_custom_backoff_is_not_called_after_timeout_or_crash() -> None:
 
     nothing.enqueue()
     claimed_job = make_claimed_job(claim_one())
-    claimed_job.run.backoff, claimed_job.run.timeout = policy, 1.0
-    backoff = Backoff(base=timedelta(seconds=7), jitter=0)
-    executor = JobExecutor(Options(backoff=backoff), on_options=lambda claimed_job: None)
-    assert executor.build_timeout_outcome(claimed_job).delay == timedelta(seconds=7)
-    assert executor.build_crash_outcome(claimed_job, "gone").delay == timedelta(seconds=7)
+    claimed_job.start(AttemptOptions(backoff=policy, timeout=1.0))
+    backend = Options(backoff=Backoff(base=timedelta(seconds=7), jitter=0))
+    assert build_timeout_outcome(claimed_job, backend).delay == timedelta(seconds=7)
+    assert build_crash_outcome(claimed_job, backend, "gone").delay == timedelta(seconds=7)
     assert policy_calls == []
 
 
-def test_job_cancelled_during_task_import_does_not_start() -> None:
-    from django_pgqueue.conf import Options
-    from django_pgqueue.worker.executor import JobExecutor
-
+@pytest.mark.parametrize("during_import", [False, True])
+def test_job_cancelled_before_or_during_task_import_does_not_start(during_import: bool) -> None:
     nothing.enqueue()
     claimed_job = make_claimed_job(claim_one())
-    claimed_job.lease_state.cancel_requested = True
-    outcome = JobExecutor(Options(), on_options=lambda claimed_job: None).run(claimed_job)
+    if during_import:
+        claimed_job.observe(lambda job, old, new: job.request_stop(StopReason.CANCEL))
+    else:
+        claimed_job.request_stop(StopReason.CANCEL)
+    outcome = JobExecutor(Options()).run(claimed_job)
     assert outcome is not None and outcome.refunds_attempt
-    assert claimed_job.run.started is None
+    assert claimed_job.phase is (Phase.IMPORTING if during_import else Phase.WAITING)
 
 
 # Through a worker

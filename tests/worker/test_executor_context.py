@@ -50,7 +50,7 @@ def test_job_that_expires_just_before_its_first_attempt_is_cancelled(
     claimed_job = build_claimed_job(lease._replace(expires_in=5.0))
     assert not claimed_job.has_missed_start_deadline
     claimed_job.held_since = seconds_since_boot() - 6
-    outcome = JobExecutor(Options(), on_options=lambda claimed_job: None).run(claimed_job)
+    outcome = JobExecutor(Options()).run(claimed_job)
     assert outcome is not None
     save_outcome_batch([outcome])
     job = Job.objects.get(pk=job_id)
@@ -59,16 +59,5 @@ def test_job_that_expires_just_before_its_first_attempt_is_cancelled(
         assert (job.state, job.attempts, events) == ("done", 2, [])
     else:
         assert (job.state, job.attempts, events) == ("cancelled", 0, [("expired", "A")])
-        assert claimed_job.run.started is None and job.finished_at is not None
+        assert claimed_job.started_at is None and job.finished_at is not None
         assert job.started_at is None  # The result must show that the job never started.
-
-
-@pytest.mark.django_db(transaction=True)
-def test_job_keeps_same_expiry_time_when_sent_to_child_process() -> None:
-    """A child process receives a single reference time for a whole batch of jobs."""
-    new_job(expires_at="2999-01-01T00:00Z")
-    claimed_job = build_claimed_job(claim_one()._replace(expires_in=5.0))
-    assert claimed_job.get_lease_with_adjusted_start_deadline(claimed_job.held_since - 3).expires_in == 8.0
-    plain = claimed_job.lease._replace(expires_in=None)
-    claimed_job.lease = plain
-    assert claimed_job.get_lease_with_adjusted_start_deadline(0.0) is plain

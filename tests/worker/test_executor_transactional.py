@@ -10,7 +10,7 @@ from django.db import connection, transaction
 from django_pgqueue import Backoff, task
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs import claim
-from django_pgqueue.jobs.lease import ClaimedJob
+from django_pgqueue.jobs.claimed_job import ClaimedJob
 from django_pgqueue.models import Failure, Job, Rejection
 from django_pgqueue.worker.executor import JobExecutor
 from testproject.shop.models import Order
@@ -89,7 +89,7 @@ def run_batch_worker():
 
 
 def run(claimed_job: ClaimedJob):
-    return JobExecutor(Options(), on_options=lambda _: None).run(claimed_job)
+    return JobExecutor(Options()).run(claimed_job)
 
 
 @pytest.mark.parametrize("charge_task", [charge, acharge], ids=["sync", "async"])

@@ -18,8 +18,12 @@ from django_pgqueue.jobs.finish import save_outcomes
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Event, Failure, Job
 from django_pgqueue.operations.transitions import retry
-from django_pgqueue.worker import executor
-from django_pgqueue.worker.executor import UnimportableTaskTracker, postpone_job_with_unknown_task
+from django_pgqueue.worker import loader
+from django_pgqueue.worker.loader import (
+    TaskNotFound,
+    UnimportableTaskTracker,
+    postpone_job_without_matching_task,
+)
 from tests.support.tools import claim_one, new_job, new_jobs
 from tests.worker.batches import run_worker, succeed
 
@@ -28,6 +32,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 THIS_MODULE = __name__
 MISSING = f"{THIS_MODULE}.not_written_yet"
 HOUR = timedelta(hours=1)
+NOT_FOUND = TaskNotFound(ImportError(), "not here")
 
 
 def warnings(caplog) -> list[str]:
@@ -45,7 +50,7 @@ def advance_time(time: timedelta = timedelta(0)) -> None:
 
 def try_postpone(lease: Lease, grace: timedelta = HOUR) -> bool:
     """Treat the claimed job's task as unknown and return whether the job was postponed."""
-    outcome = postpone_job_with_unknown_task(lease, "not here", grace=grace, using="default")
+    outcome = postpone_job_without_matching_task(NOT_FOUND, lease, grace=grace, using="default")
     if outcome is not None:
         assert save_outcomes([outcome], using="default", wait=True)
         advance_time()
@@ -197,12 +202,12 @@ def test_unknown_task_fails_immediately_without_grace_period() -> None:
 
 
 def test_retry_delay_grows_while_task_stays_unknown(monkeypatch) -> None:
-    monkeypatch.setattr(executor, "random", SimpleNamespace(uniform=lambda least, most: least))
+    monkeypatch.setattr(loader, "random", SimpleNamespace(uniform=lambda least, most: least))
     new_job()
     delays = []
     for _ in range(4):
         lease = claim_one()
-        outcome = postpone_job_with_unknown_task(lease, "", grace=HOUR, using="default")
+        outcome = postpone_job_without_matching_task(NOT_FOUND, lease, grace=HOUR, using="default")
         assert outcome is not None and outcome.delay is not None
         delays.append(outcome.delay)
         assert try_postpone(lease)
@@ -216,7 +221,7 @@ def test_retry_delay_grows_while_task_stays_unknown(monkeypatch) -> None:
 
 def test_worker_skips_unknown_task_for_increasing_periods(monkeypatch, caplog) -> None:
     now = 1000.0
-    monkeypatch.setattr(executor, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(loader, "time", SimpleNamespace(monotonic=lambda: now))
     tasks = UnimportableTaskTracker()
     assert tasks.get_skipped_tasks() == []
     pauses = []

@@ -45,7 +45,7 @@ def test_job_that_locks_its_own_row_does_not_block_the_heartbeat(block):
             first = DatabaseThread(lambda: row(other.job_id).lease_until).result()
 
             def two_leases_later() -> bool:
-                beats.append(fenced.claimed_job.lease_state.deadline)
+                beats.append(fenced.claimed_job.validity.deadline)
                 assert not fenced.lease_lost
                 assert not other.lease_lost
                 return read_committed_lease_expiry(other.job_id) - first > 2 * lease_time
@@ -85,7 +85,7 @@ def test_heartbeat_does_not_mistake_completed_job_for_a_lost_lease():
                 create_order(str(number))
     assert {job.state for job in Job.objects.all()} == {"done"}
     assert not Rejection.objects.exists()
-    assert [context.claimed_job.lease_state.lost for context in contexts] == [False] * 60
+    assert [context.claimed_job.validity.is_lost for context in contexts] == [False] * 60
 
 
 def test_every_heartbeat_reports_pending_cancellation():
@@ -93,13 +93,11 @@ def test_every_heartbeat_reports_pending_cancellation():
     target, other = (build_job_context(lease) for lease in claim.claim(worker="A", limit=2))
     callbacks = []
     with heartbeat_running(target.claimed_job, other.claimed_job) as heartbeat:
-        heartbeat._on_cancelled = lambda: callbacks.append(target.claimed_job.lease_state.cancel_requested)
-        first = other.claimed_job.lease_state.deadline
-        until(
-            lambda: other.claimed_job.lease_state.deadline > first, "a heartbeat has run", within=WAIT_TIMEOUT
-        )
+        heartbeat._on_cancelled = lambda: callbacks.append(target.claimed_job.is_cancel_requested)
+        first = other.claimed_job.validity.deadline
+        until(lambda: other.claimed_job.validity.deadline > first, "a heartbeat has run", within=WAIT_TIMEOUT)
         assert callbacks == []
         transitions.cancel(target.job_id)
         until(lambda: len(callbacks) > 1, "the cancellation is reported repeatedly", within=WAIT_TIMEOUT)
     assert set(callbacks) == {True}
-    assert not other.claimed_job.lease_state.cancel_requested
+    assert not other.claimed_job.is_cancel_requested

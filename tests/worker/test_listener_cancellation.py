@@ -1,4 +1,4 @@
-"""Tests for CancellationHandler, using the database and a fake pool."""
+"""Tests for CancellationHandler, using the database, the supervisor and a fake pool."""
 
 from __future__ import annotations
 
@@ -6,19 +6,22 @@ import logging
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from django.db import OperationalError, connection
 from django.test.utils import CaptureQueriesContext
 
+from django_pgqueue.conf import parse_backend_options
 from django_pgqueue.jobs import finish
-from django_pgqueue.jobs.lease import ClaimedJob
+from django_pgqueue.jobs.claimed_job import AttemptOptions, ClaimedJob, CommittedResult
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Failure, Rejection
 from django_pgqueue.operations import transitions
+from django_pgqueue.worker.failures import build_cancelled_outcome
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.listener import CANCEL_RETRY_SECONDS, CancellationHandler
-from django_pgqueue.worker.pools.base import CancelStatus
+from django_pgqueue.worker.supervisor import JobSupervisor
 from tests.support.holding import build_claimed_job
 from tests.support.tools import claim_one, expire_and_reclaim, new_job, row
 
@@ -26,23 +29,28 @@ pytestmark = pytest.mark.django_db
 
 
 class CancellationHarness:
-    """A CancellationHandler with a fake pool that records calls to cancel()."""
+    """A CancellationHandler whose requests are recorded and then passed to a supervisor with a fake pool."""
 
     def __init__(self) -> None:
         self.registry = LeaseRegistry(threading.Event())
-        self.answers: list[CancelStatus] = []  # cancel() returns REQUESTED once this is empty.
         self.calls: list[tuple[int, bool]] = []
-        pool: Any = self
-        self.handler = CancellationHandler(using="default", registry=self.registry, pool=pool)
+        self.pool = Mock(terminates_cancelled_jobs=False)
+        self.supervisor = JobSupervisor(
+            registry=self.registry, pool=self.pool, backend=parse_backend_options("default", {})
+        )
+        recorder: Any = self
+        self.handler = CancellationHandler(using="default", registry=self.registry, supervisor=recorder)
 
-    def cancel(self, claimed_job: ClaimedJob, *, forced: bool) -> CancelStatus:
+    def cancel(self, claimed_job: ClaimedJob, *, forced: bool) -> bool:
         self.calls.append((claimed_job.lease.job_id, forced))
-        return self.answers.pop(0) if self.answers else CancelStatus.REQUESTED
+        return self.supervisor.cancel(claimed_job, forced=forced)
 
-    def claim_job(self) -> ClaimedJob:
+    def claim_job(self, *, started: bool = True) -> ClaimedJob:
         new_job()
         claimed_job = build_claimed_job(claim_one())
         self.registry.add([claimed_job])
+        if started:
+            claimed_job.start(AttemptOptions())
         return claimed_job
 
     def process(self) -> int:
@@ -89,7 +97,7 @@ def test_one_query_finds_all_cancel_requests(
         harness.handler.request_check()
         assert harness.process() == 1
     assert harness.calls == [(target.lease.job_id, False), (other.lease.job_id, True)]
-    assert [claimed_job.lease_state.cancel_requested for claimed_job in harness.registry.get_jobs()] == [
+    assert [claimed_job.is_cancel_requested for claimed_job in harness.registry.get_jobs()] == [
         True,
         False,
         True,
@@ -109,33 +117,36 @@ def test_forced_cancellation_is_applied_after_unforced_request(harness: Cancella
 def test_deferred_cancellation_is_retried_without_another_query(
     harness: CancellationHarness,
 ) -> None:
-    harness.answers = [CancelStatus.DEFERRED, CancelStatus.DEFERRED]
-    request_cancellation(harness.claim_job())
+    claimed_job = harness.claim_job()
+    claimed_job.begin_commit()
+    request_cancellation(claimed_job)
     harness.handler.request_check()
     assert harness.handler.seconds_until_wakeup is None
     assert (harness.process(), harness.handler.seconds_until_wakeup) == (1, CANCEL_RETRY_SECONDS)
-    assert (harness.process(), harness.process(), harness.handler.seconds_until_wakeup) == (0, 0, None)
+    assert (harness.process(), harness.handler.seconds_until_wakeup) == (0, CANCEL_RETRY_SECONDS)
+    claimed_job.end_transaction()
+    assert (harness.process(), harness.handler.seconds_until_wakeup) == (0, None)
     assert len(harness.calls) == 3
 
 
 def test_job_is_not_interrupted_while_committing(harness: CancellationHarness) -> None:
     claimed_job = harness.claim_job()
     request_cancellation(claimed_job, by_force=True)
-    claimed_job.run.committing_since = 1.0
+    claimed_job.begin_commit()
     harness.handler.request_check()
     harness.process()
-    assert harness.calls == []
-    claimed_job.run.committing_since = None
+    assert (harness.pool.mock_calls, claimed_job.has_ended) == ([], False)
+    claimed_job.end_transaction()
     harness.process()
-    assert len(harness.calls) == 1
+    harness.pool.terminate.assert_called_once_with(claimed_job)
 
 
 def test_finished_job_is_not_cancelled(harness: CancellationHarness) -> None:
     ended, completed = harness.claim_job(), harness.claim_job()
     for claimed_job in (ended, completed):
         request_cancellation(claimed_job, by_force=True)
-    harness.registry.submit_outcome(ended, AttemptOutcome.done(ended.lease))
-    completed.run.completed = True
+    ended.end(AttemptOutcome.done(ended.lease))
+    completed.record_completion(CommittedResult(None, None))
     harness.handler.request_check()
     harness.process()
     assert harness.calls == []
@@ -143,18 +154,23 @@ def test_finished_job_is_not_cancelled(harness: CancellationHarness) -> None:
     assert row(ended.lease.job_id).state == "done"
 
 
-def test_job_that_succeeds_during_forced_cancellation_stays_done(harness: CancellationHarness) -> None:
+def test_job_that_succeeds_during_forced_cancellation_stays_done(
+    harness: CancellationHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     claimed_job = harness.claim_job()
     request_cancellation(claimed_job, by_force=True)
-    harness.cancel = lambda claimed_job, **arguments: (  # type: ignore[method-assign]
-        harness.registry.submit_outcome(claimed_job, AttemptOutcome.done(claimed_job.lease))
-        and CancelStatus.INTERRUPTED
-    )
+
+    def finish_job_first(job: ClaimedJob) -> AttemptOutcome:
+        job.end(AttemptOutcome.done(job.lease))
+        return build_cancelled_outcome(job)
+
+    monkeypatch.setattr("django_pgqueue.worker.supervisor.build_cancelled_outcome", finish_job_first)
     harness.handler.request_check()
     harness.process()
     harness.save_outcomes()
     assert row(claimed_job.lease.job_id).state == "done"
     assert not Failure.objects.exists()
+    assert harness.pool.mock_calls == []
 
 
 def test_cancellation_of_reclaimed_job_is_ignored_by_previous_worker(harness: CancellationHarness) -> None:
@@ -163,14 +179,13 @@ def test_cancellation_of_reclaimed_job_is_ignored_by_previous_worker(harness: Ca
     request_cancellation(stale, by_force=True)
     harness.handler.request_check()
     assert harness.process() == 1
-    assert (harness.calls, stale.lease_state.cancel_requested) == ([], False)
+    assert (harness.calls, stale.is_cancel_requested) == ([], False)
 
 
 def test_interrupted_job_is_recorded_as_cancelled(harness: CancellationHarness, caplog: Any) -> None:
     caplog.set_level(logging.INFO, logger="django_pgqueue")
     claimed_job = harness.claim_job()
     request_cancellation(claimed_job, by_force=True)
-    harness.answers = [CancelStatus.INTERRUPTED]
     harness.handler.request_check()
     harness.process()
     harness.save_outcomes()
@@ -189,9 +204,8 @@ def test_interrupted_job_is_recorded_as_cancelled(harness: CancellationHarness, 
 def test_job_cancelled_before_it_starts_records_no_failure_and_uses_no_attempt(
     harness: CancellationHarness,
 ) -> None:
-    claimed_job = harness.claim_job()
+    claimed_job = harness.claim_job(started=False)
     request_cancellation(claimed_job)
-    harness.answers = [CancelStatus.DEQUEUED]
     harness.handler.request_check()
     harness.process()
     harness.save_outcomes()

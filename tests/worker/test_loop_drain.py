@@ -5,7 +5,6 @@ from __future__ import annotations
 import signal
 import threading
 import time
-from typing import Any
 
 import pytest
 
@@ -153,14 +152,14 @@ def test_shutdown_records_no_event_for_unstarted_jobs_in_child_process(
 
 def test_shutdown_timeout_can_be_deferred_until_running_jobs_finish() -> None:
     registry = LeaseRegistry(threading.Event())
-    drain = GracefulShutdown(0.0, registry=registry, pool=Any)
+    drain = GracefulShutdown(0.0, registry=registry)
     claimed_job = make_claimed_job(make_lease_for_queue("default"))
     registry.add([claimed_job])
     drain.allow_jobs_to_finish_without_timeout()
     drain.start_timeout_unless_deferred()
     assert not drain.is_complete(during_outage=True)
     assert not drain.has_timed_out
-    registry.submit_outcome(claimed_job, AttemptOutcome.done(claimed_job.lease))
+    claimed_job.end(AttemptOutcome.done(claimed_job.lease))
     drain.start_timeout_unless_deferred()
     assert drain.is_complete(during_outage=True)
     assert drain.has_timed_out
@@ -168,7 +167,7 @@ def test_shutdown_timeout_can_be_deferred_until_running_jobs_finish() -> None:
 
 def test_deferred_shutdown_timeout_can_be_started_early() -> None:
     registry = LeaseRegistry(threading.Event())
-    drain = GracefulShutdown(0.0, registry=registry, pool=Any)
+    drain = GracefulShutdown(0.0, registry=registry)
     registry.add([make_claimed_job(make_lease_for_queue("default"))])
     drain.allow_jobs_to_finish_without_timeout()
     drain.start_timeout()

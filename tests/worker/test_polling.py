@@ -17,9 +17,9 @@ from django_pgqueue.db.notify import THROTTLE_SECONDS
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Worker
 from django_pgqueue.worker.claimer import JobClaimer
-from django_pgqueue.worker.executor import UnimportableTaskTracker
 from django_pgqueue.worker.heartbeat import Heartbeat
 from django_pgqueue.worker.leases import LeaseRegistry
+from django_pgqueue.worker.loader import UnimportableTaskTracker
 from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.planning import ClaimAction, ClaimSnapshot, plan_claim
 from django_pgqueue.worker.polling import MAX_PAUSE_SECONDS, LiveWorkerCounts

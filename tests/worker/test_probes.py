@@ -21,6 +21,7 @@ from django_pgqueue.conf import Options
 from django_pgqueue.worker import probes
 from django_pgqueue.worker.main import Worker
 from django_pgqueue.worker.options import Address, WorkerSettings
+from django_pgqueue.worker.pools.threads import ThreadPool
 from testproject.lab.waiting import until
 from tests.management.test_worker_options import parse_worker_flags
 from tests.support.tools import WAIT_TIMEOUT, DatabaseThread
@@ -130,6 +131,20 @@ def test_worker_without_database_passes_liveness_probe_but_fails_readiness_probe
     until(lambda: http_get(ready)[0] == 503, "the outage is seen", within=WAIT_TIMEOUT)
     status, text = http_get(live)
     assert status == 200 and "the database is unavailable" in text
+
+
+def test_worker_whose_pool_cannot_run_jobs_passes_liveness_probe_but_fails_readiness_probe(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(probes, "STUCK_AFTER", timedelta(seconds=60))
+    live, ready = start(health_port=ANY_PORT).urls
+    until(lambda: http_get(ready)[0] == 200, "the worker is ready", within=WAIT_TIMEOUT)
+    reason = "the worker has no thread or child process that can run jobs\n"
+    with monkeypatch.context() as patch:
+        patch.setattr(ThreadPool, "is_ready", False)
+        assert http_get(ready) == (503, reason)
+        assert http_get(live) == (200, f"ok, but {reason}")
+    assert http_get(ready) == (200, "ok\n")
 
 
 def test_metrics_endpoint_reports_attempts_and_slots(start: Start) -> None:

@@ -10,14 +10,16 @@ from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
 from django.db import connections
+from django.utils.module_loading import import_string
 
 from ...conf import are_schedules_enabled, is_debug
 from ...db.sessions import find_undersized_pools
 from ...jobs.results import get_schedule_databases
-from ...log import ConsoleLogLevels, enable_console_logging, enable_line_buffering, log_extra, logger
-from ...tasks.registry import discover_tasks, get_imported_task_paths
+from ...log import ConsoleLogLevels, enable_console_logging, log_extra, logger
+from ...tasks.registry import get_imported_task_paths
 from ...tasks.schedules import ScheduleDeclaration, get_declared_schedules
-from ...worker.executor import is_threading_patched_by_gevent
+from ...worker.job_process import import_project
+from ...worker.loader import is_threading_patched_by_gevent
 from ...worker.main import Worker
 from ...worker.options import PoolKind
 from ...worker.os_signals import schedule_forced_exit
@@ -61,9 +63,7 @@ class Command(BasePgQueueCommand):
         if options["reload"]:
             build_worker_settings(options)  # Fail now, because reloading cannot fix an invalid option.
             sys.exit(WorkerReloader().run())
-        enable_line_buffering()
         worker = self.make_worker(options)
-        discover_tasks()
         schedules = [
             each
             for each in get_declared_schedules().values()
@@ -122,6 +122,12 @@ class Command(BasePgQueueCommand):
                 settings.concurrency,
                 extra=log_extra("small_pool"),
             )
+        if settings.pool == PoolKind.PROCESSES and (initializer := settings.options.child_initializer):
+            try:
+                import_string(initializer)
+            except ImportError as error:
+                raise usage_error(f"CHILD_INITIALIZER {initializer!r} cannot be imported: {error}") from None
+        import_project()
         return Worker(replace(settings, retry_tracebacks=should_log_every_job(options["verbosity"])))
 
     def _print_banner(self, worker: Worker, schedules: list[ScheduleDeclaration], verbosity: int) -> None:

@@ -22,9 +22,9 @@ from psycopg.sql import Composable
 
 from ... import conf
 from ...compat import Task
+from ...jobs.claimed_job import ClaimedJob
 from ...jobs.context import JobContext, load_side_effect_result, save_side_effect_result
 from ...jobs.fence import SyncOrAsyncTransaction, atomic_with_job_completion, fenced_atomic, is_read_only_sql
-from ...jobs.lease import ClaimedJob
 from ..worker import InlineWorker
 
 _TRANSACTION_SAVEPOINT = "pgqueue_block"  # Must match the savepoint name in `testing.transactions`.
@@ -110,11 +110,11 @@ class FaultInjector:
         """Let the test inject a fault just before the task checks its lease with `JobContext.check()`."""
         self._raise_if_crashed()
         if self._maybe_inject_fault("before", "context.check()", can_crash=not self._in_transaction):
-            self._claimed_job.lease_state.lost = True  # A real heartbeat would eventually detect this.
+            self._claimed_job.record_lost_lease()  # A real heartbeat would eventually detect this.
 
     def maybe_inject_fault_before_saving_outcome(self) -> None:
         """Let the test inject a fault after the task returns and before its outcome is saved."""
-        if not self._claimed_job.run.completed:
+        if not self._claimed_job.committed:
             last = get_source_location_of_task_end(self._task)
             self._on_point(
                 InjectionPoint(
@@ -165,7 +165,7 @@ class FaultInjector:
     def _maybe_inject_fault(
         self, order: str, operation: str, *, can_crash: bool, allow_reclaim: bool = True
     ) -> bool:
-        can_reclaim = allow_reclaim and not self._holds_locks and not self._claimed_job.run.completed
+        can_reclaim = allow_reclaim and not self._holds_locks and not self._claimed_job.committed
         if not (can_reclaim or can_crash):
             return False
         location, call = get_current_task_source_location(self._task)

@@ -1,9 +1,6 @@
-"""Start a child of the process pool, with its message channel, shared counters and recycling limits.
+"""Start a child of the process pool, and decide when a process must be replaced.
 
-The pool's thread calls `spawn_child_process()`. Each process owns one end of the `MessageChannel`. The child writes the
-`ChildProcessCounters`, except for `last_recalled_job_number`, which the parent writes.
-
-The child imports this module before Django is set up, so it must not import models.
+The child imports this module before Django is set up, so it must not import models or read settings.
 """
 
 from __future__ import annotations
@@ -12,45 +9,66 @@ import ctypes
 import fcntl
 import multiprocessing
 import os
-import pickle
 import resource
-import select
 import signal
 import socket
-import struct
 import sys
-import time
-from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from datetime import timedelta
 from importlib import import_module
 from multiprocessing.context import SpawnProcess
 from multiprocessing.process import BaseProcess
-from typing import Any
 
 import django
+from django.utils.module_loading import import_string
 
-from ...log import ConsoleLogLevels, enable_console_logging, enable_line_buffering
+from ...log import ConsoleLogLevels
 
 PR_SET_PDEATHSIG = 1  # prctl(2)
-
-# The size of the shared ring buffer of successful jobs. It must exceed the largest batch assigned to a child.
-RESULT_BUFFER_SIZE = 256
-_MAX_MICROSECONDS = 1 << 21
-
-_LENGTH = struct.Struct("!Q")
-_READ_BYTES = 1 << 16
-_MAX_MESSAGE_BYTES = 1 << 40  # A larger length means that other code has written to the socket.
-
 _MEGABYTE = 1 << 20
 
 
-def spawn_child_process(settings: ChildSettings) -> tuple[BaseProcess, MessageChannel, ChildProcessCounters]:
-    """Start a child process in a new interpreter, so that it inherits no threads or database connections."""
-    counters = ChildProcessCounters()
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ChildSettings:
+    """The configuration that the parent passes to a new child process.
+
+    Attributes:
+        worker: The worker's ID.
+        database_names: The database name of each alias, which the test runner may have changed.
+        initializers: The dotted paths of the functions to call before `django.setup()`.
+        modules: The project's modules that the parent has imported, for example during the system checks.
+        log_levels: The parent's console log levels, if the project has not configured a log handler.
+        reports_memory: Whether the child measures its memory after each job.
+    """
+
+    worker: str
+    using: str
+    backend: str
+    job_connection_name: str
+    reporter_connection_name: str
+    lease: timedelta
+    database_names: dict[str, str]
+    initializers: tuple[str, ...] = ()
+    modules: tuple[str, ...] = ()
+    log_levels: ConsoleLogLevels | None = None
+    retry_tracebacks: bool = False
+    reports_memory: bool = False
+
+
+def get_child_initializers(configured: str | None) -> tuple[str, ...]:
+    """Return the functions that a child calls before `django.setup()`, given the CHILD_INITIALIZER option."""
+    initializers = () if configured is None else (configured,)
+    # With django-configurations, manage.py installs an import hook without which the settings cannot be loaded.
+    if "configurations.importer" in sys.modules and os.environ.get("DJANGO_CONFIGURATION"):
+        return (*initializers, "configurations.importer.install")
+    return initializers
+
+
+def spawn_child_process(settings: ChildSettings) -> tuple[BaseProcess, socket.socket]:
+    """Start a child in a new interpreter, so that it inherits no threads or connections. Return it and its socket."""
     parent_socket, child_socket = socket.socketpair()
-    args = (os.getpid(), child_socket, counters, asdict(settings))
+    args = (os.getpid(), child_socket, settings)
     process = ProcessGroupLeader(target=_bootstrap_child, args=args, name="pgqueue-child")
     with child_socket:
         try:
@@ -58,7 +76,7 @@ def spawn_child_process(settings: ChildSettings) -> tuple[BaseProcess, MessageCh
         except BaseException:
             parent_socket.close()
             raise
-    return process, MessageChannel(parent_socket), counters
+    return process, parent_socket
 
 
 class ProcessGroupLeader(SpawnProcess):
@@ -104,177 +122,18 @@ def die_with_parent(parent: int) -> None:
             os._exit(1)  # The parent exited before the prctl() call.
 
 
-def _bootstrap_child(
-    parent: int, sock: socket.socket, counters: ChildProcessCounters, settings: dict[str, Any]
-) -> None:
+def _bootstrap_child(parent: int, sock: socket.socket, settings: ChildSettings) -> None:
     die_with_parent(parent)
     # Start a session, not only a group. A terminal suspends a background group when a program such as ffmpeg uses it.
     os.setsid()
     _kill_process_group_on_exit()
     # Restore the default start method for any processes that jobs start.
     multiprocessing.set_start_method(None, force=True)
-    enable_line_buffering()
+    for path in settings.initializers:
+        import_string(path)()
     django.setup()
-    if settings["log_levels"] is not None:
-        enable_console_logging(ConsoleLogLevels(*settings["log_levels"]))
     child = import_module("django_pgqueue.worker.pools.child")  # Imports models, so it must follow setup().
-    child.main(MessageChannel(sock), counters, ChildSettings(**settings))
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ChildSettings:
-    """The configuration that the parent passes to a new child process.
-
-    `database_names` maps aliases to database names, which the test runner may have changed. `log_levels`
-    holds the parent's console log levels if the project has not configured a log handler.
-    """
-
-    using: str
-    backend: str
-    name: str
-    lease: timedelta
-    database_names: dict[str, str]
-    log_levels: ConsoleLogLevels | None = None
-    retry_tracebacks: bool = False
-
-
-class ChildProcessCounters:
-    """A child process's job counters and memory usage, stored in memory shared with the parent.
-
-    This is cheaper than sending messages, and the parent can read the values even if the child hangs or dies.
-    """
-
-    _memory_sampled_at = 0.0
-
-    def __init__(self) -> None:
-        self._shared = multiprocessing.get_context("spawn").RawArray("d", 4 + RESULT_BUFFER_SIZE)
-
-    @property
-    def started_job_count(self) -> int:
-        """The number of jobs that the child has started."""
-        return int(self._shared[0])
-
-    @property
-    def last_started_at(self) -> float:
-        """The time at which the child started its latest job, on the system-wide monotonic clock."""
-        return float(self._shared[1])
-
-    @property
-    def memory_mb(self) -> int:
-        """The child's most recently sampled memory usage, in MB."""
-        return int(self._shared[2])
-
-    @property
-    def last_recalled_job_number(self) -> int:
-        """The sequence number of the last job that the parent has taken back from this child process.
-
-        Jobs are numbered in the order they were sent to the child. The child must not start any job up to
-        this number, because the parent will reassign those jobs. Only the parent writes this value.
-        """
-        return int(self._shared[3])
-
-    @last_recalled_job_number.setter
-    def last_recalled_job_number(self, position: int) -> None:
-        self._shared[3] = position
-
-    def sample_memory(self) -> None:
-        """Record this process's memory usage, at most once per second."""
-        now = time.monotonic()
-        if now - self._memory_sampled_at >= 1.0:
-            self._memory_sampled_at, self._shared[2] = now, get_process_memory_mb()
-
-    def record_job_start(self) -> None:
-        """Record that the child is starting a job."""
-        self._shared[1] = time.monotonic()
-        self._shared[0] += 1
-
-    def record_success(self, seconds: float) -> bool:
-        """Record the current job's success and duration. Return False if the duration is too large to store."""
-        if seconds >= _MAX_MICROSECONDS / 1e6:
-            return False
-        number = int(self._shared[0])
-        # Pack the job number and duration into one value, so that the parent reads them atomically.
-        self._shared[4 + number % RESULT_BUFFER_SIZE] = number * _MAX_MICROSECONDS + int(seconds * 1e6)
-        return True
-
-    def get_job_duration(self, number: int) -> float | None:
-        """Return the run time in seconds of the child's nth job, or None if it is not marked successful."""
-        stored_number, microseconds = divmod(
-            int(self._shared[4 + number % RESULT_BUFFER_SIZE]), _MAX_MICROSECONDS
-        )
-        return microseconds / 1e6 if stored_number == number else None
-
-    def undo_job_start(self) -> None:
-        """Undo `record_job_start()` for a job that the child will not run."""
-        self._shared[0] -= 1
-
-
-class MessageChannel:
-    """One end of a socket that carries pickled messages between the parent and a child process.
-
-    Only one thread may send at a time, and only one may receive. Partial messages are buffered, so a child
-    that freezes or dies in the middle of a message does not block the reader.
-    """
-
-    def __init__(self, sock: socket.socket) -> None:
-        sock.settimeout(None)  # Override socket.setdefaulttimeout().
-        sock.set_inheritable(False)  # Programs that a job starts must not inherit the socket.
-        self._socket = sock
-        self._unread = bytearray()
-
-    def fileno(self) -> int:
-        """Return the socket's file descriptor, for polling."""
-        return self._socket.fileno()
-
-    def wait(self, seconds: float) -> bool:
-        """Wait up to `seconds`, and return whether the socket is readable or closed."""
-        poll = select.poll()
-        poll.register(self._socket, select.POLLIN)
-        return bool(poll.poll(seconds * 1000))
-
-    def send(self, message: Any) -> None:
-        """Send a message, blocking while the socket buffer is full. Raise OSError if the other end is closed."""
-        payload = pickle.dumps(message)
-        self._socket.sendall(_LENGTH.pack(len(payload)) + payload)
-
-    def receive(self) -> Iterator[Any]:
-        """Yield the messages that have arrived from the other process, without blocking.
-
-        Raise EOFError if the other end is closed, and ValueError or an unpickling error for invalid data.
-        """
-        try:
-            chunk = self._socket.recv(_READ_BYTES, socket.MSG_DONTWAIT)
-        except BlockingIOError:
-            return
-        except OSError as error:
-            raise EOFError(str(error)) from error
-        if not chunk:
-            raise EOFError("The other process closed the message channel.")
-        self._unread += chunk
-        while len(self._unread) >= _LENGTH.size:
-            (length,) = _LENGTH.unpack_from(self._unread)
-            if length > _MAX_MESSAGE_BYTES:
-                raise ValueError(f"Invalid message length: {length} bytes.")
-            end = _LENGTH.size + length
-            if len(self._unread) < end:
-                return
-            payload = bytes(self._unread[_LENGTH.size : end])
-            del self._unread[:end]
-            yield pickle.loads(payload)
-
-    def receive_all(self) -> Iterator[Any]:
-        """Yield all remaining messages from a process that has exited. Raise the same errors as `receive()`."""
-        while self.wait(0):
-            yield from self.receive()
-
-    def shutdown(self) -> None:
-        """Shut down the socket, waking any thread blocked in `send()`. Data already received stays readable."""
-        with suppress(OSError):  # The other end is already closed.
-            self._socket.shutdown(socket.SHUT_RDWR)
-
-    def close(self) -> None:
-        """Close the socket."""
-        self._socket.close()
+    child.main(sock, settings)
 
 
 def get_process_memory_mb() -> int:

@@ -10,8 +10,8 @@ import psycopg
 import pytest
 
 from django_pgqueue import consumer
+from django_pgqueue.jobs.claimed_job import ClaimedJob
 from django_pgqueue.jobs.context import JobContext
-from django_pgqueue.jobs.lease import ClaimedJob
 from testproject.lab.article_worker import CLAIM, EFFECT, FENCED, RENEW, UNFENCED
 from testproject.lab.scenarios.article_sql import ATTEMPT_SCHEMA, ONE_JOB
 from testproject.lab.waiting import until

@@ -78,7 +78,7 @@ def test_advancing_a_workflow_costs_one_extra_query() -> None:
         worker.dispatch(1)
         worker.handle_results()
         (job,) = worker.running
-        worker.registry.submit_outcome(job, AttemptOutcome.done(job.lease))
+        job.end(AttemptOutcome.done(job.lease))
         with CaptureQueriesContext(connection) as queries:
             worker.dispatch(1)
         counts.append(len(queries))

@@ -8,7 +8,6 @@ PROCESS_FAULTS is a comma-separated list of these names:
 - `block-SIGNAL`: Block a receiver of that signal until the gate `receivers` opens.
 - `finished`, `finished-late`: Record `task_finished` in a slow receiver.
 - `no-children`: Fail to spawn child processes until the gate `children` opens.
-- `no-thread-for-children`: Fail to start a child's message thread until the gate `threads` opens.
 - `no-birth`: Hang child processes at startup.
 - `slow-announcer`: Delay every report of outcomes.
 - `break-pgqueue-children`, `break-pgqueue-job`: Crash that thread once the gate `break` opens.
@@ -72,17 +71,14 @@ class ProcessesConfig(AppConfig):
 
             replace_attribute(reclaimer, "MAX_SCAN_DELAY_SECONDS", 600.0)
         if FAULTS & {"impatient", "patient"}:
-            from django_pgqueue.jobs import lease
-            from django_pgqueue.worker import service
+            from django_pgqueue.worker import service, stuck_commits
 
-            for module in (service, lease):
+            for module in (service, stuck_commits):
                 replace_attribute(module, "STUCK_SECONDS", 2.0 if "impatient" in FAULTS else 600.0)
         if FAULTS & {"finished", "finished-late"}:
             task_finished.connect(record_finished_slowly)
         if "no-children" in FAULTS:
             fail_child_spawns()
-        if "no-thread-for-children" in FAULTS:
-            fail_thread_starts()
         for thread in ("pgqueue-children", "pgqueue-job"):
             if f"break-{thread}" in FAULTS:
                 break_thread(thread)
@@ -90,11 +86,9 @@ class ProcessesConfig(AppConfig):
             threading.Event().wait()
         for fault in FAULTS:
             if fault.startswith("shorten-"):
-                from django_pgqueue.worker.pools import ipc
-                from django_pgqueue.worker.pools import processes as pools_processes
+                from django_pgqueue.worker.pools import processes
 
-                name = fault.removeprefix("shorten-")
-                replace_attribute(pools_processes if hasattr(pools_processes, name) else ipc, name, 1.0)
+                replace_attribute(processes, fault.removeprefix("shorten-"), 1.0)
         if "slow-announcer" in FAULTS:
             slow_down_reporter()
         if "no-watcher" in FAULTS:
@@ -173,22 +167,9 @@ def is_gate_open(gate: str) -> bool:
     return True
 
 
-def fail_thread_starts() -> None:
-    from .notes import note
-
-    start = threading.Thread.start
-
-    def fail_until_gate_opens(thread: threading.Thread) -> None:
-        if thread.name == "pgqueue-child-line" and not is_gate_open("threads"):
-            note("refused a thread")
-            raise RuntimeError("can't start new thread")
-        start(thread)
-
-    threading.Thread.start = fail_until_gate_opens  # type: ignore[method-assign]
-
-
 def break_thread(name: str) -> None:
-    from django_pgqueue.worker.pools import base, processes
+    from django_pgqueue.worker.executor import Slot
+    from django_pgqueue.worker.pools import processes
 
     def fail_after_gate_opens(method: Any) -> Any:
         def wrapper(*args: Any) -> Any:
@@ -199,11 +180,11 @@ def break_thread(name: str) -> None:
         return wrapper
 
     if name == "pgqueue-children":
-        processes.ProcessPool._assign_work_to_idle_children = fail_after_gate_opens(
-            processes.ProcessPool._assign_work_to_idle_children
+        processes.ProcessPool._send_jobs_and_controls = fail_after_gate_opens(
+            processes.ProcessPool._send_jobs_and_controls
         )
     else:
-        base.SyncJobRunner.run = fail_after_gate_opens(base.SyncJobRunner.run)
+        Slot.run = fail_after_gate_opens(Slot.run)
 
 
 def fail_child_spawns() -> None:

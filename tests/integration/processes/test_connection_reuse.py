@@ -36,8 +36,8 @@ def test_connection_is_reset_before_async_job_reuses_it(
 ) -> None:
     worker = harness.worker(*FLAGS)
     first = run(harness, "change_search_path")
-    for how in ("sync_to_async", "to_thread") * 2:
-        assert run(harness, "achange_search_path", how) == {**first, "name": f"pgqueue {worker.id} job"}
+    for how, name in [("sync_to_async", first["name"]), ("to_thread", f"pgqueue {worker.id} job")] * 2:
+        assert run(harness, "achange_search_path", how) == {**first, "name": name}
     assert [run(harness, "change_search_path") for _ in range(2)] == [first] * 2
 
 

@@ -163,8 +163,7 @@ def test_worker_recovers_if_database_never_confirms_job_completion(
     trap = proxy.set_trap(END, at="reply")
     job = isolated_harness.enqueue(task)
     assert trap.caught.wait(60)
-    # A sync_to_async() thread sets its application name only after connecting.
-    assert proxy.blackhole("" if task == "acomplete_in_block" else "job 0", requests=False) == 1
+    assert proxy.blackhole("job 0", requests=False) == 1
     trap.forward()
     later = isolated_harness.enqueue("mark")
     isolated_harness.wait_state(later, "done", seconds=15)

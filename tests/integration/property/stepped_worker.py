@@ -6,13 +6,14 @@ import threading
 from functools import partial
 
 from django_pgqueue.conf import Options
-from django_pgqueue.jobs.lease import ClaimedJob, Lease, seconds_since_boot
+from django_pgqueue.jobs.claimed_job import ClaimedJob
+from django_pgqueue.jobs.lease import Lease, seconds_since_boot
 from django_pgqueue.policies.limits import LimitUnblocker, get_limit_keys_with_blocked_jobs
 from django_pgqueue.policies.workflows import DependencyResolver
 from django_pgqueue.worker.claimer import JobClaimer
 from django_pgqueue.worker.dispatcher import Dispatcher, DispatchResult
-from django_pgqueue.worker.executor import UnimportableTaskTracker
 from django_pgqueue.worker.leases import LeaseRegistry
+from django_pgqueue.worker.loader import UnimportableTaskTracker
 from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.planning import ClaimSnapshot, plan_claim
 from django_pgqueue.worker.polling import LiveWorkerCounts
@@ -49,11 +50,7 @@ class SteppedWorker:
     def running(self) -> list[ClaimedJob]:
         """The claimed jobs that have no outcome yet."""
         ended = {outcome.lease.key for outcome in self.dispatcher.outcomes}
-        return [
-            job
-            for job in self.registry.get_jobs()
-            if not job.outcome_flags.decided and job.lease.key not in ended
-        ]
+        return [job for job in self.registry.get_jobs() if not job.has_ended and job.lease.key not in ended]
 
     def register_leases(self, leases: list[Lease]) -> None:
         """Add claimed jobs to the lease registry."""

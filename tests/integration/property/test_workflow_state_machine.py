@@ -180,7 +180,7 @@ class WorkflowStateMachine(RuleBasedStateMachine):
         for pick in picked:
             if running := self.stepped_workers[worker].running:
                 job = running[pick % len(running)]
-                self.stepped_workers[worker].registry.submit_outcome(job, build_outcome(job.lease, how))
+                job.end(build_outcome(job.lease, how))
 
     @precondition(lambda self: self.open is None)
     @rule(pick=picks)
@@ -288,9 +288,7 @@ class WorkflowStateMachine(RuleBasedStateMachine):
                 self.reclaim(worker)
                 self.dispatch(worker, 20)
                 for job in self.stepped_workers[worker].running:
-                    self.stepped_workers[worker].registry.submit_outcome(
-                        job, outcomes.AttemptOutcome.done(job.lease)
-                    )
+                    job.end(outcomes.AttemptOutcome.done(job.lease))
                 self.dispatch(worker, 0)
             if sweeps:
                 self.scan_blocked_jobs()

@@ -107,7 +107,7 @@ def test_rerun_caused_by_broken_child_process_appears_in_job_history(
     harness: ProcessHarness,
 ) -> None:
     start_process_worker(harness, "--concurrency", "1", "--lease", "30")
-    harness.enqueue_many("noop", 300)  # Short jobs are assigned in batches.
+    harness.enqueue_many("noop", 300)  # Short jobs are prefetched.
     harness.wait_all_done(300)
     enqueue_with_followers(harness, "send_invalid_message", ["and go on"], behind=10)
     harness.wait_all_done(311)
@@ -134,18 +134,6 @@ def test_pool_thread_crash_stops_worker_and_releases_jobs(harness: ProcessHarnes
     assert "thread crashed" in worker.output
     assert "broken on purpose" in worker.output
     assert harness.count("django_pgqueue_job", "state = 'running'") == 0
-
-
-@pytest.mark.nightly
-def test_starting_child_process_is_retried_if_no_thread_can_be_created(
-    harness: ProcessHarness,
-) -> None:
-    worker = start_process_worker(harness, faults="no-thread-for-children", wait=False)
-    harness.wait_note("refused a thread", count=2)
-    assert get_pool_children(worker) == []
-    harness.open("threads")
-    harness.wait_state(harness.enqueue("noop"), "done")
-    assert worker.returncode is None
 
 
 @pytest.mark.slow

@@ -41,7 +41,7 @@ def suspend_processes(*pids: int) -> Iterator[None]:
 
 
 def warm_up_prefetch(harness: ProcessHarness) -> None:
-    """Run short jobs so that the worker prefetches and assigns jobs to children in batches."""
+    """Run short jobs so that the worker prefetches jobs."""
     harness.enqueue_many("noop", 300)
     harness.wait_all_done(300)
 
@@ -111,7 +111,7 @@ def test_suspended_child_process_does_not_block_other_jobs_or_outlive_worker(
     harness: ProcessHarness,
 ) -> None:
     """One child is suspended during a job. Another is suspended while idle and is sent a job larger than its
-    pipe buffer, which a third child then runs.
+    pipe buffer. That child is killed, and the job is released without using an attempt.
     """
     worker = start_process_worker(harness, "--concurrency", "3", "--shutdown-timeout", "1")
     held = enqueue(harness, "hold", "never")
@@ -124,9 +124,8 @@ def test_suspended_child_process_does_not_block_other_jobs_or_outlive_worker(
         large = enqueue_together(harness, *[("length", "x" * 900_000)] * 2)
         for number in range(5):
             harness.wait_state(enqueue(harness, "add", number, number), "done")
-        for job in large:
-            harness.wait_state(job, "done")
-            assert harness.brief(job) == ("done", 1, 1)
+        assert [harness.wait_state(job, "done")["attempts"] for job in large] == [1, 1]
+        assert not is_running(idle)
         wait_renewed_twice(harness, held)
         assert harness.brief(held) == ("running", 1, 1)
 
@@ -137,7 +136,7 @@ def test_suspended_child_process_does_not_block_other_jobs_or_outlive_worker(
 
 
 @pytest.mark.slow
-def test_jobs_waiting_behind_long_job_move_to_another_child(harness: ProcessHarness) -> None:
+def test_jobs_waiting_behind_long_job_run_in_another_child(harness: ProcessHarness) -> None:
     worker = start_process_worker(harness, "--lease", "60")
     warm_up_prefetch(harness)
     long, *short = enqueue_together(harness, ("hold", "end"), *[("add", 1, 2)] * 30)
@@ -157,7 +156,7 @@ def test_jobs_waiting_behind_long_job_move_to_another_child(harness: ProcessHarn
 
 @pytest.mark.slow
 def test_child_crash_does_not_use_attempts_of_unstarted_jobs(harness: ProcessHarness) -> None:
-    """The only child crashes before its waiting jobs can be recalled."""
+    """The only child crashes while prefetched jobs are waiting for it."""
     worker = start_process_worker(harness, "--lease", "60", "--concurrency", "1")
     warm_up_prefetch(harness)
     harness.open("kill")
@@ -169,6 +168,24 @@ def test_child_crash_does_not_use_attempts_of_unstarted_jobs(harness: ProcessHar
     assert {harness.brief(each)[2] for each in behind} == {1}
     assert {len(harness.failures(each)) for each in behind} == {0}
     assert len(harness.notes("started", job)) == 2
+    assert harness.count("django_pgqueue_rejection") == 0
+    stop_and_assert_no_children(harness, worker)
+
+
+@pytest.mark.slow
+def test_jobs_done_before_child_crash_do_not_run_again(harness: ProcessHarness) -> None:
+    worker = start_process_worker(harness, "--lease", "60", "--concurrency", "1")
+    warm_up_prefetch(harness)
+    harness.open("kill")
+    quiet = [("begin",)] * 8
+    jobs = enqueue_together(harness, *quiet, ("die_first", "kill"), *quiet)
+    for job in jobs:
+        harness.wait_state(job, "done")
+    crashing = jobs.pop(8)
+    assert [kind for _, kind, _ in harness.failures(crashing)] == ["crashed"]
+    assert {len(harness.notes("started", job)) for job in jobs} == {1}
+    assert {harness.brief(job)[2] for job in jobs} == {1}
+    assert harness.count("django_pgqueue_failure") == 1
     assert harness.count("django_pgqueue_rejection") == 0
     stop_and_assert_no_children(harness, worker)
 
@@ -208,7 +225,7 @@ def test_failed_process_spawn_is_retried_with_backoff(harness: ProcessHarness) -
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("bad", [("hold_gil", 60), ("suspend_own_process",)], ids=lambda bad: bad[0])
-def test_jobs_waiting_in_unresponsive_child_move_to_another_child(
+def test_jobs_behind_job_that_freezes_its_child_run_in_another_child(
     harness: ProcessHarness, bad: tuple[object, ...]
 ) -> None:
     start_process_worker(harness, "--lease", "60")

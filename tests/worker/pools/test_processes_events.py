@@ -1,188 +1,213 @@
-"""Tests for how the process pool handles child exits and messages, using fake children."""
+"""Tests for how the process pool handles child exits, messages and terminations, using fake children."""
 
 from __future__ import annotations
 
+import os
 import socket
-import time
-from collections import deque
 from collections.abc import Callable, Iterator
-from types import SimpleNamespace
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
 
-from django_pgqueue.jobs.lease import ClaimedJob
-from django_pgqueue.jobs.outcomes import AttemptOutcome
+from django_pgqueue.conf import parse_backend_options
+from django_pgqueue.constants import State, Verdict
+from django_pgqueue.jobs.claimed_job import AttemptOptions, AttemptSnapshot, ClaimedJob, Phase, StopReason
+from django_pgqueue.jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from django_pgqueue.jobs.rejections import REJECTION_COUNTER
-from django_pgqueue.worker.pools import ipc
-from django_pgqueue.worker.pools.ipc import (
-    ChildControlMessage,
-    ChildProcess,
-    JobNotStartedMessage,
-    OutcomeMessage,
-    RunJobsMessage,
-)
-from django_pgqueue.worker.pools.processes import ProcessPool
-from django_pgqueue.worker.pools.spawn import ChildProcessCounters, MessageChannel, ProcessRecycleLimits
-from testproject.lab.waiting import until
-from tests.worker.factories import make_claimed_job, make_lease_for_queue
-
-
-def make_pool(size: int, ended: Any = None) -> ProcessPool:
-    return ProcessPool(
-        size,
-        child=Any,
-        executor=Any,
-        on_finished=ended,
-        on_options=lambda claimed_job: None,
-        wake=lambda: None,
-    )
-
-
-def simulate_killed_child(
-    victim: ClaimedJob, before: ClaimedJob
-) -> tuple[list[tuple[ClaimedJob, AttemptOutcome | None]], list[ClaimedJob]]:
-    """Simulate the exit of a child that was killed to stop `before`.
-
-    Return the reported outcomes and the jobs available for reassignment.
-    """
-    ended: list[tuple[ClaimedJob, AttemptOutcome | None]] = []
-    pool = make_pool(1, ended=lambda claimed_job, outcome: ended.append((claimed_job, outcome)))
-    child: Any = SimpleNamespace(
-        assigned=deque([victim]),
-        killed_for=before,
-        recycle_reason=None,
-        spawned_at=time.monotonic(),
-        has_been_ready=True,
-        pop_successful_jobs=list,
-        get_started_jobs=lambda: [victim] if victim.run.started else [],
-        process=SimpleNamespace(exitcode=-9),
-        wait_or_kill=lambda seconds: None,
-        close_channel=lambda: None,
-        log_exit=lambda: "",
-    )
-    pool._children.append(child)
-    pool._handle_child_exit(child)
-    return ended, pool.take_unstarted_jobs()
-
-
-def test_job_interrupted_by_killing_another_jobs_process_is_requeued() -> None:
-    before, victim = (
-        make_claimed_job(make_lease_for_queue("default")),
-        make_claimed_job(make_lease_for_queue("default")),
-    )
-    victim.run.started = time.monotonic()
-    note = "its process was killed to stop the previous job"
-    released = AttemptOutcome.released(victim.lease, started=True, note=note)
-    assert simulate_killed_child(victim, before) == ([(victim, released)], [])
-
-
-def test_unstarted_job_of_killed_child_is_reassigned() -> None:
-    before, victim = (
-        make_claimed_job(make_lease_for_queue("default")),
-        make_claimed_job(make_lease_for_queue("default")),
-    )
-    assert simulate_killed_child(victim, before) == ([], [victim])
+from django_pgqueue.worker.pools import ipc, processes
+from django_pgqueue.worker.pools.processes import ChildProcess, ProcessPool
+from django_pgqueue.worker.pools.spawn import ProcessRecycleLimits
+from tests.worker.factories import make_claimed_job, make_lease
+from tests.worker.pools.harness import describe_outcome
 
 
 class FakeChild:
-    """A fake child process that only receives messages."""
+    """Stands in for a child's process and for its end of the channel. The test acts as the pool's thread."""
 
-    def __init__(self) -> None:
+    exitcode: int | None = None
+
+    def __init__(self, pool: ProcessPool) -> None:
         ours, theirs = socket.socketpair()
-        process: Any = SimpleNamespace(exitcode=None, kill=lambda: None, join=lambda: None)
-        self.member = ChildProcess(process, MessageChannel(ours), ChildProcessCounters())
-        self.member.mark_responsive()
-        self._channel = MessageChannel(theirs)
+        process: Any = self
+        self.pool = pool
+        self.handle = ChildProcess(process, ipc.MessageChannel(ours))
+        self.channel = ipc.MessageChannel(theirs)
+        pool._children.append(self.handle)
+        self.send(ipc.Lifecycle.READY)
 
-    def close(self) -> None:
-        """Close both ends of the channel."""
-        self.member.close_channel()
-        self._channel.close()
+    def kill(self) -> None:
+        self.exitcode = -9
 
-    def receive_messages(self) -> list[Any]:
-        """Return the messages received since the last call."""
-        found: list[Any] = []
-        until(lambda: self._channel.wait(0), "a message arrives")
-        while self._channel.wait(0.1):
-            found += self._channel.receive()
-        return found
+    def send(self, message: object) -> None:
+        """Send a message and let the pool handle it."""
+        self.channel.send(message)
+        self.pool._exchange_messages(0)
 
-    def receive_run_messages(self) -> list[RunJobsMessage]:
-        """Receive the pending messages and return those that assign jobs."""
-        return [message for message in self.receive_messages() if isinstance(message, RunJobsMessage)]
+    def receive(self) -> list[Any]:
+        """Let the pool send its messages, and return those for this child."""
+        self.pool._send_jobs_and_controls()
+        return list(self.channel.receive_all())
+
+    def start_job(self, job: ClaimedJob) -> None:
+        """Receive the job, and report that it is running."""
+        assert [message.lease for message in self.receive()] == [job.lease]
+        self.send(
+            ipc.JobUpdate(job.lease.key, AttemptSnapshot(Phase.RUNNING, 1.0, AttemptOptions(), None, None))
+        )
+
+    def finish_job(self, job: ClaimedJob, *, has_receivers: bool = False) -> None:
+        self.send(ipc.JobEnded(AttemptOutcome.done(job.lease), has_receivers, {}, 0))
+
+
+MakePool = Callable[..., tuple[ProcessPool, list[FakeChild]]]
 
 
 @pytest.fixture
-def child() -> Iterator[Callable[[], FakeChild]]:
-    created = []
+def make_pool() -> Iterator[MakePool]:
+    """Yield a function that returns an unstarted pool and its idle fake children."""
 
-    def make() -> FakeChild:
-        created.append(FakeChild())
-        return created[-1]
+    def make(size: int, **options: Any) -> tuple[ProcessPool, list[FakeChild]]:
+        defaults = {"child": None, "on_unknown": None, "send_signals_here": None, "wake": lambda: None}
+        pool = ProcessPool(size, backend=parse_backend_options("default", {}), **(defaults | options))
+        children = [FakeChild(pool) for _ in range(size)]
+        for descriptor in (pool._reader, pool._writer):
+            stack.callback(os.close, descriptor)
+        for child in children:
+            stack.callback(child.channel.close)
+            stack.callback(child.handle.channel.close)
+        return pool, children
 
-    yield make
-    for each in created:
-        each.close()
+    with ExitStack() as stack:
+        yield make
 
 
-def test_outdated_message_from_child_process_does_not_assign_job_twice(
-    child: Callable[[], FakeChild], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A resumed child reports a missed start deadline for a job that was since assigned to it again."""
-    monkeypatch.setattr(ipc, "JOB_START_TIMEOUT_SECONDS", 0.0)
-    pool = make_pool(1)
-    pool._record_job_duration(0.001)  # Short jobs are assigned in batches.
-    fake_child, other = child(), child()
-    jobs = [make_claimed_job(make_lease_for_queue("default")._replace(job_id=number)) for number in (1, 2)]
-    pool._children = [fake_child.member]
+def submit(pool: ProcessPool, count: int) -> list[ClaimedJob]:
+    jobs = [make_claimed_job(make_lease(job_id=number)) for number in range(count)]
     pool.submit(jobs)
-    pool._assign_work_to_idle_children()
-    (first,) = fake_child.receive_run_messages()
+    return jobs
+
+
+def test_child_receives_one_job_at_a_time(make_pool: MakePool) -> None:
+    pool, (child,) = make_pool(1)
+    first, second = submit(pool, 2)
+    child.start_job(first)
+    assert (child.receive(), pool.free_slots) == ([], -1)
+    child.finish_job(first)
+    assert (first.outcome, pool.free_slots) == (AttemptOutcome.done(first.lease), 0)
+    child.start_job(second)
+
+
+def test_late_update_about_previous_job_is_ignored(make_pool: MakePool) -> None:
+    pool, (child,) = make_pool(1)
+    first, second = submit(pool, 2)
+    child.start_job(first)
+    child.finish_job(first)
+    child.start_job(second)
+    child.send(ipc.JobUpdate(first.lease.key, second.get_snapshot()._replace(phase=Phase.COMMITTING)))
+    assert second.phase is Phase.RUNNING
+
+
+def test_child_is_told_once_about_each_change_to_its_job(make_pool: MakePool) -> None:
+    pool, (child,) = make_pool(1)
+    (job,) = submit(pool, 1)
+    child.start_job(job)
+    job.record_lost_lease()
+    assert child.receive() == [ipc.JobControl(job.validity, None, False)]
+    job.request_stop(StopReason.TIMEOUT)
+    assert child.receive() == [ipc.JobControl(job.validity, StopReason.TIMEOUT, False)]
+    assert child.receive() == []
+
+
+@pytest.mark.parametrize(("has_started", "result"), [(False, "released"), (True, "crashed")])
+def test_child_exit_uses_an_attempt_only_if_its_job_had_started(
+    make_pool: MakePool, has_started: bool, result: str
+) -> None:
+    pool, (child,) = make_pool(1)
+    job, behind = submit(pool, 2)
+    if has_started:
+        child.start_job(job)
+    child.receive()
+    child.kill()
     pool._check_children()
-    assert not fake_child.member.assigned
-    monkeypatch.setattr(ipc, "JOB_START_TIMEOUT_SECONDS", 60.0)
-    pool._handle_message(
-        fake_child.member, JobNotStartedMessage(key=jobs[0].lease.key, start_deadline=first.start_deadline)
-    )
-    pool._assign_work_to_idle_children()
-    (second,) = fake_child.receive_run_messages()
-    assert list(fake_child.member.assigned) == jobs
-    pool._handle_message(
-        fake_child.member, JobNotStartedMessage(key=jobs[1].lease.key, start_deadline=first.start_deadline)
-    )
-    assert list(fake_child.member.assigned) == jobs
-    pool._handle_message(
-        fake_child.member, JobNotStartedMessage(key=jobs[1].lease.key, start_deadline=second.start_deadline)
-    )
-    assert list(fake_child.member.assigned) == jobs[:1]
-    pool._children.append(other.member)
-    pool._assign_work_to_idle_children()
-    assert [lease.job_id for lease in other.receive_run_messages()[0].leases] == [2]
+    assert describe_outcome(job.outcome) == result
+    assert (behind.has_ended, pool.take_unstarted_jobs()) == (False, [behind])
 
 
-def test_child_process_due_for_replacement_is_stopped_after_its_job(child: Callable[[], FakeChild]) -> None:
-    fake_child, limits = child(), ProcessRecycleLimits(tasks=1)
-    member = fake_child.member
-    assert member.count_jobs_left_before_restart(limits) == 1
-    member.assign_jobs([make_claimed_job(make_lease_for_queue("default"))])
-    member.record_job_finished()
-    member.recycle_if_needed(limits)
-    assert member.recycle_reason is None  # The outcome has not been received yet.
-    member.assigned.clear()
-    member.recycle_if_needed(limits)
-    assert member.recycle_reason == "--max-tasks-per-child 1 was reached"
-    member.mark_responsive()  # A late reply to an earlier message.
-    assert not member.ready
-    assert fake_child.receive_messages()[-1] == ChildControlMessage.RECYCLE
+def test_child_that_does_not_start_its_job_is_killed_and_the_job_is_released(
+    make_pool: MakePool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pool, (working, frozen, idle) = make_pool(3)
+    running, unstarted = submit(pool, 2)
+    working.start_job(running)
+    pool._check_children()
+    assert frozen.exitcode is None
+    monkeypatch.setattr(processes, "RESPONSE_TIMEOUT_SECONDS", 0.0)
+    pool._check_children()
+    assert [child.exitcode for child in (working, frozen, idle)] == [None, -9, None]
+    pool._check_children()
+    assert (running.has_ended, unstarted.outcome) == (False, AttemptOutcome.released(unstarted.lease))
 
 
-def test_writes_rejected_in_child_process_are_counted_by_parent(child: Callable[[], FakeChild]) -> None:
+def test_terminating_job_kills_only_its_own_child(make_pool: MakePool) -> None:
+    pool, children = make_pool(2)
+    finished, target, other, waiting = submit(pool, 4)
+    children[0].start_job(finished)
+    children[1].start_job(target)
+    children[0].finish_job(finished)
+    children[0].start_job(other)
+    pool.terminate(finished)
+    pool.terminate(waiting)
+    assert ([child.exitcode for child in children], pool.take_unstarted_jobs()) == ([None, None], [])
+    pool.terminate(target)
+    assert [child.exitcode for child in children] == [None, -9]
+
+
+def test_killed_child_receives_no_more_jobs(make_pool: MakePool) -> None:
+    pool, (child,) = make_pool(1)
+    first, second = submit(pool, 2)
+    child.start_job(first)
+    first.end(AttemptOutcome.released(first.lease))
+    pool.terminate(first)
+    child.finish_job(first)  # The child sent an outcome just before the kill.
+    assert (child.receive(), pool.take_unstarted_jobs()) == ([], [second])
+    assert describe_outcome(first.outcome) == "released"
+
+
+def test_child_process_due_for_replacement_is_stopped_after_its_job(make_pool: MakePool) -> None:
+    pool, (child,) = make_pool(1, recycle_limits=ProcessRecycleLimits(tasks=1))
+    first, second = submit(pool, 2)
+    child.start_job(first)
+    assert child.receive() == []
+    child.finish_job(first)
+    assert child.receive() == [ipc.Lifecycle.RECYCLE]
+    assert (first.has_ended, pool.take_unstarted_jobs(), child.exitcode) == (True, [second], None)
+
+
+@pytest.mark.parametrize("has_sent_signals", [False, True])
+def test_parent_sends_the_signals_that_a_dead_child_has_not_sent(
+    make_pool: MakePool, has_sent_signals: bool
+) -> None:
+    sent_here: list[OutcomeSaveResult] = []
+    pool, (child,) = make_pool(1, send_signals_here=sent_here.append)
+    (job,) = submit(pool, 1)
+    child.start_job(job)
+    child.finish_job(job, has_receivers=True)
+    result = OutcomeSaveResult(job.outcome, Verdict.ACCEPTED, State.DONE)
+    assert pool.send_signals_in_child(result)
+    assert child.receive() == [ipc.SendSignals(result)]
+    if has_sent_signals:
+        child.send(ipc.SignalsSent(job.lease.key))
+    child.kill()
+    pool._check_children()
+    assert sent_here == ([] if has_sent_signals else [result])
+
+
+def test_writes_rejected_in_child_process_are_counted_by_parent(make_pool: MakePool) -> None:
     """The parent serves the metrics for all processes."""
-    pool, member = make_pool(1, ended=lambda claimed_job, outcome: None), child().member
-    held = make_claimed_job(make_lease_for_queue("default"))
-    member.assign_jobs([held])
+    pool, (child,) = make_pool(1)
+    (job,) = submit(pool, 1)
+    child.start_job(job)
     before = REJECTION_COUNTER.counts().get(("fence", "superseded"), 0)
-    rejections = {("fence", "superseded"): 2}
-    pool._handle_message(member, OutcomeMessage.from_outcome(held.lease.key, None, 0.1, rejections))
+    child.send(ipc.JobEnded(None, False, {("fence", "superseded"): 2}, 0))
     assert REJECTION_COUNTER.counts()["fence", "superseded"] == before + 2

@@ -5,104 +5,20 @@ from __future__ import annotations
 import asyncio
 import queue
 import threading
-from collections.abc import Callable, Iterator
-from datetime import timedelta
-from typing import Any
+from collections.abc import Callable
 
 import pytest
 
-from django_pgqueue.exceptions import JobTimeout
-from django_pgqueue.jobs.lease import ClaimedJob
-from django_pgqueue.worker.pools.threads import ThreadPool
-from testproject.lab.waiting import until
+from django_pgqueue.exceptions import JobCancelled
+from django_pgqueue.worker.pools import threads
 from tests.support.harness import ProcessHarness
-from tests.worker.factories import make_claimed_job, make_lease
+from tests.worker.pools.harness import SECONDS, MakeHarness, anoop, fail_to_start_thread, make_harness, noop
 from tests.worker.tools import LONG_LEASE_FLAGS, enqueue
 
-BLOCKED_SECONDS = 0.3
-WITHIN = timedelta(seconds=60)
+__all__ = ["make_harness"]  # the fixture
 
 
-class PoolHarness:
-    """A ThreadPool that runs plain functions and records which jobs finished."""
-
-    def __init__(self, size: int) -> None:
-        self.bodies: dict[int, Callable[[], object]] = {}
-        self.ended: list[int] = []
-        self.coroutines: dict[int, Callable[[], object]] = {}  # Callbacks that finish each coroutine.
-        self.cancelled: list[int] = []
-        self.short: set[int] = set()  # IDs of async jobs that return immediately.
-        self.pool = ThreadPool(
-            size,
-            executor=self,
-            on_finished=lambda claimed_job, outcome: self.ended.append(claimed_job.lease.job_id),
-            name="a pool",
-        )
-        self.pool.start()
-
-    def submit(self, *bodies: Callable[[], object], task: str = "sync") -> list[ClaimedJob]:
-        claimed_jobs = [make_job(len(self.bodies) + number, task) for number in range(len(bodies))]
-        self.bodies |= {
-            claimed_job.lease.job_id: body for claimed_job, body in zip(claimed_jobs, bodies, strict=True)
-        }
-        self.pool.submit(claimed_jobs)
-        return claimed_jobs
-
-    def wait(self, condition: Callable[[], bool], what: str) -> None:
-        until(condition, what, within=WITHIN)
-
-    # The JobExecutor methods that the pool calls.
-
-    def is_async(self, claimed_job: ClaimedJob) -> bool:
-        return claimed_job.lease.task != "sync"
-
-    is_known_async_job = is_async
-
-    def run(self, claimed_job: ClaimedJob) -> None:
-        try:
-            self.bodies[claimed_job.lease.job_id]()
-        except JobTimeout:
-            return
-
-    async def arun(self, claimed_job: ClaimedJob) -> None:
-        """Wait for the test to finish the job, ignoring cancellation.
-
-        Jobs in `short` return immediately. Jobs of the "blocking" task block the event loop.
-        """
-        if claimed_job.lease.task == "blocking":
-            if not self.ended:
-                until(lambda: len(self.pool._coroutines) == 2, "both jobs are submitted", within=WITHIN)
-            threading.Event().wait(BLOCKED_SECONDS)
-            return
-        if claimed_job.lease.job_id in self.short:
-            return
-        end, loop = asyncio.Event(), asyncio.get_running_loop()
-        self.coroutines[claimed_job.lease.job_id] = lambda: loop.call_soon_threadsafe(end.set)
-        while not end.is_set():
-            try:
-                await end.wait()
-            except asyncio.CancelledError:
-                self.cancelled.append(claimed_job.lease.job_id)
-
-
-def make_job(number: int, task: str) -> ClaimedJob:
-    return make_claimed_job(make_lease(job_id=number, task=task))
-
-
-@pytest.fixture
-def make_harness() -> Iterator[Any]:
-    created: list[PoolHarness] = []
-
-    def make(size: int) -> PoolHarness:
-        created.append(PoolHarness(size))
-        return created[-1]
-
-    yield make
-    for each in created:
-        each.pool.stop(timeout=10)
-
-
-def test_each_job_runs_once_within_concurrency_limit(make_harness) -> None:
+def test_each_job_runs_once_within_concurrency_limit(make_harness: MakeHarness) -> None:
     harness = make_harness(3)
     concurrency_samples: list[int] = []
     running: set[int] = set()
@@ -113,277 +29,174 @@ def test_each_job_runs_once_within_concurrency_limit(make_harness) -> None:
         threading.Event().wait(0.0005)
         running.discard(threading.get_ident())
 
-    harness.submit(*[body] * 500)
-    harness.wait(lambda: len(harness.ended) == 500, "all have ended")
-    assert sorted(harness.ended) == list(range(500))
-    assert max(concurrency_samples) == 3
+    harness.run(*[body] * 500)
+    assert (len(concurrency_samples), max(concurrency_samples)) == (500, 3)
+    harness.wait(lambda: sorted(harness.ended) == list(range(500)), "each job has one outcome")
     harness.wait(lambda: harness.pool.free_slots == 3, "every slot is free")
-    assert harness.pool.pop_job_duration_stats()[0] == 500
-    assert harness.pool.pop_job_duration_stats() == (0, 0.0)
 
 
-def test_pool_uses_additional_threads_only_when_jobs_block(make_harness, monkeypatch) -> None:
+def test_pool_uses_additional_threads_only_when_jobs_block(
+    make_harness: MakeHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(threads, "SHORT_JOB_SECONDS", SECONDS)  # Jobs are short on a slow machine too.
     harness = make_harness(4)
-    threads: set[int] = set()
-    harness.submit(*[lambda: None] * 50)
-    harness.wait(lambda: len(harness.ended) == 50, "all have ended")
-    harness.wait(lambda: not any(each.wakeup_pending for each in harness.pool._threads), "all have woken")
+    used: set[int] = set()
+    harness.run(*[noop] * 50)
+    harness.wait(lambda: not harness.pool._waker._check_requested.is_set(), "the waker is idle")
+    harness.wait(lambda: not any(each.has_pending_wakeup for each in harness.pool._threads), "all have woken")
     harness.wait(lambda: harness.pool.free_slots == 4, "every slot is free")
-    harness.pool.pop_job_duration_stats()  # The pool now treats jobs as short.
 
     with monkeypatch.context() as alone:
-        alone.setattr(
-            harness.pool._waker, "start_monitoring_waiting_jobs", lambda: None
-        )  # The waker would wake more threads if the first were delayed.
-        harness.submit(*[lambda: threads.add(threading.get_ident())] * 200)
-        harness.wait(lambda: len(harness.ended) == 250, "all have ended")
-    assert len(threads) == 1
+        # The waker would wake more threads if the first were delayed.
+        alone.setattr(harness.pool._waker, "start_monitoring_waiting_jobs", lambda: None)
+        harness.run(*[lambda: used.add(threading.get_ident())] * 200)
+    assert len(used) == 1
 
-    gate = threading.Event()
-    harness.submit(gate.wait, gate.wait, *[lambda: None] * 20)
-    harness.wait(lambda: len(harness.ended) == 270, "all others have ended")
-    assert {250, 251}.isdisjoint(harness.ended)
-    gate.set()
-    harness.wait(lambda: len(harness.ended) == 272, "the blocking jobs have finished")
+    first, second, *others = harness.submit(harness.gate.wait, harness.gate.wait, *[noop] * 20)
+    assert harness.wait_for_results(*others) == ["done"] * 20
+    assert not (first.has_ended or second.has_ended)
+    harness.gate.set()
+    assert harness.wait_for_results(first, second) == ["done", "done"]
 
 
-def test_jobs_wait_while_async_jobs_fill_the_pool(make_harness) -> None:
-    harness = make_harness(2)
-    harness.submit(*[lambda: None] * 4, task="async")
-    harness.wait(lambda: len(harness.coroutines) == 2, "two jobs have started")
-    assert (harness.pool.free_slots, harness.pool._count_runnable_jobs()) == (
-        -2,
-        0,
-    )  # Two jobs are waiting, but neither is runnable.
-    for number in range(4):
-        harness.wait(lambda number=number: number in harness.coroutines, "the job has started")
-        harness.coroutines[number]()
-    harness.wait(lambda: harness.ended == [0, 1, 2, 3], "all jobs have finished in order")
+def test_async_job_counts_toward_concurrency_until_it_finishes(make_harness: MakeHarness) -> None:
+    harness, started = make_harness(1), threading.Event()
+
+    async def wait_for_gate() -> None:
+        started.set()
+        await asyncio.to_thread(harness.gate.wait)
+
+    harness.submit(wait_for_gate)
+    assert started.wait(SECONDS)
+    harness.submit(noop, anoop)
+    assert (harness.pool.free_slots, harness.ended) == (-2, [])
+    harness.gate.set()
+    harness.wait(lambda: harness.ended == [0, 1, 2], "all have ended, in turn")
+    harness.wait(lambda: harness.pool.free_slots == 1 and not harness.pool.is_busy, "the slot is free")
 
 
-def test_async_job_that_starts_just_as_another_finishes_is_not_lost(make_harness) -> None:
-    """Regression test: neither the thread nor the event loop started the job, so it stayed claimed."""
-    harness = make_harness(2)
-    gate = threading.Event()
-    harness.submit(lambda: None, task="async")
-    harness.wait(lambda: 0 in harness.coroutines, "a coroutine has a slot")
-    harness.submit(gate.wait)
-    harness.wait(lambda: harness.pool.free_slots == 0, "a thread occupies the other slot")
-    harness.submit(lambda: None, task="async")
-    harness.short.add(2)
-
-    def check_after_thread_takes_job(claimed_job: ClaimedJob) -> bool:
-        """Block the event loop's check until a thread has dequeued the same job."""
-        harness.pool._wake_threads(1)
-        harness.wait(lambda: not harness.pool._waiting, "a thread has dequeued the job")
-        started = harness.pool._coroutines.attempts.values()
-        harness.wait(
-            lambda: any(each.submitted_at for each in list(started)), "the thread has submitted the job"
-        )
-        return True
-
-    harness.is_known_async_job = check_after_thread_takes_job
-    harness.coroutines[0]()
-    harness.wait(lambda: 2 in harness.ended, "the job has finished")
-    gate.set()
-    harness.wait(lambda: harness.pool.free_slots == 2, "both slots are free")
-
-
-def test_async_jobs_are_postponed_if_event_loop_cannot_start(make_harness, monkeypatch) -> None:
-    """The jobs must not be postponed recursively, which would overflow the stack."""
-
-    def fail_to_start() -> None:
-        raise OSError("Too many open files")
-
-    monkeypatch.setattr("django_pgqueue.worker.pools.coroutines.EventLoopThread", fail_to_start)
-    harness = make_harness(1)
-    harness.submit(*[lambda: None] * 1000, task="async")
-    harness.wait(lambda: len(harness.ended) == 1000, "all have ended")
-    harness.wait(lambda: harness.pool.free_slots == 1, "the slot is free")
-
-
-def test_waiting_job_starts_when_async_job_frees_pool_capacity(make_harness, monkeypatch) -> None:
-    harness = make_harness(2)
-    gate = threading.Event()
-    harness.submit(lambda: None, task="async")
-    harness.submit(gate.wait)
-    harness.wait(lambda: 0 in harness.coroutines and harness.pool.free_slots == 0, "both slots are taken")
-    harness.submit(lambda: None, lambda: None, task="async")
-    harness.short |= {2, 3}
-    coroutines = harness.pool._coroutines
-    reserve, release = coroutines.reserve_slot, coroutines.release_slot
-
-    def reserve_and_shrink_pool() -> None:
-        reserve()
-        harness.pool._size = 0
-
-    def wake_thread_then_release() -> None:
-        harness.pool._size = 2
-        harness.pool._wake_threads(1)
-        harness.wait(
-            lambda: not any(thread_state.wakeup_pending for thread_state in harness.pool._threads),
-            "a thread has woken",
-        )
-        harness.wait(
-            lambda: harness.pool._busy_slot_count == 2, "the thread is idle again"
-        )  # The blocking job and the reserved slot.
-        release()
-
-    monkeypatch.setattr(coroutines, "reserve_slot", reserve_and_shrink_pool)
-    monkeypatch.setattr(coroutines, "release_slot", wake_thread_then_release)
-    harness.coroutines[0]()
-    harness.wait(lambda: {0, 2, 3} <= set(harness.ended), "the non-blocking jobs have finished")
-    gate.set()
-
-
-def test_async_job_counts_toward_concurrency_until_it_finishes(make_harness) -> None:
-    harness = make_harness(1)
-    harness.submit(lambda: None, task="async")
-    harness.wait(lambda: bool(harness.coroutines), "the coroutine has started")
-    harness.submit(lambda: None)
-    assert harness.pool.free_slots == -1
-    assert harness.ended == []
-    harness.coroutines[0]()
-    harness.wait(lambda: harness.ended == [0, 1], "both have ended, in turn")
-    harness.wait(lambda: harness.pool.free_slots == 1, "the slot is free")
-    assert not harness.pool.is_busy
-
-
-def test_pool_has_room_for_next_job_as_soon_as_async_job_is_reported_finished(make_harness) -> None:
+@pytest.mark.parametrize("body", [noop, anoop])
+def test_pool_has_room_for_next_job_as_soon_as_job_has_ended(
+    make_harness: MakeHarness, body: Callable[[], object]
+) -> None:
     """The worker loop claims when it receives the outcome, and is not woken a second time."""
     harness = make_harness(1)
     free: queue.SimpleQueue[int] = queue.SimpleQueue()
-    harness.pool._on_finished = lambda claimed_job, outcome: free.put(harness.pool.free_slots)
-    harness.short.update(range(500))
-    for _ in range(500):
-        harness.submit(lambda: None, task="async")
-        assert free.get(timeout=60) == 1
+    for _ in range(200):
+        job = harness.create_job(body)
+        job.observe(lambda job, old, new: job.has_ended and free.put(harness.pool.free_slots))
+        harness.pool.submit([job])
+        assert free.get(timeout=SECONDS) == 1
 
 
-def test_coroutine_duration_includes_wait_for_blocked_event_loop(make_harness) -> None:
-    """The longer duration reduces prefetching while the event loop is blocked."""
-    harness = make_harness(2)
-    harness.submit(lambda: None, lambda: None, task="blocking")
-    harness.wait(lambda: len(harness.ended) == 2, "both have ended")
-    jobs, seconds = harness.pool.pop_job_duration_stats()
-    assert jobs == 2
-    assert (
-        seconds > 2.5 * BLOCKED_SECONDS
-    )  # The total is three blocking periods with the wait, and two without it.
-
-
-def test_abandoning_hung_job_makes_room_for_exactly_one_more_job(make_harness) -> None:
+def test_terminating_hung_job_makes_room_for_exactly_one_more_job(make_harness: MakeHarness) -> None:
     harness = make_harness(1)
-    gate, started, stubborn = threading.Event(), threading.Event(), threading.Event()
+    started, stubborn = threading.Event(), threading.Event()
 
-    def ignore_timeout() -> None:
+    def ignore_interruption() -> None:
         try:
             started.set()
-            while not gate.is_set():
+            while not harness.gate.is_set():
                 threading.Event().wait(0.01)
-        except JobTimeout:
+        except JobCancelled:
             stubborn.set()
-            gate.wait()
+            harness.gate.wait()
 
-    (claimed_job,) = harness.submit(ignore_timeout)
-    assert started.wait(60)
-    harness.pool.terminate_job(claimed_job)
-    harness.pool.terminate_job(claimed_job)
-    assert (harness.pool.free_slots, claimed_job.outcome_flags.abandoned, harness.pool.is_busy) == (
-        1,
-        True,
-        True,
-    )
-    assert stubborn.wait(60)
+    (job,) = harness.submit(ignore_interruption)
+    assert started.wait(SECONDS)
+    harness.supervisor.cancel(job, forced=True)
+    harness.pool.terminate(job)
+    assert (harness.pool.free_slots, harness.pool.is_busy) == (1, True)
+    assert stubborn.wait(SECONDS)
 
-    harness.submit(lambda: None)
-    harness.wait(lambda: harness.ended == [1], "the next job has finished")
-    gate.set()
+    harness.run(noop)
+    harness.gate.set()
     harness.wait(lambda: not harness.pool.is_busy, "the abandoned job has returned")
-    assert harness.pool.free_slots == 1
-    assert harness.ended == [1]
+    assert (harness.pool.free_slots, harness.ended) == (1, [0, 1])
+    assert harness.wait_for_results(job) == ["cancelled"]
 
 
-def test_replacement_thread_that_fails_to_start_is_started_later(make_harness, monkeypatch) -> None:
+def test_terminating_hung_async_job_makes_room_for_the_next_job(make_harness: MakeHarness) -> None:
     harness = make_harness(1)
-    gate, started = threading.Event(), threading.Event()
-    (claimed_job,) = harness.submit(lambda: (started.set(), gate.wait()))
-    assert started.wait(60)
+    started, stubborn = threading.Event(), threading.Event()
 
-    def fail_to_start(thread: threading.Thread) -> None:
-        raise RuntimeError("can't start new thread")
+    async def ignore_cancellation() -> None:
+        try:
+            started.set()
+            await asyncio.sleep(3600)
+        except asyncio.CancelledError:
+            stubborn.set()
+            await asyncio.to_thread(harness.gate.wait)
 
+    (job,) = harness.submit(ignore_cancellation)
+    assert started.wait(SECONDS)
+    harness.supervisor.cancel(job, forced=True)
+    assert (harness.pool.free_slots, harness.pool.is_busy) == (1, True)
+    assert stubborn.wait(SECONDS)
+    harness.run(anoop)
+    harness.gate.set()
+    harness.wait(lambda: not harness.pool.is_busy, "the coroutine has returned")
+    assert (harness.pool.free_slots, harness.ended) == (1, [0, 1])
+    assert harness.wait_for_results(job) == ["cancelled"]
+
+
+def test_replacement_thread_that_fails_to_start_is_started_later(
+    make_harness: MakeHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    harness, started = make_harness(1), threading.Event()
+    (job,) = harness.submit(lambda: (started.set(), harness.gate.wait()))
+    assert started.wait(SECONDS)
     with monkeypatch.context() as system:
-        system.setattr(threading.Thread, "start", fail_to_start)
-        harness.pool.terminate_job(claimed_job)
-        harness.pool.pop_job_duration_stats()
-        assert harness.pool.free_slots == 0
-    gate.set()
-    harness.submit(lambda: None)
-    harness.pool.pop_job_duration_stats()
-    harness.wait(lambda: harness.ended == [1], "the new thread has run the next one")
+        system.setattr(threading.Thread, "start", fail_to_start_thread)
+        harness.supervisor.cancel(job, forced=True)
+        harness.pool.clean_up()
+        assert (harness.pool.free_slots, harness.pool.is_ready) == (0, False)
+    harness.gate.set()
+    (later,) = harness.submit(noop)
+    harness.pool.clean_up()
+    assert harness.wait_for_results(later) == ["done"]
     harness.wait(lambda: harness.pool.free_slots == 1, "the slot is free")
 
 
-def test_pool_can_be_stopped_after_failing_to_start_a_thread(make_harness, monkeypatch) -> None:
-    harness = make_harness(1)
-    gate, started = threading.Event(), threading.Event()
-    (claimed_job,) = harness.submit(lambda: (started.set(), gate.wait()))
-    assert started.wait(60)
-
-    def fail_to_start(thread: threading.Thread) -> None:
-        raise RuntimeError("can't start new thread")
-
-    monkeypatch.setattr(threading.Thread, "start", fail_to_start)
-    harness.pool.terminate_job(claimed_job)
-    gate.set()
+def test_pool_can_be_stopped_after_failing_to_start_a_thread(
+    make_harness: MakeHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    harness, started = make_harness(1), threading.Event()
+    (job,) = harness.submit(lambda: (started.set(), harness.gate.wait()))
+    assert started.wait(SECONDS)
+    monkeypatch.setattr(threading.Thread, "start", fail_to_start_thread)
+    harness.supervisor.cancel(job, forced=True)
+    harness.gate.set()
     harness.pool.stop(timeout=1)
     harness.wait(lambda: not harness.pool.is_busy, "the abandoned job has returned")
 
 
-def test_abandoning_hung_async_job_makes_room_for_the_next_job(make_harness) -> None:
-    harness = make_harness(1)
-    (claimed_job,) = harness.submit(lambda: None, task="async")
-    harness.wait(lambda: bool(harness.coroutines), "the coroutine has started")
-    harness.pool.terminate_job(claimed_job)
-    assert (harness.pool.free_slots, harness.pool.is_busy) == (1, True)
-    harness.wait(lambda: harness.cancelled == [0], "the coroutine is cancelled")
-    harness.coroutines[0]()
-    harness.wait(lambda: not harness.pool.is_busy, "the coroutine has returned")
-    assert (harness.pool.free_slots, harness.ended) == (1, [])
-    harness.submit(lambda: None)
-    harness.wait(lambda: harness.ended == [1], "the slot is used again")
-
-
-def test_unstarted_jobs_removed_from_pool_do_not_run(make_harness) -> None:
-    harness = make_harness(1)
-    gate, started = threading.Event(), threading.Event()
-    harness.submit(lambda: (started.set(), gate.wait()))
-    assert started.wait(60)
-    waiting = harness.submit(*[lambda: None] * 5)
+def test_unstarted_jobs_removed_from_pool_do_not_run(make_harness: MakeHarness) -> None:
+    harness, started = make_harness(1), threading.Event()
+    harness.submit(lambda: (started.set(), harness.gate.wait()))
+    assert started.wait(SECONDS)
+    waiting = harness.submit(*[noop] * 5)
     assert harness.pool.get_longest_wait_seconds() > 0
     assert harness.pool.take_unstarted_jobs() == waiting
     assert harness.pool.get_longest_wait_seconds() == 0
-    gate.set()
-    harness.submit(lambda: None)
+    harness.gate.set()
+    harness.submit(noop)
     harness.wait(lambda: harness.ended == [0, 6], "the later job has finished")
     harness.wait(lambda: harness.pool.free_slots == 1, "the slot is free")
 
 
-def test_thread_is_reused_if_its_job_finishes_while_being_abandoned(make_harness) -> None:
-    """The job is abandoned after it can no longer be interrupted, but before it is counted as finished."""
-    harness = make_harness(1)
-    gate, started = threading.Event(), threading.Event()
-    (claimed_job,) = harness.submit(lambda: (started.set(), gate.wait()))
-    assert started.wait(60)
-    (thread_state,) = harness.pool._threads
-    thread_state.lock = LockWithReleaseHook(lambda: harness.pool.terminate_job(claimed_job))
-    gate.set()
-    harness.wait(lambda: harness.ended == [0], "the job has finished")
-    harness.submit(lambda: None)
-    harness.wait(lambda: harness.ended == [0, 1], "the thread has run the next job")
+def test_thread_is_reused_if_its_job_finishes_while_being_terminated(make_harness: MakeHarness) -> None:
+    """The job is terminated after it can no longer be interrupted, but before its thread ends the attempt."""
+    harness, started = make_harness(1), threading.Event()
+    (job,) = harness.submit(lambda: (started.set(), harness.gate.wait()))
+    assert started.wait(SECONDS)
+    (thread,) = harness.pool._threads
+    thread.lock = LockWithReleaseHook(lambda: harness.supervisor.cancel(job, forced=True))
+    harness.gate.set()
+    assert harness.wait_for_results(job) == ["cancelled"]
+    harness.run(noop)
     harness.wait(lambda: harness.pool.free_slots == 1, "the slot is free")
-    assert harness.pool._threads == [thread_state]
+    assert harness.pool._threads == [thread]
 
 
 class LockWithReleaseHook:

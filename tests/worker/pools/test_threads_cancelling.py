@@ -3,55 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import queue
 import random
 import sys
 import threading
-from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import pytest
 
-from django_pgqueue.exceptions import JobCancelled
-from django_pgqueue.jobs.lease import ClaimedJob
-from django_pgqueue.worker.pools.base import CancelStatus
-from tests.worker.pools.test_threads import PoolHarness
+from django_pgqueue.jobs.claimed_job import Phase
+from tests.worker.pools.harness import SECONDS, MakeHarness, make_harness, noop
 
-SECONDS = 60.0
+__all__ = ["make_harness"]  # the fixture
+
 ROUNDS = 300
-
-
-class CancellablePoolHarness(PoolHarness):
-    """A pool harness whose coroutines return when cancelled."""
-
-    def __init__(self, size: int) -> None:
-        self.gate = threading.Event()
-        super().__init__(size)
-
-    async def arun(self, claimed_job: ClaimedJob) -> None:
-        """Sleep until cancelled or, for the "blocking" task, block the event loop until the gate opens."""
-        self.coroutines[claimed_job.lease.job_id] = lambda: None
-        if claimed_job.lease.task == "blocking":
-            self.gate.wait(SECONDS)
-            return
-        try:
-            await asyncio.sleep(3600)
-        except asyncio.CancelledError:
-            self.cancelled.append(claimed_job.lease.job_id)
-
-
-@pytest.fixture
-def make_harness() -> Iterator[Callable[[int], CancellablePoolHarness]]:
-    created: list[CancellablePoolHarness] = []
-
-    def make(size: int) -> CancellablePoolHarness:
-        created.append(CancellablePoolHarness(size))
-        return created[-1]
-
-    yield make
-    for each in created:
-        each.gate.set()
-        each.pool.stop(timeout=10)
 
 
 @pytest.fixture
@@ -78,117 +42,125 @@ class LoopingJob:
             self.error = type(error).__name__
 
 
-def test_sync_job_keeps_running_after_unforced_cancellation(make_harness) -> None:
+def test_sync_job_keeps_running_after_unforced_cancellation(make_harness: MakeHarness) -> None:
     harness, body = make_harness(1), LoopingJob()
-    (claimed_job,) = harness.submit(body)
+    (job,) = harness.submit(body)
     assert body.started.wait(SECONDS)
-    assert harness.pool.cancel(claimed_job, forced=False) == CancelStatus.REQUESTED
+    assert harness.supervisor.cancel(job, forced=False)
+    assert not harness.pool.interrupt(job)
     body.end.set()
-    harness.wait(lambda: harness.ended == [0], "the job has finished normally")
-    assert (body.error, claimed_job.outcome_flags.abandoned) == ("", False)
+    assert (harness.wait_for_results(job), body.error) == (["done"], "")
 
 
-def test_forced_cancellation_interrupts_job_and_frees_slot(make_harness) -> None:
+def test_forced_cancellation_interrupts_job_and_frees_slot(make_harness: MakeHarness) -> None:
     harness, body = make_harness(1), LoopingJob()
-    (claimed_job,) = harness.submit(body)
+    (job,) = harness.submit(body)
     assert body.started.wait(SECONDS)
-    assert harness.pool.cancel(claimed_job, forced=True) == CancelStatus.INTERRUPTED
+    assert harness.supervisor.cancel(job, forced=True)
     harness.wait(lambda: body.error == "JobCancelled", "the job is interrupted")
-    harness.submit(lambda: None)
-    harness.wait(lambda: harness.ended == [1], "only the next job reports an outcome")
+    harness.run(noop)
     harness.wait(lambda: not harness.pool.is_busy, "its thread has ended")
-    assert harness.pool.free_slots == 1
+    assert (harness.wait_for_results(job), harness.ended, harness.pool.free_slots) == (
+        ["cancelled"],
+        [0, 1],
+        1,
+    )
 
 
-def test_cancelling_waiting_job_dequeues_it(make_harness) -> None:
-    harness, body = make_harness(1), LoopingJob()
+def test_cancelling_waiting_job_dequeues_it(make_harness: MakeHarness) -> None:
+    harness, body, ran = make_harness(1), LoopingJob(), threading.Event()
     harness.submit(body)
     assert body.started.wait(SECONDS)
-    waiting, other = harness.submit(lambda: None, lambda: None)
-    assert harness.pool.cancel(waiting, forced=False) == CancelStatus.DEQUEUED
+    waiting, other = harness.submit(ran.set, noop)
+    assert harness.supervisor.cancel(waiting, forced=False)
+    assert harness.pool.free_slots == -1
     body.end.set()
-    harness.wait(lambda: harness.ended == [0, other.lease.job_id], "the other one has run")
+    assert harness.wait_for_results(waiting, other) == ["released", "done"]
     harness.wait(lambda: harness.pool.free_slots == 1, "the slot is free")
+    assert not ran.is_set()
 
 
-def test_cancelling_finished_job_does_not_interrupt_next_job(make_harness) -> None:
+def test_terminating_finished_job_does_not_interrupt_next_job(make_harness: MakeHarness) -> None:
     harness, body = make_harness(1), LoopingJob()
-    (finished_job,) = harness.submit(lambda: None)
-    harness.wait(lambda: harness.ended == [0], "the first one has ended")
-    (claimed_job,) = harness.submit(body)
+    finished, job = harness.submit(noop, body)
     assert body.started.wait(SECONDS)
-    assert harness.pool.cancel(finished_job, forced=True) == CancelStatus.DEFERRED
+    harness.pool.terminate(finished)
     body.end.set()
-    harness.wait(lambda: harness.ended == [0, 1], "the second job has finished normally")
-    assert (body.error, claimed_job.outcome_flags.abandoned) == ("", False)
+    assert (harness.wait_for_results(finished, job), body.error) == (["done", "done"], "")
 
 
 @pytest.mark.slow
-def test_cancellation_racing_with_completion_does_not_interrupt_next_job(
-    make_harness, frequent_thread_switches
-) -> None:
+@pytest.mark.usefixtures("frequent_thread_switches")
+def test_cancellation_racing_with_completion_does_not_interrupt_next_job(make_harness: MakeHarness) -> None:
     """The next job must finish whether the first is interrupted or finishes normally."""
-    harness = make_harness(1)
-    ended: queue.SimpleQueue[int] = queue.SimpleQueue()
-    harness.pool._on_finished = lambda claimed_job, outcome: ended.put(claimed_job.lease.job_id)
-    hit: list[int] = []
-    moments = random.Random(1)
+    harness, moments = make_harness(1), random.Random(1)
 
     def spin() -> None:
         for _ in range(200):
             sum(range(100))
 
-    def follow() -> None:
-        try:
-            spin()
-        except JobCancelled:
-            hit.append(1)
-            raise
-
-    statuses: Counter[CancelStatus] = Counter()
-    finished_normally = 0
     for _ in range(ROUNDS):
         started = threading.Event()
-        first, second = harness.submit(lambda started=started: (started.set(), spin()), follow)
+        first, second = harness.submit(lambda started=started: (started.set(), spin()), spin)
         assert started.wait(SECONDS)
         for _ in range(moments.randrange(300)):
             sum(range(100))
-        statuses[harness.pool.cancel(first, forced=True)] += 1
-        while ended.get(timeout=SECONDS) != second.lease.job_id:
-            finished_normally += 1
-    assert hit == []
+        assert harness.supervisor.cancel(first, forced=True)
+        assert harness.wait_for_results(first, second) in (["done", "done"], ["cancelled", "done"])
     harness.wait(lambda: not harness.pool.is_busy, "the pool is idle")
-    assert (harness.pool.free_slots, finished_normally) == (1, statuses[CancelStatus.DEFERRED])
+    harness.wait(lambda: sorted(harness.ended) == list(range(2 * ROUNDS)), "each job has one outcome")
+    assert harness.pool.free_slots == 1
 
 
-def test_cancelling_async_job_cancels_its_coroutine(make_harness) -> None:
+@pytest.mark.parametrize("forced", [False, True])
+def test_cancelling_async_job_cancels_only_its_coroutine(make_harness: MakeHarness, forced: bool) -> None:
     harness = make_harness(2)
-    target, other = harness.submit(lambda: None, lambda: None, task="async")
-    harness.wait(lambda: len(harness.coroutines) == 2, "both jobs have started")
-    assert harness.pool.cancel(target, forced=False) == CancelStatus.COROUTINE_CANCELLED
-    harness.wait(lambda: harness.ended == [target.lease.job_id], "the cancelled job has finished")
-    assert harness.pool.cancel(target, forced=False) == CancelStatus.DEFERRED
-    assert (harness.cancelled, harness.pool.free_slots) == (harness.ended, 1)
-    assert harness.pool.cancel(other, forced=True) == CancelStatus.INTERRUPTED
-    harness.wait(lambda: len(harness.cancelled) == 2, "the second job is cancelled")
-    harness.wait(lambda: not harness.pool.is_busy, "the abandoned job has returned")
-    assert (len(harness.ended), harness.pool.free_slots) == (1, 2)
+    started, cancelled = threading.Semaphore(0), threading.Event()
 
+    async def sleep() -> None:
+        try:
+            started.release()
+            await asyncio.sleep(3600)
+        except asyncio.CancelledError:
+            cancelled.set()
+            raise
 
-def test_coroutine_cancelled_before_start_never_runs(make_harness) -> None:
-    harness = make_harness(3)
-    harness.submit(lambda: None, task="blocking")
-    harness.wait(lambda: len(harness.coroutines) == 1, "the event loop is blocked")
-    behind, flagged = harness.submit(lambda: None, lambda: None, task="async")
-    harness.wait(
-        lambda: harness.pool._coroutines.attempts.get(behind) is not None,
-        "the job is waiting for the event loop",
-    )
-    harness.wait(
-        lambda: harness.pool.cancel(behind, forced=True) == CancelStatus.DEQUEUED, "the job is dequeued"
-    )
-    flagged.lease_state.cancel_requested = True  # Set by a heartbeat, before the worker loop calls cancel().
+    async def wait_for_gate() -> None:
+        started.release()
+        await asyncio.to_thread(harness.gate.wait)
+
+    target, other = harness.submit(sleep, wait_for_gate)
+    assert started.acquire(timeout=SECONDS) and started.acquire(timeout=SECONDS)
+    assert harness.supervisor.cancel(target, forced=forced)
+    assert cancelled.wait(SECONDS)
+    assert harness.wait_for_results(target) == ["cancelled"]
+    assert harness.pool.free_slots == 1
     harness.gate.set()
-    harness.wait(lambda: harness.ended == [0, flagged.lease.job_id], "the others have ended")
-    harness.wait(lambda: harness.pool.free_slots == 3, "every slot is free")
-    assert list(harness.coroutines) == [0]
+    assert harness.wait_for_results(other) == ["done"]
+    harness.wait(lambda: not harness.pool.is_busy, "the cancelled job has returned")
+    assert (harness.ended, harness.pool.free_slots) == ([0, 1], 2)
+
+
+@pytest.mark.parametrize("forced", [False, True])
+def test_job_cancelled_while_waiting_for_blocked_loop_never_runs(
+    make_harness: MakeHarness, forced: bool
+) -> None:
+    harness, blocks, ran = make_harness(2), threading.Event(), threading.Event()
+
+    async def block() -> None:
+        blocks.set()
+        harness.gate.wait()
+
+    async def record_run() -> None:
+        ran.set()
+
+    (blocker,) = harness.submit(block)
+    assert blocks.wait(SECONDS)
+    (behind,) = harness.submit(record_run)
+    harness.wait(lambda: behind.phase is Phase.RUNNING, "the job is waiting for the event loop")
+    assert harness.supervisor.cancel(behind, forced=forced)
+    assert harness.wait_for_results(behind) == ["cancelled"]
+    harness.gate.set()
+    assert harness.wait_for_results(blocker) == ["done"]
+    harness.wait(lambda: not harness.pool.is_busy, "the cancelled job has returned")
+    assert (ran.is_set(), harness.pool.free_slots) == (False, 2)

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from django_pgqueue.worker.pools.spawn import MessageChannel
+from django_pgqueue.worker.pools.ipc import MessageChannel
 
 
 @pytest.fixture
@@ -97,22 +97,28 @@ def test_invalid_message_raises(junk: bytes, channel_pair: tuple[MessageChannel,
         list(channel.receive())
 
 
-def test_shutdown_unblocks_sending_thread(
+def test_messages_that_do_not_fit_in_the_socket_are_sent_later_in_order(
     channel_pair: tuple[MessageChannel, socket.socket],
 ) -> None:
-    channel, _ = channel_pair
-    errors: list[OSError] = []
+    channel, other = channel_pair
+    sent = ["x" * 5_000_000, "sent while the socket is full"]
+    for message in sent:
+        channel.send_without_blocking(message)
+    channel.flush()
+    assert channel.has_unsent_data
+    receiver, found = MessageChannel(other), []
+    while len(found) < len(sent):
+        assert receiver.wait(10)
+        found += receiver.receive()
+        channel.flush()
+    assert (found, channel.has_unsent_data) == (sent, False)
 
-    def send_large_message() -> None:
-        try:
-            channel.send("x" * 10_000_000)
-        except OSError as error:
-            errors.append(error)
 
-    sender = threading.Thread(target=send_large_message)
-    sender.start()
-    sender.join(0.3)
-    assert sender.is_alive()  # The send blocks because the buffer is full.
-    channel.shutdown()
-    sender.join(10)
-    assert errors and not sender.is_alive()
+def test_unsent_data_is_discarded_when_the_other_end_closes(
+    channel_pair: tuple[MessageChannel, socket.socket],
+) -> None:
+    channel, other = channel_pair
+    channel.send_without_blocking("x" * 5_000_000)
+    other.close()
+    channel.flush()
+    assert not channel.has_unsent_data

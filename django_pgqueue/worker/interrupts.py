@@ -1,11 +1,11 @@
-"""Interrupt a job that has reached its timeout, and leave its database connections usable for cleanup.
+"""Interrupt a running task, in the process that runs it, and leave its database connections usable for cleanup.
 
-The worker loop decides when a job has timed out, and the pool calls `interrupt_timed_out_job()` in the process that
-runs the job. If the job is still running after the grace period, the pool abandons or kills it instead.
+`worker.supervisor` decides when a job must stop, and the pool calls the functions here. A synchronous task receives
+an exception in its thread, and an async task's coroutine is cancelled.
 
-The executor calls the task inside a `JobTimeoutScope`. A short-lived thread interrupts the job and cancels its
-queries while holding the scope's lock. The job takes the same lock before it sees the exception and before it
-leaves the scope, so the cancellation cannot hit a cleanup query or a later job.
+The executor calls the task inside an `InterruptScope`. After a timeout, a short-lived thread interrupts the task and
+cancels its queries while holding the scope's lock. The task takes the same lock before it sees the exception and
+before it leaves the scope, so the cancellation cannot hit a cleanup query or a later job.
 
 A thread is never interrupted inside the `logging` module. The exception could leave a handler's lock held, which
 blocks every thread that logs afterwards, or the handler could swallow the exception.
@@ -13,7 +13,6 @@ blocks every thread that logs afterwards, or the handler could swallow the excep
 
 from __future__ import annotations
 
-import asyncio
 import ctypes
 import logging
 import signal
@@ -21,7 +20,6 @@ import sys
 import threading
 import time
 from contextlib import suppress
-from contextvars import ContextVar
 from functools import cache
 from types import FrameType, TracebackType
 from typing import Any
@@ -30,28 +28,34 @@ from django.db import connections
 
 from ..db.driver import discard_running_query
 from ..exceptions import JobTimeout, Retry
-from ..jobs.lease import ClaimedJob
+from ..jobs.claimed_job import ClaimedJob, Phase
+from .event_loops import CoroutineRunner
 
 # How often to check whether a job can be interrupted, and how long a job pauses after a logging call to allow that.
 INTERRUPT_POLL_SECONDS = 0.01
 PAUSE_AFTER_LOGGING_SECONDS = 0.05
+TIMEOUT_SIGNAL = signal.SIGUSR1
 
 _threads_to_pause: set[threading.Thread] = set()
-
-_current_scope: ContextVar[JobTimeoutScope | None] = ContextVar("django_pgqueue_timeout_scope", default=None)
+_open_scopes: dict[ClaimedJob, InterruptScope] = {}  # Each job's thread adds and removes its own scope.
 
 
 def interrupt_timed_out_job(job: ClaimedJob) -> None:
-    """Mark a job that runs in this process as timed out, and interrupt it without blocking the caller."""
-    job.outcome_flags.timed_out_at = time.monotonic()
-    with suppress(RuntimeError):  # Without a thread, the job is still terminated after the grace period.
-        threading.Thread(target=job.run.interrupt, name="pgqueue-timeout", daemon=True).start()
+    """Interrupt a job whose `stop_reason` is a timeout, without blocking the caller."""
+    if (scope := _open_scopes.get(job)) is not None:
+        with suppress(RuntimeError):  # Without a thread, the job is still terminated after the grace period.
+            threading.Thread(
+                target=scope.interrupt_after_timeout, name="pgqueue-timeout", daemon=True
+            ).start()
 
 
-def cancel_current_task_on_timeout() -> None:
-    """Arrange for the current asyncio task to be cancelled if the running job times out."""
-    if (scope := _current_scope.get()) is not None:
-        scope.asyncio_task = asyncio.current_task()
+def cancel_coroutine(job: ClaimedJob) -> bool:
+    """Cancel the job's coroutine. Return False if the job is not running an async task."""
+    scope = _open_scopes.get(job)
+    if scope is None or scope.coroutines is None:
+        return False
+    scope.coroutines.cancel()
+    return True
 
 
 def raise_in_thread(thread: threading.Thread, error: type[BaseException]) -> None:
@@ -112,29 +116,34 @@ def _pause_after_logging_call() -> None:
     time.sleep(PAUSE_AFTER_LOGGING_SECONDS)  # noqa: TID251 (the pause is short)
 
 
-class JobTimeoutScope:
-    """A context manager around the code that a job's timeout may interrupt.
+class InterruptScope:
+    """A context manager around the call of a task, which is the code that the worker may interrupt.
 
     After a timeout, the block raises JobTimeout even if the task returned or raised a different exception.
     Only `Retry` passes through, so that the task can choose when its next attempt starts.
+
+    Args:
+        job: The running job.
+        coroutines: The runner of the task's coroutine, or None if the task is synchronous.
     """
 
-    def __init__(self, job: ClaimedJob, asyncio_task: asyncio.Task[Any] | None = None) -> None:
-        self.asyncio_task = asyncio_task
+    def __init__(self, job: ClaimedJob, coroutines: CoroutineRunner | None) -> None:
+        self.coroutines = coroutines
         self._job = job
         self._lock = threading.RLock()
         self._is_open = True
         self._thread = threading.current_thread()
         # A child process runs jobs on its main thread, where a signal can also interrupt system calls. The test
         # helpers, which track no connections, never interrupt a job.
-        self._uses_signal = self._thread is threading.main_thread() and job.connections is not None
+        self._uses_signal = (
+            coroutines is None and job.connections is not None and self._thread is threading.main_thread()
+        )
 
     def __enter__(self) -> None:
-        _current_scope.set(self)  # Each job has its own context, so this needs no reset.
         if self._uses_signal:
-            self._previous_handler = signal.signal(signal.SIGUSR1, self._handle_signal)
-        self._job.run.interrupt = self._interrupt_job
-        if self._job.outcome_flags.timed_out_at is not None:
+            self._previous_handler = signal.signal(TIMEOUT_SIGNAL, self._handle_signal)
+        _open_scopes[self._job] = self
+        if self._job.is_stopped_by_timeout:
             # The job timed out before it could be interrupted. __exit__() undoes the setup and raises JobTimeout.
             self.__exit__(None, None, None)
 
@@ -146,41 +155,36 @@ class JobTimeoutScope:
     ) -> None:
         with self._lock:
             self._is_open = False
-        self._job.run.interrupt = self.asyncio_task = None
+        _open_scopes.pop(self._job, None)
         if self._uses_signal:
-            signal.signal(signal.SIGUSR1, self._previous_handler or signal.SIG_DFL)
-        if exc_type not in (JobTimeout, Retry) and not self._job.run.completed:
+            signal.signal(TIMEOUT_SIGNAL, self._previous_handler or signal.SIG_DFL)
+        if exc_type not in (JobTimeout, Retry) and self._job.committed is None:
             self._job.raise_if_timed_out()
 
-    def _interrupt_job(self) -> None:
+    def interrupt_after_timeout(self) -> None:
+        """Wait until the task can be interrupted safely, then interrupt it and cancel its queries."""
         job = self._job
         while True:
-            if self.asyncio_task is None:  # A coroutine is only ever cancelled at an await.
+            if self.coroutines is None:  # A coroutine is only ever cancelled at an await.
                 wait_until_thread_is_not_logging(self._thread)
-            if job.run.committing_since is None:  # An interrupted commit would have an unknown result.
+            if job.phase is not Phase.COMMITTING:
                 break
             time.sleep(INTERRUPT_POLL_SECONDS)  # noqa: TID251 (a daemon thread cannot delay shutdown)
         with self._lock:
             if not self._is_open:
                 return
-            if self.asyncio_task is not None:
-                with suppress(RuntimeError):  # The event loop is closed.
-                    self.asyncio_task.get_loop().call_soon_threadsafe(self._cancel_asyncio_task)
+            if self.coroutines is not None:
+                self.coroutines.cancel(guard=self._lock)
             elif self._uses_signal:
-                signal.pthread_kill(self._thread.ident or 0, signal.SIGUSR1)
+                signal.pthread_kill(self._thread.ident or 0, TIMEOUT_SIGNAL)
             else:
                 raise_in_thread(self._thread, self._build_timeout_exception_class())
             # The interruption is already pending, so the job does not see the cancelled query's error.
             if job.connections is not None:
                 job.connections.cancel_queries()
 
-    def _cancel_asyncio_task(self) -> None:
-        with self._lock:
-            if self._is_open and self.asyncio_task is not None:
-                self.asyncio_task.cancel()
-
     def _handle_signal(self, signum: int, frame: FrameType | None) -> None:
-        if self._is_open and self._job.outcome_flags.timed_out_at is not None:
+        if self._is_open and self._job.is_stopped_by_timeout:
             raise self._prepare_timeout_error()
 
     def _build_timeout_exception_class(self) -> type[JobTimeout]:

@@ -1,0 +1,406 @@
+"""`ClaimedJob`, the state of one attempt that a worker's threads share, from the claim until the outcome.
+
+Any thread may read a job's attributes. Only the job's own methods change them, under the job's lock. The thread that
+runs the task moves the job through its phases, the worker loop asks it to stop, and the heartbeat updates the
+validity of its lease. `docs/contributing/architecture.md` has the state diagram.
+
+With the process pool, the parent and the child each have a `ClaimedJob` for the same attempt. The child sends its
+`AttemptSnapshot` to the parent, and the parent sends the `LeaseValidity` and the `StopReason` to the child.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from enum import Enum, auto
+from typing import TYPE_CHECKING, ClassVar, NamedTuple
+
+from ..constants import FencingMode
+from ..db.sessions import ConnectionTracker
+from ..exceptions import JobTimeout
+from ..retry import RetryPolicy
+from .lease import Lease, seconds_since_boot
+from .outcomes import AttemptOutcome
+from .progress import Progress
+
+if TYPE_CHECKING:
+    from .store import JobStore
+
+
+class Phase(Enum):
+    """How far an attempt has come."""
+
+    WAITING = auto()  # The job is claimed, and waits for a slot.
+    IMPORTING = auto()  # A slot is importing the task. Only the first job of a task in a process does this.
+    RUNNING = auto()  # The task or its middleware is running.
+    FENCED = auto()  # The task is in a fence() or once() transaction, which has locked the job's row.
+    COMPLETING = auto()  # The task is in a complete() transaction, which has locked the job's row.
+    COMMITTING = auto()  # Either transaction is committing. An interruption would leave its result unknown.
+    COMMITTED = auto()  # complete() has committed, so the job is done. The rest of the task is running.
+    ENDED = auto()  # The outcome is decided. A task that is still running has been abandoned.
+
+
+class StopReason(Enum):
+    """Why the worker has told an attempt to stop."""
+
+    CANCEL = auto()
+    TIMEOUT = auto()
+    SHUTDOWN = auto()  # The shutdown timeout has passed.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AttemptOptions:
+    """The options of one attempt, combined from those of the job, its task and the backend.
+
+    Attributes:
+        lease: The lease duration. None keeps the duration with which the job was claimed.
+        fencing: The fencing mode.
+        timeout: The time limit in seconds, or None.
+        timeout_grace: The seconds for which the task may clean up after its timeout.
+        backoff: The task's retry policy. None means the backend's policy.
+        no_retry_on: The exception classes that the task does not retry.
+        extended_types: Whether the task's result may contain types such as UUID and Decimal.
+    """
+
+    lease: timedelta | None = None
+    fencing: FencingMode = FencingMode.TOKEN
+    timeout: float | None = None
+    timeout_grace: float = 0.0
+    backoff: RetryPolicy | None = None
+    no_retry_on: tuple[type[BaseException], ...] = ()
+    extended_types: bool = False
+
+
+class LeaseValidity(NamedTuple):
+    """What the worker knows about its ownership of a job. Times are in seconds since the host booted.
+
+    Attributes:
+        renewed_until: When the lease expires, according to its latest renewal.
+        deadline: The earliest time at which another worker could reclaim the job. This is later than
+            `renewed_until` while the job's row is locked.
+        is_lost: Whether a renewal or one of the task's own writes was rejected.
+        seen_done_at: When the heartbeat first found the job done under this claim.
+    """
+
+    renewed_until: float
+    deadline: float
+    is_lost: bool = False
+    seen_done_at: float | None = None
+
+
+class CommittedResult(NamedTuple):
+    """What a task's `complete()` block has saved: the result as JSON text, and the finish time."""
+
+    result: str | None
+    finished_at: datetime | None
+
+    def __repr__(self) -> str:
+        """Omit the result, so that it does not appear in logs and tracebacks."""
+        return f"<CommittedResult at {self.finished_at}>"
+
+
+class AttemptSnapshot(NamedTuple):
+    """The attributes of a `ClaimedJob` that change while its task runs."""
+
+    phase: Phase
+    started_at: float | None
+    options: AttemptOptions
+    committed: CommittedResult | None
+    progress: Progress | None
+
+
+class ClaimedJob:
+    """A job that this worker has claimed, and the state of its attempt.
+
+    Args:
+        lease: The lease that the claim returned.
+        sent_at: When the claim was sent to the database, in seconds since the host booted.
+        stopping: The event that is set when the worker starts to shut down.
+        using: The alias of the job's database.
+    """
+
+    # An alternative store for jobs that are not in the database.
+    store: ClassVar[JobStore | None] = None
+
+    # The initial values are class attributes, because most jobs change few of them. Times are monotonic.
+    phase = Phase.WAITING
+    options = AttemptOptions()
+    started_at: float | None = None  # When the timeout started to count.
+    commit_started_at = 0.0  # Valid in the COMMITTING phase.
+    stop_reason: StopReason | None = None
+    stop_requested_at = 0.0  # Valid once `stop_reason` is set.
+    connections: ConnectionTracker | None = None  # Set in the process that runs the job, except in tests.
+    progress: Progress | None = None
+    conflict: BaseException | None = None  # A transaction conflict that does not use up the attempt.
+    committed: CommittedResult | None = None
+    outcome: AttemptOutcome | None = None  # Valid in the ENDED phase. None if there is nothing to save.
+    _saved_progress: Progress | None = None
+    _observer: Callable[[ClaimedJob, Phase, Phase], object] | None = None
+
+    def __init__(self, lease: Lease, *, sent_at: float, stopping: threading.Event, using: str) -> None:
+        self.lease = lease
+        self.using = using
+        self.held_since = sent_at
+        self.stopping = stopping
+        expires_at = sent_at + lease.duration.total_seconds()
+        self.validity = LeaseValidity(expires_at, expires_at)
+        self._lock = threading.RLock()  # Reentrant, because a child process's signal handlers use the job.
+
+    def observe(self, observer: Callable[[ClaimedJob, Phase, Phase], object]) -> None:
+        """Call `observer(job, old phase, new phase)` after each change of phase, on the thread that made it."""
+        with self._lock:
+            self._observer = observer
+
+    # The phases, in order.
+
+    def start_import(self, options: AttemptOptions) -> bool:
+        """Enter the IMPORTING phase, limited by `options.timeout`. Return False if the job must not start."""
+        return self._start(Phase.IMPORTING, options)
+
+    def start(self, options: AttemptOptions) -> bool:
+        """Enter the RUNNING phase and start the timeout. Return False if the job must not start."""
+        return self._start(Phase.RUNNING, options)
+
+    def _start(self, phase: Phase, options: AttemptOptions) -> bool:
+        with self._lock:
+            previous = self.phase
+            if previous is Phase.ENDED or self.stop_reason is not None:
+                return False
+            self._set_options(options)
+            self.started_at, self.phase = time.monotonic(), phase
+        if self._observer is not None:
+            self._observer(self, previous, phase)
+        return True
+
+    def begin_transaction(self, *, completes_job: bool) -> None:
+        """Enter the COMPLETING or FENCED phase, after the task's transaction has locked the job's row."""
+        self._change_phase(Phase.COMPLETING if completes_job else Phase.FENCED)
+
+    def begin_commit(self) -> None:
+        """Enter the COMMITTING phase. A timeout or a cancellation waits until this phase ends."""
+        self.restart_commit_timer()
+        self._change_phase(Phase.COMMITTING)
+
+    def restart_commit_timer(self) -> None:
+        """Count the wait for the reply to COMMIT from now."""
+        with self._lock:
+            self.commit_started_at = time.monotonic()
+
+    def end_transaction(self) -> None:
+        """Return to the RUNNING phase, unless the transaction has completed the job."""
+        self._change_phase(Phase.RUNNING)
+
+    def record_completion(self, committed: CommittedResult) -> None:
+        """Enter the COMMITTED phase, after the task's `complete()` block has committed."""
+        with self._lock:
+            self.committed = committed
+        self._change_phase(Phase.COMMITTED)
+
+    def _change_phase(self, phase: Phase) -> None:
+        with self._lock:
+            previous = self.phase
+            if previous in (phase, Phase.COMMITTED, Phase.ENDED):
+                return
+            self.phase = phase
+        if self._observer is not None:
+            self._observer(self, previous, phase)
+
+    def end(self, outcome: AttemptOutcome | None, *, only_in: Phase | None = None) -> bool:
+        """End the attempt. This is the only way to decide an outcome, and only the first call has an effect.
+
+        If the task has committed its completion, the outcome is that completion, whatever the caller passes.
+
+        Args:
+            outcome: The outcome to save, or None if there is nothing to save because the lease is lost.
+            only_in: If given, end the attempt only if it is in this phase.
+
+        Returns:
+            Whether this call ended the attempt.
+        """
+        with self._lock:
+            previous = self.phase
+            if previous is Phase.ENDED or (only_in is not None and only_in is not previous):
+                return False
+            if self.committed is not None:
+                outcome = self.build_committed_outcome()
+            elif self.progress is not None and outcome is not None and outcome.progress is None:
+                outcome = outcome._replace(progress=self.unsaved_progress)
+            self.outcome, self.phase = outcome, Phase.ENDED
+        if self._observer is not None:
+            self._observer(self, previous, Phase.ENDED)
+        return True
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the outcome is decided. On the task's own thread, this means that the task is abandoned."""
+        return self.phase is Phase.ENDED
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether nothing can change the outcome, because the attempt has ended or the job is done."""
+        return self.phase in (Phase.COMMITTED, Phase.ENDED)
+
+    @property
+    def has_locked_row(self) -> bool:
+        """Whether a transaction of the task holds the lock on the job's row."""
+        return self.phase in (Phase.FENCED, Phase.COMPLETING, Phase.COMMITTING)
+
+    @property
+    def elapsed_seconds(self) -> float:
+        """The seconds since the task started, or 0 if it has not started."""
+        return 0.0 if self.started_at is None else time.monotonic() - self.started_at
+
+    def build_committed_outcome(self) -> AttemptOutcome:
+        """Return the outcome that the task's `complete()` block has already saved."""
+        assert self.committed is not None
+        result, finished_at = self.committed
+        return AttemptOutcome(self.lease, self.elapsed_seconds, result, finished_at=finished_at)
+
+    # Stopping.
+
+    def request_stop(self, reason: StopReason) -> None:
+        """Record why the attempt must stop. This does not interrupt the task.
+
+        A timeout replaces a cancellation that the task has ignored, and nothing replaces a timeout.
+        """
+        with self._lock:
+            if self.stop_reason not in (reason, StopReason.TIMEOUT):
+                self.stop_requested_at, self.stop_reason = time.monotonic(), reason
+
+    @property
+    def is_cancel_requested(self) -> bool:
+        """Whether the attempt must stop because the job was cancelled."""
+        return self.stop_reason is StopReason.CANCEL
+
+    @property
+    def is_stopped_by_timeout(self) -> bool:
+        """Whether the worker has told the attempt to stop because of its timeout."""
+        return self.stop_reason is StopReason.TIMEOUT
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the task has run for longer than its timeout, and is not committing."""
+        timeout = self.options.timeout
+        return (
+            timeout is not None
+            and self.phase not in (Phase.COMMITTING, Phase.ENDED)
+            and self.elapsed_seconds > timeout
+        )
+
+    def restart_timeout(self) -> None:
+        """Count the timeout from now, because the task has been waiting for the worker and has not run yet."""
+        with self._lock:
+            self.started_at = time.monotonic()
+
+    def build_timeout_error(self) -> JobTimeout:
+        """Return the exception that reports the job's timeout."""
+        return JobTimeout(f"the job ran for longer than its timeout of {self.options.timeout:g} s")
+
+    def raise_if_timed_out(self) -> None:
+        """Raise JobTimeout if the worker has told the attempt to stop because of its timeout."""
+        if self.stop_reason is StopReason.TIMEOUT:
+            raise self.build_timeout_error()
+
+    # The validity of the lease. Times are in seconds since the host booted.
+
+    def record_renewal(self, *, sent_at: float) -> None:
+        """Record that a renewal, which was sent to the database at `sent_at`, has succeeded."""
+        expires_at = sent_at + self.lease.duration.total_seconds()
+        self.set_validity(LeaseValidity(expires_at, expires_at))
+
+    def record_locked_row(self, *, sent_at: float) -> None:
+        """Record that a renewal skipped the job's locked row, which no other worker can reclaim either."""
+        with self._lock:
+            self.validity = self.validity._replace(deadline=sent_at + self.lease.duration.total_seconds())
+
+    def record_lost_lease(self) -> None:
+        """Record that the worker no longer owns the job."""
+        with self._lock:
+            self.validity = self.validity._replace(is_lost=True)
+
+    def record_seen_done(self) -> None:
+        """Record that the heartbeat has found the job done, although the task has not reported that."""
+        with self._lock:
+            if self.validity.seen_done_at is None:
+                self.validity = self.validity._replace(seen_done_at=seconds_since_boot())
+
+    def set_validity(self, validity: LeaseValidity) -> None:
+        """Replace what is known about the lease."""
+        with self._lock:
+            self.validity = validity
+
+    @property
+    def is_lease_possibly_lost(self) -> bool:
+        """Whether the lease is known to be lost, or may have expired because it was not renewed in time."""
+        return self.validity.is_lost or seconds_since_boot() > self.validity.deadline
+
+    @property
+    def is_lease_valid(self) -> bool:
+        """Whether the lease is known to be valid. It can expire before the job starts, as in a suspended process."""
+        return not self.validity.is_lost and seconds_since_boot() < self.validity.renewed_until
+
+    @property
+    def has_missed_start_deadline(self) -> bool:
+        """Whether this is the job's first attempt and the deadline for starting it has passed."""
+        expires_in = self.lease.expires_in
+        return (
+            expires_in is not None
+            and self.lease.attempt == 1
+            and seconds_since_boot() - self.held_since >= expires_in
+        )
+
+    # Other facts about the attempt.
+
+    def attach_connections(self, connections: ConnectionTracker) -> None:
+        """Record the database connections of the job's slot, so that other threads can interrupt its queries."""
+        with self._lock:
+            self.connections = connections
+
+    def record_conflict(self, error: BaseException) -> None:
+        """Record a transaction conflict that does not use up the attempt if the task lets it propagate."""
+        with self._lock:
+            self.conflict = error
+
+    def report_progress(self, progress: Progress) -> None:
+        """Record the task's latest progress report."""
+        with self._lock:
+            self.progress = progress
+
+    def record_saved_progress(self, progress: Progress) -> None:
+        """Record that a progress report does not need to be saved again."""
+        with self._lock:
+            self._saved_progress = progress
+
+    @property
+    def unsaved_progress(self) -> Progress | None:
+        """The task's latest progress report, or None if there is nothing new to save."""
+        progress = self.progress
+        return None if progress is self._saved_progress else progress
+
+    def get_snapshot(self) -> AttemptSnapshot:
+        """Return the state that a child process reports to its parent."""
+        with self._lock:
+            return AttemptSnapshot(self.phase, self.started_at, self.options, self.committed, self.progress)
+
+    def apply_snapshot(self, snapshot: AttemptSnapshot) -> None:
+        """Copy the state that a child process has reported, unless the attempt has ended in either process."""
+        with self._lock:
+            previous = self.phase
+            if Phase.ENDED in (previous, snapshot.phase):
+                return
+            self._set_options(snapshot.options)
+            self.started_at, self.committed = snapshot.started_at, snapshot.committed
+            if snapshot.progress != self.progress:
+                self.progress = snapshot.progress
+            self.phase = snapshot.phase
+        if self._observer is not None and snapshot.phase is not previous:
+            self._observer(self, previous, snapshot.phase)
+
+    def _set_options(self, options: AttemptOptions) -> None:
+        self.options, lease = options, self.lease
+        if options.lease is not None or options.fencing is not lease.fencing:
+            # The next heartbeat applies a changed duration in the database.
+            self.lease = lease._replace(duration=options.lease or lease.duration, fencing=options.fencing)

@@ -1,0 +1,79 @@
+"""Set up a process that runs jobs: the worker itself with the thread pool, or each child of the process pool.
+
+Both call the same functions here, so that a job finds the same receivers, connections and event loop in either pool.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from importlib import import_module
+
+from django.dispatch import Signal
+
+from ..conf import Options
+from ..db.connections import close_all_connections
+from ..db.routing import use_database
+from ..db.sessions import configure_worker_connections
+from ..log import enable_line_buffering
+from ..models import Worker
+from ..signals import send_signal, worker_process_started, worker_process_stopped
+from ..tasks.registry import discover_tasks
+from ..tasks.schedules import get_declared_schedules
+from .cleanup import IDLE_CONNECTIONS
+from .event_loops import SharedEventLoop, call_and_clear_leaked_loop
+
+EVENT_LOOP_STOP_SECONDS = 0.5
+
+
+def import_project(*, modules: Sequence[str] = (), log_errors: bool = True) -> None:
+    """Import the project's tasks, and with them any signal receivers in their modules. Django must be set up.
+
+    Args:
+        modules: Other modules to import first. A child passes those that its parent has imported.
+        log_errors: Whether to log the task modules that cannot be imported.
+    """
+    enable_line_buffering()
+    for name in modules:
+        with suppress(Exception):  # Not every entry of sys.modules can be imported.
+            import_module(name)
+    discover_tasks(log_errors=log_errors)
+    get_declared_schedules()  # Imports the tasks that the SCHEDULES option names.
+
+
+@contextmanager
+def manage_connections(backend: Options, *, lease: timedelta, name: str, slots: int) -> Iterator[None]:
+    """Configure the connections that this process opens during the block, and let its jobs reuse them."""
+    with (
+        configure_worker_connections(lease=lease, name=name, slots=slots),
+        IDLE_CONNECTIONS.connection_reuse_scope(name=name, slots=slots, enabled=backend.reuse_connections),
+    ):
+        yield
+
+
+@contextmanager
+def run_jobs_in_this_process(event_loop: SharedEventLoop, *, worker: str, using: str) -> Iterator[None]:
+    """Enclose all of a process's jobs with its start and stop signals, and stop its event loop afterwards."""
+    with send_signals_around(worker_process_started, worker_process_stopped, worker, using):
+        try:
+            yield
+        finally:
+            event_loop.stop(EVENT_LOOP_STOP_SECONDS)
+
+
+@contextmanager
+def send_signals_around(started: Signal, stopped: Signal, worker: str, using: str) -> Iterator[None]:
+    """Send one signal before the block and one after it, and close any connections that the receivers open."""
+
+    def send(signal: Signal) -> None:
+        if signal.has_listeners(Worker):
+            with use_database(using):
+                call_and_clear_leaked_loop(send_signal, signal, Worker, worker=worker)
+            close_all_connections()
+
+    send(started)
+    try:
+        yield
+    finally:
+        send(stopped)

@@ -1,0 +1,151 @@
+"""A thread pool in the test process, with the real executor and supervisor, whose jobs call plain functions."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from inspect import iscoroutinefunction
+from typing import Any
+
+import pytest
+
+from django_pgqueue import task
+from django_pgqueue.conf import parse_backend_options
+from django_pgqueue.jobs.claimed_job import ClaimedJob
+from django_pgqueue.jobs.outcomes import AttemptOutcome
+from django_pgqueue.worker.event_loops import SharedEventLoop
+from django_pgqueue.worker.executor import JobExecutor
+from django_pgqueue.worker.leases import LeaseRegistry
+from django_pgqueue.worker.pools.threads import ThreadPool
+from django_pgqueue.worker.supervisor import JobSupervisor
+from testproject.lab.waiting import until
+from tests.worker.factories import make_claimed_job, make_lease
+
+SECONDS = 30.0
+TIMEOUT = timedelta(seconds=0.5)
+
+Body = Callable[[], Any]
+_bodies: list[Body] = []
+
+
+@task
+def call(index: int) -> None:
+    _bodies[index]()
+
+
+@task
+async def acall(index: int) -> None:
+    await _bodies[index]()
+
+
+@task(timeout=TIMEOUT, timeout_grace=timedelta(0))
+async def acall_with_timeout(index: int) -> None:
+    await _bodies[index]()
+
+
+@task(timeout=TIMEOUT, timeout_grace=timedelta(minutes=5))
+async def acall_with_grace(index: int) -> None:
+    await _bodies[index]()
+
+
+class PoolHarness:
+    """A started ThreadPool. The test's thread acts as the worker loop, and enforces timeouts while it waits."""
+
+    def __init__(self, size: int) -> None:
+        backend = parse_backend_options("default", {})
+        self.gate = threading.Event()  # For jobs to block on. It is set after the test.
+        self.event_loop = SharedEventLoop()
+        self.registry = LeaseRegistry(threading.Event())
+        self.pool = ThreadPool(size, executor=JobExecutor(backend, event_loop=self.event_loop), name="a pool")
+        self.supervisor = JobSupervisor(registry=self.registry, pool=self.pool, backend=backend)
+        self._outcomes: list[AttemptOutcome] = []
+        self._job_count = 0
+        self.pool.start()
+
+    def create_job(self, body: Body, task: Any = None) -> ClaimedJob:
+        """Return a job that calls `body` from `task`. Job IDs count from 0."""
+        task = task or (acall if iscoroutinefunction(body) else call)
+        payload = json.dumps({"args": [len(_bodies)], "kwargs": {}})
+        _bodies.append(body)
+        self._job_count += 1
+        return make_claimed_job(
+            make_lease(job_id=self._job_count - 1, task=task.module_path, payload=payload)
+        )
+
+    def submit(self, *bodies: Body, task: Any = None) -> list[ClaimedJob]:
+        """Submit a job for each function, all in one batch."""
+        jobs = self.registry.add([self.create_job(body, task) for body in bodies])
+        self.pool.submit(jobs)
+        return jobs
+
+    def run(self, *bodies: Body, task: Any = None) -> None:
+        """Run a job for each function, and assert that all succeed."""
+        assert self.wait_for_results(*self.submit(*bodies, task=task)) == ["done"] * len(bodies)
+
+    def wait(self, condition: Callable[[], object], what: str) -> None:
+        within, every = timedelta(seconds=SECONDS), timedelta(milliseconds=2)
+        until(condition, what, within=within, every=every, on_poll=self.supervisor.enforce_timeouts)
+
+    def wait_for_results(self, *jobs: ClaimedJob) -> list[str]:
+        """Wait for the attempts to end, and describe their outcomes."""
+        self.wait(lambda: all(job.has_ended for job in jobs), "the jobs have ended")
+        return [describe_outcome(job.outcome) for job in jobs]
+
+    @property
+    def ended(self) -> list[int]:
+        """The IDs of the jobs that have an outcome, in the order in which they ended."""
+        self._outcomes += self.registry.pop_pending_outcomes()
+        return [outcome.lease.job_id for outcome in self._outcomes]
+
+    def stop(self) -> None:
+        self.gate.set()
+        self.pool.stop(timeout=10)
+        self.event_loop.stop(timeout=10)
+        self.wait(lambda: not self.pool.is_busy, "the abandoned jobs have returned")
+        assert get_loop_threads() == []
+
+
+MakeHarness = Callable[[int], PoolHarness]
+
+
+@pytest.fixture
+def make_harness() -> Iterator[MakeHarness]:
+    """Yield a function that starts a pool of the given size."""
+    created: list[PoolHarness] = []
+
+    def make(size: int) -> PoolHarness:
+        created.append(PoolHarness(size))
+        return created[-1]
+
+    yield make
+    for each in created:
+        each.stop()
+    _bodies.clear()
+
+
+def describe_outcome(outcome: AttemptOutcome | None) -> str:
+    """Return the kind of failure, or else "done", "released", "snoozed" or "nothing to save"."""
+    if outcome is None:
+        return "nothing to save"
+    if outcome.kind is not None:
+        return str(outcome.kind)
+    return {"ready": "released", "scheduled": "snoozed"}.get(outcome.state, str(outcome.state))
+
+
+def get_loop_threads() -> list[threading.Thread]:
+    return [thread for thread in threading.enumerate() if thread.name == "pgqueue-coroutines"]
+
+
+def fail_to_start_thread(thread: threading.Thread) -> None:
+    """Stand in for `Thread.start()` on a system that is out of threads."""
+    raise RuntimeError("can't start new thread")
+
+
+def noop() -> None:
+    pass
+
+
+async def anoop() -> None:
+    pass
