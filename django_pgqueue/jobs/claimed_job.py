@@ -74,6 +74,9 @@ class AttemptOptions:
     extended_types: bool = False
 
 
+_NO_OPTIONS = AttemptOptions()
+
+
 class LeaseValidity(NamedTuple):
     """What the worker knows about its ownership of a job. Times are in seconds since the host booted.
 
@@ -125,21 +128,6 @@ class ClaimedJob:
     # An alternative store for jobs that are not in the database.
     store: ClassVar[JobStore | None] = None
 
-    # The initial values are class attributes, because most jobs change few of them. Times are monotonic.
-    phase = Phase.WAITING
-    options = AttemptOptions()
-    started_at: float | None = None  # When the timeout started to count.
-    commit_started_at = 0.0  # Valid in the COMMITTING phase.
-    stop_reason: StopReason | None = None
-    stop_requested_at = 0.0  # Valid once `stop_reason` is set.
-    connections: ConnectionTracker | None = None  # Set in the process that runs the job, except in tests.
-    progress: Progress | None = None
-    conflict: BaseException | None = None  # A transaction conflict that does not use up the attempt.
-    committed: CommittedResult | None = None
-    outcome: AttemptOutcome | None = None  # Valid in the ENDED phase. None if there is nothing to save.
-    _saved_progress: Progress | None = None
-    _observer: Callable[[ClaimedJob, Phase, Phase], object] | None = None
-
     def __init__(self, lease: Lease, *, sent_at: float, stopping: threading.Event, using: str) -> None:
         self.lease = lease
         self.using = using
@@ -148,6 +136,20 @@ class ClaimedJob:
         expires_at = sent_at + lease.duration.total_seconds()
         self.validity = LeaseValidity(expires_at, expires_at)
         self._lock = threading.RLock()  # Reentrant, because a child process's signal handlers use the job.
+        # The times below are on the monotonic clock.
+        self.phase = Phase.WAITING
+        self.options = _NO_OPTIONS
+        self.started_at: float | None = None  # When the timeout started to count.
+        self.commit_started_at = 0.0  # Valid in the COMMITTING phase.
+        self.stop_reason: StopReason | None = None
+        self.stop_requested_at = 0.0  # Valid once `stop_reason` is set.
+        self.connections: ConnectionTracker | None = None  # Set when a slot runs the job.
+        self.progress: Progress | None = None
+        self.conflict: BaseException | None = None  # A transaction conflict that does not use up the attempt.
+        self.committed: CommittedResult | None = None
+        self.outcome: AttemptOutcome | None = None  # Set by end().
+        self._saved_progress: Progress | None = None
+        self._observer: Callable[[ClaimedJob, Phase, Phase], object] | None = None
 
     def observe(self, observer: Callable[[ClaimedJob, Phase, Phase], object]) -> None:
         """Call `observer(job, old phase, new phase)` after each change of phase, on the thread that made it."""

@@ -61,16 +61,17 @@ class JobSupervisor:
     def cancel(self, job: ClaimedJob, *, forced: bool) -> bool:
         """Act on a request to cancel a job. Return False if the caller must try again shortly."""
         job.request_stop(StopReason.CANCEL)
-        if job.is_finished:
+        phase = job.phase
+        if phase in (Phase.COMMITTED, Phase.ENDED):
             return True
-        if job.phase is Phase.COMMITTING:
+        if phase is Phase.COMMITTING:
             return False  # After the commit, the job is either done or can be cancelled.
         # The row has a cancellation request, so releasing the job cancels it instead of making it ready.
         if self._terminate(job, AttemptOutcome.released(job.lease), only_in=Phase.WAITING):
             action = "the job had not started and will not run"
         elif forced or self._pool.terminates_cancelled_jobs:
-            if not self._terminate(job, build_cancelled_outcome(job)):
-                return True
+            if not self._terminate(job, build_cancelled_outcome(job), only_in=phase):
+                return False  # The job has just moved on, perhaps to a commit.
             action = "the job was interrupted"
         elif job.is_cancel_requested and self._pool.interrupt(job):  # Not during the cleanup after a timeout.
             action = "CancelledError is raised in its coroutine"
@@ -94,14 +95,14 @@ class JobSupervisor:
     def release_running_jobs(self) -> None:
         """End every remaining attempt at the shutdown timeout, even during a commit.
 
-        The tasks keep running until the process exits. If a task's transaction has locked the job's row, the release
-        is saved only if that transaction ends in time without completing the job.
+        This does not interrupt the tasks, which `Pool.stop()` and the process's exit do afterwards. If a task's
+        transaction has locked the job's row, the release is saved only if that transaction ends in time without
+        completing the job.
         """
         for job in self._registry.get_jobs():
             lease = job.lease
             if job.is_overdue:  # A job that has exceeded its own timeout fails instead.
                 self._terminate_overdue_job(job)
-                continue
             job.request_stop(StopReason.SHUTDOWN)
             job.end(AttemptOutcome.released(lease), only_in=Phase.WAITING)
             if (
@@ -126,7 +127,9 @@ class JobSupervisor:
 
     def _terminate_overdue_job(self, job: ClaimedJob) -> None:
         job.request_stop(StopReason.TIMEOUT)
-        if self._terminate(job, build_timeout_outcome(job, self._backend)) and job.committed:
+        if (phase := job.phase) is Phase.COMMITTING:
+            return  # The commit began after the job was found overdue.
+        if self._terminate(job, build_timeout_outcome(job, self._backend), only_in=phase) and job.committed:
             logger.warning(
                 "Job %s (%s): terminated; it was already saved as done but kept running past its timeout of %g s",
                 job.lease.job_id,
