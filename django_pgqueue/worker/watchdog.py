@@ -18,10 +18,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from ..jobs.claimed_job import ClaimedJob
 from ..log import log_extra, logger
 from .service import ServiceThread
+
+if TYPE_CHECKING:
+    from ..jobs.claimed_job import ClaimedJob
 
 PING_INTERVAL_SECONDS = 0.5
 MIN_STALL_TIMEOUT = timedelta(seconds=3)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -112,8 +113,14 @@ def test_row_error_stops_only_its_own_step_until_the_trigger_is_dropped(
     harness.wait_state(held, "done")
     other_step = "exhaust" if step == "claim" else "claim"
     harness.wait_state(harness.enqueue("noop", **STEPS[other_step][0]), STEPS[other_step][2])
+
+    def count_refusals() -> int:
+        return harness.sql("SELECT last_value FROM refusals")[0]["last_value"]
+
+    # A step is retried about once per poll interval of 0.1 s: in the combined transaction, and then on its own.
+    before, since = count_refusals(), time.monotonic()
     harness.assert_remains_true(
-        lambda: harness.sql("SELECT last_value FROM refusals")[0]["last_value"] < 30,
+        lambda: count_refusals() - before < 6 + 25 * (time.monotonic() - since),
         1.2,
         "retries are spaced out",
     )
