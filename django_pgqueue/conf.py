@@ -347,6 +347,11 @@ def get_project_module_names() -> set[str]:
     return packages | {*get_task_modules()}
 
 
+def get_root_urlconf() -> object:
+    """Return the ROOT_URLCONF setting, or None if the project has none."""
+    return getattr(settings, "ROOT_URLCONF", None)
+
+
 def get_settings_module_name() -> str | None:
     """Return the name of the settings module, or None if the settings were configured without one."""
     return getattr(settings, "SETTINGS_MODULE", None) or os.environ.get(ENVIRONMENT_VARIABLE)

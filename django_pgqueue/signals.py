@@ -15,7 +15,8 @@ from typing import Any
 from django.dispatch import Signal
 
 from .compat import TASKS_PACKAGE
-from .log import has_handler_for_log_level
+from .conf import is_debug
+from .log import get_console_log_levels, has_handler_for_log_level, log_extra, logger
 
 _LOGGER = logging.getLogger(TASKS_PACKAGE)
 _BUILTIN_RECEIVERS_MODULE = f"{TASKS_PACKAGE}.signals"
@@ -57,9 +58,21 @@ def send_signal(signal: Signal, sender: Any, **named: Any) -> None:
 
     def send() -> None:
         with suppress(BaseException):  # send_robust() does not catch SystemExit.
-            signal.send_robust(sender, **named)
+            _log_receiver_errors(signal.send_robust(sender, **named))
 
     (SIGNAL_DISPATCHER.get() or _send_signal_immediately)(send)
+
+
+def _log_receiver_errors(responses: list[tuple[Any, Any]]) -> None:
+    """Repeat Django's log records of failed receivers in a worker's default output, which would not show them."""
+    for receiver, response in responses:
+        if isinstance(response, Exception) and get_console_log_levels() is not None and not is_debug():
+            logger.error(
+                "The signal receiver %s raised an exception",
+                getattr(receiver, "__qualname__", type(receiver).__qualname__),
+                exc_info=response,
+                extra=log_extra("receiver_failed"),
+            )
 
 
 def _send_signal_immediately(send: Callable[[], None]) -> None:

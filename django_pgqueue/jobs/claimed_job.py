@@ -158,9 +158,9 @@ class ClaimedJob:
 
     # The phases, in order.
 
-    def start_import(self, options: AttemptOptions) -> bool:
-        """Enter the IMPORTING phase, limited by `options.timeout`. Return False if the job must not start."""
-        return self._start(Phase.IMPORTING, options)
+    def start_import(self, options: AttemptOptions) -> None:
+        """Enter the IMPORTING phase, which is limited by `options.timeout`."""
+        self._start(Phase.IMPORTING, options)
 
     def start(self, options: AttemptOptions) -> bool:
         """Enter the RUNNING phase and start the timeout. Return False if the job must not start."""
@@ -266,10 +266,10 @@ class ClaimedJob:
     def request_stop(self, reason: StopReason) -> None:
         """Record why the attempt must stop. This does not interrupt the task.
 
-        A timeout replaces a cancellation that the task has ignored, and nothing replaces a timeout.
+        A later reason replaces an earlier one, unless that is a timeout or the attempt has ended.
         """
         with self._lock:
-            if self.stop_reason not in (reason, StopReason.TIMEOUT):
+            if self.phase is not Phase.ENDED and self.stop_reason not in (reason, StopReason.TIMEOUT):
                 self.stop_requested_at, self.stop_reason = time.monotonic(), reason
 
     @property

@@ -197,18 +197,20 @@ class JobContext(TaskContext):
         return self.claimed_job.stopping.is_set()
 
     def check(self) -> None:
-        """Raise an exception if the job was cancelled or lost its lease.
+        """Raise an exception if the job was cancelled, has timed out or has lost its lease.
 
         Call this between the steps of a long-running task. It does not query the database.
 
         Raises:
             LeaseLost: If the lease was lost, or has not been renewed for its whole duration.
             JobCancelled: If the worker has received a cancellation request for the job.
+            JobTimeout: If the job has timed out.
         """
         if self.claimed_job.is_lease_possibly_lost:
             raise LeaseLost(self.job_id, self.generation)
         if self.claimed_job.is_cancel_requested:
             raise JobCancelled(self.job_id)
+        self.claimed_job.raise_if_timed_out()
 
     def progress(self, fraction: float, note: str = "") -> None:
         """Report the job's progress.

@@ -171,7 +171,7 @@ def atomic_with_job_completion(claimed_job: ClaimedJob, result: Any = None) -> I
             pid = store.get_backend_pid(claimed_job)
             yield completion
             claimed_job.begin_commit()
-            claimed_job.raise_if_timed_out()  # From here on, no timeout can arrive until the commit has ended.
+            claimed_job.raise_if_timed_out()  # A later timeout waits for the commit.
             _raise_if_marked_for_rollback(connection)
             lease = claimed_job.lease
             if lease.is_strict:  # Expiry was checked when the row was locked, and the lock is still held.

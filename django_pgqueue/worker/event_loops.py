@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import os
 import queue
 import threading
 import time
@@ -38,20 +39,31 @@ R = TypeVar("R")
 BLOCKED_AFTER_SECONDS = 1.0
 WAIT_POLL_SECONDS = 0.02
 CANCEL_GRACE_SECONDS = 0.1
+# asyncio.to_thread() gets a thread for each slot and these spare ones, or Python's default number if that is higher.
+SPARE_HELPER_THREADS = 4
 NO_LOOP_DELAY = timedelta(seconds=1)
 
 _CURRENT_JOB: ContextVar[ClaimedJob | None] = ContextVar("django_pgqueue_async_job", default=None)
 
 
 class _ThreadState(threading.local):
-    remembers_loop = False  # See forget_shared_loop().
+    last_loop: EventLoopThread | None = None  # See forget_shared_loop().
 
 
 _current_thread = _ThreadState()
+_runners: dict[ClaimedJob, CoroutineRunner] = {}  # The jobs whose slot is waiting for a coroutine.
+
+
+def cancel_coroutine(job: ClaimedJob) -> bool:
+    """Cancel the coroutine that the job's slot is waiting for. Return False if there is none."""
+    runner = _runners.get(job)
+    if runner is not None:
+        runner.cancel()
+    return runner is not None
 
 
 class CoroutineRunner:
-    """Runs the coroutines of one attempt from its slot's thread, and lets other threads cancel the task's.
+    """Runs the coroutines of one attempt from its slot's thread, and lets other threads cancel them.
 
     Args:
         job: The running job.
@@ -61,13 +73,13 @@ class CoroutineRunner:
     def __init__(self, job: ClaimedJob, event_loop: SharedEventLoop | None) -> None:
         self._job = job
         self._event_loop = event_loop
-        self._loop_thread: EventLoopThread | None = (
-            None  # Set while one of the job's coroutines is on that loop.
-        )
-        self._task: asyncio.Task[Any] | None = None  # Used only on the event loop.
+        self._loop_thread: EventLoopThread | None = None  # Set while a coroutine is on that loop.
+        # The asyncio tasks of the task's own coroutine, and of the outermost one, which may be a middleware's.
+        self._task: asyncio.Task[Any] | None = None
+        self._outer_task: asyncio.Task[Any] | None = None
 
     def run_task(self, function: Callable[..., Coroutine[Any, Any, R]], /, *args: Any, **kwargs: Any) -> R:
-        """Like `run()`, for the task's own function, which `cancel()` interrupts."""
+        """Like `run()`, for the task's own function."""
 
         async def await_task() -> R:
             self._task = asyncio.current_task()
@@ -81,30 +93,46 @@ class CoroutineRunner:
 
     def run(self, function: Callable[[], Coroutine[Any, Any, R]]) -> R:
         """Await `function()` on the event loop, and return its result or raise its exception on this thread."""
-        captured: Captured[R] | None = None
         if self._event_loop is None or self._loop_thread is not None:  # A nested call stays on the same loop.
-            return async_to_sync(_await_and_capture)(function, lambda: None).unwrap()
+            return async_to_sync(_await_and_capture)(function).unwrap()
+
+        async def await_outermost(on_started: Callable[[], object]) -> Captured[R]:
+            self._outer_task = asyncio.current_task()
+            on_started()
+            return await _await_and_capture(function)
+
         _CURRENT_JOB.set(self._job)
-        while captured is None:
-            self._loop_thread = self._get_loop_thread(self._event_loop)
-            try:
+        captured: Captured[R] | None = None
+        try:
+            _runners[self._job] = self
+            while captured is None:
+                self._loop_thread = self._get_loop_thread(self._event_loop)
                 captured = self._loop_thread.call_with_loop(
-                    partial(async_to_sync(_await_and_capture), function), while_waiting=self._keep_waiting
+                    async_to_sync(await_outermost), while_waiting=self._keep_waiting
                 )
-            finally:
-                self._loop_thread = None
+        finally:
+            self._loop_thread = None
+            _runners.pop(self._job, None)
         return captured.unwrap()
 
-    def cancel(self, guard: AbstractContextManager[object] | None = None) -> None:
-        """Cancel the task's coroutine from any thread. The loop holds `guard` while it does so."""
+    def cancel(self) -> None:
+        """Cancel the task's coroutine, or that of a middleware that is awaiting something. Thread-safe."""
+        self._cancel_on_loop(lambda: self._task or self._outer_task, nullcontext())
 
-        def cancel_task() -> None:
-            with guard or nullcontext():
-                if self._task is not None:
-                    self._task.cancel()
+    def cancel_task_only(self, guard: AbstractContextManager[object]) -> None:
+        """Cancel the task's coroutine while holding `guard`, and leave middleware running. Thread-safe."""
+        self._cancel_on_loop(lambda: self._task, guard)
+
+    def _cancel_on_loop(
+        self, get_task: Callable[[], asyncio.Task[Any] | None], guard: AbstractContextManager[object]
+    ) -> None:
+        def cancel() -> None:
+            with guard:
+                if (task := get_task()) is not None:
+                    task.cancel()
 
         if (loop_thread := self._loop_thread) is not None:
-            loop_thread.call_soon(cancel_task)
+            loop_thread.call_soon(cancel)
             loop_thread.recover_from_interrupted_job(self._job)
 
     def _get_loop_thread(self, event_loop: SharedEventLoop) -> EventLoopThread:
@@ -155,10 +183,7 @@ class Captured(NamedTuple, Generic[R]):
         return self.value  # type: ignore[return-value]
 
 
-async def _await_and_capture(
-    function: Callable[[], Coroutine[Any, Any, R]], on_started: Callable[[], object]
-) -> Captured[R]:
-    on_started()
+async def _await_and_capture(function: Callable[[], Coroutine[Any, Any, R]]) -> Captured[R]:
     try:
         return Captured(await function())
     except BaseException as error:
@@ -166,9 +191,13 @@ async def _await_and_capture(
 
 
 class SharedEventLoop:
-    """The event loop for the async jobs of one process. It has no thread until a job needs it. Thread-safe."""
+    """The event loop for the async jobs of one process. It has no thread until a job needs it. Thread-safe.
 
-    def __init__(self) -> None:
+    `slots` is the number of jobs that the process runs concurrently.
+    """
+
+    def __init__(self, slots: int = 1) -> None:
+        self._slots = slots
         self._lock = threading.Lock()
         self._threads: list[EventLoopThread] = []  # The last one starts new jobs.
 
@@ -176,9 +205,14 @@ class SharedEventLoop:
         """Return the current loop, and start one if there is none or it is blocked. Raise RuntimeError or OSError."""
         with self._lock:
             if not self._threads or self._threads[-1].is_blocked:
-                replacement = EventLoopThread()
+                replacement = EventLoopThread(self._slots)
                 for replaced in self._threads[-1:]:
                     replaced.stop_after_running_jobs()
+                    logger.warning(
+                        "An interrupted async job is still blocking the event loop, so later jobs get a new loop. "
+                        "Clients that were used on the old loop may fail. Run blocking calls in asyncio.to_thread().",
+                        extra=log_extra("event_loop_replaced"),
+                    )
                 self._threads = [*(each for each in self._threads if each.has_running_threads), replacement]
             return self._threads[-1]
 
@@ -202,13 +236,14 @@ class EventLoopThread:
     raises RuntimeError or OSError if the system is out of threads or file descriptors.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, slots: int = 1) -> None:
+        self._helper_count = max(slots + SPARE_HELPER_THREADS, min(32, (os.cpu_count() or 1) + 4))
         self._loop = asyncio.new_event_loop()
         self._loop.set_task_factory(_create_task)
         # The unfinished calls of the loop's current and former default executors.
         self._helper_calls: dict[Future[Any], ClaimedJob | None] = {}
         self._interrupted_at: dict[ClaimedJob, float] = {}  # Only the loop's thread replaces this dict.
-        self._executor = _ConnectionReleasingExecutor(self._helper_calls)
+        self._executor = _ConnectionReleasingExecutor(self._helper_count, self._helper_calls)
         self._loop.set_default_executor(self._executor)
         # A job cannot leave the loop once async_to_sync() has scheduled it. Only one job at a time is therefore
         # between that call and the start of its coroutine, and the others can still move if the loop blocks.
@@ -244,7 +279,7 @@ class EventLoopThread:
 
         def should_wait() -> bool:
             while_waiting()
-            return not (self.is_blocked or self._is_replaced)
+            return self.is_usable
 
         def allow_next_start() -> None:
             with suppress(IndexError):  # Only the first call releases the lock.
@@ -269,7 +304,7 @@ class EventLoopThread:
             self._loop.call_soon_threadsafe(request_call)
             if (call := executor.wait_for_call(should_wait)) is None:
                 return None
-            _current_thread.remembers_loop = True
+            _current_thread.last_loop = self
             result, context = call()
         finally:
             allow_next_start()
@@ -299,6 +334,11 @@ class EventLoopThread:
         """Whether the loop has not responded since a job was interrupted, for BLOCKED_AFTER_SECONDS."""
         pinged_at = self._pinged_at
         return pinged_at is not None and time.monotonic() - pinged_at > BLOCKED_AFTER_SECONDS
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether the loop is neither blocked nor replaced."""
+        return not (self.is_blocked or self._is_replaced)
 
     @property
     def has_running_threads(self) -> bool:
@@ -344,7 +384,10 @@ class EventLoopThread:
         self._loop.close()
 
     def _respond_and_replace_executor(self, job: ClaimedJob) -> None:
-        old, self._executor = self._executor, _ConnectionReleasingExecutor(self._helper_calls)
+        old, self._executor = (
+            self._executor,
+            _ConnectionReleasingExecutor(self._helper_count, self._helper_calls),
+        )
         self._loop.set_default_executor(self._executor)
         old.shutdown(wait=False)
         with self._lock:
@@ -409,14 +452,15 @@ class _HandOverExecutor(Executor):
                 return None
 
 
-def forget_shared_loop() -> None:
-    """Keep a synchronous task's `async_to_sync()` off the shared loop, if this thread has run an async job.
+def forget_shared_loop(*, only_if_unusable: bool) -> None:
+    """Keep `async_to_sync()` in a job's synchronous code off the loop of this thread's previous async job.
 
     asgiref remembers the loop of the last `sync_to_async()` call that ran on a thread, and ignores a closed loop.
     """
-    if not _current_thread.remembers_loop:
+    last_loop = _current_thread.last_loop
+    if last_loop is None or (only_if_unusable and last_loop.is_usable):
         return
-    _current_thread.remembers_loop = False
+    _current_thread.last_loop = None
     executor = _HandOverExecutor()
     with suppress(OSError), closing(asyncio.new_event_loop()) as loop:
         loop.run_until_complete(sync_to_async(int, thread_sensitive=False, executor=executor)())  # type: ignore[call-overload]
@@ -432,8 +476,8 @@ class _ConnectionReleasingExecutor(ThreadPoolExecutor):
     `calls` receives each unfinished call, with the job that made it.
     """
 
-    def __init__(self, calls: dict[Future[Any], ClaimedJob | None]) -> None:
-        super().__init__(thread_name_prefix="pgqueue-calls")
+    def __init__(self, max_workers: int, calls: dict[Future[Any], ClaimedJob | None]) -> None:
+        super().__init__(max_workers, thread_name_prefix="pgqueue-calls")
         self._calls = calls
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:

@@ -71,7 +71,9 @@ class JobExecutor:
         self._middleware_by_backend = get_middleware_by_backend()
 
     def run(self, job: ClaimedJob) -> AttemptOutcome | None:
-        """Run one attempt of a job, and return its outcome for the caller to pass to `job.end()`. Never raises.
+        """Run one attempt of a job, and return its outcome for the caller to pass to `job.end()`.
+
+        An exception from the task becomes the outcome. Only the interruption of a terminated job can propagate.
 
         Return None if there is nothing to save, for example because the worker has lost the job's lease and
         that is already recorded.
@@ -93,8 +95,7 @@ class JobExecutor:
             loaded = self._loader.load_task(job)
             if not job.start(self._loader.get_options(loaded, job.lease)):
                 return AttemptOutcome.released(job.lease)
-            if not loaded.is_async:
-                forget_shared_loop()
+            forget_shared_loop(only_if_unusable=loaded.is_async)
             args, kwargs = load_arguments(loaded.task, job.lease)
             send_task_started(job.lease, loaded.task)
             return call.run(loaded, args, kwargs, self._get_middleware(loaded, job))
@@ -199,7 +200,7 @@ class TaskCall:
     def _call_task(self, loaded: LoadedTask, args: list[Any], kwargs: dict[str, Any]) -> Any:
         job, coroutines = self.job, self._coroutines
         function = loaded.function if coroutines is None else partial(coroutines.run_task, loaded.function)
-        with InterruptScope(job, coroutines) if coroutines or job.options.timeout_grace else _NO_INTERRUPTION:
+        with InterruptScope(job, coroutines) if job.options.timeout_grace else _NO_INTERRUPTION:
             if not loaded.is_transactional:
                 return call_and_clear_leaked_loop(function, *args, **kwargs)
             # The task and its fenced completion share one transaction, which locks the job's row throughout.

@@ -1,4 +1,4 @@
-"""Interrupt a running task, in the process that runs it, and leave its database connections usable for cleanup.
+"""Interrupt a timed-out task, in the process that runs it, and leave its database connections usable for cleanup.
 
 `worker.supervisor` decides when a job must stop, and the pool calls the functions here. A synchronous task receives
 an exception in its thread, and an async task's coroutine is cancelled.
@@ -47,15 +47,6 @@ def interrupt_timed_out_job(job: ClaimedJob) -> None:
             threading.Thread(
                 target=scope.interrupt_after_timeout, name="pgqueue-timeout", daemon=True
             ).start()
-
-
-def cancel_coroutine(job: ClaimedJob) -> bool:
-    """Cancel the job's coroutine. Return False if the job is not running an async task."""
-    scope = _open_scopes.get(job)
-    if scope is None or scope.coroutines is None:
-        return False
-    scope.coroutines.cancel()
-    return True
 
 
 def raise_in_thread(thread: threading.Thread, error: type[BaseException]) -> None:
@@ -117,7 +108,7 @@ def _pause_after_logging_call() -> None:
 
 
 class InterruptScope:
-    """A context manager around the call of a task, which is the code that the worker may interrupt.
+    """A context manager around the call of a task, which is the code that a timeout interrupts.
 
     After a timeout, the block raises JobTimeout even if the task returned or raised a different exception.
     Only `Retry` passes through, so that the task can choose when its next attempt starts.
@@ -128,7 +119,7 @@ class InterruptScope:
     """
 
     def __init__(self, job: ClaimedJob, coroutines: CoroutineRunner | None) -> None:
-        self.coroutines = coroutines
+        self._coroutines = coroutines
         self._job = job
         self._lock = threading.RLock()
         self._is_open = True
@@ -165,7 +156,7 @@ class InterruptScope:
         """Wait until the task can be interrupted safely, then interrupt it and cancel its queries."""
         job = self._job
         while True:
-            if self.coroutines is None:  # A coroutine is only ever cancelled at an await.
+            if self._coroutines is None:  # A coroutine is only ever cancelled at an await.
                 wait_until_thread_is_not_logging(self._thread)
             if job.phase is not Phase.COMMITTING:
                 break
@@ -173,8 +164,8 @@ class InterruptScope:
         with self._lock:
             if not self._is_open:
                 return
-            if self.coroutines is not None:
-                self.coroutines.cancel(guard=self._lock)
+            if self._coroutines is not None:
+                self._coroutines.cancel_task_only(self._lock)
             elif self._uses_signal:
                 signal.pthread_kill(self._thread.ident or 0, TIMEOUT_SIGNAL)
             else:

@@ -12,7 +12,7 @@ from importlib import import_module
 
 from django.dispatch import Signal
 
-from ..conf import Options
+from ..conf import Options, get_root_urlconf
 from ..db.connections import close_all_connections
 from ..db.routing import use_database
 from ..db.sessions import configure_worker_connections
@@ -31,15 +31,21 @@ def import_project(*, modules: Sequence[str] = (), log_errors: bool = True) -> N
     """Import the project's tasks, and with them any signal receivers in their modules. Django must be set up.
 
     Args:
-        modules: Other modules to import first. A child passes those that its parent has imported.
+        modules: Other modules to import. A child passes those that its parent has imported.
         log_errors: Whether to log the task modules that cannot be imported.
     """
     enable_line_buffering()
-    for name in modules:
-        with suppress(Exception):  # Not every entry of sys.modules can be imported.
-            import_module(name)
+    # The project's entry points come first, because a module in an import cycle may fail if it is imported directly.
+    _import_modules([name for name in modules if name == get_root_urlconf()])
     discover_tasks(log_errors=log_errors)
     get_declared_schedules()  # Imports the tasks that the SCHEDULES option names.
+    _import_modules(modules)
+
+
+def _import_modules(names: Sequence[str]) -> None:
+    for name in names:
+        with suppress(Exception):  # Not every entry of sys.modules can be imported.
+            import_module(name)
 
 
 @contextmanager

@@ -104,9 +104,8 @@ class TaskLoader:
         return self._combine_options(copy_task_unvalidated(loaded.task, **overrides))
 
     def _import_task(self, path: str) -> Task:
-        if not is_dotted_path(
-            path
-        ):  # The column can contain any text, and no worker can import an invalid path.
+        # The column can contain any text, and no worker can import an invalid path.
+        if not is_dotted_path(path):
             raise ImportError(f"{path!r} is not a valid task path")
         cause, failed_at = self._import_failures.get(path, (None, 0.0))
         if cause is None or time.monotonic() >= failed_at + IMPORT_RETRY_SECONDS:
@@ -275,9 +274,8 @@ def _get_time_since_task_became_unknown(lease: Lease, using: str) -> timedelta |
     events = Event.objects.using(using).filter(
         job_id=lease.job_id,
         kind__in=[EventKind.UNKNOWN_TASK, EventKind.RETRIED, *_STARTED_EVENT_KINDS],
-        created_at__gte=Job.objects.filter(pk=lease.job_id).values(
-            "enqueued_at"
-        ),  # Ignore the events of an earlier job with the same ID.
+        # Ignore the events of an earlier job with the same ID.
+        created_at__gte=Job.objects.filter(pk=lease.job_id).values("enqueued_at"),
     )
     newest = events.order_by("-id").values_list("kind", age, Exists(failed_since)).first()
     if newest is None or newest[0] != EventKind.UNKNOWN_TASK or newest[2]:

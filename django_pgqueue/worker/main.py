@@ -74,7 +74,7 @@ class Worker:
         )
         self._registry = LeaseRegistry(self._loop_service.wakeup, on_start=self._on_job_start)
         self._unknown_tasks = UnimportableTaskTracker()
-        self._event_loop = SharedEventLoop()
+        self._event_loop = SharedEventLoop(settings.concurrency)
         self._pool, self._reporter = self._create_pool_and_reporter()
         fleet = LiveWorkerCounts()
         self._loop = WorkerLoop(
@@ -154,6 +154,7 @@ class Worker:
         job_process = run_jobs_in_this_process(self._event_loop, worker=settings.id, using=settings.using)
         with ShutdownSignalHandler() as os_signals, job_connections, self._pool_leaks.watch_pools():
             on_started()
+            self._endpoints.start(self._run_and_stop_worker_on_error)
             with (
                 send_signals_around(worker_started, worker_stopped, settings.id, settings.using),
                 job_process if runs_jobs_here else nullcontext(),
@@ -236,7 +237,8 @@ class Worker:
 
     def _start_threads(self, os_signals: ShutdownSignalHandler, *, use_watchdog: bool) -> threading.Event:
         """Start the worker's threads and its pool, and return an event that is set when the loop has finished."""
-        self._endpoints.start(self._run_and_stop_worker_on_error)
+        if os_signals.received:  # A receiver of the start signals may have taken a long time.
+            self.stop()
         if use_watchdog:
             self._watchdog.start(lambda run: lambda: self._run_and_stop_worker_on_error("watchdog", run))
         components: list[Heartbeat | MaintenanceRunner | JobOutcomeReporter]
@@ -256,7 +258,20 @@ class Worker:
         self._endpoints.stop()
         self._pool.stop(timeout=POOL_STOP_TIMEOUT_SECONDS)
         self._reporter.stop()  # After the threads and the pool, whose signals it sends.
-        self._join_threads([self._reporter.service, *self._endpoints.services], os_signals)
+        self._wait_for_reporter(os_signals)
+        self._join_threads(self._endpoints.services, os_signals)
+
+    def _wait_for_reporter(self, os_signals: ShutdownSignalHandler) -> None:
+        """Wait for the remaining signals to be sent, for as long as their receivers keep returning."""
+        backlog = None
+        while backlog != (backlog := self._reporter.backlog):
+            self._join_threads([self._reporter.service], os_signals)
+        if backlog > 1 and not self.startup_error:  # The last entry only stops the thread.
+            logger.warning(
+                "A signal receiver has not returned for %g s. Exiting without sending the remaining signals.",
+                THREAD_JOIN_TIMEOUT_SECONDS,
+                extra=log_extra("signals_dropped"),
+            )
 
     def _run_loop(self, loop_finished: threading.Event, os_signals: ShutdownSignalHandler) -> None:
         SIGNAL_DISPATCHER.set(self._reporter.send)

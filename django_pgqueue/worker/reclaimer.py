@@ -202,9 +202,8 @@ class ExpiredLeaseReclaimer:
                 )
 
     def _iter_reclaimable_jobs(self) -> Iterator[JobWithExpiredLease]:
-        is_isolating = (
-            self._isolated_lease in self._registry
-        )  # A job stays registered until its outcome is saved.
+        # A job stays registered until its outcome is saved.
+        is_isolating = self._isolated_lease in self._registry
         return (job for job in self._reclaimable if not (is_isolating and job.needs_isolation))
 
     def _get_next_reclaim_batch(self) -> list[JobWithExpiredLease]:

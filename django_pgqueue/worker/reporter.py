@@ -26,7 +26,7 @@ class JobOutcomeReporter:
 
     Args:
         name: The `application_name` of the thread's connections.
-        send_in_child: Asks the child process that ran a job to send its signals, and returns whether it will.
+        send_in_child: Passes an outcome to the process pool, whose children then send its signals.
         retry_tracebacks: Whether to log the traceback of a failure that will be retried.
     """
 
@@ -34,7 +34,7 @@ class JobOutcomeReporter:
         self,
         *,
         name: str,
-        send_in_child: Callable[[OutcomeSaveResult], bool] | None = None,
+        send_in_child: Callable[[OutcomeSaveResult], object] | None = None,
         retry_tracebacks: bool = False,
     ) -> None:
         self.service = ServiceThread("reporter")
@@ -59,8 +59,9 @@ class JobOutcomeReporter:
         if to_log:
             self._queue.put(partial(self._log_outcomes, to_log))
         for result in results:
-            is_sent_in_child = self._send_in_child is not None and self._send_in_child(result)
-            if not is_sent_in_child and (signal_done or result.state != State.DONE):
+            if self._send_in_child is not None:
+                self._send_in_child(result)
+            elif signal_done or result.state != State.DONE:
                 self.send_finished_signals(result)
 
     def send_finished_signals(self, result: OutcomeSaveResult) -> None:
@@ -75,6 +76,11 @@ class JobOutcomeReporter:
     def stop(self) -> None:
         """Stop the thread after it has processed everything in the queue."""
         self._queue.put(None)
+
+    @property
+    def backlog(self) -> int:
+        """The approximate number of reports that are waiting for the thread."""
+        return self._queue.qsize()
 
     def run(self) -> None:
         """Send the queued signals and log messages until stopped."""

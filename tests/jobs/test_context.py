@@ -6,6 +6,7 @@ import pytest
 from django.db import transaction
 
 from django_pgqueue import JobCancelled, LeaseLost, consumer
+from django_pgqueue.exceptions import JobTimeout
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claimed_job import AttemptOptions, StopReason
 from django_pgqueue.jobs.lease import seconds_since_boot
@@ -117,6 +118,16 @@ def test_lost_lease_takes_precedence_over_cancellation():
     context.claimed_job.request_stop(StopReason.CANCEL)
     context.claimed_job.record_lost_lease()
     with pytest.raises(LeaseLost):
+        context.check()
+
+
+def test_check_still_stops_a_cancelled_job_after_its_timeout():
+    new_job()
+    context = build_job_context(claim_one())
+    context.claimed_job.start(AttemptOptions(timeout=1))
+    context.claimed_job.request_stop(StopReason.CANCEL)
+    context.claimed_job.request_stop(StopReason.TIMEOUT)
+    with pytest.raises(JobTimeout):
         context.check()
 
 

@@ -6,7 +6,8 @@ import asyncio
 import os
 import queue
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from datetime import timedelta
 from typing import Any
@@ -15,10 +16,11 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import transaction
 
-from django_pgqueue import JobContext, task
+from django_pgqueue import JobContext, Middleware, task
 from django_pgqueue.jobs import finish
 from django_pgqueue.jobs.claimed_job import ClaimedJob, Phase, StopReason
 from django_pgqueue.models import Job
+from django_pgqueue.tasks.middleware import process_middleware
 from django_pgqueue.worker import event_loops
 from django_pgqueue.worker.cleanup import ConnectionCleaner
 from django_pgqueue.worker.pools import threads
@@ -566,3 +568,70 @@ def test_job_ends_only_after_the_sync_call_that_it_left_running(make_harness: Ma
     assert not job.has_ended
     harness.gate.set()
     assert harness.wait_for_results(job) == ["done"]
+
+
+@pytest.fixture
+def add_middleware() -> Iterator[Callable[[Middleware], None]]:
+    """Yield a function that applies a middleware to every job of the test."""
+    before = process_middleware.copy()
+    yield process_middleware.append
+    process_middleware[:] = before
+
+
+@pytest.mark.parametrize("forced", [False, True])
+def test_cancellation_reaches_a_middleware_that_is_awaiting(
+    make_harness: MakeHarness, add_middleware: Callable[[Middleware], None], forced: bool
+) -> None:
+    is_waiting, is_cancelled = threading.Event(), threading.Event()
+
+    class WaitingMiddleware(Middleware):
+        @asynccontextmanager
+        async def awrap_attempt(self, attempt: Any) -> Any:
+            is_waiting.set()
+            try:
+                await sleep_forever()
+            except asyncio.CancelledError:
+                is_cancelled.set()
+                raise
+            yield
+
+    add_middleware(WaitingMiddleware())
+    harness = make_harness(1)
+    (job,) = harness.submit(anoop)
+    assert is_waiting.wait(SECONDS)
+    assert harness.supervisor.cancel(job, forced=forced)
+    assert is_cancelled.wait(SECONDS)
+    assert harness.wait_for_results(job) == ["cancelled"]
+
+
+def test_slot_does_not_use_a_blocked_loop_for_its_middleware(
+    make_harness: MakeHarness, add_middleware: Callable[[Middleware], None], caplog: pytest.LogCaptureFixture
+) -> None:
+    class NotifyingMiddleware(Middleware):
+        def wrap_attempt(self, attempt: Any) -> Any:
+            async_to_sync(anoop)()
+            return super().wrap_attempt(attempt)
+
+    harness, barrier = make_harness(2), asyncio.Barrier(2)
+
+    async def meet() -> None:
+        await barrier.wait()
+
+    harness.run(meet, meet)  # Both slots now remember the loop.
+    blocker = start_async_job(harness, block_until(harness.gate))
+    assert harness.supervisor.cancel(blocker, forced=True)
+    pause(event_loops.BLOCKED_AFTER_SECONDS + 0.1)
+    add_middleware(NotifyingMiddleware())
+    barrier = asyncio.Barrier(2)
+    harness.run(meet, meet)
+    assert caplog.text.count("later jobs get a new loop") == 1
+
+
+def test_every_slot_can_use_to_thread_at_the_same_time(make_harness: MakeHarness) -> None:
+    size = 33  # More than the threads of asyncio's default executor.
+    barrier = threading.Barrier(size, timeout=SECONDS / 2)
+
+    async def meet() -> None:
+        await asyncio.to_thread(barrier.wait)
+
+    make_harness(size).run(*[meet] * size)

@@ -38,9 +38,9 @@ from ...jobs.reporting import needs_job_finished_signals
 from ...log import enable_console_logging
 from ...retry import remove_callables_from_retry_policy
 from ...tasks.schedules import get_schedules_of_imported_tasks
-from ..event_loops import SharedEventLoop
+from ..event_loops import SharedEventLoop, cancel_coroutine
 from ..executor import JobExecutor, Slot
-from ..interrupts import TIMEOUT_SIGNAL, cancel_coroutine, interrupt_timed_out_job
+from ..interrupts import TIMEOUT_SIGNAL, interrupt_timed_out_job
 from ..job_process import import_project, manage_connections, run_jobs_in_this_process
 from ..os_signals import get_handled_signals, ignore_signal
 from ..pool_leaks import PoolLeakDetector
@@ -93,9 +93,8 @@ class ChildJobRunner:
         )
         self._reporter = JobOutcomeReporter(name=settings.reporter_connection_name)
         self._pool_leaks = PoolLeakDetector()
-        self._next_jobs: queue.SimpleQueue[ClaimedJob | None] = (
-            queue.SimpleQueue()
-        )  # None stops the main thread.
+        # None stops the main thread.
+        self._next_jobs: queue.SimpleQueue[ClaimedJob | None] = queue.SimpleQueue()
         self._job: ClaimedJob | None = None  # The latest job. Set by the listener.
         self._sent_progress: Progress | None = None  # Written under _send_lock.
         self._module_count = 0  # The size of sys.modules when the declared schedules were last sent.
@@ -196,7 +195,7 @@ class ChildJobRunner:
                 assert self._job is not None
                 self._apply_control(self._job, message)
             case ipc.SendSignals(result):
-                cause = self._unsignalled.pop(result.outcome.lease.key)
+                cause = self._unsignalled.pop(result.outcome.lease.key, None)
                 result = result._replace(outcome=result.outcome._replace(cause=cause))
                 self._reporter.send_finished_signals(result)
                 self._reporter.send(partial(self._send_to_parent, ipc.SignalsSent(result.outcome.lease.key)))
@@ -228,9 +227,8 @@ class ChildJobRunner:
     # Any thread.
 
     def _report_phase(self, job: ClaimedJob, old: Phase, new: Phase) -> None:
-        if (
-            new is Phase.ENDED or os.getpid() != self._pid
-        ):  # A process that the task has forked must stay silent.
+        # A process that the task has forked must stay silent.
+        if new is Phase.ENDED or os.getpid() != self._pid:
             return
         if not job.options.timeout_grace:
             return self._send_update(job)

@@ -6,6 +6,7 @@ A child runs one job at a time:
 2. The child sends a `JobUpdate` for each change of phase or progress, and finally `JobEnded`.
 3. If the child has signal receivers, the parent sends `SendSignals` once it has tried to save the outcome. The child
    still has the task's exception, which cannot be sent to another process. It answers with `SignalsSent`.
+   If that child is gone, the message goes to another one.
 
 Times in messages are seconds on system-wide clocks, so they are valid in both processes.
 """
@@ -57,7 +58,7 @@ class RunJob(NamedTuple):
 
 
 class SendSignals(NamedTuple):
-    """From the parent: the result of saving an outcome for which the child has asked to send the signals."""
+    """From the parent: the result of saving an outcome, whose signals the child must send."""
 
     result: OutcomeSaveResult
 

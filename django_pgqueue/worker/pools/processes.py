@@ -22,11 +22,13 @@ from multiprocessing.process import BaseProcess
 from typing import Any, ClassVar
 
 from ...conf import Options
+from ...constants import State
 from ...db.errors import first_line_of_error
 from ...jobs.claimed_job import ClaimedJob, Phase
 from ...jobs.lease import LeaseKey, seconds_since_boot
 from ...jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from ...jobs.rejections import REJECTION_COUNTER
+from ...jobs.reporting import needs_job_finished_signals
 from ...log import log_extra, logger
 from ...tasks.schedules import register_schedules_from_child_process
 from ..failures import build_crash_outcome
@@ -47,9 +49,12 @@ IDLE_EXIT_TIMEOUT_SECONDS = 5.0
 
 MIN_LIFETIME_SECONDS = 2.0
 MAX_RESPAWN_DELAY_SECONDS = 30.0
-# Without a working child for this long, the worker is not ready. After the second time, the worker exits.
+# Without a working child, the worker is not ready after the first of these durations, and exits after the second.
 NOT_READY_AFTER_SECONDS = 5.0
 NO_CHILD_TIMEOUT_SECONDS = 180.0
+
+# A child may have receivers for these states, even if the parent has none.
+UNSUCCESSFUL_STATES = (State.FAILED, State.CANCELLED)
 
 
 class ProcessPool:
@@ -60,7 +65,7 @@ class ProcessPool:
         child: The settings that each child receives.
         backend: The backend's options, which supply the default retry policy for a job whose child dies.
         on_unknown: Called with the task path and the reason when a child cannot import a task.
-        send_signals_here: Sends the signals for an outcome in this process, because its child has died.
+        send_signals_here: Sends the signals for an outcome in this process, because no child can.
         wake: Called when the number of free slots has changed for a reason other than a job's end.
         recycle_limits: The limits at which a child is replaced.
         guard: Runs the pool's thread.
@@ -89,6 +94,7 @@ class ProcessPool:
         self._recycle_limits = recycle_limits
         self._lock = threading.RLock()
         self._waiting: deque[ClaimedJob] = deque()
+        self._unassigned_signals: deque[OutcomeSaveResult] = deque()
         self._children: list[ChildProcess] = []  # Only the pool's thread adds and removes children.
         self._respawn_backoff = RespawnBackoff()
         self._stop_timeout: float | None = None  # Set when the pool must stop.
@@ -106,7 +112,7 @@ class ProcessPool:
         """Ask the children to exit, wait up to `timeout` seconds for their jobs, and interrupt any that remain."""
         self._stop_timeout = timeout
         self._wake_pool_thread()
-        self._thread.join(TICK_SECONDS + IDLE_EXIT_TIMEOUT_SECONDS + 2 * EXIT_TIMEOUT_SECONDS + timeout)
+        self._thread.join(TICK_SECONDS + 2 * IDLE_EXIT_TIMEOUT_SECONDS + 2 * EXIT_TIMEOUT_SECONDS + timeout)
         for child in self._children:  # Needed only if the pool's thread is stuck or has crashed.
             child.wait_or_kill(0.0)
 
@@ -140,24 +146,26 @@ class ProcessPool:
     def clean_up(self) -> None:
         """Do nothing, because killing a child frees everything that its job held."""
 
-    def send_signals_in_child(self, result: OutcomeSaveResult) -> bool:
-        """Ask the child that ran a job to send its signals. Return False if that child is gone or has no receivers."""
+    def send_signals_in_child(self, result: OutcomeSaveResult) -> None:
+        """Have a child send the signals for an outcome: the one that ran the job, or another if that one is gone."""
         key = result.outcome.lease.key
         with self._lock:
             child = next((each for each in self._children if key in each.unsignalled), None)
-            if child is None:
-                return False
-            child.unsignalled[key] = result
-            child.channel.send_without_blocking(ipc.SendSignals(result))
-            if child.channel.has_unsent_data:
-                self._wake_pool_thread()
-        return True
+            if child is not None:
+                child.send_signals(result)
+            elif result.is_saved and (
+                result.state in UNSUCCESSFUL_STATES or needs_job_finished_signals(result.state)
+            ):
+                self._unassigned_signals.append(result)
+            else:
+                return
+        self._wake_pool_thread()
 
     @property
     def free_slots(self) -> int:
         """The number of additional jobs that the pool could start now. Negative if jobs are waiting."""
         with self._lock:
-            return sum([child.phase is ChildPhase.IDLE for child in self._children]) - len(self._waiting)
+            return sum([child.is_available for child in self._children]) - len(self._waiting)
 
     @property
     def is_ready(self) -> bool:
@@ -193,6 +201,7 @@ class ProcessPool:
             self._spawn_missing_children()
             self._send_jobs_and_controls()
             self._exchange_messages(max(check_at - time.monotonic(), 0.0))
+        self._assign_remaining_signals()
         self._stop_children(self._stop_timeout)
 
     def _check_children(self) -> None:
@@ -224,7 +233,9 @@ class ProcessPool:
             for child in self._children:
                 if child.phase is ChildPhase.BUSY:
                     child.send_control_if_changed()
-                elif child.phase is ChildPhase.IDLE and self._waiting:
+                elif child.is_available and self._unassigned_signals:
+                    child.send_signals(self._unassigned_signals.popleft())
+                elif child.is_available and self._waiting:
                     child.start_job(self._waiting.popleft())
 
     def _exchange_messages(self, timeout: float) -> None:
@@ -260,15 +271,16 @@ class ProcessPool:
     def _handle_message(self, child: ChildProcess, message: Any) -> None:
         match message:
             case ipc.JobUpdate(key, snapshot):
-                if (
-                    child.job is not None and child.job.lease.key == key
-                ):  # A task's thread can outlive its job.
+                # A task's thread can outlive its job.
+                if child.job is not None and child.job.lease.key == key:
                     child.job.apply_snapshot(snapshot)
             case ipc.JobEnded():
                 REJECTION_COUNTER.add(message.rejections)
                 child.end_job(message, self._recycle_limits)
             case ipc.SignalsSent(key):
                 del child.unsignalled[key]
+                if child.is_available and not self._waiting:
+                    self._wake_loop()
             case ipc.DeclaredSchedules(declarations):
                 register_schedules_from_child_process(declarations)
             case ipc.UnknownTask(task, reason):
@@ -294,6 +306,16 @@ class ProcessPool:
         for result in filter(None, child.unsignalled.values()):
             self._send_signals_here(result)
         self._wake_loop()
+
+    def _assign_remaining_signals(self) -> None:
+        """At shutdown, wait briefly for children to take the signals of the last jobs, and then send them here."""
+        self.take_unstarted_jobs()  # No job may start now.
+        until = time.monotonic() + IDLE_EXIT_TIMEOUT_SECONDS
+        while self._unassigned_signals and self._children and time.monotonic() < until:
+            self._send_jobs_and_controls()
+            self._exchange_messages(EXIT_POLL_SECONDS)
+        while self._unassigned_signals:
+            self._send_signals_here(self._unassigned_signals.popleft())
 
     def _stop_children(self, timeout: float) -> None:
         """Ask the children to exit, and kill those that do not exit in time.
@@ -344,6 +366,17 @@ class ChildProcess:
         self.killed_for: ClaimedJob | None = None
         self.channel_error: Exception | None = None
         self._sent_control: ipc.JobControl | None = None
+
+    @property
+    def is_available(self) -> bool:
+        """Whether the child is idle and no receivers are running in it. Their backlog must not grow without limit."""
+        return self.phase is ChildPhase.IDLE and not any(self.unsignalled.values())
+
+    def send_signals(self, result: OutcomeSaveResult) -> None:
+        """Ask the child to send the signals for a job's outcome."""
+        self.unsignalled[result.outcome.lease.key] = result
+        without_exception = result._replace(outcome=result.outcome._replace(cause=None))
+        self.channel.send_without_blocking(ipc.SendSignals(without_exception))
 
     def mark_ready(self) -> None:
         """Record that the child has started up."""
@@ -443,9 +476,8 @@ class ChildProcess:
             self.process.join()
 
     def _change_phase(self, phase: ChildPhase) -> None:
-        if (
-            self.phase is not ChildPhase.KILLED
-        ):  # Messages that a child sent before it was killed still arrive.
+        # Messages that a child sent before it was killed still arrive.
+        if self.phase is not ChildPhase.KILLED:
             self.phase, self._phase_since = phase, time.monotonic()
 
 

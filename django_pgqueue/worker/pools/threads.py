@@ -23,10 +23,10 @@ from ...exceptions import INTERRUPTIONS, JobCancelled, JobTimeout
 from ...jobs.claimed_job import ClaimedJob
 from ...jobs.lease import seconds_since_boot
 from ...log import log_extra, logger
+from ..event_loops import cancel_coroutine
 from ..executor import JobExecutor, Slot
 from ..failures import build_crash_outcome
 from ..interrupts import (
-    cancel_coroutine,
     interrupt_timed_out_job,
     is_thread_logging,
     raise_in_thread,
@@ -60,9 +60,8 @@ class ThreadPool:
         self._waiting: deque[ClaimedJob] = deque()
         self._resize_lock = threading.Lock()  # Held while `_threads` is replaced. Readers need no lock.
         self._threads = [self._create_thread() for _ in range(size)]
-        self._terminated: dict[
-            ClaimedJob, float
-        ] = {}  # The jobs that still occupy a thread, with their end time.
+        # The jobs that still occupy a thread, with their end time.
+        self._terminated: dict[ClaimedJob, float] = {}
         self._jobs_are_short = False  # Based on the jobs that finished before the latest submit().
         self._totals_at_last_submit = (0, 0.0)
         self._is_stopping = False
@@ -117,7 +116,8 @@ class ThreadPool:
 
         A thread that is blocked in C code stays alive.
         """
-        with suppress(ValueError, IndexError, RuntimeError):  # A thread that takes an ended job skips it.
+        # A thread that takes an ended job does not start it.
+        with suppress(ValueError, IndexError, RuntimeError):
             self._waiting.remove(job)
         for each in self._threads:
             with each.lock:  # Prevents the thread from moving on to another job.

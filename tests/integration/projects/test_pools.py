@@ -216,13 +216,81 @@ def test_replaced_child_sends_its_signals_before_it_exits(site: Project) -> None
         ]
 
 
-def test_parent_sends_the_signals_of_a_crashed_child(site: Project) -> None:
+def test_another_child_sends_the_signals_of_a_crashed_child(site: Project) -> None:
     site.append("audit/tasks.py", RECEIVERS)
     run_tasks(site, ["crash"], "--pool", "processes")
 
     (note,) = read_notes(site, "task_finished")
     assert note["error"] == "JobCrashed('the process that ran the job ended with exit code 3')"
-    assert len(read_notes(site, "job_failed")) == 1
+    (failed,) = read_notes(site, "job_failed")
+    assert failed["pid"] == read_notes(site, "worker_process_started")[1]["pid"]
+
+
+@both_pools
+def test_batch_worker_sends_every_signal_although_the_receiver_is_slow(site: Project, pool: str) -> None:
+    site.append("audit/tasks.py", RECEIVERS)
+    site.append(
+        "audit/tasks.py", "import time\ntask_finished.connect(lambda **kwargs: time.sleep(0.2), weak=False)"
+    )
+    run_tasks(site, ["succeed"] * 60, "--pool", pool)
+    assert len(read_notes(site, "task_finished")) == 60
+
+
+def test_child_imports_a_module_in_an_import_cycle_only_once(site: Project) -> None:
+    site.append("audit/tasks.py", RECEIVERS)
+    site.append("audit/tasks.py", "from audit.services import helper\n")
+    site.append("audit/services.py", "import audit.tasks\nhelper = None\n")
+    run_tasks(site, ["succeed"], "--pool", "processes")
+    assert len(read_notes(site, "task_finished")) == 1
+
+
+@both_pools
+def test_exception_in_a_receiver_appears_in_the_default_output(site: Project, pool: str) -> None:
+    site.append(
+        "audit/tasks.py",
+        """
+        from django_pgqueue.signals import worker_process_started
+
+        def load_model(**kwargs):
+            raise FileNotFoundError("model.bin")
+
+        worker_process_started.connect(load_model)
+        """,
+    )
+    site.shell("from mysite.tasks import succeed; succeed.enqueue()")
+    output = site.manage("runworker", "--batch", "--concurrency", "1", "--pool", pool)
+    assert output.count("The signal receiver load_model raised an exception") == 1
+    assert "FileNotFoundError: model.bin" in output
+
+
+def test_worker_answers_probes_and_claims_nothing_if_stopped_during_a_start_receiver(site: Project) -> None:
+    site.append(
+        "audit/tasks.py",
+        """
+        import os, time
+
+        from django_pgqueue.signals import worker_process_started
+
+        def load_model(**kwargs):
+            print("Loading.")
+            while not os.path.exists("loaded"):
+                time.sleep(0.02)
+
+        worker_process_started.connect(load_model)
+        """,
+    )
+    site.shell("from mysite.tasks import succeed; succeed.enqueue()")
+    with site.start("runworker", "--health-port", "127.0.0.1:0") as worker:
+        try:
+            url = re.search(r"http://\S+/healthz", worker.stdout.readline())[0]
+            next(line for line in worker.stdout if line == "Loading.\n")
+            with urlopen(url, timeout=30) as response:
+                assert response.status == 200
+        finally:
+            worker.send_signal(signal.SIGTERM)
+            (site.folder / "loaded").touch()
+            worker.communicate(timeout=60)
+    assert site.sql("SELECT state, generation FROM django_pgqueue_job") == [("ready", 0)]
 
 
 @both_pools

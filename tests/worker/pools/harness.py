@@ -56,7 +56,7 @@ class PoolHarness:
     def __init__(self, size: int) -> None:
         backend = parse_backend_options("default", {})
         self.gate = threading.Event()  # For jobs to block on. It is set after the test.
-        self.event_loop = SharedEventLoop()
+        self.event_loop = SharedEventLoop(size)
         self.registry = LeaseRegistry(threading.Event())
         self.pool = ThreadPool(size, executor=JobExecutor(backend, event_loop=self.event_loop), name="a pool")
         self.supervisor = JobSupervisor(registry=self.registry, pool=self.pool, backend=backend)

@@ -194,7 +194,7 @@ def test_parent_sends_the_signals_that_a_dead_child_has_not_sent(
     child.start_job(job)
     child.finish_job(job, has_receivers=True)
     result = OutcomeSaveResult(job.outcome, Verdict.ACCEPTED, State.DONE)
-    assert pool.send_signals_in_child(result)
+    pool.send_signals_in_child(result)
     assert child.receive() == [ipc.SendSignals(result)]
     if has_sent_signals:
         child.send(ipc.SignalsSent(job.lease.key))
