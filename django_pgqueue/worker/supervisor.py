@@ -2,7 +2,7 @@
 
 This module decides, and the pool carries out the decision. `Pool.interrupt()` asks a task to stop, and the task's own
 slot then ends the attempt. To terminate a job, the supervisor ends the attempt itself and calls `Pool.terminate()`.
-Whoever calls `ClaimedJob.end()` first decides the outcome, and a committed `complete()` block overrides both.
+The first call to `ClaimedJob.end()` decides the outcome, unless a `complete()` block has committed.
 
 `JobSupervisor` belongs to the worker loop's thread. It runs no query, so it also works during an outage.
 """
