@@ -22,6 +22,7 @@ from ..conf import Options, get_middleware_by_backend
 from ..constants import State
 from ..db.routing import SELECTED_DATABASE
 from ..db.sessions import CURRENT_TRACKER, ConnectionTracker
+from ..exceptions import InvalidPayload
 from ..jobs.claimed_job import ClaimedJob
 from ..jobs.context import JobContext
 from ..jobs.fence import atomic_with_job_completion
@@ -96,8 +97,7 @@ class JobExecutor:
             if not job.start(self._loader.get_options(loaded, job.lease)):
                 return AttemptOutcome.released(job.lease)
             forget_shared_loop(only_if_unusable=loaded.is_async)
-            args, kwargs = load_arguments(loaded.task, job.lease)
-            send_task_started(job.lease, loaded.task)
+            args, kwargs = _load_arguments_and_report_start(loaded, job)
             return call.run(loaded, args, kwargs, self._get_middleware(loaded, job))
         except BaseException as error:  # SystemExit and CancelledError must not stop the worker.
             return call.variables.run(self._handle_exception, call, error)
@@ -129,6 +129,17 @@ class JobExecutor:
         else:
             return False
         return True
+
+
+def _load_arguments_and_report_start(loaded: LoadedTask, job: ClaimedJob) -> tuple[list[Any], dict[str, Any]]:
+    """Return the job's arguments and send `task_started`, unless the job must be left for another worker."""
+    try:
+        arguments = load_arguments(loaded.task, job.lease)
+    except InvalidPayload:  # The attempt fails like any other, so receivers expect both of its signals.
+        send_task_started(job.lease, loaded.task)
+        raise
+    send_task_started(job.lease, loaded.task)
+    return arguments
 
 
 class TaskCall:

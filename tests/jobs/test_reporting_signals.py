@@ -123,10 +123,10 @@ def test_retried_job_sends_task_started_twice_and_task_finished_once(received_si
     "argument", ["9" * 5000, "[" * 3000 + "]" * 3000], ids=["5,000 digits", "3,000 levels"]
 )
 @pytest.mark.parametrize("lost", [False, True])
-def test_task_finished_is_sent_for_job_with_undecodable_arguments(
+def test_signals_are_sent_for_job_with_undecodable_arguments(
     received_signals, argument: str, lost: bool
 ) -> None:
-    """Raw SQL can store JSON that Python cannot decode. The task is never called, so it does not start."""
+    """Raw SQL can store JSON that Python cannot decode."""
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO django_pgqueue_job (task, payload, max_attempts) VALUES (%s, %s::jsonb, 1)",
@@ -139,7 +139,7 @@ def test_task_finished_is_sent_for_job_with_undecodable_arguments(
         send_terminated_job_signals(exhausted, using="default")
     else:
         run_worker()
-    assert [name for name, _, _ in received_signals] == ["finished"]
+    assert [name for name, _, _ in received_signals] == (["finished"] if lost else ["started", "finished"])
     assert received_signals[-1][2].status == TaskResultStatus.FAILED
 
 
