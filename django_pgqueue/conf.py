@@ -98,8 +98,8 @@ class Options:
     poll_interval: timedelta = constants.POLL_INTERVAL.default
     #: Whether to wake workers with `NOTIFY` when a job is committed. Workers poll in either case.
     listen: bool = True
-    #: Whether workers reset and reuse the PostgreSQL connections of jobs, even if `CONN_MAX_AGE` is 0. `False` closes
-    #: them after every job.
+    #: Whether workers keep PostgreSQL connections open between jobs, even if `CONN_MAX_AGE` is 0. `False` gives every
+    #: job new connections.
     reuse_connections: bool = True
     #: How long to keep done jobs, or `None` to keep them indefinitely. Also accepts a dictionary by queue
     #: name, with `"*"` for all other queues.

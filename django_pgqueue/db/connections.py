@@ -20,6 +20,7 @@ from psycopg.pq import Format
 from .driver import StaleStatementRetryCursor
 from .hosts import prefer_last_primary
 from .sessions import STALE_PID_KEY, get_broken_connection_pid, terminate_stale_db_session
+from .sql import OWN_STATEMENT
 
 
 def use_dedicated_connection(
@@ -180,17 +181,19 @@ def holds_cursor_or_advisory_lock(connection: BaseDatabaseWrapper) -> bool:
 
 
 def discard_all_connections() -> None:
-    """Close and forget this thread's database connections, so that Django creates new ones.
-
-    This works even if a connection is broken or inside a transaction.
-    """
+    """Close and forget this thread's database connections, so that Django creates new ones."""
     for connection in connections.all(initialized_only=True):
-        if connection_needs_replacement(connection):
-            force_close_connection(connection)
-        else:
-            with suppress(Exception):
-                connection.close()
-        del connections[connection.alias]
+        forget_connection(connection)
+
+
+def forget_connection(connection: BaseDatabaseWrapper) -> None:
+    """Close and forget one of this thread's connections, even if it is broken or inside a transaction."""
+    if connection_needs_replacement(connection):
+        force_close_connection(connection)
+    else:
+        with suppress(Exception):
+            connection.close()
+    del connections[connection.alias]
 
 
 def force_close_connection(connection: BaseDatabaseWrapper) -> int | None:
@@ -223,7 +226,7 @@ def _is_connection_unusable(connection: BaseDatabaseWrapper) -> bool:
     raw: Any = connection.connection
     if connection.vendor != "postgresql":
         return not connection.get_autocommit()
-    return bool(raw.closed or not raw.autocommit or raw.info.transaction_status != 0)
+    return bool(raw.closed or not raw.autocommit or raw.pgconn.transaction_status != 0)
 
 
 def get_atomic_blocks(connection: BaseDatabaseWrapper) -> list[transaction.Atomic]:
@@ -302,10 +305,14 @@ def set_short_lock_timeout(alias: str) -> None:
     `db.errors.is_lock_timeout()` recognizes the resulting error.
     """
     with connections[alias].cursor() as cursor:
-        cursor.execute("SELECT set_config('lock_timeout', %s, true)", [LOCK_TIMEOUT_MILLISECONDS])
+        cursor.execute(
+            f"SELECT set_config('lock_timeout', %s, true) {OWN_STATEMENT}", [LOCK_TIMEOUT_MILLISECONDS]
+        )
 
 
-_SET_STATEMENT_TIMEOUT = "SELECT set_config('statement_timeout', %s, true), set_config('jit', %s, true)"
+_SET_STATEMENT_TIMEOUT = (
+    f"SELECT set_config('statement_timeout', %s, true), set_config('jit', %s, true) {OWN_STATEMENT}"
+)
 
 
 @contextmanager
@@ -319,7 +326,8 @@ def atomic_with_statement_timeout(alias: str, limit: timedelta) -> Iterator[None
     with transaction.atomic(using=alias):
         with connections[alias].cursor() as cursor:
             cursor.execute(
-                "SELECT setting::int, current_setting('jit') FROM pg_settings WHERE name = 'statement_timeout'"
+                "SELECT setting::int, current_setting('jit') FROM pg_settings"
+                f" WHERE name = 'statement_timeout' {OWN_STATEMENT}"
             )
             timeout, jit = cursor.fetchone()
             cursor.execute(_SET_STATEMENT_TIMEOUT, [str(min(timeout or milliseconds, milliseconds)), "off"])
@@ -333,14 +341,14 @@ def atomic_without_jit(alias: str) -> Iterator[None]:
     """Run an atomic block with PostgreSQL's JIT disabled. Compiling a large statement can take seconds."""
     with transaction.atomic(using=alias):
         with connections[alias].cursor() as cursor:
-            cursor.execute("SHOW jit")
+            cursor.execute(f"SHOW jit {OWN_STATEMENT}")
             (jit,) = cursor.fetchone()
             if jit == "on":
-                cursor.execute("SELECT set_config('jit', 'off', true)")
+                cursor.execute(f"SELECT set_config('jit', 'off', true) {OWN_STATEMENT}")
         yield
         if jit == "on":  # Otherwise, JIT would stay disabled in an enclosing transaction.
             with connections[alias].cursor() as cursor:
-                cursor.execute("SELECT set_config('jit', 'on', true)")
+                cursor.execute(f"SELECT set_config('jit', 'on', true) {OWN_STATEMENT}")
 
 
 @contextmanager

@@ -27,9 +27,9 @@ from .driver import (
     cancel_running_query,
     enable_stale_statement_retry,
     install_pool_health_check,
-    record_initial_session_state,
-    reset_pooled_session,
 )
+from .session_state import record_completed_setup, reset_pooled_session, watch_session
+from .sql import OWN_STATEMENT
 
 MIN_CLIENT_TIMEOUT = timedelta(seconds=10)
 MAX_CLIENT_TIMEOUT = timedelta(seconds=60)
@@ -40,8 +40,6 @@ KEEPALIVE_PROBES = 3
 
 # The `settings_dict` key for the backend PID of a lost connection, which the next connection terminates.
 STALE_PID_KEY = "PGQUEUE_PREDECESSOR"
-# The attribute in which a job's Django wrapper stores its `ConnectionReuser`.
-CONNECTOR = "pgqueue_connector"
 _BACKEND_PIDS: WeakKeyDictionary[RawConnection, int] = WeakKeyDictionary()
 # The tracker of the current job thread or async job. New connections are added to it.
 CURRENT_TRACKER: ContextVar[ConnectionTracker | None] = ContextVar("django_pgqueue_sessions", default=None)
@@ -52,7 +50,8 @@ def configure_worker_connections(*, lease: timedelta, name: str, slots: int = 1)
     """Configure every database connection that this process opens during the block, including pooled ones.
 
     A job's connections are tracked and use autocommit regardless of DATABASES, or their writes would never
-    commit. PostgreSQL connections also get keepalive settings to detect a dead peer.
+    commit. PostgreSQL connections also get keepalive settings to detect a dead peer, and `db.session_state` watches
+    their statements.
 
     Args:
         lease: The lease duration, from which the server-side timeouts are derived.
@@ -60,7 +59,7 @@ def configure_worker_connections(*, lease: timedelta, name: str, slots: int = 1)
         slots: The number of jobs that may need a connection at the same time.
     """
     settings = get_keepalive_settings(lease)
-    configured: WeakSet[RawConnection] = WeakSet()  # Pooled connections send the signal on each checkout.
+    configured: WeakSet[RawConnection] = WeakSet()  # The signal is sent again after a checkout or a reset.
 
     def on_connection_created(sender: object, connection: BaseDatabaseWrapper, **kwargs: object) -> None:
         tracker = CURRENT_TRACKER.get()
@@ -81,11 +80,12 @@ def configure_worker_connections(*, lease: timedelta, name: str, slots: int = 1)
             )
             applied = _set_supported_settings(raw, named_settings)
             enable_stale_statement_retry(raw)
-            _record_reusable_connection_state(connection, applied)
+            watch_session(connection, applied)
             if applied is not None:
                 _BACKEND_PIDS[raw] = raw.info.backend_pid
         if STALE_PID_KEY in connection.settings_dict and raw in _BACKEND_PIDS:
             terminate_stale_db_session(connection, connection.settings_dict.pop(STALE_PID_KEY))
+        record_completed_setup(connection)
 
     connection_created.connect(on_connection_created, weak=False)
     OPTIONS_OVERRIDE.enable(slots)
@@ -94,31 +94,6 @@ def configure_worker_connections(*, lease: timedelta, name: str, slots: int = 1)
     finally:
         OPTIONS_OVERRIDE.disable()
         connection_created.disconnect(on_connection_created)
-
-
-def _record_reusable_connection_state(
-    connection: BaseDatabaseWrapper, applied: Mapping[str, str] | None
-) -> None:
-    """Remember a new connection's state if later jobs may reuse it, so that it can be reset between jobs.
-
-    `applied` holds the PostgreSQL settings that the worker set on the connection, or None if the connection
-    goes through a pooler such as PgBouncer.
-    """
-    configured, raw = connection.settings_dict, connection.connection
-    is_pooled = bool(configured["OPTIONS"].get("pool"))
-    connector = getattr(connection, CONNECTOR, None)
-    # A transaction pooler sends the reset to any backend, including those that other clients use. Reuse behind a
-    # pooler therefore requires an explicit CONN_MAX_AGE.
-    is_reused_by_default = applied is not None and connector is not None and connector.has_reusable_connection
-    if configured["CONN_MAX_AGE"] == 0 and not (is_pooled or is_reused_by_default):
-        return
-    settings = {**(applied or {"client_encoding": "UTF8"})}
-    settings["application_name"] = raw.info.parameter_status("application_name") or ""
-    if connection.timezone_name:
-        settings["TimeZone"] = connection.timezone_name
-    # Django does not set the role again when it takes a connection from a pool, so the reset must restore it.
-    role = configured["OPTIONS"].get("assume_role") if is_pooled else None
-    record_initial_session_state(raw, settings, role=role, is_direct=applied is not None)
 
 
 def get_unresponsive_worker_timeout(lease: timedelta) -> timedelta:
@@ -219,7 +194,7 @@ class ConnectionTracker:
         self._lock = threading.Lock()
         self._opened: WeakSet[BaseDatabaseWrapper] = WeakSet()
         self._is_abandoned = False
-        self.never_connected = True  # Lets the thread skip cleanup without taking the lock.
+        self.never_connected = True  # Whether the current job has yet to use a connection.
 
     def add(self, connection: BaseDatabaseWrapper) -> None:
         """Start tracking a database connection that a job has opened.
@@ -270,20 +245,6 @@ class ConnectionTracker:
             for connection in self._opened:
                 shut_down_socket(connection)
 
-    def detach_raw_connection(self, connection: BaseDatabaseWrapper) -> bool:
-        """Take the psycopg connection out of its Django wrapper, so that another job can safely reuse it.
-
-        Afterwards, interrupting the current job no longer affects that psycopg connection.
-
-        Returns:
-            True if the connection was detached. False if the worker has already given up on the job, after a
-            timeout or forced cancellation.
-        """
-        with self._lock:
-            if not self._is_abandoned:
-                connection.connection = None
-            return not self._is_abandoned
-
     def close_abandoned_connections(self) -> None:
         """Close the database connections of a job that was interrupted but whose thread has not exited.
 
@@ -328,11 +289,12 @@ def _shut_down_raw_socket(raw: RawConnection) -> None:
             watched_socket.detach()
 
 
-_TERMINATE_BACKEND = """
+_TERMINATE_BACKEND = f"""
     SELECT CASE WHEN wait_event = 'SyncRep' THEN 'waits'
                 WHEN pg_terminate_backend(pid, %s) THEN 'ended' ELSE 'stays' END
     FROM pg_stat_activity
     WHERE pid = %s AND application_name = current_setting('application_name') AND pg_backend_pid() = %s
+    {OWN_STATEMENT}
 """
 
 
@@ -391,7 +353,7 @@ DEFAULT_POOL_SIZE = 4
 def add_connection_pool_options(options: Mapping[str, Any], *, slots: int) -> dict[str, Any]:
     """Return a copy of a database's OPTIONS, with its connection pool configured for use in a worker.
 
-    The pool resets connections between jobs. Unless `max_size` is set explicitly, the pool is also made large
+    The pool resets changed sessions. Unless `max_size` is set explicitly, the pool is also made large
     enough for `slots` concurrent jobs. OPTIONS without a pool are copied unchanged.
     """
     pool = options.get("pool")

@@ -19,6 +19,10 @@ from typing import Any
 
 from django.db import connections
 
+# Ends a statement that a job may run, that leaves no state in the session, and that `db.session_state` would not
+# otherwise recognize, because it reads none of the queue's tables.
+OWN_STATEMENT = "/* django_pgqueue */"
+
 
 def fetch_all(sql: str, params: Mapping[str, Any] | None, using: str) -> list[Any]:
     """Execute a statement on the database `using` and return its rows."""

@@ -16,6 +16,7 @@ from django.db import connections, transaction
 
 from ..db.notify import notify_workers_after_commit
 from ..db.routing import get_queue_database
+from ..db.sql import OWN_STATEMENT
 from .enqueue import (
     COLUMNS,
     DUE_TIME,
@@ -47,7 +48,9 @@ SELECT_BULK_DEFAULTS = f"""
            pg_get_serial_sequence('django_pgqueue_job', 'id')
     FROM {DUE_TIME}
 """
-ALLOCATE_JOB_IDS = "SELECT nextval(%(sequence)s::regclass) FROM generate_series(1, %(count)s)"
+ALLOCATE_JOB_IDS = (
+    f"SELECT nextval(%(sequence)s::regclass) FROM generate_series(1, %(count)s) {OWN_STATEMENT}"
+)
 # INSERT_BATCH was measured to make `enqueue_many()` take 1.5 to 2 times as long as it does with COPY.
 COPY_JOBS = """
     COPY django_pgqueue_job (id, payload, task, queue, priority, state, run_after, max_attempts, backend) FROM STDIN
@@ -183,9 +186,10 @@ def _enqueue_sorted_requests(
 # Bulk inserts acquire unique keys in sorted order, so they cannot deadlock and can share the task's advisory
 # lock. An insert that replaces jobs breaks this order, because it locks rows before it inserts keys. It
 # therefore takes the lock exclusively. The lock is held until the commit.
-LOCK_TASK_FOR_BULK_INSERT = """
+LOCK_TASK_FOR_BULK_INSERT = f"""
     SELECT CASE WHEN %(alone)s THEN pg_advisory_xact_lock(hashtext('django_pgqueue'), hashtext(%(task)s))
                 ELSE pg_advisory_xact_lock_shared(hashtext('django_pgqueue'), hashtext(%(task)s)) END
+    {OWN_STATEMENT}
 """
 
 

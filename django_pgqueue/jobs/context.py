@@ -30,6 +30,7 @@ from .fence import (
     atomic_if_job_owned,
     atomic_with_job_completion,
     fenced_atomic,
+    raise_if_changed_session_was_lost,
     record_rejected_write,
     require_autocommit,
     require_no_transaction,
@@ -427,4 +428,5 @@ def save_side_effect_result(claimed_job: ClaimedJob, key: str, value: Any) -> An
             get_job_store(claimed_job).insert_side_effect_result(claimed_job, key, text)
 
     retry_on_conflict(save_result)
+    raise_if_changed_session_was_lost(connections[claimed_job.using])
     return decode_result(text)

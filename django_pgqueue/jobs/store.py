@@ -17,6 +17,7 @@ from psycopg.rows import tuple_row
 
 from ..constants import JobWriteKind, State, Verdict
 from ..db.connections import bypass_current_transaction, get_backend_pid
+from ..db.sql import OWN_STATEMENT
 from ..models import Effect, Job, Prerequisite
 from ..models.querysets import ClockTimestamp
 from .claimed_job import ClaimedJob
@@ -213,4 +214,4 @@ def get_transaction_id(connection: BaseDatabaseWrapper) -> int:
         return 0
     # Like BEGIN and COMMIT, this bypasses execute wrappers. Fault injection would mistake it for a read by the task.
     with connection.wrap_database_errors, connection.connection.cursor(row_factory=tuple_row) as cursor:
-        return int(cursor.execute("SELECT pg_current_xact_id()::text").fetchone()[0])
+        return int(cursor.execute(f"SELECT pg_current_xact_id()::text {OWN_STATEMENT}").fetchone()[0])

@@ -16,6 +16,7 @@ from .. import conf
 from ..conf import Thresholds
 from ..constants import ALL_QUEUES, JobWriteKind
 from ..db.routing import get_queue_database
+from ..db.sql import OWN_STATEMENT
 from ..models import Failure, Rejection
 from ..models.failure import IS_PERMANENT
 from . import health, stalls
@@ -255,7 +256,7 @@ def _fetch_recently_reclaimed_jobs(using: str) -> Iterator[ReclaimedJob]:
 
 def _fetch_database_time(using: str) -> Any:
     with connections[using].cursor() as cursor:
-        cursor.execute("SELECT statement_timestamp()")
+        cursor.execute(f"SELECT statement_timestamp() {OWN_STATEMENT}")
         return cursor.fetchone()[0]
 
 
@@ -263,7 +264,7 @@ def _fetch_database_time(using: str) -> Any:
 # and every claim has to skip those dead rows. Connections outside this database are included only if they
 # hold back all databases. The last column is whether the role has pg_read_all_stats, without which the
 # details of other roles' connections are hidden.
-OLDEST_SNAPSHOT = """
+OLDEST_SNAPSHOT = f"""
     SELECT held.*, pg_has_role(current_user, 'pg_read_all_stats', 'USAGE') FROM (SELECT 1) AS always LEFT JOIN (
         SELECT * FROM (
             SELECT CASE WHEN backend_type = 'walsender' THEN 'standby' ELSE 'session' END AS holder,
@@ -278,7 +279,7 @@ OLDEST_SNAPSHOT = """
             UNION ALL
             SELECT 'slot', slot_name, NULL, age(xmin) FROM pg_replication_slots
         ) AS every WHERE transactions IS NOT NULL ORDER BY transactions DESC, since LIMIT 1
-    ) AS held ON true
+    ) AS held ON true {OWN_STATEMENT}
 """
 
 

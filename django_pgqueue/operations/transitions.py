@@ -27,7 +27,7 @@ from ..constants import FINISHED_STATES, MAX_ACTOR, UNFINISHED_STATES, WAITING_S
 from ..db.errors import is_lock_timeout, process_batch_isolating_errors, retry_on_conflict
 from ..db.notify import notify_cancellation, notify_workers_after_commit
 from ..db.routing import get_queue_database
-from ..db.sql import HOLDS_UNIQUE_KEY, ready_or_blocked_state_sql
+from ..db.sql import HOLDS_UNIQUE_KEY, OWN_STATEMENT, ready_or_blocked_state_sql
 from ..policies.workflows import (
     AWAITS_PREREQUISITES,
     JOIN_DEPENDENTS,
@@ -487,7 +487,9 @@ def atomic_with_lock_timeout(using: str, timeout: timedelta | None) -> Iterator[
         if timeout is None:
             yield
             return
-        setting = "SELECT current_setting('lock_timeout'), set_config('lock_timeout', %s, true)"
+        setting = (
+            f"SELECT current_setting('lock_timeout'), set_config('lock_timeout', %s, true) {OWN_STATEMENT}"
+        )
         with connections[using].cursor() as cursor:
             cursor.execute(setting, [f"{timeout // timedelta(milliseconds=1)}ms"])
             (before, _) = cursor.fetchone()

@@ -1,13 +1,10 @@
-"""Clean up after each job that a pool runs, and reuse its PostgreSQL connections.
+"""Keep a slot's database connections open between jobs, and clean up after each job.
 
-A slot's thread calls `ConnectionCleaner.clean_up_after_job()`. The helper threads of `asyncio.to_thread()` use
-`configure_async_job_connections()` and `release_connections()` instead.
+A slot's thread keeps its Django connections, as a web server's thread does with persistent connections. After a job,
+a connection is kept as it is, reset if the job may have changed its session (see `db.session_state`), or closed. A
+kept connection is checked when a later job first uses it, so a job that runs no query pays nothing.
 
-After a job, its psycopg connections are reset, detached from Django's wrappers and stored in
-`IDLE_CONNECTIONS`. The next job that calls Django's `connect()` receives one of them. Django's own setup and
-`connection_created` receivers therefore run for every job that uses the database, and other jobs pay nothing.
-
-A wrapper and its `ConnectionReuser` belong to one thread. Idle connections are shared by all threads of the process.
+A `ConnectionCleaner` and its connections belong to the slot's thread.
 
 Atomic blocks that a job left open are closed on its thread. Otherwise they could be finalized later on
 another thread, inside an unrelated transaction.
@@ -17,30 +14,34 @@ from __future__ import annotations
 
 import gc
 import os
-import threading
 import time
 import traceback
-from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from copy import copy, deepcopy
 from math import inf
-from typing import Any, NamedTuple
+from operator import attrgetter, itemgetter
+from typing import Any
 from weakref import WeakSet
 
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.signals import connection_created
 
 from ..db.connections import (
     close_all_connections,
     configure_thread_connections,
     connection_needs_replacement,
-    discard_connection,
     force_close_connection,
+    forget_connection,
 )
-from ..db.driver import RawConnection, is_idle_connection_lost, ping_and_set_application_name, reset_session
+from ..db.driver import RawConnection, is_idle_connection_lost, ping
 from ..db.hosts import prefer_last_primary
-from ..db.sessions import CONNECTOR, STALE_PID_KEY, ConnectionTracker
+from ..db.session_state import (
+    Session,
+    get_session,
+    has_lost_changed_session,
+    has_tenants,
+    record_completed_setup,
+)
+from ..db.sessions import CURRENT_TRACKER, STALE_PID_KEY, ConnectionTracker
 from ..serialization import get_exception_group_members, get_raw_exception_attribute
 
 IDLE_TIMEOUT_SECONDS = 60.0
@@ -52,68 +53,215 @@ READ_ONLY_MAX_AGE_SECONDS = 5.0
 # Limits idle connections in projects with many databases, such as one per tenant.
 MAX_IDLE_PER_SLOT = 4
 
-_COLLECTIONS = (list, set, deque)
+# The settings that a job may change to point an alias at another database.
+_get_target = itemgetter("NAME", "HOST", "PORT", "USER", "OPTIONS")
 
 
 class ConnectionCleaner:
-    """Resets a job thread's database connections between jobs. This is cheap if the job used no connection."""
+    """Manages the database connections of one slot between its jobs.
 
-    def __init__(self, *, name: str, sessions: ConnectionTracker) -> None:
+    Args:
+        name: The `application_name` of the slot's connections.
+        sessions: The tracker of the slot's connections.
+        reuse: Whether a job may use a connection that an earlier job has used.
+    """
+
+    def __init__(self, *, name: str, sessions: ConnectionTracker, reuse: bool = True) -> None:
         configure_thread_connections(name)
         self._sessions = sessions
-        self._reusable: dict[str, ReusableConnection] = {}
-        self._non_postgres_aliases: set[str] = set()
-        for alias in connections:
-            self._track_database_alias(alias)
+        self._persistent = {
+            wrapper.alias: PersistentConnection(wrapper, sessions, reuse=reuse)
+            for wrapper in connections.all()
+            if wrapper.vendor == "postgresql"
+        }
+        self._close_idle_at = inf
 
     def clean_up_after_job(self) -> None:
-        """Keep each database connection that the job used for reuse, or close it if it cannot be reused."""
-        if self._can_skip_cleanup():
-            return
-        close_leaked_atomic_blocks()
-        for alias in self._reusable.keys() - set(connections):  # Temporary aliases that a job has removed.
-            force_close_connection(self._reusable.pop(alias).connection)
-        for alias in connections:
-            if alias in self._reusable:
-                self._reusable[alias].reset()
-            elif alias in self._non_postgres_aliases:
-                _close_non_postgres_connection(alias)
-            else:  # The job added this alias.
-                discard_connection(alias)
-                self._track_database_alias(alias)
+        """Keep, reset or close each database connection that the job has used."""
+        if self._persistent.keys() != connections.settings.keys():
+            self._close_other_connections()
+        for persistent in self._persistent.values():
+            if not self._sessions.never_connected or persistent.may_be_affected:
+                persistent.clean_up_after_job()
+        if not self._sessions.never_connected or time.monotonic() >= self._close_idle_at:
+            self.close_idle_connections()
         self._sessions.never_connected = True
+
+    @property
+    def seconds_until_idle_timeout(self) -> float | None:
+        """How long the slot may wait for a job before it calls `close_idle_connections()`. None means forever."""
+        return None if self._close_idle_at == inf else max(self._close_idle_at - time.monotonic(), 0.0)
+
+    def close_idle_connections(self) -> None:
+        """Close the connections that no job has used for a minute, and the oldest ones if there are too many."""
+        kept = [each for each in self._persistent.values() if each.wrapper.connection is not None]
+        kept.sort(key=attrgetter("idle_since"), reverse=True)
+        cutoff = time.monotonic() - IDLE_TIMEOUT_SECONDS
+        while kept and (len(kept) > MAX_IDLE_PER_SLOT or kept[-1].idle_since <= cutoff):
+            force_close_connection(kept.pop().wrapper)
+        self._close_idle_at = kept[-1].idle_since + IDLE_TIMEOUT_SECONDS if kept else inf
 
     def close(self) -> None:
         """Close the thread's connections before the thread exits."""
         close_all_connections()
 
-    def _track_database_alias(self, alias: str) -> None:
-        if connections[alias].vendor == "postgresql":
-            self._reusable[alias] = ReusableConnection(connections[alias], self._sessions)
-        else:
-            self._non_postgres_aliases.add(alias)
+    def _close_other_connections(self) -> None:
+        """Close the connections that are never kept, such as those to SQLite or to an alias that a job has added."""
+        for alias in (
+            self._persistent.keys() - connections.settings.keys()
+        ):  # A job has removed these aliases.
+            force_close_connection(self._persistent.pop(alias).wrapper)
+        for wrapper in connections.all(initialized_only=True):
+            if wrapper.alias not in self._persistent:
+                close_leaked_atomic_blocks()
+                forget_connection(wrapper)
 
-    def _can_skip_cleanup(self) -> bool:
-        """Return whether the job left Django's database connections untouched, so that they need no cleanup."""
-        if not self._sessions.never_connected or len(connections.settings) != len(self._reusable):
+
+class PersistentConnection:
+    """A slot's Django connection to one PostgreSQL database."""
+
+    def __init__(self, wrapper: BaseDatabaseWrapper, sessions: ConnectionTracker, *, reuse: bool) -> None:
+        self._sessions = sessions
+        self._reuse = reuse
+        self._settings = _copy_settings(wrapper.settings_dict)
+        self._target = _get_target(self._settings)
+        self._has_tenants = has_tenants(wrapper)
+        self._is_used = False  # By the current job.
+        self._iterator_cursors: WeakSet[Any] = WeakSet()
+        self.idle_since = time.monotonic()
+        self._attach(wrapper)
+
+    @property
+    def may_be_affected(self) -> bool:
+        """Whether the last job may have used or changed this connection."""
+        return (
+            self._is_used
+            or self._has_tenants
+            or not self._reuse
+            or _get_target(self.wrapper.settings_dict) != self._target
+        )
+
+    def clean_up_after_job(self) -> None:
+        """Keep, reset or close the connection, so that the next job is unaffected."""
+        try:
+            is_clean = self._restore()
+        except Exception:  # A job can break its connection in any way.
+            is_clean = False
+        if not is_clean:
+            self._replace()
+        if self._is_used:
+            self._is_used, self.idle_since = False, time.monotonic()
+
+    def _attach(self, wrapper: BaseDatabaseWrapper) -> None:
+        self.wrapper = wrapper
+        vars(wrapper).update(
+            ensure_connection=self._ensure_connection, chunked_cursor=self._open_iterator_cursor
+        )
+
+    # During a job.
+
+    def _ensure_connection(self) -> None:
+        """Check a kept connection when the job first uses it. Django calls this before each query."""
+        wrapper = self.wrapper
+        if not self._is_used and wrapper.connection is not None:
+            type(wrapper).ensure_connection(wrapper)  # Raises an error on an event loop.
+            if self._is_still_usable():
+                self._sessions.never_connected = False
+            else:
+                force_close_connection(wrapper)
+        self._is_used = True
+        type(wrapper).ensure_connection(wrapper)
+
+    def _is_still_usable(self) -> bool:
+        wrapper, now = self.wrapper, time.monotonic()
+        raw, settings, session = wrapper.connection, wrapper.settings_dict, get_session(wrapper)
+        if session is None or _get_target(settings) != self._target or is_idle_connection_lost(raw):
             return False
-        for reusable in self._reusable.values():  # noqa: SIM110 - all() takes twice as long, after every job
-            if not reusable.is_unused:
-                return False
+        age = now - session.opened_at
+        if age >= (settings["CONN_MAX_AGE"] or inf) or (
+            age >= READ_ONLY_MAX_AGE_SECONDS and _is_read_only(raw)
+        ):
+            return False
+        needs_ping = settings["CONN_HEALTH_CHECKS"] or now - self.idle_since >= PING_AFTER_SECONDS
+        return not needs_ping or ping(raw, timeout=PING_TIMEOUT_SECONDS)
+
+    def _open_iterator_cursor(self) -> Any:
+        cursor = type(self.wrapper).chunked_cursor(self.wrapper)
+        self._iterator_cursors.add(cursor)
+        return cursor
+
+    # After a job.
+
+    def _restore(self) -> bool:
+        """Prepare the Django connection for the next job. Return False if it must be replaced instead."""
+        wrapper = self.wrapper
+        if (
+            not self._reuse
+            or connections[wrapper.alias] is not wrapper
+            or _get_target(wrapper.settings_dict) != self._target
+            or connection_needs_replacement(wrapper)
+            or has_lost_changed_session(wrapper)
+            # An iterator that outlives its job would close its cursor inside another job's transaction.
+            or (self._iterator_cursors and any(not cursor.closed for cursor in self._iterator_cursors))
+        ):
+            return False
+        wrapper.queries_log.clear()
+        if self._has_tenants:
+            wrapper.set_schema_to_public()  # type: ignore[attr-defined]
+        session = get_session(wrapper)
+        if session is None or not self._can_keep(session):
+            wrapper.close()  # Django's pool resets the connections that return to it.
+        elif session.needs_reset:
+            session.reset(wrapper.connection)
+            wrapper.init_connection_state()
+            connection_created.send(sender=type(wrapper), connection=wrapper)
+            record_completed_setup(wrapper)
         return True
 
+    def _can_keep(self, session: Session) -> bool:
+        # A transaction pooler sends the reset to any backend, including those that other clients use. Reuse behind a
+        # pooler therefore requires an explicit CONN_MAX_AGE.
+        return (
+            (session.is_direct or self._settings["CONN_MAX_AGE"] != 0)
+            and not self._settings["OPTIONS"].get("pool")
+            and session.can_be_reset(self.wrapper.connection)
+        )
 
-def _close_non_postgres_connection(alias: str) -> None:
-    """Close a connection to a database other than PostgreSQL, because there is no portable way to reset it."""
-    connection = connections[alias]
-    try:
-        if connection_needs_replacement(connection):
-            discard_connection(alias)
-        elif connection.connection is not None:
-            connection.close()
-    except Exception:  # A job can break a connection in any way, and the next job must be unaffected.
-        discard_connection(alias)
-    connection.queries_log.clear()
+    def _replace(self) -> None:
+        """Close the connection, and give the thread a new Django connection with the original settings."""
+        close_leaked_atomic_blocks()
+        old, settings = self.wrapper, _copy_settings(self._settings)
+        # The job, or a fenced block that lost its connection, may already have installed another one.
+        for wrapper in {old, connections[old.alias]}:
+            if (lost_pid := force_close_connection(wrapper)) is not None:
+                settings[STALE_PID_KEY] = lost_pid
+        fresh = connections[old.alias] = type(old)(settings, old.alias)
+        prefer_last_primary(fresh)
+        del vars(old)["ensure_connection"], vars(old)["chunked_cursor"]
+        self._iterator_cursors.clear()
+        self._attach(fresh)
+
+
+def _copy_settings(settings: dict[str, Any]) -> dict[str, Any]:
+    return {**settings, "OPTIONS": {**settings["OPTIONS"]}}
+
+
+def _is_read_only(raw: RawConnection) -> bool:
+    return "on" in map(raw.info.parameter_status, ("in_hot_standby", "default_transaction_read_only"))
+
+
+def _forget_connections_of_parent() -> None:
+    """Make a process that a job has forked open its own connections. Closing the inherited ones would end them."""
+    if CURRENT_TRACKER.get() is None:
+        return
+    for wrapper in connections.all(initialized_only=True):
+        if wrapper.vendor == "postgresql":
+            wrapper.connection = None
+            wrapper.settings_dict["OPTIONS"] = {**wrapper.settings_dict["OPTIONS"], "pool": None}
+
+
+if hasattr(os, "register_at_fork"):  # The test helpers import this module on Windows too.
+    os.register_at_fork(after_in_child=_forget_connections_of_parent)
 
 
 def close_leaked_atomic_blocks() -> None:
@@ -144,284 +292,3 @@ def clear_traceback_locals(error: BaseException) -> None:
             get_raw_exception_attribute(current, "__context__"),
         ]
         pending += get_exception_group_members(current)
-
-
-def configure_async_job_connections(sessions: ConnectionTracker | None) -> None:
-    """Make the current thread reuse idle PostgreSQL connections, and open new ones to the last known primary.
-
-    Call this before the thread runs synchronous code for an async job. `sessions` tracks that job's
-    connections.
-    """
-    if sessions is None:
-        return
-    is_reuse_enabled = IDLE_CONNECTIONS.is_reuse_enabled
-    for wrapper in connections.all():
-        prefer_last_primary(wrapper)
-        if is_reuse_enabled and wrapper.vendor == "postgresql" and not hasattr(wrapper, CONNECTOR):
-            ConnectionReuser(wrapper, sessions)
-
-
-def release_connections() -> None:
-    """Make the current thread's reusable database connections available to other jobs.
-
-    Call this after the thread has run synchronous code for an async job.
-    """
-    for wrapper in connections.all(initialized_only=True):
-        connector = getattr(wrapper, CONNECTOR, None)
-        if connector is not None and connector.has_reusable_connection:
-            connector.release()
-
-
-class ReusableConnection:
-    """Restores a thread's Django database connection object to its initial state after each job."""
-
-    def __init__(self, connection: BaseDatabaseWrapper, sessions: ConnectionTracker) -> None:
-        self.connection = connection
-        self._settings = deepcopy(connection.settings_dict)
-        self._connector = ConnectionReuser(connection, sessions)
-        # A third-party backend may store state on the wrapper even without an open connection. For example,
-        # django-tenants stores the current schema there.
-        self._is_third_party_backend = not type(connection).__module__.startswith("django.")
-        self._initial_state = _snapshot_connection_attributes(vars(connection))
-        self._attribute_count = len(self._initial_state)
-
-    @property
-    def is_unused(self) -> bool:
-        """Whether the last job left this Django connection unopened and unchanged.
-
-        For speed, this detects only the most common changes.
-        """
-        wrapper = self.connection
-        return not (
-            wrapper.connection is not None
-            or self._is_third_party_backend
-            or wrapper.execute_wrappers
-            or wrapper.settings_dict["NAME"] != self._settings["NAME"]
-            or len(wrapper.__dict__) != self._attribute_count
-        )
-
-    def reset(self) -> None:
-        """Undo a job's changes to Django's `DatabaseWrapper`, so that the next job is unaffected.
-
-        An open connection is kept for reuse if possible, and closed otherwise.
-        """
-        wrapper, connector = self.connection, self._connector
-        current = connections[wrapper.alias]
-        if current is not wrapper:  # Replaced by the job, or by a fenced block that lost its connection.
-            connector.lost_pid = force_close_connection(current) or connector.lost_pid
-            connections[wrapper.alias] = wrapper
-        is_unchanged = current is wrapper and wrapper.settings_dict == self._settings
-        if wrapper.connection is not None and not (is_unchanged and connector.release()):
-            connector.lost_pid = force_close_connection(wrapper) or connector.lost_pid
-        wrapper.connection, wrapper.closed_in_transaction = None, False
-        wrapper.close()  # No connection is open, but third-party backends clear their state in close().
-        for name in vars(wrapper).keys() - self._initial_state.keys():
-            if not hasattr(type(wrapper), name):  # Keep cached properties, such as the server version.
-                delattr(wrapper, name)
-        vars(wrapper).update(_snapshot_connection_attributes(self._initial_state))
-        if wrapper.settings_dict != self._settings:
-            wrapper.settings_dict = deepcopy(self._settings)
-        self._attribute_count = len(vars(wrapper))
-
-
-def _snapshot_connection_attributes(state: dict[str, Any]) -> dict[str, Any]:
-    return {name: copy(value) if isinstance(value, _COLLECTIONS) else value for name, value in state.items()}
-
-
-class ConnectionReuser:
-    """Makes a Django database connection reuse idle psycopg connections instead of opening new ones."""
-
-    def __init__(self, wrapper: BaseDatabaseWrapper, sessions: ConnectionTracker) -> None:
-        self._wrapper: Any = wrapper
-        self._sessions = sessions
-        self._entry: _PooledConnection | None = None
-        self._server_cursors: WeakSet[Any] = WeakSet()
-        # The backend of a lost connection. The next connection terminates it.
-        self.lost_pid: int | None = None
-        self._open_connection: Callable[[dict[str, Any]], RawConnection] = wrapper.get_new_connection
-        self._open_cursor: Callable[[], Any] = wrapper.chunked_cursor
-        vars(wrapper).update(
-            {
-                CONNECTOR: self,
-                "get_new_connection": self._connect,
-                "chunked_cursor": self._open_server_side_cursor,
-            }
-        )
-
-    @property
-    def has_reusable_connection(self) -> bool:
-        """Whether Django's open connection was provided by this object, and so can go back to the idle pool."""
-        return self._entry is not None and self._entry.raw is self._wrapper.connection
-
-    def release(self) -> bool:
-        """Return the open database connection to the idle pool, so that other jobs can use it.
-
-        Return False if it cannot be reused, in which case the caller must close it.
-        """
-        wrapper, entry = self._wrapper, self._entry
-        with suppress(Exception):  # A job can break its connection in any way.
-            # An iterator that outlives its job would close its cursor inside another job's transaction.
-            if connection_needs_replacement(wrapper) or any(
-                not cursor.closed for cursor in self._server_cursors
-            ):
-                return False
-            if wrapper.settings_dict["OPTIONS"].get("pool"):
-                wrapper.close()  # Django's pool calls the reset.
-                return True
-            if entry is None or not self.has_reusable_connection or time.monotonic() >= entry.expires_at:
-                return False
-            if reset_session(entry.raw) and self._sessions.detach_raw_connection(wrapper):
-                self._entry = None
-                IDLE_CONNECTIONS.put(entry)
-                return True
-        return False
-
-    def _connect(self, params: dict[str, Any]) -> RawConnection:
-        wrapper = self._wrapper
-        options = wrapper.settings_dict["OPTIONS"]
-        self._entry = None
-        self._server_cursors.clear()
-        if self.lost_pid is not None:
-            wrapper.settings_dict[STALE_PID_KEY], self.lost_pid = self.lost_pid, None
-        if options.get("pool") or not IDLE_CONNECTIONS.is_reuse_enabled:
-            return self._open_connection(params)
-        name = str(params.get("application_name"))
-        if not name.startswith("pgqueue "):
-            name = IDLE_CONNECTIONS.default_name
-        # A job can point an alias at another database. Token authentication changes the password on every call.
-        target = {**params, "application_name": None, "password": None}
-        key = (wrapper.alias, target, options.get("isolation_level"))
-        self._entry = self._take_idle_connection(key, name) or self._open_new_connection(params, key, name)
-        wrapper.isolation_level = self._entry.isolation_level  # Django sets this in get_new_connection().
-        return self._entry.raw
-
-    def _take_idle_connection(self, key: object, name: str) -> _PooledConnection | None:
-        entry = IDLE_CONNECTIONS.take(key, name)
-        if entry is None:
-            return None
-        now = time.monotonic()
-        needs_ping = (
-            entry.name != name
-            or now - entry.idle_since >= PING_AFTER_SECONDS
-            or self._wrapper.settings_dict["CONN_HEALTH_CHECKS"]
-        )
-        is_usable = False
-        try:
-            if now < entry.expires_at and not is_idle_connection_lost(entry.raw):
-                is_usable = not needs_ping or ping_and_set_application_name(
-                    entry.raw, name, timeout=PING_TIMEOUT_SECONDS
-                )
-        finally:  # The job's timeout can interrupt the ping.
-            if not is_usable:
-                entry.raw.close()
-        return entry._replace(name=name) if is_usable else None
-
-    def _open_new_connection(self, params: dict[str, Any], key: object, name: str) -> _PooledConnection:
-        raw = self._open_connection(params)
-        max_age = self._wrapper.settings_dict["CONN_MAX_AGE"] or inf
-        if "on" in map(raw.info.parameter_status, ("in_hot_standby", "default_transaction_read_only")):
-            max_age = min(max_age, READ_ONLY_MAX_AGE_SECONDS)
-        isolation_level = getattr(self._wrapper, "isolation_level", None)
-        return _PooledConnection(raw, key, name, isolation_level, expires_at=time.monotonic() + max_age)
-
-    def _open_server_side_cursor(self) -> Any:
-        cursor = self._open_cursor()
-        self._server_cursors.add(cursor)
-        return cursor
-
-
-class _PooledConnection(NamedTuple):
-    """A reusable psycopg connection, with its settings and its expiry time on the monotonic clock."""
-
-    raw: RawConnection
-    key: object  # Connections with equal keys are interchangeable.
-    name: str
-    isolation_level: object
-    expires_at: float
-    idle_since: float = 0.0
-
-
-class IdleConnectionPool:
-    """A thread-safe pool of open database connections that are waiting to be reused by a job."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._entries: list[_PooledConnection] = []  # Longest idle first.
-        self._capacity = 0
-        self._pid = 0
-        self.default_name = ""
-
-    @property
-    def is_reuse_enabled(self) -> bool:
-        """Whether jobs in this process reuse database connections.
-
-        This is false in a process forked by a job, which must not use its parent's sockets.
-        """
-        return self._capacity > 0 and self._pid == os.getpid()
-
-    @contextmanager
-    def connection_reuse_scope(self, *, name: str, slots: int = 1, enabled: bool = True) -> Iterator[None]:
-        """Let jobs reuse database connections while this context manager is active, and close them on exit.
-
-        Args:
-            name: The `application_name` for jobs whose thread has not set one.
-            slots: The number of jobs that run concurrently in this process.
-            enabled: If false, the block has no effect.
-        """
-        if not enabled:
-            yield
-            return
-        stop = threading.Event()
-        closer = threading.Thread(
-            target=self._close_timed_out_idle_connections, args=(stop,), name="pgqueue-idle", daemon=True
-        )
-        closer.start()
-        with self._lock:
-            self._capacity += slots * MAX_IDLE_PER_SLOT
-            self._pid, self.default_name = os.getpid(), name[:63]
-        try:
-            yield
-        finally:
-            stop.set()
-            with self._lock:
-                self._capacity -= slots * MAX_IDLE_PER_SLOT
-                self._close_excess_connections()
-            closer.join()
-
-    def take(self, key: object, name: str) -> _PooledConnection | None:
-        """Remove and return an idle connection whose settings match `key`, or None if there is none.
-
-        Prefer a connection whose `application_name` is `name`, and otherwise the most recently used
-        connection.
-        """
-        with self._lock:
-            fallback_index = None
-            for index in reversed(range(len(self._entries))):
-                entry = self._entries[index]
-                if entry.name == name and entry.key == key:
-                    return self._entries.pop(index)
-                if fallback_index is None and entry.key == key:
-                    fallback_index = index
-            return None if fallback_index is None else self._entries.pop(fallback_index)
-
-    def put(self, entry: _PooledConnection) -> None:
-        """Keep a database connection for reuse. The caller must have reset its session state."""
-        with self._lock:
-            self._entries.append(entry._replace(idle_since=time.monotonic()))
-            self._close_excess_connections()
-
-    def _close_excess_connections(self) -> None:
-        while len(self._entries) > self._capacity:
-            self._entries.pop(0).raw.close()
-
-    def _close_timed_out_idle_connections(self, stop: threading.Event) -> None:
-        delay = IDLE_TIMEOUT_SECONDS
-        while not stop.wait(delay):
-            with self._lock:
-                cutoff = time.monotonic() - IDLE_TIMEOUT_SECONDS
-                while self._entries and self._entries[0].idle_since <= cutoff:
-                    self._entries.pop(0).raw.close()
-                delay = self._entries[0].idle_since - cutoff if self._entries else IDLE_TIMEOUT_SECONDS
-
-
-IDLE_CONNECTIONS = IdleConnectionPool()

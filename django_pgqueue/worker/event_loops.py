@@ -24,13 +24,13 @@ from functools import partial
 from typing import Any, Generic, NamedTuple, ParamSpec, TypeVar
 
 from asgiref.sync import async_to_sync, sync_to_async
+from django.db import connections
 
 from ..db.connections import discard_all_connections
-from ..db.sessions import CURRENT_TRACKER, ConnectionTracker
+from ..db.hosts import prefer_last_primary
 from ..exceptions import Snooze
 from ..jobs.claimed_job import ClaimedJob
 from ..log import log_extra, logger
-from .cleanup import configure_async_job_connections, release_connections
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -243,7 +243,7 @@ class EventLoopThread:
         # The unfinished calls of the loop's current and former default executors.
         self._helper_calls: dict[Future[Any], ClaimedJob | None] = {}
         self._interrupted_at: dict[ClaimedJob, float] = {}  # Only the loop's thread replaces this dict.
-        self._executor = _ConnectionReleasingExecutor(self._helper_count, self._helper_calls)
+        self._executor = _ConnectionClosingExecutor(self._helper_count, self._helper_calls)
         self._loop.set_default_executor(self._executor)
         # A job cannot leave the loop once async_to_sync() has scheduled it. Only one job at a time is therefore
         # between that call and the start of its coroutine, and the others can still move if the loop blocks.
@@ -386,7 +386,7 @@ class EventLoopThread:
     def _respond_and_replace_executor(self, job: ClaimedJob) -> None:
         old, self._executor = (
             self._executor,
-            _ConnectionReleasingExecutor(self._helper_count, self._helper_calls),
+            _ConnectionClosingExecutor(self._helper_count, self._helper_calls),
         )
         self._loop.set_default_executor(self._executor)
         old.shutdown(wait=False)
@@ -469,8 +469,8 @@ def forget_shared_loop(*, only_if_unusable: bool) -> None:
             call()
 
 
-class _ConnectionReleasingExecutor(ThreadPoolExecutor):
-    """The event loop's default executor, for `asyncio.to_thread()`. It releases connections after each call.
+class _ConnectionClosingExecutor(ThreadPoolExecutor):
+    """The event loop's default executor, for `asyncio.to_thread()`. It closes connections after each call.
 
     Its threads are shared by many jobs, and one job must not inherit another's connection state.
     `calls` receives each unfinished call, with the job that made it.
@@ -481,23 +481,19 @@ class _ConnectionReleasingExecutor(ThreadPoolExecutor):
         self._calls = calls
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Run `function` on an executor thread, and release its database connections afterwards."""
-        future = super().submit(
-            _call_and_release_connections, CURRENT_TRACKER.get(), function, *args, **kwargs
-        )
+        """Run `function` on an executor thread, and close its database connections afterwards."""
+        future = super().submit(_call_and_close_connections, function, *args, **kwargs)
         self._calls[future] = _CURRENT_JOB.get()
         future.add_done_callback(self._calls.pop)
         return future
 
 
-def _call_and_release_connections(
-    sessions: ConnectionTracker | None, function: Callable[..., Any], /, *args: Any, **kwargs: Any
-) -> Any:
+def _call_and_close_connections(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     try:
-        configure_async_job_connections(sessions)
+        for connection in connections.all():
+            prefer_last_primary(connection)
         return call_and_clear_leaked_loop(function, *args, **kwargs)
     finally:
-        release_connections()
         discard_all_connections()
 
 

@@ -10,10 +10,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from contextvars import Context, copy_context
 from functools import partial
-from typing import Any
+from queue import Empty, SimpleQueue
+from typing import Any, TypeVar
 
 from asgiref.sync import sync_to_async
 
@@ -42,6 +43,8 @@ from .event_loops import (
 from .failures import build_outcome_for_exception
 from .interrupts import InterruptScope
 from .loader import LoadedTask, TaskLoader, load_arguments
+
+T = TypeVar("T")
 
 _NO_INTERRUPTION = nullcontext()
 
@@ -248,9 +251,18 @@ class Slot:
     def __init__(self, executor: JobExecutor, *, name: str) -> None:
         self._executor = executor
         self._connections = ConnectionTracker()
-        self._cleaner = ConnectionCleaner(name=name, sessions=self._connections)
+        self._cleaner = ConnectionCleaner(
+            name=name, sessions=self._connections, reuse=executor.backend.reuse_connections
+        )
         self._pid = os.getpid()
         self.cleanup_error: Exception | None = None  # Once set, this slot must not run more jobs.
+
+    def wait_for(self, queue: SimpleQueue[T]) -> T:
+        """Return the next item of `queue`. While waiting, close the connections that have been idle for too long."""
+        while True:
+            with suppress(Empty):
+                return queue.get(timeout=self._cleaner.seconds_until_idle_timeout)
+            self._cleaner.close_idle_connections()
 
     def run(self, job: ClaimedJob) -> AttemptOutcome | None:
         """Run a job and return its outcome. JobTimeout or JobCancelled can propagate if the job is terminated."""

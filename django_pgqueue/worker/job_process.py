@@ -7,21 +7,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from datetime import timedelta
 from importlib import import_module
 
 from django.dispatch import Signal
 
-from ..conf import Options, get_root_urlconf
+from ..conf import get_root_urlconf
 from ..db.connections import close_all_connections
 from ..db.routing import use_database
-from ..db.sessions import configure_worker_connections
 from ..log import enable_line_buffering
 from ..models import Worker
 from ..signals import send_signal, worker_process_started, worker_process_stopped
 from ..tasks.registry import discover_tasks
 from ..tasks.schedules import get_declared_schedules
-from .cleanup import IDLE_CONNECTIONS
 from .event_loops import SharedEventLoop, call_and_clear_leaked_loop
 
 EVENT_LOOP_STOP_SECONDS = 0.5
@@ -46,16 +43,6 @@ def _import_modules(names: Sequence[str]) -> None:
     for name in names:
         with suppress(Exception):  # Not every entry of sys.modules can be imported.
             import_module(name)
-
-
-@contextmanager
-def manage_connections(backend: Options, *, lease: timedelta, name: str, slots: int) -> Iterator[None]:
-    """Configure the connections that this process opens during the block, and let its jobs reuse them."""
-    with (
-        configure_worker_connections(lease=lease, name=name, slots=slots),
-        IDLE_CONNECTIONS.connection_reuse_scope(name=name, slots=slots, enabled=backend.reuse_connections),
-    ):
-        yield
 
 
 @contextmanager

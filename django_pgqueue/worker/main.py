@@ -21,6 +21,7 @@ from typing import Any
 from django.db import connections
 
 from ..db.routing import SELECTED_DATABASE
+from ..db.sessions import configure_worker_connections
 from ..jobs.claimed_job import ClaimedJob
 from ..log import get_console_log_levels, log_extra, logger
 from ..signals import SIGNAL_DISPATCHER, worker_started, worker_stopped
@@ -28,7 +29,7 @@ from ..tasks.registry import get_imported_project_modules
 from .event_loops import SharedEventLoop
 from .executor import JobExecutor
 from .heartbeat import Heartbeat
-from .job_process import manage_connections, run_jobs_in_this_process, send_signals_around
+from .job_process import run_jobs_in_this_process, send_signals_around
 from .leases import LeaseRegistry
 from .loader import UnimportableTaskTracker
 from .loop import WorkerLoop
@@ -145,8 +146,7 @@ class Worker:
             self._endpoint_error = problem
             return EXIT_ERROR
         runs_jobs_here = settings.pool == PoolKind.THREADS
-        job_connections = manage_connections(
-            settings.options,
+        job_connections = configure_worker_connections(
             lease=settings.lease,
             name=settings.get_application_name("job"),
             slots=settings.concurrency if runs_jobs_here else 1,

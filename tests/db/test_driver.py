@@ -299,15 +299,6 @@ def test_import_and_enqueue_use_no_private_psycopg_api(tmp_path: Path) -> None:
     assert Job.objects.count() == 6
 
 
-@pytest.mark.parametrize("name", sorted(driver._PRIVATE_ATTRIBUTES))
-def test_connection_is_not_reused_if_psycopg_internals_have_changed(name: str) -> None:
-    with psycopg.connect(**connection.get_connection_params(), autocommit=True) as raw:
-        driver.record_initial_session_state(raw, {}, role=None, is_direct=True)
-        assert driver.reset_session(raw)
-        delattr(raw, name)
-        assert not driver.reset_session(raw)
-
-
 @pytest.mark.parametrize(
     ("before", "after"),
     [

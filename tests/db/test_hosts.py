@@ -26,8 +26,8 @@ from django_pgqueue.db.connections import (
 )
 from django_pgqueue.db.errors import first_line_of_error
 from django_pgqueue.db.sessions import ConnectionTracker, configure_worker_connections
-from django_pgqueue.worker.cleanup import ConnectionCleaner, configure_async_job_connections
-from django_pgqueue.worker.event_loops import SharedEventLoop
+from django_pgqueue.worker.cleanup import ConnectionCleaner
+from django_pgqueue.worker.event_loops import SharedEventLoop, _call_and_close_connections
 from django_pgqueue.worker.executor import JobExecutor, Slot
 from tests.worker.factories import make_claimed_job, make_lease
 
@@ -89,8 +89,7 @@ def connect_as_sync_job() -> None:
 
 
 def connect_as_async_job() -> None:
-    configure_async_job_connections(ConnectionTracker())
-    connect()
+    _call_and_close_connections(connect)
 
 
 def connect_after_failure() -> None:

@@ -80,14 +80,16 @@ def get_outcomes(contexts: list[JobContext]) -> list[tuple[str, bool]]:
 DONE = ("done", True)
 
 
-def test_job_with_one_query_completes_in_six_database_round_trips(
-    contexts: list[JobContext], tmp_path: Path
+def test_job_with_one_query_completes_in_five_database_round_trips(
+    contexts: list[JobContext], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The round trips are BEGIN, the row lock, the write, the completion, COMMIT and the connection reset."""
+    """The round trips are BEGIN, the row lock, the write, the completion and COMMIT."""
+    monkeypatch.setattr("django_pgqueue.worker.cleanup.PING_AFTER_SECONDS", 600)
     with (tmp_path / "trace").open("w+b") as trace:
 
         def count_round_trips() -> int:
-            return (tmp_path / "trace").read_bytes().count(b"ReadyForQuery")
+            messages = (tmp_path / "trace").read_bytes()
+            return messages.count(b"\tQuery\t") + messages.count(b"\tSync")
 
         def complete(context: JobContext) -> Callable[[], int]:
             def job() -> int:
@@ -103,7 +105,7 @@ def test_job_with_one_query_completes_in_six_database_round_trips(
             connection.connection.pgconn.trace(trace.fileno())
 
         _, first, second, last = run(begin, complete(contexts[1]), complete(contexts[2]), count_round_trips)
-    assert (second - first, last - second) == (6, 6)
+    assert (second - first, last - second) == (5, 5)
     assert get_outcomes(contexts[:3]) == [DONE] * 3
 
 

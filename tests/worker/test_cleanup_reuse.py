@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -19,7 +20,7 @@ from psycopg.types.numeric import FloatLoader
 
 from django_pgqueue.db.connections import use_dedicated_connection
 from django_pgqueue.db.sessions import CURRENT_TRACKER, ConnectionTracker, configure_worker_connections
-from django_pgqueue.worker.cleanup import IDLE_CONNECTIONS, ConnectionCleaner
+from django_pgqueue.worker.cleanup import ConnectionCleaner
 from testproject.shop.models import Order
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
@@ -27,7 +28,7 @@ pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
 Job = Callable[[], Any]
 
 
-def run(*jobs: Job) -> list[Any]:
+def run(*jobs: Job, reuse: bool = True) -> list[Any]:
     """Run the functions in order on a simulated job thread and return their results."""
     results: list[Any] = []
     errors: list[BaseException] = []
@@ -35,7 +36,7 @@ def run(*jobs: Job) -> list[Any]:
     def body() -> None:
         sessions = ConnectionTracker()
         CURRENT_TRACKER.set(sessions)
-        cleaner = ConnectionCleaner(name="pgqueue w job 0", sessions=sessions)
+        cleaner = ConnectionCleaner(name="pgqueue w job 0", sessions=sessions, reuse=reuse)
         try:
             for job in jobs:
                 results.append(job())
@@ -45,10 +46,7 @@ def run(*jobs: Job) -> list[Any]:
         finally:
             cleaner.close()
 
-    with (
-        configure_worker_connections(lease=timedelta(seconds=30), name="pgqueue w job"),
-        IDLE_CONNECTIONS.connection_reuse_scope(name="pgqueue w job"),
-    ):
+    with configure_worker_connections(lease=timedelta(seconds=30), name="pgqueue w job"):
         thread = threading.Thread(target=body)
         thread.start()
         thread.join(60)
@@ -210,9 +208,7 @@ def test_psycopg_attributes_are_reset_between_jobs(reuse_mode: str, name: str, v
     assert after == before
 
 
-def test_django_connection_attributes_are_reset_between_jobs(persistent_connections: None) -> None:
-    """Third-party backends such as django-tenants store the schema on the connection wrapper."""
-
+def test_django_connection_is_replaced_after_job_has_changed_its_database() -> None:
     def change() -> None:
         connection.ensure_connection()
         connection.force_debug_cursor = True
@@ -236,31 +232,16 @@ def _enter_pipeline() -> None:
     held[-1].__enter__()
 
 
-def _register_float_loader() -> None:
-    connection.ensure_connection()
-    connection.connection.adapters.register_loader("numeric", FloatLoader)
-
-
-def _add_notice_handler() -> None:
-    connection.ensure_connection()
-    connection.connection.add_notice_handler(notices.append)
-
-
-notices: list[object] = []
 held: list[Any] = []
 
 
-@pytest.mark.parametrize("change", [_enter_pipeline, _register_float_loader, _add_notice_handler])
-def test_psycopg_customizations_do_not_leak_to_next_job(reuse_mode: str, change: Job) -> None:
-    def read_state() -> object:
-        notices.clear()
-        django("DO $$ BEGIN RAISE NOTICE 'for the next job'; END $$")()
-        return fetch_all("SELECT 1.5"), len(notices)
+def test_open_pipeline_does_not_reach_next_job(reuse_mode: str) -> None:
+    def read_status() -> int:
+        connection.ensure_connection()
+        return int(connection.connection.pgconn.pipeline_status)
 
-    before, _, after = run(read_state, change, read_state)
-    while held:
-        held.pop().__exit__(psycopg.Error, None, None)
-    assert repr(after) == repr(before)
+    assert run(_enter_pipeline, read_status)[1] == 0
+    held.pop().__exit__(psycopg.Error, None, None)
 
 
 def test_leaked_iterator_does_not_break_transaction_of_next_job(
@@ -284,25 +265,58 @@ def test_leaked_iterator_does_not_break_transaction_of_next_job(
 
 
 @pytest.mark.parametrize("opens", [False, True])
-def test_django_connection_is_reset_even_if_job_never_connects(reuse_mode: str, opens: bool) -> None:
-    def change() -> None:
-        if opens:
-            fetch_all("SELECT 1")
-        connection.tenant = "acme"
-
+def test_database_that_a_job_selects_does_not_reach_next_job(reuse_mode: str, opens: bool) -> None:
     def choose_database() -> None:
         connection.settings_dict["NAME"] = "postgres"
+        if opens:
+            fetch_all("SELECT 1")
 
-    def wrap() -> None:
-        connection.execute_wrappers.append(lambda *args: None)
+    def read_state() -> object:
+        return fetch_all("SELECT current_database()")
 
-    def read_state() -> tuple[Any, ...]:
-        return hasattr(connection, "tenant"), fetch_all("SELECT current_database()")
+    before, _, after = run(read_state, choose_database, read_state)
+    assert after == before
 
-    before, *_, after, _, last, _, end = run(
-        read_state, change, read_state, choose_database, read_state, wrap, read_state
+
+@pytest.mark.parametrize("opens", [False, True])
+def test_nothing_reaches_next_job_if_reuse_is_disabled(reuse_mode: str, opens: bool) -> None:
+    def change() -> None:
+        connection.tenant = "acme"
+        if opens:
+            connection.ensure_connection()
+            connection.connection.adapters.register_loader("numeric", FloatLoader)
+            psycopg.ClientCursor(connection.connection).execute("SET search_path TO elsewhere")
+
+    def read_state() -> str:
+        return repr((hasattr(connection, "tenant"), fetch_all("SELECT 1.5"), get_session_state()))
+
+    before, _, after = run(read_state, change, read_state, reuse=False)
+    assert after == before
+
+
+def test_setting_from_receiver_does_not_reach_next_user_of_pooled_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    configured = connections.settings["default"]
+    monkeypatch.setitem(
+        configured, "OPTIONS", {**configured["OPTIONS"], "pool": {"min_size": 1, "max_size": 1}}
     )
-    assert [after, last, end] == [before] * 3
+    tenants = ["north", None, "south", None]
+
+    def choose_tenant(connection: Any, **kwargs: object) -> None:
+        if tenant := tenants.pop(0):
+            connection.cursor().execute("SELECT set_config('app.tenant', %s, false)", [tenant])
+
+    def read_tenant() -> str:
+        # A directly constructed cursor is not watched, so this query causes no reset.
+        connection.ensure_connection()
+        return psycopg.ClientCursor(connection.connection).execute("SHOW app.tenant").fetchone()[0]
+
+    connection_created.connect(choose_tenant)
+    try:
+        assert run(*[read_tenant] * 4) == ["north", "", "south", ""]
+    finally:
+        connection_created.disconnect(choose_tenant)
 
 
 @pytest.mark.parametrize("has_dedicated_connection", [False, True])
@@ -368,25 +382,29 @@ def test_settings_and_connection_created_receivers_apply_to_every_job(
 # Cost of the reset
 
 
-def test_resetting_a_used_connection_takes_one_round_trip(
-    persistent_connections: None, tmp_path: Path
-) -> None:
-    """Round trips are counted as ReadyForQuery messages in the libpq trace."""
+def test_receivers_run_only_for_new_or_reset_session(receiver: list[int]) -> None:
+    def query() -> int:
+        connection.cursor().execute("SELECT 1")
+        return len(receiver)
+
+    assert run(query, query, STATE_CHANGES["plain"], query, query) == [1, 1, None, 2, 2]
+
+
+def test_only_a_changed_session_costs_a_round_trip(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Round trips are counted as Query messages in the libpq trace."""
+    monkeypatch.setattr("django_pgqueue.worker.cleanup.PING_AFTER_SECONDS", 600)
     with (tmp_path / "trace").open("w+b") as trace:
 
-        def trips() -> int:
-            return (tmp_path / "trace").read_bytes().count(b"ReadyForQuery")
-
-        def use() -> int:
-            fetch_all("SELECT 1")
-            return trips()
+        def count_trips() -> int:
+            return (tmp_path / "trace").read_bytes().count(b"\tQuery\t")
 
         def begin() -> None:
             connection.ensure_connection()
             connection.connection.pgconn.trace(trace.fileno())
 
-        _, used, idle, idle_again, used_again, last = run(begin, use, trips, trips, use, trips)
-    assert (idle - used, idle_again - idle, used_again - idle_again, last - used_again) == (1, 0, 1, 1)
+        jobs = [Order.objects.exists, Order.objects.exists, int, STATE_CHANGES["plain"], Order.objects.exists]
+        counts = run(begin, *(each for job in jobs for each in (job, count_trips)))[2::2]
+    assert counts == [1, 2, 2, 4, 5]
 
 
 # When a connection is not reused
@@ -459,3 +477,29 @@ def test_sqlite_state_does_not_reach_next_job(tmp_path: Path) -> None:
             run(create_temporary_table, create_temporary_table)
         finally:
             connections["other"] = original
+
+
+def test_connection_to_alias_that_a_job_adds_is_closed() -> None:
+    opened: list[Any] = []
+
+    def connect() -> None:
+        connections.settings["added"] = connections.settings["default"]
+        opened.append(connections["added"])
+        opened[0].connect()
+
+    with mock.patch.dict(connections.settings):
+        assert run(connect, lambda: opened[0].connection)[1] is None
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_busy_slot_closes_connection_that_its_jobs_no_longer_use(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = [0.0]
+    monkeypatch.setattr("django_pgqueue.worker.cleanup.time", SimpleNamespace(monotonic=lambda: now[0]))
+
+    def wait_and_list_open_connections() -> list[str]:
+        now[0] += 40
+        connection.ensure_connection()
+        return [each.alias for each in connections.all() if each.connection is not None]
+
+    _, *seen = run(lambda: connections["other"].ensure_connection(), *[wait_and_list_open_connections] * 3)
+    assert seen == [["default", "other"], ["default", "other"], ["default"]]

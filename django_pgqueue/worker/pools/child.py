@@ -28,6 +28,7 @@ from django.db import connections
 from ...conf import Options, get_raw_backend_options, parse_backend_options
 from ...constants import State
 from ...db.routing import SELECTED_DATABASE
+from ...db.sessions import configure_worker_connections
 from ...exceptions import JobCrashed, JobTimeout
 from ...jobs.claimed_job import AttemptOptions, ClaimedJob, Phase, StopReason
 from ...jobs.lease import LeaseKey
@@ -41,7 +42,7 @@ from ...tasks.schedules import get_schedules_of_imported_tasks
 from ..event_loops import SharedEventLoop, cancel_coroutine
 from ..executor import JobExecutor, Slot
 from ..interrupts import TIMEOUT_SIGNAL, interrupt_timed_out_job
-from ..job_process import import_project, manage_connections, run_jobs_in_this_process
+from ..job_process import import_project, run_jobs_in_this_process
 from ..os_signals import get_handled_signals, ignore_signal
 from ..pool_leaks import PoolLeakDetector
 from ..process_exit import EXIT_SIGNAL, WorkerExit, prepare_exit
@@ -67,7 +68,7 @@ def main(sock: socket.socket, settings: ChildSettings) -> None:
     import_project(modules=settings.modules, log_errors=False)  # The parent has logged the errors.
     gc.freeze()  # Exclude objects created at startup from future garbage collections.
     backend = parse_backend_options(settings.backend, get_raw_backend_options(settings.backend))
-    with manage_connections(backend, lease=settings.lease, name=settings.job_connection_name, slots=1):
+    with configure_worker_connections(lease=settings.lease, name=settings.job_connection_name):
         _run_and_exit_on_error(ChildJobRunner(channel, settings, backend).run_until_stopped)
 
 
@@ -119,7 +120,7 @@ class ChildJobRunner:
             slot = Slot(self._executor, name=settings.job_connection_name)
             try:
                 self._send_to_parent(ipc.Lifecycle.READY)
-                while (job := self._next_jobs.get()) is not None:
+                while (job := slot.wait_for(self._next_jobs)) is not None:
                     self._run_job(job, slot)
             finally:
                 slot.close()

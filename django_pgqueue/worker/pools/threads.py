@@ -178,7 +178,7 @@ class ThreadPool:
         slot = Slot(self._executor, name=f"{self._name} {thread.number}")
         job: ClaimedJob | None = None
         try:
-            while (job := self._wait_for_job(thread)) is not None and self._run_job(job, slot, thread):
+            while (job := self._wait_for_job(thread, slot)) is not None and self._run_job(job, slot, thread):
                 if slot.cleanup_error is not None:
                     raise slot.cleanup_error
         except INTERRUPTIONS:
@@ -193,7 +193,7 @@ class ThreadPool:
                 self._terminated.pop(job, None)
             slot.close()
 
-    def _wait_for_job(self, thread: JobThread) -> ClaimedJob | None:
+    def _wait_for_job(self, thread: JobThread, slot: Slot) -> ClaimedJob | None:
         """Block until a job is available and return it. Return None when the pool is stopping."""
         while not self._is_stopping:
             thread.is_busy = True  # Before dequeuing, so that `free_slots` always counts the job.
@@ -202,7 +202,7 @@ class ThreadPool:
             except IndexError:
                 thread.is_busy = False
             if not self._waiting:  # A job may have just arrived.
-                thread.wakeups.get()
+                slot.wait_for(thread.wakeups)
                 thread.has_pending_wakeup = False
         return None
 

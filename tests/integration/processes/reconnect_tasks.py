@@ -2,12 +2,12 @@
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 
 from asgiref.sync import sync_to_async
-from django.db import connection, transaction
+from django.db import OperationalError, connection, transaction
 
-from django_pgqueue import JobContext, task
+from django_pgqueue import JobContext, Middleware, RunningAttempt, task
 
 from .notes import note, wait_for_gate
 
@@ -95,3 +95,34 @@ def roll_back(context: JobContext) -> None:
 @task(takes_context=True, transactional=True)
 async def aroll_back(context: JobContext) -> None:
     await sync_to_async(roll_back.func)(context)
+
+
+class SchemaMiddleware(Middleware):
+    @contextmanager
+    def wrap_attempt(self, attempt: RunningAttempt) -> Iterator[None]:
+        connection.cursor().execute("SET search_path = acme, public")
+        yield
+
+
+@task(takes_context=True)
+def complete_after_django_reconnects(context: JobContext) -> None:
+    pause(context)
+    with suppress(OperationalError), transaction.atomic():
+        write(context)
+    connection.ensure_connection()
+    with context.complete():
+        write(context)
+
+
+@task(takes_context=True)
+def complete_after_closing_connection(context: JobContext) -> None:
+    connection.close()
+    with context.complete():
+        write(context)
+
+
+@task(takes_context=True)
+def write_after_completion(context: JobContext) -> None:
+    with context.complete():
+        write(context)
+    write(context)

@@ -729,12 +729,15 @@ async def achange_search_path(how: str = "sync_to_async") -> dict[str, Any]:
 
 
 @task()
-def query_in_fork() -> int:
+def query_in_fork(queries_first: bool) -> int:
     """Return the backend pid that a forked process connects to."""
+    if queries_first:
+        backend_pid()
     reader, writer = os.pipe()
     if (child := os.fork()) == 0:
         try:
             os.write(writer, str(backend_pid()).encode())
+            connection.close()
         finally:
             os._exit(0)
     os.close(writer)

@@ -36,8 +36,11 @@ def test_connection_is_reset_before_async_job_reuses_it(
 ) -> None:
     worker = harness.worker(*FLAGS)
     first = run(harness, "change_search_path")
-    for how, name in [("sync_to_async", first["name"]), ("to_thread", f"pgqueue {worker.id} job")] * 2:
-        assert run(harness, "achange_search_path", how) == {**first, "name": name}
+    for _ in range(2):
+        assert run(harness, "achange_search_path") == first
+        in_thread = run(harness, "achange_search_path", "to_thread")
+        assert in_thread == {**first, "name": f"pgqueue {worker.id} job", "pid": in_thread["pid"]}
+        assert in_thread["pid"] != first["pid"]
     assert [run(harness, "change_search_path") for _ in range(2)] == [first] * 2
 
 
@@ -60,11 +63,14 @@ def test_connection_reuse_can_be_disabled(harness: ProcessHarness, pool: str) ->
 
 
 @pytest.mark.slow
-def test_forked_process_does_not_take_idle_connection(harness: ProcessHarness) -> None:
-    harness.worker(*FLAGS)
+@both_pools
+@pytest.mark.parametrize("options", [{}, {"pool": {"min_size": 1, "max_size": 1}}])
+def test_forked_process_opens_its_own_connection(harness: ProcessHarness, pool: str, options: dict) -> None:
+    harness.worker(*FLAGS, "--pool", pool, settings={"database": {"CONN_MAX_AGE": 0}, "options": options})
     pid = run(harness, "ask")
-    assert run(harness, "query_in_fork") != pid
-    assert run(harness, "ask") == pid
+    for queries_first in (False, True):
+        assert run(harness, "query_in_fork", queries_first) != pid
+        assert run(harness, "ask") == pid
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from testproject.lab.servers import Server
+from tests.integration.processes.test_half_open_connections import start_proxied_worker
 from tests.support.harness import ProcessHarness, Worker
 
 pools = pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
@@ -123,6 +124,72 @@ def test_transactional_task_waits_for_the_database(isolated_harness, server):
         jobs = [enqueue(isolated_harness, "transactional")]
         enter_blocks(isolated_harness, worker, jobs)
     assert_done_in_first_attempt(isolated_harness, jobs)
+
+
+SCHEMA_MIDDLEWARE = {"MIDDLEWARE": ["tests.integration.processes.reconnect_tasks.SchemaMiddleware"]}
+
+
+@pytest.fixture
+def tenant_table(isolated_harness: ProcessHarness) -> None:
+    isolated_harness.sql("DROP SCHEMA IF EXISTS acme CASCADE; CREATE SCHEMA acme")
+    isolated_harness.sql("CREATE TABLE acme.written (job_id bigint)")
+
+
+@pytest.mark.slow
+@pools
+@pytest.mark.parametrize("options", [{}, {"pool": True}])
+def test_attempt_fails_instead_of_replacing_a_changed_session(isolated_harness, tenant_table, pool, options):
+    harness = isolated_harness
+    start_worker(
+        harness, pool, slots=7, tasks=SCHEMA_MIDDLEWARE, database={"CONN_MAX_AGE": 0}, options=options
+    )
+    jobs = [start(harness, name, block) for name in ("enter", "aenter") for block in ("complete", "fence")]
+    jobs += [
+        start(harness, name) for name in ("save_effect", "read_effect", "complete_after_django_reconnects")
+    ]
+    terminate_job_connections(harness)
+    harness.open("enter")
+    for job in jobs:
+        harness.wait_state(job, "failed")
+    assert harness.count("written") == harness.count("acme.written") == 0
+    assert harness.count("django_pgqueue_failure", "traceback LIKE %s", "%may have changed its session%") == 7
+    assert harness.count("django_pgqueue_effect") == 1  # The side effect of save_effect() has happened.
+
+    later_jobs = [enqueue(harness, "enter", "complete") for _ in range(7)]
+    for job in later_jobs:
+        harness.wait_state(job, "done")
+    assert (harness.count("written"), harness.count("acme.written")) == (0, 7)
+
+
+@pytest.mark.slow
+def test_changed_session_on_read_only_server_fails_the_attempt(isolated_harness, tenant_table, server):
+    start_worker(isolated_harness, tasks=SCHEMA_MIDDLEWARE)
+    isolated_harness.open("enter")
+    with read_only(isolated_harness, server):
+        isolated_harness.wait_state(enqueue(isolated_harness, "enter", "complete"), "failed")
+    assert isolated_harness.count("django_pgqueue_failure", "traceback LIKE %s", "%changed its session%") == 1
+
+
+@pytest.mark.slow
+def test_job_may_close_its_changed_session_deliberately(isolated_harness, tenant_table):
+    start_worker(isolated_harness, tasks=SCHEMA_MIDDLEWARE)
+    assert_done_in_first_attempt(
+        isolated_harness, [enqueue(isolated_harness, "complete_after_closing_connection")]
+    )
+
+
+@pytest.mark.slow
+def test_task_stops_after_completion_if_its_changed_session_is_lost_in_the_commit(
+    isolated_harness, tenant_table, proxy
+):
+    worker = start_proxied_worker(isolated_harness, proxy, settings={"tasks": SCHEMA_MIDDLEWARE})
+    trap = proxy.set_trap("INSERT INTO written", at="reply")
+    job = enqueue(isolated_harness, "write_after_completion")
+    assert trap.caught.wait(60)
+    trap.drop()
+    worker.wait_for(lambda: "may have changed its session" in worker.output, what="the task has stopped")
+    assert isolated_harness.brief(job) == ("done", 1, 1)
+    assert (isolated_harness.count("written"), isolated_harness.count("acme.written")) == (0, 1)
 
 
 @pytest.mark.slow

@@ -183,3 +183,74 @@ def test_creating_tenant_with_old_code_keeps_new_schedule_enabled(project: Proje
 
     assert project.sql("SELECT count(*) > 0 FROM north.django_migrations") == [(True,)]
     assert project.sql("SELECT name, enabled FROM django_pgqueue_schedule") == [("leap day", True)]
+
+
+TENANT_TASKS = """
+    from django.db import connection
+    from psycopg import connect
+
+    def read_schema():
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT current_schema(), pg_backend_pid()")
+            return [connection.schema_name, *cursor.fetchone()]
+
+    @task
+    def report():
+        return read_schema()
+
+    @task
+    def select_tenant(runs_query):
+        connection.set_schema("north")
+        return read_schema() if runs_query else None
+
+    @task(takes_context=True, max_attempts=1)
+    def complete_after_disconnect(context):
+        connection.set_schema("north")
+        connection.cursor().execute('SELECT 1 FROM "django_content_type"')
+        with connect(**connection.get_connection_params()) as other:
+            other.execute("SELECT pg_terminate_backend(%s, 30000)", [connection.connection.info.backend_pid])
+        with context.complete() as completion:
+            completion.result = read_schema()
+"""
+
+
+@pytest.mark.parametrize(
+    ("pool", "settings"),
+    [
+        ("threads", ""),
+        ("processes", "TENANT_LIMIT_SET_CALLS = True"),
+        ("threads", 'DATABASES["default"]["OPTIONS"] = {"pool": {"min_size": 1, "max_size": 1}}'),
+    ],
+)
+def test_tenant_survives_reconnection_and_does_not_reach_next_job(
+    project: Project, pool: str, settings: str
+) -> None:
+    project.append("mysite/settings.py", TENANT_SETTINGS)
+    project.append("mysite/settings.py", settings)
+    project.append("mysite/tasks.py", TENANT_TASKS)
+    project.append("customers/__init__.py", "")
+    project.append("customers/models.py", TENANT_MODELS)
+    project.manage("makemigrations", "customers")
+    project.manage("migrate")
+    project.shell(
+        """
+        from customers.models import Customer
+        from mysite.tasks import *
+
+        Customer(schema_name="north").save()
+        for runs_query in (True, False):
+            select_tenant.enqueue(runs_query)
+            report.enqueue()
+        complete_after_disconnect.enqueue()
+        """
+    )
+
+    project.manage("runworker", "--batch", "--concurrency", "1", "--pool", pool)
+
+    *results, reconnected = (
+        result for (result,) in project.sql("SELECT result FROM django_pgqueue_job ORDER BY id")
+    )
+    pid = results[0][2]
+    assert results == [["north", "north", pid], ["public", "public", pid], None, ["public", "public", pid]]
+    assert reconnected[:2] == ["north", "north"]
+    assert reconnected[2] != pid

@@ -1,0 +1,226 @@
+"""Detect that a job may have changed its PostgreSQL session, and reset that session.
+
+A session is unchanged while it has run only ordinary ORM statements, the queue's own statements and Django's
+connection set-up. The worker keeps such a session for the next job, and may replace it during an outage. Any other
+statement counts as a change. Statements are seen through psycopg's `cursor_factory`, so the effects of triggers,
+database functions and directly constructed cursors are not detected.
+
+`db.sessions` calls `watch_session()` for each connection that a worker process opens. A `Session` belongs to the
+thread that is using its connection.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Mapping
+from operator import attrgetter
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import psycopg
+from django.db.backends.base.base import BaseDatabaseWrapper
+from psycopg.sql import SQL, Composable, Identifier, Literal
+
+from .driver import RawConnection, execute_raw
+from .sql import OWN_STATEMENT
+
+_FAMILIAR_COMMANDS = (
+    "insert ",
+    "update ",
+    "delete ",
+    "savepoint ",
+    "release ",
+    "rollback to ",
+    "notify ",
+    "set local ",
+)
+# A query is familiar if it reads a table that the ORM has quoted, validates a model's constraint, or uses the queue.
+_FAMILIAR_QUERY_PARTS = (' from "', ' as "_check"', "django_pgqueue_")
+_SUSPICIOUS_PARTS = (";", "set_config", "advisory_lock", "pg_settings")
+_SELECT_INTO = re.compile(r"(?<!insert)\sinto\s")  # This creates a table, which may be temporary.
+
+
+def is_familiar_statement(statement: object) -> bool:
+    """Return whether a statement only reads or writes rows, so that it leaves no state in the session."""
+    if not isinstance(statement, str):
+        return False
+    if OWN_STATEMENT in statement or statement == "SELECT 1":  # The second is Django's health check.
+        return True
+    text = statement.lstrip("( \n").lower()
+    if any(map(text.__contains__, _SUSPICIOUS_PARTS)):
+        return False
+    return text.startswith(_FAMILIAR_COMMANDS) or (
+        text.startswith(("select", "with", "copy"))
+        and any(map(text.__contains__, _FAMILIAR_QUERY_PARTS))
+        and not ("into" in text and _SELECT_INTO.search(text))
+    )
+
+
+# The psycopg settings that a reset cannot undo. A connection on which a job has changed one is closed.
+_get_client_settings = attrgetter(
+    "isolation_level",
+    "read_only",
+    "deferrable",
+    "prepare_threshold",
+    "row_factory",
+    "cursor_factory",
+    "pgconn.pipeline_status",
+)
+
+
+class Session:
+    """Watches the statements of one psycopg connection. See `watch_session()` for the arguments.
+
+    Attributes:
+        is_direct: Whether the connection reaches PostgreSQL without a pooler such as PgBouncer.
+        opened_at: When the connection was opened, in `time.monotonic()` seconds.
+        needs_reset: Whether the session may hold state that the next job must not see.
+        is_changed: Whether the session may hold state that a new connection would lack.
+        is_lost: Whether the worker has closed the connection because it stopped working.
+    """
+
+    def __init__(self, connection: BaseDatabaseWrapper, settings: Mapping[str, str] | None) -> None:
+        self.is_direct = settings is not None
+        self.opened_at = time.monotonic()
+        # The receivers of `connection_created` have already run, and a pool's next user may need other settings.
+        self.needs_reset = bool(connection.settings_dict["OPTIONS"].get("pool"))
+        self.is_changed = self.is_lost = False
+        self._has_tenants = has_tenants(connection)
+        raw: RawConnection = connection.connection
+        raw.cursor_factory = _build_watching_cursor(raw.cursor_factory, self)
+        raw.server_cursor_factory = _build_watching_cursor(raw.server_cursor_factory, self)
+        self._client_settings = _get_client_settings(raw)
+        self._reset_sql = _build_reset_sql(connection, settings)
+
+    def record_statement(self, statement: object) -> None:
+        """Note a statement that is about to run."""
+        if self.is_changed or is_familiar_statement(statement):
+            return
+        self.needs_reset = True
+        # django-tenants selects its schema again on a new connection.
+        self.is_changed = not (self._has_tenants and str(statement).startswith("SET search_path = "))
+
+    def can_be_reset(self, raw: RawConnection) -> bool:
+        """Return whether the connection's psycopg settings, such as `read_only`, are still the original ones."""
+        return bool(_get_client_settings(raw) == self._client_settings)
+
+    def reset(self, raw: RawConnection) -> None:
+        """Clear the session's state, in one round trip. The connection must be idle and use autocommit.
+
+        Raises:
+            psycopg.Error: If a statement fails.
+        """
+        execute_raw(raw, self._reset_sql)
+        # Discard the notifications from a job's LISTEN, which libpq and psycopg both buffer.
+        while raw.pgconn.notifies():
+            pass
+        list(raw.notifies(timeout=0))
+        self.needs_reset = self.is_changed = False
+
+
+def has_tenants(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the connection uses the backend of django-tenants, which stores the current tenant on it."""
+    return hasattr(connection, "set_schema_to_public")
+
+
+# Like DISCARD ALL, which cannot be combined with other statements and would cost another round trip.
+_DISCARD = SQL(
+    "CLOSE ALL; SET SESSION AUTHORIZATION DEFAULT; RESET ROLE; RESET ALL; UNLISTEN *; DISCARD TEMP;"
+    " DISCARD SEQUENCES; SELECT pg_advisory_unlock_all()"
+)
+# Keeps the statements that psycopg or a pooler has prepared. This takes as long as the rest of the reset.
+_DEALLOCATE_FROM_SQL = SQL(
+    "DO $$ DECLARE own text; BEGIN"
+    " FOR own IN SELECT name FROM pg_prepared_statements WHERE from_sql LOOP"
+    " EXECUTE format('DEALLOCATE %I', own); END LOOP; END $$"
+)
+
+
+def _build_reset_sql(connection: BaseDatabaseWrapper, applied: Mapping[str, str] | None) -> bytes:
+    raw: RawConnection = connection.connection
+    options = connection.settings_dict["OPTIONS"]
+    may_have_prepared = applied is None or raw.prepare_threshold is not None
+    parts: list[Composable] = [_DISCARD, _DEALLOCATE_FROM_SQL if may_have_prepared else SQL("DEALLOCATE ALL")]
+    settings = {**(applied or {"client_encoding": "UTF8"})}
+    settings["application_name"] = raw.info.parameter_status("application_name") or ""
+    if connection.timezone_name:
+        settings["TimeZone"] = connection.timezone_name
+    parts += [SQL("SET {} = {}").format(Identifier(name), Literal(value)) for name, value in settings.items()]
+    # Django does not set the role again when it takes a connection from its pool.
+    if options.get("pool") and options.get("assume_role"):
+        parts.append(SQL("SET ROLE {}").format(Identifier(options["assume_role"])))
+    return SQL("; ").join(parts).as_bytes(raw)
+
+
+_SESSIONS: WeakKeyDictionary[RawConnection, Session] = WeakKeyDictionary()
+# The latest psycopg connection of each Django connection. One that was lost with a changed session is never replaced.
+_LATEST: WeakKeyDictionary[BaseDatabaseWrapper, RawConnection] = WeakKeyDictionary()
+
+
+def watch_session(connection: BaseDatabaseWrapper, settings: Mapping[str, str] | None) -> None:
+    """Start to watch the statements of a new connection.
+
+    Args:
+        connection: An open PostgreSQL connection.
+        settings: The PostgreSQL settings that the worker has applied, which each reset applies again. None if the
+            connection goes through a pooler.
+    """
+    _SESSIONS[connection.connection] = Session(connection, settings)
+
+
+def record_completed_setup(connection: BaseDatabaseWrapper) -> None:
+    """Note that Django has set up a watched session. It would do the same for a new one, so that is no change."""
+    session = _SESSIONS[connection.connection]
+    session.is_changed = False
+    if not connection.settings_dict["OPTIONS"].get("pool"):
+        session.needs_reset = False
+    if not has_lost_changed_session(connection):
+        _LATEST[connection] = connection.connection
+
+
+def _build_watching_cursor(cursor_class: Any, session: Session) -> Any:
+    class WatchingCursor(cursor_class):  # type: ignore[misc]
+        def execute(self, query: Any, *args: Any, **kwargs: Any) -> Any:
+            session.record_statement(query)
+            return super().execute(query, *args, **kwargs)
+
+        def executemany(self, query: Any, *args: Any, **kwargs: Any) -> Any:
+            session.record_statement(query)
+            return super().executemany(query, *args, **kwargs)
+
+        def stream(self, query: Any, *args: Any, **kwargs: Any) -> Any:
+            session.record_statement(query)
+            return super().stream(query, *args, **kwargs)
+
+        def copy(self, statement: Any, *args: Any, **kwargs: Any) -> Any:
+            session.record_statement(statement)
+            return super().copy(statement, *args, **kwargs)
+
+    return WatchingCursor
+
+
+def get_session(connection: BaseDatabaseWrapper) -> Session | None:
+    """Return the session of an open connection, or None if the connection is closed or is not watched."""
+    raw = connection.connection
+    return _SESSIONS.get(raw) if isinstance(raw, psycopg.Connection) else None
+
+
+def has_lost_changed_session(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the connection has lost a changed session, even if Django has reconnected since.
+
+    A session that the job has closed deliberately does not count.
+    """
+    raw = _LATEST.get(connection)
+    return raw is not None and _SESSIONS[raw].is_changed and (raw.broken or _SESSIONS[raw].is_lost)
+
+
+def reset_pooled_session(raw: RawConnection) -> None:
+    """Reset a connection that returns to Django's pool, if necessary. The pool discards it if this raises."""
+    if (session := _SESSIONS.get(raw)) is None:
+        return
+    if not session.can_be_reset(raw):
+        raise psycopg.OperationalError("A job has changed the attributes of this pooled connection.")
+    if session.needs_reset:
+        raw.autocommit = True
+        session.reset(raw)

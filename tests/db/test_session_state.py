@@ -1,0 +1,156 @@
+"""Tests for telling the statements that may change a session from those that cannot."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from django.contrib.auth.models import Group, User
+from django.db import connection, models, transaction
+from django.db.models import Count, F, Func, Q, Value
+from psycopg import sql
+
+from django_pgqueue import JobContext, chain, group, operations, task
+from django_pgqueue.db.session_state import Session, get_session, is_familiar_statement
+from django_pgqueue.db.sessions import CURRENT_TRACKER, configure_worker_connections
+from django_pgqueue.models import Job
+from testproject.shop.models import Order
+from tests.support.tools import DatabaseThread
+from tests.worker.batches import run_worker
+
+pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "SET search_path = acme",
+        "/* tenant */ SET ROLE acme",
+        "SELECT choose_tenant(1)",
+        "SELECT * FROM shop_order",
+        "SELECT set_config('app.tenant', name, false) FROM \"tenant\"",
+        'SELECT pg_try_advisory_lock(id) FROM "tenant"',
+        'SELECT * INTO TEMP scratch FROM "tenant"',
+        'WITH copied AS (SELECT 1) SELECT *\nINTO\nscratch FROM "tenant"',
+        "UPDATE pg_settings SET setting = 'acme' WHERE name = 'search_path'",
+        'DELETE FROM "tenant"; SET search_path = acme',
+        "SET LOCAL work_mem = '1MB'; LISTEN news",
+        "CREATE TEMP TABLE scratch AS SELECT * FROM django_pgqueue_job",
+        'DECLARE own CURSOR WITH HOLD FOR SELECT * FROM "tenant"',
+        "CALL choose_tenant()",
+        b'SELECT * FROM "tenant"',
+        sql.SQL('SELECT * FROM "tenant"'),
+    ],
+)
+def test_unfamiliar_statement_counts_as_a_change(statement: object) -> None:
+    assert not is_familiar_statement(statement)
+
+
+def changes_session(work: Callable[[], object]) -> bool:
+    def body() -> bool:
+        connection.ensure_connection()
+        work()
+        session = get_session(connection)
+        assert session is not None
+        assert session.needs_reset == session.is_changed
+        return session.is_changed
+
+    with configure_worker_connections(lease=timedelta(seconds=30), name="pgqueue test"):
+        return bool(DatabaseThread(body).result())
+
+
+def use_the_orm() -> None:
+    orders = Order.objects.all()
+    order, _ = orders.get_or_create(number="1; set_config", amount=1)
+    orders.bulk_create(Order(number=str(number), amount=1) for number in range(3))
+    orders.bulk_update([order], ["amount"])
+    orders.update(amount=F("amount") + 1)
+    orders.exists(), orders[:2].count(), list(orders.iterator()), list(orders.union(orders))
+    list(orders.values("customer").annotate(temperature=Count("pk"), pinto=Value(1)))
+    models.CheckConstraint(condition=Q(amount__gt=0), name="positive").validate(Order, order)
+    with transaction.atomic():
+        list(orders.select_for_update())
+        connection.cursor().execute("SET LOCAL work_mem = '1MB'")
+        with transaction.atomic():
+            transaction.set_rollback(True)
+    User.objects.create(username="ada").groups.add(Group.objects.create(name="staff"))
+    User.objects.all().delete()
+    assert connection.is_usable()
+
+
+def test_orm_statements_leave_session_unchanged() -> None:
+    assert not changes_session(use_the_orm)
+
+
+def copy_rows() -> None:
+    with connection.cursor().copy("COPY (SELECT set_config('app.tenant', 'acme', false)) TO STDOUT") as copy:
+        list(copy)
+
+
+SET_TENANT = "SELECT set_config('app.tenant', %s, false)"
+CHANGES: dict[str, Callable[[], Any]] = {
+    "executemany": lambda: connection.cursor().executemany(SET_TENANT, [["acme"]]),
+    "callproc": lambda: connection.cursor().callproc("pg_advisory_lock", [7]),
+    "stream": lambda: list(connection.connection.cursor().stream(SET_TENANT, ["acme"])),
+    "copy": copy_rows,
+    "psycopg connection": lambda: connection.connection.execute(SET_TENANT, ["acme"]),
+    "named cursor": lambda: connection.connection.cursor("own", withhold=True).execute("VALUES (1)").close(),
+    "ORM function": lambda: list(Order.objects.annotate(lock=Func("pk", function="pg_advisory_lock"))),
+}
+
+
+@pytest.mark.parametrize("way", CHANGES)
+def test_change_is_detected_in_every_way_of_running_sql(way: str) -> None:
+    assert changes_session(CHANGES[way])
+
+
+@task
+def noop(number: int = 0) -> None:
+    pass
+
+
+@task(takes_context=True)
+def use_the_queue(context: JobContext) -> None:
+    later = noop.using(run_after=timedelta(hours=1))
+    result = later.enqueue()
+    result.refresh()
+    with pytest.raises(TimeoutError):
+        result.wait(timeout=timedelta(milliseconds=10))
+    later.enqueue_many(range(3))
+    later.using(unique_key="{number}").enqueue_many(range(3))
+    later.using(unique_key="{number}").enqueue(1)
+    chain(group(later.s(1), later.s(2)), later.s(3)).enqueue()
+    operations.move(result.id, queue="default")
+    operations.cancel(result.id)
+    operations.retry(result.id)
+    operations.cancel_many(Job.objects.exclude(pk=context.job_id))
+    (
+        operations.queue_status(),
+        operations.overview(),
+        operations.limit_status(["key"]),
+        operations.worker_status(),
+    )
+    assert context.results == []
+    context.once("effect", int)
+    with context.fence():
+        context.progress(0.5)
+    with context.complete():
+        later.enqueue()
+
+
+def test_statements_of_the_queue_leave_session_unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
+    statements: list[object] = []
+
+    def record(session: Session, statement: object) -> None:
+        if CURRENT_TRACKER.get() is not None:  # Only jobs have a tracker.
+            statements.append(statement)
+
+    monkeypatch.setattr(Session, "record_statement", record)
+    result = use_the_queue.enqueue()
+    run_worker("--concurrency", "1")
+    result.refresh()
+    assert (result.status, result.errors) == ("SUCCESSFUL", [])
+    assert len(statements) > 30
+    assert [statement for statement in statements if not is_familiar_statement(statement)] == []
