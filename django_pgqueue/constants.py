@@ -94,6 +94,7 @@ class FailureKind(TextChoices):
     LEASE_EXPIRED = "lease_expired", _("lease expired")
     TIMEOUT = "timeout", _("timeout")
     CRASHED = "crashed", _("crashed")
+    INTERRUPTED = "interrupted", _("interrupted")
     CANCELLED = "cancelled", _("cancelled")
     PREREQUISITE = "prerequisite", _("prerequisite")
 

@@ -187,7 +187,8 @@ def release(
     Args:
         lease: The lease that `claim()` or `reclaim()` returned.
         delay: How long to snooze the job. By default, it is ready immediately.
-        started: Whether the task may have started. If true, record a release event. Ignored with `delay`.
+        started: Whether the task may have started. If true, record a release event, or fail the job if it has
+            `max_attempts=1`. Ignored with `delay`.
         using: The database alias. Defaults to the queue's database.
 
     Returns:

@@ -93,6 +93,10 @@ class JobCrashed(Exception):
     """Recorded when the child process that was running a job dies."""
 
 
+class JobInterrupted(Exception):
+    """Recorded when a worker gives up a started job that cannot run again because it has `max_attempts=1`."""
+
+
 class PrerequisiteFailed(Exception):
     """The error recorded for a job when a job that it depends on fails, is cancelled or is deleted."""
 

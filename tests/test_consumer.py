@@ -8,7 +8,7 @@ import pytest
 
 from django_pgqueue import consumer
 from django_pgqueue.models import Failure, Job, Rejection
-from tests.support.tools import expire, new_job
+from tests.support.tools import claim_one, expire, new_job
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -46,3 +46,10 @@ def test_stale_completion_is_rejected_and_recorded() -> None:
     assert consumer.complete(late) == "superseded"
     assert consumer.complete(owner) == "accepted"
     assert Rejection.objects.values_list("worker", "verdict").get() == ("late", "superseded")
+
+
+@pytest.mark.parametrize(("started", "state"), [(False, "ready"), (True, "failed")])
+def test_consumer_releases_job_with_one_attempt_only_if_it_has_not_started(started, state) -> None:
+    new_job(max_attempts=1)
+    consumer.release(claim_one("A"), started=started)
+    assert Job.objects.get().state == state

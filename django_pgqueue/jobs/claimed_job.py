@@ -113,6 +113,7 @@ class AttemptSnapshot(NamedTuple):
     options: AttemptOptions
     committed: CommittedResult | None
     progress: Progress | None
+    has_started_function: bool
 
 
 class ClaimedJob:
@@ -140,6 +141,7 @@ class ClaimedJob:
         self.phase = Phase.WAITING
         self.options = _NO_OPTIONS
         self.started_at: float | None = None  # When the timeout started to count.
+        self.has_started_function = False  # Independent of the phase. See start_function().
         self.commit_started_at = 0.0  # Valid in the COMMITTING phase.
         self.stop_reason: StopReason | None = None
         self.stop_requested_at = 0.0  # Valid once `stop_reason` is set.
@@ -152,7 +154,10 @@ class ClaimedJob:
         self._observer: Callable[[ClaimedJob, Phase, Phase], object] | None = None
 
     def observe(self, observer: Callable[[ClaimedJob, Phase, Phase], object]) -> None:
-        """Call `observer(job, old phase, new phase)` after each change of phase, on the thread that made it."""
+        """Call `observer(job, old phase, new phase)` after each change of phase, on the thread that made it.
+
+        `start_function()` also calls the observer, with the same phase twice.
+        """
         with self._lock:
             self._observer = observer
 
@@ -175,6 +180,22 @@ class ClaimedJob:
             self.started_at, self.phase = time.monotonic(), phase
         if self._observer is not None:
             self._observer(self, previous, phase)
+        return True
+
+    def start_function(self) -> bool:
+        """Record that the task's function is called next. Return False if the function must not be called.
+
+        The import, `task_started` receivers, middleware and the start of a transactional task's transaction all come
+        earlier. After a shutdown has asked the attempt to stop, `has_started_function` no longer changes, so the
+        worker can release the job if that attribute is false.
+        """
+        with self._lock:
+            phase = self.phase
+            if phase is Phase.ENDED or self.stop_reason is StopReason.SHUTDOWN:
+                return False
+            self.has_started_function = True
+        if self._observer is not None:
+            self._observer(self, phase, phase)
         return True
 
     def begin_transaction(self, *, completes_job: bool) -> None:
@@ -244,6 +265,11 @@ class ClaimedJob:
     def is_finished(self) -> bool:
         """Whether nothing can change the outcome, because the attempt has ended or the job is done."""
         return self.phase in (Phase.COMMITTED, Phase.ENDED)
+
+    @property
+    def must_not_run_again(self) -> bool:
+        """Whether the job has `max_attempts=1` and its function has started, so that the worker cannot postpone it."""
+        return self.has_started_function and self.lease.is_at_most_once
 
     @property
     def has_locked_row(self) -> bool:
@@ -385,7 +411,14 @@ class ClaimedJob:
     def get_snapshot(self) -> AttemptSnapshot:
         """Return the state that a child process reports to its parent."""
         with self._lock:
-            return AttemptSnapshot(self.phase, self.started_at, self.options, self.committed, self.progress)
+            return AttemptSnapshot(
+                self.phase,
+                self.started_at,
+                self.options,
+                self.committed,
+                self.progress,
+                self.has_started_function,
+            )
 
     def apply_snapshot(self, snapshot: AttemptSnapshot) -> None:
         """Copy the state that a child process has reported, unless the attempt has ended in either process."""
@@ -395,6 +428,7 @@ class ClaimedJob:
                 return
             self._set_options(snapshot.options)
             self.started_at, self.committed = snapshot.started_at, snapshot.committed
+            self.has_started_function = snapshot.has_started_function
             if snapshot.progress != self.progress:
                 self.progress = snapshot.progress
             self.phase = snapshot.phase

@@ -242,7 +242,8 @@ class JobContext(TaskContext):
             TransactionManagementError: If the block runs COMMIT or ROLLBACK itself.
             JobCancelled: If the job is cancelled while waiting for the database.
             JobTimeout: If the job times out while waiting for the database.
-            Snooze: If the worker starts to shut down while waiting for the database.
+            Snooze: If the worker starts to shut down while waiting for the database. A job with `max_attempts=1`
+                keeps waiting until the shutdown timeout instead.
 
         Example::
 

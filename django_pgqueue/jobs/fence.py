@@ -597,9 +597,11 @@ def _is_in_transaction(connection: BaseDatabaseWrapper) -> bool:
 def _wait_before_retry(claimed_job: ClaimedJob, error: Exception) -> None:
     """Sleep before reconnecting to the database, and raise an exception if the job should stop instead.
 
-    The job stops waiting if, for example, it is cancelled or times out.
+    The job stops waiting if, for example, it is cancelled or times out. A job that must not run again cannot be
+    snoozed at shutdown, so it waits until the shutdown timeout.
     """
-    claimed_job.stopping.wait(RECONNECT_INTERVAL_SECONDS)
+    stopping = threading.Event() if claimed_job.must_not_run_again else claimed_job.stopping
+    stopping.wait(RECONNECT_INTERVAL_SECONDS)
     cancelled = _caller_cancelled.get()
     if claimed_job.has_ended or (cancelled is not None and cancelled.is_set()):
         raise error
@@ -611,7 +613,7 @@ def _wait_before_retry(claimed_job: ClaimedJob, error: Exception) -> None:
         raise _make_lease_lost_error(claimed_job.lease) from error
     if claimed_job.is_overdue:
         raise claimed_job.build_timeout_error() from error
-    if claimed_job.stopping.is_set():
+    if stopping.is_set():
         raise Snooze(timedelta(0)) from error
 
 

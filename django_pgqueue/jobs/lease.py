@@ -118,6 +118,11 @@ class Lease(NamedTuple):
         return self.attempt >= self.max_attempts
 
     @property
+    def is_at_most_once(self) -> bool:
+        """Whether the queue must never repeat the job's function, because the job has `max_attempts=1`."""
+        return self.max_attempts == 1
+
+    @property
     def is_strict(self) -> bool:
         """Whether the worker loses the right to update the job as soon as the lease expires.
 

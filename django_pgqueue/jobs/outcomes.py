@@ -7,9 +7,16 @@ from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 from ..constants import RETRY_DELAY, EventKind, FailureKind, JobWriteKind, State, Verdict
-from ..serialization import FormattedException
+from ..exceptions import JobInterrupted
+from ..serialization import FormattedException, format_exception_as_text
 from .lease import Lease
 from .progress import Progress
+
+# Added to the error of a job that would have run again if it had more than one attempt.
+AT_MOST_ONCE_ADVICE = (
+    "The job was not run again, because it has max_attempts=1 and may have done some or all of its work. "
+    "Check what it did, and retry it if that is safe."
+)
 
 
 class AttemptOutcome(NamedTuple):
@@ -107,8 +114,13 @@ class AttemptOutcome(NamedTuple):
     def released(cls, lease: Lease, *, started: bool = False, note: str = "") -> AttemptOutcome:
         """Return an outcome that puts the job back in its queue without using up an attempt.
 
-        Set `started` if the task may have begun to run. In that case, `note` is added to the job's history.
+        Set `started` if the task's function may have started. In that case, `note` is added to the job's history,
+        and a job with `max_attempts=1` fails instead.
         """
+        if started and lease.is_at_most_once:
+            reason = note or "released after its start"
+            error = JobInterrupted(f"{reason[0].upper()}{reason[1:]}. {AT_MOST_ONCE_ADVICE}")
+            return cls.failed(lease, format_exception_as_text(error), None, FailureKind.INTERRUPTED, error)
         return cls(
             lease=lease,
             action=JobWriteKind.RELEASE,

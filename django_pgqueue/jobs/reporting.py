@@ -13,7 +13,7 @@ from typing import Any
 
 from ..compat import Task, TaskResult, TaskResultStatus, task_enqueued, task_finished, task_started
 from ..constants import EventKind, FailureKind, State
-from ..exceptions import JobCancelled, JobCrashed, JobTimeout
+from ..exceptions import JobCancelled, JobCrashed, JobInterrupted, JobTimeout
 from ..log import has_handler_for_log_level, jobs_logger, log_extra, logger
 from ..models import Job
 from ..serialization import decode_result, get_loggable_exception
@@ -122,6 +122,8 @@ def _get_exception_for_receivers(outcome: AttemptOutcome) -> BaseException | Non
         return JobTimeout(outcome.error.message)
     if outcome.kind == FailureKind.CRASHED:
         return JobCrashed(outcome.error.message)
+    if outcome.kind == FailureKind.INTERRUPTED:
+        return JobInterrupted(outcome.error.message)
     if outcome.kind == FailureKind.CANCELLED:
         return JobCancelled(outcome.lease.job_id)
     return RuntimeError(f"{outcome.error.exception_class}: {outcome.error.message}")

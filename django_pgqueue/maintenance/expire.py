@@ -20,7 +20,7 @@ from ..jobs import reporting
 from ..jobs.callbacks import enqueue_failure_callbacks
 from ..jobs.claim import FROM_EXPIRED_LEASES, IS_EXHAUSTED, JOB_ID_FILTER
 from ..jobs.lease import LeaseKey, build_lease_exclusion_params
-from ..jobs.outcomes import JobEndedByQueue
+from ..jobs.outcomes import AT_MOST_ONCE_ADVICE, JobEndedByQueue
 from ..policies.workflows import update_dependents_and_report_cancellations
 
 EXPIRE_BATCH = 500
@@ -102,6 +102,7 @@ FINALIZE_EXHAUSTED = f"""
                'The lease expired' ||
                CASE WHEN cancelled THEN '; cancellation had been requested.'
                     WHEN NOT tried THEN '; the job has reached the maximum generation and cannot be claimed again.'
+                    WHEN attempts = 1 THEN '. {AT_MOST_ONCE_ADVICE}'
                     ELSE '; this was the last of ' || attempts || ' attempts.' END, '', lease_until
         FROM exhausted
     )

@@ -638,6 +638,7 @@ class Migration(migrations.Migration):
                             ("lease_expired", "lease expired"),
                             ("timeout", "timeout"),
                             ("crashed", "crashed"),
+                            ("interrupted", "interrupted"),
                             ("cancelled", "cancelled"),
                             ("prerequisite", "prerequisite"),
                         ],

@@ -54,6 +54,7 @@ class JobClaimer:
         self._latest_claim = 0  # The highest `Lease.claimed` that this worker has received.
         # The same value at the latest database error, and the time of that error. See recover_orphaned_claims().
         self._latest_claim_before_error = 0
+        self._first_claim_after_error: int | None = None
         self._error_at: float | None = None
         self._check_orphans_at = 0.0
 
@@ -156,10 +157,12 @@ class JobClaimer:
         if leases:
             self._registry.stats.record_claims(leases)
             self._latest_claim = max(self._latest_claim, *(lease.claimed for lease in leases))
+            if self._first_claim_after_error is None:
+                self._first_claim_after_error = min(lease.claimed for lease in leases)
 
     def record_database_error(self) -> None:
         """Start checking for claims that committed although this worker did not receive the response."""
-        self._latest_claim_before_error = self._latest_claim
+        self._latest_claim_before_error, self._first_claim_after_error = self._latest_claim, None
         self._error_at = self._check_orphans_at = time.monotonic()
         self._throttle.request_claim()
 
@@ -167,7 +170,7 @@ class JobClaimer:
         """Find jobs that are claimed by this worker in the database but that the worker is not running.
 
         This happens if a claim's response is lost, or if a failover loses a job's saved outcome. For each
-        such job, return an outcome that puts it back in the queue.
+        such job, return an outcome that puts it back in the queue, or fails it if it must not run again.
         """
         # A commit can arrive late, for example through a pooler. The check therefore repeats at growing
         # intervals for one lease duration after an error.
@@ -187,18 +190,24 @@ class JobClaimer:
         return [self._build_outcome_for_orphaned_claim(lease) for lease in leases]
 
     def _build_outcome_for_orphaned_claim(self, lease: Lease) -> AttemptOutcome:
-        has_run = lease.claimed <= self._latest_claim_before_error
-        note = "the database lost the job's saved outcome" if has_run else ""
-        logger.warning(
-            "Job %s (%s): released to run again, because the database lost the job's saved outcome, "
-            "as can happen in a failover"
-            if has_run
-            else "Job %s (%s): released to the queue, because the database's reply to the claim was lost",
-            lease.job_id,
-            lease.task,
-            extra=log_extra("claim_recovered", lease),
+        # The claim whose reply was lost was made between the claims that the worker received around the error.
+        first_after = self._first_claim_after_error
+        has_run = lease.claimed <= self._latest_claim_before_error or (
+            first_after is not None and lease.claimed >= first_after
         )
-        return AttemptOutcome.released(lease, started=has_run, note=note)
+        note = "the database lost the job's saved outcome" if has_run else ""
+        outcome = AttemptOutcome.released(lease, started=has_run, note=note)
+        if outcome.state != State.FAILED:  # The reporter logs a failure.
+            logger.warning(
+                "Job %s (%s): released to run again, because the database lost the job's saved outcome, "
+                "as can happen in a failover"
+                if has_run
+                else "Job %s (%s): released to the queue, because the database's reply to the claim was lost",
+                lease.job_id,
+                lease.task,
+                extra=log_extra("claim_recovered", lease),
+            )
+        return outcome
 
     @property
     def concurrency_limited_queues(self) -> frozenset[str]:

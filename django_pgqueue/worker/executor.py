@@ -9,6 +9,7 @@ A process's slots share one `JobExecutor`. The state of an attempt is on its `Cl
 from __future__ import annotations
 
 import os
+from asyncio import CancelledError
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from contextvars import Context, copy_context
@@ -145,6 +146,13 @@ def _load_arguments_and_report_start(loaded: LoadedTask, job: ClaimedJob) -> tup
     return arguments
 
 
+def _start_function(job: ClaimedJob, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Call the task's function, unless the worker has given up the job. For an async task, this runs on the loop."""
+    if not job.start_function():
+        raise CancelledError  # Not an Exception, which middleware might suppress.
+    return function(*args, **kwargs)
+
+
 class TaskCall:
     """The call of one job's task, inside its middleware, its interrupt scope and, if requested, its transaction."""
 
@@ -213,7 +221,9 @@ class TaskCall:
 
     def _call_task(self, loaded: LoadedTask, args: list[Any], kwargs: dict[str, Any]) -> Any:
         job, coroutines = self.job, self._coroutines
-        function = loaded.function if coroutines is None else partial(coroutines.run_task, loaded.function)
+        function = partial(_start_function, job, loaded.function)
+        if coroutines is not None:
+            function = partial(coroutines.run_task, function)
         with InterruptScope(job, coroutines) if job.options.timeout_grace else _NO_INTERRUPTION:
             if not loaded.is_transactional:
                 return call_and_clear_leaked_loop(function, *args, **kwargs)

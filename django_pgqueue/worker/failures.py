@@ -2,12 +2,16 @@
 
 The executor calls this on the job's thread. The worker loop and the process pool call it for a job that has timed
 out or crashed. A task's exception can run arbitrary code on any attribute access, so nothing here raises.
+
+Only a job that may run again reaches `_postpone_job()`. The other way back to the queue is `AttemptOutcome.released()`,
+which applies the same rule to a started job with `max_attempts=1`.
 """
 
 from __future__ import annotations
 
 import random
 from asyncio import CancelledError
+from dataclasses import replace
 from datetime import timedelta
 
 from ..conf import Options
@@ -22,20 +26,21 @@ from ..exceptions import (
     Snooze,
     unwrap_control_exception,
 )
-from ..jobs.claimed_job import ClaimedJob
+from ..jobs.claimed_job import ClaimedJob, StopReason
 from ..jobs.lease import Lease
-from ..jobs.outcomes import AttemptOutcome
+from ..jobs.outcomes import AT_MOST_ONCE_ADVICE, AttemptOutcome
 from ..log import log_extra, logger
 from ..retry import get_next_retry_delay
 from ..serialization import format_exception_as_text, get_loggable_exception, get_raw_exception_attribute
 from .loader import NoMatchingTask, postpone_job_without_matching_task
 
-# A job that cannot open its first connection is postponed by a delay in this range, without using an attempt.
+# A job that cannot open a connection is postponed by a delay in this range, without using an attempt.
 # This applies only until the job has been released MAX_NO_CONNECTION_RELEASES times, for any reason.
 NO_CONNECTION_DELAY_SECONDS = (1.0, 5.0)
 MAX_NO_CONNECTION_RELEASES = 20
 # A random delay keeps the job from conflicting with the same transaction again.
 CONFLICT_DELAY_SECONDS = (0.5, 1.0)
+STILL_RUNNING = "still running at the shutdown timeout"
 
 
 def build_outcome_for_exception(
@@ -72,20 +77,36 @@ def build_cancelled_outcome(job: ClaimedJob) -> AttemptOutcome:
     return outcome._replace(seconds=job.elapsed_seconds)
 
 
+def end_attempt_at_shutdown(job: ClaimedJob) -> None:
+    """Release a job at the shutdown timeout, or fail it if it must not run again.
+
+    The caller must ensure that the job's function cannot start from now on.
+    """
+    lease, started = job.lease, job.has_started_function
+    outcome = AttemptOutcome.released(lease, started=started, note=STILL_RUNNING if started else "")
+    if outcome.kind is not None:
+        job.end(outcome._replace(seconds=job.elapsed_seconds))
+    elif job.end(outcome) and started and not job.committed:
+        logger.warning(
+            "Job %s (%s): %s; released to run again",
+            lease.job_id,
+            lease.task,
+            STILL_RUNNING,
+            extra=log_extra("job_released", lease),
+        )
+
+
 def _classify_exception(error: BaseException, job: ClaimedJob, backend: Options) -> AttemptOutcome | None:
     lease = job.lease
     if isinstance(error, LeaseLost) and error.verdict and error.job_id == lease.job_id:
         return None  # The rejection is already recorded.
-    if _should_wait_for_connection(error, job):
-        return _postpone_after_connect_failure(error, lease)
-    if isinstance(error, NoMatchingTask):
-        return postpone_job_without_matching_task(
-            error, lease, grace=backend.unknown_task_grace, using=job.using
-        ) or _build_failure(error.cause, job, backend, FailureKind.ERROR, may_retry=False)
     if isinstance(error, Snooze) and isinstance(getattr(error, "delay", None), timedelta):
         return AttemptOutcome.snoozed(lease, error.delay)
-    if error is job.conflict:
-        return _postpone_after_transaction_conflict(error, lease)
+    if not job.must_not_run_again:
+        if (outcome := _postpone_job(error, job, backend)) is not None:
+            return outcome
+    elif error is job.conflict or is_connect_failure(error):
+        return _add_at_most_once_advice(_build_failure(error, job, backend, FailureKind.ERROR))
     has_timed_out = job.options.timeout_grace and (job.is_stopped_by_timeout or job.is_overdue)
     if isinstance(error, Retry) and has_timed_out:
         # Retry sets the delay, and its cause is recorded as the failure.
@@ -93,6 +114,41 @@ def _classify_exception(error: BaseException, job: ClaimedJob, backend: Options)
             error.__cause__ = job.build_timeout_error()
         return _build_failure(error, job, backend, FailureKind.TIMEOUT)
     return _build_failure(error, job, backend, _get_failure_kind(error, job))
+
+
+def _postpone_job(error: BaseException, job: ClaimedJob, backend: Options) -> AttemptOutcome | None:
+    """Return the outcome after an error that need not use up an attempt, or None for any other error.
+
+    The outcome is still a failure if the task has been unknown for too long, or if the retry policy demands that.
+    """
+    lease = job.lease
+    if job.stop_reason is StopReason.SHUTDOWN and not job.has_started_function:
+        return AttemptOutcome.released(lease)
+    if _should_wait_for_connection(error, job):
+        # Postponing repeats the function, so it needs the same permission as a retry.
+        if job.has_started_function:
+            failure = _build_failure(error, job, backend, FailureKind.ERROR)
+            if not failure.is_retry:
+                return failure
+        return _postpone_after_connect_failure(error, lease)
+    if isinstance(error, NoMatchingTask):
+        return postpone_job_without_matching_task(
+            error, lease, grace=backend.unknown_task_grace, using=job.using
+        ) or _build_failure(error.cause, job, backend, FailureKind.ERROR, may_retry=False)
+    if error is job.conflict:
+        return _postpone_after_transaction_conflict(error, lease)
+    return None
+
+
+def _add_at_most_once_advice(failure: AttemptOutcome) -> AttemptOutcome:
+    text = failure.error
+    assert text is not None
+    # The admin and the commands show only the start of a long message.
+    first_line, newline, details = text.message.partition("\n")
+    message = f"{first_line}\n{AT_MOST_ONCE_ADVICE}{newline}{details}"
+    return failure._replace(
+        error=replace(text, message=message, traceback=f"{text.traceback}{AT_MOST_ONCE_ADVICE}\n")
+    )
 
 
 def _get_failure_kind(error: BaseException, job: ClaimedJob) -> FailureKind:
@@ -151,14 +207,15 @@ def _postpone_after_transaction_conflict(error: BaseException, lease: Lease) -> 
 
 
 def _should_wait_for_connection(error: BaseException, job: ClaimedJob) -> bool:
-    """Return whether to postpone the job because it could not open its first database connection.
+    """Return whether to postpone the job because it could not open a database connection.
 
+    Once the task's function has started, that must have been the job's first connection.
     A job is postponed only a limited number of times, so that a permanent problem is eventually reported as a failure.
     """
     return (
         is_connect_failure(error)
         and job.connections is not None
-        and job.connections.never_connected
+        and (job.connections.never_connected or not job.has_started_function)
         and job.lease.generation - job.lease.attempt < MAX_NO_CONNECTION_RELEASES
     )
 

@@ -15,7 +15,7 @@ from ..conf import Options
 from ..jobs.claimed_job import ClaimedJob, Phase, StopReason
 from ..jobs.outcomes import AttemptOutcome
 from ..log import log_extra, logger
-from .failures import build_cancelled_outcome, build_timeout_outcome
+from .failures import build_cancelled_outcome, build_timeout_outcome, end_attempt_at_shutdown
 from .leases import LeaseRegistry
 from .pools.base import Pool
 from .stuck_commits import is_stuck_awaiting_commit_reply
@@ -23,7 +23,6 @@ from .stuck_commits import is_stuck_awaiting_commit_reply
 # The shortest and longest interval between checks for job timeouts. Each check visits every lease of the worker.
 MIN_TIMEOUT_CHECK_SECONDS = 0.05
 MAX_TIMEOUT_CHECK_SECONDS = 0.25
-STILL_RUNNING = "still running at the shutdown timeout"
 
 
 class JobSupervisor:
@@ -67,7 +66,9 @@ class JobSupervisor:
         if phase is Phase.COMMITTING:
             return False  # After the commit, the job is either done or can be cancelled.
         # The row has a cancellation request, so releasing the job cancels it instead of making it ready.
-        if self._terminate(job, AttemptOutcome.released(job.lease), only_in=Phase.WAITING):
+        if not self._pool.may_start_unnoticed(job) and self._terminate(
+            job, AttemptOutcome.released(job.lease), only_in=Phase.WAITING
+        ):
             action = "the job had not started and will not run"
         elif forced or self._pool.terminates_cancelled_jobs:
             if not self._terminate(job, build_cancelled_outcome(job), only_in=phase):
@@ -95,27 +96,22 @@ class JobSupervisor:
     def release_running_jobs(self) -> None:
         """End every remaining attempt at the shutdown timeout, even during a commit.
 
-        This does not interrupt the tasks, which `Pool.stop()` and the process's exit do afterwards. If a task's
-        transaction has locked the job's row, the release is saved only if that transaction ends in time without
-        completing the job.
+        Each job is released, except that a started job with `max_attempts=1` fails. This does not interrupt the
+        tasks' functions, which `Pool.stop()` and the process's exit do afterwards. If a task's transaction has locked
+        the job's row, the outcome is saved only if that transaction ends in time without completing the job.
         """
         for job in self._registry.get_jobs():
-            lease = job.lease
             if job.is_overdue:  # A job that has exceeded its own timeout fails instead.
                 self._terminate_overdue_job(job)
+            elif job.is_cancel_requested and job.must_not_run_again:
+                # Saving a release would cancel the job, but saving a failure would not.
+                job.end(build_cancelled_outcome(job))
             job.request_stop(StopReason.SHUTDOWN)
-            job.end(AttemptOutcome.released(lease), only_in=Phase.WAITING)
-            if (
-                job.end(AttemptOutcome.released(lease, started=True, note=STILL_RUNNING))
-                and not job.committed
-            ):
-                logger.warning(
-                    "Job %s (%s): %s; released to run again",
-                    lease.job_id,
-                    lease.task,
-                    STILL_RUNNING,
-                    extra=log_extra("job_released", lease),
-                )
+            if not job.has_started_function and self._pool.may_start_unnoticed(job):
+                # The pool ends the attempt once it knows whether the function has started.
+                self._pool.terminate(job)
+            else:
+                end_attempt_at_shutdown(job)
 
     def _stop_overdue_job(self, job: ClaimedJob) -> None:
         is_new = not job.is_stopped_by_timeout

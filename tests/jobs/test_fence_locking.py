@@ -13,6 +13,7 @@ from django_pgqueue import LeaseLost, task
 from django_pgqueue.jobs import claim, store
 from django_pgqueue.jobs.fence import MAX_UNCOUNTED_CONFLICTS
 from django_pgqueue.models import Event, Failure, Job, Rejection
+from django_pgqueue.testing import run_jobs
 from testproject.lab.waiting import until
 from testproject.shop.models import Order
 from tests.support.holding import build_job_context, heartbeat_running, inject_insert_conflicts
@@ -217,18 +218,18 @@ def test_concurrent_renewal_does_not_fail_serializable_completion():
     assert (row(context.job_id).state, order_numbers()) == ("done", {"1"})
 
 
-@task(takes_context=True, max_attempts=1)
+@task(takes_context=True, max_attempts=2)
 def write_in_a_block(context, block):
     with getattr(context, block)():
         create_order()
 
 
-@task(transactional=True, max_attempts=1)
+@task(transactional=True, max_attempts=2)
 def write_in_a_transaction():
     create_order()
 
 
-@task(takes_context=True, max_attempts=1)
+@task(takes_context=True, max_attempts=2)
 async def awrite_in_a_block(context, block):
     async with getattr(context, block)():
         await sync_to_async(create_order)()
@@ -266,30 +267,38 @@ def test_conflict_in_lease_checked_transaction_does_not_use_up_an_attempt(job_ta
     ]
 
 
+@pytest.mark.parametrize(("max_attempts", "outcome"), [(1, "failed"), (2, "released")])
+def test_run_jobs_postpones_after_a_conflict_only_if_the_job_may_run_again(max_attempts, outcome):
+    write_in_a_block.using(max_attempts=max_attempts).enqueue("complete")
+    with inject_insert_conflicts("shop_order", times=1):
+        assert run_jobs(raise_errors=False)[0].outcome == outcome
+
+
 @pytest.mark.slow
 def test_attempt_fails_after_too_many_transaction_conflicts():
     job_id = int(write_in_a_transaction.enqueue().id)
+    Job.objects.update(attempts=1)  # The last attempt remains.
     with inject_insert_conflicts("shop_order", times=1000):
         job = run_until_finished(job_id)
-    assert (job.state, job.attempts, job.generation) == ("failed", 1, MAX_UNCOUNTED_CONFLICTS + 1)
+    assert (job.state, job.attempts, job.generation) == ("failed", 2, MAX_UNCOUNTED_CONFLICTS + 1)
     assert Failure.objects.get().exception_class == "django.db.utils.OperationalError"
     assert Event.objects.filter(kind="conflict").count() == MAX_UNCOUNTED_CONFLICTS
 
 
-@task(max_attempts=1)
+@task(max_attempts=2)
 def write_in_a_plain_transaction():
     with transaction.atomic():
         create_order()
 
 
-@task(takes_context=True, max_attempts=1)
+@task(takes_context=True, max_attempts=2)
 def write_after_a_fence(context):
     with suppress(OperationalError), context.fence():
         create_order()
     create_order()
 
 
-@task(takes_context=True, max_attempts=1)
+@task(takes_context=True, max_attempts=2)
 def write_after_the_commit(context):
     with context.fence():
         transaction.on_commit(create_order)
@@ -301,9 +310,10 @@ def write_after_the_commit(context):
 def test_conflict_in_ordinary_transaction_fails_the_attempt(job_task):
     """The task may already have had other side effects, so the attempt counts."""
     job_id = int(job_task.enqueue().id)
+    Job.objects.update(attempts=1)  # The last attempt remains.
     with inject_insert_conflicts("shop_order", times=2):
         job = run_until_finished(job_id)
-    assert (job.state, job.attempts, Event.objects.count()) == ("failed", 1, 0)
+    assert (job.state, job.attempts, Event.objects.count()) == ("failed", 2, 0)
 
 
 def test_context_complete_can_be_used_again_after_transaction_conflict():

@@ -156,7 +156,7 @@ def test_lease_expiry_on_last_attempt_reports_lease_lost_error() -> None:
     result.refresh()
     assert (result.status, len(result.errors)) == (TaskResultStatus.FAILED, 1)
     assert result.errors[0].exception_class.__name__ == "LeaseLost"
-    assert "last of 1 attempts" in result.errors[0].traceback
+    assert "it has max_attempts=1" in result.errors[0].traceback
 
 
 @pytest.mark.django_db

@@ -35,7 +35,7 @@ def test_lease_expiry_ends_job_that_may_not_run_again():
         "A",
         1,
     )
-    assert "the last of 1 attempts" in by_job[exhausted].message
+    assert "it has max_attempts=1" in by_job[exhausted].message
     assert "cancellation had been requested" in by_job[cancelled].message
     assert maintenance_expire.finalize_exhausted_jobs() == []
     assert (row(retryable).state, row(healthy).state) == ("running", "running")

@@ -438,10 +438,12 @@ def test_job_whose_asyncio_task_is_cancelled_before_its_first_step_ends(make_har
     harness.run(anoop)
 
 
+@pytest.mark.parametrize("max_attempts", [1, 3])
 def test_job_is_postponed_if_event_loop_thread_cannot_start(
-    make_harness: MakeHarness, monkeypatch: pytest.MonkeyPatch
+    make_harness: MakeHarness, monkeypatch: pytest.MonkeyPatch, max_attempts: int
 ) -> None:
     harness = make_harness(1)
+    harness.max_attempts = max_attempts
     with monkeypatch.context() as system:
         system.setattr(threading.Thread, "start", fail_to_start_thread)
         postponed, sync_job = harness.submit(anoop, noop)

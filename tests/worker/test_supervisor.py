@@ -12,8 +12,9 @@ from django_pgqueue.conf import parse_backend_options
 from django_pgqueue.jobs.claimed_job import AttemptOptions, ClaimedJob, CommittedResult, Phase, StopReason
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.worker import supervisor
+from django_pgqueue.worker.failures import STILL_RUNNING
 from django_pgqueue.worker.leases import LeaseRegistry
-from django_pgqueue.worker.supervisor import STILL_RUNNING, JobSupervisor
+from django_pgqueue.worker.supervisor import JobSupervisor
 from tests.worker.factories import make_claimed_job, make_lease
 from tests.worker.pools.harness import describe_outcome
 
@@ -25,10 +26,13 @@ class SupervisedJob:
     """A job in the given phase, and its supervisor. This object is also the supervisor's pool."""
 
     terminates_cancelled_jobs = False
+    is_in_child = False
 
-    def __init__(self, phase: Phase, *, grace: float = 0.0) -> None:
+    def __init__(
+        self, phase: Phase, *, grace: float = 0.0, max_attempts: int = 2, starts_function: bool = True
+    ) -> None:
         self.calls: list[str] = []
-        self.job = job = make_claimed_job(make_lease())
+        self.job = job = make_claimed_job(make_lease(max_attempts=max_attempts))
         self.registry = LeaseRegistry(threading.Event())
         self.registry.add([job])
         pool: Any = self
@@ -36,6 +40,7 @@ class SupervisedJob:
             registry=self.registry, pool=pool, backend=parse_backend_options("default", {})
         )
         steps = [
+            lambda: job.start_import(AttemptOptions()),
             lambda: job.start(AttemptOptions(timeout=TIMEOUT_SECONDS, timeout_grace=grace)),
             lambda: job.begin_transaction(completes_job=True),
             job.begin_commit,
@@ -43,14 +48,19 @@ class SupervisedJob:
         ]
         while job.phase is not phase:
             steps.pop(0)()
+        if starts_function and phase not in (Phase.WAITING, Phase.IMPORTING):
+            job.start_function()
 
     def interrupt(self, job: ClaimedJob) -> bool:
         self.calls.append("interrupt")
         return True
 
     def terminate(self, job: ClaimedJob) -> None:
-        assert job.has_ended
+        assert job.has_ended or self.is_in_child
         self.calls.append("terminate")
+
+    def may_start_unnoticed(self, job: ClaimedJob) -> bool:
+        return self.is_in_child
 
     def commit(self) -> None:
         self.job.record_completion(CommittedResult('"committed"', None))
@@ -103,6 +113,7 @@ EVENTS: dict[str, Callable[[SupervisedJob], object]] = {
         ("forced cancel", Phase.COMMITTING, None, []),
         ("forced cancel", Phase.COMMITTED, None, []),
         ("shutdown", Phase.WAITING, "released", []),
+        ("shutdown", Phase.IMPORTING, "released", []),
         ("shutdown", Phase.RUNNING, "released after its start", []),
         ("shutdown", Phase.COMPLETING, "released after its start", []),
         ("shutdown", Phase.COMMITTING, "released after its start", []),
@@ -181,3 +192,42 @@ def test_every_cancellation_is_forced_in_a_pool_that_terminates_cancelled_jobs()
     supervised.terminates_cancelled_jobs = True
     EVENTS["cancel"](supervised)
     assert (supervised.result, supervised.calls) == ("cancelled", ["terminate"])
+
+
+@pytest.mark.parametrize(
+    ("phase", "result"),
+    [
+        (Phase.RUNNING, "interrupted"),
+        (Phase.COMPLETING, "interrupted"),
+        (Phase.COMMITTING, "interrupted"),
+        (Phase.COMMITTED, "done"),
+    ],
+)
+def test_started_job_with_one_attempt_is_not_released_at_shutdown(phase: Phase, result: str) -> None:
+    supervised = SupervisedJob(phase, max_attempts=1)
+    EVENTS["shutdown"](supervised)
+    assert (supervised.result, supervised.calls) == (result, [])
+
+
+@pytest.mark.parametrize("phase", [Phase.WAITING, Phase.IMPORTING, Phase.RUNNING, Phase.COMPLETING])
+def test_job_is_released_at_shutdown_before_its_function_starts_and_then_cannot_start(phase: Phase) -> None:
+    supervised = SupervisedJob(phase, max_attempts=1, starts_function=False)
+    EVENTS["shutdown"](supervised)
+    assert supervised.result == "released"
+    assert not supervised.job.start_function()
+
+
+def test_cancelled_job_with_one_attempt_is_cancelled_at_shutdown() -> None:
+    supervised = SupervisedJob(Phase.RUNNING, max_attempts=1)
+    EVENTS["cancel"](supervised)
+    EVENTS["shutdown"](supervised)
+    assert supervised.result == "cancelled"
+
+
+@pytest.mark.parametrize(("event", "result"), [("shutdown", None), ("forced cancel", "cancelled")])
+def test_job_in_a_child_is_not_assumed_to_be_unstarted(event: str, result: str | None) -> None:
+    """The child's report of the start may be on its way. At shutdown, the pool decides after the child's exit."""
+    supervised = SupervisedJob(Phase.WAITING, max_attempts=1)
+    supervised.is_in_child = True
+    EVENTS[event](supervised)
+    assert (supervised.result, supervised.calls) == (result, ["terminate"])

@@ -39,7 +39,13 @@ class Pool(Protocol):
         """
 
     def terminate(self, job: ClaimedJob) -> None:
-        """Take back the slot of a job whose attempt has been ended, whether or not its task cooperates."""
+        """Take back the slot of a job whose attempt has been ended, whether or not its task cooperates.
+
+        At shutdown, this is also called for a job that `may_start_unnoticed()`. The pool then ends the attempt.
+        """
+
+    def may_start_unnoticed(self, job: ClaimedJob) -> bool:
+        """Return whether the job's function can start, despite its `stop_reason`, before `job` shows the start."""
 
     def clean_up(self) -> None:
         """Free what terminated jobs still hold. The worker's main thread calls this about once a second."""

@@ -158,7 +158,7 @@ class ChildJobRunner:
         self._send_to_parent(ipc.JobEnded(outcome, has_receivers, REJECTION_COUNTER.pop_counts(), memory_mb))
 
     def _abandon_job_and_exit(self, signum: int, frame: FrameType | None) -> None:
-        """Interrupt the main thread at shutdown, after the parent has released this process's job."""
+        """Interrupt the main thread at shutdown, after the parent has released or failed this process's job."""
         prepare_exit(0, has_running_jobs=True)
         if (job := self._job) is not None:
             job.request_stop(StopReason.SHUTDOWN)
@@ -231,6 +231,8 @@ class ChildJobRunner:
         # A process that the task has forked must stay silent.
         if new is Phase.ENDED or os.getpid() != self._pid:
             return
+        if old is new and not job.lease.is_at_most_once:
+            return  # _send_update() has reported the function's start in advance.
         if not job.options.timeout_grace:
             return self._send_update(job)
         # A JobTimeout in the middle of a message would corrupt the channel.
@@ -245,7 +247,14 @@ class ChildJobRunner:
         # The snapshot is taken under the lock, so that the parent never receives an older one after a newer one.
         with self._send_lock, suppress(OSError):
             snapshot = job.get_snapshot()
-            snapshot = snapshot._replace(options=_remove_project_code(snapshot.options))
+            # The parent needs the exact moment of the start only if the job must not run again. Other jobs count as
+            # started once they are running, which saves a message.
+            has_started = snapshot.has_started_function or (
+                snapshot.phase is not Phase.IMPORTING and not job.lease.is_at_most_once
+            )
+            snapshot = snapshot._replace(
+                options=_remove_project_code(snapshot.options), has_started_function=has_started
+            )
             self._channel.send(ipc.JobUpdate(job.lease.key, snapshot))
             self._sent_progress = snapshot.progress
 

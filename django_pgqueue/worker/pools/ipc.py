@@ -3,7 +3,8 @@
 A child runs one job at a time:
 
 1. The parent sends `RunJob`, and then a `JobControl` whenever the job's lease or stop reason changes.
-2. The child sends a `JobUpdate` for each change of phase or progress, and finally `JobEnded`.
+2. The child sends a `JobUpdate` for each change of phase or progress, and finally `JobEnded`. One of these updates
+   reports the start of the task's function, and is always sent before the function is called.
 3. If the child has signal receivers, the parent sends `SendSignals` once it has tried to save the outcome. The child
    still has the task's exception, which cannot be sent to another process. It answers with `SignalsSent`.
    If that child is gone, the message goes to another one.

@@ -24,14 +24,14 @@ from typing import Any, ClassVar
 from ...conf import Options
 from ...constants import State
 from ...db.errors import first_line_of_error
-from ...jobs.claimed_job import ClaimedJob, Phase
+from ...jobs.claimed_job import ClaimedJob, Phase, StopReason
 from ...jobs.lease import LeaseKey, seconds_since_boot
 from ...jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from ...jobs.rejections import REJECTION_COUNTER
 from ...jobs.reporting import needs_job_finished_signals
 from ...log import log_extra, logger
 from ...tasks.schedules import register_schedules_from_child_process
-from ..failures import build_crash_outcome
+from ..failures import build_crash_outcome, end_attempt_at_shutdown
 from ..process_exit import EXIT_SIGNAL, EXIT_TIMEOUT_SECONDS
 from . import ipc
 from .base import ThreadGuard, run_without_error_handling
@@ -55,6 +55,11 @@ NO_CHILD_TIMEOUT_SECONDS = 180.0
 
 # A child may have receivers for these states, even if the parent has none.
 UNSUCCESSFUL_STATES = (State.FAILED, State.CANCELLED)
+
+KILL_REASONS: dict[StopReason | None, str] = {
+    StopReason.CANCEL: "was cancelled",
+    StopReason.SHUTDOWN: "was about to start at the shutdown timeout",
+}
 
 
 class ProcessPool:
@@ -143,6 +148,11 @@ class ProcessPool:
                 if child.job is job:
                     child.kill_because_of(job)
 
+    def may_start_unnoticed(self, job: ClaimedJob) -> bool:
+        """Return whether the job has been sent to a child, whose messages reach the parent a moment late."""
+        with self._lock:
+            return any(child.job is job for child in self._children)
+
     def clean_up(self) -> None:
         """Do nothing, because killing a child frees everything that its job held."""
 
@@ -156,7 +166,11 @@ class ProcessPool:
             elif result.is_saved and (
                 result.state in UNSUCCESSFUL_STATES or needs_job_finished_signals(result.state)
             ):
-                self._unassigned_signals.append(result)
+                # A job that fails at the shutdown timeout is still running, and no child may ever become idle.
+                if child := next((each for each in self._children if each.is_running(key)), None):
+                    child.send_signals(result)
+                else:
+                    self._unassigned_signals.append(result)
             else:
                 return
         self._wake_pool_thread()
@@ -265,6 +279,10 @@ class ProcessPool:
         except Exception as error:
             child.channel_error, has_exited = error, True
             child.process.kill()
+            if (
+                job := child.job
+            ) is not None:  # The report of the function's start may be among the lost messages.
+                job.apply_snapshot(job.get_snapshot()._replace(has_started_function=True))
         if has_exited:
             self._handle_child_exit(child)
 
@@ -301,7 +319,11 @@ class ProcessPool:
         self._respawn_backoff.record_child_exit(child)
         reason = child.log_exit() if self._stop_timeout is None else "the worker has stopped"
         if (job := child.job) is not None:
-            job.end(AttemptOutcome.released(job.lease), only_in=Phase.WAITING)
+            # A child reports the function's start before the call, and all its messages have been read.
+            if job.stop_reason is StopReason.SHUTDOWN:
+                end_attempt_at_shutdown(job)
+            elif not job.has_started_function:
+                job.end(AttemptOutcome.released(job.lease), only_in=Phase.WAITING)
             job.end(build_crash_outcome(job, self._backend, reason))
         for result in filter(None, child.unsignalled.values()):
             self._send_signals_here(result)
@@ -311,11 +333,20 @@ class ProcessPool:
         """At shutdown, wait briefly for children to take the signals of the last jobs, and then send them here."""
         self.take_unstarted_jobs()  # No job may start now.
         until = time.monotonic() + IDLE_EXIT_TIMEOUT_SECONDS
-        while self._unassigned_signals and self._children and time.monotonic() < until:
+        while self._has_signals_to_wait_for() and time.monotonic() < until:
             self._send_jobs_and_controls()
             self._exchange_messages(EXIT_POLL_SECONDS)
         while self._unassigned_signals:
             self._send_signals_here(self._unassigned_signals.popleft())
+
+    def _has_signals_to_wait_for(self) -> bool:
+        # A busy child exits as soon as it is interrupted, whereas an idle child first finishes its signals.
+        with self._lock:
+            return any(
+                self._unassigned_signals
+                or (child.phase is ChildPhase.BUSY and any(child.unsignalled.values()))
+                for child in self._children
+            )
 
     def _stop_children(self, timeout: float) -> None:
         """Ask the children to exit, and kill those that do not exit in time.
@@ -372,6 +403,10 @@ class ChildProcess:
         """Whether the child is idle and no receivers are running in it. Their backlog must not grow without limit."""
         return self.phase is ChildPhase.IDLE and not any(self.unsignalled.values())
 
+    def is_running(self, key: LeaseKey) -> bool:
+        """Return whether the child is still running the job with this lease."""
+        return self.phase is ChildPhase.BUSY and self.job is not None and self.job.lease.key == key
+
     def send_signals(self, result: OutcomeSaveResult) -> None:
         """Ask the child to send the signals for a job's outcome."""
         self.unsignalled[result.outcome.lease.key] = result
@@ -414,7 +449,7 @@ class ChildProcess:
             self.unsignalled[job.lease.key] = None
 
     def kill_because_of(self, job: ClaimedJob) -> None:
-        """Kill the child and its subprocesses, because its job has timed out or was cancelled."""
+        """Kill the child and its subprocesses, because its job must stop."""
         self.killed_for = job
         self._change_phase(ChildPhase.KILLED)
         self.process.kill()
@@ -453,7 +488,7 @@ class ChildProcess:
                 "Killed a child process because job %s (%s) %s. Starting a replacement.",
                 job.lease.job_id,
                 job.lease.task,
-                "was cancelled" if job.is_cancel_requested else "timed out",
+                KILL_REASONS.get(job.stop_reason, "timed out"),
                 extra=log_extra("child_killed", job.lease),
             )
         elif self.phase is not ChildPhase.RECYCLED:

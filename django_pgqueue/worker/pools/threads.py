@@ -135,6 +135,10 @@ class ThreadPool:
                     extra=log_extra("thread_start_failed"),
                 )
 
+    def may_start_unnoticed(self, job: ClaimedJob) -> bool:
+        """Return False, because the job's thread shares its `ClaimedJob` with the worker loop."""
+        return False
+
     def clean_up(self) -> None:
         """Close the connections of stuck jobs, and start any threads that previously failed to start."""
         for job in self._get_stuck_jobs():

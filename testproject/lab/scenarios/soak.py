@@ -57,6 +57,9 @@ DRAINS_WITHIN = timedelta(minutes=3)
 # Checks that the queue's tables explain every repeated execution. Each query returns the violations.
 STARTS = {
     "no claim was started twice": "SELECT job_id FROM lab_starts GROUP BY job_id, generation HAVING count(*) > 1",
+    "no job with max_attempts=1 was started twice": """
+        SELECT s.job_id FROM lab_starts AS s JOIN django_pgqueue_job AS j ON j.id = s.job_id
+        WHERE j.max_attempts = 1 GROUP BY s.job_id HAVING count(*) > 1""",
     "every start but the last of a job is explained by a failure, an event or a rejection of its generation": """
         SELECT DISTINCT s.job_id FROM lab_starts AS s
         WHERE EXISTS (SELECT FROM lab_starts AS later WHERE later.job_id = s.job_id AND later.generation > s.generation)

@@ -117,7 +117,7 @@ def test_connection_pool_timeout_releases_job_without_using_attempt(harness: Pro
     assert "allows 1 connections, but the concurrency is 2" in worker.output
     holding_job = harness.enqueue("ask", "end")
     harness.wait_note("asked", holding_job)
-    waiting_job = harness.enqueue("ask", max_attempts=1)
+    waiting_job = harness.enqueue("ask", max_attempts=2)
     harness.wait(
         lambda: len(harness.events(waiting_job)) >= 2, lambda: f"the job is released twice\n{harness.logs()}"
     )

@@ -18,12 +18,13 @@ def written_table(isolated_harness: ProcessHarness) -> None:
     isolated_harness.sql("DROP TABLE IF EXISTS written; CREATE TABLE written (job_id bigint)")
 
 
-def enqueue(harness: ProcessHarness, name: str, *args: object) -> int:
-    return harness.enqueue(f"tests.integration.processes.reconnect_tasks.{name}", *args, max_attempts=1)
+def enqueue(harness: ProcessHarness, name: str, *args: object, max_attempts: int = 1) -> int:
+    path = f"tests.integration.processes.reconnect_tasks.{name}"
+    return harness.enqueue(path, *args, max_attempts=max_attempts)
 
 
-def start(harness: ProcessHarness, name: str, *args: object) -> int:
-    job = enqueue(harness, name, *args)
+def start(harness: ProcessHarness, name: str, *args: object, max_attempts: int = 1) -> int:
+    job = enqueue(harness, name, *args, max_attempts=max_attempts)
     harness.wait_note("started", job)
     return job
 
@@ -208,7 +209,7 @@ def test_connection_lost_in_a_transaction_fails_the_attempt(isolated_harness):
 @pytest.mark.parametrize("reason", ["shutdown", "cancellation", "lost lease"])
 def test_job_stops_waiting_for_database_when_told_to_stop(isolated_harness, server, pool, reason):
     worker = start_worker(isolated_harness, pool)
-    jobs = [start(isolated_harness, name, "complete") for name in ("enter", "aenter")]
+    jobs = [start(isolated_harness, name, "complete", max_attempts=2) for name in ("enter", "aenter")]
     with jobs_disconnected(isolated_harness, server):
         enter_blocks(isolated_harness, worker, jobs)
         if reason == "shutdown":
@@ -228,6 +229,30 @@ def test_job_stops_waiting_for_database_when_told_to_stop(isolated_harness, serv
                 lambda: all(map(isolated_harness.rejections, jobs)), "the rejections are recorded"
             )
     assert isolated_harness.count("written") == 0
+
+
+@pytest.mark.slow
+@pools
+@pytest.mark.parametrize("database_returns", [False, True])
+def test_job_with_one_attempt_waits_for_database_until_shutdown_timeout(
+    isolated_harness, server, pool, database_returns
+):
+    flags = ("--pool", pool, "--concurrency", "2", "--lease", "60")
+    worker = isolated_harness.worker(*flags, "--shutdown-timeout", "30" if database_returns else "2")
+    started = start(isolated_harness, "enter", "complete")
+    isolated_harness.wait(lambda: bool(isolated_harness.sessions(worker, "loop")), "the loop is connected")
+    with jobs_disconnected(isolated_harness, server):
+        unstarted = enqueue(isolated_harness, "transactional")  # It waits before its function starts.
+        enter_blocks(isolated_harness, worker, [started, unstarted])
+        worker.stop()
+        isolated_harness.wait(
+            lambda: isolated_harness.job(unstarted)["attempts"] == 0, "the job is postponed"
+        )
+        if not database_returns:
+            assert worker.wait() == 0
+    assert worker.wait() == 0
+    assert isolated_harness.brief(started) == ("done" if database_returns else "failed", 1, 1)
+    assert isolated_harness.failures(unstarted) == []
 
 
 @pytest.mark.slow

@@ -62,6 +62,7 @@ class PoolHarness:
         self.supervisor = JobSupervisor(registry=self.registry, pool=self.pool, backend=backend)
         self._outcomes: list[AttemptOutcome] = []
         self._job_count = 0
+        self.max_attempts = 1  # Of the jobs that are created from now on.
         self.pool.start()
 
     def create_job(self, body: Body, task: Any = None) -> ClaimedJob:
@@ -71,7 +72,12 @@ class PoolHarness:
         _bodies.append(body)
         self._job_count += 1
         return make_claimed_job(
-            make_lease(job_id=self._job_count - 1, task=task.module_path, payload=payload)
+            make_lease(
+                job_id=self._job_count - 1,
+                task=task.module_path,
+                payload=payload,
+                max_attempts=self.max_attempts,
+            )
         )
 
     def submit(self, *bodies: Body, task: Any = None) -> list[ClaimedJob]:

@@ -52,12 +52,15 @@ class FakeChild:
     def start_job(self, job: ClaimedJob) -> None:
         """Receive the job, and report that it is running."""
         assert [message.lease for message in self.receive()] == [job.lease]
-        self.send(
-            ipc.JobUpdate(job.lease.key, AttemptSnapshot(Phase.RUNNING, 1.0, AttemptOptions(), None, None))
-        )
+        self.send(build_update(job, has_started_function=True))
 
     def finish_job(self, job: ClaimedJob, *, has_receivers: bool = False) -> None:
         self.send(ipc.JobEnded(AttemptOutcome.done(job.lease), has_receivers, {}, 0))
+
+
+def build_update(job: ClaimedJob, *, has_started_function: bool) -> ipc.JobUpdate:
+    snapshot = AttemptSnapshot(Phase.RUNNING, 1.0, AttemptOptions(), None, None, has_started_function)
+    return ipc.JobUpdate(job.lease.key, snapshot)
 
 
 MakePool = Callable[..., tuple[ProcessPool, list[FakeChild]]]
@@ -82,8 +85,8 @@ def make_pool() -> Iterator[MakePool]:
         yield make
 
 
-def submit(pool: ProcessPool, count: int) -> list[ClaimedJob]:
-    jobs = [make_claimed_job(make_lease(job_id=number)) for number in range(count)]
+def submit(pool: ProcessPool, count: int, max_attempts: int = 1) -> list[ClaimedJob]:
+    jobs = [make_claimed_job(make_lease(job_id=number, max_attempts=max_attempts)) for number in range(count)]
     pool.submit(jobs)
     return jobs
 
@@ -120,11 +123,12 @@ def test_child_is_told_once_about_each_change_to_its_job(make_pool: MakePool) ->
 
 
 @pytest.mark.parametrize(("has_started", "result"), [(False, "released"), (True, "crashed")])
+@pytest.mark.parametrize("max_attempts", [1, 3])
 def test_child_exit_uses_an_attempt_only_if_its_job_had_started(
-    make_pool: MakePool, has_started: bool, result: str
+    make_pool: MakePool, has_started: bool, result: str, max_attempts: int
 ) -> None:
     pool, (child,) = make_pool(1)
-    job, behind = submit(pool, 2)
+    job, behind = submit(pool, 2, max_attempts)
     if has_started:
         child.start_job(job)
     child.receive()
@@ -132,6 +136,33 @@ def test_child_exit_uses_an_attempt_only_if_its_job_had_started(
     pool._check_children()
     assert describe_outcome(job.outcome) == result
     assert (behind.has_ended, pool.take_unstarted_jobs()) == (False, [behind])
+
+
+@pytest.mark.parametrize(("has_started", "result"), [(False, "released"), (True, "interrupted")])
+def test_unread_message_decides_the_outcome_of_job_whose_child_is_killed_at_shutdown(
+    make_pool: MakePool, has_started: bool, result: str
+) -> None:
+    pool, (child,) = make_pool(1)
+    job, behind = submit(pool, 2)
+    child.receive()
+    child.channel.send(build_update(job, has_started_function=has_started))
+    assert (job.phase, pool.may_start_unnoticed(job), pool.may_start_unnoticed(behind)) == (
+        Phase.WAITING,
+        True,
+        False,
+    )
+    job.request_stop(StopReason.SHUTDOWN)
+    pool.terminate(job)
+    pool._check_children()
+    assert describe_outcome(job.outcome) == result
+
+
+def test_job_is_not_released_if_the_report_of_its_start_may_be_lost(make_pool: MakePool) -> None:
+    pool, (child,) = make_pool(1)
+    (job,) = submit(pool, 1)
+    child.receive()
+    child.send("an invalid message")
+    assert describe_outcome(job.outcome) == "crashed"
 
 
 def test_child_that_does_not_start_its_job_is_killed_and_the_job_is_released(

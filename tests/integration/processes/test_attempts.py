@@ -1,0 +1,233 @@
+"""The table "What counts as an attempt" in docs/topics/retries.md, for jobs with one attempt and with several.
+
+Two rows are tested elsewhere: a shutdown during a wait for the database in test_reconnect.py, and lost claims and
+outcomes in tests/worker/test_claimer.py.
+"""
+
+import signal
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+from django.core.management import call_command
+
+from django_pgqueue import operations
+from django_pgqueue.jobs.outcomes import AT_MOST_ONCE_ADVICE
+from tests.integration.processes import attempt_tasks, tasks
+from tests.support.harness import ProcessHarness, Worker
+
+pools = pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
+ONE, SEVERAL = 1, 3
+
+
+class Result(NamedTuple):
+    state: str
+    attempts: int
+    starts: int  # How often the task's function has started.
+    failures: list[str]
+
+
+def enqueue(harness: ProcessHarness, task: str, how: str, max_attempts: int, **columns: object) -> int:
+    return harness.enqueue(f"{attempt_tasks.__name__}.{task}", how, max_attempts=max_attempts, **columns)
+
+
+def get_result(harness: ProcessHarness, job: int) -> Result:
+    state, _, attempts = harness.brief(job)
+    return Result(
+        state, attempts, len(harness.notes("started", job)), [kind for _, kind, _ in harness.failures(job)]
+    )
+
+
+def get_message(harness: ProcessHarness, job: int) -> str:
+    return harness.sql("SELECT message FROM django_pgqueue_failure WHERE job_id = %s", job)[-1]["message"]
+
+
+def wait_until_all_finished(harness: ProcessHarness) -> None:
+    def skip_delays_and_check() -> bool:
+        harness.sql(
+            "UPDATE django_pgqueue_job SET state = 'ready', run_after = now() WHERE state = 'scheduled'"
+        )
+        return harness.count("django_pgqueue_job", "finished_at IS NULL") == 0
+
+    harness.wait(
+        skip_delays_and_check, lambda: f"all jobs have finished; {harness.states()}\n{harness.logs()}"
+    )
+
+
+def start_worker(harness: ProcessHarness, pool: str, slots: int, *flags: str, **kwargs) -> Worker:
+    return harness.worker("--pool", pool, "--concurrency", str(slots), "--lease", "30", *flags, **kwargs)
+
+
+FAILED = Result("failed", 1, 1, ["error"])
+RETRIED = Result("done", 2, 2, ["error"])
+REPEATED = Result("done", 1, 2, [])
+DELAYED = Result("done", 1, 1, [])
+RELEASED_UNSTARTED = Result("ready", 0, 0, [])
+
+# For each task and behaviour: the result with one attempt, and with several.
+ROWS = {
+    ("plain", "error"): (FAILED, RETRIED),
+    ("plain", "exit"): (FAILED, RETRIED),
+    ("plain", "retry"): (FAILED, RETRIED),
+    ("plain", "do not retry"): (FAILED, FAILED),
+    ("with_no_retry_on", "deadlock"): (FAILED, FAILED),
+    ("plain", "snooze"): (REPEATED, REPEATED),
+    ("asynchronous", "snooze"): (REPEATED, REPEATED),
+    ("with_timeout", "hang"): (Result("failed", 1, 1, ["timeout"]), Result("done", 2, 2, ["timeout"])),
+    ("plain", "deadlock in complete"): (FAILED, REPEATED),
+    ("plain", "deadlock in fence"): (FAILED, REPEATED),
+    ("transactional", "deadlock"): (FAILED, REPEATED),
+    ("asynchronous", "deadlock in complete"): (FAILED, REPEATED),
+    ("plain", "no connection"): (FAILED, REPEATED),
+    ("asynchronous", "no connection"): (FAILED, REPEATED),
+    ("with_no_retry_on", "no connection"): (FAILED, FAILED),
+    ("with_policy", "no connection"): (FAILED, FAILED),
+    ("plain", "no second connection"): (FAILED, RETRIED),
+    ("with_middleware", "no connection"): (DELAYED, DELAYED),
+}
+CHILD_DIES = {("plain", "die"): (Result("failed", 1, 1, ["crashed"]), Result("done", 2, 2, ["crashed"]))}
+
+
+@pools
+def test_each_way_for_a_task_to_end_gives_the_documented_result(harness: ProcessHarness, pool: str) -> None:
+    rows = ROWS | (CHILD_DIES if pool == "processes" else {})
+    jobs = {row: [enqueue(harness, *row, attempts) for attempts in (ONE, SEVERAL)] for row in rows}
+    start_worker(harness, pool, 2)
+    wait_until_all_finished(harness)
+    assert {row: tuple(get_result(harness, job) for job in pair) for row, pair in jobs.items()} == rows
+    for row in [("plain", "deadlock in complete"), ("plain", "no connection")]:
+        assert harness.failures(jobs[row][0]) == [(1, "error", "django.db.utils.OperationalError")]
+        assert AT_MOST_ONCE_ADVICE in get_message(harness, jobs[row][0])
+
+
+def test_failed_connection_in_the_last_of_several_attempts_fails_the_job(harness: ProcessHarness) -> None:
+    job = enqueue(harness, "plain", "no connection", SEVERAL, attempts=SEVERAL - 1)
+    start_worker(harness, "threads", 1)
+    wait_until_all_finished(harness)
+    assert get_result(harness, job) == Result("failed", SEVERAL, 1, ["error"])
+
+
+def test_job_runs_at_most_once_more_after_operator_retry(harness: ProcessHarness) -> None:
+    once = enqueue(harness, "plain", "always no connection", ONE)
+    several = enqueue(harness, "plain", "always error", SEVERAL)
+    start_worker(harness, "threads", 1)
+    wait_until_all_finished(harness)
+    call_command("pgqueue", "jobs", "retry", str(once), str(several), verbosity=0)
+    wait_until_all_finished(harness)
+    assert get_result(harness, once) == Result("failed", 1, 2, ["error"] * 2)
+    assert get_result(harness, several) == Result("failed", SEVERAL, 2 * SEVERAL, ["error"] * 2 * SEVERAL)
+
+
+def test_job_runs_at_most_once_more_after_snooze(harness: ProcessHarness) -> None:
+    job = enqueue(harness, "plain", "snooze, then no connection", ONE)
+    start_worker(harness, "threads", 1)
+    wait_until_all_finished(harness)
+    assert get_result(harness, job) == Result("failed", 1, 2, ["error"])
+
+
+def test_job_without_matching_task_is_postponed(harness: ProcessHarness) -> None:
+    jobs = [
+        harness.enqueue(
+            f"{attempt_tasks.__name__}.{name}", max_attempts=attempts
+        )  # plain() needs an argument.
+        for name in ("missing", "plain")
+        for attempts in (ONE, SEVERAL)
+    ]
+    start_worker(harness, "threads", 4)
+    harness.wait(lambda: all(map(harness.events, jobs)), "the jobs are postponed")
+    assert [(harness.events(job)[0][1], harness.failures(job)) for job in jobs] == [("unknown_task", [])] * 4
+
+
+def test_operator_can_revoke_lease_only_if_attempts_remain(harness: ProcessHarness) -> None:
+    once, several = (enqueue(harness, "plain", "hang", attempts) for attempts in (ONE, SEVERAL))
+    start_worker(harness, "threads", 3)
+    harness.wait_note("started", count=2)
+    results = [operations.revoke_lease(job, generation=1).accepted for job in (once, several)]
+    harness.wait_state(several, "done")
+    assert results == [False, True]
+    assert get_result(harness, once) == Result("running", 1, 1, [])
+    assert get_result(harness, several) == Result("done", 2, 2, [])
+
+
+@pytest.mark.slow
+@pools
+@pytest.mark.parametrize("task", ["plain", "asynchronous"])
+def test_shutdown_timeout_fails_started_job_with_one_attempt_and_releases_others(
+    harness: ProcessHarness, pool: str, task: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    once = int(getattr(attempt_tasks, task).using(max_attempts=ONE, on_failure=tasks.mark).enqueue("hang").id)
+    several = enqueue(harness, task, "hang", SEVERAL)
+    worker = start_worker(harness, pool, 2, "--shutdown-timeout", "0")
+    pid = harness.wait_note("started", once)["pid"]
+    harness.wait_note("started", several)
+    worker.stop()
+    assert worker.wait() == 0
+
+    assert get_result(harness, several) == Result("ready", 0, 1, [])
+    assert get_result(harness, once) == Result("failed", 1, 1, ["interrupted"])
+    assert harness.failures(once)[0][2] == "django_pgqueue.exceptions.JobInterrupted"
+    (signal_note,) = harness.notes("job_failed")
+    assert (signal_note["job"], signal_note["facts"]["kind"], signal_note["pid"]) == (
+        once,
+        "interrupted",
+        pid,
+    )
+    (callback,) = harness.sql(
+        "SELECT payload FROM django_pgqueue_job WHERE task = %s", tasks.mark.module_path
+    )
+    assert callback["payload"]["args"] == [str(once)]
+    assert (worker.output.count("failed permanently"), worker.output.count("released to run again")) == (1, 1)
+    call_command("pgqueue", "jobs", "explain", str(once))
+    assert f"Still running at the shutdown timeout. {AT_MOST_ONCE_ADVICE}" in capsys.readouterr().out
+
+
+SLOW_IMPORT = """
+from tests.integration.processes.notes import note, wait_for_gate
+
+note("importing")
+wait_for_gate("never")
+"""
+
+
+@pytest.mark.slow
+@pools
+@pytest.mark.parametrize("max_attempts", [ONE, SEVERAL])
+def test_shutdown_timeout_releases_job_whose_function_has_not_started(
+    harness: ProcessHarness, pool: str, max_attempts: int, tmp_path: Path
+) -> None:
+    (tmp_path / "slow_import").mkdir()
+    (tmp_path / "slow_import" / "jobs.py").write_text(SLOW_IMPORT)
+    importing = harness.enqueue("slow_import.jobs.task", max_attempts=max_attempts)
+    in_middleware = enqueue(harness, "with_middleware", "hang", max_attempts)
+    settings, env = {"tasks": {"TASK_MODULES": ["slow_import"]}}, {"PYTHONPATH": str(tmp_path)}
+    worker = start_worker(harness, pool, 2, "--shutdown-timeout", "0", settings=settings, env=env)
+    harness.wait_note("importing")
+    harness.wait_note("preparing")
+    worker.stop()
+    assert worker.wait() == 0
+    assert [get_result(harness, job) for job in (importing, in_middleware)] == [RELEASED_UNSTARTED] * 2
+    assert harness.events(importing) == []
+
+
+@pytest.mark.slow
+@pools
+@pytest.mark.parametrize("how", ["kill", "second signal"])
+def test_job_of_dead_worker_runs_again_only_if_attempts_remain(
+    harness: ProcessHarness, pool: str, how: str
+) -> None:
+    once, several = (enqueue(harness, "plain", "hang", attempts) for attempts in (ONE, SEVERAL))
+    worker = start_worker(harness, pool, 2)
+    harness.wait_note("started", count=2)
+    if how == "kill":
+        worker.kill()
+    else:
+        worker.stop()
+        worker.wait_for(lambda: "Stopping" in worker.output)
+        worker.send(signal.SIGTERM)
+    assert worker.wait() != 0
+    harness.sql("UPDATE django_pgqueue_job SET lease_until = now()")
+    start_worker(harness, "threads", 1)
+    wait_until_all_finished(harness)
+    assert get_result(harness, once) == Result("failed", 1, 1, ["lease_expired"])
+    assert get_result(harness, several) == Result("done", 2, 2, ["lease_expired"])
+    assert AT_MOST_ONCE_ADVICE in get_message(harness, once)
