@@ -127,10 +127,8 @@ def test_job_runs_at_most_once_more_after_snooze(harness: ProcessHarness) -> Non
 
 def test_job_without_matching_task_is_postponed(harness: ProcessHarness) -> None:
     jobs = [
-        harness.enqueue(
-            f"{attempt_tasks.__name__}.{name}", max_attempts=attempts
-        )  # plain() needs an argument.
-        for name in ("missing", "plain")
+        harness.enqueue(f"{attempt_tasks.__name__}.{name}", max_attempts=attempts)
+        for name in ("missing", "plain")  # plain() needs an argument.
         for attempts in (ONE, SEVERAL)
     ]
     start_worker(harness, "threads", 4)
