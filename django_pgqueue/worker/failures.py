@@ -14,9 +14,11 @@ from asyncio import CancelledError
 from dataclasses import replace
 from datetime import timedelta
 
+from django.db import OperationalError
+
 from ..conf import Options
 from ..constants import EventKind, FailureKind
-from ..db.errors import first_line_of_error, is_connect_failure
+from ..db.errors import first_line_of_error, is_connect_failure, is_database_unavailable
 from ..exceptions import (
     JobCancelled,
     JobCrashed,
@@ -207,16 +209,17 @@ def _postpone_after_transaction_conflict(error: BaseException, lease: Lease) -> 
 
 
 def _should_wait_for_connection(error: BaseException, job: ClaimedJob) -> bool:
-    """Return whether to postpone the job because it could not open a database connection.
+    """Return whether to postpone the job because it has no database connection.
 
-    Once the task's function has started, that must have been the job's first connection.
+    Once the task's function has started, this applies only if the job could not open its first connection.
     A job is postponed only a limited number of times, so that a permanent problem is eventually reported as a failure.
     """
-    return (
-        is_connect_failure(error)
-        and job.connections is not None
-        and (job.connections.never_connected or not job.has_started_function)
-        and job.lease.generation - job.lease.attempt < MAX_NO_CONNECTION_RELEASES
+    if job.connections is None or job.lease.generation - job.lease.attempt >= MAX_NO_CONNECTION_RELEASES:
+        return False
+    if job.has_started_function:
+        return job.connections.never_connected and is_connect_failure(error)
+    return is_connect_failure(error) or (
+        issubclass(type(error), OperationalError) and is_database_unavailable(error)
     )
 
 

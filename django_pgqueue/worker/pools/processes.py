@@ -279,9 +279,8 @@ class ProcessPool:
         except Exception as error:
             child.channel_error, has_exited = error, True
             child.process.kill()
-            if (
-                job := child.job
-            ) is not None:  # The report of the function's start may be among the lost messages.
+            # The report of the function's start may be among the lost messages.
+            if (job := child.job) is not None:
                 job.apply_snapshot(job.get_snapshot()._replace(has_started_function=True))
         if has_exited:
             self._handle_child_exit(child)

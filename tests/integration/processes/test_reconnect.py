@@ -172,6 +172,31 @@ def test_changed_session_on_read_only_server_fails_the_attempt(isolated_harness,
 
 
 @pytest.mark.slow
+def test_transactional_task_is_postponed_if_changed_session_is_lost_before_it_starts(
+    isolated_harness, tenant_table, server
+):
+    worker = start_worker(isolated_harness, tasks=SCHEMA_MIDDLEWARE)
+    with read_only(isolated_harness, server):
+        job = enqueue(isolated_harness, "transactional")
+        worker.wait_for(lambda: "released to run again" in worker.output, what="the job is postponed")
+    assert isolated_harness.wait_state(job, "done")["attempts"] == 1
+    assert (isolated_harness.count("written"), isolated_harness.count("acme.written")) == (0, 1)
+
+
+@pytest.mark.slow
+def test_changed_session_is_set_up_again_in_next_attempt(isolated_harness, tenant_table):
+    start_worker(isolated_harness, tasks=SCHEMA_MIDDLEWARE)
+    job = isolated_harness.enqueue(
+        "tests.integration.processes.reconnect_tasks.enter", "complete", max_attempts=2
+    )
+    isolated_harness.wait_note("started", job)
+    terminate_job_connections(isolated_harness)
+    isolated_harness.open("enter")
+    assert isolated_harness.wait_state(job, "done")["attempts"] == 2
+    assert (isolated_harness.count("written"), isolated_harness.count("acme.written")) == (0, 1)
+
+
+@pytest.mark.slow
 def test_job_may_close_its_changed_session_deliberately(isolated_harness, tenant_table):
     start_worker(isolated_harness, tasks=SCHEMA_MIDDLEWARE)
     assert_done_in_first_attempt(
