@@ -58,6 +58,9 @@ _NOT_SKIPPED = RawSQL(
 _IN_ONLY_IDS = RawSQL(
     "django_pgqueue_job.id = ANY (%%(only_ids)s::bigint[])", (), output_field=BooleanField()
 )
+_NEEDS_NO_ISOLATION = RawSQL(
+    "COALESCE(NOT django_pgqueue_job.needs_isolation, true)", (), output_field=BooleanField()
+)
 # The compiled candidates queries. Compiling one takes longer than running it.
 _candidates_sql: dict[tuple[str, ...], str] = {}
 
@@ -73,7 +76,7 @@ LEASE_COLUMNS = f"""j.id, j.generation, {CLAIM_TIME}, j.attempts, j.max_attempts
     j.priority, j.backend,
               j.payload::text, CASE WHEN cardinality(j.worker_ids) > 1 THEN j.worker_ids END, {_TIMESTAMP_COLUMNS},
               j.limit_key, j.has_rate_limit, j.headers::text,
-              date_part('epoch', j.expires_at - statement_timestamp()), j.has_dependents"""
+              date_part('epoch', j.expires_at - statement_timestamp()), j.has_dependents, j.needs_isolation"""
 # The seconds between the job's due time and this claim. NULL if the job may already have run since
 # `run_after`.
 SECONDS_WAITED = """CASE WHEN j.generation = 1 OR j.run_after > j.started_at
@@ -97,6 +100,7 @@ def claim(
     after: Mapping[str, QueuePosition] = EMPTY_CURSOR,
     only_ids: Sequence[int] | None = None,
     skip_tasks: Sequence[str] = (),
+    max_isolated: int | None = None,
     using: str | None = None,
 ) -> list[Lease]:
     """Lease ready jobs to a worker and increment each job's generation (its claim counter).
@@ -113,6 +117,7 @@ def claim(
         after: The claim cursor: for each queue, the index position after which the scan starts.
         only_ids: Consider only these job IDs.
         skip_tasks: Task paths whose jobs to skip.
+        max_isolated: The maximum number of jobs that need isolation. By default, they are claimed like other jobs.
         using: The database alias. Defaults to the queue's database.
 
     Returns:
@@ -137,10 +142,13 @@ def claim(
         "after_ids": [after.get(queue, QUEUE_START)[1] for queue in queues],
         "only_ids": list(only_ids or ()),
         "skip_tasks": list(skip_tasks),
+        "max_isolated": max_isolated,
     }
     conditions = [_IN_QUEUE_AFTER_CURSOR]
     if skip_tasks:
         conditions.append(_NOT_SKIPPED)
+    if max_isolated == 0:
+        conditions.append(_NEEDS_NO_ISOLATION)
     if only_ids is not None:
         conditions.append(_IN_ONLY_IDS)
     cache_key = (using, *(condition.sql for condition in conditions))
@@ -150,7 +158,7 @@ def claim(
             jobs = Job.objects.using(using).claimable().filter(*conditions)
             jobs = jobs.select_for_update(skip_locked=True)
             _candidates_sql[cache_key] = _queryset_to_inline_sql(
-                jobs.values("id", "attempts", "max_attempts", "has_rate_limit", "payload")
+                jobs.values("id", "attempts", "max_attempts", "has_rate_limit", "needs_isolation", "payload")
             )
         # LATERAL scans the index pgqueue_job_ready once per queue. Without MATERIALIZED, a plan based on stale
         # statistics can repeat the scan and exceed the limit. ARRAY() makes the UPDATE use the primary key.
@@ -159,7 +167,7 @@ def claim(
         sql = f"""
             WITH candidate AS MATERIALIZED (
                 SELECT id, payload, attempts >= max_attempts - 1 OR has_rate_limit AS needs_slot,
-                       row_number() OVER () AS number
+                       needs_isolation, row_number() OVER () AS number
                 FROM (
                     SELECT job.*
                     FROM unnest(%(queues)s::text[], %(after_priorities)s::smallint[], %(after_ids)s::bigint[])
@@ -181,6 +189,8 @@ def claim(
                 lease_until = clock_timestamp() + %(lease)s::interval, {RECORD_ATTEMPT}
             WHERE j.id = ANY (ARRAY(
                 SELECT id FROM candidate WHERE COALESCE(number < (SELECT number FROM cutoff), true)
+                  AND (needs_isolation IS NOT TRUE OR id = ANY (ARRAY(
+                      SELECT id FROM candidate WHERE needs_isolation LIMIT %(max_isolated)s::int)))
             ))
             RETURNING {LEASE_COLUMNS}, {SECONDS_WAITED}
         """
@@ -268,6 +278,9 @@ FROM_EXPIRED_LEASES = f"""
 IS_EXHAUSTED = (
     f"(j.attempts >= j.max_attempts OR j.cancel_requested_at IS NOT NULL OR j.generation >= {MAX_GENERATION})"
 )
+# The job had already lost a lease before the one that has now expired. Index: the job ID of failures.
+NEEDS_ISOLATION = """(j.attempts > 1 AND (SELECT count(*) > 0 FROM django_pgqueue_failure AS f
+                                          WHERE f.job_id = j.id AND f.kind = 'lease_expired'))"""
 _IS_RECLAIMABLE = f"""NOT {IS_EXHAUSTED}
           AND (%(queues)s::text[] IS NULL OR j.queue = ANY (%(queues)s::text[]))
           AND NOT j.queue = ANY (%(excluded)s::text[])
@@ -286,7 +299,8 @@ RECLAIM = f"""
     )
     UPDATE django_pgqueue_job AS j
     SET state = 'running', generation = j.generation + 1,
-        lease_until = clock_timestamp() + %(lease)s::interval, {RECORD_ATTEMPT}
+        lease_until = clock_timestamp() + %(lease)s::interval, {RECORD_ATTEMPT},
+        needs_isolation = NULLIF({NEEDS_ISOLATION}, false)
     WHERE j.id = ANY (ARRAY(SELECT id FROM candidate))
     RETURNING {LEASE_COLUMNS}, NULL::float8
 """

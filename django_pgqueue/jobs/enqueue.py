@@ -343,7 +343,7 @@ REPLACE = f"""
     ), changed AS (
         UPDATE django_pgqueue_job AS j
         SET ({COLUMNS}) = ROW ({_REPLACEMENT_VALUES}),
-            attempts = 0, enqueued_at = statement_timestamp(), result = NULL, progress = NULL
+            attempts = 0, enqueued_at = statement_timestamp(), result = NULL, progress = NULL, needs_isolation = NULL
         FROM own, {DUE_TIME}
         WHERE j.id = ANY (ARRAY(SELECT id FROM own)) AND j.id = own.id
         RETURNING j.id, j.generation, j.state, j.enqueued_at, j.unique_key

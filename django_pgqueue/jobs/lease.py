@@ -47,6 +47,7 @@ class Lease(NamedTuple):
         headers: The job's headers as JSON text, if any.
         expires_in: The seconds after the claim within which the job must start, or None.
         has_dependents: Whether other jobs wait for this job.
+        needs_isolation: True if the job has lost two leases, otherwise None. A worker holds one such job at a time.
         waited: The seconds between the job's due time and this claim, or None if unknown.
         worker: The ID of the claiming worker.
         duration: How long the lease lasts after each renewal.
@@ -73,6 +74,7 @@ class Lease(NamedTuple):
     headers: str | None
     expires_in: float | None
     has_dependents: bool | None
+    needs_isolation: bool | None
     waited: float | None
     worker: str
     duration: timedelta

@@ -429,6 +429,12 @@ class Migration(migrations.Migration):
                     models.BooleanField(blank=True, editable=False, null=True, verbose_name="has rate limit"),
                 ),
                 (
+                    "needs_isolation",
+                    models.BooleanField(
+                        blank=True, editable=False, null=True, verbose_name="needs isolation"
+                    ),
+                ),
+                (
                     "unique_until_start",
                     models.BooleanField(blank=True, null=True, verbose_name="unique until start"),
                 ),

@@ -43,6 +43,7 @@ class Job(models.Model):
         last_attempted_at: The time of the latest claim.
         worker_ids: The workers that made the last 100 claims, oldest first.
         has_rate_limit: True if a rate limit, declared or overridden, applied when the job was last unblocked.
+        needs_isolation: True if the job has lost two leases, and so may be crashing its workers. Otherwise None.
         awaits_prerequisites: True while the job waits for other jobs in its workflow, otherwise None.
     """
 
@@ -95,6 +96,7 @@ class Job(models.Model):
     )
     limit_burst = models.FloatField(_("limit burst"), null=True, blank=True)
     has_rate_limit = models.BooleanField(_("has rate limit"), null=True, blank=True, editable=False)
+    needs_isolation = models.BooleanField(_("needs isolation"), null=True, blank=True, editable=False)
     unique_until_start = models.BooleanField(_("unique until start"), null=True, blank=True)
     expires_at = models.DateTimeField(_("expires at"), null=True, blank=True)
     headers = ReadableJSONField(_("headers"), null=True, blank=True)

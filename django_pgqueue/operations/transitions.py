@@ -193,7 +193,7 @@ RETRY = f"""
     ), changed AS (
         UPDATE django_pgqueue_job AS j
         SET state = {ready_or_blocked_state_sql("j", "free.waits")}, awaits_prerequisites = free.waits, attempts = 0,
-            run_after = statement_timestamp(), finished_at = NULL,
+            run_after = statement_timestamp(), finished_at = NULL, needs_isolation = NULL,
             cancel_requested_at = NULL, cancel_forced = NULL, result = NULL, expires_at = NULL, progress = NULL
         FROM free WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = free.id
         RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents, free.was

@@ -91,6 +91,7 @@ def claim_within_limits(
     *,
     limit: int,
     free_slots: int,
+    max_isolated: int | None = None,
     using: str,
     **options: Any,
 ) -> ClaimResult:
@@ -98,10 +99,11 @@ def claim_within_limits(
 
     `free_slots` is the number of jobs that the worker can start immediately. No more than that are claimed
     from a queue with a concurrency limit, because even a job that has not started counts against the limit.
-    `options` are passed to `jobs.claim.claim()`.
+    `max_isolated` and `options` are passed to `jobs.claim.claim()`.
     """
     limited = [name for name in queues if name in queue_settings.limited]
     unlimited = [name for name in queues if name not in queue_settings.limited]
+    options["max_isolated"] = max_isolated
     if not limited:
         return ClaimResult(claim(queues=queues, limit=limit, free_slots=free_slots, using=using, **options))
     claimed: list[Lease] = []
@@ -111,6 +113,8 @@ def claim_within_limits(
             if len(claimed) >= limit:
                 break
             slots = max(free_slots - len(claimed), 0)
+            if max_isolated is not None:
+                options["max_isolated"] = max_isolated - sum(bool(lease.needs_isolation) for lease in claimed)
             if (
                 name in concurrency
                 and (capacity := get_queue_capacity(name, concurrency[name], using=using)) > 0

@@ -320,6 +320,7 @@ class InMemoryJob:
             headers=None if self.headers is None else json.dumps(self.headers),
             expires_in=None,
             has_dependents=None,
+            needs_isolation=None,
             waited=None,
             worker=WORKER_ID,
             duration=self.options.lease,

@@ -94,6 +94,7 @@ class JobClaimer:
             lease=settings.lease,
             after=selector.get_claim_start_positions(),
             skip_tasks=self._unknown_tasks.get_skipped_tasks(),
+            max_isolated=0 if self._registry.has_isolated_job else 1,
             using=settings.using,
         )
         if leases:

@@ -35,9 +35,6 @@ class LeaseRegistry:
     def __len__(self) -> int:
         return len(self._jobs)
 
-    def __contains__(self, key: object) -> bool:
-        return key in self._jobs
-
     def add(self, jobs: list[ClaimedJob]) -> list[ClaimedJob]:
         """Register newly claimed jobs and return them."""
         with self._lock:
@@ -73,6 +70,11 @@ class LeaseRegistry:
     def has_unfinished_jobs(self) -> bool:
         """Whether any job that this worker has claimed is still running or waiting to start."""
         return not all(job.has_ended for job in self.get_jobs())
+
+    @property
+    def has_isolated_job(self) -> bool:
+        """Whether this worker holds a job that is suspected of crashing workers, and so must not claim another."""
+        return any(job.lease.needs_isolation for job in self.get_jobs())
 
     def _handle_phase_change(self, job: ClaimedJob, old: Phase, new: Phase) -> None:
         if new is Phase.ENDED:

@@ -18,6 +18,7 @@ from ..db.errors import StepErrorHandler, is_lock_timeout, is_transient_error
 from ..jobs.claim import (
     GRACE_AFTER_LOCK_SECONDS,
     IS_EXHAUSTED,
+    NEEDS_ISOLATION,
     ReclaimGracePeriod,
     has_expired_leases,
     reclaim,
@@ -46,7 +47,8 @@ class ExpiredLeaseReclaimer:
 
     A job whose lease has expired twice is suspected of crashing its workers. A worker runs only one such job
     at a time, so that a crash does not use up the attempts of the other suspects. Ready jobs may use
-    the slots in the meantime.
+    the slots in the meantime. Reclaiming a suspect sets `Job.needs_isolation`, so that ordinary claims follow the
+    same rule if the job returns to its queue, for example to wait for its rate limit.
 
     The methods that run statements raise DatabaseError if a table is locked.
     """
@@ -60,7 +62,6 @@ class ExpiredLeaseReclaimer:
         self._finalize_errors = StepErrorHandler("fail or cancel jobs whose last lease has expired")
         self._reclaimable: list[JobWithExpiredLease] = []
         self._exhausted_ids: list[int] = []
-        self._isolated_lease: LeaseKey | None = None
         self._scan_at = 0.0
         self._needs_rescan = False  # The latest scan's result was lost, so expired jobs may remain.
 
@@ -100,8 +101,6 @@ class ExpiredLeaseReclaimer:
             handled_ids = set(job_ids)
             self._schedule_next_scan(GRACE_AFTER_LOCK_SECONDS)
         self._reclaimable = [job for job in self._reclaimable if job.key[0] not in handled_ids]
-        if leases and jobs[0].needs_isolation:
-            self._isolated_lease = leases[0].key
         self._report_reclaimed_jobs(leases)
         return leases
 
@@ -181,12 +180,10 @@ class ExpiredLeaseReclaimer:
         # Raw, so that the IDs are one parameter and the statement is prepared once. It uses the primary key of the
         # jobs and the foreign key index of the failures, and locks no rows.
         sql = f"""
-            SELECT j.id, {IS_EXHAUSTED},
-                   j.attempts > 1 AND (SELECT count(*) > 0 FROM django_pgqueue_failure AS f
-                                       WHERE f.job_id = j.id AND f.kind = 'lease_expired') AS needs_isolation,
+            SELECT j.id, {IS_EXHAUSTED}, {NEEDS_ISOLATION} AS is_suspect,
                    j.attempts >= j.max_attempts - 1 AS is_last_attempt
             FROM django_pgqueue_job AS j WHERE j.id = ANY (%s::bigint[])
-            ORDER BY j.priority DESC, needs_isolation, is_last_attempt DESC, j.id
+            ORDER BY j.priority DESC, is_suspect, is_last_attempt DESC, j.id
         """
         keys_by_id = {key[0]: key for key in keys}
         using = self._settings.using
@@ -203,7 +200,7 @@ class ExpiredLeaseReclaimer:
 
     def _iter_reclaimable_jobs(self) -> Iterator[JobWithExpiredLease]:
         # A job stays registered until its outcome is saved.
-        is_isolating = self._isolated_lease in self._registry
+        is_isolating = bool(self._reclaimable) and self._registry.has_isolated_job
         return (job for job in self._reclaimable if not (is_isolating and job.needs_isolation))
 
     def _get_next_reclaim_batch(self) -> list[JobWithExpiredLease]:

@@ -6,7 +6,7 @@ import threading
 from datetime import timedelta
 
 import pytest
-from django.db import OperationalError, connection
+from django.db import OperationalError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import consumer, operations
@@ -14,9 +14,12 @@ from django_pgqueue.conf import Options
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.policies.queues import QueueSelector
+from django_pgqueue.worker.claimer import JobClaimer
 from django_pgqueue.worker.leases import LeaseRegistry
+from django_pgqueue.worker.loader import UnimportableTaskTracker
 from django_pgqueue.worker.options import WorkerSettings
-from django_pgqueue.worker.planning import ClaimAction, ClaimSnapshot, plan_claim
+from django_pgqueue.worker.planning import ClaimAction, ClaimPlan, ClaimSnapshot, plan_claim
+from django_pgqueue.worker.polling import LiveWorkerCounts
 from django_pgqueue.worker.reclaimer import ExpiredLeaseReclaimer
 from tests.support.harness import ProcessHarness
 from tests.support.tools import claim_one, expire, new_job, new_jobs, row
@@ -204,6 +207,74 @@ def test_jobs_that_repeatedly_lose_their_lease_are_reclaimed_one_at_a_time(clock
     registry.remove([first])  # Its outcome has been saved.
     assert reclaimer.next_job
     assert [lease.job_id for lease in (first, *reclaim(reclaimer))] == job_ids
+
+
+def create_suspects(*queues: str) -> list[Lease]:
+    """Reclaim one job per queue name after its second lost lease."""
+    for queue in queues:
+        new_job(queue=queue)
+    for take in (claim.claim, claim.reclaim):
+        expire(*(lease.job_id for lease in take(worker="gone", limit=len(queues))))
+    return claim.reclaim(worker="stopping", limit=len(queues))
+
+
+def claim_ready_jobs(registry: LeaseRegistry, slots: int = 5) -> list[Lease]:
+    settings = WorkerSettings(using="default", options=Options(), id="A")
+    claimer = JobClaimer(settings, registry, UnimportableTaskTracker(), LiveWorkerCounts())
+    with transaction.atomic():
+        leases = claimer.claim(ClaimPlan(ClaimAction.CLAIM, slots, slots))
+    registry.add([make_claimed_job(lease) for lease in leases])
+    return leases
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize(
+    "queues", [("default", "default"), ("limited", "limited"), ("default", "limited")], ids=str
+)
+@pytest.mark.parametrize(
+    "requeue",
+    [
+        pytest.param(consumer.release, id="release"),
+        pytest.param(
+            lambda lease: operations.revoke_lease(lease.job_id, generation=lease.generation), id="revoke"
+        ),
+        pytest.param(lambda lease: consumer.fail(lease, ValueError(), delay=timedelta(0)), id="retry"),
+    ],
+)
+def test_suspects_that_return_to_their_queue_are_claimed_one_at_a_time(queues, requeue) -> None:
+    operations.set_queue_concurrency("limited", 5)
+    suspects = create_suspects(*queues)
+    for lease in suspects:
+        requeue(lease)
+    registry = LeaseRegistry(threading.Event())
+    (first,) = claim_ready_jobs(registry)
+    healthy_id = new_job()
+    assert [lease.job_id for lease in claim_ready_jobs(registry, slots=1)] == [healthy_id]
+    assert claim_ready_jobs(registry) == []
+    registry.remove([first])
+    (second,) = claim_ready_jobs(registry)
+    assert {first.job_id, second.job_id} == {lease.job_id for lease in suspects}
+
+
+@pytest.mark.django_db(transaction=True)
+def test_suspect_is_not_reclaimed_while_the_worker_runs_a_released_suspect(clock) -> None:
+    released, expired = create_suspects("default", "default")
+    consumer.release(released)
+    expire(expired.job_id)
+    registry = LeaseRegistry(threading.Event())
+    reclaimer = make_reclaimer(registry)
+    running = claim_ready_jobs(registry)
+    assert not any(advance_and_reclaim(reclaimer, clock, after=10) for _ in range(3))
+    registry.remove(running)
+    assert [lease.job_id for lease in reclaim(reclaimer)] == [expired.job_id]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_manual_retry_ends_isolation() -> None:
+    (lease,) = create_suspects("default")
+    consumer.fail(lease, ValueError(), delay=None)
+    operations.retry(lease.job_id)
+    assert (lease.needs_isolation, claim_one().needs_isolation) == (True, None)
 
 
 @pytest.mark.django_db(transaction=True)

@@ -104,6 +104,52 @@ def test_only_the_job_that_kills_its_worker_fails(harness: ProcessHarness) -> No
     assert [harness.brief(job_id) for job_id in healthy_ids] == [("done", 3, 3)] * 3
 
 
+LIMITS = {
+    "rate": {"limit_rate": 100, "limit_burst": 5},
+    "concurrency": {"limit_concurrency": 4},
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("limit", "pool"),
+    [
+        ("rate", "threads"),
+        pytest.param("rate", "processes", marks=pytest.mark.nightly),
+        pytest.param("concurrency", "threads", marks=pytest.mark.nightly),
+    ],
+)
+def test_only_the_limited_job_that_kills_its_worker_fails(
+    harness: ProcessHarness, limit: str, pool: str
+) -> None:
+    """The worker dies whenever it runs the first job. The others finish only when they run in isolation."""
+    columns = {"state": "blocked", "limit_key": "key", **LIMITS[limit]}
+    crashing_id = harness.enqueue("hold", "never", **columns)
+    healthy_ids = [harness.enqueue("hold", f"gate {number}", **columns) for number in range(3)]
+    workers = [harness.worker("--pool", pool)]
+    harness.wait_note("started", count=4)
+
+    def crash_or_finish_running_jobs() -> bool:
+        started = {(note["job"], note["generation"]) for note in harness.notes("started")}
+        rows = harness.sql(
+            f"SELECT id, generation FROM {JOBS} WHERE state = 'running' AND worker_ids[cardinality(worker_ids)] = %s",
+            workers[-1].id,
+        )
+        running_ids = [row["id"] for row in rows if (row["id"], row["generation"]) in started]
+        if crashing_id in running_ids:
+            workers[-1].kill()
+            workers.append(harness.worker("--pool", pool))
+        elif running_ids and len(harness.failures(running_ids[0])) >= 2 and len(rows) == 1:
+            harness.open(f"gate {healthy_ids.index(running_ids[0])}")
+        return set(harness.states()) <= {"done", "failed"}
+
+    harness.wait(crash_or_finish_running_jobs, harness.logs, 100)
+    assert [(job["state"], job["attempts"]) for job in map(harness.job, [crashing_id, *healthy_ids])] == [
+        ("failed", 5),
+        *[("done", 3)] * 3,
+    ]
+
+
 @pytest.mark.slow
 @both_pools
 def test_suspect_job_starts_only_after_the_previous_suspects_outcome_is_saved(
