@@ -68,7 +68,7 @@ def ready_or_blocked_state_sql(row: str, awaits_prerequisites: str = "") -> str:
 
 # The predicate of the partial index pgqueue_job_unique_key, with unqualified column names.
 HOLDS_UNIQUE_KEY = """unique_key IS NOT NULL AND state IN ('scheduled', 'blocked', 'ready', 'running')
-               AND (unique_until_start IS NULL OR started_at IS NULL)"""
+               AND cancel_requested_at IS NULL AND (unique_until_start IS NULL OR started_at IS NULL)"""
 
 # Whether the current transaction wrote the selected row. `xmin` is a 32-bit transaction ID, so its epoch is
 # derived from the current snapshot.

@@ -529,6 +529,7 @@ class Migration(migrations.Migration):
                 "constraints": [
                     models.UniqueConstraint(
                         condition=models.Q(
+                            ("cancel_requested_at__isnull", True),
                             ("state__in", ("scheduled", "blocked", "ready", "running")),
                             ("unique_key__isnull", False),
                             models.Q(

@@ -160,7 +160,9 @@ class Job(models.Model):
             models.UniqueConstraint(
                 fields=["task", "unique_key"],
                 name="pgqueue_job_unique_key",
-                condition=Q(unique_key__isnull=False, state__in=UNFINISHED_STATES)
+                condition=Q(
+                    unique_key__isnull=False, state__in=UNFINISHED_STATES, cancel_requested_at__isnull=True
+                )
                 & (Q(unique_until_start__isnull=True) | Q(started_at__isnull=True)),
             ),
             models.CheckConstraint(

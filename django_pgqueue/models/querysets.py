@@ -73,9 +73,11 @@ class JobQuerySet(QuerySet["Job"]):
         return self.filter(state__in=UNFINISHED_STATES)
 
     def with_unique_key(self, task: str, unique_key: str) -> Self:
-        """Filter to the unfinished job, if any, that has this task and unique key."""
+        """Filter to the unfinished job of this task, if any, that currently holds this unique key."""
         reserves_key = Q(unique_until_start__isnull=True) | Q(started_at__isnull=True)
-        return self.unfinished().filter(reserves_key, task=task, unique_key=unique_key)
+        return self.unfinished().filter(
+            reserves_key, task=task, unique_key=unique_key, cancel_requested_at=None
+        )
 
     def last_claimed_by(self, lease: Any) -> Self:
         """Filter to the job that `lease` belongs to, provided that the job has not been claimed again.

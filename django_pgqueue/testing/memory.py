@@ -285,6 +285,8 @@ class InMemoryJob:
     @property
     def reserves_unique_key(self) -> bool:
         """Whether this job currently prevents other jobs with the same unique key from being enqueued."""
+        if self.claimed_job is not None and self.claimed_job.is_cancel_requested:
+            return False
         return self.is_unfinished and not (self.unique_until_start and self.started_at)
 
     @property

@@ -46,7 +46,8 @@ class Job:
 
     @property
     def holds_key(self) -> bool:
-        return self.unique_key is not None and self.is_unfinished and self.unique_key_applies
+        is_wanted = self.is_unfinished and not self.cancel_requested
+        return self.unique_key is not None and is_wanted and self.unique_key_applies
 
     @property
     def unique_key_applies(self) -> bool:
