@@ -7,11 +7,20 @@ Each finished attempt has one log record, at level ERROR if the job has failed p
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
-from ..compat import Task, TaskResult, TaskResultStatus, task_enqueued, task_finished, task_started
+from ..compat import (
+    Task,
+    TaskResult,
+    TaskResultDoesNotExist,
+    TaskResultStatus,
+    task_enqueued,
+    task_finished,
+    task_started,
+)
 from ..constants import EventKind, FailureKind, State
 from ..exceptions import JobCancelled, JobCrashed, JobInterrupted, JobTimeout
 from ..log import has_handler_for_log_level, jobs_logger, log_extra, logger
@@ -29,6 +38,17 @@ def send_task_enqueued(sender: type, results: Iterable[TaskResult]) -> None:
     if should_send_signal(task_enqueued, logging.DEBUG):
         for result in results:
             send_signal(task_enqueued, sender, task_result=result)
+
+
+def send_task_enqueued_for_jobs(backend: Any, job_ids: Iterable[int], *, using: str) -> None:
+    """Send `task_enqueued` for new jobs in the database `using`, except those that have already been deleted."""
+
+    def iter_results() -> Iterator[TaskResult]:
+        for job_id in job_ids:
+            with suppress(TaskResultDoesNotExist):
+                yield backend.get_result(str(job_id), using=using)
+
+    send_task_enqueued(type(backend), iter_results())
 
 
 def send_task_started(lease: Lease, task: Task) -> None:

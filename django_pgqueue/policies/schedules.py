@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from itertools import chain, islice
@@ -18,7 +17,7 @@ from typing import Any, NamedTuple
 
 from django.db import DatabaseError, connections, transaction
 
-from ..compat import InvalidTask, Task, TaskResult, TaskResultDoesNotExist
+from ..compat import InvalidTask, Task
 from ..conf import are_schedules_enabled
 from ..constants import ScheduleCatchUpPolicy, ScheduleOverlapPolicy
 from ..db.connections import atomic_with_short_lock_timeout
@@ -33,7 +32,7 @@ from ..exceptions import InvalidPayload
 from ..jobs.bulk import enqueue_jobs_with_different_options
 from ..jobs.enqueue import EnqueuedJob, EnqueueRequest
 from ..jobs.lease import EPOCH
-from ..jobs.reporting import send_task_enqueued
+from ..jobs.reporting import send_task_enqueued_for_jobs
 from ..jobs.results import get_schedule_databases
 from ..log import log_extra, logger
 from ..models import Schedule
@@ -307,10 +306,8 @@ class Scheduler:
                 extra=log_extra("occurrence_skipped"),
             )
         if plan.task is not None:
-            backend: Any = plan.task.get_backend()
-            send_task_enqueued(
-                type(backend), _iter_task_results(backend, (job for job in jobs if not job.existing))
-            )
+            new_ids = [job.job_id for job in jobs if not job.existing]
+            send_task_enqueued_for_jobs(plan.task.get_backend(), new_ids, using=self.using)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -368,13 +365,6 @@ class ScheduleSyncChecker:
                 extra=log_extra("schedule_out_of_sync"),
             )
         return len(unsaved)
-
-
-def _iter_task_results(backend: Any, jobs: Iterable[EnqueuedJob]) -> Iterator[TaskResult]:
-    """Yield the `TaskResult` of each job, skipping jobs that have already run and been deleted."""
-    for job in jobs:
-        with suppress(TaskResultDoesNotExist):
-            yield backend.get_result(str(job.job_id))
 
 
 def _to_epoch_microseconds(moment: datetime) -> int:

@@ -67,3 +67,7 @@ def read_failed_job(job_id: str) -> list[Any]:
 @task(max_attempts=1, on_failure=read_failed_job)
 def fail(value: str) -> None:
     raise ValueError(value)
+
+
+@task(unique_key="key", unique_until="start")
+def refresh(value: str) -> None: ...

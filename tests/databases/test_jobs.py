@@ -8,16 +8,18 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
-from django.db import OperationalError
+from django.db import OperationalError, transaction
 
 from django_pgqueue import Every, chain, operations, step, use_database
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.checks import check_queue_configuration
-from django_pgqueue.compat import task_finished
+from django_pgqueue.compat import task_enqueued, task_finished
 from django_pgqueue.conf import parse_backend_options
 from django_pgqueue.contrib.celery.result import ID_PREFIX_HEADER, AsyncResult, format_task_id
+from django_pgqueue.jobs.claim import claim
 from django_pgqueue.management.worker_options import resolve_backend_option
 from django_pgqueue.models import Job, Schedule
+from django_pgqueue.policies.schedules import Scheduler
 from django_pgqueue.testing import assert_enqueued, run_jobs
 
 from . import shards as tasks
@@ -278,3 +280,44 @@ def test_immediate_backend_runs_jobs_with_the_same_options(settings):
         result = tasks.describe_database.enqueue()
     result.refresh()
     assert result.return_value == ["other", "other"]
+
+
+@pytest.fixture
+def enqueued():
+    """Collect the database and arguments of each job for which `task_enqueued` is sent."""
+    calls = []
+
+    def receiver(task_result, **kwargs):
+        calls.append((task_result.database, task_result.args))
+
+    task_enqueued.connect(receiver)
+    yield calls
+    task_enqueued.disconnect(receiver)
+
+
+@pytest.mark.django_db(databases=ALIASES, transaction=True)
+@pytest.mark.parametrize("is_listed", [True, False])
+@pytest.mark.parametrize(
+    "enqueue", [tasks.refresh.enqueue, lambda value: tasks.refresh.enqueue_many([(value,)])]
+)
+def test_signal_is_sent_for_job_that_the_unique_recheck_creates(enqueue, is_listed, enqueued, settings):
+    if not is_listed:
+        settings.TASKS, settings.DATABASE_ROUTERS = build_tasks_setting(DATABASES=[]), ROUTERS[1:]
+    with shard("other"):
+        enqueue("old")
+    with transaction.atomic(using="other"), shard("other"):
+        enqueue("new")
+        claim(worker="A", using="other")
+    assert enqueued == [("other", ["old"]), ("other", ["new"])]
+
+
+def test_signal_is_sent_for_jobs_of_schedules_workflows_and_bulk_calls(enqueued):
+    Schedule.objects.using("other").create(
+        name="echo", task=echo.module_path, rule="* * * * *", next_run_at="2000-01-01T00:00Z"
+    )
+    Scheduler(using="other").run_once()
+    operations.run_schedule("echo", using="other")
+    with shard("other"):
+        chain(step(echo, "step")).enqueue()
+        echo.enqueue_many([("bulk",)])
+    assert enqueued == [("other", []), ("other", []), ("other", ["step"]), ("other", ["bulk"])]
