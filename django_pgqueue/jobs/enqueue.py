@@ -18,11 +18,15 @@ from ..compat import task_backends
 from ..db.notify import notify_workers_after_commit
 from ..db.routing import get_queue_database
 from ..db.sql import HOLDS_UNIQUE_KEY, ROW_IS_UNCOMMITTED, fetch_all
-from .reporting import send_task_enqueued
+from .reporting import send_task_enqueued_for_jobs
 
 # The job that holds a unique key can finish between the conflicting insert and the lookup. The insert is then
 # retried.
 MAX_INSERT_TRIES = 100
+# The expiry time of a running job cannot be extended while its row is locked. Repeating the insert waits for a
+# transaction that has updated the row, such as a claim or a heartbeat, but not for a fenced block, which only locks
+# it. A job that is still locked after this many retries is in such a block, so it has started and cannot expire.
+MAX_EXTEND_RETRIES = 2
 
 DUE_TIME = """(SELECT COALESCE(%(run_after)s::timestamptz, statement_timestamp() + %(delay)s::interval,
                           statement_timestamp())) AS due (at)"""
@@ -80,7 +84,7 @@ def enqueue(request: EnqueueRequest, *, notify: bool = True, using: str | None =
     """
     using = get_queue_database(using)
     statement = ENQUEUE if request.unique_key is None else ENQUEUE_UNIQUE
-    for _ in range(MAX_INSERT_TRIES):
+    for retries in range(MAX_INSERT_TRIES):
         with connections[using].cursor() as cursor:
             cursor.execute(statement, request._asdict())
             row = cursor.fetchone()
@@ -88,7 +92,10 @@ def enqueue(request: EnqueueRequest, *, notify: bool = True, using: str | None =
             if notify:
                 notify_workers_after_commit(row[1], using=using, queue=request.queue, key=request.limit_key)
             return EnqueuedJob(job_id=row[0], state=row[1], enqueued_at=row[2])
-        for holder in find_or_replace_duplicates([request], notify=notify, using=using).values():
+        holders = find_or_replace_duplicates(
+            [request], accept_locked=retries >= MAX_EXTEND_RETRIES, notify=notify, using=using
+        )
+        for holder in holders.values():
             return holder
     raise make_unique_key_contention_error(request)
 
@@ -189,12 +196,18 @@ SELECT_KEY_HOLDERS = f"""
 
 
 def find_or_replace_duplicates(
-    requests: Iterable[EnqueueRequest], *, exclusive: bool = True, notify: bool, using: str
+    requests: Iterable[EnqueueRequest],
+    *,
+    exclusive: bool = True,
+    accept_locked: bool = False,
+    notify: bool,
+    using: str,
 ) -> dict[str | None, EnqueuedJob]:
     """Find the unfinished jobs that have the same unique keys as these requests, and return them by key.
 
     A waiting job is overwritten with a request's values if the request sets `replaces` or the job has
-    expired. Overwriting an expired job raises ExclusiveLockRequired unless `exclusive` is true.
+    expired. Overwriting an expired job raises ExclusiveLockRequired unless `exclusive` is true. A job whose
+    expiry time could not be extended because its row is locked is returned only if `accept_locked` is true.
 
     The requests may differ only in PER_JOB_FIELDS. The caller should retry the insert for any key that is
     missing from the result.
@@ -220,20 +233,26 @@ def find_or_replace_duplicates(
         replacements = [request for key, request in remaining.items() if key in expired_keys]
         jobs_by_key |= _replace_waiting_jobs(replacements, notify=notify, using=using)
     duplicates = {holder: remaining[holder.unique_key] for holder in holders if not holder.is_expired}
-    _prevent_loss_of_deduplicated_requests(duplicates, notify=notify, using=using)
+    unfit_ids = _prevent_loss_of_deduplicated_requests(
+        duplicates, accept_locked=accept_locked, notify=notify, using=using
+    )
     return jobs_by_key | _map_jobs_by_unique_key(
-        (holder.unique_key, holder.job_id, holder.state, holder.enqueued_at) for holder in duplicates
+        (holder.unique_key, holder.job_id, holder.state, holder.enqueued_at)
+        for holder in duplicates
+        if holder.job_id not in unfit_ids
     )
 
 
 def _prevent_loss_of_deduplicated_requests(
-    duplicates: Mapping[DuplicateJob, EnqueueRequest], *, notify: bool, using: str
-) -> None:
+    duplicates: Mapping[DuplicateJob, EnqueueRequest], *, accept_locked: bool, notify: bool, using: str
+) -> set[int]:
     """Make sure that work still runs when it was not enqueued because a duplicate job already exists.
 
     The existing job could expire too early, or start before the caller's transaction commits and miss its
     changes. In a transaction, the job is therefore checked again after the commit. It is not locked, because
     that could keep it from ever starting.
+
+    Return the IDs of the jobs that are already known to be unable to take the place of their duplicates.
     """
     in_transaction = connections[using].in_atomic_block
     immediate_rechecks, deferred_rechecks = {}, {}
@@ -243,10 +262,13 @@ def _prevent_loss_of_deduplicated_requests(
                 deferred_rechecks[holder.job_id] = request
         elif holder.expires_before_request:
             immediate_rechecks[holder.job_id] = request
-    if immediate_rechecks:
-        _recheck_duplicates(immediate_rechecks, notify=notify, using=using)
     if deferred_rechecks:
         _recheck_duplicates_on_commit(deferred_rechecks, notify=notify, using=using)
+    if not immediate_rechecks:
+        return set()
+    return immediate_rechecks.keys() - _extend_expiry(
+        immediate_rechecks, accept_locked=accept_locked, using=using
+    )
 
 
 # The job IDs and requested lifetimes that each connection has yet to recheck. A transaction may repeat a
@@ -274,7 +296,8 @@ def _recheck_duplicates_on_commit(
 
 # Gives jobs the expiry time of a duplicate request, if that is later. Waiting jobs are locked in key order, like
 # inserts. A running job is included because its worker may release it unstarted, but is skipped if it is locked,
-# because a fenced transaction can be long. Index: primary key.
+# because a fenced transaction can be long. Returns the request's expiry time, in seconds since 1970.
+# Index: primary key.
 _SELECT_EXPIRING = (
     f"SELECT id FROM django_pgqueue_job WHERE id = ANY (%(ids)s::bigint[]) AND {_EXPIRES_BEFORE_REQUEST}"
 )
@@ -283,19 +306,46 @@ EXTEND_EXPIRY = f"""
         {_SELECT_EXPIRING} AND state IN ('scheduled', 'blocked', 'ready') ORDER BY unique_key COLLATE "C" FOR UPDATE
     ), claimed AS MATERIALIZED (
         {_SELECT_EXPIRING} AND state = 'running' AND unique_until_start IS NULL FOR UPDATE SKIP LOCKED
+    ), extended AS (
+        UPDATE django_pgqueue_job SET expires_at = {_REQUEST_EXPIRES_AT}
+        WHERE id = ANY (ARRAY(SELECT id FROM waiting UNION ALL SELECT id FROM claimed))
     )
-    UPDATE django_pgqueue_job SET expires_at = {_REQUEST_EXPIRES_AT}
-    WHERE id = ANY (ARRAY(SELECT id FROM waiting UNION ALL SELECT id FROM claimed))
+    SELECT extract(epoch FROM {_REQUEST_EXPIRES_AT})
 """
 
 _WAS_CANCELLED_BY_EXPIRY = "started_at IS NULL AND (expires_at <= finished_at) IS TRUE"
 _HAS_FREED_KEY = "started_at IS NOT NULL AND unique_until_start IS NOT NULL"
 
-# Selects the jobs that can still take the place of a duplicate request. Takes no lock. Index: primary key.
+# Selects the jobs that can still take the place of a duplicate request, and whether EXTEND_EXPIRY has missed a job
+# that may not have started. Takes no lock. Index: primary key.
 SELECT_VALID_KEY_HOLDERS = f"""
-    SELECT id FROM django_pgqueue_job
+    SELECT id, state IN ('scheduled', 'blocked', 'ready', 'running') AND attempts <= (state = 'running')::int
+               AND extract(epoch FROM expires_at) < COALESCE(%(expires_at)s::numeric, 'infinity')
+    FROM django_pgqueue_job
     WHERE id = ANY (%(ids)s::bigint[]) AND NOT ({_WAS_CANCELLED_BY_EXPIRY}) AND NOT ({_HAS_FREED_KEY})
 """
+
+# Waits for a worker that has locked an expired job in order to cancel it. FOR KEY SHARE does not conflict with the
+# weaker lock of a fenced block. Index: primary key.
+WAIT_FOR_EXPIRY = """
+    SELECT FROM django_pgqueue_job WHERE id = ANY (%(ids)s::bigint[]) AND expires_at <= statement_timestamp()
+    ORDER BY id FOR KEY SHARE
+"""
+
+
+def _extend_expiry(requests: Mapping[int, EnqueueRequest], *, accept_locked: bool, using: str) -> set[int]:
+    """Extend the expiry times of existing jobs to cover the requests that were skipped as their duplicates.
+
+    Return the IDs of the jobs that can still do the work of their requests. `requests` maps each job's ID to the
+    skipped request.
+    """
+    params: dict[str, Any] = {"ids": list(requests), "expires_in": next(iter(requests.values())).expires_in}
+    ((params["expires_at"],),) = fetch_all(EXTEND_EXPIRY, params, using)
+    rows = fetch_all(SELECT_VALID_KEY_HOLDERS, params, using)
+    locked_ids = [job_id for job_id, was_missed in rows if was_missed and not accept_locked]
+    if locked_ids:
+        fetch_all(WAIT_FOR_EXPIRY, {"ids": locked_ids}, using)
+    return {row[0] for row in rows}.difference(locked_ids)
 
 
 def _recheck_duplicates(requests: Mapping[int, EnqueueRequest], *, notify: bool, using: str) -> None:
@@ -304,19 +354,16 @@ def _recheck_duplicates(requests: Mapping[int, EnqueueRequest], *, notify: bool,
     If a job has already started or expired, enqueue the request after all. Otherwise, extend the job's expiry
     time to cover the request's. `requests` maps each job's ID to the skipped request.
     """
-    first = next(iter(requests.values()))
-    params: dict[str, Any] = {"ids": list(requests), "expires_in": first.expires_in}
-    with connections[using].cursor() as cursor:
-        cursor.execute(EXTEND_EXPIRY, params)
-    valid_ids = {row[0] for row in fetch_all(SELECT_VALID_KEY_HOLDERS, params, using)}
+    valid_ids = _extend_expiry(requests, accept_locked=False, using=using)
     jobs = [
         enqueue(request, notify=notify, using=using)
         for job_id, request in requests.items()
         if job_id not in valid_ids
     ]
-    if new_ids := [str(job.job_id) for job in jobs if not job.existing]:
-        backend = task_backends[first.backend]
-        send_task_enqueued(type(backend), map(backend.get_result, new_ids))
+    if new_ids := [job.job_id for job in jobs if not job.existing]:
+        send_task_enqueued_for_jobs(
+            task_backends[next(iter(requests.values())).backend], new_ids, using=using
+        )
 
 
 # Overwrites the waiting jobs that hold these unique keys, keeping their IDs. Without `replaces`, only expired

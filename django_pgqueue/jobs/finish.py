@@ -33,7 +33,14 @@ from .rejections import RejectedWrite, diagnose_failed_job_updates, record_rejec
 AcceptedWrites = dict[LeaseKey, tuple[str, datetime | None]]
 
 
-_NEXT_STATE = """CASE WHEN e.state NOT IN ('ready', 'scheduled') THEN e.state
+# A cancellation that refunds the attempt means that the worker found the job expired before it started. The worker
+# knows only the expiry time at the claim, which a duplicate may have extended since.
+_EXPIRES = "e.state = 'cancelled' AND e.refunds_attempt"
+_IS_OVERDUE = "(j.expires_at <= statement_timestamp()) IS TRUE"
+
+_NEXT_STATE = f"""CASE WHEN {_EXPIRES} AND NOT {_IS_OVERDUE} AND j.cancel_requested_at IS NULL
+                         THEN CASE WHEN j.has_rate_limit THEN 'blocked' ELSE 'ready' END
+                     WHEN e.state NOT IN ('ready', 'scheduled') THEN e.state
                      WHEN j.cancel_requested_at IS NOT NULL THEN 'cancelled'
                      WHEN j.attempts - e.refunds_attempt::int >= j.max_attempts THEN 'failed'
                      WHEN e.state = 'ready' AND NOT e.refunds_attempt AND j.limit_key IS NOT NULL THEN 'blocked'
@@ -57,8 +64,8 @@ _OUTCOME_ARRAYS = (
 #
 # A job that would run again is cancelled if that was requested, and fails if it is out of attempts. A delay,
 # even of zero, sets the due time relative to now; NULL keeps it. A job with a limit is blocked again before
-# an immediate retry. A released job is blocked again only if it needs a new rate limit token. A cancellation
-# that refunds the attempt means that the job expired before it started, so started_at is cleared.
+# an immediate retry. A released job is blocked again only if it needs a new rate limit token. A job that
+# expires has not started, so started_at is cleared. If its expiry time has been extended, it is released instead.
 SAVE_OUTCOMES = f"""
     WITH ending AS MATERIALIZED (
         SELECT id, generation, claimed, COALESCE(state, 'done') AS state, strict IS TRUE AS strict,
@@ -77,7 +84,7 @@ SAVE_OUTCOMES = f"""
     UPDATE django_pgqueue_job AS j
     SET state = {_NEXT_STATE}, lease_until = NULL, result = e.result::jsonb,
         attempts = GREATEST(j.attempts - e.refunds_attempt::int, 0),
-        started_at = CASE WHEN e.state = 'cancelled' AND e.refunds_attempt THEN NULL ELSE j.started_at END,
+        started_at = CASE WHEN {_EXPIRES} AND {_IS_OVERDUE} THEN NULL ELSE j.started_at END,
         run_after = CASE WHEN {_NEXT_STATE} IN ('ready', 'blocked', 'scheduled')
                          THEN COALESCE(clock_timestamp() + e.delay, j.run_after) ELSE j.run_after END,
         finished_at = CASE WHEN {_NEXT_STATE} IN ('ready', 'blocked', 'scheduled') THEN NULL ELSE clock_timestamp() END
@@ -118,7 +125,7 @@ def save_outcomes(outcomes: Sequence[AttemptOutcome], *, using: str, wait: bool 
         return accepted  # A successful attempt has no history records or callbacks.
     if not wait and any(item.needs_history_record for item in ordered):
         set_short_lock_timeout(using)
-    saved = [item for item in ordered if item.lease.key in accepted]
+    saved = [item.as_saved(accepted[item.lease.key][0]) for item in ordered if item.lease.key in accepted]
     save_failures_and_events(saved, accepted, using=using)
     failed = [item.lease for item in saved if accepted[item.lease.key][0] == State.FAILED]
     enqueue_failure_callbacks([(lease.job_id, lease.payload) for lease in failed], using=using)
@@ -176,7 +183,10 @@ def check_which_outcomes_were_saved(
             state, finished_at = accepted[item.lease.key]
             write_results.append(
                 OutcomeSaveResult(
-                    outcome=item, verdict=Verdict.ACCEPTED, state=state, finished_at=finished_at
+                    outcome=item.as_saved(state),
+                    verdict=Verdict.ACCEPTED,
+                    state=state,
+                    finished_at=finished_at,
                 )
             )
         else:
@@ -191,7 +201,7 @@ def check_which_outcomes_were_saved(
             if rejection is None:
                 write_results.append(OutcomeSaveResult(outcome=item))
                 continue
-            outcome, verdict = item, rejection.verdict
+            outcome, verdict = item.as_saved(rejection.current_job_state), rejection.verdict
             if from_worker and rejection.current_job_state == State.DONE:
                 outcome, verdict = AttemptOutcome.done(item.lease), Verdict.ALREADY_ACCEPTED
             elif verdict.is_rejection:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
-from ..constants import RETRY_DELAY, EventKind, FailureKind, JobWriteKind, State, Verdict
+from ..constants import RETRY_DELAY, WAITING_STATES, EventKind, FailureKind, JobWriteKind, State, Verdict
 from ..exceptions import JobInterrupted
 from ..serialization import FormattedException, format_exception_as_text
 from .lease import Lease
@@ -76,6 +76,15 @@ class AttemptOutcome(NamedTuple):
         """Whether the job goes back to its queue without having started."""
         return not self.has_started and self.state != State.CANCELLED
 
+    def as_saved(self, state: str | None) -> AttemptOutcome:
+        """Return the outcome that took effect, given the job's state after this outcome was saved.
+
+        An expiry becomes a release if a duplicate has extended the job's expiry time since the claim.
+        """
+        if self.event is not None and self.event == EventKind.EXPIRED and state in WAITING_STATES:
+            return self.released(self.lease)
+        return self
+
     @classmethod
     def done(cls, lease: Lease, result: str | None = None, seconds: float = 0.0) -> AttemptOutcome:
         """Return the outcome of a successful attempt. `result` is JSON text or None."""
@@ -142,7 +151,10 @@ class AttemptOutcome(NamedTuple):
 
     @classmethod
     def expired(cls, lease: Lease) -> AttemptOutcome:
-        """Return an outcome that cancels a claimed job because it expired before it started."""
+        """Return an outcome that cancels a claimed job because it expired before it started.
+
+        If the job's row no longer says that it has expired, saving the outcome releases the job instead.
+        """
         return cls(
             lease=lease,
             action=JobWriteKind.RELEASE,
