@@ -8,6 +8,9 @@ so it cannot be an index condition. `now()` is the start of the transaction and 
 State names are literals, so that generic plans can use the partial indexes. Table names are unqualified and
 follow `search_path`. A batch locks rows in id order, skips locked rows, or does both.
 
+A statement finds the rows that it has selected with `id = ANY (ARRAY(...))`, never with a join alone. Once a table has
+been pruned behind an old snapshot and analyzed, the planner thinks that it is empty and would read all its dead rows.
+
 Claims are passed as parallel arrays. Each includes its claim time, which distinguishes it from another claim
 of the same job and generation.
 """

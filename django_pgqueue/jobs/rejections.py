@@ -130,14 +130,14 @@ class RejectedWrite:
 # ambiguous when daylight saving time ends. The worker is NULL if worker_ids no longer covers the writer's
 # generation, and '' if even the job's first claim is later than the writer's. Only the newest events are
 # searched for a retry, because a job that snoozes for weeks has many. Takes no lock. Indexes: the job's
-# primary key, and the job ID of failures and events.
+# primary key, and the job ID of failures and events. `+ 0` keeps the planner from reading all failures in ID order.
 SELECT_JOB_SNAPSHOTS = f"""
     SELECT asked.id, asked.generation, asked.claimed, j.generation, {CLAIM_TIME}, j.state, j.lease_until,
            j.finished_at, clock_timestamp() - j.lease_until, clock_timestamp() - j.last_attempted_at,
            clock_timestamp() - j.finished_at,
            (SELECT f.kind FROM django_pgqueue_failure AS f
             WHERE f.job_id = j.id AND f.generation = asked.generation
-              AND f.claimed_at = {claimed_at_sql("asked")} ORDER BY f.id DESC LIMIT 1),
+              AND f.claimed_at = {claimed_at_sql("asked")} ORDER BY f.id + 0 DESC LIMIT 1),
            CASE WHEN j.started_at > {claimed_at_sql("asked")} THEN ''
                 WHEN j.generation - asked.generation BETWEEN 0 AND cardinality(j.worker_ids) - 1
                 THEN j.worker_ids[cardinality(j.worker_ids) - (j.generation - asked.generation)::int] END,

@@ -25,6 +25,7 @@ from ..constants import EventKind, FailureKind, State
 from ..exceptions import JobCancelled, JobCrashed, JobInterrupted, JobTimeout
 from ..log import has_handler_for_log_level, jobs_logger, log_extra, logger
 from ..models import Job
+from ..models.failure import OLDEST_FIRST
 from ..serialization import decode_result, get_loggable_exception
 from ..signals import has_receivers, job_failed, send_signal, should_send_signal
 from ..tasks.registry import find_imported_task
@@ -107,7 +108,9 @@ def send_terminated_job_signals(terminated: JobEndedByQueue, *, using: str) -> N
         if job is not None:
             # Importing the task may be what killed its worker, and Django's log record needs only the path.
             result = task_result_from_job(
-                job, job.failures.using(using).order_by("pk"), import_task=has_receivers(task_finished)
+                job,
+                job.failures.using(using).order_by(OLDEST_FIRST),
+                import_task=has_receivers(task_finished),
             )
             send_signal(task_finished, get_signal_sender(terminated.backend), task_result=result)
     except BaseException:  # An unreadable row or a failing import must not stop maintenance.

@@ -41,7 +41,7 @@ SELECT_EXPIRED_JOBS = """
 EXPIRE = f"""
     WITH late AS MATERIALIZED ({SELECT_EXPIRED_JOBS} FOR UPDATE SKIP LOCKED), ended AS (
         UPDATE django_pgqueue_job AS j SET state = 'cancelled', started_at = NULL, finished_at = clock_timestamp()
-        FROM late WHERE j.id = late.id
+        WHERE j.id = ANY (ARRAY(SELECT id FROM late))
         RETURNING j.id, j.generation, j.state, j.task, j.queue, j.backend, j.limit_key,
                   j.has_dependents, j.finished_at, j.expires_at
     ), event AS (
@@ -109,7 +109,7 @@ FINALIZE_EXHAUSTED = f"""
     UPDATE django_pgqueue_job AS j
     SET state = CASE WHEN exhausted.cancelled THEN 'cancelled' ELSE 'failed' END,
         lease_until = NULL, finished_at = clock_timestamp()
-    FROM exhausted WHERE j.id = exhausted.id
+    FROM exhausted WHERE j.id = ANY (ARRAY(SELECT id FROM exhausted)) AND j.id = exhausted.id
     RETURNING j.id, j.generation, j.state, j.task, j.queue, j.backend, exhausted.worker, j.attempts,
               extract(epoch FROM j.finished_at - exhausted.last_attempted_at)::float8, j.limit_key, j.has_dependents,
               CASE WHEN j.state = 'failed' AND j.payload ? 'on_failure' THEN j.payload::text END

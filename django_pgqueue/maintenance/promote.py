@@ -19,7 +19,8 @@ PROMOTE = f"""
         WHERE j.state = 'scheduled' AND j.run_after <= statement_timestamp()
         ORDER BY j.run_after, j.id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
     )
-    UPDATE django_pgqueue_job AS j SET state = {ready_or_blocked_state_sql("j")} FROM due WHERE j.id = due.id
+    UPDATE django_pgqueue_job AS j SET state = {ready_or_blocked_state_sql("j")}
+    WHERE j.id = ANY (ARRAY(SELECT id FROM due))
     RETURNING j.queue, j.limit_key
 """
 

@@ -70,9 +70,11 @@ _PAGE_WITH_DUE_TIMES = f"""
         SELECT id, queue, rule_state, since + keep AS due FROM page JOIN kept USING (backend, queue, rule_state)
     )"""
 _PAST_RETENTION = "rule_state <> 'live' AND due < statement_timestamp()"
-# Keep a job while a dependent job is unfinished, or could be retried and would need the result.
+# Keep a job while a dependent job is unfinished, or could be retried and would need the result. OFFSET 0 forces
+# one lookup per dependent, whatever the statistics.
 _IS_NOT_NEEDED = """NOT EXISTS (
-              SELECT FROM django_pgqueue_prerequisite AS p JOIN django_pgqueue_job AS d ON d.id = p.job_id
+              SELECT FROM django_pgqueue_prerequisite AS p CROSS JOIN LATERAL (
+                  SELECT d.state FROM django_pgqueue_job AS d WHERE d.id = p.job_id OFFSET 0) AS d
               WHERE p.depends_on_id = j.id AND d.state <> 'done'
                 AND (j.{} = 'done' OR d.state NOT IN ('failed', 'cancelled')))"""
 

@@ -13,6 +13,8 @@ from .job import Job
 IS_PERMANENT = models.Q(will_retry=False) & ~models.Q(
     kind__in=(FailureKind.CANCELLED, FailureKind.PREREQUISITE)
 )
+# The order of a job's failures. With a plain `id`, stale statistics can make the planner read the whole primary key.
+OLDEST_FIRST = models.F("id") + 0
 
 
 class Failure(models.Model):

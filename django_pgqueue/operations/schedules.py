@@ -29,6 +29,7 @@ from ..jobs.lease import EPOCH
 from ..jobs.reporting import send_task_enqueued
 from ..jobs.results import get_schedule_databases, mark_result_as_existing_job, task_result_from_job
 from ..models import Event, Failure, Job, Schedule
+from ..models.failure import OLDEST_FIRST
 from ..policies.schedules import (
     EPOCH_MICROS,
     MICROSECOND,
@@ -182,7 +183,7 @@ def run_schedule(name: str, /, by: str = "", *, using: str | None = None) -> Tas
         # commit.
         job_row = Job.objects.using(using).get(pk=job.job_id)
         result = task_result_from_job(
-            job_row, Failure.objects.using(using).filter(job_id=job_row.pk).order_by("id")
+            job_row, Failure.objects.using(using).filter(job_id=job_row.pk).order_by(OLDEST_FIRST)
         )
     if job.existing:
         return mark_result_as_existing_job(result)

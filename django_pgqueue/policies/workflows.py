@@ -224,6 +224,12 @@ UNMET_PREREQUISITES = """
                        ELSE need.state IS DISTINCT FROM 'done' END
 """
 
+# Join the dependents of each preceding row. OFFSET 0 forces one lookup per row. Without statistics for a new
+# workflow, the planner might otherwise compare every waiting job with every row.
+JOIN_DEPENDENTS = """CROSS JOIN LATERAL (
+            SELECT p.job_id, p.allow_failure FROM django_pgqueue_prerequisite AS p
+            WHERE p.depends_on_id = {}.id OFFSET 0) AS p"""
+
 # Unblock jobs whose prerequisites are met. The candidates are `children` and the dependents of `ids`, and the
 # first `limit` are checked. A job with a delay becomes scheduled, and a job with a limit key stays blocked on
 # that limit. Raw SQL, to add only one round trip to the worker's transaction.
@@ -236,7 +242,7 @@ _DELAY = """CASE WHEN jsonb_typeof(j.payload -> 'delay') = 'number' AND j.state 
 UNBLOCK_DEPENDENTS = f"""
     WITH touched AS MATERIALIZED (
         SELECT unnest(%(children)s::bigint[]) AS id
-        UNION SELECT p.job_id FROM django_pgqueue_prerequisite AS p WHERE p.depends_on_id = ANY (%(ids)s::bigint[])
+        UNION SELECT p.job_id FROM unnest(%(ids)s::bigint[]) AS finished (id) {JOIN_DEPENDENTS.format("finished")}
     ), looked AS MATERIALIZED (
         SELECT id FROM touched ORDER BY id LIMIT %(limit)s
     ), waits AS MATERIALIZED (
@@ -294,12 +300,6 @@ def unblock_dependents(
 
 _UNSUCCESSFUL_STATES = "('failed', 'cancelled')"
 
-# Join the dependents of each preceding row. OFFSET 0 forces one lookup per row. Without statistics for a new
-# workflow, the planner might otherwise compare every waiting job with every row.
-JOIN_DEPENDENTS = """CROSS JOIN LATERAL (
-            SELECT p.job_id, p.allow_failure FROM django_pgqueue_prerequisite AS p
-            WHERE p.depends_on_id = {}.id OFFSET 0) AS p"""
-
 # Recursively cancel the dependents of failed, cancelled or deleted jobs, and record a Failure that names the
 # prerequisite. UNION deduplicates jobs that are reached by several paths. Locks in ID order, and leaves rows
 # that are already locked to StuckWorkflowScanner. Returns the columns of JobEndedByQueue.
@@ -314,7 +314,7 @@ CANCEL_DEPENDENTS = f"""
     ), affected (id) AS (
         (SELECT id FROM lost
          UNION ALL SELECT gone.id FROM unnest(%(ids)s::bigint[]) AS gone (id)
-         WHERE NOT EXISTS (SELECT FROM django_pgqueue_job AS n WHERE n.id = gone.id))
+         WHERE (SELECT n.id FROM django_pgqueue_job AS n WHERE n.id = gone.id) IS NULL)
         UNION
         SELECT j.id FROM affected {JOIN_DEPENDENTS.format("affected")} CROSS JOIN LATERAL (
             SELECT j.id FROM django_pgqueue_job AS j WHERE j.id = p.job_id AND {AWAITS_PREREQUISITES} OFFSET 0) AS j
@@ -326,7 +326,7 @@ CANCEL_DEPENDENTS = f"""
         LIMIT %(limit)s
     ), ended AS (
         UPDATE django_pgqueue_job AS j SET state = 'cancelled', finished_at = clock_timestamp()
-        FROM held WHERE j.id = held.id
+        WHERE j.id = ANY (ARRAY(SELECT id FROM held))
         RETURNING j.id, j.generation, j.state, j.task, j.queue, j.backend, j.limit_key, j.has_dependents
     ), why AS (
         INSERT INTO django_pgqueue_failure (job_id, generation, kind, task, worker, exception_class, message,
@@ -337,8 +337,9 @@ CANCEL_DEPENDENTS = f"""
                || CASE need.state WHEN 'failed' THEN 'has failed.' WHEN 'gone' THEN 'was deleted.'
                                   ELSE 'was cancelled.' END, ''
         FROM ended CROSS JOIN LATERAL (
-            SELECT p.depends_on_id FROM django_pgqueue_prerequisite AS p
-            WHERE p.job_id = ended.id AND p.allow_failure IS NOT TRUE AND p.depends_on_id IN (SELECT id FROM affected)
+            SELECT p.depends_on_id FROM (
+                SELECT * FROM django_pgqueue_prerequisite AS p WHERE p.job_id = ended.id ORDER BY p.position OFFSET 0
+            ) AS p WHERE p.allow_failure IS NOT TRUE AND p.depends_on_id IN (SELECT id FROM affected)
             ORDER BY p.position LIMIT 1) AS first (id) CROSS JOIN LATERAL (
             SELECT first.id, max(n.task), COALESCE(max(n.state), 'gone')
             FROM django_pgqueue_job AS n WHERE n.id = first.id) AS need (id, task, state)

@@ -74,8 +74,35 @@ def explain(work: Callable[[], Any], *, using: str, prepared: bool = False) -> P
     return min((_explain_once(work, using, prepared) for _ in range(2)), key=lambda plan: plan.buffers)
 
 
+def explain_all(work: Callable[[], Any], *, using: str, prepared: bool = False) -> list[tuple[str, Plan]]:
+    """Run `work` in a transaction that is rolled back, and return the queue's statements with their plans."""
+    plans = []
+
+    def capture_plan(execute: Any, statement: str, params: Any, many: bool, context: dict[str, Any]) -> Any:
+        if "django_pgqueue_" in statement and not statement.lstrip().startswith(("LOCK TABLE", "COPY")):
+            execute("SAVEPOINT explaining", None, False, context)
+            if prepared and params:
+                plan = _run_explain(
+                    execute, _prepare_statement(execute, statement, params, context), None, context
+                )
+            else:
+                execute(f"SET LOCAL enable_seqscan = {not prepared}", None, False, context)
+                plan = _run_explain(execute, statement, params, context)
+            execute("ROLLBACK TO SAVEPOINT explaining", None, False, context)
+            plans.append((statement, plan))
+        return execute(statement, params, many, context)
+
+    with transaction.atomic(using=using), connections[using].execute_wrapper(capture_plan):
+        work()
+        transaction.set_rollback(True, using=using)
+    return plans
+
+
 def _prepare_statement(execute: Any, statement: str, params: Any, context: dict[str, Any]) -> str:
     """PREPARE a statement as psycopg does, and return the EXECUTE with the values of this run."""
+    if not isinstance(params, dict):
+        params = {f"p{number}": value for number, value in enumerate(params)}
+        statement %= tuple(f"%({name})s" for name in params)
     names = list(dict.fromkeys(re.findall(r"%\((\w+)\)s", statement)))
     numbered = re.sub(r"%\((\w+)\)s", lambda match: f"${names.index(match[1]) + 1}", statement)
     execute(
