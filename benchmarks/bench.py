@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import platform
+import random
 import time
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from importlib.metadata import version
@@ -12,7 +14,7 @@ from pathlib import Path
 
 from .project import Project
 from .results import Results
-from .server import connect, database
+from .server import connect, database, measure_flush_milliseconds
 
 PUBLISHED_SETTINGS = (
     "fsync",
@@ -28,8 +30,8 @@ PUBLISHED_SETTINGS = (
 class WorkloadSizes:
     """How much work each benchmark does."""
 
-    rounds: int = 3
-    try_all_tunings: bool = True
+    rounds: int = 9
+    tuning_rounds: int = 3  # With 0, each library uses its second tuning.
     orm_jobs: int = 3_000
     orm_seconds: float = 1.5  # In the comparison, a slow library is stopped after this time.
     empty_jobs: int = 20_000
@@ -43,7 +45,7 @@ class WorkloadSizes:
 
 QUICK = WorkloadSizes(
     rounds=1,
-    try_all_tunings=False,
+    tuning_rounds=0,
     orm_jobs=200,
     orm_seconds=0.5,
     empty_jobs=3_000,
@@ -74,9 +76,22 @@ class BenchmarkRun:
             self._templates.add(library)
         return database(self.server, f"benchmark_{name}", template=template)
 
-    def create_project(self, library: str = "pgqueue", *, is_tuned: bool = False) -> Project:
+    def create_project(
+        self, library: str = "pgqueue", *, is_tuned: bool = False, is_remote: bool = False
+    ) -> Project:
         """Return a project with an empty database, which replaces that of the library's previous project."""
-        return Project(library, self.copy(library, library), is_tuned=is_tuned)
+        return Project(library, self.copy(library, library), is_tuned=is_tuned, is_remote=is_remote)
+
+    def measure_rates(self, measurements: Mapping[str, Callable[[], float]], rounds: int) -> None:
+        """Record the jobs per second that each function returns, once per round, under the function's key.
+
+        Each round has its own random order, so that a slow spell of the machine favors no measurement. The
+        disk's flush time varies too, so it is measured in every round.
+        """
+        for _ in range(rounds):
+            self.results.add("flush", measure_flush_milliseconds(self.copy("flush")), "ms")
+            for name in random.sample(list(measurements), len(measurements)):
+                self.results.add(name, measurements[name](), "jobs/s")
 
 
 def describe_machine(server: str) -> dict[str, str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from statistics import median, quantiles
 
 from .bench import BenchmarkRun
@@ -17,39 +18,62 @@ WARM_UP_JOBS = 3
 
 
 def measure_comparison(bench: BenchmarkRun) -> None:
-    """Measure each library with default options and with the fastest of its tunings."""
+    """Measure each library with default options, with its fastest tuning, and tuned for remote servers."""
     with run_redis() as bench.results.facts["Redis"]:
-        tuned = {library: choose_tuning(bench, library) for library in LIBRARIES}
-        for library, tuning in tuned.items():
-            bench.results.facts[f"{library} tuning"] = f"{tuning.workers} × `{tuning.options}`"
-        configurations = {"defaults": dict.fromkeys(LIBRARIES, DEFAULTS), "tuned": tuned}
-        for _ in range(bench.sizes.rounds):
-            for label, tunings in configurations.items():
-                for library, tuning in tunings.items():
-                    rate = measure_throughput(bench, library, tuning)
-                    bench.results.add(f"orm/{library}/{label}", rate, "jobs/s")
-        for label, tunings in configurations.items():
-            for library, samples in measure_latencies(bench, tunings).items():
+        configurations = {
+            "defaults": dict.fromkeys(LIBRARIES, DEFAULTS),
+            "tuned": choose_tunings(bench, "tuned"),
+            "remote": choose_tunings(bench, "remote"),
+        }
+        for label, fact in (("tuned", "tuning"), ("remote", "remote tuning")):
+            for library, tuning in configurations[label].items():
+                bench.results.facts[f"{library} {fact}"] = f"{tuning.workers} × `{tuning.options}`"
+        measurements = {
+            f"orm/{library}/{label}": partial(
+                measure_throughput, bench, library, tuning, is_remote=label == "remote"
+            )
+            for label, tunings in configurations.items()
+            for library, tuning in tunings.items()
+        }
+        bench.measure_rates(measurements, bench.sizes.rounds)
+        for label in ("defaults", "tuned"):
+            for library, samples in measure_latencies(bench, configurations[label]).items():
                 p95 = quantiles(samples, n=20, method="inclusive")[-1]
                 bench.results.add(f"latency/{library}/{label}/p50", median(samples), "ms")
                 bench.results.add(f"latency/{library}/{label}/p95", p95, "ms")
 
 
-def choose_tuning(bench: BenchmarkRun, library: str) -> Tuning:
-    """Try each of a library's tunings once, and return the fastest."""
-    if not bench.sizes.try_all_tunings:
-        return LIBRARIES[library].tunings[1]
-    rates = {}
-    for tuning in LIBRARIES[library].tunings:
-        rates[tuning] = measure_throughput(bench, library, tuning)
-        bench.results.add(f"tuning/{library}/{tuning.workers} x {tuning.options}", rates[tuning], "jobs/s")
-    return max(rates, key=rates.__getitem__)
+def choose_tunings(bench: BenchmarkRun, label: str) -> dict[str, Tuning]:
+    """Try all tunings for the configuration "tuned" or "remote", and return each library's fastest."""
+    if not bench.sizes.tuning_rounds:
+        return {name: library.tunings[1] for name, library in LIBRARIES.items()}
+
+    def get_sample_name(library: str, tuning: Tuning) -> str:
+        return f"tuning/{library}/{label}/{tuning.workers} x {tuning.options}"
+
+    def get_fastest_tuning(library: str) -> Tuning:
+        return max(
+            LIBRARIES[library].tunings,
+            key=lambda tuning: bench.results.median(get_sample_name(library, tuning)),
+        )
+
+    measurements = {
+        get_sample_name(name, tuning): partial(
+            measure_throughput, bench, name, tuning, is_remote=label == "remote"
+        )
+        for name, library in LIBRARIES.items()
+        for tuning in library.tunings
+    }
+    bench.measure_rates(measurements, bench.sizes.tuning_rounds)
+    return {name: get_fastest_tuning(name) for name in LIBRARIES}
 
 
-def measure_throughput(bench: BenchmarkRun, library: str, tuning: Tuning) -> float:
+def measure_throughput(
+    bench: BenchmarkRun, library: str, tuning: Tuning, *, is_remote: bool = False
+) -> float:
     """Return how many ORM jobs a library runs per second."""
     return measure_orm_jobs(
-        bench.create_project(library, is_tuned=tuning != DEFAULTS),
+        bench.create_project(library, is_tuned=tuning != DEFAULTS, is_remote=is_remote),
         round(bench.sizes.orm_jobs * LIBRARIES[library].backlog_fraction),
         options=tuning.options,
         workers=tuning.workers,

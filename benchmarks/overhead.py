@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from .bench import BenchmarkRun
 from .server import connect
 from .throughput import get_insert_rate, measure_empty_jobs, measure_orm_jobs
@@ -12,25 +14,38 @@ PGQUEUER_OPTIONS = "--batch-size 250"
 
 def measure_overhead(bench: BenchmarkRun) -> None:
     """Measure each workload next to its baseline in every round, with Django's default settings."""
-    sizes = bench.sizes
+    measurements = {
+        "overhead/insert in a loop": partial(measure_plain_loop, bench),
+        "overhead/insert": partial(measure_one_slot, bench, "insert_note"),
+        "overhead/complete": partial(measure_one_slot, bench, "insert_note_and_complete"),
+        "overhead/empty in psycopg": partial(measure_psycopg_loop, bench),
+        "overhead/empty": partial(measure_empty_worker, bench, "pgqueue"),
+        "overhead/empty in PgQueuer": partial(measure_empty_worker, bench, "pgqueuer", PGQUEUER_OPTIONS),
+    }
+    bench.measure_rates(measurements, bench.sizes.rounds)
 
-    def record(name: str, rate: float) -> None:
-        bench.results.add(f"overhead/{name}", rate, "jobs/s")
 
-    for _ in range(sizes.rounds):
-        project = bench.create_project()
-        project.call("loop", sizes.orm_jobs)
-        with connect(project.url) as connection:
-            record("insert in a loop", get_insert_rate(connection))
-        for name, task_name in (("insert", "insert_note"), ("complete", "insert_note_and_complete")):
-            project = bench.create_project()
-            options = "--concurrency 1"
-            record(name, measure_orm_jobs(project, sizes.orm_jobs, task_name=task_name, options=options))
+def measure_plain_loop(bench: BenchmarkRun) -> float:
+    """Return how often per second the ORM job's function runs without a queue."""
+    project = bench.create_project()
+    project.call("loop", bench.sizes.orm_jobs)
+    with connect(project.url) as connection:
+        return get_insert_rate(connection)
 
-        project = bench.create_project()
-        record("empty in psycopg", measure_empty_jobs(project, sizes.empty_jobs, PSYCOPG_LOOP))
-        project = bench.create_project()
-        record("empty", measure_empty_jobs(project, sizes.empty_jobs, project.get_worker_arguments()))
-        project = bench.create_project("pgqueuer")
-        arguments = project.get_worker_arguments(PGQUEUER_OPTIONS)
-        record("empty in PgQueuer", measure_empty_jobs(project, sizes.empty_jobs, arguments))
+
+def measure_one_slot(bench: BenchmarkRun, task_name: str) -> float:
+    """Return how many jobs that insert a row a worker with one slot runs per second."""
+    return measure_orm_jobs(
+        bench.create_project(), bench.sizes.orm_jobs, task_name=task_name, options="--concurrency 1"
+    )
+
+
+def measure_psycopg_loop(bench: BenchmarkRun) -> float:
+    """Return how many jobs the plain psycopg loop claims and completes per second."""
+    return measure_empty_jobs(bench.create_project(), bench.sizes.empty_jobs, PSYCOPG_LOOP)
+
+
+def measure_empty_worker(bench: BenchmarkRun, library: str, options: str = "") -> float:
+    """Return how many empty jobs one of a library's workers runs per second."""
+    project = bench.create_project(library)
+    return measure_empty_jobs(project, bench.sizes.empty_jobs, project.get_worker_arguments(options))

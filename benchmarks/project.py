@@ -17,6 +17,7 @@ from testproject.lab.processes import Process
 from testproject.lab.waiting import WaitTimeout
 
 from .libraries import LIBRARIES
+from .network import REMOTE_DELAY_SECONDS, delay_database, delay_server
 from .server import REDIS_SOCKET, WORK
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -46,12 +47,14 @@ class Project:
         library: A key of `LIBRARIES`.
         url: The database's URL.
         is_tuned: Whether to use persistent database connections instead of Django's default.
+        is_remote: Whether to add REMOTE_DELAY_SECONDS to each of the workers' round trips to PostgreSQL and Redis.
     """
 
-    def __init__(self, library: str, url: str, *, is_tuned: bool = False) -> None:
+    def __init__(self, library: str, url: str, *, is_tuned: bool = False, is_remote: bool = False) -> None:
         self.library = library
         self.url = url
         self.is_tuned = is_tuned
+        self.is_remote = is_remote
         self.configurations = {"defaults": LIBRARIES[library].worker.split()}
         self.python = install_library(library)
         database_name = urlsplit(url).path.lstrip("/")
@@ -93,11 +96,14 @@ class Project:
     def run_workers(self, arguments: Sequence[str], count: int = 1) -> Iterator[list[Process]]:
         """Run `count` workers. On exit, stop them gracefully and kill any that time out."""
         command = [self.python, *arguments]
+        environment = self.environment()
         with ExitStack() as stack:
+            if self.is_remote:
+                url = stack.enter_context(delay_database(self.url, REMOTE_DELAY_SECONDS))
+                redis_socket = stack.enter_context(delay_server(str(REDIS_SOCKET), REMOTE_DELAY_SECONDS))
+                environment |= {"PGQUEUE_DATABASE_URL": url, "BENCHMARK_REDIS_SOCKET": str(redis_socket)}
             workers = [
-                stack.enter_context(
-                    Process(self.library, command, log=self._log, env=self.environment(), cwd=ROOT)
-                )
+                stack.enter_context(Process(self.library, command, log=self._log, env=environment, cwd=ROOT))
                 for _ in range(count)
             ]
             try:

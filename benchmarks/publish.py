@@ -8,11 +8,12 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from statistics import median
+from statistics import median, quantiles
 
 from .chart import render_chart
 from .fleet import JOBS_PER_SECOND
 from .libraries import LIBRARIES
+from .network import REMOTE_DELAY_SECONDS
 from .overhead import PGQUEUER_OPTIONS
 from .project import ROOT
 from .rate_limits import CASES
@@ -24,6 +25,7 @@ CHART = ROOT / "docs" / "images" / "benchmarks.svg"
 # A page marks where each of the SECTIONS belongs.
 SECTION_PATTERN = re.compile(r"(<!-- benchmark: ([\w-]+) -->).*?(<!-- end benchmark -->)", re.DOTALL)
 EXTRAPOLATED_WORKERS = 1000
+MIN_SAMPLES_FOR_QUARTILES = 5
 LABELS = ("defaults", "tuned")
 # The title, measurement and baseline of each row.
 OVERHEAD_ROWS = (
@@ -45,9 +47,26 @@ def format_median(results: Results, name: str) -> str:
 
 
 def format_range(values: Sequence[float]) -> str:
-    """Return the median of the values, followed by their range if there are several."""
-    spread = f" ({format_number(min(values))}–{format_number(max(values))})" if len(values) > 1 else ""
-    return format_number(median(values)) + spread
+    """Return the median of the values, followed by their quartiles, or by their range if there are few."""
+    if len(values) == 1:
+        return format_number(values[0])
+    if len(values) < MIN_SAMPLES_FOR_QUARTILES:
+        low, high = min(values), max(values)
+    else:
+        low, _, high = quantiles(values, n=4, method="inclusive")
+    return f"{format_number(median(values))} ({format_number(low)}–{format_number(high)})"
+
+
+def render_rounds(results: Results) -> str:
+    rounds = len(results.samples["orm/pgqueue/tuned"])
+    spread = "range" if rounds < MIN_SAMPLES_FOR_QUARTILES else "quartiles"
+    text = (
+        f"The figures on this page come from one run. Throughput is the median of {rounds} rounds, "
+        f"with the {spread} in parentheses."
+    )
+    if "flush" in results.samples:
+        text += f" A commit waited {format_range(results.samples['flush'])} ms for the disk."
+    return text
 
 
 def render_summary(results: Results) -> str:
@@ -80,6 +99,21 @@ def render_comparison(results: Results) -> str:
         for label in LABELS
     ]
     return render_table(("Queue", "Workers and options", "ORM jobs/s", "Pick-up, p95"), rows)
+
+
+def render_remote(results: Results) -> str:
+    if "orm/pgqueue/remote" not in results.samples:
+        return "The published run did not include this case."
+    rows = [
+        (
+            library.title,
+            results.facts[f"{name} remote tuning"],
+            format_range(results.samples[f"orm/{name}/remote"]),
+        )
+        for name, library in LIBRARIES.items()
+    ]
+    title = f"ORM jobs/s with {REMOTE_DELAY_SECONDS * 1000:g} ms added"
+    return render_table(("Queue", "Workers and options", title), rows)
 
 
 def render_overhead(results: Results) -> str:
@@ -175,8 +209,10 @@ def render_server(results: Results) -> str:
 
 
 SECTIONS = {
+    "rounds": render_rounds,
     "summary": render_summary,
     "comparison": render_comparison,
+    "remote": render_remote,
     "overhead": render_overhead,
     "rate-limits": render_rate_limits,
     "pruning": render_pruning,

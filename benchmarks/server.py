@@ -4,9 +4,11 @@ import os
 import shutil
 import subprocess
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from statistics import median
 from urllib.parse import urlsplit
 
 import psycopg
@@ -29,6 +31,7 @@ SETTINGS = {
     "pg_stat_statements.track": "none",
     "compute_query_id": "off",
 }
+FLUSH_SAMPLES = 100
 
 
 def server_url() -> str:
@@ -73,6 +76,21 @@ def count_statements(url: str) -> bool:
         session.execute(sql.SQL("ALTER DATABASE {} SET pg_stat_statements.track = 'top'").format(name))
         session.execute(sql.SQL("ALTER DATABASE {} SET compute_query_id = 'on'").format(name))
     return True
+
+
+def measure_flush_milliseconds(url: str) -> float:
+    """Return how much longer a commit takes if it waits for the server to flush its WAL to disk."""
+    seconds: dict[str, list[float]] = {"off": [], "local": []}
+    with connect(url) as session:
+        session.execute("CREATE TABLE flush_probe ()")
+        for mode, samples in seconds.items():
+            session.execute(f"SET synchronous_commit = {mode}")
+            for _ in range(FLUSH_SAMPLES):
+                start = time.perf_counter()
+                session.execute("INSERT INTO flush_probe DEFAULT VALUES")
+                samples.append(time.perf_counter() - start)
+        session.execute("DROP TABLE flush_probe")
+    return max(median(seconds["local"]) - median(seconds["off"]), 0.0) * 1000
 
 
 def _configure(url: str) -> bool:

@@ -22,6 +22,7 @@ from benchmarks.server import server_url
 
 bench = BenchmarkRun(server_url(), QUICK)
 assert measure_throughput(bench, "pgqueue", DEFAULTS) > 0
+assert measure_throughput(bench, "pgqueue", DEFAULTS, is_remote=True) > 0
 assert len(measure_latencies(bench, {"pgqueue": DEFAULTS})["pgqueue"]) == QUICK.latency_samples
 """
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from benchmarks.libraries import LIBRARIES
 from benchmarks.publish import PAGES, SECTION_PATTERN, SECTIONS, format_range, render_files
 from benchmarks.results import Results
 
@@ -19,3 +20,15 @@ def test_every_section_appears_on_a_page() -> None:
 def test_ratios_are_calculated_within_each_round() -> None:
     results = Results(samples={"worker": [100, 400, 300], "loop": [200, 500, 1200]})
     assert format_range(results.ratios("worker", "loop")) == "0.50 (0.25–0.80)"
+
+
+def test_nine_rounds_are_published_with_quartiles_and_the_flush_time() -> None:
+    rates = [100.0, 200, 300, 400, 500, 600, 700, 800, 9000]
+    results = Results(
+        facts={f"{name} remote tuning": "2 workers" for name in LIBRARIES},
+        samples={f"orm/{name}/{label}": rates for name in LIBRARIES for label in ("tuned", "remote")},
+    )
+    results.samples["flush"] = [0.1, 0.2, 0.3, 0.4, 5]
+    assert "9 rounds, with the quartiles" in SECTIONS["rounds"](results)
+    assert "0.30 (0.20–0.40) ms" in SECTIONS["rounds"](results)
+    assert "| PgQueuer | 2 workers | 500 (300–700) |" in SECTIONS["remote"](results)
