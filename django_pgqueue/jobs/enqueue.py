@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
+from functools import cache
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
@@ -63,16 +64,33 @@ def build_job_values_sql(
 
 RETURNING_NEW = "RETURNING id, state, enqueued_at"
 
-# Raw SQL, because the initial state depends on the database clock. Locks only the new row.
-ENQUEUE = f"""
-    INSERT INTO django_pgqueue_job ({COLUMNS}) SELECT {build_job_values_sql("%({})s")} FROM {DUE_TIME} {RETURNING_NEW}
-"""
-
 SKIP_DUPLICATE_KEY = f"ON CONFLICT (task, unique_key) WHERE {HOLDS_UNIQUE_KEY} DO NOTHING"
 
-# Like ENQUEUE, but inserts nothing if an unfinished job of the same task holds the unique key. Waits for any
-# open transaction that has inserted the key. Index: pgqueue_job_unique_key.
-ENQUEUE_UNIQUE = ENQUEUE.replace(RETURNING_NEW, f"{SKIP_DUPLICATE_KEY} {RETURNING_NEW}")
+
+@cache
+def _build_insert_sql(fields: tuple[str, ...]) -> str:
+    """Build the INSERT for a request in which only these fields are not None.
+
+    This is raw SQL, because the initial state depends on the database clock. Unused columns are left out, because
+    PostgreSQL takes longer to parse and plan the statement than to run it. The statement locks only the new row.
+
+    With a unique key, it inserts nothing if an unfinished job of the same task holds the key, and waits for any open
+    transaction that has inserted the key. Index: pgqueue_job_unique_key.
+    """
+    values = {name: f"%({name})s" for name in fields if name not in ("delay", "expires_in", "replaces")}
+    values["state"] = "'blocked'" if "limit_key" in fields or "awaits_prerequisites" in fields else "'ready'"
+    if "delay" in fields:
+        values.setdefault("run_after", "statement_timestamp() + %(delay)s::interval")
+    if due := values.get("run_after"):
+        values["state"] = (
+            f"CASE WHEN {due} > statement_timestamp() THEN 'scheduled' ELSE {values['state']} END"
+        )
+    if "expires_in" in fields:
+        values["expires_at"] = _REQUEST_EXPIRES_AT
+    return f"""
+        INSERT INTO django_pgqueue_job ({", ".join(values)}) VALUES ({", ".join(values.values())})
+        {SKIP_DUPLICATE_KEY if "unique_key" in fields else ""} {RETURNING_NEW}
+    """
 
 
 def enqueue(request: EnqueueRequest, *, notify: bool = True, using: str | None = None) -> EnqueuedJob:
@@ -83,10 +101,11 @@ def enqueue(request: EnqueueRequest, *, notify: bool = True, using: str | None =
     the new values.
     """
     using = get_queue_database(using)
-    statement = ENQUEUE if request.unique_key is None else ENQUEUE_UNIQUE
+    params = {name: value for name, value in request._asdict().items() if value is not None}
+    statement = _build_insert_sql(tuple(params))
     for retries in range(MAX_INSERT_TRIES):
         with connections[using].cursor() as cursor:
-            cursor.execute(statement, request._asdict())
+            cursor.execute(statement, params)
             row = cursor.fetchone()
         if row is not None:
             if notify:

@@ -189,6 +189,21 @@ def test_full_priority_range_is_stored(priority: int) -> None:
 
 
 @pytest.mark.django_db
+def test_insert_lists_only_the_columns_in_use() -> None:
+    def get_columns(**options: Any) -> set[str]:
+        with CaptureQueriesContext(connection) as queries:
+            noop.using(**options).enqueue()
+        columns, _, values = queries[0]["sql"].partition("(")[2].partition(")")
+        assert values.lstrip().startswith("VALUES")
+        return set(columns.split(", "))
+
+    basic = {"task", "payload", "queue", "priority", "max_attempts", "backend", "state"}
+    assert get_columns() == basic
+    assert get_columns(unique_key="key") == basic | {"unique_key"}
+    assert get_columns(run_after=timezone.now()) == basic | {"run_after"}
+
+
+@pytest.mark.django_db
 def test_enqueue_uses_one_query() -> None:
     with CaptureQueriesContext(connection) as queries:
         noop.enqueue(1)
