@@ -80,7 +80,7 @@ LEASE_COLUMNS = f"""j.id, j.generation, {CLAIM_TIME}, j.attempts, j.max_attempts
 # The seconds between the job's due time and this claim. NULL if the job may already have run since
 # `run_after`.
 SECONDS_WAITED = """CASE WHEN j.generation = 1 OR j.run_after > j.started_at
-                   THEN extract(epoch FROM statement_timestamp() - GREATEST(j.run_after, j.enqueued_at))::float8 END"""
+                   THEN date_part('epoch', statement_timestamp() - GREATEST(j.run_after, j.enqueued_at)) END"""
 # The assignments that count an attempt and record its worker. 2147483646 is one less than PostgreSQL's
 # largest integer, so adding 1 cannot overflow and fail the claim for the whole batch. Only the last
 # MAX_WORKER_IDS workers are kept: entry i belongs to generation `generation - cardinality(worker_ids) + i`.

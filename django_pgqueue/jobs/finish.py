@@ -179,15 +179,10 @@ def check_which_outcomes_were_saved(
     write_results: list[OutcomeSaveResult] = []
     unsaved: dict[JobWriteKind, list[AttemptOutcome]] = {}
     for item in outcomes:
-        if item.lease.key in accepted:
-            state, finished_at = accepted[item.lease.key]
+        if write := accepted.get(item.lease.key):
+            state, finished_at = write
             write_results.append(
-                OutcomeSaveResult(
-                    outcome=item.as_saved(state),
-                    verdict=Verdict.ACCEPTED,
-                    state=state,
-                    finished_at=finished_at,
-                )
+                OutcomeSaveResult(item.as_saved(state), Verdict.ACCEPTED, state, finished_at)
             )
         else:
             unsaved.setdefault(item.action, []).append(item)

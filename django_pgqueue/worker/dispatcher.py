@@ -180,9 +180,12 @@ class Dispatcher:
 
         Return how many of these jobs went back to the queue without having started.
         """
-        saved = [outcome for outcome in self.outcomes if outcome.lease.key in accepted]
+        saved: list[AttemptOutcome] = []
+        others: list[AttemptOutcome] = []
+        for outcome in self.outcomes:
+            (saved if outcome.lease.key in accepted else others).append(outcome)
         results = check_which_outcomes_were_saved(saved, accepted, using=self._using)
-        self.outcomes = [outcome for outcome in self.outcomes if outcome.lease.key not in accepted]
+        self.outcomes = others
         return self._drop_leases_and_report_outcomes(results)
 
     def handle_unaccepted_outcomes(self, *, is_stopping: bool) -> int:
