@@ -103,7 +103,7 @@ def test_source_scan_finds_the_known_sql_statements_that_change_job_state() -> N
     """The check for state writes would pass trivially if it detected no statements."""
     names = find_state_writing_statements()
     assert names >= {
-        "REPLACE",
+        "INSERT_BATCH",
         "COPY_JOBS",
         "RECLAIM",
         "SAVE_OUTCOMES",

@@ -175,6 +175,23 @@ def test_claim_uses_index_of_ready_jobs_and_reads_few_pages(limit, queues, budge
 
 
 @with_and_without_prepare
+def test_large_claim_processes_no_more_rows_per_job_than_a_small_one(prepared):
+    def count_rows_per_job(limit):
+        plan = get_plan(
+            lambda: claim.claim(worker="w", queues=["default"], limit=limit, free_slots=4, using=LARGE_DB),
+            prepared=prepared,
+        )
+        assert plan.rows == limit
+        rows = sum(
+            node["Actual Loops"] * (node["Actual Rows"] + node.get("Rows Removed by Filter", 0))
+            for node in plan.nodes()
+        )
+        return round(rows / limit)
+
+    assert count_rows_per_job(2000) <= count_rows_per_job(250) <= 15
+
+
+@with_and_without_prepare
 def test_claim_starts_index_scan_at_position_of_previous_claim(prepared, buffer_counts):
     """Index entries before the position are not scanned."""
     after = {"default": (-30, 400_000)}
