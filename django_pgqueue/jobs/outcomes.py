@@ -62,6 +62,12 @@ class AttemptOutcome(NamedTuple):
         return self.kind is not None or self.event is not None
 
     @property
+    def is_urgent(self) -> bool:
+        """Whether saving this outcome late could delay a retry, or a job that waits for this job or its limit."""
+        lease = self.lease
+        return self.state != State.DONE or lease.limit_key is not None or bool(lease.has_dependents)
+
+    @property
     def is_retry(self) -> bool:
         """Whether the attempt failed and the job is to run again."""
         return self.kind is not None and self.state in (State.READY, State.SCHEDULED)

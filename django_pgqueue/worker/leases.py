@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -28,6 +29,8 @@ class LeaseRegistry:
         self._lock = threading.Lock()  # Protects `_jobs`, which the loop writes and other threads read.
         self._jobs: dict[LeaseKey, ClaimedJob] = {}
         self._outcomes: deque[AttemptOutcome] = deque()  # Appended by any thread, consumed by the loop.
+        self._wanted_outcomes = math.inf  # Written by the loop, for gather_outcomes().
+        self._has_gathered = threading.Event()  # Set by any thread, and cleared by the loop.
         self._wake = wake
         self._on_start = on_start
         self.stats = StatsCollector()
@@ -64,7 +67,23 @@ class LeaseRegistry:
 
         Only the worker's main loop may call this.
         """
+        self._wanted_outcomes = math.inf
+        self._has_gathered.clear()
         return [self._outcomes.popleft() for _ in range(len(self._outcomes))]
+
+    def gather_outcomes(self, count: int, seconds: float) -> None:
+        """Wait up to `seconds` until `count` outcomes are pending, or one is urgent.
+
+        Only the worker's main loop may call this.
+        """
+        self._wanted_outcomes = count
+        if len(self._outcomes) < count:
+            self._has_gathered.wait(seconds)
+
+    def stop_gathering(self) -> None:
+        """Keep `gather_outcomes()` from waiting until the loop has taken the pending outcomes."""
+        if not self._has_gathered.is_set():
+            self._has_gathered.set()
 
     @property
     def has_unfinished_jobs(self) -> bool:
@@ -88,5 +107,7 @@ class LeaseRegistry:
             self.stats.record_rejection(job.lease)
         else:
             self._outcomes.append(job.outcome)
+        if job.outcome is None or len(self._outcomes) >= self._wanted_outcomes or job.outcome.is_urgent:
+            self.stop_gathering()
         if not self._wake.is_set():
             self._wake.set()

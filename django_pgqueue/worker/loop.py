@@ -30,7 +30,7 @@ from .leases import LeaseRegistry
 from .listener import CancellationHandler, NotificationListener
 from .loader import UnimportableTaskTracker
 from .options import WorkerSettings
-from .planning import ClaimAction, ClaimPlan, ClaimSnapshot, Prefetcher, plan_claim
+from .planning import MAX_GATHER_SECONDS, ClaimAction, ClaimPlan, ClaimSnapshot, Prefetcher, plan_claim
 from .polling import MIN_POLL_SECONDS, LiveWorkerCounts, PollBackoff
 from .pools.base import Pool
 from .reclaimer import ExpiredLeaseReclaimer
@@ -162,12 +162,14 @@ class WorkerLoop:
         """Stop claiming, and wait for running jobs until the shutdown timeout."""
         self._graceful_shutdown.start_timeout()
         self._stopping.set()
+        self._registry.stop_gathering()
         self.service.wakeup.set()
 
     def stop_without_timeout(self) -> None:
         """Stop claiming, and wait for running jobs without a timeout."""
         self._graceful_shutdown.allow_jobs_to_finish_without_timeout()
         self._stopping.set()
+        self._registry.stop_gathering()
         self.service.wakeup.set()
 
     def disconnect_if_stuck(self) -> None:
@@ -227,8 +229,11 @@ class WorkerLoop:
 
     def _wait_for_work(self) -> None:
         """Wait for a notification, a wake-up from another thread, or a component's wake-up time."""
-        if self._may_gather and (seconds := self._prefetcher.gather_seconds):
-            self._stopping.wait(seconds)
+        if self._may_gather and not self._stopping.is_set():
+            held = self._count_jobs_in_progress() - len(self._dispatcher.outcomes)
+            self._registry.gather_outcomes(
+                self._prefetcher.count_outcomes_to_gather(held), MAX_GATHER_SECONDS
+            )
         if self._has_finished_shutdown():
             return
         if (

@@ -16,9 +16,8 @@ from ..jobs.lease import LeaseKey
 from ..jobs.outcomes import AttemptOutcome
 from .pools.base import Pool
 
-# The longest and shortest wait for more outcomes, so that one transaction can save them together.
-MAX_GATHER_SECONDS = 0.01
-MIN_GATHER_SECONDS = 0.001
+# The longest wait for more outcomes, so that one transaction can save them together and claim the next jobs.
+MAX_GATHER_SECONDS = 0.025
 
 # Prefetch enough jobs to keep every slot busy for this long, which is many times the duration of a claim.
 PREFETCH_SECONDS = 0.05
@@ -86,8 +85,9 @@ NO_CLAIM = ClaimPlan(ClaimAction.NOTHING)
 
 def plan_claim(worker: ClaimSnapshot) -> ClaimPlan:
     """Return the worker's next claim."""
-    # To avoid many small claims, wait until half of the prefetched jobs have started.
-    if worker.is_stopping or -worker.free_slots > worker.prefetch / 2:
+    # To avoid many small claims, wait until a quarter of the prefetched jobs have started. The loop gathers outcomes
+    # until half have started, but must also be able to claim if MAX_GATHER_SECONDS ends that wait a little earlier.
+    if worker.is_stopping or -worker.free_slots > worker.prefetch * 3 / 4:
         return NO_CLAIM
 
     # A finished job occupies its slot until its outcome is saved. Otherwise a crash could fail both that job and
@@ -162,8 +162,6 @@ class Prefetcher:
         """The seconds until the loop should check for stalled jobs, or None if no job is waiting for a slot."""
         return MAX_PREFETCH_WAIT_SECONDS / 2 if self._pool.free_slots < 0 else None
 
-    @property
-    def gather_seconds(self) -> float:
-        """How long the loop can wait for more outcomes before the pool needs more jobs. It may be 0."""
-        seconds = (-self._pool.free_slots - self.count / 2) * (self._mean or 0.0) / self._slots
-        return min(seconds, MAX_GATHER_SECONDS) if seconds > MIN_GATHER_SECONDS else 0.0
+    def count_outcomes_to_gather(self, held: int) -> int:
+        """Return how many of the worker's `held` jobs can finish before the pool needs more. It may be 0."""
+        return max(held - self._slots - self.count // 2, 0)

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import sys
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 
+import pytest
+
+from django_pgqueue.jobs.claimed_job import ClaimedJob
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.worker.leases import LeaseRegistry
 from tests.worker.factories import make_claimed_job, make_lease, make_lease_for_queue
@@ -62,3 +66,57 @@ def test_worker_tracks_lease_until_job_has_nothing_left_to_save() -> None:
     assert registry.get_jobs() == [second]
     registry.remove([second.lease])
     assert (len(registry), registry.keys()) == (0, [])
+
+
+def start_gathering(registry: LeaseRegistry, count: int) -> Future[None]:
+    executor = ThreadPoolExecutor(1)
+    gathering = executor.submit(registry.gather_outcomes, count, 20)
+    executor.shutdown(wait=False)
+    return gathering
+
+
+def is_still_waiting(gathering: Future[None]) -> bool:
+    return not wait([gathering], timeout=0.02).done
+
+
+def test_gathering_ends_when_enough_jobs_have_finished() -> None:
+    registry = LeaseRegistry(threading.Event())
+    for _ in range(2):  # The second wait does not depend on the first.
+        *jobs, last = registry.add([make_claimed_job(make_lease(job_id=number)) for number in range(3)])
+        gathering = start_gathering(registry, 3)
+        for job in jobs:
+            job.end(AttemptOutcome.done(job.lease))
+        assert is_still_waiting(gathering)
+        last.end(AttemptOutcome.done(last.lease))
+        gathering.result(timeout=5)
+        assert len(registry.pop_pending_outcomes()) == 3
+
+
+def test_gathering_no_outcomes_does_not_wait() -> None:
+    start_gathering(LeaseRegistry(threading.Event()), 0).result(timeout=5)
+
+
+@pytest.mark.parametrize("is_before_the_wait", [False, True])
+@pytest.mark.parametrize(
+    "interrupt",
+    [
+        lambda registry, job: job.end(AttemptOutcome.done(job.lease._replace(limit_key="key"))),
+        lambda registry, job: job.end(AttemptOutcome.done(job.lease._replace(has_dependents=True))),
+        lambda registry, job: job.end(AttemptOutcome.released(job.lease)),
+        lambda registry, job: job.end(None),
+        lambda registry, job: registry.stop_gathering(),
+    ],
+    ids=["limit", "dependents", "release", "lost lease", "shutdown"],
+)
+def test_urgent_outcome_or_shutdown_ends_the_gathering(
+    interrupt: Callable[[LeaseRegistry, ClaimedJob], object], is_before_the_wait: bool
+) -> None:
+    registry = LeaseRegistry(threading.Event())
+    (job,) = registry.add([make_claimed_job(make_lease())])
+    if is_before_the_wait:
+        interrupt(registry, job)
+    gathering = start_gathering(registry, 100)
+    if not is_before_the_wait:
+        assert is_still_waiting(gathering)
+        interrupt(registry, job)
+    gathering.result(timeout=5)

@@ -50,8 +50,8 @@ def test_claim_size_is_limited_by_remaining_max_tasks() -> None:
     assert plan(remaining_tasks=0) == plan(remaining_tasks=-1) == NO_CLAIM
 
 
-def test_worker_does_not_claim_until_half_of_prefetched_jobs_have_started() -> None:
-    assert [plan(prefetch=20, free_slots=-waiting).limit for waiting in (0, 10, 11, 20)] == [20, 10, 0, 0]
+def test_worker_does_not_claim_until_a_quarter_of_prefetched_jobs_have_started() -> None:
+    assert [plan(prefetch=20, free_slots=-waiting).limit for waiting in (0, 15, 16, 20)] == [20, 5, 0, 0]
 
 
 def test_suspended_prefetch_resumes_when_a_slot_is_free() -> None:

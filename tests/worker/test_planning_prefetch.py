@@ -10,7 +10,13 @@ import pytest
 
 from django_pgqueue.constants import PREFETCH
 from django_pgqueue.jobs.outcomes import AttemptOutcome
-from django_pgqueue.worker.planning import MAX_GATHER_SECONDS, PREFETCH_SECONDS, Prefetcher
+from django_pgqueue.worker.planning import (
+    MAX_GATHER_SECONDS,
+    PREFETCH_SECONDS,
+    ClaimSnapshot,
+    Prefetcher,
+    plan_claim,
+)
 from tests.support.harness import ProcessHarness
 from tests.worker.factories import make_lease
 from tests.worker.tools import TASKS, enqueue
@@ -83,13 +89,32 @@ def test_jobs_that_never_started_do_not_count_as_short_jobs():
     assert prefetch.count == 0
 
 
-@pytest.mark.parametrize(("waiting", "seconds"), [(0, 0), (10, 0), (12, 0.005), (20, MAX_GATHER_SECONDS)])
-def test_busy_worker_waits_for_more_outcomes_until_half_of_the_prefetched_jobs_have_started(waiting, seconds):
-    prefetch = make_prefetcher(free_slots=-waiting)
+@pytest.mark.parametrize(("waiting", "outcomes"), [(-3, 0), (0, 0), (10, 0), (12, 2), (20, 10)])
+def test_busy_worker_waits_for_more_outcomes_until_half_of_the_prefetched_jobs_have_started(
+    waiting, outcomes
+):
+    prefetch = make_prefetcher(4, free_slots=-waiting)
     finish_jobs(prefetch, 100, 0.99)
     assert prefetch.count == 20
-    assert prefetch.gather_seconds == pytest.approx(seconds, rel=0.02)
-    assert (prefetch.seconds_until_wakeup is None) == (waiting == 0)
+    assert prefetch.count_outcomes_to_gather(held=4 + waiting) == outcomes
+    assert (prefetch.seconds_until_wakeup is None) == (waiting <= 0)
+
+
+@pytest.mark.parametrize("slots", [1, 4])
+@pytest.mark.parametrize("overhead", [0.0, 0.5])
+def test_worker_with_a_backlog_saves_and_claims_together_every_25_milliseconds(slots, overhead):
+    """A slot also spends time between jobs, so fewer jobs start during the wait than the worker expects."""
+    job_seconds, waiting = 0.001, 50 * slots
+    prefetch = make_prefetcher(slots, free_slots=-waiting)
+    finish_jobs(prefetch, 1000, 1000 * job_seconds)
+    assert prefetch.count == pytest.approx(waiting, abs=1)
+    assert prefetch.count_outcomes_to_gather(held=slots + waiting) == pytest.approx(25 * slots, abs=1)
+
+    started = int(slots * MAX_GATHER_SECONDS / (job_seconds * (1 + overhead)))
+    worker = ClaimSnapshot(
+        slots=slots, free_slots=started - waiting, prefetch=prefetch.count, max_prefetch=PREFETCH.default
+    )
+    assert plan_claim(worker).limit == pytest.approx(started, abs=1)
 
 
 @pytest.mark.slow
