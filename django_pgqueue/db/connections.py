@@ -19,6 +19,7 @@ from psycopg.pq import Format
 
 from .driver import StaleStatementRetryCursor
 from .hosts import prefer_last_primary
+from .session_state import get_session
 from .sessions import STALE_PID_KEY, get_broken_connection_pid, terminate_stale_db_session
 from .sql import OWN_STATEMENT
 
@@ -139,16 +140,20 @@ def enable_prepared_statements(alias: str) -> bool:
     return True
 
 
-def configure_thread_connections(name: str) -> None:
-    """Enable autocommit and set `application_name` for the connections that this thread opens from now on."""
+def configure_thread_connections(name: str, *, use_pool: bool = True) -> None:
+    """Enable autocommit and set `application_name` for the connections that this thread opens from now on.
+
+    Without `use_pool`, these connections bypass Django's pool.
+    """
     for alias in connections:
         if connections[alias].vendor == "postgresql":
             wrapper = connections[alias] = connections[alias].copy()
             prefer_last_primary(wrapper)
             wrapper.settings_dict["AUTOCOMMIT"] = True  # Overrides DATABASES.
             options = wrapper.settings_dict["OPTIONS"]
-            if not options.get("pool"):
-                wrapper.settings_dict["OPTIONS"] = {**options, "application_name": name[:63]}
+            if not (use_pool and options.get("pool")):
+                options.pop("pool", None)
+                options["application_name"] = name[:63]
 
 
 def close_all_connections() -> None:
@@ -203,6 +208,8 @@ def force_close_connection(connection: BaseDatabaseWrapper) -> int | None:
     process so that the caller can terminate it, or None if there is no such process.
     """
     lost_pid = get_broken_connection_pid(connection) or connection.settings_dict.get(STALE_PID_KEY)
+    if (session := get_session(connection)) is not None:
+        session.is_lost = True
     with suppress(Exception):
         connection.connection.close()  # Close this first, or a pool would reuse it in its current state.
     with suppress(Exception):
@@ -276,17 +283,32 @@ def enable_autocommit(alias: str) -> None:
         connection.set_autocommit(True)
 
 
-def replace_connection(alias: str, pid: int) -> None:
-    """Reconnect after a connection failure, and terminate the old PostgreSQL server process `pid`.
+@contextmanager
+def use_temporary_connection(alias: str) -> Iterator[BaseDatabaseWrapper]:
+    """Run the current thread's queries on `alias` on a new connection during the block, and then close it."""
+    outer = connections[alias]
+    inner = connections[alias] = outer.copy()
+    prefer_last_primary(inner)
+    try:
+        yield inner
+    finally:
+        connections[alias] = outer
+        inner.close()
 
-    Afterwards, nothing sent on the old connection can still commit, so the caller can trust the rows it
-    reads. Connection errors propagate.
+
+@contextmanager
+def replace_lost_connection(alias: str, pid: int) -> Iterator[None]:
+    """Run a block on a temporary connection, after terminating the PostgreSQL server process `pid` of a lost one.
+
+    Nothing sent on the lost connection can still commit, so the block can trust the rows that it reads.
+    Connection errors propagate.
     """
-    discard_connection(alias)
-    connection = connections[alias]
-    connection.ensure_connection()
-    with connection.wrap_database_errors:
-        terminate_stale_db_session(connection, pid)
+    force_close_connection(connections[alias])
+    with use_temporary_connection(alias) as connection:
+        connection.ensure_connection()
+        with connection.wrap_database_errors:
+            terminate_stale_db_session(connection, pid)
+        yield
 
 
 def get_backend_pid(alias: str) -> int:
@@ -383,13 +405,8 @@ def bypass_current_transaction(alias: str) -> Iterator[None]:
     if (not outer.in_atomic_block and outer.get_autocommit()) or in_test_transaction(outer):
         yield
         return
-    inner = connections[alias] = outer.copy()
-    prefer_last_primary(inner)
-    try:
+    with use_temporary_connection(alias):
         yield
-    finally:
-        connections[alias] = outer
-        inner.close()
 
 
 def get_server_encoding(using: str) -> str:

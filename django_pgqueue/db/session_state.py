@@ -19,26 +19,21 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 import psycopg
+from django.db import OperationalError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.sql import SQL, Composable, Identifier, Literal
 
 from .driver import RawConnection, execute_raw
 from .sql import OWN_STATEMENT
 
-_FAMILIAR_COMMANDS = (
-    "insert ",
-    "update ",
-    "delete ",
-    "savepoint ",
-    "release ",
-    "rollback to ",
-    "notify ",
-    "set local ",
-)
+# These patterns match lowercase SQL.
+_FAMILIAR_COMMAND = re.compile(r"(?:insert|update|delete|savepoint|release|rollback to|notify|set local)\s")
 # A query is familiar if it reads a table that the ORM has quoted, validates a model's constraint, or uses the queue.
 _FAMILIAR_QUERY_PARTS = (' from "', ' as "_check"', "django_pgqueue_")
-_SUSPICIOUS_PARTS = (";", "set_config", "advisory_lock", "pg_settings")
-_SELECT_INTO = re.compile(r"(?<!insert)\sinto\s")  # This creates a table, which may be temporary.
+# A second statement, a function or view that changes the session, or SELECT INTO, which may create a temporary table.
+_SUSPICIOUS = re.compile(r";|\bset_config\b|\bpg_(?:try_)?advisory_lock|\bpg_settings\b|\sinto\s")
+# The pattern is slow on a long statement, so it runs only if one of these is present.
+_SUSPICIOUS_PARTS = (";", "set_config", "advisory_lock", "pg_settings", "into")
 
 
 def is_familiar_statement(statement: object) -> bool:
@@ -47,14 +42,16 @@ def is_familiar_statement(statement: object) -> bool:
         return False
     if OWN_STATEMENT in statement or statement == "SELECT 1":  # The second is Django's health check.
         return True
-    text = statement.lstrip("( \n").lower()
-    if any(map(text.__contains__, _SUSPICIOUS_PARTS)):
+    text = statement.lower().strip("(; \t\r\n").replace("insert into", "insert ")
+    if any(map(text.__contains__, _SUSPICIOUS_PARTS)) and _SUSPICIOUS.search(text):
         return False
-    return text.startswith(_FAMILIAR_COMMANDS) or (
-        text.startswith(("select", "with", "copy"))
-        and any(map(text.__contains__, _FAMILIAR_QUERY_PARTS))
-        and not ("into" in text and _SELECT_INTO.search(text))
-    )
+    if text.startswith(("select", "with", "copy")):
+        return any(map(text.__contains__, _FAMILIAR_QUERY_PARTS))
+    return _FAMILIAR_COMMAND.match(text) is not None
+
+
+class SessionLost(OperationalError):
+    """Raised instead of reconnecting, after a job has lost a session whose state it may rely on."""
 
 
 # The psycopg settings that a reset cannot undo. A connection on which a job has changed one is closed.
@@ -77,15 +74,17 @@ class Session:
         opened_at: When the connection was opened, in `time.monotonic()` seconds.
         needs_reset: Whether the session may hold state that the next job must not see.
         is_changed: Whether the session may hold state that a new connection would lack.
-        is_lost: Whether the worker has closed the connection because it stopped working.
+        is_lost: Whether the worker has closed the connection, as it does if the connection stops working.
+        is_used: Whether a statement has run since the slot last cleaned up.
     """
 
     def __init__(self, connection: BaseDatabaseWrapper, settings: Mapping[str, str] | None) -> None:
         self.is_direct = settings is not None
         self.opened_at = time.monotonic()
+        self._is_pooled = bool(connection.settings_dict["OPTIONS"].get("pool"))
         # The receivers of `connection_created` have already run, and a pool's next user may need other settings.
-        self.needs_reset = bool(connection.settings_dict["OPTIONS"].get("pool"))
-        self.is_changed = self.is_lost = False
+        self.needs_reset = self._is_pooled
+        self.is_changed = self.is_lost = self.is_used = False
         self._has_tenants = has_tenants(connection)
         raw: RawConnection = connection.connection
         raw.cursor_factory = _build_watching_cursor(raw.cursor_factory, self)
@@ -95,11 +94,17 @@ class Session:
 
     def record_statement(self, statement: object) -> None:
         """Note a statement that is about to run."""
+        self.is_used = True
         if self.is_changed or is_familiar_statement(statement):
             return
         self.needs_reset = True
         # django-tenants selects its schema again on a new connection.
         self.is_changed = not (self._has_tenants and str(statement).startswith("SET search_path = "))
+
+    def record_completed_setup(self) -> None:
+        """Note that Django has set up the session. It would do the same for a new one, so that is no change."""
+        self.is_changed = False
+        self.needs_reset = self.needs_reset and self._is_pooled
 
     def can_be_reset(self, raw: RawConnection) -> bool:
         """Return whether the connection's psycopg settings, such as `read_only`, are still the original ones."""
@@ -154,8 +159,6 @@ def _build_reset_sql(connection: BaseDatabaseWrapper, applied: Mapping[str, str]
 
 
 _SESSIONS: WeakKeyDictionary[RawConnection, Session] = WeakKeyDictionary()
-# The latest psycopg connection of each Django connection. One that was lost with a changed session is never replaced.
-_LATEST: WeakKeyDictionary[BaseDatabaseWrapper, RawConnection] = WeakKeyDictionary()
 
 
 def watch_session(connection: BaseDatabaseWrapper, settings: Mapping[str, str] | None) -> None:
@@ -167,16 +170,6 @@ def watch_session(connection: BaseDatabaseWrapper, settings: Mapping[str, str] |
             connection goes through a pooler.
     """
     _SESSIONS[connection.connection] = Session(connection, settings)
-
-
-def record_completed_setup(connection: BaseDatabaseWrapper) -> None:
-    """Note that Django has set up a watched session. It would do the same for a new one, so that is no change."""
-    session = _SESSIONS[connection.connection]
-    session.is_changed = False
-    if not connection.settings_dict["OPTIONS"].get("pool"):
-        session.needs_reset = False
-    if not has_lost_changed_session(connection):
-        _LATEST[connection] = connection.connection
 
 
 def _build_watching_cursor(cursor_class: Any, session: Session) -> Any:
@@ -204,15 +197,6 @@ def get_session(connection: BaseDatabaseWrapper) -> Session | None:
     """Return the session of an open connection, or None if the connection is closed or is not watched."""
     raw = connection.connection
     return _SESSIONS.get(raw) if isinstance(raw, psycopg.Connection) else None
-
-
-def has_lost_changed_session(connection: BaseDatabaseWrapper) -> bool:
-    """Return whether the connection has lost a changed session, even if Django has reconnected since.
-
-    A session that the job has closed deliberately does not count.
-    """
-    raw = _LATEST.get(connection)
-    return raw is not None and _SESSIONS[raw].is_changed and (raw.broken or _SESSIONS[raw].is_lost)
 
 
 def reset_pooled_session(raw: RawConnection) -> None:

@@ -28,7 +28,7 @@ from .driver import (
     enable_stale_statement_retry,
     install_pool_health_check,
 )
-from .session_state import record_completed_setup, reset_pooled_session, watch_session
+from .session_state import reset_pooled_session, watch_session
 from .sql import OWN_STATEMENT
 
 MIN_CLIENT_TIMEOUT = timedelta(seconds=10)
@@ -85,7 +85,6 @@ def configure_worker_connections(*, lease: timedelta, name: str, slots: int = 1)
                 _BACKEND_PIDS[raw] = raw.info.backend_pid
         if STALE_PID_KEY in connection.settings_dict and raw in _BACKEND_PIDS:
             terminate_stale_db_session(connection, connection.settings_dict.pop(STALE_PID_KEY))
-        record_completed_setup(connection)
 
     connection_created.connect(on_connection_created, weak=False)
     OPTIONS_OVERRIDE.enable(slots)
@@ -194,7 +193,7 @@ class ConnectionTracker:
         self._lock = threading.Lock()
         self._opened: WeakSet[BaseDatabaseWrapper] = WeakSet()
         self._is_abandoned = False
-        self.never_connected = True  # Whether the current job has yet to use a connection.
+        self.is_used = False  # Whether the current job has used a connection.
 
     def add(self, connection: BaseDatabaseWrapper) -> None:
         """Start tracking a database connection that a job has opened.
@@ -202,7 +201,7 @@ class ConnectionTracker:
         If the worker has already given up on the job, after a timeout or forced cancellation, the
         connection's socket is shut down immediately so that the job cannot run more queries.
         """
-        self.never_connected = False
+        self.is_used = True
         with self._lock:
             self._opened.add(connection)
             is_abandoned = self._is_abandoned

@@ -20,7 +20,9 @@ from django.utils.asyncio import async_unsafe
 
 from ..compat import TaskContext, TaskResult
 from ..constants import MAX_EFFECT_KEY, JobWriteKind
+from ..db.connections import use_temporary_connection
 from ..db.errors import retry_on_conflict
+from ..db.session_state import SessionLost
 from ..exceptions import JobCancelled, LeaseLost
 from ..serialization import decode_headers, decode_result, encode_result, from_tagged_json
 from .claimed_job import ClaimedJob
@@ -30,7 +32,6 @@ from .fence import (
     atomic_if_job_owned,
     atomic_with_job_completion,
     fenced_atomic,
-    raise_if_changed_session_was_lost,
     record_rejected_write,
     require_autocommit,
     require_no_transaction,
@@ -428,6 +429,11 @@ def save_side_effect_result(claimed_job: ClaimedJob, key: str, value: Any) -> An
         with fenced_atomic(claimed_job, JobWriteKind.EFFECT):
             get_job_store(claimed_job).insert_side_effect_result(claimed_job, key, text)
 
-    retry_on_conflict(save_result)
-    raise_if_changed_session_was_lost(connections[claimed_job.using])
+    try:
+        retry_on_conflict(save_result)
+    except (
+        SessionLost
+    ):  # The side effect has happened, and saving its result needs none of the session's state.
+        with use_temporary_connection(claimed_job.using):
+            retry_on_conflict(save_result)
     return decode_result(text)

@@ -36,7 +36,7 @@ from ..db.connections import (
     get_atomic_blocks,
     get_backend_pid,
     in_application_transaction,
-    replace_connection,
+    replace_lost_connection,
 )
 from ..db.errors import (
     first_line_of_error,
@@ -45,8 +45,8 @@ from ..db.errors import (
     is_transaction_conflict,
     retry_on_conflict,
 )
-from ..db.session_state import get_session, has_lost_changed_session
-from ..db.sessions import STALE_PID_KEY, terminate_stale_db_session
+from ..db.session_state import SessionLost
+from ..db.sessions import terminate_stale_db_session
 from ..exceptions import CrossDatabaseWrite, JobCancelled, LeaseLost, Snooze
 from ..log import log_extra, logger
 from ..models import Event
@@ -80,10 +80,7 @@ def fenced_atomic(claimed_job: ClaimedJob, action: JobWriteKind) -> Iterator[int
 
     try:
         with stack:
-            # The result of once() is worth saving on any session, because its side effect has happened.
-            retry_while_database_unavailable(
-                claimed_job, begin_transaction, needs_same_session=action != JobWriteKind.EFFECT
-            )
+            retry_while_database_unavailable(claimed_job, begin_transaction)
             stack.enter_context(forbid_cross_database_writes(claimed_job.using))
             yield fence.transaction_id
             fence.begin_commit()
@@ -196,7 +193,6 @@ def atomic_with_job_completion(claimed_job: ClaimedJob, result: Any = None) -> I
         if not is_commit_unknown or not pid or not _was_completion_committed(claimed_job, pid):
             raise
         mark_completed()
-        raise_if_changed_session_was_lost(connection)  # The code after the block must not run without it.
     finally:
         claimed_job.end_transaction()
 
@@ -254,10 +250,10 @@ def _was_completion_committed(claimed_job: ClaimedJob, pid: int) -> bool:
     while not claimed_job.has_ended:
         claimed_job.restart_commit_timer()
         try:
-            replace_connection(claimed_job.using, pid)
-            (rejection,) = diagnose_failed_job_updates(
-                [claimed_job.lease], JobWriteKind.COMPLETE, using=claimed_job.using
-            )
+            with replace_lost_connection(claimed_job.using, pid):
+                (rejection,) = diagnose_failed_job_updates(
+                    [claimed_job.lease], JobWriteKind.COMPLETE, using=claimed_job.using
+                )
         except (OperationalError, InterfaceError):
             threading.Event().wait(RECONNECT_INTERVAL_SECONDS)
             continue
@@ -519,17 +515,13 @@ async def run_sync_with_cancellation(func: Callable[..., T], *args: Any) -> T:
 WAIT_LOG_INTERVAL_SECONDS = 60.0
 
 
-def retry_while_database_unavailable(
-    claimed_job: ClaimedJob, operation: Callable[[], T], *, needs_same_session: bool = True
-) -> T:
+def retry_while_database_unavailable(claimed_job: ClaimedJob, operation: Callable[[], T]) -> T:
     """Call `operation`, reconnecting and retrying while the database is unreachable or read-only.
 
     The operation must be safe to repeat. Retries happen only in a real worker, and only if no transaction is
-    open. With `needs_same_session`, raise OperationalError instead of replacing a session that the job has changed.
+    open. If the job has changed its session, reconnecting raises SessionLost instead.
     """
     connection = connections[claimed_job.using]
-    if needs_same_session:
-        raise_if_changed_session_was_lost(connection)
     if claimed_job.connections is None or _is_in_transaction(connection):
         return operation()
     lost_pid: int | None = None
@@ -547,18 +539,12 @@ def retry_while_database_unavailable(
                 pid = get_backend_pid(claimed_job.using)
             return operation()
         except (DatabaseError, InterfaceError) as error:
-            if not is_database_unavailable(error) or claimed_job.has_ended:
+            if isinstance(error, SessionLost) or not is_database_unavailable(error) or claimed_job.has_ended:
                 raise
             if pid is not None and get_sqlstate(error) is None:  # The server did not reply.
                 lost_pid = pid
             # Close a read-only connection too, because a new connection may reach the new primary.
-            if (session := get_session(connection)) is not None:
-                session.is_lost = True
             lost_pid = force_close_connection(connection) or lost_pid
-            if needs_same_session and has_lost_changed_session(connection):
-                if lost_pid is not None:
-                    connection.settings_dict[STALE_PID_KEY] = lost_pid
-                raise_if_changed_session_was_lost(connection)
             if not is_retry:  # The database may be back already, so the first retry is immediate.
                 is_retry = True
                 continue
@@ -572,16 +558,6 @@ def retry_while_database_unavailable(
                     extra=log_extra("job_waiting_for_database", claimed_job.lease),
                 )
             _wait_before_retry(claimed_job, error)
-
-
-def raise_if_changed_session_was_lost(connection: BaseDatabaseWrapper) -> None:
-    """Raise OperationalError if the job has lost a session whose state, such as `search_path`, it may rely on."""
-    if has_lost_changed_session(connection):
-        raise OperationalError(
-            f"The connection to the database {connection.alias!r} was lost after the job ran SQL that may have changed "
-            "its session, such as SET or a query that the ORM did not build. The job cannot safely continue on a new "
-            "connection. To let jobs wait for the database, use SET LOCAL inside complete() or fence()."
-        )
 
 
 def _is_in_transaction(connection: BaseDatabaseWrapper) -> bool:

@@ -2,7 +2,8 @@
 
 A slot's thread keeps its Django connections, as a web server's thread does with persistent connections. After a job,
 a connection is kept as it is, reset if the job may have changed its session (see `db.session_state`), or closed. A
-kept connection is checked when a later job first uses it, so a job that runs no query pays nothing.
+kept connection is checked when a later job first uses it, so a job that runs no query pays nothing. If a job loses a
+changed session, its connection refuses to reopen until the job has ended.
 
 A `ConnectionCleaner` and its connections belong to the slot's thread.
 
@@ -34,13 +35,7 @@ from ..db.connections import (
 )
 from ..db.driver import RawConnection, is_idle_connection_lost, ping
 from ..db.hosts import prefer_last_primary
-from ..db.session_state import (
-    Session,
-    get_session,
-    has_lost_changed_session,
-    has_tenants,
-    record_completed_setup,
-)
+from ..db.session_state import Session, SessionLost, get_session, has_tenants
 from ..db.sessions import CURRENT_TRACKER, STALE_PID_KEY, ConnectionTracker
 from ..serialization import get_exception_group_members, get_raw_exception_attribute
 
@@ -67,7 +62,7 @@ class ConnectionCleaner:
     """
 
     def __init__(self, *, name: str, sessions: ConnectionTracker, reuse: bool = True) -> None:
-        configure_thread_connections(name)
+        configure_thread_connections(name, use_pool=reuse)
         self._sessions = sessions
         self._persistent = {
             wrapper.alias: PersistentConnection(wrapper, sessions, reuse=reuse)
@@ -81,11 +76,11 @@ class ConnectionCleaner:
         if self._persistent.keys() != connections.settings.keys():
             self._close_other_connections()
         for persistent in self._persistent.values():
-            if not self._sessions.never_connected or persistent.may_be_affected:
+            if self._sessions.is_used or persistent.may_be_affected:
                 persistent.clean_up_after_job()
-        if not self._sessions.never_connected or time.monotonic() >= self._close_idle_at:
+        if self._sessions.is_used or time.monotonic() >= self._close_idle_at:
             self.close_idle_connections()
-        self._sessions.never_connected = True
+        self._sessions.is_used = False
 
     @property
     def seconds_until_idle_timeout(self) -> float | None:
@@ -127,6 +122,9 @@ class PersistentConnection:
         self._target = _get_target(self._settings)
         self._has_tenants = has_tenants(wrapper)
         self._is_used = False  # By the current job.
+        # The latest psycopg connection and its session. These remain if the connection closes during a job.
+        self._raw: RawConnection | None = None
+        self._session: Session | None = None
         self._iterator_cursors: WeakSet[Any] = WeakSet()
         self.idle_since = time.monotonic()
         self._attach(wrapper)
@@ -135,22 +133,32 @@ class PersistentConnection:
     def may_be_affected(self) -> bool:
         """Whether the last job may have used or changed this connection."""
         return (
-            self._is_used
+            self._was_used
             or self._has_tenants
             or not self._reuse
             or _get_target(self.wrapper.settings_dict) != self._target
         )
 
+    @property
+    def _was_used(self) -> bool:
+        # A job can run SQL on a kept psycopg connection without calling Django.
+        return self._is_used or (self._session is not None and self._session.is_used)
+
     def clean_up_after_job(self) -> None:
         """Keep, reset or close the connection, so that the next job is unaffected."""
+        if self._was_used:
+            self.idle_since = time.monotonic()
+        # The receivers that run after a reset must not cause a check.
+        self._is_used, self._session = True, None
         try:
             is_clean = self._restore()
         except Exception:  # A job can break its connection in any way.
             is_clean = False
         if not is_clean:
             self._replace()
-        if self._is_used:
-            self._is_used, self.idle_since = False, time.monotonic()
+        self._is_used, self._raw, self._session = False, self.wrapper.connection, get_session(self.wrapper)
+        if self._session is not None:
+            self._session.is_used = False
 
     def _attach(self, wrapper: BaseDatabaseWrapper) -> None:
         self.wrapper = wrapper
@@ -161,21 +169,48 @@ class PersistentConnection:
     # During a job.
 
     def _ensure_connection(self) -> None:
-        """Check a kept connection when the job first uses it. Django calls this before each query."""
+        """Open the connection if necessary. Django calls this before each query and transaction."""
         wrapper = self.wrapper
-        if not self._is_used and wrapper.connection is not None:
+        if wrapper.connection is not None:
             type(wrapper).ensure_connection(wrapper)  # Raises an error on an event loop.
-            if self._is_still_usable():
-                self._sessions.never_connected = False
+            if not self._was_used:
+                self._check_kept_connection()
+        self._is_used = True
+        if wrapper.connection is None:
+            self._connect()
+
+    def _connect(self) -> None:
+        wrapper, raw, session = self.wrapper, self._raw, self._session
+        # A job that closes a working connection knows that its session is gone.
+        if raw is not None and session is not None and session.is_changed and (session.is_lost or raw.broken):
+            raise SessionLost(
+                f"The connection to the database {wrapper.alias!r} was lost after the job ran SQL that may have "
+                "changed its session, such as SET or a query that the ORM did not build. This attempt cannot safely "
+                "continue on a new connection. To let jobs reconnect, use only the ORM and SET LOCAL."
+            )
+        type(wrapper).ensure_connection(wrapper)
+        self._raw, self._session = wrapper.connection, get_session(wrapper)
+        if self._session is not None:
+            self._session.record_completed_setup()
+
+    def _check_kept_connection(self) -> None:
+        wrapper, raw, session = self.wrapper, self.wrapper.connection, self._session
+        if session is None:  # The job is calling connect() itself.
+            return
+        # Detached, so that a timeout does not wait for the ping as it would for one of the job's queries.
+        wrapper.connection, is_usable = None, False
+        try:
+            is_usable = self._is_still_usable(raw, session)
+        finally:
+            wrapper.connection = raw
+            if is_usable:
+                self._sessions.is_used = True
             else:
                 force_close_connection(wrapper)
-        self._is_used = True
-        type(wrapper).ensure_connection(wrapper)
 
-    def _is_still_usable(self) -> bool:
-        wrapper, now = self.wrapper, time.monotonic()
-        raw, settings, session = wrapper.connection, wrapper.settings_dict, get_session(wrapper)
-        if session is None or _get_target(settings) != self._target or is_idle_connection_lost(raw):
+    def _is_still_usable(self, raw: RawConnection, session: Session) -> bool:
+        settings, now = self.wrapper.settings_dict, time.monotonic()
+        if _get_target(settings) != self._target or is_idle_connection_lost(raw):
             return False
         age = now - session.opened_at
         if age >= (settings["CONN_MAX_AGE"] or inf) or (
@@ -200,7 +235,6 @@ class PersistentConnection:
             or connections[wrapper.alias] is not wrapper
             or _get_target(wrapper.settings_dict) != self._target
             or connection_needs_replacement(wrapper)
-            or has_lost_changed_session(wrapper)
             # An iterator that outlives its job would close its cursor inside another job's transaction.
             or (self._iterator_cursors and any(not cursor.closed for cursor in self._iterator_cursors))
         ):
@@ -215,7 +249,7 @@ class PersistentConnection:
             session.reset(wrapper.connection)
             wrapper.init_connection_state()
             connection_created.send(sender=type(wrapper), connection=wrapper)
-            record_completed_setup(wrapper)
+            session.record_completed_setup()
         return True
 
     def _can_keep(self, session: Session) -> bool:

@@ -217,7 +217,7 @@ def _should_wait_for_connection(error: BaseException, job: ClaimedJob) -> bool:
     if job.connections is None or job.lease.generation - job.lease.attempt >= MAX_NO_CONNECTION_RELEASES:
         return False
     if job.has_started_function:
-        return job.connections.never_connected and is_connect_failure(error)
+        return not job.connections.is_used and is_connect_failure(error)
     return is_connect_failure(error) or (
         issubclass(type(error), OperationalError) and is_database_unavailable(error)
     )

@@ -48,6 +48,19 @@ def test_unfamiliar_statement_counts_as_a_change(statement: object) -> None:
     assert not is_familiar_statement(statement)
 
 
+@pytest.mark.parametrize(
+    "statement",
+    [
+        'SELECT "advisory_locked", "printout" FROM "app_dataset_config"',
+        "SET LOCAL work_mem = '1MB';",
+        "\tUPDATE\n  stock SET amount = 0;\n",
+        "insert into stock values (1)",
+    ],
+)
+def test_plain_statement_is_no_change_despite_its_names_and_layout(statement: str) -> None:
+    assert is_familiar_statement(statement)
+
+
 def changes_session(work: Callable[[], object]) -> bool:
     def body() -> bool:
         connection.ensure_connection()

@@ -12,7 +12,7 @@ import pytest
 from django.db import OperationalError, connection, connections
 
 from django_pgqueue.db import sessions
-from django_pgqueue.db.connections import get_backend_pid, replace_connection
+from django_pgqueue.db.connections import get_backend_pid, replace_lost_connection
 from django_pgqueue.db.errors import is_transient_error
 from django_pgqueue.db.sessions import (
     CURRENT_TRACKER,
@@ -230,8 +230,11 @@ def test_database_session_waiting_for_replication_is_not_terminated() -> None:
         connection.ensure_connection()
         with pytest.raises(psycopg.OperationalError, match="synchronous standby"):
             terminate_stale_db_session(connection, 1)
-        with pytest.raises(OperationalError, match="synchronous standby"):
-            replace_connection("default", 1)
+        with (
+            pytest.raises(OperationalError, match="synchronous standby"),
+            replace_lost_connection("default", 1),
+        ):
+            pass
 
 
 # Connection tracking

@@ -30,7 +30,7 @@ IMMEDIATE = (
 allow_return = threading.Event()
 
 
-@task(max_attempts=1)
+@task
 def send_sigterm_and_block() -> None:
     os.kill(os.getpid(), signal.SIGTERM)
     allow_return.wait(60)

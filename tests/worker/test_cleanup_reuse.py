@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,13 +13,14 @@ from unittest import mock
 
 import psycopg
 import pytest
-from django.db import connection, connections, transaction
+from django.db import OperationalError, close_old_connections, connection, connections, transaction
 from django.db.backends.signals import connection_created
 from psycopg import sql
 from psycopg.rows import dict_row
 from psycopg.types.numeric import FloatLoader
 
 from django_pgqueue.db.connections import use_dedicated_connection
+from django_pgqueue.db.session_state import SessionLost
 from django_pgqueue.db.sessions import CURRENT_TRACKER, ConnectionTracker, configure_worker_connections
 from django_pgqueue.worker.cleanup import ConnectionCleaner
 from testproject.shop.models import Order
@@ -127,6 +129,9 @@ STATE_CHANGES: dict[str, Job] = {
         f" $$ {FUNCTION}; SELECT $$; SELECT pg_temp.choose()"
     ),
     "raw cursor": make_psycopg_job("SET search_path TO elsewhere"),
+    "kept psycopg connection": lambda: (connection.connection or connection.cursor().connection).execute(
+        FUNCTION
+    ),
     "time zone": make_psycopg_job("SET TIME ZONE 'Asia/Tokyo'"),
     "isolation": make_psycopg_job("SET default_transaction_isolation TO serializable"),
     "encoding": make_psycopg_job("SET client_encoding TO latin1"),
@@ -279,7 +284,9 @@ def test_database_that_a_job_selects_does_not_reach_next_job(reuse_mode: str, op
 
 
 @pytest.mark.parametrize("opens", [False, True])
-def test_nothing_reaches_next_job_if_reuse_is_disabled(reuse_mode: str, opens: bool) -> None:
+def test_nothing_reaches_next_job_if_reuse_is_disabled(
+    reuse_mode: str, opens: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     def change() -> None:
         connection.tenant = "acme"
         if opens:
@@ -292,6 +299,7 @@ def test_nothing_reaches_next_job_if_reuse_is_disabled(reuse_mode: str, opens: b
 
     before, _, after = run(read_state, change, read_state, reuse=False)
     assert after == before
+    assert caplog.messages == []
 
 
 def test_setting_from_receiver_does_not_reach_next_user_of_pooled_connection(
@@ -405,6 +413,64 @@ def test_only_a_changed_session_costs_a_round_trip(tmp_path: Path, monkeypatch: 
         jobs = [Order.objects.exists, Order.objects.exists, int, STATE_CHANGES["plain"], Order.objects.exists]
         counts = run(begin, *(each for job in jobs for each in (job, count_trips)))[2::2]
     assert counts == [1, 2, 2, 4, 5]
+
+
+# A connection that is lost during a job
+
+
+def terminate_own_backend() -> None:
+    with psycopg.connect(**connection.get_connection_params()) as other:
+        other.execute("SELECT pg_terminate_backend(%s, 5000)", [connection.connection.info.backend_pid])
+
+
+def lose_connection_in_atomic_block() -> None:
+    with suppress(OperationalError), transaction.atomic():
+        terminate_own_backend()
+        Order.objects.exists()
+
+
+def lose_connection_and_close_it() -> None:
+    terminate_own_backend()
+    with suppress(OperationalError):
+        Order.objects.exists()
+    close_old_connections()
+
+
+@pytest.mark.parametrize("lose_connection", [lose_connection_in_atomic_block, lose_connection_and_close_it])
+def test_django_reconnects_during_job_only_if_session_is_unchanged(
+    reuse_mode: str, lose_connection: Job
+) -> None:
+    def reconnect() -> bool:
+        Order.objects.exists()
+        lose_connection()
+        return Order.objects.exists()
+
+    def change_and_reconnect() -> None:
+        django("SET search_path TO elsewhere, public")()
+        with pytest.raises(SessionLost, match="may have changed its session"):
+            reconnect()
+
+    assert run(reconnect, change_and_reconnect, reconnect) == [False, None, False]
+
+
+def test_session_that_is_lost_at_end_of_job_does_not_affect_next_job(reuse_mode: str) -> None:
+    def change_and_disconnect() -> None:
+        STATE_CHANGES["plain"]()
+        terminate_own_backend()
+
+    assert run(change_and_disconnect, Order.objects.exists) == [None, False]
+
+
+def test_receiver_that_is_connected_late_is_part_of_the_setup(reuse_mode: str) -> None:
+    def set_timeout(connection: Any, **kwargs: object) -> None:
+        connection.cursor().execute("SET statement_timeout = '1min'")
+
+    def reconnect() -> object:
+        connection_created.connect(set_timeout)
+        lose_connection_in_atomic_block()
+        return fetch_all("SHOW statement_timeout")
+
+    assert run(reconnect) == [[("1min",)]]
 
 
 # When a connection is not reused

@@ -52,6 +52,7 @@ def test_job_that_expires_just_before_its_first_attempt_is_cancelled(
     claimed_job.held_since = seconds_since_boot() - 6
     outcome = JobExecutor(Options()).run(claimed_job)
     assert outcome is not None
+    Job.objects.update(expires_at="2000-01-01T00:00Z")  # The time has passed for the database too.
     save_outcome_batch([outcome])
     job = Job.objects.get(pk=job_id)
     events = list(Event.objects.values_list("kind", "actor"))

@@ -352,7 +352,6 @@ def test_pooled_connection_settings_are_reset_between_jobs(harness: ProcessHarne
 def test_connection_is_reset_after_job_replaces_connection_object(
     harness: ProcessHarness,
 ) -> None:
-    """The worker also replaces the connection object when the reply to a commit is lost."""
     harness.sql("DROP TABLE IF EXISTS plain_rows")
     harness.sql("CREATE TABLE plain_rows (n int)")
     harness.worker("--concurrency", "1")

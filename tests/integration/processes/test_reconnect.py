@@ -205,7 +205,7 @@ def test_job_may_close_its_changed_session_deliberately(isolated_harness, tenant
 
 
 @pytest.mark.slow
-def test_task_stops_after_completion_if_its_changed_session_is_lost_in_the_commit(
+def test_task_cannot_query_after_completion_if_its_changed_session_is_lost_in_the_commit(
     isolated_harness, tenant_table, proxy
 ):
     worker = start_proxied_worker(isolated_harness, proxy, settings={"tasks": SCHEMA_MIDDLEWARE})
@@ -213,7 +213,7 @@ def test_task_stops_after_completion_if_its_changed_session_is_lost_in_the_commi
     job = enqueue(isolated_harness, "write_after_completion")
     assert trap.caught.wait(60)
     trap.drop()
-    worker.wait_for(lambda: "may have changed its session" in worker.output, what="the task has stopped")
+    worker.wait_for(lambda: "may have changed its session" in worker.output, what="the query has failed")
     assert isolated_harness.brief(job) == ("done", 1, 1)
     assert (isolated_harness.count("written"), isolated_harness.count("acme.written")) == (0, 1)
 

@@ -211,6 +211,18 @@ TENANT_TASKS = """
             other.execute("SELECT pg_terminate_backend(%s, 30000)", [connection.connection.info.backend_pid])
         with context.complete() as completion:
             completion.result = read_schema()
+
+    @task(takes_context=True, max_attempts=1)
+    def continue_after_lost_commit_reply(context):
+        def commit_and_disconnect():
+            del connection.commit
+            connection.commit()
+            connection.cursor().execute("SELECT 1 FROM django_pgqueue_job WHERE pg_terminate_backend(pg_backend_pid())")
+
+        connection.set_schema("north")
+        with context.complete():
+            connection.commit = commit_and_disconnect
+        print("After the commit:", read_schema()[:2])
 """
 
 
@@ -242,12 +254,14 @@ def test_tenant_survives_reconnection_and_does_not_reach_next_job(
             select_tenant.enqueue(runs_query)
             report.enqueue()
         complete_after_disconnect.enqueue()
+        continue_after_lost_commit_reply.enqueue()
         """
     )
 
-    project.manage("runworker", "--batch", "--concurrency", "1", "--pool", pool)
+    output = project.manage("runworker", "--batch", "--concurrency", "1", "--pool", pool)
 
-    *results, reconnected = (
+    assert "After the commit: ['north', 'north']" in output
+    *results, reconnected, _ = (
         result for (result,) in project.sql("SELECT result FROM django_pgqueue_job ORDER BY id")
     )
     pid = results[0][2]
