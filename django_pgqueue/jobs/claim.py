@@ -111,7 +111,8 @@ def claim(
         limit: The maximum number of jobs.
         free_slots: How many jobs can start immediately. Defaults to `limit`. Beyond this number, the claim stops
             before the first job on its last attempt, because a crash would fail that job without running it.
-            It also stops before a rate-limited job, because such jobs could accumulate and then start together.
+            It also stops before a rate-limited job, because such jobs could accumulate and then start together,
+            and before a job that needs isolation.
         prefetch_bytes: The maximum total size of the payloads of the jobs beyond `free_slots`, in bytes of JSON.
         lease: The lease duration, counted on the database clock.
         after: The claim cursor: for each queue, the index position after which the scan starts.
@@ -166,7 +167,7 @@ def claim(
         # LIMIT keeps PostgreSQL from reading the payloads of the remaining candidates, which may be large.
         sql = f"""
             WITH candidate AS MATERIALIZED (
-                SELECT id, payload, attempts >= max_attempts - 1 OR has_rate_limit AS needs_slot,
+                SELECT id, payload, attempts >= max_attempts - 1 OR has_rate_limit OR needs_isolation AS needs_slot,
                        needs_isolation, row_number() OVER () AS number
                 FROM (
                     SELECT job.*

@@ -142,6 +142,7 @@ def _clear_expiry_of_started_jobs(
         for item in outcomes
         if item.lease.expires_in is not None
         and item.has_started
+        and not item.keeps_expiry
         and item.lease.key in accepted
         and accepted[item.lease.key][0] in WAITING_STATES
     ]

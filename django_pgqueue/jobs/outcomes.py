@@ -34,6 +34,7 @@ class AttemptOutcome(NamedTuple):
         finished_at: Set if the task has already committed the outcome with `complete()`.
         is_logged: Whether the outcome has already been logged.
         progress: The task's latest progress report, if it is not saved yet.
+        keeps_expiry: Whether the job's start deadline still applies, because its function has not started.
     """
 
     lease: Lease
@@ -51,6 +52,7 @@ class AttemptOutcome(NamedTuple):
     finished_at: datetime | None = None
     is_logged: bool = False
     progress: Progress | None = None
+    keeps_expiry: bool = False
 
     def __repr__(self) -> str:
         """Identify the job and outcome without exposing the result or the error message."""

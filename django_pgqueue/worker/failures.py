@@ -55,9 +55,12 @@ def build_outcome_for_exception(
     if job.has_ended:
         return None  # The worker has abandoned the task, and has decided the outcome itself.
     try:
-        return _classify_exception(unwrap_control_exception(error), job, backend)
+        outcome = _classify_exception(unwrap_control_exception(error), job, backend)
     except BaseException:  # Even isinstance() can run the exception's code.
         return _build_failure(error, job, backend, FailureKind.ERROR)
+    if outcome is not None and outcome.refunds_attempt and not job.has_started_function:
+        return outcome._replace(keeps_expiry=True)
+    return outcome
 
 
 def build_timeout_outcome(job: ClaimedJob, backend: Options) -> AttemptOutcome:

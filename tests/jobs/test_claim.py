@@ -423,3 +423,9 @@ def test_claim_stops_when_payloads_of_prefetched_jobs_exceed_budget(
     """PostgreSQL compresses these payloads to about 1 kB, but a worker holds them uncompressed."""
     ids = new_jobs(6, payload={"args": ["x" * 100_000], "kwargs": {}})
     assert claimed_ids(limit=6, free_slots=free_slots, prefetch_bytes=prefetch_bytes) == ids[:expected]
+
+
+def test_job_that_needs_isolation_is_not_prefetched():
+    healthy, suspect, _ = new_job(), new_job(needs_isolation=True), new_job()
+    assert claimed_ids(limit=3, free_slots=0, max_isolated=1) == [healthy]
+    assert claimed_ids(limit=1, free_slots=1, max_isolated=1) == [suspect]

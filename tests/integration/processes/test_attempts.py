@@ -1,7 +1,7 @@
 """The table "What counts as an attempt" in docs/topics/retries.md, for jobs with one attempt and with several.
 
-Two rows are tested elsewhere: a shutdown during a wait for the database in test_reconnect.py, and lost claims and
-outcomes in tests/worker/test_claimer.py.
+Some rows are tested elsewhere: a shutdown during a wait for the database and a lost session in test_reconnect.py, and
+lost claims and outcomes, early exits of children and missing event loops in tests/worker/.
 """
 
 import signal
@@ -107,6 +107,19 @@ def test_failed_connection_in_the_last_of_several_attempts_fails_the_job(harness
     assert get_result(harness, job) == Result("failed", SEVERAL, 1, ["error"])
 
 
+@pools
+def test_postponed_job_keeps_its_expiry_time_until_its_function_starts(
+    harness: ProcessHarness, pool: str
+) -> None:
+    jobs = [
+        enqueue(harness, task, "no connection", SEVERAL, expires_at="2999-01-01T00:00Z")
+        for task in ("with_middleware", "plain")
+    ]
+    start_worker(harness, pool, 2)
+    harness.wait(lambda: all(map(harness.events, jobs)), "the jobs are postponed")
+    assert [harness.job(job)["expires_at"] is not None for job in jobs] == [True, False]
+
+
 def test_job_runs_at_most_once_more_after_operator_retry(harness: ProcessHarness) -> None:
     once = enqueue(harness, "plain", "always no connection", ONE)
     several = enqueue(harness, "plain", "always error", SEVERAL)
@@ -177,6 +190,24 @@ def test_shutdown_timeout_fails_started_job_with_one_attempt_and_releases_others
     assert (worker.output.count("failed permanently"), worker.output.count("released to run again")) == (1, 1)
     call_command("pgqueue", "jobs", "explain", str(once))
     assert f"Still running at the shutdown timeout. {AT_MOST_ONCE_ADVICE}" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+@pools
+def test_job_in_fenced_block_at_shutdown_timeout_waits_for_its_lease(
+    harness: ProcessHarness, pool: str
+) -> None:
+    once, several = (enqueue(harness, "transactional", "hang", attempts) for attempts in (ONE, SEVERAL))
+    worker = start_worker(harness, pool, 2, "--shutdown-timeout", "0")
+    harness.wait_note("started", count=2)
+    worker.stop()
+    assert worker.wait() == 0
+    assert [get_result(harness, job) for job in (once, several)] == [Result("running", 1, 1, [])] * 2
+    harness.sql("UPDATE django_pgqueue_job SET lease_until = now()")
+    start_worker(harness, "threads", 1)
+    wait_until_all_finished(harness)
+    assert get_result(harness, once) == Result("failed", 1, 1, ["lease_expired"])
+    assert get_result(harness, several) == Result("done", 2, 2, ["lease_expired"])
 
 
 SLOW_IMPORT = """
