@@ -242,7 +242,8 @@ _DELAY = """CASE WHEN jsonb_typeof(j.payload -> 'delay') = 'number' AND j.state 
 UNBLOCK_DEPENDENTS = f"""
     WITH touched AS MATERIALIZED (
         SELECT unnest(%(children)s::bigint[]) AS id
-        UNION SELECT p.job_id FROM unnest(%(ids)s::bigint[]) AS finished (id) {JOIN_DEPENDENTS.format("finished")}
+        UNION SELECT unnest(ARRAY(
+            SELECT p.job_id FROM django_pgqueue_prerequisite AS p WHERE p.depends_on_id = ANY (%(ids)s::bigint[])))
     ), looked AS MATERIALIZED (
         SELECT id FROM touched ORDER BY id LIMIT %(limit)s
     ), waits AS MATERIALIZED (

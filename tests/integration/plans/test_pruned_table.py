@@ -81,8 +81,7 @@ def pruned_table(request, django_db_setup, django_db_blocker):
         for table in RELATED_TABLES:
             session.execute(f"DELETE FROM {table}; ANALYZE {table}")
         session.execute(
-            "DELETE FROM django_pgqueue_job WHERE id IN"
-            f" (SELECT id FROM django_pgqueue_job ORDER BY id LIMIT {PRUNED})"
+            f"DELETE FROM django_pgqueue_job WHERE id <= (SELECT max(id) - {request.param} FROM django_pgqueue_job)"
         )
         session.execute("ANALYZE django_pgqueue_job")
         session.execute(FILL_BACKLOG)
