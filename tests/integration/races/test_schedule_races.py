@@ -25,7 +25,10 @@ def report() -> None: ...
 @pytest.mark.slow
 def test_concurrent_schedulers_enqueue_one_job_per_occurrence() -> None:
     """The first worker sets the next occurrence while the second may still be processing the previous one."""
-    Schedule.objects.create(name="s", task=report.module_path, rule="every day")
+    # Otherwise, setting the first run time would count as handling the schedule.
+    Schedule.objects.create(
+        name="s", task=report.module_path, rule="every day", next_run_at="2999-01-01T00:00Z"
+    )
     schedulers = [Scheduler(using="default"), Scheduler(using="default")]
 
     def first(number: int) -> int:
