@@ -34,6 +34,8 @@ _FAMILIAR_QUERY_PARTS = (' from "', ' as "_check"', "django_pgqueue_")
 _SUSPICIOUS = re.compile(r";|\bset_config\b|\bpg_(?:try_)?advisory_lock|\bpg_settings\b|\sinto\s")
 # The pattern is slow on a long statement, so it runs only if one of these is present.
 _SUSPICIOUS_PARTS = (";", "set_config", "advisory_lock", "pg_settings", "into")
+# Enough to recognize a statement in an error message, without its values.
+_FIRST_WORDS = re.compile(r"[a-z]+(?: [a-z_.]+)?", re.IGNORECASE)
 
 
 def is_familiar_statement(statement: object) -> bool:
@@ -52,6 +54,17 @@ def is_familiar_statement(statement: object) -> bool:
 
 class SessionLost(OperationalError):
     """Raised instead of reconnecting, after a job has lost a session whose state it may rely on."""
+
+    @classmethod
+    def build(cls, alias: str, change: str, *, was_closed: bool = False) -> SessionLost:
+        """Return the error for the database `alias`. `change` is the `Session.change` of the lost session."""
+        event, remedy = (
+            ("closed", "Do not close it") if was_closed else ("lost", "Use only the ORM and SET LOCAL")
+        )
+        return cls(
+            f'The job {event} its connection to {alias!r} after it may have changed its session with "{change} ...". '
+            f"It cannot safely continue on a new connection. {remedy} to avoid this error."
+        )
 
 
 # The psycopg settings that a reset cannot undo. A connection on which a job has changed one is closed.
@@ -73,7 +86,8 @@ class Session:
         is_direct: Whether the connection reaches PostgreSQL without a pooler such as PgBouncer.
         opened_at: When the connection was opened, in `time.monotonic()` seconds.
         needs_reset: Whether the session may hold state that the next job must not see.
-        is_changed: Whether the session may hold state that a new connection would lack.
+        change: The first words of the statement after which the session may hold state that a new connection would
+            lack, or None.
         is_lost: Whether the worker has closed the connection, as it does if the connection stops working.
         is_used: Whether a statement has run since the slot last cleaned up.
     """
@@ -84,7 +98,8 @@ class Session:
         self._is_pooled = bool(connection.settings_dict["OPTIONS"].get("pool"))
         # The receivers of `connection_created` have already run, and a pool's next user may need other settings.
         self.needs_reset = self._is_pooled
-        self.is_changed = self.is_lost = self.is_used = False
+        self.change: str | None = None
+        self.is_lost = self.is_used = False
         self._has_tenants = has_tenants(connection)
         raw: RawConnection = connection.connection
         raw.cursor_factory = _build_watching_cursor(raw.cursor_factory, self)
@@ -95,15 +110,17 @@ class Session:
     def record_statement(self, statement: object) -> None:
         """Note a statement that is about to run."""
         self.is_used = True
-        if self.is_changed or is_familiar_statement(statement):
+        if self.change is not None or is_familiar_statement(statement):
             return
         self.needs_reset = True
         # django-tenants selects its schema again on a new connection.
-        self.is_changed = not (self._has_tenants and str(statement).startswith("SET search_path = "))
+        if not (self._has_tenants and str(statement).startswith("SET search_path = ")):
+            words = _FIRST_WORDS.search(statement) if isinstance(statement, str) else None
+            self.change = words[0] if words else "SQL"
 
     def record_completed_setup(self) -> None:
         """Note that Django has set up the session. It would do the same for a new one, so that is no change."""
-        self.is_changed = False
+        self.change = None
         self.needs_reset = self.needs_reset and self._is_pooled
 
     def can_be_reset(self, raw: RawConnection) -> bool:
@@ -121,7 +138,7 @@ class Session:
         while raw.pgconn.notifies():
             pass
         list(raw.notifies(timeout=0))
-        self.needs_reset = self.is_changed = False
+        self.needs_reset, self.change = False, None
 
 
 def has_tenants(connection: BaseDatabaseWrapper) -> bool:

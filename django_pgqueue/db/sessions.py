@@ -194,6 +194,8 @@ class ConnectionTracker:
         self._opened: WeakSet[BaseDatabaseWrapper] = WeakSet()
         self._is_abandoned = False
         self.is_used = False  # Whether the current job has used a connection.
+        # The `Session.change` of each changed session that the current job has closed, by database alias.
+        self.closed_changes: dict[str, str] = {}
 
     def add(self, connection: BaseDatabaseWrapper) -> None:
         """Start tracking a database connection that a job has opened.

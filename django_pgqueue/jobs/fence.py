@@ -76,6 +76,8 @@ def fenced_atomic(claimed_job: ClaimedJob, action: JobWriteKind) -> Iterator[int
 
     def begin_transaction() -> None:
         require_autocommit(connection)
+        if action != JobWriteKind.EFFECT:  # once() runs no task code in the block.
+            _require_original_session(claimed_job)
         stack.enter_context(fence)
 
     try:
@@ -204,6 +206,12 @@ def require_autocommit(connection: BaseDatabaseWrapper) -> None:
             f"Cannot commit the job's writes, because autocommit is off on {connection.alias!r}. Call "
             "transaction.set_autocommit(True), and use transaction.atomic() to group statements."
         )
+
+
+def _require_original_session(claimed_job: ClaimedJob) -> None:
+    tracker, alias = claimed_job.connections, claimed_job.using
+    if tracker is not None and alias in tracker.closed_changes:
+        raise SessionLost.build(alias, tracker.closed_changes[alias], was_closed=True)
 
 
 def require_no_transaction(connection: BaseDatabaseWrapper, operation: str, explanation: str) -> None:

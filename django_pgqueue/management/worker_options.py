@@ -106,7 +106,7 @@ def add_worker_arguments(parser: CommandParser) -> None:
         "--shutdown-timeout",
         default=constants.SHUTDOWN_TIMEOUT.default.total_seconds(),
         metavar="SECONDS",
-        help="Seconds to wait for running jobs at shutdown before releasing them (default: %(default)g).",
+        help="Seconds to wait for running jobs at shutdown before releasing or failing them (default: %(default)g).",
     )
 
     add = parser.add_argument_group("monitoring").add_argument

@@ -81,6 +81,7 @@ class ConnectionCleaner:
         if self._sessions.is_used or time.monotonic() >= self._close_idle_at:
             self.close_idle_connections()
         self._sessions.is_used = False
+        self._sessions.closed_changes.clear()
 
     @property
     def seconds_until_idle_timeout(self) -> float | None:
@@ -122,9 +123,10 @@ class PersistentConnection:
         self._target = _get_target(self._settings)
         self._has_tenants = has_tenants(wrapper)
         self._is_used = False  # By the current job.
-        # The latest psycopg connection and its session. These remain if the connection closes during a job.
-        self._raw: RawConnection | None = None
-        self._session: Session | None = None
+        self._kept_session: Session | None = None  # The session with which the current job started.
+        self._lost_change: str | None = (
+            None  # The `Session.change` of a session that the current job has lost.
+        )
         self._iterator_cursors: WeakSet[Any] = WeakSet()
         self.idle_since = time.monotonic()
         self._attach(wrapper)
@@ -142,28 +144,32 @@ class PersistentConnection:
     @property
     def _was_used(self) -> bool:
         # A job can run SQL on a kept psycopg connection without calling Django.
-        return self._is_used or (self._session is not None and self._session.is_used)
+        return self._is_used or (self._kept_session is not None and self._kept_session.is_used)
 
     def clean_up_after_job(self) -> None:
         """Keep, reset or close the connection, so that the next job is unaffected."""
         if self._was_used:
             self.idle_since = time.monotonic()
-        # The receivers that run after a reset must not cause a check.
-        self._is_used, self._session = True, None
+        self._is_used = True  # The receivers that run after a reset must not cause a check.
         try:
             is_clean = self._restore()
         except Exception:  # A job can break its connection in any way.
             is_clean = False
         if not is_clean:
             self._replace()
-        self._is_used, self._raw, self._session = False, self.wrapper.connection, get_session(self.wrapper)
-        if self._session is not None:
-            self._session.is_used = False
+        self._is_used, self._lost_change, self._kept_session = False, None, get_session(self.wrapper)
+        if self._kept_session is not None:
+            self._kept_session.is_used = False
 
     def _attach(self, wrapper: BaseDatabaseWrapper) -> None:
         self.wrapper = wrapper
+        if not self._settings["OPTIONS"].get("pool"):
+            # With these, close_old_connections() in a task replaces the connection only if it has stopped working.
+            wrapper.settings_dict.update(CONN_MAX_AGE=None, CONN_HEALTH_CHECKS=True)
         vars(wrapper).update(
-            ensure_connection=self._ensure_connection, chunked_cursor=self._open_iterator_cursor
+            ensure_connection=self._ensure_connection,
+            close=self._close,
+            chunked_cursor=self._open_iterator_cursor,
         )
 
     # During a job.
@@ -180,21 +186,25 @@ class PersistentConnection:
             self._connect()
 
     def _connect(self) -> None:
-        wrapper, raw, session = self.wrapper, self._raw, self._session
-        # A job that closes a working connection knows that its session is gone.
-        if raw is not None and session is not None and session.is_changed and (session.is_lost or raw.broken):
-            raise SessionLost(
-                f"The connection to the database {wrapper.alias!r} was lost after the job ran SQL that may have "
-                "changed its session, such as SET or a query that the ORM did not build. This attempt cannot safely "
-                "continue on a new connection. To let jobs reconnect, use only the ORM and SET LOCAL."
-            )
+        wrapper = self.wrapper
+        if self._lost_change is not None:
+            raise SessionLost.build(wrapper.alias, self._lost_change)
         type(wrapper).ensure_connection(wrapper)
-        self._raw, self._session = wrapper.connection, get_session(wrapper)
-        if self._session is not None:
-            self._session.record_completed_setup()
+        if (session := get_session(wrapper)) is not None:
+            session.record_completed_setup()
+
+    def _close(self) -> None:
+        """Close the connection, and remember if a changed session ends with it."""
+        wrapper = self.wrapper
+        if (session := get_session(wrapper)) is not None and session.change is not None:
+            if session.is_lost or wrapper.connection.broken:
+                self._lost_change = session.change
+            else:  # The job may reconnect, but not for a fenced block.
+                self._sessions.closed_changes[wrapper.alias] = session.change
+        type(wrapper).close(wrapper)
 
     def _check_kept_connection(self) -> None:
-        wrapper, raw, session = self.wrapper, self.wrapper.connection, self._session
+        wrapper, raw, session = self.wrapper, self.wrapper.connection, self._kept_session
         if session is None:  # The job is calling connect() itself.
             return
         # Detached, so that a timeout does not wait for the ping as it would for one of the job's queries.
@@ -209,8 +219,8 @@ class PersistentConnection:
                 force_close_connection(wrapper)
 
     def _is_still_usable(self, raw: RawConnection, session: Session) -> bool:
-        settings, now = self.wrapper.settings_dict, time.monotonic()
-        if _get_target(settings) != self._target or is_idle_connection_lost(raw):
+        settings, now = self._settings, time.monotonic()
+        if _get_target(self.wrapper.settings_dict) != self._target or is_idle_connection_lost(raw):
             return False
         age = now - session.opened_at
         if age >= (settings["CONN_MAX_AGE"] or inf) or (
@@ -271,7 +281,7 @@ class PersistentConnection:
                 settings[STALE_PID_KEY] = lost_pid
         fresh = connections[old.alias] = type(old)(settings, old.alias)
         prefer_last_primary(fresh)
-        del vars(old)["ensure_connection"], vars(old)["chunked_cursor"]
+        del vars(old)["ensure_connection"], vars(old)["close"], vars(old)["chunked_cursor"]
         self._iterator_cursors.clear()
         self._attach(fresh)
 

@@ -67,8 +67,8 @@ def changes_session(work: Callable[[], object]) -> bool:
         work()
         session = get_session(connection)
         assert session is not None
-        assert session.needs_reset == session.is_changed
-        return session.is_changed
+        assert session.needs_reset == (session.change is not None)
+        return session.needs_reset
 
     with configure_worker_connections(lease=timedelta(seconds=30), name="pgqueue test"):
         return bool(DatabaseThread(body).result())

@@ -453,6 +453,27 @@ def test_django_reconnects_during_job_only_if_session_is_unchanged(
     assert run(reconnect, change_and_reconnect, reconnect) == [False, None, False]
 
 
+def test_job_can_query_after_closing_its_changed_session(reuse_mode: str) -> None:
+    def reconnect() -> bool:
+        STATE_CHANGES["plain"]()
+        connection.close()
+        return Order.objects.exists()
+
+    assert run(reconnect) == [False]
+
+
+def test_close_old_connections_replaces_an_unchanged_session_that_the_server_has_closed(
+    reuse_mode: str,
+) -> None:
+    def reconnect() -> bool:
+        Order.objects.exists()
+        terminate_own_backend()
+        close_old_connections()
+        return Order.objects.exists()
+
+    assert run(reconnect) == [False]
+
+
 def test_session_that_is_lost_at_end_of_job_does_not_affect_next_job(reuse_mode: str) -> None:
     def change_and_disconnect() -> None:
         STATE_CHANGES["plain"]()

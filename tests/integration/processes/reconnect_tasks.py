@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 
 from asgiref.sync import sync_to_async
-from django.db import OperationalError, connection, transaction
+from django.db import OperationalError, close_old_connections, connection, transaction
 
 from django_pgqueue import JobContext, Middleware, RunningAttempt, task
 
@@ -115,8 +115,8 @@ def complete_after_django_reconnects(context: JobContext) -> None:
 
 
 @task(takes_context=True)
-def complete_after_closing_connection(context: JobContext) -> None:
-    connection.close()
+def complete_after_closing_connection(context: JobContext, only_if_old: bool) -> None:
+    close_old_connections() if only_if_old else connection.close()
     with context.complete():
         write(context)
 

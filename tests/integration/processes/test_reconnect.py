@@ -197,11 +197,16 @@ def test_changed_session_is_set_up_again_in_next_attempt(isolated_harness, tenan
 
 
 @pytest.mark.slow
-def test_job_may_close_its_changed_session_deliberately(isolated_harness, tenant_table):
-    start_worker(isolated_harness, tasks=SCHEMA_MIDDLEWARE)
-    assert_done_in_first_attempt(
-        isolated_harness, [enqueue(isolated_harness, "complete_after_closing_connection")]
-    )
+def test_closing_a_changed_session_never_commits_on_another(isolated_harness, tenant_table):
+    start_worker(isolated_harness, tasks=SCHEMA_MIDDLEWARE, database={"CONN_MAX_AGE": 0})
+    for only_if_old, state in [(False, "failed"), (True, "done")]:
+        isolated_harness.wait_state(
+            enqueue(isolated_harness, "complete_after_closing_connection", only_if_old), state
+        )
+    assert (isolated_harness.count("written"), isolated_harness.count("acme.written")) == (0, 1)
+    (failure,) = isolated_harness.sql("SELECT message FROM django_pgqueue_failure")
+    assert "closed its connection to 'default'" in failure["message"]
+    assert '"SET search_path ..."' in failure["message"]
 
 
 @pytest.mark.slow

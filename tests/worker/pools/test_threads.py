@@ -278,5 +278,6 @@ def test_timed_out_job_does_not_leak_idle_database_connection(harness: ProcessHa
     harness.wait_state(enqueue(harness, "ablock_forever", max_attempts=1), "failed")
     pid = harness.wait_state(harness.enqueue("ask"), "done")["result"]
     harness.wait_state(enqueue(harness, "sleep_too_long", max_attempts=1), "failed")
-    assert harness.wait_state(harness.enqueue("ask"), "done")["result"] == pid
+    # The thread that replaces the interrupted one has its own connection.
+    assert harness.wait_state(harness.enqueue("ask"), "done")["result"] != pid
     harness.wait(lambda: len(harness.sessions(worker, "job")) == 1, "no other connection is left")
