@@ -14,6 +14,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Mapping
+from functools import lru_cache
 from operator import attrgetter
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -25,6 +26,9 @@ from psycopg.sql import SQL, Composable, Identifier, Literal
 
 from .driver import RawConnection, execute_raw
 from .sql import OWN_STATEMENT
+
+# Jobs repeat a few statements, but the SQL of a bulk insert is too large to keep.
+MAX_CACHED_CHARS = 4000
 
 # These patterns match lowercase SQL.
 _FAMILIAR_COMMAND = re.compile(r"(?:insert|update|delete|savepoint|release|rollback to|notify|set local)\s")
@@ -42,6 +46,10 @@ def is_familiar_statement(statement: object) -> bool:
     """Return whether a statement only reads or writes rows, so that it leaves no state in the session."""
     if not isinstance(statement, str):
         return False
+    return (_is_familiar_sql if len(statement) > MAX_CACHED_CHARS else _is_familiar_cached_sql)(statement)
+
+
+def _is_familiar_sql(statement: str) -> bool:
     if OWN_STATEMENT in statement or statement == "SELECT 1":  # The second is Django's health check.
         return True
     text = statement.lower().strip("(; \t\r\n").replace("insert into", "insert ")
@@ -50,6 +58,9 @@ def is_familiar_statement(statement: object) -> bool:
     if text.startswith(("select", "with", "copy")):
         return any(map(text.__contains__, _FAMILIAR_QUERY_PARTS))
     return _FAMILIAR_COMMAND.match(text) is not None
+
+
+_is_familiar_cached_sql = lru_cache(maxsize=512)(_is_familiar_sql)
 
 
 class SessionLost(OperationalError):

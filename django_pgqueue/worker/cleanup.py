@@ -78,7 +78,9 @@ class ConnectionCleaner:
         for persistent in self._persistent.values():
             if self._sessions.is_used or persistent.may_be_affected:
                 persistent.clean_up_after_job()
-        if self._sessions.is_used or time.monotonic() >= self._close_idle_at:
+        # The deadline may be too early, because it is not moved each time that a connection is used.
+        may_keep_more = self._close_idle_at == inf or len(self._persistent) > MAX_IDLE_PER_SLOT
+        if (self._sessions.is_used and may_keep_more) or time.monotonic() >= self._close_idle_at:
             self.close_idle_connections()
         self._sessions.is_used = False
         self._sessions.closed_changes.clear()
