@@ -105,9 +105,8 @@ class ConnectionCleaner:
 
     def _close_other_connections(self) -> None:
         """Close the connections that are never kept, such as those to SQLite or to an alias that a job has added."""
-        for alias in (
-            self._persistent.keys() - connections.settings.keys()
-        ):  # A job has removed these aliases.
+        removed_aliases = self._persistent.keys() - connections.settings.keys()
+        for alias in removed_aliases:
             force_close_connection(self._persistent.pop(alias).wrapper)
         for wrapper in connections.all(initialized_only=True):
             if wrapper.alias not in self._persistent:
@@ -126,9 +125,8 @@ class PersistentConnection:
         self._has_tenants = has_tenants(wrapper)
         self._is_used = False  # By the current job.
         self._kept_session: Session | None = None  # The session with which the current job started.
-        self._lost_change: str | None = (
-            None  # The `Session.change` of a session that the current job has lost.
-        )
+        # The `Session.change` of a session that the current job has lost.
+        self._lost_change: str | None = None
         self._iterator_cursors: WeakSet[Any] = WeakSet()
         self.idle_since = time.monotonic()
         self._attach(wrapper)
@@ -277,7 +275,7 @@ class PersistentConnection:
         """Close the connection, and give the thread a new Django connection with the original settings."""
         close_leaked_atomic_blocks()
         old, settings = self.wrapper, _copy_settings(self._settings)
-        # The job, or a fenced block that lost its connection, may already have installed another one.
+        # The job may already have installed another one.
         for wrapper in {old, connections[old.alias]}:
             if (lost_pid := force_close_connection(wrapper)) is not None:
                 settings[STALE_PID_KEY] = lost_pid
