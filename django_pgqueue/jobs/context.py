@@ -431,9 +431,8 @@ def save_side_effect_result(claimed_job: ClaimedJob, key: str, value: Any) -> An
 
     try:
         retry_on_conflict(save_result)
-    except (
-        SessionLost
-    ):  # The side effect has happened, and saving its result needs none of the session's state.
+    except SessionLost:
+        # The side effect has happened, and saving its result needs none of the session's state.
         with use_temporary_connection(claimed_job.using):
             retry_on_conflict(save_result)
     return decode_result(text)

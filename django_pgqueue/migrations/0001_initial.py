@@ -793,7 +793,11 @@ class Migration(migrations.Migration):
                 "verbose_name_plural": "prerequisites",
                 "required_db_vendor": "postgresql",
                 "indexes": [
-                    models.Index(fields=["depends_on_id", "job_id"], name="pgqueue_prereq_depends_on")
+                    models.Index(
+                        condition=models.Q(("depends_on_id__isnull", False)),
+                        fields=["depends_on_id", "job_id"],
+                        name="pgqueue_prereq_depends_on",
+                    )
                 ],
             },
         ),

@@ -28,7 +28,14 @@ class Prerequisite(models.Model):
         required_db_vendor = "postgresql"
         verbose_name = _("prerequisite")
         verbose_name_plural = _("prerequisites")
-        indexes = [models.Index(fields=["depends_on_id", "job_id"], name="pgqueue_prereq_depends_on")]
+        indexes = [
+            # The condition is always true. It keeps a search by job_id alone from reading this whole index.
+            models.Index(
+                fields=["depends_on_id", "job_id"],
+                name="pgqueue_prereq_depends_on",
+                condition=models.Q(depends_on_id__isnull=False),
+            )
+        ]
 
     def __str__(self) -> str:
         return f"job {self.job_id} depends on job {self.depends_on_id}"

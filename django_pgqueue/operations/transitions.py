@@ -66,11 +66,12 @@ class JobOperation:
     params: Mapping[str, Any] = field(default_factory=dict)
 
 
+# IS TRUE keeps the planner on the primary key. With stale statistics, it might read the whole index of a state.
 _LOCK_JOBS = """MATERIALIZED (
         SELECT j.id, j.state AS was, j.task, j.unique_key, j.queue, j.priority,
                (j.unique_until_start IS NULL OR j.started_at IS NULL) AS counts
         FROM django_pgqueue_job AS j
-        WHERE j.id = ANY (%(ids)s::bigint[]) AND {may}
+        WHERE j.id = ANY (%(ids)s::bigint[]) AND ({may}) IS TRUE
         ORDER BY j.id FOR UPDATE {{wait}}
     )"""
 _INSERT_EVENTS = """INSERT INTO django_pgqueue_event
