@@ -432,7 +432,7 @@ def save_side_effect_result(claimed_job: ClaimedJob, key: str, value: Any) -> An
     try:
         retry_on_conflict(save_result)
     except SessionLost:
-        # The side effect has happened, and saving its result needs none of the session's state.
+        # Without a saved result, a retry would repeat the side effect. Saving it needs no settings of the lost session.
         with use_temporary_connection(claimed_job.using):
             retry_on_conflict(save_result)
     return decode_result(text)

@@ -108,7 +108,7 @@ class JobSupervisor:
                 job.end(build_cancelled_outcome(job))
             job.request_stop(StopReason.SHUTDOWN)
             if not job.has_started_function and self._pool.may_start_unnoticed(job):
-                # The pool ends the attempt once it knows whether the function has started.
+                # The pool kills the child process, and ends the attempt once it knows whether the task had started.
                 self._pool.terminate(job)
             else:
                 end_attempt_at_shutdown(job)

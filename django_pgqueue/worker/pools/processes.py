@@ -339,7 +339,7 @@ class ProcessPool:
             self._send_signals_here(self._unassigned_signals.popleft())
 
     def _has_signals_to_wait_for(self) -> bool:
-        # A busy child exits as soon as it is interrupted, whereas an idle child first finishes its signals.
+        # Stopping a busy child process would lose the Django signals that it has yet to send. An idle one sends them.
         with self._lock:
             return any(
                 self._unassigned_signals
