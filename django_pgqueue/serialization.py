@@ -77,6 +77,7 @@ def encode_normalized_payload(
     kwargs: dict[str, Any],
     *,
     max_bytes: int = MAX_ARGUMENT_BYTES.default,
+    sensitive: Sequence[str | int] = (),
     run_after: datetime | None = None,
     run_in: timedelta | None = None,
     using: dict[str, Any] | None = None,
@@ -84,9 +85,12 @@ def encode_normalized_payload(
 ) -> str:
     """Encode a job's payload as JSON, given arguments that `normalize_arguments()` has already validated.
 
-    Raise InvalidPayload if the JSON is larger than `max_bytes`.
+    `sensitive` lists the keyword names and the positions of the arguments that operators must not see. Raise
+    InvalidPayload if the JSON is larger than `max_bytes`.
     """
     payload: dict[str, Any] = {"args": args, "kwargs": kwargs}
+    if sensitive:
+        payload["sensitive"] = list(sensitive)
     # Results report the start time that was requested, but the job's run_after column changes with each
     # retry.
     if run_after is not None:
