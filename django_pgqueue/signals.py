@@ -35,6 +35,9 @@ job_failed = Signal()
 #: Sent in the worker's main process before it claims any job. Argument: `worker` (the worker's ID).
 worker_started = Signal()
 
+#: Sent in the worker's main process when SIGTERM or SIGINT starts its shutdown. Argument: `worker`.
+worker_stopping = Signal()
+
 #: Sent in the worker's main process after it has shut down. Argument: `worker`.
 worker_stopped = Signal()
 

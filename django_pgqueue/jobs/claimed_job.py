@@ -18,10 +18,11 @@ from datetime import datetime, timedelta
 from enum import Enum, auto
 from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
-from ..constants import FencingMode
+from ..constants import FailureKind, FencingMode
 from ..db.sessions import ConnectionTracker
 from ..exceptions import JobTimeout
 from ..retry import RetryPolicy
+from ..serialization import FormattedException
 from .lease import Lease, seconds_since_boot
 from .outcomes import AttemptOutcome
 from .progress import Progress
@@ -39,7 +40,7 @@ class Phase(Enum):
     FENCED = auto()  # The task is in a fence() or once() transaction, which has locked the job's row.
     COMPLETING = auto()  # The task is in a complete() transaction, which has locked the job's row.
     COMMITTING = auto()  # Either transaction is committing. An interruption would leave its result unknown.
-    COMMITTED = auto()  # complete() has committed, so the job is done. The rest of the task is running.
+    COMMITTED = auto()  # complete() has committed, so the job has finished. The rest of the task is running.
     ENDED = auto()  # The outcome is decided. A task that is still running has been abandoned.
 
 
@@ -60,6 +61,8 @@ class AttemptOptions:
         fencing: The fencing mode.
         timeout: The time limit in seconds, or None.
         timeout_grace: The seconds for which the task may clean up after its timeout.
+        soft_timeout_error: If set, the timeout raises this in a synchronous task instead of JobTimeout, and the task
+            may still succeed during the grace period.
         backoff: The task's retry policy. None means the backend's policy.
         no_retry_on: The exception classes that the task does not retry.
         extended_types: Whether the task's result may contain types such as UUID and Decimal.
@@ -69,6 +72,7 @@ class AttemptOptions:
     fencing: FencingMode = FencingMode.TOKEN
     timeout: float | None = None
     timeout_grace: float = 0.0
+    soft_timeout_error: type[Exception] | None = None
     backoff: RetryPolicy | None = None
     no_retry_on: tuple[type[BaseException], ...] = ()
     extended_types: bool = False
@@ -95,10 +99,11 @@ class LeaseValidity(NamedTuple):
 
 
 class CommittedResult(NamedTuple):
-    """What a task's `complete()` block has saved: the result as JSON text, and the finish time."""
+    """What a task's `complete()` block has saved: the result as JSON text, the finish time and any failure."""
 
     result: str | None
     finished_at: datetime | None
+    failure: tuple[FailureKind, FormattedException] | None = None
 
     def __repr__(self) -> str:
         """Omit the result, so that it does not appear in logs and tracebacks."""
@@ -284,7 +289,11 @@ class ClaimedJob:
     def build_committed_outcome(self) -> AttemptOutcome:
         """Return the outcome that the task's `complete()` block has already saved."""
         assert self.committed is not None
-        result, finished_at = self.committed
+        result, finished_at, failure = self.committed
+        if failure is not None:
+            kind, error = failure
+            outcome = AttemptOutcome.failed(self.lease, error, None, kind)
+            return outcome._replace(seconds=self.elapsed_seconds, finished_at=finished_at, is_logged=True)
         return AttemptOutcome(self.lease, self.elapsed_seconds, result, finished_at=finished_at)
 
     # Stopping.
@@ -328,8 +337,8 @@ class ClaimedJob:
         return JobTimeout(f"the job ran for longer than its timeout of {self.options.timeout:g} s")
 
     def raise_if_timed_out(self) -> None:
-        """Raise JobTimeout if the worker has told the attempt to stop because of its timeout."""
-        if self.stop_reason is StopReason.TIMEOUT:
+        """Raise JobTimeout if the worker has told the attempt to stop because of a timeout that is not soft."""
+        if self.stop_reason is StopReason.TIMEOUT and self.options.soft_timeout_error is None:
             raise self.build_timeout_error()
 
     # The validity of the lease. Times are in seconds since the host booted.

@@ -30,7 +30,7 @@ from django.utils.asyncio import async_unsafe
 from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 
-from ..constants import EventKind, FencingMode, JobWriteKind, Verdict
+from ..constants import EventKind, FailureKind, FencingMode, JobWriteKind, Verdict
 from ..db.connections import (
     force_close_connection,
     get_atomic_blocks,
@@ -50,7 +50,7 @@ from ..db.sessions import terminate_stale_db_session
 from ..exceptions import CrossDatabaseWrite, JobCancelled, LeaseLost, Snooze
 from ..log import log_extra, logger
 from ..models import Event
-from ..serialization import encode_result
+from ..serialization import FormattedException, encode_result, format_exception_as_text
 from .claimed_job import ClaimedJob, CommittedResult, Phase
 from .lease import Lease, LeaseKey, seconds_since_boot
 from .outcomes import AttemptOutcome
@@ -63,12 +63,14 @@ RECONNECT_INTERVAL_SECONDS = 0.5
 
 
 @contextmanager
-def fenced_atomic(claimed_job: ClaimedJob, action: JobWriteKind) -> Iterator[int]:
+def fenced_atomic(
+    claimed_job: ClaimedJob, action: JobWriteKind, *, allow_other_databases: bool = False
+) -> Iterator[int]:
     """Run a transaction that commits only if this worker still owns the job, and yield the transaction ID.
 
     The job's row is locked first, so other workers cannot claim the job. The lease is renewed before the
     commit if necessary. If the worker no longer owns the job, roll back, save a `Rejection` row and raise
-    LeaseLost.
+    LeaseLost. Writes to other databases raise CrossDatabaseWrite, unless `allow_other_databases` is true.
     """
     connection = connections[claimed_job.using]
     fence = FencedTransaction(claimed_job, connection, completes_job=action == JobWriteKind.COMPLETE)
@@ -83,7 +85,8 @@ def fenced_atomic(claimed_job: ClaimedJob, action: JobWriteKind) -> Iterator[int
     try:
         with stack:
             retry_while_database_unavailable(claimed_job, begin_transaction)
-            stack.enter_context(forbid_cross_database_writes(claimed_job.using))
+            if not allow_other_databases:
+                stack.enter_context(forbid_cross_database_writes(claimed_job.using))
             yield fence.transaction_id
             fence.begin_commit()
             # complete() compares the transaction ID in its UPDATE, and once() runs no task code in the block.
@@ -133,10 +136,24 @@ class Completion:
 
     def __init__(self, result: Any = None) -> None:
         self.result = result
+        self.failure: tuple[FailureKind, FormattedException] | None = None
+
+    def record_handled_failure(self, error: BaseException) -> None:
+        """Commit the block's writes, but fail the job permanently with `error`, or cancel it for JobCancelled.
+
+        This is for integrations that report failures themselves. The worker does not log the failure, and does not
+        enqueue the job's `on_failure` callback.
+
+        :meta private:
+        """
+        kind = FailureKind.CANCELLED if isinstance(error, JobCancelled) else FailureKind.ERROR
+        self.failure = kind, format_exception_as_text(error)
 
 
 @contextmanager
-def atomic_with_job_completion(claimed_job: ClaimedJob, result: Any = None) -> Iterator[Completion]:
+def atomic_with_job_completion(
+    claimed_job: ClaimedJob, result: Any = None, *, allow_other_databases: bool = False
+) -> Iterator[Completion]:
     """Commit the task's writes and mark the job as done together, if this worker still owns the job.
 
     If the reply to COMMIT is lost, the job's row shows whether the transaction committed. Raise RuntimeError inside
@@ -152,7 +169,7 @@ def atomic_with_job_completion(claimed_job: ClaimedJob, result: Any = None) -> I
 
     def mark_completed() -> None:
         if outcome is not None:
-            claimed_job.record_completion(CommittedResult(outcome.result, finished_at))
+            claimed_job.record_completion(CommittedResult(outcome.result, finished_at, completion.failure))
 
     claimed_job.raise_if_timed_out()
     if claimed_job.phase is Phase.COMPLETING:
@@ -167,7 +184,9 @@ def atomic_with_job_completion(claimed_job: ClaimedJob, result: Any = None) -> I
         "block, or use fence() inside other transactions",
     )
     try:
-        with fenced_atomic(claimed_job, JobWriteKind.COMPLETE) as transaction_id:
+        with fenced_atomic(
+            claimed_job, JobWriteKind.COMPLETE, allow_other_databases=allow_other_databases
+        ) as transaction_id:
             # Register this callback first, so that the completion is recorded even if a task's callback
             # raises.
             connection.on_commit(mark_completed)
@@ -179,9 +198,12 @@ def atomic_with_job_completion(claimed_job: ClaimedJob, result: Any = None) -> I
             lease = claimed_job.lease
             if lease.is_strict:  # Expiry was checked when the row was locked, and the lock is still held.
                 lease = lease._replace(fencing=FencingMode.TOKEN)
-            outcome = AttemptOutcome.done(
-                lease, encode_result(completion.result, extended_types=claimed_job.options.extended_types)
-            )
+            if completion.failure is None:
+                text = encode_result(completion.result, extended_types=claimed_job.options.extended_types)
+                outcome = AttemptOutcome.done(lease, text)
+            else:  # The payload is left out, because it holds the failure callback.
+                kind, failure = completion.failure
+                outcome = AttemptOutcome.failed(lease._replace(payload="{}"), failure, None, kind)
             if claimed_job.unsaved_progress is not None:
                 outcome = outcome._replace(progress=claimed_job.unsaved_progress)
             accepted = store.complete_job(outcome, connection, transaction_id)
@@ -189,10 +211,9 @@ def atomic_with_job_completion(claimed_job: ClaimedJob, result: Any = None) -> I
                 raise TransactionEndedByTask
             ((_, finished_at),) = accepted.values()
     except (OperationalError, InterfaceError) as error:
-        is_commit_unknown = outcome is not None and not (
-            was_in_atomic_block or claimed_job.committed or is_transaction_conflict(error)
-        )
-        if not is_commit_unknown or not pid or not _was_completion_committed(claimed_job, pid):
+        if outcome is None or was_in_atomic_block or claimed_job.committed or is_transaction_conflict(error):
+            raise
+        if not pid or not _was_completion_committed(claimed_job, outcome.action, pid):
             raise
         mark_completed()
     finally:
@@ -249,8 +270,8 @@ def _make_lease_lost_error(lease: Lease, verdict: str = "") -> LeaseLost:
     return LeaseLost(lease.job_id, lease.generation, verdict)
 
 
-def _was_completion_committed(claimed_job: ClaimedJob, pid: int) -> bool:
-    """Return whether the job was marked as done, after the connection was lost during COMMIT.
+def _was_completion_committed(claimed_job: ClaimedJob, action: JobWriteKind, pid: int) -> bool:
+    """Return whether the job's completion was saved, after the connection was lost during COMMIT.
 
     The job's row is read once the old PostgreSQL server process `pid` has exited. Retry while the database is
     unavailable, and return False if the worker stops waiting for the job.
@@ -260,7 +281,7 @@ def _was_completion_committed(claimed_job: ClaimedJob, pid: int) -> bool:
         try:
             with replace_lost_connection(claimed_job.using, pid):
                 (rejection,) = diagnose_failed_job_updates(
-                    [claimed_job.lease], JobWriteKind.COMPLETE, using=claimed_job.using
+                    [claimed_job.lease], action, using=claimed_job.using
                 )
         except (OperationalError, InterfaceError):
             threading.Event().wait(RECONNECT_INTERVAL_SECONDS)
@@ -595,7 +616,7 @@ def _wait_before_retry(claimed_job: ClaimedJob, error: Exception) -> None:
     # until it is reclaimed.
     if claimed_job.validity.is_lost:
         raise _make_lease_lost_error(claimed_job.lease) from error
-    if claimed_job.is_overdue:
+    if claimed_job.is_overdue and claimed_job.options.soft_timeout_error is None:
         raise claimed_job.build_timeout_error() from error
     if stopping.is_set():
         raise Snooze(timedelta(0)) from error

@@ -21,7 +21,7 @@ from ..db.sql import OWN_STATEMENT
 from ..models import Effect, Job, Prerequisite
 from ..models.querysets import ClockTimestamp
 from .claimed_job import ClaimedJob
-from .finish import AcceptedWrites
+from .finish import AcceptedWrites, save_outcomes
 from .lease import Lease, from_epoch_microseconds
 from .outcomes import AttemptOutcome
 from .progress import save_progress
@@ -177,11 +177,15 @@ COMPLETE_LOCKED_JOB = """
 def complete_job(
     outcome: AttemptOutcome, connection: BaseDatabaseWrapper, transaction_id: int
 ) -> AcceptedWrites:
-    """Mark a job as done in the transaction that locked its row.
+    """Mark a job as done, or save its failure, in the transaction that locked its row.
 
     Return an empty result if the worker no longer owns the job, or if the transaction `transaction_id` has
     ended. The caller must then roll back.
     """
+    if outcome.state != State.DONE:
+        if get_transaction_id(connection) != transaction_id:
+            return {}
+        return save_outcomes([outcome], using=connection.alias, wait=True)
     lease = outcome.lease
     if outcome.progress is not None:  # Progress can be saved only while the job is running.
         save_progress([(lease, outcome.progress)], using=connection.alias)

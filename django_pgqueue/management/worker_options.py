@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from ..conf import (
     parse_backend_options,
 )
 from ..db.routing import get_backend_databases
+from ..tasks.registry import task_providers
 from ..worker.options import Address, PoolKind, WorkerSettings, generate_worker_id
 from ..worker.pools.spawn import get_process_memory_mb
 from .base import (
@@ -56,13 +58,11 @@ def add_worker_arguments(parser: CommandParser) -> None:
     add(
         "-c",
         "--concurrency",
-        default=constants.CONCURRENCY.default,
         metavar="N",
-        help="The number of jobs to run concurrently (default: %(default)s).",
+        help=f"The number of jobs to run concurrently (default: {constants.CONCURRENCY.default}).",
     )
     add(
         "--pool",
-        default=PoolKind.THREADS,
         metavar="|".join(PoolKind),
         help="Run jobs in threads or in child processes (default: threads).",
     )
@@ -104,9 +104,9 @@ def add_worker_arguments(parser: CommandParser) -> None:
     )
     add(
         "--shutdown-timeout",
-        default=constants.SHUTDOWN_TIMEOUT.default.total_seconds(),
         metavar="SECONDS",
-        help="Seconds to wait for running jobs at shutdown before releasing or failing them (default: %(default)g).",
+        help="Seconds to wait for running jobs at shutdown before releasing or failing them"
+        f" (default: {constants.SHUTDOWN_TIMEOUT.default.total_seconds():g}).",
     )
 
     add = parser.add_argument_group("monitoring").add_argument
@@ -140,7 +140,6 @@ def build_worker_settings(options: dict[str, Any]) -> WorkerSettings:
     max_tasks = None
     if options["max_tasks"] is not None:
         max_tasks = parse_integer("--max-tasks", options["max_tasks"], constants.MAX_TASKS)
-    pool = _parse_pool_option(options["pool"])
     queues, excluded = _select_queues(backend, using, options)
     return WorkerSettings(
         using=using,
@@ -149,23 +148,40 @@ def build_worker_settings(options: dict[str, Any]) -> WorkerSettings:
         id=generate_worker_id(_parse_worker_name(options["worker_id"])),
         queues=queues,
         excluded=excluded,
-        concurrency=parse_integer("--concurrency", options["concurrency"], constants.CONCURRENCY),
         prefetch=parse_integer("--prefetch", options["prefetch"], constants.PREFETCH),
-        pool=pool,
         lease=lease,
         interval=interval,
-        shutdown_timeout=parse_seconds(
-            "--shutdown-timeout", options["shutdown_timeout"], constants.SHUTDOWN_TIMEOUT
-        ),
         batch=options["batch"],
         listen=backend_options.listen and not options["no_listen"],
         max_tasks=max_tasks,
-        max_memory=_parse_max_memory(options["max_memory"]),
-        max_tasks_per_child=_parse_max_tasks_per_child(options["max_tasks_per_child"], pool),
         health_port=parse_host_and_port("--health-port", options["health_port"]),
         health_file=_parse_health_file(options["health_file"]),
         metrics_port=_parse_metrics_port(options["metrics_port"]),
+        **_parse_pool_settings(options),
     )
+
+
+def _parse_pool_settings(options: dict[str, Any]) -> dict[str, Any]:
+    """Return the `WorkerSettings` fields whose defaults an integration can change."""
+    fields = {
+        name: value for each in task_providers.values() for name, value in each.get_worker_defaults().items()
+    }
+    if options["pool"] is not None:
+        fields["pool"] = _parse_pool_option(options["pool"])
+    pool = fields.get("pool", PoolKind.THREADS)
+    if pool != PoolKind.PROCESSES:  # The default limits are meant for child processes.
+        fields |= {"max_memory": None, "max_tasks_per_child": None}
+    parsers: dict[str, Callable[[Any], object]] = {
+        "concurrency": lambda value: parse_integer("--concurrency", value, constants.CONCURRENCY),
+        "shutdown_timeout": lambda value: parse_seconds(
+            "--shutdown-timeout", value, constants.SHUTDOWN_TIMEOUT
+        ),
+        "max_memory": _parse_max_memory,
+        "max_tasks_per_child": lambda value: _parse_max_tasks_per_child(value, pool),
+    }
+    return fields | {
+        name: parse(options[name]) for name, parse in parsers.items() if options[name] is not None
+    }
 
 
 def get_queues_missing_from_settings(settings: WorkerSettings) -> list[str]:
@@ -217,9 +233,7 @@ def _parse_pool_option(value: str) -> PoolKind:
         raise usage_error(f"--pool must be threads or processes, got {value!r}.") from None
 
 
-def _parse_max_memory(value: str | None) -> int | None:
-    if value is None:
-        return None
+def _parse_max_memory(value: str) -> int:
     limit, current_usage = parse_integer("--max-memory", value, constants.MAX_MEMORY), get_process_memory_mb()
     if limit <= current_usage:  # The worker would be restarted in an endless loop.
         raise usage_error(
@@ -228,9 +242,7 @@ def _parse_max_memory(value: str | None) -> int | None:
     return limit
 
 
-def _parse_max_tasks_per_child(value: str | None, pool: PoolKind) -> int | None:
-    if value is None:
-        return None
+def _parse_max_tasks_per_child(value: str, pool: PoolKind) -> int:
     limit = parse_integer("--max-tasks-per-child", value, constants.MAX_TASKS)
     if pool != PoolKind.PROCESSES:
         raise usage_error(

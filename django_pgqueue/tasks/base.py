@@ -67,6 +67,7 @@ from .workflows import Step
 if TYPE_CHECKING:
     from ..jobs.context import JobContext
     from ..jobs.direct_call import DirectCallContext
+    from ..jobs.lease import Lease
     from ..jobs.results import EnqueuedMany, JobResult
 
 P = ParamSpec("P")
@@ -188,6 +189,13 @@ class PgTask(Task, Generic[P, R_co]):
             and self.rate is None
             and self.expires is None
         )
+
+    def get_execution_overrides(self, lease: Lease) -> dict[str, Any]:
+        """Return the lease, backoff and timeout options in which a claimed job differs from this task.
+
+        :meta private:
+        """
+        return decode_execution_option_overrides(lease.payload)
 
     def using(
         self,
@@ -653,21 +661,11 @@ def encode_option_overrides(task: Any) -> dict[str, Any] | None:
     return {name: value for name, value in encoded.items() if value is not None} or None
 
 
-def may_have_option_overrides(payload: str) -> bool:
-    """Return whether a job's JSON payload might contain options set with `task.using()`.
-
-    This is a substring search, which is much faster than parsing the JSON.
-    """
-    return '"using"' in payload
-
-
 def decode_execution_option_overrides(payload: str) -> dict[str, Any]:
     """Read the lease, backoff and timeout options that `task.using()` set for a job from its JSON payload."""
-    return (
-        decode_option_overrides(load_json_lenient(payload), WORKER_OVERRIDES)
-        if may_have_option_overrides(payload)
-        else {}
-    )
+    if '"using"' not in payload:  # A substring search is much faster than parsing the JSON.
+        return {}
+    return decode_option_overrides(load_json_lenient(payload), WORKER_OVERRIDES)
 
 
 def decode_option_overrides(payload: object, names: Sequence[str] = JOB_OVERRIDES) -> dict[str, Any]:

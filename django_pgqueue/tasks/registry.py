@@ -1,18 +1,17 @@
 """Resolve the path stored in a job or schedule to its task, for workers, results and checks.
 
 The lookup avoids importing modules that cannot contain a task. The former paths of renamed tasks are
-registered with `@task(aliases=[...])`.
+registered with `@task(aliases=[...])`. A path of the form `prefix:name` belongs to a `TaskProvider`.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping
 from importlib import import_module
 from traceback import extract_tb
 from types import ModuleType
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 from django.apps import apps
 from django.db import DatabaseError
@@ -28,12 +27,41 @@ from ..serialization import get_raw_exception_attribute
 _ALIASES: dict[str, str] = {}
 
 
+class TaskProvider(Protocol):
+    """An integration whose tasks are in another library's registry. Their paths have the form `prefix:name`."""
+
+    def import_tasks(self) -> None:
+        """Import the modules that declare the tasks. Each worker process calls this when it starts."""
+
+    def find_task(self, name: str) -> Task:
+        """Return the task with this name, or raise ImportError. The name is untrusted and must not be imported."""
+
+    def get_task_names(self) -> Iterable[str]:
+        """Return the names of the tasks, for the worker's banner."""
+
+    def get_worker_defaults(self) -> Mapping[str, Any]:
+        """Return the `WorkerSettings` fields to use if the corresponding options of `runworker` are omitted."""
+
+
+# The providers by prefix. An integration adds its provider in `AppConfig.ready()`.
+task_providers: dict[str, TaskProvider] = {}
+
+
+def is_task_path(path: str) -> bool:
+    """Return whether the text could be a task's path in some process, which may have other providers."""
+    prefix, separator, _ = path.partition(":")
+    return prefix.isidentifier() if separator else is_dotted_path(path)
+
+
 def find_task(path: str) -> Task:
     """Import and return the task with this dotted path or alias.
 
     Raise ImportError if it does not exist, or TypeError if the object is not a task. Errors raised while
     importing its module propagate.
     """
+    prefix, separator, name = path.partition(":")
+    if separator and prefix in task_providers:
+        return task_providers[prefix].find_task(name)
     try:
         return _import_task(path)
     except INTERRUPTIONS:
@@ -48,18 +76,10 @@ def find_task(path: str) -> Task:
 
 
 def _import_task(path: str) -> Task:
-    candidate = _unwrap_task(import_from_trusted_module(path))
+    candidate = import_from_trusted_module(path)
     if not is_task(candidate):
         raise TypeError(f"{path} is a {type(candidate).__name__}, not a task; was @task removed?")
     return candidate
-
-
-def _unwrap_task(value: Any) -> Any:
-    """Return the django_pgqueue task inside a wrapper, such as a Celery-style task.
-
-    A wrapper is an object whose class defines `native_task`. Other values are returned unchanged.
-    """
-    return value.native_task if hasattr(type(value), "native_task") else value
 
 
 def import_from_trusted_module(path: str) -> Any:
@@ -150,13 +170,10 @@ def get_imported_task_paths() -> list[str]:
     """Return the sorted paths of the tasks in those modules of the project that are already imported."""
     modules = get_imported_project_modules().values()
     values = [value for module in modules for value in getattr(module, "__dict__", {}).copy().values()]
-    paths = set()
-    for value in values:
-        with suppress(InvalidTask):  # A wrapper may create its task on first use.
-            task = _unwrap_task(value)
-            # isinstance() would evaluate lazy objects, such as `default_storage`.
-            if issubclass(type(task), cast(type, Task)):
-                paths.add(task.module_path)
+    # isinstance() would evaluate lazy objects, such as `default_storage`.
+    paths = {value.module_path for value in values if issubclass(type(value), cast(type, Task))}
+    for prefix, provider in task_providers.items():
+        paths.update(f"{prefix}:{name}" for name in provider.get_task_names())
     return sorted(paths)
 
 
@@ -174,7 +191,7 @@ def find_imported_task(path: str) -> Task | None:
         module_name, _, name = (task_path or "").rpartition(".")
         module = sys.modules.get(module_name)
         if module is not None and not getattr(module.__spec__, "_initializing", False):
-            candidate = _unwrap_task(getattr(module, name, None))
+            candidate = getattr(module, name, None)
             if is_task(candidate):
                 return candidate
     return None

@@ -135,7 +135,8 @@ def run_claimed_job(executor: JobExecutor, claimed_job: ClaimedJob) -> AttemptOu
     if outcome is not None:
         if outcome.cause is not None and not issubclass(type(outcome.cause), _TASK_EXCEPTIONS):
             raise outcome.cause
-        if claimed_job.is_overdue and not isinstance(outcome.cause, JobTimeout):
+        is_hard = claimed_job.options.soft_timeout_error is None
+        if claimed_job.is_overdue and is_hard and not isinstance(outcome.cause, JobTimeout):
             outcome = build_timeout_outcome(claimed_job, executor.backend)
     claimed_job.end(outcome)
     return claimed_job.outcome

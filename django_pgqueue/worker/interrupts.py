@@ -49,6 +49,15 @@ def interrupt_timed_out_job(job: ClaimedJob) -> None:
             ).start()
 
 
+def prevent_interruption(job: ClaimedJob) -> None:
+    """Keep a timeout from interrupting the rest of the job's task. The job can still be terminated.
+
+    Only the job's own thread may call this.
+    """
+    if (scope := _open_scopes.get(job)) is not None:
+        scope.close()
+
+
 def raise_in_thread(thread: threading.Thread, error: type[BaseException]) -> None:
     """Raise an exception in another thread when that thread next runs Python code."""
     ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident or 0), ctypes.py_object(error))
@@ -111,7 +120,8 @@ class InterruptScope:
     """A context manager around the call of a task, which is the code that a timeout interrupts.
 
     After a timeout, the block raises JobTimeout even if the task returned or raised a different exception.
-    Only `Retry` passes through, so that the task can choose when its next attempt starts.
+    Only `Retry` passes through, so that the task can choose when its next attempt starts. A soft timeout only
+    interrupts the task, and does not change what the block raises.
 
     Args:
         job: The running job.
@@ -134,7 +144,7 @@ class InterruptScope:
         if self._uses_signal:
             self._previous_handler = signal.signal(TIMEOUT_SIGNAL, self._handle_signal)
         _open_scopes[self._job] = self
-        if self._job.is_stopped_by_timeout:
+        if self._job.is_stopped_by_timeout and self._job.options.soft_timeout_error is None:
             # The job timed out before it could be interrupted. __exit__() undoes the setup and raises JobTimeout.
             self.__exit__(None, None, None)
 
@@ -144,13 +154,17 @@ class InterruptScope:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        with self._lock:
-            self._is_open = False
+        self.close()
         _open_scopes.pop(self._job, None)
         if self._uses_signal:
             signal.signal(TIMEOUT_SIGNAL, self._previous_handler or signal.SIG_DFL)
         if exc_type not in (JobTimeout, Retry) and self._job.committed is None:
             self._job.raise_if_timed_out()
+
+    def close(self) -> None:
+        """Wait for any interruption that is in progress, and prevent later ones."""
+        with self._lock:
+            self._is_open = False
 
     def interrupt_after_timeout(self) -> None:
         """Wait until the task can be interrupted safely, then interrupt it and cancel its queries."""
@@ -192,10 +206,10 @@ class InterruptScope:
 
         return InjectedTimeout
 
-    def _prepare_timeout_error(self) -> JobTimeout:
-        """Discard this thread's interrupted database queries, and return the JobTimeout to raise in the job."""
+    def _prepare_timeout_error(self) -> Exception:
+        """Discard this thread's interrupted database queries, and return the exception to raise in the job."""
         with self._lock:
             for connection in connections.all(initialized_only=True):
                 if connection.vendor == "postgresql" and connection.connection is not None:
                     discard_running_query(connection.connection)
-        return self._job.build_timeout_error()
+        return (self._job.options.soft_timeout_error or self._job.build_timeout_error)()

@@ -17,7 +17,7 @@ from ..db.routing import use_database
 from ..log import enable_line_buffering
 from ..models import Worker
 from ..signals import send_signal, worker_process_started, worker_process_stopped
-from ..tasks.registry import discover_tasks
+from ..tasks.registry import discover_tasks, task_providers
 from ..tasks.schedules import get_declared_schedules
 from .event_loops import SharedEventLoop, call_and_clear_leaked_loop
 
@@ -37,6 +37,8 @@ def import_project(*, modules: Sequence[str] = (), log_errors: bool = True) -> N
     discover_tasks(log_errors=log_errors)
     get_declared_schedules()  # Imports the tasks that the SCHEDULES option names.
     _import_modules(modules)
+    for provider in task_providers.values():
+        provider.import_tasks()
 
 
 def _import_modules(names: Sequence[str]) -> None:

@@ -37,8 +37,8 @@ from ..log import escape_unprintable, log_extra, logger
 from ..models import Event, Failure, Job
 from ..models.querysets import ClockTimestamp
 from ..tasks.arguments import check_task_arguments
-from ..tasks.base import PgTask, decode_execution_option_overrides, may_have_option_overrides
-from ..tasks.registry import describe_import_error, find_task, is_dotted_path
+from ..tasks.base import PgTask
+from ..tasks.registry import describe_import_error, find_task, is_task_path
 
 # Import failures are cached, so that a broken module is not executed again for every job.
 IMPORT_RETRY_SECONDS = 5.0
@@ -98,14 +98,14 @@ class TaskLoader:
 
     def get_options(self, loaded: LoadedTask, lease: Lease) -> AttemptOptions:
         """Return the options of one job's attempt, including those that were set with `using()`."""
-        if not (may_have_option_overrides(lease.payload) and isinstance(loaded.task, PgTask)):
-            return loaded.options
-        overrides = decode_execution_option_overrides(lease.payload)
-        return self._combine_options(copy_task_unvalidated(loaded.task, **overrides))
+        task = loaded.task
+        if isinstance(task, PgTask) and (overrides := task.get_execution_overrides(lease)):
+            return self._combine_options(copy_task_unvalidated(task, **overrides))
+        return loaded.options
 
     def _import_task(self, path: str) -> Task:
         # The column can contain any text, and no worker can import an invalid path.
-        if not is_dotted_path(path):
+        if not is_task_path(path):
             raise ImportError(f"{path!r} is not a valid task path")
         cause, failed_at = self._import_failures.get(path, (None, 0.0))
         if cause is None or time.monotonic() >= failed_at + IMPORT_RETRY_SECONDS:
@@ -151,6 +151,7 @@ class TaskLoader:
             timeout_grace=(backend.timeout_grace if grace is None else grace).total_seconds()
             if timeout
             else 0.0,
+            soft_timeout_error=getattr(task, "soft_timeout_error", None),
             backoff=getattr(task, "backoff", None),
             no_retry_on=getattr(task, "no_retry_on", ()),
             extended_types=getattr(task, "extended_types", False),

@@ -14,7 +14,7 @@ from functools import partial
 
 from django.db import DatabaseError
 
-from ..constants import State
+from ..constants import SHUTDOWN_TIMEOUT, State
 from ..db.errors import first_line_of_error, is_lock_timeout, is_transaction_conflict
 from ..db.readiness import find_database_problem
 from ..jobs.claimed_job import ClaimedJob
@@ -102,9 +102,9 @@ class WorkerLoop:
         self._poll = PollBackoff(settings.interval.total_seconds())
         self._outage = OutageTracker()
 
-        self._graceful_shutdown = GracefulShutdown(
-            settings.shutdown_timeout.total_seconds(), registry=registry
-        )
+        # Without a shutdown timeout, the default still limits saving the last outcomes and stopping after a crash.
+        timeout = SHUTDOWN_TIMEOUT.default if settings.shutdown_timeout is None else settings.shutdown_timeout
+        self._graceful_shutdown = GracefulShutdown(timeout.total_seconds(), registry=registry)
         self._batch_exit = BatchModeExitCheck(
             using=using,
             selector=self._claimer.selector,

@@ -20,11 +20,12 @@ from typing import Any
 
 from django.db import connections
 
+from .. import models
 from ..db.routing import SELECTED_DATABASE
 from ..db.sessions import configure_worker_connections
 from ..jobs.claimed_job import ClaimedJob
 from ..log import get_console_log_levels, log_extra, logger
-from ..signals import SIGNAL_DISPATCHER, worker_started, worker_stopped
+from ..signals import SIGNAL_DISPATCHER, send_signal, worker_started, worker_stopped, worker_stopping
 from ..tasks.registry import get_imported_project_modules
 from .event_loops import SharedEventLoop
 from .executor import JobExecutor
@@ -172,7 +173,10 @@ class Worker:
 
         Jobs that are still running at the shutdown timeout are returned to the queue.
         """
-        self._loop.stop()
+        if self.settings.shutdown_timeout is None:
+            self._loop.stop_without_timeout()
+        else:
+            self._loop.stop()
 
     @property
     def startup_error(self) -> str | None:
@@ -309,7 +313,7 @@ class Worker:
                 extra=log_extra("worker_crashed"),
             )
             self._has_failed = True
-            self.stop()
+            self._loop.stop()
 
     def _supervise_threads(self, loop_finished: threading.Event, os_signals: ShutdownSignalHandler) -> None:
         stop_requested = False
@@ -320,9 +324,13 @@ class Worker:
                 stop_requested = True
                 os_signals.sleep_to_ignore_duplicate_signals()
                 self.stop()  # Before logging, which blocks if the log's pipe is full.
+                self._reporter.send(
+                    partial(send_signal, worker_stopping, models.Worker, worker=self.settings.id)
+                )
+                timeout = self.settings.shutdown_timeout
                 logger.info(
-                    "Stopping: waiting up to %s for running jobs. Send a second signal to exit immediately.",
-                    self.settings.shutdown_timeout,
+                    "Stopping: waiting %s for running jobs. Send a second signal to exit immediately.",
+                    "without a time limit" if timeout is None else f"up to {timeout}",
                     extra=log_extra("stopping"),
                 )
             self._exit_on_second_signal(os_signals)

@@ -59,7 +59,7 @@ class WorkerSettings:
     pool: PoolKind = PoolKind.THREADS
     lease: timedelta = constants.LEASE.default
     interval: timedelta = constants.POLL_INTERVAL.default
-    shutdown_timeout: timedelta = constants.SHUTDOWN_TIMEOUT.default
+    shutdown_timeout: timedelta | None = constants.SHUTDOWN_TIMEOUT.default  # None waits for every job.
     batch: bool = False
     listen: bool = True
     retry_tracebacks: bool = False  # Whether to log the traceback of a failure that will be retried.

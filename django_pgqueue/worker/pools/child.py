@@ -265,10 +265,11 @@ class ChildJobRunner:
 
 def _remove_project_code(options: AttemptOptions) -> AttemptOptions:
     """Return the options without the project's functions and exception classes, which the parent must not import."""
-    if options.backoff is None and not options.no_retry_on:
+    if options.backoff is None and options.soft_timeout_error is None and not options.no_retry_on:
         return options
     return replace(
         options,
+        soft_timeout_error=None,
         backoff=remove_callables_from_retry_policy(options.backoff, PARENT_REPORTED_ERRORS),
         no_retry_on=tuple(kind for kind in PARENT_REPORTED_ERRORS if issubclass(kind, options.no_retry_on)),
     )
