@@ -124,11 +124,7 @@ def _build_task_result(write_result: OutcomeSaveResult) -> TaskResult:
         outcome.lease,
         status=TaskResultStatus.SUCCESSFUL if write_result.state == State.DONE else TaskResultStatus.FAILED,
         value=decode_result(outcome.result),
-        errors=[
-            JobError(
-                exception_class_path=error.exception_class, traceback=error.traceback, message=error.message
-            )
-        ]
+        errors=[JobError(exception_class_path=error.exception_class, traceback=error.traceback)]
         if error
         else [],
         finished_at=write_result.finished_at,

@@ -254,15 +254,14 @@ def _get_queue_backend(alias: str) -> PgQueueBackend:
     return backend_class(alias, {})
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class JobError(TaskError):  # type: ignore[misc]  # the stubs omit frozen=True
+class JobError(TaskError):
     """The error of a failed attempt, as listed in a task result's `errors`.
 
     The exception's dotted path comes from the database and is not trusted. Unlike Django's TaskError, this
     class therefore imports only modules that TASK_MODULES allows.
     """
 
-    message: str = ""  # The exception as a string, without its class or traceback.
+    __slots__ = ()
 
     @property
     def exception_class(self) -> type[BaseException]:
@@ -319,7 +318,6 @@ def task_result_from_job(
             JobError(
                 exception_class_path=failure.exception_class or "django_pgqueue.exceptions.LeaseLost",
                 traceback=failure.traceback or failure.message,
-                message=failure.message,
             )
             for failure in failures
         ],

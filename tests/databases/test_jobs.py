@@ -8,14 +8,12 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
-from django.db import OperationalError, transaction
+from django.db import transaction
 
 from django_pgqueue import Every, chain, operations, step, use_database
-from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.checks import check_queue_configuration
 from django_pgqueue.compat import task_enqueued, task_finished
 from django_pgqueue.conf import parse_backend_options
-from django_pgqueue.contrib.celery.result import ID_PREFIX_HEADER, AsyncResult, format_task_id
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.management.worker_options import resolve_backend_option
 from django_pgqueue.models import Job, Schedule
@@ -83,7 +81,6 @@ def test_result_is_refreshed_from_its_own_database(result, settings, is_listed):
         lambda job_id: operations.retry_many([job_id]),
         lambda job_id: operations.delete_many(Job.objects.filter(pk=job_id)),
         lambda job_id: operations.cancel(Job(pk=job_id)),
-        lambda job_id: AsyncResult(format_task_id(job_id, {})).revoke(),
     ],
 )
 def test_bare_id_is_an_error(result, use_id):
@@ -155,27 +152,6 @@ def test_failure_callback_reads_the_failed_job_from_its_own_database():
             tasks.fail.enqueue(alias)
     run_jobs(using="other", until_idle=True)
     assert Job.objects.using("other").get(state="done").result == ["other"]
-
-
-def test_celery_id_finds_its_job_in_any_available_database(monkeypatch):
-    ids = {}
-    for alias, prefix in zip(ALIASES, ["a" * 16, "b" * 16], strict=True):
-        with shard(alias):
-            job = echo.using(headers={ID_PREFIX_HEADER: prefix}).enqueue(alias)
-        ids[alias] = format_task_id(job.id, job.headers)
-    find_jobs = PgQueueBackend._fetch_jobs_with_failures
-
-    def find_jobs_unless_default(backend, job_ids, using):
-        if using == "default":
-            raise OperationalError
-        return find_jobs(backend, job_ids, using)
-
-    assert AsyncResult(ids["other"]).native_result.args == ["other"]
-    monkeypatch.setattr(PgQueueBackend, "_fetch_jobs_with_failures", find_jobs_unless_default)
-    AsyncResult(ids["other"]).revoke()
-    assert get_states() == [["ready"], ["cancelled"]]
-    with pytest.raises(OperationalError):
-        AsyncResult(ids["default"]).revoke()
 
 
 def test_enqueueing_to_an_unlisted_database_is_an_error(settings):

@@ -52,6 +52,11 @@ def test_external_module_is_imported_only_if_in_task_modules(import_marker: Path
     )
 
 
+def test_error_resolves_the_does_not_exist_class_of_a_model() -> None:
+    error = JobError(exception_class_path=f"{Job.__module__}.Job.DoesNotExist", traceback="")
+    assert error.exception_class is Job.DoesNotExist
+
+
 @pytest.mark.django_db
 def test_job_result_does_not_import_external_module(import_marker: Path) -> None:
     job = Job.objects.create(task="foreign_jobs.send")
