@@ -42,6 +42,7 @@ from .tasks.arguments import (
 from .tasks.base import PgTask, check_import_path, encode_option_overrides, validate_task_options
 from .tasks.limits import get_limit_rule
 from .tasks.middleware import EnqueueCall, build_headers, get_middleware, has_middleware
+from .tasks.sensitive import find_sensitive_arguments
 
 if TYPE_CHECKING:
     from .jobs.bulk import BulkInsertResult
@@ -186,7 +187,8 @@ class PgQueueBackend(BaseTaskBackend):
                 args: Sequence[Any], kwargs: Mapping[str, Any]
             ) -> EnqueueRequest:
                 args, kwargs = normalize_task_arguments(task, args, kwargs)
-                payload = encode_normalized_payload(args, kwargs, **payload_options)
+                sensitive = find_sensitive_arguments(task, args, kwargs)
+                payload = encode_normalized_payload(args, kwargs, sensitive=sensitive, **payload_options)
                 return request._replace(
                     payload=payload, **get_unique_key_limit_and_expiry_fields(task, args, kwargs)
                 )
@@ -198,14 +200,13 @@ class PgQueueBackend(BaseTaskBackend):
                 find_jobs,
             )
         else:
-            ids = self._bulk_insert_jobs(
-                request,
-                _convert_bulk_enqueue_arguments(
-                    calls,
-                    partial(encode_payload, extended_types=allows_extended_types(task), **payload_options),
-                ),
-                using,
-            )
+            payload_options["extended_types"] = allows_extended_types(task)
+
+            def encode_call(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+                sensitive = find_sensitive_arguments(task, args, kwargs)
+                return encode_payload(args, kwargs, sensitive=sensitive, **payload_options)
+
+            ids = self._bulk_insert_jobs(request, _convert_bulk_enqueue_arguments(calls, encode_call), using)
             results = EnqueuedMany(ids, (), find_jobs)
         send_task_enqueued(type(self), results.new())
         return results
@@ -287,9 +288,11 @@ class PgQueueBackend(BaseTaskBackend):
 
         The caller must already have validated the task and normalized the arguments.
         """
-        request = self._build_base_enqueue_request(
-            task, encode_normalized_payload(args, kwargs, **self._get_payload_options(task))
+        sensitive = find_sensitive_arguments(task, args, kwargs)
+        payload = encode_normalized_payload(
+            args, kwargs, sensitive=sensitive, **self._get_payload_options(task)
         )
+        request = self._build_base_enqueue_request(task, payload)
         if isinstance(task, PgTask) and not task.has_no_unique_key_limit_expiry_or_headers:
             return request._replace(**get_unique_key_limit_and_expiry_fields(task, args, kwargs))
         return request

@@ -147,6 +147,11 @@ def build_unique_or_limit_key(
     return _validate_unique_or_limit_key(key, option, task)
 
 
+def get_placeholder_names(template: str) -> list[str]:
+    """Return the names of the arguments that a template such as "order-{order_id}" uses."""
+    return _PLACEHOLDER.findall(template)
+
+
 def check_key_template(option: str, rule: object, task: Task) -> None:
     """Raise InvalidTask if a template such as "order-{order_id}" names a parameter that the task lacks."""
     if not isinstance(rule, str):
@@ -190,7 +195,7 @@ def _fill_key_template(rule: str, task: Task, args: Sequence[Any], kwargs: Mappi
     Raise KeyError if a placeholder names no argument. Other text in braces, such as JSON, is left unchanged.
     Raise TypeError if the arguments cannot be matched to parameter names, as when a decorator changes them.
     """
-    names = set(_PLACEHOLDER.findall(rule)).intersection(_get_parameter_names(task.func, task.takes_context))
+    names = set(get_placeholder_names(rule)).intersection(_get_parameter_names(task.func, task.takes_context))
     values: dict[str, Any] = {}
     outer_positional: list[str] = []
     for func, parameters in _get_parameters_of_wrapped_functions(task.func, task.takes_context).items():

@@ -62,6 +62,7 @@ from .limits import Limit, Rate, check_concurrency_and_rate, register_shared_lim
 from .middleware import MiddlewareEntry, validate_middleware
 from .registry import register_aliases, validate_aliases
 from .schedules import Cron, Every, normalize_schedules, register_schedules
+from .sensitive import check_sensitive_arguments, validate_sensitive_arguments
 from .workflows import Step
 
 if TYPE_CHECKING:
@@ -140,6 +141,7 @@ class PgTask(Task, Generic[P, R_co]):
     schedule: tuple[Cron | Every, ...] = ()
     middleware: tuple[MiddlewareEntry, ...] = field(default=(), hash=False)
     on_failure: Task | None = None
+    sensitive_arguments: tuple[str, ...] = ()
     overridden: tuple[str, ...] = ()
     extended_types: bool = False
 
@@ -151,6 +153,9 @@ class PgTask(Task, Generic[P, R_co]):
         Task.__post_init__(self)
         if self.run_in is not None and not self.get_backend().supports_defer:
             raise InvalidTask("Backend does not support run_after.")
+        if self.sensitive_arguments:
+            limit_key = self.limit.key if isinstance(self.limit, Limit) else self.limit
+            check_sensitive_arguments(self, unique_key=self.unique_key, limit=limit_key)
 
     def __reduce__(self) -> Any:
         """Pickle the task as its import path and the options that `using()` changed.
@@ -503,8 +508,8 @@ def task(
         takes_context: Whether to pass a `JobContext` as the first argument, which must be named `context`.
         **options: Any of `max_attempts`, `backoff`, `no_retry_on`, `timeout`, `timeout_grace`, `lease`,
             `fencing`, `transactional`, `aliases`, `limit`, `concurrency`, `rate`, `unique_key`, `unique_until`,
-            `on_duplicate`, `expires`, `schedule`, `middleware` and `on_failure`. Durations are `timedelta`
-            objects. See :doc:`/reference/settings` for each option.
+            `on_duplicate`, `expires`, `schedule`, `middleware`, `on_failure` and `sensitive_arguments`.
+            Durations are `timedelta` objects. See :doc:`/reference/settings` for each option.
 
     Returns:
         A `PgTask`, or a decorator that creates one if `function` is omitted.
@@ -529,6 +534,8 @@ def task(
         options["aliases"] = validate_aliases(options["aliases"])
     if "middleware" in options:
         options["middleware"] = validate_middleware(options["middleware"])
+    if "sensitive_arguments" in options:
+        options["sensitive_arguments"] = validate_sensitive_arguments(options["sensitive_arguments"])
     if "schedule" in options:
         options["schedule"] = normalize_schedules(options["schedule"])
 
@@ -622,6 +629,8 @@ class TaskOptions(TypedDict, total=False):
     middleware: Sequence[MiddlewareEntry]
     #: A task to enqueue with the job's ID, as a string, if the job fails permanently.
     on_failure: Task | None
+    #: The names of the parameters whose values the admin and the commands hide.
+    sensitive_arguments: Sequence[str]
 
 
 class TaskDecorator(Protocol):

@@ -33,6 +33,7 @@ from ..constants import (
 from ..serialization import sanitize_text, to_tagged_json
 from .arguments import check_task_arguments, normalize_task_arguments
 from .registry import find_task
+from .sensitive import find_sensitive_arguments
 
 _DAY = timedelta(days=1)
 _SECOND = timedelta(seconds=1)
@@ -147,13 +148,15 @@ class ScheduleDeclaration:
     queue: str = ""
     backend: str = DEFAULT_TASK_BACKEND_ALIAS
     all_databases: bool = False
+    sensitive: tuple[str | int, ...] = ()
 
     @property
     def field_values(self) -> dict[str, Any]:
         """The values of the `Schedule` model's fields that this declaration specifies, by field name."""
+        sensitive = {"sensitive": list(self.sensitive)} if self.sensitive else {}
         return {
             "task": self.task,
-            "arguments": to_tagged_json({"args": self.args, "kwargs": self.kwargs}),
+            "arguments": to_tagged_json({"args": self.args, "kwargs": self.kwargs, **sensitive}),
             "queue": self.queue,
             "rule": self.rule,
             "time_zone": self.time_zone,
@@ -331,6 +334,7 @@ def _build_schedule_declaration(
         queue,
         task.backend,
         schedule.all_databases,
+        tuple(find_sensitive_arguments(task, args, kwargs)),
     )
 
 

@@ -26,6 +26,7 @@ from ...serialization import encode_normalized_payload
 from ...tasks.arguments import build_unique_or_limit_key, normalize_task_arguments
 from ...tasks.base import PgTask
 from ...tasks.middleware import build_headers
+from ...tasks.sensitive import find_sensitive_arguments
 from ..worker import InlineWorker
 from .injection import FaultInjector, InjectionPoint, SimulatedCrash, intercept_lease_checks
 
@@ -95,7 +96,12 @@ class IdempotencyTestJob:
         """
         request = EnqueueRequest(
             task=self.task.module_path,
-            payload=encode_normalized_payload(self._args, self._kwargs, max_bytes=MAX_ARGUMENT_BYTES.maximum),
+            payload=encode_normalized_payload(
+                self._args,
+                self._kwargs,
+                max_bytes=MAX_ARGUMENT_BYTES.maximum,
+                sensitive=find_sensitive_arguments(self.task, self._args, self._kwargs),
+            ),
             queue=self.task.queue_name,
             priority=0,
             max_attempts=MAX_ATTEMPTS,  # An injected crash must never use up the last attempt.
