@@ -76,7 +76,7 @@ def select_jobs(options: dict[str, Any], default_states: Sequence[State], *, usi
         # An unset shell variable must not select every task.
         if not (task.strip() and is_valid_postgres_text(task)):
             raise usage_error(f"--task must be a dotted path or its last components, got {task!r}.")
-        jobs = jobs.filter(Q(task=task) | Q(task__endswith=f".{task}"))
+        jobs = jobs.filter(Q(task=task) | Q(task__endswith=f".{task}") | Q(task__endswith=f":{task}"))
     if options["older_than"] is not None:
         jobs = jobs.filter(enqueued_at__lt=Now() - parse_duration("--older-than", options["older_than"]))
     if (key := options["unique_key"]) is not None:
