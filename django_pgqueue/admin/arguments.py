@@ -4,13 +4,26 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Any
 
-from django.db.models import Case, Func, IntegerField, TextField, When
-from django.db.models.functions import Cast, Length
-from django.db.models.lookups import LessThanOrEqual
+from django.db.models import Case, DateTimeField, Func, IntegerField, TextField, When
+from django.db.models.functions import Cast, Coalesce, Length, Now
+from django.db.models.lookups import LessThan, LessThanOrEqual
 
+from ..models.payloads import HideSensitiveArguments
+from ..redaction import hide_sensitive_arguments
 from .display import parse_json, truncate
+
+
+class JsonTextIfShort(Func):
+    """A JSON expression as text, or NULL if it exceeds `max_size` characters. It is evaluated only once."""
+
+    output_field = TextField()
+    template = """(
+        SELECT content FROM (SELECT %(expressions)s::text OFFSET 0) AS converted (content)
+        WHERE length(content) <= %(max_size)d
+    )"""
 
 
 def build_payload_text_expression(max_size: int) -> Case:
@@ -25,6 +38,24 @@ def build_payload_text_expression(max_size: int) -> Case:
     return Case(When(LessThanOrEqual(stored_size, max_size), then=text_if_short))
 
 
+def build_listed_payload_expression(max_size: int, time_limit: timedelta) -> Coalesce:
+    """Like `build_payload_text_expression()`, but also read a payload that is short without its sensitive values.
+
+    PostgreSQL must read a whole payload to remove those values. It stops doing so, and returns NULL for the
+    remaining large payloads, once the statement has run for `time_limit`.
+    """
+    text = JsonTextIfShort(HideSensitiveArguments("payload"), max_size=max_size)
+    text_if_sensitive = Case(When(payload__has_key="sensitive", then=text))
+    has_time = LessThan(Func(function="clock_timestamp", output_field=DateTimeField()), Now() + time_limit)
+    return Coalesce(build_payload_text_expression(max_size), Case(When(has_time, then=text_if_sensitive)))
+
+
+def parse_json_and_hide_sensitive_arguments(text: str) -> Any:
+    """Parse stored JSON for display. Use this before `redact()`, so that an override never sees a sensitive value."""
+    value = parse_json(text)
+    return hide_sensitive_arguments(value) if '"sensitive"' in text else value
+
+
 def format_arguments(
     payload_text: str, redact: Callable[[Any], Any], *, max_value_chars: int = sys.maxsize
 ) -> str:
@@ -34,7 +65,7 @@ def format_arguments(
     search finds text that contains quotes or backslashes.
     """
     try:
-        match redact(parse_json(payload_text)):
+        match redact(parse_json_and_hide_sensitive_arguments(payload_text)):
             case {"args": list(args), "kwargs": dict(kwargs)}:
                 parts = [truncate(format_value(value), max_value_chars) for value in args]
                 for name, value in kwargs.items():

@@ -21,11 +21,11 @@ from django.utils.http import urlencode
 from ..constants import parse_row_id
 from ..db.routing import get_queue_database
 from ..models import Job
+from ..redaction import redact_secrets
 from . import display
 from .changelist import BoundedChangeList, JobListIndexScan
 from .databases import DATABASE_PARAM, PRESERVED_FILTERS_PARAM, get_page_database, with_selected_database
 from .display import admin_url
-from .redaction import redact_secrets
 
 if TYPE_CHECKING:  # ModelAdmin is not subscriptable at runtime.
     ModelAdmin = admin.ModelAdmin[Model]
@@ -87,6 +87,7 @@ class ReadOnlyAdmin(ModelAdmin):
         By default, this hides passwords in URLs and the values of keys that look sensitive, such as
         "password" or "token". Override it to hide more. The arguments and headers of a job's failure
         callback are also passed to this method separately, so a value can be redacted more than once.
+        A task's `sensitive_arguments` are already hidden when this method is called.
 
         Args:
             value: The parsed JSON value. Arguments have the form `{"args": [...], "kwargs": {...}}`.

@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 
 from django.contrib import admin
 from django.db import connections
-from django.db.models import Case, TextField, Value, When
+from django.db.models import F, TextField
 from django.db.models.functions import Cast, Length
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
@@ -25,6 +25,7 @@ from ..db.routing import get_queue_database
 from ..db.sql import HOLDS_UNIQUE_KEY
 from ..formatting import format_duration
 from ..models import Job
+from ..models.payloads import HideSensitiveArguments
 from ..monitoring.explain import JobHistory, get_dependents, get_job_history
 from ..monitoring.history import (
     MAX_HISTORY_ROWS,
@@ -34,11 +35,11 @@ from ..monitoring.history import (
     format_timestamp,
 )
 from ..monitoring.workflows import StageProgress, get_workflow_progress
+from ..redaction import redact_nested_calls
 from . import actions, display
-from .arguments import format_value
+from .arguments import JsonTextIfShort, format_value, parse_json_and_hide_sensitive_arguments
 from .changelist import format_number
 from .display import EMPTY_VALUE, admin_url, render_link, truncate
-from .redaction import redact_nested_calls
 
 # JSON up to this size is displayed, possibly truncated. Larger values can only be downloaded.
 MAX_DISPLAY_BYTES = 1024 * 1024
@@ -152,7 +153,7 @@ def get_job_json_for_download(job_id: int, column: str, *, redact: Callable[[Any
     text = (
         Job.objects.using(get_queue_database())
         .filter(pk=job_id)
-        .annotate(text=Cast(column, TextField()))
+        .annotate(text=Cast(_select_json(column), TextField()))
         .values_list("text", flat=True)
         .first()
     )
@@ -161,13 +162,15 @@ def get_job_json_for_download(job_id: int, column: str, *, redact: Callable[[Any
 
 def _build_json_size_and_text_annotations() -> dict[str, Any]:
     """Return annotations for each JSON column's size, and for its text if small enough to display."""
+    annotations: dict[str, Any] = {}
+    for column in JSON_COLUMNS:
+        annotations[f"{column}_size"] = Length(Cast(_select_json(column), TextField()))
+        annotations[f"{column}_text"] = JsonTextIfShort(_select_json(column), max_size=MAX_DISPLAY_BYTES)
+    return annotations
 
-    def select_json_text_if_small(column: str) -> Case:
-        when_small = When(**{f"{column}_size__lte": MAX_DISPLAY_BYTES}, then=Cast(column, TextField()))
-        return Case(when_small, default=Value(""), output_field=TextField())
 
-    sizes = {f"{column}_size": Length(Cast(column, TextField())) for column in JSON_COLUMNS}
-    return {**sizes, **{f"{column}_text": select_json_text_if_small(column) for column in JSON_COLUMNS}}
+def _select_json(column: str) -> F | HideSensitiveArguments:
+    return HideSensitiveArguments(column) if column == "payload" else F(column)
 
 
 def _build_json_section(job: Any, column: str, title: str, redact: Callable[[Any], Any]) -> JobJsonSection:
@@ -201,7 +204,7 @@ def _format_payload(payload: Any) -> str:
 
 def _format_redacted_json(text: str, redact: Callable[[Any], Any], formatter: Callable[[Any], str]) -> str:
     try:
-        return formatter(redact(redact_nested_calls(display.parse_json(text), redact)))
+        return formatter(redact(redact_nested_calls(parse_json_and_hide_sensitive_arguments(text), redact)))
     except RecursionError:
         return _("This value is too deeply nested to display.")
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import wraps
 from typing import Any
 
@@ -32,6 +33,8 @@ from .search import JobSearch, JobSearchResult
 
 # A payload must be read completely to be redacted, so the list omits larger ones.
 MAX_LISTED_PAYLOAD_CHARS = 64_000
+# How long one page may spend on removing large sensitive arguments, so that it can list the other arguments.
+LARGE_PAYLOAD_TIME_LIMIT = timedelta(seconds=2)
 MAX_ARGUMENT_CHARS = 60
 MAX_LINE_CHARS = 200
 # The tabs count the newest jobs, and older unfinished or failed jobs up to a limit for each partial index.

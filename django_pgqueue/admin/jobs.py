@@ -28,7 +28,7 @@ from ..models.querysets import count_subquery
 from ..monitoring.history import LastArrayItem
 from . import actions as admin_actions
 from . import display, job_detail, job_list
-from .arguments import build_payload_text_expression
+from .arguments import build_listed_payload_expression
 from .base import ReadOnlyAdmin
 from .changelist import JobListIndexScan, get_job_list_index_scans
 from .filters import (
@@ -170,7 +170,9 @@ class JobAdmin(ReadOnlyAdmin):
         Failures and rejections are read, through their indexes on the job ID, only if the user can view them.
         """
         queryset = queryset.annotate(
-            payload_text=build_payload_text_expression(job_list.MAX_LISTED_PAYLOAD_CHARS)
+            payload_text=build_listed_payload_expression(
+                job_list.MAX_LISTED_PAYLOAD_CHARS, job_list.LARGE_PAYLOAD_TIME_LIMIT
+            )
         )
         if display.current_user_can_view("failure"):
             queryset = queryset.annotate(last_error=job_list.build_last_error_expression())

@@ -28,8 +28,11 @@ from ..operations.schedules import (
     save_schedule_changes,
     validate_schedule_task,
 )
-from ..serialization import normalize_arguments
+from ..redaction import hide_sensitive_arguments
+from ..serialization import get_payload_arguments, normalize_arguments
+from ..tasks.registry import find_task_or_none
 from ..tasks.schedules import parse_schedule
+from ..tasks.sensitive import find_sensitive_arguments
 from . import confirmation, display
 from .base import ChangeTrackingModelForm, ReadOnlyAdmin
 from .filters import ChoiceFilter
@@ -132,6 +135,8 @@ class ScheduleForm(ChangeTrackingModelForm):
                 validate_schedule_task(Schedule(**{name: data[name] for name in ("name", *job_fields)}))
             except ValueError as error:
                 self.add_error(None, str(error))
+            else:
+                data["arguments"] = _mark_sensitive_arguments(data["task"], data["arguments"])
         return data
 
     def validate_unique(self) -> None:
@@ -234,7 +239,8 @@ class ScheduleAdmin(ReadOnlyAdmin):
     @admin.display(description=gettext_lazy("arguments"))
     def redacted_arguments(self, schedule: Any) -> str:
         """Show the schedule's arguments with secrets hidden by `redact()`."""
-        arguments = display.parse_json(display.format_json(schedule.arguments))  # Removes type tags.
+        arguments = hide_sensitive_arguments(_mark_sensitive_arguments(schedule.task, schedule.arguments))
+        arguments = display.parse_json(display.format_json(arguments))  # Removes type tags.
         text = display.format_json(self.redact(arguments))
         return format_html('<pre class="pgqueue-pre" dir="ltr">{}</pre>', text)
 
@@ -270,7 +276,11 @@ class ScheduleAdmin(ReadOnlyAdmin):
         """Return the schedule with its status attached, or None if it does not exist."""
         schedule = super().get_object(request, object_id, from_field)
         # The schedule can be deleted or renamed between the two queries.
-        return next(iter(attach_status_to_schedules([schedule] if schedule else [])), None)
+        schedule = next(iter(attach_status_to_schedules([schedule] if schedule else [])), None)
+        if schedule is not None:  # Decide this now, because an invalid form changes the instance.
+            arguments = _mark_sensitive_arguments(schedule.task, schedule.arguments)
+            schedule.has_sensitive_arguments = isinstance(arguments, dict) and "sensitive" in arguments
+        return schedule
 
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
         """Create the schedule, or save only its changed fields to preserve concurrent updates by workers."""
@@ -354,7 +364,20 @@ class ScheduleAdmin(ReadOnlyAdmin):
             return MANUAL_SCHEDULE_FIELDS
         if not self.has_change_permission(request, obj):
             return ()
-        return MANUAL_SCHEDULE_FIELDS if obj.declared is None else ALWAYS_EDITABLE_FIELDS
+        if obj.declared is not None:
+            return ALWAYS_EDITABLE_FIELDS
+        if obj.has_sensitive_arguments:  # The form would show them, and so would the jobs of another task.
+            return ("name", "rule", "time_zone", *ALWAYS_EDITABLE_FIELDS)
+        return MANUAL_SCHEDULE_FIELDS
+
+
+def _mark_sensitive_arguments(task_path: str, arguments: Any) -> Any:
+    """Return a schedule's arguments with a "sensitive" key, as in a job's payload, if its task declares any.
+
+    Arguments that are already marked stay marked, even if this process cannot import the task.
+    """
+    sensitive = find_sensitive_arguments(find_task_or_none(task_path), *get_payload_arguments(arguments))
+    return {**arguments, "sensitive": sensitive} if sensitive else arguments
 
 
 def preview_schedule_rule(rule: str, time_zone: str) -> dict[str, Any]:

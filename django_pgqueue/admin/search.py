@@ -25,6 +25,7 @@ from psycopg.errors import QueryCanceled
 from ..db.connections import atomic_with_statement_timeout
 from ..db.errors import get_sqlstate
 from ..models import Failure, Job
+from ..models.payloads import HideSensitiveArguments
 from .arguments import build_payload_text_expression, format_arguments
 
 # One statement applies the list filters to at most this many rows, so a rare filter still makes progress.
@@ -124,7 +125,9 @@ class JobSearch:
 
     def _fetch_payload_text(self, job_id: int) -> str:
         job = Job.objects.using(self._jobs.db).filter(pk=job_id)
-        return job.values_list(Cast("payload", TextField()), flat=True).first() or "{}"
+        return (
+            job.values_list(Cast(HideSensitiveArguments("payload"), TextField()), flat=True).first() or "{}"
+        )
 
     def _find_jobs_with_matching_error(self, lowest_id: int, highest_id: int, word: str) -> set[int]:
         if not self._include_errors:

@@ -12,8 +12,8 @@ from django.db.models.expressions import RawSQL
 from django.test import Client
 
 from django_pgqueue.admin import JobAdmin, changelist, job_list, search
-from django_pgqueue.admin.redaction import REDACTED, redact_secrets
 from django_pgqueue.models import Failure, Job
+from django_pgqueue.redaction import REDACTED, redact_secrets
 from django_pgqueue.serialization import to_tagged_json
 from tests.admin.conftest import JOBS
 from tests.admin.helpers import capture_queries, get_page_text, get_row_cells

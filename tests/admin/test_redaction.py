@@ -7,8 +7,8 @@ import pytest
 from django.contrib import admin
 from django.test import Client
 
-from django_pgqueue.admin.redaction import REDACTED, is_secret, redact_secrets
 from django_pgqueue.models import Schedule
+from django_pgqueue.redaction import REDACTED, is_secret, redact_secrets
 
 SECRET_NAMES = """
 password passwd db_pass userPassword PASSWORDS pwd passphrase api_key apiKey X-API-Key APIKey apikey

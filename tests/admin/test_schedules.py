@@ -26,6 +26,10 @@ pytestmark = pytest.mark.django_db
 def clean(days: int = 30, password: str = "") -> None: ...
 
 
+@task(sensitive_arguments=["phrase"])
+def unlock(vault: str, phrase: str) -> None: ...
+
+
 def create_schedule(name: str = "nightly", **columns: Any) -> Schedule:
     data = {"name": name, "task": f"{__name__}.clean", "rule": "0 3 * * *", "time_zone": "Europe/Berlin"}
     return Schedule.objects.create(**{**data, **columns})
@@ -263,3 +267,28 @@ def test_view_only_user_cannot_preview_schedule_run_times(
     text = superuser_client.get(f"{SCHEDULES}add/").content.decode()
     assert f'data-pgqueue-preview="{url}"' in text
     assert "django_pgqueue/schedule.js" in text
+
+
+@pytest.mark.parametrize(
+    ("task_path", "marker"), [(unlock.module_path, {}), ("gone.tasks.unlock", {"sensitive": [1]})]
+)
+def test_sensitive_arguments_are_hidden_and_read_only(
+    superuser_client: Client, task_path: str, marker: dict[str, Any]
+) -> None:
+    arguments = {"args": ["main-vault", "hunter2"], "kwargs": {}, **marker}
+    schedule = create_schedule(task=task_path, arguments=arguments)
+    url = get_schedule_url(schedule)
+    page = superuser_client.get(url).content.decode()
+    assert "main-vault" in page and "hunter2" not in page
+    data = build_form_data(superuser_client, url, task=clean.module_path, rule="0 4 * * *")
+    assert superuser_client.post(url, data).status_code == 302
+    schedule.refresh_from_db()
+    assert (schedule.task, schedule.arguments, schedule.rule) == (task_path, arguments, "0 4 * * *")
+
+
+def test_new_schedule_records_its_sensitive_arguments(superuser_client: Client) -> None:
+    url = f"{SCHEDULES}add/"
+    fields = {"name": "open", "task": unlock.module_path, "rule": "0 4 * * *"}
+    data = build_form_data(superuser_client, url, **fields, arguments='{"args": ["main", "hunter2"]}')
+    assert superuser_client.post(url, data).status_code == 302
+    assert Schedule.objects.get(name="open").arguments["sensitive"] == [1]

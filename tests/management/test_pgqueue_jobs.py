@@ -49,6 +49,30 @@ def test_list_prints_table_and_hides_payload_by_default() -> None:
     assert data["payload"]["args"] == ["secret"]
 
 
+@pytest.mark.parametrize("options", [(), ("--json",)])
+def test_list_hides_sensitive_arguments_and_likely_secrets(options: tuple[str, ...]) -> None:
+    callback = {"payload": {"args": [""], "kwargs": {"body": "hunter2"}, "sensitive": ["body"]}}
+    kwargs = {"body": "hunter2", "password": "hunter2", "to": "ada"}
+    payload = {
+        "args": ["hunter2", "grace"],
+        "kwargs": kwargs,
+        "sensitive": [0, "body"],
+        "on_failure": callback,
+    }
+    new_job(payload=payload, headers={"token": "hunter2", "tenant": "acme"})
+    output = run_command("list", "--payload", *options)
+    assert "hunter2" not in output
+    assert all(text in output for text in ("ada", "grace", "acme", "********"))
+
+
+@pytest.mark.parametrize("name", ["other:shop.tasks.send", "shop.tasks.send", "tasks.send", "send"])
+def test_task_filter_matches_a_path_with_a_prefix(name: str) -> None:
+    job_id = new_job(task="other:shop.tasks.send")
+    new_job(task="other:workshop.subtasks.resend")
+    assert [job["id"] for job in json.loads(run_command("list", "--task", name, "--json"))] == [job_id]
+    assert run_command("explain", str(job_id)).startswith(f"Job {job_id}: other:shop.tasks.send, ready")
+
+
 def test_list_shows_due_time_and_cancellation_request() -> None:
     new_job(state="scheduled", run_after=timezone.now() + timedelta(days=400))
     new_job()

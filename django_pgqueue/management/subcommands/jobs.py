@@ -15,8 +15,10 @@ from ... import operations
 from ...constants import UNFINISHED_STATES, WAITING_STATES, State
 from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
+from ...models.payloads import HideSensitiveArguments
 from ...monitoring.explain import JobHistory, get_job_history
 from ...monitoring.history import Attempt, HistoryEntry, fetch_job_with_history_fields, format_timestamp
+from ...redaction import REDACTED, hide_sensitive_arguments, redact_secrets
 from .. import filters
 from ..base import (
     ActionSubparsers,
@@ -123,7 +125,7 @@ class Command(BasePgQueueCommand):
         action.add_argument(
             "--payload",
             action="store_true",
-            help="Include arguments and headers, which may contain sensitive data.",
+            help="Include arguments and headers. Sensitive arguments and likely secrets are hidden.",
         )
 
         action = actions.add(
@@ -241,11 +243,10 @@ class Command(BasePgQueueCommand):
             raise CommandError("Some jobs were not changed.", returncode=1)
 
     def _print_table(self, jobs: JobQuerySet, payload: bool) -> None:
-        columns = [*TABLE_COLUMNS, *(["payload", "headers"] if payload else [])]
         header = ("ID", "STATE", "ATTEMPTS", "ENQUEUED", "DUE", "QUEUE", "TASK")
         rows = [header]
         payloads = [""]
-        for job in jobs.values(*columns):
+        for job in _fetch_job_values(jobs, TABLE_COLUMNS, payload=payload):
             is_cancelling = job["state"] == State.RUNNING and job["cancel_requested_at"]
             rows.append(
                 (
@@ -264,8 +265,25 @@ class Command(BasePgQueueCommand):
             self.stdout.write(f"{line}{suffix}")
 
     def _print_json(self, jobs: JobQuerySet, options: dict[str, Any]) -> None:
-        columns = [*JSON_COLUMNS, *(["payload", "headers"] if options["payload"] else [])]
-        self.stdout.write(format_json(list(jobs.values(*columns))))
+        self.stdout.write(format_json(_fetch_job_values(jobs, JSON_COLUMNS, payload=options["payload"])))
+
+
+def _fetch_job_values(jobs: JobQuerySet, columns: tuple[str, ...], *, payload: bool) -> list[dict[str, Any]]:
+    """Return the given columns of each job, and also its redacted payload and headers if `payload` is true."""
+    if not payload:
+        return list(jobs.values(*columns))
+    rows = list(jobs.values(*columns, "headers", visible_payload=HideSensitiveArguments("payload")))
+    for row in rows:
+        row["payload"] = _redact(row.pop("visible_payload"))
+        row["headers"] = _redact(row.pop("headers"))
+    return rows
+
+
+def _redact(value: Any) -> Any:
+    try:
+        return redact_secrets(hide_sensitive_arguments(value))
+    except RecursionError:
+        return REDACTED
 
 
 def _build_no_jobs_selected_error(action: BulkJobAction) -> CommandError:

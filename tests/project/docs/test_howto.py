@@ -17,9 +17,9 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from django_pgqueue import JobResult, PgQueueInstrumentor, chain, consumer, operations, step, task
-from django_pgqueue.admin.redaction import REDACTED
 from django_pgqueue.checks import _ISOLATION, _ROLE_TCP_TIMEOUTS, _ROLE_TIMEOUTS
 from django_pgqueue.models import Job
+from django_pgqueue.redaction import REDACTED
 from django_pgqueue.signals import completion_rejected, job_failed
 from django_pgqueue.testing import assert_enqueued, assert_idempotent, run_jobs
 from django_pgqueue.views import MetricsView

@@ -1,4 +1,4 @@
-"""Hide likely secrets in job arguments, headers and results before the admin displays them."""
+"""Hide secrets in job arguments, headers and results before the admin or a command displays them."""
 
 from __future__ import annotations
 
@@ -54,6 +54,24 @@ def redact_secrets(value: Any) -> Any:
     if isinstance(value, str) and "://" in value:
         return URL_PASSWORD_RE.sub(rf"\1:{REDACTED}@", value)
     return value
+
+
+def hide_sensitive_arguments(value: Any) -> Any:
+    """Return a copy of `value` that hides the arguments that each call in it lists under "sensitive".
+
+    A job's payload is one call, and can contain the call of a failure callback.
+    """
+    if isinstance(value, list):
+        return [hide_sensitive_arguments(item) for item in value]
+    if not isinstance(value, dict):
+        return value
+    call = dict(value)
+    if isinstance(sensitive := call.get("sensitive"), list):
+        if isinstance(args := call.get("args"), list):
+            call["args"] = [REDACTED if position in sensitive else item for position, item in enumerate(args)]
+        if isinstance(kwargs := call.get("kwargs"), dict):
+            call["kwargs"] = {name: REDACTED if name in sensitive else item for name, item in kwargs.items()}
+    return {name: hide_sensitive_arguments(item) for name, item in call.items()}
 
 
 def redact_nested_calls(value: Any, redact: Callable[[Any], Any]) -> Any:
