@@ -3,6 +3,9 @@
 When a job is enqueued, the backend stores the column values for its callback in the job's payload.
 `jobs.finish` and `maintenance.expire` insert the callback in the transaction that marks the job as failed.
 That requires no imports and runs no project code, so it also works after the job has crashed its worker.
+
+An integration can add `"on_cancel": true` to the stored callback. Every transaction that cancels such a job
+inserts the callback too.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from ..constants import State
 from ..log import log_extra, logger
 from ..serialization import from_tagged_json, load_json_lenient
 from .bulk import enqueue_jobs_with_different_options
@@ -29,6 +33,15 @@ _CONVERTERS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     "run_after": (datetime.isoformat, lambda text: datetime.fromisoformat(text).astimezone(UTC)),
 }
 
+# For each state that can have a callback, the text without which a payload need not be parsed.
+_REQUIRED_KEYS: dict[str, str] = {State.FAILED: '"on_failure"', State.CANCELLED: '"on_cancel"'}
+
+# The payload of the job `j`, reduced to its callback, if the job's state calls for the callback. Otherwise NULL.
+# Statements that finish jobs return this for `enqueue_failure_callbacks()`, because the arguments can be large.
+DUE_CALLBACK = """CASE WHEN j.state = 'failed' AND j.payload ? 'on_failure'
+                   OR j.state = 'cancelled' AND j.payload -> 'on_failure' -> 'on_cancel' = 'true'
+              THEN jsonb_build_object('on_failure', j.payload -> 'on_failure')::text END"""
+
 
 def encode_failure_callback(request: EnqueueRequest) -> dict[str, Any]:
     """Serialize a job's `on_failure` callback, so that it can be stored in the job's JSON payload."""
@@ -39,13 +52,16 @@ def encode_failure_callback(request: EnqueueRequest) -> dict[str, Any]:
     }
 
 
-def decode_failure_callback(job_id: int, payload: str) -> EnqueueRequest | None:
-    """Return the enqueue request for the callback in a failed job's payload, or None if it has no callback.
+def decode_failure_callback(job_id: int, state: str, payload: str | None) -> EnqueueRequest | None:
+    """Return the enqueue request for the callback in a job's payload, or None if none is due in this state.
 
     A malformed callback, which raw SQL may have written, is logged and ignored.
     """
-    decoded = load_json_lenient(payload) if '"on_failure"' in payload else None
+    required_key = _REQUIRED_KEYS.get(state)
+    decoded = load_json_lenient(payload) if payload and required_key and required_key in payload else None
     if not isinstance(decoded, dict) or (callback := from_tagged_json(decoded.get("on_failure"))) is None:
+        return None
+    if state == State.CANCELLED and not (isinstance(callback, dict) and callback.get("on_cancel") is True):
         return None
     try:
         callback["payload"]["args"] = [str(job_id)]
@@ -61,11 +77,11 @@ def decode_failure_callback(job_id: int, payload: str) -> EnqueueRequest | None:
         return None
 
 
-def enqueue_failure_callbacks(failed_jobs: Iterable[tuple[int, str]], *, using: str) -> None:
-    """Enqueue the `on_failure` callback task of each failed job that has one, in the caller's transaction.
+def enqueue_failure_callbacks(jobs: Iterable[tuple[int, str, str | None]], *, using: str) -> None:
+    """Enqueue the `on_failure` callbacks that are due for these jobs, in the caller's transaction.
 
-    Each failed job is given as an (ID, payload) pair.
+    Each job is given as its ID, the state that it has just entered, and its payload or `DUE_CALLBACK`.
     """
-    requests = [request for job in failed_jobs if (request := decode_failure_callback(*job))]
+    requests = [request for job in jobs if (request := decode_failure_callback(*job))]
     if requests:
         enqueue_jobs_with_different_options(requests, using=using)

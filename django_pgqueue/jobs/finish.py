@@ -127,8 +127,9 @@ def save_outcomes(outcomes: Sequence[AttemptOutcome], *, using: str, wait: bool 
         set_short_lock_timeout(using)
     saved = [item.as_saved(accepted[item.lease.key][0]) for item in ordered if item.lease.key in accepted]
     save_failures_and_events(saved, accepted, using=using)
-    failed = [item.lease for item in saved if accepted[item.lease.key][0] == State.FAILED]
-    enqueue_failure_callbacks([(lease.job_id, lease.payload) for lease in failed], using=using)
+    enqueue_failure_callbacks(
+        [(item.lease.job_id, accepted[item.lease.key][0], item.lease.payload) for item in saved], using=using
+    )
     _clear_expiry_of_started_jobs(ordered, accepted, using)
     return accepted
 

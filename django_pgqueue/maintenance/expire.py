@@ -17,7 +17,7 @@ from ..db.errors import StepErrorHandler
 from ..db.routing import get_queue_database
 from ..db.sql import fetch_all
 from ..jobs import reporting
-from ..jobs.callbacks import enqueue_failure_callbacks
+from ..jobs.callbacks import DUE_CALLBACK, enqueue_failure_callbacks
 from ..jobs.claim import FROM_EXPIRED_LEASES, IS_EXHAUSTED, JOB_ID_FILTER
 from ..jobs.lease import LeaseKey, build_lease_exclusion_params
 from ..jobs.outcomes import AT_MOST_ONCE_ADVICE, JobEndedByQueue
@@ -43,12 +43,12 @@ EXPIRE = f"""
         UPDATE django_pgqueue_job AS j SET state = 'cancelled', started_at = NULL, finished_at = clock_timestamp()
         WHERE j.id = ANY (ARRAY(SELECT id FROM late))
         RETURNING j.id, j.generation, j.state, j.task, j.queue, j.backend, j.limit_key,
-                  j.has_dependents, j.finished_at, j.expires_at
+                  j.has_dependents, j.finished_at, j.expires_at, {DUE_CALLBACK} AS callback
     ), event AS (
         INSERT INTO django_pgqueue_event (job_id, generation, created_at, kind, actor, note)
         SELECT id, generation, finished_at, 'expired', '', 'not started by ' || expires_at FROM ended
     )
-    SELECT id, generation, state, task, queue, backend, limit_key, has_dependents FROM ended
+    SELECT id, generation, state, task, queue, backend, limit_key, has_dependents, callback FROM ended
 """
 
 
@@ -75,7 +75,8 @@ class JobExpirer:
         with self.errors.catch_errors():
             with atomic_with_short_lock_timeout(self.using):
                 rows = fetch_all(EXPIRE, {"limit": limit}, self.using)
-            cancelled_rows = rows  # A deferred trigger can still fail the commit.
+                enqueue_failure_callbacks([(row[0], row[2], row[-1]) for row in rows], using=self.using)
+            cancelled_rows = [row[:-1] for row in rows]  # A deferred trigger can still fail the commit.
         if keys := {row[6]: None for row in cancelled_rows if row[6] is not None}:
             self.on_limits_freed(list(keys))
         jobs = [JobEndedByQueue.from_unstarted_job_row(row) for row in cancelled_rows]
@@ -112,7 +113,7 @@ FINALIZE_EXHAUSTED = f"""
     FROM exhausted WHERE j.id = ANY (ARRAY(SELECT id FROM exhausted)) AND j.id = exhausted.id
     RETURNING j.id, j.generation, j.state, j.task, j.queue, j.backend, exhausted.worker, j.attempts,
               extract(epoch FROM j.finished_at - exhausted.last_attempted_at)::float8, j.limit_key, j.has_dependents,
-              CASE WHEN j.state = 'failed' AND j.payload ? 'on_failure' THEN j.payload::text END
+              {DUE_CALLBACK}
 """
 
 
@@ -137,7 +138,7 @@ def finalize_exhausted_jobs(
     using = get_queue_database(using)
     with transaction.atomic(using=using, savepoint=False):
         rows = fetch_all(FINALIZE_EXHAUSTED, params, using)
-        enqueue_failure_callbacks([(job_id, payload) for job_id, *_, payload in rows if payload], using=using)
+        enqueue_failure_callbacks([(row[0], row[2], row[-1]) for row in rows], using=using)
     return [JobEndedByQueue(*row[:-1]) for row in rows]
 
 

@@ -4,8 +4,8 @@ Each transition is a compare-and-set on the job's state. One statement makes the
 so both are atomic in autocommit mode too. The event has the time at which the row lock was acquired.
 
 Each statement takes `ids` and locks the eligible rows by primary key, in id order. For each changed job it
-returns the id, the new state, the limit key and whether the job has dependents. `{wait}` is empty or `SKIP
-LOCKED`.
+returns the id, the new state, the limit key, whether the job has dependents, and the callback that its
+cancellation calls for, if any. `{wait}` is empty or `SKIP LOCKED`.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from ..db.errors import is_lock_timeout, process_batch_isolating_errors, retry_o
 from ..db.notify import notify_cancellation, notify_workers_after_commit
 from ..db.routing import get_queue_database
 from ..db.sql import HOLDS_UNIQUE_KEY, OWN_STATEMENT, ready_or_blocked_state_sql
+from ..jobs.callbacks import DUE_CALLBACK, enqueue_failure_callbacks
 from ..policies.workflows import (
     AWAITS_PREREQUISITES,
     JOIN_DEPENDENTS,
@@ -87,14 +88,14 @@ CANCEL = f"""
             finished_at = CASE WHEN j.state = 'running' THEN NULL ELSE clock_timestamp() END
         FROM held WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = held.id
         RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents, held.was,
-                  GREATEST(j.finished_at, j.cancel_requested_at) AS ended_at
+                  GREATEST(j.finished_at, j.cancel_requested_at) AS ended_at, {DUE_CALLBACK} AS callback
     ), event AS (
         {_INSERT_EVENTS} CASE WHEN state = 'running'
             THEN clock_timestamp() ELSE ended_at END, 'cancel_requested', %(by)s,
                CASE WHEN state <> 'running' THEN 'cancelled immediately' WHEN %(force)s THEN 'by force' ELSE '' END
         FROM changed
     )
-    SELECT id, state, limit_key, has_dependents FROM changed
+    SELECT id, state, limit_key, has_dependents, callback FROM changed
 """
 
 
@@ -130,7 +131,7 @@ RESCHEDULE = f"""
     ), event AS (
         {_INSERT_EVENTS} clock_timestamp(), 'rescheduled', %(by)s, 'to ' || run_after FROM changed
     )
-    SELECT id, state, limit_key, has_dependents FROM changed
+    SELECT id, state, limit_key, has_dependents, NULL FROM changed
 """
 
 
@@ -155,7 +156,7 @@ MOVE = f"""
         {_INSERT_EVENTS} clock_timestamp(), 'changed', %(by)s,
                COALESCE(NULLIF(concat_ws(', ', queues, priorities), ''), 'no change') FROM changed
     )
-    SELECT id, state, limit_key, has_dependents FROM changed
+    SELECT id, state, limit_key, has_dependents, NULL FROM changed
 """
 
 
@@ -201,7 +202,7 @@ RETRY = f"""
     ), event AS (
         {_INSERT_EVENTS} clock_timestamp(), 'retried', %(by)s, 'it was ' || was FROM changed
     )
-    SELECT id, state, limit_key, has_dependents FROM changed
+    SELECT id, state, limit_key, has_dependents, NULL FROM changed
 """
 
 RETRY_OPERATION = JobOperation(statement=RETRY, states=FINISHED_STATES)
@@ -217,7 +218,7 @@ RUN_NOW = f"""
     ), event AS (
         {_INSERT_EVENTS} clock_timestamp(), 'run_now', %(by)s, '' FROM changed
     )
-    SELECT id, state, limit_key, has_dependents FROM changed
+    SELECT id, state, limit_key, has_dependents, NULL FROM changed
 """
 
 RUN_NOW_OPERATION = JobOperation(statement=RUN_NOW, states=(State.SCHEDULED,))
@@ -237,11 +238,11 @@ REVOKE_LEASE = f"""
             finished_at = CASE WHEN j.cancel_requested_at IS NULL THEN NULL ELSE clock_timestamp() END
         FROM held WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = held.id
         RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents, held.was,
-                  j.worker_ids[cardinality(j.worker_ids)] AS worker
+                  j.worker_ids[cardinality(j.worker_ids)] AS worker, {DUE_CALLBACK} AS callback
     ), event AS (
         {_INSERT_EVENTS} clock_timestamp(), 'lease_revoked', %(by)s, COALESCE('from ' || worker, '') FROM changed
     )
-    SELECT id, state, limit_key, has_dependents FROM changed
+    SELECT id, state, limit_key, has_dependents, callback FROM changed
 """
 
 REVOKE_LEASE_OPERATION = JobOperation(statement=REVOKE_LEASE, states=(State.RUNNING,))
@@ -392,12 +393,16 @@ def _execute_job_state_change(
     )
     results = {}
     finished_ids = []
-    for job_id, state, key, has_dependents in cursor.fetchall():
+    callbacks = []
+    for job_id, state, key, has_dependents, callback in cursor.fetchall():
         results[job_id] = build_job_changed_result(state)
         if key is not None:
             keys.add(key)
         if has_dependents and state in FINISHED_STATES:
             finished_ids.append(job_id)
+        if callback is not None:
+            callbacks.append((job_id, state, callback))
+    enqueue_failure_callbacks(callbacks, using=cursor.db.alias)
     unblock_or_cancel_dependents_on_commit(finished_ids, using=cursor.db.alias)
     rest = [job_id for job_id in generations if job_id not in results]
     if rest:

@@ -24,6 +24,7 @@ from ..db.notify import notify_workers_after_commit
 from ..db.routing import get_queue_database
 from ..jobs import reporting
 from ..jobs.bulk import bulk_enqueue_requests, enqueue_jobs_with_different_options, enqueue_many
+from ..jobs.callbacks import DUE_CALLBACK, enqueue_failure_callbacks
 from ..jobs.enqueue import PER_JOB_FIELDS, EnqueueRequest, enqueue
 from ..jobs.lease import QueuePosition
 from ..jobs.outcomes import AttemptOutcome, JobEndedByQueue, OutcomeSaveResult
@@ -303,7 +304,7 @@ _UNSUCCESSFUL_STATES = "('failed', 'cancelled')"
 
 # Recursively cancel the dependents of failed, cancelled or deleted jobs, and record a Failure that names the
 # prerequisite. UNION deduplicates jobs that are reached by several paths. Locks in ID order, and leaves rows
-# that are already locked to StuckWorkflowScanner. Returns the columns of JobEndedByQueue.
+# that are already locked to StuckWorkflowScanner. Returns the columns of JobEndedByQueue, and the callback.
 #
 # FOR SHARE serializes this with a retry of the prerequisite: either the retry comes first and nothing is
 # cancelled, or it comes second and sees the cancellations.
@@ -328,7 +329,8 @@ CANCEL_DEPENDENTS = f"""
     ), ended AS (
         UPDATE django_pgqueue_job AS j SET state = 'cancelled', finished_at = clock_timestamp()
         WHERE j.id = ANY (ARRAY(SELECT id FROM held))
-        RETURNING j.id, j.generation, j.state, j.task, j.queue, j.backend, j.limit_key, j.has_dependents
+        RETURNING j.id, j.generation, j.state, j.task, j.queue, j.backend, j.limit_key, j.has_dependents,
+                  {DUE_CALLBACK} AS callback
     ), why AS (
         INSERT INTO django_pgqueue_failure (job_id, generation, kind, task, worker, exception_class, message,
                                             traceback)
@@ -345,7 +347,7 @@ CANCEL_DEPENDENTS = f"""
             SELECT first.id, max(n.task), COALESCE(max(n.state), 'gone')
             FROM django_pgqueue_job AS n WHERE n.id = first.id) AS need (id, task, state)
     )
-    SELECT id, generation, state, task, queue, backend, limit_key, has_dependents FROM ended ORDER BY id
+    SELECT id, generation, state, task, queue, backend, limit_key, has_dependents, callback FROM ended ORDER BY id
 """
 
 
@@ -354,9 +356,11 @@ def cancel_dependents(finished: Iterable[int], *, using: str) -> list[JobEndedBy
     ids = list(finished)
     cancelled: list[JobEndedByQueue] = []
     while True:
-        with connections[using].cursor() as cursor:
+        with transaction.atomic(using=using, savepoint=False), connections[using].cursor() as cursor:
             cursor.execute(CANCEL_DEPENDENTS, {"ids": ids, "limit": CANCEL_BATCH_SIZE})
-            batch = [JobEndedByQueue.from_unstarted_job_row(row) for row in cursor.fetchall()]
+            rows = cursor.fetchall()
+            enqueue_failure_callbacks([(row[0], row[2], row[-1]) for row in rows], using=using)
+        batch = [JobEndedByQueue.from_unstarted_job_row(row[:-1]) for row in rows]
         cancelled += batch
         if len(batch) < CANCEL_BATCH_SIZE:
             return cancelled

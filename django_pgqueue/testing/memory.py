@@ -117,6 +117,7 @@ class InMemoryQueue:
         if job.expires_before_due:
             job.cancel()
             self._unfinished.remove(job)
+            self.enqueue_callback(job)
         elif job.due_in and job.task in job.ancestor_tasks:
             self._leave_job_waiting(job, "its task re-enqueues itself with a delay, which could loop forever")
         else:
@@ -161,6 +162,7 @@ class InMemoryQueue:
             self._discard_uncommitted_jobs()
             if not job.is_unfinished:
                 self._unfinished.remove(job)
+                self.enqueue_callback(job)
             elif job.state == State.RUNNING:
                 self._leave_job_waiting(job, "its task raised LeaseLost")
             elif job.postponements >= MAX_POSTPONEMENTS:
@@ -177,9 +179,10 @@ class InMemoryQueue:
         outcome = run_claimed_job(executor, claimed_job)
         if outcome is not None:
             log_outcome_and_send_signals(job.finish_attempt(outcome), using=job.database)
-        if job.state == State.FAILED and (
-            request := decode_failure_callback(job.pk, claimed_job.lease.payload)
-        ):
+
+    def enqueue_callback(self, job: InMemoryJob) -> None:
+        """Add the `on_failure` callback of a job that has just finished, if the job's state calls for it."""
+        if request := decode_failure_callback(job.pk, job.state, json.dumps(job.payload)):
             backend: Any = task_backends[request.backend]
             callback = JOBS.add(request, options=backend.conf, using=job.database, parent=job)
             self._unfinished.append(callback)
@@ -446,7 +449,13 @@ class InMemoryJobResult(JobResult[Any]):
     def cancel(self, *, force: bool = False, by: str = "") -> OperationResult:
         """Cancel a waiting job, or request cancellation of a running job. `force` and `by` are ignored."""
         job = _find_job(self.id)
-        return JOB_NOT_FOUND if job is None else job.cancel()
+        if job is None:
+            return JOB_NOT_FOUND
+        result = job.cancel()
+        if result and job.is_abandoned:  # No queue will come back to this job.
+            with collect_and_run_jobs() as queue:
+                queue.enqueue_callback(job)
+        return result
 
     def _create_poller(self, timeout: timedelta | float | None) -> ResultPoller:
         return InMemoryResultPoller(parse_row_id(self.id) or 0, timeout=timeout, using="")
