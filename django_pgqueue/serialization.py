@@ -82,11 +82,13 @@ def encode_normalized_payload(
     run_in: timedelta | None = None,
     using: dict[str, Any] | None = None,
     on_failure: dict[str, Any] | None = None,
+    retry_refusal: str | None = None,
 ) -> str:
     """Encode a job's payload as JSON, given arguments that `normalize_arguments()` has already validated.
 
-    `sensitive` lists the keyword names and the positions of the arguments that operators must not see. Raise
-    InvalidPayload if the JSON is larger than `max_bytes`.
+    `sensitive` lists the keyword names and the positions of the arguments that operators must not see.
+    `retry_refusal` is a sentence that says why operators cannot retry the job. Raise InvalidPayload if the JSON is
+    larger than `max_bytes`.
     """
     payload: dict[str, Any] = {"args": args, "kwargs": kwargs}
     if sensitive:
@@ -101,6 +103,8 @@ def encode_normalized_payload(
         payload["using"] = using
     if on_failure is not None:
         payload["on_failure"] = on_failure
+    if retry_refusal is not None:
+        payload["retry_refusal"] = retry_refusal
     hint = ", or increase MAX_ARGUMENT_BYTES in the OPTIONS of TASKS"
     return _encode_json_with_size_limit(payload, "the arguments", tagged=True, max_bytes=max_bytes, hint=hint)
 

@@ -356,7 +356,8 @@ def show_action_result_messages(
             "%(action)s: %(count)s jobs were not changed: %(reason)s.",
             count,
         )
-        messages.warning(request, text % {"action": job_action.label, "count": count, "reason": _(reason)})
+        clause = _(reason).removesuffix(".")  # The reason for a refused retry is a whole sentence.
+        messages.warning(request, text % {"action": job_action.label, "count": count, "reason": clause})
     if unprocessed:
         text = ngettext(
             "%(action)s: %(count)s job was not processed within the time limit; run the action again.",

@@ -15,7 +15,7 @@ from django.template.response import TemplateResponse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from ..constants import MAX_QUEUE_NAME, PRIORITY, State
+from ..constants import MAX_QUEUE_NAME, PRIORITY
 from ..db.routing import get_queue_database
 from ..models import Job
 from ..operations import queue_has_worker, transitions
@@ -130,7 +130,7 @@ def _encode_job_generations(generations: Mapping[int, int]) -> str:
 
 def get_warning_for_retrying_successful_jobs(job_ids: list[int]) -> str:
     """Return a warning if a retry would repeat jobs that succeeded, and an empty string otherwise."""
-    count = Job.objects.using(get_queue_database()).filter(pk__in=job_ids, state=State.DONE).count()
+    count = Job.objects.using(get_queue_database()).filter(pk__in=job_ids).repeated_by_retry().count()
     text = ngettext(
         "%(count)s job has already succeeded. Retrying it will repeat its side effects.",
         "%(count)s jobs have already succeeded. Retrying them will repeat their side effects.",

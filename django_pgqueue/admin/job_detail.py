@@ -84,6 +84,7 @@ def build_job_page_context(job: Any, *, redact: Callable[[Any], Any]) -> dict[st
         "state_badge": display.state(job),
         "state_summary": history.state_summary,
         "attempt_summary": history.attempt_summary,
+        "retry_refusal": row.retry_refusal,
         "json_sections": {
             column: _build_json_section(row, column, title, redact)
             for column, title in titles.items()
@@ -129,10 +130,10 @@ def _get_history_link_labels() -> dict[str, str]:
     return {"failures": _("All failures"), "rejections": _("All rejections"), "events": _("All events")}
 
 
-def get_available_job_actions(job: Any) -> list[actions.JobAction]:
+def get_available_job_actions(job: Any, *, retry_refusal: str | None) -> list[actions.JobAction]:
     """Return the admin actions, such as retry or cancel, that apply to the job's current state."""
     available = []
-    if job.state in FINISHED_STATES:
+    if job.state in FINISHED_STATES and retry_refusal is None:
         available.append(actions.RETRY)
     if job.state == State.SCHEDULED:
         available.append(actions.RUN_NOW)

@@ -238,7 +238,9 @@ class JobAdmin(ReadOnlyAdmin):
                         request, display.admin_url(f"job_{job_action.name}", job.pk)
                     ),
                 }
-                for job_action in job_detail.get_available_job_actions(job)
+                for job_action in job_detail.get_available_job_actions(
+                    job, retry_refusal=context.get("retry_refusal")
+                )
                 if admin_actions.has_action_permission(request, job_action)
             ]
         return super().render_change_form(request, context, *args, **kwargs)

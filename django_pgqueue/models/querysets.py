@@ -14,6 +14,7 @@ from django.db.models import (
     QuerySet,
     SmallIntegerField,
     Subquery,
+    TextField,
     Value,
 )
 from django.db.models.functions import Now
@@ -52,6 +53,11 @@ class FromEpochMicroseconds(Func):
 # Matches the Queue rows that are currently paused, according to the database clock.
 IS_PAUSED = Q(paused_at__isnull=False) & (Q(resume_at__isnull=True) | Q(resume_at__gt=Now()))
 
+# The sentence that says why operators cannot retry a job, or NULL if they can.
+RETRY_REFUSAL = Func(
+    "payload", Value("retry_refusal"), function="jsonb_extract_path_text", output_field=TextField()
+)
+
 
 class JobQuerySet(QuerySet["Job"]):
     """Filters for jobs by state and lease. All time comparisons use the database clock."""
@@ -71,6 +77,10 @@ class JobQuerySet(QuerySet["Job"]):
     def unfinished(self) -> Self:
         """Return the scheduled, blocked, ready and running jobs."""
         return self.filter(state__in=UNFINISHED_STATES)
+
+    def repeated_by_retry(self) -> Self:
+        """Return the jobs that have succeeded and that a retry would run again."""
+        return self.alias(retry_refusal=RETRY_REFUSAL).filter(state=State.DONE, retry_refusal__isnull=True)
 
     def with_unique_key(self, task: str, unique_key: str) -> Self:
         """Filter to the unfinished job of this task, if any, that currently holds this unique key."""

@@ -146,6 +146,8 @@ def explain_current_job_state(
         sentences = list(_describe_job_state(records, using))
     if job.is_queue_paused and job.state in WAITING_STATES:
         sentences += _describe_queue_pauses(job, using)
+    if job.retry_refusal is not None:
+        sentences.append(_build_history_message(_("Retry is not available. {why}"), why=job.retry_refusal))
     return tuple(sentences)
 
 

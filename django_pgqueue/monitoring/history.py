@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, TypeAlias
 
-from django.db.models import Exists, F, Func, OuterRef, Q, QuerySet, TextChoices, TextField
+from django.db.models import Case, Exists, F, Func, OuterRef, Q, QuerySet, TextChoices, TextField, When
 from django.db.models.functions import Left, Now, Right
 from django.utils import timezone
 from django.utils.text import capfirst
@@ -28,7 +28,7 @@ from ..constants import (
 from ..formatting import clamp_datetime_for_display, format_duration
 from ..models import Event, Failure, Job, Prerequisite, Queue, Rejection
 from ..models.fields import TextArrayField
-from ..models.querysets import IS_PAUSED
+from ..models.querysets import IS_PAUSED, RETRY_REFUSAL
 
 # The number of rows read for each kind of record. Older rows are available in the admin's change lists.
 MAX_HISTORY_ROWS = 50
@@ -226,6 +226,7 @@ def fetch_job_with_history_fields(job_id: int, *, using: str, **extra_annotation
         is_queue_paused=Exists(pauses),
         queue_concurrency=Queue.objects.filter(name=OuterRef("queue")).values("concurrency"),
         has_needs=Exists(Prerequisite.objects.using(using).filter(job_id=OuterRef("pk"))),
+        retry_refusal=Case(When(state__in=FINISHED_STATES, then=Left(RETRY_REFUSAL, MAX_MESSAGE_CHARS))),
     ).first()
 
 

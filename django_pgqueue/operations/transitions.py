@@ -176,7 +176,8 @@ _GENERATION_MATCHES = (
 # failed jobs could run the fast ones twice. -1 is ANY_GENERATION.
 _RETRYABLE = (
     f"j.state IN ('done', 'failed', 'cancelled') "
-    f"AND (-1 = ANY (%(generations)s::bigint[]) OR {_GENERATION_MATCHES})"
+    f"AND (-1 = ANY (%(generations)s::bigint[]) OR {_GENERATION_MATCHES}) "
+    f"AND j.payload ->> 'retry_refusal' IS NULL"
 )
 
 HAS_UNMET_PREREQUISITES = f"CASE WHEN EXISTS ({UNMET_PREREQUISITES}) THEN true END"
@@ -271,7 +272,8 @@ def retry(
 ) -> OperationResult:
     """Make a finished job run again, with its attempt count reset and its history kept.
 
-    The job is not changed if it is unfinished or another unfinished job has the same unique key.
+    The job is not changed if it is unfinished, its payload has a `retry_refusal`, or another unfinished job has
+    the same unique key.
     """
     return apply_operation_to_job(RETRY_OPERATION, job_id, by=by, within=within, using=using)
 
@@ -373,7 +375,8 @@ UNCHANGED_JOBS = f"""
     SELECT j.id, j.state, j.generation, j.attempts >= j.max_attempts AND j.cancel_requested_at IS NULL,
            CASE WHEN j.unique_until_start IS NULL OR j.started_at IS NULL THEN
                (SELECT o.id FROM django_pgqueue_job AS o
-                WHERE o.task = j.task AND o.unique_key = j.unique_key AND o.id <> j.id AND {HOLDS_UNIQUE_KEY}) END
+                WHERE o.task = j.task AND o.unique_key = j.unique_key AND o.id <> j.id AND {HOLDS_UNIQUE_KEY}) END,
+           CASE WHEN %(is_retry)s THEN j.payload ->> 'retry_refusal' END
     FROM django_pgqueue_job AS j WHERE j.id = ANY (%(ids)s::bigint[])
 """
 
@@ -406,7 +409,7 @@ def _execute_job_state_change(
     unblock_or_cancel_dependents_on_commit(finished_ids, using=cursor.db.alias)
     rest = [job_id for job_id in generations if job_id not in results]
     if rest:
-        cursor.execute(UNCHANGED_JOBS, {"ids": rest})
+        cursor.execute(UNCHANGED_JOBS, {"ids": rest, "is_retry": operation is RETRY_OPERATION})
         rows = {row[0]: row[1:] for row in cursor.fetchall()}
         for job_id in rest:
             result = (
@@ -463,6 +466,7 @@ def _explain_why_job_is_unchanged(
     generation: int,
     is_last_attempt: bool,
     holder: int | None,
+    retry_refusal: str | None,
 ) -> OperationResult | None:
     """Return a result that explains why an operation did not change a job.
 
@@ -470,6 +474,8 @@ def _explain_why_job_is_unchanged(
     """
     if state not in operation.states:
         return build_wrong_job_state_result(state)
+    if retry_refusal is not None:
+        return build_job_unchanged_result(retry_refusal, state)
     if operation in (RETRY_OPERATION, REVOKE_LEASE_OPERATION) and expected_generation not in (
         generation,
         ANY_GENERATION,

@@ -211,8 +211,9 @@ class Command(BasePgQueueCommand):
         missing = len(set(options["ids"])) - jobs.count() if options["ids"] else 0
         succeeded = 0
         if options["action"] == "retry" and options["ids"] and options["state"] is None:
-            succeeded = jobs.filter(state=State.DONE).count()
-            jobs = jobs.exclude(state=State.DONE)
+            repeated = jobs.repeated_by_retry()
+            succeeded = repeated.count()
+            jobs = jobs.exclude(pk__in=repeated.values("pk"))
         if succeeded:
             self.stdout.write(
                 f"Skipping {format_count(succeeded, 'job')} that already succeeded, because a retry would "
@@ -227,7 +228,7 @@ class Command(BasePgQueueCommand):
         result = action.operation(
             jobs if limit is None else jobs[:limit], by=options["by"] or get_system_user(), **kwargs
         )
-        self.stdout.write(str(result))
+        self.stdout.write(escape_unprintable(str(result)))
         if (
             result.changed
             and kwargs.get("queue")
