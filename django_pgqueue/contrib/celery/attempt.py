@@ -1,0 +1,379 @@
+"""Commit a Celery task's next steps and its result together with its job's completion.
+
+Celery's tracer calls a task's methods in this order:
+
+1. `before_start()` and `__call__()`, which runs the body.
+2. The continuation, which publishes the next steps, stores the result, updates the chord and calls error callbacks.
+3. One of `on_success()`, `on_failure()` and `on_retry()`, followed by the other hooks and signals.
+
+`FencedTask` opens the job's `complete()` transaction at the end of step 1, and commits it at the start of step 3. A
+worker that has lost the job therefore stops before it publishes anything or reaches the result backend.
+
+An `Attempt` belongs to the thread that runs its job.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from datetime import timedelta
+from enum import Enum, auto
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from celery import signals, states
+from celery.exceptions import Ignore, Reject
+from django.db import connections, transaction
+
+from ...constants import FailureKind
+from ...db.connections import use_temporary_connection
+from ...db.session_state import SessionLost
+from ...exceptions import JobCancelled, JobTimeout, LeaseLost, Snooze
+from ...jobs.context import JobContext
+from ...jobs.enqueue import EnqueueRequest, enqueue
+from ...jobs.fence import Completion, atomic_with_job_completion, forbid_cross_database_writes
+from ...log import log_extra, logger
+from ...models import Failure, Job
+from ...serialization import format_exception_as_text
+from ...worker.interrupts import prevent_interruption
+from . import internals
+from .conf import get_backend
+from .fencing import CURRENT_ATTEMPT
+
+if TYPE_CHECKING:
+    from celery import Task as TaskBase
+else:
+    TaskBase = object
+
+REQUEUE_DELAY = timedelta(seconds=1)
+
+
+class Stage(Enum):
+    """How far Celery's tracer has come."""
+
+    STARTING = auto()
+    BODY = auto()
+    CONTINUATION = auto()
+    ERROR_CALLBACK = auto()  # The continuation is calling one.
+    FINISHED = auto()  # The completion has committed, or there was nothing to commit.
+
+
+class AbortTrace(BaseException):
+    """Carries its cause out of the tracer, which would record any Exception as the task's failure."""
+
+
+class Attempt:
+    """One attempt of a Celery job, and its completion transaction."""
+
+    def __init__(self, context: JobContext, celery_task: Any) -> None:
+        self.context = context
+        self.celery_task = celery_task
+        self.stage = Stage.STARTING
+        self.has_started_task = (
+            False  # Whether the body has started, or `before_start()` has taken its place.
+        )
+        self._job = context.claimed_job
+        self._transaction = ExitStack()
+        self._completion: Completion | None = None
+        self._held_requests: list[EnqueueRequest] = []
+        self._interceptor: Callable[[EnqueueRequest], None] | None = None
+
+    @contextmanager
+    def activate(self) -> Iterator[None]:
+        """Make this the current attempt during the block, and roll back unless it has committed."""
+        internals.wrap_chord_updates(self.celery_task.backend, _protect_chord_body)
+        token = CURRENT_ATTEMPT.set(self)
+        try:
+            with self._transaction:
+                yield
+        except AbortTrace as abort:
+            error = abort.__cause__
+        else:
+            return
+        finally:
+            CURRENT_ATTEMPT.reset(token)
+        assert error is not None
+        raise error
+
+    # The task's body.
+
+    def run_body(self, body: Callable[[], Any]) -> Any:
+        """Call the task's body, and then start the continuation."""
+        guard: AbstractContextManager[None] = nullcontext()
+        if getattr(self.celery_task, "transactional", False):
+            with _abort_trace_on_error():
+                self._open_transaction()
+            guard = forbid_cross_database_writes(self.context.database)
+        self.stage, self.has_started_task = Stage.BODY, True
+        with self.continue_after_error(), guard:
+            value = body()
+            prevent_interruption(self._job)
+        if self._has_continuation():
+            self.start_continuation()
+        return value
+
+    @contextmanager
+    def continue_after_error(self) -> Iterator[None]:
+        """Start the continuation if the task's code in the block raises an exception."""
+        try:
+            try:
+                yield
+            except BaseException:
+                self.has_started_task = True
+                prevent_interruption(self._job)
+                raise
+        except (LeaseLost, JobCancelled, JobTimeout, Snooze) as error:
+            raise AbortTrace from error
+        except Ignore:  # The tracer calls no hook for this or for Reject.
+            self.finish(states.IGNORED)
+            raise
+        except Exception as error:
+            self._completion = None
+            self._transaction.__exit__(type(error), error, error.__traceback__)
+            if isinstance(error, Reject):
+                self._handle_rejection(error)
+            else:
+                self.start_continuation()
+            raise
+
+    @contextmanager
+    def fence_block(self) -> Iterator[None]:
+        """Run a `complete()` block of the task in the completion's transaction."""
+        using = self.context.database
+        if self.stage is not Stage.FINISHED:
+            self._open_transaction()
+        with transaction.atomic(using=using), forbid_cross_database_writes(using):
+            yield
+
+    def _has_continuation(self) -> bool:
+        task, request = self.celery_task, self.celery_task.request
+        has_result = internals.stores_results(task.backend) and not (
+            task.ignore_result and request.ignore_result
+        )
+        return bool(has_result or request.callbacks or request.chain or request.chord)
+
+    def _handle_rejection(self, error: Reject) -> None:
+        task, request = self.celery_task, self.celery_task.request
+        with _abort_trace_on_error():
+            if error.requeue and not self._job.lease.is_at_most_once:
+                job = Job.objects.using(self.context.database).held_by_lease(self._job.lease)
+                job.update(headers={**self.context.headers, "redelivered": True})
+                raise Snooze(REQUEUE_DELAY)
+            self.start_continuation()
+            stores_error = task.store_errors_even_if_ignored or not task.ignore_result
+            task.backend.mark_as_failure(request.id, error, request=request, store_result=stores_error)
+        self.finish(states.REJECTED, error)
+        send_task_failure(task, request, error)
+
+    # The continuation.
+
+    def start_continuation(self) -> None:
+        """Open the completion's transaction, unless the task has done so. It locks the job's row."""
+        with _abort_trace_on_error():
+            # The continuation needs none of the settings of a session that the task has changed and then ended.
+            if self._job.connections is not None:
+                self._job.connections.closed_changes.clear()
+            try:
+                self._open_transaction()
+            except SessionLost:
+                self._transaction.enter_context(use_temporary_connection(self.context.database))
+                self._open_transaction()
+            self.stage = Stage.CONTINUATION
+            # A suspended worker must not keep the job and its chord's counter locked.
+            self._set_idle_timeout(self._job.lease.duration)
+
+    def run_error_callback(self, name: str, callback: Callable[[], object]) -> None:
+        """Call an error callback in the continuation, so that its own errors cannot prevent the commit."""
+        self.stage = Stage.ERROR_CALLBACK
+        try:
+            with transaction.atomic(using=self.context.database):
+                self._set_idle_timeout(timedelta(0))
+                callback()
+                self._set_idle_timeout(self._job.lease.duration)
+        except Exception as error:
+            lease = self._job.lease
+            logger.error(
+                "Job %s (%s): the error callback %s raised an exception, and its writes were rolled back",
+                lease.job_id,
+                lease.task,
+                name,
+                exc_info=error,
+                extra=log_extra("celery_error_callback_failed", lease),
+            )
+        finally:
+            self.stage = Stage.CONTINUATION
+
+    def finish(self, state: str, error: BaseException | None = None) -> None:
+        """Commit the job's completion, unless that has happened or the worker can save the outcome as usual.
+
+        Args:
+            state: The task's state in Celery.
+            error: The exception that fails the job or, if the state is RETRY, that caused the retry.
+        """
+        if self.stage is Stage.FINISHED:
+            return
+        if self._completion is not None or self._held_requests or state != states.SUCCESS:
+            if self.stage is not Stage.CONTINUATION:
+                self.start_continuation()
+            with _abort_trace_on_error():
+                self._commit(state, error)
+        self.stage = Stage.FINISHED
+
+    def _commit(self, state: str, error: BaseException | None) -> None:
+        assert self._completion is not None
+        for request in self._held_requests:
+            self._enqueue(request)
+        if error is not None and state == states.RETRY:
+            self._record_retried_error(error)
+        elif error is not None:
+            self._completion.record_handled_failure(error)
+        self._completion.result = None if state == states.SUCCESS else state
+        self._transaction.close()
+
+    def _record_retried_error(self, error: BaseException) -> None:
+        lease, text = self._job.lease, format_exception_as_text(error)
+        Failure.objects.using(self.context.database).create(
+            job_id=lease.job_id,
+            generation=lease.generation,
+            claimed_at=lease.claimed_at,
+            kind=FailureKind.ERROR,
+            will_retry=True,
+            task=lease.task,
+            worker=lease.worker,
+            exception_class=text.exception_class,
+            message=text.message,
+            traceback=text.traceback,
+        )
+
+    def _open_transaction(self) -> None:
+        if self._completion is None:
+            # The result backend and the error callbacks may use any database.
+            block = atomic_with_job_completion(self._job, allow_other_databases=True)
+            self._completion = self._transaction.enter_context(block)
+
+    def _set_idle_timeout(self, timeout: timedelta) -> None:
+        with connections[self.context.database].cursor() as cursor:
+            cursor.execute(
+                f"SET LOCAL idle_in_transaction_session_timeout = {timeout // timedelta(milliseconds=1)}"
+            )
+
+    # Messages that must not be inserted as usual.
+
+    def intercept(self, request: EnqueueRequest) -> bool:
+        """Take over a message that is being published. Return False if the caller must insert it."""
+        if self._interceptor is None:
+            return False
+        self._interceptor(request)
+        return True
+
+    def hold_messages(self) -> AbstractContextManager[None]:
+        """Keep the block's messages until the completion. The task may be in a transaction that will roll back."""
+        return (
+            nullcontext()
+            if self.stage is Stage.FINISHED
+            else self._intercept_with(self._held_requests.append)
+        )
+
+    def protect_chord_body(self) -> AbstractContextManager[None]:
+        """Commit the block's messages at once if the result backend is outside the job's transaction.
+
+        Such a backend forgets a chord when it publishes the chord's body, so a rollback would lose the body.
+        """
+        is_fenced = internals.get_result_database(self.celery_task.backend) == self.context.database
+        return nullcontext() if is_fenced else self._intercept_with(self._enqueue_once_on_new_connection)
+
+    @contextmanager
+    def _intercept_with(self, interceptor: Callable[[EnqueueRequest], None]) -> Iterator[None]:
+        previous, self._interceptor = self._interceptor, interceptor
+        try:
+            yield
+        finally:
+            self._interceptor = previous
+
+    def _enqueue_once_on_new_connection(self, request: EnqueueRequest) -> None:
+        # Celery's ID alone is not unique, because replace() and frozen chords reuse it.
+        headers = json.loads(request.headers or "{}")
+        identity = {name: headers[name] for name in ("external_id", "parent_job")}
+        with use_temporary_connection(self.context.database):
+            if not Job.objects.using(self.context.database).filter(headers__contains=identity).count():
+                self._enqueue(request)
+
+    def _enqueue(self, request: EnqueueRequest) -> None:
+        enqueue(request, notify=get_backend().conf.listen, using=self.context.database)
+
+
+def _protect_chord_body() -> AbstractContextManager[None]:
+    attempt = CURRENT_ATTEMPT.get()
+    return nullcontext() if attempt is None else attempt.protect_chord_body()
+
+
+@contextmanager
+def _abort_trace_on_error() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        raise AbortTrace from error
+
+
+def send_task_failure(celery_task: Any, request: Any, error: Exception) -> None:
+    """Send Celery's `task_failure` signal for a failure that its tracer does not report."""
+    einfo = internals.build_exception_info(error)
+    signals.task_failure.send(
+        sender=celery_task,
+        task_id=request.id,
+        exception=error,
+        args=request.args,
+        kwargs=request.kwargs,
+        traceback=error.__traceback__,
+        einfo=einfo,
+    )
+
+
+class FencedTask(TaskBase):
+    """The mixin that a worker puts in front of each task's class. It overrides only documented methods of `Task`."""
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        call, attempt = partial(super().__call__, *args, **kwargs), CURRENT_ATTEMPT.get()
+        if attempt is not None and attempt.stage is Stage.CONTINUATION:
+            return attempt.run_error_callback(self.name, call)
+        if attempt is not None and attempt.stage is Stage.STARTING and _get_own_attempt(self):
+            return attempt.run_body(call)
+        return call()
+
+    def before_start(self, *args: Any, **kwargs: Any) -> None:
+        attempt = _get_own_attempt(self)
+        with nullcontext() if attempt is None else attempt.continue_after_error():
+            super().before_start(*args, **kwargs)
+
+    def retry(self, *args: Any, **kwargs: Any) -> Any:
+        attempt = _get_own_attempt(self)
+        with nullcontext() if attempt is None else attempt.hold_messages():
+            return super().retry(*args, **kwargs)
+
+    def replace(self, *args: Any, **kwargs: Any) -> Any:
+        attempt = _get_own_attempt(self)
+        with nullcontext() if attempt is None else attempt.hold_messages():
+            return super().replace(*args, **kwargs)
+
+    def on_success(self, *args: Any, **kwargs: Any) -> None:
+        if attempt := _get_own_attempt(self):
+            attempt.finish(states.SUCCESS)
+        super().on_success(*args, **kwargs)
+
+    def on_retry(self, exc: BaseException | None, *args: Any, **kwargs: Any) -> None:
+        if attempt := _get_own_attempt(self):
+            attempt.finish(states.RETRY, exc)
+        super().on_retry(exc, *args, **kwargs)
+
+    def on_failure(self, exc: BaseException, *args: Any, **kwargs: Any) -> None:
+        if attempt := _get_own_attempt(self):
+            attempt.finish(states.FAILURE, exc)
+        super().on_failure(exc, *args, **kwargs)
+
+
+def _get_own_attempt(celery_task: Any) -> Attempt | None:
+    """Return the current attempt if it is running this task, rather than a task that has called this one eagerly."""
+    attempt = CURRENT_ATTEMPT.get()
+    is_own = attempt is not None and attempt.celery_task is celery_task and not celery_task.request.is_eager
+    return attempt if is_own else None

@@ -1,0 +1,154 @@
+"""Report the parts of a project's Celery configuration that work differently, or not at all, on this queue."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import celery
+from celery import signals
+from django.core.checks import CheckMessage, Error, Warning
+from django.core.exceptions import ImproperlyConfigured
+
+from ...conf import backend_aliases
+from ...db.routing import get_backend_databases
+from . import internals
+from .conf import TRANSPORT_PATH, URL_SCHEME, get_app, get_backend
+
+USE_ADMIN = "Use the admin, `manage.py pgqueue status` or `runworker --metrics-port` instead of Flower."
+# Settings that have no effect if they are true, and their replacements.
+IGNORED_SETTINGS = {
+    "worker_send_task_events": USE_ADMIN,
+    "task_send_sent_event": USE_ADMIN,
+    "worker_direct": "Give the worker its own queue with `runworker -Q`.",
+    "worker_state_db": "Remove it. Revocations are stored in the database.",
+}
+# Task options that have no effect with this value, and their replacements.
+IGNORED_TASK_OPTIONS = {
+    ("retry_on_worker_lost", True): "Use acks_late, which runs the task again after a crash.",
+    (
+        "acks_on_failure_or_timeout",
+        False,
+    ): "Use autoretry_for. A failed job stays in the admin, where you can retry it.",
+    ("acks_on_failure", False): "Use autoretry_for. A failed job stays in the admin, where you can retry it.",
+    ("acks_on_timeout", False): "Use a soft time limit with autoretry_for.",
+}
+REDIS_PRIORITY_OPTIONS = {"priority_steps", "queue_order_strategy", "sep"}
+
+
+def check_celery_settings(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
+    """Check the Celery app's settings. The tasks' own options are checked when a worker starts."""
+    try:
+        if not backend_aliases():
+            return []  # As in test settings that run every task eagerly. Publishing raises a clear error.
+        app, databases = get_app(), get_backend_databases(get_backend().conf)
+    except ImproperlyConfigured as error:
+        return [Error(str(error), id="django_pgqueue.E030")]
+    if app.conf.task_always_eager:
+        return []
+    return [*_check_transport(app), *_check_results(app, databases), *_check_ignored_features(app)]
+
+
+def _check_transport(app: Any) -> Iterator[CheckMessage]:
+    conf = app.conf
+    if not internals.is_supported_version():
+        yield Warning(
+            f"Celery {celery.__version__} is not supported by django_pgqueue.contrib.celery.",
+            hint="Install a supported version: pip install 'django-pgqueue-leases[celery]'",
+            id="django_pgqueue.W030",
+        )
+    url = str(conf.broker_write_url or conf.broker_url)
+    if conf.broker_transport != TRANSPORT_PATH and not url.startswith(f"{URL_SCHEME}://"):
+        yield Warning(
+            f"The Celery app {app.main!r} does not send its tasks to django_pgqueue.",
+            hint=f"Set CELERY_BROKER_TRANSPORT = {TRANSPORT_PATH!r}. If this is the wrong app, set CELERY_APP to the"
+            " value that you pass to `celery --app`.",
+            id="django_pgqueue.W031",
+        )
+    if conf.task_protocol != 2:
+        yield Error(
+            f"Celery's task_protocol is {conf.task_protocol!r}, but django_pgqueue supports only protocol 2.",
+            hint="Remove the setting.",
+            id="django_pgqueue.E031",
+        )
+    if {"pickle", "application/x-python-serialize"}.intersection(conf.accept_content or ()):
+        yield Warning(
+            "Celery's accept_content allows pickle, so anyone who can insert a row into the jobs table can run code in"
+            " a worker.",
+            hint="Use JSON or a serializer that signs its messages, or restrict who can write to the table.",
+            id="django_pgqueue.W032",
+        )
+    options = conf.broker_transport_options or {}
+    has_redis_priorities = REDIS_PRIORITY_OPTIONS.intersection(options) or (
+        url.startswith(("redis", "sentinel")) and conf.task_default_priority is not None
+    )
+    if has_redis_priorities and "lowest_priority_first" not in options:
+        yield Warning(
+            "Celery is configured for the priorities of Redis, where 0 runs first. Here, higher priorities run first.",
+            hint='Set "lowest_priority_first" to True or False in broker_transport_options.',
+            id="django_pgqueue.W033",
+        )
+
+
+def _check_results(app: Any, databases: Any) -> Iterator[CheckMessage]:
+    name = app.backend_cls or app.conf.result_backend
+    if not name or name == "disabled":
+        return
+    if str(name).startswith("rpc"):
+        yield Error(
+            "Celery's rpc:// result backend needs a message broker.",
+            hint='Install django-celery-results, and set result_backend to "django-db".',
+            id="django_pgqueue.E032",
+        )
+    elif not _is_database_backend(name) or [internals.get_result_database(app.backend)] != list(databases):
+        yield Warning(
+            "Celery's result backend is not fenced. After a crash, a result or a chord's counter can include an attempt"
+            " that did not complete.",
+            hint='Use django-celery-results in the queue\'s database, with result_backend = "django-db", or remove the'
+            " setting if nothing reads results.",
+            id="django_pgqueue.W034",
+        )
+
+
+def _is_database_backend(name: object) -> bool:
+    """Decide by name, because creating another backend may need a server or a missing library."""
+    return str(name).startswith("django-db") or "DatabaseBackend" in str(name)
+
+
+def _check_ignored_features(app: Any) -> Iterator[CheckMessage]:
+    conf = app.conf
+    features = {f"The setting {name}": hint for name, hint in IGNORED_SETTINGS.items() if conf.get(name)}
+    if conf.worker_pool not in ("prefork", "processes", "threads", "solo"):
+        features[f"The worker_pool {conf.worker_pool!r}"] = (
+            "Use `runworker --pool threads` with a high --concurrency."
+        )
+    if any(app.steps.values()):
+        features["Each bootstep in app.steps"] = (
+            "Move its code to a receiver of worker_init or worker_process_init."
+        )
+    if signals.heartbeat_sent.has_listeners():
+        features["The heartbeat_sent signal"] = (
+            "For a liveness probe, use `runworker --health-file` or --health-port."
+        )
+    for queue in conf.task_queues or ():
+        if getattr(getattr(queue, "exchange", None), "type", None) == "fanout":
+            features[f"The broadcast queue {queue.alias or queue.name!r}"] = (
+                "Send the task to each queue by name."
+            )
+    for feature, hint in features.items():
+        yield Warning(
+            f"{feature} is not supported by `manage.py runworker`.", hint=hint, id="django_pgqueue.W035"
+        )
+
+
+def find_unsupported_task_options(app: Any) -> Iterator[str]:
+    """Describe each task option that has no effect. This finalizes the app, which a system check must not do."""
+    for name, celery_task in app.tasks.items():
+        if name.startswith("celery."):
+            continue
+        for (option, value), hint in IGNORED_TASK_OPTIONS.items():
+            if getattr(celery_task, option, None) is value:
+                yield f"The Celery task {name} has {option}={value}, which has no effect. {hint}"
+                break
+        if (celery_task.Request, celery_task.Strategy) != (celery.Task.Request, celery.Task.Strategy):
+            yield f"The Celery task {name} has a custom Request or Strategy, which is not used. Use on_failure()."

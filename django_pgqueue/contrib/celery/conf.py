@@ -1,0 +1,62 @@
+"""Find the project's Celery app and the queue's backend, and name the parts of a Celery job."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING, Any
+
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+
+from ...compat import DEFAULT_TASK_BACKEND_ALIAS, task_backends
+from ...conf import backend_aliases
+from ...tasks.registry import discover_tasks
+from . import internals
+
+if TYPE_CHECKING:
+    from ...backend import PgQueueBackend
+
+TRANSPORT_PATH = "django_pgqueue.contrib.celery:Transport"
+URL_SCHEME = "pgqueue"
+
+# A job's task path is this prefix, a colon and the name of the Celery task.
+PREFIX = "celery"
+# The job that tells Celery about a job that ended outside its tracer.
+REPORT_END_TASK = "pgqueue.report_end"
+# The sensitive keyword argument that holds the message. A job's other arguments are only a copy for display.
+MESSAGE_ARGUMENT = "celery_message"
+
+
+def get_app() -> Any:
+    """Return the Celery app that CELERY_APP names, or else the current app once the project's tasks are imported."""
+    name = os.environ.get("CELERY_APP") or getattr(settings, "CELERY_APP", None)
+    if not name:
+        discover_tasks(log_errors=False)
+        return internals.get_current_app()
+    try:
+        return internals.find_app(name)
+    except (ImportError, AttributeError) as error:
+        raise ImproperlyConfigured(
+            f"CELERY_APP must name a Celery app, as `celery --app` does, but {name!r} cannot be loaded: {error}"
+        ) from error
+
+
+def get_backend() -> PgQueueBackend:
+    """Return the backend that stores Celery's jobs: "default" if that is a PgQueueBackend, or else the first one."""
+    aliases = backend_aliases()
+    if not aliases:
+        raise ImproperlyConfigured(
+            "Celery's tasks cannot be enqueued, because no backend in TASKS uses django_pgqueue.backend.PgQueueBackend."
+            " Add one. To run Celery's tasks immediately in tests, set task_always_eager."
+        )
+    backend: PgQueueBackend
+    backend = task_backends[
+        DEFAULT_TASK_BACKEND_ALIAS if DEFAULT_TASK_BACKEND_ALIAS in aliases else aliases[0]
+    ]
+    return backend
+
+
+def get_max_attempts(celery_task: Any) -> int:
+    """Return how often a task may start. Only `acks_late` and `transactional` let it run again after a crash."""
+    may_run_again = celery_task.acks_late or getattr(celery_task, "transactional", False)
+    return get_backend().conf.max_attempts if may_run_again else 1

@@ -1,0 +1,237 @@
+"""Answer Celery's remote control commands from the queue's tables, in the process that sends them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from celery import states
+from django.db import transaction
+from django.db.models import QuerySet
+from kombu.exceptions import KombuError
+
+from ... import operations
+from ...constants import WAITING_STATES, State
+from ...db.routing import get_backend_databases
+from ...models import Job
+from ...monitoring.status import WorkerHealth, WorkerStatus
+from . import internals
+from .conf import MESSAGE_ARGUMENT, PREFIX, get_app, get_backend
+from .lifecycle import build_node_name
+from .messages import RawMessage, decode_message, list_stamps, open_message
+from .publishing import call_with_database
+from .revocations import record_revocations
+
+ACTOR = "celery"
+MAX_LISTED_JOBS = 1000
+
+# The replacements for the commands that are not supported.
+ALTERNATIVES = {
+    "add_consumer": "`manage.py pgqueue queues resume`",
+    "cancel_consumer": "`manage.py pgqueue queues pause`",
+    "rate_limit": "`manage.py pgqueue limits`",
+    "time_limit": "the task's time_limit option",
+    "shutdown": "`manage.py pgqueue workers drain`",
+    "query_task": "`manage.py pgqueue jobs show`",
+    **dict.fromkeys(("pool_grow", "pool_shrink", "pool_restart", "autoscale"), "more or fewer workers"),
+}
+
+# A function that returns one worker's reply, given the worker and the alias of its database.
+Reply = Callable[[WorkerStatus, str], object]
+
+
+def run_command(command: Mapping[str, Any]) -> list[dict[str, object]]:
+    """Carry out a command. If it asks for replies, return a `{node name: reply}` dictionary for each live worker.
+
+    Raise NotImplementedError if the command is not supported.
+    """
+    method = command["method"]
+    if method not in COMMANDS:
+        alternative = ALTERNATIVES.get(method, "the admin or `manage.py pgqueue status`")
+        raise NotImplementedError(
+            f"django_pgqueue does not support Celery's {method} command. Use {alternative}."
+        )
+
+    def run() -> list[dict[str, object]]:
+        reply = COMMANDS[method](**command["arguments"])
+        nodes = _find_nodes(command["destination"]) if command.get("reply_to") else {}
+        return [{name: reply(*node)} for name, node in nodes.items()]
+
+    return call_with_database(run, _get_databases()[0])
+
+
+def _find_nodes(destination: Sequence[str] | None) -> dict[str, tuple[WorkerStatus, str]]:
+    """Return the live workers and their databases by node name.
+
+    A destination may also be Celery's default name for a host, or use the name given with `--worker-id`.
+    """
+    nodes: dict[str, tuple[WorkerStatus, str]] = {}
+    for using in _get_databases():
+        for worker in operations.worker_status(using=using):
+            if worker.health == WorkerHealth.DEAD:
+                continue
+            prefixes = (worker.id, worker.id.rpartition("-")[0], "celery")
+            names = [build_node_name(prefix, worker.host) for prefix in prefixes]
+            for name in set(names).intersection(destination or names[:1]):
+                nodes.setdefault(name, (worker, using))
+    return nodes
+
+
+def _get_databases() -> Sequence[str]:
+    return get_backend_databases(get_backend().conf)
+
+
+def _get_jobs(using: str) -> QuerySet[Job]:
+    return Job.objects.using(using).filter(task__startswith=f"{PREFIX}:", headers__has_key="external_id")
+
+
+def _get_message(job: Job) -> RawMessage:
+    return decode_message(job.payload["kwargs"][MESSAGE_ARGUMENT])
+
+
+# Queues.
+
+
+def count_due_jobs(queue: str) -> int:
+    """Return the number of jobs in a queue that are waiting for a worker."""
+    using = get_backend().database
+    return call_with_database(Job.objects.using(using).filter(queue=queue, state=State.READY).count, using)
+
+
+def purge(queue: str) -> int:
+    """Cancel the Celery jobs that are waiting in a queue, and return their number."""
+    using = get_backend().database
+    return call_with_database(partial(_cancel_waiting_jobs, _get_jobs(using).filter(queue=queue)), using)
+
+
+def _cancel_waiting_jobs(jobs: QuerySet[Job]) -> int:
+    # The lock keeps a job from starting first, in which case cancelling would terminate it.
+    with transaction.atomic(using=jobs.db):
+        waiting = jobs.filter(state__in=WAITING_STATES).select_for_update(skip_locked=True)
+        ids = list(waiting.values_list("pk", flat=True))
+        return operations.cancel_many(ids, by=ACTOR, using=jobs.db).changed
+
+
+# Revoking.
+
+
+def _revoke(task_id: str | Sequence[str], terminate: bool = False, **kwargs: Any) -> Reply:
+    celery_ids = [str(each) for each in (task_id if isinstance(task_id, list | tuple) else [task_id])]
+    running_ids = set()
+    for using in _get_databases():
+        record_revocations(celery_ids, using=using)
+        for celery_id in celery_ids:
+            jobs = _get_jobs(using).filter(headers__contains={"external_id": celery_id})
+            _cancel_waiting_jobs(jobs)
+            if running := list(jobs.filter(state=State.RUNNING).values_list("pk", flat=True)):
+                running_ids.add(celery_id)
+                if terminate:
+                    operations.cancel_many(running, force=True, by=ACTOR, using=using)
+    # The result says so at once, even if no worker is running. A worker later tells the task's chord and receivers.
+    result_backend = internals.get_current_app().backend
+    if internals.stores_results(result_backend):
+        for celery_id in celery_ids:
+            if celery_id not in running_ids and result_backend.get_state(celery_id) in (
+                states.PENDING,
+                states.RETRY,
+            ):
+                result_backend.mark_as_revoked(celery_id, "revoked")
+    return lambda worker, using: {"ok": f"revoked {', '.join(celery_ids)}"}
+
+
+def _revoke_by_stamps(
+    headers: Mapping[str, Any] | list[str], terminate: bool = False, **kwargs: Any
+) -> Reply:
+    stamps = headers if isinstance(headers, list) else list_stamps(headers)  # The command line passes a list.
+    for using in _get_databases():
+        record_revocations(stamps, using=using)
+        for job in _get_jobs(using).filter(state=State.RUNNING) if terminate else ():
+            if set(stamps).intersection(list_stamps(_get_message(job)["headers"].get("stamps"))):
+                operations.cancel(job, force=True, by=ACTOR)
+    return lambda worker, using: {"ok": f"revoked {', '.join(stamps)}"}
+
+
+# Inspecting.
+
+
+def _describe_job(job: Job, worker: WorkerStatus, *, safe: bool = False) -> dict[str, Any]:
+    message = _get_message(job)
+    headers = message["headers"]
+    args, kwargs = headers.get("argsrepr"), headers.get("kwargsrepr")
+    # This runs in any process, such as a web server, so it deserializes only JSON.
+    if not safe:
+        with suppress(KombuError):
+            args, kwargs, _ = open_message(message, accept={"application/json"}).payload
+    is_running = job.state == State.RUNNING and job.last_attempted_at is not None
+    return {
+        "id": headers["id"],
+        "name": headers.get("shadow") or headers["task"],
+        "type": headers["task"],
+        "args": args,
+        "kwargs": kwargs,
+        "hostname": build_node_name(worker.id, worker.host),
+        "time_start": job.last_attempted_at.timestamp() if is_running and job.last_attempted_at else None,
+        "acknowledged": is_running and job.max_attempts == 1,
+        "delivery_info": {
+            **message["properties"]["delivery_info"],
+            "priority": message["properties"].get("priority"),
+        },
+        "worker_pid": worker.pid if is_running else None,
+    }
+
+
+def _list_active_jobs(worker: WorkerStatus, using: str, *, safe: bool = False) -> list[dict[str, Any]]:
+    jobs = _get_jobs(using).filter(state=State.RUNNING).order_by("pk")
+    return [_describe_job(job, worker, safe=safe) for job in jobs if job.worker_ids[-1:] == [worker.id]]
+
+
+def _list_scheduled_jobs(**kwargs: Any) -> Reply:
+    """Report each job that has an ETA once, as if the first worker that serves its queue had reserved it."""
+    seen: set[tuple[str, int]] = set()
+
+    def iter_jobs(worker: WorkerStatus, using: str) -> Iterator[dict[str, Any]]:
+        for job in (
+            _get_jobs(using).filter(state=State.SCHEDULED).order_by("run_after", "pk")[:MAX_LISTED_JOBS]
+        ):
+            if worker.serves(job.queue) and (using, job.pk) not in seen:
+                seen.add((using, job.pk))
+                yield {
+                    "eta": job.run_after.isoformat(),
+                    "priority": job.priority,
+                    "request": _describe_job(job, worker),
+                }
+
+    return lambda worker, using: list(iter_jobs(worker, using))
+
+
+def _list_queues(worker: WorkerStatus, using: str) -> list[dict[str, Any]]:
+    names = {*get_app().amqp.queues, *worker.queues} - {"*"}
+    return [{"name": name, "routing_key": name} for name in sorted(names) if worker.serves(name)]
+
+
+def _list_task_names(worker: WorkerStatus, using: str) -> list[str]:
+    app = get_app()
+    internals.import_task_modules(app)
+    return sorted(name for name in app.tasks if not name.startswith("celery."))
+
+
+def _get_stats(worker: WorkerStatus, using: str) -> dict[str, Any]:
+    uptime = round((worker.seen_at - worker.started_at).total_seconds())
+    return {"pid": worker.pid, "uptime": uptime, "pool": {"max-concurrency": worker.concurrency}, "total": {}}
+
+
+# Each function takes the command's arguments, carries out the command and returns a Reply.
+COMMANDS: dict[str, Callable[..., Reply]] = {
+    "revoke": _revoke,
+    "terminate": partial(_revoke, terminate=True),
+    "revoke_by_stamped_headers": _revoke_by_stamps,
+    "ping": lambda **kwargs: lambda worker, using: {"ok": "pong"},
+    "active": lambda safe=False, **kwargs: partial(_list_active_jobs, safe=safe),
+    "reserved": lambda **kwargs: lambda worker, using: [],  # A job that is waiting belongs to no worker.
+    "scheduled": _list_scheduled_jobs,
+    "active_queues": lambda **kwargs: _list_queues,
+    "registered": lambda **kwargs: _list_task_names,
+    "stats": lambda **kwargs: _get_stats,
+}

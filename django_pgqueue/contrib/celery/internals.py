@@ -1,0 +1,178 @@
+"""Every use of an undocumented part of Celery, kombu or django-celery-results.
+
+The `celery` extra has an upper version bound because of this module. It also relies on the order in which Celery's
+tracer calls a task's methods, which `attempt` describes. Run `.ci/nightly celery` before raising the bound.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from datetime import datetime
+from typing import Any
+
+import celery
+import kombu
+from billiard.einfo import ExceptionInfo
+from celery import _state
+from celery.app import trace, utils
+from celery.app.task import Context
+from celery.backends.base import DisabledBackend
+from celery.fixups.django import DjangoWorkerFixup
+from celery.utils.time import maybe_iso8601, maybe_make_aware, rate
+from celery.worker.request import Request
+from django.db import router
+from kombu.serialization import prepare_accept_content
+from kombu.transport import TRANSPORT_ALIASES
+
+SUPPORTED_VERSIONS = ((5, 4), (5, 7))
+
+# Apps.
+
+
+def is_supported_version() -> bool:
+    """Return whether this module was tested with the installed version of Celery."""
+    oldest, newest = SUPPORTED_VERSIONS
+    return bool(oldest <= tuple(celery.VERSION[:2]) <= newest)
+
+
+def register_url_scheme(scheme: str, transport: str) -> None:
+    """Let a broker URL with this scheme select the transport at the given path."""
+    TRANSPORT_ALIASES[scheme] = transport
+
+
+def get_current_app() -> Any:
+    """Return the current Celery app itself, rather than a proxy that depends on the thread."""
+    return celery.current_app._get_current_object()
+
+
+def find_app(name: str) -> Any:
+    """Import a Celery app in the same way as `celery --app`."""
+    return utils.find_app(name)
+
+
+def import_task_modules(app: Any) -> None:
+    """Import the modules that `autodiscover_tasks()`, `imports` and `include` name."""
+    # Celery would set up Django and run the system checks again.
+    validate_models, DjangoWorkerFixup.validate_models = DjangoWorkerFixup.validate_models, lambda self: None
+    try:
+        app.loader.init_worker()
+    finally:
+        DjangoWorkerFixup.validate_models = validate_models
+
+
+def get_accepted_content_types(app: Any) -> set[str]:
+    """Return the MIME types of the `accept_content` setting, which may also contain serializer names."""
+    return set(prepare_accept_content(app.conf.accept_content))
+
+
+# Publishing.
+
+
+def get_default_reprs(app: Any, args: Any, kwargs: Any) -> tuple[str, str]:
+    """Return the `argsrepr` and `kwargsrepr` headers that a message has unless its sender overrides them."""
+    headers = app.amqp.as_task_v2("", "", args, kwargs).headers
+    return headers["argsrepr"], headers["kwargsrepr"]
+
+
+def parse_rate_limit(rate_limit: str | float | None) -> float:
+    """Convert a rate limit such as "10/m" to tasks per second. Return 0 if there is no limit."""
+    return float(rate(rate_limit))
+
+
+def parse_time(app: Any, text: str | None) -> datetime | None:
+    """Convert a message's `eta` or `expires` header to an aware datetime."""
+    return maybe_make_aware(maybe_iso8601(text), app.timezone) if text else None
+
+
+# Worker processes.
+
+
+def disable_django_fixup() -> None:
+    """Keep `worker_init` from making Celery close the database connections around each task.
+
+    The worker cleans up its connections itself.
+    """
+    DjangoWorkerFixup.install = lambda self: self
+
+
+def forbid_waiting_for_results() -> None:
+    """Make `result.get()` raise an error inside a task, as it does in Celery's worker."""
+    _state._set_task_join_will_block(True)
+
+
+def prepare_app_for_tracing(app: Any, hostname: str) -> None:
+    """Make `app` the current app of every thread, and let a task's `__call__()` keep the tracer's request."""
+    trace.setup_worker_optimizations(app, hostname)
+
+
+def add_mixin(celery_task: Any, mixin: type) -> None:
+    """Put a class in front of a task's own class. The task remains the same object, as signal receivers expect."""
+    if not isinstance(celery_task, mixin):
+        base = type(celery_task)
+        celery_task.__class__ = type(base.__name__, (mixin, base), {"__module__": base.__module__})
+
+
+def build_tracer(celery_task: Any, hostname: str) -> Callable[[Any], object]:
+    """Return a function that runs the task for a request, with Celery's signals, hooks, results and next steps."""
+    app = celery_task.app
+    # Looked up on the module, because Sentry replaces the function.
+    tracer = trace.build_tracer(celery_task.name, celery_task, app.loader, hostname, app=app)
+    return lambda request: tracer(request.id, request.args, request.kwargs, request.request_dict)
+
+
+def build_request(celery_task: Any, message: kombu.Message, hostname: str) -> Any:
+    """Deserialize a message, and return the object that Celery's worker passes to `task_received`."""
+    request = Request(message, app=celery_task.app, task=celery_task, hostname=hostname)
+    request.request_dict.update(message.payload[2] or {}, is_eager=False)
+    return request
+
+
+def build_task_context(request: Any) -> Any:
+    """Return the value of `task.request` for the result of `build_request()`."""
+    return Context(request.request_dict)
+
+
+def build_exception_info(error: Exception) -> Any:
+    """Return the `einfo` argument of Celery's hooks and signals, for an exception that no task has raised."""
+    try:
+        raise error
+    except Exception:
+        return ExceptionInfo()
+
+
+@contextmanager
+def use_task_context(celery_task: Any, task_context: Any) -> Iterator[None]:
+    """Set `task.request` during the block."""
+    celery_task.request_stack.push(task_context)
+    try:
+        yield
+    finally:
+        celery_task.request_stack.pop()
+
+
+# Result backends.
+
+
+def stores_results(result_backend: Any) -> bool:
+    """Return whether a result backend is configured."""
+    return not isinstance(result_backend, DisabledBackend)
+
+
+def get_result_database(result_backend: Any) -> str | None:
+    """Return the alias of the database in which django-celery-results stores results, or None for other backends."""
+    model = getattr(result_backend, "TaskModel", None)
+    return None if model is None else router.db_for_write(model)
+
+
+def wrap_chord_updates(result_backend: Any, wrapper: Callable[[], AbstractContextManager[None]]) -> None:
+    """Make the backend count a chord's finished members, and publish its body, inside `wrapper()`."""
+    if "on_chord_part_return" in vars(result_backend):
+        return
+    original = result_backend.on_chord_part_return
+
+    def on_chord_part_return(*args: Any, **kwargs: Any) -> Any:
+        with wrapper():
+            return original(*args, **kwargs)
+
+    result_backend.on_chord_part_return = on_chord_part_return

@@ -1,0 +1,114 @@
+"""Send Celery's worker and logging signals when the queue's worker processes start and stop.
+
+Celery's children are forked, and inherit whatever the receivers of `celeryd_init`, `worker_init` and the logging
+signals have set up. The queue's children are new interpreters, so every process sends those signals.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+from celery import signals as celery_signals
+
+from ... import signals
+from ...compat import TASKS_PACKAGE
+from ...log import get_console_log_levels, log_extra, logger
+from . import internals
+from .checks import find_unsupported_task_options
+from .conf import PREFIX, get_app
+
+
+@dataclass(frozen=True, slots=True)
+class Node:
+    """The sender of Celery's worker signals, in place of its worker and consumer objects."""
+
+    app: Any
+    hostname: str
+
+
+def build_node_name(worker_id: str, host: str | None = None) -> str:
+    """Return the name by which Celery knows a worker. The host defaults to this one."""
+    return f"{worker_id}@{host or socket.gethostname()}"
+
+
+def connect_receivers() -> None:
+    """Connect to the queue's worker signals."""
+    signals.worker_started.connect(_on_worker_started)
+    signals.worker_stopping.connect(_on_worker_stopping)
+    signals.worker_stopped.connect(_on_worker_stopped)
+    signals.worker_process_started.connect(_on_process_started)
+    signals.worker_process_stopped.connect(_on_process_stopped)
+
+
+def _on_worker_started(worker: str, **kwargs: Any) -> None:
+    node = _set_up_process(worker)
+    for problem in find_unsupported_task_options(node.app):
+        logger.warning("%s", problem, extra=log_extra("celery_option_ignored"))
+    celery_signals.celeryd_after_setup.send(sender=node.hostname, instance=node, conf=node.app.conf)
+    celery_signals.worker_ready.send(sender=node)
+
+
+def _on_worker_stopping(worker: str, **kwargs: Any) -> None:
+    celery_signals.worker_shutting_down.send(
+        sender=build_node_name(worker), sig="SIGTERM", how="Warm", exitcode=0
+    )
+
+
+def _on_worker_stopped(worker: str, **kwargs: Any) -> None:
+    celery_signals.worker_shutdown.send(sender=_set_up_process(worker))
+
+
+def _on_process_started(worker: str, **kwargs: Any) -> None:
+    node = _set_up_process(worker)
+    internals.forbid_waiting_for_results()
+    node.app.loader.init_worker_process()
+    celery_signals.worker_process_init.send(sender=None)
+
+
+def _on_process_stopped(worker: str, **kwargs: Any) -> None:
+    celery_signals.worker_process_shutdown.send(sender=None, pid=os.getpid(), exitcode=0)
+
+
+@cache
+def _set_up_process(worker_id: str) -> Node:
+    node = Node(get_app(), build_node_name(worker_id))
+    node.app.set_current()
+    node.app.set_default()
+    internals.disable_django_fixup()
+    celery_signals.celeryd_init.send(sender=node.hostname, instance=node, conf=node.app.conf, options={})
+    celery_signals.worker_init.send(sender=node)
+    _set_up_logging(node.app)
+    return node
+
+
+def _set_up_logging(app: Any) -> None:
+    """Send Celery's logging signals, and show Celery's records if the project has no handler for them."""
+    levels = get_console_log_levels()
+    level = logging.WARNING if levels is None else levels.jobs
+    options = {"loglevel": level, "logfile": None, "format": app.conf.worker_log_format, "colorize": False}
+    if not celery_signals.setup_logging.send(sender=None, **options):
+        celery_signals.after_setup_logger.send(sender=None, logger=logging.getLogger(), **options)
+        options["format"] = app.conf.worker_task_log_format
+        celery_signals.after_setup_task_logger.send(
+            sender=None, logger=logging.getLogger("celery.task"), **options
+        )
+    celery_logger = logging.getLogger("celery")
+    handlers = celery_logger.handlers + (logging.getLogger().handlers if celery_logger.propagate else [])
+    if all(isinstance(handler, logging.NullHandler) for handler in handlers):
+        console = logging.StreamHandler()
+        console.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
+        celery_logger.addHandler(console)
+        celery_logger.setLevel(celery_logger.level or level)
+    logging.getLogger(TASKS_PACKAGE).addFilter(_is_about_native_task)
+
+
+def _is_about_native_task(record: logging.LogRecord) -> bool:
+    """Drop Django's records of Celery's jobs. Django 6 would email each failure to ADMINS, which Celery does not."""
+    return not any(
+        isinstance(arg, str) and arg.lstrip(".").startswith(f"{PREFIX}:") for arg in record.args or ()
+    )

@@ -1,0 +1,117 @@
+"""Present Celery's tasks and worker settings to the queue, for task paths of the form `celery:<name>`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from datetime import timedelta
+from math import ceil
+from typing import Any
+
+from celery.exceptions import SoftTimeLimitExceeded
+
+from ...constants import CONCURRENCY, TIMEOUT_GRACE
+from ...exceptions import JobCrashed
+from ...jobs.context import JobContext
+from ...jobs.lease import Lease
+from ...retry import DEFAULT_BACKOFF, Backoff
+from ...serialization import decode_headers
+from ...tasks.base import PgTask
+from ...worker.options import PoolKind
+from .conf import MESSAGE_ARGUMENT, PREFIX, REPORT_END_TASK, get_app, get_backend
+from .runner import load_app, report_end, run_message
+
+# Celery decides about a task's own errors, and a time limit is final. The queue repeats only a crash.
+RETRY_POLICY: dict[type[BaseException], Backoff | None] = {BaseException: None, JobCrashed: DEFAULT_BACKOFF}
+
+
+@dataclass(frozen=True, kw_only=True)
+class CeleryJobTask(PgTask[..., None]):
+    """The queue's view of a Celery task.
+
+    Attributes:
+        time_limits: The task's hard and soft time limits in seconds. Either may be None.
+    """
+
+    celery_name: str
+    time_limits: tuple[float | None, float | None] = (None, None)
+    soft_timeout_error: type[Exception] | None = None
+
+    @classmethod
+    def build(cls, name: str, function: Callable[..., None], **options: Any) -> CeleryJobTask:
+        """Return a task with the path `celery:<name>`, whose jobs call `function` with their context."""
+        defaults: dict[str, Any] = {"priority": 0, "queue_name": "celery", "run_after": None}
+        return cls(
+            celery_name=name,
+            func=function,
+            backend=get_backend().alias,
+            takes_context=True,
+            **defaults | options,
+        )
+
+    def __post_init__(self) -> None:
+        """Skip validation, because Celery can route a task to any queue, even one that is not in QUEUES."""
+
+    @property
+    def name(self) -> str:
+        """The name of the Celery task."""
+        return self.celery_name
+
+    @property
+    def module_path(self) -> str:
+        """The path that the task's jobs store."""
+        return f"{PREFIX}:{self.celery_name}"
+
+    def call(self, context: JobContext, /, *args: Any, **kwargs: Any) -> None:  # type: ignore[override]
+        """Call the function without the readable copy of the arguments, one of which may be named `context`."""
+        if MESSAGE_ARGUMENT in kwargs:
+            args, kwargs = (), {MESSAGE_ARGUMENT: kwargs[MESSAGE_ARGUMENT]}
+        self.func(context, *args, **kwargs)
+
+    def get_execution_overrides(self, lease: Lease) -> dict[str, Any]:
+        """Return the timeout options for the time limits of a job's message, or else of its task."""
+        hard, soft = decode_headers(lease.headers).get("time_limits", (None, None))
+        hard, soft = hard or self.time_limits[0], soft or self.time_limits[1]
+        if soft and not (hard and hard <= soft):
+            grace = timedelta(seconds=hard - soft) if hard else TIMEOUT_GRACE.maximum
+            return {
+                "timeout": timedelta(seconds=soft),
+                "timeout_grace": grace,
+                "soft_timeout_error": SoftTimeLimitExceeded,
+            }
+        return {"timeout": timedelta(seconds=hard), "timeout_grace": timedelta(0)} if hard else {}
+
+
+class CeleryTaskProvider:
+    """The `TaskProvider` for the project's Celery app."""
+
+    def import_tasks(self) -> None:
+        """Import the modules that Celery's worker would import."""
+        load_app()
+
+    def find_task(self, name: str) -> CeleryJobTask:
+        """Look up a name in Celery's registry. Raise ImportError if it is not there."""
+        if name == REPORT_END_TASK:
+            return CeleryJobTask.build(name, report_end)
+        if (celery_task := load_app().tasks.get(name)) is None:
+            raise ImportError(f"Celery has no task named {name!r}")
+        time_limits = (celery_task.time_limit, celery_task.soft_time_limit)
+        return CeleryJobTask.build(name, run_message, backoff=RETRY_POLICY, time_limits=time_limits)
+
+    def get_task_names(self) -> list[str]:
+        """Return the names of the tasks, except Celery's own."""
+        return [name for name in load_app().tasks if not name.startswith("celery.")]
+
+    def get_worker_defaults(self) -> Mapping[str, Any]:
+        """Return the settings that make `runworker` behave like Celery's worker."""
+        conf = get_app().conf
+        concurrency = 1 if conf.worker_pool == "solo" else int(conf.worker_concurrency or os.cpu_count() or 2)
+        max_kilobytes, max_tasks = conf.worker_max_memory_per_child, conf.worker_max_tasks_per_child
+        return {
+            "pool": PoolKind.THREADS if conf.worker_pool == "threads" else PoolKind.PROCESSES,
+            "concurrency": min(concurrency, CONCURRENCY.maximum),
+            "max_memory": ceil(int(max_kilobytes) / 1024) if max_kilobytes else None,
+            "max_tasks_per_child": int(max_tasks) if max_tasks else None,
+            "shutdown_timeout": None,
+        }

@@ -1,0 +1,152 @@
+"""Insert Celery's messages as jobs, on the caller's connection and in the caller's transaction."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from functools import cache, partial
+from typing import Any, TypeVar
+
+from django.db import InterfaceError, OperationalError, connections
+
+from ...constants import MAX_ARGUMENT_BYTES
+from ...jobs.callbacks import encode_failure_callback
+from ...jobs.enqueue import EnqueueRequest, enqueue
+from ...serialization import encode_normalized_payload
+from ...tasks.limits import get_default_rate_limit_burst
+from . import internals
+from .arguments import MessageBody, build_readable_arguments, get_outgoing_body
+from .conf import MESSAGE_ARGUMENT, REPORT_END_TASK, get_backend, get_max_attempts
+from .fencing import CURRENT_ATTEMPT
+from .messages import RawMessage, encode_message
+from .provider import CeleryJobTask
+from .runner import report_end, run_message
+
+T = TypeVar("T")
+
+MAX_PRIORITY = 100
+CHORD_RETRY_REFUSAL = (
+    "the job belongs to a Celery chord, which would count it twice; start the chord again instead"
+)
+
+
+def publish(message: RawMessage, queue: str, *, lowest_priority_first: bool) -> None:
+    """Insert a task message as a job, unless the running job holds the message until its completion.
+
+    Raise ConnectionError if the database is unavailable and no transaction is open, so that Celery tries again.
+    """
+    request = _build_enqueue_request(message, queue, lowest_priority_first)
+    attempt = CURRENT_ATTEMPT.get()
+    if attempt is None or not attempt.intercept(request):
+        backend = get_backend()
+        using = backend.database
+        call_with_database(partial(enqueue, request, notify=backend.conf.listen, using=using), using)
+
+
+def _build_enqueue_request(message: RawMessage, queue: str, lowest_priority_first: bool) -> EnqueueRequest:
+    app, backend, headers = internals.get_current_app(), get_backend(), message["headers"]
+    # The sender may not have imported the task. The worker corrects max_attempts if necessary.
+    celery_task = app.tasks.get(headers["task"])
+    body = get_outgoing_body(headers["id"])
+    priority = max(min(int(message["properties"].get("priority") or 0), MAX_PRIORITY), 0)
+    task = CeleryJobTask.build(
+        headers["task"],
+        run_message,
+        queue_name=queue,
+        priority=-priority if lowest_priority_first else priority,
+        run_after=internals.parse_time(app, headers.get("eta")),
+        max_attempts=get_max_attempts(celery_task or app.Task),
+        headers=_build_job_headers(headers),
+    )
+    callback = CeleryJobTask.build(REPORT_END_TASK, report_end, queue_name=queue, priority=MAX_PRIORITY)
+    args, kwargs = ([], {}) if body is None else build_readable_arguments(app, headers, body)
+    payload = encode_normalized_payload(
+        args,
+        {**kwargs, MESSAGE_ARGUMENT: encode_message(message)},
+        max_bytes=MAX_ARGUMENT_BYTES.maximum,  # Celery's tasks were written for brokers that accept large messages.
+        sensitive=[MESSAGE_ARGUMENT],
+        retry_refusal=CHORD_RETRY_REFUSAL if _belongs_to_chord(headers, body) else None,
+        on_failure={**encode_failure_callback(backend.build_request(callback, [""], {})), "on_cancel": True},
+    )
+    request = backend.build_request(task, [], {})._replace(payload=payload)
+    rate = internals.parse_rate_limit(celery_task and celery_task.rate_limit)
+    if rate and not app.conf.worker_disable_rate_limits:
+        burst = get_default_rate_limit_burst(rate)
+        return request._replace(limit_key=request.task, limit_rate=rate, limit_burst=burst)
+    return request
+
+
+def _build_job_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
+    job_headers: dict[str, Any] = {"external_id": str(headers["id"])}
+    if any(headers.get("timelimit") or ()):
+        job_headers["time_limits"] = list(headers["timelimit"])
+    if (attempt := CURRENT_ATTEMPT.get()) is not None:
+        job_headers["parent_job"] = attempt.context.job_id
+    return job_headers
+
+
+def _belongs_to_chord(headers: Mapping[str, Any], body: MessageBody | None) -> bool:
+    """Return whether the end of this task, or of the chain that it starts, counts toward a chord."""
+    if body is None:
+        return bool(headers.get("group"))
+    return any(options.get("chord") for options in _iter_workflow_options(body.workflow))
+
+
+def _iter_workflow_options(options: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
+    yield options
+    for step in options.get("chain") or ():
+        yield from _iter_workflow_options(step["options"])
+        if step.get("subtask_type") == "chord" and (body := step["kwargs"].get("body")):
+            yield from _iter_workflow_options({"chain": [body]})
+
+
+def call_with_database(function: Callable[[], T], using: str) -> T:
+    """Call a function that queries the database `using`, from synchronous code or from a coroutine.
+
+    Raise ConnectionError if the database is unavailable and no transaction is open.
+    """
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        pass
+    else:
+        # Django forbids queries on an event loop. Block the loop, as Celery does with any broker.
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(copy_context().run, _call_and_disconnect, function, using).result()
+    try:
+        return function()
+    except (OperationalError, InterfaceError) as error:
+        if connections[using].in_atomic_block:
+            raise
+        connections[using].close()  # In a process such as `celery beat`, nothing else would ever reconnect.
+        raise ConnectionError(error) from error
+
+
+def _call_and_disconnect(function: Callable[[], T], using: str) -> T:
+    try:
+        return call_with_database(function, using)
+    finally:
+        connections.close_all()
+
+
+@cache
+def replace_connections_after_fork() -> None:
+    """Give a forked process its own database connections, because Celery lets it call `delay()`."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=_replace_inherited_connections)
+
+
+def _replace_inherited_connections() -> None:
+    """Forget the parent's sessions. Closing them would end them for the parent too."""
+    for inherited in connections.all(initialized_only=True):
+        if inherited.vendor != "postgresql":
+            continue
+        settings, pool = inherited.settings_dict, getattr(inherited, "pool", None)
+        if pool is not None and not pool.closed:
+            settings = {**settings, "OPTIONS": {**settings["OPTIONS"], "pool": None}}
+        elif inherited.connection is None:
+            continue
+        connections[inherited.alias] = type(inherited)(settings, inherited.alias)

@@ -1,0 +1,204 @@
+"""The functions that a worker calls for Celery's jobs.
+
+`run_message()` passes a message to Celery's tracer. `report_end()` is the failure callback of each such job, and tells
+Celery about an end that the tracer did not see.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from functools import cache
+from typing import Any
+
+from celery import signals, states
+from celery.exceptions import NotRegistered, TaskError, TimeLimitExceeded, WorkerLostError
+from django.db import DatabaseError, InterfaceError, OperationalError
+from kombu.exceptions import KombuError
+
+from ...constants import FailureKind, State
+from ...db.errors import first_line_of_error
+from ...exceptions import JobCancelled, Retry, Snooze
+from ...jobs.context import JobContext
+from ...log import log_extra, logger
+from ...models import Failure, Job
+from ...models.failure import OLDEST_FIRST
+from . import internals
+from .attempt import Attempt, FencedTask, send_task_failure
+from .conf import MESSAGE_ARGUMENT, PREFIX, get_app, get_max_attempts
+from .lifecycle import build_node_name
+from .messages import RawMessage, decode_message, list_stamps, open_message
+from .revocations import is_revoked
+
+DATABASE_ERROR_DELAY = timedelta(seconds=2)
+
+_setup_lock = threading.RLock()
+
+
+@cache
+def load_app() -> Any:
+    """Return the project's Celery app, after importing its tasks."""
+    with _setup_lock:
+        app = get_app()
+        internals.import_task_modules(app)
+        return app
+
+
+@cache
+def _prepare_app(node_name: str) -> Any:
+    with _setup_lock:
+        app = load_app()
+        internals.prepare_app_for_tracing(app, node_name)
+        for celery_task in list(app.tasks.values()):  # Any task can be an error callback.
+            internals.add_mixin(celery_task, FencedTask)
+        return app
+
+
+@cache
+def _get_tracer(name: str, node_name: str) -> tuple[Any, Callable[[Any], object]]:
+    with _setup_lock:
+        celery_task = _prepare_app(node_name).tasks[name]
+        internals.add_mixin(celery_task, FencedTask)
+        return celery_task, internals.build_tracer(celery_task, node_name)
+
+
+def run_message(context: JobContext, *args: Any, celery_message: str, **kwargs: Any) -> None:
+    """Run the Celery task in a job's message. The other arguments are a copy for display, and are ignored."""
+    lease = context.claimed_job.lease
+    node_name = build_node_name(lease.worker)
+    celery_task, tracer = _get_tracer(lease.task.removeprefix(f"{PREFIX}:"), node_name)
+    redelivered = lease.attempt > 1 or "redelivered" in context.headers
+    request = _build_request(celery_task, decode_message(celery_message), node_name, redelivered=redelivered)
+    attempt = Attempt(context, celery_task)
+    try:
+        with attempt.activate():
+            _apply_current_max_attempts(context, celery_task)
+            has_expired = request.expires is not None and request.expires < datetime.now(UTC)
+            keys = [str(request.id), *list_stamps(request.request_dict.get("stamps"))]
+            if has_expired or is_revoked(lease.job_id, lease.enqueued, keys, using=context.database):
+                return _report_revocation(
+                    attempt, request, error=JobCancelled(lease.job_id), expired=has_expired
+                )
+            signals.task_received.send(sender=None, request=request)
+            tracer(request)
+            attempt.finish(
+                states.SUCCESS
+            )  # In case the task object has its own hook instead of FencedTask's.
+    except (DatabaseError, InterfaceError) as error:
+        if not attempt.has_started_task:
+            raise _postpone(context, error) from error
+        # A failed continuation is like a crash. The queue runs the job again if it has attempts left.
+        if _is_caused_by_unavailable_database(error):
+            raise Retry from error
+        raise
+
+
+def _build_request(
+    celery_task: Any, message: RawMessage, node_name: str, *, redelivered: bool = False
+) -> Any:
+    accept = internals.get_accepted_content_types(celery_task.app)
+    return internals.build_request(
+        celery_task, open_message(message, accept=accept, redelivered=redelivered), node_name
+    )
+
+
+def _apply_current_max_attempts(context: JobContext, celery_task: Any) -> None:
+    """Correct a job whose sender did not know whether the task has `acks_late`, and have the job claimed again."""
+    lease, max_attempts = context.claimed_job.lease, get_max_attempts(celery_task)
+    if lease.is_at_most_once != (max_attempts == 1):
+        Job.objects.using(context.database).held_by_lease(lease).update(max_attempts=max_attempts, attempts=1)
+        raise Snooze(timedelta(0))
+
+
+def _postpone(context: JobContext, error: Exception) -> Snooze:
+    lease = context.claimed_job.lease
+    logger.warning(
+        "Job %s (%s): postponed, because of a database error before the task started: %s",
+        lease.job_id,
+        lease.task,
+        first_line_of_error(error),
+        extra=log_extra("celery_start_postponed", lease),
+    )
+    return Snooze(DATABASE_ERROR_DELAY)
+
+
+def _is_caused_by_unavailable_database(error: BaseException | None) -> bool:
+    """Look for the original error too, because the tracer tries to store it in the broken transaction."""
+    while error is not None and not isinstance(error, OperationalError | InterfaceError):
+        error = error.__context__
+    return error is not None
+
+
+def report_end(context: JobContext, job_id: str) -> None:
+    """Tell Celery that a job has crashed, reached its hard time limit, had an unusable message or was cancelled."""
+    jobs = Job.objects.using(context.database).filter(state__in=(State.FAILED, State.CANCELLED))
+    if (job := jobs.filter(pk=job_id).first()) is None:
+        return  # An operator has retried or deleted the job.
+    node_name = build_node_name(context.claimed_job.lease.worker)
+    app, message = _prepare_app(node_name), decode_message(job.payload["kwargs"][MESSAGE_ARGUMENT])
+    name = message["headers"]["task"]
+    celery_task = app.tasks.get(name) or app.Task()
+    try:
+        request = _build_request(celery_task, message, node_name)
+    except KombuError:  # Without its body, the task's result can still be stored.
+        message |= {"body": "[[], {}, {}]", "content-type": "application/json", "content-encoding": "utf-8"}
+        message["headers"].pop("compression", None)
+        request = internals.build_request(celery_task, open_message(message, accept=None), node_name)
+    attempt = Attempt(context, celery_task)
+    with attempt.activate():
+        if job.state == State.CANCELLED:
+            terminated = job.failures.using(context.database).filter(generation=job.generation).exists()
+            _report_revocation(attempt, request, terminated=terminated)
+            return
+        failure = job.failures.using(context.database).order_by(OLDEST_FIRST).last()
+        error = _build_celery_error(failure, request) if name in app.tasks else NotRegistered(name)
+        _report_failure(attempt, request, error)
+
+
+def _build_celery_error(failure: Failure | None, request: Any) -> Any:
+    if failure is not None and failure.kind == FailureKind.TIMEOUT:
+        return TimeLimitExceeded(request.time_limits[0] or request.task.time_limit)
+    if (
+        failure is not None
+        and failure.kind == FailureKind.ERROR
+        and failure.exception_class != "builtins.SystemExit"
+    ):
+        return TaskError(f"{failure.exception_class}: {failure.message}")
+    return WorkerLostError(failure.message if failure else "The job has failed.")
+
+
+def _report_failure(attempt: Attempt, request: Any, error: Exception) -> None:
+    celery_task, task_context = attempt.celery_task, internals.build_task_context(request)
+    attempt.start_continuation()
+    celery_task.backend.mark_as_failure(
+        request.id, error, request=task_context, store_result=request.store_errors
+    )
+    attempt.finish(states.SUCCESS)
+    with internals.use_task_context(celery_task, task_context):
+        send_task_failure(celery_task, task_context, error)
+        if isinstance(error, TimeLimitExceeded):
+            einfo = internals.build_exception_info(error)
+            celery_task.on_failure(error, request.id, request.args, request.kwargs, einfo)
+            celery_task.after_return(states.FAILURE, error, request.id, request.args, request.kwargs, None)
+
+
+def _report_revocation(
+    attempt: Attempt,
+    request: Any,
+    *,
+    error: JobCancelled | None = None,
+    expired: bool = False,
+    terminated: bool = False,
+) -> None:
+    """Store a task's revocation and count it in its chord. With `error`, also cancel the current job."""
+    celery_task, task_context = attempt.celery_task, internals.build_task_context(request)
+    reason = "expired" if expired else "terminated" if terminated else "revoked"
+    attempt.start_continuation()
+    celery_task.backend.mark_as_revoked(
+        request.id, reason, request=task_context, store_result=request.store_errors
+    )
+    attempt.finish(states.REVOKED, error)
+    signals.task_revoked.send(
+        celery_task, request=task_context, terminated=terminated, signum=None, expired=expired
+    )
