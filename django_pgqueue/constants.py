@@ -32,6 +32,13 @@ MAX_ID = 2**63 - 1
 MAX_GENERATION = MAX_ID - 1
 
 
+# Headers that the admin and `pgqueue jobs` interpret.
+EXTERNAL_ID_HEADER = "external_id"
+PARENT_JOB_HEADER = "parent_job"
+# The result of a job that an integration has completed after an error, because a new job makes the next attempt.
+RETRIED_AS_NEW_JOB = "RETRY"
+
+
 def parse_row_id(value: object) -> int | None:
     """Convert an integer or a string of digits to a row ID. Return None if `value` is not a valid ID."""
     text = str(value) if isinstance(value, str | int) else ""

@@ -16,7 +16,7 @@ from django.http import HttpRequest
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from ..constants import WAITING_STATES, State, parse_row_id
+from ..constants import PARENT_JOB_HEADER, WAITING_STATES, State, parse_row_id
 from ..db.routing import get_queue_database
 from ..jobs.claim import READY_QUEUES
 from ..monitoring.status import get_configured_queue_names
@@ -146,6 +146,18 @@ class JobIdFilter(IdFilter):
         """Return the records that belong to the selected job."""
         pk = self.get_id()
         return queryset if pk is None else queryset.filter(job_id=pk)
+
+
+class ParentJobFilter(IdFilter):
+    """Filter jobs by their `parent_job` header."""
+
+    title = _("enqueued by")
+    parameter_name = "parent"
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        """Return the jobs that the selected job has enqueued."""
+        pk = self.get_id()
+        return queryset if pk is None else queryset.filter(headers__contains={PARENT_JOB_HEADER: pk})
 
 
 class PaginationCursorFilter(IdFilter):

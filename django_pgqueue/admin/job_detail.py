@@ -20,7 +20,7 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, pgettext
 
-from ..constants import FINISHED_STATES, UNFINISHED_STATES, WAITING_STATES, State
+from ..constants import EXTERNAL_ID_HEADER, FINISHED_STATES, UNFINISHED_STATES, WAITING_STATES, State
 from ..db.routing import get_queue_database
 from ..db.sql import HOLDS_UNIQUE_KEY
 from ..formatting import format_duration
@@ -90,7 +90,11 @@ def build_job_page_context(job: Any, *, redact: Callable[[Any], Any]) -> dict[st
             for column, title in titles.items()
             if getattr(row, f"{column}_size") is not None and getattr(row, f"{column}_text") != "null"
         },
-        "last_failure": None if row.state == State.DONE else history.last_failure,
+        "last_failure": history.last_failure,
+        "external_id": _get_redacted_external_id(history, redact),
+        "parent_job": history.parent,
+        "child_jobs": history.children,
+        "child_jobs_url": admin_url("job_changelist", parent=job.pk) if history.has_more_children else "",
         "workflow": workflow,
         "stages": [(stage, _render_workflow_stage_badges(stage)) for stage in workflow.stages]
         if workflow
@@ -108,6 +112,11 @@ def build_job_page_context(job: Any, *, redact: Callable[[Any], Any]) -> dict[st
             group for group in (history.prerequisites, get_dependents(job, using)) if group is not None
         ],
     }
+
+
+def _get_redacted_external_id(history: JobHistory, redact: Callable[[Any], Any]) -> Any:
+    headers = history.external_id and redact({EXTERNAL_ID_HEADER: history.external_id})
+    return headers.get(EXTERNAL_ID_HEADER) if isinstance(headers, dict) else None
 
 
 def _render_workflow_stage_badges(stage: StageProgress) -> list[str]:

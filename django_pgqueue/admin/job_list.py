@@ -20,7 +20,7 @@ from django.utils.translation import gettext_lazy
 
 from ..constants import FINISHED_STATES, WAITING_STATES, FailureKind, State, parse_row_id
 from ..db.routing import get_queue_database
-from ..models import Failure
+from ..models import Failure, Job
 from ..models.failure import IS_PERMANENT
 from ..monitoring.status import MAX_SCANNED_ROWS, RECENTLY_FAILED_JOB_IDS
 from . import changelist, display
@@ -64,7 +64,7 @@ class JobChangeList(BoundedChangeList):
     """The change list for jobs, which adds state tabs and a time-limited search of arguments and errors."""
 
     search_result: JobSearchResult | None = None
-    # The jobs whose ID or reserved unique key is the search term. Indexes find these jobs at any age.
+    # The jobs whose ID, external ID or reserved unique key is the search term. Indexes find these jobs at any age.
     exact_match_ids: tuple[int, ...] = ()
     # The query for the list of failed jobs, if the table is too large to scan completely.
     failed_job_ids: QuerySet[Any, Any] | None = None
@@ -107,7 +107,16 @@ class JobChangeList(BoundedChangeList):
         if job_id is not None and term.startswith("#"):
             return jobs.filter(pk=job_id)
         if self.search_result is None:  # Django calls this method again to run an action.
-            self.exact_match_ids = (*find_jobs_by_unique_key(term), *([] if job_id is None else [job_id]))
+            with_external_id = Job.objects.using(jobs.db).with_external_id(term).values_list("pk", flat=True)
+            external_matches = list(with_external_id[: changelist.MAX_LISTED_ROWS + 1])
+            self.exact_match_ids = (
+                *external_matches,
+                *find_jobs_by_unique_key(term),
+                *([] if job_id is None else [job_id]),
+            )
+            if external_matches and job_id is None:  # A number is likely to be an argument too.
+                self.search_result = JobSearchResult(is_complete=True)
+        if self.search_result is None:
             search = JobSearch(
                 jobs,
                 term,

@@ -36,6 +36,7 @@ from .filters import (
     JobAgeFilter,
     LimitKeyFilter,
     PaginationCursorFilter,
+    ParentJobFilter,
     QueueFilter,
     StateFilter,
     TaskFilter,
@@ -92,10 +93,11 @@ class JobAdmin(ReadOnlyAdmin):
         ClaimedMoreThanOnceFilter,
         WorkerFilter,
         LimitKeyFilter,
+        ParentJobFilter,
         PaginationCursorFilter,
     ]
     search_fields = ["task"]
-    search_help_text = gettext_lazy("Search by argument, error, task, unique key or job ID.")
+    search_help_text = gettext_lazy("Search by argument, error, task, unique key, job ID or external ID.")
     search_time_limit = timedelta(seconds=5)
     actions = [
         admin_actions.retry_jobs,
@@ -199,11 +201,16 @@ class JobAdmin(ReadOnlyAdmin):
     def is_indexed_lookup(self, active_filters: Mapping[str, str], term: str) -> bool:
         """Return whether the list filters can use a database index instead of scanning the job table.
 
-        This is true if they select only running jobs.
+        This is true if they select only running jobs, or the jobs that one job has enqueued.
         """
-        return "worker" in active_filters or active_filters.get("state") in (
-            State.RUNNING,
-            StateFilter.expired,
+        return (
+            "worker" in active_filters
+            or "parent" in active_filters
+            or active_filters.get("state")
+            in (
+                State.RUNNING,
+                StateFilter.expired,
+            )
         )
 
     def get_job_list_index_scans(self, active_filters: Mapping[str, str]) -> Sequence[JobListIndexScan]:

@@ -19,7 +19,7 @@ from django.db.models import (
 )
 from django.db.models.functions import Now
 
-from ..constants import MAX_GENERATION, UNFINISHED_STATES, JobWriteKind, State
+from ..constants import EXTERNAL_ID_HEADER, MAX_GENERATION, UNFINISHED_STATES, JobWriteKind, State
 
 if TYPE_CHECKING:
     from . import Job  # noqa: F401 - named in the base class of JobQuerySet
@@ -81,6 +81,11 @@ class JobQuerySet(QuerySet["Job"]):
     def repeated_by_retry(self) -> Self:
         """Return the jobs that have succeeded and that a retry would run again."""
         return self.alias(retry_refusal=RETRY_REFUSAL).filter(state=State.DONE, retry_refusal__isnull=True)
+
+    def with_external_id(self, external_id: str) -> Self:
+        """Return the jobs whose `external_id` header is this string, newest first."""
+        # Ordering by `id + 0` makes PostgreSQL use pgqueue_job_headers instead of scanning the primary key.
+        return self.filter(headers__contains={EXTERNAL_ID_HEADER: external_id}).order_by((F("id") + 0).desc())
 
     def with_unique_key(self, task: str, unique_key: str) -> Self:
         """Filter to the unfinished job of this task, if any, that currently holds this unique key."""

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from django.db import connections, transaction
 from django.db.backends.utils import CursorWrapper
 
-from ..constants import MAX_WORKER_IDS
+from ..constants import MAX_WORKER_IDS, RETRIED_AS_NEW_JOB
 from ..db.connections import in_nested_atomic_block
 from ..db.routing import get_queue_database
 from ..db.sql import HOLDS_UNIQUE_KEY
@@ -228,12 +228,14 @@ INVARIANTS = (
     ),
     Invariant(
         name="one-outcome-per-generation",
-        # A `prerequisite` failure cancels a job without a claim, so it is not an attempt's outcome.
+        # A `prerequisite` failure cancels a job without a claim, so it is not an attempt's outcome. A job that
+        # is retried as a new job is done, and keeps the error that caused the retry.
         text="No claim of a job has more than one outcome",
-        statement="""
+        statement=f"""
             SELECT f.job_id AS id FROM django_pgqueue_failure AS f
             JOIN django_pgqueue_job AS j ON j.id = f.job_id
             WHERE j.state = 'done' AND f.generation = j.generation AND f.kind <> 'prerequisite'
+              AND (f.will_retry AND j.result = '"{RETRIED_AS_NEW_JOB}"') IS NOT TRUE
             UNION
             SELECT job_id FROM django_pgqueue_failure WHERE kind <> 'prerequisite'
             GROUP BY job_id, generation HAVING count(*) > 1""",

@@ -17,17 +17,21 @@ from django.utils.translation import ngettext
 
 from ..constants import (
     ALL_QUEUES,
+    EXTERNAL_ID_HEADER,
+    PARENT_JOB_HEADER,
     UNFINISHED_STATES,
     WAITING_STATES,
     EventKind,
     FailureKind,
     JobWriteKind,
     State,
+    parse_row_id,
 )
 from ..formatting import format_duration
 from ..models import Job, Prerequisite, Queue
 from ..models.querysets import IS_PAUSED
 from .history import (
+    MAX_SHOWN_RELATED_JOBS,
     Attempt,
     AttemptStatus,
     HistoryEntry,
@@ -70,10 +74,14 @@ class JobHistory:
         waiting_since: When the job started waiting, or None if it is not waiting or the time is unknown.
         state_summary: The job's current state, and what the job is waiting for.
         attempt_summary: Why the job was claimed more than once, or why it is waiting to run again.
-        last_failure: The timeline entry of the most recent failure, if any.
+        last_failure: The timeline entry of the most recent failure, unless a later attempt has succeeded.
         attempts: The most recent attempts, oldest first.
         entries: The most recent timeline entries, oldest first.
         prerequisites: The jobs that this job depends on, if any.
+        external_id: The job's `external_id` header, if any.
+        parent: The job that the `parent_job` header names, if any.
+        children: Up to MAX_SHOWN_RELATED_JOBS jobs that name this job as their parent.
+        has_more_children: Whether `children` is incomplete.
         has_more: The kinds of record that were truncated: "failures", "rejections" or "events".
     """
 
@@ -90,6 +98,10 @@ class JobHistory:
     attempts: tuple[Attempt, ...]
     entries: tuple[HistoryEntry, ...]
     prerequisites: PrerequisiteOrDependentList | None
+    external_id: str | None
+    parent: RelatedJob | None
+    children: tuple[RelatedJob, ...]
+    has_more_children: bool
     has_more: frozenset[str]
 
     @property
@@ -109,6 +121,9 @@ def get_job_history(job: Any, *, failures: bool, rejections: bool, events: bool,
     )
     attempts = build_attempts(records)
     prerequisites = get_prerequisites(job, using) if job.has_needs else None
+    has_recovered = job.state == State.DONE and get_attempt_failure(records, job.generation) is None
+    external_id = job.known_headers[EXTERNAL_ID_HEADER]
+    parent, children = _fetch_parent_and_children(job, using)
     return JobHistory(
         job_id=job.pk,
         task=job.task,
@@ -124,10 +139,16 @@ def get_job_history(job: Any, *, failures: bool, rejections: bool, events: bool,
             *explain_repeated_claims(records, attempts),
             *explain_why_job_was_requeued(records, attempts),
         ),
-        last_failure=build_failure_entry(records.failures[-1]) if records.failures else None,
+        last_failure=build_failure_entry(records.failures[-1])
+        if records.failures and not has_recovered
+        else None,
         attempts=attempts,
         entries=build_history_entries(records, attempts),
         prerequisites=prerequisites,
+        external_id=external_id if isinstance(external_id, str) else None,
+        parent=parent,
+        children=children,
+        has_more_children=len(job.child_ids) > len(children),
         has_more=records.has_more,
     )
 
@@ -163,6 +184,11 @@ def _describe_job_state(records: JobHistoryRecords, using: str) -> Iterator[JobH
             yield _build_history_message(
                 _("Done at {at}, {time} after it was claimed."), at=job.finished_at, time=duration
             )
+            if failure := get_attempt_failure(records, job.generation):
+                yield _build_history_message(
+                    _("The attempt failed ({why}), and a new job was enqueued to retry it."),
+                    why=get_failure_display_name(failure),
+                )
         case State.FAILED:
             yield _describe_failed_job(records)
         case State.CANCELLED:
@@ -271,6 +297,10 @@ def _describe_cancelled_job(records: JobHistoryRecords) -> JobHistoryMessage:
         )
     if any(failure.kind == FailureKind.PREREQUISITE for failure in records.failures):
         return _build_history_message(_("Cancelled at {at}: a prerequisite did not succeed."), at=at)
+    if (failure := get_attempt_failure(records, job.generation)) and failure.kind == FailureKind.CANCELLED:
+        return _build_history_message(
+            _("Cancelled at {at} by its worker ({why})."), at=at, why=get_failure_display_name(failure)
+        )
     if not records.can_view_failures:
         return _build_history_message(
             _("Cancelled at {at}; showing the reason requires permission to view failures."), at=at
@@ -627,14 +657,13 @@ def _summarize_rejected_writes(
     return JobHistoryMessage(template=template, parts=parts)
 
 
-MAX_SHOWN_RELATED_JOBS = 20
 # A workflow group can be arbitrarily large, so limit the number of rows read.
 MAX_FETCHED_RELATED_JOBS = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PrerequisiteOrDependent:
-    """A prerequisite or a dependent of the job that is being viewed.
+class RelatedJob:
+    """A prerequisite, dependent, parent or child of the job that is being viewed.
 
     `task` and `state` are empty if the related job has been deleted.
     """
@@ -673,11 +702,11 @@ class PrerequisiteOrDependentList:
     """
 
     title: str
-    jobs: Sequence[PrerequisiteOrDependent]
+    jobs: Sequence[RelatedJob]
     has_more: bool
 
     @property
-    def visible_jobs(self) -> Sequence[PrerequisiteOrDependent]:
+    def visible_jobs(self) -> Sequence[RelatedJob]:
         """The jobs to display, up to MAX_SHOWN_RELATED_JOBS."""
         return self.jobs[:MAX_SHOWN_RELATED_JOBS]
 
@@ -716,20 +745,33 @@ def _fetch_prerequisites_or_dependents(
     allow_failures = {
         job_id: bool(allow_failure) for job_id, allow_failure in dependencies[:MAX_FETCHED_RELATED_JOBS]
     }
+    related_jobs = _fetch_related_jobs(allow_failures, using)
+    related_jobs.sort(key=lambda each: (not each.is_failed_prerequisite, not each.is_unfinished))
+    return PrerequisiteOrDependentList(
+        title=title, jobs=related_jobs, has_more=len(dependencies) > MAX_FETCHED_RELATED_JOBS
+    )
+
+
+def _fetch_parent_and_children(job: Any, using: str) -> tuple[RelatedJob | None, tuple[RelatedJob, ...]]:
+    header = job.known_headers[PARENT_JOB_HEADER]
+    parent_id = parse_row_id(header) if isinstance(header, int) else None
+    child_ids = sorted(job.child_ids)[:MAX_SHOWN_RELATED_JOBS]
+    ids = child_ids if parent_id is None else [parent_id, *child_ids]
+    jobs = {each.job_id: each for each in _fetch_related_jobs(dict.fromkeys(ids, False), using)}
+    return None if parent_id is None else jobs[parent_id], tuple(jobs[job_id] for job_id in child_ids)
+
+
+def _fetch_related_jobs(allow_failures: dict[int, bool], using: str) -> list[RelatedJob]:
+    """Fetch the task and state of the jobs whose IDs are the keys of `allow_failures`, in ID order."""
     jobs = Job.objects.using(using).filter(pk__in=allow_failures).values_list("pk", "task", "state")
     details_by_id = {job_id: (task, state) for job_id, task, state in jobs}
     related_jobs = []
     for job_id in sorted(allow_failures):
         task, state = details_by_id.get(job_id, ("", ""))
         related_jobs.append(
-            PrerequisiteOrDependent(
-                job_id=job_id, allow_failure=allow_failures[job_id], task=task, state=state
-            )
+            RelatedJob(job_id=job_id, allow_failure=allow_failures[job_id], task=task, state=state)
         )
-    related_jobs.sort(key=lambda each: (not each.is_failed_prerequisite, not each.is_unfinished))
-    return PrerequisiteOrDependentList(
-        title=title, jobs=related_jobs, has_more=len(dependencies) > MAX_FETCHED_RELATED_JOBS
-    )
+    return related_jobs
 
 
 def describe_blocking_prerequisite(

@@ -7,8 +7,21 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, TypeAlias
 
-from django.db.models import Case, Exists, F, Func, OuterRef, Q, QuerySet, TextChoices, TextField, When
-from django.db.models.functions import Left, Now, Right
+from django.db.models import (
+    Case,
+    Exists,
+    F,
+    Func,
+    JSONField,
+    OuterRef,
+    Q,
+    QuerySet,
+    TextChoices,
+    TextField,
+    When,
+)
+from django.db.models.expressions import RawSQL
+from django.db.models.functions import JSONObject, Left, Now, Right
 from django.utils import timezone
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
@@ -16,7 +29,9 @@ from django.utils.translation import gettext_lazy, ngettext
 
 from ..constants import (
     ALL_QUEUES,
+    EXTERNAL_ID_HEADER,
     FINISHED_STATES,
+    PARENT_JOB_HEADER,
     UNFINISHED_STATES,
     WAITING_STATES,
     EventKind,
@@ -32,6 +47,7 @@ from ..models.querysets import IS_PAUSED, RETRY_REFUSAL
 
 # The number of rows read for each kind of record. Older rows are available in the admin's change lists.
 MAX_HISTORY_ROWS = 50
+MAX_SHOWN_RELATED_JOBS = 20
 MAX_MESSAGE_CHARS = 2_000
 MAX_TRACEBACK_CHARS = 8_000
 # Omit the payload, headers and result, which can be large and are not needed for the history.
@@ -215,6 +231,16 @@ def fetch_job_history_records(
     )
 
 
+# The IDs of the first jobs that name a job as their parent, with one more than is shown. MATERIALIZED hides the LIMIT
+# from the planner, which might otherwise scan the table in the hope of early matches. Index: pgqueue_job_headers.
+_CHILD_IDS = f"""to_jsonb(ARRAY(
+    WITH child AS MATERIALIZED (
+        SELECT j.id FROM django_pgqueue_job AS j
+        WHERE j.headers @> jsonb_build_object('{PARENT_JOB_HEADER}', %s::bigint)
+    )
+    SELECT id FROM child LIMIT {MAX_SHOWN_RELATED_JOBS + 1}))"""
+
+
 def fetch_job_with_history_fields(job_id: int, *, using: str, **extra_annotations: Any) -> Any:
     """Fetch a job with the annotations that its history needs. Return None if the job does not exist."""
     pauses = Queue.objects.using(using).filter(IS_PAUSED, Q(name=OuterRef("queue")) | Q(name=ALL_QUEUES))
@@ -226,6 +252,10 @@ def fetch_job_with_history_fields(job_id: int, *, using: str, **extra_annotation
         is_queue_paused=Exists(pauses),
         queue_concurrency=Queue.objects.filter(name=OuterRef("queue")).values("concurrency"),
         has_needs=Exists(Prerequisite.objects.using(using).filter(job_id=OuterRef("pk"))),
+        known_headers=JSONObject(
+            **{name: F(f"headers__{name}") for name in (EXTERNAL_ID_HEADER, PARENT_JOB_HEADER)}
+        ),
+        child_ids=RawSQL(_CHILD_IDS, [job_id], output_field=JSONField()),
         retry_refusal=Case(When(state__in=FINISHED_STATES, then=Left(RETRY_REFUSAL, MAX_MESSAGE_CHARS))),
     ).first()
 

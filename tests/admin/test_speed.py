@@ -25,9 +25,10 @@ def fill_tables(job_count: int) -> None:
         cursor.execute(
             """
             INSERT INTO django_pgqueue_job
-                (task, queue, state, run_after, finished_at, generation, attempts, worker_ids)
+                (task, queue, state, run_after, finished_at, generation, attempts, worker_ids, headers)
             SELECT 'shop.tasks.t' || mod(i, 5), 'queue-' || mod(i, 7), s.state, statement_timestamp(),
-                   CASE WHEN s.state IN ('done', 'failed') THEN statement_timestamp() END, 1, 1, ARRAY['box:1:a']
+                   CASE WHEN s.state IN ('done', 'failed') THEN statement_timestamp() END, 1, 1, ARRAY['box:1:a'],
+                   CASE WHEN mod(i, 4) = 1 THEN jsonb_build_object('external_id', 'e' || i, 'parent_job', i / 9) END
             FROM generate_series(1, %s) AS i,
                  LATERAL (SELECT CASE mod(i, 100) WHEN 0 THEN 'failed' WHEN 1 THEN 'ready' WHEN 2 THEN 'scheduled'
                                  ELSE 'done' END) AS s (state)
@@ -55,6 +56,7 @@ def fill_tables(job_count: int) -> None:
             """,
             {"buckets": BUCKET_COUNT},
         )
+        cursor.execute("SELECT gin_clean_pending_list('pgqueue_job_headers')")  # Autovacuum does this.
         cursor.execute(
             "ANALYZE django_pgqueue_job, django_pgqueue_rejection, django_pgqueue_failure, django_pgqueue_jobstats"
         )
@@ -98,6 +100,7 @@ def assert_pages_are_within_budget(superuser_client: Client) -> None:
         first, last = cursor.fetchone()
     superuser_client.get(JOBS)  # compiles the templates
     cost: dict[str, int] = {}
+    header_queries = (f"{last}/change/", "?q=e1", "?parent=1", f"?parent={last}")
     for query in (
         "",
         "?p=200",
@@ -117,7 +120,7 @@ def assert_pages_are_within_budget(superuser_client: Client) -> None:
         "?state=ready&task=nowhere",
         f"?before={first + 1000}",
         f"?before={last - 1000}&state=failed",
-        f"{last}/change/",
+        *header_queries,
     ):
         with CaptureQueriesContext(connection) as captured:
             started = time.process_time()
@@ -138,4 +141,5 @@ def assert_pages_are_within_budget(superuser_client: Client) -> None:
     # A selective filter scans at most MAX_SCANNED_ROWS rows. An unfiltered list scans only the rows that it
     # lists.
     assert max(cost.values()) <= 20_000, cost
+    assert max(cost[query] for query in header_queries) <= 1_000, cost
     assert max(cost[query] for query in ("", "?p=200", "?state=running", f"?q=%23{first}")) <= 1_000, cost

@@ -315,6 +315,6 @@ def test_explain_reports_unknown_or_invalid_id() -> None:
         1, "explain", "987"
     )
     for invalid in ("abc", str(2**63)):
-        assert f"A job ID must be a positive 64-bit integer, got '{invalid}'" in get_error(
-            2, "explain", invalid
+        assert f"No job in database 'default' has the ID or external ID '{invalid}'" in get_error(
+            1, "explain", invalid
         )

@@ -12,11 +12,12 @@ from django.utils import translation
 from django.utils.text import capfirst
 
 from ... import operations
-from ...constants import UNFINISHED_STATES, WAITING_STATES, State
+from ...constants import PARENT_JOB_HEADER, UNFINISHED_STATES, WAITING_STATES, State, parse_row_id
 from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
+from ...models import Job
 from ...models.payloads import HideSensitiveArguments
-from ...monitoring.explain import JobHistory, get_job_history
+from ...monitoring.explain import JobHistory, RelatedJob, get_job_history
 from ...monitoring.history import Attempt, HistoryEntry, fetch_job_with_history_fields, format_timestamp
 from ...redaction import REDACTED, hide_sensitive_arguments, redact_secrets
 from .. import filters
@@ -31,6 +32,7 @@ from ..base import (
     format_table,
     get_database_alias,
     get_system_user,
+    is_valid_postgres_text,
     usage_error,
 )
 
@@ -133,7 +135,9 @@ class Command(BasePgQueueCommand):
             "Show a job's history, and why it is waiting or ran more than once. Use -v 2 for tracebacks.",
             examples=["42", "42 -v 2"],
         )
-        action.add_argument("id", metavar="ID", help="The job ID.")
+        action.add_argument(
+            "id", metavar="ID", help="The job ID, or an external ID to select the newest job that has it."
+        )
         action.add_argument("--json", action="store_true", help="Print a JSON object.")
 
         parsers = {}
@@ -181,7 +185,7 @@ class Command(BasePgQueueCommand):
 
     @translation.override(None)
     def _print_job_history(self, using: str, options: dict[str, Any]) -> None:
-        job_id = filters.parse_job_id(options["id"])
+        job_id = _resolve_job_id(options["id"], using)
         job = fetch_job_with_history_fields(job_id, using=using)
         if job is None:
             raise CommandError(
@@ -287,6 +291,16 @@ def _redact(value: Any) -> Any:
         return REDACTED
 
 
+def _resolve_job_id(text: str, using: str) -> int:
+    """Return `text` as a job ID if it is one, and otherwise the ID of the newest job with that external ID."""
+    job_id = parse_row_id(text)
+    if job_id is None and is_valid_postgres_text(text):
+        job_id = Job.objects.using(using).with_external_id(text).values_list("pk", flat=True).first()
+    if job_id is None:
+        raise CommandError(f"No job in database {using!r} has the ID or external ID {text!r}.", returncode=1)
+    return job_id
+
+
 def _build_no_jobs_selected_error(action: BulkJobAction) -> CommandError:
     flags = ", ".join(f"--{name.replace('_', '-')}" for name in filters.FILTER_OPTIONS)
     condition = f" that is {' or '.join(action.default_states)}" if action.default_states else ""
@@ -298,6 +312,13 @@ def format_history(history: JobHistory, *, tracebacks: bool) -> Iterator[str]:
     yield f"Job {history.job_id}: {escape_unprintable(history.task)}, {history.state}"
     for sentence in history.summary:
         yield escape_unprintable(str(capfirst(str(sentence))))
+    if history.external_id is not None:
+        yield f"External ID: {escape_unprintable(history.external_id)}"
+    if history.parent is not None:
+        yield f"Enqueued by job {_format_related_job(history.parent)}"
+    yield from (f"Enqueued job {_format_related_job(child)}" for child in history.children)
+    if history.has_more_children:
+        yield f"To list all enqueued jobs: pgqueue jobs list --header {PARENT_JOB_HEADER}={history.job_id}"
     yield ""
     for entry in history.entries:
         timestamp = format_timestamp(entry.at) if entry.at else UNKNOWN_TIME
@@ -308,6 +329,10 @@ def format_history(history: JobHistory, *, tracebacks: bool) -> Iterator[str]:
         yield f"Only the newest {records} are shown."
 
 
+def _format_related_job(job: RelatedJob) -> str:
+    return f"{job.id_and_state_for_display} {escape_unprintable(job.task)}".rstrip()
+
+
 def format_history_json(history: JobHistory) -> str:
     """Return a job's history as a JSON object. Times that were not recorded are null."""
     return json.dumps(
@@ -315,6 +340,9 @@ def format_history_json(history: JobHistory) -> str:
             "id": history.job_id,
             "task": history.task,
             "state": history.state,
+            "external_id": history.external_id,
+            "parent_job": history.parent and history.parent.job_id,
+            "child_jobs": [child.job_id for child in history.children],
             "claims": history.claims,
             "enqueued_at": history.enqueued_at,
             "at": history.at,
@@ -323,7 +351,7 @@ def format_history_json(history: JobHistory) -> str:
             "timeline": [
                 {name: getattr(entry, name) for name in HistoryEntry.__slots__} for entry in history.entries
             ],
-            "has_more": sorted(history.has_more),
+            "has_more": sorted([*history.has_more, *(["child_jobs"] if history.has_more_children else [])]),
         },
         indent=2,
         default=datetime.isoformat,
