@@ -318,6 +318,11 @@ class ClaimedJob:
         return self.stop_reason is StopReason.TIMEOUT
 
     @property
+    def has_failed_by_timeout(self) -> bool:
+        """Whether the attempt was stopped by a timeout that is not soft, and so cannot succeed."""
+        return self.is_stopped_by_timeout and self.options.soft_timeout_error is None
+
+    @property
     def is_overdue(self) -> bool:
         """Whether the task has run for longer than its timeout, and is not committing."""
         timeout = self.options.timeout
@@ -338,7 +343,7 @@ class ClaimedJob:
 
     def raise_if_timed_out(self) -> None:
         """Raise JobTimeout if the worker has told the attempt to stop because of a timeout that is not soft."""
-        if self.stop_reason is StopReason.TIMEOUT and self.options.soft_timeout_error is None:
+        if self.has_failed_by_timeout:
             raise self.build_timeout_error()
 
     # The validity of the lease. Times are in seconds since the host booted.

@@ -196,7 +196,7 @@ def _record_attempt_on_span(attempt: RunningAttempt, span: Span, error: BaseExce
     job = attempt.context.claimed_job
     state = str(State.DONE) if error is None else attempt.get_next_state(error)
     if job.has_ended:
-        if job.is_stopped_by_timeout:
+        if job.has_failed_by_timeout:
             _record_error_on_span(span, JobTimeout)
     elif state is None or job.validity.is_lost:
         _record_error_on_span(span, LeaseLost)

@@ -144,7 +144,7 @@ class InterruptScope:
         if self._uses_signal:
             self._previous_handler = signal.signal(TIMEOUT_SIGNAL, self._handle_signal)
         _open_scopes[self._job] = self
-        if self._job.is_stopped_by_timeout and self._job.options.soft_timeout_error is None:
+        if self._job.has_failed_by_timeout:
             # The job timed out before it could be interrupted. __exit__() undoes the setup and raises JobTimeout.
             self.__exit__(None, None, None)
 

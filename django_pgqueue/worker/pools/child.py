@@ -269,7 +269,7 @@ def _remove_project_code(options: AttemptOptions) -> AttemptOptions:
         return options
     return replace(
         options,
-        soft_timeout_error=None,
+        soft_timeout_error=None if options.soft_timeout_error is None else Exception,
         backoff=remove_callables_from_retry_policy(options.backoff, PARENT_REPORTED_ERRORS),
         no_retry_on=tuple(kind for kind in PARENT_REPORTED_ERRORS if issubclass(kind, options.no_retry_on)),
     )

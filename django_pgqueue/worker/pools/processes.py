@@ -434,7 +434,7 @@ class ChildProcess:
         job, self.job = self.job, None
         assert job is not None
         self.finished_count += 1
-        if job.is_stopped_by_timeout:
+        if job.has_failed_by_timeout:
             self.kill_because_of(job)  # The job's subprocesses must end before its outcome allows a retry.
         elif reason := limits.get_recycle_reason(memory=message.memory_mb, tasks=self.finished_count):
             self._change_phase(ChildPhase.RECYCLED)
