@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from importlib.util import find_spec
 
-from django.apps import AppConfig
+from django.apps import AppConfig, apps
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 
@@ -21,7 +21,7 @@ class CeleryConfig(AppConfig):
             raise ImproperlyConfigured(
                 f"{self.name} requires Celery: pip install 'django-pgqueue-leases[celery]'"
             )
-        if not self.apps.is_installed("django_pgqueue"):
+        if not apps.is_installed("django_pgqueue"):
             raise ImproperlyConfigured(f"{self.name} requires 'django_pgqueue' in INSTALLED_APPS.")
         from ...tasks.registry import task_providers
         from . import arguments, internals, lifecycle, publishing

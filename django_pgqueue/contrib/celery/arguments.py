@@ -91,7 +91,7 @@ def _name_and_hide_arguments(
         arguments = signature.bind_partial(*args, **kwargs).arguments
     except (TypeError, ValueError):  # Any argument might be a sensitive one.
         return ([REDACTED] * len(args), dict.fromkeys(kwargs, REDACTED)) if sensitive else (args, kwargs)
-    named = {}
+    named: dict[str, Any] = {}
     for name, value in arguments.items():
         is_keywords = signature.parameters[name].kind is Parameter.VAR_KEYWORD and name not in sensitive
         named.update(value if is_keywords else {name: value})

@@ -26,7 +26,7 @@ from celery import signals, states
 from celery.exceptions import Ignore, Reject
 from django.db import connections, transaction
 
-from ...constants import FailureKind
+from ...constants import EXTERNAL_ID_HEADER, PARENT_JOB_HEADER, RETRIED_AS_NEW_JOB, FailureKind
 from ...db.connections import use_temporary_connection
 from ...db.session_state import SessionLost
 from ...exceptions import JobCancelled, JobTimeout, LeaseLost, Snooze
@@ -228,7 +228,7 @@ class Attempt:
             self._record_retried_error(error)
         elif error is not None:
             self._completion.record_handled_failure(error)
-        self._completion.result = None if state == states.SUCCESS else state
+        self._completion.result = {states.SUCCESS: None, states.RETRY: RETRIED_AS_NEW_JOB}.get(state, state)
         self._transaction.close()
 
     def _record_retried_error(self, error: BaseException) -> None:
@@ -294,7 +294,7 @@ class Attempt:
     def _enqueue_once_on_new_connection(self, request: EnqueueRequest) -> None:
         # Celery's ID alone is not unique, because replace() and frozen chords reuse it.
         headers = json.loads(request.headers or "{}")
-        identity = {name: headers[name] for name in ("external_id", "parent_job")}
+        identity = {name: headers[name] for name in (EXTERNAL_ID_HEADER, PARENT_JOB_HEADER)}
         with use_temporary_connection(self.context.database):
             if not Job.objects.using(self.context.database).filter(headers__contains=identity).count():
                 self._enqueue(request)
@@ -342,31 +342,37 @@ class FencedTask(TaskBase):
         return call()
 
     def before_start(self, *args: Any, **kwargs: Any) -> None:
+        """Start the continuation if the hook raises an exception, because the body will not run."""
         attempt = _get_own_attempt(self)
         with nullcontext() if attempt is None else attempt.continue_after_error():
             super().before_start(*args, **kwargs)
 
     def retry(self, *args: Any, **kwargs: Any) -> Any:
+        """Keep the new message until the completion."""
         attempt = _get_own_attempt(self)
         with nullcontext() if attempt is None else attempt.hold_messages():
             return super().retry(*args, **kwargs)
 
     def replace(self, *args: Any, **kwargs: Any) -> Any:
+        """Keep the new messages until the completion."""
         attempt = _get_own_attempt(self)
         with nullcontext() if attempt is None else attempt.hold_messages():
             return super().replace(*args, **kwargs)
 
     def on_success(self, *args: Any, **kwargs: Any) -> None:
+        """Commit before the task's own hook."""
         if attempt := _get_own_attempt(self):
             attempt.finish(states.SUCCESS)
         super().on_success(*args, **kwargs)
 
     def on_retry(self, exc: BaseException | None, *args: Any, **kwargs: Any) -> None:
+        """Commit, and record the error, before the task's own hook."""
         if attempt := _get_own_attempt(self):
             attempt.finish(states.RETRY, exc)
         super().on_retry(exc, *args, **kwargs)
 
     def on_failure(self, exc: BaseException, *args: Any, **kwargs: Any) -> None:
+        """Commit, and fail the job, before the task's own hook."""
         if attempt := _get_own_attempt(self):
             attempt.finish(states.FAILURE, exc)
         super().on_failure(exc, *args, **kwargs)

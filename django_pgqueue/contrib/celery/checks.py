@@ -58,7 +58,10 @@ def _check_transport(app: Any) -> Iterator[CheckMessage]:
             id="django_pgqueue.W030",
         )
     url = str(conf.broker_write_url or conf.broker_url)
-    if conf.broker_transport != TRANSPORT_PATH and not url.startswith(f"{URL_SCHEME}://"):
+    # A scheme such as sqla+postgresql:// takes precedence over broker_transport.
+    scheme = url.partition("://")[0]
+    transport = scheme.partition("+")[0] if "+" in scheme else conf.broker_transport or scheme
+    if transport not in (TRANSPORT_PATH, URL_SCHEME):
         yield Warning(
             f"The Celery app {app.main!r} does not send its tasks to django_pgqueue.",
             hint=f"Set CELERY_BROKER_TRANSPORT = {TRANSPORT_PATH!r}. If this is the wrong app, set CELERY_APP to the"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
@@ -49,11 +49,8 @@ def get_backend() -> PgQueueBackend:
             "Celery's tasks cannot be enqueued, because no backend in TASKS uses django_pgqueue.backend.PgQueueBackend."
             " Add one. To run Celery's tasks immediately in tests, set task_always_eager."
         )
-    backend: PgQueueBackend
-    backend = task_backends[
-        DEFAULT_TASK_BACKEND_ALIAS if DEFAULT_TASK_BACKEND_ALIAS in aliases else aliases[0]
-    ]
-    return backend
+    alias = DEFAULT_TASK_BACKEND_ALIAS if DEFAULT_TASK_BACKEND_ALIAS in aliases else aliases[0]
+    return cast("PgQueueBackend", task_backends[alias])
 
 
 def get_max_attempts(celery_task: Any) -> int:

@@ -13,7 +13,7 @@ from django.db.models import QuerySet
 from kombu.exceptions import KombuError
 
 from ... import operations
-from ...constants import WAITING_STATES, State
+from ...constants import EXTERNAL_ID_HEADER, WAITING_STATES, State
 from ...db.routing import get_backend_databases
 from ...models import Job
 from ...monitoring.status import WorkerHealth, WorkerStatus
@@ -34,7 +34,7 @@ ALTERNATIVES = {
     "rate_limit": "`manage.py pgqueue limits`",
     "time_limit": "the task's time_limit option",
     "shutdown": "`manage.py pgqueue workers drain`",
-    "query_task": "`manage.py pgqueue jobs show`",
+    "query_task": "`manage.py pgqueue jobs explain`",
     **dict.fromkeys(("pool_grow", "pool_shrink", "pool_restart", "autoscale"), "more or fewer workers"),
 }
 
@@ -84,7 +84,7 @@ def _get_databases() -> Sequence[str]:
 
 
 def _get_jobs(using: str) -> QuerySet[Job]:
-    return Job.objects.using(using).filter(task__startswith=f"{PREFIX}:", headers__has_key="external_id")
+    return Job.objects.using(using).filter(task__startswith=f"{PREFIX}:", headers__has_key=EXTERNAL_ID_HEADER)
 
 
 def _get_message(job: Job) -> RawMessage:
@@ -123,7 +123,7 @@ def _revoke(task_id: str | Sequence[str], terminate: bool = False, **kwargs: Any
     for using in _get_databases():
         record_revocations(celery_ids, using=using)
         for celery_id in celery_ids:
-            jobs = _get_jobs(using).filter(headers__contains={"external_id": celery_id})
+            jobs = _get_jobs(using).filter(headers__contains={EXTERNAL_ID_HEADER: celery_id})
             _cancel_waiting_jobs(jobs)
             if running := list(jobs.filter(state=State.RUNNING).values_list("pk", flat=True)):
                 running_ids.add(celery_id)

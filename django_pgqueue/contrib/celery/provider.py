@@ -63,7 +63,7 @@ class CeleryJobTask(PgTask[..., None]):
         """The path that the task's jobs store."""
         return f"{PREFIX}:{self.celery_name}"
 
-    def call(self, context: JobContext, /, *args: Any, **kwargs: Any) -> None:  # type: ignore[override]
+    def call(self, context: JobContext, /, *args: Any, **kwargs: Any) -> None:
         """Call the function without the readable copy of the arguments, one of which may be named `context`."""
         if MESSAGE_ARGUMENT in kwargs:
             args, kwargs = (), {MESSAGE_ARGUMENT: kwargs[MESSAGE_ARGUMENT]}

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from django.db import InterfaceError, OperationalError, connections
 
-from ...constants import MAX_ARGUMENT_BYTES
+from ...constants import EXTERNAL_ID_HEADER, MAX_ARGUMENT_BYTES, PARENT_JOB_HEADER
 from ...jobs.callbacks import encode_failure_callback
 from ...jobs.enqueue import EnqueueRequest, enqueue
 from ...serialization import encode_normalized_payload
@@ -28,9 +28,7 @@ from .runner import report_end, run_message
 T = TypeVar("T")
 
 MAX_PRIORITY = 100
-CHORD_RETRY_REFUSAL = (
-    "the job belongs to a Celery chord, which would count it twice; start the chord again instead"
-)
+CHORD_RETRY_REFUSAL = "The job belongs to a Celery chord, which would count it twice. Start the chord again."
 
 
 def publish(message: RawMessage, queue: str, *, lowest_priority_first: bool) -> None:
@@ -80,11 +78,11 @@ def _build_enqueue_request(message: RawMessage, queue: str, lowest_priority_firs
 
 
 def _build_job_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
-    job_headers: dict[str, Any] = {"external_id": str(headers["id"])}
+    job_headers: dict[str, Any] = {EXTERNAL_ID_HEADER: str(headers["id"])}
     if any(headers.get("timelimit") or ()):
         job_headers["time_limits"] = list(headers["timelimit"])
     if (attempt := CURRENT_ATTEMPT.get()) is not None:
-        job_headers["parent_job"] = attempt.context.job_id
+        job_headers[PARENT_JOB_HEADER] = attempt.context.job_id
     return job_headers
 
 

@@ -24,7 +24,7 @@ REVOCATION_PERIOD = timedelta(hours=3)
 
 def record_revocations(keys: Sequence[str], *, using: str) -> None:
     """Revoke the messages that have one of these Celery IDs or "name=value" stamps."""
-    payload = {"args": [], "kwargs": {}, "retry_refusal": "the job only records a call of Celery's revoke()"}
+    payload = {"args": [], "kwargs": {}, "retry_refusal": "The job only records a call of Celery's revoke()."}
     marker = {
         "task": MARKER_TASK,
         "backend": get_backend().alias,

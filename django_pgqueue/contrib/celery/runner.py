@@ -198,7 +198,7 @@ def _report_revocation(
     celery_task.backend.mark_as_revoked(
         request.id, reason, request=task_context, store_result=request.store_errors
     )
-    attempt.finish(states.REVOKED, error)
+    attempt.finish(states.SUCCESS if error is None else states.REVOKED, error)
     signals.task_revoked.send(
         celery_task, request=task_context, terminated=terminated, signum=None, expired=expired
     )
