@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import sys
 from datetime import timedelta
-from types import SimpleNamespace
 from unittest.mock import Mock, patch
 
 import django
@@ -21,7 +19,7 @@ from django_pgqueue.checks import _ISOLATION, _ROLE_TCP_TIMEOUTS, _ROLE_TIMEOUTS
 from django_pgqueue.models import Job
 from django_pgqueue.redaction import REDACTED
 from django_pgqueue.signals import completion_rejected, job_failed
-from django_pgqueue.testing import assert_enqueued, assert_idempotent, run_jobs
+from django_pgqueue.testing import assert_enqueued, run_jobs
 from django_pgqueue.views import MetricsView
 from testproject.shop.models import Receipt
 from tests.support.tools import expire
@@ -151,20 +149,19 @@ def test_managing_jobs_guide_examples_work(open_page, order, monkeypatch) -> Non
         assert redacted["kwargs"] == {"diagnosis": "***", "password": REDACTED, "name": "Ann"}
 
 
-def test_celery_migration_guide_examples_work(open_page, order, monkeypatch) -> None:
-    celery = SimpleNamespace(shared_task=lambda **options: lambda function: function)
-    monkeypatch.setitem(sys.modules, "celery", celery)
+def test_celery_migration_guide_examples_work(open_page) -> None:
     with open_page("docs/howto/migrating-from-celery.md") as page:
         examples = page.run()
-        assert len(run_jobs(at=timedelta(minutes=2)).done) == 4
-        assert_idempotent(examples.create_receipt.native_task, order.pk)
-        result = examples.create_receipt.delay(order.pk)
-        run_jobs()
-        assert result.get(5) == Receipt.objects.get().pk
-        Receipt.objects.all().delete()
-        assert examples.create_receipt(order.pk) == Receipt.objects.get().pk
-        examples.forward_email_receipt(42)
-        assert_enqueued(examples.email_receipt.native_task, 42)
+        examples.email_receipt(42)
+        assert_enqueued(examples.send_receipt, 42)
+
+
+def test_celery_page_examples_work_when_called_directly(open_page, order) -> None:
+    with open_page("docs/topics/celery.md") as page:
+        examples = page.run()
+        examples.add_late_fee(order.pk)
+        examples.create_receipt(order.pk)
+        assert Receipt.objects.get().order.amount == order.amount + 5
 
 
 def test_recipes_page_examples_work(open_page, rf, settings) -> None:
