@@ -519,12 +519,6 @@ class Migration(migrations.Migration):
                         ),
                         name="pgqueue_job_expires",
                     ),
-                    django_pgqueue.models.fields.GinIndex(
-                        condition=models.Q(("headers__isnull", False)),
-                        fields=["headers"],
-                        name="pgqueue_job_headers",
-                        opclasses=["jsonb_path_ops"],
-                    ),
                 ],
                 "constraints": [
                     models.UniqueConstraint(
@@ -1014,6 +1008,16 @@ class Migration(migrations.Migration):
                 "constraints": [models.UniqueConstraint(fields=("job", "key"), name="pgqueue_effect_key")],
             },
         ),
+        # CreateModel would defer this index to the end of the migration, after the statement that alters it.
+        migrations.AddIndex(
+            model_name="job",
+            index=django_pgqueue.models.fields.GinIndex(
+                condition=models.Q(("headers__isnull", False)),
+                fields=["headers"],
+                name="pgqueue_job_headers",
+                opclasses=["jsonb_path_ops"],
+            ),
+        ),
         # The operations below were added by hand. Reversing them is unnecessary, because the tables are dropped.
         #
         # Free space on each page lets heartbeats and statistics use HOT updates, which write no index entries.
@@ -1026,6 +1030,10 @@ class Migration(migrations.Migration):
                 "ALTER TABLE django_pgqueue_jobstats SET (fillfactor = 50)",
             ],
             reverse_sql=PostgresSQL.noop,
+        ),
+        # Otherwise each lookup by header would also scan the index's pending list, which has up to 500 pages.
+        PostgresSQL(
+            sql="ALTER INDEX pgqueue_job_headers SET (fastupdate = off)", reverse_sql=PostgresSQL.noop
         ),
         # Vacuum takes an ACCESS EXCLUSIVE lock to truncate empty pages, which would block workers. PostgreSQL still
         # reuses the space of deleted rows.

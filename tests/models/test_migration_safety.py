@@ -48,7 +48,8 @@ UNSAFE_SQL_PATTERNS = {
     r"RENAME |DROP TABLE ": "removes a name that old code uses: keep both names",
 }
 CREATED = re.compile(r'CREATE TABLE "?(\w+)')
-TOUCHED = re.compile(r'(?:ALTER TABLE| ON) "?(\w+)')
+TOUCHED = re.compile(r'(?:ALTER TABLE|ALTER INDEX| ON) "?(\w+)')
+INDEXED = re.compile(r'CREATE INDEX "?(\w+)"? ON "?(\w+)')
 DROPPED = re.compile(r'DROP COLUMN "?(\w+)')
 
 
@@ -71,6 +72,7 @@ def find_violations(migration: Migration, before: ProjectState) -> list[str]:
         return [*found, str(error)]
     statements = [line for line in editor.collected_sql if not line.startswith("--")]
     new = {name for statement in statements for name in CREATED.findall(statement)}
+    new |= {index for statement in statements for index, table in INDEXED.findall(statement) if table in new}
     for statement in statements:
         if CREATED.match(statement) or new.intersection(TOUCHED.findall(statement)[:1]):
             continue

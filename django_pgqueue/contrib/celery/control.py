@@ -183,7 +183,7 @@ def _describe_job(job: Job, worker: WorkerStatus, *, safe: bool = False) -> dict
 
 
 def _list_active_jobs(worker: WorkerStatus, using: str, *, safe: bool = False) -> list[dict[str, Any]]:
-    jobs = _get_jobs(using).filter(state=State.RUNNING).order_by("pk")
+    jobs = _get_jobs(using).filter(state=State.RUNNING).defer("payload").order_by("pk")
     return [_describe_job(job, worker, safe=safe) for job in jobs if job.worker_ids[-1:] == [worker.id]]
 
 

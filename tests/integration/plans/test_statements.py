@@ -22,6 +22,7 @@ from django.db import connection, connections
 
 from django_pgqueue.conf import Options
 from django_pgqueue.constants import LEASE
+from django_pgqueue.contrib.celery.revocations import is_revoked
 from django_pgqueue.jobs import claim, finish, outcomes, rejections, store
 from django_pgqueue.jobs.claim import ReclaimGracePeriod
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
@@ -568,6 +569,18 @@ def test_heartbeats_do_not_add_index_entries():
     assert updated == 2000
     # A transaction cannot prune its own dead rows, so this is stricter than four separate heartbeats.
     assert hot >= updated * 0.8
+
+
+def test_revocation_check_stays_cheap_after_many_jobs_with_headers_are_enqueued(buffer_counts):
+    with connections[LARGE_DB].cursor() as cursor:
+        cursor.execute(
+            "INSERT INTO django_pgqueue_job (task, headers)"
+            " SELECT 'celery:add', jsonb_build_object('external_id', n::text) FROM generate_series(1, 10000) AS n"
+        )
+    plan = get_plan(lambda: is_revoked(1, 0, ["7", "stamp=a"], using=LARGE_DB))
+    buffer_counts["revocation check"] = plan.buffers
+    assert "pgqueue_job_headers" in plan.indexes
+    assert plan.buffers <= 10, plan
 
 
 def test_claim_query_stays_cheap_while_a_long_transaction_blocks_vacuum(buffer_counts):
