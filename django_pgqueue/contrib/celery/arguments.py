@@ -109,7 +109,9 @@ def _describe(value: Any, depth: int = 0) -> Any:
         value = f"<signature of {value.get('task')}>"
     elif is_dataclass(value) and not isinstance(value, type):
         value = {field.name: getattr(value, field.name, None) for field in fields(value) if field.repr}
-    if isinstance(value, str | PurePath | Enum):
+    if isinstance(value, Enum):
+        value = f"{type(value).__name__}.{value.name}"
+    if isinstance(value, str | PurePath):
         return sanitize_text(str(value), MAX_CHARS)
     if isinstance(value, Mapping | list | tuple) and depth > MAX_DEPTH:
         return "…"

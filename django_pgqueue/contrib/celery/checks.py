@@ -13,7 +13,7 @@ from django.core.exceptions import ImproperlyConfigured
 from ...conf import backend_aliases
 from ...db.routing import get_backend_databases
 from . import internals
-from .conf import TRANSPORT_PATH, URL_SCHEME, get_app, get_backend
+from .conf import TRANSPORT_PATH, URL_SCHEME, get_app, get_app_name, get_backend
 
 USE_ADMIN = "Use the admin, `manage.py pgqueue status` or `runworker --metrics-port` instead of Flower."
 # Settings that have no effect if they are true, and their replacements.
@@ -67,6 +67,12 @@ def _check_transport(app: Any) -> Iterator[CheckMessage]:
             hint=f"Set CELERY_BROKER_TRANSPORT = {TRANSPORT_PATH!r}. If this is the wrong app, set CELERY_APP to the"
             " value that you pass to `celery --app`.",
             id="django_pgqueue.W031",
+        )
+    if not get_app_name() and len(names := internals.list_app_names()) > 1:
+        yield Warning(
+            f"The project has several Celery apps ({', '.join(names)}), and workers would use {app.main!r}.",
+            hint="Set CELERY_APP to the value that you pass to `celery --app`.",
+            id="django_pgqueue.W036",
         )
     if conf.task_protocol != 2:
         yield Error(

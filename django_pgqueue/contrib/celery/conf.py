@@ -27,9 +27,14 @@ REPORT_END_TASK = "pgqueue.report_end"
 MESSAGE_ARGUMENT = "celery_message"
 
 
+def get_app_name() -> str | None:
+    """Return the CELERY_APP environment variable or setting, if there is one."""
+    return os.environ.get("CELERY_APP") or getattr(settings, "CELERY_APP", None)
+
+
 def get_app() -> Any:
     """Return the Celery app that CELERY_APP names, or else the current app once the project's tasks are imported."""
-    name = os.environ.get("CELERY_APP") or getattr(settings, "CELERY_APP", None)
+    name = get_app_name()
     if not name:
         discover_tasks(log_errors=False)
         return internals.get_current_app()
@@ -51,6 +56,14 @@ def get_backend() -> PgQueueBackend:
         )
     alias = DEFAULT_TASK_BACKEND_ALIAS if DEFAULT_TASK_BACKEND_ALIAS in aliases else aliases[0]
     return cast("PgQueueBackend", task_backends[alias])
+
+
+def get_time_limits(celery_task: Any) -> tuple[float | None, float | None]:
+    """Return a task's hard and soft time limits. Before Celery 5.7, a task does not inherit them from the settings."""
+    conf = celery_task.app.conf
+    hard = celery_task.time_limit or conf.task_time_limit
+    soft = celery_task.soft_time_limit or conf.task_soft_time_limit
+    return float(hard) if hard else None, float(soft) if soft else None
 
 
 def get_max_attempts(celery_task: Any) -> int:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import partial, reduce
+from operator import or_
 from typing import Any
 
 from celery import states
 from django.db import transaction
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 from kombu.exceptions import KombuError
 
 from ... import operations
@@ -26,6 +27,7 @@ from .revocations import record_revocations
 
 ACTOR = "celery"
 MAX_LISTED_JOBS = 1000
+REVOKE_BATCH_SIZE = 100
 
 # The replacements for the commands that are not supported.
 ALTERNATIVES = {
@@ -118,17 +120,22 @@ def _cancel_waiting_jobs(jobs: QuerySet[Job]) -> int:
 
 
 def _revoke(task_id: str | Sequence[str], terminate: bool = False, **kwargs: Any) -> Reply:
-    celery_ids = [str(each) for each in (task_id if isinstance(task_id, list | tuple) else [task_id])]
+    given_ids = task_id if isinstance(task_id, list | tuple) else [task_id]
+    celery_ids = [str(each) for each in given_ids]
+    # Celery's worker finds no running task for an ID of another type, such as a UUID.
+    ids_to_terminate = {each for each in given_ids if terminate and isinstance(each, str)}
     running_ids = set()
     for using in _get_databases():
         record_revocations(celery_ids, using=using)
-        for celery_id in celery_ids:
-            jobs = _get_jobs(using).filter(headers__contains={EXTERNAL_ID_HEADER: celery_id})
+        for start in range(0, len(celery_ids), REVOKE_BATCH_SIZE):
+            batch = celery_ids[start : start + REVOKE_BATCH_SIZE]
+            matches = [Q(headers__contains={EXTERNAL_ID_HEADER: celery_id}) for celery_id in batch]
+            jobs = _get_jobs(using).filter(reduce(or_, matches))
             _cancel_waiting_jobs(jobs)
-            if running := list(jobs.filter(state=State.RUNNING).values_list("pk", flat=True)):
-                running_ids.add(celery_id)
-                if terminate:
-                    operations.cancel_many(running, force=True, by=ACTOR, using=using)
+            for pk, headers in jobs.filter(state=State.RUNNING).values_list("pk", "headers"):
+                running_ids.add(headers[EXTERNAL_ID_HEADER])
+                if headers[EXTERNAL_ID_HEADER] in ids_to_terminate:
+                    operations.cancel_many([pk], force=True, by=ACTOR, using=using)
     # The result says so at once, even if no worker is running. A worker later tells the task's chord and receivers.
     result_backend = internals.get_current_app().backend
     if internals.stores_results(result_backend):

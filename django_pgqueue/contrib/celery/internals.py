@@ -46,6 +46,11 @@ def get_current_app() -> Any:
     return celery.current_app._get_current_object()
 
 
+def list_app_names() -> list[str]:
+    """Return the names of the Celery apps that this process has created, except Celery's fallback app."""
+    return sorted(str(app.main) for app in _state._get_active_apps() if app.loader_cls != "default")
+
+
 def find_app(name: str) -> Any:
     """Import a Celery app in the same way as `celery --app`."""
     return utils.find_app(name)

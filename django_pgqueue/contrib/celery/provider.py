@@ -19,7 +19,7 @@ from ...retry import DEFAULT_BACKOFF, Backoff
 from ...serialization import decode_headers
 from ...tasks.base import PgTask
 from ...worker.options import PoolKind
-from .conf import MESSAGE_ARGUMENT, PREFIX, REPORT_END_TASK, get_app, get_backend
+from .conf import MESSAGE_ARGUMENT, PREFIX, REPORT_END_TASK, get_app, get_backend, get_time_limits
 from .runner import load_app, report_end, run_message
 
 # Celery decides about a task's own errors, and a time limit is final. The queue repeats only a crash.
@@ -96,7 +96,7 @@ class CeleryTaskProvider:
             return CeleryJobTask.build(name, report_end)
         if (celery_task := load_app().tasks.get(name)) is None:
             raise ImportError(f"Celery has no task named {name!r}")
-        time_limits = (celery_task.time_limit, celery_task.soft_time_limit)
+        time_limits = get_time_limits(celery_task)
         return CeleryJobTask.build(name, run_message, backoff=RETRY_POLICY, time_limits=time_limits)
 
     def get_task_names(self) -> list[str]:

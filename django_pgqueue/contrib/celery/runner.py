@@ -26,7 +26,7 @@ from ...models import Failure, Job
 from ...models.failure import OLDEST_FIRST
 from . import internals
 from .attempt import Attempt, FencedTask, send_task_failure
-from .conf import MESSAGE_ARGUMENT, PREFIX, get_app, get_max_attempts
+from .conf import MESSAGE_ARGUMENT, PREFIX, get_app, get_max_attempts, get_time_limits
 from .lifecycle import build_node_name
 from .messages import RawMessage, decode_message, list_stamps, open_message
 from .revocations import is_revoked
@@ -158,7 +158,7 @@ def report_end(context: JobContext, job_id: str) -> None:
 
 def _build_celery_error(failure: Failure | None, request: Any) -> Any:
     if failure is not None and failure.kind == FailureKind.TIMEOUT:
-        return TimeLimitExceeded(request.time_limits[0] or request.task.time_limit)
+        return TimeLimitExceeded(request.time_limits[0] or get_time_limits(request.task)[0])
     if (
         failure is not None
         and failure.kind == FailureKind.ERROR
