@@ -1,0 +1,64 @@
+"""Fixtures that run the project in `mysite`.
+
+Processes take seconds to start, so most tests share a site, and keep their notes and rows apart with `key`.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from uuid import uuid4
+
+import pytest
+
+from .harness import Site, create_database, open_site
+
+collect_ignore = ["mysite"]
+
+
+@pytest.fixture(scope="package")
+def template(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Yield the name of a database that has the project's tables."""
+    with create_database() as name:
+        with open_site(tmp_path_factory.mktemp("template"), name) as site:
+            site.manage("migrate", "--run-syncdb", "--skip-checks")
+        yield name
+
+
+@contextmanager
+def open_new_site(folders: pytest.TempPathFactory, template: str, settings: str = "") -> Iterator[Site]:
+    with create_database(template) as name, open_site(folders.mktemp("site"), name, settings) as site:
+        yield site
+
+
+@pytest.fixture
+def new_site(tmp_path_factory: pytest.TempPathFactory, template: str) -> Iterator[Callable[..., Site]]:
+    """Yield a function that takes optional settings, and returns a site that has no jobs and no processes yet."""
+    with ExitStack() as sites:
+        yield lambda settings="": sites.enter_context(open_new_site(tmp_path_factory, template, settings))
+
+
+@pytest.fixture(scope="package")
+def site(tmp_path_factory: pytest.TempPathFactory, template: str) -> Iterator[Site]:
+    """Yield the shared site whose worker has two child processes, and serves every queue except "unserved"."""
+    with open_new_site(tmp_path_factory, template) as site:
+        site.start_worker("--exclude-queues=unserved", "--interval=0.1")
+        yield site
+
+
+@pytest.fixture(scope="package")
+def thread_site(tmp_path_factory: pytest.TempPathFactory, template: str) -> Iterator[Site]:
+    """Yield a shared site like `site`, whose worker uses threads."""
+    with open_new_site(tmp_path_factory, template) as site:
+        site.start_worker("--exclude-queues=unserved", "--interval=0.1", "--pool=threads")
+        yield site
+
+
+@pytest.fixture(params=["site", "thread_site"], ids=["processes", "threads"])
+def each_site(request: pytest.FixtureRequest) -> Site:
+    """Return the shared site of each pool in turn."""
+    return request.getfixturevalue(request.param)
+
+
+@pytest.fixture
+def key() -> str:
+    """Return a string that no other test uses, for notes, gates, rows and Celery IDs."""
+    return uuid4().hex
