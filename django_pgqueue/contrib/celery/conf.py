@@ -66,7 +66,9 @@ def get_time_limits(celery_task: Any) -> tuple[float | None, float | None]:
     return float(hard) if hard else None, float(soft) if soft else None
 
 
-def get_max_attempts(celery_task: Any) -> int:
+def get_max_attempts(app: Any, celery_task: Any) -> int:
     """Return how often a task may start. Only `acks_late` and `transactional` let it run again after a crash."""
-    may_run_again = celery_task.acks_late or getattr(celery_task, "transactional", False)
+    # The option is None on `app.Task`, which stands in for a task that this process has not imported.
+    acks_late = app.conf.task_acks_late if celery_task.acks_late is None else celery_task.acks_late
+    may_run_again = acks_late or getattr(celery_task, "transactional", False)
     return get_backend().conf.max_attempts if may_run_again else 1

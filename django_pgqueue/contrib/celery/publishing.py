@@ -56,7 +56,7 @@ def _build_enqueue_request(message: RawMessage, queue: str, lowest_priority_firs
         queue_name=queue,
         priority=-priority if lowest_priority_first else priority,
         run_after=internals.parse_time(app, headers.get("eta")),
-        max_attempts=get_max_attempts(celery_task or app.Task),
+        max_attempts=get_max_attempts(app, celery_task or app.Task),
         headers=_build_job_headers(headers),
     )
     callback = CeleryJobTask.build(REPORT_END_TASK, report_end, queue_name=queue, priority=MAX_PRIORITY)

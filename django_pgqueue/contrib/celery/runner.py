@@ -105,7 +105,7 @@ def _build_request(
 
 def _apply_current_max_attempts(context: JobContext, celery_task: Any) -> None:
     """Correct a job whose sender did not know whether the task has `acks_late`, and have the job claimed again."""
-    lease, max_attempts = context.claimed_job.lease, get_max_attempts(celery_task)
+    lease, max_attempts = context.claimed_job.lease, get_max_attempts(celery_task.app, celery_task)
     if lease.is_at_most_once != (max_attempts == 1):
         Job.objects.using(context.database).held_by_lease(lease).update(max_attempts=max_attempts, attempts=1)
         raise Snooze(timedelta(0))
