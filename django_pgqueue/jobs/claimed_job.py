@@ -104,6 +104,7 @@ class CommittedResult(NamedTuple):
     result: str | None
     finished_at: datetime | None
     failure: tuple[FailureKind, FormattedException] | None = None
+    cause: BaseException | None = None  # The failure's exception, which never leaves its process.
 
     def __repr__(self) -> str:
         """Omit the result, so that it does not appear in logs and tracebacks."""
@@ -289,10 +290,10 @@ class ClaimedJob:
     def build_committed_outcome(self) -> AttemptOutcome:
         """Return the outcome that the task's `complete()` block has already saved."""
         assert self.committed is not None
-        result, finished_at, failure = self.committed
+        result, finished_at, failure, cause = self.committed
         if failure is not None:
             kind, error = failure
-            outcome = AttemptOutcome.failed(self.lease, error, None, kind)
+            outcome = AttemptOutcome.failed(self.lease, error, None, kind, cause=cause)
             return outcome._replace(seconds=self.elapsed_seconds, finished_at=finished_at, is_logged=True)
         return AttemptOutcome(self.lease, self.elapsed_seconds, result, finished_at=finished_at)
 
@@ -429,7 +430,7 @@ class ClaimedJob:
                 self.phase,
                 self.started_at,
                 self.options,
-                self.committed,
+                self.committed and self.committed._replace(cause=None),
                 self.progress,
                 self.has_started_function,
             )

@@ -137,6 +137,7 @@ class Completion:
     def __init__(self, result: Any = None) -> None:
         self.result = result
         self.failure: tuple[FailureKind, FormattedException] | None = None
+        self.cause: BaseException | None = None
 
     def record_handled_failure(self, error: BaseException) -> None:
         """Commit the block's writes, but fail the job permanently with `error`, or cancel it for JobCancelled.
@@ -147,7 +148,7 @@ class Completion:
         :meta private:
         """
         kind = FailureKind.CANCELLED if isinstance(error, JobCancelled) else FailureKind.ERROR
-        self.failure = kind, format_exception_as_text(error)
+        self.failure, self.cause = (kind, format_exception_as_text(error)), error
 
 
 @contextmanager
@@ -169,7 +170,9 @@ def atomic_with_job_completion(
 
     def mark_completed() -> None:
         if outcome is not None:
-            claimed_job.record_completion(CommittedResult(outcome.result, finished_at, completion.failure))
+            claimed_job.record_completion(
+                CommittedResult(outcome.result, finished_at, completion.failure, completion.cause)
+            )
 
     claimed_job.raise_if_timed_out()
     if claimed_job.phase is Phase.COMPLETING:
