@@ -13,6 +13,18 @@ from .harness import Site, create_database, open_site
 
 collect_ignore = ["mysite"]
 
+SHARED_SETTINGS = """
+    from kombu import Exchange, Queue
+
+    CELERY_ACCEPT_CONTENT = ["json", "pickle", "reversed"]
+    CELERY_TASK_ROUTES = {"mysite.tasks.routed": {"queue": "reports"}}
+    CELERY_TASK_QUEUES = [
+        Queue("celery"),
+        Queue("feeds", Exchange("media", "topic"), routing_key="feed.#"),
+        Queue("images", Exchange("media", "topic"), routing_key="*.image"),
+    ]
+"""
+
 
 @pytest.fixture(scope="package")
 def template(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
@@ -39,7 +51,7 @@ def new_site(tmp_path_factory: pytest.TempPathFactory, template: str) -> Iterato
 @pytest.fixture(scope="package")
 def site(tmp_path_factory: pytest.TempPathFactory, template: str) -> Iterator[Site]:
     """Yield the shared site whose worker has two child processes, and serves every queue except "unserved"."""
-    with open_new_site(tmp_path_factory, template) as site:
+    with open_new_site(tmp_path_factory, template, SHARED_SETTINGS) as site:
         site.start_worker("--exclude-queues=unserved", "--interval=0.1")
         yield site
 
@@ -47,7 +59,7 @@ def site(tmp_path_factory: pytest.TempPathFactory, template: str) -> Iterator[Si
 @pytest.fixture(scope="package")
 def thread_site(tmp_path_factory: pytest.TempPathFactory, template: str) -> Iterator[Site]:
     """Yield a shared site like `site`, whose worker uses threads."""
-    with open_new_site(tmp_path_factory, template) as site:
+    with open_new_site(tmp_path_factory, template, SHARED_SETTINGS) as site:
         site.start_worker("--exclude-queues=unserved", "--interval=0.1", "--pool=threads")
         yield site
 

@@ -155,7 +155,7 @@ class Site:
 
     def count_rows(self, key: str) -> int:
         """Return how many `Row` objects with this key have been committed."""
-        return len(self.sql("SELECT FROM mysite_row WHERE key = %s", key))
+        return len(self.sql("SELECT 1 FROM mysite_row WHERE key = %s", key))
 
     def notes(self, key: str) -> list[dict[str, Any]]:
         """Return the notes with a key, oldest first."""

@@ -1,8 +1,13 @@
 """Celery's messages become jobs, with their arguments, routes, priorities and times."""
 
-import pytest
+from datetime import UTC, date, datetime, timedelta, timezone
+from decimal import Decimal
+from uuid import UUID
 
-from .harness import Site
+import pytest
+from psycopg.types.json import Jsonb
+
+from .harness import ClientError, Site
 
 pytestmark = pytest.mark.slow
 
@@ -13,3 +18,254 @@ def test_task_runs_as_a_job_and_stores_its_result(each_site: Site) -> None:
     assert each_site.wait_for_result(celery_id) == ("SUCCESS", 3)
     (job,) = each_site.jobs(celery_id)
     assert (job.task, job.queue, job.state) == ("celery:mysite.tasks.add", "celery", "done")
+
+
+# Transactions.
+
+
+def test_message_commits_and_rolls_back_with_the_callers_transaction(site: Site, key: str) -> None:
+    site.run("block = transaction.atomic(); block.__enter__()")
+    try:
+        site.run("add.apply_async((1, 2), task_id=key).id", key=key)
+        with pytest.raises(ClientError, match="ZeroDivisionError"):
+            site.run("with transaction.atomic(): add.apply_async((1, 2), task_id=key + '-undone'); 1 / 0")
+        assert site.jobs(key) == []
+    finally:
+        site.run("block.__exit__(None, None, None)")
+
+    assert site.wait_for_result(key) == ("SUCCESS", 3)
+    assert site.jobs(f"{key}-undone") == []
+
+
+def test_delay_in_a_task_inserts_its_job_at_once(site: Site, key: str) -> None:
+    celery_id = site.run("send_and_wait.delay(key).id", key=key)
+    site.wait_for_note(key, "record")
+    site.open_gate(key)
+
+    (parent,) = site.wait_for_jobs(celery_id)
+    children = site.sql(
+        "SELECT task FROM django_pgqueue_job WHERE headers -> 'parent_job' = %s", Jsonb(parent.id)
+    )
+    assert children == [("celery:mysite.tasks.record",)]
+
+
+def test_delay_works_in_a_coroutine(site: Site) -> None:
+    site.run("import asyncio\nasync def send(): return charge.delay('Ada', 1)")
+    assert site.call("asyncio.run(send())") == ("SUCCESS", ["Ada", 1, None, None])
+
+
+SEND_AFTER_FORK = """
+    import contextlib, os
+
+    def get_session():
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT pg_backend_pid()")
+            return cursor.fetchone()[0]
+
+    add.delay(0, 0)
+    with transaction.atomic() if in_transaction else contextlib.nullcontext():
+        session = get_session()
+        if (pid := os.fork()) == 0:
+            try:
+                add.apply_async((1, 2), task_id=key)
+                is_shared = get_session() == session
+                connection.close()
+                os._exit(is_shared)
+            finally:
+                os._exit(2)
+        status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        is_intact = get_session() == session
+        if in_transaction:
+            transaction.set_rollback(True)
+    status, is_intact
+"""
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_forked_process_sends_on_its_own_connection(site: Site, key: str, in_transaction: bool) -> None:
+    assert site.run(SEND_AFTER_FORK, key=key, in_transaction=in_transaction) == (0, True)
+    assert site.wait_for_result(key) == ("SUCCESS", 3)
+
+
+def test_forked_process_does_not_use_its_parents_connection_pool(site: Site, key: str) -> None:
+    client = site.start_client("DATABASES['default']['OPTIONS']['pool'] = {'min_size': 2}")
+    assert client.run(SEND_AFTER_FORK, key=key, in_transaction=False) == (0, True)
+    assert site.wait_for_result(key) == ("SUCCESS", 3)
+
+
+# Serializers.
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"serializer": "pickle"}, {"serializer": "reversed"}, {"compression": "gzip"}], ids=str
+)
+def test_arguments_arrive_unchanged(site: Site, options: dict[str, str]) -> None:
+    args = ({"zz": 1, "a": 2, "m": 3}, "nul \0, surrogate \ud800, é", 1e400, 10**30, 1.0)
+    kwargs = {"zz": None, "context": 1, "celery_message": 2, "\0": 4}
+
+    result = site.call(
+        "describe.apply_async(args, kwargs, **options)", args=args, kwargs=kwargs, options=options
+    )
+
+    assert result == ("SUCCESS", ascii((args, kwargs)))
+
+
+@pytest.mark.parametrize(
+    ("serializer", "value"),
+    [
+        ("json", [Decimal("1.10"), UUID(int=1), date(2030, 1, 2), b"\xff"]),
+        ("pickle", [{1}, (2,), 3j, range(4)]),
+    ],
+    ids=["json", "pickle"],
+)
+def test_serializer_decides_which_types_are_supported(site: Site, serializer: str, value: object) -> None:
+    result = site.call("describe.apply_async([value], serializer=name)", value=value, name=serializer)
+    assert result == ("SUCCESS", ascii(((value,), {})))
+
+
+def test_message_may_be_larger_than_a_native_jobs_arguments(site: Site) -> None:
+    assert site.call("measure.delay('x' * 3_000_000)") == ("SUCCESS", 3_000_000)
+
+
+def test_message_that_accept_content_forbids_fails_without_running(site: Site, key: str) -> None:
+    celery_id = site.run("record.apply_async(kwargs={'key': key}, serializer='unaccepted').id", key=key)
+
+    state, error = site.wait_for_result(celery_id)
+
+    assert state == "FAILURE" and "ContentDisallowed" in error
+    assert [job.state for job in site.jobs(celery_id)] == ["failed"]
+    assert site.notes(key) == []
+
+
+def test_celery_id_may_be_a_uuid(site: Site, key: str) -> None:
+    site.run("add.apply_async((1, 2), task_id=id).id", id=UUID(key))
+    assert [job.state for job in site.wait_for_jobs(str(UUID(key)))] == ["done"]
+
+
+def test_task_sent_by_name_gets_the_default_of_acks_late(site: Site, key: str) -> None:
+    site.run(
+        "with configure_celery(task_acks_late=True): app.send_task('elsewhere', task_id=key, queue='unserved')",
+        key=key,
+    )
+    assert site.jobs(key)[0].max_attempts > 1
+
+
+def test_request_describes_the_message(each_site: Site, key: str) -> None:
+    source = "describe_request.apply_async(task_id=key, queue='reports', priority=3, headers={'tenant': 'a'})"
+    _, request = each_site.call(source, key=key)
+
+    assert request.pop("delivery_info") == {
+        "exchange": "",
+        "routing_key": "reports",
+        "priority": 3,
+        "redelivered": False,
+    }
+    assert request.pop("headers")["tenant"] == "a"
+    assert request == {
+        "job_id": each_site.jobs(key)[0].id,
+        "id": key,
+        "root_id": key,
+        "parent_id": None,
+        "retries": 0,
+        "is_eager": False,
+        "called_directly": False,
+    }
+
+
+# Routes and priorities.
+
+
+@pytest.mark.parametrize(
+    ("call", "queues"),
+    [
+        ("routed.delay()", ["reports"]),
+        ("routed.apply_async(queue='made.up')", ["made.up"]),
+        ("describe.apply_async(queue='feeds')", ["feeds"]),
+        ("describe.apply_async(exchange='media', routing_key='feed.rss.new')", ["feeds"]),
+        ("describe.apply_async(exchange='media', routing_key='feed.image')", ["feeds", "images"]),
+    ],
+)
+def test_route_selects_the_jobs_queue(site: Site, call: str, queues: list[str]) -> None:
+    jobs = site.wait_for_jobs(site.run(f"{call}.id"))
+    assert [(job.queue, job.state) for job in jobs] == [(queue, "done") for queue in queues]
+
+
+@pytest.mark.parametrize(
+    ("source", "message"),
+    [
+        ("describe.apply_async(exchange='media', routing_key='video')", "No queue in task_queues is bound"),
+        (
+            "from kombu.common import Broadcast; describe.apply_async(queue=Broadcast('all'))",
+            "Broadcast queues",
+        ),
+        ("with app.producer_or_acquire() as p: p.publish({}, routing_key='celery')", "only Celery tasks"),
+        ("with app.connection() as c: c.SimpleQueue('celery').get_nowait()", "manage.py runworker"),
+    ],
+    ids=["unbound", "broadcast", "other message", "consumer"],
+)
+def test_unsupported_use_of_the_broker_raises_an_error(site: Site, source: str, message: str) -> None:
+    with pytest.raises(ClientError, match=f"NotImplementedError: .*{message}"):
+        site.run(source)
+
+
+@pytest.mark.parametrize(("is_reversed", "expected"), [(False, [0, 0, 9, 100]), (True, [0, 0, -9, -100])])
+def test_priority_is_highest_first_unless_reversed(
+    site: Site, is_reversed: bool, expected: list[int]
+) -> None:
+    celery_ids = site.run(
+        """
+        with app.connection_for_write(transport_options={"lowest_priority_first": is_reversed}) as broker:
+            ids = [describe.apply_async(priority=each, connection=broker).id for each in (None, 0, 9, 255)]
+        ids
+        """,
+        is_reversed=is_reversed,
+    )
+    assert [site.jobs(celery_id)[0].priority for celery_id in celery_ids] == expected
+
+
+# Times and rates.
+
+
+def test_eta_and_countdown_schedule_the_job(site: Site) -> None:
+    eta = datetime(2100, 1, 2, 3, 4, tzinfo=timezone(timedelta(hours=5)))
+    (at_eta,) = site.jobs(site.run("describe.apply_async(eta=eta).id", eta=eta))
+    (counted_down,) = site.wait_for_jobs(site.run("describe.apply_async(countdown=0.3).id"))
+
+    assert (at_eta.state, at_eta.run_after) == ("scheduled", eta)
+    assert counted_down.enqueued_at < counted_down.run_after <= counted_down.started_at
+
+
+def test_times_are_correct_in_a_project_without_time_zone_support(site: Site) -> None:
+    client = site.start_client(
+        "USE_TZ = CELERY_ENABLE_UTC = False; TIME_ZONE = CELERY_TIMEZONE = 'Asia/Tokyo'"
+    )
+    eta = datetime(2100, 1, 1, tzinfo=UTC)
+
+    at_eta = client.run("describe.apply_async(eta=eta).id", eta=eta)
+    counted_down = client.run("describe.apply_async(countdown=0.1, expires=60).id")
+
+    assert site.jobs(at_eta)[0].run_after == eta
+    assert site.wait_for_result(counted_down)[0] == "SUCCESS"
+
+
+def test_expired_task_is_revoked_without_running(each_site: Site, key: str) -> None:
+    state, _ = each_site.call("traced.apply_async(task_id=key, countdown=0.2, expires=0.1)", key=key)
+
+    assert state == "REVOKED"
+    assert each_site.wait_for_note(key, "task_revoked")["expired"] is True
+    assert "body" not in each_site.events(key)
+    assert [job.state for job in each_site.jobs(key)] == ["cancelled"]
+
+
+def test_task_runs_before_it_expires(site: Site) -> None:
+    assert site.call("add.apply_async((1, 2), expires=600)") == ("SUCCESS", 3)
+
+
+def test_rate_limit_holds_back_later_jobs(site: Site) -> None:
+    first, second = site.run("limited.delay().id, limited.delay().id")
+
+    site.wait_for_result(first)
+    site.call("add.delay(1, 2)")
+
+    (job,) = site.jobs(second)
+    assert (job.state, job.limit_rate) == ("blocked", pytest.approx(1 / 3600))

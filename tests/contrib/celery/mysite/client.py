@@ -5,16 +5,28 @@ import os
 import pickle
 import sys
 import traceback
+from unittest import mock
 
 import django
+from celery import current_app
 
 PRELUDE = """
+from unittest import mock
 from celery import chain, chord, group
 from django.db import connection, transaction
+from django_pgqueue import operations
 from django_pgqueue.models import Job
 from mysite import celery_app as app
 from mysite.tasks import *
 """
+
+
+def configure_celery(**settings):
+    """Return a context manager that changes Celery's settings."""
+    current_app.conf.get("broker_url")  # Until its first use, `conf` is a placeholder.
+    return mock.patch.dict(
+        current_app.conf.changes, {f"CELERY_{name.upper()}": settings[name] for name in settings}
+    )
 
 
 def evaluate(source, namespace):
@@ -28,7 +40,7 @@ def serve():
     answers = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # Printed text must not mix with the answers.
     django.setup()
-    namespace = {}
+    namespace = {"configure_celery": configure_celery}
     exec(PRELUDE, namespace)
     while sys.stdin.buffer.peek(1):
         source, variables = pickle.load(sys.stdin.buffer)

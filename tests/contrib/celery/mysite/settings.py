@@ -48,7 +48,7 @@ TEMPLATES = [
         },
     }
 ]
-TASKS = {"default": {"BACKEND": "django_pgqueue.backend.PgQueueBackend", "OPTIONS": {}}}
+TASKS = {"default": {"BACKEND": "django_pgqueue.backend.PgQueueBackend", "QUEUES": [], "OPTIONS": {}}}
 
 CELERY_BROKER_TRANSPORT = "django_pgqueue.contrib.celery:Transport"
 CELERY_RESULT_BACKEND = "django-db"

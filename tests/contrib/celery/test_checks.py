@@ -1,0 +1,101 @@
+"""System checks report the parts of Celery's configuration that work differently on the queue."""
+
+import pytest
+
+from .harness import ClientError, Site
+
+pytestmark = pytest.mark.slow
+
+CHECK = """
+    from contextlib import contextmanager
+
+    from celery import signals
+    from django.core.checks import run_checks
+    from django.test import override_settings
+    from kombu.common import Broadcast
+
+    @contextmanager
+    def connect_receiver(signal):
+        receiver = signal.connect(lambda **kwargs: None)
+        yield
+        signal.disconnect(receiver)
+
+    with {change}:
+        messages = run_checks()
+    [(message.id, f"{{message.msg}} {{message.hint}}") for message in messages]
+"""
+DUMMY_TASKS = "{'default': {'BACKEND': TASKS_PACKAGE + '.backends.dummy.DummyBackend'}}"
+
+
+def run_checks(site: Site, change: str) -> list[tuple[str, str]]:
+    """Return the ID and the text of each message while a context manager is active, and pickle is not accepted."""
+    return site.run(CHECK.format(change=f"configure_celery(accept_content=['json']), {change}"))
+
+
+@pytest.mark.parametrize(
+    ("change", "number", "text"),
+    [
+        ("override_settings(CELERY_APP='mysite.missing')", "E030", "'mysite.missing' cannot be loaded"),
+        ("configure_celery(task_protocol=1)", "E031", "task_protocol is 1"),
+        ("configure_celery(result_backend='rpc://')", "E032", "django-celery-results"),
+        ("mock.patch('celery.VERSION', (6, 0, 0))", "W030", "is not supported"),
+        ("configure_celery(broker_transport=None)", "W031", "CELERY_BROKER_TRANSPORT"),
+        ("configure_celery(accept_content=['pickle'])", "W032", "can run code"),
+        ("configure_celery(accept_content=['application/x-python-serialize'])", "W032", "can run code"),
+        (
+            "configure_celery(broker_transport_options={'priority_steps': [0]})",
+            "W033",
+            "lowest_priority_first",
+        ),
+        ("configure_celery(broker_url='redis://', task_default_priority=5)", "W033", "lowest_priority_first"),
+        ("configure_celery(result_backend='redis://')", "W034", "not fenced"),
+        ("configure_celery(worker_send_task_events=True)", "W035", "instead of Flower"),
+        ("configure_celery(task_send_sent_event=True)", "W035", "instead of Flower"),
+        ("configure_celery(worker_direct=True)", "W035", "runworker -Q"),
+        ("configure_celery(worker_state_db='state')", "W035", "stored in the database"),
+        ("configure_celery(worker_pool='gevent')", "W035", "--pool threads"),
+        ("configure_celery(task_queues=[Broadcast('all')])", "W035", "broadcast queue 'all'"),
+        ("mock.patch.dict(app.steps, worker={object})", "W035", "bootstep"),
+        (
+            "connect_receiver(signals.heartbeat_sent)",
+            "W035",
+            "--health-file",
+        ),
+    ],
+)
+def test_unsupported_configuration_is_reported(site: Site, change: str, number: str, text: str) -> None:
+    ((message_id, message),) = run_checks(site, change)
+    assert message_id == f"django_pgqueue.{number}"
+    assert text in message
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "configure_celery()",
+        "override_settings(CELERY_APP='mysite')",
+        "configure_celery(result_backend=None)",
+        "configure_celery(broker_transport=None, broker_url='pgqueue://')",
+        "configure_celery(broker_transport=None, task_always_eager=True)",
+        "configure_celery(broker_transport_options={'priority_steps': [0], 'lowest_priority_first': True})",
+    ],
+)
+def test_supported_configuration_passes(site: Site, change: str) -> None:
+    assert run_checks(site, change) == []
+
+
+def test_sending_without_a_backend_raises_an_error(site: Site) -> None:
+    site.run("from django.test import override_settings; from django_pgqueue.compat import TASKS_PACKAGE")
+    with pytest.raises(ClientError, match="ImproperlyConfigured: .*no backend in TASKS"):
+        site.run(f"with override_settings(TASKS={DUMMY_TASKS}): add.delay(1, 2)")
+
+
+def test_sending_without_the_app_raises_an_error(site: Site) -> None:
+    with pytest.raises(ClientError, match="ImproperlyConfigured: Add .* to INSTALLED_APPS"):
+        site.run("with mock.patch('django.apps.apps.is_installed', return_value=False): add.delay(1, 2)")
+
+
+@pytest.mark.nightly
+def test_app_requires_the_queues_app(site: Site) -> None:
+    command = site.start("django", "check", settings="INSTALLED_APPS.remove('django_pgqueue')")
+    assert command.wait() == 1 and "requires 'django_pgqueue' in INSTALLED_APPS" in command.output

@@ -1,0 +1,209 @@
+"""Celery's remote control commands are answered from the queue's tables."""
+
+import socket
+from collections.abc import Callable
+
+import pytest
+
+from .harness import ClientError, Site
+
+pytestmark = pytest.mark.slow
+
+
+def get_node_name(site: Site) -> str:
+    return f"{site.workers[0].id}@{socket.gethostname()}"
+
+
+# Revoking.
+
+
+@pytest.mark.compat
+def test_revoke_cancels_a_waiting_job(site: Site, key: str) -> None:
+    state = site.run("r = traced.apply_async(task_id=key, countdown=600); r.revoke(); r.state", key=key)
+
+    assert state == "REVOKED"
+    assert [job.state for job in site.jobs(key)] == ["cancelled"]
+    note = site.wait_for_note(key, "task_revoked")
+    assert (note["terminated"], note["expired"]) == (False, False)
+
+
+def test_revoke_stops_a_chain_at_a_step_that_has_no_job_yet(each_site: Site, key: str) -> None:
+    each_site.run("(wait.s(key + '-first') | traced.si().set(task_id=key)).delay().revoke()", key=key)
+    each_site.open_gate(f"{key}-first")
+
+    assert [job.state for job in each_site.wait_for_jobs(key)] == ["cancelled"]
+    each_site.wait_for_note(key, "task_revoked")
+    assert each_site.events(key) == ["task_revoked"]
+    assert each_site.wait_for_result(key)[0] == "REVOKED"
+
+
+def test_revoke_lets_a_running_task_finish(site: Site, key: str) -> None:
+    site.run("r = wait.apply_async([key], task_id=key)", key=key)
+    site.wait_for_note(key, "waiting")
+    site.run("r.revoke()")
+    site.open_gate(key)
+
+    assert site.wait_for_result(key) == ("SUCCESS", 1)
+
+
+def test_revoke_stops_the_retry_of_a_running_task(site: Site, key: str) -> None:
+    site.run("r = wait_and_retry.apply_async([key], task_id=key)", key=key)
+    site.wait_for_note(key, "waiting")
+    site.run("r.revoke()")
+    site.open_gate(key)
+
+    assert site.wait_for_result(key)[0] == "REVOKED"
+    assert [job.state for job in site.jobs(key)] == ["done", "cancelled"]
+
+
+def test_revoke_keeps_the_result_of_a_finished_task(site: Site, key: str) -> None:
+    site.call("add.apply_async((1, 2), task_id=key)", key=key)
+    site.run("app.control.revoke(key)")
+    assert site.wait_for_result(key) == ("SUCCESS", 3)
+
+
+def test_revoke_with_terminate_stops_a_running_task(each_site: Site, key: str) -> None:
+    each_site.run("r = traced.apply_async(['wait'], task_id=key)", key=key)
+    each_site.wait_for_note(key, "waiting")
+    each_site.run("r.revoke(terminate=True)")
+
+    try:
+        assert each_site.wait_for_result(key)[0] == "REVOKED"
+        assert each_site.wait_for_note(key, "task_revoked")["terminated"] is True
+    finally:
+        each_site.open_gate(key)
+    assert [job.state for job in each_site.jobs(key)] == ["cancelled"]
+
+
+def test_revoke_by_stamp_affects_only_messages_with_that_stamp(site: Site, key: str) -> None:
+    revoked, other = site.run(
+        """
+        app.control.revoke_by_stamped_headers({"batch": [key]})
+        signatures = add.s(1, 2), add.s(1, 2)
+        signatures[0].stamp(batch=key)
+        signatures[1].stamp(batch="another")
+        [signature.delay().id for signature in signatures]
+        """,
+        key=key,
+    )
+    assert [site.wait_for_result(each)[0] for each in (revoked, other)] == ["REVOKED", "SUCCESS"]
+
+
+def test_revoke_by_stamp_can_terminate(site: Site, key: str) -> None:
+    site.run("s = wait.s(key); s.stamp(batch=key); s.apply_async(task_id=key).id", key=key)
+    site.wait_for_note(key, "waiting")
+    site.run("app.control.revoke_by_stamped_headers({'batch': key}, terminate=True)")
+
+    assert site.wait_for_result(key)[0] == "REVOKED"
+
+
+def test_revoked_member_fails_its_chord(site: Site, key: str) -> None:
+    body = site.run(
+        """
+        r = chord([add.s(1, 2), add.s(3, 4).set(task_id=key, countdown=600)])(total.s())
+        app.control.revoke(key)
+        r.id
+        """,
+        key=key,
+    )
+    assert site.wait_for_result(body)[0] == "FAILURE"
+
+
+def test_operator_can_retry_a_revoked_job(site: Site, key: str) -> None:
+    site.run("traced.apply_async(task_id=key, countdown=600).revoke()", key=key)
+    site.wait_for_note(key, "task_revoked")
+
+    assert site.run("operations.retry(id).accepted", id=site.jobs(key)[0].id)
+
+    assert [job.state for job in site.wait_for_jobs(key)] == ["done"]
+    assert site.wait_for_result(key) == ("SUCCESS", 1)
+
+
+def test_purge_cancels_the_waiting_jobs_of_the_apps_queues(new_site: Callable[..., Site]) -> None:
+    site = new_site()
+    celery_ids = site.run("add.delay(1, 2).id, add.apply_async((1, 2), countdown=600).id")
+    native = site.run("Job.objects.create(task='mysite.native', queue='celery').pk")
+    length = site.run("app.connection().default_channel.queue_declare('celery', passive=True).message_count")
+
+    assert (length, site.run("app.control.purge()")) == (2, 2)
+    assert [site.jobs(each)[0].state for each in celery_ids] == ["cancelled"] * 2
+    assert site.sql("SELECT state FROM django_pgqueue_job WHERE id = %s", native) == [("ready",)]
+    assert site.run("app.control.ping(), app.control.inspect().active()") == ([], None)
+
+
+# Inspecting.
+
+
+@pytest.mark.compat
+def test_ping_is_answered_for_each_live_worker(site: Site) -> None:
+    node = get_node_name(site)
+
+    assert site.run("app.control.ping()") == [{node: {"ok": "pong"}}]
+    assert site.run("app.control.inspect([node]).ping()", node=node) == {node: {"ok": "pong"}}
+    assert site.run("app.control.ping(['celery@elsewhere'])") == []
+
+
+def test_inspect_lists_active_and_scheduled_tasks(each_site: Site, key: str) -> None:
+    node = get_node_name(each_site)
+    later = each_site.run(
+        "wait.apply_async([key], task_id=key); add.apply_async((1, 2), countdown=600).id", key=key
+    )
+    each_site.wait_for_note(key, "waiting")
+    try:
+        active, scheduled, reserved = each_site.run(
+            "i = app.control.inspect(); i.active(), i.scheduled(), i.reserved()"
+        )
+    finally:
+        each_site.open_gate(key)
+
+    (request,) = [each for each in active[node] if each["id"] == key]
+    assert (request["name"], request["args"], request["hostname"]) == ("mysite.tasks.wait", [key], node)
+    assert later in [each["request"]["id"] for each in scheduled[node]]
+    assert reserved == {node: []}
+
+
+def test_inspect_describes_the_worker(site: Site) -> None:
+    replies = site.run("i = app.control.inspect(); i.registered(), i.active_queues(), i.stats()")
+    registered, queues, stats = (reply[get_node_name(site)] for reply in replies)
+
+    assert "mysite.tasks.add" in registered
+    assert {"celery", "feeds"} <= {queue["name"] for queue in queues}
+    assert (stats["pid"], stats["pool"]["max-concurrency"]) == (site.workers[0].pid, 2)
+
+
+@pytest.mark.parametrize(
+    ("command", "alternative"),
+    [
+        ("rate_limit('mysite.tasks.add', '1/s')", "pgqueue limits"),
+        ("cancel_consumer('celery')", "pgqueue queues pause"),
+        ("shutdown()", "pgqueue workers drain"),
+        ("inspect().query_task('id')", "pgqueue jobs explain"),
+        ("enable_events()", "the admin"),
+        ("inspect().conf()", "the admin"),
+    ],
+)
+def test_unsupported_command_names_its_alternative(site: Site, command: str, alternative: str) -> None:
+    with pytest.raises(ClientError, match=f"NotImplementedError: .*{alternative}"):
+        site.run(f"app.control.{command}")
+
+
+# The `celery` command.
+
+
+def test_celery_inspect_ping_finds_the_worker_by_its_default_name(site: Site) -> None:
+    command = site.start("celery", "-A", "mysite", "inspect", "ping", "-d", f"celery@{socket.gethostname()}")
+    assert command.wait() == 0 and "pong" in command.output, command.output
+
+
+def test_celery_worker_exits_and_names_runworker(site: Site) -> None:
+    command = site.start(
+        "celery", "-A", "mysite", "worker", "--pool=solo", settings="del CELERY_ACCEPT_CONTENT"
+    )
+    assert command.wait() != 0 and "manage.py runworker" in command.output, command.output
+
+
+@pytest.mark.nightly
+def test_celery_call_sends_a_task(site: Site) -> None:
+    command = site.start("celery", "-A", "mysite", "call", "mysite.tasks.add", "--args=[1, 2]")
+    assert command.wait() == 0, command.output
+    assert site.wait_for_result(command.output.split()[-1]) == ("SUCCESS", 3)

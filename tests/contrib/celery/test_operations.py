@@ -1,0 +1,132 @@
+"""Operators see Celery's jobs by name and with readable arguments, and can cancel and retry them."""
+
+from html import unescape
+
+import pytest
+
+from .harness import Site
+
+pytestmark = pytest.mark.slow
+
+JOBS = "/admin/django_pgqueue/job/"
+HELPERS = """
+    from io import StringIO
+
+    from django.contrib.auth.models import User
+    from django.core.management import call_command
+    from django.test import Client
+
+    browser = Client()
+    browser.force_login(User.objects.get_or_create(username="admin", is_staff=True, is_superuser=True)[0])
+
+    def pgqueue(*arguments):
+        call_command("pgqueue", *arguments, stdout=(output := StringIO()))
+        return output.getvalue()
+"""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def define_helpers(site: Site) -> None:
+    site.run(HELPERS)
+
+
+def get_page(site: Site, url: str) -> str:
+    status, text = site.run(
+        "page = browser.get(url, follow=True); page.status_code, page.content.decode()", url=url
+    )
+    assert status == 200
+    return unescape(text)
+
+
+def describe_everywhere(site: Site, celery_id: str) -> list[str]:
+    """Return the job's page in the admin, and the output of the command that lists its arguments."""
+    (job,) = site.wait_for_jobs(celery_id)
+    outputs = site.run(
+        "[pgqueue('jobs', 'list', id, '--payload', *more) for more in ([], ['--json'])]", id=str(job.id)
+    )
+    return [get_page(site, f"{JOBS}{job.id}/change/"), *outputs]
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+def test_arguments_are_readable_and_secrets_are_hidden(site: Site, serializer: str) -> None:
+    celery_id = site.run(
+        "charge.apply_async(['Lovelace', 'card-number', 'open-sesame'], serializer=name).id", name=serializer
+    )
+
+    for text in describe_everywhere(site, celery_id):
+        assert "mysite.tasks.charge" in text and "Lovelace" in text
+        assert "card-number" not in text and "open-sesame" not in text
+        assert "content-encoding" not in text  # This is part of the raw message.
+    assert site.wait_for_result(celery_id) == ("SUCCESS", ["Lovelace", "card-number", "open-sesame", None])
+
+
+def test_argsrepr_and_kwargsrepr_hide_the_arguments(site: Site) -> None:
+    celery_id = site.run(
+        "describe.apply_async(['first-value'], {'b': 'second-value'}, argsrepr='()', kwargsrepr='{}').id"
+    )
+
+    for text in describe_everywhere(site, celery_id):
+        assert "first-value" not in text and "second-value" not in text
+
+
+def test_job_is_found_by_its_celery_id(site: Site) -> None:
+    celery_id = site.run("add.delay(1, 2).id")
+    (job,) = site.wait_for_jobs(celery_id)
+
+    assert f"{JOBS}{job.id}/change/" in get_page(site, f"{JOBS}?q={celery_id}")
+    assert "celery:mysite.tasks.add" in site.run("pgqueue('jobs', 'explain', id)", id=celery_id)
+
+
+def test_page_of_a_retried_job_shows_the_error_and_links_the_retry(site: Site, key: str) -> None:
+    site.call("retry_automatically.apply_async(task_id=key)", key=key)
+    first, second = site.jobs(key)
+
+    page = get_page(site, f"{JOBS}{first.id}/change/")
+    assert "KeyError" in page and f"{JOBS}{second.id}/change/" in page
+    assert f"{JOBS}{first.id}/change/" in get_page(site, f"{JOBS}{second.id}/change/")
+
+
+@pytest.mark.parametrize("page", ["job/", "failure/", "queue/", "worker/", ""])
+def test_admin_lists_work_with_celerys_jobs(site: Site, key: str, page: str) -> None:
+    site.call("fail.delay()")
+    site.run("app.control.revoke(key)", key=key)
+    get_page(site, f"/admin/django_pgqueue/{page}")
+
+
+def test_cancelling_in_the_admin_revokes_the_result(site: Site, key: str) -> None:
+    site.run("traced.apply_async(task_id=key, countdown=600).id", key=key)
+
+    site.run("browser.post(url, {'post': 'yes'}).status_code", url=f"{JOBS}{site.jobs(key)[0].id}/cancel/")
+
+    assert site.wait_for_result(key)[0] == "REVOKED"
+    site.wait_for_note(key, "task_revoked")
+
+
+def test_operator_can_retry_a_failed_task(site: Site, key: str) -> None:
+    (job,) = site.wait_for_jobs(site.run("fail_late.apply_async([key], task_id=key).id", key=key))
+
+    assert site.run("operations.retry(id).accepted", id=job.id)
+
+    site.wait_for_jobs(key)
+    assert site.events(key) == ["started", "started"]
+
+
+@pytest.mark.parametrize("member", ["fail.s().set(task_id=key)", "fail.s().set(task_id=key) | add.s(1)"])
+def test_operator_cannot_retry_a_member_of_a_chord(site: Site, key: str, member: str) -> None:
+    site.run(f"chord([{member}, add.s(1, 2)])(total.s()).id", key=key)
+    (job,) = site.wait_for_jobs(key)
+
+    accepted, message = site.run("r = operations.retry(id); r.accepted, r.message", id=job.id)
+
+    assert not accepted and "chord" in message
+
+
+def test_unknown_task_is_never_imported_and_waits_for_a_worker_that_knows_it(site: Site, key: str) -> None:
+    site.run("app.send_task('this.s', task_id=key).id", key=key)
+
+    site.workers[0].wait_for_output("celery:this.s")
+
+    assert "Beautiful is better than ugly" not in site.workers[0].output
+    site.wait_until(lambda: site.jobs(key)[0].state == "scheduled", "the job is postponed")
+    site.run("operations.cancel(id).accepted", id=site.jobs(key)[0].id)
+    assert site.wait_for_result(key)[0] == "REVOKED"
