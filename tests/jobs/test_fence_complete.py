@@ -11,9 +11,10 @@ from django.db import DatabaseError, OperationalError, connection, transaction
 from django_pgqueue import LeaseLost, consumer, task
 from django_pgqueue.conf import Options
 from django_pgqueue.constants import Verdict
-from django_pgqueue.exceptions import InvalidPayload
+from django_pgqueue.exceptions import InvalidPayload, JobCancelled
 from django_pgqueue.jobs import fence
 from django_pgqueue.jobs import finish as jobs_finish
+from django_pgqueue.jobs.callbacks import encode_failure_callback
 from django_pgqueue.models import Failure, Job, Rejection
 from django_pgqueue.worker.executor import JobExecutor
 from testproject.shop.models import Order
@@ -27,6 +28,7 @@ from tests.support.tools import (
     run_concurrently,
     session,
 )
+from tests.worker.batches import succeed
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
@@ -420,3 +422,43 @@ def test_only_current_owner_succeeds_among_concurrent_completions():
     assert order_numbers() == {f"{job_id} new" for job_id in jobs}
     assert Rejection.objects.count() == 20
     assert Job.objects.exclude(state="done").count() == 0
+
+
+@pytest.mark.parametrize(
+    ("error", "state", "kind"),
+    [(LookupError("no order"), "failed", "error"), (JobCancelled(1), "cancelled", "cancelled")],
+)
+def test_handled_failure_commits_the_writes_and_ends_the_job_for_good(error, state, kind):
+    callback = encode_failure_callback(succeed.get_backend().build_request(succeed, [""], {}))
+    job_id = new_job(payload={"args": [], "kwargs": {}, "on_failure": {**callback, "on_cancel": True}})
+    context = build_job_context(claim_one("A"))
+
+    with context.complete() as completion:
+        create_order()
+        completion.record_handled_failure(error)
+        assert get_committed_state(job_id) == ("running", 0)
+
+    assert get_committed_state(job_id) == (state, 1)
+    assert list(Failure.objects.values_list("kind", "will_retry")) == [(kind, False)]
+    assert Job.objects.count() == 1  # The failure callback was not enqueued.
+    outcome = context.claimed_job.build_committed_outcome()
+    assert (outcome.state, outcome.cause) == (state, error)
+    assert (
+        context.claimed_job.get_snapshot().committed.cause is None
+    )  # A parent process must not unpickle it.
+
+
+def test_handled_failure_is_rolled_back_with_its_block(context):
+    with pytest.raises(KeyError), context.complete() as completion:
+        completion.record_handled_failure(LookupError("no order"))
+        raise KeyError
+
+    assert (row(context.job_id).state, Failure.objects.count()) == ("running", 0)
+
+
+def test_handled_failure_is_refused_after_the_task_has_ended_the_transaction(context):
+    with pytest.raises(transaction.TransactionManagementError), context.complete() as completion:
+        connection.cursor().execute("ROLLBACK")
+        completion.record_handled_failure(LookupError("no order"))
+
+    assert (row(context.job_id).state, Failure.objects.count()) == ("running", 0)

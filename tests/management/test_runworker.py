@@ -8,6 +8,7 @@ import signal
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from types import SimpleNamespace
 
 import django
@@ -17,6 +18,8 @@ from django.db import connections
 
 from django_pgqueue import task
 from django_pgqueue.models import Job
+from django_pgqueue.signals import worker_stopping
+from django_pgqueue.tasks.registry import task_providers
 from testproject.shop.models import Order
 from tests.support.harness import ProcessHarness
 
@@ -47,6 +50,34 @@ def test_shutdown_timeout_does_not_exit_process_when_run_through_call_command() 
         assert (job.state, job.attempts, job.generation) == ("ready", 0, 1)
     finally:
         allow_return.set()
+
+
+@pytest.mark.django_db(transaction=True)
+def test_worker_without_a_shutdown_timeout_waits_for_its_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    provider = SimpleNamespace(
+        import_tasks=list, get_task_names=list, get_worker_defaults=lambda: {"shutdown_timeout": None}
+    )
+    monkeypatch.setitem(task_providers, "other", provider)
+    monkeypatch.setattr(
+        "django_pgqueue.worker.loop.SHUTDOWN_TIMEOUT", SimpleNamespace(default=timedelta(seconds=0.2))
+    )
+    stopping_workers, timer = [], threading.Timer(0.6, allow_return.set)
+
+    def release_job_later(worker: str, **kwargs: object) -> None:
+        stopping_workers.append(worker)
+        timer.start()
+
+    allow_return.clear()
+    send_sigterm_and_block.enqueue()
+    worker_stopping.connect(release_job_later)
+    try:
+        call_command("runworker", verbosity=0)
+    finally:
+        worker_stopping.disconnect(release_job_later)
+        allow_return.set()
+
+    job = Job.objects.get()
+    assert (job.state, job.worker_ids) == ("done", stopping_workers)
 
 
 @pytest.mark.django_db

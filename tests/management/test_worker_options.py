@@ -3,6 +3,7 @@
 import re
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ from django.test import override_settings
 
 from django_pgqueue.management.commands.runworker import Command
 from django_pgqueue.management.worker_options import build_worker_settings
+from django_pgqueue.tasks.registry import task_providers
 
 INVALID_VALUES = {
     "--concurrency": ["0", "-1", "1.5", "abc", "", "nan", str(10**12), "1e3"],
@@ -151,3 +153,28 @@ def test_metrics_port_requires_prometheus_client(monkeypatch: pytest.MonkeyPatch
     with pytest.raises(CommandError, match=r"pip install 'django-pgqueue-leases\[metrics\]'") as excinfo:
         parse_worker_flags("--metrics-port", "9100")
     assert excinfo.value.returncode == 2
+
+
+PROVIDED_DEFAULTS = {
+    "pool": "processes",
+    "concurrency": 7,
+    "max_tasks_per_child": 9,
+    "shutdown_timeout": None,
+}
+
+
+@pytest.mark.parametrize(
+    ("flags", "changes"),
+    [
+        ([], {}),
+        (["-c2", "--shutdown-timeout=0"], {"concurrency": 2, "shutdown_timeout": timedelta(0)}),
+        (["--max-tasks-per-child=3"], {"max_tasks_per_child": 3}),
+        (["--pool=threads"], {"pool": "threads", "max_tasks_per_child": None}),
+    ],
+)
+def test_flags_override_the_defaults_of_a_task_provider(
+    monkeypatch: pytest.MonkeyPatch, flags: list[str], changes: dict[str, Any]
+) -> None:
+    monkeypatch.setitem(task_providers, "other", SimpleNamespace(get_worker_defaults=PROVIDED_DEFAULTS.copy))
+    settings = parse_worker_flags(*flags)
+    assert {name: getattr(settings, name) for name in PROVIDED_DEFAULTS} == PROVIDED_DEFAULTS | changes

@@ -168,3 +168,41 @@ def test_system_check_reports_misspelled_task_module(settings) -> None:
     allow_task_modules(settings, "testproject.typo")
     (message,) = check_queue_configuration()
     assert message.is_serious() and "testproject.typo in TASK_MODULES does not exist" in message.msg
+
+
+class Provider:
+    """Provides one task, whose name is not a dotted path."""
+
+    def find_task(self, name: str):
+        if name != "send-mail:v2":
+            raise ImportError(f"no task named {name}")
+        return succeed
+
+    def get_task_names(self) -> list[str]:
+        return ["send-mail:v2"]
+
+
+def test_path_with_a_prefix_is_resolved_by_its_provider(monkeypatch) -> None:
+    monkeypatch.setitem(registry.task_providers, "other", Provider())
+
+    assert registry.find_task("other:send-mail:v2") is succeed
+    assert "other:send-mail:v2" in registry.get_imported_task_paths()
+    with pytest.raises(ImportError, match="no task named missing"):
+        registry.find_task("other:missing")
+
+
+def test_name_after_a_providers_prefix_is_never_imported(import_marker: Path, settings, monkeypatch) -> None:
+    allow_task_modules(settings, "foreign_jobs")
+    monkeypatch.setitem(registry.task_providers, "other", Provider())
+
+    assert registry.find_task_or_none("other:foreign_jobs.send") is None
+    assert not import_marker.exists()
+    assert registry.find_task_or_none("unknown:foreign_jobs.send") is None
+
+
+@pytest.mark.parametrize(
+    ("path", "is_valid"),
+    [("shop.tasks.send", True), ("other:any name", True), (":name", False), ("a.b:c", False), ("a b", False)],
+)
+def test_task_path_is_dotted_or_has_a_prefix(path: str, is_valid: bool) -> None:
+    assert registry.is_task_path(path) is is_valid

@@ -53,6 +53,21 @@ def test_timed_out_job_keeps_its_lease_while_cleaning_up(harness: ProcessHarness
     assert harness.failures(job) == TIMEOUT_FAILURES
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
+def test_soft_timeout_raises_its_own_error_which_the_task_may_survive(
+    harness: ProcessHarness, pool: str
+) -> None:
+    survivor, other = (
+        harness.enqueue(f"{TASKS}.reach_soft_timeout", each, max_attempts=1) for each in (True, False)
+    )
+    harness.worker("--pool", pool, "--concurrency", "2")
+    harness.wait_state(survivor, "done")
+    harness.wait_state(other, "failed")
+    assert (get_effects(harness, survivor), harness.failures(survivor)) == (["completion"], [])
+    assert harness.failures(other) == [(1, "error", f"{TASKS}.SoftTimeout")]
+
+
 def has_exited(pid: int) -> bool:
     try:
         return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE

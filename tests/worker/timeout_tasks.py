@@ -4,7 +4,7 @@ import asyncio
 import os
 import subprocess
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 
 from asgiref.sync import sync_to_async
@@ -15,6 +15,10 @@ from tests.integration.processes.notes import note, wait_for_gate
 from tests.worker.tasks import insert_effect
 
 OPTIONS = {"takes_context": True, "timeout": timedelta(seconds=0.7), "timeout_grace": timedelta(minutes=5)}
+
+
+class SoftTimeout(Exception):
+    pass
 
 
 def run_query(seconds: float = 300) -> None:
@@ -56,6 +60,18 @@ def ignore_timeout_in_transaction(context: JobContext) -> None:
     with suppress(JobTimeout):
         wait_for_gate("never")
     insert_effect(context, "completion")
+
+
+@task(**OPTIONS)
+def reach_soft_timeout(context: JobContext, survive: bool) -> None:
+    with suppress(SoftTimeout) if survive else nullcontext():
+        wait_for_gate("never")
+    with context.complete():
+        insert_effect(context, "completion")
+
+
+# Only an integration's own task class has this attribute.
+object.__setattr__(reach_soft_timeout, "soft_timeout_error", SoftTimeout)
 
 
 @task(**OPTIONS)
