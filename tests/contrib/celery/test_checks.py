@@ -84,6 +84,16 @@ def test_supported_configuration_passes(site: Site, change: str) -> None:
     assert run_checks(site, change) == []
 
 
+def test_second_app_is_reported_unless_celery_app_is_set(site: Site) -> None:
+    client = site.start_client("del CELERY_ACCEPT_CONTENT")
+    client.run("from celery import Celery; second = Celery('second', set_as_current=False)")
+
+    ((message_id, message),) = client.run(CHECK.format(change="configure_celery()"))
+
+    assert message_id == "django_pgqueue.W036" and "(mysite, second)" in message
+    assert client.run(CHECK.format(change="override_settings(CELERY_APP='mysite')")) == []
+
+
 def test_sending_without_a_backend_raises_an_error(site: Site) -> None:
     site.run("from django.test import override_settings; from django_pgqueue.compat import TASKS_PACKAGE")
     with pytest.raises(ClientError, match="ImproperlyConfigured: .*no backend in TASKS"):

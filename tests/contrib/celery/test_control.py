@@ -37,6 +37,12 @@ def test_revoke_stops_a_chain_at_a_step_that_has_no_job_yet(each_site: Site, key
     assert each_site.wait_for_result(key)[0] == "REVOKED"
 
 
+def test_revoke_accepts_many_ids(site: Site, key: str) -> None:
+    site.run("add.apply_async((1, 2), task_id=key, countdown=600).id", key=key)
+    site.run("app.control.revoke([*(f'{key}-{number}' for number in range(100)), key])")
+    assert [job.state for job in site.jobs(key)] == ["cancelled"]
+
+
 def test_revoke_lets_a_running_task_finish(site: Site, key: str) -> None:
     site.run("r = wait.apply_async([key], task_id=key)", key=key)
     site.wait_for_note(key, "waiting")

@@ -149,6 +149,15 @@ def test_project_with_its_own_logging_and_results_in_another_database(new_site: 
 
 
 @pytest.mark.nightly
+def test_time_limits_in_the_settings_apply_to_every_task(new_site: NewSite, key: str) -> None:
+    site = new_site("CELERY_TASK_SOFT_TIME_LIMIT, CELERY_TASK_TIME_LIMIT = 1, 2.5")
+    site.start_worker("-c1", wait=False)
+
+    assert site.call("unlimited.delay(key, 'continue')", key=key) == ("FAILURE", "TimeLimitExceeded(2.5)")
+    assert "soft limit" in site.events(key)
+
+
+@pytest.mark.nightly
 def test_child_is_replaced_after_worker_max_tasks_per_child(new_site: NewSite) -> None:
     site = new_site("CELERY_WORKER_MAX_TASKS_PER_CHILD = 1")
     site.start_worker("-c1", wait=False)
