@@ -251,6 +251,7 @@ class Attempt:
             # The result backend and the error callbacks may use any database.
             block = atomic_with_job_completion(self._job, allow_other_databases=True)
             self._completion = self._transaction.enter_context(block)
+            self._transaction.enter_context(_ignore_close(connections[self.context.database]))
 
     def _set_idle_timeout(self, timeout: timedelta) -> None:
         with connections[self.context.database].cursor() as cursor:
@@ -306,6 +307,20 @@ class Attempt:
 def _protect_chord_body() -> AbstractContextManager[None]:
     attempt = CURRENT_ATTEMPT.get()
     return nullcontext() if attempt is None else attempt.protect_chord_body()
+
+
+@contextmanager
+def _ignore_close(connection: Any) -> Iterator[None]:
+    """Keep a connection open during the block.
+
+    Code that was written for Celery's worker often calls `close_old_connections()`, which closes any connection that
+    is in a transaction.
+    """
+    close, connection.close = connection.close, lambda: None
+    try:
+        yield
+    finally:
+        connection.close = close
 
 
 @contextmanager
