@@ -229,6 +229,7 @@ class Attempt:
         elif error is not None:
             self._completion.record_handled_failure(error)
         self._completion.result = {states.SUCCESS: None, states.RETRY: RETRIED_AS_NEW_JOB}.get(state, state)
+        self.stage = Stage.FINISHED  # The commit also runs the task's on_commit() callbacks.
         self._transaction.close()
 
     def _record_retried_error(self, error: BaseException) -> None:
