@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 
 from celery import signals, states
 from celery.exceptions import Ignore, Reject
-from django.db import connections, transaction
+from django.db import DatabaseError, InterfaceError, connections, transaction
 
 from ...constants import EXTERNAL_ID_HEADER, PARENT_JOB_HEADER, RETRIED_AS_NEW_JOB, FailureKind
 from ...db.connections import use_temporary_connection
@@ -330,6 +330,18 @@ def _abort_trace_on_error() -> Iterator[None]:
         yield
     except Exception as error:
         raise AbortTrace from error
+
+
+def abort_trace_after_database_error(exception: Exception, **kwargs: Any) -> None:
+    """Receive `task_internal_error`, and keep the tracer from storing a database error as the task's failure.
+
+    The error occurred before or after the task's body, so the job may be able to run again.
+    """
+    attempt = CURRENT_ATTEMPT.get()
+    if attempt is None or attempt.stage not in (Stage.STARTING, Stage.CONTINUATION):
+        return
+    if isinstance(exception, DatabaseError | InterfaceError):
+        raise AbortTrace from exception
 
 
 def send_task_failure(celery_task: Any, request: Any, error: Exception) -> None:

@@ -14,24 +14,25 @@ from typing import Any
 
 from celery import signals, states
 from celery.exceptions import NotRegistered, TaskError, TimeLimitExceeded, WorkerLostError
-from django.db import DatabaseError, InterfaceError, OperationalError
+from django.db import DatabaseError, InterfaceError
 from kombu.exceptions import KombuError
 
 from ...constants import FailureKind, State
-from ...db.errors import first_line_of_error
+from ...db.errors import first_line_of_error, get_sqlstate, is_transient_error
 from ...exceptions import JobCancelled, Retry, Snooze
 from ...jobs.context import JobContext
 from ...log import log_extra, logger
 from ...models import Failure, Job
 from ...models.failure import OLDEST_FIRST
 from . import internals
-from .attempt import Attempt, FencedTask, send_task_failure
+from .attempt import Attempt, FencedTask, abort_trace_after_database_error, send_task_failure
 from .conf import MESSAGE_ARGUMENT, PREFIX, get_app, get_max_attempts, get_time_limits
 from .lifecycle import build_node_name
 from .messages import RawMessage, decode_message, list_stamps, open_message
 from .revocations import is_revoked
 
 DATABASE_ERROR_DELAY = timedelta(seconds=2)
+IN_FAILED_TRANSACTION = "25P02"
 
 _setup_lock = threading.RLock()
 
@@ -50,6 +51,7 @@ def _prepare_app(node_name: str) -> Any:
     with _setup_lock:
         app = load_app()
         internals.prepare_app_for_tracing(app, node_name)
+        signals.task_internal_error.connect(abort_trace_after_database_error)
         for celery_task in list(app.tasks.values()):  # Any task can be an error callback.
             internals.add_mixin(celery_task, FencedTask)
         return app
@@ -89,7 +91,7 @@ def run_message(context: JobContext, *args: Any, celery_message: str, **kwargs: 
         if not attempt.has_started_task:
             raise _postpone(context, error) from error
         # A failed continuation is like a crash. The queue runs the job again if it has attempts left.
-        if _is_caused_by_unavailable_database(error):
+        if _has_transient_cause(error):
             raise Retry from error
         raise
 
@@ -123,10 +125,12 @@ def _postpone(context: JobContext, error: Exception) -> Snooze:
     return Snooze(DATABASE_ERROR_DELAY)
 
 
-def _is_caused_by_unavailable_database(error: BaseException | None) -> bool:
-    """Look for the original error too, because the tracer tries to store it in the broken transaction."""
-    while error is not None and not isinstance(error, OperationalError | InterfaceError):
-        error = error.__context__
+def _has_transient_cause(error: BaseException | None) -> bool:
+    """Look for the original error too, because a result backend may catch it and use the broken transaction."""
+    while error is not None and (
+        not is_transient_error(error) or get_sqlstate(error) == IN_FAILED_TRANSACTION
+    ):
+        error = error.__cause__ or error.__context__
     return error is not None
 
 
