@@ -21,6 +21,7 @@ IGNORED_SETTINGS = {
     "worker_send_task_events": USE_ADMIN,
     "task_send_sent_event": USE_ADMIN,
     "worker_direct": "Give the worker its own queue with `runworker -Q`.",
+    "worker_deduplicate_successful_tasks": "Remove it. A job that has completed never runs again.",
     "worker_state_db": "Remove it. Revocations are stored in the database.",
 }
 # Task options that have no effect with this value, and their replacements.
