@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from .libraries import LIBRARIES
 from .results import Results, format_number
 
 TITLE = "Jobs per second that insert one row with the ORM"
 WIDTH = 740
 TOP = 52
-BARS_LEFT = 150
-MAX_BAR_WIDTH = 520
+BARS_LEFT = 170
+MAX_BAR_WIDTH = 500
 BAR_HEIGHT = 16
 ROW_HEIGHT = 48
 # The chart has its own background, so it stays legible if the page's theme differs from the system's.
@@ -30,7 +29,7 @@ def render_chart(results: Results) -> str:
     """Return an SVG document with two bars for each library, ordered by the tuned rate."""
     rates = {
         library.title: {label: results.median(f"orm/{name}/{label}") for label in ("defaults", "tuned")}
-        for name, library in LIBRARIES.items()
+        for name, library in results.get_libraries().items()
     }
     scale = MAX_BAR_WIDTH / max(max(bars.values()) for bars in rates.values())
     height = TOP + ROW_HEIGHT * len(rates)

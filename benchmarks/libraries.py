@@ -57,6 +57,20 @@ LIBRARIES = {
             Tuning(4, "--pool solo --prefetch-multiplier 64"),
         ),
     ),
+    "celery-pgqueue": Library(
+        title="Celery on this queue",
+        adapter="celery",
+        apps=("django_pgqueue", "django_pgqueue.contrib.celery"),
+        backend="django_pgqueue.backend.PgQueueBackend",
+        backlog_fraction=0.5,
+        worker="-m django runworker",
+        # Like Celery's solo pool, the thread pool runs jobs in the worker's own process.
+        tunings=(
+            Tuning(1, "--concurrency 4"),
+            Tuning(2, "--pool threads --concurrency 4"),
+            Tuning(4, "--pool threads --concurrency 1"),
+        ),
+    ),
     "django-ox": Library(
         title="django-ox",
         adapter="django_tasks",

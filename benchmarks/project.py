@@ -34,6 +34,8 @@ def install_library(name: str) -> Path:
     if not (folder / "installed").exists():
         print(f"Installing {requirement}", flush=True)
         packages = [requirement, f"django=={version('django')}", f"psycopg[binary]=={version('psycopg')}"]
+        if name == "celery":  # Celery on this queue runs in the current environment.
+            packages += [f"{package}=={version(package)}" for package in ("celery", "kombu")]
         subprocess.run([sys.executable, "-m", "venv", "--clear", folder], check=True)
         subprocess.run([python, "-m", "pip", "install", "--quiet", *packages], check=True)
         (folder / "installed").touch()

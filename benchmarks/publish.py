@@ -12,7 +12,6 @@ from statistics import median, quantiles
 
 from .chart import render_chart
 from .fleet import JOBS_PER_SECOND
-from .libraries import LIBRARIES
 from .network import REMOTE_DELAY_SECONDS
 from .overhead import PGQUEUER_OPTIONS
 from .project import ROOT
@@ -76,7 +75,7 @@ def render_summary(results: Results) -> str:
             *(format_median(results, f"orm/{name}/{label}") for label in LABELS),
             *(format_median(results, f"latency/{name}/{label}/p50") for label in LABELS),
         )
-        for name, library in LIBRARIES.items()
+        for name, library in results.get_libraries().items()
     ]
     warning = results.facts.get("warning", "")
     header = ("Queue", "ORM job, defaults", "ORM job, tuned", "Pick-up, defaults", "Pick-up, tuned")
@@ -95,7 +94,7 @@ def render_comparison(results: Results) -> str:
             format_range(results.samples[f"orm/{name}/{label}"]),
             format_median(results, f"latency/{name}/{label}/p95"),
         )
-        for name, library in LIBRARIES.items()
+        for name, library in results.get_libraries().items()
         for label in LABELS
     ]
     return render_table(("Queue", "Workers and options", "ORM jobs/s", "Pick-up, p95"), rows)
@@ -110,7 +109,7 @@ def render_remote(results: Results) -> str:
             results.facts[f"{name} remote tuning"],
             format_range(results.samples[f"orm/{name}/remote"]),
         )
-        for name, library in LIBRARIES.items()
+        for name, library in results.get_libraries().items()
     ]
     title = f"ORM jobs/s with {REMOTE_DELAY_SECONDS * 1000:g} ms added"
     return render_table(("Queue", "Workers and options", title), rows)

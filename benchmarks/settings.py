@@ -26,4 +26,5 @@ DATABASES = {
 if _library.backend:
     TASKS = {"default": {"BACKEND": _library.backend, "QUEUES": []}}
 
+CELERY_APP = "benchmarks.adapters.celery"
 PROCRASTINATE_AUTODISCOVER_MODULE_NAME = "adapters.procrastinate"

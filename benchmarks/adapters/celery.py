@@ -1,17 +1,25 @@
-"""The adapter for Celery with Redis as the broker."""
+"""The adapter for Celery with either Redis or django_pgqueue as the broker."""
 
 import os
 
 import django
 from celery import Celery
+from django.apps import apps
 from django.conf import settings
 
-django.setup()  # `celery worker` imports this module before it sets up Django.
+if not apps.apps_ready:  # `celery worker` imports this module before it sets up Django.
+    django.setup()
 
-from benchmarks import jobs  # noqa: E402
+from benchmarks import jobs
 
-app = Celery("benchmarks", broker=f"redis+socket://{os.environ['BENCHMARK_REDIS_SOCKET']}")
-if settings.IS_TUNED:
+USES_REDIS = not apps.is_installed("django_pgqueue")
+
+app = Celery("benchmarks")
+if USES_REDIS:
+    app.conf.broker_url = f"redis+socket://{os.environ['BENCHMARK_REDIS_SOCKET']}"
+else:
+    app.conf.broker_transport = "django_pgqueue.contrib.celery:Transport"
+if settings.IS_TUNED and USES_REDIS:
     # Without this option, Celery closes Django's connections after every task, regardless of CONN_MAX_AGE.
     app.conf["CELERY_DB_REUSE_MAX"] = 1_000_000
 
@@ -31,8 +39,8 @@ def enqueue(task_name, argument):
 
 
 def enqueue_many(task_name, arguments):
-    # The other libraries get a new database for each measurement.
-    with app.connection_for_write() as connection:
-        connection.default_channel.client.flushall()
+    if USES_REDIS:  # The other libraries get a new database for each measurement.
+        with app.connection_for_write() as connection:
+            connection.default_channel.client.flushall()
     for argument in arguments:
         enqueue(task_name, argument)

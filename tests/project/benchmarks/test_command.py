@@ -1,4 +1,4 @@
-"""Smoke tests of the benchmarks that need no other queue library."""
+"""Smoke tests of the benchmarks that need no separate environment."""
 
 from __future__ import annotations
 
@@ -18,12 +18,15 @@ pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 COMPARISON_SCRIPT = """
 from benchmarks.bench import QUICK, BenchmarkRun
 from benchmarks.comparison import DEFAULTS, measure_latencies, measure_throughput
+from benchmarks.libraries import LIBRARIES
 from benchmarks.server import server_url
 
 bench = BenchmarkRun(server_url(), QUICK)
 assert measure_throughput(bench, "pgqueue", DEFAULTS) > 0
 assert measure_throughput(bench, "pgqueue", DEFAULTS, is_remote=True) > 0
 assert len(measure_latencies(bench, {"pgqueue": DEFAULTS})["pgqueue"]) == QUICK.latency_samples
+assert measure_throughput(bench, "celery-pgqueue", DEFAULTS) > 0
+assert measure_throughput(bench, "celery-pgqueue", LIBRARIES["celery-pgqueue"].tunings[1]) > 0
 """
 
 

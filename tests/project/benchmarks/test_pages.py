@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from benchmarks.chart import render_chart
 from benchmarks.libraries import LIBRARIES
-from benchmarks.publish import PAGES, SECTION_PATTERN, SECTIONS, format_range, render_files
+from benchmarks.publish import PAGES, PUBLISHED_RESULTS, SECTION_PATTERN, SECTIONS, format_range, render_files
 from benchmarks.results import Results
 
 
@@ -15,6 +16,14 @@ def test_published_figures_match_the_recorded_results() -> None:
 def test_every_section_appears_on_a_page() -> None:
     names = {match[2] for page in PAGES for match in SECTION_PATTERN.finditer(page.read_text())}
     assert names == set(SECTIONS)
+
+
+def test_library_is_published_only_if_it_was_measured() -> None:
+    results = Results.load(PUBLISHED_RESULTS)
+    renderers = (SECTIONS["summary"], SECTIONS["comparison"], render_chart)
+    assert all("PgQueuer" in render(results) for render in renderers)
+    results.samples = {name: values for name, values in results.samples.items() if "/pgqueuer/" not in name}
+    assert not any("PgQueuer" in render(results) for render in renderers)
 
 
 def test_ratios_are_calculated_within_each_round() -> None:
