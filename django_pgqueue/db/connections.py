@@ -7,7 +7,7 @@ The worker and the job functions also use this module to limit lock waits and st
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 from typing import Any
 
@@ -286,14 +286,25 @@ def enable_autocommit(alias: str) -> None:
 @contextmanager
 def use_temporary_connection(alias: str) -> Iterator[BaseDatabaseWrapper]:
     """Run the current thread's queries on `alias` on a new connection during the block, and then close it."""
-    outer = connections[alias]
-    inner = connections[alias] = outer.copy()
-    prefer_last_primary(inner)
-    try:
+    with closing(copy_connection(alias)) as inner, use_connection(inner):
         yield inner
+
+
+def copy_connection(alias: str) -> BaseDatabaseWrapper:
+    """Return another connection to the database `alias`, which opens on first use. The caller must close it."""
+    wrapper = connections[alias].copy()
+    prefer_last_primary(wrapper)
+    return wrapper
+
+
+@contextmanager
+def use_connection(wrapper: BaseDatabaseWrapper) -> Iterator[None]:
+    """Run the current thread's queries on the wrapper's database through `wrapper` during the block."""
+    outer, connections[wrapper.alias] = connections[wrapper.alias], wrapper
+    try:
+        yield
     finally:
-        connections[alias] = outer
-        inner.close()
+        connections[wrapper.alias] = outer
 
 
 @contextmanager

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from datetime import timedelta
 from enum import Enum, auto
 from functools import partial
@@ -25,9 +25,10 @@ from typing import TYPE_CHECKING, Any
 from celery import signals, states
 from celery.exceptions import Ignore, Reject
 from django.db import DatabaseError, InterfaceError, connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ...constants import EXTERNAL_ID_HEADER, PARENT_JOB_HEADER, RETRIED_AS_NEW_JOB, FailureKind
-from ...db.connections import use_temporary_connection
+from ...db.connections import copy_connection, use_connection, use_temporary_connection
 from ...db.session_state import SessionLost
 from ...exceptions import JobCancelled, JobTimeout, LeaseLost, Snooze
 from ...jobs.context import JobContext
@@ -277,13 +278,21 @@ class Attempt:
             else self._intercept_with(self._held_requests.append)
         )
 
-    def protect_chord_body(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def protect_chord_body(self) -> Iterator[None]:
         """Commit the block's messages at once if the result backend is outside the job's transaction.
 
         Such a backend forgets a chord when it publishes the chord's body, so a rollback would lose the body.
         """
-        is_fenced = internals.get_result_database(self.celery_task.backend) == self.context.database
-        return nullcontext() if is_fenced else self._intercept_with(self._enqueue_once_on_new_connection)
+        if internals.get_result_database(self.celery_task.backend) == self.context.database:
+            yield
+            return
+        # If the body is a group, its members share the connection.
+        with (
+            closing(copy_connection(self.context.database)) as connection,
+            self._intercept_with(partial(self._enqueue_once, connection)),
+        ):
+            yield
 
     @contextmanager
     def _intercept_with(self, interceptor: Callable[[EnqueueRequest], None]) -> Iterator[None]:
@@ -293,11 +302,11 @@ class Attempt:
         finally:
             self._interceptor = previous
 
-    def _enqueue_once_on_new_connection(self, request: EnqueueRequest) -> None:
+    def _enqueue_once(self, connection: BaseDatabaseWrapper, request: EnqueueRequest) -> None:
         # Celery's ID alone is not unique, because replace() and frozen chords reuse it.
         headers = json.loads(request.headers or "{}")
         identity = {name: headers[name] for name in (EXTERNAL_ID_HEADER, PARENT_JOB_HEADER)}
-        with use_temporary_connection(self.context.database):
+        with use_connection(connection):
             if not Job.objects.using(self.context.database).filter(headers__contains=identity).count():
                 self._enqueue(request)
 

@@ -1,0 +1,40 @@
+"""Tests for behavior that Celery's own integration tests rely on. `.ci/nightly celery` runs those."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+from django.db import connections, transaction
+from django.db.backends.signals import connection_created
+
+from django_pgqueue.contrib.celery.attempt import Attempt
+from django_pgqueue.contrib.celery.conf import get_backend
+from django_pgqueue.models import Job
+from tests.worker.batches import succeed
+
+
+@pytest.mark.django_db(transaction=True)
+def test_members_of_an_unfenced_chord_body_commit_once_on_one_extra_connection():
+    attempt = Attempt(
+        SimpleNamespace(database="default", claimed_job=None), SimpleNamespace(backend=object())
+    )
+    opened = []
+
+    def record_connection(connection, **kwargs):
+        opened.append(connection)
+
+    with transaction.atomic():
+        job_connection = connections["default"]
+        connection_created.connect(record_connection)
+        with attempt.protect_chord_body():
+            for celery_id in "abca":
+                task = succeed.using(headers={"external_id": celery_id, "parent_job": 1})
+                assert attempt.intercept(get_backend().build_request(task, [], {}))
+                assert (
+                    connections["default"] is job_connection
+                )  # Error callbacks may run between the messages.
+        connection_created.disconnect(record_connection)
+        transaction.set_rollback(True)
+    assert sorted(job.headers["external_id"] for job in Job.objects.all()) == ["a", "b", "c"]
+    assert [wrapper.connection for wrapper in opened] == [None]
