@@ -10,6 +10,7 @@ from django.db.backends.signals import connection_created
 
 from django_pgqueue.contrib.celery.attempt import Attempt
 from django_pgqueue.contrib.celery.conf import get_backend
+from django_pgqueue.contrib.celery.control import COMMANDS
 from django_pgqueue.models import Job
 from tests.worker.batches import succeed
 
@@ -38,3 +39,9 @@ def test_members_of_an_unfenced_chord_body_commit_once_on_one_extra_connection()
         transaction.set_rollback(True)
     assert sorted(job.headers["external_id"] for job in Job.objects.all()) == ["a", "b", "c"]
     assert [wrapper.connection for wrapper in opened] == [None]
+
+
+@pytest.mark.django_db
+def test_revoking_by_stamps_replies_as_celery_does():
+    reply = COMMANDS["revoke_by_stamped_headers"](headers={"batch": ["7"]})
+    assert reply(None, "default") == {"ok": "headers {'batch': ['7']} flagged as revoked, but not terminated"}

@@ -157,7 +157,8 @@ def _revoke_by_stamps(
         for job in _get_jobs(using).filter(state=State.RUNNING) if terminate else ():
             if set(stamps).intersection(list_stamps(_get_message(job)["headers"].get("stamps"))):
                 operations.cancel(job, force=True, by=ACTOR)
-    return lambda worker, using: {"ok": f"revoked {', '.join(stamps)}"}
+    outcome = "revoked" if terminate else "flagged as revoked, but not terminated"
+    return lambda worker, using: {"ok": f"headers {headers} {outcome}"}
 
 
 # Inspecting.
