@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
+from unittest.mock import PropertyMock
 
 import pytest
+from celery import Celery
 from django.db import connections, transaction
 from django.db.backends.signals import connection_created
 
+from django_pgqueue.contrib.celery import internals, lifecycle
 from django_pgqueue.contrib.celery.attempt import Attempt
 from django_pgqueue.contrib.celery.conf import get_backend
 from django_pgqueue.contrib.celery.control import COMMANDS
@@ -45,3 +48,13 @@ def test_members_of_an_unfenced_chord_body_commit_once_on_one_extra_connection()
 def test_revoking_by_stamps_replies_as_celery_does():
     reply = COMMANDS["revoke_by_stamped_headers"](headers={"batch": ["7"]})
     assert reply(None, "default") == {"ok": "headers {'batch': ['7']} flagged as revoked, but not terminated"}
+
+
+def test_result_backend_is_loaded_before_the_first_time_limit_starts(monkeypatch):
+    get_result_backend = PropertyMock()
+    app = Celery(set_as_current=False, fixups=[])
+    monkeypatch.setattr(Celery, "backend", get_result_backend)
+    monkeypatch.setattr(lifecycle, "_set_up_process", lambda worker: lifecycle.Node(app, worker))
+    monkeypatch.setattr(internals, "forbid_waiting_for_results", lambda: None)
+    lifecycle._on_process_started("worker")
+    get_result_backend.assert_called_once()

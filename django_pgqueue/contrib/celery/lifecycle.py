@@ -68,6 +68,7 @@ def _on_process_started(worker: str, **kwargs: Any) -> None:
     internals.forbid_waiting_for_results()
     node.app.loader.init_worker_process()
     celery_signals.worker_process_init.send(sender=None)
+    node.app.backend  # noqa: B018  # Importing its library would otherwise count toward the first task's time limit.
 
 
 def _on_process_stopped(worker: str, **kwargs: Any) -> None:
