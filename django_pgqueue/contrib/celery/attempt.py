@@ -71,9 +71,8 @@ class Attempt:
         self.context = context
         self.celery_task = celery_task
         self.stage = Stage.STARTING
-        self.has_started_task = (
-            False  # Whether the body has started, or `before_start()` has taken its place.
-        )
+        # Whether the body has started, or an error in `before_start()` has taken its place.
+        self.has_started_task = False
         self._job = context.claimed_job
         self._transaction = ExitStack()
         self._completion: Completion | None = None
@@ -106,6 +105,8 @@ class Attempt:
             with _abort_trace_on_error():
                 self._open_transaction()
             guard = forbid_cross_database_writes(self.context.database)
+        elif self.celery_task.name == internals.CHORD_POLLING_TASK:
+            guard = self.hold_messages()
         self.stage, self.has_started_task = Stage.BODY, True
         with self.continue_after_error(), guard:
             value = body()

@@ -26,6 +26,8 @@ from kombu.serialization import prepare_accept_content
 from kombu.transport import TRANSPORT_ALIASES
 
 SUPPORTED_VERSIONS = ((5, 4), (5, 7))
+# If a result backend cannot count a chord's members, the body of this task waits for them and publishes the next step.
+CHORD_POLLING_TASK = "celery.chord_unlock"
 
 # Apps.
 

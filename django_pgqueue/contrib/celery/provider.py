@@ -22,9 +22,6 @@ from ...worker.options import PoolKind
 from .conf import MESSAGE_ARGUMENT, PREFIX, REPORT_END_TASK, get_app, get_backend, get_time_limits
 from .runner import load_app, report_end, run_message
 
-# Celery decides about a task's own errors, and a time limit is final. The queue repeats only a crash.
-RETRY_POLICY: dict[type[BaseException], Backoff | None] = {BaseException: None, JobCrashed: DEFAULT_BACKOFF}
-
 
 @dataclass(frozen=True, kw_only=True)
 class CeleryJobTask(PgTask[..., None]):
@@ -96,8 +93,14 @@ class CeleryTaskProvider:
             return CeleryJobTask.build(name, report_end)
         if (celery_task := load_app().tasks.get(name)) is None:
             raise ImportError(f"Celery has no task named {name!r}")
+        # Celery decides about a task's own errors, and a time limit is final. The queue repeats only a crash.
+        backoff = get_backend().conf.backoff
+        retry_policy = {
+            BaseException: None,
+            JobCrashed: backoff if isinstance(backoff, Backoff) else DEFAULT_BACKOFF,
+        }
         time_limits = get_time_limits(celery_task)
-        return CeleryJobTask.build(name, run_message, backoff=RETRY_POLICY, time_limits=time_limits)
+        return CeleryJobTask.build(name, run_message, backoff=retry_policy, time_limits=time_limits)
 
     def get_task_names(self) -> list[str]:
         """Return the names of the tasks, except Celery's own."""

@@ -379,6 +379,31 @@ def test_deduplication_by_unfenced_result_does_not_lose_next_step(new_site: NewS
     assert_continued_once(site, key, next_id, starts=2)
 
 
+def test_polled_chord_enqueues_its_body_once(new_site: NewSite, key: str) -> None:
+    """This result backend cannot count, so Celery's own task polls the members and then publishes the body."""
+    settings = """
+        from celery import signals
+
+        CELERY_RESULT_BACKEND = "file://" + os.environ["SITE_FOLDER"]
+        CELERY_TASK_ACKS_LATE = True
+
+        @signals.after_task_publish.connect
+        def crash_after_body_is_published(sender, headers, **kwargs):
+            from mysite import faults
+
+            if sender == "mysite.tasks.total":
+                faults.reach("published", {"key": headers["id"], "faults": {"published": "kill"}})
+    """
+    site = new_site(settings)
+    start_worker(site, pool="processes", wait=False)
+    site.run("chord([add.s(1, 2)], total.s().set(task_id=key)).delay().id", key=key)
+    wait_until_idle(site)
+    assert site.sql("SELECT task, kind FROM django_pgqueue_failure") == [
+        ("celery:celery.chord_unlock", "crashed")
+    ]
+    assert [job.state for job in site.jobs(key)] == ["done"]
+
+
 # Database errors before the body. Such an error must not fail a job, even without acks_late.
 
 

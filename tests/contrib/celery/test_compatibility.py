@@ -35,9 +35,8 @@ def test_members_of_an_unfenced_chord_body_commit_once_on_one_extra_connection()
             for celery_id in "abca":
                 task = succeed.using(headers={"external_id": celery_id, "parent_job": 1})
                 assert attempt.intercept(get_backend().build_request(task, [], {}))
-                assert (
-                    connections["default"] is job_connection
-                )  # Error callbacks may run between the messages.
+                # Error callbacks may run between the messages.
+                assert connections["default"] is job_connection
         connection_created.disconnect(record_connection)
         transaction.set_rollback(True)
     assert sorted(job.headers["external_id"] for job in Job.objects.all()) == ["a", "b", "c"]
