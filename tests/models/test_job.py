@@ -194,7 +194,7 @@ def test_all_secondary_indexes_on_job_table_are_partial() -> None:
         "pgqueue_job_blocked": "(limit_key, ((- priority)), id)",
         "pgqueue_job_limited": "(limit_key)",
         "pgqueue_job_expires": "(expires_at, id)",
-        "pgqueue_job_headers": "gin (headers jsonb_path_ops)",
+        "pgqueue_job_headers": "gin (headers jsonb_path_ops) WITH (fastupdate=off)",
         "pgqueue_job_awaits_prereqs": "(id)",
     }
     for name, state in (("ready", "ready"), ("scheduled", "scheduled"), ("running", "running")):
