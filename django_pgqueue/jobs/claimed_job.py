@@ -63,6 +63,8 @@ class AttemptOptions:
         timeout_grace: The seconds for which the task may clean up after its timeout.
         soft_timeout_error: If set, the timeout raises this in a synchronous task instead of JobTimeout, and the task
             may still succeed during the grace period.
+        unwinds_before_kill: Whether a child process raises SystemExit in a terminated task, so that its `finally`
+            blocks run. The job's outcome does not wait for them, so the job must not be retried after a timeout.
         backoff: The task's retry policy. None means the backend's policy.
         no_retry_on: The exception classes that the task does not retry.
         extended_types: Whether the task's result may contain types such as UUID and Decimal.
@@ -73,6 +75,7 @@ class AttemptOptions:
     timeout: float | None = None
     timeout_grace: float = 0.0
     soft_timeout_error: type[Exception] | None = None
+    unwinds_before_kill: bool = False
     backoff: RetryPolicy | None = None
     no_retry_on: tuple[type[BaseException], ...] = ()
     extended_types: bool = False

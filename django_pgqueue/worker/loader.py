@@ -152,6 +152,7 @@ class TaskLoader:
             if timeout
             else 0.0,
             soft_timeout_error=getattr(task, "soft_timeout_error", None),
+            unwinds_before_kill=getattr(task, "unwinds_before_kill", False),
             backoff=getattr(task, "backoff", None),
             no_retry_on=getattr(task, "no_retry_on", ()),
             extended_types=getattr(task, "extended_types", False),

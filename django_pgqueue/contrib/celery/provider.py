@@ -34,6 +34,7 @@ class CeleryJobTask(PgTask[..., None]):
     celery_name: str
     time_limits: tuple[float | None, float | None] = (None, None)
     soft_timeout_error: type[Exception] | None = None
+    unwinds_before_kill: bool = True  # Celery's pool sends SIGTERM first.
 
     @classmethod
     def build(cls, name: str, function: Callable[..., None], **options: Any) -> CeleryJobTask:

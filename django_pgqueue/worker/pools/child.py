@@ -158,7 +158,7 @@ class ChildJobRunner:
         self._send_to_parent(ipc.JobEnded(outcome, has_receivers, REJECTION_COUNTER.pop_counts(), memory_mb))
 
     def _abandon_job_and_exit(self, signum: int, frame: FrameType | None) -> None:
-        """Interrupt the main thread at shutdown, after the parent has released or failed this process's job."""
+        """Interrupt the main thread, after the parent has released, failed or cancelled this process's job."""
         prepare_exit(0, has_running_jobs=True)
         if (job := self._job) is not None:
             job.request_stop(StopReason.SHUTDOWN)

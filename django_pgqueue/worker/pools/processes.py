@@ -44,6 +44,7 @@ EXIT_POLL_SECONDS = 0.01
 STARTUP_TIMEOUT_SECONDS = 120.0
 RESPONSE_TIMEOUT_SECONDS = 10.0
 RECYCLE_TIMEOUT_SECONDS = 30.0
+UNWIND_SECONDS = 1.0
 # At shutdown, how long an idle child may run signal receivers.
 IDLE_EXIT_TIMEOUT_SECONDS = 5.0
 
@@ -146,7 +147,7 @@ class ProcessPool:
                 self._waiting.remove(job)
             for child in self._children:
                 if child.job is job:
-                    child.kill_because_of(job)
+                    child.terminate_job(job)
 
     def may_start_unnoticed(self, job: ClaimedJob) -> bool:
         """Return whether the job has been sent to a child, whose messages reach the parent a moment late."""
@@ -434,7 +435,7 @@ class ChildProcess:
         job, self.job = self.job, None
         assert job is not None
         self.finished_count += 1
-        if job.has_failed_by_timeout:
+        if job.has_failed_by_timeout or self.phase is ChildPhase.KILLED:
             self.kill_because_of(job)  # The job's subprocesses must end before its outcome allows a retry.
         elif reason := limits.get_recycle_reason(memory=message.memory_mb, tasks=self.finished_count):
             self._change_phase(ChildPhase.RECYCLED)
@@ -446,6 +447,15 @@ class ChildProcess:
         outcome = None if message.outcome is None else message.outcome._replace(lease=job.lease)
         if job.end(outcome) and message.has_receivers:
             self.unsignalled[job.lease.key] = None
+
+    def terminate_job(self, job: ClaimedJob) -> None:
+        """Kill the child now, or ask it to exit if its task's `finally` blocks must run."""
+        if not job.options.unwinds_before_kill or job.stop_reason is StopReason.SHUTDOWN:
+            return self.kill_because_of(job)
+        self.killed_for = job
+        self._change_phase(ChildPhase.KILLED)
+        if self.process.exitcode is None:
+            os.kill(self.process.pid or 0, EXIT_SIGNAL)
 
     def kill_because_of(self, job: ClaimedJob) -> None:
         """Kill the child and its subprocesses, because its job must stop."""
@@ -462,6 +472,8 @@ class ChildProcess:
         limit = RESPONSE_TIMEOUT_SECONDS if has_unstarted_job else STARTUP_TIMEOUT_SECONDS
         if self.phase is ChildPhase.RECYCLED and elapsed > RECYCLE_TIMEOUT_SECONDS:
             self.process.kill()  # Threads that jobs left running are preventing the exit.
+        elif self.phase is ChildPhase.KILLED and elapsed > UNWIND_SECONDS:
+            self.process.kill()
         elif (has_unstarted_job or self.phase is ChildPhase.STARTING) and elapsed > limit:
             logger.error(
                 "A child process has not responded for %.0f s. Killing it.",
