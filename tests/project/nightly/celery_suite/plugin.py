@@ -34,6 +34,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
         # These tests would wait for minutes before they failed.
         if "in worker_state.successful_requests" in inspect.getsource(item.function):
             item.add_marker(pytest.mark.skip(reason="Reads the memory of a worker in the test's process."))
+        # Its task counts attempts in memory, so with either worker it passes only if one child gets all four.
+        if item.nodeid.endswith("::test_tasks::test_retry"):
+            item.add_marker(pytest.mark.skip(reason="Depends on which child process runs each attempt."))
 
 
 @pytest.fixture(scope="session", autouse=True)
