@@ -207,9 +207,18 @@ def _format_payload(payload: Any) -> str:
         case {"args": list(args), "kwargs": dict(kwargs), **options}:
             lines = [display.format_json(value) for value in args]
             lines += [f"{name}={display.format_json(value)}" for name, value in kwargs.items()]
-            lines += [f"# {name}: {format_value(value)}" for name, value in options.items()]
+            lines += [
+                f"# {name}: {format_value(value)}"
+                for name, value in options.items()
+                if not _is_internal_option(name, value)
+            ]
             return "\n".join(lines)
     return display.format_json(payload)
+
+
+def _is_internal_option(name: object, value: Any) -> bool:
+    """Return whether a key of the payload is bookkeeping, or something that the page already shows elsewhere."""
+    return name in ("sensitive", "retry_refusal") or (isinstance(value, dict) and "on_cancel" in value)
 
 
 def _format_redacted_json(text: str, redact: Callable[[Any], Any], formatter: Callable[[Any], str]) -> str:

@@ -142,11 +142,13 @@ def build_reschedule_operation(run_after: datetime | timedelta) -> JobOperation:
 
 
 # A NULL parameter keeps the current value. The limit key is unchanged, and a ready job still counts against
-# it.
+# it. An integration's callback moves with its job, because the old queue may have no worker.
 MOVE = f"""
     WITH held AS {_LOCK_JOBS.format(may="j.state IN ('scheduled', 'blocked', 'ready')")}, changed AS (
         UPDATE django_pgqueue_job AS j
-        SET queue = COALESCE(%(queue)s::text, j.queue), priority = COALESCE(%(priority)s::smallint, j.priority)
+        SET queue = COALESCE(%(queue)s::text, j.queue), priority = COALESCE(%(priority)s::smallint, j.priority),
+            payload = CASE WHEN %(queue)s::text <> j.queue AND j.payload -> 'on_failure' -> 'on_cancel' = 'true'
+                THEN jsonb_set(j.payload, ARRAY['on_failure', 'queue'], to_jsonb(%(queue)s::text)) ELSE j.payload END
         FROM held WHERE j.id = ANY (%(ids)s::bigint[]) AND j.id = held.id
         RETURNING j.id, j.generation, j.state, j.limit_key, j.has_dependents, held.was,
                   CASE WHEN j.queue <> held.queue THEN 'queue ' || held.queue || ' -> ' || j.queue END AS queues,

@@ -63,9 +63,25 @@ def check_sensitive_arguments(task: Task, **key_rules: object) -> None:
             )
 
 
-def _select_sensitive(task: Any, arguments: Iterable[str | int]) -> list[str | int]:
-    parameters = [_find_parameter(task.func, task.takes_context, name) for name in task.sensitive_arguments]
+def select_sensitive_arguments(
+    func: Callable[..., Any],
+    names: Iterable[str],
+    arguments: Iterable[str | int],
+    *,
+    takes_context: bool = False,
+) -> list[str | int]:
+    """Return the positions and keywords in `arguments` that can pass a value to one of the parameters `names`.
+
+    Raise InvalidTask if `func` has no such parameter.
+    """
+    parameters = [_find_parameter(func, takes_context, name) for name in names]
     return [argument for argument in arguments if any(item.receives(argument) for item in parameters)]
+
+
+def _select_sensitive(task: Any, arguments: Iterable[str | int]) -> list[str | int]:
+    return select_sensitive_arguments(
+        task.func, task.sensitive_arguments, arguments, takes_context=task.takes_context
+    )
 
 
 @lru_cache(maxsize=4096)

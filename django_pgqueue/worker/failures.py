@@ -50,7 +50,7 @@ def build_outcome_for_exception(
 ) -> AttemptOutcome | None:
     """Return the outcome of an attempt that raised `error`, or None if there is nothing to save."""
     if job.committed is not None:
-        _log_exception_after_completion(error, job.lease)
+        log_exception_after_completion(error, job.lease)
         return job.build_committed_outcome()
     if job.has_ended:
         return None  # The worker has abandoned the task, and has decided the outcome itself.
@@ -185,7 +185,8 @@ def _build_failure(
     return outcome._replace(seconds=job.elapsed_seconds)
 
 
-def _log_exception_after_completion(error: BaseException, lease: Lease) -> None:
+def log_exception_after_completion(error: BaseException, lease: Lease) -> None:
+    """Log an exception that a task has raised after its `complete()` block committed."""
     text = format_exception_as_text(error)
     logger.warning(
         "Job %s (%s): was already saved as done, but then raised %s: %s",

@@ -101,7 +101,8 @@ class JobSupervisor:
         the job's row, the outcome is saved only if that transaction ends in time without completing the job.
         """
         for job in self._registry.get_jobs():
-            if job.is_overdue:  # A job that has exceeded its own timeout fails instead.
+            # A job that has exceeded its own timeout fails instead, unless that timeout is soft.
+            if job.is_overdue and job.options.soft_timeout_error is None:
                 self._terminate_overdue_job(job)
             elif job.is_cancel_requested and job.must_not_run_again:
                 # Saving a release would cancel the job, but saving a failure would not.

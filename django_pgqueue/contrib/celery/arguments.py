@@ -6,7 +6,7 @@ worker does not read it.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import fields, is_dataclass
@@ -19,10 +19,11 @@ from typing import Any, NamedTuple
 
 from celery import signals
 
-from ...compat import get_signature
+from ...compat import InvalidTask, get_signature
 from ...exceptions import InvalidPayload
 from ...redaction import REDACTED
 from ...serialization import get_class_path, normalize_json, sanitize_text
+from ...tasks.sensitive import select_sensitive_arguments, validate_sensitive_arguments
 from . import internals
 
 MAX_CHARS = 1000
@@ -63,39 +64,59 @@ def get_outgoing_body(celery_id: str) -> MessageBody | None:
     return outgoing[1] if outgoing is not None and outgoing[0] == celery_id else None
 
 
-def build_readable_arguments(
-    app: Any, headers: Mapping[str, Any], body: MessageBody
-) -> tuple[list[Any], dict[str, Any]]:
-    """Return a shortened copy of a message's `(args, kwargs)` that can be stored as JSON.
+def find_overridden_reprs(app: Any, headers: Mapping[str, Any], body: MessageBody) -> list[str]:
+    """Return "argsrepr", "kwargsrepr" or both, if the sender has used them to hide the arguments from Celery's logs."""
+    defaults = internals.get_default_reprs(app, body.args, body.kwargs)
+    return [name for name, default in defaults.items() if headers.get(name) != default]
 
-    Positional arguments are named after their parameters if the task is known, so that they are redacted by name.
-    The task's `sensitive_arguments` are left out, and so are those that `argsrepr` or `kwargsrepr` hides.
+
+def build_readable_arguments(
+    celery_task: Any, body: MessageBody, overridden_reprs: Collection[str]
+) -> tuple[list[Any], dict[str, Any]]:
+    """Return a shortened copy of a message's `(args, kwargs)` that can be stored as JSON, without sensitive values.
+
+    Positional arguments are named after their parameters, so that they are also redacted by name. `celery_task` is
+    None if this process has not imported the task.
     """
-    args, kwargs = list(body.args), dict(body.kwargs)
-    args_repr, kwargs_repr = internals.get_default_reprs(app, body.args, body.kwargs)
-    if headers.get("argsrepr") != args_repr:
-        args = [REDACTED] * len(args)
-    if headers.get("kwargsrepr") != kwargs_repr:
-        kwargs = dict.fromkeys(kwargs, REDACTED)
-    if (celery_task := app.tasks.get(headers["task"])) is not None:
-        args, kwargs = _name_and_hide_arguments(celery_task, args, kwargs)
+    positions = range(len(body.args))
+    hidden: set[str | int] = set()
+    if "argsrepr" in overridden_reprs:
+        hidden.update(positions)
+    if "kwargsrepr" in overridden_reprs:
+        hidden.update(body.kwargs)
+    if celery_task is not None:
+        hidden.update(_select_sensitive(celery_task, [*positions, *body.kwargs]))
+    args = [REDACTED if position in hidden else value for position, value in enumerate(body.args)]
+    kwargs = {name: REDACTED if name in hidden else value for name, value in body.kwargs.items()}
+    if celery_task is not None:
+        with suppress(TypeError, ValueError):  # The arguments do not match the signature.
+            args, kwargs = [], _name_arguments(celery_task, args, kwargs)
     return _describe(args), _describe(kwargs)
 
 
-def _name_and_hide_arguments(
-    celery_task: Any, args: list[Any], kwargs: dict[str, Any]
-) -> tuple[list[Any], dict[str, Any]]:
-    sensitive = getattr(celery_task, "sensitive_arguments", ())
+def select_declared_arguments(celery_task: Any, arguments: Iterable[str | int]) -> list[str | int]:
+    """Return the positions and keywords that the task declares sensitive. Raise InvalidTask for an invalid name."""
+    names = validate_sensitive_arguments(getattr(celery_task, "sensitive_arguments", ()))
+    return select_sensitive_arguments(internals.get_task_function(celery_task), names, arguments)
+
+
+def _select_sensitive(celery_task: Any, arguments: list[str | int]) -> list[str | int]:
+    if celery_task.name.startswith(
+        "celery."
+    ):  # Celery's own tasks, such as starmap, carry other tasks' arguments.
+        return [argument for argument in arguments if argument != "task"]
     try:
-        signature = _get_task_signature(celery_task)
-        arguments = signature.bind_partial(*args, **kwargs).arguments
-    except (TypeError, ValueError):  # Any argument might be a sensitive one.
-        return ([REDACTED] * len(args), dict.fromkeys(kwargs, REDACTED)) if sensitive else (args, kwargs)
+        return select_declared_arguments(celery_task, arguments)
+    except InvalidTask:  # Any argument might be the intended one. Workers warn about this.
+        return arguments
+
+
+def _name_arguments(celery_task: Any, args: list[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
+    signature = _get_task_signature(celery_task)
     named: dict[str, Any] = {}
-    for name, value in arguments.items():
-        is_keywords = signature.parameters[name].kind is Parameter.VAR_KEYWORD and name not in sensitive
-        named.update(value if is_keywords else {name: value})
-    return [], {name: REDACTED if name in sensitive else value for name, value in named.items()}
+    for name, value in signature.bind_partial(*args, **kwargs).arguments.items():
+        named.update(value if signature.parameters[name].kind is Parameter.VAR_KEYWORD else {name: value})
+    return named
 
 
 @lru_cache(maxsize=4096)

@@ -24,12 +24,13 @@ from typing import TYPE_CHECKING, Any
 
 from celery import signals, states
 from celery.exceptions import Ignore, Reject
-from django.db import DatabaseError, InterfaceError, connections, transaction
+from django.db import DatabaseError, InterfaceError, OperationalError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ...constants import EXTERNAL_ID_HEADER, PARENT_JOB_HEADER, RETRIED_AS_NEW_JOB, FailureKind
 from ...db.connections import copy_connection, use_connection, use_temporary_connection
 from ...db.session_state import SessionLost
+from ...db.sql import OWN_STATEMENT
 from ...exceptions import JobCancelled, JobTimeout, LeaseLost, Snooze
 from ...jobs.context import JobContext
 from ...jobs.enqueue import EnqueueRequest, enqueue
@@ -37,10 +38,12 @@ from ...jobs.fence import Completion, atomic_with_job_completion, forbid_cross_d
 from ...log import log_extra, logger
 from ...models import Failure, Job
 from ...serialization import format_exception_as_text
+from ...worker.failures import log_exception_after_completion
 from ...worker.interrupts import prevent_interruption
 from . import internals
 from .conf import get_backend
 from .fencing import CURRENT_ATTEMPT
+from .revocations import record_revocations
 
 if TYPE_CHECKING:
     from celery import Task as TaskBase
@@ -98,6 +101,12 @@ class Attempt:
 
     # The task's body.
 
+    @property
+    def is_in_nested_call(self) -> bool:
+        """Whether the running code belongs to another task, which the job's task has called directly or eagerly."""
+        current = internals.get_current_task()
+        return current is not None and (current is not self.celery_task or bool(current.request.is_eager))
+
     def run_body(self, body: Callable[[], Any]) -> Any:
         """Call the task's body, and then start the continuation."""
         guard: AbstractContextManager[None] = nullcontext()
@@ -111,6 +120,10 @@ class Attempt:
         with self.continue_after_error(), guard:
             value = body()
             prevent_interruption(self._job)
+            try:
+                self._check_deferred_constraints()
+            except (OperationalError, InterfaceError) as error:  # This is not the task's failure.
+                raise AbortTrace from error
         if self._has_continuation():
             self.start_continuation()
         return value
@@ -192,6 +205,7 @@ class Attempt:
             with transaction.atomic(using=self.context.database):
                 self._set_idle_timeout(timedelta(0))
                 callback()
+                self._check_deferred_constraints()
                 self._set_idle_timeout(self._job.lease.duration)
         except Exception as error:
             lease = self._job.lease
@@ -226,13 +240,21 @@ class Attempt:
         assert self._completion is not None
         for request in self._held_requests:
             self._enqueue(request)
+        if state == states.RETRY and self._job.is_cancel_requested:  # The retry is a new job.
+            record_revocations([self.context.headers[EXTERNAL_ID_HEADER]], using=self.context.database)
         if error is not None and state == states.RETRY:
             self._record_retried_error(error)
         elif error is not None:
             self._completion.record_handled_failure(error)
         self._completion.result = {states.SUCCESS: None, states.RETRY: RETRIED_AS_NEW_JOB}.get(state, state)
         self.stage = Stage.FINISHED  # The commit also runs the task's on_commit() callbacks.
-        self._transaction.close()
+        try:
+            self._transaction.close()
+        except Exception as callback_error:
+            if self._job.committed is None:
+                raise
+            # The task's hooks must still run.
+            log_exception_after_completion(callback_error, self._job.lease)
 
     def _record_retried_error(self, error: BaseException) -> None:
         lease, text = self._job.lease, format_exception_as_text(error)
@@ -255,6 +277,13 @@ class Attempt:
             block = atomic_with_job_completion(self._job, allow_other_databases=True)
             self._completion = self._transaction.enter_context(block)
             self._transaction.enter_context(_ignore_close(connections[self.context.database]))
+
+    def _check_deferred_constraints(self) -> None:
+        """Raise any error in the task's writes now. At the commit, Celery would already have stored a success."""
+        if self._completion is not None:
+            with connections[self.context.database].cursor() as cursor:
+                cursor.execute(f"SET CONSTRAINTS ALL IMMEDIATE {OWN_STATEMENT}")
+                cursor.execute(f"SET CONSTRAINTS ALL DEFERRED {OWN_STATEMENT}")
 
     def _set_idle_timeout(self, timeout: timedelta) -> None:
         with connections[self.context.database].cursor() as cursor:
@@ -281,7 +310,7 @@ class Attempt:
 
     @contextmanager
     def protect_chord_body(self) -> Iterator[None]:
-        """Commit the block's messages at once if the result backend is outside the job's transaction.
+        """Commit the block's messages immediately if the result backend is outside the job's transaction.
 
         Such a backend forgets a chord when it publishes the chord's body, so a rollback would lose the body.
         """

@@ -10,9 +10,11 @@ from celery import signals
 from django.core.checks import CheckMessage, Error, Warning
 from django.core.exceptions import ImproperlyConfigured
 
+from ...compat import InvalidTask
 from ...conf import backend_aliases
 from ...db.routing import get_backend_databases
 from . import internals
+from .arguments import select_declared_arguments
 from .conf import TRANSPORT_PATH, URL_SCHEME, get_app, get_app_name, get_backend
 
 USE_ADMIN = "Use the admin, `manage.py pgqueue status` or `runworker --metrics-port` instead of Flower."
@@ -34,20 +36,27 @@ IGNORED_TASK_OPTIONS = {
     ("acks_on_failure", False): "Use autoretry_for. A failed job stays in the admin, where you can retry it.",
     ("acks_on_timeout", False): "Use a soft time limit with autoretry_for.",
 }
+LOCKING_PACKAGES = {"celery_once", "celery_singleton"}
 REDIS_PRIORITY_OPTIONS = {"priority_steps", "queue_order_strategy", "sep"}
 
 
 def check_celery_settings(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     """Check the Celery app's settings. The tasks' own options are checked when a worker starts."""
     try:
-        if not backend_aliases():
-            return []  # As in test settings that run every task eagerly. Publishing raises a clear error.
-        app, databases = get_app(), get_backend_databases(get_backend().conf)
+        app = get_app()
+        if app.conf.task_always_eager or (not backend_aliases() and not _uses_transport(app)):
+            return []
+        databases = get_backend_databases(get_backend().conf)
     except ImproperlyConfigured as error:
         return [Error(str(error), id="django_pgqueue.E030")]
-    if app.conf.task_always_eager:
-        return []
     return [*_check_transport(app), *_check_results(app, databases), *_check_ignored_features(app)]
+
+
+def _uses_transport(app: Any) -> bool:
+    scheme = str(app.conf.broker_write_url or app.conf.broker_url).partition("://")[0]
+    # A scheme such as sqla+postgresql:// takes precedence over broker_transport.
+    transport = scheme.partition("+")[0] if "+" in scheme else app.conf.broker_transport or scheme
+    return transport in (TRANSPORT_PATH, URL_SCHEME)
 
 
 def _check_transport(app: Any) -> Iterator[CheckMessage]:
@@ -59,10 +68,7 @@ def _check_transport(app: Any) -> Iterator[CheckMessage]:
             id="django_pgqueue.W030",
         )
     url = str(conf.broker_write_url or conf.broker_url)
-    # A scheme such as sqla+postgresql:// takes precedence over broker_transport.
-    scheme = url.partition("://")[0]
-    transport = scheme.partition("+")[0] if "+" in scheme else conf.broker_transport or scheme
-    if transport not in (TRANSPORT_PATH, URL_SCHEME):
+    if not _uses_transport(app):
         yield Warning(
             f"The Celery app {app.main!r} does not send its tasks to django_pgqueue.",
             hint=f"Set CELERY_BROKER_TRANSPORT = {TRANSPORT_PATH!r}. If this is the wrong app, set CELERY_APP to the"
@@ -101,8 +107,8 @@ def _check_transport(app: Any) -> Iterator[CheckMessage]:
 
 
 def _check_results(app: Any, databases: Any) -> Iterator[CheckMessage]:
-    name = app.backend_cls or app.conf.result_backend
-    if not name or name == "disabled":
+    name = internals.get_result_backend_name(app)
+    if name is None:
         return
     if str(name).startswith("rpc"):
         yield Error(
@@ -112,8 +118,8 @@ def _check_results(app: Any, databases: Any) -> Iterator[CheckMessage]:
         )
     elif not _is_database_backend(name) or [internals.get_result_database(app.backend)] != list(databases):
         yield Warning(
-            "Celery's result backend is not fenced. After a crash, a result or a chord's counter can include an attempt"
-            " that did not complete.",
+            "Celery's result backend is not fenced. It stores a result just before the job commits, so a crash can"
+            " leave a result or a chord's counter that includes an incomplete attempt.",
             hint='Use django-celery-results in the queue\'s database, with result_backend = "django-db", or remove the'
             " setting if nothing reads results.",
             id="django_pgqueue.W034",
@@ -132,14 +138,16 @@ def _check_ignored_features(app: Any) -> Iterator[CheckMessage]:
         features[f"The worker_pool {conf.worker_pool!r}"] = (
             "Use `runworker --pool threads` with a high --concurrency."
         )
-    if any(app.steps.values()):
-        features["Each bootstep in app.steps"] = (
-            "Move its code to a receiver of worker_init or worker_process_init."
+    for step in (step for steps in app.steps.values() for step in steps):
+        features[f"The bootstep {getattr(step, '__name__', step)}"] = (
+            "Move its code to a receiver of worker_init."
         )
     if signals.heartbeat_sent.has_listeners():
         features["The heartbeat_sent signal"] = (
             "For a liveness probe, use `runworker --health-file` or --health-port."
         )
+    if signals.worker_before_create_process.has_listeners():
+        features["The worker_before_create_process signal"] = "Use worker_process_init."
     for queue in conf.task_queues or ():
         if getattr(getattr(queue, "exchange", None), "type", None) == "fanout":
             features[f"The broadcast queue {queue.alias or queue.name!r}"] = (
@@ -152,7 +160,7 @@ def _check_ignored_features(app: Any) -> Iterator[CheckMessage]:
 
 
 def find_unsupported_task_options(app: Any) -> Iterator[str]:
-    """Describe each task option that has no effect. This finalizes the app, which a system check must not do."""
+    """Describe the task options that do not work as intended. This finalizes the app, so it is not a system check."""
     for name, celery_task in app.tasks.items():
         if name.startswith("celery."):
             continue
@@ -160,5 +168,30 @@ def find_unsupported_task_options(app: Any) -> Iterator[str]:
             if getattr(celery_task, option, None) is value:
                 yield f"The Celery task {name} has {option}={value}, which has no effect. {hint}"
                 break
+        try:
+            select_declared_arguments(celery_task, ())
+        except InvalidTask as error:
+            yield f"The admin hides every argument of the Celery task {name}, because its {error}"
+        if getattr(celery_task, "transactional", False) and _has_unfenced_result(celery_task):
+            yield (
+                f"The Celery task {name} is transactional, but its result backend is not fenced, so its result is"
+                " visible just before its writes. Use django-celery-results, or set ignore_result."
+            )
+        if LOCKING_PACKAGES.intersection(
+            base.__module__.partition(".")[0] for base in type(celery_task).__mro__
+        ):
+            yield (
+                f"The Celery task {name} takes a lock when it is sent, and a rollback removes the job but not the lock."
+                " Send the task with transaction.on_commit()."
+            )
         if (celery_task.Request, celery_task.Strategy) != (celery.Task.Request, celery.Task.Strategy):
-            yield f"The Celery task {name} has a custom Request or Strategy, which is not used. Use on_failure()."
+            yield (
+                f"The Celery task {name} has a custom Request or Strategy, which is not used. Move a Request's hooks to"
+                " the task's on_failure(). Packages that rely on a Strategy, such as celery-batches, do not work."
+            )
+
+
+def _has_unfenced_result(celery_task: Any) -> bool:
+    if celery_task.ignore_result or not internals.stores_results(celery_task.backend):
+        return False
+    return internals.get_result_database(celery_task.backend) not in get_backend_databases(get_backend().conf)

@@ -11,6 +11,7 @@ from typing import Any
 from celery import states
 from django.db import transaction
 from django.db.models import Q, QuerySet
+from django.db.models.expressions import RawSQL
 from kombu.exceptions import KombuError
 
 from ... import operations
@@ -19,7 +20,7 @@ from ...db.routing import get_backend_databases
 from ...models import Job
 from ...monitoring.status import WorkerHealth, WorkerStatus
 from . import internals
-from .conf import MESSAGE_ARGUMENT, PREFIX, get_app, get_backend
+from .conf import MESSAGE_ARGUMENT, PREFIX, REPORT_END_TASK, get_app, get_backend
 from .lifecycle import build_node_name
 from .messages import RawMessage, decode_message, list_stamps, open_message
 from .publishing import call_with_database
@@ -99,20 +100,26 @@ def _get_message(job: Job) -> RawMessage:
 def count_due_jobs(queue: str) -> int:
     """Return the number of jobs in a queue that are waiting for a worker."""
     using = get_backend().database
-    return call_with_database(Job.objects.using(using).filter(queue=queue, state=State.READY).count, using)
+    jobs = Job.objects.using(using).filter(queue=queue, state=State.READY)
+    return call_with_database(jobs.exclude(task=f"{PREFIX}:{REPORT_END_TASK}").count, using)
 
 
 def purge(queue: str) -> int:
     """Cancel the Celery jobs that are waiting in a queue, and return their number."""
     using = get_backend().database
-    return call_with_database(partial(_cancel_waiting_jobs, _get_jobs(using).filter(queue=queue)), using)
+    return call_with_database(
+        partial(_cancel_waiting_jobs, _get_jobs(using).filter(queue=queue), report=False), using
+    )
 
 
-def _cancel_waiting_jobs(jobs: QuerySet[Job]) -> int:
+def _cancel_waiting_jobs(jobs: QuerySet[Job], *, report: bool = True) -> int:
     # The lock keeps a job from starting first, in which case cancelling would terminate it.
     with transaction.atomic(using=jobs.db):
         waiting = jobs.filter(state__in=WAITING_STATES).select_for_update(skip_locked=True)
         ids = list(waiting.values_list("pk", flat=True))
+        if not report:  # Only a chord's members, which cannot be retried, must still be reported.
+            others = Job.objects.using(jobs.db).filter(pk__in=ids).exclude(payload__has_key="retry_refusal")
+            others.update(payload=RawSQL("payload #- '{on_failure,on_cancel}'", []))
         return operations.cancel_many(ids, by=ACTOR, using=jobs.db).changed
 
 
@@ -120,10 +127,10 @@ def _cancel_waiting_jobs(jobs: QuerySet[Job]) -> int:
 
 
 def _revoke(task_id: str | Sequence[str], terminate: bool = False, **kwargs: Any) -> Reply:
-    given_ids = task_id if isinstance(task_id, list | tuple) else [task_id]
-    celery_ids = [str(each) for each in given_ids]
+    task_ids = task_id if isinstance(task_id, list | tuple) else [task_id]
+    celery_ids = [str(each) for each in task_ids]
     # Celery's worker finds no running task for an ID of another type, such as a UUID.
-    ids_to_terminate = {each for each in given_ids if terminate and isinstance(each, str)}
+    ids_to_terminate = {each for each in task_ids if terminate and isinstance(each, str)}
     running_ids = set()
     for using in _get_databases():
         record_revocations(celery_ids, using=using)
@@ -136,7 +143,7 @@ def _revoke(task_id: str | Sequence[str], terminate: bool = False, **kwargs: Any
                 running_ids.add(headers[EXTERNAL_ID_HEADER])
                 if headers[EXTERNAL_ID_HEADER] in ids_to_terminate:
                     operations.cancel_many([pk], force=True, by=ACTOR, using=using)
-    # The result says so at once, even if no worker is running. A worker later tells the task's chord and receivers.
+    # The result says so immediately, even if no worker is running. A worker later tells the task's chord and receivers.
     result_backend = internals.get_current_app().backend
     if internals.stores_results(result_backend):
         for celery_id in celery_ids:

@@ -25,9 +25,9 @@ def get_job_context() -> JobContext | None:
     `complete()` instead of the context's, which would commit before Celery has enqueued the task's next steps.
 
     Returns:
-        The `JobContext`, or None outside a job, as in an eager or a direct call.
+        The `JobContext`, or None in an eager or a direct call.
     """
-    attempt = CURRENT_ATTEMPT.get()
+    attempt = _get_attempt_of_current_task()
     return None if attempt is None else attempt.context
 
 
@@ -36,8 +36,8 @@ def complete() -> Iterator[None]:
     """Commit the block's writes together with the job's completion and the task's next steps.
 
     The transaction stays open until the task returns, so make the block the task's last statement. If the task raises
-    an exception or retries, even after the block, the writes are rolled back. Outside a job, this is an ordinary
-    atomic block.
+    an exception or retries, even after the block, the writes are rolled back. In an eager or a direct call, this
+    is an ordinary atomic block.
 
     Raises:
         LeaseLost: If the worker no longer owns the job. Let this propagate.
@@ -52,6 +52,11 @@ def complete() -> Iterator[None]:
             with complete():
                 Receipt.objects.create(order_id=order_id, pdf=pdf)
     """
-    attempt = CURRENT_ATTEMPT.get()
+    attempt = _get_attempt_of_current_task()
     with transaction.atomic(using=get_queue_database(None)) if attempt is None else attempt.fence_block():
         yield
+
+
+def _get_attempt_of_current_task() -> Attempt | None:
+    attempt = CURRENT_ATTEMPT.get()
+    return None if attempt is None or attempt.is_in_nested_call else attempt

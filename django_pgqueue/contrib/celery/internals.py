@@ -6,10 +6,10 @@ tracer calls a task's methods, which `attempt` describes. Run `.ci/nightly celer
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from datetime import datetime
-from typing import Any
+from typing import Any, cast
 
 import celery
 import kombu
@@ -22,7 +22,7 @@ from celery.fixups.django import DjangoWorkerFixup
 from celery.utils.time import maybe_iso8601, maybe_make_aware, rate
 from celery.worker.request import Request
 from django.db import router
-from kombu.serialization import prepare_accept_content
+from kombu.serialization import dumps, prepare_accept_content
 from kombu.transport import TRANSPORT_ALIASES
 
 SUPPORTED_VERSIONS = ((5, 4), (5, 7))
@@ -76,10 +76,15 @@ def get_accepted_content_types(app: Any) -> set[str]:
 # Publishing.
 
 
-def get_default_reprs(app: Any, args: Any, kwargs: Any) -> tuple[str, str]:
+def get_default_reprs(app: Any, args: Any, kwargs: Any) -> dict[str, str]:
     """Return the `argsrepr` and `kwargsrepr` headers that a message has unless its sender overrides them."""
     headers = app.amqp.as_task_v2("", "", args, kwargs).headers
-    return headers["argsrepr"], headers["kwargsrepr"]
+    return {name: headers[name] for name in ("argsrepr", "kwargsrepr")}
+
+
+def get_task_function(celery_task: Any) -> Any:
+    """Return a task's function without the wrapper that `autoretry_for` adds."""
+    return getattr(celery_task, "_orig_run", celery_task.run)
 
 
 def parse_rate_limit(rate_limit: str | float | None) -> float:
@@ -90,6 +95,29 @@ def parse_rate_limit(rate_limit: str | float | None) -> float:
 def parse_time(app: Any, text: str | None) -> datetime | None:
     """Convert a message's `eta` or `expires` header to an aware datetime."""
     return maybe_make_aware(maybe_iso8601(text), app.timezone) if text else None
+
+
+# Remote control.
+
+
+def is_control_exchange(exchange: str) -> bool:
+    """Return whether the messages for this exchange are remote control commands."""
+    return exchange.endswith(".pidbox")
+
+
+def is_reply_queue(queue: str) -> bool:
+    """Return whether a queue is the one from which a command's sender reads the replies."""
+    return queue.endswith(".pidbox") and ".reply." in queue
+
+
+def build_reply(channel: Any, command: Mapping[str, Any], reply: object) -> tuple[str, dict[str, Any]]:
+    """Return the queue and the message for one worker's reply to a command."""
+    content_type, encoding, body = dumps(reply, serializer=celery.current_app.conf.task_serializer)
+    ticket = command["ticket"]
+    message = channel.prepare_message(
+        body, 0, content_type, encoding, {"ticket": ticket}, {"delivery_tag": ticket}
+    )
+    return "{routing_key}.{exchange}".format(**command["reply_to"]), message
 
 
 # Worker processes.
@@ -103,9 +131,21 @@ def disable_django_fixup() -> None:
     DjangoWorkerFixup.install = lambda self: self
 
 
-def forbid_waiting_for_results() -> None:
-    """Make `result.get()` raise an error inside a task, as it does in Celery's worker."""
+def get_worker_configuration(app: Any) -> list[object]:
+    """Return the queues and pool settings that a receiver of a startup signal can change in Celery's worker."""
+    names = ("pool", "concurrency", "max_tasks_per_child", "max_memory_per_child")
+    return [set(app.amqp.queues.consume_from), *(app.conf[f"worker_{name}"] for name in names)]
+
+
+def prepare_job_process(app: Any) -> None:
+    """Set up a process as Celery's pool does. For example, `result.get()` then raises an error inside a task."""
     _state._set_task_join_will_block(True)
+    app.loader.init_worker_process()
+
+
+def get_current_task() -> Any:
+    """Return the innermost task that this thread is running, even in a direct or an eager call, or None."""
+    return _state.get_current_task()
 
 
 def prepare_app_for_tracing(app: Any, hostname: str) -> None:
@@ -140,6 +180,21 @@ def build_task_context(request: Any) -> Any:
     return Context(request.request_dict)
 
 
+def get_stamps(request: Any) -> Mapping[str, Any] | None:
+    """Return the stamps of a request from `build_request()`."""
+    return cast("Mapping[str, Any] | None", request.request_dict.get("stamps"))
+
+
+def get_hard_time_limit(request: Any) -> float | None:
+    """Return the hard time limit that a request's message sets, in seconds."""
+    return cast("float | None", request.time_limits[0])
+
+
+def stores_errors(request: Any) -> bool:
+    """Return whether the result backend must store a request's failure."""
+    return bool(request.store_errors)
+
+
 def build_exception_info(error: Exception) -> Any:
     """Return the `einfo` argument of Celery's hooks and signals, for an exception that no task has raised."""
     try:
@@ -159,6 +214,12 @@ def use_task_context(celery_task: Any, task_context: Any) -> Iterator[None]:
 
 
 # Result backends.
+
+
+def get_result_backend_name(app: Any) -> object:
+    """Return the URL, name or class of an app's result backend without loading it, or None if it has none."""
+    name = app.backend_cls or app.conf.result_backend
+    return None if not name or name == "disabled" else name
 
 
 def stores_results(result_backend: Any) -> bool:

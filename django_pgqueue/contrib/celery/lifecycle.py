@@ -14,6 +14,7 @@ from functools import cache
 from typing import Any
 
 from celery import signals as celery_signals
+from celery.app.log import TaskFormatter
 
 from ... import signals
 from ...compat import TASKS_PACKAGE
@@ -46,10 +47,17 @@ def connect_receivers() -> None:
 
 
 def _on_worker_started(worker: str, **kwargs: Any) -> None:
+    configuration = internals.get_worker_configuration(get_app())
     node = _set_up_process(worker)
-    for problem in find_unsupported_task_options(node.app):
-        logger.warning("%s", problem, extra=log_extra("celery_option_ignored"))
     celery_signals.celeryd_after_setup.send(sender=node.hostname, instance=node, conf=node.app.conf)
+    problems = list(find_unsupported_task_options(node.app))
+    if internals.get_worker_configuration(node.app) != configuration:
+        problems.append(
+            "A receiver of Celery's startup signals has changed the worker's queues or pool settings, which has no"
+            " effect. Use the options of runworker, such as -Q and --concurrency."
+        )
+    for problem in problems:
+        logger.warning("%s", problem, extra=log_extra("celery_option_ignored"))
     celery_signals.worker_ready.send(sender=node)
 
 
@@ -65,8 +73,7 @@ def _on_worker_stopped(worker: str, **kwargs: Any) -> None:
 
 def _on_process_started(worker: str, **kwargs: Any) -> None:
     node = _set_up_process(worker)
-    internals.forbid_waiting_for_results()
-    node.app.loader.init_worker_process()
+    internals.prepare_job_process(node.app)
     celery_signals.worker_process_init.send(sender=None)
     node.app.backend  # noqa: B018  # Importing its library would otherwise count toward the first task's time limit.
 
@@ -102,10 +109,25 @@ def _set_up_logging(app: Any) -> None:
     handlers = celery_logger.handlers + (logging.getLogger().handlers if celery_logger.propagate else [])
     if all(isinstance(handler, logging.NullHandler) for handler in handlers):
         console = logging.StreamHandler()
-        console.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
+        console.setFormatter(ConsoleFormatter(app))
         celery_logger.addHandler(console)
         celery_logger.setLevel(celery_logger.level or level)
     logging.getLogger(TASKS_PACKAGE).addFilter(_is_about_native_task)
+
+
+class ConsoleFormatter(logging.Formatter):
+    """Formats records as Celery's worker does, with the task's name and ID in those from `get_task_logger()`."""
+
+    def __init__(self, app: Any) -> None:
+        super().__init__(app.conf.worker_log_format)
+        self._task_formatter = TaskFormatter(app.conf.worker_task_log_format, use_color=False)
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Format a record according to its logger."""
+        parent = logging.getLogger(record.name).parent
+        if "celery.task" in (record.name, parent and parent.name):
+            return str(self._task_formatter.format(record))
+        return super().format(record)
 
 
 def _is_about_native_task(record: logging.LogRecord) -> bool:

@@ -18,7 +18,7 @@ from ...jobs.enqueue import EnqueueRequest, enqueue
 from ...serialization import encode_normalized_payload
 from ...tasks.limits import get_default_rate_limit_burst
 from . import internals
-from .arguments import MessageBody, build_readable_arguments, get_outgoing_body
+from .arguments import MessageBody, build_readable_arguments, find_overridden_reprs, get_outgoing_body
 from .conf import MESSAGE_ARGUMENT, REPORT_END_TASK, get_backend, get_max_attempts
 from .fencing import CURRENT_ATTEMPT
 from .messages import RawMessage, encode_message
@@ -28,6 +28,7 @@ from .runner import report_end, run_message
 T = TypeVar("T")
 
 MAX_PRIORITY = 100
+OVERRIDDEN_REPRS_HEADER = "hidden_by"
 CHORD_RETRY_REFUSAL = "The job belongs to a Celery chord, which would count it twice. Start the chord again."
 
 
@@ -50,6 +51,7 @@ def _build_enqueue_request(message: RawMessage, queue: str, lowest_priority_firs
     celery_task = app.tasks.get(headers["task"])
     body = get_outgoing_body(headers["id"])
     priority = max(min(int(message["properties"].get("priority") or 0), MAX_PRIORITY), 0)
+    job_headers = _build_job_headers(app, headers, body)
     task = CeleryJobTask.build(
         headers["task"],
         run_message,
@@ -57,10 +59,11 @@ def _build_enqueue_request(message: RawMessage, queue: str, lowest_priority_firs
         priority=-priority if lowest_priority_first else priority,
         run_after=internals.parse_time(app, headers.get("eta")),
         max_attempts=get_max_attempts(app, celery_task or app.Task),
-        headers=_build_job_headers(headers),
+        headers=job_headers,
     )
     callback = CeleryJobTask.build(REPORT_END_TASK, report_end, queue_name=queue, priority=MAX_PRIORITY)
-    args, kwargs = ([], {}) if body is None else build_readable_arguments(app, headers, body)
+    overridden_reprs = job_headers.get(OVERRIDDEN_REPRS_HEADER, ())
+    args, kwargs = ([], {}) if body is None else build_readable_arguments(celery_task, body, overridden_reprs)
     payload = encode_normalized_payload(
         args,
         {**kwargs, MESSAGE_ARGUMENT: encode_message(message)},
@@ -77,12 +80,18 @@ def _build_enqueue_request(message: RawMessage, queue: str, lowest_priority_firs
     return request
 
 
-def _build_job_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
+def _build_job_headers(app: Any, headers: Mapping[str, Any], body: MessageBody | None) -> dict[str, Any]:
     job_headers: dict[str, Any] = {EXTERNAL_ID_HEADER: str(headers["id"])}
     if any(headers.get("timelimit") or ()):
         job_headers["time_limits"] = list(headers["timelimit"])
+    overridden_reprs = set() if body is None else set(find_overridden_reprs(app, headers, body))
     if (attempt := CURRENT_ATTEMPT.get()) is not None:
         job_headers[PARENT_JOB_HEADER] = attempt.context.job_id
+        if attempt.context.headers.get(EXTERNAL_ID_HEADER) == job_headers[EXTERNAL_ID_HEADER]:
+            # Celery does not pass these options on to a retry.
+            overridden_reprs.update(attempt.context.headers.get(OVERRIDDEN_REPRS_HEADER, ()))
+    if overridden_reprs:
+        job_headers[OVERRIDDEN_REPRS_HEADER] = sorted(overridden_reprs)
     return job_headers
 
 

@@ -15,6 +15,7 @@ from django.db.models.functions import Now
 from ...constants import State
 from ...db.sql import fetch_all
 from ...models import Job
+from . import internals
 from .conf import PREFIX, get_backend
 
 MARKER_TASK = f"{PREFIX}:pgqueue.revoked"
@@ -24,15 +25,16 @@ REVOCATION_PERIOD = timedelta(hours=3)
 
 def record_revocations(keys: Sequence[str], *, using: str) -> None:
     """Revoke the messages that have one of these Celery IDs or "name=value" stamps."""
-    payload = {"args": [], "kwargs": {}, "retry_refusal": "The job only records a call of Celery's revoke()."}
+    payload = {"kwargs": {}, "retry_refusal": "The job only records a call of Celery's revoke()."}
     marker = {
         "task": MARKER_TASK,
         "backend": get_backend().alias,
         "state": State.CANCELLED,
-        "payload": payload,
+        "queue": internals.get_current_app().conf.task_default_queue,
     }
     Job.objects.using(using).bulk_create(
-        Job(**marker, finished_at=Now(), headers={"revoked": key}) for key in keys
+        Job(**marker, finished_at=Now(), payload={**payload, "args": [key]}, headers={"revoked": key})
+        for key in keys
     )
 
 

@@ -13,7 +13,13 @@ from functools import cache
 from typing import Any
 
 from celery import signals, states
-from celery.exceptions import NotRegistered, TaskError, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import (
+    NotRegistered,
+    SoftTimeLimitExceeded,
+    TaskError,
+    TimeLimitExceeded,
+    WorkerLostError,
+)
 from django.db import DatabaseError, InterfaceError
 from kombu.exceptions import KombuError
 
@@ -79,18 +85,17 @@ def run_message(context: JobContext, *args: Any, celery_message: str, **kwargs: 
         with attempt.activate():
             _apply_current_max_attempts(context, celery_task)
             has_expired = request.expires is not None and request.expires < datetime.now(UTC)
-            keys = [str(request.id), *list_stamps(request.request_dict.get("stamps"))]
+            keys = [str(request.id), *list_stamps(internals.get_stamps(request))]
             if has_expired or is_revoked(lease.job_id, lease.enqueued, keys, using=context.database):
                 return _report_revocation(
                     attempt, request, error=JobCancelled(lease.job_id), expired=has_expired
                 )
             signals.task_received.send(sender=None, request=request)
             tracer(request)
-            attempt.finish(
-                states.SUCCESS
-            )  # In case the task object has its own hook instead of FencedTask's.
-    except (DatabaseError, InterfaceError) as error:
-        if not attempt.has_started_task:
+            # This has an effect only if a hook on the task object has hidden FencedTask's.
+            attempt.finish(states.SUCCESS)
+    except (DatabaseError, InterfaceError, SoftTimeLimitExceeded) as error:
+        if not attempt.has_started_task:  # A slow database can also use up a short time limit.
             raise _postpone(context, error) from error
         # A failed continuation is like a crash. The queue runs the job again if it has attempts left.
         if _has_transient_cause(error):
@@ -118,9 +123,10 @@ def _apply_current_max_attempts(context: JobContext, celery_task: Any) -> None:
 def _postpone(context: JobContext, error: Exception) -> Snooze:
     lease = context.claimed_job.lease
     logger.warning(
-        "Job %s (%s): postponed, because of a database error before the task started: %s",
+        "Job %s (%s): postponed, because of an error before the task started: %s: %s",
         lease.job_id,
         lease.task,
+        type(error).__name__,
         first_line_of_error(error),
         extra=log_extra("celery_start_postponed", lease),
     )
@@ -160,11 +166,13 @@ def report_end(context: JobContext, job_id: str) -> None:
         failure = job.failures.using(context.database).order_by(OLDEST_FIRST).last()
         error = _build_celery_error(failure, request) if name in app.tasks else NotRegistered(name)
         _report_failure(attempt, request, error)
+    if isinstance(error, NotRegistered):
+        signals.task_unknown.send(sender=None, name=name, id=request.id, message=request.message, exc=error)
 
 
 def _build_celery_error(failure: Failure | None, request: Any) -> Any:
     if failure is not None and failure.kind == FailureKind.TIMEOUT:
-        return TimeLimitExceeded(request.time_limits[0] or get_time_limits(request.task)[0])
+        return TimeLimitExceeded(internals.get_hard_time_limit(request) or get_time_limits(request.task)[0])
     if (
         failure is not None
         and failure.kind == FailureKind.ERROR
@@ -178,7 +186,7 @@ def _report_failure(attempt: Attempt, request: Any, error: Exception) -> None:
     celery_task, task_context = attempt.celery_task, internals.build_task_context(request)
     attempt.start_continuation()
     celery_task.backend.mark_as_failure(
-        request.id, error, request=task_context, store_result=request.store_errors
+        request.id, error, request=task_context, store_result=internals.stores_errors(request)
     )
     attempt.finish(states.SUCCESS)
     with internals.use_task_context(celery_task, task_context):
@@ -202,7 +210,7 @@ def _report_revocation(
     reason = "expired" if expired else "terminated" if terminated else "revoked"
     attempt.start_continuation()
     celery_task.backend.mark_as_revoked(
-        request.id, reason, request=task_context, store_result=request.store_errors
+        request.id, reason, request=task_context, store_result=internals.stores_errors(request)
     )
     attempt.finish(states.SUCCESS if error is None else states.REVOKED, error)
     signals.task_revoked.send(

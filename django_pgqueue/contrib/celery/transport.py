@@ -16,13 +16,12 @@ import celery
 import django
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
-from kombu.serialization import dumps
 from kombu.transport import virtual
 
+from . import internals
 from .messages import RawMessage, open_message
 
 APP = "django_pgqueue.contrib.celery"
-CONTROL_SUFFIX = ".pidbox"
 CANNOT_CONSUME = (
     "Nothing can consume messages from django_pgqueue's transport. Run `manage.py runworker` instead of `celery"
     " worker`, and use the admin or `manage.py pgqueue status` instead of Flower or `celery events`."
@@ -45,7 +44,7 @@ class Channel(virtual.Channel):
         from .publishing import publish
 
         message["properties"]["delivery_info"].update(exchange=exchange, routing_key=routing_key)
-        if exchange.endswith(CONTROL_SUFFIX):
+        if internals.is_control_exchange(exchange):
             return self._run_command(message)
         if exchange == celery.current_app.conf.event_exchange:
             return None  # A system check reports the settings that enable events.
@@ -79,20 +78,14 @@ class Channel(virtual.Channel):
 
         command = open_message(message, accept=None).payload  # This process has just serialized it.
         for reply in run_command(command):
-            content_type, encoding, body = dumps(reply, serializer=celery.current_app.conf.task_serializer)
-            queue = "{routing_key}.{exchange}".format(**command["reply_to"])
-            properties = {"delivery_tag": command["ticket"]}
-            self._replies[queue].append(
-                self.prepare_message(
-                    body, 0, content_type, encoding, {"ticket": command["ticket"]}, properties
-                )
-            )
+            queue, reply_message = internals.build_reply(self, command, reply)
+            self._replies[queue].append(reply_message)
 
     def basic_consume(
         self, queue: str, no_ack: bool, callback: Callable[[Any], object], *args: Any, **kwargs: Any
     ) -> None:
         """Register the reader of a command's replies. Any other consumer ends the process with an explanation."""
-        if not (queue.endswith(CONTROL_SUFFIX) and ".reply." in queue):
+        if not internals.is_reply_queue(queue):
             raise SystemExit(CANNOT_CONSUME)  # Celery's worker would treat any other error as temporary.
         self._reply_consumer = queue, callback
 

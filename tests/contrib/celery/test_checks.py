@@ -12,6 +12,7 @@ CHECK = """
     from celery import signals
     from django.core.checks import run_checks
     from django.test import override_settings
+    from django_pgqueue.compat import TASKS_PACKAGE
     from kombu.common import Broadcast
 
     @contextmanager
@@ -55,7 +56,9 @@ def run_checks(site: Site, change: str) -> list[tuple[str, str]]:
         ("configure_celery(worker_state_db='state')", "W035", "stored in the database"),
         ("configure_celery(worker_pool='gevent')", "W035", "--pool threads"),
         ("configure_celery(task_queues=[Broadcast('all')])", "W035", "broadcast queue 'all'"),
-        ("mock.patch.dict(app.steps, worker={object})", "W035", "bootstep"),
+        ("mock.patch.dict(app.steps, worker={object})", "W035", "bootstep object"),
+        ("connect_receiver(signals.worker_before_create_process)", "W035", "worker_process_init"),
+        (f"override_settings(TASKS={DUMMY_TASKS})", "E030", "no backend in TASKS"),
         (
             "connect_receiver(signals.heartbeat_sent)",
             "W035",

@@ -54,6 +54,6 @@ def test_result_backend_is_loaded_before_the_first_time_limit_starts(monkeypatch
     app = Celery(set_as_current=False, fixups=[])
     monkeypatch.setattr(Celery, "backend", get_result_backend)
     monkeypatch.setattr(lifecycle, "_set_up_process", lambda worker: lifecycle.Node(app, worker))
-    monkeypatch.setattr(internals, "forbid_waiting_for_results", lambda: None)
+    monkeypatch.setattr(internals, "prepare_job_process", lambda app: None)
     lifecycle._on_process_started("worker")
     get_result_backend.assert_called_once()

@@ -3,6 +3,7 @@
 import socket
 from collections.abc import Callable
 
+import psutil
 import pytest
 
 from .harness import ClientError, Site
@@ -134,7 +135,20 @@ def test_purge_cancels_the_waiting_jobs_of_the_apps_queues(new_site: Callable[..
     assert (length, site.run("app.control.purge()")) == (2, 2)
     assert [site.jobs(each)[0].state for each in celery_ids] == ["cancelled"] * 2
     assert site.sql("SELECT state FROM django_pgqueue_job WHERE id = %s", native) == [("ready",)]
+    assert site.sql("SELECT id FROM django_pgqueue_job WHERE state = 'ready'") == [(native,)]
     assert site.run("app.control.ping(), app.control.inspect().active()") == ([], None)
+
+
+def test_purge_ends_chords(new_site: Callable[..., Site]) -> None:
+    site = new_site()
+    body_id = site.run("chord([add.s(1, 2), add.s(3, 4)])(total.s()).id")
+
+    assert site.run("app.control.purge()") == 2
+    assert (
+        site.run("app.connection().default_channel.queue_declare('celery', passive=True).message_count") == 0
+    )
+    site.start_worker("--pool=threads", wait=False)
+    assert site.wait_for_result(body_id)[0] == "FAILURE"
 
 
 # Inspecting.
@@ -213,3 +227,19 @@ def test_celery_call_sends_a_task(site: Site) -> None:
     command = site.start("celery", "-A", "mysite", "call", "mysite.tasks.add", "--args=[1, 2]")
     assert command.wait() == 0, command.output
     assert site.wait_for_result(command.output.split()[-1]) == ("SUCCESS", 3)
+
+
+@pytest.mark.parametrize("is_stubborn", [False, True])
+@pytest.mark.parametrize("how", ["terminate", "time limit"])
+def test_stopped_task_runs_its_finally_blocks_and_its_process_ends(
+    site: Site, key: str, how: str, is_stubborn: bool
+) -> None:
+    time_limit = 1 if how == "time limit" else None
+    site.run("r = hold_lock.apply_async(args, time_limit=limit)", args=[key, is_stubborn], limit=time_limit)
+    pid = site.wait_for_note(key, "waiting")["pid"]
+    if how == "terminate":
+        site.run("r.revoke(terminate=True)")
+
+    site.wait_for_note(key, "released")
+    site.wait_until(lambda: not psutil.pid_exists(pid), "the child has exited")
+    assert site.call("r")[0] == ("REVOKED" if how == "terminate" else "FAILURE")

@@ -462,6 +462,15 @@ def test_timeout_before_body_does_not_fail_job(new_site: NewSite, timeout: str) 
         assert site.failures(site.jobs(step)[0].id) == []
 
 
+def test_soft_time_limit_before_body_does_not_fail_job(running_site: Site, key: str) -> None:
+    site = running_site
+    with hold_lock(site, "LOCK django_pgqueue_event"):
+        send(site, key, "chain", "early", {}, soft_time_limit=1)
+        site.workers[0].wait_for_output("before the task started: SoftTimeLimitExceeded")
+    wait_until_idle(site)
+    assert_continued_once(site, key, f"{key}-next", starts=1)
+
+
 def test_error_while_storing_started_state_does_not_fail_job(running_site: Site, key: str) -> None:
     site = running_site
     site.sql(

@@ -57,6 +57,7 @@ def test_arguments_are_readable_and_secrets_are_hidden(site: Site, serializer: s
         assert "mysite.tasks.charge" in text and "Lovelace" in text
         assert "card-number" not in text and "open-sesame" not in text
         assert "content-encoding" not in text  # This is part of the raw message.
+    assert "report_end" not in describe_everywhere(site, celery_id)[0]
     assert site.wait_for_result(celery_id) == ("SUCCESS", ["Lovelace", "card-number", "open-sesame", None])
 
 
@@ -67,6 +68,43 @@ def test_argsrepr_and_kwargsrepr_hide_the_arguments(site: Site) -> None:
 
     for text in describe_everywhere(site, celery_id):
         assert "first-value" not in text and "second-value" not in text
+
+
+def test_retry_keeps_the_arguments_hidden(site: Site, key: str) -> None:
+    options = "task_id=key, argsrepr='()', kwargsrepr='{}'"
+    site.call(f"retry_once.apply_async(['first-value'], {{'extra': 'second-value'}}, {options})", key=key)
+
+    page = get_page(site, f"{JOBS}{site.jobs(key)[1].id}/change/")
+    assert "first-value" not in page and "second-value" not in page
+
+
+@pytest.mark.parametrize(
+    "signature", ["charge.starmap([['Ada', 'card-number']])", "charge_with_typo.s('Ada', 'card-number')"]
+)
+def test_sensitive_argument_is_hidden_if_its_position_is_unknown(site: Site, signature: str) -> None:
+    for text in describe_everywhere(site, site.run(f"{signature}.delay().id")):
+        assert "mysite.tasks.charge" in text and "card-number" not in text
+
+
+def test_cancellation_of_a_moved_job_is_reported_in_its_new_queue(site: Site, key: str) -> None:
+    site.run("add.apply_async([1, 2], task_id=key, queue='unserved', countdown=600).id", key=key)
+
+    site.run("operations.move(id, queue='celery'); operations.cancel(id).accepted", id=site.jobs(key)[0].id)
+
+    assert site.wait_for_result(key)[0] == "REVOKED"
+
+
+def test_cancelled_task_cannot_continue_by_retrying(thread_site: Site, key: str) -> None:
+    thread_site.run("wait_and_retry.apply_async([key], task_id=key).id", key=key)
+    thread_site.wait_for_note(key, "waiting")
+    (job,) = thread_site.jobs(key)
+
+    thread_site.run("operations.cancel(id).accepted", id=job.id)
+    thread_site.workers[0].wait_for_output(f"Job {job.id} ({job.task}) is being cancelled")
+    thread_site.open_gate(key)
+
+    assert thread_site.wait_for_result(key)[0] == "REVOKED"
+    assert thread_site.events(key) == ["waiting"]
 
 
 def test_job_is_found_by_its_celery_id(site: Site) -> None:

@@ -98,6 +98,25 @@ def test_direct_and_eager_calls_in_a_task_do_not_complete_its_job(site: Site, ke
     assert [note["position"] for note in site.notes(key)] == ["before"]
 
 
+def test_complete_in_a_nested_call_is_an_ordinary_transaction(site: Site, key: str) -> None:
+    assert site.call("call_writer_and_fail.delay(key)", key=key)[0] == "FAILURE"
+    assert site.notes(key)[0]["contexts"] == [None, None]
+    assert site.count_rows(key) == 2
+
+
+@both_fences
+def test_violation_of_a_deferred_constraint_is_the_tasks_failure(site: Site, key: str, task: str) -> None:
+    state, error = site.call("app.send_task(task, [key, 'violate'])", task=task, key=key)
+    assert (state, error.partition("(")[0], site.count_rows(key)) == ("FAILURE", "IntegrityError", 0)
+
+
+def test_error_in_an_on_commit_callback_does_not_skip_the_rest_of_the_trace(site: Site, key: str) -> None:
+    site.run("write_traced.apply_async([key, 'fail on commit'], task_id=key).id", key=key)
+    site.wait_for_note(key, "task_postrun")
+    assert {"on_success", "after_return"} <= set(site.events(key))
+    assert (site.wait_for_result(key)[0], site.count_rows(key)) == ("SUCCESS", 1)
+
+
 def test_waiting_for_a_result_in_a_task_is_refused(site: Site) -> None:
     state, error = site.call("wait_for_subtask.delay()")
     assert state == "FAILURE" and "Never call result.get() within a task" in error

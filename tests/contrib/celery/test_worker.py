@@ -1,5 +1,6 @@
 """`runworker` takes the place of Celery's worker: its settings, signals, logging and shutdown."""
 
+import re
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -78,7 +79,13 @@ def test_worker_sends_celerys_signals_and_waits_for_running_jobs(
         }
     else:
         assert [name for name in signals[worker.pid] if "process" not in name] == start + stop
-    for warning in ("acks_on_failure_or_timeout=False", "has a custom Request"):
+    for warning in (
+        "acks_on_failure_or_timeout=False",
+        "has a custom Request",
+        "contains 'crad'",
+        "takes a lock",
+        "changed the worker's queues",
+    ):
         assert worker.output.count(warning) == 1, worker.output
 
 
@@ -90,6 +97,7 @@ def test_task_output_and_failures_are_logged_once(each_site: Site, key: str) -> 
     output = each_site.workers[0].output
     texts = (f"task logger {key}", f"printed {key}", f"[{key}] raised unexpected", f"debug {key}")
     assert [output.count(text) for text in texts] == [1, 1, 1, 0]
+    assert re.search(rf"mysite.tasks.log\[[-0-9a-f]+\]: task logger {key}", output)
 
 
 def test_connection_is_kept_between_tasks(site: Site) -> None:
@@ -192,3 +200,17 @@ def test_projects_own_tests_can_run_celerys_jobs(new_site: NewSite) -> None:
         "del DATABASES['other']; DATABASES['default']['TEST'] = {'NAME': DATABASES['default']['NAME']}"
     )
     assert "Ran 8 tests" in site.manage("test", "mysite.tests", "--keepdb")
+
+
+def test_task_that_survived_its_soft_limit_is_released_at_shutdown_timeout(
+    new_site: NewSite, key: str
+) -> None:
+    site = new_site()
+    worker = site.start_worker("-c1", "--shutdown-timeout=0", wait=False)
+    site.run("unlimited.apply_async([key, 'continue'], task_id=key, soft_time_limit=1).id", key=key)
+    site.wait_for_note(key, "soft limit")
+
+    worker.stop()
+
+    assert worker.wait() == 0, worker.output
+    assert [(job.state, job.attempts) for job in site.jobs(key)] == [("ready", 0)]

@@ -1,6 +1,6 @@
 """Tasks whose options have no effect on the queue."""
 
-from celery import shared_task
+from celery import Task, shared_task, signals
 from celery.worker.request import Request
 
 
@@ -16,3 +16,17 @@ def stay_in_queue():
 @shared_task(Request=CustomRequest)
 def use_custom_request():
     pass
+
+
+class Singleton(Task):
+    __module__ = "celery_singleton.singleton"
+
+
+@shared_task(base=Singleton)
+def lock_when_sent():
+    pass
+
+
+@signals.celeryd_after_setup.connect
+def add_queue(instance, **kwargs):
+    instance.app.amqp.queues.select_add("extra")

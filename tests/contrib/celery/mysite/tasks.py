@@ -9,6 +9,7 @@ from contextlib import nullcontext, suppress
 from celery import Task, chord, shared_task
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 from celery.utils.log import get_task_logger
+from django.contrib.auth.models import Permission
 from django.db import connection, transaction
 
 from django_pgqueue.contrib.celery import complete, get_job_context
@@ -80,6 +81,17 @@ def describe_request(self):
 @shared_task(sensitive_arguments=["card"])
 def charge(customer, card, password=None, context=None):
     return [customer, card, password, context]
+
+
+@shared_task(sensitive_arguments=["crad"])
+def charge_with_typo(customer, card):
+    pass
+
+
+@shared_task(bind=True)
+def retry_once(self, number, extra):
+    if not self.request.retries:
+        raise self.retry(countdown=0)
 
 
 @shared_task(rate_limit="1/h")
@@ -236,6 +248,10 @@ def write_and_end(self, key, ending="return", using="default"):
     with nullcontext() if getattr(self, "transactional", False) else complete():
         Row.objects.using(using).create(key=key)
         transaction.on_commit(lambda: note(key, "on_commit"))
+        if ending == "violate":
+            Permission.objects.create(codename=key, content_type_id=0)
+        if ending == "fail on commit":
+            transaction.on_commit(lambda: 1 / 0)
     if ending == "wait":
         wait_at_gate(key)
     if ending == "fail":
@@ -245,7 +261,21 @@ def write_and_end(self, key, ending="return", using="default"):
 
 
 write_transactional = shared_task(bind=True, name="write_transactional", transactional=True)(write_and_end)
+write_traced = shared_task(bind=True, name="write_traced", base=TracedTask, transactional=True)(write_and_end)
 write_in_block = shared_task(bind=True, name="write_in_block", acks_late=True)(write_and_end)
+
+
+@shared_task
+def write_in_nested_call(key):
+    with complete():
+        Row.objects.create(key=key)
+    return get_job_context()
+
+
+@shared_task
+def call_writer_and_fail(key):
+    note(key, "called", contexts=[write_in_nested_call(key), write_in_nested_call.apply([key]).result])
+    raise LookupError("no such order")
 
 
 # Time limits.
@@ -263,6 +293,17 @@ def spin(key, on_soft_limit="raise"):
         if on_soft_limit == "continue":
             wait_at_gate(key)
         raise
+
+
+@shared_task
+def hold_lock(key, is_stubborn=False):
+    try:
+        wait_at_gate(key)
+    finally:
+        note(key, "released")
+        while is_stubborn:
+            with suppress(BaseException):
+                wait_at_gate(key)
 
 
 unlimited = shared_task(name="unlimited", acks_late=True)(spin)
