@@ -15,8 +15,12 @@ from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from django.db.models import QuerySet
+from django.db.models.expressions import RawSQL
+
 from ..constants import State
 from ..log import log_extra, logger
+from ..models import Job
 from ..serialization import from_tagged_json, load_json_lenient
 from .bulk import enqueue_jobs_with_different_options
 from .enqueue import EnqueueRequest
@@ -85,3 +89,8 @@ def enqueue_failure_callbacks(jobs: Iterable[tuple[int, str, str | None]], *, us
     requests = [request for job in jobs if (request := decode_failure_callback(*job))]
     if requests:
         enqueue_jobs_with_different_options(requests, using=using)
+
+
+def skip_callbacks_on_cancellation(jobs: QuerySet[Job]) -> None:
+    """Remove `on_cancel` from these jobs, so that only a failure enqueues their callbacks."""
+    jobs.update(payload=RawSQL("payload #- '{on_failure,on_cancel}'", []))

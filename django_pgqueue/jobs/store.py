@@ -212,6 +212,16 @@ def renew_lease_of_locked_job(lease: Lease, *, using: str) -> None:
     Job.objects.using(using).held_by_lease(lease).update(lease_until=ClockTimestamp() + duration)
 
 
+def reset_attempts(lease: Lease, max_attempts: int, *, using: str) -> None:
+    """Give a claimed job a new `max_attempts`, and count this attempt as its first, if the worker still owns it."""
+    Job.objects.using(using).held_by_lease(lease).update(max_attempts=max_attempts, attempts=1)
+
+
+def replace_headers(lease: Lease, headers: dict[str, Any], *, using: str) -> None:
+    """Replace the headers that a claimed job's later attempts receive, if the worker still owns the job."""
+    Job.objects.using(using).held_by_lease(lease).update(headers=headers)
+
+
 def get_transaction_id(connection: BaseDatabaseWrapper) -> int:
     """Return the ID of the current top-level transaction, or 0 if the database is not PostgreSQL."""
     if connection.vendor != "postgresql":  # The immediate backend runs on any database.

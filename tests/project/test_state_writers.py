@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import celery.states
 import pytest
 
 import django_pgqueue
@@ -48,6 +49,7 @@ def find_state_writes(
         match node:
             case ast.Attribute(attr=name, value=ast.Name(id=module)) if (
                 module.islower()
+                and namespace.get(module) is not celery.states  # Its RETRY is not the statement of that name.
                 and isinstance(getattr(namespace.get(module), name, ""), str)
                 and name in statements
             ):

@@ -35,6 +35,7 @@ from ...exceptions import JobCancelled, JobTimeout, LeaseLost, Snooze
 from ...jobs.context import JobContext
 from ...jobs.enqueue import EnqueueRequest, enqueue
 from ...jobs.fence import Completion, atomic_with_job_completion, forbid_cross_database_writes
+from ...jobs.store import replace_headers
 from ...log import log_extra, logger
 from ...models import Failure, Job
 from ...serialization import format_exception_as_text
@@ -172,8 +173,8 @@ class Attempt:
         task, request = self.celery_task, self.celery_task.request
         with _abort_trace_on_error():
             if error.requeue and not self._job.lease.is_at_most_once:
-                job = Job.objects.using(self.context.database).held_by_lease(self._job.lease)
-                job.update(headers={**self.context.headers, "redelivered": True})
+                headers = {**self.context.headers, "redelivered": True}
+                replace_headers(self._job.lease, headers, using=self.context.database)
                 raise Snooze(REQUEUE_DELAY)
             self.start_continuation()
             stores_error = task.store_errors_even_if_ignored or not task.ignore_result

@@ -11,12 +11,12 @@ from typing import Any
 from celery import states
 from django.db import transaction
 from django.db.models import Q, QuerySet
-from django.db.models.expressions import RawSQL
 from kombu.exceptions import KombuError
 
 from ... import operations
 from ...constants import EXTERNAL_ID_HEADER, WAITING_STATES, State
 from ...db.routing import get_backend_databases
+from ...jobs.callbacks import skip_callbacks_on_cancellation
 from ...models import Job
 from ...monitoring.status import WorkerHealth, WorkerStatus
 from . import internals
@@ -119,7 +119,7 @@ def _cancel_waiting_jobs(jobs: QuerySet[Job], *, report: bool = True) -> int:
         ids = list(waiting.values_list("pk", flat=True))
         if not report:  # Only a chord's members, which cannot be retried, must still be reported.
             others = Job.objects.using(jobs.db).filter(pk__in=ids).exclude(payload__has_key="retry_refusal")
-            others.update(payload=RawSQL("payload #- '{on_failure,on_cancel}'", []))
+            skip_callbacks_on_cancellation(others)
         return operations.cancel_many(ids, by=ACTOR, using=jobs.db).changed
 
 

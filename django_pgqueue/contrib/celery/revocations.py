@@ -1,7 +1,7 @@
 """Remember revoked task IDs and stamps, for the messages that were not waiting when `revoke()` was called.
 
 Examples are a later step of a chain, a retry, and a job that a worker has claimed but not started. Each revocation is
-a row in the jobs table that is cancelled from the start, so it is pruned like any other job.
+a marker in the jobs table.
 """
 
 from __future__ import annotations
@@ -10,32 +10,21 @@ import json
 from collections.abc import Sequence
 from datetime import timedelta
 
-from django.db.models.functions import Now
-
-from ...constants import State
 from ...db.sql import fetch_all
-from ...models import Job
+from ...jobs.markers import insert_markers
 from . import internals
 from .conf import PREFIX, get_backend
 
 MARKER_TASK = f"{PREFIX}:pgqueue.revoked"
+MARKER_HEADER = "revoked"
 # As in Celery, a revocation applies to the messages that are sent within this time.
 REVOCATION_PERIOD = timedelta(hours=3)
 
 
 def record_revocations(keys: Sequence[str], *, using: str) -> None:
     """Revoke the messages that have one of these Celery IDs or "name=value" stamps."""
-    payload = {"kwargs": {}, "retry_refusal": "The job only records a call of Celery's revoke()."}
-    marker = {
-        "task": MARKER_TASK,
-        "backend": get_backend().alias,
-        "state": State.CANCELLED,
-        "queue": internals.get_current_app().conf.task_default_queue,
-    }
-    Job.objects.using(using).bulk_create(
-        Job(**marker, finished_at=Now(), payload={**payload, "args": [key]}, headers={"revoked": key})
-        for key in keys
-    )
+    queue = internals.get_current_app().conf.task_default_queue
+    insert_markers(MARKER_TASK, MARKER_HEADER, keys, queue=queue, backend=get_backend().alias, using=using)
 
 
 # Finds a revocation that applies to a job. An operator's later retry overrides it. This runs for every job, and the ORM
@@ -53,7 +42,7 @@ SELECT_REVOCATION = """
 def is_revoked(job_id: int, enqueued: int, keys: Sequence[str], *, using: str) -> bool:
     """Return whether a job's Celery ID or one of its stamps is revoked. `enqueued` is in microseconds since 1970."""
     params = {
-        "markers": [json.dumps({"revoked": key}) for key in keys],
+        "markers": [json.dumps({MARKER_HEADER: key}) for key in keys],
         "task": MARKER_TASK,
         "since": enqueued - REVOCATION_PERIOD // timedelta(microseconds=1),
         "id": job_id,

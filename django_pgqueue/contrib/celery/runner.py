@@ -27,6 +27,7 @@ from ...constants import FailureKind, State
 from ...db.errors import first_line_of_error, get_sqlstate, is_transient_error
 from ...exceptions import JobCancelled, Retry, Snooze
 from ...jobs.context import JobContext
+from ...jobs.store import reset_attempts
 from ...log import log_extra, logger
 from ...models import Failure, Job
 from ...models.failure import OLDEST_FIRST
@@ -116,7 +117,7 @@ def _apply_current_max_attempts(context: JobContext, celery_task: Any) -> None:
     """Correct a job whose sender did not know whether the task has `acks_late`, and have the job claimed again."""
     lease, max_attempts = context.claimed_job.lease, get_max_attempts(celery_task.app, celery_task)
     if lease.is_at_most_once != (max_attempts == 1):
-        Job.objects.using(context.database).held_by_lease(lease).update(max_attempts=max_attempts, attempts=1)
+        reset_attempts(lease, max_attempts, using=context.database)
         raise Snooze(timedelta(0))
 
 
