@@ -107,7 +107,7 @@ class ProcessPool:
         self._reader, self._writer = os.pipe()
         os.set_blocking(self._writer, False)
         self._thread = threading.Thread(
-            target=guard, args=("children", self._supervise_children), name="pgqueue-children", daemon=True
+            target=guard, args=("children", self._run_pool_thread), name="pgqueue-children", daemon=True
         )
 
     def start(self) -> None:
@@ -207,6 +207,16 @@ class ProcessPool:
 
     # The pool's thread.
 
+    def _run_pool_thread(self) -> None:
+        try:
+            self._supervise_children()
+        except BaseException:
+            # Nothing will read the children's messages now, so the supervisor must end their attempts itself.
+            with self._lock:
+                for child in self._children:
+                    child.assume_function_has_started()
+            raise
+
     def _supervise_children(self) -> None:
         check_at = 0.0
         while self._stop_timeout is None:
@@ -280,9 +290,7 @@ class ProcessPool:
         except Exception as error:
             child.channel_error, has_exited = error, True
             child.process.kill()
-            # The report of the function's start may be among the lost messages.
-            if (job := child.job) is not None:
-                job.apply_snapshot(job.get_snapshot()._replace(has_started_function=True))
+            child.assume_function_has_started()
         if has_exited:
             self._handle_child_exit(child)
 
@@ -447,6 +455,11 @@ class ChildProcess:
         outcome = None if message.outcome is None else message.outcome._replace(lease=job.lease)
         if job.end(outcome) and message.has_receivers:
             self.unsignalled[job.lease.key] = None
+
+    def assume_function_has_started(self) -> None:
+        """Count the child's job as started, because the report of its start may be among messages that are lost."""
+        if (job := self.job) is not None:
+            job.apply_snapshot(job.get_snapshot()._replace(has_started_function=True))
 
     def terminate_job(self, job: ClaimedJob) -> None:
         """Kill the child now, or ask it to exit if its task's `finally` blocks must run."""

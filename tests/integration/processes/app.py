@@ -11,6 +11,7 @@ PROCESS_FAULTS is a comma-separated list of these names:
 - `no-birth`: Hang child processes at startup.
 - `slow-announcer`: Delay every report of outcomes.
 - `break-pgqueue-children`, `break-pgqueue-job`: Crash that thread once the gate `break` opens.
+- `break-after-sending`: Crash the process pool's thread when it has sent a job, before it reads the child's reply.
 - `no-watcher`: Prevent the watchdog process from starting.
 - `shorten-NAME`: Set the process pool's timeout constant NAME to one second.
 - `no-sweep`: Disable the periodic scan for blocked jobs.
@@ -82,6 +83,8 @@ class ProcessesConfig(AppConfig):
         for thread in ("pgqueue-children", "pgqueue-job"):
             if f"break-{thread}" in FAULTS:
                 break_thread(thread)
+        if "break-after-sending" in FAULTS:
+            break_pool_thread_after_sending_job()
         if "no-birth" in FAULTS and multiprocessing.parent_process() is not None:
             threading.Event().wait()
         for fault in FAULTS:
@@ -185,6 +188,18 @@ def break_thread(name: str) -> None:
         )
     else:
         Slot.run = fail_after_gate_opens(Slot.run)
+
+
+def break_pool_thread_after_sending_job() -> None:
+    from django_pgqueue.worker.pools.processes import ChildProcess
+
+    start_job = ChildProcess.start_job
+
+    def start_job_and_fail(*args: Any) -> None:
+        start_job(*args)
+        raise ZeroDivisionError("broken on purpose")
+
+    replace_attribute(ChildProcess, "start_job", start_job_and_fail)
 
 
 def fail_child_spawns() -> None:

@@ -137,6 +137,19 @@ def test_pool_thread_crash_stops_worker_and_releases_jobs(harness: ProcessHarnes
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("max_attempts", "state"), [(2, "ready"), (1, "failed")])
+def test_pool_thread_crash_ends_job_whose_start_was_not_reported(
+    harness: ProcessHarness, max_attempts: int, state: str
+) -> None:
+    worker = start_process_worker(
+        harness, "--lease", "30", "--shutdown-timeout", "1", faults="break-after-sending"
+    )
+    job = harness.enqueue("hold", "never", max_attempts=max_attempts)
+    assert worker.wait(60) == 1
+    assert harness.brief(job)[0] == state
+
+
+@pytest.mark.slow
 def test_child_crash_outside_job_is_logged_and_child_is_replaced(harness: ProcessHarness) -> None:
     worker = start_process_worker(harness)
     job = harness.enqueue("break_message_handler", max_attempts=2)
