@@ -346,7 +346,7 @@ class ClaimedJob:
         return JobTimeout(f"the job ran for longer than its timeout of {self.options.timeout:g} s")
 
     def raise_if_timed_out(self) -> None:
-        """Raise JobTimeout if the worker has told the attempt to stop because of a timeout that is not soft."""
+        """Raise JobTimeout if the attempt has timed out, unless `soft_timeout_error` lets its task continue."""
         if self.has_failed_by_timeout:
             raise self.build_timeout_error()
 

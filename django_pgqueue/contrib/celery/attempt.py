@@ -280,7 +280,7 @@ class Attempt:
             self._transaction.enter_context(_ignore_close(connections[self.context.database]))
 
     def _check_deferred_constraints(self) -> None:
-        """Raise any error in the task's writes now. At the commit, Celery would already have stored a success."""
+        """Check deferred constraints, such as foreign keys, before Celery stores the task's result as a success."""
         if self._completion is not None:
             with connections[self.context.database].cursor() as cursor:
                 cursor.execute(f"SET CONSTRAINTS ALL IMMEDIATE {OWN_STATEMENT}")

@@ -114,7 +114,7 @@ def _build_request(
 
 
 def _apply_current_max_attempts(context: JobContext, celery_task: Any) -> None:
-    """Correct a job whose sender did not know whether the task has `acks_late`, and have the job claimed again."""
+    """If the job's `max_attempts` does not match the task's `acks_late`, update it and requeue the job unstarted."""
     lease, max_attempts = context.claimed_job.lease, get_max_attempts(celery_task.app, celery_task)
     if lease.is_at_most_once != (max_attempts == 1):
         reset_attempts(lease, max_attempts, using=context.database)
