@@ -16,12 +16,12 @@ from .fenced_scenario import FencedScenario
 from .limits import DemoFailed, defer_signals, exclusive_demo_lock, time_limit
 from .orders import enqueue_receipts, place_orders, reset_demo_user
 from .screen import DemoConsole
-from .workload import enqueue_traffic, temporary_schedule
+from .workload import enqueue_traffic, simulate_statistics_before_slowdown, temporary_schedule
 
 HOST = "127.0.0.1"
 WORKER_FLAGS = {
-    "shop-1": "--exclude-queues reports --concurrency 3",
-    "shop-2": "--exclude-queues reports --concurrency 3",
+    "shop-1": "--exclude-queues reports --concurrency 4",
+    "shop-2": "--exclude-queues reports --concurrency 4",
     "reports-1": "--queue-name reports --concurrency 2",
 }
 
@@ -40,6 +40,7 @@ def serve(file: IO[str], *, orders: int, port: int) -> None:
             screen.print_step("stalling a worker, so that the dashboard has a rejected completion to show")
             cluster.start_fenced()
             FencedScenario(enqueue_receipts(place_orders(orders), folder), cluster, screen).run()
+        simulate_statistics_before_slowdown()
         cluster.start_command("server", f"runserver --noreload {HOST}:{port}")
         for name, flags in WORKER_FLAGS.items():
             cluster.start_command(name, f"runworker --worker-id {name} --shutdown-timeout 1 {flags}")

@@ -1,6 +1,7 @@
 """The simulated shop traffic of `demo --serve`: quick, slow, unreliable, limited and dependent jobs."""
 
 import asyncio
+import logging
 import math
 import random
 import time
@@ -11,18 +12,25 @@ from datetime import timedelta
 from django.utils import timezone
 
 from django_pgqueue import Backoff, JobContext, group, task
-from django_pgqueue.models import Schedule
+from django_pgqueue.models import JobStats, Schedule
+from django_pgqueue.monitoring.stats import Histogram
 from testproject.shop.tasks import summarize_orders
 
 from .orders import CUSTOMERS
 
+logger = logging.getLogger(__name__)
+
 REGIONS = ["north", "east", "south", "west"]
+# The shop pretends that a deploy has just made resize_image() this many times slower.
+SLOWDOWN = 30
+RESIZE_INTERVAL_SECONDS = 2
 
 
 @task(queue_name="receipts", no_retry_on=(LookupError,))
 def send_confirmation(email: str, order: int) -> None:
     time.sleep(random.uniform(0.2, 0.9))
     if email.endswith(".invalid"):
+        logger.warning("The DNS lookup for the confirmation of order %s returned no MX record", order)
         raise LookupError(f"No mail server was found for {email}")
 
 
@@ -32,6 +40,16 @@ async def sync_stock(sku: str) -> int:
     if random.random() < 0.15:
         raise TimeoutError("The warehouse did not respond")
     return random.randrange(200)
+
+
+@task()
+def resize_image(product: int) -> None:
+    time.sleep(SLOWDOWN * choose_usual_resize_seconds())
+
+
+def choose_usual_resize_seconds() -> float:
+    """Return a random duration of `resize_image()` from before it became slow."""
+    return random.uniform(0.06, 0.12)
 
 
 @task(takes_context=True, limit="supplier-{supplier}", concurrency=1)
@@ -58,6 +76,8 @@ def enqueue_traffic(second: int) -> None:
     for number in range(round(3 + 2 * math.sin(second / 60))):
         send_confirmation.enqueue(email=email, order=order + number)
     sync_stock.enqueue(sku=f"SKU-{random.randrange(1000):03}")
+    if second % RESIZE_INTERVAL_SECONDS == 0:
+        resize_image.enqueue(random.randrange(500))
     if second % 30 == 0:
         group(count_sales.s(region=region) for region in REGIONS).then(publish_report.s()).enqueue()
         delayed = send_confirmation.using(run_after=timezone.now() + timedelta(minutes=2))
@@ -67,6 +87,27 @@ def enqueue_traffic(second: int) -> None:
             import_catalog.enqueue(supplier="acme", pages=pages)
     if second % 300 == 0:
         send_confirmation.enqueue(email="grace@example.invalid", order=order)
+
+
+def simulate_statistics_before_slowdown() -> None:
+    """Replace the statistics of `resize_image()` with a fast previous hour, for the Tasks page to compare with."""
+    JobStats.objects.filter(task=resize_image.module_path).delete()
+    now = timezone.now().replace(second=0, microsecond=0)
+    for age in range(61, 121):
+        durations = [choose_usual_resize_seconds() for _ in range(60 // RESIZE_INTERVAL_SECONDS)]
+        histogram = Histogram()
+        for duration in durations:
+            histogram.add(duration)
+        JobStats.objects.create(
+            minute=now - timedelta(minutes=age),
+            queue=resize_image.queue_name,
+            task=resize_image.module_path,
+            claimed=len(durations),
+            done=len(durations),
+            run_seconds=histogram.total,
+            run_max=max(durations),
+            run_histogram=histogram.counts,
+        )
 
 
 @contextmanager
