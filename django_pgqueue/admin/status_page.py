@@ -1,0 +1,76 @@
+"""The layout that the pages of a queue, a worker, a schedule and a limit share with the job page."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from django.http import HttpRequest
+
+from . import display
+from .base import ReadOnlyAdmin
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Table:
+    """A titled table on a status page. `note` follows the rows, or replaces them if there are none.
+
+    `links` contains a URL and a label for each link to a longer list.
+    """
+
+    title: str
+    headings: Sequence[str]
+    rows: Sequence[Sequence[str]]
+    note: str = ""
+    links: Sequence[tuple[str, str]] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StatusPage:
+    """The content of an object's page, apart from its form.
+
+    Attributes:
+        title: The page's heading.
+        badge: The object's state, as HTML.
+        summary: Sentences that explain the state. The first is emphasized, and empty ones are omitted.
+        buttons: The URL and label of each button. A button sends a POST request.
+        table: The recent jobs, or None if the user may not view them.
+        details: Labels and values, from `render_details()`.
+    """
+
+    title: str
+    badge: str
+    summary: Sequence[str]
+    buttons: Sequence[tuple[str, str]] = ()
+    table: Table | None = None
+    details: Sequence[tuple[str, str]] = ()
+
+
+def render_details(obj: Any, fields: Iterable[Callable[[Any], str]]) -> list[tuple[str, str]]:
+    """Return the label and value of each `@admin.display` function in `fields`, omitting empty values."""
+    details = [(field.short_description, field(obj)) for field in fields]  # type: ignore[attr-defined]
+    return [(label, value) for label, value in details if value and value != display.EMPTY_VALUE]
+
+
+class StatusPageAdmin(ReadOnlyAdmin):
+    """An admin whose object pages start with the object's state, action buttons and recent jobs.
+
+    The form with the `fieldsets` follows, but only for users who may change the object.
+    """
+
+    change_form_template = "admin/django_pgqueue/status_page.html"
+
+    class Media:
+        css = {"all": ["django_pgqueue/admin.css", "django_pgqueue/jobs.css"]}
+
+    def build_status_page(self, request: HttpRequest, obj: Any) -> StatusPage:
+        """Return the content of the object's page. Subclasses must implement this method."""
+        raise NotImplementedError
+
+    def render_change_form(self, request: HttpRequest, context: Any, *args: Any, **kwargs: Any) -> Any:
+        """Render an object's page. The page that adds an object has only the form."""
+        if (obj := kwargs.get("obj")) is not None:
+            page = self.build_status_page(request, obj)
+            context.update(status_page=page, title=page.title, subtitle=None)
+        return super().render_change_form(request, context, *args, **kwargs)
