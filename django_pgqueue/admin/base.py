@@ -56,7 +56,7 @@ class ReadOnlyAdmin(ModelAdmin):
     row_size_factor = 1
 
     class Media:
-        css = {"all": ["django_pgqueue/admin.css"]}
+        css = {"all": ["django_pgqueue/themes.css", "django_pgqueue/admin.css"]}
 
     @property
     def urls(self) -> list[URLPattern]:

@@ -23,7 +23,13 @@ from ..monitoring import health
 from ..monitoring.health import Problem, QueueHealth, QueueOverview
 from ..monitoring.overview import Overview, overview
 from ..monitoring.stats import fetch_job_stats_time_series
-from ..monitoring.status import FailureGroup, WorkerHealth, format_job_count
+from ..monitoring.status import (
+    FailureGroup,
+    WorkerHealth,
+    describe_claimed_jobs,
+    format_job_count,
+    split_running_count,
+)
 from . import display
 from .base import ReadOnlyAdmin
 from .charts import PERIODS, build_charts
@@ -148,10 +154,12 @@ def _build_job_summary_cards(data: Overview) -> Iterator[SummaryCard]:
         url=admin_url("job_changelist", state="ready"),
     )
     longest = data.longest_running
+    note = _("oldest started %(time)s ago") % {"time": format_duration(longest.age)} if longest else ""
+    started, prefetched = split_running_count(statuses, data.workers)
     yield SummaryCard(
         label=_("Running"),
         value=format_job_count(statuses, "running"),
-        note=_("oldest started %(time)s ago") % {"time": format_duration(longest.age)} if longest else "",
+        note=describe_claimed_jobs(started, prefetched) if prefetched else note,
         url=admin_url("job_changelist", state="running"),
     )
     failed = sum(queue.failed for queue in data.queues)

@@ -12,16 +12,21 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
+from ..conf import get_health_thresholds
 from ..constants import BURST, LIMIT_CONCURRENCY, RATE_COUNT, RATE_PER, State
 from ..db.routing import get_queue_database
 from ..formatting import format_duration
 from ..models import LimitState
-from ..monitoring.status import MAX_COUNTED_PER_LIMIT, format_limit_rule, limit_status
+from ..monitoring.health import describe_stalled_limit
+from ..monitoring.stalls import fetch_stalled_limits
+from ..monitoring.status import MAX_COUNTED_PER_LIMIT, LimitStatus, format_limit_rule, limit_status
 from ..operations.limits import save_limit_overrides
 from ..tasks.limits import get_default_rate_limit_burst
 from . import display
-from .base import ChangeTrackingModelForm, ReadOnlyAdmin
+from .base import ChangeTrackingModelForm
 from .filters import ChoiceFilter
+from .recent_jobs import LIMIT_JOBS, build_recent_jobs_table
+from .status_page import StatusPage, StatusPageAdmin, render_details
 
 
 def format_capped_count(count: int) -> str:
@@ -37,6 +42,31 @@ def format_capped_count(count: int) -> str:
 def limit_key(limit: Any) -> str:
     """Show the key that identifies a concurrency or rate limit, wrapping long keys across lines."""
     return format_html('<span class="pgqueue-worker">{}</span>', limit.key)
+
+
+def _classify_limit(limit: Any) -> tuple[str, str, str]:
+    """Return the variant and the label of the limit's badge, and a sentence that explains its state."""
+    status: LimitStatus = limit.status
+    if limit.stall is not None:
+        return "failed", _("stalled"), describe_stalled_limit(limit.stall)
+    if status.concurrency == 0:
+        return "scheduled", _("paused"), _("The concurrency is 0, so no job is unblocked.")
+    counts = _("%(active)s active, %(blocked)s blocked") % {
+        "active": format_capped_count(status.active),
+        "blocked": format_capped_count(status.blocked),
+    }
+    if status.is_full or status.next_token_in is not None:
+        return "attention" if status.blocked else "done", _("reached"), counts
+    if status.active or status.blocked:
+        return "done", _("busy"), counts
+    return "ready", _("idle"), counts
+
+
+@admin.display(description=gettext_lazy("state"))
+def limit_state(limit: Any) -> str:
+    """Show whether the limit is idle, busy, reached, paused or, as the dashboard reports it, stalled."""
+    variant, label, _sentence = _classify_limit(limit)
+    return format_html('<span class="pgqueue-badge pgqueue-{}">{}</span>', variant, label)
 
 
 @admin.display(description=gettext_lazy("active jobs"))
@@ -138,13 +168,14 @@ class LimitOverrideForm(ChangeTrackingModelForm):
 
 
 @admin.register(LimitState)
-class LimitAdmin(ReadOnlyAdmin):
+class LimitAdmin(StatusPageAdmin):
     """Admin for concurrency and rate limits. Only the overrides are editable."""
 
     ordering = ("pk",)
     form = LimitOverrideForm
     list_display = [
         limit_key,
+        limit_state,
         active_job_count,
         blocked_job_count,
         effective_limit,
@@ -154,32 +185,23 @@ class LimitAdmin(ReadOnlyAdmin):
     list_filter = [HasOverrideFilter]
     search_fields = ["key"]
     search_help_text = gettext_lazy("Search by any part of the limit key, such as the task path.")
-    fieldsets = [
-        (
-            None,
-            {
-                "fields": [
-                    active_job_count,
-                    blocked_job_count,
-                    time_until_next_allowed_start,
-                    effective_limit,
-                    declared_limit,
-                ]
-            },
-        ),
-        (
-            gettext_lazy("Overrides"),
-            {"fields": [*LimitState.OVERRIDE_FIELDS, overridden_by]},
-        ),
-    ]
+    fieldsets = [(gettext_lazy("Overrides"), {"fields": LimitState.OVERRIDE_FIELDS})]
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
-        """Make every field read-only except the overrides."""
-        return [
-            name
-            for name in super().get_readonly_fields(request, obj)
-            if name not in LimitState.OVERRIDE_FIELDS
-        ]
+        """Return no fields, because the form contains only the overrides."""
+        return ()
+
+    def build_status_page(self, request: HttpRequest, obj: Any) -> StatusPage:
+        """Return the limit's state, recent jobs and details."""
+        link = (display.admin_url("job_changelist", limit_key=obj.key), _("All jobs"))
+        counts = [active_job_count, blocked_job_count, time_until_next_allowed_start]
+        return StatusPage(
+            title=_("Limit %(key)s") % {"key": obj.key},
+            badge=limit_state(obj),
+            summary=[_classify_limit(obj)[2]],
+            table=build_recent_jobs_table(LIMIT_JOBS, obj.key, link=link),
+            details=render_details(obj, [*counts, effective_limit, declared_limit, overridden_by]),
+        )
 
     def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         """Whether the user may change limits."""
@@ -209,6 +231,8 @@ class LimitAdmin(ReadOnlyAdmin):
 
 def _attach_status_to_limits(limits: list[Any]) -> list[Any]:
     statuses = limit_status([limit.key for limit in limits], using=get_queue_database())
+    stalled = fetch_stalled_limits(get_health_thresholds().stalled_limit_after, using=get_queue_database())
+    stalls = {stall.key: stall for stall in stalled}
     for limit, status in zip(limits, statuses, strict=True):
-        limit.status = status
+        limit.status, limit.stall = status, stalls.get(limit.key)
     return limits

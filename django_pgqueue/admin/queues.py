@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from django import forms
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
+from django.contrib.admin.utils import unquote
 from django.contrib.admin.widgets import AdminSplitDateTime
+from django.core.exceptions import PermissionDenied
 from django.core.paginator import Paginator
 from django.db.models import Exists, OuterRef, Q, QuerySet
-from django.http import HttpRequest
+from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
+from django.urls import URLPattern, path
 from django.utils.html import format_html
+from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
@@ -22,19 +27,26 @@ from ..db.routing import get_queue_database
 from ..formatting import clamp_datetime_for_display, format_duration
 from ..models import Queue
 from ..models.querysets import IS_PAUSED
-from ..monitoring.status import (
-    QueueStatus,
-    fetch_queue_statuses,
-    format_job_count,
-    queue_status,
-)
+from ..monitoring.health import QueueHealth, QueueOverview
+from ..monitoring.overview import fetch_queue_overviews, is_queue_in_use
+from ..monitoring.status import QueueStatus, format_job_count
 from ..operations.queues import pause_queue, resume_queue, set_queue_concurrency
 from . import display
-from .base import ChangeTrackingModelForm, ReadOnlyAdmin
+from .base import ChangeTrackingModelForm
 from .changelist import BoundedChangeList
+from .recent_jobs import QUEUE_JOBS, build_recent_jobs_table
+from .status_page import StatusPage, StatusPageAdmin, render_details
 
 # An annotation for Job querysets.
 JOB_QUEUE_IS_PAUSED = Exists(Queue.objects.filter(IS_PAUSED, Q(name=OuterRef("queue")) | Q(name=ALL_QUEUES)))
+BADGE_VARIANTS = {
+    QueueHealth.IDLE: "ready",
+    QueueHealth.BUSY: "done",
+    QueueHealth.PAUSED: "scheduled",
+    QueueHealth.BEHIND: "attention",
+    QueueHealth.STUCK: "failed",
+    QueueHealth.UNSERVED: "failed",
+}
 
 
 @admin.display(description=gettext_lazy("queue"))
@@ -43,21 +55,21 @@ def queue_display_name(queue: Any) -> str:
     return _("all queues") if queue.name == ALL_QUEUES else str(queue.name)
 
 
+def _render_health_badge(queue: QueueOverview) -> str:
+    if queue.name == ALL_QUEUES and not queue.status.is_paused:
+        return format_html('<span class="pgqueue-badge">{}</span>', _("not paused"))
+    return display.render_badge(queue.health, QueueHealth, variant=BADGE_VARIANTS[queue.health])
+
+
+def _get_health_reason(queue: QueueOverview) -> str:
+    return "" if queue.name == ALL_QUEUES and not queue.status.is_paused else queue.reason
+
+
 @admin.display(description=gettext_lazy("state"))
-def queue_pause_state(queue: Any) -> str:
-    """Show whether the queue is paused and, if so, by whom, since when and until when."""
-    status: QueueStatus = queue.status
-    if not status.is_paused:
-        return format_html('<span class="pgqueue-badge pgqueue-done">{}</span>', _("active"))
-    badge = format_html('<span class="pgqueue-badge pgqueue-failed">{}</span>', _("paused"))
-    if not status.has_pause:
-        return format_html('{} <span class="pgqueue-quiet">{}</span>', badge, _("all queues are paused"))
-    parts = [_("by %(name)s") % {"name": display.truncate(status.paused_by, 60)}] if status.paused_by else []
-    if status.paused_at:
-        parts.append(_("%(age)s ago") % {"age": format_duration(status.at - status.paused_at)})
-    if status.resume_at:
-        parts.append(_("resumes in %(time)s") % {"time": format_duration(status.resume_at - status.at)})
-    return format_html('{} <span class="pgqueue-quiet">{}</span>', badge, ", ".join(parts))
+def queue_state(queue: Any) -> str:
+    """Show the queue's health, as the dashboard does, and the reason for it."""
+    badge, reason = _render_health_badge(queue.overview), _get_health_reason(queue.overview)
+    return format_html('{} <span class="pgqueue-quiet">{}</span>', badge, display.truncate(reason, 200))
 
 
 @admin.display(description=gettext_lazy("concurrency limit"))
@@ -85,28 +97,42 @@ COUNT_COLUMNS = [
 ]
 
 
+def _build_statistics(queue: QueueOverview) -> list[tuple[str, str]]:
+    """Return the details that the dashboard's table of queues also shows."""
+    hour, age = queue.hour, queue.status.oldest_due_age
+    details = [(_("Workers"), str(len(queue.served_by)))]
+    if age is not None:
+        details.append((_("Oldest wait"), format_duration(age)))
+    for label, p50, p95 in (
+        (_("Wait p50 / p95"), hour.wait_p50, hour.wait_p95),
+        (_("Run p50 / p95"), hour.run_p50, hour.run_p95),
+    ):
+        if p50 is not None and p95 is not None:
+            details.append((label, f"{format_duration(p50)} / {format_duration(p95)}"))
+    return details
+
+
 @admin.action(permissions=["change"], description=gettext_lazy("Pause selected queues"))
 def pause_queues(queue_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
     """Stop workers from starting jobs in the selected queues."""
-    queue_admin.apply_to_selected_queues(
-        request, partial(pause_queue, by=request.user.get_username()), _("Paused")
-    )
+    queue_admin.set_paused(request, request.POST.getlist(ACTION_CHECKBOX_NAME), is_paused=True)
 
 
 @admin.action(permissions=["change"], description=gettext_lazy("Resume selected queues"))
 def resume_queues(queue_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
     """Allow workers to start jobs in the selected queues again."""
-    queue_admin.apply_to_selected_queues(request, resume_queue, _("Resumed"))
+    queue_admin.set_paused(request, request.POST.getlist(ACTION_CHECKBOX_NAME), is_paused=False)
 
 
-def build_queue_from_status(status: QueueStatus) -> Queue:
-    """Build an unsaved `Queue` instance from a `QueueStatus`, which is stored as its `status`.
+def build_queue(overview: QueueOverview) -> Queue:
+    """Build an unsaved `Queue` instance that has the attributes `overview` and `status`.
 
     The admin needs model instances to display, but most queues have no database row.
     """
+    status = overview.status
     resume_at = status.resume_at and clamp_datetime_for_display(status.resume_at)
     queue = Queue(name=status.name, resume_at=resume_at, concurrency=status.concurrency)
-    queue.status = status  # type: ignore[attr-defined]
+    queue.overview, queue.status = overview, status  # type: ignore[attr-defined]
     return queue
 
 
@@ -162,13 +188,12 @@ class QueueForm(ChangeTrackingModelForm):
 
 
 class QueueChangeList(BoundedChangeList):
-    """A change list of every queue that has jobs, is listed in `TASKS` or has stored settings."""
+    """A change list of the same queues as on the dashboard."""
 
     def get_results(self, request: HttpRequest) -> None:
         """Fill the list with every queue and its status, plus the `*` row that stands for all queues."""
-        statuses = fetch_queue_statuses(None, extra_names=[ALL_QUEUES], using=get_queue_database())
-        statuses.sort(key=lambda status: status.name != ALL_QUEUES)
-        queues = [build_queue_from_status(status) for status in statuses]
+        overviews = fetch_queue_overviews(using=get_queue_database()).values()
+        queues = [build_queue(each) for each in sorted(overviews, key=lambda each: each.name != ALL_QUEUES)]
         self.result_list = queues
         self.result_count = len(queues)
         self.paginator = Paginator(queues, max(len(queues), 1))
@@ -178,17 +203,14 @@ class QueueChangeList(BoundedChangeList):
 
 
 @admin.register(Queue)
-class QueueAdmin(ReadOnlyAdmin):
+class QueueAdmin(StatusPageAdmin):
     """Admin for queues. The change permission allows pausing, resuming and setting the concurrency."""
 
     ordering = ("pk",)
     form = QueueForm
-    list_display = [queue_display_name, queue_pause_state, concurrency_limit, *COUNT_COLUMNS]
+    list_display = [queue_display_name, queue_state, concurrency_limit, *COUNT_COLUMNS]
     actions = [pause_queues, resume_queues]
-    fieldsets = [
-        (None, {"fields": [queue_display_name, queue_pause_state, *COUNT_COLUMNS]}),
-        (gettext_lazy("Settings"), {"fields": ["is_paused", "resume_at", "concurrency"]}),
-    ]
+    fieldsets = [(gettext_lazy("Settings"), {"fields": ["is_paused", "resume_at", "concurrency"]})]
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[QueueChangeList]:
         """Return the change list class that includes queues without a database row."""
@@ -208,12 +230,56 @@ class QueueAdmin(ReadOnlyAdmin):
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
         """Return the named queue, even if it has no database row, or None if the name is unknown."""
-        (status,) = queue_status([object_id], using=get_queue_database())
-        return (
-            build_queue_from_status(status)
-            if status.is_known or status.has_pause or status.concurrency
-            else None
+        overview = fetch_queue_overviews([object_id], using=get_queue_database())[object_id]
+        return build_queue(overview) if is_queue_in_use(overview) else None
+
+    def build_status_page(self, request: HttpRequest, obj: Any) -> StatusPage:
+        """Return the queue's state, recent jobs and details, with a button that pauses or resumes it."""
+        view, label = ("queue_resume", _("Resume")) if obj.status.has_pause else ("queue_pause", _("Pause"))
+        button = (self.with_preserved_filters(request, display.admin_url(view, obj.name)), label)
+        page = StatusPage(
+            title=capfirst(_("all queues")),
+            badge=_render_health_badge(obj.overview),
+            summary=[_get_health_reason(obj.overview)],
+            buttons=[button] if self.has_change_permission(request) else [],
         )
+        if obj.name == ALL_QUEUES:
+            return page
+        link = (display.admin_url("job_changelist", queue=obj.name), _("All jobs"))
+        return replace(
+            page,
+            title=_("Queue %(name)s") % {"name": obj.name},
+            table=build_recent_jobs_table(QUEUE_JOBS, obj.name, link=link),
+            details=[
+                *render_details(obj, [*COUNT_COLUMNS, concurrency_limit]),
+                *_build_statistics(obj.overview),
+            ],
+        )
+
+    def get_urls(self) -> list[URLPattern]:
+        """Add the URLs for the "Pause" and "Resume" buttons."""
+        views = [
+            path(
+                f"<path:queue_id>/{name}/",
+                self.admin_site.admin_view(partial(self.pause_view, is_paused=name == "pause")),
+                name=f"django_pgqueue_queue_{name}",
+            )
+            for name in ("pause", "resume")
+        ]
+        return [*views, *super().get_urls()]
+
+    def pause_view(self, request: HttpRequest, queue_id: str, *, is_paused: bool) -> HttpResponse:
+        """Handle the POST request from the "Pause" or "Resume" button on a queue's page."""
+        if request.method != "POST":
+            return HttpResponseNotAllowed(["POST"])
+        if not self.has_change_permission(request):
+            raise PermissionDenied
+        name = unquote(queue_id)
+        self.set_paused(request, [name], is_paused=is_paused)
+        url = display.admin_url("queue_change", name)
+        if self.get_object(request, name) is None:  # A queue that existed only as a pause has no page now.
+            url = display.admin_url("queue_changelist")
+        return HttpResponseRedirect(self.with_preserved_filters(request, url))
 
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
         """Pause or resume the queue and set its concurrency, according to the changed form fields."""
@@ -226,29 +292,32 @@ class QueueAdmin(ReadOnlyAdmin):
         if "concurrency" in form.changed_data:
             set_queue_concurrency(obj.name, cleaned_data["concurrency"])
 
-    def apply_to_selected_queues(
-        self, request: HttpRequest, operation: Callable[[str], QueueStatus], label: str
-    ) -> None:
-        """Apply an operation to each selected queue, showing an error for invalid queue names."""
-        for queue in request.POST.getlist(ACTION_CHECKBOX_NAME):
+    def set_paused(self, request: HttpRequest, names: Sequence[str], *, is_paused: bool) -> None:
+        """Pause or resume each queue, showing an error for a name that is invalid or unknown."""
+        queues = fetch_queue_overviews(names, using=get_queue_database())
+        for name in names:
+            if name not in queues or not is_queue_in_use(queues[name]):
+                text = _("Queue %(name)s is not configured in TASKS and has no jobs. It was not changed.")
+                self.message_user(request, text % {"name": display.truncate(name, 100)}, messages.ERROR)
+                continue
             try:
-                self.log_and_report_queue_change(request, operation(queue), label)
+                status = (
+                    pause_queue(name, by=request.user.get_username()) if is_paused else resume_queue(name)
+                )
             except ValueError as error:
                 self.message_user(request, str(error), messages.ERROR)
+            else:
+                self.log_and_report_queue_change(request, status, _("Paused") if is_paused else _("Resumed"))
 
     def log_and_report_queue_change(self, request: HttpRequest, queue: QueueStatus, label: str) -> None:
         """Record a change in the queue's admin history and show a message to the user."""
-        self.log_change(request, build_queue_from_status(queue), label)
+        self.log_change(request, Queue(name=queue.name), label)
         message = f"{label}: {queue_display_name(queue)}."
         if queue.are_all_paused and not queue.has_pause:
             self.message_user(
                 request,
                 _("%(message)s The pause on all queues still applies.") % {"message": message},
                 messages.WARNING,
-            )
-        elif not queue.is_known:
-            self.message_user(
-                request, _("%(message)s This queue has no jobs.") % {"message": message}, messages.WARNING
             )
         else:
             self.message_user(request, message)

@@ -9,41 +9,76 @@ from typing import Any
 from django.contrib import admin
 from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied
-from django.db.models import F, Q, QuerySet
-from django.db.models.functions import Now
+from django.db.models import Q, QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
 from django.urls import URLPattern, path
-from django.utils.html import format_html, format_html_join
+from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from ..db.routing import get_queue_database
 from ..formatting import format_duration
-from ..models import Job, Worker
-from ..monitoring.history import LastArrayItem
-from ..monitoring.status import WorkerHealth, classify_worker_health, describe_served_queues
+from ..models import Worker
+from ..monitoring.status import UNSEEN_FOR, WorkerHealth, build_worker_status, describe_served_queues
 from ..operations.workers import describe_worker_shutdown_request, drain_worker
 from . import confirmation, display
-from .base import ReadOnlyAdmin
+from .recent_jobs import WORKER_JOBS, build_recent_jobs_table
+from .status_page import StatusPage, StatusPageAdmin, render_details
 
 MAX_LISTED_JOBS = 50
+BADGE_VARIANTS = {WorkerHealth.ALIVE: "done", WorkerHealth.DRAINING: "scheduled", WorkerHealth.DEAD: "failed"}
 
 
 @admin.display(description=gettext_lazy("status"))
 def worker_status_badge(worker: Any) -> str:
     """Show whether the worker is alive, draining (shutting down gracefully) or presumed dead."""
-    health = _get_worker_health(worker)
-    variant = {WorkerHealth.ALIVE: "done", WorkerHealth.DRAINING: "scheduled", WorkerHealth.DEAD: "failed"}[
-        health
-    ]
-    label = str(health.label)
-    if health == WorkerHealth.ALIVE and worker.drain_requested_at:
-        variant, label = "scheduled", _("drain requested")
-    return format_html('<span class="pgqueue-badge pgqueue-{}">{}</span>', variant, label)
+    status = build_worker_status(worker)
+    is_leaving = status.health == WorkerHealth.ALIVE and status.is_drain_pending
+    variant = BADGE_VARIANTS[WorkerHealth.DRAINING if is_leaving else status.health]
+    return format_html('<span class="pgqueue-badge pgqueue-{}">{}</span>', variant, status.state_label)
 
 
-def _get_worker_health(worker: Any) -> WorkerHealth:
-    return classify_worker_health(unseen_for=worker.unseen_for, draining=worker.draining)
+@admin.display(description=gettext_lazy("jobs"))
+def claimed_job_counts(worker: Any) -> str:
+    """Show the worker's running and prefetched jobs as a link, or a dash if the worker is dead."""
+    if not (text := build_worker_status(worker).jobs_label):
+        return display.EMPTY_VALUE
+    url = display.admin_url("job_changelist", worker=worker.pk)
+    return display.render_link(url, text, css_class="pgqueue-count")
+
+
+@admin.display(description=gettext_lazy("memory"))
+def memory_use(worker: Any) -> str:
+    """Show the worker's resident memory. If it has a limit, add a gauge, and a warning when it is close."""
+    status = build_worker_status(worker)
+    if status.memory_percent is None:
+        return status.memory_label or display.EMPTY_VALUE
+    html = format_html(
+        '{} <progress class="pgqueue-gauge" value="{}" max="100" aria-hidden="true"></progress>',
+        status.memory_label,
+        str(status.memory_percent),
+    )
+    if status.is_memory_high:
+        return format_html('<span class="pgqueue-late">{} {}</span>', html, _("high memory"))
+    return html
+
+
+@admin.display(description=gettext_lazy("pool"))
+def pool_size(worker: Any) -> str:
+    """Show the number of threads or child processes that run the worker's jobs."""
+    return build_worker_status(worker).pool_label
+
+
+@admin.display(description=gettext_lazy("version"))
+def package_version(worker: Any) -> str:
+    """Show the version of this package that the worker runs."""
+    return worker.version or display.EMPTY_VALUE
+
+
+@admin.display(description=gettext_lazy("host"))
+def host_and_pid(worker: Any) -> str:
+    """Show the worker's host and process ID."""
+    return format_html('{} <span class="pgqueue-quiet">{} {}</span>', worker.host, _("pid"), str(worker.pid))
 
 
 @admin.display(description=gettext_lazy("last seen"))
@@ -85,28 +120,29 @@ def drain_workers(worker_admin: Any, request: HttpRequest, queryset: QuerySet[An
     return None
 
 
-@admin.display(description=gettext_lazy("current jobs"))
-def current_jobs(worker: Any) -> str:
-    """List the worker's running jobs, oldest first, using the partial index on running jobs."""
-    if not display.current_user_can_view("job"):
-        return display.EMPTY_VALUE
-    jobs = Job.objects.using(get_queue_database()).running().alias(last_worker=LastArrayItem(F("worker_ids")))
-    rows = list(
-        jobs.filter(last_worker=worker.pk).order_by("pk").values_list("pk", "task")[: MAX_LISTED_JOBS + 1]
-    )
-    lines = [
-        (display.render_link(display.admin_url("job_change", job_id), str(job_id)), task)
-        for job_id, task in rows[:MAX_LISTED_JOBS]
-    ]
-    html = format_html_join("", '<li>{} <span class="pgqueue-path">{}</span></li>', lines)
-    if len(rows) > MAX_LISTED_JOBS:
-        more = display.render_link(display.admin_url("job_changelist", worker=worker.pk), _("All jobs"))
-        html = format_html("{}<li>{}</li>", html, more)
-    return format_html('<ul class="pgqueue-jobs">{}</ul>', html) if lines else display.EMPTY_VALUE
+def _describe_drain_request(worker: Any) -> str:
+    if worker.drain_requested_at is None:
+        return ""
+    return _("%(who)s requested a drain %(age)s ago.") % {
+        "who": worker.drain_requested_by or _("an unknown user"),
+        "age": format_duration(worker.clock - worker.drain_requested_at),
+    }
+
+
+DETAILS = [
+    claimed_job_counts,
+    memory_use,
+    pool_size,
+    served_queue_names,
+    host_and_pid,
+    package_version,
+    uptime,
+    *display.build_timestamp_fields(Worker, "started_at", "seen_at", "drain_requested_at"),
+]
 
 
 @admin.register(Worker)
-class WorkerAdmin(ReadOnlyAdmin):
+class WorkerAdmin(StatusPageAdmin):
     """Admin for viewing worker processes and asking them to shut down gracefully.
 
     Worker rows do not determine which worker owns a job, because each lease is stored on its job.
@@ -116,87 +152,60 @@ class WorkerAdmin(ReadOnlyAdmin):
     list_display = [
         "id",
         worker_status_badge,
-        last_seen,
-        "host",
-        "process_id",
+        memory_use,
+        claimed_job_counts,
+        pool_size,
         served_queue_names,
-        "slot_usage",
+        last_seen,
         uptime,
+        host_and_pid,
+        package_version,
     ]
     actions = [drain_workers]
     search_fields = ["id"]
     search_help_text = gettext_lazy("Search by worker ID or host.")
-    fieldsets = [
-        (
-            None,
-            {
-                "fields": [
-                    "id",
-                    worker_status_badge,
-                    last_seen,
-                    uptime,
-                    "host",
-                    "process_id",
-                    served_queue_names,
-                    "slot_usage",
-                    "draining",
-                ]
-            },
-        ),
-        (gettext_lazy("Jobs"), {"fields": [current_jobs]}),
-        (
-            gettext_lazy("Times"),
-            {
-                "fields": [
-                    *display.build_timestamp_fields(Worker, "started_at", "seen_at"),
-                    (display.build_timestamp_field(Worker, "drain_requested_at"), "drain_requested_by"),
-                ]
-            },
-        ),
-    ]
-
-    @admin.display(description=gettext_lazy("pid"))
-    def process_id(self, worker: Worker) -> str:
-        """Show the process ID without thousands separators."""
-        return str(worker.pid)
-
-    @admin.display(description=gettext_lazy("running jobs"))
-    def slot_usage(self, worker: Worker) -> str:
-        """Show how many jobs the worker is running out of its maximum, as a link to those jobs.
-
-        A dash is shown for a dead worker, because its last reported count is out of date.
-        """
-        if _get_worker_health(worker) == WorkerHealth.DEAD:
-            return display.EMPTY_VALUE
-        text = _("%(running)s of %(concurrency)s") % {
-            "running": worker.running,
-            "concurrency": worker.concurrency,
-        }
-        return display.render_link(
-            display.admin_url("job_changelist", worker=worker.pk), text, css_class="pgqueue-count"
-        )
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         """Return the workers, annotated with `unseen_for`, the time since each last reported its status."""
-        annotated: QuerySet[Any] = super().get_queryset(request).annotate(unseen_for=Now() - F("seen_at"))
+        annotated: QuerySet[Any] = super().get_queryset(request).annotate(unseen_for=UNSEEN_FOR)
         return annotated
 
     def has_drain_permission(self, request: HttpRequest) -> bool:
         """Return whether the user may drain workers, that is, ask them to shut down gracefully."""
         return bool(request.user.has_perm("django_pgqueue.drain_worker"))
 
-    def render_change_form(self, request: HttpRequest, context: Any, *args: Any, **kwargs: Any) -> Any:
-        """Render a worker's page with a "Drain" button, which requests a graceful shutdown.
+    def build_status_page(self, request: HttpRequest, obj: Any) -> StatusPage:
+        """Return the worker's state, recent jobs and details.
 
-        The button is hidden if the user lacks permission, or if a shutdown has already started or been
+        The "Drain" button is hidden if the user lacks permission, or if a shutdown has already started or been
         requested.
         """
-        worker = kwargs.get("obj")
-        drain_requested = worker is None or worker.draining or worker.drain_requested_at
-        if worker is not None and not drain_requested and self.has_drain_permission(request):
-            url = display.admin_url("worker_drain", worker.pk)
-            context["drain_url"] = self.with_preserved_filters(request, url)
-        return super().render_change_form(request, context, *args, **kwargs)
+        status, age = build_worker_status(obj), format_duration(obj.unseen_for)
+        if status.health == WorkerHealth.DEAD:
+            text = _("No heartbeat for %(age)s. Other workers reclaim its jobs when their leases expire.")
+        else:
+            text = _("%(jobs)s, as of its last heartbeat %(age)s ago.")
+        summary = [text % {"jobs": status.jobs_label, "age": age}, _describe_drain_request(obj)]
+        if status.is_memory_high:
+            summary.append(_("Its memory is high: %(memory)s.") % {"memory": status.memory_label})
+        can_drain = not (obj.draining or obj.drain_requested_at) and self.has_drain_permission(request)
+        drain_url = self.with_preserved_filters(request, display.admin_url("worker_drain", obj.pk))
+        return StatusPage(
+            title=_("Worker %(id)s") % {"id": obj.pk},
+            badge=worker_status_badge(obj),
+            summary=summary,
+            buttons=[(drain_url, _("Drain"))] if can_drain else [],
+            table=build_recent_jobs_table(
+                WORKER_JOBS,
+                obj.pk,
+                link=(
+                    display.admin_url("job_changelist", worker=obj.pk),
+                    _("All running and prefetched jobs"),
+                ),
+                max_running=MAX_LISTED_JOBS,
+            ),
+            details=render_details(obj, DETAILS),
+        )
 
     def get_urls(self) -> list[URLPattern]:
         """Add the URL for the "Drain" button."""

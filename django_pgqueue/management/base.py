@@ -20,6 +20,7 @@ from argparse import SUPPRESS, RawDescriptionHelpFormatter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime, timedelta
+from difflib import get_close_matches
 from getpass import getuser
 from typing import Any
 
@@ -146,6 +147,14 @@ def _collapse_whitespace(text: str) -> str:
 def usage_error(message: str) -> CommandError:
     """Return a CommandError with exit status 2, for invalid arguments or settings."""
     return CommandError(message, returncode=USAGE_EXIT_CODE)
+
+
+def suggest_close_matches(name: str, known_names: Collection[str]) -> str:
+    """Return a sentence such as " Did you mean 'emails'?", or an empty string if no known name resembles `name`."""
+    names = {known.casefold(): known for known in known_names if known != name}
+    with_prefix = [known for known in names if known.endswith(f":{name.casefold()}")]
+    matches = with_prefix[:3] or get_close_matches(name.casefold(), names)
+    return f" Did you mean {' or '.join(repr(names[match]) for match in matches)}?" if matches else ""
 
 
 def parse_integer(option: str, text: str | int, bound: OptionRange) -> int:

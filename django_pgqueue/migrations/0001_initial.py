@@ -208,6 +208,12 @@ class Migration(migrations.Migration):
                     ),
                 ),
                 ("running", models.IntegerField(db_default=0, default=0, verbose_name="running")),
+                ("prefetched", models.IntegerField(db_default=0, default=0, verbose_name="prefetched")),
+                ("pool", models.TextField(blank=True, db_default="", default="", verbose_name="pool")),
+                ("version", models.TextField(blank=True, db_default="", default="", verbose_name="version")),
+                ("memory_mb", models.IntegerField(blank=True, null=True, verbose_name="memory")),
+                ("child_memory_mb", models.IntegerField(blank=True, null=True, verbose_name="largest child")),
+                ("max_memory_mb", models.IntegerField(blank=True, null=True, verbose_name="memory limit")),
                 ("draining", models.BooleanField(db_default=False, default=False, verbose_name="draining")),
                 (
                     "drain_requested_at",

@@ -14,6 +14,13 @@ class Worker(models.Model):
     """A record of a worker process, used for monitoring and for asking the worker to shut down.
 
     Job ownership and crash recovery never depend on this table.
+
+    Attributes:
+        running: The jobs that occupy a slot.
+        prefetched: The claimed jobs that wait for a slot.
+        memory_mb: The resident memory of the worker and the children of its process pool.
+        child_memory_mb: The resident memory of the largest child, or None if the worker has no children.
+        max_memory_mb: The worker's `--max-memory`, which a process pool applies to each child.
     """
 
     id = models.CharField(_("id"), max_length=200, primary_key=True)
@@ -25,6 +32,12 @@ class Worker(models.Model):
     started_at = models.DateTimeField(_("started at"), db_default=Now())
     seen_at = models.DateTimeField(_("last seen at"), db_default=Now())
     running = models.IntegerField(_("running"), default=0, db_default=0)
+    prefetched = models.IntegerField(_("prefetched"), default=0, db_default=0)
+    pool = models.TextField(_("pool"), blank=True, default="", db_default="")
+    version = models.TextField(_("version"), blank=True, default="", db_default="")
+    memory_mb = models.IntegerField(_("memory"), null=True, blank=True)
+    child_memory_mb = models.IntegerField(_("largest child"), null=True, blank=True)
+    max_memory_mb = models.IntegerField(_("memory limit"), null=True, blank=True)
     draining = models.BooleanField(_("draining"), default=False, db_default=False)
     # The worker checks for a drain request each time it updates this row.
     drain_requested_at = models.DateTimeField(_("drain requested at"), null=True, blank=True)

@@ -329,7 +329,7 @@ def _describe_blocking_limit(job: Any, using: str) -> Iterator[JobHistoryMessage
         yield _build_history_message(
             _("blocked: waiting for a worker to check the limit {limit}"), limit=limit.key
         )
-    elif limit.concurrency is not None and limit.active >= limit.concurrency:
+    elif limit.is_full:
         active = (
             str(limit.active)
             if limit.active <= MAX_COUNTED_PER_LIMIT

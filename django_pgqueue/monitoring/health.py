@@ -75,7 +75,10 @@ def classify_queue_health(
             "time": format_duration(due_age)
         }
     if due or queue.running:
-        return QueueHealth.BUSY, _("%(due)s due, %(running)s running") % {
+        text = _("%(due)s due, %(running)s running")
+        if queue.running and any(worker.prefetched for worker in workers if worker.serves(queue.name)):
+            text = _("%(due)s due, %(running)s running or prefetched")
+        return QueueHealth.BUSY, text % {
             "due": format_job_count([queue], "ready", "overdue"),
             "running": format_job_count([queue], "running"),
         }
@@ -90,7 +93,8 @@ def _can_queue_start_job(queue: QueueStatus, workers: Sequence[WorkerStatus]) ->
     """Return whether the queue is below its concurrency limit and a worker can take its jobs."""
     if queue.concurrency is not None and queue.running >= queue.concurrency:
         return False
-    return any(worker.running < worker.concurrency for worker in workers if worker.serves(queue.name))
+    serving = [worker for worker in workers if worker.serves(queue.name)]
+    return any(worker.running + worker.prefetched < worker.concurrency for worker in serving)
 
 
 def _time_since_last_claim(queue: QueueStatus, recent_stats: RecentQueueStats) -> timedelta:
@@ -395,21 +399,11 @@ def find_hung_job_problems(
     """Yield a warning for each concurrency limit that hung jobs use up, and for each other hung job."""
     hint = _("if the job is hung, cancel it and set a timeout; if it is only slow, make it report progress")
     for limit in stalled_limits:
-        text = ngettext(
-            "Job %(job)s has occupied the limit %(key)s for %(time)s, blocking %(count)s job",
-            "Job %(job)s has occupied the limit %(key)s for %(time)s, blocking %(count)s jobs",
-            limit.blocked,
-        ) % {
-            "job": limit.longest_running.job_id,
-            "key": limit.key,
-            "time": format_duration(limit.longest_running.age),
-            "count": format_capped_count(limit.blocked, MAX_COUNTED_BLOCKED_JOBS),
-        }
         yield Problem(
             severity=Severity.WARNING,
             kind=STALLED_LIMIT,
             subject=limit.key,
-            text=text,
+            text=describe_stalled_limit(limit),
             hint=hint,
             job_id=limit.longest_running.job_id,
         )
@@ -425,6 +419,20 @@ def find_hung_job_problems(
                 hint=hint,
                 job_id=job.job_id,
             )
+
+
+def describe_stalled_limit(limit: StalledConcurrencyLimit) -> str:
+    """Return a translated sentence that names the job that has occupied the limit for the longest time."""
+    return ngettext(
+        "Job %(job)s has occupied the limit %(key)s for %(time)s, blocking %(count)s job",
+        "Job %(job)s has occupied the limit %(key)s for %(time)s, blocking %(count)s jobs",
+        limit.blocked,
+    ) % {
+        "job": limit.longest_running.job_id,
+        "key": limit.key,
+        "time": format_duration(limit.longest_running.age),
+        "count": format_capped_count(limit.blocked, MAX_COUNTED_BLOCKED_JOBS),
+    }
 
 
 def warn_about_unchecked_queues(checked_count: int) -> Iterator[Problem]:

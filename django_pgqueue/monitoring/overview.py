@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from itertools import chain
 from typing import Any
@@ -106,19 +106,14 @@ def overview(
                 print(problem.severity, problem.text, problem.hint)
     """
     using, thresholds = get_queue_database(using), thresholds or conf.get_health_thresholds()
-    hour, five_minutes = fetch_recent_stats(HOUR, using=using), fetch_recent_stats(FIVE_MINUTES, using=using)
-    schedules = stalls.fetch_due_or_failing_schedules(
-        schedules_enabled=conf.are_schedules_enabled(), using=using
-    )
-    failed_counts = count_failed_jobs(
-        extra_job_ids=[schedule.failed_job_id for schedule in schedules if schedule.failed_job_id],
-        using=using,
-    )
-    statuses = _fetch_queue_statuses_by_name(names, recently_used={*hour, *failed_counts} - {""}, using=using)
-    wildcard_status = statuses.pop(ALL_QUEUES, None)
-    more_queues = len(statuses) > MAX_LISTED_QUEUES
-    at = _fetch_database_time(using)
+    schedules = _fetch_schedules(using)
     worker_statuses = fetch_workers(using=using)
+    queues_by_name = fetch_queue_overviews(
+        names, thresholds=thresholds, workers=worker_statuses, schedules=schedules, using=using
+    )
+    queues_by_name.pop(ALL_QUEUES, None)
+    more_queues = len(queues_by_name) > MAX_LISTED_QUEUES
+    at = fetch_database_time(using)
     longest_running = stalls.fetch_longest_running_jobs(using=using)
     oldest_blocked = stalls.fetch_oldest_blocked_jobs(using=using)
     stalled_limits = [
@@ -129,38 +124,19 @@ def overview(
     hung_jobs = [
         job
         for job in stalls.fetch_hung_jobs(thresholds.long_running_after, using=using)
-        if job.queue in statuses
+        if job.queue in queues_by_name
     ]
     queues = []
-    for name, status in sorted(statuses.items())[:MAX_LISTED_QUEUES]:
+    for name, queue in sorted(queues_by_name.items())[:MAX_LISTED_QUEUES]:
         stalled_jobs = [
             limit.oldest_blocked for limit in stalled_limits if limit.oldest_blocked.queue == name
         ]
-        hour_stats = hour.get(status.name, RecentQueueStats(period=HOUR))
-        queue_health, reason = classify_queue_health(
-            status,
-            recent_stats=hour_stats,
-            workers=worker_statuses,
-            thresholds=thresholds,
-            wildcard_status=wildcard_status,
-        )
-        queues.append(
-            QueueOverview(
-                status=status,
-                five_minutes=five_minutes.get(status.name, RecentQueueStats(period=FIVE_MINUTES)),
-                hour=hour_stats,
-                served_by=tuple(worker.id for worker in worker_statuses if worker.serves(status.name)),
-                health=queue_health,
-                reason=reason,
-                failed=failed_counts.get(name, 0),
-                longest_running=longest_running.get(name),
-                oldest_blocked=_get_oldest_job([oldest_blocked.get(name), *stalled_jobs]),
-            )
-        )
+        oldest = _get_oldest_job([oldest_blocked.get(name), *stalled_jobs])
+        queues.append(replace(queue, longest_running=longest_running.get(name), oldest_blocked=oldest))
     failures, scanned_failures = fetch_failure_groups(HOUR, using=using)
     snapshot = _fetch_oldest_snapshot(using)
     has_orphaned_jobs = any(
-        status.expired for status in statuses.values()
+        queue.status.expired for queue in queues_by_name.values()
     ) or is_any_job_owned_by_dead_worker(worker_statuses, using=using)
     problems = chain(
         health.find_queue_problems(queues, worker_statuses, thresholds, using=using),
@@ -195,6 +171,61 @@ def overview(
     )
 
 
+def fetch_queue_overviews(
+    names: Sequence[str] | None = None,
+    *,
+    thresholds: Thresholds | None = None,
+    workers: Sequence[WorkerStatus] | None = None,
+    schedules: Sequence[ScheduleHealth] | None = None,
+    using: str,
+) -> dict[str, QueueOverview]:
+    """Return the counts, statistics and health of queues by name, without their oldest jobs.
+
+    Every page and command gets a queue's health from this function. `names` defaults to all queues that are in use.
+    The entry "*" records a pause of all queues. Pass `workers` and `schedules` if they are already loaded.
+    """
+    thresholds = thresholds or conf.get_health_thresholds()
+    workers = fetch_workers(using=using) if workers is None else workers
+    schedules = _fetch_schedules(using) if schedules is None else schedules
+    hour, five_minutes = fetch_recent_stats(HOUR, using=using), fetch_recent_stats(FIVE_MINUTES, using=using)
+    failed_counts = count_failed_jobs(
+        extra_job_ids=[schedule.failed_job_id for schedule in schedules if schedule.failed_job_id],
+        using=using,
+    )
+    statuses = _fetch_queue_statuses_by_name(names, recently_used={*hour, *failed_counts} - {""}, using=using)
+    queues = {}
+    for name, status in statuses.items():
+        hour_stats = hour.get(name, RecentQueueStats(period=HOUR))
+        queue_health, reason = classify_queue_health(
+            status,
+            recent_stats=hour_stats,
+            workers=workers,
+            thresholds=thresholds,
+            wildcard_status=statuses.get(ALL_QUEUES),
+        )
+        queues[name] = QueueOverview(
+            status=status,
+            five_minutes=five_minutes.get(name, RecentQueueStats(period=FIVE_MINUTES)),
+            hour=hour_stats,
+            served_by=tuple(worker.id for worker in workers if worker.serves(name)),
+            health=queue_health,
+            reason=reason,
+            failed=failed_counts.get(name, 0),
+        )
+    return queues
+
+
+def is_queue_in_use(queue: QueueOverview) -> bool:
+    """Return whether a queue is in TASKS, or has settings, jobs or statistics. If not, its name may be a typo."""
+    has_settings = queue.status.paused_at or queue.status.concurrency
+    has_statistics = queue.hour != RecentQueueStats(period=HOUR)
+    return bool(queue.status.is_known or has_settings or queue.failed or has_statistics)
+
+
+def _fetch_schedules(using: str) -> list[ScheduleHealth]:
+    return stalls.fetch_due_or_failing_schedules(schedules_enabled=conf.are_schedules_enabled(), using=using)
+
+
 def _fetch_queue_statuses_by_name(
     names: Sequence[str] | None, *, recently_used: set[str], using: str
 ) -> dict[str, QueueStatus]:
@@ -204,7 +235,10 @@ def _fetch_queue_statuses_by_name(
     """
     limit = MAX_LISTED_QUEUES + 2  # One row may be "*", and another shows whether there are more queues.
     statuses = fetch_queue_statuses(
-        None if names is None else [*names, ALL_QUEUES], extra_names=recently_used, limit=limit, using=using
+        None if names is None else [*names, ALL_QUEUES],
+        extra_names={*recently_used, ALL_QUEUES},
+        limit=limit,
+        using=using,
     )
     return {status.name: status for status in statuses}
 
@@ -254,7 +288,8 @@ def _fetch_recently_reclaimed_jobs(using: str) -> Iterator[ReclaimedJob]:
             yield ReclaimedJob(**dict(zip(ReclaimedJob.__dataclass_fields__, row, strict=True)))
 
 
-def _fetch_database_time(using: str) -> Any:
+def fetch_database_time(using: str) -> Any:
+    """Return the current time on the database's clock."""
     with connections[using].cursor() as cursor:
         cursor.execute(f"SELECT statement_timestamp() {OWN_STATEMENT}")
         return cursor.fetchone()[0]

@@ -203,7 +203,11 @@ def _build_schedule_gauges(overview: Overview) -> Iterator[Metric]:
 
 
 def _build_queue_status_gauges(queues: Sequence[QueueOverview]) -> Iterator[Metric]:
-    jobs = GaugeMetricFamily("pgqueue_jobs", "Unfinished jobs.", labels=("queue", "state"))
+    jobs = GaugeMetricFamily(
+        "pgqueue_jobs",
+        "Unfinished jobs. The running state includes prefetched jobs.",
+        labels=("queue", "state"),
+    )
     failed = GaugeMetricFamily(
         "pgqueue_failed_jobs",
         "Permanently failed jobs, up to the latest 2,000 across all queues.",

@@ -8,9 +8,10 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from django.db import connections
-from django.db.models import TextChoices
+from django.db.models import F, TextChoices
+from django.db.models.functions import Now
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy
+from django.utils.translation import gettext_lazy, ngettext
 
 from .. import conf
 from ..constants import ALL_QUEUES, MAX_ID, FailureKind
@@ -18,6 +19,7 @@ from ..db.connections import atomic_without_jit
 from ..db.routing import get_queue_database
 from ..db.sql import fetch_all
 from ..jobs.claim import READY_QUEUES
+from ..models import Worker
 from ..policies.limits import ACTIVE_JOB_KEY, BLOCKED_JOB_KEY, EFFECTIVE_LIMITS
 from ..policies.queues import IS_PAUSED
 
@@ -28,6 +30,8 @@ MAX_LISTED_QUEUES = 500
 
 MAX_LISTED_WORKERS = 500
 MAX_SCANNED_RUNNING_JOBS = 2_000
+# A worker's memory is high from this percentage of its --max-memory.
+HIGH_MEMORY_PERCENT = 80
 
 # The number of recent rows (such as failures) to read, and the number of failure groups to return.
 MAX_SCANNED_ROWS = 2_000
@@ -257,11 +261,17 @@ class WorkerStatus:
         queues: The queues that the worker serves. `*` means all queues except those in `excluded`.
         excluded: The queues that the worker skips.
         concurrency: The number of jobs that the worker can run at the same time.
-        running: The number of running jobs.
+        running: The number of jobs that occupy a slot.
         started_at: When the worker started.
         seen_at: When the worker last reported its status.
         health: `alive`, `draining` or `dead`.
         drain_requested_at: When a graceful shutdown was requested, or None.
+        prefetched: The number of claimed jobs that wait for a slot.
+        pool: `threads` or `processes`.
+        version: The version of this package that the worker runs.
+        memory_mb: The resident memory of the worker and the children of its process pool.
+        child_memory_mb: The resident memory of the largest child, or None if the worker has no children.
+        max_memory_mb: The worker's `--max-memory`, or None. A process pool applies it to each child.
     """
 
     id: str
@@ -275,6 +285,12 @@ class WorkerStatus:
     seen_at: datetime
     health: WorkerHealth
     drain_requested_at: datetime | None = None
+    prefetched: int = 0
+    pool: str = ""
+    version: str = ""
+    memory_mb: int | None = None
+    child_memory_mb: int | None = None
+    max_memory_mb: int | None = None
 
     @property
     def is_drain_pending(self) -> bool:
@@ -285,6 +301,50 @@ class WorkerStatus:
     def queues_label(self) -> str:
         """A translated description of the queues that the worker serves, such as "all queues except media"."""
         return describe_served_queues(self.queues, self.excluded)
+
+    @property
+    def state_label(self) -> str:
+        """The translated `health`, or "drain requested" until a live worker has received that request."""
+        is_pending = self.is_drain_pending and self.health == WorkerHealth.ALIVE
+        return _("drain requested") if is_pending else str(self.health.label)
+
+    @property
+    def jobs_label(self) -> str:
+        """A translated text such as "8 running, 6 prefetched". Empty if the worker is dead."""
+        is_dead = self.health == WorkerHealth.DEAD
+        return "" if is_dead else describe_claimed_jobs(self.running, self.prefetched)
+
+    @property
+    def pool_label(self) -> str:
+        """A translated description of the pool's kind and size, such as "8 threads"."""
+        if self.pool == "processes":
+            text = ngettext("%(count)s process", "%(count)s processes", self.concurrency)
+        else:
+            text = ngettext("%(count)s thread", "%(count)s threads", self.concurrency)
+        return text % {"count": self.concurrency}
+
+    @property
+    def memory_percent(self) -> int | None:
+        """The percentage of `max_memory_mb` that the worker, or its largest child, uses. None without a limit."""
+        used = self.child_memory_mb if self.pool == "processes" else self.memory_mb
+        return 100 * used // self.max_memory_mb if used is not None and self.max_memory_mb else None
+
+    @property
+    def is_memory_high(self) -> bool:
+        """Whether `memory_percent` is at least 80."""
+        return (self.memory_percent or 0) >= HIGH_MEMORY_PERCENT
+
+    @property
+    def memory_label(self) -> str:
+        """A translated text such as "412 of 500 MB" or "900 MB, largest child 412 of 500 MB"."""
+        if self.memory_mb is None:
+            return ""
+        total = _("%(used)s MB") % {"used": self.memory_mb}
+        limited = _("%(used)s MB") if self.memory_percent is None else _("%(used)s of %(limit)s MB")
+        if self.child_memory_mb is None:
+            return limited % {"used": self.memory_mb, "limit": self.max_memory_mb}
+        child = limited % {"used": self.child_memory_mb, "limit": self.max_memory_mb}
+        return _("%(total)s, largest child %(child)s") % {"total": total, "child": child}
 
     def serves(self, queue: str) -> bool:
         """Check whether this worker claims jobs from a queue.
@@ -297,6 +357,26 @@ class WorkerStatus:
         """
         is_selected = queue in self.queues or ALL_QUEUES in self.queues or not self.queues
         return is_selected and queue not in self.excluded and self.health == WorkerHealth.ALIVE
+
+
+def describe_claimed_jobs(running: int | str, prefetched: int) -> str:
+    """Return a translated text such as "8 running, 6 prefetched", or "8 running" if no job is prefetched."""
+    text = _("%(running)s running, %(prefetched)s prefetched") if prefetched else _("%(running)s running")
+    return text % {"running": running, "prefetched": prefetched}
+
+
+def split_running_count(statuses: Sequence[QueueStatus], workers: Iterable[WorkerStatus]) -> tuple[str, int]:
+    """Split the jobs in the running state into a formatted count of started jobs and the number of prefetched jobs.
+
+    A job's row does not show whether the job has started. The second number therefore comes from the workers' last
+    heartbeats, which do not distinguish queues, so it is exact only if `statuses` covers all queues.
+    """
+    claimed = sum(status.running for status in statuses)
+    prefetched = min(claimed, sum(each.prefetched for each in workers if each.health != WorkerHealth.DEAD))
+    if not prefetched:
+        return format_job_count(statuses, "running"), 0
+    is_capped = any("running" in status.capped_counts for status in statuses)
+    return f"{claimed - prefetched}{'+' * is_capped}", prefetched
 
 
 def describe_served_queues(queues: Sequence[str], excluded: Sequence[str]) -> str:
@@ -327,12 +407,8 @@ def get_dead_worker_timeout() -> timedelta:
     return max(options.lease for options in (conf.Options(), *conf.iter_valid_backend_options()))
 
 
-# Select the self-reported status of all workers, or of one, most recently seen first. The table is small.
-WORKERS = """
-    SELECT id, host, pid, queues, excluded, concurrency, running, draining, started_at, seen_at,
-           drain_requested_at, statement_timestamp() - seen_at
-    FROM django_pgqueue_worker WHERE %(id)s::text IS NULL OR id = %(id)s ORDER BY seen_at DESC, id LIMIT %(most)s
-"""
+# An annotation for Worker querysets, which `build_worker_status()` needs.
+UNSEEN_FOR = Now() - F("seen_at")
 
 
 def fetch_workers(worker_id: str | None = None, *, using: str) -> list[WorkerStatus]:
@@ -340,38 +416,18 @@ def fetch_workers(worker_id: str | None = None, *, using: str) -> list[WorkerSta
 
     Pass `worker_id` to select one worker. At most MAX_LISTED_WORKERS are returned.
     """
-    with connections[using].cursor() as cursor:
-        cursor.execute(WORKERS, {"most": MAX_LISTED_WORKERS, "id": worker_id})
-        rows = cursor.fetchall()
-    return [
-        WorkerStatus(
-            id=name,
-            host=host,
-            pid=pid,
-            queues=tuple(queues or ()),
-            excluded=tuple(excluded or ()),
-            concurrency=slots,
-            running=running,
-            started_at=started_at,
-            seen_at=seen_at,
-            health=classify_worker_health(unseen_for=age, draining=draining),
-            drain_requested_at=drain_requested_at,
-        )
-        for (
-            name,
-            host,
-            pid,
-            queues,
-            excluded,
-            slots,
-            running,
-            draining,
-            started_at,
-            seen_at,
-            drain_requested_at,
-            age,
-        ) in rows
-    ]
+    workers = Worker.objects.using(using).annotate(unseen_for=UNSEEN_FOR).order_by("-seen_at", "pk")
+    if worker_id is not None:
+        workers = workers.filter(pk=worker_id)
+    return [build_worker_status(worker) for worker in workers[:MAX_LISTED_WORKERS]]
+
+
+def build_worker_status(worker: Any) -> WorkerStatus:
+    """Return the status of a `Worker` that is annotated with `unseen_for`."""
+    values = {name: getattr(worker, name) for name in WorkerStatus.__dataclass_fields__ if name != "health"}
+    values |= {"queues": tuple(worker.queues or ()), "excluded": tuple(worker.excluded or ())}
+    health = classify_worker_health(unseen_for=worker.unseen_for, draining=worker.draining)
+    return WorkerStatus(**values, health=health)
 
 
 # Check whether any of the workers still owns a job. Only the running jobs with the lowest IDs are read.
@@ -542,6 +598,11 @@ class LimitStatus:
     def is_known(self) -> bool:
         """Whether a concurrency or rate limit has been stored for this key."""
         return self.concurrency is not None or self.rate is not None
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the active jobs have reached the concurrency limit."""
+        return self.concurrency is not None and self.active >= self.concurrency
 
     @property
     def rule(self) -> str:

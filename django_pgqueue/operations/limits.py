@@ -45,7 +45,7 @@ def set_limit(
     Example:
         `operations.set_limit("shop.tasks.send:tenant-42", concurrency=2)`
     """
-    _validate_limit_key(key)
+    validate_limit_key(key)
     if concurrency is None and rate is None:
         raise ValueError(
             "Specify concurrency, rate, or both. To remove a limit's overrides, use clear_limit(key)."
@@ -103,7 +103,8 @@ def save_limit_overrides(key: str, changes: dict[str, Any], *, by: str, using: s
     notify_workers_after_commit(State.BLOCKED, using=using, key=key)
 
 
-def _validate_limit_key(key: object) -> None:
+def validate_limit_key(key: object) -> None:
+    """Raise `TypeError` or `ValueError` unless `key` is a valid limit key."""
     if not isinstance(key, str) or not key:
         raise TypeError(f"The limit key must be a non-empty string, got {key!r:.100}.")
     if len(key) > MAX_LIMIT_KEY or sanitize_text(key, MAX_LIMIT_KEY) != key:

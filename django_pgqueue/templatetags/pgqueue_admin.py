@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from typing import Any
 
+import django
 from django import template
 from django.http import HttpRequest
+from django.utils.html import format_html
 
 from ..formatting import format_duration
 
@@ -32,6 +34,20 @@ def render_job_history_message(message: Any) -> str:
     return display.render_job_history_message(message)
 
 
+@register.simple_tag(takes_context=True)
+def nonce_attribute(context: template.Context) -> str:
+    """Render the `nonce` attribute for a Content Security Policy, if the project's context processor provides one."""
+    nonce = context.get("csp_nonce")  # Django's lazy nonce is false until it is first used.
+    return "" if nonce is None else format_html('nonce="{}"', nonce)
+
+
+@register.simple_tag(takes_context=True)
+def media_with_nonce(context: template.Context, media: Any) -> Any:
+    """Render a `Media` object with the nonce. Before Django 6.1, neither `Media` nor the admin supports nonces."""
+    nonce = context.get("csp_nonce")
+    return media if nonce is None or django.VERSION < (6, 1) else media.render(attrs={"nonce": nonce})
+
+
 @register.simple_tag
 def queue_dashboard(request: HttpRequest) -> dict[str, Any]:
     """Return the data for the admin's queue dashboard, limited to what the user may view."""
@@ -50,7 +66,12 @@ def queue_navigation(context: template.RequestContext) -> dict[str, Any]:
         return {}
     database = select_page_database(context.request)
     links = build_navigation_links(context.get("available_apps") or (), context.request.path, database)
-    return {"links": links, "database": database, "database_links": build_database_links(links, database)}
+    return {
+        "links": links,
+        "database": database,
+        "database_links": build_database_links(links, database),
+        "csp_nonce": context.get("csp_nonce"),
+    }
 
 
 @register.filter

@@ -49,10 +49,13 @@ MIN_CONNECT_TIMEOUT_SECONDS = 2  # The minimum that the driver supports.
 # them that serve the same queues, by scanning the small table without locks.
 UPSERT_WORKER_SQL = """
     WITH own AS (
-        INSERT INTO django_pgqueue_worker (id, host, pid, queues, excluded, concurrency, running, draining)
-        VALUES (%(id)s, %(host)s, %(pid)s, %(queues)s, %(excluded)s, %(concurrency)s, %(running)s, %(draining)s)
+        INSERT INTO django_pgqueue_worker (id, host, pid, queues, excluded, concurrency, pool, version, max_memory_mb,
+                                           running, prefetched, memory_mb, child_memory_mb, draining)
+        VALUES (%(id)s, %(host)s, %(pid)s, %(queues)s, %(excluded)s, %(concurrency)s, %(pool)s, %(version)s,
+                %(max_memory_mb)s, %(running)s, %(prefetched)s, %(memory_mb)s, %(child_memory_mb)s, %(draining)s)
         ON CONFLICT (id) DO UPDATE
-        SET seen_at = statement_timestamp(), running = EXCLUDED.running, draining = EXCLUDED.draining
+        SET seen_at = statement_timestamp(), running = EXCLUDED.running, prefetched = EXCLUDED.prefetched,
+            memory_mb = EXCLUDED.memory_mb, child_memory_mb = EXCLUDED.child_memory_mb, draining = EXCLUDED.draining
         RETURNING id, queues, excluded, CASE WHEN drain_requested_at IS NOT NULL THEN drain_requested_by END AS actor
     )
     SELECT own.actor, others.workers, others.peers FROM own CROSS JOIN LATERAL (
@@ -146,11 +149,10 @@ class Heartbeat:
         self._renew_leases(jobs)
         self._save_job_progress(jobs)
         self._save_rejected_renewals()
+        params = {**self._get_worker_row(), "lease_seconds": self._lease_seconds}
         try:
             with atomic_with_short_lock_timeout(self._using), connections[self._using].cursor() as cursor:
-                cursor.execute(
-                    UPSERT_WORKER_SQL, {**self._get_worker_row(), "lease_seconds": self._lease_seconds}
-                )
+                cursor.execute(UPSERT_WORKER_SQL, params)
                 drain_actor, other_workers, peers = cursor.fetchone() or (None, 0, 0)
         except DatabaseError as error:
             if is_transient_error(error) and not is_lock_timeout(error):

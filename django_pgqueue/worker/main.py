@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 import os
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -20,10 +21,10 @@ from typing import Any
 
 from django.db import connections
 
-from .. import models
+from .. import __version__, models
 from ..db.routing import SELECTED_DATABASE
 from ..db.sessions import configure_worker_connections
-from ..jobs.claimed_job import ClaimedJob
+from ..jobs.claimed_job import ClaimedJob, Phase
 from ..log import get_console_log_levels, log_extra, logger
 from ..signals import SIGNAL_DISPATCHER, send_signal, worker_started, worker_stopped, worker_stopping
 from ..tasks.registry import get_imported_project_modules
@@ -226,7 +227,7 @@ class Worker:
                 modules=tuple(get_imported_project_modules()),
                 log_levels=get_console_log_levels(),
                 retry_tracebacks=settings.retry_tracebacks,
-                reports_memory=settings.max_memory is not None,
+                reports_memory=settings.max_memory is not None or sys.platform != "linux",
             ),
             backend=settings.options,
             on_unknown=self._unknown_tasks.record,
@@ -398,6 +399,10 @@ class Worker:
             self._loop_service.wakeup.set()  # The loop enforces the timeout.
 
     def _get_worker_row(self) -> dict[str, Any]:
+        # The registry also holds the jobs that have ended, until their outcomes are saved.
+        phases = [job.phase for job in self._registry.get_jobs()]
+        running = sum(phase not in (Phase.WAITING, Phase.ENDED) for phase in phases)
+        child_memory = self._pool.measure_child_memory_mb()
         return {
             "id": self.settings.id,
             "host": socket.gethostname(),
@@ -405,7 +410,14 @@ class Worker:
             "queues": list(self.settings.queues) if self.settings.queues is not None else ["*"],
             "excluded": sorted(self.settings.excluded),
             "concurrency": self.settings.concurrency,
-            "running": len(self._registry),
+            "pool": self.settings.pool.value,
+            "version": __version__,
+            # If a slot moves to its next job while the phases are read, both of its jobs are counted.
+            "running": min(running, self.settings.concurrency),
+            "prefetched": phases.count(Phase.WAITING),
+            "memory_mb": get_process_memory_mb() + sum(child_memory),
+            "child_memory_mb": max(child_memory, default=None),
+            "max_memory_mb": self.settings.max_memory,
             "draining": self._stopping.is_set(),
         }
 

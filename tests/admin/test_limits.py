@@ -40,8 +40,10 @@ def get_job_page_text(client: Client, job: Job) -> str:
 
 def test_list_shows_effective_limit_and_job_counts(superuser_client: Client, blocked_job: Job) -> None:
     operations.set_limit(KEY, concurrency=3, by="anna")
+    LimitState.objects.update(tokens=5)
     page = get_page_text(superuser_client.get(LIMITS))
-    shown = "shop.tasks.send:tenant/42 &lt;b&gt; 2 3 concurrency 3, 100/m, burst 5 concurrency 2, 100/m, burst 5 anna"
+    rules = "concurrency 3, 100/m, burst 5 concurrency 2, 100/m, burst 5"
+    shown = f"shop.tasks.send:tenant/42 &lt;b&gt; busy 2 3 {rules} anna"
     assert re.search(re.escape(shown) + r" [\d.]+ m?s ago", page)
     assert KEY not in superuser_client.get(PAGE).content.decode()
     assert "0 limits" in get_page_text(superuser_client.get(f"{LIMITS}?q=tenant-43"))
@@ -89,7 +91,7 @@ def test_limit_page_links_to_blocked_jobs(
     (url,) = {
         part.split('"')[0]
         for part in superuser_client.get(PAGE).content.decode().split('href="')
-        if "limit_key=" in part
+        if "limit_key=" in part and "state=blocked" in part
     }
     listed = superuser_client.get(url.replace("&amp;", "&")).context["cl"].result_list
     assert {(job.state, job.limit_key) for job in listed} == {("blocked", KEY)}

@@ -7,6 +7,7 @@ from django.db import connection
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
 
+from django_pgqueue.models import LimitState, Queue, Worker
 from django_pgqueue.monitoring.stats import BUCKET_COUNT
 from tests.admin.helpers import capture_queries
 
@@ -138,6 +139,15 @@ def assert_pages_are_within_budget(superuser_client: Client) -> None:
         f"{FAILURES}?over=1h",
     ):
         cost[url] = count_buffers(capture_queries(superuser_client, url))
+    Worker.objects.create(id="box:1:a", host="box", pid=1, concurrency=4)
+    Worker.objects.create(id="idle", host="box", pid=2, concurrency=4)
+    LimitState.objects.create(key="unused", concurrency=1)
+    Queue.objects.create(name="unused", concurrency=1)
+    for page in ("worker/box_3A1_3Aa", "worker/idle", "limitstate/unused", "queue/queue-3", "queue/unused"):
+        queries = capture_queries(superuser_client, f"/admin/django_pgqueue/{page}/change/")
+        cost[page] = count_buffers(queries)
+        assert len(queries) <= 20, page
+        assert count_buffers([query for query in queries if "scanned AS" in query]) <= 500, page
     # A selective filter scans at most MAX_SCANNED_ROWS rows. An unfiltered list scans only the rows that it
     # lists.
     assert max(cost.values()) <= 20_000, cost

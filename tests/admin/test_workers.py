@@ -20,19 +20,19 @@ def test_worker_list_shows_alive_dead_or_draining_status(superuser_client: Clien
     Worker.objects.create(id="gone", host="h", pid=1, concurrency=4, seen_at=old, started_at=old)
     Worker.objects.create(id="leaving", host="h", pid=1, concurrency=4, draining=True, queues=["mail"])
     page = get_page_text(superuser_client.get(f"{BASE}worker/"))
-    assert re.search(r"fresh alive .*? h 12345 all queues 3 of 4", page)
-    assert re.search(r"gone dead 10 min \d+ s ago", page)
-    assert re.search(r"leaving draining .*? mail 0 of 4", page)
+    assert re.search(r"fresh alive - 3 running 4 threads all queues .*? h pid 12345", page)
+    assert re.search(r"gone dead - - 4 threads all queues 10 min \d+ s ago", page)
+    assert re.search(r"leaving draining - 0 running 4 threads mail", page)
 
 
 def test_dead_worker_shows_no_running_jobs(superuser_client: Client, db: None) -> None:
     old = timezone.now() - timedelta(hours=1)
     Worker.objects.create(id="gone", host="h", pid=1, concurrency=4, running=2, seen_at=old, started_at=old)
     for page in ("worker/gone/change/", "worker/", ""):
-        assert "2 of 4" not in get_page_text(superuser_client.get(BASE + page))
+        assert "2 running" not in get_page_text(superuser_client.get(BASE + page))
     Worker.objects.update(seen_at=timezone.now())
     for page in ("worker/gone/change/", "worker/", ""):
-        assert "2 of 4" in get_page_text(superuser_client.get(BASE + page))
+        assert "2 running" in get_page_text(superuser_client.get(BASE + page))
 
 
 def test_only_permitted_users_can_ask_workers_to_shut_down(
@@ -68,12 +68,15 @@ def test_worker_page_lists_its_running_jobs(
 ) -> None:
     Worker.objects.create(id="a:1", host="h", pid=1, concurrency=4, running=2)
     worker_jobs = [make_job("running", worker_ids=["b", "a:1"]), make_job("running", worker_ids=["a:1"])]
-    others = [make_job("running", worker_ids=["a:1", "b"]), make_job("done", worker_ids=["a:1"])]
+    others = [make_job("running", worker_ids=["a:1", "b"]), make_job("done", worker_ids=["b"])]
+    finished = make_job("done", worker_ids=["a:1"])
     page = superuser_client.get(f"{BASE}worker/a_3A1/change/").content.decode()
-    places = [page.index(f"/job/{job.pk}/change/") for job in worker_jobs]
+    places = [page.index(f"/job/{job.pk}/change/") for job in (*worker_jobs, finished)]
     assert places == sorted(places)
     assert all(f"/job/{job.pk}/" not in page for job in others)
-    found = re.search(r'href="([^"]+)">2 of 4</a>', superuser_client.get(f"{BASE}worker/").content.decode())
+    found = re.search(
+        r'href="([^"]+)">2 running</a>', superuser_client.get(f"{BASE}worker/").content.decode()
+    )
     assert found is not None
     assert [job.pk for job in superuser_client.get(found[1]).context["cl"].result_list] == [
         job.pk for job in worker_jobs

@@ -15,6 +15,7 @@ from tests.support import incident
 from tests.support.incident import Incident
 
 from .checker import PageChecker, open_browser
+from .policy import get_strict_policy_settings
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser
@@ -33,7 +34,7 @@ def browser() -> Iterator[Browser]:
 @pytest.fixture(scope="session")
 def strict_csp() -> Iterator[None]:
     """Enable a strict Content Security Policy. This must run before the live server loads its middleware."""
-    with override_settings(MIDDLEWARE=["tests.browser.policy.strict_policy", *settings.MIDDLEWARE]):
+    with override_settings(**get_strict_policy_settings()):
         yield
 
 

@@ -1,10 +1,32 @@
-"""Middleware that sets a strict Content Security Policy for the browser tests."""
+"""A strict Content Security Policy for the browser tests."""
 
 from collections.abc import Callable
+from copy import deepcopy
+from importlib import import_module
+from typing import Any
 
+import django
+from django.conf import settings
 from django.http import HttpRequest, HttpResponse
 
 POLICY = "default-src 'self'; script-src 'self'; style-src 'self'"
+
+
+def get_strict_policy_settings() -> dict[str, Any]:
+    """Return settings for the strictest policy under which Django's own admin works.
+
+    From Django 6.1, that policy allows only the scripts and stylesheets that have the response's nonce.
+    """
+    if django.VERSION < (6, 1):
+        return {"MIDDLEWARE": ["tests.browser.policy.strict_policy", *settings.MIDDLEWARE]}
+    nonce = import_module("django.utils.csp").CSP.NONCE
+    templates: Any = deepcopy(settings.TEMPLATES)
+    templates[0]["OPTIONS"]["context_processors"].append("django.template.context_processors.csp")
+    return {
+        "MIDDLEWARE": ["django.middleware.csp.ContentSecurityPolicyMiddleware", *settings.MIDDLEWARE],
+        "SECURE_CSP": {"default-src": ["'self'"], "script-src": [nonce], "style-src": [nonce]},
+        "TEMPLATES": templates,
+    }
 
 
 def strict_policy(

@@ -11,11 +11,12 @@ import pytest
 from django.contrib import admin
 from django.contrib.staticfiles import finders
 from django.test import Client
-from django.urls import path
+from django.urls import include, path
 
 from django_pgqueue.models import Dashboard, Job, Schedule, Worker
 from tests.support.incident import ALIVE, Incident
 
+from .checker import PageChecker
 from .pages import MODELS
 
 if TYPE_CHECKING:
@@ -123,3 +124,24 @@ def test_menu_entry_opens_dashboard_with_coloured_charts(sample_incident: Incide
         "bars => bars.map(bar => getComputedStyle(bar).fill)"
     )
     assert len(set(fills)) == 2 and "rgb(0, 0, 0)" not in fills
+
+
+def test_task_column_and_buttons_are_not_clipped_under_grappelli(
+    sample_incident: Incident, checker: PageChecker, settings: Any
+) -> None:
+    pytest.importorskip("grappelli")
+    settings.INSTALLED_APPS = ["grappelli", *settings.INSTALLED_APPS]
+    settings.ROOT_URLCONF = (path("grappelli/", include("grappelli.urls")), path("admin/", admin.site.urls))
+    finders.get_finder.cache_clear()
+    checker.page.context.new_cdp_session(checker.page).send("Page.setBypassCSP", {"enabled": True})
+    try:
+        checker.open("/admin/django_pgqueue/job/")
+        assert checker.page.locator(".pgqueue-job-task").first.evaluate("cell => cell.offsetWidth") > 300
+        for url in ("", f"worker/{ALIVE}/change/"):
+            checker.open(f"/admin/django_pgqueue/{url}")
+            button = checker.page.locator(".pgqueue-refresh, .pgqueue-buttons button")
+            assert button.evaluate(
+                "button => button.offsetWidth > 40 && button.scrollWidth <= button.offsetWidth"
+            )
+    finally:
+        finders.get_finder.cache_clear()

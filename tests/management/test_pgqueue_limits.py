@@ -36,7 +36,7 @@ def test_list_shows_limits_with_blocked_jobs_first() -> None:
 
 def test_limit_override_can_be_set_and_cleared() -> None:
     assert "concurrency 3, 80/h, burst 4" in run_command(
-        "set", "a", "--concurrency", "3", "--rate", "20/15m", "--burst", "4", "--by", "anna"
+        "set", "a", "--concurrency", "3", "--rate", "20/15m", "--burst", "4", "--by", "anna", "--force"
     )
     assert LimitState.objects.get().set_by == "anna"
     run_command("clear", "a")
@@ -44,13 +44,19 @@ def test_limit_override_can_be_set_and_cleared() -> None:
     assert LimitState.objects.get().set_by != ""
 
 
-def test_setting_limit_warns_if_no_job_uses_its_key(capsys) -> None:
+def test_setting_limit_requires_force_if_no_job_uses_its_key() -> None:
     """A key that mistakenly omits the task's path would limit no jobs."""
-    new_job(limit_key="used")
-    run_command("set", "used", "--concurrency", "3")
-    assert capsys.readouterr().err == ""
-    run_command("set", "tenant-42", "--concurrency", "3")
-    assert "with the task's path" in capsys.readouterr().err
+    new_job(state="blocked", limit_key="shop.tasks.send:tenant-42", limit_concurrency=1)
+    for key, hint in (
+        ("tenant-42", "Did you mean 'shop.tasks.send:tenant-42'"),
+        ("x", "with the task's path"),
+    ):
+        with pytest.raises(CommandError, match=f"{hint}.*--force") as excinfo:
+            run_command("set", key, "--concurrency", "3")
+        assert excinfo.value.returncode == 2 and not LimitState.objects.exists()
+    run_command("set", "shop.tasks.send:tenant-42", "--concurrency", "3")
+    run_command("set", "x", "--concurrency", "3", "--force")
+    assert LimitState.objects.count() == 2
 
 
 @pytest.mark.slow

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from io import StringIO
 
 import pytest
@@ -10,6 +11,7 @@ from django.core.management import call_command
 from django.core.management.base import CommandError
 
 from django_pgqueue import operations
+from django_pgqueue.models import Queue
 from tests.support.tools import new_job, new_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -25,11 +27,18 @@ def test_queue_can_be_paused_resumed_and_limited() -> None:
     new_jobs(2, queue="emails")
     new_job(queue="reports", state="scheduled")
     output = run_command("pause", "emails", "reports", "--until", "2h", "--by", "anna").splitlines()
-    assert [line.split()[:5] for line in output[1:]] == [
+    assert [line.split()[:5] for line in output[1:] if "paused" in line] == [
         ["2", "0", "0", "0", "emails"],
         ["0", "0", "1", "0", "reports"],
     ]
-    assert all("paused by anna since" in line and "until" in line for line in output[1:])
+    assert (
+        len(
+            re.findall(
+                r"paused: by anna, .*? ago, for another 1 h 59 min", " ".join(" ".join(output).split())
+            )
+        )
+        == 2
+    )
     assert "paused" not in run_command("resume", "reports")
     assert run_command("limit", "reports", "3").splitlines()[1].split() == [
         "0",
@@ -38,15 +47,39 @@ def test_queue_can_be_paused_resumed_and_limited() -> None:
         "0",
         "3",
         "reports",
+        "unserved",
     ]
     data = {item["name"]: item for item in json.loads(run_command("list", "--json"))}
     assert (data["emails"]["is_paused"], data["emails"]["ready"]) == (True, 2)
     assert (data["reports"]["is_paused"], data["reports"]["concurrency"]) == (False, 3)
-    assert run_command("limit", "reports", "none").splitlines()[1].split() == ["0", "0", "1", "0", "reports"]
+    assert run_command("limit", "reports", "none").splitlines()[1].split() == [
+        "0",
+        "0",
+        "1",
+        "0",
+        "reports",
+        "unserved",
+    ]
 
 
-def test_unknown_queue_and_global_pause_print_warnings() -> None:
-    assert "Queue 'emials' is not configured in TASKS and has no jobs." in run_command("pause", "emials")
+@pytest.mark.parametrize("args", ["pause emails emials", "resume emials", "limit emials 3"])
+def test_unknown_queue_requires_force(args: str) -> None:
+    new_job(queue="emails")
+    with pytest.raises(
+        CommandError, match=r"'emials' is not configured.*Did you mean 'emails'.*--force"
+    ) as excinfo:
+        run_command(*args.split())
+    assert excinfo.value.returncode == 2 and not Queue.objects.exists()
+    run_command(*args.split(), "--force")
+    assert Queue.objects.filter(name="emials").exists()
+
+
+def test_queue_that_was_paused_with_force_can_be_resumed_without_it() -> None:
+    run_command("pause", "future", "--force")
+    assert "paused" not in run_command("resume", "future")
+
+
+def test_resume_warns_about_global_pause() -> None:
     run_command("pause", "*")
     assert "Queue 'default' is still paused because all queues are paused." in run_command(
         "resume", "default"

@@ -94,7 +94,7 @@ def test_status_report_fits_terminal_width(
     assert worst.startswith("critical  Queue reports: unserved, no running worker serves")
     assert get_cells(text, "paused", "Queue", "letters:")[:2] == ["by", "anna,"]
     assert get_cells(text, "WORKERS") == ["1", "alive,", "1", "dead"]
-    assert get_cells(text, "alive-1")[:2] == ["alive", "0/4"]
+    assert ["alive-1", "alive", "0", "running"] in [line.split()[:4] for line in text.splitlines()]
     assert get_cells(text, "shop.tasks.send")[0] == "70"
     assert get_cells(text, "OLDEST", "SNAPSHOT")
     assert "RECLAIMED JOBS" in text and "gone-1: generation 1 was superseded by generation 2" in " ".join(

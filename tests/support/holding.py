@@ -73,6 +73,10 @@ def heartbeat_running(*claimed_jobs: ClaimedJob, beat_seconds: float = BEAT_SECO
             "excluded": [],
             "concurrency": 1,
             "running": len(claimed_jobs),
+            "prefetched": 0,
+            "pool": "threads",
+            "version": "1.0",
+            **dict.fromkeys(("memory_mb", "child_memory_mb", "max_memory_mb")),
             "draining": False,
         },
     )

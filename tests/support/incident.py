@@ -97,6 +97,9 @@ def _create_workers(at: datetime) -> None:
         Worker.objects.create(
             id=name, host=host, pid=int(pid), queues=queues, concurrency=4, running=running,
             started_at=at - minutes(700), seen_at=seen, draining=name == DRAINING,
+            prefetched=6 if name == ALIVE else 0, pool="processes" if name == FULL else "threads", version="0.1.0",
+            memory_mb=930 if name == FULL else 142, child_memory_mb=468 if name == FULL else None,
+            max_memory_mb=None if name == DRAINING else 500,
         )  # fmt: skip
 
 

@@ -186,6 +186,10 @@ def test_heartbeat_counts_live_workers_and_those_that_serve_the_same_queues() ->
         "excluded": [],
         "concurrency": 1,
         "running": 0,
+        "prefetched": 0,
+        "pool": "threads",
+        "version": "1.0",
+        **dict.fromkeys(("memory_mb", "child_memory_mb", "max_memory_mb")),
         "draining": False,
     }
     for worker_id, changes in {

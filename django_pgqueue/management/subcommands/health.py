@@ -22,8 +22,8 @@ from ...monitoring.health import (
     QueueHealth,
     Severity,
 )
-from ...monitoring.overview import Overview
-from ...monitoring.status import WorkerHealth, format_job_count
+from ...monitoring.overview import Overview, is_queue_in_use
+from ...monitoring.status import WorkerHealth, describe_claimed_jobs, format_job_count, split_running_count
 from ..base import (
     BasePgQueueCommand,
     format_count,
@@ -130,7 +130,9 @@ def _check_database_health(overview: Overview | str, names: list[str] | None) ->
         problem for problem in overview.problems if names is None or problem.kind in QUEUE_PROBLEM_KINDS
     ]
     return (
-        _summarize_problems(problems) if problems else (ExitCode.OK, _format_job_and_worker_counts(overview))
+        _summarize_problems(problems)
+        if problems
+        else (ExitCode.OK, _format_job_and_worker_counts(overview, names))
     )
 
 
@@ -146,7 +148,7 @@ def _find_unknown_queue(names: list[str], overviews: Iterable[Overview | str]) -
     for overview in overviews:
         if isinstance(overview, str):
             return None
-        unknown &= {queue.name for queue in overview.queues if not queue.status.is_known}
+        unknown &= {queue.name for queue in overview.queues if not is_queue_in_use(queue)}
     return min(unknown, default=None)
 
 
@@ -158,8 +160,13 @@ def _summarize_problems(problems: list[Problem]) -> tuple[ExitCode, str]:
     return ExitCode.CRITICAL if worst.severity == Severity.CRITICAL else ExitCode.WARNING, summary
 
 
-def _format_job_and_worker_counts(overview: Overview) -> str:
+def _format_job_and_worker_counts(overview: Overview, names: list[str] | None) -> str:
     statuses = [queue.status for queue in overview.queues]
-    due, running = format_job_count(statuses, "ready", "overdue"), format_job_count(statuses, "running")
+    due = format_job_count(statuses, "ready", "overdue")
+    started, prefetched = split_running_count(statuses, overview.workers)
+    if names and prefetched:  # Workers do not report the queues of their prefetched jobs.
+        running = f"{format_job_count(statuses, 'running')} running or prefetched"
+    else:
+        running = describe_claimed_jobs(started, prefetched)
     alive = sum(worker.health == WorkerHealth.ALIVE for worker in overview.workers)
-    return f"{due} jobs due, {running} running, {format_count(alive, 'worker')}"
+    return f"{due} jobs due, {running}, {format_count(alive, 'worker')}"

@@ -14,6 +14,7 @@ from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...models import LimitState
 from ...monitoring.status import MAX_COUNTED_PER_LIMIT, LimitStatus
+from ...operations.limits import validate_limit_key
 from ...policies.limits import get_limit_keys_with_blocked_jobs
 from ...tasks.limits import Rate
 from ..base import (
@@ -26,11 +27,14 @@ from ..base import (
     get_database_alias,
     get_system_user,
     parse_integer,
+    suggest_close_matches,
     usage_error,
 )
 from ..filters import parse_duration
 
 DEFAULT_LIST_LIMIT = 50
+# The number of keys that are compared with a key that may be mistyped.
+MAX_COMPARED_KEYS = 1_000
 
 
 class Command(BasePgQueueCommand):
@@ -64,6 +68,7 @@ class Command(BasePgQueueCommand):
             examples=["KEY --concurrency 5", "KEY --rate 100/m --burst 10"],
         )
         action.add_argument("key", metavar="KEY", help="The limit key, as shown by `list`.")
+        action.add_argument("--force", action="store_true", help="Accept a key that no job currently uses.")
         add_changed_by_option(action)
         add = action.add_argument_group("overrides").add_argument
         add(
@@ -97,18 +102,13 @@ class Command(BasePgQueueCommand):
                 return
             enable_autocommit(using)
             by = options["by"] or get_system_user()
-            is_known = LimitState.objects.using(using).filter(pk=options["key"]).exists()
             if options["action"] == "set":
                 _set_limit_override(options, by=by, using=using)
             elif not operations.clear_limit(options["key"], by=by, using=using):
-                raise CommandError(f"Limit {options['key']!r} has no overrides.", returncode=1)
+                hint = _suggest_keys_if_unknown(options["key"], using) or ""
+                raise CommandError(f"Limit {options['key']!r} has no overrides.{hint}", returncode=1)
             (status,) = operations.limit_status([options["key"]], using=using)
             self._print_table([status])
-            if not (is_known or status.active or status.blocked):
-                self.stderr.write(
-                    "No job has used this limit key yet. The key of a per-task limit starts"
-                    " with the task's path, for example shop.tasks.send_mail:tenant-42."
-                )
 
     def _list_limits(self, using: str, options: dict[str, Any]) -> None:
         max_keys = parse_integer("--limit", options["limit"], MAX_TASKS)
@@ -149,18 +149,29 @@ def _set_limit_override(options: dict[str, Any], *, by: str, using: str) -> None
     concurrency, rate = options["concurrency"], options["rate"]
     if concurrency is None and rate is None:
         raise usage_error("Specify --concurrency, --rate, or both.")
+    key = options["key"]
     try:
-        operations.set_limit(
-            options["key"],
-            concurrency=None
-            if concurrency is None
-            else parse_integer("--concurrency", concurrency, OptionRange(None, 0, LIMIT_CONCURRENCY.maximum)),
-            rate=None if rate is None else _parse_rate(rate, options["burst"]),
-            by=by,
-            using=using,
-        )
+        if concurrency is not None:
+            bound = OptionRange(None, 0, LIMIT_CONCURRENCY.maximum)
+            concurrency = parse_integer("--concurrency", concurrency, bound)
+        rate = None if rate is None else _parse_rate(rate, options["burst"])
+        validate_limit_key(key)
+        if not options["force"] and (hint := _suggest_keys_if_unknown(key, using)) is not None:
+            hint = hint or (
+                " The key of a per-task limit starts with the task's path, as in shop.tasks.send_mail:tenant-42."
+            )
+            raise usage_error(f"No job uses the limit {key!r}.{hint} To set it anyway, pass --force.")
+        operations.set_limit(key, concurrency=concurrency, rate=rate, by=by, using=using)
     except (TypeError, ValueError) as error:
         raise usage_error(str(error)) from None
+
+
+def _suggest_keys_if_unknown(key: str, using: str) -> str | None:
+    """Return None if the limit is stored or has jobs, and otherwise a sentence with similar keys, if there are any."""
+    (status,) = operations.limit_status([key], using=using)
+    if status.active or status.blocked or LimitState.objects.using(using).filter(pk=key).exists():
+        return None
+    return suggest_close_matches(key, _get_limit_keys_to_list(MAX_COMPARED_KEYS, using))
 
 
 def _parse_rate(text: str, burst: str | None) -> Rate:

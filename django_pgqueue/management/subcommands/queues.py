@@ -2,30 +2,39 @@
 
 from __future__ import annotations
 
+import textwrap
+from collections.abc import Callable
 from dataclasses import asdict
+from functools import partial
+from shutil import get_terminal_size
 from typing import Any
 
 from django.core.management.base import CommandParser
+from django.utils import translation
 
 from ... import operations
 from ...constants import ALL_QUEUES, LIMIT_CONCURRENCY
 from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
-from ...monitoring.status import QueueStatus, format_job_count
+from ...monitoring.health import QueueOverview
+from ...monitoring.overview import fetch_queue_overviews, is_queue_in_use
+from ...monitoring.status import format_job_count
+from ...operations.queues import validate_queue_name
 from ..base import (
     ActionSubparsers,
     BasePgQueueCommand,
     add_changed_by_option,
     database_errors_as_command_error,
-    format_datetime,
     format_json,
     format_table,
     get_database_alias,
     get_system_user,
     parse_integer,
+    suggest_close_matches,
     usage_error,
 )
 from ..filters import parse_time
+from .status import MIN_LAST_COLUMN_WIDTH, PIPED_LIST_WIDTH
 
 NO_LIMIT = "none"
 
@@ -39,7 +48,9 @@ class Command(BasePgQueueCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the `list`, `pause`, `resume` and `limit` actions and their options."""
         actions = ActionSubparsers(parser)
-        action = actions.add("list", "List queues with their job counts.", examples=["emails --json"])
+        action = actions.add(
+            "list", "List queues with their state and job counts.", examples=["emails --json"]
+        )
         action.add_argument("queues", nargs="*", metavar="QUEUE", help="The queues to list (default: all).")
         action.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
 
@@ -55,6 +66,7 @@ class Command(BasePgQueueCommand):
             help="Resume after a duration, such as 15m, 2h or 3d, or at a time, such as 2030-01-31T08:00.",
         )
         add_changed_by_option(action)
+        _add_force_option(action)
 
         action = actions.add("resume", "Resume paused queues.", examples=["emails", "'*'"])
         action.add_argument(
@@ -63,6 +75,7 @@ class Command(BasePgQueueCommand):
             metavar="QUEUE",
             help="Queue names, or '*' to undo `pause '*'`. Queues paused by name must be resumed by name.",
         )
+        _add_force_option(action)
 
         action = actions.add(
             "limit",
@@ -72,73 +85,102 @@ class Command(BasePgQueueCommand):
         action.add_argument("queues", nargs=1, metavar="QUEUE", help="The queue name.")
         # If this were named "concurrency", call_command() would confuse it with other subcommands' --concurrency.
         action.add_argument("max_running", metavar="N", help=f"The limit, or '{NO_LIMIT}' to remove it.")
+        _add_force_option(action)
 
+    @translation.override(None)
     def handle(self, *args: Any, **options: Any) -> None:
         """Run the selected action and print the status of the affected queues."""
-        using, action, names = get_database_alias(options["database"]), options["action"], options["queues"]
+        using, action = get_database_alias(options["database"]), options["action"]
+        names = list(dict.fromkeys(options["queues"]))
         with database_errors_as_command_error():
-            if action == "list":
-                statuses = operations.queue_status(names or None, using=using)
-                self._print_json(statuses) if options["json"] else self._print_table(statuses)
-                return
-            enable_autocommit(using)
-            try:
-                statuses = [
-                    self._apply_action_to_queue(action, name, using, options) for name in dict.fromkeys(names)
-                ]
-            except (TypeError, ValueError) as error:
-                raise usage_error(str(error)) from None
-        self._print_table(statuses)
-        for queue in statuses:
-            if not queue.is_known:
-                self.stdout.write(f"Queue {queue.name!r} is not configured in TASKS and has no jobs.")
-            if action == "resume" and queue.are_all_paused:
+            if action != "list":
+                enable_autocommit(using)
+                try:
+                    _change_queues(names, options, using)
+                except (TypeError, ValueError) as error:
+                    raise usage_error(str(error)) from None
+            queues = _fetch_queues(names, using)
+            if action == "list" and (warning := _describe_unknown_queues(queues, using)):
+                self.stderr.write(warning)
+        self._print_json(queues) if options.get("json") else self._print_table(queues)
+        for queue in queues:
+            if action == "resume" and queue.status.are_all_paused:
                 self.stdout.write(
                     f"Queue {queue.name!r} is still paused because all queues are paused."
                     " Run: manage.py pgqueue queues resume '*'"
                 )
 
-    def _apply_action_to_queue(
-        self, action: str, name: str, using: str, options: dict[str, Any]
-    ) -> QueueStatus:
-        if action == "pause":
-            until = None if options["until"] is None else parse_time("--until", options["until"])
-            return operations.pause_queue(
-                name, until=until, by=options["by"] or get_system_user(), using=using
-            )
-        if action == "resume":
-            return operations.resume_queue(name, using=using)
-        value = options["max_running"]
-        concurrency = None if value == NO_LIMIT else parse_integer("N", value, LIMIT_CONCURRENCY)
-        return operations.set_queue_concurrency(name, concurrency, using=using)
-
-    def _print_table(self, statuses: list[QueueStatus]) -> None:
-        header = ("READY", "RUNNING", "SCHEDULED", "BLOCKED", "CONCURRENCY", "QUEUE", "")
-        rows: list[tuple[str, ...]] = [header]
-        for queue in statuses:
+    def _print_table(self, queues: list[QueueOverview]) -> None:
+        rows: list[tuple[str, ...]] = [
+            ("READY", "RUNNING", "SCHEDULED", "BLOCKED", "CONCURRENCY", "QUEUE", "STATE")
+        ]
+        for queue in queues:
+            status, state = queue.status, str(queue.health.label)
             counts = [
-                format_job_count([queue], name) for name in ("ready", "running", "scheduled", "blocked")
+                format_job_count([status], name) for name in ("ready", "running", "scheduled", "blocked")
             ]
-            cells = ["" if queue.name == ALL_QUEUES else count for count in counts]
-            rows.append(
-                (*cells, str(queue.concurrency or ""), escape_unprintable(queue.name), _describe_pause(queue))
-            )
-        for line in format_table(rows):
-            self.stdout.write(line)
+            if queue.name == ALL_QUEUES:
+                counts, state = [""] * len(counts), "not paused"
+            if status.is_paused:
+                state = f"{queue.health.label}: {escape_unprintable(queue.reason)}"
+            rows.append((*counts, str(status.concurrency or ""), escape_unprintable(queue.name), state))
+        lines = list(format_table(rows))
+        indent = lines[0].index("STATE")
+        width = max(get_terminal_size((PIPED_LIST_WIDTH, 0)).columns, indent + MIN_LAST_COLUMN_WIDTH)
+        for line in lines:
+            self.stdout.write(textwrap.fill(line, width, subsequent_indent=" " * indent))
 
-    def _print_json(self, statuses: list[QueueStatus]) -> None:
-        rows = [{**asdict(queue), "is_paused": queue.is_paused} for queue in statuses]
+    def _print_json(self, queues: list[QueueOverview]) -> None:
+        rows = [
+            {
+                **asdict(queue.status),
+                "is_paused": queue.status.is_paused,
+                "health": queue.health,
+                "reason": queue.reason,
+            }
+            for queue in queues
+        ]
         self.stdout.write(format_json(rows))
 
 
-def _describe_pause(queue: QueueStatus) -> str:
-    if not queue.has_pause:
-        return "paused (all queues)" if queue.are_all_paused else ""
-    parts = ["paused"]
-    if queue.paused_by:
-        parts.append(f"by {escape_unprintable(queue.paused_by)}")
-    if queue.paused_at:
-        parts.append(f"since {format_datetime(queue.paused_at)}")
-    if queue.resume_at:
-        parts.append(f"until {format_datetime(queue.resume_at)}")
-    return " ".join(parts)
+def _add_force_option(action: CommandParser) -> None:
+    action.add_argument(
+        "--force", action="store_true", help="Accept a queue that is not configured in TASKS and has no jobs."
+    )
+
+
+def _change_queues(names: list[str], options: dict[str, Any], using: str) -> None:
+    """Pause, resume or limit the queues. All names are checked before the first queue is changed."""
+    operation: Callable[..., object] = operations.resume_queue
+    arguments: list[int | None] = []
+    if options["action"] == "pause":
+        until = None if options["until"] is None else parse_time("--until", options["until"])
+        operation = partial(operations.pause_queue, until=until, by=options["by"] or get_system_user())
+    elif options["action"] == "limit":
+        operation, value = operations.set_queue_concurrency, options["max_running"]
+        arguments = [None if value == NO_LIMIT else parse_integer("N", value, LIMIT_CONCURRENCY)]
+    for name in names:
+        validate_queue_name(name)
+    if not options["force"] and (problem := _describe_unknown_queues(_fetch_queues(names, using), using)):
+        raise usage_error(f"{problem} Nothing was changed. To use the name anyway, pass --force.")
+    for name in names:
+        operation(name, *arguments, using=using)
+
+
+def _fetch_queues(names: list[str], using: str) -> list[QueueOverview]:
+    """Return the named queues, or all queues. The entry "*" is included if it is named or records a pause."""
+    queues = fetch_queue_overviews(names or None, using=using)
+    return [
+        queue
+        for name, queue in queues.items()
+        if name != ALL_QUEUES or name in names or (not names and queue.status.has_pause)
+    ]
+
+
+def _describe_unknown_queues(queues: list[QueueOverview], using: str) -> str:
+    unknown = [queue.name for queue in queues if not is_queue_in_use(queue)]
+    known = fetch_queue_overviews(using=using).keys() - {ALL_QUEUES} if unknown else set()
+    return " ".join(
+        f"Queue {name!r} is not configured in TASKS and has no jobs.{suggest_close_matches(name, known)}"
+        for name in unknown
+    )

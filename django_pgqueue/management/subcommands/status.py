@@ -45,6 +45,7 @@ from ..thresholds import add_health_check_options, fetch_status_of_databases, pa
 # ANSI escape sequences. Overwriting the previous output avoids the flicker of clearing the screen.
 _CURSOR_HOME, _ERASE_LINE_END, _ERASE_BELOW = "\x1b[H", "\x1b[K", "\x1b[J"
 PIPED_OUTPUT_WIDTH = 160
+PIPED_LIST_WIDTH = 100
 
 MAX_ROWS = 20
 MAX_DETAIL_ROWS = 8  # For the worker and failure tables.
@@ -187,7 +188,7 @@ def build_report_sections(overview: Overview) -> Iterator[StatusReportSection]:
         if job is not None:
             summary = f"job {job.job_id} ({job.task}) in queue {job.queue}, for {format_duration(job.age)}"
             yield StatusReportSection(heading=_format_heading(title, escape_unprintable(summary)))
-    yield _build_worker_section(overview.workers, overview.at)
+    yield build_worker_section(overview.workers, overview.at)
     yield _build_failure_section(overview)
     if overview.reruns:
         yield _build_reclaimed_jobs_section(overview)
@@ -281,15 +282,21 @@ def _format_durations(*durations: timedelta | None) -> str:
     return ", ".join(format_duration(duration) for duration in durations if duration is not None)
 
 
-def _build_worker_section(workers: Sequence[WorkerStatus], now: datetime) -> StatusReportSection:
+def build_worker_section(
+    workers: Sequence[WorkerStatus], now: datetime, max_rows: int = MAX_DETAIL_ROWS
+) -> StatusReportSection:
+    """Return the table of workers, which `pgqueue workers list` also prints."""
     counts = Counter(worker.health for worker in workers)
     totals = [f"{counts[health]} {health.label}" for health in WorkerHealth if counts[health]]
-    header = ("WORKER", "STATE", "SLOTS", "LAST SEEN", "AGE", "QUEUES")
+    header = ("WORKER", "STATE", "JOBS", "MEMORY", "POOL", "VERSION", "LAST SEEN", "AGE", "QUEUES")
     rows = [
         (
             escape_unprintable(worker.id),
-            str(worker.health.label),
-            f"{worker.running}/{worker.concurrency}",
+            worker.state_label,
+            worker.jobs_label or "-",
+            f"{worker.memory_label} (high)" if worker.is_memory_high else worker.memory_label or "-",
+            worker.pool_label,
+            escape_unprintable(worker.version) or "-",
             _format_age(now - worker.seen_at),
             format_duration(now - worker.started_at),
             escape_unprintable(format_served_queues(worker.queues, worker.excluded)),
@@ -297,7 +304,7 @@ def _build_worker_section(workers: Sequence[WorkerStatus], now: datetime) -> Sta
         for worker in workers
     ]
     heading = _format_heading("WORKERS", ", ".join(totals) or "none")
-    return StatusReportSection(heading=heading, header=header, rows=_truncate_rows(rows, MAX_DETAIL_ROWS))
+    return StatusReportSection(heading=heading, header=header, rows=_truncate_rows(rows, max_rows))
 
 
 def _format_age(duration: timedelta) -> str:

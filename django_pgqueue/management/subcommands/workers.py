@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict
+from shutil import get_terminal_size
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
@@ -11,20 +12,18 @@ from django.utils import translation
 from ... import operations
 from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
-from ...monitoring.status import WorkerStatus
+from ...monitoring.overview import fetch_database_time
 from ...operations.workers import describe_worker_shutdown_request
 from ..base import (
     ActionSubparsers,
     BasePgQueueCommand,
     add_changed_by_option,
     database_errors_as_command_error,
-    format_datetime,
     format_json,
-    format_served_queues,
-    format_table,
     get_database_alias,
     get_system_user,
 )
+from .status import PIPED_LIST_WIDTH, build_worker_section, render_report_sections
 
 
 class Command(BasePgQueueCommand):
@@ -57,10 +56,14 @@ class Command(BasePgQueueCommand):
                 self._request_worker_shutdown(using, options)
                 return
             workers = operations.worker_status(using=using)
+            now = fetch_database_time(using)
         if options["json"]:
             self.stdout.write(format_json([asdict(worker) for worker in workers]))
         else:
-            self._print_table(workers)
+            section = build_worker_section(workers, now, max_rows=len(workers))
+            self.stdout.write(
+                render_report_sections([section], get_terminal_size((PIPED_LIST_WIDTH, 0)).columns)
+            )
 
     def _request_worker_shutdown(self, using: str, options: dict[str, Any]) -> None:
         enable_autocommit(using)
@@ -78,23 +81,3 @@ class Command(BasePgQueueCommand):
                 )
         if errors:
             raise CommandError("; ".join(errors), returncode=1)
-
-    def _print_table(self, workers: list[WorkerStatus]) -> None:
-        rows = [("STATE", "RUNNING", "LAST SEEN", "QUEUES", "ID")]
-        for worker in workers:
-            state = str(worker.health.label)
-            if worker.is_drain_pending:
-                state = f"{state}, drain requested"
-            queues = format_served_queues(worker.queues, worker.excluded)
-            running = f"{worker.running} of {worker.concurrency}"
-            rows.append(
-                (
-                    state,
-                    running,
-                    format_datetime(worker.seen_at),
-                    escape_unprintable(queues),
-                    escape_unprintable(worker.id),
-                )
-            )
-        for line in format_table(rows):
-            self.stdout.write(line)

@@ -78,7 +78,7 @@ class JobEnded(NamedTuple):
         outcome: The outcome without its exception and payload, or None if there is nothing to save.
         has_receivers: Whether the child waits for `SendSignals`.
         rejections: The writes that were rejected because of a lost lease, since the previous message.
-        memory_mb: The child's resident memory, or 0 if the pool has no memory limit.
+        memory_mb: The child's resident memory, or 0 unless `ChildSettings.reports_memory` is set.
     """
 
     outcome: AttemptOutcome | None

@@ -35,7 +35,7 @@ from ..failures import build_crash_outcome, end_attempt_at_shutdown
 from ..process_exit import EXIT_SIGNAL, EXIT_TIMEOUT_SECONDS
 from . import ipc
 from .base import ThreadGuard, run_without_error_handling
-from .spawn import ChildSettings, ProcessRecycleLimits, spawn_child_process
+from .spawn import ChildSettings, ProcessRecycleLimits, get_process_memory_mb, spawn_child_process
 
 TICK_SECONDS = 0.25
 EXIT_POLL_SECONDS = 0.01
@@ -196,6 +196,11 @@ class ProcessPool:
         """Return how many seconds the oldest unstarted job has been waiting for a child."""
         with self._lock:
             return seconds_since_boot() - self._waiting[0].held_since if self._waiting else 0.0
+
+    def measure_child_memory_mb(self) -> list[int]:
+        """Return each child's resident memory or, on systems without /proc, what it reported after its last job."""
+        children = list(self._children)
+        return [get_process_memory_mb(child.process.pid) or child.reported_memory_mb for child in children]
 
     def get_stuck_tasks(self) -> list[str]:
         """Return an empty list, because a terminated job's process is killed."""
@@ -400,6 +405,7 @@ class ChildProcess:
         self.job: ClaimedJob | None = None
         self.has_been_ready = False
         self.finished_count = 0
+        self.reported_memory_mb = 0
         # The jobs whose signals the child sends, with the result of saving the outcome once that is known.
         self.unsignalled: dict[LeaseKey, OutcomeSaveResult | None] = {}
         self.killed_for: ClaimedJob | None = None
@@ -443,6 +449,7 @@ class ChildProcess:
         job, self.job = self.job, None
         assert job is not None
         self.finished_count += 1
+        self.reported_memory_mb = message.memory_mb
         if job.has_failed_by_timeout or self.phase is ChildPhase.KILLED:
             self.kill_because_of(job)  # The job's subprocesses must end before its outcome allows a retry.
         elif reason := limits.get_recycle_reason(memory=message.memory_mb, tasks=self.finished_count):

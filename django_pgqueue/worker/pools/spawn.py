@@ -136,12 +136,17 @@ def _bootstrap_child(parent: int, sock: socket.socket, settings: ChildSettings) 
     child.main(sock, settings)
 
 
-def get_process_memory_mb() -> int:
-    """Return this process's resident memory in MB, or its peak usage on systems without /proc."""
+def get_process_memory_mb(pid: int | None = None) -> int:
+    """Return the resident memory of a process in MB. By default, measure this process.
+
+    Without /proc, return the peak usage of this process, or 0 for another process.
+    """
     try:
-        with open("/proc/self/statm", "rb") as statm:
+        with open(f"/proc/{pid or 'self'}/statm", "rb") as statm:
             return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE") // _MEGABYTE
     except OSError:
+        if pid is not None:
+            return 0
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         return peak // _MEGABYTE if sys.platform == "darwin" else peak // 1024
 

@@ -170,6 +170,10 @@ class ThreadPool:
         except IndexError:
             return 0.0
 
+    def measure_child_memory_mb(self) -> list[int]:
+        """Return an empty list, because the pool has no child processes."""
+        return []
+
     def get_stuck_tasks(self) -> list[str]:
         """Return the task path of each job that still occupies a thread long after it was terminated."""
         tasks = [job.lease.task for job in self._get_stuck_jobs()]

@@ -41,6 +41,15 @@ def mark(context: JobContext, text: str = "") -> int:
 
 
 @task(takes_context=True)
+def hold_memory(context: JobContext, megabytes: int, gate: str) -> int:
+    """Keep memory resident until the gate opens."""
+    data = b"x" * (megabytes * 2**20)
+    note("started", job=context.job_id, generation=context.generation)
+    wait_for_gate(gate)
+    return len(data)
+
+
+@task(takes_context=True)
 def hold(context: JobContext, gate: str) -> int:
     """Run until the gate opens, in every generation."""
     note("started", job=context.job_id, generation=context.generation, attempt=context.attempt)
