@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from .exceptions import DoNotRetry, InvalidPayload, JobCancelled, JobTimeout, LeaseLost, Retry, Snooze
     from .jobs.context import JobContext
     from .jobs.results import JobResult
+    from .log import JobLogFilter
     from .monitoring.tracing import PgQueueInstrumentor
     from .retry import Backoff
     from .tasks.base import PgTask, task
@@ -34,6 +35,7 @@ _EXPORT_MODULES = {
     "InvalidPayload": ".exceptions",
     "JobCancelled": ".exceptions",
     "JobContext": ".jobs.context",
+    "JobLogFilter": ".log",
     "JobResult": ".jobs.results",
     "JobTimeout": ".exceptions",
     "LeaseLost": ".exceptions",
@@ -63,6 +65,7 @@ __all__ = [
     "InvalidPayload",
     "JobCancelled",
     "JobContext",
+    "JobLogFilter",
     "JobResult",
     "JobTimeout",
     "LeaseLost",

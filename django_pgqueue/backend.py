@@ -333,20 +333,23 @@ class PgQueueBackend(BaseTaskBackend):
             **options,
             "run_in": task.run_in,
             "using": encode_option_overrides(task) if task.overridden else None,
-            "on_failure": task.on_failure and self._serialize_failure_callback(task.on_failure, task.headers),
+            "on_failure": task.on_failure and self._serialize_failure_callback(task.on_failure, task),
         }
 
-    def _serialize_failure_callback(
-        self, callback: Task, inherited_headers: Mapping[str, Any] | None
-    ) -> dict[str, Any]:
-        """Return JSON data that describes the `on_failure` job to enqueue if another job fails permanently."""
+    def _serialize_failure_callback(self, callback: Task, task: PgTask[..., Any]) -> dict[str, Any]:
+        """Return JSON data that describes the `on_failure` job to enqueue if a job of `task` fails permanently."""
         from .jobs.callbacks import encode_failure_callback
 
         backend = self._get_compatible_backend(callback, "the on_failure callback of")
-        if inherited_headers and isinstance(callback, PgTask):
-            callback = callback.using(headers={**inherited_headers, **(callback.headers or {})})
+        if task.headers and isinstance(callback, PgTask):
+            callback = callback.using(headers={**task.headers, **(callback.headers or {})})
         # The job's ID replaces the empty argument when the job fails.
-        return encode_failure_callback(backend.build_request(callback, [""], {}))
+        encoded = encode_failure_callback(backend.build_request(callback, [""], {}))
+        if (
+            task.sensitive_arguments
+        ):  # The callback can read them from the failed job, and must store no log lines.
+            encoded["payload"].setdefault("sensitive", [])
+        return encoded
 
     def _build_workflow_stages(self, workflow: Workflow) -> list[WorkflowStage]:
         from .policies.workflows import WorkflowStage
@@ -409,7 +412,8 @@ class PgQueueBackend(BaseTaskBackend):
 
         jobs = Job.objects.using(using).filter(pk__in=job_ids)
         found: dict[int, tuple[Job, list[Failure]]] = {job.pk: (job, []) for job in jobs}
-        for failure in Failure.objects.using(using).filter(job_id__in=list(found)).order_by(OLDEST_FIRST):
+        failures = Failure.objects.using(using).filter(job_id__in=list(found)).defer("log")
+        for failure in failures.order_by(OLDEST_FIRST):
             found[failure.job_id][1].append(failure)
         return found
 

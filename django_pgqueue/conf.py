@@ -108,6 +108,9 @@ class Options:
     keep_failed: RetentionOption = constants.KEEP_FAILED.default
     #: Like `KEEP_DONE`, for cancelled jobs, including jobs that expired before starting.
     keep_cancelled: RetentionOption = constants.KEEP_CANCELLED.default
+    #: Whether to store the [last log lines](../howto/monitoring.md#what-a-failed-job-logged) of a failed attempt with
+    #: its failure. The lines are not redacted.
+    store_logs: bool = True
     #: When the admin, the commands and the metrics report a problem: a dictionary of `Thresholds` arguments, such
     #: as `{"long_running_after": timedelta(hours=6)}`. The first backend that sets this option decides for all
     #: backends.
@@ -182,7 +185,7 @@ class Options:
                 yield f"{name.upper()} must be between {bound.minimum} and {bound.maximum}, not {value}"
         if self.fencing not in FencingMode.values:
             yield f"FENCING must be one of {', '.join(FencingMode.values)}, not {self.fencing!r}"
-        for name in ("listen", "reuse_connections", "schedules_enabled"):
+        for name in ("listen", "reuse_connections", "store_logs", "schedules_enabled"):
             if not isinstance(value := getattr(self, name), bool):
                 yield f"{name.upper()} must be True or False, not {value!r}"
         if (problem := get_retry_policy_error(self.backoff)) is not None:
@@ -334,6 +337,11 @@ def get_raw_backend_options(alias: str) -> Mapping[str, Any]:
 def get_middleware_by_backend() -> dict[str, Sequence[str]]:
     """Return a dictionary that maps each queue backend's alias to its MIDDLEWARE option."""
     return {alias: get_raw_backend_options(alias).get("MIDDLEWARE", ()) for alias in backend_aliases()}
+
+
+def get_store_logs_by_backend() -> dict[str, bool]:
+    """Return a dictionary that maps each queue backend's alias to its STORE_LOGS option."""
+    return {alias: get_raw_backend_options(alias).get("STORE_LOGS", True) for alias in backend_aliases()}
 
 
 def get_project_module_names() -> set[str]:

@@ -9,9 +9,16 @@ import contextlib
 import logging
 import sys
 from collections.abc import Iterator, Mapping
-from typing import Any, NamedTuple
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.utils.log import RequireDebugFalse, RequireDebugTrue
+
+if TYPE_CHECKING:
+    from .jobs.claimed_job import ClaimedJob
+
+# The job to which the running code belongs. The executor sets this in each attempt's own context.
+CURRENT_JOB: ContextVar[ClaimedJob | None] = ContextVar("django_pgqueue_job", default=None)
 
 
 class _ErrorSuppressingLogger(logging.LoggerAdapter[logging.Logger]):
@@ -100,6 +107,34 @@ def log_extra(event: str, job: object = None) -> dict[str, Any]:
     return extra
 
 
+class JobLogFilter(logging.Filter):
+    """A logging filter that adds the running job's `job_id`, `task` and `generation` to each record.
+
+    Add it to a handler. Outside a job, the attributes are None. The filter keeps any of them that a record already
+    has, and never drops a record.
+
+    Example::
+
+        LOGGING["filters"] = {"job": {"()": "django_pgqueue.JobLogFilter"}}
+        LOGGING["handlers"]["console"]["filters"] = ["job"]
+    """
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Add the attributes to a record.
+
+        Args:
+            record: The record, which is changed in place.
+
+        Returns:
+            True.
+        """
+        job = CURRENT_JOB.get()
+        fields = log_extra("", job and job.lease)
+        for name in ("job_id", "task", "generation"):
+            record.__dict__.setdefault(name, fields.get(name))
+        return True
+
+
 def _iter_handlers(target: logging.Logger) -> Iterator[logging.Handler]:
     """Yield the handlers that receive this logger's records, including through propagation."""
     current: logging.Logger | None = target
@@ -157,10 +192,23 @@ class _ConsoleHandler(logging.StreamHandler[Any]):
     """The stderr log handler that a worker installs if the project has not configured a handler."""
 
 
+class _TaskRecordFormatter(logging.Formatter):
+    """Starts the records from task code with the job's details, and leaves other records as bare messages."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "%(asctime)s %(levelname)s Job %(job_id)s (%(task)s), generation %(generation)s: %(message)s"
+        )
+
+    def formatMessage(self, record: logging.LogRecord) -> str:
+        return record.message if CURRENT_JOB.get() is None else super().formatMessage(record)
+
+
 def enable_console_logging(levels: ConsoleLogLevels) -> None:
     """Send the queue's logs to stderr, unless the project has configured a handler for them.
 
-    A level that the project has configured takes precedence over `levels`.
+    A level that the project has configured takes precedence over `levels`. The warnings that tasks log without a
+    handler, which Python prints itself, are labelled with their job.
     """
     if logger.logger.hasHandlers():
         return
@@ -169,6 +217,10 @@ def enable_console_logging(levels: ConsoleLogLevels) -> None:
     logger.logger.addHandler(console)
     logger.setLevel(logger.logger.level or levels.worker)
     jobs_logger.setLevel(jobs_logger.logger.level or max(levels.jobs, logger.logger.level))
+    # A handler on the root logger would repeat the records that the project's own handlers print.
+    if logging.lastResort is not None and logging.lastResort.formatter is None:
+        logging.lastResort.addFilter(JobLogFilter())
+        logging.lastResort.setFormatter(_TaskRecordFormatter())
 
 
 def get_console_log_levels() -> ConsoleLogLevels | None:

@@ -92,6 +92,7 @@ def test_console_logging_keeps_level_that_project_has_configured(monkeypatch) ->
         monkeypatch.setattr(target, "level", level)
     monkeypatch.setattr(logger.logger, "handlers", [])
     monkeypatch.setattr(logger.logger, "propagate", False)
+    monkeypatch.setattr(logging, "lastResort", None)
     enable_console_logging(ConsoleLogLevels(logging.INFO, logging.INFO))
     assert logger.logger.handlers
     assert (logger.logger.level, jobs_logger.logger.level) == (logging.ERROR, logging.ERROR)

@@ -75,6 +75,14 @@ def traceback(failure: Any) -> str:
     )
 
 
+@admin.display(description=_("log"))
+def log_lines(failure: Any) -> str:
+    """Show the last lines that the attempt logged as preformatted text."""
+    if not failure.log:
+        return display.EMPTY_VALUE
+    return format_html('<pre class="pgqueue-pre" dir="ltr" tabindex="0">{}</pre>', failure.log)
+
+
 @admin.display(description=_("message"))
 def full_message(failure: Any) -> str:
     """Show the full exception message as preformatted text."""
@@ -143,7 +151,7 @@ class FailureAdmin(JobHistoryRecordAdmin):
                 ]
             },
         ),
-        (_("Exception"), {"fields": ["exception_class", full_message, traceback]}),
+        (_("Exception"), {"fields": ["exception_class", full_message, traceback, log_lines]}),
     ]
 
     def get_urls(self) -> list[URLPattern]:
@@ -172,8 +180,8 @@ class FailureAdmin(JobHistoryRecordAdmin):
         return super().get_queryset(request).select_related("job")
 
     def annotate_changelist_queryset(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Load only the start of each error message, and defer the traceback."""
-        deferred = queryset.defer("message", "traceback")
+        """Load only the start of each error message, and defer the traceback and the log."""
+        deferred = queryset.defer("message", "traceback", "log")
         with_start: QuerySet[Any] = deferred.annotate(message_start=Left("message", 200))
         return with_start
 

@@ -23,6 +23,7 @@ from ..db.sessions import ConnectionTracker
 from ..exceptions import JobTimeout
 from ..retry import RetryPolicy
 from ..serialization import FormattedException
+from .attempt_log import AttemptLog
 from .lease import Lease, seconds_since_boot
 from .outcomes import AttemptOutcome
 from .progress import Progress
@@ -156,6 +157,7 @@ class ClaimedJob:
         self.stop_requested_at = 0.0  # Valid once `stop_reason` is set.
         self.connections: ConnectionTracker | None = None  # Set when a slot runs the job.
         self.progress: Progress | None = None
+        self.log: AttemptLog | None = None  # Set only in the process that runs the task.
         self.conflict: BaseException | None = None  # A transaction conflict that does not use up the attempt.
         self.committed: CommittedResult | None = None
         self.outcome: AttemptOutcome | None = None  # Set by end().
@@ -260,6 +262,8 @@ class ClaimedJob:
                 outcome = self.build_committed_outcome()
             elif self.progress is not None and outcome is not None and outcome.progress is None:
                 outcome = outcome._replace(progress=self.unsaved_progress)
+            if outcome is not None and outcome.kind is not None and self.log is not None:
+                outcome = outcome._replace(log=self.format_log())
             self.outcome, self.phase = outcome, Phase.ENDED
         if self._observer is not None:
             self._observer(self, previous, Phase.ENDED)
@@ -404,6 +408,15 @@ class ClaimedJob:
         """Record the database connections of the job's slot, so that other threads can interrupt its queries."""
         with self._lock:
             self.connections = connections
+
+    def start_log(self) -> None:
+        """Keep the attempt's last log lines from now on, to store them if it fails."""
+        with self._lock:
+            self.log = AttemptLog()
+
+    def format_log(self) -> str:
+        """Return the log lines to store with the attempt's failure."""
+        return "" if self.log is None else self.log.format()
 
     def record_conflict(self, error: BaseException) -> None:
         """Record a transaction conflict that does not use up the attempt if the task lets it propagate."""

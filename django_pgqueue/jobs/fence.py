@@ -207,6 +207,7 @@ def atomic_with_job_completion(
             else:  # The payload is left out, because it holds the failure callback.
                 kind, failure = completion.failure
                 outcome = AttemptOutcome.failed(lease._replace(payload="{}"), failure, None, kind)
+                outcome = outcome._replace(log=claimed_job.format_log())
             if claimed_job.unsaved_progress is not None:
                 outcome = outcome._replace(progress=claimed_job.unsaved_progress)
             accepted = store.complete_job(outcome, connection, transaction_id)

@@ -276,12 +276,12 @@ OUTCOME_NOT_SAVED_ERROR = FormattedException(
 def _iter_fallback_outcomes(outcome: AttemptOutcome) -> Iterator[AttemptOutcome]:
     """Yield a job's outcome, then simpler versions of it to try if the database cannot store it.
 
-    The first version omits the progress report. The next replaces the result or exception with a generic
-    error, so even a successful job fails. The last also omits the job history records.
+    The first version omits the progress report and the log lines. The next replaces the result or exception with a
+    generic error, so even a successful job fails. The last also omits the job history records.
     """
     yield outcome
-    if outcome.progress is not None:
-        yield (outcome := outcome._replace(progress=None))
+    if outcome.progress is not None or outcome.log:
+        yield (outcome := outcome._replace(progress=None, log=""))
     if outcome.action == JobWriteKind.COMPLETE:
         outcome = AttemptOutcome.failed(outcome.lease, OUTCOME_NOT_SAVED_ERROR, None)
     elif outcome.error is not None:
@@ -300,12 +300,12 @@ def _save_single_outcome(outcome: AttemptOutcome, using: str) -> AcceptedWrites:
 # The foreign key locks only job rows that SAVE_OUTCOMES has already updated.
 RECORD_FAILURES = f"""
     INSERT INTO django_pgqueue_failure
-        (job_id, generation, claimed_at, kind, task, worker, exception_class, message, traceback, will_retry)
+        (job_id, generation, claimed_at, kind, task, worker, exception_class, message, traceback, log, will_retry)
     SELECT job_id, generation, {claimed_at_sql("f")}, kind, task, worker, exception_class, message, traceback,
-           will_retry
+           log, will_retry
     FROM json_to_recordset(%s::json) AS f
         (job_id bigint, generation bigint, claimed bigint, kind text, task text, worker text,
-         exception_class text, message text, traceback text, will_retry boolean)
+         exception_class text, message text, traceback text, log text, will_retry boolean)
 """
 
 
@@ -337,6 +337,7 @@ def _build_failure_row(outcome: AttemptOutcome, saved_state: str) -> dict[str, A
         "exception_class": error.exception_class,
         "message": error.message,
         "traceback": error.traceback,
+        "log": outcome.log,
         "will_retry": saved_state in WAITING_STATES,
     }
 

@@ -35,6 +35,7 @@ class AttemptOutcome(NamedTuple):
         is_logged: Whether the outcome has already been logged.
         progress: The task's latest progress report, if it is not saved yet.
         keeps_expiry: Whether the job's start deadline still applies, because its function has not started.
+        log: The last lines that a failed attempt has logged.
     """
 
     lease: Lease
@@ -53,6 +54,7 @@ class AttemptOutcome(NamedTuple):
     is_logged: bool = False
     progress: Progress | None = None
     keeps_expiry: bool = False
+    log: str = ""
 
     def __repr__(self) -> str:
         """Identify the job and outcome without exposing the result or the error message."""

@@ -109,7 +109,7 @@ def send_terminated_job_signals(terminated: JobEndedByQueue, *, using: str) -> N
             # Importing the task may be what killed its worker, and Django's log record needs only the path.
             result = task_result_from_job(
                 job,
-                job.failures.using(using).order_by(OLDEST_FIRST),
+                job.failures.using(using).defer("log").order_by(OLDEST_FIRST),
                 import_task=has_receivers(task_finished),
             )
             send_signal(task_finished, get_signal_sender(terminated.backend), task_result=result)

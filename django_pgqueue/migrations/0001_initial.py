@@ -663,6 +663,7 @@ class Migration(migrations.Migration):
                 ("exception_class", models.TextField(blank=True, verbose_name="exception class")),
                 ("message", models.TextField(blank=True, verbose_name="message")),
                 ("traceback", models.TextField(blank=True, verbose_name="traceback")),
+                ("log", models.TextField(blank=True, db_default="", default="", verbose_name="log")),
             ],
             options={
                 "verbose_name": "failure",

@@ -27,6 +27,7 @@ class Failure(models.Model):
             at which a worker found the expired lease.
         will_retry: Whether the job was due to be retried automatically after this attempt.
         task: A copy of `Job.task`, so that failures can be grouped by task without a join.
+        log: The last lines that the attempt logged, which are not redacted.
     """
 
     id = models.BigAutoField(_("id"), primary_key=True)
@@ -42,6 +43,7 @@ class Failure(models.Model):
     exception_class = models.TextField(_("exception class"), blank=True)
     message = models.TextField(_("message"), blank=True)
     traceback = models.TextField(_("traceback"), blank=True)
+    log = models.TextField(_("log"), blank=True, default="", db_default="")
 
     class Meta:
         required_db_vendor = "postgresql"

@@ -159,6 +159,7 @@ class HistoryEntry:
     detail: str = ""
     worker: str = ""
     traceback: str = ""
+    log: str = ""
 
 
 def format_history_message_value(part: JobHistoryMessageValue) -> str:
@@ -503,7 +504,7 @@ def _build_claim_entry(attempt: Attempt) -> HistoryEntry:
 
 
 def build_failure_entry(failure: Any) -> HistoryEntry:
-    """Build the timeline entry for a failure, with its error message and traceback."""
+    """Build the timeline entry for a failure, with its error message, traceback and log lines."""
     if failure.kind == FailureKind.PREREQUISITE:  # there was no attempt
         return HistoryEntry(
             at=failure.created_at,
@@ -525,6 +526,7 @@ def build_failure_entry(failure: Any) -> HistoryEntry:
         detail=text,
         worker=failure.worker,
         traceback=failure.traceback_end,
+        log=failure.log,
     )
 
 

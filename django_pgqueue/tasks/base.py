@@ -62,7 +62,7 @@ from .limits import Limit, Rate, check_concurrency_and_rate, register_shared_lim
 from .middleware import MiddlewareEntry, validate_middleware
 from .registry import register_aliases, validate_aliases
 from .schedules import Cron, Every, normalize_schedules, register_schedules
-from .sensitive import check_sensitive_arguments, validate_sensitive_arguments
+from .sensitive import check_sensitive_arguments, is_payload_sensitive, validate_sensitive_arguments
 from .workflows import Step
 
 if TYPE_CHECKING:
@@ -201,6 +201,13 @@ class PgTask(Task, Generic[P, R_co]):
         :meta private:
         """
         return decode_execution_option_overrides(lease.payload)
+
+    def handles_sensitive_values(self, lease: Lease) -> bool:
+        """Return whether a claimed job may log a sensitive value, so that its log lines must not be stored.
+
+        :meta private:
+        """
+        return bool(self.sensitive_arguments) or is_payload_sensitive(lease.payload)
 
     def using(
         self,
@@ -629,7 +636,7 @@ class TaskOptions(TypedDict, total=False):
     middleware: Sequence[MiddlewareEntry]
     #: A task to enqueue with the job's ID, as a string, if the job fails permanently.
     on_failure: Task | None
-    #: The names of the parameters whose values the admin and the commands hide.
+    #: The names of the parameters whose values the admin and the commands hide. Such a task stores no log lines.
     sensitive_arguments: Sequence[str]
 
 

@@ -14,6 +14,7 @@ from inspect import Parameter
 from typing import Any
 
 from ..compat import InvalidTask, Task, get_signature
+from ..serialization import load_json_lenient
 from .arguments import get_placeholder_names
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
@@ -41,6 +42,14 @@ def find_sensitive_arguments(
     if task is None or not getattr(task, "sensitive_arguments", ()):
         return []
     return _select_sensitive(task, [*range(len(args)), *kwargs])
+
+
+def is_payload_sensitive(payload: str) -> bool:
+    """Return whether a job's payload has the "sensitive" key, even if that lists none of the job's own arguments."""
+    if '"sensitive"' not in payload:
+        return False
+    decoded = load_json_lenient(payload)
+    return not isinstance(decoded, dict) or "sensitive" in decoded
 
 
 def validate_sensitive_arguments(names: object) -> tuple[str, ...]:

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, nullcontext, suppress
-from contextvars import Context, ContextVar, copy_context
+from contextvars import Context, copy_context
 from datetime import timedelta
 from functools import partial
 from typing import Any, Generic, NamedTuple, ParamSpec, TypeVar
@@ -30,7 +30,7 @@ from ..db.connections import discard_all_connections
 from ..db.hosts import prefer_last_primary
 from ..exceptions import Snooze
 from ..jobs.claimed_job import ClaimedJob
-from ..log import log_extra, logger
+from ..log import CURRENT_JOB, log_extra, logger
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -42,8 +42,6 @@ CANCEL_GRACE_SECONDS = 0.1
 # asyncio.to_thread() gets a thread for each slot and these spare ones, or Python's default number if that is higher.
 SPARE_HELPER_THREADS = 4
 NO_LOOP_DELAY = timedelta(seconds=1)
-
-_CURRENT_JOB: ContextVar[ClaimedJob | None] = ContextVar("django_pgqueue_async_job", default=None)
 
 
 class _ThreadState(threading.local):
@@ -101,7 +99,6 @@ class CoroutineRunner:
             on_started()
             return await _await_and_capture(function)
 
-        _CURRENT_JOB.set(self._job)
         captured: Captured[R] | None = None
         try:
             _runners[self._job] = self
@@ -483,7 +480,7 @@ class _ConnectionClosingExecutor(ThreadPoolExecutor):
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Run `function` on an executor thread, and close its database connections afterwards."""
         future = super().submit(_call_and_close_connections, function, *args, **kwargs)
-        self._calls[future] = _CURRENT_JOB.get()
+        self._calls[future] = CURRENT_JOB.get()
         future.add_done_callback(self._calls.pop)
         return future
 

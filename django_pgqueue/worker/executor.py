@@ -20,19 +20,23 @@ from typing import Any, TypeVar
 from asgiref.sync import sync_to_async
 
 from ..compat import TaskResultStatus
-from ..conf import Options, get_middleware_by_backend
+from ..conf import Options, get_middleware_by_backend, get_store_logs_by_backend
 from ..constants import State
 from ..db.routing import SELECTED_DATABASE
 from ..db.sessions import CURRENT_TRACKER, ConnectionTracker
 from ..exceptions import InvalidPayload
+from ..jobs.attempt_log import watch_log_records
 from ..jobs.claimed_job import ClaimedJob
 from ..jobs.context import JobContext
 from ..jobs.fence import atomic_with_job_completion
 from ..jobs.outcomes import AttemptOutcome
 from ..jobs.reporting import log_permanent_failure, log_retry, send_task_started
 from ..jobs.results import task_result_from_lease
+from ..log import CURRENT_JOB
 from ..serialization import decode_result, encode_result
+from ..tasks.base import PgTask
 from ..tasks.middleware import Middleware, RunningAttempt, get_middleware, has_middleware
+from ..tasks.sensitive import is_payload_sensitive
 from .cleanup import ConnectionCleaner, clear_traceback_locals
 from .event_loops import (
     Captured,
@@ -74,6 +78,7 @@ class JobExecutor:
         self._loader = TaskLoader(backend, on_unknown)
         # A worker also runs the jobs that other backends put in its queues, and they need their own middleware.
         self._middleware_by_backend = get_middleware_by_backend()
+        self._store_logs_by_backend = get_store_logs_by_backend()
 
     def run(self, job: ClaimedJob) -> AttemptOutcome | None:
         """Run one attempt of a job, and return its outcome for the caller to pass to `job.end()`.
@@ -93,6 +98,7 @@ class JobExecutor:
             return AttemptOutcome.released(job.lease)
         if job.has_missed_start_deadline:
             return AttemptOutcome.expired(job.lease)
+        CURRENT_JOB.set(job)
         CURRENT_TRACKER.set(job.connections)
         SELECTED_DATABASE.set(job.using)
         call = TaskCall(job, self)
@@ -100,11 +106,22 @@ class JobExecutor:
             loaded = self._loader.load_task(job)
             if not job.start(self._loader.get_options(loaded, job.lease)):
                 return AttemptOutcome.released(job.lease)
+            if self._should_store_log(loaded, job):
+                watch_log_records()
+                job.start_log()
             forget_shared_loop(only_if_unusable=loaded.is_async)
             args, kwargs = _load_arguments_and_report_start(loaded, job)
             return call.run(loaded, args, kwargs, self._get_middleware(loaded, job))
         except BaseException as error:  # SystemExit and CancelledError must not stop the worker.
             return call.variables.run(self._handle_exception, call, error)
+
+    def _should_store_log(self, loaded: LoadedTask, job: ClaimedJob) -> bool:
+        task, lease = loaded.task, job.lease
+        if not self._store_logs_by_backend.get(lease.backend, self.backend.store_logs):
+            return False
+        if isinstance(task, PgTask):
+            return not task.handles_sensitive_values(lease)
+        return not is_payload_sensitive(lease.payload)
 
     def _get_middleware(self, loaded: LoadedTask, job: ClaimedJob) -> Sequence[Middleware]:
         paths = self._middleware_by_backend.get(job.lease.backend, self.backend.middleware)

@@ -41,6 +41,8 @@ TRACEBACK = """Traceback (most recent call last):
     raise ConnectionRefusedError(111, "Connection refused")
 ConnectionRefusedError: [Errno 111] Connection refused
 """
+LOG = """09:30:01Z INFO shop.tasks: Reading the stock levels of product 17
+09:30:02Z WARNING shop.warehouse: The primary server did not answer; trying the standby"""
 
 
 def seconds(number: float) -> timedelta:
@@ -205,7 +207,7 @@ def _create_failed_jobs(at: datetime) -> int:
         Failure(
             job=job, generation=1, task=job.task, kind="error", worker=ALIVE, claimed_at=job.last_attempted_at,
             created_at=job.finished_at, exception_class=name, message=message,
-            traceback=TRACEBACK if job.task == SYNC else "",
+            traceback=TRACEBACK if job.task == SYNC else "", log=LOG if job.task == SYNC else "",
         )
         for job, (_task, name, message) in zip(jobs, reasons, strict=True)
     )  # fmt: skip

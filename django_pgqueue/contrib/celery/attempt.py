@@ -270,6 +270,7 @@ class Attempt:
             exception_class=text.exception_class,
             message=text.message,
             traceback=text.traceback,
+            log=self._job.format_log(),
         )
 
     def _open_transaction(self) -> None:

@@ -18,7 +18,7 @@ from celery.app.log import TaskFormatter
 
 from ... import signals
 from ...compat import TASKS_PACKAGE
-from ...log import get_console_log_levels, log_extra, logger
+from ...log import JobLogFilter, get_console_log_levels, log_extra, logger
 from . import internals
 from .checks import find_unsupported_task_options
 from .conf import PREFIX, get_app
@@ -109,6 +109,7 @@ def _set_up_logging(app: Any) -> None:
     handlers = celery_logger.handlers + (logging.getLogger().handlers if celery_logger.propagate else [])
     if all(isinstance(handler, logging.NullHandler) for handler in handlers):
         console = logging.StreamHandler()
+        console.addFilter(JobLogFilter())
         console.setFormatter(ConsoleFormatter(app))
         celery_logger.addHandler(console)
         celery_logger.setLevel(celery_logger.level or level)

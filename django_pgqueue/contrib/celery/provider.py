@@ -15,6 +15,7 @@ from ...constants import CONCURRENCY, TIMEOUT_GRACE
 from ...exceptions import JobCrashed
 from ...jobs.context import JobContext
 from ...jobs.lease import Lease
+from ...redaction import REDACTED
 from ...retry import DEFAULT_BACKOFF, Backoff
 from ...serialization import decode_headers
 from ...tasks.base import PgTask
@@ -29,10 +30,12 @@ class CeleryJobTask(PgTask[..., None]):
 
     Attributes:
         time_limits: The task's hard and soft time limits in seconds. Either may be None.
+        is_sensitive: Whether any job of the task may handle sensitive values.
     """
 
     celery_name: str
     time_limits: tuple[float | None, float | None] = (None, None)
+    is_sensitive: bool = False
     soft_timeout_error: type[Exception] | None = None
     unwinds_before_kill: bool = True  # Celery's pool sends SIGTERM first.
 
@@ -80,6 +83,10 @@ class CeleryJobTask(PgTask[..., None]):
             }
         return {"timeout": timedelta(seconds=hard), "timeout_grace": timedelta(0)} if hard else {}
 
+    def handles_sensitive_values(self, lease: Lease) -> bool:
+        """Return whether the task or the job's sender hides an argument. Every job hides its message."""
+        return self.is_sensitive or f'"{REDACTED}"' in lease.payload
+
 
 class CeleryTaskProvider:
     """The `TaskProvider` for the project's Celery app."""
@@ -90,8 +97,8 @@ class CeleryTaskProvider:
 
     def find_task(self, name: str) -> CeleryJobTask:
         """Look up a name in Celery's registry. Raise ImportError if it is not there."""
-        if name == REPORT_END_TASK:
-            return CeleryJobTask.build(name, report_end)
+        if name == REPORT_END_TASK:  # Its hooks and error callbacks receive the arguments of any task.
+            return CeleryJobTask.build(name, report_end, is_sensitive=True)
         if (celery_task := load_app().tasks.get(name)) is None:
             raise ImportError(f"Celery has no task named {name!r}")
         # Celery decides about a task's own errors, and a time limit is final. The queue repeats only a crash.
@@ -100,8 +107,13 @@ class CeleryTaskProvider:
             BaseException: None,
             JobCrashed: backoff if isinstance(backoff, Backoff) else DEFAULT_BACKOFF,
         }
-        time_limits = get_time_limits(celery_task)
-        return CeleryJobTask.build(name, run_message, backoff=retry_policy, time_limits=time_limits)
+        return CeleryJobTask.build(
+            name,
+            run_message,
+            backoff=retry_policy,
+            time_limits=get_time_limits(celery_task),
+            is_sensitive=bool(getattr(celery_task, "sensitive_arguments", ())),
+        )
 
     def get_task_names(self) -> list[str]:
         """Return the names of the tasks, except Celery's own."""

@@ -132,7 +132,7 @@ class Command(BasePgQueueCommand):
 
         action = actions.add(
             "explain",
-            "Show a job's history, and why it is waiting or ran more than once. Use -v 2 for tracebacks.",
+            "Show a job's history, and why it is waiting or ran more than once. Use -v 2 for tracebacks and logs.",
             examples=["42", "42 -v 2"],
         )
         action.add_argument(
@@ -361,6 +361,9 @@ def format_history_json(history: JobHistory) -> str:
 def _format_history_entry_details(entry: HistoryEntry, tracebacks: bool) -> Iterator[str]:
     for text in (entry.detail, entry.traceback if tracebacks else ""):
         yield from map(escape_unprintable, text.splitlines())
+    if tracebacks and entry.log:
+        yield "Log:"
+        yield from (f"  {escape_unprintable(line)}" for line in entry.log.splitlines())
 
 
 def _serialize_attempt(attempt: Attempt) -> dict[str, Any]:

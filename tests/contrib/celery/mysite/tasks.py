@@ -111,6 +111,18 @@ def log(key):
     print("printed", key)  # noqa: T201
 
 
+@shared_task(bind=True, max_retries=1)
+def log_and_fail(self, value):
+    get_task_logger(__name__).warning("%s after %s retries", value, self.request.retries)
+    raise self.retry(exc=LookupError(), countdown=0)
+
+
+@shared_task(bind=True, max_retries=1, sensitive_arguments=["value"])
+def log_secret_and_fail(self, value):
+    get_task_logger(__name__).warning("%s", value)
+    raise self.retry(exc=LookupError(), countdown=0)
+
+
 @shared_task
 def get_process():
     with connection.cursor() as cursor:

@@ -1,0 +1,56 @@
+"""The admin and `pgqueue jobs explain` show the log lines of failed attempts."""
+
+import io
+import json
+from collections.abc import Callable
+
+import pytest
+from django.core.management import call_command
+from django.test import Client
+from django.urls import reverse
+
+from django_pgqueue.models import Failure, Job
+from tests.admin.conftest import JOBS
+from tests.admin.helpers import capture_queries
+
+FAILURES = "admin:django_pgqueue_failure"
+
+
+@pytest.fixture
+def failure(make_job: Callable[..., Job]) -> Failure:
+    """Return the second failure of a failed job."""
+    job = make_job(state="failed", generation=2)
+    Failure.objects.create(job=job, generation=1, kind="error", will_retry=True, log="first <b>line")
+    return Failure.objects.create(job=job, generation=2, kind="error", log="second <b>line\n\x1b[2K")
+
+
+def test_job_page_shows_lines_only_to_users_who_may_view_failures(
+    failure: Failure, make_staff_client: Callable[..., Client]
+) -> None:
+    url = f"{JOBS}{failure.job_id}/change/"
+    page = make_staff_client("view_job", "view_failure").get(url).content.decode()
+    assert (page.count("first &lt;b&gt;line"), page.count("second &lt;b&gt;line")) == (1, 2)
+    assert "&gt;line" not in make_staff_client("view_job").get(url).content.decode()
+
+
+def test_failure_page_shows_lines(failure: Failure, make_staff_client: Callable[..., Client]) -> None:
+    url = reverse(f"{FAILURES}_change", args=[failure.pk])
+    assert "second &lt;b&gt;line" in make_staff_client("view_failure").get(url).content.decode()
+    assert make_staff_client("view_job").get(url).status_code == 403
+
+
+def test_lists_do_not_load_lines(failure: Failure, superuser_client: Client) -> None:
+    for url in (JOBS, reverse(f"{FAILURES}_changelist"), reverse(f"{FAILURES}_groups")):
+        assert [query for query in capture_queries(superuser_client, url) if '."log"' in query] == []
+
+
+def test_explain_prints_lines_with_the_tracebacks(failure: Failure) -> None:
+    def explain(*flags: str) -> str:
+        call_command(
+            "pgqueue", "jobs", "explain", str(failure.job_id), *flags, stdout=(output := io.StringIO())
+        )
+        return output.getvalue()
+
+    assert "<b>line" not in explain()
+    assert "    Log:\n      second <b>line\n      \\x1b[2K\n" in explain("-v2")
+    assert failure.log in [entry["log"] for entry in json.loads(explain("--json"))["timeline"]]
