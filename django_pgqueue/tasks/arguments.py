@@ -34,13 +34,13 @@ def normalize_task_arguments(
 def check_task_arguments(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
     """Raise TypeError, naming the task, if its function does not accept these arguments."""
     try:
-        _check_arguments_match_signature(task.func, task.takes_context, len(args), tuple(kwargs))
+        check_arguments_match_signature(task.func, task.takes_context, len(args), tuple(kwargs))
     except TypeError as error:
         raise TypeError(f"{task.name}() {error}") from None
 
 
 @lru_cache(maxsize=4096)
-def _check_arguments_match_signature(
+def check_arguments_match_signature(
     func: Callable[..., Any], takes_context: bool, arg_count: int, keywords: tuple[str, ...]
 ) -> None:
     """Raise TypeError unless `func` accepts this many positional arguments and these keywords.
@@ -201,7 +201,7 @@ def _fill_key_template(rule: str, task: Task, args: Sequence[Any], kwargs: Mappi
     for func, parameters in _get_parameters_of_wrapped_functions(task.func, task.takes_context).items():
         if names <= values.keys():
             break
-        _check_arguments_match_signature(func, task.takes_context, len(args), tuple(kwargs))
+        check_arguments_match_signature(func, task.takes_context, len(args), tuple(kwargs))
         positional = [item.name for item in parameters if item.kind in _POSITIONAL]
         if any(outer != inner for outer, inner in zip(outer_positional, positional, strict=False)):
             raise TypeError("a decorator has different positional parameters")

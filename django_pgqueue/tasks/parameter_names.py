@@ -1,0 +1,66 @@
+"""Give a stored job's positional arguments the names of their parameters, for the admin and the commands.
+
+The names come from the task's signature when the job is displayed. Enqueueing stores nothing extra, and jobs that
+were inserted with SQL are covered too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache
+from inspect import Parameter
+from typing import Any
+
+from ..compat import Task
+from .arguments import check_arguments_match_signature, get_task_signature
+from .registry import find_task_or_none
+
+_POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+
+
+def name_positional_arguments(
+    task_path: str, payload: Any, *, find_task: Callable[[str], Task | None] = find_task_or_none
+) -> Any:
+    """Return a copy of a stored payload, for display, with its positional arguments moved into "kwargs".
+
+    Arguments that `*args` collects stay in "args". The payload is returned unchanged if this process cannot find the
+    task, or if the call does not match its signature. To name many jobs, pass a cached `find_task`, because looking
+    for a missing task is slow.
+    """
+    if not isinstance(payload, dict):
+        return payload
+    args, kwargs = payload.get("args"), payload.get("kwargs", {})
+    if not (args and isinstance(args, list) and isinstance(kwargs, dict) and (task := find_task(task_path))):
+        return payload
+    names = _get_positional_names(task.func, task.takes_context, len(args), tuple(kwargs))
+    if not names:
+        return payload
+    named = payload | {"args": args[len(names) :], "kwargs": dict(zip(names, args, strict=False)) | kwargs}
+    if isinstance(sensitive := payload.get("sensitive"), list):
+        places = [*names, *range(len(named["args"]))]
+        named["sensitive"] = [
+            *(place for position, place in enumerate(places) if position in sensitive),
+            *(item for item in sensitive if isinstance(item, str)),
+        ]
+    return named
+
+
+@lru_cache(maxsize=4096)
+def _get_positional_names(
+    func: Any, takes_context: bool, arg_count: int, keywords: tuple[str, ...]
+) -> tuple[str, ...]:
+    """Return the names of a call's leading positional arguments, looking through decorators that pass them on."""
+    names: tuple[str, ...] = ()
+    while func is not None and len(names) < arg_count:
+        try:
+            check_arguments_match_signature(func, takes_context, arg_count, keywords)
+        except TypeError:
+            break
+        if signature := get_task_signature(func, takes_context):
+            own = tuple(name for name, item in signature.parameters.items() if item.kind in _POSITIONAL)
+            if own[: len(names)] != names:  # The decorator changes the arguments.
+                break
+            names = own[:arg_count]
+        func = getattr(func, "__wrapped__", None)
+    # `**kwargs` can collect a keyword that has the name of a positional-only parameter.
+    return names if set(names).isdisjoint(keywords) else ()
