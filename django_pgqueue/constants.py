@@ -106,6 +106,14 @@ class FailureKind(TextChoices):
     PREREQUISITE = "prerequisite", _("prerequisite")
 
 
+class RunResult(TextChoices):
+    """The result of a schedule's run when no job state applies."""
+
+    SKIPPED = "skipped", _("skipped")
+    DELETED = "deleted", _("deleted")
+    UNKNOWN = "unknown", _("unknown")
+
+
 class EventKind(TextChoices):
     """The kind of change to a job that an `Event` records."""
 

@@ -10,7 +10,7 @@ import pytest
 from django.core.management import call_command
 from django.db.migrations.loader import MigrationLoader
 
-from django_pgqueue import task
+from django_pgqueue import operations, task
 from django_pgqueue.apps import sync_schedules_after_migrate
 from django_pgqueue.models import Job, JobStats, Schedule
 from django_pgqueue.tasks import schedules
@@ -63,8 +63,10 @@ def test_schedule_name_conflict_is_logged_and_migrate_continues(
 def test_dump_with_natural_keys_loads_into_migrated_database(tmp_path: Path, format: str) -> None:
     call_command("migrate", verbosity=0)
     Schedule.objects.update(enabled=False)
-    clean.enqueue()
+    name = Schedule.objects.get().name
+    operations.run_schedule(name)
     call_command("runworker", batch=True, verbosity=0)
+    runs = operations.schedule_runs(name)
     fixture = str(tmp_path / f"dump.{format}")
     call_command(
         "dumpdata",
@@ -81,5 +83,6 @@ def test_dump_with_natural_keys_loads_into_migrated_database(tmp_path: Path, for
     call_command("loaddata", fixture, verbosity=0)
 
     assert not Schedule.objects.get().enabled
+    assert [run.job_id for run in operations.schedule_runs(name)] == [runs[0].job_id]
     job, stats = Job.objects.get(), JobStats.objects.get()
     assert (job.state, len(job.worker_ids), stats.done, sum(stats.run_histogram)) == ("done", 1, 1, 1)

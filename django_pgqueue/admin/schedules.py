@@ -4,26 +4,31 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import UTC, datetime
+from functools import partial
 from itertools import islice
 from typing import Any
 
+from django import forms
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied, ValidationError
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect, JsonResponse
 from django.urls import URLPattern, path
+from django.utils import timezone
 from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from ..conf import are_schedules_enabled
-from ..constants import State
+from ..constants import MAX_TIME_ZONE, RunResult, State
 from ..db.routing import get_queue_database
 from ..exceptions import InvalidPayload
+from ..formatting import format_duration
 from ..models import Schedule
-from ..operations import disable_schedule, enable_schedule, run_schedule, schedule_status
+from ..operations import disable_schedule, enable_schedule, run_schedule, schedule_runs, schedule_status
 from ..operations.schedules import (
     LISTED_OCCURRENCES,
+    convert_scheduled_time_to_utc,
     format_time,
     save_schedule_changes,
     validate_schedule_task,
@@ -34,8 +39,9 @@ from ..tasks.registry import find_task_or_none
 from ..tasks.schedules import parse_schedule
 from ..tasks.sensitive import find_sensitive_arguments
 from . import confirmation, display
-from .base import ChangeTrackingModelForm, ReadOnlyAdmin
+from .base import ChangeTrackingModelForm
 from .filters import ChoiceFilter
+from .status_page import StatusPage, StatusPageAdmin, Table, render_details
 
 # The fields that are editable on every schedule, and on schedules that are not declared in code.
 ALWAYS_EDITABLE_FIELDS = ("enabled", "catch_up", "overlap")
@@ -60,6 +66,14 @@ def run_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[
     for schedule in schedules:
         schedule_admin.run_schedule_and_show_result(request, schedule)
     return None
+
+
+@admin.action(permissions=["run"], description=gettext_lazy("Backfill selected schedules"))
+def backfill_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> Any:
+    """Ask for a time, and run the selected schedules for that time."""
+    return schedule_admin.backfill(
+        request, list(queryset), action="backfill_schedules", back_url=request.get_full_path()
+    )
 
 
 @admin.action(permissions=["change"], description=gettext_lazy("Enable selected schedules"))
@@ -89,6 +103,36 @@ class EnabledFilter(ChoiceFilter):
         if self.value() == "error":
             return queryset.exclude(error="")
         return queryset.filter(enabled=self.value() == "enabled") if self.value() else queryset
+
+
+class BackfillForm(forms.Form):
+    """The form that asks for the `scheduled_for` of a manual run. The cleaned time is in UTC."""
+
+    # A DateTimeField would interpret the time in the request's time zone, or not at all without USE_TZ.
+    scheduled_for = forms.CharField(
+        label=gettext_lazy("Scheduled for"),
+        widget=forms.DateTimeInput(attrs={"type": "datetime-local", "step": "1"}),
+    )
+    time_zone = forms.CharField(label=gettext_lazy("Time zone"), max_length=MAX_TIME_ZONE)
+
+    def clean_time_zone(self) -> Any:
+        """Return the time zone with the submitted name."""
+        try:
+            return parse_schedule("every day", self.cleaned_data["time_zone"]).zone
+        except ValueError as error:
+            raise ValidationError(str(error)) from None
+
+    def clean(self) -> None:
+        """Interpret the time in the submitted time zone."""
+        if self.errors:
+            return
+        data = self.cleaned_data
+        try:
+            at = datetime.fromisoformat(data["scheduled_for"])
+            data["scheduled_for"] = convert_scheduled_time_to_utc(at, data["time_zone"])
+        except ValueError:
+            text = _("Enter a valid date and time. If the clocks change at that time, enter it in UTC.")
+            self.add_error("scheduled_for", text)
 
 
 class ScheduleForm(ChangeTrackingModelForm):
@@ -191,14 +235,12 @@ def last_job(schedule: Any) -> str:
     job_state, job_id = schedule.status.last_job_state, schedule.last_job_id
     if job_id is None:
         return display.EMPTY_VALUE
-    if job_state is None:
-        return _("%(job)s (deleted)") % {"job": job_id}
-    url = display.admin_url("job_change", job_id)
-    return format_html("{} {}", display.render_link(url, str(job_id)), display.render_badge(job_state, State))
+    job = _render_job(job_id, exists=schedule.status.has_last_job)
+    return job if job_state is None else format_html("{} {}", job, display.render_badge(job_state, State))
 
 
 @admin.register(Schedule)
-class ScheduleAdmin(ReadOnlyAdmin):
+class ScheduleAdmin(StatusPageAdmin):
     """Admin for the schedules of periodic tasks.
 
     For a schedule that is declared in code, only `enabled`, `catch_up` and `overlap` are editable.
@@ -219,22 +261,20 @@ class ScheduleAdmin(ReadOnlyAdmin):
     list_filter = [EnabledFilter]
     search_fields = ["name", "task"]
     search_help_text = gettext_lazy("Search by schedule name or task path.")
-    actions = [run_schedules, enable_schedules, disable_schedules]
+    actions = [run_schedules, backfill_schedules, enable_schedules, disable_schedules]
 
     class Media:
         js = ["django_pgqueue/schedule.js"]
 
     def get_fieldsets(self, request: HttpRequest, obj: Any = None) -> Any:
-        """Return the form's task and timing sections, plus a status section for an existing schedule."""
+        """Return the form's task and timing sections."""
         # Redact the arguments unless the user can edit them.
         arguments = (
             "arguments" if "arguments" in self._get_editable_fields(request, obj) else "redacted_arguments"
         )
         task_fieldset = (gettext_lazy("Task"), {"fields": ["name", "task", arguments, "queue"]})
         timing_fieldset = (gettext_lazy("When"), {"fields": ["rule", "time_zone", *ALWAYS_EDITABLE_FIELDS]})
-        if obj is None:
-            return [task_fieldset, timing_fieldset]
-        return [(None, {"fields": STATUS_FIELDS}), task_fieldset, timing_fieldset]
+        return [task_fieldset, timing_fieldset]
 
     @admin.display(description=gettext_lazy("arguments"))
     def redacted_arguments(self, schedule: Any) -> str:
@@ -245,7 +285,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         return format_html('<pre class="pgqueue-pre" dir="ltr">{}</pre>', text)
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
-        """Return the status fields and any fields that the user cannot edit on this schedule."""
+        """Return the fields that the user cannot edit on this schedule."""
         fields = [
             field for _title, options in self.get_fieldsets(request, obj) for field in options["fields"]
         ]
@@ -289,20 +329,39 @@ class ScheduleAdmin(ReadOnlyAdmin):
         elif form.changed_data:
             save_schedule_changes(obj, {name: form.cleaned_data[name] for name in form.changed_data})
 
-    def render_change_form(self, request: HttpRequest, context: Any, *args: Any, **kwargs: Any) -> Any:
-        """Add the "Run now" button if the user has permission to run schedules."""
-        schedule = kwargs.get("obj")
-        if schedule is not None and self.has_run_permission(request):
-            context["run_url"] = self.with_preserved_filters(
-                request, display.admin_url("schedule_run", schedule.pk)
-            )
-        return super().render_change_form(request, context, *args, **kwargs)
+    def build_status_page(self, request: HttpRequest, obj: Any) -> StatusPage:
+        """Show the schedule's state and recent runs, and the buttons that run it."""
+        schedule = obj.status.schedule  # An invalid form has changed `obj`.
+        schedule.status = obj.status
+        buttons = [
+            (self.with_preserved_filters(request, display.admin_url(page, schedule.pk)), label)
+            for page, label in (("schedule_run", _("Run now")), ("schedule_backfill", _("Backfill")))
+        ]
+        details = render_details(schedule, DETAIL_FIELDS)
+        if not self.has_change_permission(request, obj):  # Otherwise the form shows these.
+            details += [
+                (_("task"), display.task_name_and_module(schedule)),
+                *render_details(schedule, [self.redacted_arguments]),
+                *([(_("queue"), schedule.queue)] if schedule.queue else []),
+                (_("rule"), schedule.rule),
+                (_("catch up"), schedule.get_catch_up_display()),
+                (_("overlap"), schedule.get_overlap_display()),
+            ]
+        return StatusPage(
+            title=schedule.name,
+            badge=schedule_state_badge(schedule),
+            summary=[schedule_rule_description(schedule), schedule.error],
+            buttons=buttons if self.has_run_permission(request) else [],
+            table=_build_runs_table(schedule),
+            details=details,
+        )
 
     def get_urls(self) -> list[URLPattern]:
-        """Add the URLs for the "Run now" button and the rule preview."""
+        """Add the URLs for the "Run now" and "Backfill" buttons and the rule preview."""
         views: list[tuple[str, Callable[..., HttpResponse], str]] = [
             ("preview/", self.preview_view, "preview"),
             ("<int:schedule_id>/run/", self.run_view, "run"),
+            ("<int:schedule_id>/backfill/", partial(self.run_view, backfill=True), "backfill"),
         ]
         return [
             *(
@@ -320,22 +379,54 @@ class ScheduleAdmin(ReadOnlyAdmin):
             preview_schedule_rule(request.GET.get("rule", ""), request.GET.get("time_zone", ""))
         )
 
-    def run_view(self, request: HttpRequest, schedule_id: int) -> HttpResponse:
-        """Handle the POST request from the "Run now" button on a schedule's page."""
+    def run_view(self, request: HttpRequest, schedule_id: int, backfill: bool = False) -> HttpResponse:
+        """Handle the POST request from the "Run now" or "Backfill" button on a schedule's page."""
         if request.method != "POST":
             return HttpResponseNotAllowed(["POST"])
         if not (self.has_view_permission(request) and self.has_run_permission(request)):
             raise PermissionDenied
+        url = self.with_preserved_filters(request, display.admin_url("schedule_change", schedule_id))
         for schedule in self.get_queryset(request).filter(pk=schedule_id):
-            self.run_schedule_and_show_result(request, schedule)
-        return HttpResponseRedirect(
-            self.with_preserved_filters(request, display.admin_url("schedule_change", schedule_id))
+            if not backfill:
+                self.run_schedule_and_show_result(request, schedule)
+            elif form_page := self.backfill(request, [schedule], action="", back_url=url):
+                return form_page
+        return HttpResponseRedirect(url)
+
+    def backfill(
+        self, request: HttpRequest, schedules: list[Any], *, action: str, back_url: str
+    ) -> HttpResponse | None:
+        """Run the schedules for the submitted time, or return the page that asks for the time."""
+        zones = {str(schedule.status.zone) for schedule in attach_status_to_schedules(schedules)}
+        form = BackfillForm(
+            request.POST if confirmation.is_action_confirmed(request) else None,
+            initial={"time_zone": zones.pop() if len(zones) == 1 else timezone.get_current_timezone_name()},
+        )
+        if form.is_valid():
+            for schedule in schedules:
+                self.run_schedule_and_show_result(request, schedule, form.cleaned_data["scheduled_for"])
+            return None
+        names = display.truncate(", ".join(schedule.name for schedule in schedules), 500)
+        return confirmation.render_confirmation_page(
+            self,
+            request,
+            [schedule.pk for schedule in schedules],
+            title=_("Backfill"),
+            question=_("For which time should %(names)s run?") % {"names": names},
+            notes=[_("The job is enqueued now and receives this time as context.scheduled_for.")],
+            action=action,
+            back_url=back_url,
+            form=form,
         )
 
-    def run_schedule_and_show_result(self, request: HttpRequest, schedule: Any) -> None:
+    def run_schedule_and_show_result(
+        self, request: HttpRequest, schedule: Any, scheduled_for: datetime | None = None
+    ) -> None:
         """Enqueue a job for the schedule, record it in the admin history, and show the result."""
         try:
-            result: Any = run_schedule(schedule.name, request.user.get_username())
+            result: Any = run_schedule(
+                schedule.name, request.user.get_username(), scheduled_for=scheduled_for
+            )
         except ValueError as error:
             self.message_user(request, str(error), messages.ERROR)
             return
@@ -421,17 +512,38 @@ def _render_scheduled_time(schedule: Any, moment: Any) -> str:
     return display.render_time_element(moment, schedule.status.format_time(moment))
 
 
+def _render_job(job_id: int, *, exists: bool) -> str:
+    if not exists:
+        return _("%(job)s (deleted)") % {"job": job_id}
+    return display.render_link(display.admin_url("job_change", job_id), str(job_id))
+
+
+def _build_runs_table(schedule: Any) -> Table:
+    rows = [
+        (
+            _render_scheduled_time(schedule, run.scheduled_for),
+            display.render_badge(run.result, RunResult, variant="cancelled")
+            if run.result in RunResult.values
+            else display.render_badge(run.result, State),
+            display.EMPTY_VALUE if run.duration is None else format_duration(run.duration),
+            _("manual") if run.is_manual else _("schedule"),
+            display.EMPTY_VALUE if run.job_id is None else _render_job(run.job_id, exists=run.has_job),
+        )
+        for run in schedule_runs(schedule.name)
+    ]
+    return Table(
+        title=_("Recent runs"),
+        headings=[_("scheduled for"), _("result"), _("duration"), _("trigger"), _("job")],
+        rows=rows,
+        note="" if rows else _("This schedule has not run yet."),
+    )
+
+
 @admin.display(description=gettext_lazy("next runs"))
 def next_occurrences(schedule: Any) -> str:
     """Show the schedule's next occurrences, one per line."""
     items = ((_render_scheduled_time(schedule, occurrence),) for occurrence in schedule.status.occurrences)
     return format_html_join("", "<div>{}</div>", items) or display.EMPTY_VALUE
-
-
-@admin.display(description=gettext_lazy("error"))
-def schedule_error(schedule: Any) -> str:
-    """Show the error that disabled the schedule or prevents it from enqueueing jobs."""
-    return schedule.error or display.EMPTY_VALUE
 
 
 @admin.display(description=gettext_lazy("source"))
@@ -444,12 +556,4 @@ def where_schedule_is_defined(schedule: Any) -> str:
     return _("created manually")
 
 
-STATUS_FIELDS = [
-    schedule_state_badge,
-    schedule_rule_description,
-    next_occurrences,
-    last_run_at,
-    last_job,
-    schedule_error,
-    where_schedule_is_defined,
-]
+DETAIL_FIELDS = [next_occurrences, last_run_at, last_job, where_schedule_is_defined]

@@ -140,7 +140,8 @@ class JobContext(TaskContext):
     def scheduled_for(self) -> datetime | None:
         """The time for which a schedule planned this job, in UTC, or None if the job is not a periodic run.
 
-        The value is the same for every attempt, however late the job runs.
+        The value is the same for every attempt, however late the job runs. For a manual run of a schedule, it is
+        the time at which the run was requested, or the time chosen for a backfill.
         """
         scheduled_for = self.headers.get("scheduled_for") if "schedule" in self.headers else None
         return datetime.fromisoformat(scheduled_for) if isinstance(scheduled_for, str) else None

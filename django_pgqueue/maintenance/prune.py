@@ -2,7 +2,7 @@
 
 Workers and the `pgqueue prune` command delete one page of rows at a time, and skip rows that the database
 cannot delete. Each backend sets retention by state and queue. A job's failures and effects are deleted with
-it.
+it. If a schedule enqueued the job, the job's result is copied to the schedule's run.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from ..db.errors import (
 )
 from ..log import log_extra, logger
 from ..models import Event, Job, Rejection
+from ..models.schedule_run import COPY_RUN_RESULTS, RUN_DURATION
 
 PAGE_SIZE = 2000
 MAX_PAGES_PER_RUN = 20
@@ -90,7 +91,9 @@ PRUNE = f"""{_PAGE_WITH_DUE_TIMES}, prunable AS MATERIALIZED (
     ), failures AS (DELETE FROM django_pgqueue_failure WHERE job_id = ANY (ARRAY(SELECT id FROM prunable))),
        effects AS (DELETE FROM django_pgqueue_effect WHERE job_id = ANY (ARRAY(SELECT id FROM prunable))),
        needs AS (DELETE FROM django_pgqueue_prerequisite WHERE job_id = ANY (ARRAY(SELECT id FROM prunable))),
-       jobs AS (DELETE FROM django_pgqueue_job WHERE ctid = ANY (ARRAY(SELECT place FROM prunable)) RETURNING id)
+       jobs AS (DELETE FROM django_pgqueue_job AS j WHERE ctid = ANY (ARRAY(SELECT place FROM prunable))
+                RETURNING id, state, {RUN_DURATION} AS duration),
+       runs AS ({COPY_RUN_RESULTS})
     SELECT (SELECT count(*) FROM jobs), (SELECT max(id) FROM page), (SELECT count(*) FROM page),
            (SELECT max(enqueued_at) FROM page) < statement_timestamp() - %(shortest)s::interval,
            EXISTS (SELECT FROM aged WHERE due BETWEEN statement_timestamp()

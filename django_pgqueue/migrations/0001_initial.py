@@ -986,6 +986,35 @@ class Migration(migrations.Migration):
             },
         ),
         migrations.CreateModel(
+            name="ScheduleRun",
+            fields=[
+                ("id", models.BigAutoField(primary_key=True, serialize=False, verbose_name="id")),
+                ("scheduled_for", models.DateTimeField(verbose_name="scheduled for")),
+                ("job_id", models.BigIntegerField(blank=True, null=True, verbose_name="job id")),
+                ("duration", models.DurationField(blank=True, null=True, verbose_name="duration")),
+                ("is_manual", models.BooleanField(db_default=False, default=False, verbose_name="manual")),
+                ("schedule_name", models.CharField(max_length=200, verbose_name="schedule")),
+                (
+                    "result",
+                    models.CharField(
+                        blank=True, db_default="", default="", max_length=10, verbose_name="result"
+                    ),
+                ),
+            ],
+            options={
+                "verbose_name": "schedule run",
+                "verbose_name_plural": "schedule runs",
+                "default_permissions": (),
+                "required_db_vendor": "postgresql",
+                "indexes": [
+                    models.Index(fields=["schedule_name", "id"], name="pgqueue_run_schedule"),
+                    models.Index(
+                        condition=models.Q(("result", "")), fields=["job_id"], name="pgqueue_run_job"
+                    ),
+                ],
+            },
+        ),
+        migrations.CreateModel(
             name="Effect",
             fields=[
                 ("id", models.BigAutoField(primary_key=True, serialize=False, verbose_name="id")),
@@ -1042,6 +1071,14 @@ class Migration(migrations.Migration):
         PostgresSQL(
             sql="ALTER INDEX pgqueue_job_headers SET (fastupdate = off)", reverse_sql=PostgresSQL.noop
         ),
+        # Django's ForeignKey cannot follow a renamed schedule, and its cascade misses a run that a worker adds
+        # concurrently. The check is deferred for `loaddata`.
+        PostgresSQL(
+            sql="ALTER TABLE django_pgqueue_schedulerun ADD CONSTRAINT pgqueue_run_has_schedule"
+            " FOREIGN KEY (schedule_name) REFERENCES django_pgqueue_schedule (name)"
+            " ON UPDATE CASCADE ON DELETE CASCADE DEFERRABLE INITIALLY DEFERRED",
+            reverse_sql=PostgresSQL.noop,
+        ),
         # Vacuum takes an ACCESS EXCLUSIVE lock to truncate empty pages, which would block workers. PostgreSQL still
         # reuses the space of deleted rows.
         PostgresSQL(
@@ -1056,6 +1093,7 @@ class Migration(migrations.Migration):
                 "ALTER TABLE django_pgqueue_queue SET (vacuum_truncate = off, toast.vacuum_truncate = off)",
                 "ALTER TABLE django_pgqueue_rejection SET (vacuum_truncate = off, toast.vacuum_truncate = off)",
                 "ALTER TABLE django_pgqueue_schedule SET (vacuum_truncate = off, toast.vacuum_truncate = off)",
+                "ALTER TABLE django_pgqueue_schedulerun SET (vacuum_truncate = off)",
                 "ALTER TABLE django_pgqueue_statsflush SET (vacuum_truncate = off)",
                 "ALTER TABLE django_pgqueue_worker SET (vacuum_truncate = off, toast.vacuum_truncate = off)",
             ],

@@ -10,6 +10,7 @@ from .prerequisite import Prerequisite
 from .queue import Queue
 from .rejection import Rejection
 from .schedule import Schedule
+from .schedule_run import ScheduleRun
 from .stats import JobStats, StatsFlush
 from .worker import Worker
 
@@ -25,6 +26,7 @@ __all__ = [
     "Queue",
     "Rejection",
     "Schedule",
+    "ScheduleRun",
     "StatsFlush",
     "Worker",
 ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Any
 
-from django.db import models
+from django.db import models, router
 from django.db.models import F, Q, Value
 from django.db.models.functions import Now
 from django.utils.translation import gettext_lazy as _
@@ -22,6 +22,7 @@ from ..constants import (
 )
 from .fields import GinIndex, ReadableJSONField, TextArrayField
 from .querysets import RUNNING_HAS_LEASE, JobQuerySet, Negated
+from .schedule_run import keep_run_results
 
 DATETIME_RANGE = (datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC))
 
@@ -198,6 +199,20 @@ class Job(models.Model):
 
     def __str__(self) -> str:
         return f"{self.task} #{self.pk}"
+
+    def delete(self, using: str | None = None, keep_parents: bool = False) -> tuple[int, dict[str, int]]:
+        """Delete the job, keeping its result in the history of any schedule that enqueued it.
+
+        Args:
+            using: The database alias.
+            keep_parents: As for `Model.delete()`.
+
+        Returns:
+            The number of deleted rows, in total and by model.
+        """
+        using = using or router.db_for_write(type(self), instance=self)
+        with keep_run_results([self.pk], using=using):
+            return super().delete(using, keep_parents)
 
     @property
     def database(self) -> str | None:

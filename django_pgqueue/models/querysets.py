@@ -20,6 +20,7 @@ from django.db.models import (
 from django.db.models.functions import Now
 
 from ..constants import EXTERNAL_ID_HEADER, MAX_GENERATION, UNFINISHED_STATES, JobWriteKind, State
+from .schedule_run import keep_run_results
 
 if TYPE_CHECKING:
     from . import Job  # noqa: F401 - named in the base class of JobQuerySet
@@ -61,6 +62,14 @@ RETRY_REFUSAL = Func(
 
 class JobQuerySet(QuerySet["Job"]):
     """Filters for jobs by state and lease. All time comparisons use the database clock."""
+
+    def delete(self) -> tuple[int, dict[str, int]]:
+        """Delete the jobs, keeping their results in the history of any schedule that enqueued them."""
+        # select_for_update() makes the routers choose the database for writing.
+        with keep_run_results(self.values("pk"), using=self.select_for_update().db):
+            return super().delete()
+
+    delete.queryset_only = True  # type: ignore[attr-defined]
 
     def ready(self) -> Self:
         """Return the jobs in the ready state."""

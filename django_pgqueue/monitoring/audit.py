@@ -136,12 +136,14 @@ _NO_UNFINISHED_PREREQUISITES = f"""
 STALLED_DEPENDENTS = f"{_NO_UNFINISHED_PREREQUISITES} AND NOT EXISTS ({UNMET_PREREQUISITES})"
 ORPHANED_DEPENDENTS = f"{_NO_UNFINISHED_PREREQUISITES} AND EXISTS ({UNMET_PREREQUISITES})"
 
-# Match on the schedule's task, because a periodic job can pass its headers on to the jobs it enqueues.
+# Match on the schedule's task, because a periodic job can pass its headers on to the jobs it enqueues. A manual
+# run may repeat an occurrence.
 DUPLICATE_OCCURRENCES = """
             SELECT unnest(array_agg(j.id)) AS id
             FROM django_pgqueue_job AS j JOIN django_pgqueue_schedule AS s
                 ON s.name = j.headers ->> 'schedule' AND s.task = j.task
-            WHERE j.headers ? 'scheduled_for' GROUP BY s.id, j.headers -> 'scheduled_for' HAVING count(*) > 1"""
+            WHERE j.headers ? 'scheduled_for' AND NOT j.headers ? 'manual_run'
+            GROUP BY s.id, j.headers -> 'scheduled_for' HAVING count(*) > 1"""
 
 INVARIANTS = (
     Invariant(

@@ -28,11 +28,13 @@ from .jobs import (
 from .limits import clear_limit, set_limit
 from .queues import pause_queue, resume_queue, set_queue_concurrency
 from .schedules import (
+    ScheduleRunStatus,
     ScheduleStatus,
     SyncResult,
     disable_schedule,
     enable_schedule,
     run_schedule,
+    schedule_runs,
     schedule_status,
     sync_schedules,
 )
@@ -44,6 +46,7 @@ __all__ = [
     "OperationResult",
     "Overview",
     "QueueStatus",
+    "ScheduleRunStatus",
     "ScheduleStatus",
     "SyncResult",
     "Thresholds",
@@ -73,6 +76,7 @@ __all__ = [
     "run_now",
     "run_now_many",
     "run_schedule",
+    "schedule_runs",
     "schedule_status",
     "set_limit",
     "set_queue_concurrency",

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from datetime import datetime, tzinfo
+from datetime import MAXYEAR, MINYEAR, UTC, datetime, timedelta, tzinfo
 from itertools import islice
 from typing import Any
 
@@ -23,6 +23,7 @@ from ..conf import are_schedules_enabled, get_settings_module_name
 from ..constants import MAX_ACTOR, EventKind
 from ..db.errors import first_line_of_error
 from ..db.routing import get_queue_database, use_database
+from ..db.sql import fetch_all
 from ..exceptions import INTERRUPTIONS
 from ..jobs.enqueue import EnqueueRequest, enqueue
 from ..jobs.lease import EPOCH
@@ -30,12 +31,14 @@ from ..jobs.reporting import send_task_enqueued
 from ..jobs.results import get_schedule_databases, mark_result_as_existing_job, task_result_from_job
 from ..models import Event, Failure, Job, Schedule
 from ..models.failure import OLDEST_FIRST
+from ..models.schedule_run import RUN_DURATION
 from ..policies.schedules import (
     EPOCH_MICROS,
     MICROSECOND,
     MISSED_AFTER,
     REMEMBER_EARLIER_RUNS,
     build_schedule_request,
+    record_runs,
 )
 from ..serialization import sanitize_text
 from ..tasks.registry import (
@@ -68,7 +71,8 @@ class ScheduleStatus:
     or invalid schedule has none, and neither has any schedule while `SCHEDULES_ENABLED` is off.
     `last_run_at` is the latest due time for which a job was enqueued or
     skipped, or `None` if there has been none. `last_job_state` is the state of the schedule's most recent
-    job, or `None` if the schedule has not run or that job was deleted.
+    job, even after that job is pruned. It is `None` if the schedule has not run or the job's result is unknown.
+    `has_last_job` is whether that job still exists.
     """
 
     schedule: Schedule
@@ -78,6 +82,7 @@ class ScheduleStatus:
     occurrences: tuple[datetime, ...]
     last_run_at: datetime | None
     last_job_state: str | None
+    has_last_job: bool
     at: datetime
 
     def format_time(self, moment: datetime) -> str:
@@ -112,12 +117,16 @@ def format_time(moment: datetime, zone: tzinfo) -> str:
     return moment.astimezone(zone).isoformat(" ", "seconds")
 
 
-# The named schedules, or all for NULL, with the state of each last job (joined by primary key). Raw SQL, to
-# read the times as epoch microseconds. Takes no locks.
+# The named schedules, or all for NULL, with the state of each last job (joined by primary key) or its saved result
+# (through pgqueue_run_schedule). Raw SQL, to read the times as epoch microseconds. Takes no locks.
 SCHEDULE_STATUS = f"""
-    SELECT s.*, j.state AS last_job_state, {EPOCH_MICROS.format("s.next_run_at")} AS next_at,
+    SELECT s.*, j.id IS NOT NULL AS has_last_job, COALESCE(j.state, (
+               SELECT r.result FROM django_pgqueue_schedulerun AS r
+               WHERE r.schedule_name = s.name AND r.job_id = s.last_job_id AND r.result NOT IN ('', 'deleted')
+               ORDER BY r.id DESC LIMIT 1)) AS last_job_state, {EPOCH_MICROS.format("s.next_run_at")} AS next_at,
            {EPOCH_MICROS.format("s.last_run_at")} AS last_at, {EPOCH_MICROS.format("statement_timestamp()")} AS now
-    FROM django_pgqueue_schedule AS s LEFT JOIN django_pgqueue_job AS j ON j.id = s.last_job_id
+    FROM django_pgqueue_schedule AS s LEFT JOIN LATERAL (
+        SELECT id, state FROM django_pgqueue_job WHERE id = s.last_job_id OFFSET 0) AS j ON true
     WHERE %(names)s::text[] IS NULL OR s.name = ANY (%(names)s::text[])
     ORDER BY s.name
 """
@@ -141,39 +150,108 @@ def schedule_status(
     return [_build_schedule_status(row, occurrences) for row in rows]
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScheduleRunStatus:
+    """One run of a schedule.
+
+    Attributes:
+        scheduled_for: The job's `context.scheduled_for`, in UTC.
+        result: The job's state, which is kept after the job is pruned. Otherwise `"skipped"` if the run has no job
+            of its own, `"deleted"` if the job was deleted before it finished, or `"unknown"` if raw SQL deleted it.
+        duration: The duration of the last attempt, or `None` if no attempt has finished the job.
+        is_manual: Whether `run_schedule()` requested the run.
+        job_id: The job's ID, or `None` if the run was skipped.
+        has_job: Whether the job still exists.
+    """
+
+    scheduled_for: datetime
+    result: str
+    duration: timedelta | None
+    is_manual: bool
+    job_id: int | None
+    has_job: bool
+
+
+# A schedule's runs, through pgqueue_run_schedule. OFFSET 0 forces one lookup by primary key for each job. Takes no
+# locks.
+SCHEDULE_RUNS = f"""
+    SELECT {EPOCH_MICROS.format("r.scheduled_for")},
+           COALESCE(j.state, NULLIF(r.result, ''), CASE WHEN r.job_id IS NULL THEN 'skipped' ELSE 'unknown' END),
+           COALESCE(j.duration, r.duration), r.is_manual, r.job_id, j.state IS NOT NULL
+    FROM django_pgqueue_schedulerun AS r LEFT JOIN LATERAL (
+        SELECT j.state, {RUN_DURATION} AS duration FROM django_pgqueue_job AS j
+        WHERE j.id = r.job_id AND r.result = '' OFFSET 0) AS j ON true
+    WHERE r.schedule_name = %(name)s ORDER BY r.id DESC
+"""
+
+
+def schedule_runs(name: str, /, *, using: str | None = None) -> list[ScheduleRunStatus]:
+    """Return a schedule's last 30 runs and its last 10 skipped runs, even if their jobs have been pruned.
+
+    Args:
+        name: The schedule name. An unknown schedule has no runs.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        The runs, starting with the one that was enqueued or skipped last.
+    """
+    rows = fetch_all(SCHEDULE_RUNS, {"name": name}, get_queue_database(using))
+    return [
+        ScheduleRunStatus(
+            scheduled_for=EPOCH + at * MICROSECOND,
+            result=result,
+            duration=duration,
+            is_manual=is_manual,
+            job_id=job_id,
+            has_job=has_job,
+        )
+        for at, result, duration, is_manual, job_id, has_job in rows
+    ]
+
+
 # Updates a schedule that the caller has locked, and looks up its earlier jobs by primary key.
 SET_LAST_JOB = f"""
     UPDATE django_pgqueue_schedule AS s SET last_job_id = %(job_id)s, {REMEMBER_EARLIER_RUNS} WHERE s.name = %(name)s
 """
 
 
-def run_schedule(name: str, /, by: str = "", *, using: str | None = None) -> TaskResult:
+def run_schedule(
+    name: str, /, by: str = "", *, scheduled_for: datetime | None = None, using: str | None = None
+) -> TaskResult:
     """Enqueue an extra job for a schedule now, even if it is disabled. Its regular due times do not change.
 
     Args:
         name: The schedule name.
         by: The name to record in `Event.actor`.
+        scheduled_for: The job's `context.scheduled_for`, for a backfill. A naive value is in the schedule's time
+            zone. Defaults to the current database time. A backfill does not become the schedule's last job, so
+            `overlap="skip"` and the health check ignore it.
         using: The database alias. Defaults to the queue's database.
 
     Returns:
         The result of the new job, or of the unfinished job that already has its unique key.
 
     Raises:
-        ValueError: If the schedule does not exist, or its task or arguments are invalid.
+        TypeError: If `scheduled_for` is not a datetime.
+        ValueError: If the schedule does not exist, or its task, its arguments or `scheduled_for` are invalid.
 
     Example:
         `operations.run_schedule("shop.tasks.send_report", by="alice")`
     """
     using = get_queue_database(using)
+    status = _fetch_schedule_status(_get_schedule(name, using))
+    at = status.at if scheduled_for is None else convert_scheduled_time_to_utc(scheduled_for, status.zone)
     with use_database(using):
-        task, request = _build_enqueue_request(_get_schedule(name, using))
+        task, request = _build_enqueue_request(status.schedule, at)
     with transaction.atomic(using=using):
         # Lock the schedule before inserting the job, in the same order as workers, to avoid deadlocks.
-        rows = Schedule.objects.using(using).filter(name=name)
-        rows.select_for_update(no_key=True).first()
+        if not Schedule.objects.using(using).filter(name=name).select_for_update(no_key=True).first():
+            raise ValueError(f"Schedule {name!r} has been renamed or deleted.")
         job = enqueue(request, using=using)
-        with connections[using].cursor() as cursor:
-            cursor.execute(SET_LAST_JOB, {"job_id": job.job_id, "name": name})
+        record_runs([(name, at, job.job_id)], is_manual=True, using=using)
+        if scheduled_for is None:
+            with connections[using].cursor() as cursor:
+                cursor.execute(SET_LAST_JOB, {"job_id": job.job_id, "name": name})
         if not job.existing:
             actor = sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR)
             Event.objects.using(using).create(
@@ -189,6 +267,19 @@ def run_schedule(name: str, /, by: str = "", *, using: str | None = None) -> Tas
         return mark_result_as_existing_job(result)
     send_task_enqueued(type(task.get_backend()), [result])
     return result
+
+
+def convert_scheduled_time_to_utc(at: datetime, zone: tzinfo) -> datetime:
+    """Validate the time of a backfill and convert it to UTC. A naive value is in `zone`."""
+    if not isinstance(at, datetime):
+        raise TypeError(f"scheduled_for must be a datetime, got {at!r:.100}.")
+    if not MINYEAR < at.year < MAXYEAR:  # Leaves room to convert the time to any time zone.
+        raise ValueError(f"scheduled_for must have a year from {MINYEAR + 1} to {MAXYEAR - 1}, got {at}.")
+    if at.utcoffset() is None:
+        if zone.utcoffset(at.replace(fold=0)) != zone.utcoffset(at.replace(fold=1)):
+            raise ValueError(f"{at} is skipped or repeated in {zone}, because the clocks change. Use UTC.")
+        at = at.replace(tzinfo=zone)
+    return at.astimezone(UTC)
 
 
 def enable_schedule(name: str, /, *, using: str | None = None) -> ScheduleStatus:
@@ -244,7 +335,7 @@ def save_schedule_changes(row: Schedule, columns: dict[str, Any], /) -> None:
 
 def validate_schedule_task(row: Schedule, /) -> None:
     """Raise `ValueError` if the schedule's task cannot be imported or enqueued with its arguments."""
-    _build_enqueue_request(row)
+    _build_enqueue_request(row, EPOCH)
 
 
 def _update_schedule(row: Schedule, **columns: Any) -> None:
@@ -265,10 +356,10 @@ def _get_schedule(name: str, using: str) -> Schedule:
     return row
 
 
-def _build_enqueue_request(row: Schedule) -> tuple[Task, EnqueueRequest]:
+def _build_enqueue_request(row: Schedule, scheduled_for: datetime) -> tuple[Task, EnqueueRequest]:
     try:
         task = find_task(row.task)
-        return task, build_schedule_request(row, task, None)
+        return task, build_schedule_request(row, task, scheduled_for, is_manual=True)
     except INTERRUPTIONS:
         raise
     except (Exception, SystemExit) as error:  # Task modules and key functions can raise anything.
@@ -297,6 +388,7 @@ def _build_schedule_status(row: Any, count: int) -> ScheduleStatus:
         occurrences=occurrences,
         last_run_at=None if row.last_at is None else EPOCH + row.last_at * MICROSECOND,
         last_job_state=row.last_job_state,
+        has_last_job=row.has_last_job,
         at=now,
     )
 

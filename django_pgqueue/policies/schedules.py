@@ -12,7 +12,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from itertools import chain, islice
+from itertools import chain, islice, zip_longest
 from typing import Any, NamedTuple
 
 from django.db import DatabaseError, connections, transaction
@@ -50,6 +50,11 @@ MAX_OCCURRENCES = 1000
 # An occurrence counts as missed only after this delay, so that a worker restart does not skip it.
 MISSED_AFTER = timedelta(minutes=1)
 MICROSECOND = timedelta(microseconds=1)
+
+# How many runs each schedule keeps. Skipped runs are counted separately, so that they cannot displace the job that
+# causes them.
+MAX_RUNS = 30
+MAX_SKIPPED_RUNS = 10
 
 MAX_DUE_SCHEDULES = 100
 # How long this worker skips a schedule after failing to enqueue its job. Another worker may have the task.
@@ -241,6 +246,13 @@ class Scheduler:
             ]
             if executed:
                 self._update_next_run_times(executed)
+            runs = [
+                (plan.schedule.name, occurrence, job and job.job_id)
+                for plan, plan_jobs in executed
+                for occurrence, job in zip_longest(plan.occurrences, plan_jobs)
+            ]
+            if runs:
+                record_runs(runs, is_manual=False, using=self.using)
         return executed
 
     def _update_next_run_times(self, executed: Sequence[ExecutedPlan]) -> None:
@@ -367,6 +379,49 @@ class ScheduleSyncChecker:
         return len(unsaved)
 
 
+# Add runs to schedules that the caller has locked. Because of a unique key, the job may belong to another run. It
+# belongs to the run whose time is in its headers, and the other run counts as skipped. Uses the job's primary key
+# and pgqueue_run_job.
+INSERT_RUNS = """
+    WITH added AS MATERIALIZED (
+        SELECT f.name, f.at::timestamptz, f.place, (
+            SELECT j.id FROM django_pgqueue_job AS j WHERE j.id = f.job_id AND j.headers ->> 'schedule' = f.name
+              AND j.headers ->> 'scheduled_for' = f.at AND j.headers ? 'manual_run' = %(is_manual)s) AS job_id
+        FROM unnest(%(names)s::text[], %(times)s::text[], %(jobs)s::bigint[])
+            WITH ORDINALITY AS f (name, at, job_id, place)
+    ), replaced AS (
+        UPDATE django_pgqueue_schedulerun SET job_id = NULL
+        WHERE job_id = ANY (ARRAY(SELECT job_id FROM added)) AND result = ''
+    )
+    INSERT INTO django_pgqueue_schedulerun (schedule_name, scheduled_for, job_id, is_manual)
+    SELECT name, at, job_id, %(is_manual)s FROM added ORDER BY place
+"""
+
+# Delete the oldest runs of these schedules. Uses pgqueue_run_schedule. A run that is locked, because its job is
+# being deleted, is left for the next time.
+TRIM_RUNS = f"""
+    DELETE FROM django_pgqueue_schedulerun WHERE id = ANY (ARRAY(
+        SELECT id FROM django_pgqueue_schedulerun WHERE id = ANY (ARRAY(
+            SELECT id FROM (
+                SELECT id, job_id, row_number() OVER (PARTITION BY schedule_name, job_id IS NULL ORDER BY id DESC)
+                FROM django_pgqueue_schedulerun WHERE schedule_name = ANY (%(names)s::text[])) AS numbered
+            WHERE row_number > CASE WHEN job_id IS NULL THEN {MAX_SKIPPED_RUNS} ELSE {MAX_RUNS} END))
+        FOR UPDATE SKIP LOCKED))
+"""
+
+
+def record_runs(runs: Sequence[tuple[str, datetime, int | None]], *, is_manual: bool, using: str) -> None:
+    """Add runs to the history of locked schedules, and delete the runs that exceed its size.
+
+    Each run is a schedule's name, the run's time, and the ID of its job or None if it was skipped.
+    """
+    names, times, job_ids = map(list, zip(*runs, strict=True))
+    params: dict[str, Any] = {"names": names, "times": [at.isoformat() for at in times], "jobs": job_ids}
+    with connections[using].cursor() as cursor:
+        cursor.execute(INSERT_RUNS, {**params, "is_manual": is_manual})
+        cursor.execute(TRIM_RUNS, {"names": [*{*names}]})
+
+
 def _to_epoch_microseconds(moment: datetime) -> int:
     return (moment - EPOCH) // MICROSECOND
 
@@ -424,11 +479,12 @@ class ScheduledTaskCannotBeEnqueued(Exception):
     """
 
 
-def build_schedule_request(schedule: Any, task: Task, occurrence: datetime | None) -> EnqueueRequest:
+def build_schedule_request(
+    schedule: Any, task: Task, occurrence: datetime, *, is_manual: bool = False
+) -> EnqueueRequest:
     """Build the request that enqueues the job for one run of a schedule.
 
-    `occurrence` is the scheduled run time, or None for a manual run. Raises the same exceptions as
-    `task.enqueue()`.
+    `occurrence` becomes the job's `scheduled_for`. Raises the same exceptions as `task.enqueue()`.
     """
     payload = (
         load_json_lenient(schedule.arguments) if isinstance(schedule.arguments, str) else schedule.arguments
@@ -444,15 +500,21 @@ def build_schedule_request(schedule: Any, task: Task, occurrence: datetime | Non
     backend.validate_task(task)
     check_task_arguments(task, args, kwargs)
     request: EnqueueRequest = backend.build_request(task, args, kwargs)
-    return request._replace(headers=add_schedule_headers(request.headers, schedule.name, occurrence))
+    return request._replace(
+        headers=add_schedule_headers(request.headers, schedule.name, occurrence, is_manual=is_manual),
+        # Replacing the waiting job of an occurrence would change that job's `scheduled_for`.
+        replaces=None if is_manual else request.replaces,
+    )
 
 
-def add_schedule_headers(task_headers: str | None, name: str, occurrence: datetime | None) -> str:
+def add_schedule_headers(
+    task_headers: str | None, name: str, occurrence: datetime, *, is_manual: bool = False
+) -> str:
     """Add the schedule's name and the occurrence time to a job's JSON-encoded headers."""
     headers = {} if task_headers is None else json.loads(task_headers)
-    headers["schedule"] = name
-    if occurrence is not None:
-        headers["scheduled_for"] = occurrence.isoformat()
+    headers.update(schedule=name, scheduled_for=occurrence.isoformat())
+    if is_manual:
+        headers["manual_run"] = True
     return encode_headers(headers)
 
 

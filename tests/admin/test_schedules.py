@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from html import unescape
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 from django.contrib.admin.models import LogEntry
@@ -252,7 +253,7 @@ def test_run_button_enqueues_job_only_on_post(make_staff_client: Staff) -> None:
     assert client.get(get_schedule_url(schedule, "run")).status_code == 405
     assert not Job.objects.exists()
     assert client.post(get_schedule_url(schedule, "run")).status_code == 302
-    assert Job.objects.get().headers == {"schedule": "nightly"}
+    assert Job.objects.get().headers == {"schedule": "nightly", "scheduled_for": ANY, "manual_run": True}
 
 
 def test_view_only_user_cannot_preview_schedule_run_times(

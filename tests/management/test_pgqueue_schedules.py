@@ -53,7 +53,7 @@ def create_schedule(name: str = "nightly", **columns: Any) -> Schedule:
 def test_list_shows_description_and_times_in_schedule_time_zone() -> None:
     create_schedule(last_run_at="2026-07-01T01:00Z", error="the\nreason")
     create_schedule("broken", rule="61 * * * *")
-    broken, problem, nightly, description, last, occurrences, error = (
+    broken, problem, nightly, description, last, occurrences, more, error = (
         line.strip() for line in run_command("list").splitlines()
     )
     assert (broken, nightly, description) == (
@@ -64,7 +64,7 @@ def test_list_shows_description_and_times_in_schedule_time_zone() -> None:
     assert "the minute must be 0 to 59" in problem
     assert last == "last run: 2026-07-01 03:00:00+02:00"
     assert occurrences.startswith("next runs: ")
-    assert occurrences.count(" 03:00:00+0") == 5
+    assert (occurrences + more).count(" 03:00:00+0") == 5
     assert error == r"error: the\nreason"
 
 

@@ -34,6 +34,7 @@ TABLES = {
         "queue",
         "rejection",
         "schedule",
+        "schedulerun",
         "worker",
     )
 }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 from django.db import connection
@@ -79,7 +80,7 @@ def test_run_schedule_records_actor_and_keeps_next_run_time() -> None:
     before = Schedule.objects.values().get()
     result = operations.run_schedule("nightly", by="anna" * 100)
     job = Job.objects.get()
-    assert job.headers == {"schedule": "nightly"}
+    assert job.headers == {"schedule": "nightly", "scheduled_for": ANY, "manual_run": True}
     assert Schedule.objects.values().get() == {**before, "last_job_id": job.pk}
     event = Event.objects.get()
     assert (event.job_id, event.kind, event.actor[:4]) == (job.pk, "run_now", "anna")

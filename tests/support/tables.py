@@ -14,6 +14,7 @@ TABLES = (
     "django_pgqueue_worker",
     "django_pgqueue_job",
     "django_pgqueue_prerequisite",
+    "django_pgqueue_schedulerun",
     "django_pgqueue_schedule",
     "django_pgqueue_limitstate",
     "django_pgqueue_queue",

@@ -2,28 +2,38 @@
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+from datetime import datetime
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
+from django.utils import translation
 
 from ... import operations
 from ...conf import are_schedules_enabled
 from ...db.connections import enable_autocommit
+from ...formatting import format_duration
 from ...log import escape_unprintable
 from ...models import Schedule
 from ...operations import ScheduleStatus
+from ...operations.schedules import convert_scheduled_time_to_utc
 from ..base import (
     ActionSubparsers,
     BasePgQueueCommand,
     add_changed_by_option,
     database_errors_as_command_error,
     format_json,
+    format_table,
     get_database_alias,
     get_system_user,
     is_valid_postgres_text,
     usage_error,
 )
+
+LINE_WIDTH = 100
+OCCURRENCES_PER_LINE = 3
 
 JSON_FIELDS = (
     "name",
@@ -43,7 +53,7 @@ class Command(BasePgQueueCommand):
     """Inspect and manage the schedules of periodic tasks."""
 
     help = "Lists, runs, enables, disables and synchronizes the schedules of periodic tasks."
-    examples = ("list", "run nightly", "disable shop.tasks.clean_up", "sync")
+    examples = ("list", "runs nightly", "run nightly", "disable shop.tasks.clean_up", "sync")
     exit_codes = {
         **BasePgQueueCommand.exit_codes,
         1: "The action failed, or a database error occurred.",
@@ -51,13 +61,14 @@ class Command(BasePgQueueCommand):
     }
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the `list`, `run`, `enable`, `disable` and `sync` actions and their options."""
+        """Add the `list`, `runs`, `run`, `enable`, `disable` and `sync` actions and their options."""
         actions = ActionSubparsers(parser)
         action = actions.add("list", "List schedules and their next run times.", examples=["nightly --json"])
         action.add_argument("names", nargs="*", metavar="NAME", help="The schedules to list (default: all).")
         action.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
 
         for name, description in (
+            ("runs", "List a schedule's recent runs with their results and durations, newest first."),
             ("run", "Enqueue an extra job for a schedule now, even if the schedule is disabled."),
             ("enable", "Enable a schedule, starting with its next occurrence."),
             ("disable", "Disable a schedule. Jobs that are already enqueued are not affected."),
@@ -68,7 +79,15 @@ class Command(BasePgQueueCommand):
                 metavar="NAME",
                 help="The schedule's name, or its last dotted components if they are unambiguous.",
             )
-            if name == "run":
+            if name == "runs":
+                action.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
+            elif name == "run":
+                action.add_argument(
+                    "--scheduled-for",
+                    metavar="TIME",
+                    help="The job's context.scheduled_for, for a backfill, such as 2026-03-01T03:00. A time"
+                    " without a UTC offset is in the schedule's time zone (default: now).",
+                )
                 add_changed_by_option(action)
 
         actions.add(
@@ -85,6 +104,9 @@ class Command(BasePgQueueCommand):
                 statuses = _get_schedule_statuses(options["names"], using)
                 self._print_json(statuses) if options["json"] else self._print_schedules_as_text(statuses)
                 return
+            if options["action"] == "runs":
+                self._print_runs(_get_schedule_statuses([options["name"]], using)[0], using, options["json"])
+                return
             enable_autocommit(using)
             try:
                 self._apply_action_to_schedule(options["action"], using, options)
@@ -95,32 +117,57 @@ class Command(BasePgQueueCommand):
         if action == "sync":
             self.stdout.write(escape_unprintable(str(operations.sync_schedules(using=using))))
             return
-        name = _get_schedule_statuses([options["name"]], using)[0].schedule.name
+        (status,) = _get_schedule_statuses([options["name"]], using)
+        name = status.schedule.name
         if action == "enable":
             self._print_schedules_as_text([operations.enable_schedule(name, using=using)])
         elif action == "disable":
             self._print_schedules_as_text([operations.disable_schedule(name, using=using)])
         else:
-            result: Any = operations.run_schedule(name, options["by"] or get_system_user(), using=using)
-            self.stdout.write(
-                f"Job {result.id} already has the same unique key. No new job was enqueued."
-                if result.existing
-                else f"Enqueued job {result.id}."
-            )
+            at = _parse_scheduled_for(options["scheduled_for"], status)
+            by = options["by"] or get_system_user()
+            result: Any = operations.run_schedule(name, by, scheduled_for=at, using=using)
+            if result.existing:
+                self.stdout.write(
+                    f"Job {result.id} already has the same unique key. No new job was enqueued."
+                )
+            elif at is None:
+                self.stdout.write(f"Enqueued job {result.id}.")
+            else:
+                self.stdout.write(f"Enqueued job {result.id}, scheduled for {status.format_time(at)}.")
 
     def _print_schedules_as_text(self, statuses: Sequence[ScheduleStatus]) -> None:
         for status in statuses:
-            self.stdout.write(
-                f"{escape_unprintable(status.schedule.name)}: enabled"
-                if status.schedule.enabled
-                else f"{escape_unprintable(status.schedule.name)}: disabled"
-            )
+            state = "enabled" if status.schedule.enabled else "disabled"
+            self._print_wrapped(f"{escape_unprintable(status.schedule.name)}: {state}")
             for line in _format_schedule_details(status):
-                self.stdout.write(f"    {line}")
+                self._print_wrapped(f"    {line}")
         if not statuses:
             self.stdout.write(
                 "There are no schedules. To save those declared in code, run `manage.py pgqueue schedules sync`."
             )
+
+    def _print_wrapped(self, line: str) -> None:
+        self.stdout.write(textwrap.fill(line, LINE_WIDTH, subsequent_indent=" " * 8, break_on_hyphens=False))
+
+    @translation.override(None)
+    def _print_runs(self, status: ScheduleStatus, using: str, as_json: bool) -> None:
+        runs = operations.schedule_runs(status.schedule.name, using=using)
+        if as_json:
+            self.stdout.write(format_json([asdict(run) for run in runs]))
+            return
+        rows = [
+            (
+                status.format_time(run.scheduled_for),
+                run.result,
+                "-" if run.duration is None else format_duration(run.duration),
+                "manual" if run.is_manual else "schedule",
+                "-" if run.job_id is None else f"{run.job_id}{'' if run.has_job else ' (deleted)'}",
+            )
+            for run in runs
+        ]
+        table = format_table([("SCHEDULED FOR", "RESULT", "DURATION", "TRIGGER", "JOB"), *rows])
+        self.stdout.write("\n".join(table) if runs else "This schedule has not run yet.")
 
     def _print_json(self, statuses: Sequence[ScheduleStatus]) -> None:
         rows = [
@@ -137,6 +184,15 @@ class Command(BasePgQueueCommand):
             for status in statuses
         ]
         self.stdout.write(format_json(rows))
+
+
+def _parse_scheduled_for(text: str | None, status: ScheduleStatus) -> datetime | None:
+    if text is None:
+        return None
+    try:
+        return convert_scheduled_time_to_utc(datetime.fromisoformat(text), status.zone)
+    except ValueError as error:
+        raise usage_error(f"--scheduled-for must be a time such as 2026-03-01T03:00: {error}") from None
 
 
 def _expand_schedule_name(name: str, using: str) -> str:
@@ -168,8 +224,9 @@ def _format_schedule_details(status: ScheduleStatus) -> Iterator[str]:
         yield f"last run: {status.format_time(status.last_run_at)}"
     if status.last_job_state is not None:
         yield f"last job: {status.schedule.last_job_id}, {status.last_job_state}"
-    if status.occurrences:
-        yield f"next runs: {', '.join(map(status.format_time, status.occurrences))}"
+    for start in range(0, len(status.occurrences), OCCURRENCES_PER_LINE):
+        times = map(status.format_time, status.occurrences[start : start + OCCURRENCES_PER_LINE])
+        yield f"{'' if start else 'next runs:':10} {', '.join(times)}"
     if status.schedule.enabled and not are_schedules_enabled():
         yield "will not run: SCHEDULES_ENABLED is False"
     if status.is_overdue:

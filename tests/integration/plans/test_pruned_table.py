@@ -194,6 +194,8 @@ def run_schedules():
     )
     assert schedules.Scheduler(using=DB).run_once() == 1
     operations.run_schedule("s").refresh()
+    assert len(operations.schedule_runs("s")) == 2
+    Job.objects.get(pk=operations.schedule_status()[0].schedule.last_job_id).delete()
 
 
 def enqueue_duplicates():

@@ -20,6 +20,7 @@ import pytest
 from django.core.management import call_command
 from django.db import connection, connections
 
+from django_pgqueue import operations
 from django_pgqueue.conf import Options
 from django_pgqueue.constants import LEASE
 from django_pgqueue.contrib.celery.revocations import is_revoked
@@ -441,6 +442,17 @@ def test_pruning_jobs_avoids_sequential_scan(buffer_counts):
             "UPDATE django_pgqueue_job SET finished_at = finished_at - interval '2 days' WHERE id < %s",
             [first + 1000],
         )
+        # 300 schedules have a full history. One in 100 of the pruned jobs belongs to a run.
+        cursor.execute(
+            "INSERT INTO django_pgqueue_schedule (name, task, rule) SELECT n, 't', '' FROM generate_series(0, 299) AS n"
+        )
+        cursor.execute(
+            "INSERT INTO django_pgqueue_schedulerun (schedule_name, scheduled_for, job_id)"
+            " SELECT n %% 300, now(), %s + n * 100 FROM generate_series(0, 8999) AS n",
+            [first],
+        )
+    history = get_plan(lambda: operations.schedule_runs("7", using=LARGE_DB))
+    assert history.buffers <= 250 and not scans_jobs(history), history
     plan = get_plan(prune.JobPruner(using=LARGE_DB, rules=get_retention_rules(Options()), page=1000).run_once)
     buffer_counts["prune 1000 jobs"] = plan.buffers
     assert plan.buffers <= 12_000, plan

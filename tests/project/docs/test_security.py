@@ -208,7 +208,12 @@ def drain() -> None:
 OPERATIONS: dict[str, list[Callable[[], None]]] = {
     "worker": [check_worker_startup],
     "web": [enqueue, read_result, enqueue_many, enqueue_workflow, enqueue_duplicate, cancel],
-    "reader": [command("pgqueue", "health"), command("pgqueue", "status"), command("pgqueue", "audit")],
+    "reader": [
+        command("pgqueue", "health"),
+        command("pgqueue", "status"),
+        command("pgqueue", "audit"),
+        command("pgqueue", "schedules", "list"),
+    ],
     "operator": [change_jobs, change_queues_and_limits, change_schedules, drain],
 }
 

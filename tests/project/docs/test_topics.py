@@ -174,8 +174,13 @@ def test_workers_page_examples_work(open_page, order, monkeypatch, database_url)
 def test_periodic_tasks_page_examples_work(open_page, order) -> None:
     with open_page("docs/topics/periodic-tasks.md") as page:
         page.run()
-        assert Job.objects.get().task == "shop.tasks.clear_sessions"
-        assert get_outcomes() == ["done"]
+        tasks = Job.objects.order_by("pk").values_list("task", flat=True)
+        assert list(tasks) == ["shop.tasks.clear_sessions", *["shop.tasks.count_daily_orders"] * 2]
+        assert get_outcomes() == ["done"] * 3
+        runs = operations.schedule_runs("shop.tasks.count_daily_orders")
+        assert runs[0].scheduled_for == datetime(2026, 3, 1, tzinfo=UTC)
+        assert [Job.objects.get(pk=run.job_id).result for run in runs] == [0, 1]
+        Job.objects.all().delete()
 
         operations.sync_schedules()
         assert operations.run_schedule("fortnightly-digest").args == [14]

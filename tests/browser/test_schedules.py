@@ -1,0 +1,51 @@
+"""Browser tests for the schedule list's width and the backfill form."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from django.utils import timezone
+
+from django_pgqueue import operations
+from django_pgqueue.models import Job, Schedule
+from tests.admin.test_schedules import SCHEDULES, create_schedule, get_schedule_url
+
+from .checker import PageChecker
+
+pytestmark = pytest.mark.browser
+
+
+@pytest.mark.parametrize("language", ["en", "de"])
+def test_schedule_list_is_not_clipped_at_1440_pixels(
+    checker: PageChecker, settings: Any, language: str
+) -> None:
+    settings.LANGUAGE_CODE = language
+    checker.page.set_extra_http_headers({"Accept-Language": language})
+    path = "warehouse.integrations.tasks.synchronize_inventory_with_all_external_marketplaces"
+    create_schedule(path, task=path, time_zone="America/Argentina/Buenos_Aires", error="cannot import")
+    operations.run_schedule(create_schedule().name)
+    Job.objects.update(state="failed")
+    Schedule.objects.update(last_run_at=timezone.now())
+    Schedule.objects.filter(name=path).update(last_job_id=1_234_567_890)
+    checker.page.set_viewport_size({"width": 1440, "height": 900})
+    checker.open(SCHEDULES)
+    assert checker.page.locator("html").get_attribute("lang") == language
+    assert checker.page.locator("#nav-sidebar").is_visible()
+    table, filters = (
+        checker.page.locator(each).bounding_box() for each in ("#result_list", "#changelist-filter")
+    )
+    assert table and filters and table["x"] + table["width"] <= filters["x"]
+    assert checker.page.locator(".results").evaluate("each => each.scrollWidth <= each.clientWidth")
+
+
+def test_backfill_appears_in_recent_runs(checker: PageChecker) -> None:
+    page = checker.page
+    checker.open(get_schedule_url(create_schedule()))
+    page.get_by_role("button", name="Backfill").click()
+    page.get_by_label("Scheduled for").fill("2026-03-01T03:00")
+    checker.check_page()
+    page.get_by_role("button", name="Backfill").click()
+    assert "2026-03-01 03:00:00+01:00" in page.get_by_role("group", name="Recent runs").inner_text()
+    checker.check_page()
+    assert not checker.problems, "\n".join(checker.problems)
