@@ -42,6 +42,7 @@ def test_schedule_list_is_not_clipped_at_1440_pixels(
 def test_backfill_appears_in_recent_runs(checker: PageChecker) -> None:
     page = checker.page
     checker.open(get_schedule_url(create_schedule()))
+    page.get_by_role("button", name="Run now").click()
     page.get_by_role("button", name="Backfill").click()
     page.get_by_label("Scheduled for").fill("2026-03-01T03:00")
     checker.check_page()
