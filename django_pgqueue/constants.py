@@ -129,6 +129,7 @@ class EventKind(TextChoices):
     REPLACED = "replaced", _("replaced")
     LEASE_REVOKED = "lease_revoked", _("lease revoked")
     EXPIRED = "expired", _("expired")
+    ENQUEUED = "enqueued", _("enqueued by hand")
 
 
 class FencingMode(TextChoices):

@@ -31,6 +31,7 @@ from . import display, job_detail, job_list
 from .arguments import build_listed_payload_expression
 from .base import ReadOnlyAdmin
 from .changelist import JobListIndexScan, get_job_list_index_scans
+from .enqueue import build_rerun_button_context, enqueue_view
 from .filters import (
     ClaimedMoreThanOnceFilter,
     JobAgeFilter,
@@ -236,6 +237,7 @@ class JobAdmin(ReadOnlyAdmin):
             context.update(job_detail.build_job_page_context(job, redact=self.redact))
             context["title"] = f"{job.task.rpartition('.')[2]} #{job.pk}"
             context["subtitle"] = None
+            context.update(build_rerun_button_context(request, job))
             job.run_after = clamp_datetime_for_display(job.run_after)
             context["job_actions"] = [
                 {
@@ -253,7 +255,7 @@ class JobAdmin(ReadOnlyAdmin):
         return super().render_change_form(request, context, *args, **kwargs)
 
     def get_urls(self) -> list[URLPattern]:
-        """Add the URLs for the action buttons and JSON downloads."""
+        """Add the URLs for the action buttons, JSON downloads and the enqueue form."""
         views = [
             path(
                 f"<int:job_id>/{job_action.name}/",
@@ -271,6 +273,9 @@ class JobAdmin(ReadOnlyAdmin):
                 name="django_pgqueue_job_download",
             )
         )
+        enqueue = self.admin_site.admin_view(partial(enqueue_view, job_admin=self))
+        views.append(path("enqueue/", enqueue, name="django_pgqueue_job_enqueue"))
+        views.append(path("<int:job_id>/rerun/", enqueue, name="django_pgqueue_job_rerun"))
         return [*views, *super().get_urls()]
 
     def download_view(self, request: HttpRequest, job_id: int, column: str) -> HttpResponse:

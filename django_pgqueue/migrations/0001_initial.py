@@ -261,6 +261,7 @@ class Migration(migrations.Migration):
                             ("replaced", "replaced"),
                             ("lease_revoked", "lease revoked"),
                             ("expired", "expired"),
+                            ("enqueued", "enqueued by hand"),
                         ],
                         max_length=20,
                         verbose_name="kind",
@@ -476,6 +477,7 @@ class Migration(migrations.Migration):
                     ("reschedule_job", "Can reschedule job"),
                     ("move_job", "Can change job queue or priority"),
                     ("revoke_lease_job", "Can revoke job lease"),
+                    ("enqueue_job", "Can enqueue job"),
                 ],
                 "required_db_vendor": "postgresql",
                 "indexes": [

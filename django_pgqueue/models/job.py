@@ -195,6 +195,7 @@ class Job(models.Model):
             ("reschedule_job", "Can reschedule job"),
             ("move_job", "Can change job queue or priority"),
             ("revoke_lease_job", "Can revoke job lease"),
+            ("enqueue_job", "Can enqueue job"),
         ]
 
     def __str__(self) -> str:

@@ -9,6 +9,7 @@ from ..conf import Thresholds
 from ..monitoring.overview import Overview, overview
 from ..monitoring.status import LimitStatus, QueueStatus, WorkerStatus, limit_status, queue_status
 from .base import BulkResult, OperationResult
+from .enqueue import EnqueueResult, can_enqueue_task, enqueue_task
 from .jobs import (
     cancel,
     cancel_many,
@@ -42,6 +43,7 @@ from .workers import drain_worker, queue_has_worker, worker_status
 
 __all__ = [
     "BulkResult",
+    "EnqueueResult",
     "LimitStatus",
     "OperationResult",
     "Overview",
@@ -51,6 +53,7 @@ __all__ = [
     "SyncResult",
     "Thresholds",
     "WorkerStatus",
+    "can_enqueue_task",
     "cancel",
     "cancel_many",
     "clear_limit",
@@ -59,6 +62,7 @@ __all__ = [
     "disable_schedule",
     "drain_worker",
     "enable_schedule",
+    "enqueue_task",
     "limit_status",
     "move",
     "move_many",

@@ -177,6 +177,20 @@ def get_imported_task_paths() -> list[str]:
     return sorted(paths)
 
 
+def find_discovered_task(path: str) -> Task | None:
+    """Return the task with this path or alias if `get_imported_task_paths()` lists it after discovery, or None.
+
+    The path can be any text. Nothing that it names is imported or evaluated, and providers are not asked.
+    """
+    discover_tasks()
+    for task_path in filter(None, (path, resolve_alias(path))):
+        module, _, name = task_path.rpartition(".")
+        value: Any = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+        if issubclass(type(value), cast(type, Task)) and value.module_path == task_path:
+            return value if _is_project_module(module) or task_path in get_imported_task_paths() else None
+    return None
+
+
 def find_task_or_none(path: str) -> Task | None:
     """Return the task with this dotted path or alias, or None if it cannot be imported."""
     try:

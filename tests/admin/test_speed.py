@@ -7,8 +7,9 @@ from django.db import connection
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue.models import LimitState, Queue, Worker
+from django_pgqueue.models import Job, LimitState, Queue, Worker
 from django_pgqueue.monitoring.stats import BUCKET_COUNT
+from testproject.shop.tasks import summarize_orders
 from tests.admin.helpers import capture_queries
 
 JOBS = "/admin/django_pgqueue/job/"
@@ -148,6 +149,10 @@ def assert_pages_are_within_budget(superuser_client: Client) -> None:
         cost[page] = count_buffers(queries)
         assert len(queries) <= 20, page
         assert count_buffers([query for query in queries if "scanned AS" in query]) <= 500, page
+    Job.objects.filter(pk=last).update(task=summarize_orders.module_path)
+    for page in (f"{last}/rerun/", f"enqueue/?task={summarize_orders.module_path}"):
+        queries = capture_queries(superuser_client, JOBS + page)
+        assert len(queries) <= 4 and count_buffers(queries) <= 100, page
     # A selective filter scans at most MAX_SCANNED_ROWS rows. An unfiltered list scans only the rows that it
     # lists.
     assert max(cost.values()) <= 20_000, cost

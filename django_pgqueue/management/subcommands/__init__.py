@@ -12,6 +12,7 @@ SUBCOMMANDS = {
     "status": ".status",
     "health": ".health",
     "jobs": ".jobs",
+    "enqueue": ".enqueue",
     "queues": ".queues",
     "workers": ".workers",
     "schedules": ".schedules",

@@ -1,0 +1,170 @@
+"""Tests for the forms that enqueue a task and run a job again with other arguments."""
+
+import json
+from collections.abc import Callable
+from html import unescape
+from typing import Any
+from uuid import UUID
+
+import pytest
+from django.contrib.admin.models import LogEntry
+from django.test import Client
+from django.utils import translation
+
+from django_pgqueue import task
+from django_pgqueue.admin import JobAdmin
+from django_pgqueue.models import Event, Job
+from django_pgqueue.redaction import REDACTED, redact_secrets
+from tests.admin.conftest import JOBS
+from tests.admin.helpers import get_page_text
+
+
+@task(takes_context=True, unique_key="{order_id}")
+def notify(context: Any, order_id: int, password: str = "default-secret", options: Any = None) -> None:
+    """Tell the <customer>.
+
+    This paragraph is for developers.
+    """
+
+
+@task(sensitive_arguments=["phrase"])
+def unlock(vault: str, phrase: str = "") -> None: ...
+
+
+ENQUEUE = f"{JOBS}enqueue/?task={notify.module_path}"
+
+
+@pytest.fixture(autouse=True)
+def discover_this_module(settings: Any) -> None:
+    backend = settings.TASKS["default"]
+    settings.TASKS = {"default": {**backend, "OPTIONS": {**backend["OPTIONS"], "TASK_MODULES": [__name__]}}}
+
+
+def post(client: Client, url: str, **kwargs: Any) -> Any:
+    return client.post(url, {"kwargs": json.dumps(kwargs)}, follow=True)
+
+
+def get_text(response: Any) -> str:
+    return unescape(get_page_text(response))
+
+
+def test_form_shows_the_signature_and_the_first_paragraph(superuser_client: Client) -> None:
+    text = get_text(superuser_client.get(ENQUEUE))
+    assert f"Tell the <customer>. notify(order_id: int, password: str = '{REDACTED}', options:" in text
+    assert "developers" not in text
+    assert not Job.objects.exists()
+
+
+def test_enqueueing_records_the_user_and_opens_the_job(superuser_client: Client) -> None:
+    response = post(superuser_client, ENQUEUE, order_id=4711)
+    job, entry = Job.objects.get(), LogEntry.objects.get()
+    assert response.redirect_chain == [(f"{JOBS}{job.pk}/change/", 302)]
+    assert "Enqueued by hand, generation 0 boss" in get_text(response)
+    assert (entry.object_id, entry.user.username, entry.change_message) == (str(job.pk), "boss", "Enqueue")
+    assert "No new job was enqueued" in get_text(post(superuser_client, ENQUEUE, order_id=4711))
+    assert Job.objects.count() == LogEntry.objects.count() == Event.objects.count() == 1
+
+
+@pytest.mark.parametrize(
+    ("typed", "error"),
+    [('{"order": 1}', "unexpected keyword argument 'order'"), ("{order", "not valid JSON")],
+)
+def test_error_keeps_the_input(superuser_client: Client, typed: str, error: str) -> None:
+    text = get_text(superuser_client.post(ENQUEUE, {"kwargs": typed}))
+    assert error in text and typed in text
+
+
+def test_permissions(make_staff_client: Callable[..., Client]) -> None:
+    job_url = f"{JOBS}{notify.enqueue(1).id}"
+    viewer, enqueuer = make_staff_client("view_job", "retry_job", "add_job"), make_staff_client("enqueue_job")
+    for client, url in ((viewer, ENQUEUE), (viewer, f"{job_url}/rerun/"), (enqueuer, f"{job_url}/rerun/")):
+        assert client.get(url).status_code == post(client, url, order_id=2).status_code == 403
+    assert "/rerun/" not in viewer.get(f"{job_url}/change/").text
+    assert f"{job_url}/rerun/" in make_staff_client("view_job", "enqueue_job").get(f"{job_url}/change/").text
+    response = post(enqueuer, ENQUEUE, order_id=2)
+    assert response.redirect_chain == [(ENQUEUE, 302)] and "Enqueued job" in get_text(response)
+
+
+def test_post_requires_a_csrf_token(superuser_client: Client) -> None:
+    client = Client(enforce_csrf_checks=True)
+    client.cookies = superuser_client.cookies
+    assert post(client, ENQUEUE, order_id=1).status_code == 403
+
+
+def test_rerun_requires_redacted_values_to_be_typed_again(superuser_client: Client) -> None:
+    options = {"url": "ftp://ada:hunter2@example.com/", "id": UUID(int=1), "count": 2**70}
+    original = notify.enqueue(1, "hunter2", options=options)
+    url = f"{JOBS}{original.id}/rerun/"
+    page = superuser_client.get(url)
+    shown = json.loads(page.context["form"]["kwargs"].value())
+    assert "hunter2" not in page.text and shown["password"] == REDACTED
+    shown["order_id"] = 2
+    shown["options"]["url"] += "edited"
+    assert "typed again: password" in get_text(post(superuser_client, url, **shown))
+    shown["password"] = "new"
+    assert "typed again: options['url']" in get_text(post(superuser_client, url, **shown))
+    shown["options"]["url"] = "ftp://example.com/"
+    response = post(superuser_client, url, **shown)
+    new = notify.get_result(str(Job.objects.exclude(pk=original.id).get().pk))
+    assert (new.args, new.kwargs) == ([2, "new"], {"options": {**options, "url": "ftp://example.com/"}})
+    assert f'href="{JOBS}{original.id}/change/"' in response.text
+    assert f'href="{JOBS}{new.id}/change/"' in superuser_client.get(f"{JOBS}{original.id}/change/").text
+
+
+@pytest.mark.parametrize(
+    "replacement", [{"options": {"diagnosis": "[x]"}}, {"options": {}}, {"options": None}, {}]
+)
+def test_rerun_applies_an_overridden_redact(
+    superuser_client: Client, monkeypatch: pytest.MonkeyPatch, replacement: dict[str, Any]
+) -> None:
+    def redact(self: Any, value: Any) -> Any:
+        if value.get("kwargs", {}).pop("options", None):
+            value["kwargs"].update(replacement)
+        return redact_secrets(value)
+
+    monkeypatch.setattr(JobAdmin, "redact", redact)
+    url = f"{JOBS}{notify.enqueue(1, options={'diagnosis': 'measles'}).id}/rerun/"
+    page = superuser_client.get(url)
+    assert "measles" not in page.text
+    shown = json.loads(page.context["form"]["kwargs"].value())
+    assert "typed again: options" in get_text(post(superuser_client, url, **shown))
+    if replacement.get("options"):
+        assert "typed again: options" in get_text(post(superuser_client, url, order_id=2, **replacement))
+
+
+@pytest.mark.parametrize(
+    ("columns", "reason"),
+    [
+        ({"task": unlock.module_path, "payload": {"args": ["main", "hunter2"]}}, "has sensitive arguments"),
+        ({"payload": {"args": [1, "", "hunter2"], "sensitive": [2]}}, "has sensitive arguments"),
+        ({"headers": {"token": "hunter2"}}, "has redacted headers"),
+        ({"task": "celery:shop.add"}, "belongs to an integration"),
+        ({"task": "gone.tasks.xyz"}, "has not discovered"),
+    ],
+)
+def test_refused_job_says_why_and_ignores_a_crafted_post(
+    superuser_client: Client, make_job: Callable[..., Job], columns: dict[str, Any], reason: str
+) -> None:
+    job = make_job(**{"task": notify.module_path, **columns})
+    urls = [f"{JOBS}{job.pk}/rerun/"]
+    if "task" in columns:
+        urls.append(f"{JOBS}enqueue/?task={job.task}")
+        page = superuser_client.get(f"{JOBS}{job.pk}/change/").text
+        assert reason in page and "/rerun/" not in page
+    for url in urls:
+        for response in (superuser_client.get(url), superuser_client.post(url, {"args": "[2]"})):
+            assert reason in response.text
+            assert "hunter2" not in response.text and "<textarea" not in response.text
+    assert Job.objects.count() == 1
+
+
+def test_missing_job_or_task_is_not_found(superuser_client: Client) -> None:
+    for page in ("enqueue/", "1/rerun/", f"{2**70}/rerun/"):
+        assert superuser_client.get(JOBS + page).status_code == 404
+
+
+def test_form_works_in_german_and_without_time_zones(superuser_client: Client, settings: Any) -> None:
+    settings.USE_TZ = False
+    with translation.override("de"):
+        assert "erneut eingegeben" in get_text(post(superuser_client, ENQUEUE, order_id=REDACTED))
+        assert "Von Hand eingereiht" in get_text(post(superuser_client, ENQUEUE, order_id=1))

@@ -1,0 +1,50 @@
+"""Tests for enqueueing by hand when the queue has several databases."""
+
+from io import StringIO
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from django_pgqueue.models import Event, Job
+from testproject.shop.tasks import echo
+
+from .shards import ALIASES, build_tasks_setting, shard
+
+pytestmark = [pytest.mark.django_db(databases=ALIASES), pytest.mark.usefixtures("shards")]
+
+JOBS = "/admin/django_pgqueue/job/"
+
+
+def count_rows(model):
+    return [model.objects.using(alias).count() for alias in ALIASES]
+
+
+def test_rerun_stays_in_the_database_of_the_original(admin_client):
+    for alias in ALIASES:
+        with shard(alias):
+            original = echo.enqueue(f"tenant-{alias}")
+    url = f"{JOBS}{original.id}/rerun/?database=other"
+    assert url in admin_client.get(f"{JOBS}{original.id}/change/?database=other").text
+    assert "tenant-other" in admin_client.get(url).text
+    assert admin_client.post(url, {"kwargs": '{"text": "a"}'}).url.endswith("/change/?database=other")
+    assert (count_rows(Job), count_rows(Event)) == ([1, 2], [0, 1])
+
+
+def test_form_redirects_to_the_database_of_the_task_backend(admin_client, settings):
+    (backend,) = build_tasks_setting().values()
+    settings.TASKS = {"default": {**backend, "OPTIONS": {"DATABASE": "other"}}, "shards": backend}
+    response = admin_client.post(
+        f"{JOBS}enqueue/?task={echo.module_path}&database=default", {"args": '["a"]'}
+    )
+    assert response.url.endswith("/change/?database=other")
+    assert count_rows(Job) == count_rows(Event) == [0, 1]
+    with pytest.raises(CommandError, match="stores its jobs in the database 'other'"):
+        call_command("pgqueue", "enqueue", echo.module_path, '--args=["a"]', "--database=default")
+
+
+def test_command_requires_and_uses_the_database():
+    command = ("pgqueue", "enqueue", echo.module_path, '--args=["a"]')
+    with pytest.raises(CommandError, match="--database is required"):
+        call_command(*command)
+    call_command(*command, "--database=other", stdout=StringIO())
+    assert count_rows(Job) == count_rows(Event) == [0, 1]
