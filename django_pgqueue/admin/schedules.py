@@ -176,11 +176,18 @@ class ScheduleForm(ChangeTrackingModelForm):
         job_fields = {"task", "arguments", "queue"}
         if {"name", *job_fields} <= data.keys() and job_fields & {*self.changed_data}:
             try:
+                # With "Run now", a schedule would otherwise enqueue what the enqueue form refuses.
+                if ":" in data["task"] or getattr(
+                    find_task_or_none(data["task"]), "sensitive_arguments", None
+                ):
+                    raise ValueError(
+                        _(
+                            "A task that has sensitive arguments or belongs to an integration cannot be scheduled here."
+                        )
+                    )
                 validate_schedule_task(Schedule(**{name: data[name] for name in ("name", *job_fields)}))
             except ValueError as error:
                 self.add_error(None, str(error))
-            else:
-                data["arguments"] = _mark_sensitive_arguments(data["task"], data["arguments"])
         return data
 
     def validate_unique(self) -> None:

@@ -287,9 +287,12 @@ def test_sensitive_arguments_are_hidden_and_read_only(
     assert (schedule.task, schedule.arguments, schedule.rule) == (task_path, arguments, "0 4 * * *")
 
 
-def test_new_schedule_records_its_sensitive_arguments(superuser_client: Client) -> None:
-    url = f"{SCHEDULES}add/"
-    fields = {"name": "open", "task": unlock.module_path, "rule": "0 4 * * *"}
-    data = build_form_data(superuser_client, url, **fields, arguments='{"args": ["main", "hunter2"]}')
-    assert superuser_client.post(url, data).status_code == 302
-    assert Schedule.objects.get(name="open").arguments["sensitive"] == [1]
+@pytest.mark.parametrize("task_path", [unlock.module_path, "other:shop.unlock"])
+def test_form_refuses_sensitive_tasks_and_those_of_integrations(
+    superuser_client: Client, task_path: str
+) -> None:
+    fields = {"name": "open", "task": task_path, "rule": "0 4 * * *", "arguments": '{"args": ["main", "x"]}'}
+    for url in (f"{SCHEDULES}add/", get_schedule_url(create_schedule())):
+        response = superuser_client.post(url, build_form_data(superuser_client, url, **fields))
+        assert "cannot be scheduled here" in get_form_errors(response)["__all__"][0]
+    assert not Schedule.objects.filter(task=task_path).exists()
