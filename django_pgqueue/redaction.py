@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
+from urllib.parse import unquote
 
 from django.views.debug import SafeExceptionReporterFilter
 
@@ -29,6 +30,14 @@ LOOKUP_KEY_RE = re.compile(
 WORD_BOUNDARY_RE = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])|[\W_]+")
 # Matches the password in a URL. Anchoring at `://` keeps the search linear on long strings.
 URL_PASSWORD_RE = re.compile(r"(?<=://)([^\s/:@]*):[^\s/]*@")
+# Matches the start of a parameter in a URL's query or fragment, or in a percent-encoded URL inside another one. A name
+# cannot contain a separator, which keeps the search linear.
+URL_PARAMETER_RE = re.compile(
+    r"(?:[?&#;]|%3F|%2[36])((?:[^\s?&#;=%]|%(?!3[DF]|2[36])){1,200}+)(?:=|%3D)", re.IGNORECASE
+)
+URL_VALUE_RE = re.compile(r'[^\s&#"<>]+')
+# These names are secrets only in a URL: signatures, and OAuth's authorization code.
+SECRET_URL_PARAMETERS = frozenset({"sig", "hmac", "code"})
 
 
 @lru_cache(maxsize=1024)  # A search checks the same few names in thousands of jobs.
@@ -39,10 +48,9 @@ def is_secret(name: str) -> bool:
 
 
 def redact_secrets(value: Any) -> Any:
-    """Return a copy of `value` that hides passwords in URLs and the values of keys such as "token".
+    """Return a copy of `value` that hides the values of keys such as "token", and secrets in URLs.
 
-    Nested values are included. A secret passed as a positional argument is not detected, because it has no
-    key.
+    Nested values are included.
     """
     if isinstance(value, dict):
         return {
@@ -51,9 +59,20 @@ def redact_secrets(value: Any) -> Any:
         }
     if isinstance(value, list):
         return [redact_secrets(item) for item in value]
-    if isinstance(value, str) and "://" in value:
-        return URL_PASSWORD_RE.sub(rf"\1:{REDACTED}@", value)
+    if isinstance(value, str) and ("://" in value or "?" in value or "#" in value):
+        return _redact_url_parameters(URL_PASSWORD_RE.sub(rf"\1:{REDACTED}@", value))
     return value
+
+
+def _redact_url_parameters(text: str) -> str:
+    parts, copied, position = [], 0, 0
+    while parameter := URL_PARAMETER_RE.search(text, position):
+        name, position = unquote(parameter[1]), parameter.end()
+        is_hidden = name.lower() in SECRET_URL_PARAMETERS or is_secret(name)
+        if is_hidden and (value := URL_VALUE_RE.match(text, position)):
+            parts += [text[copied:position], REDACTED]
+            copied = position = value.end()
+    return "".join([*parts, text[copied:]])
 
 
 def hide_sensitive_arguments(value: Any) -> Any:

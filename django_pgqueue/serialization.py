@@ -167,6 +167,25 @@ def load_json_lenient(text: str) -> Any:
         )
 
 
+def _decode_json_object_for_display(value: dict[str, Any]) -> Any:
+    decoded = from_tagged_json(value) if TYPE_TAG in value else value
+    return decoded if isinstance(decoded, dict) else str(decoded)
+
+
+_DISPLAY_DECODER = json.JSONDecoder(
+    object_hook=_decode_json_object_for_display,
+    parse_int=lambda digits: int(digits) if len(digits) <= MAX_INT_DIGITS else digits,
+)
+
+
+def parse_json_for_display(text: str) -> Any:
+    """Parse stored JSON, converting values such as UUIDs, decimals and dates to strings.
+
+    Deeply nested input raises RecursionError.
+    """
+    return _DISPLAY_DECODER.decode(text)
+
+
 def get_requested_start_time(payload: object) -> dict[str, datetime | timedelta | None] | None:
     """Return the start time (`run_after`) and delay (`run_in`) in a job's payload, or None if it has neither."""
     parts = payload if isinstance(payload, dict) else {}

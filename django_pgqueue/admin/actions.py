@@ -34,7 +34,6 @@ from ..operations.base import OperationResult
 from ..operations.jobs import DELETE_BATCH_SIZE, JOB_PROTECTED, delete_job_batch
 from ..operations.transitions import JobOperation, apply_operation_in_batches, atomic_with_lock_timeout
 from . import confirmation, display
-from .changelist import MAX_LISTED_ROWS
 from .confirmation import get_confirmed_job_generations
 
 # Web servers commonly time out after 30 seconds. Stop earlier and report the unprocessed jobs.
@@ -107,25 +106,25 @@ JOB_ACTIONS = {
 @admin.action(permissions=["retry"], description=gettext_lazy("Retry selected finished jobs"))
 def retry_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Make the selected finished jobs ready to run again."""
-    return _run_action_on_selected_jobs(job_admin, request, RETRY, queryset, "retry_jobs")
+    return _run_action_on_selected_jobs(job_admin, request, RETRY, "retry_jobs")
 
 
 @admin.action(permissions=["run_now"], description=gettext_lazy("Run selected scheduled jobs now"))
 def run_jobs_now(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Make the selected scheduled jobs ready immediately."""
-    return _run_action_on_selected_jobs(job_admin, request, RUN_NOW, queryset, "run_jobs_now")
+    return _run_action_on_selected_jobs(job_admin, request, RUN_NOW, "run_jobs_now")
 
 
 @admin.action(permissions=["cancel"], description=gettext_lazy("Cancel selected jobs"))
 def cancel_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Cancel the selected waiting jobs, and request cancellation of the running ones."""
-    return _run_action_on_selected_jobs(job_admin, request, CANCEL, queryset, "cancel_jobs")
+    return _run_action_on_selected_jobs(job_admin, request, CANCEL, "cancel_jobs")
 
 
 @admin.action(permissions=["reschedule"], description=gettext_lazy("Reschedule selected jobs"))
 def reschedule_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Prompt for a time and reschedule the selected waiting jobs."""
-    return _run_action_on_selected_jobs(job_admin, request, RESCHEDULE, queryset, "reschedule_jobs")
+    return _run_action_on_selected_jobs(job_admin, request, RESCHEDULE, "reschedule_jobs")
 
 
 @admin.action(
@@ -133,7 +132,7 @@ def reschedule_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any
 )
 def move_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Prompt for a new queue or priority and apply it to the selected waiting jobs."""
-    return _run_action_on_selected_jobs(job_admin, request, MOVE, queryset, "move_jobs")
+    return _run_action_on_selected_jobs(job_admin, request, MOVE, "move_jobs")
 
 
 @admin.action(permissions=["revoke_lease"], description=gettext_lazy("Revoke the leases of selected jobs"))
@@ -142,7 +141,7 @@ def revoke_leases(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any])
 
     The previous workers can no longer record results for these jobs.
     """
-    return _run_action_on_selected_jobs(job_admin, request, REVOKE_LEASE, queryset, "revoke_leases")
+    return _run_action_on_selected_jobs(job_admin, request, REVOKE_LEASE, "revoke_leases")
 
 
 @admin.action(permissions=["delete"], description=gettext_lazy("Delete selected jobs"))
@@ -151,7 +150,7 @@ def delete_selected(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any
 
     This replaces Django's built-in action, whose confirmation page lists every row.
     """
-    ids = get_selected_job_ids(request, job_admin.get_queryset(request), queryset)
+    ids = get_selected_job_ids(request, job_admin.get_queryset(request))
     if not confirmation.is_action_confirmed(request):
         return _render_delete_confirmation(job_admin, request, ids)
     result = delete_jobs(ids, before=partial(job_admin.log_deletions, request))
@@ -202,9 +201,9 @@ def job_action_button_view(
 
 
 def _run_action_on_selected_jobs(
-    job_admin: Any, request: HttpRequest, job_action: JobAction, queryset: QuerySet[Any], action: str
+    job_admin: Any, request: HttpRequest, job_action: JobAction, action: str
 ) -> HttpResponse | None:
-    ids = get_selected_job_ids(request, job_admin.get_queryset(request), queryset)
+    ids = get_selected_job_ids(request, job_admin.get_queryset(request))
     return _confirm_and_perform_job_action(
         job_admin, request, job_action, ids, back_url=request.get_full_path(), action=action
     )
@@ -224,6 +223,8 @@ def _confirm_and_perform_job_action(
     Return the page that asks the user, or None once the action has been performed.
     """
     question = job_action.question % {"count": len(ids)}
+    job_list = get_job_list(request) if action else None
+    notes = [job_list.unnamed_arguments_notice] if job_list else []
     render_page = partial(
         confirmation.render_confirmation_page,
         job_admin,
@@ -234,11 +235,12 @@ def _confirm_and_perform_job_action(
         action=action,
         back_url=back_url,
         include_generations=True,
+        filters=_describe_selection(request) if action else (),
     )
     if form_class := confirmation.ACTION_FORMS.get(job_action.name):
         form = form_class(request.POST if form_class.base_fields.keys() & request.POST.keys() else None)
         if not form.is_valid():
-            return render_page(form=form)
+            return render_page(form=form, notes=notes)
         if perform_job_action(request, job_action, ids, operation=form.build_job_operation()) and (
             warning := form.get_warning_message()
         ):
@@ -246,8 +248,10 @@ def _confirm_and_perform_job_action(
         return None
     if not confirmation.is_action_confirmed(request):
         note = confirmation.get_warning_for_retrying_successful_jobs(ids) if job_action is RETRY else ""
-        if note or confirmation.is_select_all_requested(request):
-            return render_page(notes=[note])
+        # If the results of a search fit on one page, the user selects them all without "Select all".
+        is_search_result = job_list and job_list.query.strip() and len(ids) > 1
+        if note or is_search_result or confirmation.is_select_all_requested(request):
+            return render_page(notes=[note, *notes])
     perform_job_action(request, job_action, ids)
     return None
 
@@ -268,23 +272,39 @@ def _render_delete_confirmation(job_admin: Any, request: HttpRequest, ids: list[
         notes=[
             format_running_job_deletion_warning(running) if running else "",
             _("Related rejections and events will not be deleted."),
+            get_job_list(request).unnamed_arguments_notice,
         ],
         action="delete_selected",
         back_url=request.get_full_path(),
         include_generations=True,
+        filters=_describe_selection(request),
     )
 
 
-def get_selected_job_ids(request: HttpRequest, visible: QuerySet[Any], listed: QuerySet[Any]) -> list[int]:
+def get_job_list(request: HttpRequest) -> Any:
+    """Return the `JobChangeList` from which the user chose an action."""
+    return request.pgqueue_job_list  # type: ignore[attr-defined]
+
+
+def _describe_selection(request: HttpRequest) -> list[str]:
+    """Return the conditions that the jobs selected in the list meet, in words."""
+    filters: list[str] = get_job_list(request).describe_filters()
+    if confirmation.is_select_all_requested(request):
+        return filters or [_("None: all jobs are selected")]
+    return [*filters, _("Only the rows that you selected")]
+
+
+def get_selected_job_ids(request: HttpRequest, visible: QuerySet[Any]) -> list[int]:
     """Return the sorted IDs of the jobs that the user selected for an admin action.
 
     Use the IDs submitted by the confirmation page if there are any. Otherwise, use the whole list if the user
     chose "Select all", or else the checked rows, even those that no longer match the list's filters.
     """
-    if confirmed := get_confirmed_job_generations(request):
+    if confirmation.CONFIRMED_JOBS_FIELD in request.POST:
+        confirmed = get_confirmed_job_generations(request)
         return sorted(visible.filter(pk__in=confirmed).values_list("pk", flat=True))
-    if request.POST.get("select_across") == "1":
-        return sorted(listed.values_list("pk", flat=True)[:MAX_LISTED_ROWS])
+    if confirmation.is_select_all_requested(request):
+        return sorted(get_job_list(request).paginator.object_list)
     checked_ids = {parse_row_id(value.strip()) for value in request.POST.getlist(ACTION_CHECKBOX_NAME)} - {
         None
     }

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
-from django.db.models import Case, DateTimeField, Func, IntegerField, TextField, When
-from django.db.models.functions import Cast, Coalesce, Length, Now
-from django.db.models.lookups import LessThan, LessThanOrEqual
+from django.db.models import Case, DateTimeField, Func, TextField, When
+from django.db.models.functions import Coalesce, Now
+from django.db.models.lookups import LessThan
+from django.utils.translation import gettext as _
 
-from ..models.payloads import HideSensitiveArguments
-from ..redaction import hide_sensitive_arguments
-from .display import parse_json, truncate
+from ..models.payloads import HideSensitiveArguments, build_payload_text_expression
+from ..monitoring.arguments import JobValueReader
+from .display import truncate
+
+MAX_ARGUMENT_CHARS = 60
 
 
 class JsonTextIfShort(Func):
@@ -24,18 +26,6 @@ class JsonTextIfShort(Func):
         SELECT content FROM (SELECT %(expressions)s::text OFFSET 0) AS converted (content)
         WHERE length(content) <= %(max_size)d
     )"""
-
-
-def build_payload_text_expression(max_size: int) -> Case:
-    """Return a query expression that reads a job's stored arguments as JSON text.
-
-    The result is NULL if the text is longer than `max_size` characters. The stored size is checked first, so
-    that PostgreSQL does not read a large value only to measure it.
-    """
-    text = Cast("payload", TextField())
-    stored_size = Func("payload", function="pg_column_size", output_field=IntegerField())
-    text_if_short = Case(When(LessThanOrEqual(Length(text), max_size), then=text))
-    return Case(When(LessThanOrEqual(stored_size, max_size), then=text_if_short))
 
 
 def build_listed_payload_expression(max_size: int, time_limit: timedelta) -> Coalesce:
@@ -50,22 +40,23 @@ def build_listed_payload_expression(max_size: int, time_limit: timedelta) -> Coa
     return Coalesce(build_payload_text_expression(max_size), Case(When(has_time, then=text_if_sensitive)))
 
 
-def parse_json_and_hide_sensitive_arguments(text: str) -> Any:
-    """Parse stored JSON for display. Use this before `redact()`, so that an override never sees a sensitive value."""
-    value = parse_json(text)
-    return hide_sensitive_arguments(value) if '"sensitive"' in text else value
+def format_listed_arguments(job: Any, reader: JobValueReader) -> str:
+    """Format the arguments of a job that has the job list's `payload_text` annotation."""
+    if job.payload_text is None:
+        return _("The arguments are too large to list.")
+    return format_arguments(job.task, job.payload_text, reader, max_value_chars=MAX_ARGUMENT_CHARS)
 
 
 def format_arguments(
-    payload_text: str, redact: Callable[[Any], Any], *, max_value_chars: int = sys.maxsize
+    task: str, payload_text: str, reader: JobValueReader, *, max_value_chars: int = sys.maxsize
 ) -> str:
-    """Format a JSON payload like the arguments of a call, such as `42, email="ada@example.com"`.
+    """Format a JSON payload like the arguments of a call, such as `order_id=42, email="ada@example.com"`.
 
     Each argument is redacted and then shortened to `max_value_chars`. Strings are not escaped, so that a
     search finds text that contains quotes or backslashes.
     """
     try:
-        match redact(parse_json_and_hide_sensitive_arguments(payload_text)):
+        match reader.read(payload_text, task=task):
             case {"args": list(args), "kwargs": dict(kwargs)}:
                 parts = [truncate(format_value(value), max_value_chars) for value in args]
                 for name, value in kwargs.items():

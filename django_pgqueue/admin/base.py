@@ -84,20 +84,22 @@ class ReadOnlyAdmin(ModelAdmin):
     def redact(self, value: Any) -> Any:
         """Hide secrets in arguments, headers or a result before they are displayed, searched or downloaded.
 
-        By default, this hides passwords in URLs and the values of keys that look sensitive, such as
+        By default, this hides secrets in URLs and the values of keys that look sensitive, such as
         "password" or "token". Override it to hide more. The arguments and headers of a job's failure
         callback are also passed to this method separately, so a value can be redacted more than once.
         A task's `sensitive_arguments` are already hidden when this method is called.
 
         Args:
             value: The parsed JSON value. Arguments have the form `{"args": [...], "kwargs": {...}}`.
-                UUIDs, decimals, dates and durations have been converted to strings.
+                Positional arguments are in "kwargs" too, under the names of their parameters. "args" has
+                only those whose name is unknown. UUIDs, decimals, dates and durations have been converted
+                to strings.
 
         Returns:
             A JSON-serializable copy of the value, with secrets replaced by asterisks.
 
         Example:
-            Hide all positional arguments as well::
+            Also hide the arguments that cannot be recognized by name::
 
                 class PrivateJobAdmin(JobAdmin):
                     def redact(self, value):

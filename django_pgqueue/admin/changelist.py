@@ -111,9 +111,9 @@ class BoundedChangeList(ChangeList):
 
     def get_results(self, request: HttpRequest) -> None:
         """Fetch the IDs of the matching rows, paginate them, and load the current page's objects."""
-        ids = list(self.select_matching_ids()[: MAX_LISTED_ROWS + 1])
-        self.is_truncated = len(ids) > MAX_LISTED_ROWS
-        ids = ids[:MAX_LISTED_ROWS]
+        ids = list(self.select_matching_ids()[: self.max_listed_rows + 1])
+        self.is_truncated = len(ids) > self.max_listed_rows
+        ids = ids[: self.max_listed_rows]
         if self._is_newest_first():
             if self.is_truncated:
                 self.older_than = (
@@ -136,6 +136,11 @@ class BoundedChangeList(ChangeList):
         self.can_show_all = False
         # The search form resubmits these parameters. A new search must start at the newest rows.
         self.params.pop(BEFORE_PARAM, None)
+
+    @property
+    def max_listed_rows(self) -> int:
+        """The number of rows above which the list is truncated."""
+        return MAX_LISTED_ROWS
 
     @property
     def older_rows_url(self) -> str | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate, pairwise
 from typing import Any
@@ -18,14 +19,22 @@ from django.utils.translation import gettext_lazy, ngettext
 from ..constants import MAX_QUEUE_NAME, PRIORITY
 from ..db.routing import get_queue_database
 from ..models import Job
+from ..monitoring.arguments import JobValueReader
 from ..operations import queue_has_worker, transitions
 from ..operations.jobs import validate_and_build_move_operation
 from ..operations.transitions import JobOperation
+from . import display
+from .arguments import format_listed_arguments
+from .base import ReadOnlyAdmin
+from .changelist import format_number
 
 CONFIRM_LABEL = gettext_lazy("Yes, I’m sure")
 # The hidden field that holds the delta-encoded IDs and the generations of the jobs being confirmed. It uses
 # signing.dumps() for its compression, which keeps the value short for thousands of jobs.
 CONFIRMED_JOBS_FIELD = "confirmed_jobs"
+MAX_COUNTED_TASKS = 10
+MAX_SAMPLE_JOBS = 5
+MAX_SAMPLE_CHARS = 200
 
 
 class RescheduleForm(forms.Form):
@@ -101,7 +110,7 @@ def is_action_confirmed(request: HttpRequest) -> bool:
 
 def is_select_all_requested(request: HttpRequest) -> bool:
     """Return whether the user chose "Select all", which includes rows on other pages."""
-    return request.POST.get("select_across") == "1"
+    return bool(forms.BooleanField().to_python(request.POST.get("select_across")))  # As Django reads it.
 
 
 def get_confirmed_job_generations(request: HttpRequest) -> dict[int, int]:
@@ -151,21 +160,31 @@ def render_confirmation_page(
     notes: Iterable[str] = (),
     form: forms.Form | None = None,
     include_generations: bool = False,
+    filters: Sequence[str] = (),
 ) -> HttpResponse:
     """Render the page that asks the user to confirm an admin action.
 
     The form posts back to the current URL. `action` is the name of the change list action, or empty if the
     user clicked a button instead. With `include_generations`, the form stores each job's generation (its
     claim counter), so that submitting the form twice does not affect jobs that have run again in between.
+    The page then also summarizes the jobs, below the `filters` that selected them.
     """
     select_across = is_select_all_requested(request)
     hidden = {"action": action, "seen_generation": request.POST.get("seen_generation", "")}
+    summary: dict[str, Any] = {}
     if include_generations:
-        jobs = Job.objects.using(get_queue_database()).filter(pk__in=ids).values_list("pk", "generation")
-        generations = get_confirmed_job_generations(request) or dict(jobs)
+        jobs = Job.objects.using(get_queue_database()).filter(pk__in=ids)
+        rows = list(jobs.values_list("pk", "generation", "task"))
+        generations = get_confirmed_job_generations(request) or {pk: number for pk, number, _task in rows}
         hidden[CONFIRMED_JOBS_FIELD] = _encode_job_generations(generations)
+        summary = {
+            "filters": filters,
+            "task_counts": _format_task_counts(Counter(task for _pk, _number, task in rows)),
+            "sample_jobs": _fetch_sample_jobs(model_admin.admin_site, request, sorted(ids)),
+        }
     context = {
         **model_admin.admin_site.each_context(request),
+        **summary,
         "title": title,
         "question": question,
         "notes": [note for note in notes if note],
@@ -181,3 +200,28 @@ def render_confirmation_page(
         "media": model_admin.media,
     }
     return TemplateResponse(request, "admin/django_pgqueue/action_confirmation.html", context)
+
+
+def _format_task_counts(counts: Counter[str]) -> list[tuple[str, str]]:
+    rows = counts.most_common(MAX_COUNTED_TASKS)
+    if rest := counts.total() - sum(count for _task, count in rows):
+        rows.append((_("Other tasks"), rest))
+    return [(task, format_number(count)) for task, count in rows]
+
+
+def _fetch_sample_jobs(site: Any, request: HttpRequest, ids: Sequence[int]) -> list[dict[str, Any]]:
+    """Describe a few jobs from all parts of the selection, as the site's job admin would show them to this user."""
+    job_admin = site.get_model_admin(Job) if site.is_registered(Job) else None
+    if not (isinstance(job_admin, ReadOnlyAdmin) and job_admin.has_view_permission(request) and ids):
+        return []
+    places = {(len(ids) - 1) * step // (MAX_SAMPLE_JOBS - 1) for step in range(MAX_SAMPLE_JOBS)}
+    reader = JobValueReader(job_admin.redact)
+    return [
+        {
+            "link": display.render_link(display.admin_url("job_change", job.pk), str(job.pk)),
+            "state": display.state(job),
+            "task": job.task,
+            "arguments": display.truncate(format_listed_arguments(job, reader), MAX_SAMPLE_CHARS),
+        }
+        for job in job_admin.prepare_changelist_rows(request, [ids[place] for place in sorted(places)])
+    ]

@@ -31,7 +31,6 @@ from ..formatting import clamp_datetime_for_display, format_duration
 from ..jobs.progress import get_job_progress
 from ..monitoring import history
 from ..monitoring.history import JobHistoryMessage, JobHistoryMessageValue, ModelObjectReference
-from ..serialization import TYPE_TAG, from_tagged_json
 from .databases import DATABASE_PARAM, get_page_database
 
 EMPTY_VALUE = "-"
@@ -293,25 +292,6 @@ def _get_object_url(reference: ModelObjectReference) -> str:
     if reference.model_name == "queue":
         return admin_url("job_changelist", queue=reference.key)
     return admin_url(f"{reference.model_name}_change", reference.key)
-
-
-def _decode_json_object_for_display(value: dict[str, Any]) -> Any:
-    decoded = from_tagged_json(value) if TYPE_TAG in value else value
-    return decoded if isinstance(decoded, dict) else str(decoded)
-
-
-_JSON_DECODER = json.JSONDecoder(
-    object_hook=_decode_json_object_for_display,
-    parse_int=lambda digits: int(digits) if len(digits) <= MAX_INT_DIGITS else digits,
-)
-
-
-def parse_json(text: str) -> Any:
-    """Parse stored JSON for display, converting values such as UUIDs, decimals and dates to strings.
-
-    Deeply nested input raises RecursionError.
-    """
-    return _JSON_DECODER.decode(text)
 
 
 def format_json(value: Any) -> str:

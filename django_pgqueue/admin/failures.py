@@ -305,8 +305,23 @@ def retry_failure_group_view(failure_admin: Any, request: HttpRequest) -> HttpRe
             action="",
             back_url=back_url,
             include_generations=True,
+            filters=_describe_failure_group(failure_filter, task, str(params["cause"])),
         )
     return HttpResponseRedirect(back_url)
+
+
+def _describe_failure_group(failure_filter: FailureGroupsSelection, task: str, cause: str) -> list[str]:
+    lines = [
+        f"{gettext('Task')}: {task}",
+        f"{gettext('Failure')}: {cause}",
+        f"{gettext('Period:')} {PERIODS[failure_filter.period][1]}",
+    ]
+    oldest = Failure.objects.using(get_queue_database()).filter(
+        pk=_get_oldest_grouped_failure_id(failure_filter) or 0, created_at__gt=Now() - failure_filter.duration
+    )
+    if failure_filter.before < MAX_ID or oldest.exists():
+        lines.append(gettext("Only the failures on the previous page, which does not cover the whole period"))
+    return lines
 
 
 def user_can_retry_jobs(request: HttpRequest) -> bool:

@@ -26,6 +26,7 @@ from ..db.sql import HOLDS_UNIQUE_KEY
 from ..formatting import format_duration
 from ..models import Job
 from ..models.payloads import HideSensitiveArguments
+from ..monitoring.arguments import JobValueReader
 from ..monitoring.explain import JobHistory, get_dependents, get_job_history
 from ..monitoring.history import (
     MAX_HISTORY_ROWS,
@@ -35,9 +36,8 @@ from ..monitoring.history import (
     format_timestamp,
 )
 from ..monitoring.workflows import StageProgress, get_workflow_progress
-from ..redaction import redact_nested_calls
 from . import actions, display
-from .arguments import JsonTextIfShort, format_value, parse_json_and_hide_sensitive_arguments
+from .arguments import JsonTextIfShort, format_value
 from .changelist import format_number
 from .display import EMPTY_VALUE, admin_url, render_link, truncate
 
@@ -160,14 +160,9 @@ def get_job_json_for_download(job_id: int, column: str, *, redact: Callable[[Any
 
     Return None if the job does not exist or the value is NULL.
     """
-    text = (
-        Job.objects.using(get_queue_database())
-        .filter(pk=job_id)
-        .annotate(text=Cast(_select_json(column), TextField()))
-        .values_list("text", flat=True)
-        .first()
-    )
-    return None if text is None else _format_redacted_json(text, redact, display.format_json)
+    job = Job.objects.using(get_queue_database()).filter(pk=job_id)
+    task, text = job.values_list("task", Cast(_select_json(column), TextField())).first() or ("", None)
+    return None if text is None else _format_redacted_json(text, task, column, redact, display.format_json)
 
 
 def _build_json_size_and_text_annotations() -> dict[str, Any]:
@@ -191,7 +186,7 @@ def _build_json_section(job: Any, column: str, title: str, redact: Callable[[Any
             title=title, text="", note=_("Too large to show: %(size)s bytes.") % {"size": size}, url=url
         )
     formatter = _format_payload if column == "payload" else display.format_json
-    text = _format_redacted_json(getattr(job, f"{column}_text"), redact, formatter)
+    text = _format_redacted_json(getattr(job, f"{column}_text"), job.task, column, redact, formatter)
     note = "" if text else pgettext("document", "None")
     if len(text) > MAX_DISPLAY_CHARS:
         note = _("Showing the first %(shown)s of %(all)s characters.") % {
@@ -221,9 +216,11 @@ def _is_internal_option(name: object, value: Any) -> bool:
     return name in ("sensitive", "retry_refusal") or (isinstance(value, dict) and "on_cancel" in value)
 
 
-def _format_redacted_json(text: str, redact: Callable[[Any], Any], formatter: Callable[[Any], str]) -> str:
+def _format_redacted_json(
+    text: str, task: str, column: str, redact: Callable[[Any], Any], formatter: Callable[[Any], str]
+) -> str:
     try:
-        return formatter(redact(redact_nested_calls(parse_json_and_hide_sensitive_arguments(text), redact)))
+        return formatter(JobValueReader(redact).read(text, task=task if column == "payload" else None))
     except RecursionError:
         return _("This value is too deeply nested to display.")
 

@@ -15,28 +15,33 @@ from django.db.models import BooleanField, Case, F, Func, OuterRef, Q, QuerySet,
 from django.db.models.functions import JSONObject, Left
 from django.http import HttpRequest
 from django.utils.html import format_html, format_html_join
+from django.utils.text import capfirst
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy
+from django.utils.translation import gettext_lazy, ngettext
 
-from ..constants import FINISHED_STATES, WAITING_STATES, FailureKind, State, parse_row_id
+from ..constants import EXTERNAL_ID_HEADER, FINISHED_STATES, WAITING_STATES, FailureKind, State, parse_row_id
 from ..db.routing import get_queue_database
 from ..models import Failure, Job
 from ..models.failure import IS_PERMANENT
+from ..monitoring.arguments import JobValueReader
 from ..monitoring.status import MAX_SCANNED_ROWS, RECENTLY_FAILED_JOB_IDS
 from . import changelist, display
-from .arguments import format_arguments
+from .arguments import format_listed_arguments
 from .changelist import BoundedChangeList, format_number
 from .confirmation import get_confirmed_job_generations, is_select_all_requested
 from .filters import BEFORE_PARAM, ChoiceFilter, StateFilter
 from .job_detail import find_jobs_by_unique_key
-from .search import JobSearch, JobSearchResult
+from .search import JobSearch, JobSearchResult, SearchTerms
 
 # A payload must be read completely to be redacted, so the list omits larger ones.
 MAX_LISTED_PAYLOAD_CHARS = 64_000
 # How long one page may spend on removing large sensitive arguments, so that it can list the other arguments.
 LARGE_PAYLOAD_TIME_LIMIT = timedelta(seconds=2)
-MAX_ARGUMENT_CHARS = 60
 MAX_LINE_CHARS = 200
+# A search lists more jobs than a filter does, so that one action can cover a flood of jobs. The IDs become query
+# parameters, of which PostgreSQL accepts 65,535.
+MAX_SEARCH_MATCHES = 50_000
+MAX_NAMED_TASKS = 3
 # The tabs count the newest jobs, and older unfinished or failed jobs up to a limit for each partial index.
 MAX_COUNTED_NEWEST_JOBS = 2_000
 MAX_COUNTED_OLDER_JOBS = 50
@@ -98,24 +103,26 @@ class JobChangeList(BoundedChangeList):
         return self.failed_job_ids.order_by("-pk")
 
     def _search(self, request: HttpRequest, jobs: QuerySet[Any], term: str) -> QuerySet[Any]:
-        # An action applies to the jobs that the user saw. Another search could stop at a different job.
-        field = "found_job_ids" if is_select_all_requested(request) else ACTION_CHECKBOX_NAME
-        posted_ids = [parse_row_id(value) for value in " ".join(request.POST.getlist(field)).split()]
-        if selected_ids := list(get_confirmed_job_generations(request)) or posted_ids:
-            return jobs.filter(pk__in=selected_ids)
+        # Only the first request for "Select all" needs the search. The others name their jobs.
+        checked = [] if is_select_all_requested(request) else request.POST.getlist(ACTION_CHECKBOX_NAME)
+        if ids := list(get_confirmed_job_generations(request)) or [
+            parse_row_id(pk.strip()) for pk in checked
+        ]:
+            return jobs.filter(pk__in=ids)
         job_id = parse_row_id(term.removeprefix("#"))
         if job_id is not None and term.startswith("#"):
             return jobs.filter(pk=job_id)
-        if self.search_result is None:  # Django calls this method again to run an action.
-            with_external_id = Job.objects.using(jobs.db).with_external_id(term).values_list("pk", flat=True)
-            external_matches = list(with_external_id[: changelist.MAX_LISTED_ROWS + 1])
+        identifier = SearchTerms.parse(term).identifier
+        # Django calls this method again to run an action.
+        if self.search_result is None and identifier is not None:
+            external_matches = self._find_jobs_by_external_id(identifier, jobs.db)
             self.exact_match_ids = (
                 *external_matches,
-                *find_jobs_by_unique_key(term),
+                *find_jobs_by_unique_key(identifier),
                 *([] if job_id is None else [job_id]),
             )
             if external_matches and job_id is None:  # A number is likely to be an argument too.
-                self.search_result = JobSearchResult(is_complete=True)
+                self.search_result = JobSearchResult(is_complete=len(external_matches) <= MAX_SEARCH_MATCHES)
         if self.search_result is None:
             search = JobSearch(
                 jobs,
@@ -126,26 +133,35 @@ class JobChangeList(BoundedChangeList):
             self.search_result = search.run(
                 before_id=parse_row_id(request.GET.get(BEFORE_PARAM, "").strip()),
                 time_limit=self.model_admin.search_time_limit,
-                max_matches=changelist.MAX_LISTED_ROWS + 1,
+                max_matches=MAX_SEARCH_MATCHES + 1,
             )
         matches = jobs.filter(pk__in=[*self.exact_match_ids, *self.search_result.job_ids])
         return (
             matches if job_id is None else matches.order_by(Case(When(pk=job_id, then=0), default=1), "-pk")
         )
 
+    def _find_jobs_by_external_id(self, external_id: str, using: str) -> list[int]:
+        headers = self.model_admin.redact({EXTERNAL_ID_HEADER: external_id})
+        if not isinstance(headers, dict) or headers.get(EXTERNAL_ID_HEADER) != external_id:
+            return []  # A match would confirm a guess at a redacted value.
+        jobs = Job.objects.using(using).with_external_id(external_id)
+        return list(jobs.values_list("pk", flat=True)[: MAX_SEARCH_MATCHES + 1])
+
     def get_results(self, request: HttpRequest) -> None:
         """Load the current page's jobs, and format their redacted arguments as `arguments_text`."""
         super().get_results(request)
         if self.search_result is not None and self.has_search_timed_out():
             self.older_than = self.search_result.oldest_searched_id
+        reader = JobValueReader(self.model_admin.redact)
         for job in self.result_list:
-            job.arguments_text = (
-                _("The arguments are too large to list.")
-                if job.payload_text is None
-                else format_arguments(
-                    job.payload_text, self.model_admin.redact, max_value_chars=MAX_ARGUMENT_CHARS
-                )
-            )
+            job.arguments_text = format_listed_arguments(job, reader)
+        # Django does not pass the change list to actions.
+        request.pgqueue_job_list = self  # type: ignore[attr-defined]
+
+    @property
+    def max_listed_rows(self) -> int:
+        """The number of jobs above which the list is truncated."""
+        return MAX_SEARCH_MATCHES if self.query.strip() else super().max_listed_rows
 
     @property
     def truncation_notice(self) -> str:
@@ -158,9 +174,51 @@ class JobChangeList(BoundedChangeList):
         )
 
     @property
-    def found_job_ids(self) -> str:
-        """The IDs of the jobs on all pages, separated by spaces, which "Select all" submits after a search."""
-        return " ".join(map(str, self.paginator.object_list))
+    def unnamed_arguments_notice(self) -> str:
+        """A warning that a `name=value` search may have missed jobs, or an empty string."""
+        if self.search_result is None or not (unnamed := self.search_result.unnamed):
+            return ""
+        tasks = [task for task, _count in unnamed.most_common(MAX_NAMED_TASKS)]
+        return ngettext(
+            "%(count)s job is left out, although one of its positional arguments has this value. This process"
+            " cannot import the task or find the argument's name in its signature: %(tasks)s.",
+            "%(count)s jobs are left out, although one of their positional arguments has this value. This process"
+            " cannot import the task or find the argument's name in its signature: %(tasks)s.",
+            unnamed.total(),
+        ) % {
+            "count": format_number(unnamed.total()),
+            "tasks": ", ".join(tasks + ["…"] * (len(unnamed) > len(tasks))),
+        }
+
+    def get_select_all_refusal(self, request: HttpRequest) -> str:
+        """Return why "Select all" would miss matching jobs and what to do instead, or "" if it would miss none."""
+        if BEFORE_PARAM in request.GET:
+            return _("This list leaves out the newer jobs. Start again from the newest jobs.")
+        if self.search_result is not None and self.is_truncated:
+            return _(
+                "The search found more than %(count)s jobs. Choose a state, queue or task, or add a search term."
+            ) % {"count": format_number(MAX_SEARCH_MATCHES)}
+        if self.has_search_timed_out():
+            return self.truncation_notice
+        if self.is_truncated or self.scanned_row_count:
+            return _(
+                "The list is incomplete. Choose a state and search for an argument or a task's name, because a"
+                " search reads more jobs than the list does."
+            )
+        return ""
+
+    def describe_filters(self) -> list[str]:
+        """Return one line for each condition that the listed jobs meet."""
+        terms = SearchTerms.parse(self.query.strip())
+        exact = _("The argument or header %(name)s is exactly %(value)s")
+        lines = [exact % {"name": item.name, "value": item.text} for item in terms.filters]
+        lines += [_("The job matches the search term “%(word)s”") % {"word": word} for word in terms.words]
+        for spec in self.filter_specs:
+            choices = list(spec.choices(self))[1:]  # The first is "All".
+            lines += [
+                f"{capfirst(spec.title)}: {choice['display']}" for choice in choices if choice["selected"]
+            ]
+        return lines
 
     def get_state_tabs(self) -> list[JobStateTab]:
         """Return the tabs above the job list, one for each job state.

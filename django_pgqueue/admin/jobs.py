@@ -31,6 +31,7 @@ from . import display, job_detail, job_list
 from .arguments import build_listed_payload_expression
 from .base import ReadOnlyAdmin
 from .changelist import JobListIndexScan, get_job_list_index_scans
+from .confirmation import get_confirmed_job_generations, is_select_all_requested
 from .enqueue import build_rerun_button_context, enqueue_view
 from .filters import (
     ClaimedMoreThanOnceFilter,
@@ -98,7 +99,9 @@ class JobAdmin(ReadOnlyAdmin):
         PaginationCursorFilter,
     ]
     search_fields = ["task"]
-    search_help_text = gettext_lazy("Search by argument, error, task, unique key, job ID or external ID.")
+    search_help_text = gettext_lazy(
+        "Search by argument, error, task, unique key, job ID or external ID. Use name=value for an exact match."
+    )
     search_time_limit = timedelta(seconds=5)
     actions = [
         admin_actions.retry_jobs,
@@ -230,6 +233,23 @@ class JobAdmin(ReadOnlyAdmin):
             }
         return super().changelist_view(request, {**extra, **(extra_context or {})})
 
+    def response_action(
+        self, request: HttpRequest, queryset: QuerySet[Any], *args: Any, **kwargs: Any
+    ) -> Any:
+        """Run an action, unless "Select all" would apply it to an incomplete list of the matching jobs."""
+        if is_select_all_requested(request):
+            # The signed IDs come from a confirmation page, which an incomplete list cannot reach.
+            if confirmed := get_confirmed_job_generations(request):
+                queryset = queryset.filter(pk__in=confirmed)
+            elif reason := admin_actions.get_job_list(request).get_select_all_refusal(request):
+                text = _(
+                    "No jobs were changed, because “Select all” could miss matching jobs. %(reason)s You can also"
+                    " select individual jobs, or use the command “pgqueue jobs”, which has no limit."
+                )
+                self.message_user(request, text % {"reason": reason}, messages.ERROR)
+                return None
+        return super().response_action(request, queryset, *args, **kwargs)
+
     def render_change_form(self, request: HttpRequest, context: Any, *args: Any, **kwargs: Any) -> Any:
         """Render a job's detail page with its arguments, result, timeline and action buttons."""
         job = kwargs.get("obj")
@@ -315,6 +335,10 @@ class JobAdmin(ReadOnlyAdmin):
     def has_revoke_lease_permission(self, request: HttpRequest) -> bool:
         """Whether the user may revoke the leases of running jobs."""
         return admin_actions.has_action_permission(request, admin_actions.REVOKE_LEASE)
+
+    def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
+        """Whether the user may delete jobs. Like every action, this also requires permission to view them."""
+        return self.has_view_permission(request, obj) and super().has_delete_permission(request, obj)
 
     def get_deleted_objects(self, objs: Any, request: HttpRequest) -> Any:
         """Summarize a job for the delete confirmation page, counting its failures instead of listing them."""

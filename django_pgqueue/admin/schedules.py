@@ -25,6 +25,7 @@ from ..db.routing import get_queue_database
 from ..exceptions import InvalidPayload
 from ..formatting import format_duration
 from ..models import Schedule
+from ..monitoring.arguments import JobValueReader
 from ..operations import disable_schedule, enable_schedule, run_schedule, schedule_runs, schedule_status
 from ..operations.schedules import (
     LISTED_OCCURRENCES,
@@ -33,7 +34,6 @@ from ..operations.schedules import (
     save_schedule_changes,
     validate_schedule_task,
 )
-from ..redaction import hide_sensitive_arguments
 from ..serialization import get_payload_arguments, normalize_arguments
 from ..tasks.registry import find_task_or_none
 from ..tasks.schedules import parse_schedule
@@ -286,9 +286,8 @@ class ScheduleAdmin(StatusPageAdmin):
     @admin.display(description=gettext_lazy("arguments"))
     def redacted_arguments(self, schedule: Any) -> str:
         """Show the schedule's arguments with secrets hidden by `redact()`."""
-        arguments = hide_sensitive_arguments(_mark_sensitive_arguments(schedule.task, schedule.arguments))
-        arguments = display.parse_json(display.format_json(arguments))  # Removes type tags.
-        text = display.format_json(self.redact(arguments))
+        stored = display.format_json(_mark_sensitive_arguments(schedule.task, schedule.arguments))
+        text = display.format_json(JobValueReader(self.redact).read(stored, task=schedule.task))
         return format_html('<pre class="pgqueue-pre" dir="ltr">{}</pre>', text)
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:

@@ -1,4 +1,4 @@
-"""Search jobs by task, unique key, arguments and error text, for the admin's job list.
+"""Search jobs by task, unique key, arguments, headers and error text, for the admin's job list.
 
 No index covers these values, so the search reads the filtered jobs, newest first, until a time limit.
 
@@ -9,30 +9,65 @@ duration and extent of a search would then show whether the term is part of a re
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import timedelta
-from functools import cache, partial
+from functools import lru_cache
 from time import monotonic
 from typing import Any
 
 from django.db import OperationalError
 from django.db.models import QuerySet, TextField, Value
-from django.db.models.functions import Cast, Concat
+from django.db.models.functions import Concat
 from django.utils.text import smart_split
 from psycopg.errors import QueryCanceled
 
 from ..db.connections import atomic_with_statement_timeout
 from ..db.errors import get_sqlstate
 from ..models import Failure, Job
-from ..models.payloads import HideSensitiveArguments
-from .arguments import build_payload_text_expression, format_arguments
+from ..monitoring.arguments import (
+    JobValueReader,
+    NameValueFilter,
+    NameValueMatcher,
+    StoredJob,
+    iter_stored_jobs,
+)
+from ..redaction import REDACTED
+from .arguments import format_arguments
 
 # One statement applies the list filters to at most this many rows, so a rare filter still makes progress.
 MAX_ROWS_PER_STATEMENT = 50_000
-BATCH_SIZE = 2_000
-# Larger payloads are fetched one at a time, to limit the memory that a batch uses.
-MAX_BATCHED_PAYLOAD_CHARS = 16_000
+# A URL is not a filter, because a name has no colon, slash or question mark. Nor is Base64 text with its padding.
+NAME_VALUE_RE = re.compile(r"[\w.-]+=(?!=*$)")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SearchTerms:
+    """The parts of the text in the search box. A job must match all of them.
+
+    Attributes:
+        filters: The terms of the form `name=value`.
+        words: The other terms. As in Django's admin, a quoted phrase counts as one word.
+        identifier: The text to look up as a unique key or an external ID. It is None if there are filters, which
+            must select no other jobs.
+    """
+
+    filters: tuple[NameValueFilter, ...]
+    words: tuple[str, ...]
+    identifier: str | None
+
+    @classmethod
+    def parse(cls, text: str) -> SearchTerms:
+        """Split the text into filters and words."""
+        terms: list[str] = []
+        for term in smart_split(text):
+            terms.append(term)
+            if len(terms) > 2 and terms[-2] == "=":  # Written as `name = value`.
+                terms[-3:] = ["".join(terms[-3:])]
+        filters = tuple(NameValueFilter.parse(term) for term in terms if NAME_VALUE_RE.match(term))
+        words = tuple(_remove_quotes(term) for term in terms if not NAME_VALUE_RE.match(term))
+        return cls(filters=filters, words=words, identifier=None if filters else _remove_quotes(text))
 
 
 @dataclass(slots=True, kw_only=True)
@@ -43,41 +78,39 @@ class JobSearchResult:
         job_ids: The matching jobs, newest first.
         is_complete: Whether every job that matches the list filters was searched.
         oldest_searched_id: The job ID below which an incomplete search can continue, if it made progress.
+        unnamed: The number of jobs, by task, that may match a `name=value` filter with an unnamed argument.
     """
 
     job_ids: list[int] = field(default_factory=list)
     is_complete: bool = False
     oldest_searched_id: int | None = None
+    unnamed: Counter[str] = field(default_factory=Counter)
 
 
 class JobSearch:
-    """A case-insensitive search for words in a queryset of jobs.
+    """A search for `SearchTerms` in a queryset of jobs.
 
-    As in Django's admin, a job must match every word, and a quoted phrase counts as one word. A number matches
-    only as a whole, so 42 does not match 1425. Pass `include_errors=False` if the user lacks permission to view
-    failures.
+    Words ignore case. A number matches only as a whole, so 42 does not match 1425. Pass `include_errors=False` if
+    the user lacks permission to view failures.
     """
 
     def __init__(
         self, jobs: QuerySet[Any], term: str, *, redact: Callable[[Any], Any], include_errors: bool
     ) -> None:
-        self._jobs = jobs.order_by("-pk")
-        self._term = term
-        self._redact = redact
+        self._jobs = jobs
+        self._terms = SearchTerms.parse(term)
+        self._reader = JobValueReader(redact)
+        self._matcher = NameValueMatcher(self._terms.filters, self._reader)
         self._include_errors = include_errors
-        self._patterns_by_word = {
-            word: re.compile(
-                rf"(?<![0-9a-z]){word}(?![0-9a-z])" if _is_number(word) else re.escape(word.casefold())
-            )
-            for word in map(_remove_quotes, smart_split(term))
-        }
+        self._patterns_by_word = {word: _build_pattern(word) for word in self._terms.words}
+        self._find_error_matches = lru_cache(len(self._terms.words))(self._find_jobs_with_matching_error)
 
     def run(self, *, before_id: int | None, time_limit: timedelta, max_matches: int) -> JobSearchResult:
         """Search the jobs newest first, stopping after `time_limit` or once `max_matches` are found.
 
         Pass `before_id` to search only jobs with a lower ID.
         """
-        result = JobSearchResult()
+        result = JobSearchResult(unnamed=self._matcher.unnamed)
         deadline = monotonic() + time_limit.total_seconds()
         try:
             with atomic_with_statement_timeout(self._jobs.db, time_limit):
@@ -99,51 +132,49 @@ class JobSearch:
         while True:
             below = {} if before_id is None else {"pk__lt": before_id}
             lowest_id = all_ids.filter(**below)[MAX_ROWS_PER_STATEMENT - 1 :].first()
-            yield from self._search_id_range(self._jobs.filter(**below, pk__gte=lowest_id or 0))
+            for job, batch_ids in iter_stored_jobs(self._jobs.filter(**below, pk__gte=lowest_id or 0)):
+                is_match = self._has_words(job, batch_ids) and (
+                    not self._terms.filters or self._matcher.select(job)
+                )
+                yield job.pk, [job.pk] if is_match else []
             if lowest_id is None:
                 return
             yield lowest_id, []  # Report progress even if the filters excluded the whole range.
             before_id = lowest_id
 
-    def _search_id_range(self, jobs: QuerySet[Any]) -> Iterator[tuple[int, list[int]]]:
-        rows = jobs.values_list(
-            "pk", "task", "unique_key", build_payload_text_expression(MAX_BATCHED_PAYLOAD_CHARS)
-        )
-        batch = list(rows[:BATCH_SIZE])
-        while batch:
-            lowest_id, highest_id = batch[-1][0], batch[0][0]
-            find_error_matches = cache(partial(self._find_jobs_with_matching_error, lowest_id, highest_id))
-            for job_id, task, unique_key, payload_text in batch:
-                arguments = format_arguments(payload_text or self._fetch_payload_text(job_id), self._redact)
-                text = f"{task}\n{arguments}".casefold()
-                is_match = unique_key == self._term or all(
-                    pattern.search(text) or job_id in find_error_matches(word)
-                    for word, pattern in self._patterns_by_word.items()
-                )
-                yield job_id, [job_id] if is_match else []
-            batch = list(rows.filter(pk__lt=lowest_id)[:BATCH_SIZE]) if len(batch) == BATCH_SIZE else []
-
-    def _fetch_payload_text(self, job_id: int) -> str:
-        job = Job.objects.using(self._jobs.db).filter(pk=job_id)
-        return (
-            job.values_list(Cast(HideSensitiveArguments("payload"), TextField()), flat=True).first() or "{}"
+    def _has_words(self, job: StoredJob, batch_ids: range) -> bool:
+        if not self._terms.words or (job.unique_key is not None and job.unique_key == self._terms.identifier):
+            return True
+        arguments = format_arguments(job.task, job.payload, self._reader).replace(REDACTED, "\n")
+        text = f"{job.task}\n{arguments}".casefold()
+        return all(
+            pattern.search(text) or job.pk in self._find_error_matches(batch_ids, word)
+            for word, pattern in self._patterns_by_word.items()
         )
 
-    def _find_jobs_with_matching_error(self, lowest_id: int, highest_id: int, word: str) -> set[int]:
+    def _find_jobs_with_matching_error(self, job_ids: range, word: str) -> set[int]:
         if not self._include_errors:
             return set()
         failures = (
             Failure.objects.using(self._jobs.db)
-            .filter(job_id__gte=lowest_id, job_id__lte=highest_id)
+            .filter(job_id__gte=job_ids[0], job_id__lte=job_ids[-1])
             .alias(text=Concat("exception_class", Value(": "), "message", output_field=TextField()))
         )
         pattern = self._patterns_by_word[word].pattern
-        lookup = {"text__iregex": pattern} if _is_number(word) else {"text__icontains": word}
+        lookup = {"text__iregex": pattern} if _is_whole_word(word) else {"text__icontains": word}
         return set(failures.filter(**lookup).values_list("job_id", flat=True))
 
 
-def _is_number(word: str) -> bool:
-    return word.isascii() and word.isdigit()
+def _build_pattern(word: str) -> re.Pattern[str]:
+    text = re.escape(word.casefold())
+    if NAME_VALUE_RE.match(word):
+        return re.compile(rf"(?<!\w){text}(?!\w)")
+    return re.compile(rf"(?<![0-9a-z]){text}(?![0-9a-z])" if _is_whole_word(word) else text)
+
+
+def _is_whole_word(word: str) -> bool:
+    """Return whether the word is a number, or a quoted `name=value`, which must not match a longer one."""
+    return (word.isascii() and word.isdigit()) or bool(NAME_VALUE_RE.match(word))
 
 
 def _remove_quotes(word: str) -> str:

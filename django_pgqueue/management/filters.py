@@ -2,27 +2,29 @@
 
 from __future__ import annotations
 
-import json
 import re
+from collections import Counter
 from collections.abc import Sequence
-from contextlib import suppress
 from datetime import datetime, timedelta
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from django.core.management.base import CommandParser
-from django.db.models import Q
-from django.db.models.functions import Now
+from django.db.models import Q, TextField
+from django.db.models.expressions import RawSQL
+from django.db.models.functions import Cast, Concat, Now
 from django.utils.dateparse import parse_datetime
 
 from ..constants import MAX_TASKS, PRIORITY, RUN_AFTER, State, parse_row_id
 from ..models import Job
+from ..monitoring.arguments import JobValueReader, NameValueFilter, NameValueMatcher, iter_stored_jobs
 from ..operations.jobs import validate_and_build_move_operation
 from .base import is_valid_postgres_text, parse_integer, parse_queue_names, usage_error
 
 if TYPE_CHECKING:
     from ..models.querysets import JobQuerySet
 
-FILTER_OPTIONS = ("state", "queue_name", "task", "older_than", "unique_key", "header")
+FILTER_OPTIONS = ("state", "queue_name", "task", "older_than", "unique_key", "where")
 _DURATION_UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 
 
@@ -42,10 +44,10 @@ def add_job_filter_options(parser: CommandParser, default_states: Sequence[State
     )
     add("--unique-key", metavar="KEY", help="The job's unique key.")
     add(
-        "--header",
+        "--where",
         action="append",
         metavar="NAME=VALUE",
-        help="A header that the job must have. Can be repeated.",
+        help="An argument or header with exactly this value. Redacted values never match. Can be repeated.",
     )
     add("--limit", metavar="N", help="Select at most N jobs.")
 
@@ -54,7 +56,7 @@ def select_jobs(options: dict[str, Any], default_states: Sequence[State], *, usi
     """Return a queryset of the jobs that match the IDs and filters in `options`.
 
     `default_states` applies if neither IDs nor `--state` are given; an empty sequence means all states. The caller
-    applies the ordering and `--limit`. Raises a usage error for an invalid filter.
+    applies `--where`, the ordering and `--limit`. Raises a usage error for an invalid filter.
     """
     jobs = Job.objects.using(using)
     if isinstance(options["ids"], str | bytes | int):  # The string "34" would select the jobs 3 and 4.
@@ -83,26 +85,39 @@ def select_jobs(options: dict[str, Any], default_states: Sequence[State], *, usi
         if not (key and is_valid_postgres_text(key)):
             raise usage_error(f"--unique-key must be non-empty UTF-8 text, got {key!r}.")
         jobs = jobs.filter(unique_key=key)
-    for text in options["header"] or ():
-        jobs = jobs.filter(_parse_header_filter(text))
     return jobs
 
 
-def _parse_header_filter(text: str) -> Q:
-    """Convert a `--header NAME=VALUE` option to a queryset filter on job headers.
+def apply_where_options(
+    jobs: JobQuerySet, terms: Sequence[str], *, limit: int | None, newest_first: bool
+) -> tuple[JobQuerySet, Counter[str]]:
+    """Restrict the jobs to the first `limit` that match every `--where` option.
 
-    For example, `tenant=42` matches both the string "42" and the number 42.
+    Also return the number of jobs, by task, that may match with a positional argument whose name is unknown.
     """
-    name, separator, value = text.partition("=")
-    if not (name and separator and is_valid_postgres_text(text)):
-        raise usage_error(f"--header must be NAME=VALUE, such as tenant=42, got {text!r}.")
-    condition = Q(headers__contains={name: value})
-    with suppress(ValueError):
-        json_value = json.loads(value)
-        json.dumps(json_value, allow_nan=False)  # PostgreSQL's JSON has no NaN or Infinity.
-        if not isinstance(json_value, str | list | dict):
-            condition |= Q(headers__contains={name: json_value})
-    return condition
+    filters = [_parse_where_option(term) for term in terms]
+    candidates = jobs.alias(
+        text=Concat(Cast("payload", TextField()), Cast("headers", TextField()), output_field=TextField())
+    )
+    for item in filters:
+        # JSON stores these characters unchanged, so PostgreSQL can skip most jobs. The admin must not do this,
+        # because the time taken could reveal a secret to a user who cannot read the database.
+        is_plain = all(type(value) in (str, int) and str(value) == item.text for value in item.values)
+        if is_plain and re.fullmatch(r"[\w@.-]+", item.text):
+            candidates = candidates.filter(text__contains=item.text)
+    matcher = NameValueMatcher(filters, JobValueReader())
+    matches = (
+        job.pk for job, _ in iter_stored_jobs(candidates, newest_first=newest_first) if matcher.select(job)
+    )
+    # One array parameter, because the number of parameters is limited.
+    ids = RawSQL("SELECT unnest(%s::bigint[])", [list(islice(matches, limit))])
+    return jobs.filter(pk__in=ids), matcher.unnamed
+
+
+def _parse_where_option(term: str) -> NameValueFilter:
+    if not (term.find("=") > 0 and is_valid_postgres_text(term)):
+        raise usage_error(f"--where must be NAME=VALUE, such as customer_id=4, got {term!r}.")
+    return NameValueFilter.parse(term)
 
 
 def add_new_queue_and_priority_options(parser: CommandParser) -> None:

@@ -1,11 +1,25 @@
-"""The query expression with which the admin and the commands read a job's payload without its sensitive values."""
+"""The query expressions with which the admin and the commands read a payload that may be large or sensitive."""
 
 from __future__ import annotations
 
-from django.db.models import Func
+from django.db.models import Case, Func, IntegerField, TextField, When
+from django.db.models.functions import Cast, Length
+from django.db.models.lookups import LessThanOrEqual
 
 from ..redaction import REDACTED
 from .fields import ReadableJSONField
+
+
+def build_payload_text_expression(max_size: int) -> Case:
+    """Return a query expression that reads a job's stored arguments as JSON text.
+
+    The result is NULL if the text is longer than `max_size` characters. The stored size is checked first, so
+    that PostgreSQL does not read a large value only to measure it.
+    """
+    text = Cast("payload", TextField())
+    stored_size = Func("payload", function="pg_column_size", output_field=IntegerField())
+    text_if_short = Case(When(LessThanOrEqual(Length(text), max_size), then=text))
+    return Case(When(LessThanOrEqual(stored_size, max_size), then=text_if_short))
 
 
 class HideSensitiveArguments(Func):

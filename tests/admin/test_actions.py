@@ -190,23 +190,23 @@ def test_retry_action_handles_thousands_of_jobs_selected_across_pages(
     assert Job.objects.get(pk=running.pk).state == "running"
 
 
-def test_select_all_action_affects_only_the_listed_jobs(
+def test_select_all_is_refused_until_the_list_is_complete(
     superuser_client: Client,
     insert_jobs: Callable[..., None],
     run_action: RunAction,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("django_pgqueue.admin.changelist.MAX_LISTED_ROWS", 70)
-    monkeypatch.setattr("django_pgqueue.admin.actions.MAX_LISTED_ROWS", 70)
     insert_jobs(100)
-    assert "Select all 70 jobs" in superuser_client.get(f"{JOBS}?state=failed").content.decode()
-    selected = Job.objects.order_by("-pk")[:1]
-    data = {"action": "retry_jobs", "select_across": "1", "_selected_action": selected[0].pk}
-    assert "Retry 70 jobs?" in superuser_client.post(f"{JOBS}?state=failed", data).content.decode()
+    job = Job.objects.latest("pk")
+    (refusal,) = run_action(
+        superuser_client, "retry_jobs", job, across=True, query="?state=failed", post="yes"
+    )
+    assert "The list is incomplete" in refusal
+    assert Job.objects.filter(state="failed").count() == 100
     assert run_action(
-        superuser_client, "retry_jobs", *selected, across=True, query="?state=failed", post="yes"
-    ) == ["Retry: 70 jobs changed: ready."]
-    assert Job.objects.filter(state="failed").count() == 30
+        superuser_client, "retry_jobs", job, across=True, query="?state=failed&q=shop", post="yes"
+    ) == ["Retry: 100 jobs changed: ready."]
 
 
 def test_action_stops_at_time_limit_and_counts_remaining_jobs(make_job: MakeJob) -> None:

@@ -13,10 +13,11 @@ from django.test import Client
 
 from django_pgqueue.admin import JobAdmin, changelist, job_list, search
 from django_pgqueue.models import Failure, Job
+from django_pgqueue.monitoring import arguments
 from django_pgqueue.redaction import REDACTED, redact_secrets
 from django_pgqueue.serialization import to_tagged_json
 from tests.admin.conftest import JOBS
-from tests.admin.helpers import capture_queries, get_page_text, get_row_cells
+from tests.admin.helpers import capture_queries, get_form_data, get_page_text, get_row_cells
 
 MakeJob = Callable[..., Job]
 
@@ -138,7 +139,7 @@ def test_search_finds_all_matches_when_split_across_several_queries(
     superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(search, "MAX_ROWS_PER_STATEMENT", 3)
-    monkeypatch.setattr(search, "BATCH_SIZE", 2)
+    monkeypatch.setattr(arguments, "BATCH_SIZE", 2)
     monkeypatch.setattr(changelist, "MAX_SCANNED_ROWS", 2)
     ids = [make_job("failed", payload=payload("ada")).pk for _ in range(8)]
     assert find(superuser_client, "ada", state="failed") == ids[::-1]
@@ -196,13 +197,14 @@ def test_old_failed_job_that_dashboard_counts_is_listed_and_counted_on_its_tab(
 
 
 @pytest.mark.parametrize("select_across", ["0", "1"])
-def test_action_applies_to_listed_search_results_without_searching_again(
+def test_action_applies_to_confirmed_search_results_without_searching_again(
     superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, select_across: str
 ) -> None:
-    job = make_job(payload=payload("ada"))
-    assert f'name="found_job_ids" value="{job.pk}"' in superuser_client.get(f"{JOBS}?q=ada").content.decode()
+    ids = [make_job(payload=payload("ada")).pk for _ in range(2)]
+    selection = {"action": "cancel_jobs", "index": 0, "_selected_action": ids, "select_across": select_across}
+    confirmation = superuser_client.post(f"{JOBS}?q=ada", selection)
+    assert "Cancel 2 jobs?" in get_page_text(confirmation)
     make_job(payload=payload("ada"))
     monkeypatch.delattr(search.JobSearch, "run")
-    selection = {"_selected_action": job.pk, "found_job_ids": job.pk, "select_across": select_across}
-    superuser_client.post(f"{JOBS}?q=ada", {"action": "cancel_jobs", "index": 0, "post": "yes", **selection})
-    assert Job.objects.get(state="cancelled") == job
+    superuser_client.post(f"{JOBS}?q=ada", get_form_data(confirmation))
+    assert sorted(Job.objects.filter(state="cancelled").values_list("pk", flat=True)) == ids

@@ -42,8 +42,38 @@ def test_passwords_in_urls_are_redacted() -> None:
     ]
 
 
+@pytest.mark.parametrize(
+    "url",
+    [
+        "https://a/b?page=2&token={}&x=1",
+        "https://a/b?X-Amz-Signature={}&X-Amz-Expires=60",
+        "https://a/b?sig={}#top",
+        "see https://a/#access_token={} and https://b/?api%5Fkey={}",
+        "/reset?user[password]={}",
+        "https://a/?x=1&amp;apiKey={}",
+        "https://a/?next=https://b/?token={}&x=1",
+        "https://a/?next=https%3A%2F%2Fb%3Ftoken%3D{}&x=1",
+        "https://a/?author=ada&max_tokens=5&token=&x=1",
+    ],
+)
+def test_secret_url_parameters_are_redacted(url: str) -> None:
+    assert redact_secrets(url.replace("{}", "hunter/2==")) == url.replace("{}", REDACTED)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("text", ["a" * 500_000, "://" * 200_000, "://a:" * 100_000, "A" * 500_000])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "a" * 500_000,
+        "://" * 200_000,
+        "://a:" * 100_000,
+        "A" * 500_000,
+        "?a" * 200_000,
+        "?sig=" * 100_000,
+        "?" + "%3F" * 100_000,
+    ],
+    ids=lambda text: text[:6],
+)
 def test_redacting_long_strings_is_fast(text: str) -> None:
     started = time.process_time()
     redact_secrets({text: text})

@@ -70,7 +70,7 @@ def test_commands_find_an_external_id() -> None:
     output = run_command("explain", "evt-1")
     assert output.startswith(f"Job {ids[1]}:")
     assert "External ID: evt-1\n" in output
-    listed = json.loads(run_command("list", "--header", "external_id=evt-1", "--json"))
+    listed = json.loads(run_command("list", "--where", "external_id=evt-1", "--json"))
     assert [job["id"] for job in listed] == ids[::-1]
 
 
@@ -103,7 +103,7 @@ def test_parent_of_many_jobs_links_to_the_list(superuser_client: Client) -> None
     assert get_page_text(response).count("shop.second") == MAX_SHOWN_RELATED_JOBS
     assert f'href="{JOBS}?parent={parent}"' in response.content.decode()
     assert list_jobs(superuser_client, f"?parent={parent}") == children[::-1]
-    assert f"--header parent_job={parent}" in run_command("explain", parent)
+    assert f"--where parent_job={parent}" in run_command("explain", parent)
 
 
 @pytest.mark.parametrize(

@@ -138,7 +138,7 @@ def test_command_output_is_not_translated(args: str, sample_rows: None) -> None:
         "pgqueue jobs list 1x",
         "pgqueue jobs list --limit 0",
         "pgqueue jobs list --older-than 1y",
-        "pgqueue jobs list --header 1",
+        "pgqueue jobs list --where 1",
         "pgqueue jobs explain 987",
         "pgqueue jobs move 1",
         "pgqueue jobs move 1 --to-queue 1",

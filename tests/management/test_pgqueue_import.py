@@ -130,7 +130,7 @@ def test_imported_jobs_keep_their_options_and_run(source_model: Any) -> None:
     assert echo.get_result(str(jobs[0].pk)).return_value == "früh"
 
     out = StringIO()
-    call_command("pgqueue", "jobs", "list", "--header", f"django_tasks_db_id={second}", stdout=out)
+    call_command("pgqueue", "jobs", "list", "--where", f"django_tasks_db_id={second}", stdout=out)
     assert [line.split()[0] for line in out.getvalue().splitlines()] == ["ID", str(jobs[1].pk)]
 
 

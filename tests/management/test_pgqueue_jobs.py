@@ -78,7 +78,7 @@ def test_list_shows_due_time_and_cancellation_request() -> None:
     new_job()
     run_command("cancel", str(claim_one().job_id))
     running, scheduled = run_command("list").splitlines()[1:]
-    assert "running, cancellation requested" in running
+    assert running.split()[1] == "cancelling"
     assert str((timezone.localtime() + timedelta(days=400)).year) in scheduled
 
 
@@ -231,26 +231,28 @@ def test_unique_key_filter_matches_exactly() -> None:
 def test_header_filter_matches_numbers_and_strings() -> None:
     number, text = new_job(headers={"tenant": 42, "region": "eu"}), new_job(headers={"tenant": "42"})
     new_job(headers={"tenant": 420}), new_job(headers={"other": 42}), new_job()
-    listed = json.loads(run_command("list", "--header", "tenant=42", "--json"))
+    listed = json.loads(run_command("list", "--where", "tenant=42", "--json"))
     assert [job["id"] for job in listed] == [text, number]
     assert "headers" not in listed[0]
     both = json.loads(
-        run_command("list", "--header", "tenant=42", "--header", "region=eu", "--json", "--payload")
+        run_command("list", "--where", "tenant=42", "--where", "region=eu", "--json", "--payload")
     )
     assert [job["headers"] for job in both] == [{"tenant": 42, "region": "eu"}]
     for invalid in ("tenant", "=42", ""):
-        assert "--header must be NAME=VALUE, such as tenant=42" in get_error(2, "cancel", "--header", invalid)
+        assert "--where must be NAME=VALUE, such as customer_id=4" in get_error(
+            2, "cancel", "--where", invalid
+        )
 
 
 @pytest.mark.parametrize("name", ["NaN", "-Infinity", "1e999"])
 def test_header_filter_treats_non_finite_number_as_string(name: str) -> None:
     job_id = new_job(headers={"tenant": name})
-    assert [job["id"] for job in json.loads(run_command("list", "--header", f"tenant={name}", "--json"))] == [
+    assert [job["id"] for job in json.loads(run_command("list", "--where", f"tenant={name}", "--json"))] == [
         job_id
     ]
 
 
-@pytest.mark.parametrize("option", ["--header", "--task", "--queue-name", "--unique-key"])
+@pytest.mark.parametrize("option", ["--where", "--task", "--queue-name", "--unique-key"])
 def test_invalid_utf8_in_filter_is_usage_error(option: str) -> None:
     """Python decodes invalid UTF-8 in arguments to lone surrogates."""
     assert f"{option} must be" in get_error(2, "list", option, "a=\udcff")
@@ -270,17 +272,17 @@ def test_delete_removes_related_rows_and_skips_running_jobs() -> None:
         Effect.objects.create(job_id=job_id, key="sent", generation=1, result="to Ann")
         Event.objects.create(job_id=job_id, generation=1, kind="retried")
         Rejection.objects.create(job_id=job_id, generation=1, action="complete", verdict="superseded")
-    assert "Would apply delete to 3 jobs" in run_command("delete", "--header", "tenant=42", "--dry-run")
+    assert "Would apply delete to 3 jobs" in run_command("delete", "--where", "tenant=42", "--dry-run")
     assert Job.objects.count() == 4
     assert "or --all for every job" in get_error(2, "delete")
 
-    assert "Some jobs were not changed" in get_error(1, "delete", "--header", "tenant=42")
+    assert "Some jobs were not changed" in get_error(1, "delete", "--where", "tenant=42")
     assert set(Job.objects.values_list("pk", flat=True)) == {running, other}
     for model in (Failure, Effect, Event, Rejection):
         assert [record.job_id for record in model.objects.all()] == [other]
     assert waiting != finished
     Job.objects.filter(pk=running).update(state="cancelled", lease_until=None)
-    assert run_command("delete", "--header", "tenant=42") == "1 job changed (1 deleted)\n"
+    assert run_command("delete", "--where", "tenant=42") == "1 job changed (1 deleted)\n"
 
 
 def test_explain_prints_summary_then_timeline() -> None:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.core.management.base import CommandError, CommandParser
+from django.db.models import TextField
+from django.db.models.functions import Cast
 from django.utils import translation
 from django.utils.text import capfirst
 
@@ -17,23 +20,26 @@ from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...models import Job
 from ...models.payloads import HideSensitiveArguments
+from ...monitoring.arguments import JobValueReader
 from ...monitoring.explain import JobHistory, RelatedJob, get_job_history
 from ...monitoring.history import Attempt, HistoryEntry, fetch_job_with_history_fields, format_timestamp
-from ...redaction import REDACTED, hide_sensitive_arguments, redact_secrets
+from ...redaction import REDACTED, redact_secrets
 from .. import filters
 from ..base import (
+    MAX_TABLE_WIDTH,
     ActionSubparsers,
     BasePgQueueCommand,
     add_changed_by_option,
     database_errors_as_command_error,
     format_count,
     format_datetime,
+    format_fitted_table,
     format_json,
-    format_table,
     get_database_alias,
     get_system_user,
     is_valid_postgres_text,
     usage_error,
+    wrap_text,
 )
 
 if TYPE_CHECKING:
@@ -69,7 +75,7 @@ BULK_ACTIONS = {
         operations.cancel_many,
         UNFINISHED_STATES,
         "Cancel waiting jobs, and request cancellation of running jobs.",
-        ("42 --force", "--queue-name emails --dry-run"),
+        ("42 --force", "--where customer_id=4", "--queue-name emails --dry-run"),
     ),
     "retry": BulkJobAction(
         operations.retry_many,
@@ -99,7 +105,7 @@ BULK_ACTIONS = {
         operations.delete_many,
         (),
         "Delete jobs with their failures, effects, events and rejections. Running jobs are skipped.",
-        ("--state failed --older-than 3d", "--header tenant=42 --dry-run"),
+        ("--state failed --older-than 3d", "--where tenant=42 --dry-run"),
     ),
 }
 
@@ -123,7 +129,11 @@ class Command(BasePgQueueCommand):
             examples=["--state failed", "--queue-name emails --json"],
         )
         filters.add_job_filter_options(action, ())
-        action.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
+        action.add_argument(
+            "--json",
+            action="store_true",
+            help="Print a JSON array of objects, without shortening names or times.",
+        )
         action.add_argument(
             "--payload",
             action="store_true",
@@ -173,8 +183,8 @@ class Command(BasePgQueueCommand):
         using = get_database_alias(options["database"])
         with database_errors_as_command_error():
             if options["action"] == "list":
-                jobs = filters.select_jobs(options, (), using=using).order_by("-pk")
-                jobs = jobs[: filters.parse_limit_option(options, DEFAULT_LIST_LIMIT)]
+                limit = filters.parse_limit_option(options, DEFAULT_LIST_LIMIT)
+                jobs = self._select_jobs(options, (), using, limit=limit).order_by("-pk")[:limit]
                 self._print_json(jobs, options) if options["json"] else self._print_table(
                     jobs, options["payload"]
                 )
@@ -182,6 +192,27 @@ class Command(BasePgQueueCommand):
                 self._print_job_history(using, options)
             else:
                 self._apply_action_to_jobs(BULK_ACTIONS[options["action"]], using, options)
+
+    def _select_jobs(
+        self, options: dict[str, Any], default_states: tuple[State, ...], using: str, *, limit: int | None
+    ) -> JobQuerySet:
+        jobs = filters.select_jobs(options, default_states, using=using)
+        if not options["where"]:
+            return jobs
+        jobs, unnamed = filters.apply_where_options(
+            jobs,
+            options["where"],
+            limit=None if options["ids"] else limit,  # IDs that do not match are counted.
+            newest_first=options["action"] == "list",
+        )
+        for task, count in unnamed.most_common():
+            warning = (
+                f"Left out {format_count(count, 'job')} of {escape_unprintable(task)} with this value in a"
+                " positional argument. This process cannot import the task or find the argument's name in its"
+                " signature."
+            )
+            self.stderr.write("\n".join(wrap_text(warning, MAX_TABLE_WIDTH)))
+        return jobs
 
     @translation.override(None)
     def _print_job_history(self, using: str, options: dict[str, Any]) -> None:
@@ -193,6 +224,7 @@ class Command(BasePgQueueCommand):
                 returncode=1,
             )
         history = get_job_history(job, failures=True, rejections=True, events=True, using=using)
+        history = replace(history, external_id=redact_secrets(history.external_id))
         if options["json"]:
             self.stdout.write(format_history_json(history))
         else:
@@ -205,13 +237,13 @@ class Command(BasePgQueueCommand):
             or any(options[name] is not None for name in filters.FILTER_OPTIONS)
         ):
             raise _build_no_jobs_selected_error(action)
-        jobs = filters.select_jobs(options, action.default_states, using=using).order_by("pk")
         limit = filters.parse_limit_option(options)
         kwargs = {"force": options["force"]} if "force" in options else {}
         if "run_after" in options:
             kwargs["run_after"] = filters.parse_time("--run-after", options["run_after"])
         if "to_queue" in options:
             kwargs |= filters.parse_new_queue_and_priority(options)
+        jobs = self._select_jobs(options, action.default_states, using, limit=limit).order_by("pk")
         missing = len(set(options["ids"])) - jobs.count() if options["ids"] else 0
         succeeded = 0
         if options["action"] == "retry" and options["ids"] and options["state"] is None:
@@ -250,24 +282,29 @@ class Command(BasePgQueueCommand):
     def _print_table(self, jobs: JobQuerySet, payload: bool) -> None:
         header = ("ID", "STATE", "ATTEMPTS", "ENQUEUED", "DUE", "QUEUE", "TASK")
         rows = [header]
-        payloads = [""]
+        payloads: list[list[Any]] = [[]]
         for job in _fetch_job_values(jobs, TABLE_COLUMNS, payload=payload):
             is_cancelling = job["state"] == State.RUNNING and job["cancel_requested_at"]
             rows.append(
                 (
                     str(job["pk"]),
-                    "running, cancellation requested" if is_cancelling else job["state"],
+                    "cancelling" if is_cancelling else job["state"],
                     f"{job['attempts']}/{job['max_attempts']}",
-                    format_datetime(job["enqueued_at"]),
-                    format_datetime(job["run_after"]) if job["state"] == State.SCHEDULED else "",
+                    _format_minute(job["enqueued_at"]),
+                    _format_minute(job["run_after"]) if job["state"] == State.SCHEDULED else "",
                     escape_unprintable(job["queue"]),
                     escape_unprintable(job["task"]),
                 )
             )
             values = [job["payload"], *([job["headers"]] if job["headers"] else [])] if payload else []
-            payloads.append("".join(f"  {json.dumps(item)}" for item in values))
-        for line, suffix in zip(format_table(rows), payloads, strict=True):
-            self.stdout.write(f"{line}{suffix}")
+            payloads.append(values)
+        lines = format_fitted_table(rows, flexible=("QUEUE", "TASK"), shorten=True)
+        for line, values in zip(lines, payloads, strict=True):
+            self.stdout.write(line)
+            for value in values:
+                self.stdout.write(
+                    "\n".join(f"  {part}" for part in wrap_text(json.dumps(value), MAX_TABLE_WIDTH - 2))
+                )
 
     def _print_json(self, jobs: JobQuerySet, options: dict[str, Any]) -> None:
         self.stdout.write(format_json(_fetch_job_values(jobs, JSON_COLUMNS, payload=options["payload"])))
@@ -277,24 +314,33 @@ def _fetch_job_values(jobs: JobQuerySet, columns: tuple[str, ...], *, payload: b
     """Return the given columns of each job, and also its redacted payload and headers if `payload` is true."""
     if not payload:
         return list(jobs.values(*columns))
-    rows = list(jobs.values(*columns, "headers", visible_payload=HideSensitiveArguments("payload")))
+    texts = {
+        "payload_text": Cast(HideSensitiveArguments("payload"), TextField()),
+        "headers_text": Cast("headers", TextField()),
+    }
+    rows, reader = list(jobs.values(*columns, **texts)), JobValueReader()
     for row in rows:
-        row["payload"] = _redact(row.pop("visible_payload"))
-        row["headers"] = _redact(row.pop("headers"))
+        row["payload"] = _read_redacted(reader, row.pop("payload_text"), task=row["task"])
+        row["headers"] = _read_redacted(reader, row.pop("headers_text"))
     return rows
 
 
-def _redact(value: Any) -> Any:
+def _read_redacted(reader: JobValueReader, text: str | None, task: str | None = None) -> Any:
     try:
-        return redact_secrets(hide_sensitive_arguments(value))
+        return None if text is None else reader.read(text, task=task)
     except RecursionError:
         return REDACTED
+
+
+def _format_minute(moment: datetime) -> str:
+    return format_datetime(moment).rpartition(":")[0]
 
 
 def _resolve_job_id(text: str, using: str) -> int:
     """Return `text` as a job ID if it is one, and otherwise the ID of the newest job with that external ID."""
     job_id = parse_row_id(text)
-    if job_id is None and is_valid_postgres_text(text):
+    # A match must not confirm a guess at a secret, such as a token in a URL.
+    if job_id is None and is_valid_postgres_text(text) and redact_secrets(text) == text:
         job_id = Job.objects.using(using).with_external_id(text).values_list("pk", flat=True).first()
     if job_id is None:
         raise CommandError(f"No job in database {using!r} has the ID or external ID {text!r}.", returncode=1)
@@ -318,7 +364,7 @@ def format_history(history: JobHistory, *, tracebacks: bool) -> Iterator[str]:
         yield f"Enqueued by job {_format_related_job(history.parent)}"
     yield from (f"Enqueued job {_format_related_job(child)}" for child in history.children)
     if history.has_more_children:
-        yield f"To list all enqueued jobs: pgqueue jobs list --header {PARENT_JOB_HEADER}={history.job_id}"
+        yield f"To list all enqueued jobs: pgqueue jobs list --where {PARENT_JOB_HEADER}={history.job_id}"
     yield ""
     for entry in history.entries:
         timestamp = format_timestamp(entry.at) if entry.at else UNKNOWN_TIME

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import textwrap
 from collections.abc import Callable
 from dataclasses import asdict
 from functools import partial
-from shutil import get_terminal_size
 from typing import Any
 
 from django.core.management.base import CommandParser
@@ -25,8 +23,8 @@ from ..base import (
     BasePgQueueCommand,
     add_changed_by_option,
     database_errors_as_command_error,
+    format_fitted_table,
     format_json,
-    format_table,
     get_database_alias,
     get_system_user,
     parse_integer,
@@ -34,7 +32,6 @@ from ..base import (
     usage_error,
 )
 from ..filters import parse_time
-from .status import MIN_LAST_COLUMN_WIDTH, PIPED_LIST_WIDTH
 
 NO_LIMIT = "none"
 
@@ -124,11 +121,8 @@ class Command(BasePgQueueCommand):
             if status.is_paused:
                 state = f"{queue.health.label}: {escape_unprintable(queue.reason)}"
             rows.append((*counts, str(status.concurrency or ""), escape_unprintable(queue.name), state))
-        lines = list(format_table(rows))
-        indent = lines[0].index("STATE")
-        width = max(get_terminal_size((PIPED_LIST_WIDTH, 0)).columns, indent + MIN_LAST_COLUMN_WIDTH)
-        for line in lines:
-            self.stdout.write(textwrap.fill(line, width, subsequent_indent=" " * indent))
+        for line in format_fitted_table(rows, flexible=("QUEUE", "STATE")):
+            self.stdout.write(line)
 
     def _print_json(self, queues: list[QueueOverview]) -> None:
         rows = [

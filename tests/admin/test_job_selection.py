@@ -1,0 +1,290 @@
+"""Tests for selecting exactly the right jobs, in the admin and with `pgqueue jobs`."""
+
+import json
+from collections.abc import Callable
+from datetime import date, timedelta
+from decimal import Decimal
+from html import unescape
+from io import StringIO
+from typing import Any
+from uuid import UUID
+
+import pytest
+from django.contrib import admin
+from django.core.management import CommandError, call_command
+from django.db import connection
+from django.test import Client
+from django.test.utils import CaptureQueriesContext
+
+from django_pgqueue import task
+from django_pgqueue.admin import JobAdmin, changelist, failures, job_list
+from django_pgqueue.models import Failure, Job, Schedule
+from django_pgqueue.redaction import REDACTED
+from tests.admin.conftest import JOBS
+from tests.admin.helpers import get_form_data, get_page_text
+from tests.admin.test_job_list import find, payload
+
+pytestmark = pytest.mark.django_db
+
+MakeJob = Callable[..., Job]
+ACTIONS = [action.__name__ for action in JobAdmin.actions]
+
+
+@task
+def export(customer_id: Any, note: str = "") -> None: ...
+
+
+@task
+def login(user: str, password: str) -> None: ...
+
+
+def run_command(*args: str) -> tuple[str, str]:
+    out, err = StringIO(), StringIO()
+    call_command("pgqueue", "jobs", *args, stdout=out, stderr=err)
+    return out.getvalue(), err.getvalue()
+
+
+def find_in_both(client: Client, *terms: str) -> list[int]:
+    """Return the IDs that the admin finds, after checking that the command finds the same."""
+    ids = find(client, " ".join(terms))
+    output, _ = run_command("list", "--json", *(f"--where={term}" for term in terms))
+    assert [job["id"] for job in json.loads(output)] == ids
+    return ids
+
+
+def select_all(client: Client, query: str, action: str = "cancel_jobs", **data: str) -> Any:
+    fields = {"action": action, "index": 0, "select_across": "1", "_selected_action": 1, **data}
+    return client.post(JOBS + query, fields, follow=True)
+
+
+def test_value_must_match_exactly(superuser_client: Client, make_job: MakeJob) -> None:
+    values = [4, "4", 42, 4.5, 1, True, None, "Ada L", "ada", "a=b", UUID(int=10), Decimal("19.90"), [4]]
+    values += [date(2031, 5, 4), "", "Zoë", "https://a/?b=c"]
+    ids = [make_job(task=export.module_path, payload=payload(value)).pk for value in values]
+    expected = {
+        "4": [1, 0],
+        '"4"': [1],
+        "4.50": [3],
+        "1": [4],
+        "true": [5],
+        "True": [5],
+        "null": [6],
+        "None": [6],
+        '"Ada L"': [7],
+        "Ada": [],
+        "a=b": [9],
+        str(UUID(int=10)): [10],
+        "19.90": [11],
+        "[4]": [12],
+        "2031-05-04": [13],
+        "2031": [],
+        '""': [14],
+        "Zoë": [15],
+        "https://a/?b=c": [16],
+    }
+    for text, places in expected.items():
+        assert find_in_both(superuser_client, f"customer_id={text}") == [ids[i] for i in places], text
+    assert find(superuser_client, "https://a/?b=") == [ids[16]]
+    assert find(superuser_client, "customer_id = 4") == [ids[1], ids[0]]
+
+
+def test_filter_matches_only_an_argument_or_header_of_that_name(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
+    keyword = make_job(payload=payload(customer_id=4, note="x"))
+    header = make_job(headers={"customer_id": 4})
+    make_job(payload=payload(other_customer_id=4, customer_id=42, nested={"customer_id": 4}))
+    failed = make_job("failed", unique_key="customer_id=4")
+    Failure.objects.create(job=failed, generation=1, kind="error", message="No customer_id=4")
+    assert find(superuser_client, '"customer_id=4"') == [failed.pk, keyword.pk]
+    make_job(headers={"external_id": "customer_id=4"})
+    assert find_in_both(superuser_client, "customer_id=4") == [header.pk, keyword.pk]
+    assert find_in_both(superuser_client, "customer_id=4", "note=x") == [keyword.pk]
+    assert find_in_both(superuser_client, "Customer_ID=4") == []
+
+
+def test_positional_secret_is_redacted_everywhere(superuser_client: Client, make_job: MakeJob) -> None:
+    call = payload("ada", "hunter2")
+    stored = {**call, "on_failure": {"task": login.module_path, "payload": call}}
+    job = make_job(task=login.module_path, payload=stored)
+    schedule = Schedule.objects.create(name="s", task=login.module_path, rule="0 3 * * *", arguments=call)
+    urls = (JOBS, f"{JOBS}{job.pk}/change/", f"{JOBS}{job.pk}/download/payload/")
+    texts = [superuser_client.get(url).content.decode() for url in urls]
+    assert f'user="ada", password="{REDACTED}"' in unescape(texts[0])
+    texts += [select_all(superuser_client, "").content.decode(), run_command("list", "--payload")[0]]
+    texts.append(_get_schedule_arguments(schedule))
+    assert all(REDACTED in text and "hunter2" not in text for text in texts)
+
+
+def _get_schedule_arguments(schedule: Schedule) -> str:
+    schedule_admin: Any = admin.site.get_model_admin(Schedule)
+    return str(schedule_admin.redacted_arguments(schedule))
+
+
+def test_no_filter_matches_a_redacted_value(superuser_client: Client, make_job: MakeJob) -> None:
+    url = "https://a/?token=hunter2"
+    headers = {"token": "hunter2", "external_id": url}
+    job = make_job(task=login.module_path, payload=payload(url, "hunter2"), headers=headers)
+    make_job(payload={**payload("hunter2", body="hunter2"), "sensitive": [0, "body"]})
+    for secret in ("hunter2", REDACTED):
+        guess = url.replace("hunter2", secret)
+        for term in (*(f"{name}={secret}" for name in ("password", "token", "body")), f"user={guess}"):
+            assert find_in_both(superuser_client, term) == []
+            assert "left out" not in get_page_text(superuser_client.get(JOBS, {"q": term}))
+        assert find_in_both(superuser_client, f"external_id={guess}") == []
+        assert find(superuser_client, secret) == find(superuser_client, guess) == []
+    with pytest.raises(CommandError, match="No job"):
+        run_command("explain", url)
+    assert (
+        "hunter2"
+        not in run_command("explain", str(job.pk))[0] + run_command("explain", str(job.pk), "--json")[0]
+    )
+
+
+def test_no_filter_matches_a_value_that_the_project_redacts(
+    superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def redact(self: Any, value: Any) -> Any:
+        named = value.get("kwargs", value)
+        named.update({name: "xxx" for name in ("note", "external_id") if name in named})
+        return value
+
+    monkeypatch.setattr(JobAdmin, "redact", redact)
+    make_job(
+        task=export.module_path, payload=payload(payload(note="flu"), "flu"), headers={"external_id": "flu"}
+    )
+    for term in ("flu", "note=flu", "note=xxx", "external_id=flu", "external_id=xxx"):
+        assert find(superuser_client, term) == []
+    assert "flu" not in get_page_text(select_all(superuser_client, ""))
+
+
+def test_operator_is_warned_about_arguments_without_names(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
+    make_job(task="gone.tasks.export", payload=payload(4))
+    make_job(task="gone.tasks.export", payload=payload(42))
+    make_job(task=export.module_path, payload=payload(4))
+    for page in (
+        superuser_client.get(f"{JOBS}?q=customer_id=4"),
+        select_all(superuser_client, "?q=customer_id=4"),
+    ):
+        assert "1 job is left out" in get_page_text(page)
+    assert "Left out 1 job of gone.tasks.export" in run_command("cancel", "--where", "customer_id=4")[1]
+    assert Job.objects.get(state="cancelled").task == export.module_path
+
+
+def test_command_applies_its_limit_to_the_matching_jobs(make_job: MakeJob) -> None:
+    ids = [make_job(task=export.module_path, payload=payload(number)).pk for number in (42, 4, 4, 4, 45)]
+    assert "Would apply cancel to 3 jobs" in run_command("cancel", "--where", "customer_id=4", "--dry-run")[0]
+    run_command("cancel", "--where", "customer_id=4", "--limit", "2")
+    assert sorted(Job.objects.filter(state="cancelled").values_list("pk", flat=True)) == ids[1:3]
+
+
+@pytest.mark.parametrize("action", ACTIONS)
+def test_confirmation_shows_filter_counts_and_samples(
+    superuser_client: Client, make_job: MakeJob, action: str
+) -> None:
+    for number in (4, 4, 4, 4, 4, 4, 42):
+        make_job(task=export.module_path, payload=payload(number))
+    make_job(payload=payload(customer_id=4))
+    with CaptureQueriesContext(connection) as queries:
+        text = get_page_text(select_all(superuser_client, "?state=ready&q=customer_id=4", action))
+    assert "The argument or header customer_id is exactly 4 State: ready" in text
+    assert f"{export.module_path} 6 shop.tasks.send_receipt 1" in text
+    assert text.count("customer_id=4") == 5
+    assert len(queries) <= 20
+
+
+def test_failure_group_confirmation_says_if_it_covers_part_of_the_period(
+    superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for _ in range(3):
+        job = make_job("failed", task=export.module_path, payload=payload(4))
+        Failure.objects.create(job=job, task=job.task, generation=1, kind="error", exception_class="E")
+    url = f"/admin/django_pgqueue/failure/groups/retry/?task={job.task}&exception_class=E&kind=error"
+    text = get_page_text(superuser_client.post(url))
+    assert "Period: 1 hour" in text and f"{job.task} 3" in text and "customer_id=4" in text
+    assert "whole period" not in text
+    monkeypatch.setattr(failures, "MAX_GROUPED_FAILURES", 2)
+    assert "whole period" in get_page_text(superuser_client.post(url))
+
+
+@pytest.mark.parametrize(
+    ("query", "limit"),
+    [
+        ("?q=customer_id=4", (JobAdmin, "search_time_limit", timedelta(0))),
+        ("?q=customer_id=4", (job_list, "MAX_SEARCH_MATCHES", 2)),
+        ("?q=evt-1", (job_list, "MAX_SEARCH_MATCHES", 2)),
+        ("?q=customer_id=4&before=999999999", None),
+        ("?queue=default", (changelist, "MAX_SCANNED_ROWS", 2)),
+        ("?state=ready&task=shop.tasks.send_receipt", (changelist, "MAX_LISTED_ROWS", 2)),
+    ],
+)
+def test_select_all_is_refused_if_the_list_is_incomplete(
+    superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, query: str, limit: Any
+) -> None:
+    for _ in range(5):
+        make_job(payload=payload(customer_id=4), headers={"external_id": "evt-1"})
+    if limit:
+        monkeypatch.setattr(*limit)
+    for action in ("cancel_jobs", "delete_selected"):
+        for data in ({}, {"post": "yes"}, {"post": "yes", "select_across": "on", "confirmed_jobs": "forged"}):
+            assert "No jobs were changed" in get_page_text(
+                select_all(superuser_client, query, action, **data)
+            )
+    assert Job.objects.filter(state="ready").count() == 5
+
+
+def test_every_view_that_changes_a_job_requires_permission_to_view_jobs(
+    make_staff_client: Callable[..., Client], make_job: MakeJob
+) -> None:
+    names = ("retry", "cancel", "run_now", "reschedule", "move", "revoke_lease", "delete")
+    client, job = make_staff_client(*(f"{name}_job" for name in names)), make_job()
+    for name in (*names, "history", "change", "download/payload"):
+        assert client.post(f"{JOBS}{job.pk}/{name}/", {"post": "yes"}).status_code == 403, name
+    assert client.get(f"{JOBS}{job.pk}/delete/").status_code == 403
+    assert {select_all(client, "", action, post="yes").status_code for action in ACTIONS} == {403}
+    assert Job.objects.get().state == "ready"
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("state", "finished"),
+    [
+        pytest.param("blocked", 0, marks=pytest.mark.slow),
+        pytest.param("ready", 2_000_000, marks=pytest.mark.nightly),
+    ],
+)
+def test_one_customers_flood_is_cancelled_exactly(
+    superuser_client: Client, monkeypatch: pytest.MonkeyPatch, state: str, finished: int
+) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "INSERT INTO django_pgqueue_job (task, queue, state, finished_at)"
+            " SELECT 'shop.tasks.other', 'default', 'done', now() FROM generate_series(1, %s)",
+            [finished],
+        )
+        cursor.execute(
+            """
+            INSERT INTO django_pgqueue_job (task, queue, state, limit_key, payload)
+            SELECT %s, 'default', %s, 'exports', CASE WHEN mod(i, 2) = 0
+                THEN jsonb_build_object('args', jsonb_build_array(customer), 'kwargs', '{}'::jsonb)
+                ELSE jsonb_build_object('args', '[]'::jsonb, 'kwargs', jsonb_build_object('customer_id', customer)) END
+            FROM generate_series(1, 60000) AS i,
+                 LATERAL (SELECT (ARRAY[4, 42, 45, 400, 14])[mod(i, 5) + 1]) AS c (customer)
+            """,
+            [export.module_path, state],
+        )
+        cursor.execute("ANALYZE django_pgqueue_job")
+    if finished:
+        assert "Cancel 12000 jobs?" in get_page_text(
+            select_all(superuser_client, f"?task={export.module_path}&q=customer_id=4")
+        )
+    else:  # Only the nightly run is undisturbed enough for the real time limit.
+        monkeypatch.setattr(JobAdmin, "search_time_limit", timedelta(minutes=1))
+    query = f"?state={state}&q=customer_id=4"
+    confirmation = select_all(superuser_client, query)
+    assert "Cancel 12000 jobs?" in get_page_text(confirmation)
+    superuser_client.post(JOBS + query, get_form_data(confirmation))
+    cancelled = list(Job.objects.filter(state="cancelled").values_list("payload", flat=True))
+    assert [(call["args"] or [call["kwargs"]["customer_id"]])[0] for call in cancelled] == [4] * 12_000
