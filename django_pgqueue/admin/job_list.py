@@ -105,9 +105,8 @@ class JobChangeList(BoundedChangeList):
     def _search(self, request: HttpRequest, jobs: QuerySet[Any], term: str) -> QuerySet[Any]:
         # Only the first request for "Select all" needs the search. The others name their jobs.
         checked = [] if is_select_all_requested(request) else request.POST.getlist(ACTION_CHECKBOX_NAME)
-        if ids := list(get_confirmed_job_generations(request)) or [
-            parse_row_id(pk.strip()) for pk in checked
-        ]:
+        checked_ids = [parse_row_id(value.strip()) for value in checked]
+        if ids := list(get_confirmed_job_generations(request)) or checked_ids:
             return jobs.filter(pk__in=ids)
         job_id = parse_row_id(term.removeprefix("#"))
         if job_id is not None and term.startswith("#"):
