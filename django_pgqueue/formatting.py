@@ -1,4 +1,4 @@
-"""Format durations and times for the admin and the management commands."""
+"""Format durations, times and ratios for the admin and the management commands."""
 
 from __future__ import annotations
 
@@ -32,6 +32,19 @@ def format_duration(duration: timedelta) -> str:
             "minutes": seconds % _HOUR // _MINUTE,
         }
     return _("%(days)s d %(hours)s h") % {"days": seconds // _DAY, "hours": seconds % _DAY // _HOUR}
+
+
+def format_percentage(fraction: float) -> str:
+    """Format a fraction as a percentage, such as "42%" or "0.3%". Only zero is shown as "0%"."""
+    if 0 < fraction < 0.001:
+        return f"<{format_percentage(0.001)}"
+    return f"{number_format(round(100 * fraction, 1 if 0 < fraction < 0.1 else None), use_l10n=True)}%"
+
+
+def format_factor(factor: float) -> str:
+    """Format a ratio, such as "30x", "1.2x" or "0.03x"."""
+    digits = None if factor >= 10 else 1 if factor >= 0.1 else 2
+    return f"{number_format(round(factor, digits), use_l10n=True)}x"
 
 
 def clamp_datetime_for_display(moment: datetime) -> datetime:

@@ -8,6 +8,7 @@ from .limits import LimitAdmin
 from .queues import QueueAdmin
 from .rejections import RejectionAdmin
 from .schedules import ScheduleAdmin
+from .tasks import TaskStatsAdmin
 from .workers import WorkerAdmin
 
 __all__ = [
@@ -19,5 +20,6 @@ __all__ = [
     "QueueAdmin",
     "RejectionAdmin",
     "ScheduleAdmin",
+    "TaskStatsAdmin",
     "WorkerAdmin",
 ]

@@ -1,4 +1,4 @@
-"""Lay out the dashboard's throughput and wait time charts.
+"""Lay out the charts of the dashboard and of a task's page.
 
 A template draws the charts as SVG, without JavaScript or inline styles, so they work under a strict Content
 Security Policy. Coordinates are percentages of the plot area, measured from its top left corner.
@@ -20,6 +20,7 @@ from django.utils.translation import gettext_lazy
 
 from ..formatting import format_duration
 from ..monitoring.stats import TimeSeriesPoint
+from ..monitoring.tasks import TaskTotals
 
 MAX_AXIS_STEPS = 4
 # The fraction of a column's width that its bar fills.
@@ -164,7 +165,27 @@ def build_charts(points: Sequence[TimeSeriesPoint], period: ChartPeriod, *, unti
     return [_build_throughput_chart(points_by_column, axis), _build_wait_chart(points_by_column, axis)]
 
 
-def _build_throughput_chart(points: Mapping[int, TimeSeriesPoint], axis: TimeAxis) -> Chart:
+def build_task_charts(
+    totals: Mapping[float, TaskTotals], period: ChartPeriod, *, until: datetime
+) -> list[Chart]:
+    """Return one task's duration chart and throughput chart, given its totals by POSIX time."""
+    axis = TimeAxis(period, until)
+    points = {
+        index: totals[at] for index, start in enumerate(axis.starts) if (at := start.timestamp()) in totals
+    }
+    values = {
+        index: (p95.total_seconds(), p50.total_seconds())
+        for index, point in points.items()
+        if (p95 := point.p95) is not None and (p50 := point.p50) is not None
+    }
+    series = [ChartSeries(name="p95", label="p95"), ChartSeries(name="p50", label="p50")]
+    durations = _build_duration_chart(
+        series, values, axis, name="duration", title=_("Duration"), unit=_("of one attempt")
+    )
+    return [durations, _build_throughput_chart(points, axis)]
+
+
+def _build_throughput_chart(points: Mapping[int, TimeSeriesPoint | TaskTotals], axis: TimeAxis) -> Chart:
     series = [
         ChartSeries(name="done", label=_("done")),
         ChartSeries(name="retried", label=_("retried")),
@@ -200,24 +221,31 @@ def _build_wait_chart(points: Mapping[int, TimeSeriesPoint], axis: TimeAxis) -> 
         for index, point in points.items()
         if point.claimed
     }
-    longest = max((max(waits) for waits in values.values()), default=3.0)
+    unit = _("until a worker claims the job")
+    return _build_duration_chart(series, values, axis, name="wait", title=_("Wait time"), unit=unit)
+
+
+def _build_duration_chart(
+    series: Sequence[ChartSeries], values: ValuesByColumn, axis: TimeAxis, *, name: str, title: str, unit: str
+) -> Chart:
+    longest = max((max(seconds) for seconds in values.values()), default=3.0)
     unit_seconds, tick_label = _choose_time_unit(longest)
     ticks = _choose_tick_values(longest / unit_seconds)
     lines = []
     for position, item in enumerate(series):
         commands = []
-        for index, waits in values.items():
-            x, y = axis.get_column_center(index), _get_y_position(waits[position] / unit_seconds, ticks[-1])
-            # An interval without claims has no wait time, so the line has a gap. Each part of the line starts
+        for index, seconds in values.items():
+            x, y = axis.get_column_center(index), _get_y_position(seconds[position] / unit_seconds, ticks[-1])
+            # An interval without jobs has no value, so the line has a gap. Each part of the line starts
             # with a short stroke, which keeps a single point visible.
             commands.append(f"L{x} {y}" if index - 1 in values else f"M{x} {y} m-0.5 0 h0.5")
         lines.append((item, " ".join(commands)))
     return Chart(
-        name="wait",
-        title=_("Wait time"),
-        unit=_("until a worker claims the job"),
+        name=name,
+        title=title,
+        unit=unit,
         series=series,
-        columns=axis.build_columns(series, values, lambda wait: format_duration(timedelta(seconds=wait))),
+        columns=axis.build_columns(series, values, lambda value: format_duration(timedelta(seconds=value))),
         x_ticks=axis.build_ticks(),
         y_ticks=[(_get_y_position(tick, ticks[-1]), tick_label % {"number": tick}) for tick in ticks],
         lines=lines,

@@ -21,7 +21,7 @@ from ..formatting import format_duration
 from ..models import Dashboard
 from ..monitoring import health
 from ..monitoring.health import Problem, QueueHealth, QueueOverview
-from ..monitoring.overview import Overview, overview
+from ..monitoring.overview import HOUR, Overview, overview
 from ..monitoring.stats import fetch_job_stats_time_series
 from ..monitoring.status import (
     FailureGroup,
@@ -30,11 +30,13 @@ from ..monitoring.status import (
     format_job_count,
     split_running_count,
 )
+from ..monitoring.tasks import summarize_tasks
 from . import display
 from .base import ReadOnlyAdmin
 from .charts import PERIODS, build_charts
 from .databases import add_database_to_url, get_page_database, select_page_database
 from .display import admin_url
+from .tasks import build_top_tasks_context
 
 # Every open browser tab polls this page. Without a timeout, a locked table would tie up web server threads.
 STATEMENT_TIMEOUT = timedelta(seconds=3)
@@ -97,6 +99,8 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
         with atomic_with_statement_timeout(using, STATEMENT_TIMEOUT):
             data = overview(using=using)
             points = fetch_job_stats_time_series(period.length, step=period.step, using=using)
+            # Comparing two days would read the whole statistics table at every refresh.
+            tasks = summarize_tasks(HOUR, statistics_only=True, using=using) if can_view["job"] else []
     except DatabaseError as error:
         return {"error": first_line_of_error(error), "period": period}
     return {
@@ -121,6 +125,7 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
             _build_queue_row(queue, data)
             for queue in sorted(data.queues, key=lambda queue: queue.health not in health.UNHEALTHY_STATUSES)
         ],
+        "top_tasks": build_top_tasks_context(tasks),
         "oldest_jobs": [
             (label, job, admin_url("job_change", job.job_id))
             for label, job in (

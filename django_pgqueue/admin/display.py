@@ -223,6 +223,16 @@ def age(job: Any) -> str:
     return render_time_element(since, phrase % {"age": format_duration(job.clock - since)})
 
 
+@admin.display(description=gettext_lazy("duration"))
+def duration(job: Any) -> str:
+    """Show the time from the claim of a running or finished job's last attempt until its end, or until now."""
+    end = job.clock if job.state == State.RUNNING else job.finished_at
+    # A job that was cancelled while it waited for a retry has no record of when its last attempt ended.
+    if end is None or job.last_attempted_at is None or job.state == State.CANCELLED:
+        return EMPTY_VALUE
+    return format_duration(end - job.last_attempted_at)
+
+
 @admin.display(description=gettext_lazy("attempts"))
 def attempts(job: Any) -> str:
     """Show the number of attempts used and the maximum allowed."""
@@ -350,6 +360,7 @@ def current_user_can_view(model: str) -> bool:
 
 def has_view_permission(request: HttpRequest, model: str) -> bool:
     """Return whether the request's user has the view or change permission for a model, such as "job"."""
+    model = "job" if model == "taskstats" else model  # The Tasks page has no permissions of its own.
     return any(request.user.has_perm(f"django_pgqueue.{action}_{model}") for action in ("view", "change"))
 
 

@@ -83,6 +83,7 @@ class JobAdmin(ReadOnlyAdmin):
         job_list.task_summary,
         job_list.add_mobile_label_to_column(display.queue),
         display.age,
+        job_list.add_mobile_label_to_column(display.duration),
         job_list.add_mobile_label_to_column(display.attempts),
         job_list.add_mobile_label_to_column(display.generation),
         REJECTED_COMPLETIONS_COLUMN,

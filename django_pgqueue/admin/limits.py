@@ -6,6 +6,7 @@ from typing import Any
 
 from django import forms
 from django.contrib import admin
+from django.contrib.admin.views.main import ChangeList
 from django.db.models import Q, QuerySet
 from django.http import HttpRequest
 from django.utils.html import format_html
@@ -17,6 +18,7 @@ from ..constants import BURST, LIMIT_CONCURRENCY, RATE_COUNT, RATE_PER, State
 from ..db.routing import get_queue_database
 from ..formatting import format_duration
 from ..models import LimitState
+from ..monitoring.backlog import rank_limit_keys_by_blocked_jobs
 from ..monitoring.health import describe_stalled_limit
 from ..monitoring.stalls import fetch_stalled_limits
 from ..monitoring.status import MAX_COUNTED_PER_LIMIT, LimitStatus, format_limit_rule, limit_status
@@ -24,6 +26,7 @@ from ..operations.limits import save_limit_overrides
 from ..tasks.limits import get_default_rate_limit_burst
 from . import display
 from .base import ChangeTrackingModelForm
+from .changelist import MAX_LISTED_ROWS, BoundedChangeList
 from .filters import ChoiceFilter
 from .recent_jobs import LIMIT_JOBS, build_recent_jobs_table
 from .status_page import StatusPage, StatusPageAdmin, render_details
@@ -167,6 +170,18 @@ class LimitOverrideForm(ChangeTrackingModelForm):
     )
 
 
+class LimitChangeList(BoundedChangeList):
+    """The change list for limits, which starts with the limit that blocks the most jobs."""
+
+    def select_matching_ids(self) -> Any:
+        """Return the matching keys, ordered by their blocked jobs and then by key."""
+        keys = super().select_matching_ids()
+        ranked = rank_limit_keys_by_blocked_jobs(limit=MAX_LISTED_ROWS, using=keys.db)
+        first = list(keys[: MAX_LISTED_ROWS + 1])
+        matching = set(keys.filter(pk__in=ranked) if len(first) > MAX_LISTED_ROWS else first)
+        return list(dict.fromkeys([*(key for key in ranked if key in matching), *first]))
+
+
 @admin.register(LimitState)
 class LimitAdmin(StatusPageAdmin):
     """Admin for concurrency and rate limits. Only the overrides are editable."""
@@ -207,9 +222,15 @@ class LimitAdmin(StatusPageAdmin):
         """Whether the user may change limits."""
         return bool(request.user.has_perm("django_pgqueue.change_limitstate"))
 
+    def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
+        """Return the change list class that sorts by blocked jobs."""
+        return LimitChangeList
+
     def prepare_changelist_rows(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
         """Fetch one page of limits, and set `status` on each to its current job counts and settings."""
-        return _attach_status_to_limits(super().prepare_changelist_rows(request, ids))
+        limits = _attach_status_to_limits(super().prepare_changelist_rows(request, ids))
+        # The order of `ids` can be an estimate. It still decides between counts that have reached their cap.
+        return sorted(limits, key=lambda limit: limit.status.blocked, reverse=True)
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
         """Return the limit with its status attached, or None if it does not exist."""

@@ -856,6 +856,18 @@ class Migration(migrations.Migration):
             bases=("django_pgqueue.queue",),
         ),
         migrations.CreateModel(
+            name="TaskStats",
+            fields=[],
+            options={
+                "verbose_name": "task",
+                "verbose_name_plural": "tasks",
+                "proxy": True,
+                "default_permissions": (),
+                "required_db_vendor": "postgresql",
+            },
+            bases=("django_pgqueue.queue",),
+        ),
+        migrations.CreateModel(
             name="Schedule",
             fields=[
                 ("id", models.BigAutoField(primary_key=True, serialize=False, verbose_name="id")),

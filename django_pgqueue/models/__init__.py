@@ -1,6 +1,6 @@
 """The queue's models. Query them freely, but change jobs through `django_pgqueue.operations`."""
 
-from .dashboard import Dashboard
+from .dashboard import Dashboard, TaskStats
 from .effect import Effect
 from .event import Event
 from .failure import Failure
@@ -28,5 +28,6 @@ __all__ = [
     "Schedule",
     "ScheduleRun",
     "StatsFlush",
+    "TaskStats",
     "Worker",
 ]

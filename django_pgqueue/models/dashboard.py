@@ -1,4 +1,4 @@
-"""The `Dashboard` proxy model, which exists because the admin's menu can list only models."""
+"""The `Dashboard` and `TaskStats` proxy models, which exist because the admin's menu can list only models."""
 
 from __future__ import annotations
 
@@ -16,3 +16,14 @@ class Dashboard(Queue):
         required_db_vendor = "postgresql"
         verbose_name = _("dashboard")
         verbose_name_plural = _("dashboard")
+
+
+class TaskStats(Queue):
+    """A placeholder for the Tasks page's entry in the admin's menu. It has no table or permissions of its own."""
+
+    class Meta:
+        proxy = True
+        default_permissions = ()
+        required_db_vendor = "postgresql"
+        verbose_name = _("task")
+        verbose_name_plural = _("tasks")

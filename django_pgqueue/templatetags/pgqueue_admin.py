@@ -13,7 +13,7 @@ from django import template
 from django.http import HttpRequest
 from django.utils.html import format_html
 
-from ..formatting import format_duration
+from ..formatting import format_duration, format_factor, format_percentage
 
 register = template.Library()
 
@@ -78,6 +78,15 @@ def queue_navigation(context: template.RequestContext) -> dict[str, Any]:
 def duration(value: Any) -> str:
     """Format a timedelta for display, or return an empty string for None."""
     return "" if value is None else format_duration(value)
+
+
+@register.filter
+def percentage(value: float | None) -> str:
+    """Format a fraction as a percentage, or return an empty string for None."""
+    return "" if value is None else format_percentage(value)
+
+
+register.filter("factor", format_factor)
 
 
 @register.filter

@@ -17,7 +17,7 @@ def read_navigation(client, page: str) -> str:
 
 def test_navigation_marks_current_section(superuser_client, make_job):
     Queue.objects.create(name="emails", concurrency=1)
-    labels = "Dashboard Jobs Queues Workers Schedules Limits Failures Rejections Events"
+    labels = "Dashboard Jobs Tasks Queues Workers Schedules Limits Failures Rejections Events"
     for page, current in {
         "": "Dashboard",
         "job/": "Jobs",

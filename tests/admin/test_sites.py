@@ -10,7 +10,17 @@ from django.contrib import admin
 from django.test import Client
 from django.urls import clear_url_caches, path
 
-from django_pgqueue.models import Event, Failure, Job, LimitState, Queue, Rejection, Schedule, Worker
+from django_pgqueue.models import (
+    Event,
+    Failure,
+    Job,
+    LimitState,
+    Queue,
+    Rejection,
+    Schedule,
+    TaskStats,
+    Worker,
+)
 from django_pgqueue.monitoring import history
 
 MakeJob = Callable[..., Job]
@@ -145,7 +155,18 @@ def test_pages_omit_links_to_models_without_view_permission(
     make_staff_client: Callable[..., Client], incident: Job
 ) -> None:
     urls = crawl(make_staff_client("view_job"), "/admin/django_pgqueue/")
-    assert get_linked_models(urls) == {"job"}
+    assert get_linked_models(urls) == {"job", "taskstats"}
     assert get_linked_models(crawl(make_staff_client("view_rejection"), "/admin/django_pgqueue/")) == {
         "rejection"
     }
+
+
+def test_tasks_page_links_stay_on_custom_site(
+    second_site: Callable[..., None], superuser_client: Client, make_job: MakeJob
+) -> None:
+    second_site(Job, TaskStats)
+    job = make_job()
+    for page in ("taskstats/", f"taskstats/task/?task={job.task}"):
+        html = superuser_client.get(f"{SECOND_SITE_URL}django_pgqueue/{page}").content.decode()
+        assert f'href="{SECOND_SITE_URL}django_pgqueue/job/?task={job.task}&amp;state=ready"' in html
+        assert 'href="/admin/' not in html

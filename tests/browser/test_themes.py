@@ -13,7 +13,7 @@ from django.contrib.staticfiles import finders
 from django.test import Client
 from django.urls import include, path
 
-from django_pgqueue.models import Dashboard, Job, Schedule, Worker
+from django_pgqueue.models import Dashboard, Job, Schedule, TaskStats, Worker
 from tests.support.incident import ALIVE, Incident
 
 from .checker import PageChecker
@@ -35,7 +35,7 @@ def theme(request: pytest.FixtureRequest, settings: Any, monkeypatch: pytest.Mon
     if request.param != "django":
         settings.INSTALLED_APPS = [request.param, *settings.INSTALLED_APPS]
     if request.param == "unfold":
-        for model in (Dashboard, *MODELS):
+        for model in (Dashboard, TaskStats, *MODELS):
             admin.site.register(model, type(default_site.get_model_admin(model)))
         (example,) = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
         exec(example, {"__name__": __name__})

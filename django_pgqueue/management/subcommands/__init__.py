@@ -13,6 +13,7 @@ SUBCOMMANDS = {
     "health": ".health",
     "jobs": ".jobs",
     "enqueue": ".enqueue",
+    "tasks": ".tasks",
     "queues": ".queues",
     "workers": ".workers",
     "schedules": ".schedules",

@@ -13,9 +13,9 @@ from ...constants import BURST, LIMIT_CONCURRENCY, MAX_TASKS, OptionRange
 from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...models import LimitState
+from ...monitoring.backlog import rank_limit_keys_by_blocked_jobs
 from ...monitoring.status import MAX_COUNTED_PER_LIMIT, LimitStatus
 from ...operations.limits import validate_limit_key
-from ...policies.limits import get_limit_keys_with_blocked_jobs
 from ...tasks.limits import Rate
 from ..base import (
     ActionSubparsers,
@@ -51,7 +51,7 @@ class Command(BasePgQueueCommand):
         """Add the `list`, `set` and `clear` actions and their options."""
         actions = ActionSubparsers(parser)
         action = actions.add(
-            "list", "List limits, starting with those that have blocked jobs.", examples=["--limit 10"]
+            "list", "List limits, starting with the one that blocks the most jobs.", examples=["--limit 10"]
         )
         action.add_argument("keys", nargs="*", metavar="KEY", help="The limit keys to list (default: all).")
         action.add_argument(
@@ -114,6 +114,8 @@ class Command(BasePgQueueCommand):
         max_keys = parse_integer("--limit", options["limit"], MAX_TASKS)
         keys = options["keys"] or _get_limit_keys_to_list(max_keys, using)
         statuses = operations.limit_status(keys, using=using)
+        if not options["keys"]:  # The order of the keys can be an estimate.
+            statuses.sort(key=lambda limit: limit.blocked, reverse=True)
         if options["json"]:
             self.stdout.write(format_json([asdict(limit) for limit in statuses]))
         else:
@@ -140,7 +142,7 @@ def _get_limit_keys_to_list(max_keys: int, using: str) -> list[str]:
 
     Limits that are blocking jobs come first, even if no worker has stored their state yet.
     """
-    blocked = get_limit_keys_with_blocked_jobs(limit=max_keys, using=using)
+    blocked = rank_limit_keys_by_blocked_jobs(limit=max_keys, using=using)
     other_limits = LimitState.objects.using(using).exclude(pk__in=blocked).order_by("pk")
     return [*blocked, *other_limits.values_list("pk", flat=True)[: max_keys - len(blocked)]]
 

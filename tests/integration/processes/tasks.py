@@ -97,6 +97,11 @@ def nap(context: JobContext, seconds: float) -> None:
     threading.Event().wait(seconds)
 
 
+@task(timeout=timedelta(seconds=0.3), timeout_grace=timedelta(0))
+def nap_past_timeout() -> None:
+    time.sleep(10)
+
+
 @task(takes_context=True)
 async def block_the_loop(context: JobContext, seconds: float) -> None:
     """Sleep in an async task without awaiting."""

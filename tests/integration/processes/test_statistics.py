@@ -50,3 +50,21 @@ def test_statistics_stay_consistent_after_connection_loss_and_worker_kill(
     assert 0 <= missing <= unflushed
     assert totals["failed"] <= failing
     assert totals["claimed"] >= totals["done"] + totals["failed"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["threads", "processes"])
+def test_every_kind_of_attempt_records_its_duration(harness: ProcessHarness, pool: str) -> None:
+    harness.sql("TRUNCATE django_pgqueue_jobstats, django_pgqueue_statsflush")
+    tasks = ["noop", "always_fail", "complete_in_block", "acomplete_in_block", "transactional_note"]
+    for task in [*tasks, *(["kill_own_process"] if pool == "processes" else [])]:
+        harness.enqueue(task, max_attempts=1)
+    harness.enqueue("nap_past_timeout", max_attempts=1)
+    assert harness.worker("--pool", pool, "--batch", wait=False).wait() == 0
+    rows = harness.sql(
+        "SELECT split_part(task, '.', -1) AS task, sum(run_seconds) AS seconds FROM django_pgqueue_jobstats GROUP BY 1"
+    )
+    seconds = {row["task"]: row["seconds"] for row in rows}
+    assert len(seconds) == harness.count("django_pgqueue_job", "true")
+    assert min(seconds.values()) > 0, seconds
+    assert 0.3 <= seconds["nap_past_timeout"] < 10

@@ -1,0 +1,251 @@
+"""The Tasks page and the page of one task, which present `monitoring.tasks`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+from django.contrib import admin
+from django.core.exceptions import PermissionDenied
+from django.db import DatabaseError
+from django.http import Http404, HttpRequest, HttpResponse
+from django.template.response import TemplateResponse
+from django.urls import URLPattern, path
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
+
+from ..constants import State
+from ..db.connections import atomic_with_statement_timeout
+from ..db.errors import first_line_of_error
+from ..db.routing import get_queue_database
+from ..db.sql import fetch_all
+from ..models import TaskStats
+from ..monitoring.overview import fetch_database_time
+from ..monitoring.tasks import (
+    DEFAULT_SORT_KEY,
+    TaskSummary,
+    fetch_task_time_series,
+    find_slower_tasks,
+    sort_tasks,
+    summarize_tasks,
+)
+from . import changelist, display
+from .base import ReadOnlyAdmin
+from .charts import PERIODS, build_task_charts
+from .display import admin_url
+
+STATEMENT_TIMEOUT = timedelta(seconds=20)
+MAX_TOP_TASKS, MAX_SLOWER_TASKS = 5, 3
+# The heading of each column, by its name in SORT_KEYS.
+COLUMNS = {
+    "task": gettext_lazy("Task"),
+    "done": gettext_lazy("Jobs done"),
+    "failure-rate": gettext_lazy("Failure rate"),
+    "p50": "p50",
+    "p95": "p95",
+    "change": gettext_lazy("Duration change"),
+    "recent-change": gettext_lazy("Last 10 min"),
+    "worker-time": gettext_lazy("Worker time"),
+    "backlog": gettext_lazy("Backlog"),
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TaskRow:
+    """A row in a table of tasks. `backlog` has the URL and the text of a link for each state that has jobs."""
+
+    summary: TaskSummary
+    url: str
+    backlog: Sequence[tuple[str, str]] = ()
+
+    @property
+    def label(self) -> str:
+        """The task's path, or a description of the row for the tasks that were not counted separately."""
+        return self.summary.task or _("Other tasks")
+
+
+@admin.register(TaskStats)
+class TaskStatsAdmin(ReadOnlyAdmin):
+    """Show the statistics and the backlog of each task, to users who can view jobs."""
+
+    class Media:
+        css = {"all": ["django_pgqueue/dashboard.css"]}
+
+    def get_urls(self) -> list[URLPattern]:
+        """Return the URLs of the list and of one task's page."""
+        wrap = self.admin_site.admin_view
+        return [
+            path("", wrap(self.changelist_view), name="django_pgqueue_taskstats_changelist"),
+            path("task/", wrap(self.task_view), name="django_pgqueue_taskstats_task"),
+        ]
+
+    def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:
+        """Return whether the user can view jobs."""
+        return display.has_view_permission(request, "job")
+
+    def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
+        """Show the table of all tasks."""
+        return self._render(request, _("Tasks"), _build_list_context)
+
+    def task_view(self, request: HttpRequest) -> HttpResponse:
+        """Show the figures and charts of the task that the `task` query parameter names."""
+        task = request.GET.get("task", "")
+        if not task or "\x00" in task:
+            raise Http404(f"{task[:50]!r} is not a task's path")
+        return self._render(request, task, _build_task_context)
+
+    def _render(
+        self,
+        request: HttpRequest,
+        title: str,
+        build_context: Callable[[HttpRequest, str, str], dict[str, Any]],
+    ) -> HttpResponse:
+        if not self.has_view_permission(request):
+            raise PermissionDenied
+        period = request.GET["period"] if request.GET.get("period") in PERIODS else "hour"
+        using = get_queue_database()
+        try:
+            with atomic_with_statement_timeout(using, STATEMENT_TIMEOUT):
+                data = build_context(request, period, using)
+        except DatabaseError as error:
+            data = {"error": first_line_of_error(error)}
+        context = {
+            **self.admin_site.each_context(request),
+            **data,
+            "title": title,
+            "opts": self.opts,
+            "media": self.media,
+            "periods": [
+                (each.label, _change_query(request, "period", name), name == period)
+                for name, each in PERIODS.items()
+            ],
+        }
+        return TemplateResponse(request, "admin/django_pgqueue/tasks/page.html", context)
+
+
+def _change_query(request: HttpRequest, name: str, value: str) -> str:
+    query = request.GET.copy()
+    query[name] = value
+    return f"?{query.urlencode()}"
+
+
+def _build_list_context(request: HttpRequest, period: str, using: str) -> dict[str, Any]:
+    summaries = summarize_tasks(PERIODS[period].length, using=using)
+    order = request.GET.get("sort", "")
+    if order.removeprefix("-") not in COLUMNS:
+        order = f"-{DEFAULT_SORT_KEY}"
+    name, descending = order.removeprefix("-"), order.startswith("-")
+    columns = []
+    for column, label in COLUMNS.items():
+        links_to_descending = not descending if column == name else column != "task"
+        url = _change_query(request, "sort", f"-{column}" if links_to_descending else column)
+        columns.append((label, url, ("descending" if descending else "ascending") if column == name else ""))
+    rows = _build_rows_with_backlog(summaries, period)
+    return {
+        "columns": columns,
+        "rows": [rows[each.task] for each in sort_tasks(summaries, name, descending=descending)],
+        "slower": [rows[each.task] for each, _change in find_slower_tasks(summaries)[:MAX_SLOWER_TASKS]],
+        "busiest": next((rows[each.task] for each in summaries if each.worker_time_share), None),
+        "is_backlog_partial": any(each.is_backlog_partial for each in summaries),
+    }
+
+
+def _build_task_context(request: HttpRequest, period: str, using: str) -> dict[str, Any]:
+    task, chart_period = request.GET["task"], PERIODS[period]
+    summaries = summarize_tasks(chart_period.length, using=using)
+    is_backlog_partial = any(each.is_backlog_partial for each in summaries)
+    row = _build_rows_with_backlog(summaries, period).get(task) or TaskRow(
+        summary=TaskSummary(task=task, is_backlog_partial=is_backlog_partial), url=""
+    )
+    series = fetch_task_time_series(task, chart_period.length, step=chart_period.step, using=using)
+    return {
+        "columns": [(label, "", "") for label in COLUMNS.values()],
+        "rows": [row],
+        "slower": [row] if row.summary.slowdown else [],
+        "is_backlog_partial": is_backlog_partial,
+        "charts": build_task_charts(series, chart_period, until=fetch_database_time(using)),
+        "links": [
+            (_build_jobs_url(row.summary, using), _("Jobs")),
+            (admin_url("job_changelist", task=task, state=State.FAILED.value), _("Failed jobs")),
+            (
+                admin_url("failure_groups", task=task) if display.current_user_can_view("failure") else "",
+                _("Failures"),
+            ),
+        ],
+    }
+
+
+def build_top_tasks_context(summaries: Sequence[TaskSummary]) -> dict[str, Any]:
+    """Return the dashboard's table of the tasks that have become slower or use the most worker time."""
+    slower = [summary for summary, _change in find_slower_tasks(summaries)[:MAX_SLOWER_TASKS]]
+    busiest = [each for each in summaries if each.worker_time_share and each not in slower]
+    return {
+        "url": admin_url("taskstats_changelist"),
+        "columns": [(label, "", "") for name, label in COLUMNS.items() if name != "backlog"],
+        "rows": [
+            TaskRow(summary=each, url=_build_task_url(each.task, "hour"))
+            for each in [*slower, *busiest][:MAX_TOP_TASKS]
+        ],
+    }
+
+
+def _build_task_url(task: str, period: str) -> str:
+    return admin_url("taskstats_task", task=task, period=period) if task else ""
+
+
+def _build_rows_with_backlog(summaries: Sequence[TaskSummary], period: str) -> dict[str, TaskRow]:
+    """Return a row for each task, by its path.
+
+    A list of waiting jobs reads only the start of an index. If that could miss a task's jobs, its link starts
+    the list near the newest job that was counted instead.
+    """
+    links: dict[str, list[tuple[str, str]]] = {each.task: [] for each in summaries}
+    for state, scan in ((State.READY, changelist.READY_SCAN), (State.BLOCKED, changelist.LIMIT_BLOCKED_SCAN)):
+        waiting = [(each, each.ready if state == State.READY else each.blocked) for each in summaries]
+        fits_in_scan = sum(jobs.count for _summary, jobs in waiting) <= (scan.max_rows or 0)
+        for summary, jobs in waiting:
+            if jobs.count:
+                is_partial = summary.is_backlog_partial
+                cursor = (
+                    {} if fits_in_scan and not is_partial else {"before": _get_cursor_near(jobs.newest_id)}
+                )
+                url = admin_url("job_changelist", task=summary.task, state=state.value, **cursor)
+                count = changelist.format_number(jobs.count) + ("+" if is_partial else "")
+                links[summary.task].append((url, f"{count} {state.label}"))
+    return {
+        each.task: TaskRow(summary=each, url=_build_task_url(each.task, period), backlog=links[each.task])
+        for each in summaries
+    }
+
+
+def _get_cursor_near(job_id: int) -> int:
+    """Return the `before` parameter with which the job list searches the jobs on both sides of this job."""
+    return job_id + changelist.MAX_SCANNED_ROWS // 2
+
+
+# Find the highest job ID, and roughly the ID of the last job that was enqueued by the end of a minute. enqueued_at
+# has no index but grows with the ID, so this is a binary search of the primary key. Takes no row locks.
+JOB_ID_AT_TIME = """
+    WITH RECURSIVE search (low, high) AS (
+        SELECT 0::bigint, max(id) FROM django_pgqueue_job
+        UNION ALL
+        SELECT CASE WHEN is_earlier THEN middle ELSE low END, CASE WHEN is_earlier THEN high ELSE middle END
+        FROM search CROSS JOIN LATERAL (SELECT low + (high - low) / 2 AS middle) AS half CROSS JOIN LATERAL (
+            SELECT enqueued_at < %(minute)s::timestamptz + interval '1 minute' AS is_earlier FROM django_pgqueue_job
+            WHERE id >= middle ORDER BY id LIMIT 1) AS job
+        WHERE high - low > 1
+    )
+    SELECT COALESCE(max(high), 0), COALESCE(min(high), 0) FROM search
+"""
+
+
+def _build_jobs_url(summary: TaskSummary, using: str) -> str:
+    """Return the URL of a task's jobs. The list starts at the task's last activity if it would not reach that far."""
+    highest_id, active_id = fetch_all(JOB_ID_AT_TIME, {"minute": summary.last_active_at}, using)[0]
+    job_id = max(
+        active_id if summary.last_active_at else 0, summary.ready.newest_id, summary.blocked.newest_id
+    )
+    cursor = {"before": _get_cursor_near(job_id)} if job_id and _get_cursor_near(job_id) < highest_id else {}
+    return admin_url("job_changelist", task=summary.task, **cursor)

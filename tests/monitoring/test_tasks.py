@@ -1,0 +1,115 @@
+"""Tests for the summary of each task and for the counts of waiting jobs."""
+
+import json
+from datetime import timedelta
+from io import StringIO
+
+import pytest
+from django.core.management import call_command
+
+from django_pgqueue.models import Job, JobStats
+from django_pgqueue.monitoring import backlog
+from django_pgqueue.monitoring.stats import StatsPruner
+from django_pgqueue.monitoring.tasks import TaskSummary, summarize_tasks
+from tests.support.task_stats import BUSY, SLOW, record_attempts, record_slow_deploy
+
+pytestmark = pytest.mark.django_db
+
+
+def summarize(hours: int = 1) -> dict[str, TaskSummary]:
+    return {each.task: each for each in summarize_tasks(timedelta(hours=hours), using="default")}
+
+
+def run_command(*args: str) -> str:
+    out = StringIO()
+    call_command("pgqueue", *args, stdout=out)
+    return out.getvalue()
+
+
+def test_slowdown_is_found_although_it_barely_moves_the_figures_of_the_hour() -> None:
+    record_slow_deploy()
+    tasks = summarize()
+    slow, busy = tasks[SLOW], tasks[BUSY]
+    assert list(tasks)[:2] == [BUSY, SLOW]
+    assert slow.current.p95 <= timedelta(seconds=0.25)
+    assert slow.change.factor == pytest.approx(1.5, abs=0.1)
+    assert slow.slowdown.factor == pytest.approx(30)
+    assert busy.slowdown is None
+    assert busy.current.failure_rate == pytest.approx(0.1)
+    assert busy.worker_time_share == pytest.approx(0.75, abs=0.01)
+
+
+def test_task_without_previous_period_is_compared_with_rest_of_period() -> None:
+    record_attempts(SLOW, [30], seconds=1)
+    record_attempts(SLOW, [1], seconds=30)
+    summary = summarize()[SLOW]
+    assert (summary.change, summary.slowdown.factor) == (None, 30)
+
+
+@pytest.mark.parametrize(
+    ("task", "count", "before"), [(SLOW, 4, 1.0), (SLOW, 10, 0.0001), (SLOW, 10, 0.0), ("", 10, 1.0)]
+)
+def test_few_attempts_tiny_durations_and_overflow_row_are_no_slowdown(
+    task: str, count: int, before: float
+) -> None:
+    record_attempts(task, [90], seconds=before)
+    record_attempts(task, [1], seconds=30 * before, count=count)
+    assert summarize()[task].slowdown is None
+
+
+@pytest.mark.parametrize("seconds", [0.0, 0.3, 10.0, 11.0, 100_000.0])
+def test_queues_are_summed_and_percentiles_do_not_exceed_longest_run(seconds: float) -> None:
+    for queue in ("a", "b"):
+        record_attempts(SLOW, [1], seconds=seconds, queue=queue)
+    totals = summarize()[SLOW].current
+    assert totals.done == 20
+    assert totals.p50 <= totals.p95 <= timedelta(seconds=seconds)
+
+
+def test_pruning_keeps_whole_previous_day() -> None:
+    record_attempts(SLOW, range(2870, 2890), seconds=1)
+    assert StatsPruner(using="default").run_once()
+    previous = summarize(hours=24)[SLOW].previous
+    assert 90 <= previous.done <= 100  # The minute may have changed.
+    assert previous.done <= 10 * JobStats.objects.count()
+
+
+def test_discovered_tasks_and_waiting_jobs_are_listed_without_statistics() -> None:
+    Job.objects.bulk_create(
+        Job(task="gone.task", state=state, limit_key="k")
+        for state in ("ready", "blocked", "scheduled", "done")
+    )
+    tasks = summarize()
+    assert (tasks["gone.task"].backlog, tasks["gone.task"].is_backlog_partial) == (2, False)
+    assert any(task.startswith("testproject.") for task in tasks)
+
+
+def test_long_backlog_is_exact_in_small_table_and_lower_bound_in_large_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(backlog, "MAX_JOBS_PER_INDEX", 5)
+    monkeypatch.setattr(backlog, "MAX_JOBS_PER_QUEUE", 3)
+    Job.objects.bulk_create([*(Job(task=BUSY) for _ in range(20)), Job(task=SLOW, queue="reports")])
+    for pages, expected in ((10**9, (20, 1, False)), (0, (5, 1, True))):
+        monkeypatch.setattr(backlog, "MAX_SAMPLED_PAGES", pages)
+        tasks = summarize()
+        assert (tasks[BUSY].backlog, tasks[SLOW].backlog, tasks[BUSY].is_backlog_partial) == expected
+
+
+def test_command_names_slower_task_and_fits_100_columns() -> None:
+    record_slow_deploy()
+    record_attempts("very." * 30 + "long_name", [1], seconds=3000, count=1, done=10**7)
+    record_attempts("", [1], seconds=1)
+    lines = run_command("tasks").splitlines()
+    assert max(map(len, lines)) <= 100
+    assert [line.split()[-1] for line in lines[:3]] == ["TASK", BUSY, SLOW]
+    assert lines[3].endswith("very.long_name")
+    assert lines[4].endswith("(other tasks)")
+    assert lines[-1] == f"Slower: 30x, from 0.2 s to 6.0 s: {SLOW}"
+
+
+def test_command_prints_sorted_json() -> None:
+    record_slow_deploy()
+    first = json.loads(run_command("tasks", "--json", "--sort", "recent-change"))[0]
+    assert (first["task"], first["is_slower"], first["previous"]["mean"]) == (SLOW, True, 0.2)
+    assert json.loads(run_command("tasks", "--json", "--period", "day"))[0]["done"] == 118 * 81
