@@ -224,7 +224,7 @@ def _confirm_and_perform_job_action(
     """
     question = job_action.question % {"count": len(ids)}
     job_list = get_job_list(request) if action else None
-    notes = [job_list.unnamed_arguments_notice] if job_list else []
+    notes = job_list.get_selection_warnings() if job_list else []
     render_page = partial(
         confirmation.render_confirmation_page,
         job_admin,
@@ -272,7 +272,7 @@ def _render_delete_confirmation(job_admin: Any, request: HttpRequest, ids: list[
         notes=[
             format_running_job_deletion_warning(running) if running else "",
             _("Related rejections and events will not be deleted."),
-            get_job_list(request).unnamed_arguments_notice,
+            *get_job_list(request).get_selection_warnings(),
         ],
         action="delete_selected",
         back_url=request.get_full_path(),

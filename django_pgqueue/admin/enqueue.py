@@ -21,6 +21,7 @@ from ..compat import Task, get_signature
 from ..constants import PARENT_JOB_HEADER
 from ..db.routing import get_queue_database
 from ..models import Job
+from ..monitoring.arguments import JobValueReader
 from ..operations.enqueue import (
     CannotEnqueue,
     EnqueueResult,
@@ -33,9 +34,10 @@ from ..operations.enqueue import (
     load_job_to_rerun,
     parse_json_arguments,
 )
-from ..redaction import REDACTED, redact_nested_calls
+from ..redaction import REDACTED
 from ..serialization import get_payload_arguments
 from ..tasks.arguments import get_task_signature
+from ..tasks.parameter_names import has_secret_parameter
 from . import display
 from .databases import add_database_to_url, get_page_database
 
@@ -157,7 +159,7 @@ def _redact_original(original: OriginalJob, redact: Callable[[Any], Any]) -> tup
 
     def redact_copy(value: Any) -> tuple[Any, Any]:
         text = json.dumps(value, default=str)
-        return json.loads(text), redact(redact_nested_calls(json.loads(text), redact))
+        return json.loads(text), JobValueReader(redact).read(text)
 
     headers, shown_headers = redact_copy(
         {name: value for name, value in (original.task.headers or {}).items() if name != PARENT_JOB_HEADER}
@@ -169,7 +171,8 @@ def _redact_original(original: OriginalJob, redact: Callable[[Any], Any]) -> tup
     stored, shown = redact_copy({"args": original.call.args, "kwargs": original.call.kwargs})
     shown_args, shown_kwargs = get_payload_arguments(shown)
     masks: set[str] = set()
-    if len(shown_args) != len(stored["args"]):
+    is_secret_unnamed = not original.call.positional_names and has_secret_parameter(original.task)
+    if is_secret_unnamed or len(shown_args) != len(stored["args"]):
         shown_args = [REDACTED] * len(stored["args"])
     kwargs = {
         name: _mark_redacted_values(value, shown_kwargs.get(name, REDACTED), masks)

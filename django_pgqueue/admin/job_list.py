@@ -9,7 +9,8 @@ from functools import wraps
 from typing import Any
 
 from django.contrib import admin
-from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
+from django.contrib.admin.views.main import ChangeList
+from django.core.paginator import Paginator
 from django.db import connections
 from django.db.models import BooleanField, Case, F, Func, OuterRef, Q, QuerySet, Subquery, When
 from django.db.models.functions import JSONObject, Left
@@ -28,7 +29,7 @@ from ..monitoring.status import MAX_SCANNED_ROWS, RECENTLY_FAILED_JOB_IDS
 from . import changelist, display
 from .arguments import format_listed_arguments
 from .changelist import BoundedChangeList, format_number
-from .confirmation import get_confirmed_job_generations, is_select_all_requested
+from .confirmation import get_confirmed_job_generations
 from .filters import BEFORE_PARAM, ChoiceFilter, StateFilter
 from .job_detail import find_jobs_by_unique_key
 from .search import JobSearch, JobSearchResult, SearchTerms
@@ -103,10 +104,7 @@ class JobChangeList(BoundedChangeList):
         return self.failed_job_ids.order_by("-pk")
 
     def _search(self, request: HttpRequest, jobs: QuerySet[Any], term: str) -> QuerySet[Any]:
-        # Only the first request for "Select all" needs the search. The others name their jobs.
-        checked = [] if is_select_all_requested(request) else request.POST.getlist(ACTION_CHECKBOX_NAME)
-        checked_ids = [parse_row_id(value.strip()) for value in checked]
-        if ids := list(get_confirmed_job_generations(request)) or checked_ids:
+        if ids := list(get_confirmed_job_generations(request)):  # A confirmed action names its jobs.
             return jobs.filter(pk__in=ids)
         job_id = parse_row_id(term.removeprefix("#"))
         if job_id is not None and term.startswith("#"):
@@ -123,21 +121,31 @@ class JobChangeList(BoundedChangeList):
             if external_matches and job_id is None:  # A number is likely to be an argument too.
                 self.search_result = JobSearchResult(is_complete=len(external_matches) <= MAX_SEARCH_MATCHES)
         if self.search_result is None:
-            search = JobSearch(
-                jobs,
-                term,
-                redact=self.model_admin.redact,
-                include_errors=display.current_user_can_view("failure"),
-            )
-            self.search_result = search.run(
-                before_id=parse_row_id(request.GET.get(BEFORE_PARAM, "").strip()),
-                time_limit=self.model_admin.search_time_limit,
-                max_matches=MAX_SEARCH_MATCHES + 1,
-            )
+            self.search_result = self._run_search(request, jobs, term)
         matches = jobs.filter(pk__in=[*self.exact_match_ids, *self.search_result.job_ids])
         return (
             matches if job_id is None else matches.order_by(Case(When(pk=job_id, then=0), default=1), "-pk")
         )
+
+    def _run_search(self, request: HttpRequest, jobs: QuerySet[Any], term: str) -> JobSearchResult:
+        search = JobSearch(
+            jobs,
+            term,
+            redact=self.model_admin.redact,
+            include_errors=display.current_user_can_view("failure"),
+        )
+        return search.run(
+            before_id=parse_row_id(request.GET.get(BEFORE_PARAM, "").strip()),
+            time_limit=self.model_admin.search_time_limit,
+            max_matches=MAX_SEARCH_MATCHES + 1,
+        )
+
+    def find_unlisted_jobs(self, request: HttpRequest) -> None:
+        """Prepare for "Select all" by adding the jobs that match the filters but that a list does not reach."""
+        if self.search_result is None and (self.is_truncated or self.scanned_row_count):
+            self.search_result = self._run_search(request, ChangeList.get_queryset(self, request), "")
+            self.paginator = Paginator(self.search_result.job_ids, self.list_per_page)
+            self.is_truncated = self.paginator.count > MAX_SEARCH_MATCHES
 
     def _find_jobs_by_external_id(self, external_id: str, using: str) -> list[int]:
         headers = self.model_admin.redact({EXTERNAL_ID_HEADER: external_id})
@@ -189,6 +197,13 @@ class JobChangeList(BoundedChangeList):
             "tasks": ", ".join(tasks + ["…"] * (len(unnamed) > len(tasks))),
         }
 
+    @property
+    def redacted_filter_notice(self) -> str:
+        """An explanation of why a filter such as `password=secret` matches nothing, or an empty string."""
+        filters = SearchTerms.parse(self.query.strip()).filters
+        names = ", ".join(item.name for item in filters if item.is_redacted())
+        return names and _("Redacted values cannot be searched: %(names)s.") % {"names": names}
+
     def get_select_all_refusal(self, request: HttpRequest) -> str:
         """Return why "Select all" would miss matching jobs and what to do instead, or "" if it would miss none."""
         if BEFORE_PARAM in request.GET:
@@ -197,14 +212,11 @@ class JobChangeList(BoundedChangeList):
             return _(
                 "The search found more than %(count)s jobs. Choose a state, queue or task, or add a search term."
             ) % {"count": format_number(MAX_SEARCH_MATCHES)}
-        if self.has_search_timed_out():
-            return self.truncation_notice
-        if self.is_truncated or self.scanned_row_count:
-            return _(
-                "The list is incomplete. Choose a state and search for an argument or a task's name, because a"
-                " search reads more jobs than the list does."
-            )
-        return ""
+        return self.truncation_notice if self.has_search_timed_out() else ""
+
+    def get_selection_warnings(self) -> list[str]:
+        """Return the reasons why other jobs than the selected ones may match the search. Some may be empty."""
+        return [self.truncation_notice if self.has_search_timed_out() else "", self.unnamed_arguments_notice]
 
     def describe_filters(self) -> list[str]:
         """Return one line for each condition that the listed jobs meet."""

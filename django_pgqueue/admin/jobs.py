@@ -241,8 +241,10 @@ class JobAdmin(ReadOnlyAdmin):
         if is_select_all_requested(request):
             # The signed IDs come from a confirmation page, which an incomplete list cannot reach.
             if confirmed := get_confirmed_job_generations(request):
-                queryset = queryset.filter(pk__in=confirmed)
-            elif reason := admin_actions.get_job_list(request).get_select_all_refusal(request):
+                return super().response_action(request, queryset.filter(pk__in=confirmed), *args, **kwargs)
+            changelist = admin_actions.get_job_list(request)
+            changelist.find_unlisted_jobs(request)
+            if reason := changelist.get_select_all_refusal(request):
                 text = _(
                     "No jobs were changed, because “Select all” could miss matching jobs. %(reason)s You can also"
                     " select individual jobs, or use the command “pgqueue jobs”, which has no limit."

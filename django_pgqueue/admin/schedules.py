@@ -26,6 +26,7 @@ from ..exceptions import InvalidPayload
 from ..formatting import format_duration
 from ..models import Schedule
 from ..monitoring.arguments import JobValueReader
+from ..monitoring.history import format_timestamp
 from ..operations import disable_schedule, enable_schedule, run_schedule, schedule_runs, schedule_status
 from ..operations.schedules import (
     LISTED_OCCURRENCES,
@@ -436,14 +437,15 @@ class ScheduleAdmin(StatusPageAdmin):
         except ValueError as error:
             self.message_user(request, str(error), messages.ERROR)
             return
-        self.log_change(request, schedule, _("Run now: job %(job)s") % {"job": result.id})
+        backfill = "" if scheduled_for is None else f" ({format_timestamp(scheduled_for)})"
+        self.log_change(request, schedule, _("Run now: job %(job)s") % {"job": result.id} + backfill)
         text = (
             _("Job {} already holds the unique key for schedule {}. No new job was enqueued.")
             if result.existing
             else _("Enqueued job {} for schedule {}.")
         )
         link = display.render_link(display.admin_url("job_change", result.id), result.id)
-        self.message_user(request, format_html(text, link, schedule.name))
+        self.message_user(request, format_html(text, link, schedule.name + backfill))
 
     def apply_to_selected_schedules(
         self, request: HttpRequest, queryset: QuerySet[Any], operation: Callable[..., Any], label: str

@@ -39,7 +39,9 @@ from .arguments import format_arguments
 # One statement applies the list filters to at most this many rows, so a rare filter still makes progress.
 MAX_ROWS_PER_STATEMENT = 50_000
 # A URL is not a filter, because a name has no colon, slash or question mark. Nor is Base64 text with its padding.
-NAME_VALUE_RE = re.compile(r"[\w.-]+=(?!=*$)")
+NAME_RE = re.compile(r"[\w.-]+")
+NAME_EQUALS_RE = re.compile(rf"{NAME_RE.pattern}=")
+NAME_VALUE_RE = re.compile(rf"{NAME_RE.pattern}=(?!=*$)")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,10 +64,17 @@ class SearchTerms:
         """Split the text into filters and words."""
         terms: list[str] = []
         for term in smart_split(text):
-            terms.append(term)
-            if len(terms) > 2 and terms[-2] == "=":  # Written as `name = value`.
-                terms[-3:] = ["".join(terms[-3:])]
-        filters = tuple(NameValueFilter.parse(term) for term in terms if NAME_VALUE_RE.match(term))
+            # As separate words, the halves of `customer_id =4` would also match customer 42.
+            if terms and (
+                NAME_RE.fullmatch(terms[-1]) and term[0] == "=" or NAME_EQUALS_RE.fullmatch(terms[-1])
+            ):
+                terms[-1] += term
+            else:
+                terms.append(term)
+        # The list separates arguments with commas, and operators copy them from there.
+        filters = tuple(
+            NameValueFilter.parse(term.removesuffix(",")) for term in terms if NAME_VALUE_RE.match(term)
+        )
         words = tuple(_remove_quotes(term) for term in terms if not NAME_VALUE_RE.match(term))
         return cls(filters=filters, words=words, identifier=None if filters else _remove_quotes(text))
 

@@ -31,10 +31,12 @@ from ..monitoring.tasks import (
     sort_tasks,
     summarize_tasks,
 )
+from ..operations import can_enqueue_task
 from . import changelist, display
 from .base import ReadOnlyAdmin
 from .charts import PERIODS, build_task_charts
 from .display import admin_url
+from .enqueue import has_enqueue_permission
 
 STATEMENT_TIMEOUT = timedelta(seconds=20)
 MAX_TOP_TASKS, MAX_SLOWER_TASKS = 5, 3
@@ -59,6 +61,7 @@ class TaskRow:
     summary: TaskSummary
     url: str
     backlog: Sequence[tuple[str, str]] = ()
+    enqueue_url: str = ""
 
     @property
     def label(self) -> str:
@@ -142,8 +145,9 @@ def _build_list_context(request: HttpRequest, period: str, using: str) -> dict[s
         links_to_descending = not descending if column == name else column != "task"
         url = _change_query(request, "sort", f"-{column}" if links_to_descending else column)
         columns.append((label, url, ("descending" if descending else "ascending") if column == name else ""))
-    rows = _build_rows_with_backlog(summaries, period)
+    rows = _build_rows_with_backlog(request, summaries, period)
     return {
+        "has_enqueue_column": any(row.enqueue_url for row in rows.values()),
         "columns": columns,
         "rows": [rows[each.task] for each in sort_tasks(summaries, name, descending=descending)],
         "slower": [rows[each.task] for each, _change in find_slower_tasks(summaries)[:MAX_SLOWER_TASKS]],
@@ -156,7 +160,7 @@ def _build_task_context(request: HttpRequest, period: str, using: str) -> dict[s
     task, chart_period = request.GET["task"], PERIODS[period]
     summaries = summarize_tasks(chart_period.length, using=using)
     is_backlog_partial = any(each.is_backlog_partial for each in summaries)
-    row = _build_rows_with_backlog(summaries, period).get(task) or TaskRow(
+    row = _build_rows_with_backlog(request, summaries, period).get(task) or TaskRow(
         summary=TaskSummary(task=task, is_backlog_partial=is_backlog_partial), url=""
     )
     series = fetch_task_time_series(task, chart_period.length, step=chart_period.step, using=using)
@@ -173,6 +177,7 @@ def _build_task_context(request: HttpRequest, period: str, using: str) -> dict[s
                 admin_url("failure_groups", task=task) if display.current_user_can_view("failure") else "",
                 _("Failures"),
             ),
+            *([(row.enqueue_url, _("Enqueue"))] if row.enqueue_url else []),
         ],
     }
 
@@ -195,7 +200,9 @@ def _build_task_url(task: str, period: str) -> str:
     return admin_url("taskstats_task", task=task, period=period) if task else ""
 
 
-def _build_rows_with_backlog(summaries: Sequence[TaskSummary], period: str) -> dict[str, TaskRow]:
+def _build_rows_with_backlog(
+    request: HttpRequest, summaries: Sequence[TaskSummary], period: str
+) -> dict[str, TaskRow]:
     """Return a row for each task, by its path.
 
     A list of waiting jobs reads only the start of an index. If that could miss a task's jobs, its link starts
@@ -214,8 +221,16 @@ def _build_rows_with_backlog(summaries: Sequence[TaskSummary], period: str) -> d
                 url = admin_url("job_changelist", task=summary.task, state=state.value, **cursor)
                 count = changelist.format_number(jobs.count) + ("+" if is_partial else "")
                 links[summary.task].append((url, f"{count} {state.label}"))
+    may_enqueue = has_enqueue_permission(request)
     return {
-        each.task: TaskRow(summary=each, url=_build_task_url(each.task, period), backlog=links[each.task])
+        each.task: TaskRow(
+            summary=each,
+            url=_build_task_url(each.task, period),
+            backlog=links[each.task],
+            enqueue_url=admin_url("job_enqueue", task=each.task)
+            if may_enqueue and can_enqueue_task(each.task)
+            else "",
+        )
         for each in summaries
     }
 

@@ -47,7 +47,7 @@ def add_job_filter_options(parser: CommandParser, default_states: Sequence[State
         "--where",
         action="append",
         metavar="NAME=VALUE",
-        help="An argument or header with exactly this value. Redacted values never match. Can be repeated.",
+        help="An argument or header with exactly this value. Redacted values cannot be matched. Can be repeated.",
     )
     add("--limit", metavar="N", help="Select at most N jobs.")
 
@@ -117,7 +117,13 @@ def apply_where_options(
 def _parse_where_option(term: str) -> NameValueFilter:
     if not (term.find("=") > 0 and is_valid_postgres_text(term)):
         raise usage_error(f"--where must be NAME=VALUE, such as customer_id=4, got {term!r}.")
-    return NameValueFilter.parse(term)
+    condition = NameValueFilter.parse(term)
+    if condition.is_redacted():
+        raise usage_error(
+            f"--where cannot match {condition.name!r}, because its value is redacted. Filter by another argument,"
+            " or pass a queryset to a function such as operations.cancel_many()."
+        )
+    return condition
 
 
 def add_new_queue_and_priority_options(parser: CommandParser) -> None:

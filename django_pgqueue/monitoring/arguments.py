@@ -22,7 +22,7 @@ from ..models import Job
 from ..models.payloads import HideSensitiveArguments, build_payload_text_expression
 from ..redaction import REDACTED, hide_sensitive_arguments, redact_nested_calls, redact_secrets
 from ..serialization import parse_json_for_display
-from ..tasks.parameter_names import name_positional_arguments
+from ..tasks.parameter_names import has_secret_parameter, name_positional_arguments
 from ..tasks.registry import find_task_or_none
 
 BATCH_SIZE = 2_000
@@ -57,7 +57,18 @@ class JobValueReader:
         callback = payload.get("on_failure") if isinstance(payload, dict) else None
         if isinstance(callback, dict) and isinstance(callback.get("task"), str) and "payload" in callback:
             callback["payload"] = self._name_arguments(callback["task"], callback["payload"])
-        return name_positional_arguments(task, payload, find_task=self._find_task)
+        named = name_positional_arguments(task, payload, find_task=self._find_task)
+        args = _as_dict(payload).get("args")
+        if (
+            named is payload
+            and args
+            and isinstance(args, list)
+            and has_secret_parameter(self._find_task(task))
+        ):
+            return payload | {
+                "args": [REDACTED] * len(args)
+            }  # The signature has changed, so any may be the secret.
+        return named
 
 
 class StoredJob(NamedTuple):
@@ -107,8 +118,8 @@ class NameValueFilter:
 
     @classmethod
     def parse(cls, term: str) -> NameValueFilter:
-        """Split `name=value` at the first equals sign."""
-        name, _, text = term.partition("=")
+        """Split `name=value` at the first equals sign, ignoring spaces around it."""
+        name, _, text = map(str.strip, term.partition("="))
         is_quoted = len(text) > 1 and text[0] == text[-1] and text[0] in "\"'"
         values = [text[1:-1] if is_quoted else text]
         with suppress(ArithmeticError, ValueError, RecursionError):
@@ -117,6 +128,10 @@ class NameValueFilter:
             if not isinstance(decoded, float) or Decimal(repr(decoded)) == Decimal(text):
                 values.append(decoded)
         return cls(name=name, text=text, values=tuple(item for item in values if REDACTED not in str(item)))
+
+    def is_redacted(self) -> bool:
+        """Return whether an argument with this name and value would be redacted, so that nothing can match."""
+        return not self.values or redact_secrets({self.name: self.values[-1]}) != {self.name: self.values[-1]}
 
     def accepts(self, value: Any) -> bool:
         """Return whether an argument or header has this filter's value."""

@@ -21,7 +21,7 @@ from django.utils.translation import gettext, gettext_noop
 from django.views.decorators.debug import sensitive_variables
 
 from ..compat import InvalidTask
-from ..constants import MAX_ACTOR, PARENT_JOB_HEADER, EventKind
+from ..constants import EXTERNAL_ID_HEADER, MAX_ACTOR, PARENT_JOB_HEADER, EventKind
 from ..db.routing import iter_queue_databases, use_database
 from ..exceptions import InvalidPayload
 from ..models import Event, Job, Prerequisite
@@ -43,7 +43,8 @@ from .base import JobReference, get_job_id_and_database
 
 # A form with a larger payload could exceed the default DATA_UPLOAD_MAX_MEMORY_SIZE.
 MAX_EDITABLE_PAYLOAD_CHARS = 100_000
-SCHEDULE_HEADERS = ("schedule", "scheduled_for", "manual_run")
+# These headers identify the original job or its schedule.
+UNCOPIED_HEADERS = (EXTERNAL_ID_HEADER, "schedule", "scheduled_for", "manual_run")
 
 
 class CannotEnqueue(ValueError):
@@ -161,7 +162,8 @@ def can_enqueue_task(path: str, /) -> bool:
         path: The task's dotted path, or one of its aliases.
 
     Returns:
-        False if the task is unknown, has sensitive arguments, belongs to an integration or has no workers.
+        False if the task is unknown, has sensitive arguments, belongs to an integration, has no workers, or is
+        periodic and takes a context.
     """
     return get_enqueue_refusal(path) is None
 
@@ -182,6 +184,10 @@ def get_enqueue_refusal(path: str) -> CannotEnqueue | None:
     elif task.sensitive_arguments:
         template = gettext_noop(
             "%(task)s has sensitive arguments, so it cannot be enqueued or edited here. Enqueue it from your code."
+        )
+    elif task.takes_context and task.schedule:
+        template = gettext_noop(
+            "%(task)s is periodic, and its context would have no scheduled time. Run its schedule now instead."
         )
     else:
         return None
@@ -319,7 +325,7 @@ def load_job_to_rerun(job: JobReference, *, using: str | None = None) -> Origina
             )
         )
     args, kwargs = get_payload_arguments(payload)
-    headers = {name: value for name, value in headers.items() if name not in SCHEDULE_HEADERS}
+    headers = {name: value for name, value in headers.items() if name not in UNCOPIED_HEADERS}
     overrides = decode_option_overrides(payload, WORKER_OVERRIDES)
     try:
         if _has_typed_values(args, kwargs):  # The types could not be matched to a signature that has changed.
@@ -354,7 +360,7 @@ def _parse_editable_payload(text: str) -> Any:
             gettext_noop("The job's arguments are too large to edit here, or are malformed.")
         ) from None
     payload = json.loads(text)
-    if payload.get("sensitive"):
+    if "sensitive" in payload:  # The list is empty for a failure callback, which can read the failed job.
         raise CannotEnqueue(
             gettext_noop("The job has sensitive arguments, so it cannot be enqueued or edited here.")
         )

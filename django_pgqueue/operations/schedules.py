@@ -19,7 +19,7 @@ from django.db.models import Q
 from django.utils.timezone import get_default_timezone
 
 from ..compat import Task, TaskResult
-from ..conf import are_schedules_enabled, get_settings_module_name
+from ..conf import are_schedules_enabled, get_health_thresholds, get_settings_module_name
 from ..constants import MAX_ACTOR, EventKind
 from ..db.errors import first_line_of_error
 from ..db.routing import get_queue_database, use_database
@@ -35,7 +35,6 @@ from ..models.schedule_run import RUN_DURATION
 from ..policies.schedules import (
     EPOCH_MICROS,
     MICROSECOND,
-    MISSED_AFTER,
     REMEMBER_EARLIER_RUNS,
     build_schedule_request,
     record_runs,
@@ -109,7 +108,10 @@ class ScheduleStatus:
     @property
     def is_overdue(self) -> bool:
         """Whether the schedule missed its due time, which suggests that no worker can enqueue its job."""
-        return bool(self.occurrences) and self.at - self.occurrences[0] > MISSED_AFTER
+        return (
+            bool(self.occurrences)
+            and self.at - self.occurrences[0] > get_health_thresholds().schedule_overdue_after
+        )
 
 
 def format_time(moment: datetime, zone: tzinfo) -> str:
@@ -181,19 +183,19 @@ SCHEDULE_RUNS = f"""
     FROM django_pgqueue_schedulerun AS r LEFT JOIN LATERAL (
         SELECT j.state, {RUN_DURATION} AS duration FROM django_pgqueue_job AS j
         WHERE j.id = r.job_id AND r.result = '' OFFSET 0) AS j ON true
-    WHERE r.schedule_name = %(name)s ORDER BY r.id DESC
+    WHERE r.schedule_name = %(name)s ORDER BY r.scheduled_for DESC, r.id DESC
 """
 
 
 def schedule_runs(name: str, /, *, using: str | None = None) -> list[ScheduleRunStatus]:
-    """Return a schedule's last 30 runs and its last 10 skipped runs, even if their jobs have been pruned.
+    """Return a schedule's last 30 regular, 30 manual and 10 skipped runs, even if their jobs have been pruned.
 
     Args:
         name: The schedule name. An unknown schedule has no runs.
         using: The database alias. Defaults to the queue's database.
 
     Returns:
-        The runs, starting with the one that was enqueued or skipped last.
+        The runs, starting with the latest scheduled time.
     """
     rows = fetch_all(SCHEDULE_RUNS, {"name": name}, get_queue_database(using))
     return [

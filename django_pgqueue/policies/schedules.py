@@ -403,7 +403,8 @@ TRIM_RUNS = f"""
     DELETE FROM django_pgqueue_schedulerun WHERE id = ANY (ARRAY(
         SELECT id FROM django_pgqueue_schedulerun WHERE id = ANY (ARRAY(
             SELECT id FROM (
-                SELECT id, job_id, row_number() OVER (PARTITION BY schedule_name, job_id IS NULL ORDER BY id DESC)
+                SELECT id, job_id, row_number() OVER (
+                    PARTITION BY schedule_name, is_manual, job_id IS NULL ORDER BY id DESC)
                 FROM django_pgqueue_schedulerun WHERE schedule_name = ANY (%(names)s::text[])) AS numbered
             WHERE row_number > CASE WHEN job_id IS NULL THEN {MAX_SKIPPED_RUNS} ELSE {MAX_RUNS} END))
         FOR UPDATE SKIP LOCKED))

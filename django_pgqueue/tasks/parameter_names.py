@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import lru_cache
-from inspect import Parameter
+from inspect import Parameter, unwrap
 from typing import Any
 
 from ..compat import Task
+from ..redaction import is_secret
 from .arguments import check_arguments_match_signature, get_task_signature
 from .registry import find_task_or_none
 
@@ -43,6 +44,13 @@ def name_positional_arguments(
             *(item for item in sensitive if isinstance(item, str)),
         ]
     return named
+
+
+def has_secret_parameter(task: Task | None) -> bool:
+    """Return whether a parameter that can be passed by position has a name such as "password"."""
+    signature = task and get_task_signature(unwrap(task.func), task.takes_context)
+    parameters = signature.parameters.values() if signature else ()
+    return any(item.kind in _POSITIONAL and is_secret(item.name) for item in parameters)
 
 
 @lru_cache(maxsize=4096)

@@ -190,7 +190,7 @@ def test_retry_action_handles_thousands_of_jobs_selected_across_pages(
     assert Job.objects.get(pk=running.pk).state == "running"
 
 
-def test_select_all_is_refused_until_the_list_is_complete(
+def test_select_all_includes_the_jobs_that_a_long_list_leaves_out(
     superuser_client: Client,
     insert_jobs: Callable[..., None],
     run_action: RunAction,
@@ -199,13 +199,8 @@ def test_select_all_is_refused_until_the_list_is_complete(
     monkeypatch.setattr("django_pgqueue.admin.changelist.MAX_LISTED_ROWS", 70)
     insert_jobs(100)
     job = Job.objects.latest("pk")
-    (refusal,) = run_action(
-        superuser_client, "retry_jobs", job, across=True, query="?state=failed", post="yes"
-    )
-    assert "The list is incomplete" in refusal
-    assert Job.objects.filter(state="failed").count() == 100
     assert run_action(
-        superuser_client, "retry_jobs", job, across=True, query="?state=failed&q=shop", post="yes"
+        superuser_client, "retry_jobs", job, across=True, query="?state=failed", post="yes"
     ) == ["Retry: 100 jobs changed: ready."]
 
 

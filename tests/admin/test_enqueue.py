@@ -168,3 +168,13 @@ def test_form_works_in_german_and_without_time_zones(superuser_client: Client, s
     with translation.override("de"):
         assert "erneut eingegeben" in get_text(post(superuser_client, ENQUEUE, order_id=REDACTED))
         assert "Von Hand eingereiht" in get_text(post(superuser_client, ENQUEUE, order_id=1))
+
+
+def test_tasks_page_links_to_the_form_if_the_user_may_enqueue_the_task(
+    make_staff_client: Callable[..., Client],
+) -> None:
+    tasks = "/admin/django_pgqueue/taskstats/"
+    for url in (tasks, f"{tasks}task/?task={notify.module_path}"):
+        html = make_staff_client("view_job", "enqueue_job").get(url).content.decode()
+        assert ENQUEUE in html and f"enqueue/?task={unlock.module_path}" not in html
+        assert "enqueue/" not in make_staff_client("view_job").get(url).content.decode()

@@ -85,7 +85,9 @@ def test_value_must_match_exactly(superuser_client: Client, make_job: MakeJob) -
     for text, places in expected.items():
         assert find_in_both(superuser_client, f"customer_id={text}") == [ids[i] for i in places], text
     assert find(superuser_client, "https://a/?b=") == [ids[16]]
-    assert find(superuser_client, "customer_id = 4") == [ids[1], ids[0]]
+    for term in ("customer_id = 4", "customer_id =4", "customer_id= 4"):
+        assert find_in_both(superuser_client, term) == [ids[1], ids[0]], term
+    assert find(superuser_client, "customer_id=4, export") == [ids[1], ids[0]]
 
 
 def test_filter_matches_only_an_argument_or_header_of_that_name(
@@ -128,10 +130,20 @@ def test_no_filter_matches_a_redacted_value(superuser_client: Client, make_job: 
     make_job(payload={**payload("hunter2", body="hunter2"), "sensitive": [0, "body"]})
     for secret in ("hunter2", REDACTED):
         guess = url.replace("hunter2", secret)
-        for term in (*(f"{name}={secret}" for name in ("password", "token", "body")), f"user={guess}"):
-            assert find_in_both(superuser_client, term) == []
-            assert "left out" not in get_page_text(superuser_client.get(JOBS, {"q": term}))
-        assert find_in_both(superuser_client, f"external_id={guess}") == []
+        for term in (
+            *(f"{name}={secret}" for name in ("password", "token", "body")),
+            f"user={guess}",
+            f"external_id={guess}",
+        ):
+            assert find(superuser_client, term) == []
+            text = get_page_text(superuser_client.get(JOBS, {"q": term}))
+            assert "left out" not in text
+            if term == "body=hunter2":  # Only the job says that this argument is sensitive.
+                assert find_in_both(superuser_client, term) == []
+                continue
+            assert "Redacted values cannot be searched" in text
+            with pytest.raises(CommandError, match="its value is redacted"):
+                run_command("delete", "--where", term)
         assert find(superuser_client, secret) == find(superuser_client, guess) == []
     with pytest.raises(CommandError, match="No job"):
         run_command("explain", url)
@@ -216,8 +228,8 @@ def test_failure_group_confirmation_says_if_it_covers_part_of_the_period(
         ("?q=customer_id=4", (job_list, "MAX_SEARCH_MATCHES", 2)),
         ("?q=evt-1", (job_list, "MAX_SEARCH_MATCHES", 2)),
         ("?q=customer_id=4&before=999999999", None),
-        ("?queue=default", (changelist, "MAX_SCANNED_ROWS", 2)),
-        ("?state=ready&task=shop.tasks.send_receipt", (changelist, "MAX_LISTED_ROWS", 2)),
+        ("?queue=default", (JobAdmin, "search_time_limit", timedelta(0))),
+        ("?state=ready&task=shop.tasks.send_receipt", (job_list, "MAX_SEARCH_MATCHES", 2)),
     ],
 )
 def test_select_all_is_refused_if_the_list_is_incomplete(
@@ -225,6 +237,8 @@ def test_select_all_is_refused_if_the_list_is_incomplete(
 ) -> None:
     for _ in range(5):
         make_job(payload=payload(customer_id=4), headers={"external_id": "evt-1"})
+    monkeypatch.setattr(changelist, "MAX_SCANNED_ROWS", 2)
+    monkeypatch.setattr(changelist, "MAX_LISTED_ROWS", 2)
     if limit:
         monkeypatch.setattr(*limit)
     for action in ("cancel_jobs", "delete_selected"):
@@ -233,6 +247,44 @@ def test_select_all_is_refused_if_the_list_is_incomplete(
                 select_all(superuser_client, query, action, **data)
             )
     assert Job.objects.filter(state="ready").count() == 5
+
+
+@pytest.mark.parametrize("query", ["?queue=default", "?state=blocked&limit_key=flood"])
+def test_select_all_finds_the_matching_jobs_beyond_the_rows_that_a_list_reads(
+    superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, query: str
+) -> None:
+    flood = [make_job("blocked", limit_key="flood", finished_at=None).pk for _ in range(5)]
+    make_job("blocked", limit_key="other", queue="other", finished_at=None)
+    monkeypatch.setattr(changelist, "MAX_SCANNED_ROWS", 2)
+    monkeypatch.setattr(changelist, "MAX_LISTED_ROWS", 2)
+    superuser_client.post(JOBS + query, get_form_data(select_all(superuser_client, query)))
+    assert sorted(Job.objects.filter(state="cancelled").values_list("pk", flat=True)) == flood
+
+
+@pytest.mark.parametrize("action", ACTIONS)
+def test_confirmation_of_ticked_rows_says_that_the_search_is_incomplete(
+    superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, action: str
+) -> None:
+    ids: Any = [make_job(payload=payload(customer_id=4)).pk for _ in range(3)]
+    monkeypatch.setattr(JobAdmin, "search_time_limit", timedelta(0))
+    page = select_all(
+        superuser_client, "?q=customer_id=4", action, select_across="0", _selected_action=ids[1:]
+    )
+    assert "Sample jobs" in get_page_text(page) and "The search is incomplete" in get_page_text(page)
+
+
+def test_positional_secret_stays_hidden_after_the_signature_has_changed(
+    superuser_client: Client, make_job: MakeJob, settings: Any
+) -> None:
+    backend = settings.TASKS["default"]
+    settings.TASKS = {"default": {**backend, "OPTIONS": {**backend["OPTIONS"], "TASK_MODULES": [__name__]}}}
+    job = make_job(task=login.module_path, payload=payload("ada", "hunter2", removed=1))
+    texts = [
+        superuser_client.get(JOBS + page).content.decode()
+        for page in ("", f"{job.pk}/change/", f"{job.pk}/rerun/")
+    ]
+    assert all(REDACTED in text and "hunter2" not in text for text in texts)
+    assert find(superuser_client, "hunter2") == []
 
 
 def test_every_view_that_changes_a_job_requires_permission_to_view_jobs(

@@ -343,6 +343,10 @@ def test_job_ids_and_claim_counters_are_64_bits_wide() -> None:
         ("django_pgqueue_worker", "pid"),
         ("django_pgqueue_worker", "concurrency"),
         ("django_pgqueue_worker", "running"),
+        ("django_pgqueue_worker", "prefetched"),
+        ("django_pgqueue_worker", "memory_mb"),
+        ("django_pgqueue_worker", "child_memory_mb"),
+        ("django_pgqueue_worker", "max_memory_mb"),
     }
 
 

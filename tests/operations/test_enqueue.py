@@ -18,7 +18,7 @@ from django.db import DatabaseError
 from django.db.models import QuerySet
 from django.utils.functional import SimpleLazyObject
 
-from django_pgqueue import Middleware, chain, task
+from django_pgqueue import Cron, Middleware, chain, task
 from django_pgqueue.models import Event, Job
 from django_pgqueue.operations import can_enqueue_task, enqueue_task
 from django_pgqueue.serialization import TYPE_TAG
@@ -285,3 +285,27 @@ def test_command_rejects_invalid_arguments(options: list[str], message: str, set
         run_command(echo.module_path, *options)
     assert caught.value.returncode == 2
     assert not Job.objects.exists()
+
+
+def test_failure_callback_of_a_sensitive_task_cannot_run_again() -> None:
+    job = Job.objects.create(task=report.module_path, payload={"args": ["1"], "kwargs": {}, "sensitive": []})
+    with pytest.raises(ValueError, match="sensitive arguments"):
+        enqueue_task(report.module_path, ["1"], rerun_of=job.pk)
+
+
+def test_rerun_does_not_take_the_external_id() -> None:
+    original = echo.using(headers={"external_id": "evt-1"}).enqueue()
+    job_id = enqueue_task(echo.module_path, rerun_of=original.id).job_id
+    assert Job.objects.get(pk=job_id).headers == {"parent_job": int(original.id)}
+
+
+def test_periodic_task_that_takes_a_context_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("django_pgqueue.tasks.schedules._DECLARED", {})
+
+    def echo(context: Any) -> None: ...
+
+    echo.__qualname__ = "echo"
+    periodic = task(takes_context=True, schedule=Cron("0 3 * * *"))(echo)
+    monkeypatch.setattr(sys.modules[__name__], "echo", periodic)
+    with pytest.raises(ValueError, match="Run its schedule now instead"):
+        enqueue_task(periodic.module_path)

@@ -137,7 +137,7 @@ def test_manual_run_receives_current_or_chosen_time_in_utc(settings: Any, use_tz
     assert current.endswith("+00:00") and before <= datetime.fromisoformat(current) <= now()
     assert chosen == [MARCH.isoformat()] * 2
     runs = operations.schedule_runs("s")
-    assert [run.scheduled_for.isoformat() for run in runs] == [*chosen, current]
+    assert [run.scheduled_for.isoformat() for run in runs] == [current, *chosen]
     assert all(run.is_manual for run in runs)
 
 
@@ -165,7 +165,7 @@ def test_only_an_occurrence_replaces_a_waiting_job() -> None:
     headers = Job.objects.get().headers
     assert operations.run_schedule("s", scheduled_for=MARCH).existing
     assert Job.objects.get().headers == headers
-    assert [result for result, _ in get_results()] == ["skipped", "ready", "skipped"]
+    assert [result for result, _ in get_results()] == ["ready", "skipped", "skipped"]
 
 
 def test_command_backfills_and_lists_runs() -> None:
@@ -197,3 +197,11 @@ def test_schedule_list_fits_100_columns() -> None:
     output = run_command("schedules", "list")
     assert max(map(len, output.splitlines())) <= 100
     assert output.count("reason") == 30
+
+
+def test_backfills_do_not_displace_regular_runs() -> None:
+    create_schedule()
+    make_due()
+    for day in range(MAX_RUNS + 1):
+        operations.run_schedule("s", scheduled_for=MARCH - timedelta(days=3650 + day))
+    assert [run.is_manual for run in operations.schedule_runs("s")] == [False] + [True] * MAX_RUNS

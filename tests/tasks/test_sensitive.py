@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from functools import wraps
 from typing import Any
 
@@ -117,4 +117,5 @@ def test_schedule_and_its_jobs_record_the_sensitive_arguments() -> None:
     (every,) = normalize_schedules(Every(timedelta(hours=1), kwargs={"vault": "a", "phrase": "hunter2"}))
     schedule = Schedule(name="open", **_build_schedule_declaration(unlock, every).field_values)
     assert schedule.arguments["sensitive"] == ["phrase"]
-    assert json.loads(build_schedule_request(schedule, unlock, None).payload)["sensitive"] == ["phrase"]
+    request = build_schedule_request(schedule, unlock, datetime.now(UTC))
+    assert json.loads(request.payload)["sensitive"] == ["phrase"]

@@ -178,8 +178,8 @@ def test_periodic_tasks_page_examples_work(open_page, order) -> None:
         assert list(tasks) == ["shop.tasks.clear_sessions", *["shop.tasks.count_daily_orders"] * 2]
         assert get_outcomes() == ["done"] * 3
         runs = operations.schedule_runs("shop.tasks.count_daily_orders")
-        assert runs[0].scheduled_for == datetime(2026, 3, 1, tzinfo=UTC)
-        assert [Job.objects.get(pk=run.job_id).result for run in runs] == [0, 1]
+        assert runs[-1].scheduled_for == datetime(2026, 3, 1, tzinfo=UTC)
+        assert [Job.objects.get(pk=run.job_id).result for run in runs] == [1, 0]
         Job.objects.all().delete()
 
         operations.sync_schedules()
