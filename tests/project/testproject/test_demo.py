@@ -232,6 +232,13 @@ def test_unrelated_user_named_demo_is_unchanged(django_user_model):
     assert django_user_model.objects.values_list("password", "is_superuser").get() == (user.password, False)
 
 
+def get_slowdown_of_resize_image(manage: Callable[..., subprocess.Popen]) -> float:
+    """Return the highest factor in that task's row of `pgqueue tasks`."""
+    output = wait_for_exit(manage("pgqueue", "tasks"))[1]
+    row = next(line for line in output.splitlines() if "resize_image" in line)
+    return max(map(float, re.findall(r"([\d.]+)x", row)), default=0)
+
+
 @pytest.mark.nightly
 def test_demo_server_runs_until_interrupted(scratch, manage):
     with socket.create_server(("127.0.0.1", 0)) as unused:
@@ -252,6 +259,11 @@ def test_demo_server_runs_until_interrupted(scratch, manage):
             ),
             "the workload has jobs in several states",
             within=timedelta(seconds=TIMEOUT_SECONDS),
+        )
+        until(
+            lambda: get_slowdown_of_resize_image(manage) > 15,
+            "a task is slower",
+            within=timedelta(seconds=60),
         )
         process.send_signal(signal.SIGINT)
         assert wait_for_exit(process) == (0, "")
