@@ -32,7 +32,7 @@ CONFIRM_LABEL = gettext_lazy("Yes, I’m sure")
 # The hidden field that holds the delta-encoded IDs and the generations of the jobs being confirmed. It uses
 # signing.dumps() for its compression, which keeps the value short for thousands of jobs.
 CONFIRMED_JOBS_FIELD = "confirmed_jobs"
-MAX_COUNTED_TASKS = 10
+MAX_COUNT_ROWS = 10
 MAX_SAMPLE_JOBS = 5
 MAX_SAMPLE_CHARS = 200
 
@@ -174,12 +174,15 @@ def render_confirmation_page(
     summary: dict[str, Any] = {}
     if include_generations:
         jobs = Job.objects.using(get_queue_database()).filter(pk__in=ids)
-        rows = list(jobs.values_list("pk", "generation", "task"))
-        generations = get_confirmed_job_generations(request) or {pk: number for pk, number, _task in rows}
+        rows = list(jobs.values_list("pk", "generation", "task", "limit_key", named=True))
+        generations = get_confirmed_job_generations(request) or {row.pk: row.generation for row in rows}
         hidden[CONFIRMED_JOBS_FIELD] = _encode_job_generations(generations)
         summary = {
             "filters": filters,
-            "task_counts": _format_task_counts(Counter(task for _pk, _number, task in rows)),
+            "task_counts": _format_counts(Counter(row.task for row in rows), _("Other tasks")),
+            "limit_counts": _format_counts(
+                Counter(row.limit_key for row in rows if row.limit_key), _("Other limits")
+            ),
             "sample_jobs": _fetch_sample_jobs(model_admin.admin_site, request, sorted(ids)),
         }
     context = {
@@ -202,11 +205,11 @@ def render_confirmation_page(
     return TemplateResponse(request, "admin/django_pgqueue/action_confirmation.html", context)
 
 
-def _format_task_counts(counts: Counter[str]) -> list[tuple[str, str]]:
-    rows = counts.most_common(MAX_COUNTED_TASKS)
-    if rest := counts.total() - sum(count for _task, count in rows):
-        rows.append((_("Other tasks"), rest))
-    return [(task, format_number(count)) for task, count in rows]
+def _format_counts(counts: Counter[str], rest_label: str) -> list[tuple[str, str]]:
+    rows = counts.most_common(MAX_COUNT_ROWS)
+    if rest := counts.total() - sum(count for _name, count in rows):
+        rows.append((rest_label, rest))
+    return [(name, format_number(count)) for name, count in rows]
 
 
 def _fetch_sample_jobs(site: Any, request: HttpRequest, ids: Sequence[int]) -> list[dict[str, Any]]:

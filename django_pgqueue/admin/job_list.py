@@ -74,6 +74,8 @@ class JobChangeList(BoundedChangeList):
     exact_match_ids: tuple[int, ...] = ()
     # The query for the list of failed jobs, if the table is too large to scan completely.
     failed_job_ids: QuerySet[Any, Any] | None = None
+    # The number of jobs that "Select all" has found beyond the list.
+    unlisted_count = 0
 
     def limit_scanned_rows(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Search the filtered jobs until the time limit or, without a search term, limit the rows to read.
@@ -144,6 +146,7 @@ class JobChangeList(BoundedChangeList):
         """Prepare for "Select all" by adding the jobs that match the filters but that a list does not reach."""
         if self.search_result is None and (self.is_truncated or self.scanned_row_count):
             self.search_result = self._run_search(request, ChangeList.get_queryset(self, request), "")
+            self.unlisted_count = len({*self.search_result.job_ids} - {*self.paginator.object_list})
             self.paginator = Paginator(self.search_result.job_ids, self.list_per_page)
             self.is_truncated = self.paginator.count > MAX_SEARCH_MATCHES
 
@@ -187,10 +190,10 @@ class JobChangeList(BoundedChangeList):
             return ""
         tasks = [task for task, _count in unnamed.most_common(MAX_NAMED_TASKS)]
         return ngettext(
-            "%(count)s job is left out, although one of its positional arguments has this value. This process"
-            " cannot import the task or find the argument's name in its signature: %(tasks)s.",
-            "%(count)s jobs are left out, although one of their positional arguments has this value. This process"
-            " cannot import the task or find the argument's name in its signature: %(tasks)s.",
+            "%(count)s job is left out, although one of its positional arguments may have this value. This"
+            " process cannot import the task or find the argument's name in its signature: %(tasks)s.",
+            "%(count)s jobs are left out, although one of their positional arguments may have this value. This"
+            " process cannot import the task or find the argument's name in its signature: %(tasks)s.",
             unnamed.total(),
         ) % {
             "count": format_number(unnamed.total()),
@@ -206,7 +209,8 @@ class JobChangeList(BoundedChangeList):
 
     def get_select_all_refusal(self, request: HttpRequest) -> str:
         """Return why "Select all" would miss matching jobs and what to do instead, or "" if it would miss none."""
-        if BEFORE_PARAM in request.GET:
+        before_id = parse_row_id(request.GET.get(BEFORE_PARAM, "").strip())
+        if before_id is not None and self.root_queryset.filter(pk__gte=before_id).exists():
             return _("This list leaves out the newer jobs. Start again from the newest jobs.")
         if self.search_result is not None and self.is_truncated:
             return _(
@@ -215,8 +219,17 @@ class JobChangeList(BoundedChangeList):
         return self.truncation_notice if self.has_search_timed_out() else ""
 
     def get_selection_warnings(self) -> list[str]:
-        """Return the reasons why other jobs than the selected ones may match the search. Some may be empty."""
-        return [self.truncation_notice if self.has_search_timed_out() else "", self.unnamed_arguments_notice]
+        """Return the ways in which the selected jobs may differ from what the user expects. Some may be empty."""
+        unlisted = ngettext(
+            "%(count)s of these jobs was not in the list, which showed only some of the matches.",
+            "%(count)s of these jobs were not in the list, which showed only some of the matches.",
+            self.unlisted_count,
+        )
+        return [
+            unlisted % {"count": format_number(self.unlisted_count)} if self.unlisted_count else "",
+            self.truncation_notice if self.has_search_timed_out() else "",
+            self.unnamed_arguments_notice,
+        ]
 
     def describe_filters(self) -> list[str]:
         """Return one line for each condition that the listed jobs meet."""

@@ -251,6 +251,8 @@ class JobAdmin(ReadOnlyAdmin):
                 )
                 self.message_user(request, text % {"reason": reason}, messages.ERROR)
                 return None
+            if changelist.unlisted_count:  # For a project's own actions.
+                queryset = self.get_queryset(request).filter(pk__in=changelist.paginator.object_list)
         return super().response_action(request, queryset, *args, **kwargs)
 
     def render_change_form(self, request: HttpRequest, context: Any, *args: Any, **kwargs: Any) -> Any:

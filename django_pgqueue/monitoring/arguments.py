@@ -22,7 +22,7 @@ from ..models import Job
 from ..models.payloads import HideSensitiveArguments, build_payload_text_expression
 from ..redaction import REDACTED, hide_sensitive_arguments, redact_nested_calls, redact_secrets
 from ..serialization import parse_json_for_display
-from ..tasks.parameter_names import has_secret_parameter, name_positional_arguments
+from ..tasks.parameter_names import get_parameters, has_secret_parameter, name_positional_arguments
 from ..tasks.registry import find_task_or_none
 
 BATCH_SIZE = 2_000
@@ -52,6 +52,10 @@ class JobValueReader:
         if '"sensitive"' in text:
             value = hide_sensitive_arguments(value)
         return value if task is None else self._name_arguments(task, value)
+
+    def has_parameter(self, task: str, name: str) -> bool:
+        """Return whether this process knows the task, and the task has a parameter with this name."""
+        return name in get_parameters(self._find_task(task))
 
     def _name_arguments(self, task: str, payload: Any) -> Any:
         callback = payload.get("on_failure") if isinstance(payload, dict) else None
@@ -146,7 +150,7 @@ class NameValueMatcher:
 
     Attributes:
         unnamed: The number of jobs, by task, that did not match but might have, because a positional argument
-            whose name is unknown has the value.
+            whose name is unknown has the value or is hidden.
     """
 
     def __init__(self, filters: Sequence[NameValueFilter], reader: JobValueReader) -> None:
@@ -169,7 +173,10 @@ class NameValueMatcher:
             for item in self._filters:
                 if any(item.name in named and item.accepts(named[item.name]) for named in (kwargs, headers)):
                     continue
-                if item.name in kwargs or not (isinstance(args, list) and any(map(item.accepts, args))):
+                if item.name in kwargs or not isinstance(args, list):
+                    return False
+                is_hidden = REDACTED in args and self._reader.has_parameter(job.task, item.name)
+                if not (is_hidden or any(map(item.accepts, args))):
                     return False
                 is_match = False
         if not is_match:

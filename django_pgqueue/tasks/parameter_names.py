@@ -6,7 +6,7 @@ were inserted with SQL are covered too.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import lru_cache
 from inspect import Parameter, unwrap
 from typing import Any
@@ -47,10 +47,16 @@ def name_positional_arguments(
 
 
 def has_secret_parameter(task: Task | None) -> bool:
-    """Return whether a parameter that can be passed by position has a name such as "password"."""
+    """Return whether an unnamed positional argument may have been meant for a parameter such as `password`."""
+    parameters = get_parameters(task).values()
+    has_varargs = any(item.kind == Parameter.VAR_POSITIONAL for item in parameters)
+    return any(is_secret(item.name) and (item.kind in _POSITIONAL or not has_varargs) for item in parameters)
+
+
+def get_parameters(task: Task | None) -> Mapping[str, Parameter]:
+    """Return the parameters of a task's undecorated function by name, without the context."""
     signature = task and get_task_signature(unwrap(task.func), task.takes_context)
-    parameters = signature.parameters.values() if signature else ()
-    return any(item.kind in _POSITIONAL and is_secret(item.name) for item in parameters)
+    return signature.parameters if signature else {}
 
 
 @lru_cache(maxsize=4096)

@@ -38,6 +38,10 @@ def export(customer_id: Any, note: str = "") -> None: ...
 def login(user: str, password: str) -> None: ...
 
 
+@task
+def login_by_keyword(user: str, *, password: str) -> None: ...
+
+
 def run_command(*args: str) -> tuple[str, str]:
     out, err = StringIO(), StringIO()
     call_command("pgqueue", "jobs", *args, stdout=out, stderr=err)
@@ -227,7 +231,7 @@ def test_failure_group_confirmation_says_if_it_covers_part_of_the_period(
         ("?q=customer_id=4", (JobAdmin, "search_time_limit", timedelta(0))),
         ("?q=customer_id=4", (job_list, "MAX_SEARCH_MATCHES", 2)),
         ("?q=evt-1", (job_list, "MAX_SEARCH_MATCHES", 2)),
-        ("?q=customer_id=4&before=999999999", None),
+        ("?q=customer_id=4&before={newest}", None),
         ("?queue=default", (JobAdmin, "search_time_limit", timedelta(0))),
         ("?state=ready&task=shop.tasks.send_receipt", (job_list, "MAX_SEARCH_MATCHES", 2)),
     ],
@@ -235,8 +239,8 @@ def test_failure_group_confirmation_says_if_it_covers_part_of_the_period(
 def test_select_all_is_refused_if_the_list_is_incomplete(
     superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, query: str, limit: Any
 ) -> None:
-    for _ in range(5):
-        make_job(payload=payload(customer_id=4), headers={"external_id": "evt-1"})
+    jobs = [make_job(payload=payload(customer_id=4), headers={"external_id": "evt-1"}) for _ in range(5)]
+    query = query.format(newest=jobs[-1].pk)
     monkeypatch.setattr(changelist, "MAX_SCANNED_ROWS", 2)
     monkeypatch.setattr(changelist, "MAX_LISTED_ROWS", 2)
     if limit:
@@ -249,7 +253,9 @@ def test_select_all_is_refused_if_the_list_is_incomplete(
     assert Job.objects.filter(state="ready").count() == 5
 
 
-@pytest.mark.parametrize("query", ["?queue=default", "?state=blocked&limit_key=flood"])
+@pytest.mark.parametrize(
+    "query", ["?queue=default", "?state=blocked&limit_key=flood", "?queue=default&before=999999999"]
+)
 def test_select_all_finds_the_matching_jobs_beyond_the_rows_that_a_list_reads(
     superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, query: str
 ) -> None:
@@ -273,18 +279,41 @@ def test_confirmation_of_ticked_rows_says_that_the_search_is_incomplete(
     assert "Sample jobs" in get_page_text(page) and "The search is incomplete" in get_page_text(page)
 
 
+def test_confirmation_and_custom_actions_include_the_jobs_that_the_list_did_not_show(
+    superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for key in ("flood", "flood", "flood", "other"):
+        make_job("blocked", limit_key=key, finished_at=None)
+    monkeypatch.setattr(changelist, "MAX_LISTED_ROWS", 2)
+    text = get_page_text(select_all(superuser_client, "?state=blocked"))
+    assert (
+        "2 of these jobs were not in the list" in text and "Jobs by limit Limit Jobs flood 3 other 1" in text
+    )
+    counts = []
+
+    def count(model_admin: Any, request: Any, queryset: Any) -> None:
+        counts.append(queryset.count())
+
+    monkeypatch.setattr(JobAdmin, "actions", [count])
+    select_all(superuser_client, "?state=blocked", "count")
+    assert counts == [4]
+
+
+@pytest.mark.parametrize("path", [login.module_path, login_by_keyword.module_path])
 def test_positional_secret_stays_hidden_after_the_signature_has_changed(
-    superuser_client: Client, make_job: MakeJob, settings: Any
+    superuser_client: Client, make_job: MakeJob, settings: Any, path: str
 ) -> None:
     backend = settings.TASKS["default"]
     settings.TASKS = {"default": {**backend, "OPTIONS": {**backend["OPTIONS"], "TASK_MODULES": [__name__]}}}
-    job = make_job(task=login.module_path, payload=payload("ada", "hunter2", removed=1))
+    job = make_job(task=path, payload=payload("ada", "hunter2", removed=1))
     texts = [
         superuser_client.get(JOBS + page).content.decode()
         for page in ("", f"{job.pk}/change/", f"{job.pk}/rerun/")
     ]
     assert all(REDACTED in text and "hunter2" not in text for text in texts)
     assert find(superuser_client, "hunter2") == []
+    for guess in ("ada", "hunter2", "wrong"):
+        assert "1 job is left out" in get_page_text(superuser_client.get(JOBS, {"q": f"user={guess}"}))
 
 
 def test_every_view_that_changes_a_job_requires_permission_to_view_jobs(

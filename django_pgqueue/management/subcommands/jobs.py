@@ -207,8 +207,8 @@ class Command(BasePgQueueCommand):
         )
         for task, count in unnamed.most_common():
             warning = (
-                f"Left out {format_count(count, 'job')} of {escape_unprintable(task)} with this value in a"
-                " positional argument. This process cannot import the task or find the argument's name in its"
+                f"Left out {format_count(count, 'job')} of {escape_unprintable(task)} that may have this value"
+                " in a positional argument. This process cannot import the task or find the argument's name in its"
                 " signature."
             )
             self.stderr.write("\n".join(wrap_text(warning, MAX_TABLE_WIDTH)))
