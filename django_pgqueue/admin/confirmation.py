@@ -174,7 +174,7 @@ def render_confirmation_page(
     summary: dict[str, Any] = {}
     if include_generations:
         jobs = Job.objects.using(get_queue_database()).filter(pk__in=ids)
-        rows = list(jobs.values_list("pk", "generation", "task", "limit_key", named=True))
+        rows: list[Any] = list(jobs.values_list("pk", "generation", "task", "limit_key", named=True))
         generations = get_confirmed_job_generations(request) or {row.pk: row.generation for row in rows}
         hidden[CONFIRMED_JOBS_FIELD] = _encode_job_generations(generations)
         summary = {
