@@ -44,7 +44,7 @@ def format_percentage(fraction: float) -> str:
 def format_factor(factor: float) -> str:
     """Format a ratio, such as "30x", "1.2x" or "0.03x"."""
     digits = None if factor >= 10 else 1 if factor >= 0.1 else 2
-    return f"{number_format(round(factor, digits), use_l10n=True)}x"
+    return _("%(factor)sx") % {"factor": number_format(round(factor, digits), use_l10n=True)}
 
 
 def clamp_datetime_for_display(moment: datetime) -> datetime:

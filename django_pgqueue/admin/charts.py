@@ -178,7 +178,7 @@ def build_task_charts(
         for index, point in points.items()
         if (p95 := point.p95) is not None and (p50 := point.p50) is not None
     }
-    series = [ChartSeries(name="p95", label="p95"), ChartSeries(name="p50", label="p50")]
+    series = [ChartSeries(name="p95", label=_("p95")), ChartSeries(name="p50", label=_("p50"))]
     durations = _build_duration_chart(
         series, values, axis, name="duration", title=_("Duration"), unit=_("of one attempt")
     )
