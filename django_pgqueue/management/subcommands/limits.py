@@ -33,7 +33,7 @@ from ..base import (
 from ..filters import parse_duration
 
 DEFAULT_LIST_LIMIT = 50
-# The number of keys that are compared with a key that may be mistyped.
+# The number of limit keys to search for a "Did you mean" suggestion.
 MAX_COMPARED_KEYS = 1_000
 
 
