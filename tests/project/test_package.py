@@ -157,6 +157,9 @@ def test_wheel_contains_exactly_the_package(dist_dir: Path) -> None:
     assert here <= names
     assert "License-Expression: MIT" in text
     assert "Requires-Python: >=3.11" in text
+    requirements = set(text.splitlines())
+    assert {"Requires-Dist: django>=5.2", "Requires-Dist: psycopg<4,>=3.2"} <= requirements
+    assert "Requires-Dist: psycopg[binary]; extra == 'binary'" in requirements
     assert "Requires-Dist: django-tasks" in text and "python_version < '3.12'" in text
 
 
