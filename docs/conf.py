@@ -1,17 +1,19 @@
 """Sphinx configuration. Build the site with `sphinx-build -W docs build/docs`."""
 
-import os
-import sys
+import re
 from pathlib import Path
 
-ROOT = Path(__file__).parent.parent
-sys.path.insert(0, str(ROOT))
-os.environ["DJANGO_SETTINGS_MODULE"] = "testproject.settings"
+import django
+from django.conf import settings
+from sphinx.domains.python import PyClasslike, PyFunction, PyMethod
 
-import django  # noqa: E402
+import django_pgqueue
 
-import django_pgqueue  # noqa: E402
-
+# Autodoc imports the models, but needs no database. Read the Docs installs only the `docs` extra.
+settings.configure(
+    INSTALLED_APPS=["django_pgqueue"],
+    TASKS={"default": {"BACKEND": "django_pgqueue.backend.PgQueueBackend"}},
+)
 django.setup()
 
 project = "django_pgqueue"
@@ -38,4 +40,22 @@ napoleon_use_ivar = True  # Avoids duplicate entries for attributes that autodoc
 html_theme = "furo"
 html_title = f"django_pgqueue {release}"
 html_show_sourcelink = False
-html_search_scorer = str(ROOT / "docs/search_scorer.js")
+html_search_scorer = str(Path(__file__).with_name("search_scorer.js"))
+
+
+class ValidSignatures:
+    """Rewrite autodoc's signatures as valid Python. Sphinx garbles a signature that it cannot parse."""
+
+    def get_signatures(self):
+        signatures = []
+        for signature in super().get_signatures():
+            signature = re.sub(r"= <[^>]*>", "= ...", signature)  # Defaults such as a dataclass's <factory>
+            signature = re.sub(r"\*(args|kwargs): (~?typing\.)?~P\b", r"*\1: P.\1", signature)
+            signatures.append(re.sub(r"~P\b", "P", signature))
+        return signatures
+
+
+def setup(app):
+    for name, directive in (("class", PyClasslike), ("function", PyFunction), ("method", PyMethod)):
+        subclass = type(directive.__name__, (ValidSignatures, directive), {})
+        app.add_directive_to_domain("py", name, subclass, override=True)

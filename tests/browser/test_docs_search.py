@@ -26,6 +26,12 @@ EXPECTED_PAGES = {
     "dead letter": "topics/retries.html",
     "debounce": "topics/unique-jobs.html",
     "workflow": "topics/workflows.html",
+    "rate limit": "topics/limits.html",
+    "rate limiting": "topics/limits.html",
+    "concurrency limit": "topics/limits.html",
+    "unique job": "topics/unique-jobs.html",
+    "periodic task": "topics/periodic-tasks.html",
+    "Sentry": "howto/monitoring.html",
 }
 
 

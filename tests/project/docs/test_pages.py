@@ -33,8 +33,13 @@ def package_source() -> str:
 
 
 @pytest.mark.slow
-def test_site_builds_without_warnings(tmp_path: Path) -> None:
+def test_site_builds_without_warnings_or_garbled_signatures(tmp_path: Path) -> None:
     build_site(tmp_path)
+    page = (tmp_path / "reference/api.html").read_text()
+    elements = re.findall(r'<dt class="sig sig-object py".*?</dt>', page, re.DOTALL)
+    signatures = [re.sub(r"<[^>]+>", "", element) for element in elements]
+    assert any("Cron(" in signature for signature in signatures)
+    assert [signature for signature in signatures if re.search(r"&lt;|~", signature)] == []
 
 
 @pytest.mark.slow
@@ -45,7 +50,7 @@ def test_generated_sections_are_current() -> None:
         assert path.read_text() == generator["render_page"](path), "Run python docs/generate.py."
 
 
-@pytest.mark.parametrize("name", [*PAGES, "CONTRIBUTING.md", "CHANGELOG.md"])
+@pytest.mark.parametrize("name", [*PAGES, "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md"])
 def test_linked_files_exist(name: str) -> None:
     path = ROOT / name
     for target in re.findall(r"\]\(([^)#:]+)[)#]", path.read_text()):
