@@ -4,20 +4,23 @@ Pytest collects this file only if it is named explicitly:
 
 `python -m pytest -n0 -m browser tests/browser/screenshots.py`
 
-The admin uses the system font. The committed images were taken with Roboto.
+Install the Roboto font first. It replaces the system font, so that the images look alike on every machine.
 """
 
 from __future__ import annotations
 
 import math
+import sys
 from datetime import datetime
 from io import BytesIO
 from pathlib import Path
 from random import Random
+from types import ModuleType
 
 import pytest
 from PIL import Image
 
+from django_pgqueue import task
 from django_pgqueue.admin.base import ReadOnlyAdmin
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Worker
 from django_pgqueue.monitoring.stats import Histogram
@@ -29,6 +32,18 @@ pytestmark = pytest.mark.browser
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
 COLOURS = 256  # A palette halves the size of the files.
 APP = "/admin/django_pgqueue/"
+
+
+def declare_sample_task(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make `shop.tasks.charge_card` a task of the project, so that its job's page offers to run it again."""
+
+    def charge_card(order: int, amount: str) -> None: ...
+
+    charge_card.__module__, charge_card.__qualname__ = "shop.tasks", "charge_card"
+    module = ModuleType("shop.tasks")
+    vars(module)["charge_card"] = task(charge_card)
+    monkeypatch.setitem(sys.modules, "shop.tasks", module)
+    monkeypatch.setattr("django_pgqueue.tasks.registry._is_project_module", lambda name: True)
 
 
 def resolve_outages(at: datetime) -> None:
@@ -81,6 +96,7 @@ def test_take_screenshots(
     sample_incident: Incident, checker: PageChecker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Take the screenshots in light mode with the navigation sidebar closed."""
+    declare_sample_task(monkeypatch)
     resolve_outages(sample_incident.at)
     simulate_hour_of_traffic(sample_incident.at)
     ran_twice = copy_varied_jobs_to_top_of_list(sample_incident)
@@ -93,5 +109,6 @@ def test_take_screenshots(
     ):
         checker.page.set_viewport_size({"width": 1280, "height": height})
         checker.open(address)
+        checker.page.evaluate("document.documentElement.style.setProperty('--font-family-primary', 'Roboto')")
         image = Image.open(BytesIO(checker.page.screenshot(animations="disabled")))
         image.convert("RGB").quantize(COLOURS).save(IMAGES / f"{name}.png", optimize=True)
