@@ -58,6 +58,7 @@ def assert_idempotent(
     *args: Any,
     observe: Callable[[], Any] | None = None,
     rows: bool = True,
+    outbox: bool = True,
     faults: Collection[str] = tuple(FAULTS),
     at: str = "",
     max_points: int | None = None,
@@ -66,14 +67,15 @@ def assert_idempotent(
     """Assert that a crash, a lost lease or a concurrent run does not change a task's side effects.
 
     The task first runs normally, then once for each fault at each selected write or commit. The database
-    changes of each run are undone.
+    changes and emails of each run are compared, and then undone.
 
     Args:
         task: The task to test.
         *args: The task's positional arguments.
         observe: A function that returns an additional effect to compare, such as the idempotency keys that
             an external service received.
-        rows: Whether to compare the rows that the task writes. `False` requires `observe`.
+        rows: Whether to compare the rows that the task writes. With `False`, only `observe` is compared.
+        outbox: Whether to compare the number, subjects and recipients of the emails in `mail.outbox`.
         faults: Any of `"lose_lease"`, `"run_twice"` and `"crash"`. Defaults to all three.
         at: Use only points whose description contains this text, such as a line number or an SQL keyword.
         max_points: The maximum number of evenly spaced points per fault. Defaults to between 5 and 20,
@@ -94,11 +96,19 @@ def assert_idempotent(
             assert_idempotent(apply_discount, order.pk)
     """
     _validate_arguments(
-        task, faults, {"observe": observe, "rows": rows is not True, "at": at, "max_points": max_points}
+        task,
+        faults,
+        {
+            "observe": observe,
+            "rows": rows is not True,
+            "outbox": outbox is not True,
+            "at": at,
+            "max_points": max_points,
+        },
     )
     fixture = IdempotencyTestJob(task, args, kwargs, inject_after_writes=observe is not None)
     with fixture.enqueue_in_temporary_transaction():
-        checker = IdempotencyChecker(fixture, observe=observe, rows=rows)
+        checker = IdempotencyChecker(fixture, observe=observe, rows=rows, outbox=outbox and rows)
         points = checker.record_side_effects_without_faults()
         if max_points is None:
             max_points = max(MIN_DEFAULT_POINTS, min(MAX_DEFAULT_POINTS, _POINT_BUDGET // len(points)))
@@ -217,14 +227,18 @@ def _validate_arguments(task: object, faults: Collection[str], options: dict[str
 class IdempotencyChecker:
     """Check that a job has the same side effects after a crash or a lost lease as in a normal run."""
 
-    def __init__(self, fixture: IdempotencyTestJob, *, observe: Callable[[], Any] | None, rows: bool) -> None:
+    def __init__(
+        self, fixture: IdempotencyTestJob, *, observe: Callable[[], Any] | None, rows: bool, outbox: bool
+    ) -> None:
         self._fixture = fixture
         self._path = fixture.task.module_path
         self._worker, self._second_worker = (
             InlineWorker(using=fixture.using),
             InlineWorker(using=fixture.using),
         )
-        self._tracker = SideEffectTracker(fixture.using, job_id=fixture.job_id, observe=observe, rows=rows)
+        self._tracker = SideEffectTracker(
+            fixture.using, job_id=fixture.job_id, observe=observe, rows=rows, outbox=outbox
+        )
         self._has_observer = observe is not None
         self._expected = self._tracker.initial
 
@@ -353,6 +367,11 @@ _DUPLICATE_EXTERNAL_HINT = (
     "duplicates, and make `observe` count distinct keys. `context.once()` avoids repeated calls only after "
     "it has saved the result."
 )
+_DUPLICATE_EMAIL_HINT = (
+    "An email is sent again if the worker stops between sending it and the next commit, even in `context.once()`. "
+    "To send it at most once, register it with `transaction.on_commit()` inside `with context.complete():`. If a "
+    "rare duplicate is acceptable, or your real email backend enqueues the message in that block, pass outbox=False."
+)
 _MISSING_EXTERNAL_HINT = (
     "An effect outside the database, such as an email or a payment, is lost if the worker crashes after a "
     "commit that completes the job or makes the next attempt skip the work. Make the call before that commit, "
@@ -370,6 +389,8 @@ def format_idempotency_failure_message(
     ]
     if difference.rows:
         lines.append(f"Database differences from a run without faults:\n{difference.rows}")
+    if difference.emails:
+        lines.append(f"Compared with a run without faults, {difference.emails}")
     if difference.value:
         lines.append(f"Compared with a run without faults, {difference.value}.")
     if failure:
@@ -388,6 +409,8 @@ def _suggest_fixes(difference: SideEffectDifference, failure: str) -> list[str]:
         hints.append(_MISSING_WRITE_HINT if _is_side_effect_missing(difference) else _DUPLICATE_WRITE_HINT)
     if difference.value:
         hints.append(_MISSING_EXTERNAL_HINT if difference.is_smaller else _DUPLICATE_EXTERNAL_HINT)
+    elif difference.emails:
+        hints.append(_MISSING_EXTERNAL_HINT if difference.has_fewer_emails else _DUPLICATE_EMAIL_HINT)
     return hints
 
 

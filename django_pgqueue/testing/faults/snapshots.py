@@ -1,6 +1,7 @@
 """Capture and compare the effects of a task's runs, for the fault assertions.
 
-An effect consists of the rows that a run inserted, changed or deleted, and any value that the test observes.
+An effect consists of the rows that a run inserted, changed or deleted, the emails that it sent, and any value that the
+test observes.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from django.core import mail
 from django.db import connections
 from django.db.models import QuerySet
 
@@ -21,9 +23,10 @@ from ...models import Job
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SideEffectSnapshot:
-    """The side effects of one run of a task: changed rows and the test's `observe()` return value."""
+    """The side effects of one run of a task: changed rows, emails and the test's `observe()` return value."""
 
     rows: TableChanges
+    emails: list[SentEmail]
     value: Any
 
 
@@ -33,33 +36,40 @@ class SideEffectDifference:
 
     Attributes:
         rows: A description of the differing rows, or an empty string.
+        emails: A description of the differing emails, or an empty string.
+        has_fewer_emails: Whether fewer emails were sent than expected.
         value: A description of the differing `observe` value, or an empty string.
         is_smaller: Whether the observed value is shorter or less than expected.
-        is_external: Whether the observed value differs although the rows match.
+        is_external: Whether the emails or the observed value differ although the rows match.
     """
 
     rows: str
+    emails: str
+    has_fewer_emails: bool
     value: str
     is_smaller: bool
     is_external: bool
 
     def __bool__(self) -> bool:
         """Return whether the two runs of the task had different side effects."""
-        return bool(self.rows or self.value)
+        return bool(self.rows or self.emails or self.value)
 
     def __str__(self) -> str:
         """Describe the differences, one per line."""
-        return "\n".join(filter(None, [self.rows, self.value]))
+        return "\n".join(filter(None, [self.rows, self.emails, self.value]))
 
 
 class SideEffectTracker:
     """Record a job's side effects, such as changed rows, and compare them between runs."""
 
-    def __init__(self, using: str, *, job_id: int, observe: Callable[[], Any] | None, rows: bool) -> None:
+    def __init__(
+        self, using: str, *, job_id: int, observe: Callable[[], Any] | None, rows: bool, outbox: bool
+    ) -> None:
         self._observe = observe
         self._tables = TableChangeTracker(using, job_id=job_id) if rows else None
         self._call_observe_callback()  # Let `observe` clear anything that it recorded during test setup.
-        self.initial = SideEffectSnapshot(rows={}, value=self._call_observe_callback())
+        self._outbox = OutboxTracker() if outbox else None
+        self.initial = SideEffectSnapshot(rows={}, emails=[], value=self._call_observe_callback())
 
     def capture_changes_and_roll_back(self, rollback: Callable[[], object]) -> SideEffectSnapshot:
         """Return a snapshot of the job's side effects, and call `rollback` to undo them.
@@ -67,6 +77,9 @@ class SideEffectTracker:
         Raise AssertionError if the test's `observe` callback does not return its initial value after the
         rollback, because one run would then affect the next.
         """
+        emails = (
+            [] if self._outbox is None else self._outbox.get_new_emails()
+        )  # `observe` may clear the outbox.
         value = self._call_observe_callback()
         if self._tables is None:
             rows: TableChanges = {}
@@ -79,26 +92,33 @@ class SideEffectTracker:
                 f"{truncate(repr(self.initial.value))} before the first run. It must reset its state on each "
                 "call, for example by clearing the list of recorded calls."
             )
-        return SideEffectSnapshot(rows=rows, value=value)
+        return SideEffectSnapshot(rows=rows, emails=emails, value=value)
 
     def ignore_nondeterministic_columns(self, first: SideEffectSnapshot, other: SideEffectSnapshot) -> None:
         """Stop comparing columns, such as timestamps, that differ even between two normal runs of a job."""
         if self._tables is not None:
             self._tables.ignore_nondeterministic_columns(first.rows, other.rows)
+        if self._outbox is not None:
+            self._outbox.ignore_nondeterministic_fields(first.emails, other.emails)
 
     def compare_side_effects(
         self, actual: SideEffectSnapshot, expected: SideEffectSnapshot
     ) -> SideEffectDifference:
-        """Compare two runs of a job by their changed rows and the test's `observe()` return values."""
+        """Compare two runs of a job by their changed rows, their emails and the test's `observe()` return values."""
         rows = "" if self._tables is None else self._tables.describe_differences(actual.rows, expected.rows)
+        emails = (
+            "" if self._outbox is None else self._outbox.describe_differences(actual.emails, expected.emails)
+        )
         value = ""
         if actual.value != expected.value:
             value = f"`observe` returned {truncate(repr(actual.value))} instead of {truncate(repr(expected.value))}"
         return SideEffectDifference(
             rows=rows,
+            emails=emails,
+            has_fewer_emails=len(actual.emails) < len(expected.emails),
             value=value,
             is_smaller=bool(value) and _is_smaller_than_expected(actual.value, expected.value),
-            is_external=bool(value) and self._tables is not None and not rows,
+            is_external=bool(emails or value) and self._tables is not None and not rows,
         )
 
     def _call_observe_callback(self) -> Any:
@@ -121,6 +141,52 @@ def _is_smaller_than_expected(value: Any, expected: Any) -> bool:
     with suppress(TypeError):
         return bool(value < expected)
     return False
+
+
+SentEmail = dict[str, str]
+
+
+class OutboxTracker:
+    """Find the emails that a job under test added to `mail.outbox`, and compare their subjects and recipients.
+
+    Bodies are not compared, because they often contain tokens or timestamps. The outbox exists only after Django's
+    test runner or its in-memory email backend has created it.
+    """
+
+    def __init__(self) -> None:
+        self._earlier_messages = [*getattr(mail, "outbox", ())]
+        self._stable_fields = ["subject", "to"]
+
+    def get_new_emails(self) -> list[SentEmail]:
+        """Return the subject and recipients of each email that the job sent."""
+        return [
+            {"subject": str(message.subject), "to": ", ".join(sorted(map(str, message.recipients())))}
+            for message in getattr(mail, "outbox", ())
+            if message not in self._earlier_messages
+        ]
+
+    def ignore_nondeterministic_fields(self, first: list[SentEmail], other: list[SentEmail]) -> None:
+        """Stop comparing a field that differs even between two normal runs, such as a subject with a new ID."""
+        self._stable_fields = [
+            name
+            for name in self._stable_fields
+            if sorted(email[name] for email in first) == sorted(email[name] for email in other)
+        ]
+
+    def describe_differences(self, actual: list[SentEmail], expected: list[SentEmail]) -> str:
+        """Describe how the emails of two runs of a job differ. Return an empty string if they match."""
+        sent, wanted = (
+            Counter(json.dumps({name: email[name] for name in self._stable_fields}) for email in emails)
+            for emails in (actual, expected)
+        )
+        if sent == wanted:
+            return ""
+        lines = [
+            f"{len(actual)} email(s) sent instead of {len(expected)}",
+            *_format_rows("mail.outbox, unexpected", sent - wanted),
+            *_format_rows("mail.outbox, missing", wanted - sent),
+        ]
+        return "\n".join(lines)
 
 
 # The queue's bookkeeping is not an effect of the task. The job table is compared, because enqueued jobs are.

@@ -40,6 +40,7 @@ def test_assert_idempotent_restores_the_mail_outbox(order: Order) -> None:
         external_effects.sends_email_inside_complete,
         order.pk,
         observe=lambda: {message.extra_headers.get("X-Key") for message in mail.outbox},
+        outbox=False,
     )
     assert [message.subject for message in mail.outbox] == ["Before"]
 
