@@ -10,7 +10,6 @@ import asyncio
 import math
 import sys
 import threading
-import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import MISSING, dataclass, field, fields
@@ -54,7 +53,7 @@ from ..tasks.arguments import KeyRule, build_unique_or_limit_key
 from ..tasks.base import PgTask, decode_option_overrides
 from ..tasks.registry import find_imported_task, find_task_or_none, import_from_trusted_module
 from ..tasks.schedules import ScheduleDeclaration
-from .lease import Lease
+from .lease import Lease, seconds_since_boot
 from .progress import Progress, get_job_progress
 
 if TYPE_CHECKING:
@@ -629,7 +628,7 @@ class ResultPoller:
         self._job_id = job_id
         self._using = using
         self._timeout_seconds = _timeout_to_seconds(timeout)
-        self._deadline = time.monotonic() + self._timeout_seconds
+        self._deadline = seconds_since_boot() + self._timeout_seconds  # freezegun stops time.monotonic().
         self._pause = FIRST_POLL_SECONDS
         self._must_keep_connection: dict[str, bool] = {}  # By database alias.
 
@@ -642,7 +641,7 @@ class ResultPoller:
         state, queue = self._fetch_job_state_and_queue()
         if state in FINISHED_STATES:
             return None
-        remaining = self._deadline - time.monotonic()
+        remaining = self._deadline - seconds_since_boot()
         if remaining <= 0:
             hint = f". Check that a worker is running for queue {queue!r}." if state == State.READY else ""
             raise TimeoutError(f"job {self._job_id} is still {state} after {self._timeout_seconds:g} s{hint}")

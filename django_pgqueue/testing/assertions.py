@@ -19,6 +19,7 @@ from ..tasks.base import JOB_OVERRIDES, PgTask, decode_option_overrides
 from ..tasks.limits import get_limit_rule
 from ..tasks.registry import find_task_or_none
 from .clock import get_pending_on_commit_callbacks_warning
+from .frozen_time import get_mocked_time
 from .runner import format_call
 from .worker import get_options_by_backend
 
@@ -222,7 +223,8 @@ def _matches_run_time(job: Job, expected: datetime | timedelta) -> bool:
     times = get_requested_start_time(job.payload) or {}
     if expected in times.values():
         return True
-    timestamp = job.enqueued_at + expected if isinstance(expected, timedelta) else expected
+    enqueued_at = get_mocked_time() or job.enqueued_at  # The column's default is always the real time.
+    timestamp = enqueued_at + expected if isinstance(expected, timedelta) else expected
     return abs(job.run_after - timestamp) < RUN_AFTER_TOLERANCE and not (
         isinstance(expected, timedelta) and times.get("run_in")
     )

@@ -19,12 +19,14 @@ from django.utils import timezone
 from ..conf import backend_aliases, get_backend_queues
 from ..constants import ALL_QUEUES, WAITING_STATES, State
 from ..db import notify
+from ..db.sql import OWN_STATEMENT
 from ..maintenance.expire import cancel_expired_jobs
 from ..maintenance.promote import promote_due_jobs
 from ..models import Job, LimitState, Prerequisite, Queue
 from ..models.querysets import ClockTimestamp, JobQuerySet
 from ..policies.limits import unblock_jobs, update_limit_settings_from_jobs
 from ..policies.workflows import report_cancelled_dependents, unblock_or_cancel_dependents
+from .frozen_time import get_mocked_time
 from .transactions import emulate_autocommit
 from .worker import exclude_from_query_count
 
@@ -119,6 +121,11 @@ class DueJobSelector:
 
     def _load_due_jobs(self) -> None:
         """Reload the list of jobs to run, first making scheduled and dependent jobs ready where possible."""
+        if (
+            get_mocked_time() is not None
+        ):  # A job that was already due stays due when the test moves the clock back.
+            already_due = self.get_waiting_jobs().exclude(state=State.SCHEDULED)
+            already_due.filter(run_after__gt=Now()).update(run_after=Now())
         while promote_due_jobs(using=self.using):
             pass
         dependents = (
@@ -234,7 +241,7 @@ def time_until(at: timedelta | datetime | None, *, using: str) -> timedelta | No
     if isinstance(at, datetime):
         aware = at if timezone.is_aware(at) else timezone.make_aware(at)
         with connections[using].cursor() as cursor:
-            cursor.execute("SELECT %s::timestamptz - statement_timestamp()", [aware])
+            cursor.execute(f"SELECT %s::timestamptz - statement_timestamp() {OWN_STATEMENT}", [aware])
             remaining: timedelta = cursor.fetchone()[0]
         return max(remaining, NOW)
     if at is not None and not isinstance(at, timedelta):

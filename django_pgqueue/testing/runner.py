@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -19,6 +18,7 @@ from django.db.models.functions import Now
 from ..constants import FINISHED_STATES, EventKind, State
 from ..db.routing import get_queue_database
 from ..jobs.claimed_job import ClaimedJob
+from ..jobs.lease import seconds_since_boot
 from ..jobs.outcomes import OutcomeSaveResult
 from ..serialization import decode_result, format_exception_as_text, get_payload_arguments, load_json_lenient
 from .clock import (
@@ -47,7 +47,7 @@ def run_jobs(
     """Run each due job once, highest priority first, on the test's database connection.
 
     Jobs run inside the test's transaction, if there is one. Claims, job contexts, retries and signals behave
-    as they do in a worker.
+    as they do in a worker. Due times follow a clock that is mocked with freezegun or time-machine.
 
     Args:
         queue: Run only jobs in this queue. Defaults to all queues.
@@ -79,7 +79,7 @@ def run_jobs(
     _ensure_no_event_loop()
     validate_queue_name(queue)
     using = get_queue_database(using)
-    deadline = time.monotonic() + timeout.total_seconds()
+    deadline = seconds_since_boot() + timeout.total_seconds()  # freezegun stops time.monotonic().
     worker = InlineWorker(using=using)
     attempts: list[Attempt] = []
     with exclude_from_query_count(using):
@@ -88,7 +88,7 @@ def run_jobs(
         )
     with selector:
         for due_job in selector.iter_due_jobs():
-            if time.monotonic() > deadline:
+            if seconds_since_boot() > deadline:
                 raise TimeoutError(_format_timeout_message(attempts, timeout))
             if (attempt := _run_due_job(worker, selector, due_job)) is not None:
                 attempts.append(attempt)

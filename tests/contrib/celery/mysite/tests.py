@@ -2,8 +2,11 @@
 
 from datetime import timedelta
 
+import freezegun
+import time_machine
 from celery import chord
 from django.test import TestCase
+from django.utils import timezone
 
 from django_pgqueue.testing import run_jobs
 
@@ -45,6 +48,26 @@ class CeleryJobTests(TestCase):
         self.assertEqual(result.state, "PENDING")
         run_jobs(at=timedelta(minutes=2), queue="reports")
         self.assertEqual(result.state, "SUCCESS")
+
+    def test_countdown_and_eta_follow_a_mocked_clock(self):
+        day = timedelta(days=1)
+        for mock_clock in (freezegun.freeze_time, time_machine.travel):
+            for start in (timezone.now() - 900 * day, timezone.now() + 900 * day):
+                with self.subTest(mock_clock=mock_clock.__name__, year=start.year):
+                    with mock_clock(start):
+                        tasks.add.delay(1, 2)
+                        tasks.add.apply_async((1, 2), countdown=day.total_seconds())
+                        tasks.add.apply_async((1, 2), eta=start + day)
+                        self.assertEqual(len(run_jobs().done), 1)
+                    with mock_clock(start + 2 * day):
+                        self.assertEqual(len(run_jobs().done), 2)
+
+    def test_later_step_is_revoked_under_a_mocked_clock(self):
+        with freezegun.freeze_time("2001-02-03"):
+            result = (tasks.add.s(1, 2) | tasks.add.s(3)).delay()
+            result.revoke()
+            run_jobs(until_idle=True)
+        self.assertEqual(result.state, "REVOKED")
 
     def test_revoke(self):
         result = tasks.add.delay(1, 2)
