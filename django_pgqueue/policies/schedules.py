@@ -481,7 +481,7 @@ class ScheduledTaskCannotBeEnqueued(Exception):
 
 
 def build_schedule_request(
-    schedule: Any, task: Task, occurrence: datetime, *, is_manual: bool = False
+    schedule: Any, task: Task, occurrence: datetime, *, is_manual: bool = False, needs_workers: bool = True
 ) -> EnqueueRequest:
     """Build the request that enqueues the job for one run of a schedule.
 
@@ -494,7 +494,7 @@ def build_schedule_request(
     if schedule.queue:
         task = task.using(queue_name=schedule.queue)
     backend: Any = task.get_backend()
-    if not getattr(backend, "has_workers", False):
+    if not (getattr(backend, "has_workers", False) if needs_workers else hasattr(backend, "build_request")):
         raise InvalidTask(
             f"Cannot schedule {task.name}: its backend, {type(backend).__name__}, has no workers."
         )

@@ -248,13 +248,13 @@ def load_schedules_from_settings() -> tuple[list[ScheduleDeclaration], dict[str,
     declarations, errors = [], {}
     for alias, name, entry in iter_schedule_settings():
         try:
-            declarations.append(_parse_schedule_from_settings(name, entry))
+            declarations.append(parse_schedule_from_settings(name, entry))
         except InvalidTask as error:
             errors[name] = f"TASKS[{alias!r}]['OPTIONS']['SCHEDULES'][{name!r}]: {error}"
     return declarations, errors
 
 
-def _parse_schedule_from_settings(name: str, entry: object) -> ScheduleDeclaration:
+def parse_schedule_from_settings(name: str, entry: object) -> ScheduleDeclaration:
     """Return the schedule that an entry of the SCHEDULES option defines, or raise InvalidTask."""
     if not isinstance(entry, Mapping):
         raise InvalidTask(f"The entry must be a dict with 'task' and 'schedule', not {entry!r:.100}.")

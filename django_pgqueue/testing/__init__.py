@@ -5,6 +5,7 @@ The exports are imported lazily, because pytest loads this package's plugin befo
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -13,6 +14,12 @@ if TYPE_CHECKING:
     from .backend import ImmediateBackend
     from .faults import assert_idempotent, crash, lose_lease, run_twice
     from .runner import Attempt, Attempts, Outcome, arun_jobs, run_jobs
+    from .schedules import fire_schedule
+
+if (
+    "django_pgqueue.models" in sys.modules
+):  # Django is set up, and a test may enqueue before it uses a helper.
+    import_module(".frozen_time", __name__)
 
 _EXPORT_MODULES = {
     "Attempt": ".runner",
@@ -25,6 +32,7 @@ _EXPORT_MODULES = {
     "assert_idempotent": ".faults",
     "crash": ".faults",
     "enqueued": ".assertions",
+    "fire_schedule": ".schedules",
     "lose_lease": ".faults",
     "run_jobs": ".runner",
     "run_twice": ".faults",
@@ -41,6 +49,7 @@ __all__ = [
     "assert_not_enqueued",
     "crash",
     "enqueued",
+    "fire_schedule",
     "lose_lease",
     "run_jobs",
     "run_twice",

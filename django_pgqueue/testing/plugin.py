@@ -6,10 +6,19 @@ import the helpers lazily.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
+from importlib import import_module
 from typing import Any
 
 import pytest
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup() -> None:
+    """Make the queue follow a mocked clock before any fixture can enqueue a job, if the project uses the queue."""
+    if "django_pgqueue.models" in sys.modules:
+        import_module(".frozen_time", __package__)
 
 
 @pytest.fixture(name="run_jobs")
@@ -26,6 +35,14 @@ def _arun_jobs() -> Callable[..., Any]:
     from . import arun_jobs
 
     return arun_jobs
+
+
+@pytest.fixture(name="fire_schedule")
+def _fire_schedule() -> Callable[..., Any]:
+    """Provide `fire_schedule()`, which enqueues the job for one occurrence of a schedule."""
+    from . import fire_schedule
+
+    return fire_schedule
 
 
 @pytest.fixture(name="enqueued")

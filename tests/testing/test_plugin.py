@@ -10,11 +10,13 @@ from typing import Any
 
 import pytest
 
+from django_pgqueue import testing
 from django_pgqueue.testing.plugin import (  # noqa: F401 - also where the package is not installed
     _arun_jobs,
     _assert_enqueued,
     _assert_not_enqueued,
     _enqueued,
+    _fire_schedule,
     _run_jobs,
 )
 from tests.testing.tasks import order
@@ -39,6 +41,10 @@ def test_fixtures_provide_testing_helpers(
     assert run_jobs().done
     assert_not_enqueued(order)
     assert orders() == ["fixture"]
+
+
+def test_fixture_provides_fire_schedule(fire_schedule: Callable[..., Any]) -> None:
+    assert fire_schedule is testing.fire_schedule
 
 
 def test_plugin_does_not_import_django() -> None:

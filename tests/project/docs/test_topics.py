@@ -279,7 +279,7 @@ def test_testing_page_examples_work(open_page) -> None:
         examples = page.run(through="class AsyncTests")
         result = unittest.TestResult()
         unittest.defaultTestLoader.loadTestsFromModule(examples).run(result)
-        assert (result.testsRun, result.errors, result.failures) == (8, [], [])
+        assert (result.testsRun, result.errors, result.failures) == (11, [], [])
         examples.test_discount(run_jobs)
 
         order = Order.objects.create(number="B-1", amount=200)
