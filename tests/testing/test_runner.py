@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from datetime import timedelta
 from itertools import count
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -222,8 +221,7 @@ def test_run_jobs_raises_for_invalid_arguments_and_timeout(monkeypatch: pytest.M
     with pytest.raises(ValueError, match="past"):
         run_jobs(at=-HOUR)
     tasks.poll.enqueue(minutes=1)
-    clock = SimpleNamespace(monotonic=count(step=0.05).__next__)
-    monkeypatch.setattr("django_pgqueue.testing.runner.time", clock)
+    monkeypatch.setattr("django_pgqueue.testing.runner.seconds_since_boot", count(step=0.05).__next__)
     with pytest.raises(TimeoutError, match=r"attempts: \d+ of tests.testing.tasks.poll"):
         run_jobs(until_idle=True, timeout=timedelta(seconds=0.2))
 
