@@ -86,6 +86,12 @@ LOCKED_EXPIRED_JOBS = """
         WHERE state = 'running' AND lease_until < statement_timestamp() FOR SHARE SKIP LOCKED)
 """
 
+# A stopped worker can commit a claim after its lease has expired. Until then, no other session sees the lease.
+VISIBLE_EXPIRED_JOBS = """
+    SELECT id, generation, date_part('epoch', statement_timestamp()) FROM django_pgqueue_job
+    WHERE state = 'running' AND lease_until < statement_timestamp()
+"""
+
 # The fields of LostLease, in order.
 LOST_LEASES = """
     SELECT f.job_id, f.generation, f.worker, date_part('epoch', f.claimed_at), date_part('epoch', h.was_lease_until),
@@ -186,6 +192,7 @@ class SoakRun:
         self._chaos = chaos
         self._clock_offset: float = lab.observer.value(NOW) - time.monotonic()
         self._last_locked_at: dict[tuple[int, int], float] = {}  # By job ID and generation.
+        self._first_seen_at: dict[tuple[int, int], float] = {}  # Likewise.
         self._crashed_at: dict[str, float] = {}  # By worker ID.
         self.enqueued = 0
 
@@ -288,8 +295,10 @@ class SoakRun:
         }
         delays = {}
         for lease in leases:
-            locked_at = self._last_locked_at.get((lease.job_id, lease.generation), 0.0)
-            delays[lease.job_id] = round(measure_reclaim_delay(lease, claim_times, fault_times, locked_at), 2)
+            key = lease.job_id, lease.generation
+            locked_at, seen_at = self._last_locked_at.get(key, 0.0), self._first_seen_at.get(key, 0.0)
+            delay = measure_reclaim_delay(lease, claim_times, fault_times, locked_at, seen_at)
+            delays[lease.job_id] = round(delay, 2)
         longest = max((lease.recovered_at - lease.expired_at for lease in leases), default=0.0)
         lab.record.measurement("most seconds from expiry to reclaim, including outages", round(longest, 2))
         lab.record.measurement(
@@ -306,7 +315,7 @@ class SoakRun:
         until(condition, description, within=DRAINS_WITHIN, every=timedelta(0), on_poll=self._tick)
 
     def _tick(self) -> None:
-        """Refill the backlog, sample connections and row locks, and wait for one tick."""
+        """Refill the backlog, sample connections, expired leases and row locks, and wait for one tick."""
         facts = self._stage.observer
         with suppress(*CONNECTION_ERRORS):
             ready = facts.value("SELECT count(*) FROM django_pgqueue_job WHERE state = 'ready'")
@@ -317,6 +326,8 @@ class SoakRun:
             self._chaos.count_connections()
             for job_id, generation, now in facts.raw.execute(LOCKED_EXPIRED_JOBS):
                 self._last_locked_at[job_id, generation] = now
+            for job_id, generation, now in facts.raw.execute(VISIBLE_EXPIRED_JOBS):
+                self._first_seen_at.setdefault((job_id, generation), now)
         pause(TICK_SECONDS)
 
     def _build_random_job(self) -> dict[str, Any]:
@@ -348,6 +359,7 @@ def measure_reclaim_delay(
     claim_times: Mapping[str, Sequence[float]],
     fault_times: Mapping[str, Sequence[float]],
     last_locked_at: float = 0.0,
+    first_seen_at: float = 0.0,
 ) -> float:
     """Measure for how long a healthy worker kept claiming ready jobs instead of reclaiming an expired job.
 
@@ -360,11 +372,12 @@ def measure_reclaim_delay(
         claim_times: The sorted times at which each worker claimed a ready job.
         fault_times: The sorted times at which a fault began or ended for each worker.
         last_locked_at: When the job's row was last seen locked.
+        first_seen_at: When another session first saw the expired lease, whose claim may have committed late.
 
     Returns:
         The longest time in seconds between two such claims by one worker with no fault between them.
     """
-    reclaimable_at = max(lease.expired_at, last_locked_at)
+    reclaimable_at = max(lease.expired_at, last_locked_at, first_seen_at)
     longest = 0.0
     for worker, times in claim_times.items():
         if worker == lease.worker:

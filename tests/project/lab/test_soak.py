@@ -22,6 +22,10 @@ def test_job_recovery_time_is_measured_from_when_its_row_is_unlocked() -> None:
     assert measure_reclaim_delay(LEASE, {"A": EVERY_SECOND}, {}, last_locked_at=17) == 3
 
 
+def test_job_recovery_time_is_measured_from_when_a_late_claim_becomes_visible() -> None:
+    assert measure_reclaim_delay(LEASE, {"A": EVERY_SECOND}, {}, first_seen_at=18) == 2
+
+
 def test_job_recovery_time_counts_only_while_another_worker_is_available() -> None:
     assert measure_reclaim_delay(LEASE, {"owner": EVERY_SECOND, "A": [9, 21]}, {}) == 0
 
