@@ -47,6 +47,12 @@ def add_worker_arguments(parser: CommandParser) -> None:
     )
     add("--exclude-queues", default="", metavar="NAMES", help="Comma-separated queues to skip.")
     add(
+        "--strict-order",
+        action="store_true",
+        help="Take jobs from a queue in --queue-name only when the queues before it have none to claim"
+        " (default: the queues take turns).",
+    )
+    add(
         "--backend",
         metavar="ALIAS",
         help='The backend in TASKS to read options from (default: "default", or the only PgQueueBackend'
@@ -89,6 +95,7 @@ def add_worker_arguments(parser: CommandParser) -> None:
     add = parser.add_argument_group("shutdown and recycling").add_argument
     add("--batch", action="store_true", help="Run all jobs that are due, then exit.")
     add("--max-tasks", metavar="N", help="Exit after running N jobs.")
+    add("--max-idle", metavar="SECONDS", help="Exit with status 0 after this long without a job.")
     add(
         "--max-memory",
         metavar="MB",
@@ -140,6 +147,9 @@ def build_worker_settings(options: dict[str, Any]) -> WorkerSettings:
     max_tasks = None
     if options["max_tasks"] is not None:
         max_tasks = parse_integer("--max-tasks", options["max_tasks"], constants.MAX_TASKS)
+    max_idle = None
+    if options["max_idle"] is not None:
+        max_idle = parse_seconds("--max-idle", options["max_idle"], constants.MAX_IDLE)
     queues, excluded = _select_queues(backend, using, options)
     return WorkerSettings(
         using=using,
@@ -148,12 +158,14 @@ def build_worker_settings(options: dict[str, Any]) -> WorkerSettings:
         id=generate_worker_id(_parse_worker_name(options["worker_id"])),
         queues=queues,
         excluded=excluded,
+        strict_order=options["strict_order"],
         prefetch=parse_integer("--prefetch", options["prefetch"], constants.PREFETCH),
         lease=lease,
         interval=interval,
         batch=options["batch"],
         listen=backend_options.listen and not options["no_listen"],
         max_tasks=max_tasks,
+        max_idle=max_idle,
         health_port=parse_host_and_port("--health-port", options["health_port"]),
         health_file=_parse_health_file(options["health_file"]),
         metrics_port=_parse_metrics_port(options["metrics_port"]),
@@ -282,6 +294,10 @@ def _select_queues(
 ) -> tuple[list[str] | None, frozenset[str]]:
     """Return the queues to process (None for all) and the queues to exclude."""
     names = parse_queue_names("--queue-name", options["queue_name"])
+    if names is None and options["strict_order"]:
+        raise usage_error(
+            "--strict-order requires --queue-name to list the queues in order, such as urgent,default, got *."
+        )
     excluded: set[str] = set()
     if options["exclude_queues"]:
         excluded_names = parse_queue_names("--exclude-queues", options["exclude_queues"])

@@ -10,6 +10,7 @@ import time
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Collection, Sequence
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 from django.db import connections, transaction
@@ -92,6 +93,8 @@ def claim_within_limits(
     limit: int,
     free_slots: int,
     max_isolated: int | None = None,
+    strict_order: bool = False,
+    stop_at_locked_queue: bool = False,
     using: str,
     **options: Any,
 ) -> ClaimResult:
@@ -100,6 +103,10 @@ def claim_within_limits(
     `free_slots` is the number of jobs that the worker can start immediately. No more than that are claimed
     from a queue with a concurrency limit, because even a job that has not started counts against the limit.
     `max_isolated` and `options` are passed to `jobs.claim.claim()`.
+
+    With `strict_order`, a queue with a concurrency limit keeps its place between the other queues, at the cost of
+    more statements. With `stop_at_locked_queue`, the claim ends at such a queue if another transaction has locked
+    the queue while one of its jobs could start.
     """
     limited = [name for name in queues if name in queue_settings.limited]
     unlimited = [name for name in queues if name not in queue_settings.limited]
@@ -109,7 +116,7 @@ def claim_within_limits(
     claimed: list[Lease] = []
     with transaction.atomic(using=using, savepoint=False):
         concurrency = lock_limited_queues(limited, using=using)
-        for name in queues:
+        for index, name in enumerate(queues):
             if len(claimed) >= limit:
                 break
             slots = max(free_slots - len(claimed), 0)
@@ -124,12 +131,32 @@ def claim_within_limits(
                     # Prefetching from other queues would keep the next free slot from this one.
                     limit = free_slots
                 claimed += batch
-            elif unlimited and name == unlimited[0]:  # One statement covers all unlimited queues.
+            elif unlimited and name == unlimited[0]:  # One statement covers several unlimited queues.
+                names = list(takewhile(unlimited.__contains__, queues[index:])) if strict_order else unlimited
                 claimed += claim(
-                    queues=unlimited, limit=limit - len(claimed), free_slots=slots, using=using, **options
+                    queues=names, limit=limit - len(claimed), free_slots=slots, using=using, **options
                 )
+                unlimited = unlimited[len(names) :]
+                if strict_order:  # The claim may have stopped at a job that cannot be prefetched.
+                    limit = free_slots
+            elif (
+                stop_at_locked_queue
+                and name in limited
+                and name not in concurrency
+                and fetch_all(CAN_START_JOB, {"name": name}, using)[0][0]
+            ):
+                break
     return ClaimResult(claimed, is_contended=len(concurrency) < len(limited))
 
+
+# Whether a queue has a ready job and is below its concurrency limit. It takes no locks, so the answer is only a hint.
+# Indexes: pgqueue_job_ready and pgqueue_job_running.
+CAN_START_JOB = """
+    SELECT (SELECT true FROM django_pgqueue_job AS j WHERE j.state = 'ready' AND j.queue = %(name)s
+            ORDER BY (-j.priority), j.id LIMIT 1)
+       AND (SELECT count(*) FROM django_pgqueue_job AS j WHERE j.state = 'running' AND j.queue = %(name)s)
+           < (SELECT q.concurrency FROM django_pgqueue_queue AS q WHERE q.name = %(name)s)
+"""
 
 # Serialize claims from queues that have a concurrency limit: only the holder of the queue's row lock may
 # claim. Uses the primary key and skips locked rows. The locks last until the claim commits and do not block
@@ -188,10 +215,14 @@ class QueueSelector:
         names: The queues to serve, or None for all queues.
         excluded: The queues not to serve.
         using: The database alias.
+        strict_order: Whether every claim searches all of `names` in the given order, without rotating them.
     """
 
-    def __init__(self, names: Sequence[str] | None, excluded: frozenset[str], *, using: str) -> None:
+    def __init__(
+        self, names: Sequence[str] | None, excluded: frozenset[str], *, using: str, strict_order: bool = False
+    ) -> None:
         self._names = None if names is None else [name for name in names if name not in excluded]
+        self._strict_order = self._names if strict_order else None
         self._excluded = excluded
         self._using = using
         self._cursor = ClaimCursor()
@@ -222,6 +253,8 @@ class QueueSelector:
                 self._look_up_ready_queues()
             else:
                 self._load_settings(check_ready=[])
+        if self._strict_order:  # An earlier queue may have received a job since the last lookup.
+            return self.queue_settings.exclude_paused(self._strict_order)
         queues = sorted(self.queue_settings.exclude_paused(self._candidates))
         first = (bisect_left if repeat else bisect_right)(queues, self._turn)
         queues = queues[first:] + queues[:first]
@@ -231,7 +264,10 @@ class QueueSelector:
 
     def get_claim_start_positions(self) -> dict[str, QueuePosition]:
         """Return the position in each queue after which the next claim searches. See `ClaimCursor`."""
-        return self._cursor.get_claim_start_positions()
+        positions = self._cursor.get_claim_start_positions()
+        if self._strict_order:  # The cursor can skip jobs, which a later queue would then overtake.
+            return {name: position for name, position in positions.items() if name == self._strict_order[-1]}
+        return positions
 
     def record_claim(self, leases: Sequence[Lease], requested: int, *, is_drained: bool = False) -> None:
         """Update the queues that may have ready jobs, after a claim for `requested` jobs.

@@ -1,9 +1,10 @@
-"""Decide when a worker that was started with `--batch` has run out of jobs. Only the worker loop uses this."""
+"""Decide when a worker with `--batch` or `--max-idle` has run out of jobs. Only the worker loop uses this."""
 
 from __future__ import annotations
 
 import threading
 import time
+from datetime import timedelta
 from functools import partial
 from typing import Any
 
@@ -19,6 +20,8 @@ from .loader import UnimportableTaskTracker
 
 # How long to wait for due jobs that cannot be claimed, because their rows are locked or a step keeps failing.
 LOCKED_JOBS_WAIT_SECONDS = 3.0
+# How soon to check again if the worker has reached --max-idle but cannot exit yet.
+IDLE_RECHECK_SECONDS = 0.1
 
 _DUE_JOBS_SQL = f"""
             SELECT FROM django_pgqueue_job AS j
@@ -36,7 +39,7 @@ HAS_DUE_JOBS_SQL = (
 
 
 class BatchModeExitCheck:
-    """Stops a worker that was started with `--batch` once it has run out of jobs.
+    """Stops a worker that was started with `--batch`, or has reached `--max-idle`, once it has run out of jobs.
 
     The check first runs maintenance, such as making due scheduled jobs ready, so that the decision does not
     depend on the timing of the maintenance thread.
@@ -67,7 +70,7 @@ class BatchModeExitCheck:
         """Restart the timer that limits how long the worker waits for locked jobs before it exits."""
         self._locked_since = None
 
-    def stop_if_out_of_jobs(self) -> None:
+    def stop_if_out_of_jobs(self, *, wait_for_rate_limits: bool = True) -> None:
         """Run maintenance, and stop the worker if no job in its queues is due. Call this while it is idle.
 
         The worker also stops if it has been unable to claim the due jobs for `LOCKED_JOBS_WAIT_SECONDS`.
@@ -78,6 +81,8 @@ class BatchModeExitCheck:
         self._selector.request_queue_lookup()
         queue_filter = self._refresh_queue_filter()
         delays = self._limits.schedule_checks_for_blocked_jobs(queue_filter)
+        if not wait_for_rate_limits:
+            delays = [seconds for seconds in delays if seconds <= 0]
         if any(seconds > 0 for seconds in delays):  # A rate limit is about to let a job start.
             self._locked_since = None
         elif not delays and not self._has_due_jobs(queue_filter):
@@ -112,3 +117,30 @@ class BatchModeExitCheck:
     def _has_due_jobs(self, queue_filter: dict[str, Any]) -> bool:
         params = {**queue_filter, "unknown": self._unknown_tasks.get_skipped_tasks()}
         return bool(fetch_all(HAS_DUE_JOBS_SQL, params, self._using)[0][0])
+
+
+class IdleTimer:
+    """Measures how long the worker has had no job. Without `max_idle`, the timer never expires."""
+
+    def __init__(self, max_idle: timedelta | None) -> None:
+        self._max_idle = max_idle
+        self._expires_at: float | None = None
+
+    def update(self, *, is_idle: bool) -> None:
+        """Start the timer when the worker becomes idle, and discard the elapsed time when it is not idle."""
+        if not is_idle:
+            self._expires_at = None
+        elif self._expires_at is None and self._max_idle is not None:
+            self._expires_at = time.monotonic() + self._max_idle.total_seconds()
+
+    @property
+    def has_expired(self) -> bool:
+        """Whether the worker has been idle for `max_idle`."""
+        return self._expires_at is not None and time.monotonic() >= self._expires_at
+
+    @property
+    def seconds_until_wakeup(self) -> float | None:
+        """The seconds until the loop must check whether to exit, or None if the timer is not running."""
+        if self._expires_at is None:
+            return None
+        return max(self._expires_at - time.monotonic(), IDLE_RECHECK_SECONDS)

@@ -27,6 +27,8 @@ from .polling import ClaimThrottle, LiveWorkerCounts
 ORPHAN_CHECK_SECONDS = 0.5
 # How soon to claim again when another transaction has locked a queue that has a concurrency limit.
 CONTENDED_RETRY_SECONDS = 0.02
+# With --strict-order, how long such a lock may hold up the later queues. Another worker's claim is much shorter.
+MAX_CONTENDED_SECONDS = 1.0
 
 
 class JobClaimer:
@@ -45,11 +47,14 @@ class JobClaimer:
         self._settings = settings
         self._registry = registry
         self._unknown_tasks = unknown_tasks
-        self.selector = QueueSelector(settings.queues, settings.excluded, using=settings.using)
+        self.selector = QueueSelector(
+            settings.queues, settings.excluded, using=settings.using, strict_order=settings.strict_order
+        )
         self._throttle = ClaimThrottle(fleet, settings.interval.total_seconds())
         self.errors = StepErrorHandler("claim jobs")
         self.is_prefetch_suspended = False
         self._is_contended = False
+        self._contended_since: float | None = None  # Since when a locked queue has kept a slot free.
         self._is_deferred = False  # The worker has capacity, and claims when its pause ends.
         self._latest_claim = 0  # The highest `Lease.claimed` that this worker has received.
         # The same value at the latest database error, and the time of that error. See recover_orphaned_claims().
@@ -83,8 +88,11 @@ class JobClaimer:
         selector, settings, started_at = self.selector, self._settings, time.monotonic()
         self._is_deferred = False
         self._throttle.start_claim()
+        contended_since = self._contended_since or started_at
+        may_wait = settings.strict_order and started_at - contended_since < MAX_CONTENDED_SECONDS
+        queues = selector.rotate_queues()
         leases, self._is_contended = claim_within_limits(
-            selector.rotate_queues(),
+            queues,
             selector.queue_settings,
             limit=plan.limit,
             free_slots=plan.free_slots,
@@ -95,8 +103,17 @@ class JobClaimer:
             after=selector.get_claim_start_positions(),
             skip_tasks=self._unknown_tasks.get_skipped_tasks(),
             max_isolated=0 if self._registry.has_isolated_job else 1,
+            strict_order=settings.strict_order,
+            stop_at_locked_queue=may_wait,
             using=settings.using,
         )
+        # Once the wait is over, it does not start again until the worker has obtained the lock.
+        is_held_up = self._is_contended and (len(leases) < plan.free_slots or not may_wait)
+        self._contended_since = contended_since if is_held_up else None
+        if (
+            settings.strict_order
+        ):  # Jobs start in this order. The sort keeps each queue's jobs in priority order.
+            leases.sort(key=lambda lease: queues.index(lease.queue))
         if leases:
             self._registry.stats.claims.add(time.monotonic() - started_at)
         is_drained = len(leases) < plan.free_slots and not self._is_contended

@@ -20,10 +20,11 @@ from ..db.readiness import find_database_problem
 from ..jobs.claimed_job import ClaimedJob
 from ..jobs.lease import Lease, seconds_since_boot
 from ..jobs.outcomes import AttemptOutcome
+from ..log import log_extra, logger
 from ..maintenance.expire import report_exhausted_jobs
 from ..policies.limits import LimitUnblocker, get_rate_limit_keys
 from ..policies.workflows import DependencyResolver
-from .batch import BatchModeExitCheck
+from .batch import BatchModeExitCheck, IdleTimer
 from .claimer import JobClaimer
 from .dispatcher import Dispatcher
 from .leases import LeaseRegistry
@@ -112,6 +113,7 @@ class WorkerLoop:
             unknown_tasks=unknown_tasks,
             stopping=stopping,
         )
+        self._idle_timer = IdleTimer(settings.max_idle)
 
         self._may_gather = False  # Whether the loop may wait for more outcomes, to save them together.
         self._has_connected = False
@@ -155,6 +157,7 @@ class WorkerLoop:
             if self._settings.batch and self._is_idle():
                 self._batch_exit.stop_if_out_of_jobs()
         self._stop_after_max_tasks()
+        self._stop_after_max_idle()
 
     # Methods that other threads may call.
 
@@ -213,6 +216,7 @@ class WorkerLoop:
             self._stopping.set()
             return
         self._claimer.record_database_error()
+        self._idle_timer.update(is_idle=False)  # The worker cannot tell whether jobs are waiting.
         self._record_outage()
         self._poll.set_delay(self._outage.record_failure(error, self.service.last_attempt_seconds))
 
@@ -257,6 +261,7 @@ class WorkerLoop:
             self._cancellations.seconds_until_wakeup,
             self._graceful_shutdown.seconds_until_wakeup,
             self._supervisor.seconds_until_wakeup,
+            self._idle_timer.seconds_until_wakeup,
         )
         return min([delay for delay in delays if delay is not None])
 
@@ -388,6 +393,20 @@ class WorkerLoop:
             and self._count_jobs_in_progress() <= 0
         ):
             self._stopping.set()
+
+    def _stop_after_max_idle(self) -> None:
+        if (max_idle := self._settings.max_idle) is None:
+            return
+        self._idle_timer.update(is_idle=len(self._registry) == 0)
+        if self._idle_timer.has_expired and self._is_idle():
+            # An empty claim is not proof enough, because claims can be throttled and delayed jobs may be due.
+            self._batch_exit.stop_if_out_of_jobs(wait_for_rate_limits=False)
+            if self._stopping.is_set():
+                logger.info(
+                    "Exiting with code 0, because the worker has had no job for %g s (--max-idle)",
+                    max_idle.total_seconds(),
+                    extra=log_extra("max_idle_reached"),
+                )
 
     # Helpers that several steps use.
 

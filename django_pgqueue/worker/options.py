@@ -54,6 +54,7 @@ class WorkerSettings:
     id: str = field(default_factory=generate_worker_id)
     queues: Sequence[str] | None = None
     excluded: frozenset[str] = frozenset()
+    strict_order: bool = False  # Whether earlier `queues` take precedence, instead of taking turns.
     concurrency: int = constants.CONCURRENCY.default
     prefetch: int = constants.PREFETCH.default
     pool: PoolKind = PoolKind.THREADS
@@ -64,6 +65,7 @@ class WorkerSettings:
     listen: bool = True
     retry_tracebacks: bool = False  # Whether to log the traceback of a failure that will be retried.
     max_tasks: int | None = None
+    max_idle: timedelta | None = None
     max_memory: int | None = None  # In MB. With a process pool, the limit applies to each child.
     max_tasks_per_child: int | None = None
     health_port: Address | None = None

@@ -17,6 +17,7 @@ from django_pgqueue.tasks.registry import task_providers
 INVALID_VALUES = {
     "--concurrency": ["0", "-1", "1.5", "abc", "", "nan", str(10**12), "1e3"],
     "--max-tasks": ["0", "-1", "1.5", "abc", "", "nan", str(10**12)],
+    "--max-idle": ["0", "-1", "abc", "", "nan", "inf", str(10**12)],
     "--prefetch": ["-1", "1.5", "abc", "", "nan", str(10**12)],
     "--max-memory": ["0", "-1", "1.5", "abc", "", "nan", "10", str(10**12)],
     "--max-tasks-per-child": ["0", "-1", "1.5", "abc", "", "nan", str(10**12), "100"],

@@ -146,6 +146,8 @@ class Command(BasePgQueueCommand):
                 "every job" if should_log_every_job(verbosity) else "problems only; use -v 2 to log every job"
             ],
         }
+        if settings.strict_order:
+            sections["Queues"][0] += " (strict order)"
         if not are_schedules_enabled():
             sections["Schedules"] = ["off, because SCHEDULES_ENABLED is False"]
         rows = [
