@@ -10,6 +10,7 @@ With the process pool, the parent and the child each have a `ClaimedJob` for the
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -157,6 +158,7 @@ class ClaimedJob:
         self.stop_requested_at = 0.0  # Valid once `stop_reason` is set.
         self.connections: ConnectionTracker | None = None  # Set when a slot runs the job.
         self.progress: Progress | None = None
+        self.progress_saved_at = -math.inf
         self.log: AttemptLog | None = None  # Set only in the process that runs the task.
         self.conflict: BaseException | None = None  # A transaction conflict that does not use up the attempt.
         self.committed: CommittedResult | None = None
@@ -431,13 +433,13 @@ class ClaimedJob:
     def record_saved_progress(self, progress: Progress) -> None:
         """Record that a progress report does not need to be saved again."""
         with self._lock:
-            self._saved_progress = progress
+            self._saved_progress, self.progress_saved_at = progress, time.monotonic()
 
     @property
     def unsaved_progress(self) -> Progress | None:
         """The task's latest progress report, or None if there is nothing new to save."""
         progress = self.progress
-        return None if progress is self._saved_progress else progress
+        return None if progress == self._saved_progress else progress
 
     def get_snapshot(self) -> AttemptSnapshot:
         """Return the state that a child process reports to its parent."""
@@ -460,8 +462,7 @@ class ClaimedJob:
             self._set_options(snapshot.options)
             self.started_at, self.committed = snapshot.started_at, snapshot.committed
             self.has_started_function = snapshot.has_started_function
-            if snapshot.progress != self.progress:
-                self.progress = snapshot.progress
+            self.progress = snapshot.progress
             self.phase = snapshot.phase
         if self._observer is not None and snapshot.phase is not previous:
             self._observer(self, previous, snapshot.phase)

@@ -218,7 +218,9 @@ class JobContext(TaskContext):
     def progress(self, fraction: float, note: str = "") -> None:
         """Report the job's progress.
 
-        The latest report is saved with the next heartbeat, so frequent calls are cheap.
+        The call runs no query, so frequent calls are cheap. The worker saves the latest report about once a second,
+        if it has changed. A report made inside `fence()`, `complete()` or a transactional task becomes visible only
+        after that transaction, which locks the job's row.
 
         Args:
             fraction: The completed fraction of the work, from 0 to 1.

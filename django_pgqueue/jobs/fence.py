@@ -54,6 +54,7 @@ from ..serialization import FormattedException, encode_result, format_exception_
 from .claimed_job import ClaimedJob, CommittedResult, Phase
 from .lease import Lease, LeaseKey, seconds_since_boot
 from .outcomes import AttemptOutcome
+from .progress import PROGRESS_INTERVAL_SECONDS, save_progress
 from .rejections import diagnose_failed_job_updates
 from .store import get_job_store, get_transaction_id, renew_lease_of_locked_job
 
@@ -80,6 +81,7 @@ def fenced_atomic(
         require_autocommit(connection)
         if action != JobWriteKind.EFFECT:  # once() runs no task code in the block.
             _require_original_session(claimed_job)
+        _save_progress_before_lock(claimed_job, is_last_block=action == JobWriteKind.COMPLETE)
         stack.enter_context(fence)
 
     try:
@@ -120,6 +122,24 @@ def fenced_atomic(
         raise
     finally:
         fence.clean_up()
+
+
+def _save_progress_before_lock(claimed_job: ClaimedJob, *, is_last_block: bool) -> None:
+    """Save changed progress on the task's connection, because the heartbeat skips a locked row.
+
+    Otherwise, a task that runs one fenced block after another would show no progress. Such a task saves at most
+    once a second.
+    """
+    progress, using = claimed_job.unsaved_progress, claimed_job.using
+    if progress is None or claimed_job.store is not None or _is_in_transaction(connections[using]):
+        return
+    if is_last_block or time.monotonic() - claimed_job.progress_saved_at >= PROGRESS_INTERVAL_SECONDS:
+        try:
+            if save_progress([(claimed_job.lease, progress)], using=using):
+                claimed_job.record_saved_progress(progress)
+        except DatabaseError as error:  # An error, for example in a trigger, must not affect the job.
+            if is_database_unavailable(error):
+                raise
 
 
 @contextmanager

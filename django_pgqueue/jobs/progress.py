@@ -1,6 +1,8 @@
 """Progress that a running task reports through its context.
 
-A report is kept in memory and saved with the next heartbeat. It applies only to the current attempt.
+A report is kept in memory, and the heartbeat's thread saves changed reports about once a second. That thread cannot
+write a row that the task has locked, so `jobs.fence` also saves the report before it takes the lock. A report
+applies only to the current attempt.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from .claim import LOCK_OWNED_JOBS
 from .lease import Lease, LeaseKey, build_lease_sql_params
 
 MAX_NOTE_LENGTH = 500
+PROGRESS_INTERVAL_SECONDS = 1.0
 # Floating-point sums can fall slightly outside the range from 0 to 1.
 _ROUNDING_TOLERANCE = 1e-6
 

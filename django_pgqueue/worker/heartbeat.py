@@ -1,8 +1,8 @@
 """The heartbeat, which renews this process's leases on its own thread and connection.
 
-`Worker` starts it. Each heartbeat also saves the progress of running jobs, records rejected renewals, and
-updates this process's row in the worker table. The replies report lost leases, cancellation requests and
-drain requests. The statement that renews leases is in `jobs.claim`.
+`Worker` starts it. Each heartbeat also records rejected renewals, and updates this process's row in the worker
+table. The replies report lost leases, cancellation requests and drain requests. The statement that renews leases
+is in `jobs.claim`. About once a second, the same thread saves the progress of running jobs, if it has changed.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from ..db.errors import (
 from ..jobs.claim import extend_leases
 from ..jobs.claimed_job import ClaimedJob, Phase, StopReason
 from ..jobs.lease import LeaseKey, seconds_since_boot
-from ..jobs.progress import ProgressReport, save_progress
+from ..jobs.progress import PROGRESS_INTERVAL_SECONDS, ProgressReport, save_progress
 from ..jobs.rejections import RejectedWrite, record_rejections
 from ..log import escape_unprintable, log_extra, logger
 from ..models import Job, Worker
@@ -185,8 +185,8 @@ class Heartbeat:
     def _wait_for_next_heartbeat(self) -> None:
         """Wait until the next heartbeat is due.
 
-        While waiting, keep trying to renew any lease that is about to expire because its job's row was
-        locked.
+        While waiting, save changed progress, and keep trying to renew any lease that is about to expire because
+        its job's row was locked.
         """
         if self.service.failures:
             # A connect timeout counts towards the delay. Both together could exceed the time for which other
@@ -195,15 +195,21 @@ class Heartbeat:
             self.service.wait(max(delay - self.service.last_attempt_seconds, 0.0))
             return
         beat_at = time.monotonic() + self._renewal_interval
-        while self._expiring_locked_jobs and (remaining := beat_at - time.monotonic()) > 0:
-            if self.service.wait(min(remaining, LOCKED_RETRY_SECONDS)):
+        progress_at = time.monotonic() + PROGRESS_INTERVAL_SECONDS
+        while True:
+            wake_at = min(beat_at, progress_at)
+            if self._expiring_locked_jobs:
+                wake_at = min(wake_at, time.monotonic() + LOCKED_RETRY_SECONDS)
+            if self.service.wait(max(wake_at - time.monotonic(), 0.0)) or time.monotonic() >= beat_at:
                 return
-            if (
-                self.service.run_with_connection(lambda: self._renew_leases(self._expiring_locked_jobs))
-                is not None
+            if self._expiring_locked_jobs and self.service.run_with_connection(
+                lambda: self._renew_leases(self._expiring_locked_jobs)
             ):
                 return
-        self.service.wait(max(beat_at - time.monotonic(), 0.0))
+            if time.monotonic() >= progress_at:
+                progress_at = time.monotonic() + PROGRESS_INTERVAL_SECONDS
+                if self.service.run_with_connection(lambda: self._save_job_progress(self._get_jobs())):
+                    return
 
     def _renew_leases(self, jobs: list[ClaimedJob]) -> None:
         jobs_by_key = {job.lease.key: job for job in jobs if not (job.validity.is_lost or job.committed)}
@@ -242,14 +248,15 @@ class Heartbeat:
             self._mark_lease_lost(jobs_by_key[rejection.key])
 
     def _save_job_progress(self, jobs: list[ClaimedJob]) -> None:
-        """Save the progress that jobs have reported since the last heartbeat.
+        """Save the jobs' changed progress in one statement. Without a change, run no statement.
 
-        If a job's row is locked, the next heartbeat tries again.
+        If a job's row is locked, the next call tries again.
         """
         unsaved = {
             job.lease.key: (job, progress)
             for job in jobs
-            if (progress := job.unsaved_progress) and not (job.validity.is_lost or _is_finishing(job))
+            if (progress := job.unsaved_progress)
+            and not (job.validity.is_lost or job.has_locked_row or job.is_finished)
         }
         written: set[LeaseKey] = set()
 

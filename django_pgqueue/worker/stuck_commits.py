@@ -29,7 +29,7 @@ def is_stuck_awaiting_commit_reply(job: ClaimedJob) -> bool:
 def check_for_stuck_commit(job: ClaimedJob) -> None:
     """Start a background check for a dead connection if the task's COMMIT is taking too long.
 
-    The process that runs the job calls this about once a second.
+    The process that runs the job calls this at least once a second.
     """
     is_committing_here = job.phase is Phase.COMMITTING and job.connections is not None
     if is_committing_here and time.monotonic() - job.commit_started_at > STUCK_SECONDS:

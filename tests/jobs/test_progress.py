@@ -8,7 +8,7 @@ from decimal import Decimal
 from typing import Any
 
 import pytest
-from django.db import connection
+from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import consumer
@@ -17,6 +17,7 @@ from django_pgqueue.jobs import claim, finish
 from django_pgqueue.jobs.claimed_job import ClaimedJob
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.jobs.progress import MAX_NOTE_LENGTH, Progress, get_job_progress, validate_progress
+from django_pgqueue.models import Rejection
 from django_pgqueue.operations import transitions
 from django_pgqueue.worker.heartbeat import Heartbeat
 from testproject.lab.waiting import until
@@ -49,6 +50,61 @@ def test_progress_appears_in_result_after_heartbeat() -> None:
         assert result.progress == (0.4, "rows read") == (result.progress.fraction, result.progress.note)
         context.progress(1)
         until(lambda: stored_progress(job_id) == (1.0, ""), "the new progress is saved", within=WAIT_TIMEOUT)
+
+
+def test_progress_is_saved_between_heartbeats_without_renewing_leases(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("django_pgqueue.worker.heartbeat.PROGRESS_INTERVAL_SECONDS", 0.01)
+    new_jobs(2)
+    context, stale = (build_job_context(lease) for lease in claim.claim(worker="A", limit=2))
+    with heartbeat_running(context.claimed_job, stale.claimed_job, beat_seconds=3600) as heartbeat:
+        until(lambda: heartbeat.service.has_succeeded, "the first heartbeat", within=WAIT_TIMEOUT)
+        lease_until = row(context.job_id).lease_until
+        expire_and_reclaim(stale.claimed_job.lease)
+        for fraction in (0.1, 0.2, 0.3):
+            stale.progress(fraction)
+            with transaction.atomic():
+                context.progress(fraction)
+                until(lambda: not context.claimed_job.unsaved_progress, "it is saved", within=WAIT_TIMEOUT)
+            assert stored_progress(context.job_id) == (fraction, "")
+    assert row(context.job_id).lease_until == lease_until
+    assert row(stale.job_id).progress is None
+    assert not Rejection.objects.exists()
+
+
+def test_progress_is_saved_before_task_locks_its_row(monkeypatch: pytest.MonkeyPatch) -> None:
+    job_id = new_job()
+    context = build_job_context(claim_one())
+
+    def read_committed_fraction() -> float:
+        with session() as other:
+            query = "SELECT (progress -> 'fraction')::float FROM django_pgqueue_job WHERE id = %s"
+            return other.execute(query, [job_id]).fetchone()[0]
+
+    for fraction, interval, expected in [(0.1, 3600, 0.1), (0.2, 3600, 0.1), (0.3, 0, 0.3)]:
+        monkeypatch.setattr("django_pgqueue.jobs.fence.PROGRESS_INTERVAL_SECONDS", interval)
+        context.progress(fraction)
+        with context.fence():
+            assert read_committed_fraction() == expected
+    monkeypatch.undo()
+    context.progress(0.9)
+    with context.complete():
+        assert read_committed_fraction() == 0.9
+
+
+def test_repeated_report_and_report_inside_fence_cause_no_query() -> None:
+    new_job()
+    context = build_job_context(claim_one())
+    context.progress(0.5, "reading")
+    flush_progress(context.claimed_job)
+    context.progress(0.5, "reading")
+    with CaptureQueriesContext(connection) as repeated:
+        flush_progress(context.claimed_job)
+    with context.fence(), CaptureQueriesContext(connection) as locked:
+        context.progress(0.6)
+        flush_progress(context.claimed_job)
+    assert (len(repeated), len(locked)) == (0, 0)
 
 
 def test_heartbeat_writes_only_changed_progress_in_one_query() -> None:
@@ -154,6 +210,8 @@ def test_progress_write_error_does_not_fail_job() -> None:
     try:
         for context in contexts:
             context.progress(0.5)
+        with contexts[0].fence():
+            pass
         flush_progress(*[context.claimed_job for context in contexts])
         assert (stored_progress(constrained), stored_progress(other)) == (None, (0.5, ""))
         outcome = AttemptOutcome.done(contexts[0].claimed_job.lease)._replace(progress=Progress(1.0))

@@ -51,7 +51,7 @@ from ..stuck_commits import check_for_stuck_commit
 from . import ipc
 from .spawn import ChildSettings, get_process_memory_mb
 
-WATCH_SECONDS = 1.0
+WATCH_SECONDS = 0.25  # Progress waits this long here, before it waits for the parent to save it.
 # The parent records these errors, so it needs the retry policy for them.
 PARENT_REPORTED_ERRORS = (JobTimeout, JobCrashed)
 

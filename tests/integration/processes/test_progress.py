@@ -12,13 +12,14 @@ pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 
 @pytest.mark.parametrize(
-    ("task", "pool"), [("report", "threads"), ("areport", "threads"), ("report", "processes")]
+    ("task", "pool"),
+    [("report", "threads"), ("areport", "threads"), ("report", "processes"), ("areport", "processes")],
 )
 def test_progress_is_visible_while_running_and_saved_on_completion(
     harness: ProcessHarness, task: str, pool: str
 ) -> None:
     job = harness.enqueue(task, "end")
-    harness.worker("--pool", pool, "--lease", "3")
+    harness.worker("--pool", pool, "--lease", "600")  # No heartbeat is due during the test.
     expected = {"generation": 1, "fraction": 0.4, "note": "rows read", "at": ANY}
     harness.wait(lambda: harness.job(job)["progress"] == expected, "the progress is saved", seconds=60)
     assert harness.job(job)["state"] == "running"
