@@ -86,6 +86,7 @@ TEMPLATES = [
 ]
 
 ROOT_URLCONF = "testproject.urls"
+LOGIN_URL = "admin:login"
 STATIC_URL = "static/"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 LANGUAGE_CODE = "en-us"

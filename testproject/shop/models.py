@@ -1,5 +1,6 @@
-"""The shop's orders, and the rendering and receipt records that its tasks create."""
+"""The shop's orders and products, and the records that its tasks use."""
 
+from django.conf import settings
 from django.core.validators import MinValueValidator
 from django.db import models
 
@@ -50,3 +51,21 @@ class Receipt(models.Model):
 
     def __str__(self) -> str:
         return f"Receipt for {self.order}"
+
+
+class Product(models.Model):
+    sku = models.CharField(max_length=50, unique=True)
+    name = models.CharField(max_length=200)
+
+    def __str__(self):
+        return self.name
+
+
+class ProductImport(models.Model):
+    owner = models.ForeignKey(settings.AUTH_USER_MODEL, models.CASCADE)
+    data = models.BinaryField()
+    job_id = models.CharField(max_length=64)
+    is_done = models.BooleanField(default=False)
+
+    def __str__(self):
+        return f"Import {self.pk}"

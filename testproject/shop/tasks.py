@@ -1,13 +1,17 @@
 """The shop's tasks."""
 
+import csv
+import io
+
 from django.conf import settings
+from django.db import DataError
 from django.db.models import Count, Sum
 
 from django_pgqueue import JobContext, task
 
 from . import receipts
 from .files import write_once
-from .models import Order, Receipt, Rendering
+from .models import Order, Product, ProductImport, Receipt, Rendering
 
 
 @task(queue_name="receipts", takes_context=True)
@@ -52,3 +56,17 @@ async def echo(text: str) -> str:
 def fail_on_purpose(message: str) -> None:
     """Raise RuntimeError, to demonstrate failures and retries in the admin."""
     raise RuntimeError(message)
+
+
+# The progress bar recipe in docs/howto/recipes.md. A test keeps the two copies the same.
+@task(takes_context=True, no_retry_on=(UnicodeDecodeError, csv.Error, KeyError, DataError))
+def import_products(context, import_id):
+    imports = ProductImport.objects.filter(pk=import_id)
+    text = bytes(imports.get().data).decode("utf-8-sig")
+    rows = list(csv.DictReader(io.StringIO(text, newline=""), restval=""))
+    for count, row in enumerate(rows, start=1):
+        context.check()
+        Product.objects.update_or_create(sku=row["sku"], defaults={"name": row["name"]})
+        context.progress(count / len(rows), f"{count} of {len(rows)} rows")
+    with context.complete():
+        imports.update(is_done=True)

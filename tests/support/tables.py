@@ -7,6 +7,8 @@ TABLES = (
     "shop_rendering",
     "shop_receipt",
     "shop_order",
+    "shop_productimport",
+    "shop_product",
     "django_pgqueue_rejection",
     "django_pgqueue_event",
     "django_pgqueue_failure",

@@ -29,6 +29,7 @@ from asgiref.sync import async_to_sync
 from django.conf import settings
 from django.core.management import call_command
 from django.db import connection
+from django.template import Template
 from django.test import override_settings
 from markdown_it import MarkdownIt
 from sybil import Document, Example
@@ -107,6 +108,10 @@ class Page:
             "json": lambda example: _assert_not_empty(json.loads(example.parsed)),
             "toml": lambda example: _assert_not_empty(tomllib.loads(example.parsed)),
             "ini": _parse_ini,
+            "html+django": lambda example: _assert_not_empty(Template(example.parsed).nodelist),
+            "javascript": lambda example: _assert_not_empty(
+                example.parsed
+            ),  # The browser tests run the script.
             "dockerfile": lambda example: _assert_not_empty(re.findall(r"(?m)^FROM \S+$", example.parsed)),
         }
 

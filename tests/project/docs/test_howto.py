@@ -175,6 +175,9 @@ def test_recipes_page_examples_work(open_page, rf, settings) -> None:
         with patch.object(JobResult, "wait", lambda result, timeout: (run_jobs(), result.refresh())):
             assert json.loads(examples.export_view(rf.post("/")).content) == {"status": "SUCCESSFUL"}
 
+        with isolate_apps("testproject.shop"), patch.object(examples, "__name__", "testproject.shop.models"):
+            page.run(through="class ProductImport")  # test_progress_bar.py tests this recipe.
+
         page.run(through='"tenant": 42')
         job_failed.disconnect(examples.report_failure)  # test_recipes.py tests it in a real worker.
         assert Job.objects.filter(headers__tenant=42).exists()
