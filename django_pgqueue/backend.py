@@ -24,7 +24,7 @@ from django.utils.asyncio import async_unsafe
 from .checks import check_backend, require_app_installed
 from .compat import BaseTaskBackend, InvalidTask, Task, TaskResult, TaskResultDoesNotExist, TaskResultStatus
 from .conf import Options, backend_aliases, parse_backend_options
-from .constants import parse_row_id
+from .constants import EMAIL_REPORT_TASK, EMAIL_TASK, MAX_EMAIL_BYTES, parse_row_id
 from .db.routing import (
     SELECTED_DATABASE,
     get_backend_databases,
@@ -326,7 +326,10 @@ class PgQueueBackend(BaseTaskBackend):
 
     def _get_payload_options(self, task: Task) -> dict[str, Any]:
         """Return the payload's size limit, and the task options that it stores, such as the job's start time."""
-        options = {"max_bytes": self.conf.max_argument_bytes, "run_after": task.run_after}
+        max_bytes = self.conf.max_argument_bytes
+        if task.module_path in (EMAIL_TASK, EMAIL_REPORT_TASK):
+            max_bytes = max(max_bytes, MAX_EMAIL_BYTES)
+        options = {"max_bytes": max_bytes, "run_after": task.run_after}
         if not isinstance(task, PgTask):
             return options
         return {

@@ -28,10 +28,13 @@ from .conf import (
     Options,
     backend_aliases,
     get_backend_queues,
+    get_delivery_backend_class,
+    get_email_queue,
     get_queues_setting_error,
     get_raw_backend_options,
     get_task_modules,
     is_debug,
+    iter_queued_mailer_options,
     iter_valid_backend_options,
     parse_backend_options,
 )
@@ -100,6 +103,7 @@ def check_queue_configuration(app_configs: Any = None, **kwargs: Any) -> list[Ch
         # Declaring a task requires a correctly configured backend.
         messages += _check_task_modules()
         messages += _check_schedules_option()
+        messages += _check_email_backend()
     messages += _check_connection_pool_sizes()
     messages += _check_renamed_task_aliases()
     messages += _check_for_conflicting_limits()
@@ -227,6 +231,15 @@ def check_settings(alias: str) -> list[CheckMessage]:
         hint = "Use a list, such as ['default', 'emails']. An empty list allows any queue name."
         messages.append(Error(problem, hint=hint, id="django_pgqueue.E004"))
     return messages
+
+
+def _check_email_backend() -> Iterator[CheckMessage]:
+    for options in iter_queued_mailer_options():
+        try:
+            get_delivery_backend_class(options.get("using"))
+            get_email_queue(options.get("queue_name"))
+        except ImproperlyConfigured as error:
+            yield Error(str(error), hint="See docs/howto/email.md for examples.", id="django_pgqueue.E022")
 
 
 def _check_queue_names_in_retention_options(alias: str, options: Options) -> Iterator[CheckMessage]:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from datetime import timedelta
 from functools import lru_cache
 from typing import Any
 
+import django
 from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
@@ -18,6 +20,8 @@ from .constants import MAX_QUEUE_NAME, FencingMode
 from .retry import DEFAULT_BACKOFF, RetryPolicy, get_retry_policy_error
 
 BACKEND_PATH = "django_pgqueue.backend.PgQueueBackend"
+EMAIL_BACKEND_PATH = "django_pgqueue.mail.EmailBackend"
+SMTP_BACKEND_PATH = "django.core.mail.backends.smtp.EmailBackend"
 _DURATIONS = {
     "lease": constants.LEASE,
     "heartbeat_interval": constants.HEARTBEAT_INTERVAL,
@@ -137,6 +141,11 @@ class Options:
     #: Whether workers enqueue the jobs of schedules. `False` on any backend turns off all of the project's
     #: schedules, for example on a staging site.
     schedules_enabled: bool = True
+    #: The dotted path of the email backend through which workers deliver [queued email](../howto/email.md). It is
+    #: not used with `MAILERS`.
+    email_delivery_backend: str = SMTP_BACKEND_PATH
+    #: The queue for the jobs of the email backend.
+    email_queue: str = "default"
 
     def __post_init__(self) -> None:
         for problem in self._iter_validation_errors():
@@ -188,6 +197,9 @@ class Options:
         for name in ("listen", "reuse_connections", "store_logs", "schedules_enabled"):
             if not isinstance(value := getattr(self, name), bool):
                 yield f"{name.upper()} must be True or False, not {value!r}"
+        for name in ("email_delivery_backend", "email_queue"):
+            if not (isinstance(value := getattr(self, name), str) and value):
+                yield f"{name.upper()} must be a non-empty string, not {value!r}"
         if (problem := get_retry_policy_error(self.backoff)) is not None:
             yield f"BACKOFF {problem}"
         if not _is_list_of_names(self.middleware):
@@ -302,8 +314,11 @@ def _is_pgqueue_backend(path: str | None) -> bool:
         backend = import_string(path)
     except ImportError:
         return False  # Django reports the import error when the backend is used.
-    is_subclass = any(f"{base.__module__}.{base.__qualname__}" == BACKEND_PATH for base in backend.__mro__)
-    return is_subclass and bool(backend.has_workers)
+    return _inherits_from(backend, BACKEND_PATH) and bool(backend.has_workers)
+
+
+def _inherits_from(value: object, path: str) -> bool:
+    return any(f"{base.__module__}.{base.__qualname__}" == path for base in getattr(value, "__mro__", ()))
 
 
 def get_backend_queues(alias: str) -> set[str]:
@@ -396,6 +411,84 @@ def _iter_raw_option_values(name: str) -> Iterator[tuple[str, Any]]:
 
 def _is_list_of_names(value: object) -> bool:
     return isinstance(value, list | tuple) and all(isinstance(name, str) and name for name in value)
+
+
+def get_email_task_backend() -> str:
+    """Return the alias in TASKS for email jobs: "default", unless only other aliases are queue backends."""
+    aliases = backend_aliases()
+    return aliases[0] if aliases and "default" not in aliases else "default"
+
+
+def _get_email_option(name: str, default: str) -> str:
+    value: str = get_raw_backend_options(get_email_task_backend()).get(name, default)
+    return value
+
+
+def get_email_queue(queue_name: str | None) -> str:
+    """Return a mailer's queue, or else EMAIL_QUEUE. Raise ImproperlyConfigured if QUEUES does not allow it."""
+    alias = get_email_task_backend()
+    queue = queue_name or _get_email_option("EMAIL_QUEUE", "default")
+    if (queues := get_backend_queues(alias)) and queue not in queues:
+        raise ImproperlyConfigured(
+            f"The email queue {queue!r} is not in TASKS[{alias!r}]['QUEUES']. Add it there, or choose another"
+            " queue with the EMAIL_QUEUE option or the mailer's 'queue_name'."
+        )
+    return queue
+
+
+def _get_mailers() -> Mapping[str, Mapping[str, Any]] | None:
+    return getattr(settings, "MAILERS", None) if django.VERSION >= (6, 1) else None
+
+
+def get_default_delivery_mailer() -> str | None:
+    """Return the mailer for jobs that were enqueued before the project adopted MAILERS, or None without MAILERS."""
+    mailers = _get_mailers()
+    return None if mailers is None else mailers.get("default", {}).get("OPTIONS", {}).get("using", "default")
+
+
+def get_delivery_backend_class(using: str | None) -> Any:
+    """Return the email backend class of the mailer `using` or, without MAILERS, of EMAIL_DELIVERY_BACKEND.
+
+    Raise ImproperlyConfigured if there is no such class, or if it would enqueue the message again.
+    """
+    mailers = _get_mailers()
+    if mailers is None and using is None:
+        setting, path = (
+            "EMAIL_DELIVERY_BACKEND",
+            _get_email_option("EMAIL_DELIVERY_BACKEND", SMTP_BACKEND_PATH),
+        )
+    elif mailers and isinstance(using, str) and using in mailers:
+        setting, path = f"MAILERS[{using!r}]", mailers[using].get("BACKEND", SMTP_BACKEND_PATH)
+    else:
+        raise ImproperlyConfigured(
+            "The 'using' option of the queue's email backend must be the alias of the mailer that delivers the"
+            f" messages, not {using!r}. The aliases in MAILERS are: {', '.join(mailers or ()) or 'none'}."
+        )
+    try:
+        backend_class = import_string(path)
+    except ImportError as error:
+        raise ImproperlyConfigured(f"{setting} names {path!r}, which cannot be imported: {error}") from None
+    if _inherits_from(backend_class, EMAIL_BACKEND_PATH):
+        raise ImproperlyConfigured(
+            f"{setting} cannot deliver queued email, because {path} would enqueue each message again. Use a"
+            f" backend that sends email, such as {SMTP_BACKEND_PATH}."
+        )
+    return backend_class
+
+
+def iter_queued_mailer_options() -> Iterator[Mapping[str, Any]]:
+    """Yield the OPTIONS of each mailer that uses the queue's email backend. EMAIL_BACKEND counts as a mailer."""
+    mailers = _get_mailers()
+    if mailers is None:  # Reading the setting is deprecated in Django 6.1.
+        with warnings.catch_warnings(action="ignore"):
+            mailers = {"default": {"BACKEND": getattr(settings, "EMAIL_BACKEND", SMTP_BACKEND_PATH)}}
+    for params in mailers.values():
+        try:
+            backend_class = import_string(params.get("BACKEND") or SMTP_BACKEND_PATH)
+        except Exception:  # Django reports the errors of other backends when they are used.
+            continue
+        if _inherits_from(backend_class, EMAIL_BACKEND_PATH):
+            yield params.get("OPTIONS", {})
 
 
 def is_debug() -> bool:

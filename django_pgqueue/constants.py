@@ -191,6 +191,10 @@ UNKNOWN_TASK_GRACE = OptionRange(timedelta(hours=1), _ZERO, 3650 * _DAY)
 PRIORITY = OptionRange(0, -100, 100)  # The same range as in `django.tasks`.
 MAX_ATTEMPTS = OptionRange(5, 1, 1_000_000)
 MAX_ARGUMENT_BYTES = OptionRange(1024**2, 1024, 100 * 1024**2)  # A jsonb value is limited to 256 MiB.
+# The tasks of the email backend. Their arguments have room for 25 MiB in base64, even if MAX_ARGUMENT_BYTES is lower.
+EMAIL_TASK = "django_pgqueue.mail.send_email"
+EMAIL_REPORT_TASK = "django_pgqueue.mail.send_email_report"
+MAX_EMAIL_BYTES = 36 * 1024**2
 CONCURRENCY = OptionRange(4, 1, 1000)
 PREFETCH = OptionRange(500, 0, 10_000)
 LIMIT_CONCURRENCY = OptionRange(None, 1, 2**31 - 1)  # For one limit key or queue.

@@ -19,6 +19,18 @@ if TYPE_CHECKING:
 
 # The job to which the running code belongs. The executor sets this in each attempt's own context.
 CURRENT_JOB: ContextVar[ClaimedJob | None] = ContextVar("django_pgqueue_job", default=None)
+# The task that the current log record or signal is about. The email backend uses it to recognize error reports.
+REPORTED_TASK: ContextVar[object] = ContextVar("django_pgqueue_reported_task", default=None)
+
+
+@contextlib.contextmanager
+def reporting_on_task(path: object) -> Iterator[None]:
+    """Set REPORTED_TASK while log handlers or signal receivers run."""
+    token = REPORTED_TASK.set(path or REPORTED_TASK.get())
+    try:
+        yield
+    finally:
+        REPORTED_TASK.reset(token)
 
 
 class _ErrorSuppressingLogger(logging.LoggerAdapter[logging.Logger]):
@@ -61,7 +73,8 @@ class _ErrorSuppressingLogger(logging.LoggerAdapter[logging.Logger]):
             )
             if exc_text is not None and _uses_default_traceback_format(target):
                 record.exc_text = exc_text.removesuffix("\n")  # As Formatter.formatException() does.
-            target.handle(record)
+            with reporting_on_task(extra and extra.get("task")):
+                target.handle(record)
 
 
 logger = _ErrorSuppressingLogger(logging.getLogger("django_pgqueue"))

@@ -16,7 +16,7 @@ from django.dispatch import Signal
 
 from .compat import TASKS_PACKAGE
 from .conf import is_debug
-from .log import get_console_log_levels, has_handler_for_log_level, log_extra, logger
+from .log import get_console_log_levels, has_handler_for_log_level, log_extra, logger, reporting_on_task
 
 _LOGGER = logging.getLogger(TASKS_PACKAGE)
 _BUILTIN_RECEIVERS_MODULE = f"{TASKS_PACKAGE}.signals"
@@ -61,7 +61,9 @@ def send_signal(signal: Signal, sender: Any, **named: Any) -> None:
 
     def send() -> None:
         with suppress(BaseException):  # send_robust() does not catch SystemExit.
-            _log_receiver_errors(signal.send_robust(sender, **named))
+            task = getattr(named.get("task_result"), "task", None)
+            with reporting_on_task(getattr(task, "module_path", None) or named.get("task")):
+                _log_receiver_errors(signal.send_robust(sender, **named))
 
     (SIGNAL_DISPATCHER.get() or _send_signal_immediately)(send)
 

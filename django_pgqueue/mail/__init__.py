@@ -1,0 +1,152 @@
+"""An email backend that enqueues each message, and the tasks that deliver the messages.
+
+Jobs store the paths of the tasks, so the tasks must stay in this module. A worker imports it for its first email job.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import nullcontext
+from datetime import timedelta
+from typing import Any
+
+from django.core.exceptions import ImproperlyConfigured
+from django.core.mail import EmailMessage
+from django.core.mail.backends.base import BaseEmailBackend
+from django.db import transaction
+
+from .. import conf
+from ..constants import EMAIL_REPORT_TASK, EMAIL_TASK
+from ..exceptions import INTERRUPTIONS, InvalidPayload
+from ..log import CURRENT_JOB, REPORTED_TASK, log_extra, logger
+from ..retry import Backoff
+from ..tasks.base import PgTask, task
+from .delivery import deliver
+from .messages import encode_message
+
+__all__ = ["EmailBackend"]
+
+_email_task = task(
+    backend=conf.get_email_task_backend(),
+    # A task must be declared with a valid queue. The email backend chooses the queue of each job.
+    queue_name=min(conf.get_backend_queues(conf.get_email_task_backend()), default="default"),
+    sensitive_arguments=["message"],
+    max_attempts=60,  # About a day, with this backoff.
+    backoff=Backoff(base=timedelta(seconds=5), cap=timedelta(minutes=30)),
+    timeout=timedelta(minutes=10),
+)
+
+
+@_email_task
+def send_email(message: dict[str, Any], using: str | None = None) -> None:
+    """Deliver a message that the email backend has enqueued."""
+    deliver(message, using)
+
+
+@_email_task
+def send_email_report(message: dict[str, Any], using: str | None = None) -> None:
+    """Deliver a message about an email job, such as the report of its failure to ADMINS."""
+    deliver(message, using)
+
+
+class EmailBackend(BaseEmailBackend):
+    """An email backend that enqueues one job for each message, in the caller's transaction.
+
+    Args:
+        fail_silently: Whether to log a warning, instead of raising an exception, if the messages cannot be
+            enqueued. An invalid message raises an exception in either case.
+        using: With `MAILERS`, the alias of the mailer that delivers the messages.
+        queue_name: The queue for the jobs. Defaults to the `EMAIL_QUEUE` option.
+        alias: The backend's own alias in `MAILERS`, which Django passes.
+        **kwargs: Must be None. Options such as `password` belong to the delivering backend.
+
+    Raises:
+        ImproperlyConfigured: If another option is given.
+
+    Example::
+
+        EMAIL_BACKEND = "django_pgqueue.mail.EmailBackend"
+    """
+
+    def __init__(
+        self,
+        fail_silently: bool = False,
+        *,
+        using: str | None = None,
+        queue_name: str | None = None,
+        alias: str | None = None,
+        **kwargs: Any,
+    ) -> None:
+        # Django passes username=None and password=None, and private arguments for its own base class.
+        if unknown := [name for name, value in kwargs.items() if value is not None and name[0] != "_"]:
+            raise ImproperlyConfigured(
+                f"The queue's email backend does not accept {', '.join(unknown)}, because jobs store no"
+                " connection settings. Configure the delivering backend instead."
+            )
+        super().__init__(alias=alias)
+        self.fail_silently = fail_silently
+        self.using = using
+        self.queue_name = queue_name
+
+    def send_messages(self, email_messages: Iterable[EmailMessage]) -> int:
+        """Enqueue either all of the messages or none. Messages without recipients are skipped.
+
+        Args:
+            email_messages: The messages, which are not changed.
+
+        Returns:
+            The number of messages that were enqueued.
+
+        Raises:
+            ValueError: If a header or an address is invalid.
+            InvalidPayload: If a message is too large, or has an attribute that cannot be stored.
+            ImproperlyConfigured: If the delivering backend or the queue is invalid.
+        """
+        conf.get_delivery_backend_class(self.using)
+        options = {
+            "backend": conf.get_email_task_backend(),
+            "queue_name": conf.get_email_queue(self.queue_name),
+        }
+        calls = [
+            (email_task.using(**options), encode_message(message))  # type: ignore[arg-type]
+            for message in email_messages
+            if message.recipients() and (email_task := _choose_task(message))
+        ]
+        try:
+            if calls:
+                self._enqueue(calls)
+        except InvalidPayload as error:  # The messages are valid JSON, so only their size remains.
+            raise InvalidPayload(f"The email is too large. Up to 25 MB fit by default ({error}).") from None
+        except Exception as error:
+            if not self.fail_silently or isinstance(error, INTERRUPTIONS):
+                raise
+            logger.warning(
+                "Could not enqueue an email, which is lost because of fail_silently: %s",
+                type(error).__name__,  # A database error can quote the row.
+                # With this task, a handler that emails the record cannot cause another one.
+                extra={**log_extra("email_not_enqueued"), "task": EMAIL_REPORT_TASK},
+            )
+            return 0
+        return len(calls)
+
+    def _enqueue(self, calls: list[tuple[PgTask[..., None], dict[str, Any]]]) -> None:
+        backend: Any = calls[0][0].get_backend()
+        # The savepoint keeps a suppressed error from breaking the caller's transaction.
+        is_atomic = getattr(backend, "has_workers", False) and (self.fail_silently or len(calls) > 1)
+        with transaction.atomic(using=backend.database) if is_atomic else nullcontext():
+            for email_task, message in calls:
+                email_task.enqueue(message=message, using=self.using)
+
+
+def _choose_task(message: EmailMessage) -> PgTask[..., None] | None:
+    """Return the task for a message, or None if the message must be dropped to end a loop of error reports.
+
+    A failed email job is logged, and a log handler or a signal receiver may respond with another email, which
+    may fail too. Such a report gets its own task, and reports about that task are dropped.
+    """
+    job = CURRENT_JOB.get()
+    # A handler behind a QueueHandler runs on another thread, where only the subject identifies the task.
+    origin = f"{REPORTED_TASK.get()} {job and job.lease.task} {message.subject}"
+    if EMAIL_REPORT_TASK in origin:
+        return None
+    return send_email_report if EMAIL_TASK in origin else send_email

@@ -1,0 +1,178 @@
+"""Convert an `EmailMessage` to JSON for the email backend, and back for the job that delivers it.
+
+The fields are stored instead of the rendered MIME message, because backends for HTTP APIs read the fields. Jobs
+outlive a deployment, so `decode_message()` must keep reading what earlier releases have stored.
+"""
+
+from __future__ import annotations
+
+import email.policy
+import re
+from base64 import b64decode, b64encode
+from datetime import datetime
+from email.message import Message, MIMEPart
+from email.mime.base import MIMEBase
+from email.utils import format_datetime
+from inspect import isfunction
+from typing import Any
+
+import django
+from django.core.mail import EmailMessage, EmailMultiAlternatives
+from django.core.mail import message as django_message
+from django.core.mail.backends import smtp
+from django.utils.functional import Promise
+
+from ..exceptions import InvalidPayload
+from ..serialization import get_class_path, normalize_json
+
+_TEXT_FIELDS = ("subject", "body", "from_email")
+_ADDRESS_FIELDS = ("to", "cc", "bcc", "reply_to")
+_FIELDS = {*_TEXT_FIELDS, *_ADDRESS_FIELDS, "extra_headers", "alternatives", "attachments"}
+# These describe a delivery instead of the message.
+_DELIVERY_ATTRIBUTES = {"connection", "_connection", "sent_using", "anymail_status"}
+# A subclass that overrides one of these would be sent differently from the message that the worker rebuilds.
+_RENDERING_METHOD = re.compile(r"message|recipients|_[a-z]\w*")
+# PostgreSQL cannot store NUL or surrogates, and JSON needs six bytes for the other control characters.
+_UNSUITABLE_FOR_JSON = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff]")
+
+
+def encode_message(message: EmailMessage) -> dict[str, Any]:
+    """Return a message as JSON data, with a fixed Message-ID and Date.
+
+    Raise ValueError if the SMTP backend would, and InvalidPayload if a part of the message cannot be stored.
+    """
+    _check_rendering_methods(type(message))
+    stored: dict[str, Any] = {
+        **{name: _encode(getattr(message, name), name) for name in _TEXT_FIELDS},
+        **{name: [_encode(str(item)) for item in getattr(message, name) if item] for name in _ADDRESS_FIELDS},
+        # These are pairs, because PostgreSQL does not preserve the order of an object's keys.
+        "headers": [[_encode(name), _encode_header(value)] for name, value in message.extra_headers.items()],
+        "alternatives": [
+            [_encode(value, "an alternative") for value in item]
+            for item in getattr(message, "alternatives", ())
+        ],
+        "attachments": [_encode_attachment(item) for item in message.attachments],
+        "attributes": _encode_attributes(message),
+    }
+    rendered = _validate_and_render(decode_message(stored))
+    header_names = {name.lower() for name in message.extra_headers}
+    stored["headers"] += [
+        [name, str(rendered[name])] for name in ("Date", "Message-ID") if name.lower() not in header_names
+    ]
+    return stored
+
+
+def decode_message(stored: dict[str, Any]) -> EmailMultiAlternatives:
+    """Rebuild the message that `encode_message()` has stored."""
+    message = EmailMultiAlternatives(
+        headers={_decode(name): _decode(value) for name, value in stored["headers"]},
+        alternatives=[(_decode(content), _decode(mimetype)) for content, mimetype in stored["alternatives"]],
+    )
+    message.attachments = [_decode_attachment(item) for item in stored["attachments"]]
+    # The constructor would replace None, with which some backends use a template's sender, subject or body.
+    vars(message).update(
+        stored["attributes"],
+        **{name: _decode(stored[name]) for name in _TEXT_FIELDS},
+        **{name: [_decode(item) for item in stored[name]] for name in _ADDRESS_FIELDS},
+    )
+    return message
+
+
+def _validate_and_render(message: EmailMessage) -> Message:
+    """Do what the SMTP backend does before it sends a message, so that the caller gets the same errors."""
+    addresses = filter(None, [message.from_email, *message.recipients()])
+    if django.VERSION >= (6, 0):
+        backend: Any = smtp.EmailBackend(alias="validation", host="localhost")  # It never connects.
+        for address in addresses:
+            backend.prep_address(address)
+    else:
+        for address in addresses:
+            django_message.sanitize_address(address, message.encoding or "utf-8")
+    message.body = message.body or ""
+    rendered: Message = message.message()
+    rendered.as_bytes()
+    return rendered
+
+
+def _check_rendering_methods(message_class: type[EmailMessage]) -> None:
+    for name in filter(_RENDERING_METHOD.fullmatch, dir(EmailMultiAlternatives)):
+        standard = [getattr(base, name, None) for base in (EmailMessage, EmailMultiAlternatives)]
+        if isfunction(standard[1]) and getattr(message_class, name, None) not in standard:
+            raise InvalidPayload(
+                f"{message_class.__qualname__} overrides {name}(), which cannot be stored in a job. Send this"
+                " email from a task of your own, through the delivering backend."
+            )
+
+
+def _encode_attributes(message: EmailMessage) -> dict[str, Any]:
+    """Return the other data of a message and its class, such as `content_subtype` or Anymail's `tags`."""
+    attributes = {
+        name: value
+        for base in reversed(type(message).__mro__)
+        if base not in EmailMultiAlternatives.__mro__
+        for name, value in vars(base).items()
+        if not (name.startswith("_") or callable(value) or hasattr(value, "__get__"))
+    } | vars(message)
+    return {
+        name: normalize_json(value, f"the email's attribute {name}", depth=2, extended_types=True)
+        for name, value in attributes.items()
+        if name not in _FIELDS | _DELIVERY_ATTRIBUTES
+        and not (
+            isinstance(value, type) and value.__name__ == "UNSET"
+        )  # Anymail's marker for a missing value.
+    }
+
+
+def _encode_header(value: object) -> Any:
+    if isinstance(value, list | tuple):
+        value = ", ".join(map(str, value))
+    return _encode(format_datetime(value) if isinstance(value, datetime) else str(value))
+
+
+def _encode_attachment(attachment: Any) -> Any:
+    if isinstance(attachment, Message):  # It is usually in base64 already, so storing it as text is smaller.
+        return {"mime": _encode(attachment.as_bytes().decode(errors="surrogateescape"))}
+    filename, content, mimetype = attachment
+    if isinstance(content, EmailMessage):
+        content = content.message()
+    if isinstance(content, Message):
+        content = content.as_bytes()
+    return [_encode(value, "an attachment") for value in (filename, content, mimetype)]
+
+
+def _decode_attachment(stored: Any) -> Any:
+    if isinstance(stored, list):
+        return django_message.EmailAttachment(*map(_decode, stored))
+    data = _decode(stored["mime"]).encode(errors="surrogateescape")
+    if django.VERSION >= (6, 0):
+        return email.message_from_bytes(data, MIMEPart, policy=email.policy.default)
+    return email.message_from_bytes(data, _ParsedMIMEBase)
+
+
+class _ParsedMIMEBase(MIMEBase):
+    """A `MIMEBase`, as Django 5.2 requires, that starts without headers so that the parser can fill it."""
+
+    def __init__(self, policy: Any = email.policy.compat32) -> None:
+        Message.__init__(self, policy)
+
+
+def _encode(value: object, label: str = "a header") -> Any:
+    """Return text, bytes or None as JSON data that is at most a third larger than the value."""
+    if isinstance(value, bytes | bytearray | memoryview):
+        return {"bytes": b64encode(value).decode()}
+    if value is None:
+        return None
+    if not isinstance(value, str | Promise):
+        raise InvalidPayload(f"In an email, {label} must be text or bytes, not a {get_class_path(value)}.")
+    text = str(value)
+    if _UNSUITABLE_FOR_JSON.search(text) or sum(map(text.count, '"\\\n\r\t')) > len(text) / 3:
+        return {"text": b64encode(text.encode(errors="surrogatepass")).decode()}
+    return text
+
+
+def _decode(stored: Any) -> Any:
+    if not isinstance(stored, dict):
+        return stored
+    if "bytes" in stored:
+        return b64decode(stored["bytes"])
+    return b64decode(stored["text"]).decode(errors="surrogatepass")

@@ -1,0 +1,37 @@
+"""Fixtures that turn on the email backend, with `MAILERS` where Django has it, and run a real SMTP server."""
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from typing import Any
+
+import pytest
+from django.test import override_settings
+
+from tests.admin.conftest import make_staff_client, run_action, superuser_client  # noqa: F401
+from tests.mail.tools import LOCMEM, SMTP, MailServer, build_email_settings
+
+
+@pytest.fixture
+def configure() -> Iterator[Callable[..., None]]:
+    """Yield a function that applies `build_email_settings()` until the end of the test."""
+    with ExitStack() as stack:
+
+        def apply(backend: str = LOCMEM, **options: Any) -> None:
+            stack.enter_context(override_settings(**build_email_settings(backend, **options)))
+
+        yield apply
+
+
+@pytest.fixture
+def queued(db: None, configure: Callable[..., None]) -> None:
+    """Enqueue messages, and deliver them to `mail.outbox`."""
+    configure()
+
+
+@pytest.fixture
+def server(configure: Callable[..., None]) -> Iterator[MailServer]:
+    """Enqueue messages, and deliver them to an SMTP server that the test must start."""
+    server = MailServer()
+    configure(SMTP, port=server.port)
+    yield server
+    server.stop()

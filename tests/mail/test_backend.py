@@ -1,0 +1,269 @@
+"""The email backend enqueues messages, and the worker rebuilds them without losing anything."""
+
+import copy
+import warnings
+from datetime import UTC, datetime
+from email.message import MIMEPart
+from email.mime.image import MIMEImage
+from typing import Any
+
+import django
+import pytest
+from django.conf import settings as django_settings
+from django.core import checks, mail
+from django.core.exceptions import ImproperlyConfigured
+from django.core.mail import EmailMessage, EmailMultiAlternatives
+from django.db import DatabaseError, connection, transaction
+from django.test import override_settings
+from django.utils import translation
+
+from django_pgqueue.exceptions import InvalidPayload
+from django_pgqueue.mail import EmailBackend
+from django_pgqueue.models import Job
+from django_pgqueue.testing import run_jobs
+from tests.mail.tools import HAS_MAILERS, LOCMEM, QUEUED, MailServer
+
+pytestmark = [pytest.mark.compat, pytest.mark.django_db]
+TO = ["ada@example.com"]
+USING = "real" if HAS_MAILERS else None
+BINARY = bytes(range(256))
+
+
+def deliver(message: EmailMessage) -> Any:
+    assert message.send() == 1
+    assert mail.outbox == []
+    run_jobs(raise_errors=True)
+    [delivered] = mail.outbox
+    return delivered
+
+
+def build_inline_image() -> Any:
+    if django.VERSION >= (6, 0):
+        part = MIMEPart()
+        part.set_content(BINARY, maintype="image", subtype="png", disposition="inline", cid="<logo>")
+        return part
+    image = MIMEImage(BINARY, "png")
+    image["Content-ID"] = "<logo>"
+    return image
+
+
+def describe(envelope: Any, message: Any) -> Any:
+    parts = [
+        (part.get_content_type(), part.get_filename(), part["Content-ID"], part.get_payload(decode=True))
+        for part in message.walk()
+    ]
+    headers = [item for item in message.items() if item[0] != "Content-Type"]  # Its boundary is random.
+    return envelope.mail_from, envelope.rcpt_tos, headers, parts
+
+
+@pytest.mark.parametrize("encoding", [None, "iso-8859-1"])
+def test_server_receives_the_same_message_as_without_the_queue(server: MailServer, encoding: Any) -> None:
+    server.start()
+    message = EmailMultiAlternatives(
+        "Grüße",
+        "Größe\nFrom here\n.\n",
+        "Jörg <shop@bücher.example>",
+        ["Zoë <zoe@bücher.example>"],
+        cc=["cc@example.com"],
+        bcc=["hidden@example.com"],
+        reply_to=["help@example.com"],
+        headers={
+            "X-Long-Name": "1",
+            "X-A": "ä",
+            "date": "Fri, 01 Jan 2027 00:00:00 +0000",
+            "message-ID": "<a@b>",
+        },
+    )
+    message.encoding, message.content_subtype = encoding, "markdown"
+    message.attach_alternative('<img src="cid:logo">ü', "text/html")
+    message.attach("größe.txt", "Größe\x00", "text/plain")
+    message.attach("data.bin", BINARY)
+    message.attach(build_inline_image())
+    message.attach("object.eml", EmailMessage("Inner", "Größe", to=TO), "message/rfc822")
+    message.attach("parsed.eml", EmailMessage("Inner", "Text", to=TO).message(), "message/rfc822")
+    message.attach("text.eml", "Subject: Inner\n\nText\n", "message/rfc822")
+    message.send()
+    run_jobs(raise_errors=True)
+    direct = (
+        mail.mailers["real"]
+        if HAS_MAILERS
+        else mail.get_connection("django.core.mail.backends.smtp.EmailBackend")
+    )
+    direct.send_messages([message])
+    queued, sent_directly = map(describe, server.envelopes, server.messages)
+    assert queued == sent_directly
+    assert "hidden@example.com" in queued[1]
+
+
+def test_message_id_and_date_are_added_without_changing_the_callers_message(queued: None) -> None:
+    message = EmailMessage("Hi", "Text", to=TO, headers={"X-A": "1"})
+    before = copy.deepcopy(vars(message))
+    delivered = deliver(message)
+    assert list(delivered.extra_headers) == ["X-A", "Date", "Message-ID"]
+    assert vars(message) | {"connection": None} == before | {"connection": None}  # Django 5.2 sets that.
+
+
+def test_lazy_text_is_translated_at_enqueue(queued: None) -> None:
+    text: Any = translation.gettext_lazy("Yes")
+    with translation.override("de"):
+        EmailMultiAlternatives(
+            text, text, to=TO, headers={"X-A": text}, alternatives=[(text, "text/html")]
+        ).send()
+    run_jobs(raise_errors=True)
+    [sent] = mail.outbox
+    assert [sent.subject, sent.body, sent.extra_headers["X-A"], sent.alternatives[0][0]] == ["Ja"] * 4
+
+
+@pytest.mark.parametrize("body", ["a\x00b", "a\udce4b", "a\ud800b", '"' * 100])
+def test_unusual_text_is_delivered_unless_django_rejects_it(queued: None, body: str) -> None:
+    message = EmailMessage("Hi", body, to=TO)
+    try:
+        message.message().as_bytes()
+    except UnicodeError:
+        with pytest.raises(UnicodeError):
+            message.send()
+    else:
+        assert deliver(message).body == body
+
+
+def test_plain_attributes_reach_the_delivering_backend(queued: None) -> None:
+    class Welcome(EmailMessage):
+        tags = ("welcome",)
+
+    message: Any = Welcome(to=TO)
+    extras = {"metadata": {"user": 1}, "send_at": datetime(2030, 1, 1, tzinfo=UTC), "from_email": None}
+    vars(message).update(extras, anymail_status=object(), track_opens=type("UNSET", (), {}))
+    delivered = deliver(message)
+    assert vars(delivered).items() >= {**extras, "tags": ["welcome"]}.items()
+    assert not hasattr(delivered, "track_opens")
+
+
+def test_what_cannot_be_stored_is_named(queued: None) -> None:
+    class Signed(EmailMessage):
+        def message(self, **kwargs: Any) -> Any: ...
+
+    with pytest.raises(InvalidPayload, match=r"Signed overrides message\(\)"):
+        Signed(to=TO).send()
+    message: Any = EmailMessage(to=TO)
+    message.metadata = {"user": object()}
+    with pytest.raises(InvalidPayload, match=r"attribute metadata\['user'\]"):
+        message.send()
+    with pytest.raises(InvalidPayload, match="an attachment must be text or bytes"):
+        EmailMessage(to=TO, attachments=[("a.bin", object())]).send()
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"subject": "Hi\nBcc: eve@example.com"},
+        {"headers": {"X-A": "1\r\nX-B: 2"}},
+        {"bcc": ["eve@example.com\r\nRCPT TO:<mallory@example.com>"]},
+        {"bcc": ["a@example.com, b@example.com"]},
+        {"from_email": "@"},
+    ],
+)
+def test_invalid_message_raises_and_nothing_is_enqueued(queued: None, fields: dict[str, Any]) -> None:
+    backend = EmailBackend(fail_silently=True, using=USING)
+    with pytest.raises(ValueError, match="(?i)newline|linefeed|invalid address"):
+        backend.send_messages([EmailMessage(to=TO), EmailMessage(to=TO, **fields)])
+    assert not Job.objects.exists()
+
+
+def test_each_message_with_recipients_is_one_job(db: None, configure: Any) -> None:
+    configure(EMAIL_QUEUE="emails")
+    assert mail.send_mass_mail([("A", "", None, TO), ("B", "", None, []), ("C", "", None, TO)]) == 2
+    assert (
+        list(Job.objects.values_list("task", "queue")) == [("django_pgqueue.mail.send_email", "emails")] * 2
+    )
+
+
+def test_rollback_discards_the_message(queued: None) -> None:
+    with transaction.atomic():
+        mail.send_mail("Hi", "", None, TO)
+        transaction.set_rollback(True)
+    assert not Job.objects.exists()
+
+
+def test_fail_silently_keeps_the_transaction_usable(queued: None, caplog: pytest.LogCaptureFixture) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute("ALTER TABLE django_pgqueue_job ADD CHECK (payload::text NOT LIKE '%secret%')")
+    messages = [EmailMessage("Hi", to=TO), EmailMessage("secret", to=TO)]
+    assert EmailBackend(fail_silently=True, using=USING).send_messages(messages[1:]) == 0
+    assert "IntegrityError" in caplog.text
+    assert "secret" not in caplog.text
+    with pytest.raises(DatabaseError):
+        EmailBackend(using=USING).send_messages(messages)
+    assert not Job.objects.exists()
+    with transaction.atomic():
+        transaction.set_rollback(True)
+        assert EmailBackend(fail_silently=True, using=USING).send_messages(messages[:1]) == 0
+
+
+def test_credentials_are_refused() -> None:
+    with pytest.raises(ImproperlyConfigured, match="does not accept password"):
+        EmailBackend(username=None, password="hunter2")
+
+
+@pytest.mark.slow
+def test_message_over_the_limit_is_refused(queued: None) -> None:
+    with pytest.raises(InvalidPayload, match="email is too large.*MAX_ARGUMENT_BYTES"):
+        EmailMessage(to=TO, attachments=[("a.bin", bytes(28 * 1024**2))]).send()
+
+
+def test_immediate_backend_delivers_at_once(queued: None) -> None:
+    tasks = {
+        "default": {**django_settings.TASKS["default"], "BACKEND": "django_pgqueue.testing.ImmediateBackend"}
+    }
+    with override_settings(TASKS=tasks):
+        mail.send_mass_mail([("A", "", None, TO)] * 2)
+    assert len(mail.outbox) == 2
+
+
+def get_email_errors() -> list[str]:
+    return [item.msg for item in checks.run_checks() if item.id == "django_pgqueue.E022"]
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"backend": QUEUED}, "would enqueue each message again"),
+        ({"backend": "missing.Backend"}, "cannot be imported"),
+        ({"EMAIL_QUEUE": "other"}, "The email queue 'other'"),
+    ],
+)
+def test_invalid_settings_fail_the_check_and_the_call(configure: Any, options: Any, text: str) -> None:
+    configure()
+    assert get_email_errors() == []
+    configure(**options)
+    assert text in get_email_errors()[0]
+    with pytest.raises(ImproperlyConfigured, match=text):
+        mail.send_mail("Hi", "", None, TO)
+
+
+@pytest.mark.skipif(not HAS_MAILERS, reason="needs MAILERS")
+class TestMailers:
+    @pytest.mark.parametrize("options", [{}, {"using": "typo"}])
+    def test_unknown_alias_is_reported(self, options: dict[str, str]) -> None:
+        with override_settings(MAILERS={"default": {"BACKEND": QUEUED, "OPTIONS": options}}):
+            assert "must be the alias" in get_email_errors()[0]
+            with pytest.raises(ImproperlyConfigured, match="must be the alias"):
+                mail.send_mail("Hi", "", None, TO)
+
+    def test_each_mailer_has_its_own_queue_and_delivery(self, queued: None) -> None:
+        bulk = {"BACKEND": QUEUED, "OPTIONS": {"using": "api", "queue_name": "emails"}}
+        with override_settings(MAILERS={**django_settings.MAILERS, "bulk": bulk, "api": {"BACKEND": LOCMEM}}):
+            mail.send_mail("Hi", "", None, TO, using="bulk")
+            run_jobs(queue="emails", raise_errors=True)
+        assert mail.outbox[0].sent_using == "api"
+
+    def test_deprecated_settings_work_and_their_jobs_survive_the_upgrade(self, server: MailServer) -> None:
+        server.start()
+        with override_settings():
+            del django_settings.MAILERS
+            with warnings.catch_warnings(action="ignore"):
+                django_settings.EMAIL_HOST, django_settings.EMAIL_PORT = "127.0.0.1", server.port
+            EmailBackend().send_messages([EmailMessage(to=TO)])
+            run_jobs(raise_errors=True)
+            EmailBackend().send_messages([EmailMessage(to=TO)])
+        run_jobs(raise_errors=True)
+        assert len(server.envelopes) == 2

@@ -1,0 +1,129 @@
+"""Which errors an email job retries, what it records about them, and how reports of its failure end."""
+
+import logging
+import smtplib
+import socket
+from contextvars import Context
+from datetime import timedelta
+from typing import Any
+from unittest.mock import Mock
+
+import django
+import pytest
+from django.core import mail
+from django.utils.log import AdminEmailHandler
+
+from django_pgqueue.mail import delivery, send_email
+from django_pgqueue.models import Failure, Job
+from django_pgqueue.signals import job_failed
+from django_pgqueue.testing import run_jobs
+from tests.mail.tools import LOCMEM, MailServer
+
+pytestmark = [pytest.mark.compat, pytest.mark.django_db]
+TO = ["ada@example.com", "bob@example.com"]
+
+
+def send_and_run() -> str:
+    mail.send_mail("Hi", "Text", None, TO)
+    run_jobs()
+    return Job.objects.get().state
+
+
+@pytest.mark.parametrize(("reply", "state"), [("451 4.3.0", "scheduled"), ("554 5.7.1", "failed")])
+def test_only_the_codes_of_a_reply_are_recorded(
+    server: MailServer, caplog: Any, reply: str, state: str
+) -> None:
+    server.data_replies = [f"{reply} Suspicious link hunter2"]
+    server.start()
+    assert send_and_run() == state
+    assert Failure.objects.get().message == f"smtplib.SMTPDataError: {reply}"
+    assert "hunter2" not in f"{Failure.objects.values().get()} {caplog.text}"
+
+
+@pytest.mark.parametrize(
+    ("codes", "state"), [((550, 450), "scheduled"), ((550, 553), "failed"), ((550, 250), "done")]
+)
+def test_refused_recipients_are_retried_if_any_refusal_is_temporary(
+    server: MailServer, codes: Any, state: str
+) -> None:
+    server.recipient_replies = {to: f"{code} <{to}>" for to, code in zip(TO, codes, strict=True)}
+    server.start()
+    assert send_and_run() == state
+    assert "@example.com" not in str(list(Failure.objects.values()))
+
+
+@pytest.mark.parametrize(
+    ("outcome", "state", "text"),
+    [
+        (smtplib.SMTPAuthenticationError(535, b"Bad password"), "failed", "Bad password"),
+        (smtplib.SMTPAuthenticationError(454, b"Try later"), "scheduled", "Try later"),
+        (smtplib.SMTPSenderRefused(553, b"hunter2", "hunter2@example.com"), "failed", "553"),
+        (socket.gaierror(-2, "Name or service not known"), "scheduled", "not known"),
+        (RuntimeError("hunter2"), "scheduled", "RuntimeError"),
+        (OSError("hunter2"), "scheduled", "OSError"),
+        ([0], "scheduled", "sent nothing"),
+    ],
+)
+def test_errors_are_classified(queued: None, monkeypatch: Any, outcome: Any, state: str, text: str) -> None:
+    monkeypatch.setattr(f"{LOCMEM}.send_messages", Mock(side_effect=outcome))
+    assert send_and_run() == state
+    assert text in Failure.objects.get().message
+    assert "hunter2" not in str(Failure.objects.values().get())
+
+
+def test_error_after_the_server_accepted_the_message_is_not_retried(
+    server: MailServer, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr(smtplib.SMTP, "quit", lambda self: self.close() or Mock(side_effect=TimeoutError)())
+    server.start()
+    assert send_and_run() == "done"
+
+
+def test_silent_server_times_out(server: MailServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(delivery, "SMTP_TIMEOUT_SECONDS", 0.1)
+    with socket.create_server(("127.0.0.1", server.port)):
+        assert send_and_run() == "scheduled"
+    assert "timed out" in Failure.objects.get().message
+
+
+def test_retries_start_soon_and_outlast_a_long_outage() -> None:
+    task: Any = send_email
+    assert task.backoff.delay(1) <= timedelta(seconds=5)
+    delays = [task.backoff.delay(attempt, chance=lambda: 1) for attempt in range(1, task.max_attempts)]
+    assert sum(delays, timedelta()) > timedelta(hours=18)
+
+
+class HandlerWithoutContext(AdminEmailHandler):
+    """Like a handler behind a QueueHandler, this cannot see the context variables of the code that logs."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        Context().run(self.emit_with_connection, record, django.db.connections["default"])
+
+    def emit_with_connection(self, record: logging.LogRecord, connection: Any) -> None:
+        django.db.connections["default"] = connection
+        super().emit(record)
+
+
+@pytest.mark.parametrize("handler_class", [AdminEmailHandler, HandlerWithoutContext])
+def test_reports_of_a_failed_email_do_not_loop(
+    server: MailServer, settings: Any, monkeypatch: pytest.MonkeyPatch, handler_class: Any
+) -> None:
+    def report(job_id: int, **kwargs: Any) -> None:
+        mail.send_mail(f"Job {job_id} failed", "", None, ["ops@example.com"])
+
+    settings.ADMINS = ["root@example.com"] if django.VERSION >= (6, 0) else [("Root", "root@example.com")]
+    monkeypatch.setattr(logging.getLogger("django_pgqueue"), "handlers", [handler_class()])
+    server.data_replies = ["554 No"] * 100
+    server.start()
+    mail.send_mail("Hi", "hunter2", None, TO)
+    job_failed.connect(report)
+    try:
+        for _ in range(4):
+            run_jobs()
+    finally:
+        job_failed.disconnect(report)
+    first, *reports = Job.objects.order_by("id").values_list("task", "state")
+    assert first == ("django_pgqueue.mail.send_email", "failed")
+    assert set(reports) == {("django_pgqueue.mail.send_email_report", "failed")}
+    assert 2 <= len(reports) <= 3  # Django's own logger is the third source.
+    assert not any(b"hunter2" in envelope.content for envelope in server.envelopes[1:])

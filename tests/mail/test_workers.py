@@ -1,0 +1,136 @@
+"""Real workers deliver email to a real SMTP server, and operators cannot read the messages."""
+
+import re
+from io import StringIO
+from typing import Any
+
+import pytest
+from django.contrib.auth.models import User
+from django.core.mail import EmailMessage
+from django.core.management import call_command
+from django.test import Client
+
+from django_pgqueue.models import Failure, Job
+from django_pgqueue.testing import run_jobs
+from tests.admin.conftest import JOBS
+from tests.admin.test_job_list import find
+from tests.mail.tools import MailServer
+from tests.support.harness import ProcessHarness
+
+pytestmark = pytest.mark.urls("tests.mail.urls")
+SIZE = 25 * 1024**2
+
+
+def start_worker(harness: ProcessHarness, server: MailServer, *flags: str) -> None:
+    harness.worker(
+        *flags, env={"DJANGO_SETTINGS_MODULE": "tests.mail.settings", "MAIL_PORT": str(server.port)}
+    )
+
+
+def request_password_reset() -> int:
+    User.objects.create_superuser("grace", "grace@example.com", "old password")
+    assert Client().post("/accounts/password_reset/", {"email": "grace@example.com"}).status_code == 302
+    return Job.objects.get().pk
+
+
+def find_reset_link(text: str) -> str:
+    [link] = re.findall(r"/accounts/reset/[\w-]+/[\w-]+/", text)
+    return link
+
+
+@pytest.mark.slow
+@pytest.mark.compat
+def test_password_reset_survives_an_outage_and_a_temporary_error(
+    harness: ProcessHarness, server: MailServer
+) -> None:
+    job_id = request_password_reset()
+    start_worker(harness, server)
+
+    def skip_backoff() -> None:
+        harness.sql("UPDATE django_pgqueue_job SET run_after = now() WHERE state = 'scheduled'")
+
+    harness.wait_state(job_id, "scheduled")
+    assert "ConnectionRefusedError" in Failure.objects.earliest("id").message
+    server.data_replies = ["451 4.3.0 Try again later"]
+    server.start()
+    skip_backoff()
+    harness.wait(lambda: Failure.objects.filter(message__contains="451").exists(), "the second attempt fails")
+    skip_backoff()
+    harness.wait_state(job_id, "done")
+
+    refused, accepted = server.messages
+    assert (refused["Message-ID"], refused["Date"]) == (accepted["Message-ID"], accepted["Date"])
+    link = find_reset_link(accepted.get_content())
+    assert Client().get(link, follow=True).context["validlink"]
+    assert link not in harness.logs()
+
+
+def test_no_page_search_or_command_reveals_a_reset_link(
+    db: None, server: MailServer, make_staff_client: Any, superuser_client: Client, caplog: Any
+) -> None:
+    caplog.set_level("DEBUG", "django_pgqueue")
+    job_id = request_password_reset()
+    link = find_reset_link(str(Job.objects.get().payload))
+    token = link.split("/")[-2]
+    server.data_replies = [f"554 5.7.1 Blocked {link} for grace@example.com"]
+    server.start()
+    run_jobs()
+
+    viewer = make_staff_client("view_job")
+    urls = [JOBS, f"{JOBS}{job_id}/change/", f"{JOBS}{job_id}/download/payload/"]
+    responses = [viewer.get(url) for url in urls]
+    assert {response.status_code for response in responses} == {200}
+    index = superuser_client.get("/admin/django_pgqueue/", follow=True).content.decode()
+    links = set(re.findall(r'href="(/admin/django_pgqueue/[^"]*)"', index + responses[1].content.decode()))
+    for url in {*urls, *links, f"{JOBS}enqueue/?rerun_of={job_id}"}:
+        responses.append(superuser_client.get(url, follow=True))
+    output = StringIO()
+    for command in (
+        "jobs list",
+        "jobs list --json",
+        f"jobs show {job_id}",
+        f"jobs show {job_id} --json",
+        "audit",
+    ):
+        call_command("pgqueue", *command.split(), stdout=output)
+    for text in (*(response.content.decode() for response in responses), output.getvalue(), caplog.text):
+        assert not any(secret in text for secret in (token, "grace@example.com", "Password reset on"))
+    assert find(viewer, token) == find(viewer, "grace@example.com") == []
+    assert find(viewer, "send_email") == [job_id]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("pool", "kind"), [("threads", "attachment"), ("processes", "text")])
+def test_25_megabytes_are_delivered_after_a_retry_in_the_admin(
+    harness: ProcessHarness,
+    server: MailServer,
+    superuser_client: Client,
+    run_action: Any,
+    pool: str,
+    kind: str,
+) -> None:
+    message = EmailMessage("Large", to=["ada@example.com"])
+    if kind == "text":
+        message.body = ("ü" * 255 + "!\n") * (SIZE // 512)
+    else:
+        message.attach("large.bin", bytes(range(256)) * (SIZE // 256))
+    message.send()
+    job_id = Job.objects.values_list("pk", flat=True).get()
+    server.recipient_replies = {"ada@example.com": "550 No"}
+    server.start()
+    start_worker(harness, server, "--pool", pool)
+    harness.wait(lambda: harness.states() == {"failed": 1}, "the job fails", 60)
+
+    for url in (JOBS, f"{JOBS}{job_id}/change/"):
+        response = superuser_client.get(url)
+        assert response.status_code == 200
+        assert len(response.content) < 200_000
+    server.recipient_replies = {}
+    run_action(superuser_client, "retry_jobs", [job_id])
+    harness.wait(lambda: harness.states() == {"done": 1}, "the job is done", 60)
+    [received] = server.messages
+    if kind == "text":
+        is_intact = received.get_content().replace("\r\n", "\n") == message.body
+    else:
+        is_intact = next(received.iter_attachments()).get_content() == message.attachments[0][1]
+    assert is_intact  # A failed comparison would print both values.
