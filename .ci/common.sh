@@ -9,7 +9,15 @@ export PIP_COMPILE=0
 
 TEMP_DIR=$(mktemp -d)
 chmod 755 "$TEMP_DIR" # PostgreSQL runs as an unprivileged user.
-trap 'rm -rf "$TEMP_DIR"' EXIT
+PG_BIN=/usr/lib/postgresql/15/bin
+
+clean_up() {
+    if [ -f "$TEMP_DIR/data/postmaster.pid" ]; then
+        runuser -u postgres -- "$PG_BIN/pg_ctl" stop -s -m immediate -D "$TEMP_DIR/data" || true
+    fi
+    rm -rf "$TEMP_DIR"
+}
+trap clean_up EXIT
 
 print_heading() {
     printf '\n=== [%d:%02d] %s\n' $((SECONDS / 60)) $((SECONDS % 60)) "$*"
@@ -40,11 +48,53 @@ unpack_debian_packages() {
     export LD_LIBRARY_PATH
 }
 
-# Run a tox subcommand in new environments, with any Python versions that were installed from conda-forge.
-run_tox() {
-    local directory search_path=$PATH
-    for directory in "$TEMP_DIR"/python-*/bin; do
-        [ ! -d "$directory" ] || search_path="$directory:$search_path"
-    done
-    PATH=$search_path .venv/bin/python -m tox "$1" --workdir "$TEMP_DIR/tox" "${@:2}"
+install_debian_packages() {
+    local packages=()
+    export DEBIAN_FRONTEND=noninteractive
+    [ -x "$PG_BIN/initdb" ] || packages+=(postgresql-15)
+    python3 -c 'import ensurepip' 2>/dev/null || packages+=(python3-venv)
+    command -v systemd-analyze > /dev/null || packages+=(systemd) # Verifies the documented unit file.
+    command -v chromium > /dev/null || packages+=(chromium fonts-dejavu-core)
+    [ ${#packages[@]} -gt 0 ] || return 0
+    if [ ! -e /etc/postgresql-common/createcluster.conf ]; then
+        mkdir -p /etc/postgresql-common
+        echo 'create_main_cluster = false' > /etc/postgresql-common/createcluster.conf
+    fi
+    dpkg --configure -a # An interrupted installation would block apt.
+    apt-get update -q
+    apt-get install -q -y --no-install-recommends -o DPkg::Lock::Timeout=300 "${packages[@]}"
+}
+
+# Install a Python version for tox. The system's python3 remains the first on the PATH.
+install_python() {
+    install_from_conda_forge python "$1" || return
+    PATH="$PATH:$TEMP_DIR/python-$1/bin"
+}
+
+start_postgresql_15() {
+    local data=$TEMP_DIR/data socket=$TEMP_DIR/socket
+    install -d -o postgres -m 700 "$data" "$socket"
+    runuser -u postgres -- "$PG_BIN/initdb" -A trust -U postgres -E UTF8 --locale=C -D "$data" > /dev/null
+    runuser -u postgres -- "$PG_BIN/pg_ctl" start -s -w -D "$data" -l "$data/log" \
+        -o "-c listen_addresses='' -c unix_socket_directories='$socket' -c port=5432 -c max_connections=200"
+    export POSTGRESQL_15_URL="postgres://postgres@/postgres?host=$socket&port=5432"
+}
+
+# Install tox and the programs that the tests need, and start the oldest supported PostgreSQL.
+set_up_machine() {
+    print_heading 'System packages'
+    install_debian_packages
+    unpack_debian_packages prometheus
+    promtool --version # Checks the alert rules.
+    install_from_conda_forge postgresql 18
+    # The test project starts the first PostgreSQL that it finds on the PATH.
+    PATH="$TEMP_DIR/postgresql-18/bin:$PATH"
+    start_postgresql_15
+    python3 -m venv "$TEMP_DIR/tox-runner"
+    "$TEMP_DIR/tox-runner/bin/pip" install -q 'tox>=4.30,<5' tox-ignore-env-name-mismatch
+}
+
+# Run tox, with environments that last until the script exits.
+tox() {
+    "$TEMP_DIR/tox-runner/bin/tox" "$1" --workdir "$TEMP_DIR/tox" "${@:2}"
 }

@@ -35,15 +35,29 @@ def pytest_xdist_auto_num_workers() -> int:
     return (os.cpu_count() or 1) + 1
 
 
+@pytest.hookimpl(tryfirst=True)  # `-m` and `-k` must see the markers that this hook adds.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect nightly tests unless `-m` names that marker or is empty.
+    """Deselect nightly and release tests unless `-m` names their marker or is empty.
 
     A nightly parameter of a slow test has both markers, and `-m slow` must not select it.
     """
+    mark_nightly_variants(items)
     expression = config.getoption("markexpr")
-    if expression and "nightly" not in expression:
-        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("nightly")])
-        items[:] = [item for item in items if not item.get_closest_marker("nightly")]
+    for marker in ("nightly", "release"):
+        if expression and marker not in expression:
+            config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker(marker)])
+            items[:] = [item for item in items if not item.get_closest_marker(marker)]
+
+
+def mark_nightly_variants(items: list[pytest.Item]) -> None:
+    """Mark all but the first remaining parameter combination of each `nightly_variants` test as nightly."""
+    seen_functions = set()
+    for item in items:
+        if item.get_closest_marker("nightly_variants") and not item.get_closest_marker("nightly"):
+            function = item.nodeid.partition("[")[0]
+            if function in seen_functions:
+                item.add_marker("nightly")
+            seen_functions.add(function)
 
 
 def pytest_collection_finish() -> None:

@@ -4,37 +4,35 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
 
 permissions:
   contents: read
 
 jobs:
+  # The stages are defined in tox.ini. The scripts install the system programs and call tox, as on any other machine.
   tox:
-    name: ${{ matrix.toxenv }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    strategy:
-      fail-fast: false
-      matrix:
-        include:
-          - { python: "3.11", toxenv: py311-django52 }
-          - { python: "3.12", toxenv: py312-django60 }
-          - { python: "3.13", toxenv: py313-django52 }
-          - { python: "3.14", toxenv: py314-django61 }
-          - { python: "3.11", toxenv: lowest }
-          - { python: "3.11", toxenv: checks }
-          - { python: "3.14", toxenv: lab }
+    timeout-minutes: ${{ github.event_name == 'schedule' && 150 || 45 }}
+    container:
+      image: python:3.11-bookworm
+      # The tests kill workers, and an init process must reap their children.
+      options: --init --shm-size=1g
     steps:
       - uses: actions/checkout@v5
-      - uses: actions/setup-python@v6
+      - uses: mamba-org/setup-micromamba@v2
         with:
-          python-version: ${{ matrix.python }}
-          cache: pip
-      - run: python -m pip install tox
-      # The tests start their own PostgreSQL server.
-      - run: tox run -e ${{ matrix.toxenv }}
+          init-shell: none
+          generate-run-shell: false
+      - name: tox run -m ci
+        if: github.event_name != 'schedule'
+        run: .ci/run
+      - name: tox run -m nightly
+        if: github.event_name == 'schedule'
+        run: .ci/nightly
       - uses: actions/upload-artifact@v6
-        if: ${{ !cancelled() && matrix.toxenv == 'lab' }}
+        if: ${{ !cancelled() && github.event_name == 'schedule' }}
         with:
-          name: lab-evidence
-          path: build/lab.json
+          name: nightly-evidence
+          path: build/

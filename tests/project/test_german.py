@@ -19,7 +19,7 @@ JOBS = "/admin/django_pgqueue/job/"
 PLACEHOLDER = re.compile(r"%\(\w+\)[a-z]|\{\w*\}")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_every_message_is_translated() -> None:
     """If this fails after a message changes, update the catalog as described in CONTRIBUTING.md."""
     messages = {

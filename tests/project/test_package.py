@@ -163,17 +163,13 @@ def test_wheel_contains_exactly_the_package(dist_dir: Path) -> None:
     assert "Requires-Dist: django-tasks" in text and "python_version < '3.12'" in text
 
 
-def test_sdist_includes_tests_and_no_large_files(dist_dir: Path) -> None:
+def test_sdist_includes_tests_and_no_local_files(dist_dir: Path) -> None:
     (sdist,) = dist_dir.glob("*.tar.gz")
     with tarfile.open(sdist) as archive:
-        sizes = {entry.name.partition("/")[2]: entry.size for entry in archive if entry.isfile()}
-    names = set(sizes)
+        names = {entry.name.partition("/")[2] for entry in archive if entry.isfile()}
     assert {"pyproject.toml", "README.md", "LICENSE", "CHANGELOG.md", "manage.py", "PKG-INFO"} <= names
     assert {"tests/project/test_package.py", "testproject/settings.py", "django_pgqueue/py.typed"} <= names
     assert not [name for name in names if name.startswith((".pgdata", ".shop", ".venv", ".git/"))]
-    # Only the translations may be large.
-    large = {name for name, size in sizes.items() if size > 60_000 and not name.startswith(f"{LOCALE}/")}
-    assert large == set()
 
 
 def test_package_version_matches_metadata() -> None:

@@ -33,6 +33,8 @@ from tests.support.languages import (
     to_fullwidth,
 )
 
+pytestmark = pytest.mark.release
+
 BASE = f"/admin/{APP}/"
 HOUR = timedelta(hours=1)
 # The queue parses these columns, so they must not be converted.
@@ -186,7 +188,6 @@ def get_sample_pks(model: type[models.Model]) -> list[Any]:
     return list(rows.values_list("pk", flat=True))
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("model", MODELS, ids=lambda model: model.__name__)
 def test_model_admin_pages_are_translatable(
     model: type[models.Model], fullwidth_incident: Incident, reader: TranslationCheckingClient
@@ -199,7 +200,6 @@ def test_model_admin_pages_are_translatable(
     assert reader.untranslated == {}
 
 
-@pytest.mark.slow
 def test_overview_page_is_translatable(
     fullwidth_incident: Incident, reader: TranslationCheckingClient
 ) -> None:
@@ -207,7 +207,6 @@ def test_overview_page_is_translatable(
     assert reader.untranslated == {}
 
 
-@pytest.mark.slow
 def test_untranslatable_text_is_detected(
     fullwidth_incident: Incident, reader: TranslationCheckingClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -222,7 +221,6 @@ VALID_FORM_DATA = {"run_after": "2200-01-01T08:00", "queue": "reports", "priorit
 INVALID_FORM_DATA = {"run_after": "?", "queue": "*", "priority": "1"}
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("model", [Job, Queue, Schedule, Worker])
 def test_admin_action_forms_and_messages_are_translatable(
     model: type[models.Model],

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from benchmarks.chart import render_chart
 from benchmarks.libraries import LIBRARIES
 from benchmarks.publish import PAGES, PUBLISHED_RESULTS, SECTION_PATTERN, SECTIONS, format_range, render_files
 from benchmarks.results import Results
+
+pytestmark = pytest.mark.nightly
 
 
 def test_published_figures_match_the_recorded_results() -> None:

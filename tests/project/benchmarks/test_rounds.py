@@ -12,6 +12,8 @@ from django.db import connection
 from benchmarks import bench
 from benchmarks.network import delay_database
 
+pytestmark = pytest.mark.nightly
+
 
 def test_each_round_runs_every_measurement_once_in_a_new_order(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bench, "describe_machine", lambda server: {})

@@ -11,6 +11,8 @@ from django.utils import timezone
 from benchmarks.throughput import calculate_rate, get_finish_rate, get_insert_rate
 from django_pgqueue.models import Job
 
+pytestmark = pytest.mark.nightly
+
 
 def insert_notes(*texts: str) -> None:
     """Insert one note per second."""

@@ -9,6 +9,8 @@ import pytest
 from testproject.lab.proxy import Proxy
 from testproject.lab.target import get_configured_target
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("at", ["request", "reply"])

@@ -16,6 +16,8 @@ from testproject.lab.evidence import SCHEMA
 from testproject.lab.scenarios import ALL
 from tests.project.lab.helpers import ROOT, LabResult, database_exists, dsn, lab_command
 
+pytestmark = pytest.mark.nightly
+
 COMMITTED = ROOT / "docs" / "evidence"
 # Tables of the lab and of the queue, all of which the scenarios fill.
 EXISTING_TABLES = ["django_pgqueue_job", "lab_article_effect", "lab_article_job", "lab_effects"]
@@ -50,27 +52,23 @@ def test_failure_scenarios_from_article_pass_and_write_report_files(
     assert not database_exists(server_url, run.evidence["volatile"]["database"])
 
 
-@pytest.mark.nightly
 def test_worker_recovers_from_lost_claim_reply(lab: Callable[..., LabResult]) -> None:
     run = lab("--only", "lost-claim-reply", "--no-listen")
     assert run.code == 0, run.output
     assert run.evidence["settings"]["listen"] is False
 
 
-@pytest.mark.nightly
 def test_limit_and_paused_queue_scenarios_pass(lab: Callable[..., LabResult]) -> None:
     run = lab("--only", "limit-killed-holder,limit-crash-before-admission,paused-queue")
     assert run.code == 0, run.output
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("name", [scenario.name for scenario in ALL if scenario.group == "flows"])
 def test_workflows_and_schedules_survive_worker_crashes(lab: Callable[..., LabResult], name: str) -> None:
     run = lab("--only", name)
     assert run.code == 0, run.output
 
 
-@pytest.mark.nightly
 def test_runs_with_the_same_seed_give_the_same_results(
     lab: Callable[..., LabResult],
 ) -> None:
@@ -79,7 +77,6 @@ def test_runs_with_the_same_seed_give_the_same_results(
     assert first.evidence["volatile"] != second.evidence["volatile"]
 
 
-@pytest.mark.nightly
 def test_existing_tables_are_not_touched(lab: Callable[..., LabResult], populated_database: str) -> None:
     run = lab("--only", "skip-locked,late-completion,double-run", url=populated_database)
     assert run.code == 0, run.output
@@ -90,7 +87,6 @@ def test_existing_tables_are_not_touched(lab: Callable[..., LabResult], populate
             assert session.execute(f"SELECT * FROM {name}").fetchall() == [(1, "precious")]
 
 
-@pytest.mark.nightly
 def test_ctrl_c_fails_run_and_drops_database(tmp_path: Path, server_url: str) -> None:
     path = tmp_path / "evidence.json"
     with subprocess.Popen(
@@ -113,14 +109,12 @@ def test_ctrl_c_fails_run_and_drops_database(tmp_path: Path, server_url: str) ->
     assert not database_exists(server_url, evidence["volatile"]["database"])
 
 
-@pytest.mark.slow
 def test_unknown_scenario_is_usage_error(lab: Callable[..., LabResult]) -> None:
     run = lab("--only", "no-such-thing")
     assert run.code == 2
     assert "unknown scenario no-such-thing" in run.output
 
 
-@pytest.mark.slow
 def test_unsupported_scenario_is_skipped_with_reason(
     lab: Callable[..., LabResult],
 ) -> None:
@@ -134,7 +128,6 @@ def test_unsupported_scenario_is_skipped_with_reason(
     assert run.evidence["verdict"] == "failed"
 
 
-@pytest.mark.slow
 def test_list_option_prints_each_scenario_once() -> None:
     done = subprocess.run(lab_command("--list"), capture_output=True, text=True, check=True)
     names = [line.split()[1] for line in done.stdout.splitlines()]
@@ -142,7 +135,6 @@ def test_list_option_prints_each_scenario_once() -> None:
     assert len(set(names)) == len(names)
 
 
-@pytest.mark.slow
 def test_generated_and_checked_in_scenario_reports_match_schema(lab: Callable[..., LabResult]) -> None:
     schema = json.loads(SCHEMA.read_text())
     validator = jsonschema.Draft202012Validator

@@ -14,7 +14,7 @@ from testproject.lab.context import ScenarioContext
 from testproject.lab.scenario import Scenario
 from tests.project.lab.helpers import database_exists
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.nightly, pytest.mark.django_db]
 
 
 def _fail_assertion(lab: ScenarioContext) -> None:
@@ -30,7 +30,6 @@ def _time_out(lab: ScenarioContext) -> None:
     lab.wait_for_query("pigs fly", "SELECT false", within=timedelta(milliseconds=100))
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("scenario", "expected_output"),
     [

@@ -4,6 +4,8 @@ import pytest
 
 from testproject.lab.scenarios.soak import LostLease, count_failures_per_crash, measure_reclaim_delay
 
+pytestmark = pytest.mark.nightly
+
 LEASE = LostLease(1, 1, "owner", claimed_at=0, expired_at=10, recovered_at=20)
 EVERY_SECOND = range(30)
 

@@ -11,6 +11,8 @@ import pytest
 from testproject.lab.sockets import folder_for, make_private
 from testproject.lab.target import NoServer
 
+pytestmark = pytest.mark.nightly
+
 CURRENT_USER = {"owner": os.geteuid(), "group": os.getegid()}
 
 

@@ -8,6 +8,8 @@ import pytest
 
 from testproject.lab.wire import RequestParser
 
+pytestmark = pytest.mark.nightly
+
 SSL = struct.pack("!II", 8, 80877103)
 STARTUP = struct.pack("!II", 8 + 9, 196608) + b"user\0a\0\0\0"
 

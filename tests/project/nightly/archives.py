@@ -58,7 +58,7 @@ def build(folder: Path) -> Path:
 
 def run_job_from_wheel(wheel: Path, folder: Path) -> None:
     """Install the wheel into a new Django project and assert that a worker completes a job."""
-    bin_dir = create_venv(folder / "venv", str(wheel))
+    bin_dir = create_venv(folder / "venv", f"{wheel}[binary]")
     server = embedded.database_url(ROOT / ".pgdata", os.environ.get("PGQUEUE_DATABASE_URL", ""))
     with temporary_database(Target(params=conninfo_to_dict(server))) as database:
         env = {**get_isolated_environ(), "SITE_DATABASE": json.dumps(database.settings())}

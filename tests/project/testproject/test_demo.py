@@ -25,6 +25,8 @@ from testproject.demo.limits import time_limit
 from testproject.demo.orders import reset_demo_user
 from testproject.lab.waiting import until
 
+pytestmark = pytest.mark.nightly
+
 TIMEOUT_SECONDS = 60
 
 
@@ -97,7 +99,6 @@ def parse_summary_table(output: str) -> dict[str, list[str]]:
     return {name.strip(): [cell.strip() for cell in cells] for name, *cells in rows}
 
 
-@pytest.mark.nightly
 def test_demo_passes_twice_on_the_same_database(scratch, manage):
     for _ in range(2):
         code, output = wait_for_exit(manage("demo", "--orders", "4"))
@@ -122,7 +123,6 @@ def test_demo_passes_twice_on_the_same_database(scratch, manage):
         assert_demo_cleaned_up(scratch)
 
 
-@pytest.mark.nightly
 def test_demo_fails_if_rejected_writes_are_not_recorded(scratch, manage):
     assert wait_for_exit(manage("migrate", "--verbosity=0")) == (0, "")
     with psycopg.connect(scratch) as session:
@@ -143,7 +143,6 @@ def test_demo_fails_if_rejected_writes_are_not_recorded(scratch, manage):
     assert_demo_cleaned_up(scratch)
 
 
-@pytest.mark.nightly
 def test_demo_fails_if_it_cannot_reproduce_the_duplicate_receipt(scratch, manage):
     """A unique index prevents the duplicate receipt that the demo expects without fencing."""
     with psycopg.connect(scratch) as session:
@@ -163,10 +162,9 @@ def test_demo_fails_if_it_cannot_reproduce_the_duplicate_receipt(scratch, manage
     assert_demo_cleaned_up(scratch)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("signum", "code", "freezes"),
-    [(signal.SIGTERM, 143, 1), pytest.param(signal.SIGINT, 130, 2, marks=pytest.mark.nightly)],
+    [(signal.SIGTERM, 143, 1), (signal.SIGINT, 130, 2)],
 )
 def test_interrupted_demo_stops_its_workers(scratch, manage, signum, code, freezes):
     process = manage("demo", "--orders", "2")
@@ -177,7 +175,6 @@ def test_interrupted_demo_stops_its_workers(scratch, manage, signum, code, freez
     assert_demo_cleaned_up(scratch)
 
 
-@pytest.mark.nightly
 def test_workers_exit_when_demo_is_killed(scratch, manage):
     """One of the four workers is suspended with SIGSTOP when the demo is killed."""
     process = manage("demo", "--orders", "2")
@@ -204,7 +201,6 @@ def test_signal_during_worker_startup_does_not_leak_the_process(tmp_path, monkey
     assert [process.returncode for process in started] == [-signal.SIGKILL] * 2
 
 
-@pytest.mark.nightly
 def test_second_concurrent_demo_fails_and_first_continues(scratch, manage):
     first = manage("demo", "--orders", "2")
     assert "migrating the database" in first.stdout.readline()
@@ -239,7 +235,6 @@ def get_slowdown_of_resize_image(manage: Callable[..., subprocess.Popen]) -> flo
     return max(map(float, re.findall(r"([\d.]+)x", row)), default=0)
 
 
-@pytest.mark.nightly
 def test_demo_server_runs_until_interrupted(scratch, manage):
     with socket.create_server(("127.0.0.1", 0)) as unused:
         port = unused.getsockname()[1]

@@ -18,6 +18,8 @@ from django.core.exceptions import ImproperlyConfigured
 from testproject import embedded
 from testproject.lab import binaries, servers
 
+pytestmark = pytest.mark.nightly
+
 ROOT = Path(__file__).resolve().parents[3]
 CLIENT_SCRIPT = """
 import sys
@@ -96,7 +98,6 @@ def is_running(folder: Path) -> bool:
     return pid_file(folder).exists()
 
 
-@pytest.mark.nightly
 def test_database_server_left_by_killed_process_is_reused(folder, start_client):
     first = start_client()
     start_time = started_at(first.url())
@@ -109,7 +110,6 @@ def test_database_server_left_by_killed_process_is_reused(folder, start_client):
     assert not is_running(folder)
 
 
-@pytest.mark.nightly
 def test_concurrent_clients_share_server_until_last_exits(folder, start_client):
     clients = [start_client() for _ in range(4)]
     urls = [client.url() for client in clients]
@@ -123,7 +123,6 @@ def test_concurrent_clients_share_server_until_last_exits(folder, start_client):
     assert not is_running(folder)
 
 
-@pytest.mark.nightly
 def test_killed_server_restarts_with_committed_data(folder, start_client):
     url = start_client().url()
     fetch_value(url, "CREATE TABLE kept AS SELECT 42 AS answer")
@@ -134,7 +133,6 @@ def test_killed_server_restarts_with_committed_data(folder, start_client):
     assert fetch_value(again, "SELECT answer FROM kept") == 42
 
 
-@pytest.mark.nightly
 def test_stale_pid_file_with_reused_pid_does_not_block_startup(folder, start_client):
     first = start_client()
     first.url()
@@ -144,7 +142,6 @@ def test_stale_pid_file_with_reused_pid_does_not_block_startup(folder, start_cli
     assert started_at(start_client().url())
 
 
-@pytest.mark.slow
 def test_database_server_has_expected_durability_and_connection_settings(start_client):
     url = start_client().url()
     settings = "SELECT string_agg(setting, ' ' ORDER BY name) FROM pg_settings WHERE name IN"
@@ -152,7 +149,6 @@ def test_database_server_has_expected_durability_and_connection_settings(start_c
     assert fetch_value(url, f"{settings} ('max_connections')") == "200"
 
 
-@pytest.mark.slow
 def test_server_starts_when_path_exceeds_socket_limit(folder):
     deep = folder.parent / ("d" * 60) / ("e" * 60)
     deep.mkdir(parents=True)
@@ -178,7 +174,6 @@ def test_missing_binaries_error_has_install_hint(folder, monkeypatch):
         embedded.database_url(folder)
 
 
-@pytest.mark.slow
 def test_manage_py_reports_missing_binaries_in_one_line():
     script = (
         "import runpy, sys\n"
@@ -222,7 +217,6 @@ def get_permissions(*paths: Path) -> dict[Path, tuple[int, int]]:
     return {path: (path.stat().st_mode, path.stat().st_uid) for path in paths}
 
 
-@pytest.mark.slow
 def test_manage_py_ignores_the_environment_of_another_project(folder, scratch):
     checkout = folder.parent
     shutil.copy(ROOT / "manage.py", checkout)
@@ -240,7 +234,6 @@ def test_manage_py_ignores_the_environment_of_another_project(folder, scratch):
     assert fetch_value(scratch, "SELECT count(*) FROM pg_tables WHERE schemaname = 'public'") == 0
 
 
-@pytest.mark.slow
 def test_pytest_ignores_the_settings_of_another_project():
     env = {**os.environ, "DJANGO_SETTINGS_MODULE": "another_project.settings"}
     command = [sys.executable, "-m", "pytest", "-n0", "--collect-only", __file__]
@@ -249,7 +242,6 @@ def test_pytest_ignores_the_settings_of_another_project():
 
 
 @requires_root
-@pytest.mark.slow
 def test_database_server_works_in_directory_readable_only_by_its_owner(folder, start_client):
     folder.parent.chmod(0o700)
     permissions, accounts = get_permissions(*folder.parents), pwd.getpwall()
@@ -261,7 +253,6 @@ def test_database_server_works_in_directory_readable_only_by_its_owner(folder, s
     assert (get_permissions(*folder.parents), pwd.getpwall()) == (permissions, accounts)
 
 
-@pytest.mark.slow
 @requires_root
 @pytest.mark.parametrize("change", ["removed", "owned by another user"])
 def test_unusable_external_data_directory_is_replaced(folder, change):
@@ -278,7 +269,6 @@ def test_unusable_external_data_directory_is_replaced(folder, change):
 
 
 @requires_root
-@pytest.mark.slow
 @pytest.mark.parametrize("caller", ["test project", "lab"])
 def test_database_server_starts_from_binaries_readable_only_by_their_owner(folder, monkeypatch, caller):
     checkout = folder.parent

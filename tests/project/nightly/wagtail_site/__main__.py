@@ -42,7 +42,7 @@ def install(folder: Path) -> Path:
     venv.create(folder, with_pip=True)
     bin_dir = folder / "bin"
     pip = [bin_dir / "python", "-m", "pip", "install", "--quiet"]
-    subprocess.run([*pip, str(ROOT), "wagtail", f"Django=={django.get_version()}"], check=True)
+    subprocess.run([*pip, f"{ROOT}[binary]", "wagtail", f"Django=={django.get_version()}"], check=True)
     return bin_dir
 
 
