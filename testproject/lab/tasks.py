@@ -90,13 +90,10 @@ def polite(context: JobContext) -> None:
 
 
 @task(takes_context=True, max_attempts=MANY_ATTEMPTS)
-def bulky(context: JobContext, gate: str | None = None, size: int = 400_000) -> str:
+def bulky(context: JobContext, size: int = 400_000) -> str:
     """Write one unfenced row and return a result large enough to fill a pool child's socket buffer."""
     _record_start(context)
     _write_effect(context, "plain")
-    if gate is not None and context.generation == 1:
-        _wait_at_checkpoint(context, "body", gate, 0.0)
-        checkpoints.record_checkpoint(context.job_id, context.generation, "returns")
     return "x" * size
 
 

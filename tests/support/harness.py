@@ -18,6 +18,7 @@ from typing import Any, cast
 import psycopg
 from psycopg.rows import dict_row
 
+from django_pgqueue.monitoring.audit import INVARIANTS
 from testproject import MANAGE
 from testproject.lab.processes import Children
 from testproject.lab.processes import WorkerProcess as Worker
@@ -242,6 +243,12 @@ class ProcessHarness:
         """Return generation, kind, actor and note of the job's events, oldest first."""
         rows = self.sql("SELECT * FROM django_pgqueue_event WHERE job_id = %s ORDER BY id", job_id)
         return [(row["generation"], row["kind"], row["actor"], row["note"]) for row in rows]
+
+    def assert_consistent(self) -> None:
+        """Assert the invariants of `pgqueue audit`, and that no worker is left in a transaction."""
+        assert [invariant.name for invariant in INVARIANTS if self.sql(invariant.statement)] == []
+        busy = "datname = current_database() AND application_name LIKE 'pgqueue %' AND state <> 'idle'"
+        self.wait(lambda: self.count("pg_stat_activity", busy) == 0, "the workers' connections are idle")
 
     def sessions(self, worker: Worker, role: str = "") -> list[Row]:
         """Return the pg_stat_activity rows of the worker's connections, matched by application_name."""

@@ -48,6 +48,7 @@ def assert_aborted(worker: Worker, task: str, lease: float) -> None:
     assert worker.wait(60) == -signal.SIGABRT, worker.output
     assert lease <= get_logged_stall_seconds(worker) < 2 * lease
     assert re.search(rf'File ".*/tests/worker/tasks\.py", line \d+ in {task}$', worker.output, re.MULTILINE)
+    assert "a job holds the GIL" in worker.output
     assert "--pool processes" in worker.output
 
 
@@ -72,6 +73,7 @@ def test_watchdog_aborts_only_the_worker_whose_job_holds_the_gil(harness: Proces
     second.stop()
     assert second.wait() == 0, second.output
     assert "Fatal Python error" not in second.output
+    harness.assert_consistent()
 
 
 @pytest.mark.nightly

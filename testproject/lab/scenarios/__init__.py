@@ -19,7 +19,6 @@ from . import (
     pauses,
     planner,
     soak,
-    stalls,
     workflows,
 )
 
@@ -38,7 +37,6 @@ ALL: list[Scenario] = [
         locks,
         limits,
         workflows,
-        stalls,
         environment,
         failover,
         half_open,

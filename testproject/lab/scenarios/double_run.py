@@ -31,8 +31,10 @@ def double_run(lab: ScenarioContext) -> None:
     _until(lab, 1, "render")
     _start(lab, "B")
     _until(lab, 2, "render", "the lease expires in the middle of the job, and B claims attempt 2")
-    for attempt in (1, 2):
-        _finish(lab, attempt)
+    _finish(lab, 1)
+    job = lab.observer.run("SELECT state, attempt, worker FROM lab_article_job")
+    lab.check("A has marked the job done, although B owns it", job == [["done", 2, None]], job)
+    _finish(lab, 2)
     effects = lab.observer.run(EFFECTS)
     lab.check(
         "two side effects for one job: the double run happens", effects == [[1, 1, "A"], [1, 2, "B"]], effects

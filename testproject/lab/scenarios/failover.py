@@ -14,26 +14,6 @@ from ..waiting import pause
 scenarios = Scenarios("failover")
 
 
-@scenarios.add(
-    "server-restart", "The server is stopped while a job runs and started again: the job is completed once"
-)
-def server_restart(lab: ScenarioContext) -> None:
-    server = lab.require_server()
-    lab.enqueue("outside", seconds=1.5)
-    worker = lab.worker("A", lease=60)
-    lab.wait_for_checkpoint(1)
-    with ExitStack() as stack:
-        stack.callback(server.start)
-        server.stop()
-        lab.record.event("the server is stopped (fast) while the task finishes")
-        worker.wait_for_output("database is unavailable")
-    lab.record.event("the server is started")
-    lab.observer.reconnect()
-    lab.wait_for_state(1, "done", 1)
-    lab.stop_workers()
-    invariants.check(lab)
-
-
 @scenarios.add("server-crash", "The server crashes three times under load: nothing is lost or done twice")
 def server_crash(lab: ScenarioContext) -> None:
     server = lab.require_server()

@@ -3,55 +3,21 @@
 from __future__ import annotations
 
 import socket
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 
 from .. import invariants, sql_markers
-from ..context import LEASE_SECONDS, ScenarioContext
+from ..context import ScenarioContext
 from ..processes import WorkerProcess
 from ..scenario import Scenarios
 from ..servers import Server
 
 scenarios = Scenarios("half-open")
 
-# The jobs of an unreachable host must be recovered within the lease plus this time.
-GRACE = timedelta(seconds=15)
 LONG_LEASE = 120.0
 # The worker has loop, heartbeat and maintenance connections, plus one for its single slot.
 SERVICES, SLOTS = 3, 1
-
-
-@scenarios.add("power-cut", "A worker's host loses power while committing a claim, then a completion")
-def power_cut(lab: ScenarioContext) -> None:
-    with tcp_server(lab):
-        proxy = lab.proxy()
-        for letter, marker, task, count in (
-            ("A", sql_markers.CLAIM, "plain", 32),
-            ("B", sql_markers.END, "fenced", 1),
-        ):
-            trap = proxy.set_trap(marker, at="request")
-            worker = lab.worker(letter, via=proxy.target, concurrency=count, listen=False, wait=False)
-            lab.enqueue(task, count)
-            what = "the claim" if marker == sql_markers.CLAIM else "the job's own completion"
-            lab.until(f"the commit of {what} is intercepted", trap.caught.is_set)
-            proxy.blackhole()
-            worker.kill()
-            lab.record.event(f"the host of worker-{letter} is unreachable: all packets are dropped")
-            gone_at = time.monotonic()
-            survivor = lab.worker("C" if letter == "A" else "D", concurrency=4)
-            limit = timedelta(seconds=LEASE_SECONDS) + GRACE
-            lab.wait_for_all_jobs(within=limit + timedelta(seconds=10))
-            elapsed = time.monotonic() - gone_at
-            lab.check(
-                f"the worker's jobs finished within the lease + {GRACE.seconds} s",
-                elapsed < limit.total_seconds(),
-            )
-            lab.record.measurement(f"seconds after the power cut in {what}", round(elapsed, 1))
-            survivor.stop()
-            survivor.wait()
-        _finish(lab, 33)
 
 
 @scenarios.add("dropped-requests", "A worker recovers when its requests are dropped on all connections")

@@ -18,25 +18,6 @@ PEAK_ACTIVE_JOBS = """
 
 
 @scenarios.add(
-    "limit-killed-holder", "SIGKILL under a concurrency limit of 1: the job is reclaimed before others start"
-)
-def killed_holder(lab: ScenarioContext) -> None:
-    held, *others = lab.enqueue("plain", 3, concurrency_limit=1, gate="go")
-    victim = lab.worker("A")
-    lab.wait_for_checkpoint(held)
-    victim.kill()
-    lab.record.event("SIGKILL to worker-A, which runs the limit's only active job")
-    lab.worker("B")
-    lab.wait_for_checkpoint(held, 2)
-    _check_blocked(lab, others)
-    lab.open_gate("go")
-    lab.wait_for_all_jobs()
-    lab.stop_workers()
-    _check_one_at_a_time(lab)
-    invariants.check(lab)
-
-
-@scenarios.add(
     "limit-crash-before-admission",
     "SIGKILL between completing a job and unblocking the next: another worker unblocks it",
 )

@@ -1,4 +1,4 @@
-"""Scenarios in which a row lock or a lack of free slots delays reclaiming a job."""
+"""A scenario in which a lack of free slots delays reclaiming a job."""
 
 from __future__ import annotations
 
@@ -7,35 +7,6 @@ from ..context import ScenarioContext
 from ..scenario import Scenarios
 
 scenarios = Scenarios("locks")
-
-
-@scenarios.add("row-lock", "A running job is not lost or reclaimed while another connection locks its row")
-def row_lock(lab: ScenarioContext) -> None:
-    lab.enqueue("plain", gate="go")
-    lab.worker("A")
-    lab.wait_for_checkpoint(1)
-    lab.worker("B")
-    locker = lab.session("locker")
-    locker.run("BEGIN")
-    locker.run("SELECT id FROM django_pgqueue_job WHERE id = 1 FOR UPDATE")
-    lab.wait_for_query(
-        "the lease has been expired for a full lease period",
-        "SELECT lease_until + interval '2 seconds' < clock_timestamp() FROM django_pgqueue_job",
-    )
-    lab.check_value("the job was not reclaimed", "SELECT generation FROM django_pgqueue_job", 1)
-    lab.check_value("no renewal was rejected", "SELECT count(*) FROM django_pgqueue_rejection", 0)
-    lab.open_gate("go")
-    (other,) = lab.enqueue("plain")
-    lab.wait_for_state(other, "done", 1)
-    lab.record.event("other jobs still run while the row is locked")
-    locker.run("COMMIT")
-    lab.wait_for_state(1, "done")
-    lab.record.measurement(
-        "generation that ended it",
-        lab.observer.value("SELECT generation FROM django_pgqueue_job WHERE id = 1"),
-    )
-    lab.stop_workers()
-    invariants.check(lab)
 
 
 @scenarios.add(

@@ -76,26 +76,6 @@ def after_claim(lab: ScenarioContext) -> None:
 
 
 @scenarios.add(
-    "pause-before-completion",
-    "A worker is paused and disconnected before its completion commits: the retry is rejected",
-)
-def before_completion(lab: ScenarioContext) -> None:
-    proxy = lab.proxy()
-    trap = proxy.set_trap(sql_markers.END, at="request")
-    lab.enqueue("plain")
-    paused = lab.worker("A", via=proxy.target, wait=False)
-    lab.until("the completion is intercepted before it commits", trap.caught.is_set)
-    _freeze(lab, paused)
-    trap.drop()
-    lab.record.event("the connection is closed: the server rolls the completion back")
-    lab.worker("B")
-    lab.wait_for_state(1, "done", 2)
-    _thaw(lab, paused)
-    _await_rejection(lab, "complete")
-    _finish(lab)
-
-
-@scenarios.add(
     "pause-after-completion", "A worker is paused after its completion commits: no write is rejected"
 )
 def after_completion(lab: ScenarioContext) -> None:

@@ -1,4 +1,4 @@
-"""Scenarios that kill a worker at each commit that advances a workflow or a schedule."""
+"""Scenarios that kill a worker at each commit that advances a workflow."""
 
 from __future__ import annotations
 
@@ -13,14 +13,6 @@ from ..scenario import Scenarios
 from ..target import ALIAS
 
 scenarios = Scenarios("flows")
-
-SCHEDULE = f"""
-    INSERT INTO django_pgqueue_schedule (name, task, rule, next_run_at)
-    VALUES ('nightly', '{TASKS}.transactional', 'every day', statement_timestamp()) RETURNING id
-"""
-JOBS_OF_OCCURRENCES = "SELECT count(*) FROM django_pgqueue_job WHERE headers ? 'scheduled_for'"
-HAS_DONE = "SELECT count(*) = %s FROM django_pgqueue_job WHERE state = 'done'"
-WAITS = "SELECT next_run_at > clock_timestamp() FROM django_pgqueue_schedule"
 
 
 @scenarios.add(
@@ -120,33 +112,6 @@ def killed_after_failure(lab: ScenarioContext) -> None:
     _finish_on_new_worker(lab, "B")
     lab.wait_for_state(cancelled, "cancelled", 0)
     _check_effects(lab, [[cleaned, "plain", 1]])
-
-
-@scenarios.add(
-    "schedule-killed-in-occurrence",
-    "SIGKILL before or after the scheduler's commit: each occurrence gets exactly one job",
-)
-def killed_in_occurrence(lab: ScenarioContext) -> None:
-    proxy = lab.proxy()
-    for number, at, (victim_letter, letter) in ((1, "request", "AB"), (2, "reply", "CD")):
-        trap = proxy.set_trap(sql_markers.ADVANCE, at=at)
-        victim = lab.worker(victim_letter, via=proxy.target)
-        lab.observer.run(
-            SCHEDULE if number == 1 else "UPDATE django_pgqueue_schedule SET next_run_at = now()"
-        )
-        lab.until(f"enqueueing the occurrence is intercepted at the commit's {at}", trap.caught.is_set)
-        lab.worker(letter)
-        seen = 0 if at == "request" else 2
-        lab.check_value(f"other connections see {seen} periodic jobs", JOBS_OF_OCCURRENCES, seen)
-        victim.kill()
-        lab.record.event(f"SIGKILL to {victim.name}")
-        trap.drop()
-        lab.wait_for_query("the occurrence's job is done", HAS_DONE, number)
-        lab.wait_for_query("the schedule has advanced to the next occurrence", WAITS)
-        lab.stop_workers()
-    rows = lab.observer.run("SELECT kind, count(*) FROM lab_effects GROUP BY kind")
-    lab.check("two occurrences had one effect each", rows == [["transactional", 2]], rows)
-    invariants.check(lab)
 
 
 def _step(task: str, *, max_attempts: int = 1000, **kwargs: object) -> EnqueueRequest:

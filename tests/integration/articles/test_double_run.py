@@ -1,7 +1,7 @@
-"""Reproduce the double execution from the second article, and test what each of its three fixes prevents.
+"""Edge cases of the second article's SQL, and the package's equivalents of its fixes.
 
-The fixes are heartbeats, fencing tokens and idempotency keys. Each worker is a database connection that uses
-the lab's article tables. Most tests backdate the lease instead of waiting for it to expire.
+The lab reproduces the double execution and the three fixes with real processes. Here, each worker is a database
+connection that uses the lab's article tables, and the tests backdate the lease instead of waiting for it to expire.
 """
 
 import threading
@@ -12,11 +12,9 @@ import pytest
 from django_pgqueue import consumer
 from django_pgqueue.jobs.claimed_job import ClaimedJob
 from django_pgqueue.jobs.context import JobContext
-from testproject.lab.article_worker import CLAIM, EFFECT, FENCED, RENEW, UNFENCED
+from testproject.lab.article_worker import CLAIM, EFFECT, FENCED, RENEW
 from testproject.lab.scenarios.article_sql import ATTEMPT_SCHEMA, ONE_JOB
-from testproject.lab.waiting import until
 from tests.support.tools import (
-    WAIT_TIMEOUT,
     claim_one,
     expire_and_reclaim,
     new_job,
@@ -29,8 +27,6 @@ from tests.support.tools import (
 pytestmark = pytest.mark.django_db(transaction=True)
 
 SCHEMA = f"CREATE SCHEMA article; SET search_path = article; {ATTEMPT_SCHEMA} {ONE_JOB}"
-EFFECT_ONCE = f"{EFFECT} ON CONFLICT (job_id) DO NOTHING"
-ONE_EFFECT_PER_JOB = "ALTER TABLE lab_article_effect ADD CONSTRAINT one_effect_per_job UNIQUE (job_id)"
 
 
 class LeaseLost(Exception):
@@ -51,10 +47,6 @@ class ArticleWorker:
             self.args = {"id": claimed[0], "attempt": claimed[1], "worker": self.name, "lease": lease}
         return claimed
 
-    def finish_unfenced(self):
-        self.conn.execute(EFFECT, self.args)
-        return self.conn.execute(UNFENCED, self.args).rowcount
-
     def finish_fenced(self):
         with self.conn.transaction():
             if self.conn.execute(FENCED, self.args).rowcount == 0:
@@ -63,10 +55,6 @@ class ArticleWorker:
 
     def renew_lease(self):
         return self.conn.execute(RENEW, self.args).rowcount
-
-    def send_mail(self):
-        """Simulate sending an email through a service that deduplicates by job ID."""
-        return self.conn.execute(EFFECT_ONCE, self.args).rowcount
 
 
 @pytest.fixture
@@ -102,71 +90,6 @@ def get_effects(worker):
     return worker.conn.execute("SELECT attempt, worker FROM lab_article_effect ORDER BY n").fetchall()
 
 
-def get_job_status(worker):
-    return worker.conn.execute("SELECT state, attempt, worker FROM lab_article_job").fetchone()
-
-
-def test_job_writes_twice_after_lease_expiry_if_ownership_is_not_checked(a, b):
-    assert a.claim() == (1, 1)
-    assert b.claim() is None
-    expire_lease(b)
-    assert b.claim() == (1, 2)
-
-    assert a.finish_unfenced() == 1  # and the job is "done" although B owns it
-    assert get_job_status(a) == ("done", 2, None)
-    assert b.finish_unfenced() == 1
-    assert get_effects(a) == [(1, "A"), (2, "B")]
-
-
-def test_heartbeat_keeps_long_job_on_first_attempt(a, b):
-    """A thread renews the lease on its own connection for four simulated lease durations while B polls."""
-    assert a.claim(60.0) == (1, 1)
-    stop, renewal_counts = threading.Event(), []
-
-    def heartbeat():
-        with session("A heartbeat") as conn:
-            heartbeat_worker = ArticleWorker("A", conn)
-            heartbeat_worker.args = a.args
-            while not stop.wait(0.01):
-                renewal_counts.append(heartbeat_worker.renew_lease())
-
-    thread = threading.Thread(target=heartbeat)
-    thread.start()
-    polls = []
-
-    def advance_20_seconds():
-        b.conn.execute("UPDATE lab_article_job SET lease_until = lease_until - interval '20 seconds'")
-        polls.append(b.claim())
-        target = len(renewal_counts) + 2  # The next renewal may have run before the update.
-        until(lambda: len(renewal_counts) >= target, "the lease is renewed", within=WAIT_TIMEOUT)
-
-    try:
-        for _ in range(12):
-            advance_20_seconds()
-        a.finish_fenced()
-    finally:
-        stop.set()
-        thread.join()
-    assert set(polls) == {None}
-    assert renewal_counts.count(1) >= 8
-    assert get_effects(a) == [(1, "A")]
-
-
-def test_job_of_suspended_worker_runs_twice_despite_heartbeats(a, b):
-    """A paused process cannot renew its lease. After resuming, it may finish before it detects the lost
-    lease.
-    """
-    a.claim()
-    expire_lease(b)
-    b.claim()
-    lost = threading.Event()  # Not set, because the heartbeat thread has not resumed yet.
-    assert not lost.is_set()
-    a.finish_unfenced()
-    b.finish_unfenced()
-    assert len(get_effects(a)) == 2
-    assert a.renew_lease() == 0  # The heartbeat detects the lost lease too late.
-
-
 def test_stale_heartbeat_updates_no_rows(a, b):
     a.claim()
     expire_lease(b)
@@ -174,16 +97,17 @@ def test_stale_heartbeat_updates_no_rows(a, b):
     assert (a.renew_lease(), b.renew_lease()) == (0, 1)
 
 
-def test_fencing_token_rejects_stale_completion(a, b):
+def test_stale_completion_leaves_the_running_job_to_its_owner(a, b):
     a.claim()
     expire_lease(b)
     b.claim()
     with pytest.raises(LeaseLost):
         a.finish_fenced()
-    assert get_effects(a) == []
-    assert get_job_status(a) == ("running", 2, "B")
-    b.finish_fenced()
-    assert get_effects(a) == [(2, "B")]
+    assert a.conn.execute("SELECT state, attempt, worker FROM lab_article_job").fetchone() == (
+        "running",
+        2,
+        "B",
+    )
 
 
 def test_job_completed_before_reclaim_cannot_be_claimed_again(a, b):
@@ -200,36 +124,6 @@ def test_worker_can_complete_job_with_expired_lease_if_nobody_reclaimed_it(a):
     expire_lease(a)
     a.finish_fenced()
     assert get_effects(a) == [(1, "A")]
-
-
-def test_job_ownership_check_alone_does_not_prevent_duplicate_email(a, b):
-    """The email is sent before the completion, and the mail service does not check the fencing token."""
-    a.claim()
-    expire_lease(b)
-    b.claim()
-    for worker in (a, b):
-        worker.conn.execute(EFFECT, worker.args)  # its own commit, like a call to a mail service
-    with pytest.raises(LeaseLost):
-        a.finish_fenced()
-    assert len(get_effects(a)) == 2
-
-
-def test_idempotency_key_per_job_prevents_duplicate_side_effect(a, b):
-    a.conn.execute(ONE_EFFECT_PER_JOB)
-    a.claim()
-    expire_lease(b)
-    b.claim()
-    assert (a.send_mail(), b.send_mail()) == (1, 0)
-    assert get_effects(a) == [(1, "A")]
-
-
-def test_idempotency_key_per_attempt_allows_duplicate_side_effect(a, b):
-    a.conn.execute("ALTER TABLE lab_article_effect ADD UNIQUE (job_id, attempt)")
-    insert_sql = f"{EFFECT} ON CONFLICT (job_id, attempt) DO NOTHING"
-    a.claim()
-    expire_lease(b)
-    b.claim()
-    assert [worker.conn.execute(insert_sql, worker.args).rowcount for worker in (a, b)] == [1, 1]
 
 
 def test_consumer_api_rejects_and_records_stale_completion():

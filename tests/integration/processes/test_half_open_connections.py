@@ -56,6 +56,7 @@ def test_jobs_recover_after_power_loss_during_claim(isolated_harness: ProcessHar
         isolated_harness.worker("--lease", str(LEASE_SECONDS), "--concurrency", "32", name="survivor")
         isolated_harness.wait_all_done(32, seconds=RECOVERY_SECONDS)
     assert len(isolated_harness.notes("ran")) == 32
+    isolated_harness.assert_consistent()
 
 
 @pytest.mark.slow
@@ -76,6 +77,7 @@ def test_job_recovers_after_power_loss_during_its_commit(
         isolated_harness.wait_state(job, "done", seconds=RECOVERY_SECONDS)
     assert isolated_harness.brief(job) == ("done", 2, 2)
     assert isolated_harness.failures(job) == [(1, "lease_expired", "")]
+    isolated_harness.assert_consistent()
 
 
 # The worker does not know that the server is unreachable

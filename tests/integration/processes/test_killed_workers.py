@@ -38,6 +38,8 @@ def test_job_is_reclaimed_after_killed_worker_row_is_deleted(harness: ProcessHar
     assert harness.brief(job) == ("done", 2, 2)
     assert harness.failures(job) == [(1, "lease_expired", "")]
     assert not is_alive(killed.pid)
+    assert [note["generation"] for note in harness.notes("ended", job)] == [2]
+    harness.assert_consistent()
 
 
 @pytest.mark.slow

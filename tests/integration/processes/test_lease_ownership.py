@@ -74,6 +74,7 @@ def test_resumed_worker_keeps_jobs_that_were_not_reclaimed(harness: ProcessHarne
         harness.wait_state(job, "done")
         assert harness.brief(job) == ("done", 1, 1)
         assert len(harness.notes("started", job)) == 1
+    harness.assert_consistent()
 
 
 @pytest.mark.slow
@@ -114,6 +115,7 @@ def test_connection_loss_does_not_lose_lease(harness: ProcessHarness) -> None:
     assert harness.notes("ended", job)[0]["lease_lost"] is False
     assert harness.count("django_pgqueue_rejection") == 0
     assert len(worker.log_lines) < 19
+    harness.assert_consistent()
 
 
 @pytest.mark.slow
@@ -156,6 +158,24 @@ def test_heartbeat_does_not_wait_for_locked_job_row(harness: ProcessHarness, rec
         assert harness.brief(job) == ("done", 1, 1)
         assert harness.rejections(job) == []
     assert harness.wait_state(harness.enqueue("noop", queue="held"), "done")
+
+
+@pytest.mark.slow
+def test_expired_job_is_not_reclaimed_while_its_row_is_locked(harness: ProcessHarness) -> None:
+    job = harness.enqueue("hold", "end")
+    harness.worker(wait=False)
+    harness.wait_note("started", job)
+    start_competing_worker(harness)
+
+    with harness.connect() as session, session.transaction():
+        session.execute("SELECT 1 FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [job])
+        expired = f"lease_until + interval '{LEASE} s' < now()"
+        harness.wait(lambda: harness.count("django_pgqueue_job", expired) == 1, "the lease has long expired")
+        assert (harness.brief(job), harness.rejections(job)) == (("running", 1, 1), [])
+        harness.open("end")
+        harness.wait_state(harness.enqueue("noop"), "done")
+    harness.wait_state(job, "done")
+    harness.assert_consistent()
 
 
 @pytest.mark.slow

@@ -56,6 +56,8 @@ def test_killed_worker_does_not_leak_concurrency_capacity(harness: ProcessHarnes
     harness.wait_state(blocked_job, "done")
     assert harness.brief(running_job)[0] == "done"  # It still counted towards the limit, so it ran first.
     assert harness.notes("ended", running_job)[0]["at"] < harness.notes("ran", blocked_job)[0]["at"]
+    assert (harness.brief(running_job), harness.brief(blocked_job)) == (("done", 2, 2), ("done", 1, 1))
+    harness.assert_consistent()
 
 
 def test_concurrency_override_applies_while_jobs_run(harness: ProcessHarness) -> None:

@@ -11,9 +11,9 @@ import pytest
 
 from django_pgqueue.jobs import claim
 from testproject.lab.proxy import Proxy, Trap
-from testproject.lab.sql_markers import CLAIM, END
+from testproject.lab.sql_markers import ADVANCE, CLAIM, END
 from testproject.lab.target import Target
-from tests.support.harness import ProcessHarness, Worker
+from tests.support.harness import LEASE, TASKS, ProcessHarness, Worker
 
 # Much longer than a test, so that lease expiry cannot be the cause of a recovery.
 LONG_LEASE = ("--lease", "60")
@@ -79,6 +79,9 @@ def test_claim_with_lost_reply_is_recovered_before_lease_expires(
     harness.wait_state(running_job, "done")
     assert harness.brief(running_job) == ("done", 1, 1)
     assert harness.count("django_pgqueue_failure") == harness.count("django_pgqueue_rejection") == 0
+    harness.assert_consistent()
+    worker.stop()
+    assert worker.wait() == 0
 
 
 @pytest.mark.slow
@@ -107,6 +110,20 @@ def test_worker_whose_claim_rolled_back_leaves_job_to_its_new_owner(
     harness.wait_state(job, "done")
     assert harness.brief(job) == ("done", 1, 1)
     assert harness.count("django_pgqueue_rejection") == 0
+
+
+@pytest.mark.slow
+def test_worker_whose_claim_rolled_back_claims_the_job_again(harness: ProcessHarness, proxy: Proxy) -> None:
+    worker = start_proxied_worker(harness, proxy)
+    trap = proxy.set_trap(CLAIM, at="request")
+    job = harness.enqueue("mark")
+    wait_for_trap(trap)
+    trap.drop()
+    harness.wait_state(job, "done", seconds=20)
+    assert harness.brief(job) == ("done", 1, 1)
+    harness.assert_consistent()
+    worker.stop()
+    assert worker.wait() == 0
 
 
 # Outcomes
@@ -197,6 +214,7 @@ def test_resent_completion_is_rejected_after_reclaim(harness: ProcessHarness, pr
     assert (1, 2, "complete", "superseded") in harness.rejections(job)
     assert harness.brief(job) == ("running", 2, 2)
     wait_until_idle(harness, worker)
+    assert harness.count("django_pgqueue_rejection", "worker <> %s OR late_by IS NULL", worker.id) == 0
 
 
 def try_reclaim(harness: ProcessHarness, job: int) -> bool:
@@ -207,3 +225,96 @@ def try_reclaim(harness: ProcessHarness, job: int) -> bool:
             [job],
         )
     return bool(claim.reclaim(worker="another", lease=timedelta(minutes=1)))
+
+
+# A task's writes
+
+
+def enqueue_writing_job(harness: ProcessHarness, task: str) -> int:
+    harness.sql("DROP TABLE IF EXISTS written_rows")
+    harness.sql("CREATE TABLE written_rows (kind text, generation int)")
+    return harness.enqueue(f"tests.integration.processes.commit_tasks.{task}")
+
+
+def get_written_generations(harness: ProcessHarness) -> list[int]:
+    return [row["generation"] for row in harness.sql("SELECT generation FROM written_rows ORDER BY 1")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("task", "at", "written"),
+    [
+        ("complete", "request", [2]),
+        ("transactional", "request", [2]),
+        ("transactional", "reply", [1]),
+        pytest.param("complete", "reply", [1], marks=pytest.mark.nightly),
+        pytest.param("plain", "request", [1, 2], marks=pytest.mark.nightly),
+        pytest.param("plain", "reply", [1], marks=pytest.mark.nightly),
+    ],
+)
+def test_only_unfenced_writes_repeat_if_worker_is_killed_during_commit(
+    task: str, at: str, written: list[int], harness: ProcessHarness, proxy: Proxy
+) -> None:
+    victim = start_proxied_worker(harness, proxy, "--lease", str(2 * LEASE))
+    trap = proxy.set_trap(END, at=at)
+    job = enqueue_writing_job(harness, task)
+    wait_for_trap(trap)
+    assert harness.job(job)["state"] == ("running" if at == "request" else "done")
+    victim.kill()
+    trap.drop()
+
+    harness.worker()
+    harness.wait_state(harness.enqueue("noop"), "done")
+    assert harness.wait_state(job, "done")["generation"] == written[-1]
+    assert get_written_generations(harness) == written
+    harness.assert_consistent()
+
+
+@pytest.mark.slow
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("task", ["transactional", "complete", "plain"])
+@pytest.mark.parametrize("at", ["request", "reply"])
+def test_writes_happen_once_if_connection_drops_during_commit(
+    task: str, at: str, harness: ProcessHarness, proxy: Proxy
+) -> None:
+    """A job runs again only if its writes were rolled back with its completion."""
+    worker = start_proxied_worker(harness, proxy)
+    trap = proxy.set_trap(END, at=at)
+    job = enqueue_writing_job(harness, task)
+    wait_for_trap(trap)
+    trap.drop()
+
+    generation = 2 if at == "request" and task != "plain" else 1
+    assert harness.wait_state(job, "done", seconds=30)["generation"] == generation
+    worker.stop()
+    assert worker.wait() == 0
+    assert get_written_generations(harness) == [generation]
+    assert harness.rejections(job) == []
+    harness.assert_consistent()
+
+
+# Schedules
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("at", ["request", "reply"])
+def test_occurrence_gets_one_job_if_worker_is_killed_while_enqueueing_it(
+    at: str, harness: ProcessHarness, proxy: Proxy
+) -> None:
+    victim = start_proxied_worker(harness, proxy, "--queue-name", "other")
+    trap = proxy.set_trap(ADVANCE, at=at)
+    harness.sql(
+        "INSERT INTO django_pgqueue_schedule (name, task, rule, next_run_at)"
+        " VALUES ('daily', %s, 'every day', now())",
+        f"{TASKS}.mark",
+    )
+    wait_for_trap(trap)
+    harness.worker()
+    assert harness.count("django_pgqueue_job") == (at == "reply")
+    victim.kill()
+    trap.drop()
+
+    harness.wait_all_done(1)
+    assert harness.count("django_pgqueue_schedule", "next_run_at > now()") == 1
+    assert harness.count("django_pgqueue_job") == len(harness.notes("ran")) == 1
+    harness.assert_consistent()

@@ -66,6 +66,8 @@ def test_worker_resumes_after_database_outage(
     assert "The database is available again" in worker.output
     worker.stop()
     assert worker.wait() == 0
+    assert isolated_harness.job(short_job)["result"] == 1
+    isolated_harness.assert_consistent()
 
 
 @pytest.mark.slow
@@ -292,6 +294,7 @@ def test_worker_listens_for_notifications_after_reconnecting(isolated_harness: P
         isolated_harness.wait(
             lambda: len(isolated_harness.sessions(worker, "loop")) == 1, "the worker has reconnected"
         )
+    isolated_harness.assert_consistent()
 
 
 @pytest.mark.slow
@@ -318,3 +321,5 @@ def test_worker_resumes_after_database_was_read_only(isolated_harness: ProcessHa
     isolated_harness.wait_state(isolated_harness.enqueue("noop"), "done")
     assert len(worker.log_lines) < 19, worker.output
     assert worker.returncode is None
+    assert isolated_harness.count("django_pgqueue_failure") == 0
+    isolated_harness.assert_consistent()

@@ -52,21 +52,10 @@ def test_failure_scenarios_from_article_pass_and_write_report_files(
     assert not database_exists(server_url, run.evidence["volatile"]["database"])
 
 
-def test_worker_recovers_from_lost_claim_reply(lab: Callable[..., LabResult]) -> None:
-    run = lab("--only", "lost-claim-reply", "--no-listen")
+def test_no_listen_option_is_recorded(lab: Callable[..., LabResult]) -> None:
+    run = lab("--only", "saved-effect", "--no-listen")
     assert run.code == 0, run.output
     assert run.evidence["settings"]["listen"] is False
-
-
-def test_limit_and_paused_queue_scenarios_pass(lab: Callable[..., LabResult]) -> None:
-    run = lab("--only", "limit-killed-holder,limit-crash-before-admission,paused-queue")
-    assert run.code == 0, run.output
-
-
-@pytest.mark.parametrize("name", [scenario.name for scenario in ALL if scenario.group == "flows"])
-def test_workflows_and_schedules_survive_worker_crashes(lab: Callable[..., LabResult], name: str) -> None:
-    run = lab("--only", name)
-    assert run.code == 0, run.output
 
 
 def test_runs_with_the_same_seed_give_the_same_results(
@@ -118,7 +107,7 @@ def test_unknown_scenario_is_usage_error(lab: Callable[..., LabResult]) -> None:
 def test_unsupported_scenario_is_skipped_with_reason(
     lab: Callable[..., LabResult],
 ) -> None:
-    run = lab("--only", "server-restart")
+    run = lab("--only", "server-crash")
     assert run.code == 3
     (scenario,) = run.evidence["scenarios"]
     assert (scenario["verdict"], scenario["reason"]) == (
@@ -140,5 +129,5 @@ def test_generated_and_checked_in_scenario_reports_match_schema(lab: Callable[..
     validator = jsonschema.Draft202012Validator
     validator.check_schema(schema)
     committed = [json.loads(path.read_text()) for path in COMMITTED.glob("*.json")]
-    for evidence in (*committed, lab("--only", "skip-locked,server-restart").evidence):
+    for evidence in (*committed, lab("--only", "skip-locked,server-crash").evidence):
         assert [error.message for error in validator(schema).iter_errors(evidence)] == []

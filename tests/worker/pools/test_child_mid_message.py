@@ -53,6 +53,7 @@ def test_child_suspended_mid_message_does_not_block_other_jobs(harness: ProcessH
     row = harness.wait_state(job, "done", seconds=30)
     assert row["generation"] == 2
     assert len(get_pool_children(worker)) == 2
+    harness.assert_consistent()
 
 
 @pytest.mark.slow
