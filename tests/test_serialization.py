@@ -87,6 +87,7 @@ def test_unstorable_text_error_names_its_location(location, text):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.django_db
 @pytest.mark.parametrize("location", PAYLOAD_LOCATIONS)
 @pytest.mark.parametrize("text", STORABLE_TEXTS, ids=ascii)
@@ -519,6 +520,7 @@ PATHOLOGICAL_EXCEPTIONS = {
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("case", PATHOLOGICAL_EXCEPTIONS)
 def test_oversized_or_malformed_exception_can_be_stored(case):

@@ -37,6 +37,7 @@ def test_action_and_download_urls_return_404_for_invalid_id(superuser_client: Cl
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("model", MODELS)
 def test_invalid_query_parameters_do_not_crash_changelist(model: Any, superuser_client: Client) -> None:
     filters = [spec.parameter_name for spec in admin.site.get_model_admin(model).list_filter]

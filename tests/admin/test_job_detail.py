@@ -45,6 +45,7 @@ UNUSUAL_FIELDS: list[dict[str, Any]] = [
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("fields", UNUSUAL_FIELDS)
 def test_pages_render_for_unusual_field_values(
     fields: dict[str, Any], superuser_client: Client, make_job: MakeJob

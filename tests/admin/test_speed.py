@@ -77,7 +77,7 @@ def count_buffers(statements: list[str]) -> int:
     return buffers
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.django_db
 def test_admin_pages_read_few_database_blocks_with_200k_jobs(superuser_client: Client) -> None:
     fill_tables(200_000)

@@ -90,6 +90,7 @@ EQUIVALENT_OUTCOMES += [("fail_and_retry", "fail_and_retry")]
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     ("first", "second"), [(first, second) for first in OUTCOME_WRITES for second in OUTCOME_WRITES]
 )

@@ -27,6 +27,7 @@ class UnknownAliasRouter:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [

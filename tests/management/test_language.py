@@ -103,6 +103,7 @@ def sample_rows(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> None
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     "args",
     [
@@ -130,6 +131,7 @@ def test_command_output_is_not_translated(args: str, sample_rows: None) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     "args",
     [

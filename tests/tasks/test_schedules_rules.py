@@ -164,6 +164,7 @@ def test_frequent_schedules_keep_their_interval_across_daylight_saving_changes(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     "zone", ["Europe/Berlin", "America/New_York", "Australia/Lord_Howe", "Asia/Kolkata", "America/Santiago"]
 )

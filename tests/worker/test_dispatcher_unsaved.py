@@ -97,6 +97,7 @@ def enqueue_failing_job(harness: ProcessHarness, **columns: object) -> int:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("step", STEPS)
 def test_row_error_stops_only_its_own_step_until_the_trigger_is_dropped(
     trigger_harness: ProcessHarness, step: str
@@ -133,6 +134,7 @@ def test_row_error_stops_only_its_own_step_until_the_trigger_is_dropped(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("step", STEPS)
 def test_batch_worker_exits_although_a_step_keeps_failing(trigger_harness: ProcessHarness, step: str) -> None:
     columns, action, _ = STEPS[step]

@@ -136,6 +136,7 @@ def with_past_policy() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize(
     "failing", [with_raising_policy, with_invalid_policy, with_longest_policy, with_past_policy]
@@ -226,6 +227,7 @@ def assert_jobs_finished_or_claimable() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.django_db(transaction=True)  # a rejection commits on its own, also inside a test's transaction
 @pytest.mark.parametrize("seed", range(5))
 def test_no_sequence_of_state_changes_leaves_a_job_stuck_forever(seed: int) -> None:

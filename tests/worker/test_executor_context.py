@@ -18,6 +18,7 @@ from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker, enqueue
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 def test_context_exposes_headers_and_remaining_time(harness: ProcessHarness, start: StartWorker) -> None:
     headers = {"tenant": 42, "trace": ["a", None]}
     jobs = [

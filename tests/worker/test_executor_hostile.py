@@ -71,6 +71,7 @@ def test_import_error_that_cannot_be_formatted_postpones_the_job(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.django_db
 @pytest.mark.parametrize("member", hostile.MEMBERS)
 @pytest.mark.parametrize("task", [hostile.raise_directly, hostile.raise_async], ids=["sync", "async"])

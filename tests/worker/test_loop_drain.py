@@ -76,6 +76,7 @@ def test_running_jobs_are_released_after_shutdown_timeout(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 def test_releasing_running_job_at_shutdown_records_event(harness: ProcessHarness, start: StartWorker) -> None:
     """There is no failure or rejection, so only the event explains why the job started twice."""
     first = start(*LONG_LEASE_FLAGS, "--shutdown-timeout", "0.5")
@@ -95,6 +96,7 @@ def test_releasing_running_job_at_shutdown_records_event(harness: ProcessHarness
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 def test_shutdown_releases_unstarted_jobs_without_recording_events(
     harness: ProcessHarness, start: StartWorker
 ) -> None:
@@ -122,6 +124,7 @@ def test_shutdown_releases_unstarted_jobs_without_recording_events(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
 def test_shutdown_does_not_requeue_job_that_already_marked_itself_done(
     harness: ProcessHarness, start: StartWorker, pool: str

@@ -9,6 +9,7 @@ from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker, enqueue
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 def test_signals_are_sent_for_jobs_finishing_during_shutdown(
     harness: ProcessHarness, start: StartWorker, pool: str
 ) -> None:
@@ -49,6 +50,7 @@ def test_task_finished_is_sent_before_next_job_finishes(harness: ProcessHarness,
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("signal", ["completion_rejected", "lease_lost"])
 def test_blocked_receiver_does_not_delay_jobs_or_lease_renewal(
     harness: ProcessHarness, start: StartWorker, signal: str
@@ -74,6 +76,7 @@ def test_blocked_receiver_does_not_delay_jobs_or_lease_renewal(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 def test_batch_worker_sends_all_job_failed_signals_before_exiting(
     harness: ProcessHarness, start: StartWorker
 ) -> None:

@@ -96,7 +96,7 @@ def test_stalled_worker_is_aborted_within_two_lease_durations(
     assert time.monotonic() - start_time < 12
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_watchdog_timeout_is_based_on_longest_lease_duration(harness: ProcessHarness) -> None:
     """Until the longest lease expires, the heartbeat could still renew it."""
     worker = harness.worker("--lease", "1.5")
@@ -307,6 +307,7 @@ def test_watchdog_exits_whenever_worker_exits(harness: ProcessHarness) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.usefixtures("kill_forked_processes")
 @pytest.mark.parametrize("dies", [False, True])
 def test_forked_process_does_not_keep_watchdog_alive(harness: ProcessHarness, dies: bool) -> None:

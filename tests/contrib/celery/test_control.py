@@ -229,6 +229,7 @@ def test_celery_call_sends_a_task(site: Site) -> None:
     assert site.wait_for_result(command.output.split()[-1]) == ("SUCCESS", 3)
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("is_stubborn", [False, True])
 @pytest.mark.parametrize("how", ["terminate", "time limit"])
 def test_stopped_task_runs_its_finally_blocks_and_its_process_ends(

@@ -187,6 +187,7 @@ def assert_each_continued_once(site: Site, next_ids: dict[str, str]) -> None:
         assert site.count_rows(key) == (step in ("transactional", "complete")), key
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(("pool", "selection"), POOLS_AND_CASES)
 def test_next_step_is_enqueued_once_after_kill(new_site: NewSite, pool: str, selection: str) -> None:
     site, cases = new_site(SETTINGS), CASES[selection] + (KILL_ONLY_CASES if selection != "some" else [])
@@ -200,6 +201,7 @@ def test_next_step_is_enqueued_once_after_kill(new_site: NewSite, pool: str, sel
     assert_each_continued_once(site, next_ids)
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(("pool", "selection"), POOLS_AND_CASES)
 def test_suspended_worker_is_replaced_and_its_writes_are_rejected(
     new_site: NewSite, pool: str, selection: str
@@ -284,6 +286,7 @@ def test_lost_worker_fails_task_without_acks_late(new_site: NewSite, pool: str, 
         assert_failed_once(site, key, "WorkerLostError")
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("step", ["late", "transactional", nightly("complete")])
 @pytest.mark.parametrize(
     ("action", "options", "error"),
@@ -433,6 +436,7 @@ def block_start(site: Site, key: str, step: str) -> Iterator[None]:
             yield
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("step", ["early", "transactional"])
 @pytest.mark.parametrize("function", ["pg_terminate_backend", "pg_cancel_backend"])
 def test_interrupted_query_before_body_does_not_fail_job(
@@ -507,6 +511,7 @@ def test_outage_before_or_during_body_does_not_fail_job(new_site: NewSite) -> No
 # Connections that are closed or lost.
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     ("step", "point", "actions"),
     [
@@ -531,6 +536,7 @@ def test_task_continues_after_its_connection_has_ended(
     assert running_site.count_rows(key) == (step == "transactional")
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     ("workflow", "step", "point"),
     [
@@ -587,6 +593,7 @@ def test_unfenced_results_do_not_record_connection_lost_in_continuation(
     assert_continued_once(unfenced_site, key, "next", starts=2)
 
 
+@pytest.mark.nightly
 def test_task_runs_again_if_its_continuation_stalls_for_longer_than_lease(
     new_site: NewSite, key: str
 ) -> None:
@@ -631,6 +638,7 @@ def test_connection_lost_at_commit_is_resolved_by_reading_job(new_site: NewSite)
 # Error callbacks.
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     ("action", "rows"),
     [("close", 1), ("close_old", 1), ("bad_query", 0), ("caught_query", 0), ("raise", 0)],
@@ -650,6 +658,7 @@ def test_task_that_on_commit_calls_is_not_treated_as_error_callback(running_site
     assert running_site.wait_for_note(key, "called")["value"] == 3
 
 
+@pytest.mark.nightly
 def test_error_callback_may_take_longer_than_lease(new_site: NewSite, key: str) -> None:
     site = new_site(SETTINGS)
     start_worker(site, SHORT_LEASE, wait=False)
@@ -665,6 +674,7 @@ def test_error_callback_may_take_longer_than_lease(new_site: NewSite, key: str) 
 # Beat.
 
 
+@pytest.mark.nightly
 def test_beat_keeps_enqueueing_after_lost_connection_and_outage(new_site: NewSite) -> None:
     site = new_site(
         "CELERY_BEAT_SCHEDULE = {'often': {'task': 'mysite.tasks.add', 'schedule': 0.1, 'args': [1, 2]}}"

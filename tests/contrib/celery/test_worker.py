@@ -89,6 +89,7 @@ def test_worker_sends_celerys_signals_and_waits_for_running_jobs(
         assert worker.output.count(warning) == 1, worker.output
 
 
+@pytest.mark.nightly_variants
 def test_task_output_and_failures_are_logged_once(each_site: Site, key: str) -> None:
     each_site.call("log.delay(key)", key=key)
     each_site.call("traced.apply_async(['fail'], task_id=key)")

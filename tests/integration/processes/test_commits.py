@@ -11,6 +11,7 @@ SLOW_QUERY_SECONDS = 5.0  # Longer than the stuck-statement threshold of the "im
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("block", BLOCKS)
 def test_slow_commit_is_not_mistaken_for_a_dead_connection(harness: ProcessHarness, block: str) -> None:
     """A commit can be slow when it checks the deferred foreign keys of a large import."""
@@ -32,7 +33,7 @@ def test_slow_commit_is_not_mistaken_for_a_dead_connection(harness: ProcessHarne
     assert "no reply to COMMIT" not in worker.output
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_job_succeeds_if_timeout_kills_its_process_during_commit(harness: ProcessHarness) -> None:
     """PostgreSQL finishes the commit, so the job is done."""
     harness.sql("DROP TABLE IF EXISTS checked_late")

@@ -45,6 +45,7 @@ def test_connection_is_reset_before_async_job_reuses_it(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @both_pools
 def test_idle_worker_closes_job_connections(harness: ProcessHarness, pool: str) -> None:
     settings = {"database": {"CONN_MAX_AGE": None}}
@@ -55,6 +56,7 @@ def test_idle_worker_closes_job_connections(harness: ProcessHarness, pool: str) 
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @both_pools
 def test_connection_reuse_can_be_disabled(harness: ProcessHarness, pool: str) -> None:
     worker = harness.worker(*FLAGS, "--pool", pool, settings={"tasks": {"REUSE_CONNECTIONS": False}})
@@ -63,6 +65,7 @@ def test_connection_reuse_can_be_disabled(harness: ProcessHarness, pool: str) ->
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @both_pools
 @pytest.mark.parametrize("options", [{}, {"pool": {"min_size": 1, "max_size": 1}}])
 def test_forked_process_opens_its_own_connection(harness: ProcessHarness, pool: str, options: dict) -> None:

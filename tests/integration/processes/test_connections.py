@@ -13,6 +13,7 @@ TEST_DATABASES_FILTER = "datname IN (current_database(), current_database() || '
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("checks", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_terminated_connection_is_not_reused(harness: ProcessHarness, checks: bool) -> None:
     """Terminate the job connection between jobs and during a job, three times for each CONN_MAX_AGE."""
@@ -293,7 +294,7 @@ def test_jobs_that_time_out_waiting_for_lock_do_not_leak_connections(
     harness.wait_state(harness.enqueue("noop"), "done")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_timed_out_job_cannot_open_new_connection(harness: ProcessHarness) -> None:
     worker = harness.worker("--concurrency", "2", "--lease", "30", settings={"tasks": {"TIMEOUT": 1}})
     jobs = [harness.enqueue("query_after_timeout", max_attempts=1) for _ in range(8)]
@@ -303,7 +304,7 @@ def test_timed_out_job_cannot_open_new_connection(harness: ProcessHarness) -> No
     assert_connections_bounded(harness, worker, len(ROLES) - 1 + 2, seconds=2.0)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_shutdown_is_bounded_while_job_table_is_locked(harness: ProcessHarness) -> None:
     worker = harness.worker("--lease", "30", "--shutdown-timeout", "1")
     with harness.connect() as blocker, blocker.transaction():
@@ -362,6 +363,7 @@ def test_connection_is_reset_after_job_replaces_connection_object(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("pooled", [False, True])
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
 def test_worker_commits_when_autocommit_setting_is_off(
@@ -390,6 +392,7 @@ def test_worker_commits_when_autocommit_setting_is_off(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("how", ["fence", "complete"])
 def test_lease_checked_transaction_raises_if_job_disabled_autocommit(
     harness: ProcessHarness, how: str

@@ -59,6 +59,7 @@ def test_every_job_starts_exactly_once_among_three_workers(harness: ProcessHarne
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("isolation", ["REPEATABLE_READ", "SERIALIZABLE"])
 def test_strict_isolation_level_does_not_lose_or_repeat_jobs(harness: ProcessHarness, isolation: str) -> None:
     workers = [

@@ -52,6 +52,7 @@ def test_worker_crash_fails_only_jobs_that_had_started(harness: ProcessHarness, 
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @both_pools
 def test_unstarted_jobs_of_crashed_worker_are_reclaimed_promptly(harness: ProcessHarness, pool: str) -> None:
     worker = start_prefetching_worker(harness)
@@ -69,6 +70,7 @@ def test_unstarted_jobs_of_crashed_worker_are_reclaimed_promptly(harness: Proces
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @both_pools
 @pytest.mark.parametrize("max_attempts", [5, pytest.param(2, marks=pytest.mark.nightly)])
 def test_queue_backlog_does_not_delay_recovery_of_crashed_workers_jobs(
@@ -110,7 +112,7 @@ LIMITS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("limit", "pool"),
     [
@@ -151,6 +153,7 @@ def test_only_the_limited_job_that_kills_its_worker_fails(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @both_pools
 def test_suspect_job_starts_only_after_the_previous_suspects_outcome_is_saved(
     harness: ProcessHarness, pool: str
@@ -207,6 +210,7 @@ def test_new_job_with_higher_priority_runs_first(harness: ProcessHarness) -> Non
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @both_pools
 @pytest.mark.parametrize("task", ["hold", pytest.param("ahold", marks=pytest.mark.nightly)])
 def test_worker_resumed_after_suspension_does_not_start_its_prefetched_jobs(

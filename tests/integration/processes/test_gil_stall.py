@@ -12,7 +12,7 @@ LEASE_SECONDS = 3.0  # Also determines how long a GIL stall is tolerated.
 LEASE_FLAGS = ("--lease", str(LEASE_SECONDS))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_job_that_never_releases_the_gil_does_not_stop_other_jobs_from_finishing(
     harness: ProcessHarness,
 ) -> None:

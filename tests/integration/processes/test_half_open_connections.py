@@ -84,6 +84,7 @@ def test_job_recovers_after_power_loss_during_its_commit(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("role", ROLES)
 @pytest.mark.parametrize("direction", ["replies", pytest.param("requests", marks=pytest.mark.nightly)])
 def test_worker_replaces_its_silently_dropped_connection(
@@ -113,7 +114,7 @@ def test_worker_replaces_its_silently_dropped_connection(
     assert worker.wait() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_job_keeps_lease_if_heartbeat_connection_is_silently_dropped(
     isolated_harness: ProcessHarness, proxy: Proxy
 ) -> None:
@@ -147,6 +148,7 @@ NON_NIGHTLY_CASES = {("complete_in_block", "none"), ("acomplete_in_block", "time
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     ("task", "limit"),
     [

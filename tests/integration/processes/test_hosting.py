@@ -129,6 +129,7 @@ def test_event_loop_left_running_does_not_affect_later_jobs(harness: ProcessHarn
     assert [harness.failures(job) for job in failing] == [[(1, "error", "builtins.LookupError")]] * 5
 
 
+@pytest.mark.nightly_variants
 @both_pools
 def test_prefetch_after_small_jobs_does_not_load_hundreds_of_large_ones(
     harness: ProcessHarness, pool: str
@@ -154,6 +155,7 @@ def test_prefetch_after_small_jobs_does_not_load_hundreds_of_large_ones(
     assert peak - baseline < 80 * 1024**2
 
 
+@pytest.mark.nightly_variants
 @both_pools
 def test_verbose_worker_logs_traceback_of_every_attempt_once(harness: ProcessHarness, pool: str) -> None:
     for name, *args in [("leak_loop",), ("aleak_loop", True), ("log_forever",)]:

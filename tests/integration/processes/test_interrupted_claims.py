@@ -23,6 +23,7 @@ INJECTION_POINTS = {
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("point", INJECTION_POINTS)
 @pytest.mark.parametrize("fault", ["cut", pytest.param("half-open", marks=pytest.mark.nightly)])
 def test_connection_loss_during_dispatch_does_not_lose_or_repeat_jobs(

@@ -25,7 +25,7 @@ def enqueue(
     )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(600)
 def test_twelve_workers_never_exceed_concurrency_limit(harness: ProcessHarness) -> None:
     """Each job detects a violation by trying to take one of N advisory locks."""
@@ -84,7 +84,7 @@ def test_concurrency_override_applies_while_jobs_run(harness: ProcessHarness) ->
     harness.wait_all_done(12)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_concurrency_limit_applies_under_repeatable_read(harness: ProcessHarness) -> None:
     """Workers use READ COMMITTED, because an older snapshot would miss jobs that other workers just
     unblocked.

@@ -173,6 +173,7 @@ def test_outcome_is_saved_once_when_connection_drops_during_commit(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("at", ["reply", "request"])
 def test_job_state_stays_consistent_if_connection_drops_during_shutdown(
     at: str, harness: ProcessHarness, proxy: Proxy

@@ -137,7 +137,7 @@ def test_completion_is_accepted_after_lease_expired_during_outage(
     assert worker.returncode is None
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_workers_keep_their_jobs_after_outage_longer_than_the_lease(
     isolated_harness: ProcessHarness, server: Server
 ) -> None:
@@ -230,6 +230,7 @@ def pause_idle_backend(harness: ProcessHarness, server: Server, worker: Worker, 
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("role", ROLES)
 def test_unresponsive_connection_is_closed_and_replaced(
     isolated_harness: ProcessHarness, server: Server, role: str
@@ -256,7 +257,7 @@ def test_unresponsive_connection_is_closed_and_replaced(
     assert time.monotonic() - started_at < 10
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_worker_can_be_stopped_when_all_connections_are_unresponsive(
     isolated_harness: ProcessHarness, server: Server
 ) -> None:

@@ -46,6 +46,7 @@ def test_ten_workers_never_exceed_queue_concurrency(harness: ProcessHarness) -> 
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("names", [[], ["--queue-name", "emails,other"]], ids=["every queue", "a list"])
 def test_worker_applies_queue_pause_and_resume_immediately(harness: ProcessHarness, names: list[str]) -> None:
     """The poll interval is one minute, so the worker must react to the notifications."""

@@ -92,6 +92,7 @@ def terminate_job_connections(harness: ProcessHarness) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pools
 @pytest.mark.parametrize("outage", [stopped, read_only])
 def test_job_context_methods_wait_until_database_outage_ends(isolated_harness, server, pool, outage):
@@ -137,6 +138,7 @@ def tenant_table(isolated_harness: ProcessHarness) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pools
 @pytest.mark.parametrize("options", [{}, {"pool": True}])
 def test_attempt_fails_instead_of_replacing_a_changed_session(isolated_harness, tenant_table, pool, options):
@@ -235,6 +237,7 @@ def test_connection_lost_in_a_transaction_fails_the_attempt(isolated_harness):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pools
 @pytest.mark.parametrize("reason", ["shutdown", "cancellation", "lost lease"])
 def test_job_stops_waiting_for_database_when_told_to_stop(isolated_harness, server, pool, reason):
@@ -262,6 +265,7 @@ def test_job_stops_waiting_for_database_when_told_to_stop(isolated_harness, serv
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pools
 @pytest.mark.parametrize("database_returns", [False, True])
 def test_job_with_one_attempt_waits_for_database_until_shutdown_timeout(
@@ -286,6 +290,7 @@ def test_job_with_one_attempt_waits_for_database_until_shutdown_timeout(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pools
 def test_job_timeout_interrupts_wait_for_database(isolated_harness, server, pool):
     worker = start_worker(isolated_harness, pool, tasks={"TIMEOUT": 2, "TIMEOUT_GRACE": 5})
@@ -312,6 +317,7 @@ def test_asyncio_timeout_interrupts_wait_for_database(isolated_harness, server, 
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pools
 def test_transactional_task_fails_if_it_runs_rollback_in_raw_sql(isolated_harness, pool):
     start_worker(isolated_harness, pool)

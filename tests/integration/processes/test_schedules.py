@@ -7,7 +7,7 @@ import pytest
 from tests.support.harness import TASKS, ProcessHarness
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_simultaneous_schedules_enqueue_one_job_per_occurrence(harness: ProcessHarness) -> None:
     for _ in range(2):
         harness.worker("--lease", "30")

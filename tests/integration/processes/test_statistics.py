@@ -53,6 +53,7 @@ def test_statistics_stay_consistent_after_connection_loss_and_worker_kill(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("pool", ["threads", "processes"])
 def test_every_kind_of_attempt_records_its_duration(harness: ProcessHarness, pool: str) -> None:
     harness.sql("TRUNCATE django_pgqueue_jobstats, django_pgqueue_statsflush")

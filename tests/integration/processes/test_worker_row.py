@@ -15,6 +15,7 @@ def wait_for_row(harness: ProcessHarness, condition: str) -> None:
     harness.wait(lambda: harness.count(WORKERS, condition) == 1, f"the worker reports {condition}")
 
 
+@pytest.mark.nightly_variants
 def test_memory_includes_a_job_that_is_still_running(harness: ProcessHarness, pool: str) -> None:
     harness.worker("--pool", pool, "--concurrency", "2", "--lease", "2", "--max-memory", "900")
     harness.enqueue_many("hold_memory", 1, payload=json.dumps({"args": [300, "end"], "kwargs": {}}))
@@ -28,6 +29,7 @@ def test_memory_includes_a_job_that_is_still_running(harness: ProcessHarness, po
     wait_for_row(harness, "memory_mb < 300 AND running = 0")
 
 
+@pytest.mark.nightly_variants
 def test_prefetched_jobs_are_not_counted_as_running(harness: ProcessHarness, pool: str) -> None:
     harness.enqueue_many("noop", 1500)
     harness.enqueue_many("hold", 50, payload=json.dumps({"args": ["end"], "kwargs": {}}))

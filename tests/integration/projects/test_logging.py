@@ -67,6 +67,7 @@ def run_worker(project: Project, pool: str, logging: str) -> tuple[list[str], li
     )
 
 
+@pytest.mark.nightly_variants
 def test_default_output_names_the_job(project: Project, pool: str) -> None:
     lines, stored = run_worker(project, pool, "")
     assert [line for line in lines if " from " in line and "Job" in line] == [
@@ -80,6 +81,7 @@ def test_default_output_names_the_job(project: Project, pool: str) -> None:
     ]
 
 
+@pytest.mark.nightly_variants
 def test_projects_own_handler_prints_each_record_once(project: Project, pool: str) -> None:
     logging = {
         "version": 1,
@@ -98,6 +100,7 @@ def test_projects_own_handler_prints_each_record_once(project: Project, pool: st
     assert [log[0] for log in stored] == [f"INFO shop: info from {name}" for name in NAMES]
 
 
+@pytest.mark.nightly_variants
 def test_output_is_unchanged_if_the_project_handles_the_queues_logger(project: Project, pool: str) -> None:
     logging = {
         "version": 1,

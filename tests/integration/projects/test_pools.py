@@ -168,6 +168,7 @@ def read_notes(site: Project, what: str | None = None) -> list[dict[str, Any]]:
     return [note for note in notes if what in (None, note["what"])]
 
 
+@pytest.mark.nightly_variants
 @both_pools
 @pytest.mark.parametrize("module", ["audit/tasks.py", "mysite/urls.py"])
 def test_receivers_get_every_signal_once_with_the_exception(site: Project, pool: str, module: str) -> None:
@@ -226,6 +227,7 @@ def test_another_child_sends_the_signals_of_a_crashed_child(site: Project) -> No
     assert failed["pid"] == read_notes(site, "worker_process_started")[1]["pid"]
 
 
+@pytest.mark.nightly_variants
 @both_pools
 def test_batch_worker_sends_every_signal_although_the_receiver_is_slow(site: Project, pool: str) -> None:
     site.append("audit/tasks.py", RECEIVERS)
@@ -244,6 +246,7 @@ def test_child_imports_a_module_in_an_import_cycle_only_once(site: Project) -> N
     assert len(read_notes(site, "task_finished")) == 1
 
 
+@pytest.mark.nightly_variants
 @both_pools
 def test_exception_in_a_receiver_appears_in_the_default_output(site: Project, pool: str) -> None:
     site.append(
@@ -293,6 +296,7 @@ def test_worker_answers_probes_and_claims_nothing_if_stopped_during_a_start_rece
     assert site.sql("SELECT state, generation FROM django_pgqueue_job") == [("ready", 0)]
 
 
+@pytest.mark.nightly_variants
 @both_pools
 def test_timeout_reaches_the_coroutine_and_the_receivers(site: Project, pool: str) -> None:
     site.append("audit/tasks.py", RECEIVERS)
@@ -303,18 +307,21 @@ def test_timeout_reaches_the_coroutine_and_the_receivers(site: Project, pool: st
     assert note["error"] == "JobTimeout('the job ran for longer than its timeout of 0.3 s')"
 
 
+@pytest.mark.nightly_variants
 @both_pools
 def test_only_async_tasks_share_the_event_loop(site: Project, pool: str) -> None:
     names = ["count_loops", "use_async_to_sync", "count_loops"]
     assert run_tasks(site, names, "--pool", pool) == [1, False, 1]
 
 
+@pytest.mark.nightly_variants
 @both_pools
 def test_queries_in_to_thread_leak_no_connections(site: Project, pool: str) -> None:
     connection_counts = run_tasks(site, ["query_in_threads"] * 30, "--pool", pool)
     assert max(connection_counts) < 12
 
 
+@pytest.mark.nightly_variants
 @both_pools
 def test_middleware_changes_the_session_of_its_own_job_only(site: Project, pool: str) -> None:
     site.append("mysite/middleware.py", MIDDLEWARE)

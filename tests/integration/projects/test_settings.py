@@ -116,6 +116,7 @@ USE_EVERYTHING_ELSE = """
 """
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("pool", ["threads", "processes"])
 @pytest.mark.parametrize("name", PROJECTS)
 def test_jobs_run_and_failures_are_logged(project: Project, name: str, pool: str) -> None:
@@ -142,6 +143,7 @@ def test_jobs_run_and_failures_are_logged(project: Project, name: str, pool: str
     assert project.sql("SELECT state FROM django_pgqueue_job WHERE id = 2") == [("ready",)]
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("pool", ["threads", "processes"])
 def test_printed_line_reaches_pipe_while_worker_is_running(project: Project, pool: str) -> None:
     project.manage("migrate")
@@ -226,6 +228,7 @@ TENANT_TASKS = """
 """
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     ("pool", "settings"),
     [

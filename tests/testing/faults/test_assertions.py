@@ -39,6 +39,7 @@ def test_enough_idempotent_and_non_idempotent_sample_tasks_are_found() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("task", get_task_params(idempotent))
 def test_idempotent_task_passes(task: Task, order: Order) -> None:
     report = assert_idempotent(task, order.pk)

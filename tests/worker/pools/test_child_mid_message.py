@@ -121,6 +121,7 @@ def test_rerun_caused_by_broken_child_process_appears_in_job_history(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("thread", ["pgqueue-children", "pgqueue-job"])
 def test_pool_thread_crash_stops_worker_and_releases_jobs(harness: ProcessHarness, thread: str) -> None:
     """Otherwise the worker would keep renewing leases without running any jobs."""
@@ -138,6 +139,7 @@ def test_pool_thread_crash_stops_worker_and_releases_jobs(harness: ProcessHarnes
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(("max_attempts", "state"), [(2, "ready"), (1, "failed")])
 def test_pool_thread_crash_ends_job_whose_start_was_not_reported(
     harness: ProcessHarness, max_attempts: int, state: str
