@@ -91,7 +91,7 @@ set_up_machine() {
     PATH="$TEMP_DIR/postgresql-18/bin:$PATH"
     start_postgresql_15
     python3 -m venv "$TEMP_DIR/tox-runner"
-    "$TEMP_DIR/tox-runner/bin/pip" install -q 'tox>=4.30,<5' tox-ignore-env-name-mismatch
+    "$TEMP_DIR/tox-runner/bin/pip" install -q 'tox>=4.30,<5'
 }
 
 # Run tox, with environments that last until the script exits.
