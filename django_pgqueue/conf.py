@@ -453,6 +453,14 @@ def get_delivery_backend_class(using: str | None) -> Any:
     """
     mailers = _get_mailers()
     if mailers is None and using is None:
+        alias = get_email_task_backend()
+        # Ignoring this mistake would send real email from a site that is meant to print it.
+        if hasattr(settings, "EMAIL_DELIVERY_BACKEND") and not _get_email_option(
+            "EMAIL_DELIVERY_BACKEND", ""
+        ):
+            raise ImproperlyConfigured(
+                f"EMAIL_DELIVERY_BACKEND is not a top-level setting. Move it to TASKS[{alias!r}]['OPTIONS']."
+            )
         setting, path = (
             "EMAIL_DELIVERY_BACKEND",
             _get_email_option("EMAIL_DELIVERY_BACKEND", SMTP_BACKEND_PATH),

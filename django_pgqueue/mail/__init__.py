@@ -16,6 +16,7 @@ from django.core.mail.backends.base import BaseEmailBackend
 from django.db import transaction
 
 from .. import conf
+from ..compat import task_backends
 from ..constants import EMAIL_REPORT_TASK, EMAIL_TASK
 from ..exceptions import INTERRUPTIONS, InvalidPayload
 from ..log import CURRENT_JOB, REPORTED_TASK, log_extra, logger
@@ -102,19 +103,17 @@ class EmailBackend(BaseEmailBackend):
             InvalidPayload: If a message is too large, or has an attribute that cannot be stored.
             ImproperlyConfigured: If the delivering backend or the queue is invalid.
         """
-        conf.get_delivery_backend_class(self.using)
-        options = {
-            "backend": conf.get_email_task_backend(),
-            "queue_name": conf.get_email_queue(self.queue_name),
-        }
+        # Django's own backends read no extra attributes, but those of email services do.
+        requires_attributes = not conf.get_delivery_backend_class(self.using).__module__.startswith("django.")
+        queue_name = conf.get_email_queue(self.queue_name)
         calls = [
-            (email_task.using(**options), encode_message(message))  # type: ignore[arg-type]
+            (email_task, encode_message(message, requires_attributes=requires_attributes))
             for message in email_messages
             if message.recipients() and (email_task := _choose_task(message))
         ]
         try:
             if calls:
-                self._enqueue(calls)
+                self._enqueue(calls, queue_name)
         except InvalidPayload as error:  # The messages are valid JSON, so only their size remains.
             raise InvalidPayload(f"The email is too large. Up to 25 MB fit by default ({error}).") from None
         except Exception as error:
@@ -129,13 +128,16 @@ class EmailBackend(BaseEmailBackend):
             return 0
         return len(calls)
 
-    def _enqueue(self, calls: list[tuple[PgTask[..., None], dict[str, Any]]]) -> None:
-        backend: Any = calls[0][0].get_backend()
+    def _enqueue(self, calls: list[tuple[PgTask[..., None], dict[str, Any]]], queue_name: str) -> None:
+        alias = conf.get_email_task_backend()
+        backend: Any = task_backends[alias]
         # The savepoint keeps a suppressed error from breaking the caller's transaction.
         is_atomic = getattr(backend, "has_workers", False) and (self.fail_silently or len(calls) > 1)
         with transaction.atomic(using=backend.database) if is_atomic else nullcontext():
             for email_task, message in calls:
-                email_task.enqueue(message=message, using=self.using)
+                email_task.using(backend=alias, queue_name=queue_name).enqueue(
+                    message=message, using=self.using
+                )
 
 
 def _choose_task(message: EmailMessage) -> PgTask[..., None] | None:

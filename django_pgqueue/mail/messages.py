@@ -10,7 +10,7 @@ import email.policy
 import re
 from base64 import b64decode, b64encode
 from datetime import datetime
-from email.message import Message, MIMEPart
+from email.message import Message
 from email.mime.base import MIMEBase
 from email.utils import format_datetime
 from inspect import isfunction
@@ -28,22 +28,25 @@ from ..serialization import get_class_path, normalize_json
 _TEXT_FIELDS = ("subject", "body", "from_email")
 _ADDRESS_FIELDS = ("to", "cc", "bcc", "reply_to")
 _FIELDS = {*_TEXT_FIELDS, *_ADDRESS_FIELDS, "extra_headers", "alternatives", "attachments"}
-# These describe a delivery instead of the message.
-_DELIVERY_ATTRIBUTES = {"connection", "_connection", "sent_using", "anymail_status"}
+# These describe a delivery, or are the input from which a subclass has rendered its templates.
+_IGNORED_ATTRIBUTES = {"connection", "_connection", "sent_using", "anymail_status", "request", "context"}
 # A subclass that overrides one of these would be sent differently from the message that the worker rebuilds.
 _RENDERING_METHOD = re.compile(r"message|recipients|_[a-z]\w*")
 # PostgreSQL cannot store NUL or surrogates, and JSON needs six bytes for the other control characters.
 _UNSUITABLE_FOR_JSON = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff]")
 
 
-def encode_message(message: EmailMessage) -> dict[str, Any]:
+def encode_message(message: EmailMessage, *, requires_attributes: bool) -> dict[str, Any]:
     """Return a message as JSON data, with a fixed Message-ID and Date.
 
-    Raise ValueError if the SMTP backend would, and InvalidPayload if a part of the message cannot be stored.
+    Raise ValueError if the SMTP backend would, and InvalidPayload if a part of the message cannot be stored. An
+    extra attribute that cannot be stored is left out, unless `requires_attributes` is true.
     """
     _check_rendering_methods(type(message))
     stored: dict[str, Any] = {
-        **{name: _encode(getattr(message, name), name) for name in _TEXT_FIELDS},
+        "subject": None if message.subject is None else _encode(str(message.subject)),
+        "body": _encode(message.body, "the body"),
+        "from_email": None if message.from_email is None else _encode(str(message.from_email)),
         **{name: [_encode(str(item)) for item in getattr(message, name) if item] for name in _ADDRESS_FIELDS},
         # These are pairs, because PostgreSQL does not preserve the order of an object's keys.
         "headers": [[_encode(name), _encode_header(value)] for name, value in message.extra_headers.items()],
@@ -52,7 +55,7 @@ def encode_message(message: EmailMessage) -> dict[str, Any]:
             for item in getattr(message, "alternatives", ())
         ],
         "attachments": [_encode_attachment(item) for item in message.attachments],
-        "attributes": _encode_attributes(message),
+        "attributes": _encode_attributes(message, are_required=requires_attributes),
     }
     rendered = _validate_and_render(decode_message(stored))
     header_names = {name.lower() for name in message.extra_headers}
@@ -104,7 +107,7 @@ def _check_rendering_methods(message_class: type[EmailMessage]) -> None:
             )
 
 
-def _encode_attributes(message: EmailMessage) -> dict[str, Any]:
+def _encode_attributes(message: EmailMessage, *, are_required: bool) -> dict[str, Any]:
     """Return the other data of a message and its class, such as `content_subtype` or Anymail's `tags`."""
     attributes = {
         name: value
@@ -113,14 +116,20 @@ def _encode_attributes(message: EmailMessage) -> dict[str, Any]:
         for name, value in vars(base).items()
         if not (name.startswith("_") or callable(value) or hasattr(value, "__get__"))
     } | vars(message)
-    return {
-        name: normalize_json(value, f"the email's attribute {name}", depth=2, extended_types=True)
-        for name, value in attributes.items()
-        if name not in _FIELDS | _DELIVERY_ATTRIBUTES
-        and not (
-            isinstance(value, type) and value.__name__ == "UNSET"
-        )  # Anymail's marker for a missing value.
-    }
+    encoded = {}
+    for name, value in attributes.items():
+        is_unset = isinstance(value, type) and value.__name__ == "UNSET"  # Anymail's marker.
+        if is_unset or name in _FIELDS | _IGNORED_ATTRIBUTES:
+            continue
+        try:
+            encoded[name] = normalize_json(value, name, depth=2, extended_types=True)
+        except InvalidPayload as error:
+            if are_required:
+                raise InvalidPayload(
+                    f"The email's attribute {name} cannot be stored in a job, and the delivering backend may need"
+                    " it. Make it plain data, or delete it before you send the message."
+                ) from error
+    return encoded
 
 
 def _encode_header(value: object) -> Any:
@@ -145,7 +154,7 @@ def _decode_attachment(stored: Any) -> Any:
         return django_message.EmailAttachment(*map(_decode, stored))
     data = _decode(stored["mime"]).encode(errors="surrogateescape")
     if django.VERSION >= (6, 0):
-        return email.message_from_bytes(data, MIMEPart, policy=email.policy.default)
+        return email.message_from_bytes(data, policy=email.policy.default)
     return email.message_from_bytes(data, _ParsedMIMEBase)
 
 

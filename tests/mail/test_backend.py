@@ -13,6 +13,7 @@ from django.conf import settings as django_settings
 from django.core import checks, mail
 from django.core.exceptions import ImproperlyConfigured
 from django.core.mail import EmailMessage, EmailMultiAlternatives
+from django.core.mail.backends import locmem
 from django.db import DatabaseError, connection, transaction
 from django.test import override_settings
 from django.utils import translation
@@ -138,7 +139,30 @@ def test_plain_attributes_reach_the_delivering_backend(queued: None) -> None:
     assert not hasattr(delivered, "track_opens")
 
 
-def test_what_cannot_be_stored_is_named(queued: None) -> None:
+class ServiceBackend(locmem.EmailBackend):
+    """A backend that is not Django's own, and may read any attribute of a message."""
+
+
+SERVICE = f"{__name__}.ServiceBackend"
+
+
+@pytest.mark.parametrize(("backend", "name"), [(LOCMEM, "user"), (SERVICE, "request"), (SERVICE, "context")])
+def test_state_of_a_templated_message_is_left_out(configure: Any, backend: str, name: str) -> None:
+    configure(backend)
+    message = EmailMessage("Reset", to=TO)
+    setattr(message, name, {"user": object()})
+    delivered = deliver(message)
+    assert delivered.subject == "Reset"
+    assert not hasattr(delivered, name)
+
+
+def test_subject_is_converted_to_text(queued: None) -> None:
+    assert deliver(EmailMessage(ValueError("Out of stock"), to=TO)).subject == "Out of stock"  # type: ignore[arg-type]
+
+
+def test_what_cannot_be_stored_is_named(configure: Any) -> None:
+    configure(SERVICE)
+
     class Signed(EmailMessage):
         def message(self, **kwargs: Any) -> Any: ...
 
@@ -146,7 +170,7 @@ def test_what_cannot_be_stored_is_named(queued: None) -> None:
         Signed(to=TO).send()
     message: Any = EmailMessage(to=TO)
     message.metadata = {"user": object()}
-    with pytest.raises(InvalidPayload, match=r"attribute metadata\['user'\]"):
+    with pytest.raises(InvalidPayload, match="attribute metadata cannot be stored"):
         message.send()
     with pytest.raises(InvalidPayload, match="an attachment must be text or bytes"):
         EmailMessage(to=TO, attachments=[("a.bin", object())]).send()
@@ -238,6 +262,14 @@ def test_invalid_settings_fail_the_check_and_the_call(configure: Any, options: A
     assert text in get_email_errors()[0]
     with pytest.raises(ImproperlyConfigured, match=text):
         mail.send_mail("Hi", "", None, TO)
+
+
+@pytest.mark.skipif(HAS_MAILERS, reason="MAILERS names the delivering backend")
+def test_delivery_backend_as_a_top_level_setting_is_reported() -> None:
+    with override_settings(EMAIL_BACKEND=QUEUED, EMAIL_DELIVERY_BACKEND=LOCMEM):
+        assert "not a top-level setting" in get_email_errors()[0]
+        with pytest.raises(ImproperlyConfigured, match="not a top-level setting"):
+            mail.send_mail("Hi", "", None, TO)
 
 
 @pytest.mark.skipif(not HAS_MAILERS, reason="needs MAILERS")

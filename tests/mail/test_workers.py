@@ -88,8 +88,8 @@ def test_no_page_search_or_command_reveals_a_reset_link(
     for command in (
         "jobs list",
         "jobs list --json",
-        f"jobs show {job_id}",
-        f"jobs show {job_id} --json",
+        f"jobs explain {job_id} -v 2",
+        f"jobs explain {job_id} --json",
         "audit",
     ):
         call_command("pgqueue", *command.split(), stdout=output)
