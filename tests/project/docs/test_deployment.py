@@ -222,3 +222,4 @@ def test_sentry_receives_one_event_per_failure(
     last = sentry.events[-1]["exception"]["values"][-1]
     assert (last["type"], last["value"]) == ("Deliberate", "always")
     assert last["stacktrace"]["frames"][-1]["function"] == "fail"
+    assert not any("vars" in frame for frame in last["stacktrace"]["frames"])
