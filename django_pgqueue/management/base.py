@@ -16,7 +16,7 @@ import select
 import signal
 import sys
 import textwrap
-from argparse import SUPPRESS, RawDescriptionHelpFormatter
+from argparse import SUPPRESS, Action, ArgumentParser, Namespace, RawDescriptionHelpFormatter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime, timedelta
@@ -208,6 +208,17 @@ def is_valid_postgres_text(text: str) -> bool:
     Command-line arguments that are not valid UTF-8 contain lone surrogates, which PostgreSQL rejects.
     """
     return sanitize_text(text, len(text)) == text
+
+
+class JoinWithCommas(Action):
+    """The argparse action for a comma-separated list, so that `-Q a -Q b` means the same as `-Q a,b`."""
+
+    def __call__(
+        self, parser: ArgumentParser, namespace: Namespace, values: Any, option_string: str | None = None
+    ) -> None:
+        """Add the option's value to those of its earlier occurrences."""
+        earlier = getattr(namespace, self.dest)
+        setattr(namespace, self.dest, values if earlier is self.default else f"{earlier},{values}")
 
 
 def parse_queue_names(option: str, text: str) -> list[str] | None:

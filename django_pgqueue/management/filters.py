@@ -19,7 +19,7 @@ from ..constants import MAX_TASKS, PRIORITY, RUN_AFTER, State, parse_row_id
 from ..models import Job
 from ..monitoring.arguments import JobValueReader, NameValueFilter, NameValueMatcher, iter_stored_jobs
 from ..operations.jobs import validate_and_build_move_operation
-from .base import is_valid_postgres_text, parse_integer, parse_queue_names, usage_error
+from .base import JoinWithCommas, is_valid_postgres_text, parse_integer, parse_queue_names, usage_error
 
 if TYPE_CHECKING:
     from ..models.querysets import JobQuerySet
@@ -34,8 +34,13 @@ def add_job_filter_options(parser: CommandParser, default_states: Sequence[State
     parser.add_argument("ids", nargs="*", default=(), metavar="ID", help="Job IDs.")
     add = parser.add_argument_group("filters", "A job must match all of the given filters.").add_argument
     default = f"{', '.join(default_states)}, unless IDs are given" if default_states else "all"
-    add("--state", metavar="STATES", help=f"Comma-separated job states (default: {default}).")
-    add("--queue-name", metavar="NAMES", help="Comma-separated queue names.")
+    add(
+        "--state",
+        action=JoinWithCommas,
+        metavar="STATES",
+        help=f"Comma-separated job states (default: {default}).",
+    )
+    add("--queue-name", action=JoinWithCommas, metavar="NAMES", help="Comma-separated queue names.")
     add("--task", help="A task's dotted path or its last components, such as tasks.send_receipt.")
     add(
         "--older-than",

@@ -23,6 +23,7 @@ from ..tasks.registry import task_providers
 from ..worker.options import Address, PoolKind, WorkerSettings, generate_worker_id
 from ..worker.pools.spawn import get_process_memory_mb
 from .base import (
+    JoinWithCommas,
     get_database_alias,
     parse_host_and_port,
     parse_integer,
@@ -41,11 +42,18 @@ def add_worker_arguments(parser: CommandParser) -> None:
     add(
         "-Q",
         "--queue-name",
+        action=JoinWithCommas,
         default="*",
         metavar="NAMES",
         help="Comma-separated queues to process, or * for all queues (default: *).",
     )
-    add("--exclude-queues", default="", metavar="NAMES", help="Comma-separated queues to skip.")
+    add(
+        "--exclude-queues",
+        action=JoinWithCommas,
+        default="",
+        metavar="NAMES",
+        help="Comma-separated queues to skip.",
+    )
     add(
         "--strict-order",
         action="store_true",

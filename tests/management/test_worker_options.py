@@ -179,3 +179,9 @@ def test_flags_override_the_defaults_of_a_task_provider(
     monkeypatch.setitem(task_providers, "other", SimpleNamespace(get_worker_defaults=PROVIDED_DEFAULTS.copy))
     settings = parse_worker_flags(*flags)
     assert {name: getattr(settings, name) for name in PROVIDED_DEFAULTS} == PROVIDED_DEFAULTS | changes
+
+
+def test_repeated_queue_options_accumulate() -> None:
+    arguments = ["-Q", "emails,default", "-Q", "reports", "--exclude-queues", "a", "--exclude-queues", "b"]
+    options = Command().create_parser("manage.py", "runworker").parse_args(arguments)
+    assert (options.queue_name, options.exclude_queues) == ("emails,default,reports", "a,b")

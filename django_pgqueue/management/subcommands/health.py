@@ -26,6 +26,7 @@ from ...monitoring.overview import Overview, is_queue_in_use
 from ...monitoring.status import WorkerHealth, describe_claimed_jobs, format_job_count, split_running_count
 from ..base import (
     BasePgQueueCommand,
+    JoinWithCommas,
     format_count,
     get_database_aliases,
     parse_queue_names,
@@ -70,6 +71,7 @@ class Command(BasePgQueueCommand):
         """Add the options that select the queues to check and set the thresholds for problems."""
         parser.add_argument(
             "--queue-name",
+            action=JoinWithCommas,
             default="*",
             metavar="NAMES",
             help=(

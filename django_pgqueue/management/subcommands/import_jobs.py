@@ -24,6 +24,7 @@ from ...tasks.arguments import check_task_arguments
 from ...tasks.registry import find_task
 from ..base import (
     BasePgQueueCommand,
+    JoinWithCommas,
     database_errors_as_command_error,
     format_count,
     format_table,
@@ -59,7 +60,10 @@ class Command(BasePgQueueCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the `--queue-name` and `--dry-run` options."""
         parser.add_argument(
-            "--queue-name", metavar="NAMES", help="Comma-separated queues to import (default: all)."
+            "--queue-name",
+            action=JoinWithCommas,
+            metavar="NAMES",
+            help="Comma-separated queues to import (default: all).",
         )
         parser.add_argument(
             "--dry-run", action="store_true", help="Report which jobs can be moved, without moving them."
