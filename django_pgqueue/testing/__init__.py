@@ -16,9 +16,8 @@ if TYPE_CHECKING:
     from .runner import Attempt, Attempts, Outcome, arun_jobs, run_jobs
     from .schedules import fire_schedule
 
-if (
-    "django_pgqueue.models" in sys.modules
-):  # Django is set up, and a test may enqueue before it uses a helper.
+# If Django is set up, a test may enqueue before it uses a helper.
+if "django_pgqueue.models" in sys.modules:
     import_module(".frozen_time", __name__)
 
 _EXPORT_MODULES = {

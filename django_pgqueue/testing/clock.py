@@ -121,9 +121,8 @@ class DueJobSelector:
 
     def _load_due_jobs(self) -> None:
         """Reload the list of jobs to run, first making scheduled and dependent jobs ready where possible."""
-        if (
-            get_mocked_time() is not None
-        ):  # A job that was already due stays due when the test moves the clock back.
+        if get_mocked_time() is not None:
+            # A job that was already due stays due when the test moves the clock back.
             already_due = self.get_waiting_jobs().exclude(state=State.SCHEDULED)
             already_due.filter(run_after__gt=Now()).update(run_after=Now())
         while promote_due_jobs(using=self.using):

@@ -51,7 +51,11 @@ _EXPIRE_LEASE_SQL = (
 @contextmanager
 def _disable_logging() -> Iterator[None]:
     """Disable the queue's loggers, so that injected failures do not flood the test's log."""
-    with patch.object(logger.logger, "disabled", True), patch.object(jobs_logger.logger, "disabled", True):
+    reject_all = [lambda record: False]  # These loggers ignore the `disabled` attribute.
+    with (
+        patch.object(logger.logger, "filters", reject_all),
+        patch.object(jobs_logger.logger, "filters", reject_all),
+    ):
         yield
 
 

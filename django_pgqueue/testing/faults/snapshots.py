@@ -77,9 +77,8 @@ class SideEffectTracker:
         Raise AssertionError if the test's `observe` callback does not return its initial value after the
         rollback, because one run would then affect the next.
         """
-        emails = (
-            [] if self._outbox is None else self._outbox.get_new_emails()
-        )  # `observe` may clear the outbox.
+        # Read the outbox first, because `observe` may clear it.
+        emails = [] if self._outbox is None else self._outbox.get_new_emails()
         value = self._call_observe_callback()
         if self._tables is None:
             rows: TableChanges = {}

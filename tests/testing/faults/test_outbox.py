@@ -8,10 +8,12 @@ from uuid import uuid4
 import pytest
 from django.core import mail
 from django.db import transaction
+from django.test import override_settings
 
 from django_pgqueue import task
 from django_pgqueue.testing import assert_idempotent, crash, lose_lease, run_twice
 from testproject.shop.models import Order
+from tests.mail.tools import LOCMEM, build_email_settings
 
 pytestmark = pytest.mark.django_db
 
@@ -66,6 +68,23 @@ def test_duplicate_email_fails(order: Order, assertion: Any, sender: Any) -> Non
 @pytest.mark.parametrize("sender", [marks_then_sends, sends_after_completion])
 def test_guarded_email_passes(order: Order, sender: Any) -> None:
     assert_idempotent(sender)
+
+
+def test_injected_faults_are_not_logged(order: Order, caplog: pytest.LogCaptureFixture) -> None:
+    assert_idempotent(sends_after_completion)
+    assert [record.message for record in caplog.records if record.name.startswith("django_pgqueue")] == []
+
+
+@task(transactional=True)
+def sends_in_its_transaction() -> None:
+    send()
+
+
+def test_queued_email_commits_with_the_job(order: Order) -> None:
+    with override_settings(**build_email_settings(LOCMEM)):
+        assert_idempotent(sends_in_its_transaction)
+        with pytest.raises(AssertionError, match="django_pgqueue.mail.send_email"):
+            assert_idempotent(only_sends)
 
 
 def test_outbox_comparison_can_be_turned_off(order: Order) -> None:
