@@ -110,9 +110,8 @@ class JobClaimer:
         # Once the wait is over, it does not start again until the worker has obtained the lock.
         is_held_up = self._is_contended and (len(leases) < plan.free_slots or not may_wait)
         self._contended_since = contended_since if is_held_up else None
-        if (
-            settings.strict_order
-        ):  # Jobs start in this order. The sort keeps each queue's jobs in priority order.
+        if settings.strict_order:
+            # Jobs start in this order. The sort keeps each queue's jobs in priority order.
             leases.sort(key=lambda lease: queues.index(lease.queue))
         if leases:
             self._registry.stats.claims.add(time.monotonic() - started_at)

@@ -179,14 +179,13 @@ class ScenarioContext:
         """Wait until a statement returns true."""
         self.until(what, lambda: self.observer.value(statement, *values), within=within)
 
-    def wait_for_checkpoint(self, job_id: int, generation: int = 1, point: str = "body") -> None:
-        """Wait until the given generation of a job reaches a checkpoint in its task."""
+    def wait_for_checkpoint(self, job_id: int, generation: int = 1) -> None:
+        """Wait until the given generation of a job reaches the body of its task."""
         self.wait_for_query(
-            f"generation {generation} of job {job_id} has reached {point!r}",
-            "SELECT EXISTS (SELECT FROM lab_marks WHERE job_id = %s AND generation = %s AND point = %s)",
+            f"generation {generation} of job {job_id} has reached its body",
+            "SELECT EXISTS (SELECT FROM lab_marks WHERE job_id = %s AND generation = %s AND point = 'body')",
             job_id,
             generation,
-            point,
         )
 
     def wait_for_state(

@@ -33,7 +33,7 @@ from tests.support.languages import (
     to_fullwidth,
 )
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.nightly
 
 BASE = f"/admin/{APP}/"
 HOUR = timedelta(hours=1)

@@ -6,10 +6,16 @@ from tests.support.harness import LEASE, ProcessHarness
 
 
 @pytest.mark.slow
-@pytest.mark.nightly_variants
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
-@pytest.mark.parametrize("fencing", ["token", "strict"])
-@pytest.mark.parametrize("block", ["fence", "complete"])
+@pytest.mark.parametrize(
+    ("block", "fencing"),
+    [
+        ("fence", "token"),
+        ("complete", "strict"),
+        pytest.param("fence", "strict", marks=pytest.mark.nightly),
+        pytest.param("complete", "token", marks=pytest.mark.nightly),
+    ],
+)
 def test_job_is_not_reclaimed_while_its_transaction_locks_the_job_row(
     harness: ProcessHarness, block: str, fencing: str, pool: str
 ) -> None:
