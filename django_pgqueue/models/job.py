@@ -201,7 +201,7 @@ class Job(models.Model):
     def __str__(self) -> str:
         return f"{self.task} #{self.pk}"
 
-    def delete(self, using: str | None = None, keep_parents: bool = False) -> tuple[int, dict[str, int]]:
+    def delete(self, using: Any = None, keep_parents: bool = False) -> tuple[int, dict[str, int]]:
         """Delete the job, keeping its result in the history of any schedule that enqueued it.
 
         Args:

@@ -140,8 +140,9 @@ def _revoke(task_id: str | Sequence[str], terminate: bool = False, **kwargs: Any
             jobs = _get_jobs(using).filter(reduce(or_, matches))
             _cancel_waiting_jobs(jobs)
             for pk, headers in jobs.filter(state=State.RUNNING).values_list("pk", "headers"):
-                running_ids.add(headers[EXTERNAL_ID_HEADER])
-                if headers[EXTERNAL_ID_HEADER] in ids_to_terminate:
+                running_id = (headers or {})[EXTERNAL_ID_HEADER]
+                running_ids.add(running_id)
+                if running_id in ids_to_terminate:
                     operations.cancel_many([pk], force=True, by=ACTOR, using=using)
     # The result says so immediately, even if no worker is running. A worker later tells the task's chord and receivers.
     result_backend = internals.get_current_app().backend
