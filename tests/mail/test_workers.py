@@ -126,7 +126,7 @@ def test_25_megabytes_are_delivered_after_a_retry_in_the_admin(
         assert response.status_code == 200
         assert len(response.content) < 200_000
     server.recipient_replies = {}
-    run_action(superuser_client, "retry_jobs", [job_id])
+    run_action(superuser_client, "retry_jobs", Job(pk=job_id))
     harness.wait(lambda: harness.states() == {"done": 1}, "the job is done", 60)
     [received] = server.messages
     if kind == "text":

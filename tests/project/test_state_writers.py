@@ -16,6 +16,8 @@ import django_pgqueue
 
 PACKAGE = Path(django_pgqueue.__file__).parent
 CORE = ("jobs/", "policies/", "maintenance/", "operations/transitions.py")
+# This module has no statements of its own. It has regular expressions that recognize those of the core.
+PATTERNS_ONLY = "testing/frozen_time.py"
 
 NEW_ROWS = re.compile(r"\b(?:INSERT INTO|COPY) \"?django_pgqueue_job\b")
 CHANGED_ROWS = re.compile(
@@ -94,7 +96,7 @@ def test_only_core_modules_write_job_state() -> None:
     found = [
         (path, *write)
         for path, tree, namespace in parse_modules()
-        if not path.startswith(CORE)
+        if not path.startswith(CORE) and path != PATTERNS_ONLY
         for write in find_state_writes(tree, names, namespace)
     ]
     assert found == []
