@@ -491,7 +491,10 @@ def test_receiver_that_is_connected_late_is_part_of_the_setup(reuse_mode: str) -
         lose_connection_in_atomic_block()
         return fetch_all("SHOW statement_timeout")
 
-    assert run(reconnect) == [[("1min",)]]
+    try:
+        assert run(reconnect) == [[("1min",)]]
+    finally:
+        connection_created.disconnect(set_timeout)
 
 
 # When a connection is not reused
