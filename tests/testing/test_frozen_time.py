@@ -9,12 +9,14 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import freezegun
+import psycopg
 import pytest
 import time_machine
 from asgiref.sync import async_to_sync
 from django.core.management import call_command
 from django.db import connection
 from django.utils import timezone
+from django.utils.version import get_version_tuple
 
 from django_pgqueue import Backoff, Rate, Snooze, chain, operations, task
 from django_pgqueue.models import Job
@@ -203,6 +205,8 @@ def test_waiting_for_a_result_times_out_under_freezegun() -> None:
 @pytest.mark.parametrize("start", [PAST, FUTURE])
 @pytest.mark.parametrize("library", ["freezegun", "time-machine"])
 def test_batch_worker_runs_only_due_jobs(library: str, start: datetime) -> None:
+    if library == "freezegun" and get_version_tuple(psycopg.__version__) < (3, 3, 4):
+        pytest.skip("Under freezegun, this version of psycopg times out at once when it connects.")
     with mock_clock(library, start, True):
         creates_order.enqueue()
         noop.using(run_after=DAY).enqueue()
