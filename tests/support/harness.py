@@ -18,7 +18,6 @@ from typing import Any, cast
 import psycopg
 from psycopg.rows import dict_row
 
-from django_pgqueue.monitoring.audit import INVARIANTS
 from testproject import MANAGE
 from testproject.lab.processes import Children
 from testproject.lab.processes import WorkerProcess as Worker
@@ -246,6 +245,9 @@ class ProcessHarness:
 
     def assert_consistent(self) -> None:
         """Assert the invariants of `pgqueue audit`, and that no worker is left in a transaction."""
+        # The nightly scripts use the harness without setting up Django.
+        from django_pgqueue.monitoring.audit import INVARIANTS
+
         assert [invariant.name for invariant in INVARIANTS if self.sql(invariant.statement)] == []
         busy = "datname = current_database() AND application_name LIKE 'pgqueue %' AND state <> 'idle'"
         self.wait(lambda: self.count("pg_stat_activity", busy) == 0, "the workers' connections are idle")
