@@ -350,7 +350,8 @@ class IdleThreadWaker:
         self._check_requested.set()
 
     def _monitor_waiting_jobs(self) -> None:
-        while self._check_requested.wait() and not self._stopping.is_set():
+        # Check before waiting too, because clear() may have erased the request with which stop() wakes this thread.
+        while not self._stopping.is_set() and self._check_requested.wait() and not self._stopping.is_set():
             before = self._count_finished()
             self._stopping.wait(STALL_CHECK_SECONDS)
             runnable = self._count_runnable_jobs()

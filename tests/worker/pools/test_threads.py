@@ -281,3 +281,17 @@ def test_timed_out_job_does_not_leak_idle_database_connection(harness: ProcessHa
     # The thread that replaces the interrupted one has its own connection.
     assert harness.wait_state(harness.enqueue("ask"), "done")["result"] != pid
     harness.wait(lambda: len(harness.sessions(worker, "job")) == 1, "no other connection is left")
+
+
+def test_waker_exits_if_it_is_stopped_during_a_check() -> None:
+    def stop_and_count() -> int:
+        waker.stop()
+        return 0
+
+    before = set(threading.enumerate())
+    waker = threads.IdleThreadWaker(count_finished=stop_and_count, count_runnable=int, wake_threads=int)
+    waker.start()
+    (thread,) = set(threading.enumerate()) - before
+    waker.start_monitoring_waiting_jobs()
+    thread.join(10)
+    assert not thread.is_alive()
