@@ -270,6 +270,14 @@ class ProcessHarness:
         )
         return len(pids)
 
+    def terminate_once_connected(self, worker: Worker, role: str) -> None:
+        """Wait until the worker has a connection with this role, and terminate it.
+
+        Waiting first and terminating afterwards would be a race. If a connection is lost in `atomic()`, Django opens
+        a new one to restore autocommit, which the worker immediately closes.
+        """
+        self.wait(lambda: self.terminate(worker, role) > 0, f"the worker's {role} connection is terminated")
+
     # waiting
 
     def wait(

@@ -12,13 +12,13 @@ def start_competing_worker(harness: ProcessHarness) -> Worker:
     return harness.worker(name="thief")
 
 
-def wait_for_lease_extension(harness: ProcessHarness, job: int) -> None:
-    """Wait until heartbeats have extended the job's lease by more than one lease duration."""
+def wait_for_lease_extension(harness: ProcessHarness, job: int, seconds: float = LEASE) -> None:
+    """Wait until heartbeats have extended the job's lease by more than its duration, `seconds`."""
     before = harness.job(job)["lease_until"]
     harness.wait(
         lambda: (
             (lease := harness.job(job)["lease_until"]) is not None
-            and (lease - before).total_seconds() > LEASE
+            and (lease - before).total_seconds() > seconds
         ),
         lambda: f"the lease is renewed; {harness.job(job)}\n{harness.logs()}",
     )
@@ -97,17 +97,18 @@ def test_heartbeat_keeps_leases_of_long_running_jobs(harness: ProcessHarness) ->
 @pytest.mark.slow
 def test_connection_loss_does_not_lose_lease(harness: ProcessHarness) -> None:
     """Terminate the heartbeat's connection once, and then all of the worker's connections three times."""
-    worker = harness.worker("--queue-name", "held")
+    # Three failures in a row delay a renewal by 1.2 seconds, in addition to the heartbeat interval.
+    lease = 5
+    worker = harness.worker("--queue-name", "held", "--lease", str(lease))
     job = harness.enqueue("hold", "end", queue="held")
     harness.wait_note("started", job)
     start_competing_worker(harness)
 
     assert harness.terminate(worker, "heartbeat") == 1
-    wait_for_lease_extension(harness, job)
-    for _ in range(3):
-        assert harness.terminate(worker) >= 3
-        harness.wait(lambda: len(harness.sessions(worker)) >= 3, "the worker has connected again")
-    wait_for_lease_extension(harness, job)
+    wait_for_lease_extension(harness, job, lease)
+    for role in 3 * ("loop", "heartbeat", "maintenance"):
+        harness.terminate_once_connected(worker, role)
+    wait_for_lease_extension(harness, job, lease)
 
     harness.open("end")
     harness.wait_state(job, "done")
