@@ -49,12 +49,13 @@ def _execute_at_mocked_time(
     return execute(sql, params, many, context)
 
 
-def _add_wrapper(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
+def follow_mocked_time(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
+    """Add the execute wrapper to `connection`, unless it already has it. Also receives `connection_created`."""
     if connection.vendor == "postgresql" and _execute_at_mocked_time not in connection.execute_wrappers:
         # Insert it first, because an open `execute_wrapper()` block removes the last wrapper when it exits.
         connection.execute_wrappers.insert(0, _execute_at_mocked_time)
 
 
-connection_created.connect(_add_wrapper)
+connection_created.connect(follow_mocked_time)
 for _connection in connections.all(initialized_only=True):
-    _add_wrapper(_connection)
+    follow_mocked_time(_connection)

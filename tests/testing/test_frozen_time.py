@@ -87,6 +87,18 @@ def creates_order() -> None:
     Order.objects.create(number="1", amount=1)
 
 
+@task(transactional=True)
+def enqueues_jobs() -> None:
+    noop.enqueue()
+    noop.using(run_after=DAY).enqueue()
+
+
+@task(takes_context=True)
+async def enqueues_job_async(context: Any) -> None:
+    async with context.complete():
+        await noop.aenqueue()
+
+
 @task(takes_context=True)
 def moves_clock(context: Any) -> None:
     moves[0](DAY)
@@ -214,8 +226,11 @@ def test_batch_worker_runs_only_due_jobs(library: str, start: datetime) -> None:
     assert list(Job.objects.order_by("pk").values_list("state", flat=True)) == ["done", "scheduled"]
 
 
-def test_idempotency_assertion_works(move: Move) -> None:
-    assert_idempotent(creates_order)
+@pytest.mark.parametrize(
+    "subject", [creates_order, enqueues_jobs, enqueues_job_async], ids=lambda item: item.name
+)
+def test_idempotency_assertion_works(move: Move, subject: Any) -> None:
+    assert assert_idempotent(subject).faults_injected > 0
 
 
 def test_immediate_backend_does_not_wait(move: Move, settings: Any) -> None:

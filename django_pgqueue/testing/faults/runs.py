@@ -27,6 +27,7 @@ from ...tasks.arguments import build_unique_or_limit_key, normalize_task_argumen
 from ...tasks.base import PgTask
 from ...tasks.middleware import build_headers
 from ...tasks.sensitive import find_sensitive_arguments
+from ..frozen_time import follow_mocked_time
 from ..worker import InlineWorker
 from .injection import FaultInjector, InjectionPoint, SimulatedCrash, intercept_lease_checks
 
@@ -252,6 +253,7 @@ class CompetingWorker:
         block._from_testcase = True
         connection.connection, connection.autocommit = self._raw_connection, False
         connection.in_atomic_block, connection.atomic_blocks = True, [block]
+        follow_mocked_time(connection)  # This wrapper never connects, so `connection_created` is not sent.
         try:
             self._fixture.run_until_finished(self._worker, self._maybe_pause_at_injection_point)
         except BaseException as error:  # Re-raised on the test's thread.
