@@ -50,7 +50,7 @@ def _execute_at_mocked_time(
 
 
 def follow_mocked_time(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
-    """Add the execute wrapper to `connection`, unless it already has it. Also receives `connection_created`."""
+    """Make the queue's queries on `connection` use the mocked time whenever a test mocks the clock."""
     if connection.vendor == "postgresql" and _execute_at_mocked_time not in connection.execute_wrappers:
         # Insert it first, because an open `execute_wrapper()` block removes the last wrapper when it exits.
         connection.execute_wrappers.insert(0, _execute_at_mocked_time)
