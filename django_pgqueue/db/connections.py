@@ -6,7 +6,7 @@ The worker and the job functions also use this module to limit lock waits and st
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 from typing import Any
@@ -274,6 +274,19 @@ def discard_connection(alias: str) -> None:
     if lost_pid is not None:
         fresh.settings_dict[STALE_PID_KEY] = lost_pid
     fresh.execute_wrappers = old.execute_wrappers
+
+
+@contextmanager
+def use_execute_wrapper(connection: BaseDatabaseWrapper, wrapper: Callable[..., Any]) -> Iterator[None]:
+    """Like `connection.execute_wrapper()`, but remove this wrapper afterwards instead of the last one.
+
+    Other code may add a wrapper during the block, as a `connection_created` receiver does if the block connects.
+    """
+    connection.execute_wrappers.append(wrapper)
+    try:
+        yield
+    finally:
+        connection.execute_wrappers[:] = [each for each in connection.execute_wrappers if each is not wrapper]
 
 
 def enable_autocommit(alias: str) -> None:

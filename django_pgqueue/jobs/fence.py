@@ -37,6 +37,7 @@ from ..db.connections import (
     get_backend_pid,
     in_application_transaction,
     replace_lost_connection,
+    use_execute_wrapper,
 )
 from ..db.errors import (
     first_line_of_error,
@@ -675,7 +676,7 @@ def _reject_writes_to_databases(other_aliases: list[str], using: str) -> Iterato
 
     with ExitStack() as stack:
         for alias in other_aliases:
-            stack.enter_context(connections[alias].execute_wrapper(execute_if_read_only))
+            stack.enter_context(use_execute_wrapper(connections[alias], execute_if_read_only))
         try:
             yield
         except TransactionManagementError as error:

@@ -16,7 +16,12 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import debug_transaction
 from psycopg.pq import TransactionStatus
 
-from ..db.connections import OUTSIDE_TRANSACTION_HOOK, connection_needs_replacement, force_close_connection
+from ..db.connections import (
+    OUTSIDE_TRANSACTION_HOOK,
+    connection_needs_replacement,
+    force_close_connection,
+    use_execute_wrapper,
+)
 from ..jobs.fence import is_read_only_sql
 from ..worker.cleanup import close_leaked_atomic_blocks
 
@@ -135,7 +140,7 @@ class _AutocommitEmulator:
             patch.object(
                 connection, OUTSIDE_TRANSACTION_HOOK, self._emulate_independent_transaction, create=True
             ),
-            connection.execute_wrapper(self._execute),
+            use_execute_wrapper(connection, self._execute),
         ):
             try:
                 yield
@@ -255,7 +260,7 @@ class _AutocommitEmulator:
         self._execute_raw("SAVEPOINT pgqueue_apart")
         self._in_independent_block = True
         try:
-            with self._connection.execute_wrapper(record_write):
+            with use_execute_wrapper(self._connection, record_write):
                 yield
         finally:
             self._in_independent_block = False

@@ -11,6 +11,7 @@ from django_pgqueue.exceptions import CrossDatabaseWrite
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.fence import is_read_only_sql
 from django_pgqueue.models import Failure, Job
+from django_pgqueue.testing import assert_idempotent
 from testproject.shop.models import Order
 from tests.jobs.test_fence import create_order, for_fence_and_complete, order_numbers
 from tests.support.holding import build_job_context
@@ -113,6 +114,38 @@ def test_connection_created_receiver_can_configure_other_database(context):
             assert not Order.objects.using("other").exists()
     finally:
         connection_created.disconnect(prepare)
+
+
+@task(takes_context=True)
+def read_other_database_in_block(context):
+    with context.complete():
+        Order.objects.using("other").exists()
+
+
+@pytest.mark.parametrize(
+    "run",
+    [read_other_database_in_block.func, lambda context: assert_idempotent(read_other_database_in_block)],
+    ids=["complete", "assert_idempotent"],
+)
+def test_guard_is_removed_although_a_receiver_adds_a_wrapper_in_the_block(context, run, monkeypatch):
+    other = connections["other"]
+
+    def trace(execute, *args):
+        return execute(*args)
+
+    def add_wrapper(connection, **kwargs):
+        if connection is other:
+            connection.execute_wrappers.append(trace)
+
+    other.close()
+    monkeypatch.setattr(other, "execute_wrappers", [])
+    connection_created.connect(add_wrapper)
+    try:
+        run(context)
+    finally:
+        connection_created.disconnect(add_wrapper)
+    create_order("after the block", using="other")
+    assert trace in other.execute_wrappers
 
 
 def test_queryset_reads_on_other_database_are_allowed(context):

@@ -22,6 +22,7 @@ from psycopg.sql import Composable
 
 from ... import conf
 from ...compat import Task
+from ...db.connections import use_execute_wrapper
 from ...jobs.claimed_job import ClaimedJob
 from ...jobs.context import JobContext, load_side_effect_result, save_side_effect_result
 from ...jobs.fence import SyncOrAsyncTransaction, atomic_with_job_completion, fenced_atomic, is_read_only_sql
@@ -98,10 +99,12 @@ class FaultInjector:
 
         with ExitStack() as stack:
             stack.enter_context(patch.object(self._connection, "commit", commit_with_fault_injection))
-            stack.enter_context(self._connection.execute_wrapper(self._execute_with_fault_injection))
+            stack.enter_context(use_execute_wrapper(self._connection, self._execute_with_fault_injection))
             for alias in connections:
                 if alias != self._claimed_job.using:
-                    stack.enter_context(connections[alias].execute_wrapper(_forbid_other_database_writes))
+                    stack.enter_context(
+                        use_execute_wrapper(connections[alias], _forbid_other_database_writes)
+                    )
             _active_injectors[id(self._claimed_job)] = self
             stack.callback(_active_injectors.pop, id(self._claimed_job))
             yield
