@@ -123,6 +123,8 @@ class PersistentConnection:
         self._settings = _copy_settings(wrapper.settings_dict)
         self._target = _get_target(self._settings)
         self._has_tenants = has_tenants(wrapper)
+        # A third-party backend may remember its session's state, such as the search path, until close() is called.
+        self._backend_allows_reset = self._has_tenants or self._settings["ENGINE"].startswith("django.")
         self._is_used = False  # By the current job.
         self._kept_session: Session | None = None  # The session with which the current job started.
         # The `Session.change` of a session that the current job has lost.
@@ -268,6 +270,7 @@ class PersistentConnection:
         return (
             (session.is_direct or self._settings["CONN_MAX_AGE"] != 0)
             and not self._settings["OPTIONS"].get("pool")
+            and (self._backend_allows_reset or not session.needs_reset)
             and session.can_be_reset(self.wrapper.connection)
         )
 

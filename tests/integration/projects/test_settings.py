@@ -271,3 +271,40 @@ def test_tenant_survives_reconnection_and_does_not_reach_next_job(
     assert results == [["north", "north", pid], ["public", "public", pid], None, ["public", "public", pid]]
     assert reconnected[:2] == ["north", "north"]
     assert reconnected[2] != pid
+
+
+PGSCHEMAS_SETTINGS = """
+    DATABASES["default"]["ENGINE"] = "django_pgschemas.postgresql"
+    PGSCHEMAS_LIMIT_SET_CALLS = True
+"""
+PGSCHEMAS_TASKS = """
+    from django.db import connection
+    from django_pgschemas.schema import Schema
+
+    @task
+    def read_schema():
+        with Schema.create("north"), connection.cursor() as cursor:
+            cursor.execute("SELECT current_schema()")
+            return cursor.fetchone()[0]
+"""
+
+
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("pool", ["threads", "processes"])
+def test_backend_that_remembers_its_search_path_uses_it_in_every_job(project: Project, pool: str) -> None:
+    project.append("mysite/tasks.py", PGSCHEMAS_TASKS)
+    project.manage("migrate")
+    project.append("mysite/settings.py", PGSCHEMAS_SETTINGS)
+    project.shell(
+        """
+        from mysite.tasks import *
+
+        connection.cursor().execute("CREATE SCHEMA north")
+        for _ in range(3):
+            read_schema.enqueue()
+        """
+    )
+
+    project.manage("runworker", "--batch", "--concurrency", "1", "--pool", pool)
+
+    assert project.sql("SELECT result FROM django_pgqueue_job") == [("north",)] * 3
