@@ -138,7 +138,7 @@ class Dispatcher:
             unblocked = [
                 job for unblocker, batch in batches.items() for job in unblocker.unblock_batch(batch)
             ]
-            leases = self._claim(plan, unblocked)
+            leases = self._claim(plan.with_unsaved_outcomes(len(self.outcomes) - len(accepted)), unblocked)
         has_waiters = batches or self._claimer.concurrency_limited_queues
         is_plain = not has_waiters and all(outcome.state == State.DONE for outcome in outcomes)
         return DispatchResult(leases, accepted, is_plain)

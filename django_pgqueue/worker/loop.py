@@ -318,7 +318,7 @@ class WorkerLoop:
     def _save_outcomes_and_claim(self) -> bool:
         """Save the outcomes of finished jobs, claim new jobs in the same transaction, and start them.
 
-        Return whether any outcome was saved or any job was claimed.
+        Return whether any job was claimed or has given up its slot.
         """
         new_outcomes = self._registry.pop_pending_outcomes()
         self._prefetcher.record_outcomes(new_outcomes)
@@ -342,7 +342,7 @@ class WorkerLoop:
         self.claimed_job_count -= self._dispatcher.handle_unaccepted_outcomes(
             is_stopping=self._stopping.is_set()
         )
-        return bool(result.leases or result.accepted)
+        return bool(result.leases) or len(self._dispatcher.outcomes) < len(outcomes)
 
     def _reclaim_jobs_with_expired_leases(self) -> bool:
         """Claim and start jobs whose lease has expired, and return whether there were any.

@@ -7,7 +7,7 @@ and carries out the plan. `Prefetcher` supplies one of the inputs: how many jobs
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -78,6 +78,16 @@ class ClaimPlan:
     action: ClaimAction
     limit: int = 0
     free_slots: int = 0
+    snapshot: ClaimSnapshot | None = field(default=None, compare=False)  # The facts that led to the plan.
+
+    def with_unsaved_outcomes(self, count: int) -> ClaimPlan:
+        """Return the plan for a transaction that has failed to save `count` outcomes, whose jobs keep their slots."""
+        if not count or self.snapshot is None:
+            return self
+        # A lock can last for any length of time, and jobs that may be prefetched need not wait for it.
+        return plan_claim(
+            replace(self.snapshot, held=self.snapshot.held + count, is_prefetch_suspended=False)
+        )
 
 
 NO_CLAIM = ClaimPlan(ClaimAction.NOTHING)
@@ -108,7 +118,7 @@ def plan_claim(worker: ClaimSnapshot) -> ClaimPlan:
         return NO_CLAIM
     else:
         action = ClaimAction.DEFER if worker.is_pausing else ClaimAction.CLAIM
-    return ClaimPlan(action, limit, free_slots) if limit > 0 else NO_CLAIM
+    return ClaimPlan(action, limit, free_slots, worker) if limit > 0 else NO_CLAIM
 
 
 class Prefetcher:

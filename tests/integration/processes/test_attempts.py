@@ -263,3 +263,19 @@ def test_job_of_dead_worker_runs_again_only_if_attempts_remain(
     assert get_result(harness, once) == Result("failed", 1, 1, ["lease_expired"])
     assert get_result(harness, several) == Result("done", 2, 2, ["lease_expired"])
     assert AT_MOST_ONCE_ADVICE in get_message(harness, once)
+
+
+@pools
+@pytest.mark.parametrize(("max_attempts", "flags"), [(ONE, []), (SEVERAL, ["--prefetch", "0"])])
+def test_finished_job_keeps_its_slot_while_its_row_is_locked(
+    harness: ProcessHarness, pool: str, max_attempts: int, flags: list[str]
+) -> None:
+    """Otherwise, a crash would take an attempt from two jobs on one slot."""
+    first, second = (harness.enqueue("hold", "end", max_attempts=max_attempts) for _ in range(2))
+    start_worker(harness, pool, 1, *flags)
+    harness.wait_note("started", first)
+    with harness.connect() as session, session.transaction():
+        session.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [first])
+        harness.open("end")
+        harness.assert_remains_true(lambda: harness.brief(second) == ("ready", 0, 0), 0.6, "the job waits")
+    harness.wait_all_done(2)
