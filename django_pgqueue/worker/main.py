@@ -133,14 +133,15 @@ class Worker:
         self._endpoint_error: str | None = None  # For example, a port is already in use.
         self._has_failed = False  # Set by a failing thread, and read by the main thread at exit.
 
-    def run(self, *, use_watchdog: bool = False, on_started: Callable[[], object] = lambda: None) -> int:
+    def run(self, *, owns_process: bool = False, on_started: Callable[[], object] = lambda: None) -> int:
         """Run jobs until stopped, and return the exit code.
 
-        The first SIGTERM or SIGINT starts a graceful shutdown. A second signal exits immediately.
+        The first SIGTERM or SIGINT starts a graceful shutdown. A second signal exits immediately, unless
+        it is a duplicate of the first.
 
         Args:
-            use_watchdog: Whether to abort the process if a job holds the GIL for too long. Use this only
-                if the process is dedicated to the worker.
+            owns_process: Whether the process is dedicated to the worker, and exits afterwards. If so, the watchdog
+                aborts the process when a job holds the GIL for too long.
             on_started: Called after the signal handlers are installed, when it is safe to send a signal.
         """
         settings = self.settings
@@ -154,14 +155,18 @@ class Worker:
             slots=settings.concurrency if runs_jobs_here else 1,
         )
         job_process = run_jobs_in_this_process(self._event_loop, worker=settings.id, using=settings.using)
-        with ShutdownSignalHandler() as os_signals, job_connections, self._pool_leaks.watch_pools():
+        with (
+            ShutdownSignalHandler(owns_process=owns_process) as os_signals,
+            job_connections,
+            self._pool_leaks.watch_pools(),
+        ):
             on_started()
             self._endpoints.start(self._run_and_stop_worker_on_error)
             with (
                 send_signals_around(worker_started, worker_stopped, settings.id, settings.using),
                 job_process if runs_jobs_here else nullcontext(),
             ):
-                loop_finished = self._start_threads(os_signals, use_watchdog=use_watchdog)
+                loop_finished = self._start_threads(os_signals, use_watchdog=owns_process)
                 self._supervise_threads(loop_finished, os_signals)
                 self._stop_threads(os_signals)
             if not self.has_running_jobs:  # A running job could still hold the GIL before the caller exits.
@@ -323,14 +328,14 @@ class Worker:
             os_signals.wait(min(heartbeat_timeout / 4, SUPERVISE_INTERVAL_SECONDS))
             if os_signals.received and not stop_requested:
                 stop_requested = True
-                os_signals.sleep_to_ignore_duplicate_signals()
                 self.stop()  # Before logging, which blocks if the log's pipe is full.
                 self._reporter.send(
                     partial(send_signal, worker_stopping, models.Worker, worker=self.settings.id)
                 )
+                os_signals.sleep_to_ignore_duplicate_signals()
                 timeout = self.settings.shutdown_timeout
                 logger.info(
-                    "Stopping: waiting %s for running jobs. Send a second signal to exit immediately.",
+                    "Stopping: waiting %s for running jobs. Press Ctrl-C (SIGINT) to exit immediately.",
                     "without a time limit" if timeout is None else f"up to {timeout}",
                     extra=log_extra("stopping"),
                 )

@@ -14,7 +14,10 @@ from typing import Any
 # Some container images and supervisors stop a service with SIGQUIT. SIGHUP arrives when a terminal closes.
 SHUTDOWN_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP)
 FORCE_EXIT_SECONDS = 1.0
+# A signal that arrives this soon after the first is a duplicate. Programs such as `timeout` signal both the worker and
+# its process group. Supervisors and wrapper scripts can repeat SIGTERM later, whereas a person repeats Ctrl-C.
 DUPLICATE_SIGNAL_SECONDS = 0.1
+DUPLICATE_SIGTERM_SECONDS = 2.0
 
 
 def schedule_forced_exit(seconds: float, code: int) -> threading.Timer:
@@ -78,11 +81,15 @@ os.register_at_fork(
 class ShutdownSignalHandler:
     """A context manager that handles shutdown signals, such as SIGTERM, for the worker's main thread.
 
-    A second signal forces the process to exit within `FORCE_EXIT_SECONDS`, unless it is SIGHUP or arrives
-    immediately after the first.
+    A second signal forces the process to exit within `FORCE_EXIT_SECONDS`, unless it is SIGHUP or a duplicate.
+
+    Args:
+        owns_process: Whether the process exits after the block. SIGTERM is then ignored afterwards, so that a
+            duplicate cannot interrupt the `atexit` handlers.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, owns_process: bool = False) -> None:
+        self._owns_process = owns_process
         self.count = 0  # Excludes SIGHUP.
         self.received = False  # Includes SIGHUP.
         self.last: int | None = None
@@ -106,6 +113,8 @@ class ShutdownSignalHandler:
         return self
 
     def __exit__(self, *exc_info: object) -> None:
+        if self._owns_process and self.received:
+            self._previous_handlers[signal.SIGTERM] = signal.SIG_IGN
         for signum, handler in self._previous_handlers.items():
             signal.signal(signum, handler)
         if self._exit_timer is not None:
@@ -116,11 +125,10 @@ class ShutdownSignalHandler:
     def _handle_signal(self, signum: int, frame: FrameType | None) -> None:
         self.received = True
         now = time.monotonic()
-        # A closing shell repeats SIGHUP, and systemd can send it after SIGTERM. Programs such as `timeout`
-        # cause duplicates by signalling both the worker and its process group.
-        if signum != signal.SIGHUP and not (
-            self.count == 1 and now - self._first_at < DUPLICATE_SIGNAL_SECONDS
-        ):
+        window = DUPLICATE_SIGTERM_SECONDS if signum == signal.SIGTERM else DUPLICATE_SIGNAL_SECONDS
+        is_duplicate = self.count == 1 and now - self._first_at < window
+        # A closing shell repeats SIGHUP, and systemd can send it after SIGTERM.
+        if signum != signal.SIGHUP and not is_duplicate:
             self._first_at = self._first_at or now
             self.count += 1
             self.last = signum
@@ -129,7 +137,7 @@ class ShutdownSignalHandler:
         self.wake()
 
     def sleep_to_ignore_duplicate_signals(self) -> None:
-        """Sleep until a second shutdown signal would no longer be ignored as a duplicate of the first."""
+        """Sleep until a second Ctrl-C would no longer be ignored as a duplicate of the first."""
         threading.Event().wait(DUPLICATE_SIGNAL_SECONDS)
 
     def wake(self) -> None:

@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 from django.core.management import call_command
 
-from django_pgqueue.worker.os_signals import ShutdownSignalHandler
+from django_pgqueue.worker.os_signals import DUPLICATE_SIGTERM_SECONDS, ShutdownSignalHandler
 from testproject import MANAGE
+from testproject.lab.waiting import pause
 from tests.integration.processes import tasks
 from tests.support.harness import DEFAULT_FLAGS, ProcessHarness
 
@@ -99,6 +100,7 @@ def test_second_signal_stops_worker_blocked_on_logging(harness: ProcessHarness, 
         harness.wait(
             lambda: harness.count("django_pgqueue_worker", "draining") == 1, "the worker is draining"
         )
+        pause(DUPLICATE_SIGTERM_SECONDS)
         worker.send_signal(TERM)
         assert worker.wait(5) == 128 + TERM
     finally:

@@ -73,7 +73,7 @@ class Command(BasePgQueueCommand):
         if owns_process:
             gc.freeze()  # Exclude objects created at startup from future garbage collections.
         exit_code = worker.run(
-            use_watchdog=owns_process,
+            owns_process=owns_process,
             on_started=lambda: self._print_banner(worker, schedules, options["verbosity"]),
         )
         if owns_process:

@@ -1,6 +1,7 @@
 """Tasks for the table of attempts. Each records that its function has started, and misbehaves in its first run."""
 
 import asyncio
+import atexit
 import os
 import signal
 from collections.abc import Iterator
@@ -110,3 +111,9 @@ class MisbehaveBeforeFunction(Middleware):
 @task(takes_context=True, middleware=[MisbehaveBeforeFunction])
 def with_middleware(context: JobContext, how: str) -> None:
     note("started", job=context.job_id)
+
+
+@task
+def wait_at_exit() -> None:
+    atexit.register(wait_for_gate, "exit")
+    atexit.register(note, "exiting")

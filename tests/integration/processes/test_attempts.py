@@ -255,7 +255,7 @@ def test_job_of_dead_worker_runs_again_only_if_attempts_remain(
     else:
         worker.stop()
         worker.wait_for(lambda: "Stopping" in worker.output)
-        worker.send(signal.SIGTERM)
+        worker.send(signal.SIGINT)
     assert worker.wait() != 0
     harness.sql("UPDATE django_pgqueue_job SET lease_until = now()")
     start_worker(harness, "threads", 1)

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from testproject.lab.waiting import pause
 from tests.integration.processes import tasks
 from tests.support.harness import ProcessHarness, Worker
 
@@ -85,6 +86,8 @@ def run_signal_case(harness: ProcessHarness, number: int, case: SignalCase) -> l
             case.worker.wait_for(
                 lambda: "Stopping" in case.worker.output, what="the first signal was received"
             )
+            if item == TERM:
+                pause(2)  # An earlier SIGTERM would be a duplicate.
         started_at = time.monotonic()
         case.worker.send(item)
     if case.busy == "short":
@@ -133,6 +136,32 @@ def test_job_can_detect_worker_shutdown(harness: ProcessHarness) -> None:
     worker.stop()
     assert worker.wait() == 0
     assert harness.job(job)["result"] == "tidied up"
+
+
+@pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
+def test_repeated_sigterm_does_not_abandon_running_jobs(harness: ProcessHarness, pool: str) -> None:
+    job = harness.enqueue("hold", "end")
+    worker = harness.worker("--pool", pool, "--concurrency", "1", "--lease", "30", wait=False)
+    harness.wait_note("started", job)
+    worker.send(TERM)
+    worker.wait_for_output("Stopping")
+    pause(0.1)
+    worker.send(TERM)
+    harness.open("end")
+    assert worker.wait() == 0, worker.output
+    assert harness.brief(job) == ("done", 1, 1)
+
+
+@pytest.mark.slow
+def test_repeated_sigterm_does_not_interrupt_exit_handlers(harness: ProcessHarness) -> None:
+    job = harness.enqueue("tests.integration.processes.attempt_tasks.wait_at_exit")
+    with harness.child("runworker") as worker:
+        harness.wait_state(job, "done")
+        worker.send_signal(TERM)
+        harness.wait_note("exiting")
+        worker.send_signal(TERM)
+        harness.open("exit")
+        assert worker.wait(60) == 0
 
 
 def test_draining_worker_claims_no_new_jobs(harness: ProcessHarness) -> None:
