@@ -254,7 +254,7 @@ class JobContext(TaskContext):
             with context.fence():
                 Order.objects.filter(pk=order_id).update(status="packing")
         """
-        return SyncOrAsyncTransaction(lambda: atomic_if_job_owned(self.claimed_job))
+        return SyncOrAsyncTransaction(lambda: atomic_if_job_owned(self.claimed_job), using=self.database)
 
     def complete(self, result: Any = None) -> SyncOrAsyncTransaction[Completion]:
         """Return a transaction that also marks the job as done when it commits.
@@ -278,7 +278,9 @@ class JobContext(TaskContext):
             with context.complete() as completion:
                 completion.result = Receipt.objects.create(order_id=order_id).pk
         """
-        return SyncOrAsyncTransaction(lambda: atomic_with_job_completion(self.claimed_job, result))
+        return SyncOrAsyncTransaction(
+            lambda: atomic_with_job_completion(self.claimed_job, result), using=self.database
+        )
 
     def once(self, name: str, func: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a function and save its result, or return the result that this job has already saved.

@@ -64,7 +64,7 @@ class DirectCallContext(JobContext):
 
     def fence(self) -> SyncOrAsyncTransaction[None]:
         """Return an atomic block on the queue's database."""
-        return SyncOrAsyncTransaction(lambda: transaction.atomic(using=self.claimed_job.using))
+        return SyncOrAsyncTransaction(lambda: transaction.atomic(using=self.database), using=self.database)
 
     def complete(self, result: Any = None) -> SyncOrAsyncTransaction[Completion]:
         """Return an atomic block whose `result` becomes the task's result if the block succeeds."""
@@ -76,7 +76,7 @@ class DirectCallContext(JobContext):
                 yield completion
             self._completion = completion
 
-        return SyncOrAsyncTransaction(completion_transaction)
+        return SyncOrAsyncTransaction(completion_transaction, using=self.database)
 
     def once(self, name: str, func: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call `func` and remember its result under `name`. Later calls with that name return the same

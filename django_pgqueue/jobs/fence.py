@@ -57,6 +57,7 @@ from .lease import Lease, LeaseKey, seconds_since_boot
 from .outcomes import AttemptOutcome
 from .progress import PROGRESS_INTERVAL_SECONDS, save_progress
 from .rejections import diagnose_failed_job_updates
+from .rollback_guard import RollbackGuard
 from .store import get_job_store, get_transaction_id, renew_lease_of_locked_job
 
 T = TypeVar("T")
@@ -484,11 +485,12 @@ class SyncOrAsyncTransaction(Generic[T]):
 
     With `async with`, the database calls run on a thread. If the coroutine is cancelled, it first waits for
     the current call to end, so that it always knows whether the transaction is open, committed or rolled
-    back.
+    back. After a rollback, `jobs.rollback_guard` refuses the queries of the coroutines that the block has started.
     """
 
-    def __init__(self, factory: Callable[[], AbstractContextManager[T]]) -> None:
+    def __init__(self, factory: Callable[[], AbstractContextManager[T]], *, using: str) -> None:
         self._manager = factory()
+        self._using = using
         self._is_open = False
 
     @async_unsafe(
@@ -509,11 +511,16 @@ class SyncOrAsyncTransaction(Generic[T]):
         return self._manager.__exit__(exc_type, error, traceback)
 
     async def __aenter__(self) -> T:
+        guard = RollbackGuard(self._using)
+        self._manager = guard.watch_transaction(self._manager)
         try:
-            return await run_sync_with_cancellation(self.__enter__)
+            entered = await run_sync_with_cancellation(self.__enter__)
         except CancelledError as error:
             await self._roll_back_after_cancel(error)
             raise
+        self._tracking = ExitStack()
+        self._tracking.enter_context(guard.track_new_coroutines())
+        return entered
 
     async def __aexit__(
         self,
@@ -521,6 +528,7 @@ class SyncOrAsyncTransaction(Generic[T]):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> bool | None:
+        self._tracking.close()
         try:
             return await sync_to_async(self.__exit__, thread_sensitive=True)(exc_type, error, traceback)
         except CancelledError as cancelled:

@@ -32,6 +32,7 @@ from ..jobs.fence import atomic_with_job_completion
 from ..jobs.outcomes import AttemptOutcome
 from ..jobs.reporting import log_permanent_failure, log_retry, send_task_started
 from ..jobs.results import task_result_from_lease
+from ..jobs.rollback_guard import guard_coroutines
 from ..log import CURRENT_JOB
 from ..serialization import decode_result, encode_result
 from ..tasks.base import PgTask
@@ -245,7 +246,8 @@ class TaskCall:
             if not loaded.is_transactional:
                 return call_and_clear_leaked_loop(function, *args, **kwargs)
             # The task and its fenced completion share one transaction, which locks the job's row throughout.
-            with atomic_with_job_completion(job) as completion:
+            block = atomic_with_job_completion(job)
+            with block if coroutines is None else guard_coroutines(block, job.using) as completion:
                 completion.result = call_and_clear_leaked_loop(function, *args, **kwargs)
         return None
 

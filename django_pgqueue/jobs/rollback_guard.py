@@ -1,0 +1,124 @@
+"""Refuse the queries of a coroutine that was started in a fenced block, once that block has rolled back.
+
+`asyncio.gather()` raises the first exception and leaves the other coroutines running. The exception rolls the block
+back, so their later queries would commit outside it.
+
+An asyncio task copies the context variables of its creator, and so remembers the blocks in which it was started. The
+coroutine that entered a block forgets the block when it leaves, and can keep using the database. Transactions and
+queries all run on the job's thread, so no query can come between a rollback and the guard.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
+from typing import Any, TypeVar
+
+from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.transaction import TransactionManagementError
+
+T = TypeVar("T")
+
+_enclosing_guards: ContextVar[tuple[RollbackGuard, ...]] = ContextVar("django_pgqueue_guards", default=())
+
+
+class RollbackGuard:
+    """Guards the coroutines of one fenced block on the database `using`."""
+
+    def __init__(self, using: str) -> None:
+        self._using = using
+        self.has_rolled_back = False
+
+    @contextmanager
+    def track_new_coroutines(self) -> Iterator[None]:
+        """Apply the guard to the asyncio tasks that are created in the block."""
+        outer = _enclosing_guards.get()
+        _enclosing_guards.set((*outer, self))
+        try:
+            yield
+        finally:
+            _enclosing_guards.set(outer)
+
+    @contextmanager
+    def watch_transaction(self, block: AbstractContextManager[T]) -> Iterator[T]:
+        """Run the transaction `block` on the job's thread, and start to refuse queries if it rolls back."""
+        connection, has_committed = connections[self._using], False
+        _raise_if_block_has_rolled_back()
+        _undo_refusal(connection)
+        try:
+            with block as entered:
+                yield entered
+                _undo_refusal(connection)
+                will_commit = not connection.needs_rollback
+            has_committed = will_commit
+        finally:
+            if not has_committed:
+                self.has_rolled_back = True
+                for each in connections.all():
+                    if _find_refuser(each) is None:
+                        _QueryRefuser(each).install()
+
+
+@contextmanager
+def guard_coroutines(block: AbstractContextManager[T], using: str) -> Iterator[T]:
+    """Run the transaction `block`, and guard the coroutines that `async_to_sync()` starts inside it."""
+    guard = RollbackGuard(using)
+    with guard.watch_transaction(block) as entered, guard.track_new_coroutines():
+        yield entered
+
+
+def _raise_if_block_has_rolled_back() -> None:
+    if any(guard.has_rolled_back for guard in _enclosing_guards.get()):
+        raise TransactionManagementError(
+            "This coroutine cannot use the database, because it was started in complete(), fence() or a "
+            "transactional task, and that transaction has rolled back. Use asyncio.TaskGroup instead of "
+            "asyncio.gather() or create_task(), so that every coroutine ends before the transaction does."
+        )
+
+
+class _QueryRefuser:
+    """The execute wrapper that refuses the queries. It stays on its connection, and lets all other queries pass.
+
+    The task may already be in its next transaction, for example to record the error. When a write raises an exception,
+    Django marks the open transaction for rollback. A refused query has changed nothing, so this class removes that mark
+    before the task continues.
+    """
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        self._connection = connection
+        self._has_refused_in_transaction = False
+
+    def install(self) -> None:
+        # Insert it first, because an open `execute_wrapper()` block removes the last wrapper when it exits.
+        self._connection.execute_wrappers.insert(0, self)
+        vars(self._connection)["set_rollback"] = self._set_rollback
+
+    def __call__(self, execute: Callable[..., Any], *args: Any) -> Any:
+        try:
+            _raise_if_block_has_rolled_back()
+        except TransactionManagementError:
+            if self._connection.in_atomic_block and not self._connection.get_rollback():
+                self._has_refused_in_transaction = True
+            raise
+        self.undo_refusal()
+        return execute(*args)
+
+    def undo_refusal(self) -> None:
+        if self._has_refused_in_transaction and self._connection.in_atomic_block:
+            self._set_rollback(False)
+        self._has_refused_in_transaction = False
+
+    def _set_rollback(self, rollback: bool) -> None:
+        self._has_refused_in_transaction = False  # The task's own request for a rollback must stay.
+        type(self._connection).set_rollback(self._connection, rollback)
+
+
+def _find_refuser(connection: BaseDatabaseWrapper) -> _QueryRefuser | None:
+    return next((each for each in connection.execute_wrappers if isinstance(each, _QueryRefuser)), None)
+
+
+def _undo_refusal(connection: BaseDatabaseWrapper) -> None:
+    if (refuser := _find_refuser(connection)) is not None:
+        refuser.undo_refusal()
