@@ -1,5 +1,7 @@
 """The queue works in projects whose settings differ from those of the test project."""
 
+import sys
+
 import pytest
 
 from .project import Project
@@ -276,6 +278,7 @@ def test_tenant_survives_reconnection_and_does_not_reach_next_job(
 PGSCHEMAS_SETTINGS = """
     DATABASES["default"]["ENGINE"] = "django_pgschemas.postgresql"
     PGSCHEMAS_LIMIT_SET_CALLS = True
+    TENANTS = {"public": {"APPS": INSTALLED_APPS}, "north": {"APPS": []}}
 """
 PGSCHEMAS_TASKS = """
     from django.db import connection
@@ -291,6 +294,7 @@ PGSCHEMAS_TASKS = """
 
 @pytest.mark.nightly_variants
 @pytest.mark.parametrize("pool", ["threads", "processes"])
+@pytest.mark.skipif(sys.version_info >= (3, 12), reason="django-pgschemas is installed only with Django 5.2")
 def test_backend_that_remembers_its_search_path_uses_it_in_every_job(project: Project, pool: str) -> None:
     project.append("mysite/tasks.py", PGSCHEMAS_TASKS)
     project.manage("migrate")
