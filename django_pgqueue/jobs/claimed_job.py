@@ -125,6 +125,7 @@ class AttemptSnapshot(NamedTuple):
     committed: CommittedResult | None
     progress: Progress | None
     has_started_function: bool
+    transaction_id: int | None = None
 
 
 class ClaimedJob:
@@ -153,6 +154,8 @@ class ClaimedJob:
         self.options = _NO_OPTIONS
         self.started_at: float | None = None  # When the timeout started to count.
         self.has_started_function = False  # Independent of the phase. See start_function().
+        # The task's latest transaction that has locked the job's row, until it starts to commit. A shutdown aborts it.
+        self.transaction_id: int | None = None
         self.commit_started_at = 0.0  # Valid in the COMMITTING phase.
         self.stop_reason: StopReason | None = None
         self.stop_requested_at = 0.0  # Valid once `stop_reason` is set.
@@ -211,14 +214,22 @@ class ClaimedJob:
             self._observer(self, phase, phase)
         return True
 
-    def begin_transaction(self, *, completes_job: bool) -> None:
-        """Enter the COMPLETING or FENCED phase, after the task's transaction has locked the job's row."""
-        self._change_phase(Phase.COMPLETING if completes_job else Phase.FENCED)
+    def begin_transaction(self, *, completes_job: bool, transaction_id: int | None = None) -> bool:
+        """Enter the COMPLETING or FENCED phase, after the task's transaction has locked the job's row.
 
-    def begin_commit(self) -> None:
-        """Enter the COMMITTING phase. A timeout or a cancellation waits until this phase ends."""
+        A shutdown can abort the transaction if `transaction_id` is given. Return False if the attempt has ended.
+        """
+        with self._lock:
+            self.transaction_id = transaction_id
+        return self._change_phase(Phase.COMPLETING if completes_job else Phase.FENCED)
+
+    def begin_commit(self) -> bool:
+        """Enter the COMMITTING phase, which a timeout, a cancellation and a shutdown do not interrupt.
+
+        Return False if the attempt has ended.
+        """
         self.restart_commit_timer()
-        self._change_phase(Phase.COMMITTING)
+        return self._change_phase(Phase.COMMITTING)
 
     def restart_commit_timer(self) -> None:
         """Count the wait for the reply to COMMIT from now."""
@@ -235,14 +246,17 @@ class ClaimedJob:
             self.committed = committed
         self._change_phase(Phase.COMMITTED)
 
-    def _change_phase(self, phase: Phase) -> None:
+    def _change_phase(self, phase: Phase) -> bool:
         with self._lock:
             previous = self.phase
             if previous in (phase, Phase.COMMITTED, Phase.ENDED):
-                return
+                return previous is not Phase.ENDED
             self.phase = phase
+            if phase is Phase.COMMITTING:
+                self.transaction_id = None
         if self._observer is not None:
             self._observer(self, previous, phase)
+        return True
 
     def end(self, outcome: AttemptOutcome | None, *, only_in: Phase | None = None) -> bool:
         """End the attempt. This is the only way to decide an outcome, and only the first call has an effect.
@@ -451,12 +465,14 @@ class ClaimedJob:
                 self.committed and self.committed._replace(cause=None),
                 self.progress,
                 self.has_started_function,
+                self.transaction_id,
             )
 
     def apply_snapshot(self, snapshot: AttemptSnapshot) -> None:
         """Copy the state that a child process has reported, unless the attempt has ended in either process."""
         with self._lock:
             previous = self.phase
+            self.transaction_id = snapshot.transaction_id  # The child learns of the end a moment late.
             if Phase.ENDED in (previous, snapshot.phase):
                 return
             self._set_options(snapshot.options)

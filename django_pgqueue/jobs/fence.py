@@ -74,14 +74,19 @@ def fenced_atomic(
     The job's row is locked first, so other workers cannot claim the job. The lease is renewed before the
     commit if necessary. If the worker no longer owns the job, roll back, save a `Rejection` row and raise
     LeaseLost. Writes to other databases raise CrossDatabaseWrite, unless `allow_other_databases` is true.
+
+    Once the worker has ended the attempt, as it does at the shutdown timeout, a block raises LeaseLost instead of
+    beginning or committing. Only `once()` may still try to save a result, because its side effect has happened.
     """
     connection = connections[claimed_job.using]
-    fence = FencedTransaction(claimed_job, connection, completes_job=action == JobWriteKind.COMPLETE)
+    fence = FencedTransaction(claimed_job, connection, action)
     stack = ExitStack()
 
     def begin_transaction() -> None:
         require_autocommit(connection)
         if action != JobWriteKind.EFFECT:  # once() runs no task code in the block.
+            if claimed_job.has_ended:
+                raise _make_lease_lost_error(claimed_job.lease)
             _require_original_session(claimed_job)
         _save_progress_before_lock(claimed_job, is_last_block=action == JobWriteKind.COMPLETE)
         stack.enter_context(fence)
@@ -92,7 +97,8 @@ def fenced_atomic(
             if not allow_other_databases:
                 stack.enter_context(forbid_cross_database_writes(claimed_job.using))
             yield fence.transaction_id
-            fence.begin_commit()
+            if action != JobWriteKind.COMPLETE:  # complete() does this before its UPDATE.
+                fence.begin_commit()
             # complete() compares the transaction ID in its UPDATE, and once() runs no task code in the block.
             if action == JobWriteKind.FENCE:
                 fence.require_same_transaction()
@@ -111,6 +117,8 @@ def fenced_atomic(
     except LeaseLost as error:
         if error.__cause__ is not None and is_database_unavailable(error.__cause__):
             raise  # There is no connection to record a rejection on. The heartbeat has recorded the lost lease.
+        if claimed_job.has_ended and action != JobWriteKind.EFFECT:
+            raise  # The worker has refused the block itself, and saves the outcome that explains why.
         # Here, an empty verdict means "not checked yet": _lock_job_row() and JobContext.check() raise
         # LeaseLost without looking up the reason. Look it up and record it, if the error is for this claim.
         if not error.verdict and (error.job_id, error.generation) == claimed_job.lease.key[:2]:
@@ -217,8 +225,10 @@ def atomic_with_job_completion(
             connection.on_commit(mark_completed)
             pid = store.get_backend_pid(claimed_job)
             yield completion
-            claimed_job.begin_commit()
+            may_commit = claimed_job.begin_commit()
             claimed_job.raise_if_timed_out()  # A later timeout waits for the commit.
+            if not may_commit:
+                raise _make_lease_lost_error(claimed_job.lease)
             _raise_if_marked_for_rollback(connection)
             lease = claimed_job.lease
             if lease.is_strict:  # Expiry was checked when the row was locked, and the lock is still held.
@@ -340,10 +350,11 @@ class FencedTransaction:
     """
 
     def __init__(
-        self, claimed_job: ClaimedJob, connection: BaseDatabaseWrapper, *, completes_job: bool
+        self, claimed_job: ClaimedJob, connection: BaseDatabaseWrapper, action: JobWriteKind
     ) -> None:
         self._claimed_job = claimed_job
-        self._completes_job = completes_job
+        self._completes_job = action == JobWriteKind.COMPLETE
+        self._saves_side_effect = action == JobWriteKind.EFFECT
         self._connection = connection
         blocks = get_atomic_blocks(self._connection)
         self._outer_block_holds_job_lock = any(
@@ -391,14 +402,22 @@ class FencedTransaction:
         lock = get_job_store(self._claimed_job).lock_job(self._claimed_job, self._connection)
         if lock is None or (lease.is_strict and lock.lease_remaining.total_seconds() <= 0):
             raise LeaseLost(lease.job_id, lease.generation)
-        self._claimed_job.begin_transaction(completes_job=self._completes_job)
+        if self._saves_side_effect:
+            self._claimed_job.begin_transaction(completes_job=False)
+        elif not self._claimed_job.begin_transaction(
+            completes_job=self._completes_job, transaction_id=lock.transaction_id
+        ):
+            raise _make_lease_lost_error(lease)
         self._expires = seconds_since_boot() + lock.lease_remaining.total_seconds()
         self.transaction_id = lock.transaction_id
 
     def begin_commit(self) -> None:
-        """Record that the task's code in the block has finished. A nested block commits nothing."""
-        if not self._outer_block_holds_job_lock:
-            self._claimed_job.begin_commit()
+        """Record that the task's code in the block has finished. Raise LeaseLost if the attempt has ended."""
+        job = self._claimed_job
+        # A savepoint commits nothing, and the outer transaction keeps the row locked.
+        may_commit = not job.has_ended if self._uses_savepoint else job.begin_commit()
+        if not (may_commit or self._saves_side_effect):
+            raise _make_lease_lost_error(job.lease)
 
     def require_same_transaction(self) -> None:
         """Raise an error if the task has ended this transaction with its own COMMIT or ROLLBACK."""

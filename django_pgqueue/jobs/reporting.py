@@ -185,7 +185,7 @@ def is_success_logging_enabled() -> bool:
 
 
 def log_outcome(write_result: OutcomeSaveResult, *, retry_tracebacks: bool = False) -> None:
-    """Log how a job's attempt ended. Jobs that were only put back in the queue are not logged here.
+    """Log how a job's attempt ended. Snoozed, postponed and unstarted jobs are not logged here.
 
     If `retry_tracebacks` is true, a failure that will be retried includes its traceback.
     """
@@ -211,6 +211,14 @@ def log_outcome(write_result: OutcomeSaveResult, *, retry_tracebacks: bool = Fal
         )
     elif outcome.kind is not None:
         log_retry(outcome, with_traceback=retry_tracebacks)
+    elif outcome.event == EventKind.RELEASED and outcome.state == State.READY:
+        logger.warning(
+            "Job %s (%s): %s; released to run again",
+            lease.job_id,
+            lease.task,
+            outcome.note,
+            extra=log_extra("job_released", lease),
+        )
 
 
 def log_retry(outcome: AttemptOutcome, *, with_traceback: bool) -> None:

@@ -224,6 +224,7 @@ class JobClaimer:
                 lease.task,
                 extra=log_extra("claim_recovered", lease),
             )
+            return outcome._replace(is_logged=has_run)
         return outcome
 
     @property

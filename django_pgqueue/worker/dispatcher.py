@@ -294,8 +294,13 @@ class UnsavedOutcomes:
 
     def _discard_unsaved_outcome(self, outcome: AttemptOutcome) -> None:
         self._registry.remove([outcome.lease])
-        logger.warning(
-            "Could not save the outcome of job %s. Its lease will no longer be renewed.",
-            outcome.lease.job_id,
-            extra=log_extra("outcome_not_saved", outcome.lease),
-        )
+        log_unsaved_outcome(outcome.lease)
+
+
+def log_unsaved_outcome(lease: Lease) -> None:
+    """Log that the worker has stopped trying to save a job's outcome, and leaves its lease to expire."""
+    logger.warning(
+        "Could not save the outcome of job %s. Its lease will no longer be renewed.",
+        lease.job_id,
+        extra=log_extra("outcome_not_saved", lease),
+    )

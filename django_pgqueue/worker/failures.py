@@ -89,16 +89,7 @@ def end_attempt_at_shutdown(job: ClaimedJob) -> None:
     """
     lease, started = job.lease, job.has_started_function
     outcome = AttemptOutcome.released(lease, started=started, note=STILL_RUNNING if started else "")
-    if outcome.kind is not None:
-        job.end(outcome._replace(seconds=job.elapsed_seconds))
-    elif job.end(outcome) and started and not job.committed:
-        logger.warning(
-            "Job %s (%s): %s; released to run again",
-            lease.job_id,
-            lease.task,
-            STILL_RUNNING,
-            extra=log_extra("job_released", lease),
-        )
+    job.end(outcome._replace(seconds=job.elapsed_seconds))
 
 
 def _classify_exception(error: BaseException, job: ClaimedJob, backend: Options) -> AttemptOutcome | None:

@@ -15,6 +15,7 @@ from functools import partial
 from django.db import DatabaseError
 
 from ..constants import SHUTDOWN_TIMEOUT, State
+from ..db.connections import abort_transactions
 from ..db.errors import first_line_of_error, is_lock_timeout, is_transaction_conflict
 from ..db.readiness import find_database_problem
 from ..jobs.claimed_job import ClaimedJob
@@ -26,7 +27,7 @@ from ..policies.limits import LimitUnblocker, get_rate_limit_keys
 from ..policies.workflows import DependencyResolver
 from .batch import BatchModeExitCheck, IdleTimer
 from .claimer import JobClaimer
-from .dispatcher import Dispatcher
+from .dispatcher import Dispatcher, log_unsaved_outcome
 from .leases import LeaseRegistry
 from .listener import CancellationHandler, NotificationListener
 from .loader import UnimportableTaskTracker
@@ -41,7 +42,7 @@ from .supervisor import JobSupervisor
 
 # After the shutdown timeout: how long a statement may take, and how long to keep trying to release locked jobs.
 SHUTDOWN_STATEMENT_SECONDS = 5.0
-SHUTDOWN_RELEASE_SECONDS = 1.0
+SHUTDOWN_RELEASE_SECONDS = 3.0
 
 
 class WorkerLoop:
@@ -133,6 +134,9 @@ class WorkerLoop:
                 self.first_iteration_done.set()
                 self._start_shutdown_timeouts()
                 self._wait_for_work()
+        for job in self._registry.get_jobs():
+            if job.committed is None:
+                log_unsaved_outcome(job.lease)
 
     def _run_iteration(self) -> None:
         """Run one iteration of the worker's main loop, which saves job outcomes and claims new jobs.
@@ -146,6 +150,7 @@ class WorkerLoop:
         self._recover_lost_claims()
         self._scan_for_expired_leases()
         has_dispatched = self._save_outcomes_and_claim()
+        self._abort_fenced_blocks_at_shutdown()
         has_reclaimed = self._reclaim_jobs_with_expired_leases()
         self._finalize_exhausted_jobs()
         self._workflows.update_dependents_of_unsuccessful_jobs()
@@ -291,6 +296,7 @@ class WorkerLoop:
             self._supervisor.release_unstarted_jobs()
             if self._graceful_shutdown.has_timed_out:
                 self._supervisor.release_running_jobs()
+                self._pool.announce_ended_attempts()
                 self._graceful_shutdown.start_exit_timeout()
         elif self._claimer.selector.has_new_pause or self._prefetcher.has_stalled_jobs:
             self._claimer.selector.has_new_pause = False
@@ -343,6 +349,13 @@ class WorkerLoop:
             is_stopping=self._stopping.is_set()
         )
         return bool(result.leases) or len(self._dispatcher.outcomes) < len(outcomes)
+
+    def _abort_fenced_blocks_at_shutdown(self) -> None:
+        """After the shutdown timeout, roll back the blocks whose row locks have kept outcomes from being saved."""
+        if self._graceful_shutdown.has_timed_out:
+            ended_jobs = [job for job in self._registry.get_jobs() if job.has_ended]
+            if transaction_ids := [each for job in ended_jobs if (each := job.transaction_id)]:
+                abort_transactions(self._settings.using, transaction_ids)
 
     def _reclaim_jobs_with_expired_leases(self) -> bool:
         """Claim and start jobs whose lease has expired, and return whether there were any.

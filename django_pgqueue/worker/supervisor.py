@@ -97,8 +97,8 @@ class JobSupervisor:
         """End every remaining attempt at the shutdown timeout, even during a commit.
 
         Each job is released, except that a started job with `max_attempts=1` fails. This does not interrupt the
-        tasks' functions, which `Pool.stop()` and the process's exit do afterwards. If a task's transaction has locked
-        the job's row, the outcome is saved only if that transaction ends in time without completing the job.
+        tasks' functions, which `Pool.stop()` and the process's exit do afterwards. The tasks can no longer begin or
+        commit a fenced block, and the loop aborts those that are open. A commit that is under way keeps its result.
         """
         for job in self._registry.get_jobs():
             # A job that has exceeded its own timeout fails instead, unless that timeout is soft.

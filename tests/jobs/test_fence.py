@@ -205,3 +205,18 @@ def test_late_heartbeat_does_not_lose_lease_while_job_locks_its_row(context):
     assert caught.value.verdict == ""
     assert context.claimed_job.validity.is_lost is False  # The heartbeat must keep renewing it.
     assert not Rejection.objects.exists()
+
+
+@for_fence_and_complete
+def test_block_neither_commits_nor_begins_after_the_attempt_has_ended(block, context):
+    with pytest.raises(LeaseLost), getattr(context, block)():
+        create_order()
+        context.claimed_job.end(None)
+    with pytest.raises(LeaseLost), getattr(context, block)():
+        pytest.fail("the block was entered")
+    assert (order_numbers(), row(context.job_id).state) == (set(), "running")
+
+
+def test_side_effect_is_saved_if_the_attempt_ends_during_it(context):
+    assert context.once("charge", context.claimed_job.end, None) is True
+    assert row(context.job_id).effects.get().key == "charge"

@@ -35,6 +35,7 @@ def test_jobs_whose_rows_are_locked_at_shutdown_are_reclaimed_later(
         assert worker.wait(30) == 0, worker.output
         elapsed = time.monotonic() - start_time
         assert 0.9 < elapsed < 1 + 1 + 5
+        assert (worker.output.count("Could not save the outcome"), worker.output.count("released")) == (2, 0)
         assert {harness.brief(job) for job in (running, ended)} == {("running", 1, 1)}
         harness.wait(lambda: harness.sessions(worker) == [], "the worker's connections are closed")
     harness.open("later")

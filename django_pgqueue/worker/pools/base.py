@@ -44,6 +44,9 @@ class Pool(Protocol):
         At shutdown, this is also called for a job that `may_start_unnoticed()`. The pool then ends the attempt.
         """
 
+    def announce_ended_attempts(self) -> None:
+        """Let the slots know which attempts the shutdown has ended, so that their tasks commit no more blocks."""
+
     def may_start_unnoticed(self, job: ClaimedJob) -> bool:
         """Return whether the job's function can start, despite its `stop_reason`, before `job` shows the start."""
 

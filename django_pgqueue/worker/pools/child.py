@@ -102,6 +102,7 @@ class ChildJobRunner:
         # The exceptions of the jobs that wait for SendSignals. The main thread adds, and the listener removes.
         self._unsignalled: dict[LeaseKey, BaseException | None] = {}
         self._is_recycled = False  # Used only by the listener.
+        self._is_exiting = False  # Used only by the main thread.
 
     # The main thread.
 
@@ -131,7 +132,8 @@ class ChildJobRunner:
             prepare_exit(0, has_running_jobs=False)
 
     def _run_job(self, job: ClaimedJob, slot: Slot) -> None:
-        if not job.end(slot.run(job)):
+        job.end(slot.run(job))
+        if self._is_exiting:
             raise WorkerExit(0)  # The executor has caught the exception from _abandon_job_and_exit().
         if len(sys.modules) != self._module_count:
             self._module_count = len(sys.modules)
@@ -160,9 +162,11 @@ class ChildJobRunner:
     def _abandon_job_and_exit(self, signum: int, frame: FrameType | None) -> None:
         """Interrupt the main thread, after the parent has released, failed or cancelled this process's job."""
         prepare_exit(0, has_running_jobs=True)
+        self._is_exiting = True
         if (job := self._job) is not None:
             job.request_stop(StopReason.SHUTDOWN)
-            if job.end(None) and cancel_coroutine(job):
+            job.end(None)
+            if cancel_coroutine(job):
                 return  # The coroutine needs this thread for its cleanup queries.
         raise WorkerExit(0)
 
@@ -218,6 +222,8 @@ class ChildJobRunner:
             job.request_stop(control.stop_reason)
             if control.stop_reason is StopReason.TIMEOUT:
                 interrupt_timed_out_job(job)
+        if control.has_ended:
+            job.end(None)
 
     # The reporter thread.
 

@@ -2,7 +2,8 @@
 
 A child runs one job at a time:
 
-1. The parent sends `RunJob`, and then a `JobControl` whenever the job's lease or stop reason changes.
+1. The parent sends `RunJob`, and then a `JobControl` whenever the job's lease or stop reason changes, and
+   if the parent ends the attempt.
 2. The child sends a `JobUpdate` for each change of phase or progress, and finally `JobEnded`. One of these updates
    reports the start of the task's function, and is always sent before the function is called.
 3. If the child has signal receivers, the parent sends `SendSignals` once it has tried to save the outcome. The child
@@ -48,6 +49,7 @@ class JobControl(NamedTuple):
     validity: LeaseValidity
     stop_reason: StopReason | None
     is_worker_stopping: bool
+    has_ended: bool = False  # The parent has decided the outcome, as it does at the shutdown timeout.
 
 
 class RunJob(NamedTuple):

@@ -149,6 +149,13 @@ class ProcessPool:
                 if child.job is job:
                     child.terminate_job(job)
 
+    def announce_ended_attempts(self) -> None:
+        """Send the end of each attempt to its child now, before the loop aborts the child's transaction."""
+        with self._lock:
+            for child in self._children:
+                if child.phase is ChildPhase.BUSY:
+                    child.send_control_if_changed()
+
     def may_start_unnoticed(self, job: ClaimedJob) -> bool:
         """Return whether the job has been sent to a child, whose messages reach the parent a moment late."""
         with self._lock:
@@ -548,7 +555,7 @@ class ChildProcess:
 
 
 def _get_control(job: ClaimedJob) -> ipc.JobControl:
-    return ipc.JobControl(job.validity, job.stop_reason, job.stopping.is_set())
+    return ipc.JobControl(job.validity, job.stop_reason, job.stopping.is_set(), job.has_ended)
 
 
 class RespawnBackoff:

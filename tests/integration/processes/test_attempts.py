@@ -193,25 +193,6 @@ def test_shutdown_timeout_fails_started_job_with_one_attempt_and_releases_others
     assert f"Still running at the shutdown timeout. {AT_MOST_ONCE_ADVICE}" in capsys.readouterr().out
 
 
-@pytest.mark.slow
-@pytest.mark.nightly_variants
-@pools
-def test_job_in_fenced_block_at_shutdown_timeout_waits_for_its_lease(
-    harness: ProcessHarness, pool: str
-) -> None:
-    once, several = (enqueue(harness, "transactional", "hang", attempts) for attempts in (ONE, SEVERAL))
-    worker = start_worker(harness, pool, 2, "--shutdown-timeout", "0")
-    harness.wait_note("started", count=2)
-    worker.stop()
-    assert worker.wait() == 0
-    assert [get_result(harness, job) for job in (once, several)] == [Result("running", 1, 1, [])] * 2
-    harness.sql("UPDATE django_pgqueue_job SET lease_until = now()")
-    start_worker(harness, "threads", 1)
-    wait_until_all_finished(harness)
-    assert get_result(harness, once) == Result("failed", 1, 1, ["lease_expired"])
-    assert get_result(harness, several) == Result("done", 2, 2, ["lease_expired"])
-
-
 SLOW_IMPORT = """
 from tests.integration.processes.notes import note, wait_for_gate
 

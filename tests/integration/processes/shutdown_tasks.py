@@ -1,0 +1,62 @@
+"""Tasks that are in a fenced block at the shutdown timeout. Their writes are rows of `process_audit`."""
+
+import asyncio
+import ctypes
+from contextlib import suppress
+from itertools import count
+
+from asgiref.sync import sync_to_async
+from django.db import connection, transaction
+
+from django_pgqueue import JobContext, task
+
+from .notes import note, wait_for_gate
+
+
+def write(context: JobContext, number: int = 0) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute("INSERT INTO process_audit VALUES (%s, %s)", [context.job_id, number])
+    note("written", job=context.job_id, is_stopping=context.should_stop)
+
+
+@task(takes_context=True)
+def wait_in_block(context: JobContext, block: str = "fence") -> None:
+    with getattr(context, block)():
+        write(context)
+        wait_for_gate("end")
+
+
+@task(takes_context=True, transactional=True)
+def run_long_query(context: JobContext) -> None:
+    write(context)
+    connection.cursor().execute("SELECT pg_sleep(60)")
+
+
+@task(takes_context=True)
+async def await_in_block(context: JobContext) -> None:
+    async with context.complete():
+        await sync_to_async(write)(context)
+        await asyncio.sleep(60)
+
+
+@task(takes_context=True)
+def wait_in_outer_transaction(context: JobContext) -> None:
+    with transaction.atomic():
+        with context.fence():
+            write(context)
+        wait_for_gate("end")
+
+
+@task(takes_context=True)
+def hold_gil_in_block(context: JobContext) -> None:
+    with context.fence():
+        write(context)
+        ctypes.PyDLL(None).sleep(60)
+
+
+@task(takes_context=True)
+def loop_over_blocks(context: JobContext) -> None:
+    for number in count(context.generation * 1_000_000):
+        with suppress(Exception), context.fence():  # As a task does that skips bad items.
+            write(context, number)
+            connection.cursor().execute("SELECT pg_sleep(0.05)")

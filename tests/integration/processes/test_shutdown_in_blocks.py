@@ -1,0 +1,100 @@
+"""A graceful shutdown costs no attempt, even if a fenced block has locked the job's row."""
+
+import pytest
+
+from testproject.lab.waiting import pause
+from tests.integration.processes import shutdown_tasks
+from tests.support.harness import ProcessHarness, Worker
+
+pytestmark = pytest.mark.usefixtures("audit_table")
+pools = pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
+
+
+def enqueue(harness: ProcessHarness, task: str, *args: object, max_attempts: int = 2) -> int:
+    return harness.enqueue(f"{shutdown_tasks.__name__}.{task}", *args, max_attempts=max_attempts)
+
+
+def start_worker(harness: ProcessHarness, pool: str, slots: int, timeout: float = 0, **options) -> Worker:
+    flags = f"--pool {pool} --concurrency {slots} --shutdown-timeout {timeout} --lease 60"
+    return harness.worker(*flags.split(), **options)
+
+
+@pools
+def test_open_block_is_rolled_back_and_its_job_is_released(harness: ProcessHarness, pool: str) -> None:
+    tasks = ["run_long_query", "await_in_block", "wait_in_outer_transaction"]
+    tasks.append("hold_gil_in_block" if pool == "processes" else "wait_in_block")
+    jobs = [enqueue(harness, task) for task in tasks]
+    once = enqueue(harness, "wait_in_block", max_attempts=1)
+    worker = start_worker(harness, pool, 5)
+    harness.wait_note("written", count=5)
+    worker.stop()
+    assert worker.wait() == 0, worker.output
+
+    assert [(harness.brief(job), harness.failures(job)) for job in jobs] == [(("ready", 1, 0), [])] * 4
+    assert (harness.brief(once), harness.failures(once)[0][1]) == (("failed", 1, 1), "interrupted")
+    assert [note["job"] for note in harness.notes("job_failed")] == [once]
+    assert harness.count("process_audit") == harness.count("django_pgqueue_rejection") == 0
+    assert (worker.output.count("released to run again"), worker.output.count("failed permanently")) == (4, 1)
+    assert "timed out" not in worker.output
+
+
+@pytest.mark.slow
+def test_block_is_rolled_back_if_connections_assume_another_role(harness: ProcessHarness) -> None:
+    role = harness.sql("SELECT current_database() || '_jobs' AS name")[0]["name"]
+    harness.sql(f"CREATE ROLE {role} IN ROLE pg_read_all_data, pg_write_all_data")
+    try:
+        job = enqueue(harness, "wait_in_block")
+        worker = start_worker(harness, "threads", 1, settings={"options": {"assume_role": role}})
+        harness.wait_note("written")
+        worker.stop()
+        assert (worker.wait(), harness.brief(job)) == (0, ("ready", 1, 0))
+    finally:
+        harness.sql(f"DROP ROLE {role}")
+
+
+@pytest.mark.slow
+@pytest.mark.nightly_variants
+@pools
+def test_job_that_loops_over_blocks_survives_more_deploys_than_it_has_attempts(
+    harness: ProcessHarness, pool: str
+) -> None:
+    job = enqueue(harness, "loop_over_blocks")
+    for generation in (1, 2, 3):
+        blocks = len(harness.notes("written"))
+        worker = start_worker(harness, pool, 1, timeout=0.8)
+        harness.wait_note("written", count=blocks + 1)
+        worker.stop()
+        assert (worker.wait(), harness.brief(job)) == (0, ("ready", generation, 0))
+    assert harness.failures(job) == []
+    blocks_before_signals = sum(not note["is_stopping"] for note in harness.notes("written"))
+    assert harness.count("process_audit") > blocks_before_signals
+
+
+@pytest.mark.slow
+@pytest.mark.nightly_variants
+@pools
+def test_commit_that_is_under_way_keeps_its_result(harness: ProcessHarness, pool: str) -> None:
+    harness.sql(
+        "CREATE OR REPLACE FUNCTION wait_for_test() RETURNS trigger LANGUAGE plpgsql"
+        " AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END';"
+        " CREATE CONSTRAINT TRIGGER wait_for_test AFTER INSERT ON process_audit INITIALLY DEFERRED"
+        " FOR EACH ROW EXECUTE FUNCTION wait_for_test(); SELECT pg_advisory_lock(1)"
+    )
+    harness.open("end")
+    fenced, completed = (enqueue(harness, "wait_in_block", block) for block in ("fence", "complete"))
+    unfenced = harness.enqueue("hold", "never")
+    worker = start_worker(harness, pool, 3)
+    harness.wait_note("started", unfenced)
+    harness.wait(
+        lambda: [row["wait_event"] for row in harness.sessions(worker)].count("advisory") == 2,
+        "both jobs are committing",
+    )
+    worker.stop()
+    harness.wait_state(unfenced, "ready")
+    pause(0.3)  # The worker has now found the rows locked.
+    harness.sql("SELECT pg_advisory_unlock(1)")
+    assert worker.wait() == 0, worker.output
+
+    assert (harness.brief(fenced), harness.brief(completed)) == (("ready", 1, 0), ("done", 1, 1))
+    assert (harness.count("process_audit"), harness.count("django_pgqueue_rejection")) == (2, 0)
+    assert worker.output.count("released to run again") == 2
