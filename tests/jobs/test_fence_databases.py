@@ -119,7 +119,7 @@ def test_connection_created_receiver_can_configure_other_database(context):
 @task(takes_context=True)
 def read_other_database_in_block(context):
     with context.complete():
-        Order.objects.using("other").exists()
+        create_order(f"copy of {Order.objects.using('other').count()}")
 
 
 @pytest.mark.parametrize(

@@ -43,13 +43,14 @@ def test_block_is_rolled_back_if_connections_assume_another_role(harness: Proces
     role = harness.sql("SELECT current_database() || '_jobs' AS name")[0]["name"]
     harness.sql(f"CREATE ROLE {role} IN ROLE pg_read_all_data, pg_write_all_data")
     try:
+        harness.sql(f"GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO {role}")
         job = enqueue(harness, "wait_in_block")
         worker = start_worker(harness, "threads", 1, settings={"options": {"assume_role": role}})
         harness.wait_note("written")
         worker.stop()
         assert (worker.wait(), harness.brief(job)) == (0, ("ready", 1, 0))
     finally:
-        harness.sql(f"DROP ROLE {role}")
+        harness.sql(f"DROP OWNED BY {role}; DROP ROLE {role}")
 
 
 @pytest.mark.slow
