@@ -153,6 +153,7 @@ class ClaimedJob:
         self.phase = Phase.WAITING
         self.options = _NO_OPTIONS
         self.started_at: float | None = None  # When the timeout started to count.
+        self._timeout_paused_at: float | None = None
         self.has_started_function = False  # Independent of the phase. See start_function().
         # The task's latest transaction that has locked the job's row, until it starts to commit. A shutdown aborts it.
         self.transaction_id: int | None = None
@@ -352,14 +353,23 @@ class ClaimedJob:
         timeout = self.options.timeout
         return (
             timeout is not None
+            and self._timeout_paused_at is None
             and self.phase not in (Phase.COMMITTING, Phase.ENDED)
             and self.elapsed_seconds > timeout
         )
 
-    def restart_timeout(self) -> None:
-        """Count the timeout from now, because the task has been waiting for the worker and has not run yet."""
+    def pause_timeout(self) -> None:
+        """Stop counting the timeout, because the task cannot start until the event loop responds."""
         with self._lock:
-            self.started_at = time.monotonic()
+            if not self.is_stopped_by_timeout:
+                self._timeout_paused_at = time.monotonic()
+
+    def resume_timeout(self) -> None:
+        """Count the timeout again, without the time since `pause_timeout()`."""
+        with self._lock:
+            if self._timeout_paused_at is not None and self.started_at is not None:
+                self.started_at += time.monotonic() - self._timeout_paused_at
+            self._timeout_paused_at = None
 
     def build_timeout_error(self) -> JobTimeout:
         """Return the exception that reports the job's timeout."""

@@ -3,7 +3,8 @@
 The job's slot runs the attempt, as it does for a synchronous task, and waits in `async_to_sync()` for the coroutine.
 The coroutine's `sync_to_async()` calls, such as ORM queries, return to the slot's thread and use its connections.
 
-`SharedEventLoop` starts the loop for the first async job, and replaces the loop if an interrupted job blocks it.
+`SharedEventLoop` starts the loop for the first async job. The loop is never replaced, because clients and locks are
+bound to it. If it stays blocked after a job was interrupted, `worker.main` stops the worker.
 `EventLoopThread` owns one asyncio loop and its thread. Only that thread touches asyncio tasks.
 """
 
@@ -35,8 +36,8 @@ from ..log import CURRENT_JOB, log_extra, logger
 P = ParamSpec("P")
 R = TypeVar("R")
 
-# After a job is interrupted, its event loop is replaced if it does not respond within this time.
-BLOCKED_AFTER_SECONDS = 1.0
+# After a job is interrupted, the worker stops if the event loop does not respond within this time.
+BLOCKED_AFTER_SECONDS = 30.0
 WAIT_POLL_SECONDS = 0.02
 CANCEL_GRACE_SECONDS = 0.1
 # asyncio.to_thread() gets a thread for each slot and these spare ones, or Python's default number if that is higher.
@@ -91,26 +92,30 @@ class CoroutineRunner:
 
     def run(self, function: Callable[[], Coroutine[Any, Any, R]]) -> R:
         """Await `function()` on the event loop, and return its result or raise its exception on this thread."""
-        if self._event_loop is None or self._loop_thread is not None:  # A nested call stays on the same loop.
-            return async_to_sync(_await_and_capture)(function).unwrap()
 
-        async def await_outermost(on_started: Callable[[], object]) -> Captured[R]:
-            self._outer_task = asyncio.current_task()
-            on_started()
+        async def start() -> Captured[R]:
+            self._outer_task = self._outer_task or asyncio.current_task()
+            self._job.resume_timeout()
             return await _await_and_capture(function)
 
-        captured: Captured[R] | None = None
+        self._job.pause_timeout()  # Another job may be blocking the loop.
+        try:
+            if (
+                self._event_loop is None or self._loop_thread is not None
+            ):  # A nested call stays on the same loop.
+                return async_to_sync(start)().unwrap()
+            return self._call_with_loop(async_to_sync(start), self._event_loop).unwrap()
+        finally:
+            self._job.resume_timeout()
+
+    def _call_with_loop(self, function: Callable[[], R], event_loop: SharedEventLoop) -> R:
         try:
             _runners[self._job] = self
-            while captured is None:
-                self._loop_thread = self._get_loop_thread(self._event_loop)
-                captured = self._loop_thread.call_with_loop(
-                    async_to_sync(await_outermost), while_waiting=self._keep_waiting
-                )
+            self._loop_thread = self._get_loop_thread(event_loop)
+            return self._loop_thread.call_with_loop(function, while_waiting=self._keep_waiting)
         finally:
-            self._loop_thread = None
+            self._loop_thread = self._outer_task = None
             _runners.pop(self._job, None)
-        return captured.unwrap()
 
     def cancel(self) -> None:
         """Cancel the task's coroutine, or that of a middleware that is awaiting something. Thread-safe."""
@@ -149,7 +154,8 @@ class CoroutineRunner:
 
     def _keep_waiting(self) -> None:
         self._raise_if_stopped()
-        self._job.restart_timeout()  # Another job is blocking the loop.
+        if self._job.stopping.is_set() and self._loop_thread is not None and self._loop_thread.is_blocked:
+            raise Snooze(timedelta(0))  # Another worker can start the job now.
 
     def _raise_if_stopped(self) -> None:
         if self._job.stop_reason is not None or self._job.has_ended:
@@ -196,34 +202,34 @@ class SharedEventLoop:
     def __init__(self, slots: int = 1) -> None:
         self._slots = slots
         self._lock = threading.Lock()
-        self._threads: list[EventLoopThread] = []  # The last one starts new jobs.
+        self._thread: EventLoopThread | None = None
 
     def get_or_start_thread(self) -> EventLoopThread:
-        """Return the current loop, and start one if there is none or it is blocked. Raise RuntimeError or OSError."""
+        """Return the loop's thread, and start it if necessary. Raise RuntimeError or OSError if that fails."""
         with self._lock:
-            if not self._threads or self._threads[-1].is_blocked:
-                replacement = EventLoopThread(self._slots)
-                for replaced in self._threads[-1:]:
-                    replaced.stop_after_running_jobs()
-                    logger.warning(
-                        "An interrupted async job is still blocking the event loop, so later jobs get a new loop. "
-                        "Clients that were used on the old loop may fail. Run blocking calls in asyncio.to_thread().",
-                        extra=log_extra("event_loop_replaced"),
-                    )
-                self._threads = [*(each for each in self._threads if each.has_running_threads), replacement]
-            return self._threads[-1]
+            if self._thread is None:
+                self._thread = EventLoopThread(self._slots)
+            return self._thread
+
+    def watch_interrupted_jobs(self) -> None:
+        """Ping the loop while an interrupted job is on it, because the job's cleanup code can block it too."""
+        if self._thread is not None and any(job.stop_reason for job in _runners.copy()):
+            self._thread.ping()
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the loop has not responded for BLOCKED_AFTER_SECONDS after a job was interrupted."""
+        return self._thread is not None and self._thread.is_blocked
 
     def get_stuck_tasks(self, seconds: float) -> list[str]:
         """Return the task paths of jobs that were interrupted `seconds` ago and still have a helper thread."""
-        return [task for loop_thread in self._threads for task in loop_thread.get_stuck_tasks(seconds)]
+        return [] if self._thread is None else self._thread.get_stuck_tasks(seconds)
 
     def stop(self, timeout: float) -> None:
-        """Cancel all asyncio tasks, and wait up to `timeout` seconds for the loops' threads to exit."""
-        deadline = time.monotonic() + timeout
-        for loop_thread in self._threads:
-            loop_thread.stop()
-        for loop_thread in self._threads:
-            loop_thread.join(max(deadline - time.monotonic(), 0.0))
+        """Cancel all asyncio tasks, and wait up to `timeout` seconds for the loop's thread to exit."""
+        if self._thread is not None:
+            self._thread.stop()
+            self._thread.join(timeout)
 
 
 class EventLoopThread:
@@ -242,13 +248,7 @@ class EventLoopThread:
         self._interrupted_at: dict[ClaimedJob, float] = {}  # Only the loop's thread replaces this dict.
         self._executor = _ConnectionClosingExecutor(self._helper_count, self._helper_calls)
         self._loop.set_default_executor(self._executor)
-        # A job cannot leave the loop once async_to_sync() has scheduled it. Only one job at a time is therefore
-        # between that call and the start of its coroutine, and the others can still move if the loop blocks.
-        self._start_lock = threading.Lock()
-        self._lock = threading.Lock()  # Protects the next three attributes.
-        self._job_count = 0
-        self._is_replaced = False
-        self._pinged_at: float | None = None  # Set until the loop has responded.
+        self._pinged_at: float | None = None  # Any thread sets this, and the loop's thread clears it.
         self._is_stopped = False
         self._thread = threading.Thread(target=self._run_event_loop, name="pgqueue-coroutines", daemon=True)
         try:
@@ -257,55 +257,30 @@ class EventLoopThread:
             self._loop.close()
             raise
 
-    def call_with_loop(
-        self, function: Callable[[Callable[[], object]], R], *, while_waiting: Callable[[], object]
-    ) -> R | None:
+    def call_with_loop(self, function: Callable[[], R], *, while_waiting: Callable[[], object]) -> R:
         """Call `function` on the current thread, in such a way that `async_to_sync()` inside it uses this loop.
 
         asgiref uses the loop of an enclosing `sync_to_async()` call. The loop therefore makes such a call, with an
         executor that hands the work back to the current thread.
 
-        Args:
-            function: Receives a callback, which its coroutine must call first.
-            while_waiting: Called repeatedly while the loop is busy. It may raise an exception to stop waiting.
-
-        Returns:
-            The function's result, or None if it was not called and the caller must try again with the current loop.
+        `while_waiting` is called repeatedly while the loop is busy. It may raise an exception to stop waiting.
         """
         executor = _HandOverExecutor()
 
-        def should_wait() -> bool:
-            while_waiting()
-            return self.is_usable
-
-        def allow_next_start() -> None:
-            with suppress(IndexError):  # Only the first call releases the lock.
-                held_locks.pop().release()
-
         def call_function() -> tuple[R, Context]:
-            return call_and_clear_leaked_loop(function, allow_next_start), copy_context()
+            return call_and_clear_leaked_loop(function), copy_context()
 
         def request_call() -> None:
             call = sync_to_async(call_function, thread_sensitive=False, executor=executor)  # type: ignore[call-overload]
             # The hand-over waits for the request to end, because cancelling the request would also cancel the job.
             self._loop.create_task(call()).add_done_callback(lambda request: executor.hand_over())
 
-        while not self._start_lock.acquire(timeout=WAIT_POLL_SECONDS):
-            if not should_wait():
-                return None
-        held_locks = [self._start_lock]
-        self._count_job(+1)
-        try:
-            if self._is_replaced:
-                return None
+        call = None
+        while call is None:  # Another job may have cancelled the request.
             self._loop.call_soon_threadsafe(request_call)
-            if (call := executor.wait_for_call(should_wait)) is None:
-                return None
-            _current_thread.last_loop = self
-            result, context = call()
-        finally:
-            allow_next_start()
-            self._count_job(-1)
+            call = executor.wait_for_call(while_waiting)
+        _current_thread.last_loop = self
+        result, context = call()
         # sync_to_async() called the function in a copy of the context.
         for variable, value in context.items():
             variable.set(value)
@@ -322,37 +297,31 @@ class EventLoopThread:
         The job may be blocking the loop, so start to check that the loop responds. It may also be occupying the
         default executor's limited threads, so give the loop a new executor.
         """
-        with self._lock:
-            self._pinged_at = self._pinged_at or time.monotonic()
-        self.call_soon(partial(self._respond_and_replace_executor, job))
+        self.ping()
+        self.call_soon(partial(self._replace_executor, job))
+
+    def ping(self) -> None:
+        """Ask the loop to respond, unless it has yet to answer an earlier ping."""
+        if self._pinged_at is None:
+            self._pinged_at = time.monotonic()
+            self.call_soon(self._answer_ping)
+
+    @property
+    def is_responsive(self) -> bool:
+        """Whether the loop has answered every ping."""
+        return self._pinged_at is None
 
     @property
     def is_blocked(self) -> bool:
-        """Whether the loop has not responded since a job was interrupted, for BLOCKED_AFTER_SECONDS."""
+        """Whether a ping has been unanswered for BLOCKED_AFTER_SECONDS."""
         pinged_at = self._pinged_at
         return pinged_at is not None and time.monotonic() - pinged_at > BLOCKED_AFTER_SECONDS
-
-    @property
-    def is_usable(self) -> bool:
-        """Whether the loop is neither blocked nor replaced."""
-        return not (self.is_blocked or self._is_replaced)
-
-    @property
-    def has_running_threads(self) -> bool:
-        """Whether the loop's thread, or a helper thread of an interrupted job, is still running."""
-        return self._thread.is_alive() or bool(self.get_stuck_tasks(0.0))
 
     def get_stuck_tasks(self, seconds: float) -> list[str]:
         """Return the task paths of jobs that were interrupted `seconds` ago and still have a helper thread."""
         now, busy = time.monotonic(), set(self._helper_calls.copy().values())
         interrupted = [job for job, at in self._interrupted_at.items() if now - at >= seconds]
         return [job.lease.task for job in interrupted if job in busy and job.has_ended]
-
-    def stop_after_running_jobs(self) -> None:
-        """Start no more jobs, and stop the loop after the running ones have finished."""
-        with self._lock:
-            self._is_replaced = True
-        self._count_job(0)
 
     def stop(self) -> None:
         """Cancel all asyncio tasks and stop the loop shortly afterwards."""
@@ -361,12 +330,6 @@ class EventLoopThread:
     def join(self, timeout: float) -> None:
         """Wait up to `timeout` seconds for the loop's thread to exit."""
         self._thread.join(timeout)
-
-    def _count_job(self, change: int) -> None:
-        with self._lock:
-            self._job_count += change
-            if self._is_replaced and not self._job_count:
-                self.stop()
 
     def _run_event_loop(self) -> None:
         while not self._is_stopped:  # Restart the loop if a job has stopped it.
@@ -380,15 +343,16 @@ class EventLoopThread:
                 )
         self._loop.close()
 
-    def _respond_and_replace_executor(self, job: ClaimedJob) -> None:
+    def _answer_ping(self) -> None:
+        self._pinged_at = None
+
+    def _replace_executor(self, job: ClaimedJob) -> None:
         old, self._executor = (
             self._executor,
             _ConnectionClosingExecutor(self._helper_count, self._helper_calls),
         )
         self._loop.set_default_executor(self._executor)
         old.shutdown(wait=False)
-        with self._lock:
-            self._pinged_at = None
         busy = set(self._helper_calls.copy().values())
         remaining = {each: at for each, at in self._interrupted_at.items() if each in busy}
         self._interrupted_at = remaining | {job: time.monotonic()}
@@ -440,29 +404,28 @@ class _HandOverExecutor(Executor):
         """Pass the submitted call, if there is one, to the waiting thread."""
         self._calls.put(self._call)
 
-    def wait_for_call(self, should_wait: Callable[[], bool]) -> Callable[[], Any] | None:
-        """Return the submitted call, or None if none arrives while `should_wait()` is true."""
+    def wait_for_call(self, while_waiting: Callable[[], object]) -> Callable[[], Any] | None:
+        """Wait for `hand_over()`, and return the submitted call or None. Call `while_waiting` in the meantime."""
         while True:
             with suppress(queue.Empty):
                 return self._calls.get(timeout=WAIT_POLL_SECONDS)
-            if not should_wait():
-                return None
+            while_waiting()
 
 
-def forget_shared_loop(*, only_if_unusable: bool) -> None:
+def forget_shared_loop(*, only_if_unresponsive: bool) -> None:
     """Keep `async_to_sync()` in a job's synchronous code off the loop of this thread's previous async job.
 
     asgiref remembers the loop of the last `sync_to_async()` call that ran on a thread, and ignores a closed loop.
     """
     last_loop = _current_thread.last_loop
-    if last_loop is None or (only_if_unusable and last_loop.is_usable):
+    if last_loop is None or (only_if_unresponsive and last_loop.is_responsive):
         return
     _current_thread.last_loop = None
     executor = _HandOverExecutor()
     with suppress(OSError), closing(asyncio.new_event_loop()) as loop:
         loop.run_until_complete(sync_to_async(int, thread_sensitive=False, executor=executor)())  # type: ignore[call-overload]
         executor.hand_over()
-        if (call := executor.wait_for_call(lambda: False)) is not None:
+        if (call := executor.wait_for_call(lambda: None)) is not None:
             call()
 
 

@@ -110,7 +110,7 @@ class JobExecutor:
             if self._should_store_log(loaded, job):
                 watch_log_records()
                 job.start_log()
-            forget_shared_loop(only_if_unusable=loaded.is_async)
+            forget_shared_loop(only_if_unresponsive=loaded.is_async)
             args, kwargs = _load_arguments_and_report_start(loaded, job)
             return call.run(loaded, args, kwargs, self._get_middleware(loaded, job))
         except BaseException as error:  # SystemExit and CancelledError must not stop the worker.

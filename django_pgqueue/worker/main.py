@@ -2,8 +2,8 @@
 
 Jobs are claimed on the thread of `worker.loop` and run in the pool. The heartbeat, maintenance, the reporter,
 the probes and the watchdog have their own threads. The thread that calls `Worker.run()` only supervises: it
-handles OS signals, closes stuck connections, and enforces the limits on memory, abandoned threads and
-leaked connections.
+handles OS signals, closes stuck connections, and enforces the limits on memory, abandoned threads, a blocked
+event loop and leaked connections.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from ..jobs.claimed_job import ClaimedJob, Phase
 from ..log import get_console_log_levels, log_extra, logger
 from ..signals import SIGNAL_DISPATCHER, send_signal, worker_started, worker_stopped, worker_stopping
 from ..tasks.registry import get_imported_project_modules
-from .event_loops import SharedEventLoop
+from .event_loops import BLOCKED_AFTER_SECONDS, SharedEventLoop
 from .executor import JobExecutor
 from .heartbeat import Heartbeat
 from .job_process import run_jobs_in_this_process, send_signals_around
@@ -342,6 +342,7 @@ class Worker:
             self._exit_on_second_signal(os_signals)
             self._pool.clean_up()
             self._stop_if_too_many_stuck_threads()
+            self._stop_if_event_loop_is_blocked()
             self._stop_if_connection_pool_has_leaked()
             if self._memory_monitor.should_restart_worker(jobs=self._loop.claimed_job_count):
                 self._loop.stop_without_timeout()
@@ -371,6 +372,23 @@ class Worker:
             )
             self._has_failed = True
             self.stop()
+
+    def _stop_if_event_loop_is_blocked(self) -> None:
+        self._event_loop.watch_interrupted_jobs()
+        if not self._event_loop.is_blocked:
+            return
+        # Unlike stop(), this always has a time limit. The jobs on the event loop may never finish.
+        self._loop.stop()
+        if not self._has_failed:
+            self._has_failed = True
+            logger.error(
+                "The event loop has not responded for %g s after an async job was cancelled or timed out. "
+                "Stopping with exit code %s so that a supervisor can restart the worker. "
+                "In async tasks, run blocking calls with sync_to_async() or asyncio.to_thread().",
+                BLOCKED_AFTER_SECONDS,
+                EXIT_ERROR,
+                extra=log_extra("event_loop_blocked"),
+            )
 
     def _stop_if_connection_pool_has_leaked(self) -> None:
         if not self._stopping.is_set() and self._pool_leaks.check_for_leak(self._registry.get_jobs()):

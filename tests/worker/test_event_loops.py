@@ -210,11 +210,10 @@ def test_event_loop_callback_does_not_inherit_context_vars_of_caller() -> None:
 
 
 @pytest.mark.parametrize("interruption", INTERRUPTIONS)
-def test_waiting_jobs_move_to_new_loop_after_blocking_job_is_interrupted(
+def test_waiting_jobs_run_on_the_same_loop_after_blocking_job_is_interrupted(
     make_harness: MakeHarness, interruption: str
 ) -> None:
     """The jobs wait for longer than their own timeout, which must not count yet."""
-    assert TIMEOUT.total_seconds() < event_loops.BLOCKED_AFTER_SECONDS
     harness, (task, result) = make_harness(4), INTERRUPTIONS[interruption]
     first_loop = get_loop_of_next_job(harness)
     loops = []
@@ -227,18 +226,17 @@ def test_waiting_jobs_move_to_new_loop_after_blocking_job_is_interrupted(
     harness.wait(lambda: all(job.phase is Phase.RUNNING for job in behind), "the jobs wait for the loop")
     if task is acall:
         harness.supervisor.cancel(blocker, forced=True)
-    assert harness.wait_for_results(*behind) == ["done"] * 3
-    assert loops == [get_loop_of_next_job(harness)] * 3
-    assert first_loop not in loops
-
+    harness.wait(
+        lambda: blocker.elapsed_seconds > TIMEOUT.total_seconds() + 1.2, "the loop has stayed blocked"
+    )
     harness.gate.set()
-    assert harness.wait_for_results(blocker) == [result]
-    harness.wait(first_loop.is_closed, "the blocked loop has resumed and exited")
+    assert harness.wait_for_results(blocker, *behind) == [result, "done", "done", "done"]
+    assert loops == [first_loop] * 3
     harness.wait(lambda: not harness.pool.is_busy, "the blocking job has returned")
     assert (len(loops), harness.pool.free_slots) == (3, 4)
 
 
-def test_jobs_in_the_same_batch_as_blocking_job_move_to_new_loop(make_harness: MakeHarness) -> None:
+def test_jobs_in_the_same_batch_as_blocking_job_do_not_time_out(make_harness: MakeHarness) -> None:
     """All jobs are waiting for the loop before any of them starts, and the first one to start blocks it."""
     harness, go, order = make_harness(5), threading.Event(), []
 
@@ -251,24 +249,31 @@ def test_jobs_in_the_same_batch_as_blocking_job_move_to_new_loop(make_harness: M
     batch = harness.submit(*[block_if_first] * 4, task=acall_with_timeout)
     harness.wait(lambda: all(job.phase is Phase.RUNNING for job in batch), "the jobs wait for the loop")
     go.set()
+    harness.wait(lambda: any(job.has_ended for job in batch), "the blocking job has timed out")
+    pause(0.1)
+    harness.supervisor.enforce_timeouts()
+    harness.gate.set()
     assert sorted(harness.wait_for_results(*batch)) == ["done", "done", "done", "timeout"]
     assert order[1:] == [get_loop_of_next_job(harness)] * 3
 
 
-def test_running_job_finishes_on_replaced_loop_once_it_is_unblocked(
-    make_harness: MakeHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(event_loops, "BLOCKED_AFTER_SECONDS", 0.05)
-    harness, unblock = make_harness(3), threading.Event()
-    first_loop = get_loop_of_next_job(harness)
-    running = start_async_job(harness, lambda: asyncio.to_thread(harness.gate.wait))
-    harness.supervisor.cancel(start_async_job(harness, block_until(unblock)), forced=True)
-    assert get_loop_of_next_job(harness) is not first_loop
-    unblock.set()
-    pause(2 * event_loops.CANCEL_GRACE_SECONDS)
-    harness.gate.set()
-    assert harness.wait_for_results(running) == ["done"]
-    harness.wait(first_loop.is_closed, "the replaced loop has exited")
+@pytest.mark.slow
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("when", ["before its timeout", "in its cleanup"])
+def test_worker_exits_if_loop_stays_blocked_after_a_timeout(harness: ProcessHarness, when: str) -> None:
+    """Without a time limit, the shutdown would wait forever for the job that is already on the loop."""
+    running = harness.enqueue("ahold", "never")
+    worker = harness.worker("--lease", "30", faults="short-loop-limits")
+    harness.wait_note("started", running)
+    blocker = harness.enqueue(
+        "tests.integration.processes.attempt_tasks.block_event_loop", when, max_attempts=1
+    )
+    harness.wait_note("blocking")
+    unstarted = harness.enqueue("ahold", "never", max_attempts=1)
+    assert worker.wait() == 1
+    assert worker.output.count("The event loop has not responded") == 1
+    assert (harness.brief(blocker), harness.brief(running)) == (("failed", 1, 1), ("ready", 1, 0))
+    assert (harness.brief(unstarted)[1:], harness.failures(unstarted)) == ((1, 0), [])
 
 
 @pytest.mark.parametrize("interruption", INTERRUPTIONS)
@@ -285,6 +290,7 @@ def test_responsive_loop_is_kept_after_job_is_interrupted(
         harness.supervisor.cancel(job, forced=True)
     assert harness.wait_for_results(job) == [result]
     pause(event_loops.BLOCKED_AFTER_SECONDS + 0.05)
+    assert not harness.event_loop.is_blocked
     assert get_loop_of_next_job(harness) is first_loop
     harness.gate.set()
     assert harness.wait_for_results(other) == ["done"]
@@ -607,11 +613,14 @@ def test_cancellation_reaches_a_middleware_that_is_awaiting(
 
 
 def test_slot_does_not_use_a_blocked_loop_for_its_middleware(
-    make_harness: MakeHarness, add_middleware: Callable[[Middleware], None], caplog: pytest.LogCaptureFixture
+    make_harness: MakeHarness, add_middleware: Callable[[Middleware], None]
 ) -> None:
+    notified = threading.Semaphore(0)
+
     class NotifyingMiddleware(Middleware):
         def wrap_attempt(self, attempt: Any) -> Any:
             async_to_sync(anoop)()
+            notified.release()
             return super().wrap_attempt(attempt)
 
     harness, barrier = make_harness(2), asyncio.Barrier(2)
@@ -622,11 +631,11 @@ def test_slot_does_not_use_a_blocked_loop_for_its_middleware(
     harness.run(meet, meet)  # Both slots now remember the loop.
     blocker = start_async_job(harness, block_until(harness.gate))
     assert harness.supervisor.cancel(blocker, forced=True)
-    pause(event_loops.BLOCKED_AFTER_SECONDS + 0.1)
     add_middleware(NotifyingMiddleware())
-    barrier = asyncio.Barrier(2)
-    harness.run(meet, meet)
-    assert caplog.text.count("later jobs get a new loop") == 1
+    jobs = harness.submit(anoop, anoop)
+    assert all(notified.acquire(timeout=SECONDS) for _ in jobs)
+    harness.gate.set()
+    assert harness.wait_for_results(*jobs) == ["done", "done"]
 
 
 def test_every_slot_can_use_to_thread_at_the_same_time(make_harness: MakeHarness) -> None:

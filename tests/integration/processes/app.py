@@ -19,6 +19,8 @@ PROCESS_FAULTS is a comma-separated list of these names:
 - `quick-flushes`, `rare-flushes`: Flush statistics every 0.2 or 600 seconds.
 - `late-iteration`: Let the shutdown timeout pass in the middle of an iteration of the worker loop.
 - `short-idle-timeout`: Close idle job connections after half a second.
+- `short-loop-limits`: Stop after the event loop is blocked for two seconds, and configure no shutdown timeout, as in
+  a Celery project. The limit that applies regardless is one second.
 """
 
 import errno
@@ -27,7 +29,10 @@ import multiprocessing
 import os
 import sys
 import threading
+from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from django.apps import AppConfig
@@ -116,6 +121,14 @@ class ProcessesConfig(AppConfig):
             from django_pgqueue.worker import cleanup
 
             replace_attribute(cleanup, "IDLE_TIMEOUT_SECONDS", 0.5)
+        if "short-loop-limits" in FAULTS:
+            from django_pgqueue.worker import event_loops, loop
+            from django_pgqueue.worker.main import Worker
+
+            create = Worker.__init__
+            Worker.__init__ = lambda self, settings: create(self, replace(settings, shutdown_timeout=None))
+            replace_attribute(event_loops, "BLOCKED_AFTER_SECONDS", 2.0)
+            replace_attribute(loop, "SHUTDOWN_TIMEOUT", SimpleNamespace(default=timedelta(seconds=1)))
         if "ready-query" in FAULTS:
             query_backend_pid()
 

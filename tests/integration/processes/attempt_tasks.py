@@ -155,3 +155,14 @@ async def gather_in_transactional_task() -> None:
 @task(transactional=True, middleware=[WaitAfterAttempt])
 async def gather_inside_middleware() -> None:
     await write_rows_until_one_coroutine_fails()
+
+
+@task(timeout=timedelta(seconds=0.5), timeout_grace=timedelta(0))
+async def block_event_loop(when: str) -> None:
+    try:
+        if when == "in its cleanup":
+            await asyncio.sleep(60)
+    finally:
+        await asyncio.sleep(0.05)
+        note("blocking")
+        wait_for_gate("never")
