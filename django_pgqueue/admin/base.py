@@ -251,6 +251,9 @@ class ChangeTrackingModelForm(forms.ModelForm):  # type: ignore[type-arg]  # Not
     Hidden inputs keep the values that were displayed, so saving does not overwrite changes that another user
     made in the meantime. If those inputs are missing, the current database values are used for the
     comparison.
+
+    The client can forge the hidden inputs, and therefore `changed_data`. Use `changed_data` only to choose
+    which fields to save, and validate every value that is saved.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:

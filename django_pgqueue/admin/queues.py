@@ -178,10 +178,10 @@ class QueueForm(ChangeTrackingModelForm):
     def clean(self) -> dict[str, Any]:
         """Raise a validation error if a resume time is entered for a queue that is not paused.
 
-        The time is ignored if the same submission resumes the queue.
+        The stored time is ignored, so that clearing the checkbox is enough to resume the queue.
         """
         cleaned_data: dict[str, Any] = super().clean() or self.cleaned_data
-        is_new = "resume_at" in self.changed_data and "is_paused" not in self.changed_data
+        is_new = cleaned_data.get("resume_at") != self["resume_at"].initial
         if is_new and cleaned_data.get("resume_at") and not cleaned_data.get("is_paused"):
             self.add_error("resume_at", _("Select “Paused” to set a resume time."))
         return cleaned_data

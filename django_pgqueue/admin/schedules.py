@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import copy
 from datetime import UTC, datetime
 from functools import partial
 from itertools import islice
@@ -175,18 +176,24 @@ class ScheduleForm(ChangeTrackingModelForm):
             except ValidationError as error:
                 self.add_error("rule", error)
         job_fields = {"task", "arguments", "queue"}
-        if {"name", *job_fields} <= data.keys() and job_fields & {*self.changed_data}:
+        # Validate the row that will be stored. A new schedule stores every field, whatever `changed_data` says.
+        # An existing schedule keeps its stored values for the fields that the client reports as unchanged.
+        saved_fields = data.keys() if self.instance.pk is None else data.keys() & self.changed_data
+        if job_fields & saved_fields and job_fields.isdisjoint(self.errors) and "name" not in self.errors:
+            schedule = copy(self.instance)
+            for name in saved_fields:
+                setattr(schedule, name, data[name])
             try:
                 # With "Run now", a schedule would otherwise enqueue what the enqueue form refuses.
-                if ":" in data["task"] or getattr(
-                    find_task_or_none(data["task"]), "sensitive_arguments", None
+                if ":" in schedule.task or getattr(
+                    find_task_or_none(schedule.task), "sensitive_arguments", None
                 ):
                     raise ValueError(
                         _(
                             "A task that has sensitive arguments or belongs to an integration cannot be scheduled here."
                         )
                     )
-                validate_schedule_task(Schedule(**{name: data[name] for name in ("name", *job_fields)}))
+                validate_schedule_task(schedule)
             except ValueError as error:
                 self.add_error(None, str(error))
         return data
