@@ -168,3 +168,11 @@ def test_job_pages_mark_paused_queue(make_staff_client: Staff, make_job: Callabl
         operations.pause_queue(paused)
         assert all(mark in client.get(url).content.decode() for url in urls)
         operations.resume_queue(paused)
+
+
+def test_form_resumes_queue_whose_resume_time_has_microseconds(superuser_client: Client) -> None:
+    operations.pause_queue("default", until=datetime(2100, 1, 31, microsecond=500, tzinfo=UTC))
+    form_data = get_form_data(superuser_client.get(f"{QUEUES}default/change/"))
+    del form_data["is_paused"]
+    assert superuser_client.post(f"{QUEUES}default/change/", form_data).status_code == 302
+    assert not is_paused("default")
