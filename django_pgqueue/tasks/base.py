@@ -337,9 +337,8 @@ class PgTask(Task, Generic[P, R_co]):
                 result = send_receipt.enqueue(order.pk)
         """
         check_task_arguments(self, args, kwargs)
-        backend: Any = self.get_backend()
-        result: JobResult[R_co] = backend.enqueue(self, args, kwargs)
-        return result
+        # Call Django's method instead of the backend, because libraries such as Sentry instrument that method.
+        return cast("JobResult[R_co]", super().enqueue(*args, **kwargs))
 
     async def aenqueue(self, *args: P.args, **kwargs: P.kwargs) -> JobResult[R_co]:
         """Enqueue a job from async code, using the thread that holds the caller's database connection.
@@ -355,9 +354,7 @@ class PgTask(Task, Generic[P, R_co]):
             TypeError, InvalidPayload, InvalidTask: See `enqueue()`.
         """
         check_task_arguments(self, args, kwargs)
-        backend: Any = self.get_backend()
-        result: JobResult[R_co] = await backend.aenqueue(self, args, kwargs)
-        return result
+        return cast("JobResult[R_co]", await super().aenqueue(*args, **kwargs))
 
     def enqueue_many(self, calls: Iterable[Any]) -> EnqueuedMany[R_co]:
         """Enqueue many jobs atomically in the caller's transaction, a few thousand per round trip.
