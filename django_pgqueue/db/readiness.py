@@ -1,7 +1,7 @@
 """Check that a database has the encoding, tables, migrations and privileges that a worker needs.
 
 Worker startup and the deployment checks call `find_database_problem()`, which describes the problem and how
-to fix it.
+to fix it. Worker startup also calls `warn_about_connection_limit()`.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from django.apps import apps
 from django.db import DatabaseError
 
 from ..conf import uses_bundled_migrations
+from ..log import log_extra, logger
 from .connections import get_server_encoding
 from .errors import is_transient_error
 from .sql import fetch_all
@@ -55,6 +56,21 @@ def find_database_problem(using: str) -> str | None:
         )
     grants = _build_grant_statements(tables)
     return _format_privilege_error(tables[0].role, using, grants) if grants else None
+
+
+def warn_about_connection_limit(using: str, connection_count: int) -> None:
+    """Warn if one worker needs more than half of `max_connections`, because a rolling deploy runs two at once."""
+    ((max_connections,),) = fetch_all("SELECT current_setting('max_connections')::int", None, using)
+    if connection_count > max_connections / 2:
+        logger.warning(
+            "This worker can keep %s connections to database %r open and lock out other clients, because "
+            "max_connections is %s. Lower --concurrency, connect through a pooler such as PgBouncer, or use "
+            "--pool threads and limit the max_size of Django's connection pool.",
+            connection_count,
+            using,
+            max_connections,
+            extra=log_extra("many_connections"),
+        )
 
 
 def _format_privilege_error(role: str, using: str, grants: list[str]) -> str:

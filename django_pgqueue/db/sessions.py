@@ -351,6 +351,14 @@ def find_undersized_pools(slots: int) -> Iterator[tuple[str, int]]:
 DEFAULT_POOL_SIZE = 4
 
 
+def estimate_job_connections(using: str, *, slots: int) -> int:
+    """Return how many connections to a database one process can keep open for `slots` concurrent jobs."""
+    pool = add_connection_pool_options(connections.settings[using]["OPTIONS"], slots=slots).get("pool")
+    if not pool:
+        return slots
+    return int(min(pool["max_size"], max(pool.get("min_size", DEFAULT_POOL_SIZE), slots + 1)))
+
+
 def add_connection_pool_options(options: Mapping[str, Any], *, slots: int) -> dict[str, Any]:
     """Return a copy of a database's OPTIONS, with its connection pool configured for use in a worker.
 

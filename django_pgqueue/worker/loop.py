@@ -17,7 +17,8 @@ from django.db import DatabaseError
 from ..constants import SHUTDOWN_TIMEOUT, State
 from ..db.connections import abort_transactions
 from ..db.errors import first_line_of_error, is_lock_timeout, is_transaction_conflict
-from ..db.readiness import find_database_problem
+from ..db.readiness import find_database_problem, warn_about_connection_limit
+from ..db.sessions import estimate_job_connections
 from ..jobs.claimed_job import ClaimedJob
 from ..jobs.lease import Lease, seconds_since_boot
 from ..jobs.outcomes import AttemptOutcome
@@ -31,7 +32,7 @@ from .dispatcher import Dispatcher, log_unsaved_outcome
 from .leases import LeaseRegistry
 from .listener import CancellationHandler, NotificationListener
 from .loader import UnimportableTaskTracker
-from .options import WorkerSettings
+from .options import PoolKind, WorkerSettings
 from .planning import MAX_GATHER_SECONDS, ClaimAction, ClaimPlan, ClaimSnapshot, Prefetcher, plan_claim
 from .polling import MIN_POLL_SECONDS, LiveWorkerCounts, PollBackoff
 from .pools.base import Pool
@@ -43,6 +44,7 @@ from .supervisor import JobSupervisor
 # After the shutdown timeout: how long a statement may take, and how long to keep trying to release locked jobs.
 SHUTDOWN_STATEMENT_SECONDS = 5.0
 SHUTDOWN_RELEASE_SECONDS = 3.0
+SERVICE_CONNECTIONS = 3  # The loop, heartbeat and maintenance threads each keep one open.
 
 
 class WorkerLoop:
@@ -163,6 +165,7 @@ class WorkerLoop:
                 self._batch_exit.stop_if_out_of_jobs()
         self._stop_after_max_tasks()
         self._stop_after_max_idle()
+        self._check_connection_limit()  # Last, so that retrying a failed iteration cannot repeat the warning.
 
     # Methods that other threads may call.
 
@@ -420,6 +423,17 @@ class WorkerLoop:
                     max_idle.total_seconds(),
                     extra=log_extra("max_idle_reached"),
                 )
+
+    def _check_connection_limit(self) -> None:
+        """At startup, warn if the worker can take too many connections. A pooler enforces its own limit."""
+        if self._has_succeeded or not self.service.is_direct:
+            return
+        using, slots = self._settings.using, self._settings.concurrency
+        if self._settings.pool == PoolKind.PROCESSES:  # Children cannot share a connection pool.
+            job_connections = slots * estimate_job_connections(using, slots=1)
+        else:
+            job_connections = estimate_job_connections(using, slots=slots)
+        warn_about_connection_limit(using, SERVICE_CONNECTIONS + job_connections)
 
     # Helpers that several steps use.
 
