@@ -197,9 +197,11 @@ def _format_bigint_array(numbers: list[int]) -> str:
 
 
 # Prefer CLOCK_BOOTTIME: on Linux, CLOCK_MONOTONIC stops during suspend, but leases still expire.
-_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 
 
 def seconds_since_boot() -> float:
     """Return the seconds since the host booted, including time in suspend. Lease deadlines use this clock."""
+    if _CLOCK is None:  # Windows
+        return time.monotonic()
     return time.clock_gettime(_CLOCK)

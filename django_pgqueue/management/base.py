@@ -105,6 +105,8 @@ class BasePgQueueCommand(BrokenPipeSafeCommand):
 
 def _is_stdout_pipe_closed() -> bool:
     """Return whether standard output is a pipe whose reader has closed it."""
+    if not hasattr(select, "poll"):  # Windows
+        return False
     try:
         descriptor = sys.stdout.fileno()
     except OSError:  # sys.stdout was replaced by an object without a file descriptor.
@@ -368,7 +370,7 @@ def get_system_user() -> str:
     """Return the operating system user name, or "" if there is none, as in some containers."""
     try:
         return getuser()
-    except (KeyError, OSError):
+    except (ImportError, KeyError, OSError):  # Before Python 3.13, Windows raises ImportError.
         return ""
 
 

@@ -21,7 +21,6 @@ from ..conf import (
 from ..db.routing import get_backend_databases
 from ..tasks.registry import task_providers
 from ..worker.options import Address, PoolKind, WorkerSettings, generate_worker_id
-from ..worker.pools.spawn import get_process_memory_mb
 from .base import (
     JoinWithCommas,
     get_database_alias,
@@ -254,6 +253,8 @@ def _parse_pool_option(value: str) -> PoolKind:
 
 
 def _parse_max_memory(value: str) -> int:
+    from ..worker.pools.spawn import get_process_memory_mb  # Requires POSIX.
+
     limit, current_usage = parse_integer("--max-memory", value, constants.MAX_MEMORY), get_process_memory_mb()
     if limit <= current_usage:  # The worker would be restarted in an endless loop.
         raise usage_error(

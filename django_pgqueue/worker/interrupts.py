@@ -34,7 +34,8 @@ from .event_loops import CoroutineRunner
 # How often to check whether a job can be interrupted, and how long a job pauses after a logging call to allow that.
 INTERRUPT_POLL_SECONDS = 0.01
 PAUSE_AFTER_LOGGING_SECONDS = 0.05
-TIMEOUT_SIGNAL = signal.SIGUSR1
+if hasattr(signal, "SIGUSR1"):  # The test helpers import this module on Windows too, but send no signals.
+    TIMEOUT_SIGNAL = signal.SIGUSR1
 
 _threads_to_pause: set[threading.Thread] = set()
 _open_scopes: dict[ClaimedJob, InterruptScope] = {}  # Each job's thread adds and removes its own scope.

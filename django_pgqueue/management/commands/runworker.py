@@ -1,12 +1,16 @@
-"""`manage.py runworker`: start a worker. Also available as `manage.py pgqueue runworker`."""
+"""`manage.py runworker`: start a worker. Also available as `manage.py pgqueue runworker`.
+
+Modules that require POSIX are imported inside methods, because Windows imports this module too.
+"""
 
 from __future__ import annotations
 
 import gc
 import logging
+import os
 import sys
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.core.management.base import CommandError, CommandParser
 from django.db import connections
@@ -20,11 +24,7 @@ from ...tasks.registry import get_imported_task_paths
 from ...tasks.schedules import ScheduleDeclaration, get_declared_schedules
 from ...worker.job_process import import_project
 from ...worker.loader import is_threading_patched_by_gevent
-from ...worker.main import Worker
 from ...worker.options import PoolKind
-from ...worker.os_signals import schedule_forced_exit
-from ...worker.process_exit import EXIT_TIMEOUT_SECONDS, prepare_exit
-from ..autoreload import WorkerReloader
 from ..base import (
     BasePgQueueCommand,
     format_served_queues,
@@ -32,6 +32,9 @@ from ..base import (
     usage_error,
 )
 from ..worker_options import add_worker_arguments, build_worker_settings, get_queues_missing_from_settings
+
+if TYPE_CHECKING:
+    from ...worker.main import Worker
 
 MAX_BANNER_ITEMS = 10
 LOG_LEVELS = {0: logging.ERROR, 1: logging.INFO, 2: logging.INFO, 3: logging.DEBUG}
@@ -60,6 +63,16 @@ class Command(BasePgQueueCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Run the worker, or supervise it in a subprocess if `--reload` is given."""
+        if not hasattr(os, "register_at_fork"):
+            raise CommandError(
+                "Workers require a POSIX system and cannot run on Windows. Use WSL 2 or a container. To run jobs "
+                "without a worker during development, set BACKEND in TASKS to "
+                "'django_pgqueue.testing.ImmediateBackend'."
+            )
+        from ...worker.os_signals import schedule_forced_exit
+        from ...worker.process_exit import EXIT_TIMEOUT_SECONDS, prepare_exit
+        from ..autoreload import WorkerReloader
+
         if options["reload"]:
             build_worker_settings(options)  # Fail now, because reloading cannot fix an invalid option.
             sys.exit(WorkerReloader().run())
@@ -86,6 +99,8 @@ class Command(BasePgQueueCommand):
 
     def make_worker(self, options: dict[str, Any]) -> Worker:
         """Validate the options, configure logging, warn about likely misconfiguration and return the worker."""
+        from ...worker.main import Worker
+
         settings = build_worker_settings(options)
         if settings.batch and connections[settings.using].in_atomic_block:
             raise usage_error(
