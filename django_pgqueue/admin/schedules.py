@@ -29,6 +29,7 @@ from ..models import Schedule
 from ..monitoring.arguments import JobValueReader
 from ..monitoring.history import format_timestamp
 from ..operations import disable_schedule, enable_schedule, run_schedule, schedule_runs, schedule_status
+from ..operations.enqueue import build_placeholder_error, iter_argument_values
 from ..operations.schedules import (
     LISTED_OCCURRENCES,
     convert_scheduled_time_to_utc,
@@ -36,7 +37,9 @@ from ..operations.schedules import (
     save_schedule_changes,
     validate_schedule_task,
 )
-from ..serialization import get_payload_arguments, normalize_arguments
+from ..redaction import REDACTED
+from ..serialization import get_payload_arguments, normalize_arguments, parse_json_for_display
+from ..tasks.parameter_names import name_positional_arguments
 from ..tasks.registry import find_task_or_none
 from ..tasks.schedules import parse_schedule
 from ..tasks.sensitive import find_sensitive_arguments
@@ -165,6 +168,14 @@ class ScheduleForm(ChangeTrackingModelForm):
             args, kwargs = normalize_arguments(data.get("args", []), data.get("kwargs", {}))
         except InvalidPayload as error:
             raise ValidationError(str(error)) from None
+        # A user may have copied the arguments from a redacted page. A stored text may really contain asterisks.
+        stored = list(iter_argument_values(*get_payload_arguments(self.instance.arguments)))
+        if locations := [
+            location
+            for location, value in iter_argument_values(args, kwargs)
+            if isinstance(value, str) and REDACTED in value and (location, value) not in stored
+        ]:
+            raise ValidationError(build_placeholder_error(locations).translate())
         return {"args": args, "kwargs": kwargs}
 
     def clean(self) -> dict[str, Any]:
@@ -287,7 +298,12 @@ class ScheduleAdmin(StatusPageAdmin):
         arguments = (
             "arguments" if "arguments" in self._get_editable_fields(request, obj) else "redacted_arguments"
         )
-        task_fieldset = (gettext_lazy("Task"), {"fields": ["name", "task", arguments, "queue"]})
+        task_options: dict[str, Any] = {"fields": ["name", "task", arguments, "queue"]}
+        if obj is not None and obj.declared is None and obj.has_redacted_arguments:
+            task_options["description"] = _(
+                "Some arguments are redacted, so the task, arguments and queue cannot be edited here."
+            )
+        task_fieldset = (gettext_lazy("Task"), task_options)
         timing_fieldset = (gettext_lazy("When"), {"fields": ["rule", "time_zone", *ALWAYS_EDITABLE_FIELDS]})
         return [task_fieldset, timing_fieldset]
 
@@ -332,8 +348,7 @@ class ScheduleAdmin(StatusPageAdmin):
         # The schedule can be deleted or renamed between the two queries.
         schedule = next(iter(attach_status_to_schedules([schedule] if schedule else [])), None)
         if schedule is not None:  # Decide this now, because an invalid form changes the instance.
-            arguments = _mark_sensitive_arguments(schedule.task, schedule.arguments)
-            schedule.has_sensitive_arguments = isinstance(arguments, dict) and "sensitive" in arguments
+            schedule.has_redacted_arguments = self._has_redacted_arguments(schedule)
         return schedule
 
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
@@ -465,6 +480,15 @@ class ScheduleAdmin(StatusPageAdmin):
         names = ", ".join(schedule.name for schedule in schedules)
         self.message_user(request, f"{label}: {display.truncate(names, 500)}.")
 
+    def _has_redacted_arguments(self, schedule: Any) -> bool:
+        arguments = _mark_sensitive_arguments(schedule.task, schedule.arguments)
+        if isinstance(arguments, dict) and "sensitive" in arguments:
+            return True
+        text = display.format_json(arguments)
+        # read_unredacted() is no baseline, because it hides positional arguments that don't fit the signature.
+        stored = name_positional_arguments(schedule.task, parse_json_for_display(text))
+        return bool(JobValueReader(self.redact).read(text, task=schedule.task) != stored)
+
     def _get_editable_fields(self, request: HttpRequest, obj: Any) -> tuple[str, ...]:
         if obj is None:
             return MANUAL_SCHEDULE_FIELDS
@@ -472,7 +496,7 @@ class ScheduleAdmin(StatusPageAdmin):
             return ()
         if obj.declared is not None:
             return ALWAYS_EDITABLE_FIELDS
-        if obj.has_sensitive_arguments:  # The form would show them, and so would the jobs of another task.
+        if obj.has_redacted_arguments:  # The form would show them, and so would the jobs of another task.
             return ("name", "rule", "time_zone", *ALWAYS_EDITABLE_FIELDS)
         return MANUAL_SCHEDULE_FIELDS
 

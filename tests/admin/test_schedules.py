@@ -12,6 +12,7 @@ from django.contrib.admin.models import LogEntry
 from django.test import Client
 
 from django_pgqueue import task
+from django_pgqueue.admin import ScheduleAdmin
 from django_pgqueue.models import Job, Schedule
 from tests.admin.helpers import capture_queries, get_form_data, get_page_text
 
@@ -296,3 +297,57 @@ def test_form_refuses_sensitive_tasks_and_those_of_integrations(
         response = superuser_client.post(url, build_form_data(superuser_client, url, **fields))
         assert "cannot be scheduled here" in get_form_errors(response)["__all__"][0]
     assert not Schedule.objects.filter(task=task_path).exists()
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        pytest.param({"kwargs": {"password": "hunter2"}}, id="keyword"),
+        pytest.param({"args": [7, "hunter2"]}, id="positional"),
+        pytest.param({"args": [7, "hunter2", 8]}, id="changed-signature"),
+        pytest.param({"kwargs": {"days": [{"token": "hunter2"}]}}, id="nested"),
+        pytest.param({"args": ["https://ada:hunter2@example.com/"]}, id="url"),
+    ],
+)
+def test_redacted_arguments_are_hidden_and_read_only(superuser_client: Client, arguments: Any) -> None:
+    schedule = create_schedule(arguments=arguments)
+    url = get_schedule_url(schedule)
+    changes = {"task": "os.abort", "arguments": '{"args": ["********"]}', "queue": "other"}
+    data = build_form_data(superuser_client, url, rule="0 4 * * *", **changes)
+    for response in (superuser_client.get(url), superuser_client.post(url, data | {"rule": "never"})):
+        page = response.content.decode()
+        assert "hunter2" not in page
+        assert "********" in page and "Some arguments are redacted" in page
+        assert not changes.keys() & response.context["adminform"].form.fields.keys()
+    assert superuser_client.post(url, data).status_code == 302
+    stored = Schedule.objects.values_list("task", "arguments", "queue", "rule").get()
+    assert stored == (clean.module_path, arguments, "", "0 4 * * *")
+    assert LogEntry.objects.get().get_change_message() == "Changed Rule."
+
+
+def test_arguments_are_editable_unless_overridden_redact_hides_them(
+    superuser_client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def redact(self: Any, value: Any) -> Any:
+        del value["kwargs"]["days"]
+        return value
+
+    url = get_schedule_url(create_schedule(arguments={"args": ["hunter2", ""]}))
+    assert "arguments" in superuser_client.get(url).context["adminform"].form.fields
+    monkeypatch.setattr(ScheduleAdmin, "redact", redact)
+    assert "hunter2" not in superuser_client.get(url).content.decode()
+
+
+@pytest.mark.parametrize("value", ["********", "https://ada:********@example.com/"])
+def test_form_refuses_copied_placeholder(superuser_client: Client, value: str) -> None:
+    arguments = f'{{"kwargs": {{"password": "{value}"}}}}'
+    fields = {"name": "copy", "task": clean.module_path, "rule": "0 4 * * *", "arguments": arguments}
+    for url in (f"{SCHEDULES}add/", get_schedule_url(create_schedule())):
+        response = superuser_client.post(url, build_form_data(superuser_client, url, **fields))
+        assert get_form_errors(response) == {"arguments": ["Redacted values must be typed again: password."]}
+
+
+def test_stored_asterisks_do_not_prevent_editing(superuser_client: Client) -> None:
+    url = get_schedule_url(create_schedule(arguments={"args": ["******** Report ********"]}))
+    data = build_form_data(superuser_client, url, rule="0 4 * * *")
+    assert superuser_client.post(url, data).status_code == 302

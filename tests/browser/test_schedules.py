@@ -50,3 +50,16 @@ def test_backfill_appears_in_recent_runs(checker: PageChecker) -> None:
     assert "2026-03-01 03:00:00+01:00" in page.get_by_role("group", name="Recent runs").inner_text()
     checker.check_page()
     assert not checker.problems, "\n".join(checker.problems)
+
+
+def test_rule_of_schedule_with_password_is_previewed_and_saved(checker: PageChecker) -> None:
+    page = checker.page
+    arguments = {"args": ["https://ada:hunter2@reports.example.com/exports/daily.csv", "hunter2"]}
+    checker.open(get_schedule_url(create_schedule(arguments=arguments)))
+    assert "hunter2" not in page.content()
+    page.locator("#id_rule").fill("0 4 * * *")
+    page.locator(".pgqueue-preview").get_by_text("at 04:00 every day").wait_for()
+    with page.expect_navigation():
+        page.get_by_role("button", name="Save", exact=True).click()
+    assert Schedule.objects.values_list("rule", "arguments").get() == ("0 4 * * *", arguments)
+    assert not checker.problems, "\n".join(checker.problems)
