@@ -299,8 +299,8 @@ def test_watchdog_exits_whenever_worker_exits(harness: ProcessHarness) -> None:
     workers["leave"].stop()
     workers["leave"].wait_for_output("Stopping")
     assert watchdogs["leave"].is_running()
-    workers["leave"].stop()
-    assert workers["leave"].wait() == 128 + signal.SIGTERM
+    workers["leave"].send(signal.SIGINT)
+    assert workers["leave"].wait() == 128 + signal.SIGINT
     workers["kill"].kill()
     for watchdog in watchdogs.values():
         harness.wait(lambda watchdog=watchdog: not is_running(watchdog.pid), "the watchdog has exited", 3)

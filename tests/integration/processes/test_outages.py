@@ -276,8 +276,8 @@ def test_worker_can_be_stopped_when_all_connections_are_unresponsive(
     impatient.stop()
     patient.stop()
     patient.wait_for(lambda: "Stopping" in patient.output)
-    patient.send(signal.SIGTERM)
-    assert patient.wait(2) == 128 + signal.SIGTERM, patient.output
+    patient.send(signal.SIGINT)
+    assert patient.wait(2) == 128 + signal.SIGINT, patient.output
     started_at = time.monotonic()
     assert impatient.wait(60) == 0
     assert time.monotonic() - started_at < 15
