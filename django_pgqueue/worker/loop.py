@@ -429,7 +429,9 @@ class WorkerLoop:
         if self._has_succeeded or not self.service.is_direct:
             return
         using, slots = self._settings.using, self._settings.concurrency
-        if self._settings.pool == PoolKind.PROCESSES:  # Children cannot share a connection pool.
+        if not self._settings.options.reuse_connections:  # Jobs then bypass Django's connection pool.
+            job_connections = slots
+        elif self._settings.pool == PoolKind.PROCESSES:  # Children cannot share a connection pool.
             job_connections = slots * estimate_job_connections(using, slots=1)
         else:
             job_connections = estimate_job_connections(using, slots=slots)
