@@ -108,9 +108,8 @@ def abort_transactions(alias: str, transaction_ids: list[int]) -> None:
     the database user may not call `pg_terminate_backend()`.
     """
     with suppress(ProgrammingError), transaction.atomic(using=alias), connections[alias].cursor() as cursor:
-        cursor.execute(
-            "SET LOCAL ROLE NONE"
-        )  # With `assume_role`, the sessions still belong to the login role.
+        # With `assume_role`, the sessions still belong to the login role.
+        cursor.execute("SET LOCAL ROLE NONE")
         cursor.execute(_ABORT_TRANSACTIONS, [list(map(str, transaction_ids))])
 
 

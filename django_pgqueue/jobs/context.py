@@ -241,8 +241,7 @@ class JobContext(TaskContext):
             A context manager for `with` or `async with`.
 
         Raises:
-            LeaseLost: If the worker no longer owns the job, or has given it up at the shutdown timeout. The block is
-                rolled back.
+            LeaseLost: If the worker no longer owns the job. The block is rolled back.
             CrossDatabaseWrite: If the block writes to a database other than the queue's.
             TransactionManagementError: If the block runs COMMIT or ROLLBACK itself.
             JobCancelled: If the job is cancelled while waiting for the database.

@@ -75,8 +75,8 @@ def fenced_atomic(
     commit if necessary. If the worker no longer owns the job, roll back, save a `Rejection` row and raise
     LeaseLost. Writes to other databases raise CrossDatabaseWrite, unless `allow_other_databases` is true.
 
-    Once the worker has ended the attempt, as it does at the shutdown timeout, a block raises LeaseLost instead of
-    beginning or committing. Only `once()` may still try to save a result, because its side effect has happened.
+    Once the worker has ended the attempt at the shutdown timeout, a block raises WorkerShutdown instead of beginning or
+    committing. Only `once()` may still try to save a result, because its side effect has happened.
     """
     connection = connections[claimed_job.using]
     fence = FencedTransaction(claimed_job, connection, action)
@@ -85,8 +85,7 @@ def fenced_atomic(
     def begin_transaction() -> None:
         require_autocommit(connection)
         if action != JobWriteKind.EFFECT:  # once() runs no task code in the block.
-            if claimed_job.has_ended:
-                raise _make_lease_lost_error(claimed_job.lease)
+            _raise_if_ended_by_shutdown(claimed_job)
             _require_original_session(claimed_job)
         _save_progress_before_lock(claimed_job, is_last_block=action == JobWriteKind.COMPLETE)
         stack.enter_context(fence)
@@ -117,21 +116,31 @@ def fenced_atomic(
     except LeaseLost as error:
         if error.__cause__ is not None and is_database_unavailable(error.__cause__):
             raise  # There is no connection to record a rejection on. The heartbeat has recorded the lost lease.
-        if claimed_job.has_ended and action != JobWriteKind.EFFECT:
-            raise  # The worker has refused the block itself, and saves the outcome that explains why.
         # Here, an empty verdict means "not checked yet": _lock_job_row() and JobContext.check() raise
         # LeaseLost without looking up the reason. Look it up and record it, if the error is for this claim.
         if not error.verdict and (error.job_id, error.generation) == claimed_job.lease.key[:2]:
             raise record_rejected_write(claimed_job, action) from None
         raise
     except Exception as error:
-        if (
-            action != JobWriteKind.EFFECT
-        ):  # The side effect of once() has happened, so that attempt must count.
+        # The side effect of once() has happened, so that attempt must count.
+        if action != JobWriteKind.EFFECT:
+            _raise_if_ended_by_shutdown(claimed_job)  # The worker may have terminated the block's session.
             fence.record_transaction_conflict(error)
         raise
     finally:
         fence.clean_up()
+
+
+class WorkerShutdown(BaseException):
+    """Raised from a fenced block after the worker has released or failed the job at the shutdown timeout.
+
+    Like SystemExit, this is not an Exception. A task that catches errors to skip bad items must stop instead.
+    """
+
+
+def _raise_if_ended_by_shutdown(claimed_job: ClaimedJob) -> None:
+    if claimed_job.has_ended and claimed_job.stopping.is_set() and claimed_job.committed is None:
+        raise WorkerShutdown(f"The worker is shutting down, and has given up job {claimed_job.lease.job_id}.")
 
 
 def _save_progress_before_lock(claimed_job: ClaimedJob, *, is_last_block: bool) -> None:
@@ -225,10 +234,9 @@ def atomic_with_job_completion(
             connection.on_commit(mark_completed)
             pid = store.get_backend_pid(claimed_job)
             yield completion
-            may_commit = claimed_job.begin_commit()
+            if not claimed_job.begin_commit():
+                _raise_if_ended_by_shutdown(claimed_job)
             claimed_job.raise_if_timed_out()  # A later timeout waits for the commit.
-            if not may_commit:
-                raise _make_lease_lost_error(claimed_job.lease)
             _raise_if_marked_for_rollback(connection)
             lease = claimed_job.lease
             if lease.is_strict:  # Expiry was checked when the row was locked, and the lock is still held.
@@ -401,23 +409,25 @@ class FencedTransaction:
         lease = self._claimed_job.lease
         lock = get_job_store(self._claimed_job).lock_job(self._claimed_job, self._connection)
         if lock is None or (lease.is_strict and lock.lease_remaining.total_seconds() <= 0):
+            if not self._saves_side_effect:
+                _raise_if_ended_by_shutdown(self._claimed_job)  # The lock may have waited for the release.
             raise LeaseLost(lease.job_id, lease.generation)
         if self._saves_side_effect:
             self._claimed_job.begin_transaction(completes_job=False)
         elif not self._claimed_job.begin_transaction(
             completes_job=self._completes_job, transaction_id=lock.transaction_id
         ):
-            raise _make_lease_lost_error(lease)
+            _raise_if_ended_by_shutdown(self._claimed_job)
         self._expires = seconds_since_boot() + lock.lease_remaining.total_seconds()
         self.transaction_id = lock.transaction_id
 
     def begin_commit(self) -> None:
-        """Record that the task's code in the block has finished. Raise LeaseLost if the attempt has ended."""
+        """Record that the task's code in the block has finished."""
         job = self._claimed_job
         # A savepoint commits nothing, and the outer transaction keeps the row locked.
         may_commit = not job.has_ended if self._uses_savepoint else job.begin_commit()
         if not (may_commit or self._saves_side_effect):
-            raise _make_lease_lost_error(job.lease)
+            _raise_if_ended_by_shutdown(job)
 
     def require_same_transaction(self) -> None:
         """Raise an error if the task has ended this transaction with its own COMMIT or ROLLBACK."""

@@ -100,9 +100,8 @@ class CoroutineRunner:
 
         self._job.pause_timeout()  # Another job may be blocking the loop.
         try:
-            if (
-                self._event_loop is None or self._loop_thread is not None
-            ):  # A nested call stays on the same loop.
+            # A nested call stays on the same loop.
+            if self._event_loop is None or self._loop_thread is not None:
                 return async_to_sync(start)().unwrap()
             return self._call_with_loop(async_to_sync(start), self._event_loop).unwrap()
         finally:

@@ -8,6 +8,7 @@ from django.db import DatabaseError, connection, transaction
 
 from django_pgqueue import LeaseLost, consumer
 from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.fence import WorkerShutdown
 from django_pgqueue.models import Job, Rejection
 from testproject.shop.models import Order
 from tests.support.holding import LEASE_LOSS_CASES, build_job_context
@@ -208,15 +209,17 @@ def test_late_heartbeat_does_not_lose_lease_while_job_locks_its_row(context):
 
 
 @for_fence_and_complete
-def test_block_neither_commits_nor_begins_after_the_attempt_has_ended(block, context):
-    with pytest.raises(LeaseLost), getattr(context, block)():
+def test_block_neither_commits_nor_begins_after_the_shutdown_timeout(block, context):
+    context.claimed_job.stopping.set()
+    with pytest.raises(WorkerShutdown), getattr(context, block)():
         create_order()
         context.claimed_job.end(None)
-    with pytest.raises(LeaseLost), getattr(context, block)():
+    with pytest.raises(WorkerShutdown), getattr(context, block)():
         pytest.fail("the block was entered")
     assert (order_numbers(), row(context.job_id).state) == (set(), "running")
 
 
 def test_side_effect_is_saved_if_the_attempt_ends_during_it(context):
+    context.claimed_job.stopping.set()
     assert context.once("charge", context.claimed_job.end, None) is True
     assert row(context.job_id).effects.get().key == "charge"

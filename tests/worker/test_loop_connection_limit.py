@@ -43,6 +43,13 @@ def test_worker_that_needs_half_of_the_connections_is_silent(
     assert "max_connections" not in caplog.text
 
 
+@pytest.mark.slow
+def test_pool_that_jobs_bypass_does_not_prevent_the_warning(harness: ProcessHarness, limit: int) -> None:
+    settings = {"options": {"pool": {"max_size": 4}}, "tasks": {"REUSE_CONNECTIONS": False}}
+    worker = harness.worker("--batch", "-c", str(limit // 2), settings=settings, wait=False)
+    assert (worker.wait(), worker.output.count("max_connections")) == (0, 1)
+
+
 def test_worker_behind_pooler_is_silent(limit: int, caplog: pytest.LogCaptureFixture) -> None:
     with mock.patch.object(psycopg.ConnectionInfo, "backend_pid", 1):
         run_worker(f"--concurrency={limit // 2}")
@@ -54,9 +61,8 @@ def test_worker_behind_pooler_is_silent(limit: int, caplog: pytest.LogCaptureFix
 def test_connection_pool_is_counted_once_per_process(
     harness: ProcessHarness, limit: int, pool: str, warning_count: int
 ) -> None:
-    options = {
-        "pool": {"min_size": limit // 4, "max_size": limit // 4}
-    }  # Without jobs, the pool stays closed.
+    # Without jobs, the pool stays closed.
+    options = {"pool": {"min_size": limit // 4, "max_size": limit // 4}}
     worker = harness.worker("--batch", "--pool", pool, "-c", "2", settings={"options": options}, wait=False)
     assert worker.wait() == 0
     assert worker.output.count("max_connections") == warning_count

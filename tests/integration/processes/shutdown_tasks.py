@@ -2,7 +2,6 @@
 
 import asyncio
 import ctypes
-from contextlib import suppress
 from itertools import count
 
 from asgiref.sync import sync_to_async
@@ -57,6 +56,9 @@ def hold_gil_in_block(context: JobContext) -> None:
 @task(takes_context=True)
 def loop_over_blocks(context: JobContext) -> None:
     for number in count(context.generation * 1_000_000):
-        with suppress(Exception), context.fence():  # As a task does that skips bad items.
-            write(context, number)
-            connection.cursor().execute("SELECT pg_sleep(0.05)")
+        try:
+            with context.fence():
+                write(context, number)
+                connection.cursor().execute("SELECT pg_sleep(0.05)")
+        except Exception:
+            note("skipped")

@@ -66,7 +66,7 @@ def test_job_that_loops_over_blocks_survives_more_deploys_than_it_has_attempts(
         harness.wait_note("written", count=blocks + 1)
         worker.stop()
         assert (worker.wait(), harness.brief(job)) == (0, ("ready", generation, 0))
-    assert harness.failures(job) == []
+    assert harness.failures(job) == harness.notes("skipped") == []
     blocks_before_signals = sum(not note["is_stopping"] for note in harness.notes("written"))
     assert harness.count("process_audit") > blocks_before_signals
 
