@@ -46,11 +46,11 @@ class RollbackGuard:
         """Run the transaction `block` on the job's thread, and start to refuse queries if it rolls back."""
         connection, has_committed = connections[self._using], False
         _raise_if_block_has_rolled_back()
-        _undo_refusal(connection)
+        _settle_refusals(connection)
         try:
             with block as entered:
                 yield entered
-                _undo_refusal(connection)
+                _settle_refusals(connection)
                 will_commit = not connection.needs_rollback
             has_committed = will_commit
         finally:
@@ -88,7 +88,10 @@ class _QueryRefuser:
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self._connection = connection
-        self._has_refused_in_transaction = False
+        self._may_have_marked = (
+            False  # Whether a refusal may have marked the transaction since the last query.
+        )
+        self._has_refused = False  # In a transaction, since a fenced block last began or ended.
 
     def install(self) -> None:
         # Insert it first, because an open `execute_wrapper()` block removes the last wrapper when it exits.
@@ -100,18 +103,29 @@ class _QueryRefuser:
             _raise_if_block_has_rolled_back()
         except TransactionManagementError:
             if self._connection.in_atomic_block and not self._connection.get_rollback():
-                self._has_refused_in_transaction = True
+                self._may_have_marked = self._has_refused = True
             raise
-        self.undo_refusal()
+        self._remove_mark()
         return execute(*args)
 
-    def undo_refusal(self) -> None:
-        if self._has_refused_in_transaction and self._connection.in_atomic_block:
-            self._set_rollback(False)
-        self._has_refused_in_transaction = False
+    def settle(self) -> None:
+        """At either end of a fenced block, make sure that no refusal causes a silent rollback."""
+        self._remove_mark()
+        has_refused, self._has_refused = self._has_refused, False
+        # An atomic() block that began while the mark was set has no savepoint, so it cannot contain its own error.
+        if has_refused and self._connection.in_atomic_block and self._connection.get_rollback():
+            raise TransactionManagementError(
+                "This block cannot commit, because its transaction broke while coroutines of an earlier block were "
+                "still running. Use asyncio.TaskGroup instead of asyncio.gather() or create_task()."
+            )
+
+    def _remove_mark(self) -> None:
+        if self._may_have_marked and self._connection.in_atomic_block:
+            type(self._connection).set_rollback(self._connection, False)
+        self._may_have_marked = False
 
     def _set_rollback(self, rollback: bool) -> None:
-        self._has_refused_in_transaction = False  # The task's own request for a rollback must stay.
+        self._may_have_marked = self._has_refused = False  # The task's own request for a rollback must stay.
         type(self._connection).set_rollback(self._connection, rollback)
 
 
@@ -119,6 +133,6 @@ def _find_refuser(connection: BaseDatabaseWrapper) -> _QueryRefuser | None:
     return next((each for each in connection.execute_wrappers if isinstance(each, _QueryRefuser)), None)
 
 
-def _undo_refusal(connection: BaseDatabaseWrapper) -> None:
+def _settle_refusals(connection: BaseDatabaseWrapper) -> None:
     if (refuser := _find_refuser(connection)) is not None:
-        refuser.undo_refusal()
+        refuser.settle()

@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
-from django.db import transaction
+from django.db import IntegrityError, transaction
 from django.db.transaction import TransactionManagementError
 
 from django_pgqueue.exceptions import InvalidPayload
@@ -115,3 +115,22 @@ def test_refused_query_does_not_decide_whether_the_next_block_commits(context, q
 
     body()
     assert order_numbers() == (set() if own_rollback else {"next"})
+
+
+def test_next_block_raises_if_a_refused_query_has_cost_it_a_savepoint(context):
+    @sync_to_async
+    def catch_database_error():
+        with suppress(IntegrityError), transaction.atomic():
+            Order.objects.create(amount=None)
+
+    @async_to_sync
+    async def body():
+        async with context.fence():
+            resume = start_waiting_coroutine()
+            await set_rollback(True)
+        async with context.fence():
+            await assert_refused(resume)
+            await catch_database_error()
+
+    with pytest.raises(TransactionManagementError, match="This block cannot commit"):
+        body()
