@@ -215,3 +215,20 @@ def test_task_that_survived_its_soft_limit_is_released_at_shutdown_timeout(
 
     assert worker.wait() == 0, worker.output
     assert [(job.state, job.attempts) for job in site.jobs(key)] == [("ready", 0)]
+
+
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("pool", ["processes", "threads"])
+def test_task_with_open_completion_is_released_at_shutdown_timeout(
+    new_site: NewSite, key: str, pool: str
+) -> None:
+    site = new_site()
+    worker = site.start_worker("-c1", "--shutdown-timeout=0", f"--pool={pool}", wait=False)
+    site.run("write_in_block.apply_async([key, 'wait'], task_id=key).id", key=key)
+    site.wait_for_note(key, "waiting")
+
+    worker.stop()
+
+    assert worker.wait() == 0, worker.output
+    assert [(job.state, job.attempts) for job in site.jobs(key)] == [("ready", 0)]
+    assert site.count_rows(key) == 0
