@@ -125,7 +125,7 @@ class _QueryRefuser:
         self._may_have_marked = False
 
     def _set_rollback(self, rollback: bool) -> None:
-        self._may_have_marked = self._has_refused = False  # The task's own request for a rollback must stay.
+        self._may_have_marked = False  # The task's own request for a rollback must stay.
         type(self._connection).set_rollback(self._connection, rollback)
 
 

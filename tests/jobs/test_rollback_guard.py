@@ -1,7 +1,7 @@
 """A coroutine that was started in a fenced block cannot use the database after that block has rolled back."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
@@ -113,7 +113,9 @@ def test_refused_query_does_not_decide_whether_the_next_block_commits(context, q
             if own_rollback == "after":
                 await set_rollback(True)
 
-    body()
+    # The guard cannot tell whether a request after a refusal was meant only for an inner atomic() block.
+    with pytest.raises(TransactionManagementError) if own_rollback else nullcontext():
+        body()
     assert order_numbers() == (set() if own_rollback else {"next"})
 
 
