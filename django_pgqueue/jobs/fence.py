@@ -85,7 +85,7 @@ def fenced_atomic(
     def begin_transaction() -> None:
         require_autocommit(connection)
         if action != JobWriteKind.EFFECT:  # once() runs no task code in the block.
-            _raise_if_ended_by_shutdown(claimed_job)
+            raise_if_ended_by_shutdown(claimed_job)
             _require_original_session(claimed_job)
         _save_progress_before_lock(claimed_job, is_last_block=action == JobWriteKind.COMPLETE)
         stack.enter_context(fence)
@@ -114,6 +114,8 @@ def fenced_atomic(
             "transactional task. To roll back, raise an exception or use a nested transaction.atomic() block."
         ) from None
     except LeaseLost as error:
+        if action != JobWriteKind.EFFECT:
+            raise_if_ended_by_shutdown(claimed_job)  # The row lock may have waited for the release.
         if error.__cause__ is not None and is_database_unavailable(error.__cause__):
             raise  # There is no connection to record a rejection on. The heartbeat has recorded the lost lease.
         # Here, an empty verdict means "not checked yet": _lock_job_row() and JobContext.check() raise
@@ -124,7 +126,7 @@ def fenced_atomic(
     except Exception as error:
         # The side effect of once() has happened, so that attempt must count.
         if action != JobWriteKind.EFFECT:
-            _raise_if_ended_by_shutdown(claimed_job)  # The worker may have terminated the block's session.
+            raise_if_ended_by_shutdown(claimed_job)  # The worker may have terminated the block's session.
             fence.record_transaction_conflict(error)
         raise
     finally:
@@ -138,7 +140,8 @@ class WorkerShutdown(BaseException):
     """
 
 
-def _raise_if_ended_by_shutdown(claimed_job: ClaimedJob) -> None:
+def raise_if_ended_by_shutdown(claimed_job: ClaimedJob) -> None:
+    """Raise WorkerShutdown if the worker is stopping, and has ended the attempt without waiting for the task."""
     if claimed_job.has_ended and claimed_job.stopping.is_set() and claimed_job.committed is None:
         raise WorkerShutdown(f"The worker is shutting down, and has given up job {claimed_job.lease.job_id}.")
 
@@ -235,7 +238,7 @@ def atomic_with_job_completion(
             pid = store.get_backend_pid(claimed_job)
             yield completion
             if not claimed_job.begin_commit():
-                _raise_if_ended_by_shutdown(claimed_job)
+                raise_if_ended_by_shutdown(claimed_job)
             claimed_job.raise_if_timed_out()  # A later timeout waits for the commit.
             _raise_if_marked_for_rollback(connection)
             lease = claimed_job.lease
@@ -409,15 +412,13 @@ class FencedTransaction:
         lease = self._claimed_job.lease
         lock = get_job_store(self._claimed_job).lock_job(self._claimed_job, self._connection)
         if lock is None or (lease.is_strict and lock.lease_remaining.total_seconds() <= 0):
-            if not self._saves_side_effect:
-                _raise_if_ended_by_shutdown(self._claimed_job)  # The lock may have waited for the release.
             raise LeaseLost(lease.job_id, lease.generation)
         if self._saves_side_effect:
             self._claimed_job.begin_transaction(completes_job=False)
         elif not self._claimed_job.begin_transaction(
             completes_job=self._completes_job, transaction_id=lock.transaction_id
         ):
-            _raise_if_ended_by_shutdown(self._claimed_job)
+            raise_if_ended_by_shutdown(self._claimed_job)
         self._expires = seconds_since_boot() + lock.lease_remaining.total_seconds()
         self.transaction_id = lock.transaction_id
 
@@ -427,7 +428,7 @@ class FencedTransaction:
         # A savepoint commits nothing, and the outer transaction keeps the row locked.
         may_commit = not job.has_ended if self._uses_savepoint else job.begin_commit()
         if not (may_commit or self._saves_side_effect):
-            _raise_if_ended_by_shutdown(job)
+            raise_if_ended_by_shutdown(job)
 
     def require_same_transaction(self) -> None:
         """Raise an error if the task has ended this transaction with its own COMMIT or ROLLBACK."""

@@ -34,7 +34,12 @@ from ...db.sql import OWN_STATEMENT
 from ...exceptions import JobCancelled, JobTimeout, LeaseLost, Snooze
 from ...jobs.context import JobContext
 from ...jobs.enqueue import EnqueueRequest, enqueue
-from ...jobs.fence import Completion, atomic_with_job_completion, forbid_cross_database_writes
+from ...jobs.fence import (
+    Completion,
+    atomic_with_job_completion,
+    forbid_cross_database_writes,
+    raise_if_ended_by_shutdown,
+)
 from ...jobs.store import replace_headers
 from ...log import log_extra, logger
 from ...models import Failure, Job
@@ -159,8 +164,12 @@ class Attempt:
         using = self.context.database
         if self.stage is not Stage.FINISHED:
             self._open_transaction()
-        with transaction.atomic(using=using), forbid_cross_database_writes(using):
-            yield
+        try:
+            with transaction.atomic(using=using), forbid_cross_database_writes(using):
+                yield
+        except Exception:
+            raise_if_ended_by_shutdown(self._job)  # The worker may have terminated the session.
+            raise
 
     def _has_continuation(self) -> bool:
         task, request = self.celery_task, self.celery_task.request

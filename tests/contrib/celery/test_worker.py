@@ -224,7 +224,7 @@ def test_task_with_open_completion_is_released_at_shutdown_timeout(
 ) -> None:
     site = new_site()
     worker = site.start_worker("-c1", "--shutdown-timeout=0", f"--pool={pool}", wait=False)
-    site.run("write_in_block.apply_async([key, 'wait'], task_id=key).id", key=key)
+    site.run("write_and_skip_errors.apply_async([key], task_id=key).id", key=key)
     site.wait_for_note(key, "waiting")
 
     worker.stop()
@@ -232,3 +232,4 @@ def test_task_with_open_completion_is_released_at_shutdown_timeout(
     assert worker.wait() == 0, worker.output
     assert [(job.state, job.attempts) for job in site.jobs(key)] == [("ready", 0)]
     assert site.count_rows(key) == 0
+    assert "skipped" not in site.events(key)

@@ -277,6 +277,17 @@ write_traced = shared_task(bind=True, name="write_traced", base=TracedTask, tran
 write_in_block = shared_task(bind=True, name="write_in_block", acks_late=True)(write_and_end)
 
 
+@shared_task(acks_late=True)
+def write_and_skip_errors(key):
+    try:
+        with complete():
+            Row.objects.create(key=key)
+            note(key, "waiting")
+            transaction.get_connection().cursor().execute("SELECT pg_sleep(60)")
+    except Exception:
+        note(key, "skipped")
+
+
 @shared_task
 def write_in_nested_call(key):
     with complete():
