@@ -6,6 +6,8 @@ back, so their later queries would commit outside it.
 An asyncio task copies the context variables of its creator, and so remembers the blocks in which it was started. The
 coroutine that entered a block forgets the block when it leaves, and can keep using the database. Transactions and
 queries all run on the job's thread, so no query can come between a rollback and the guard.
+
+The guard also refuses a block that overlaps the block of another coroutine, because the two share one connection.
 """
 
 from __future__ import annotations
@@ -14,14 +16,18 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
 
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.transaction import TransactionManagementError
+from django.db.transaction import Atomic, TransactionManagementError
+
+from ..db.connections import get_atomic_blocks
 
 T = TypeVar("T")
 
 _enclosing_guards: ContextVar[tuple[RollbackGuard, ...]] = ContextVar("django_pgqueue_guards", default=())
+_guards_by_block: WeakKeyDictionary[Atomic, RollbackGuard] = WeakKeyDictionary()
 
 
 class RollbackGuard:
@@ -46,9 +52,11 @@ class RollbackGuard:
         """Run the transaction `block` on the job's thread, and start to refuse queries if it rolls back."""
         connection, has_committed = connections[self._using], False
         _raise_if_block_has_rolled_back()
+        _raise_if_another_coroutine_is_in_block(connection)
         _settle_refusals(connection)
         try:
             with block as entered:
+                _guards_by_block[get_atomic_blocks(connection)[-1]] = self
                 yield entered
                 _settle_refusals(connection)
                 will_commit = not connection.needs_rollback
@@ -76,6 +84,16 @@ def _raise_if_block_has_rolled_back() -> None:
             "transactional task, and that transaction has rolled back. Use asyncio.TaskGroup instead of "
             "asyncio.gather() or create_task(), so that every coroutine ends before the transaction does."
         )
+
+
+def _raise_if_another_coroutine_is_in_block(connection: BaseDatabaseWrapper) -> None:
+    for block in get_atomic_blocks(connection):
+        if (guard := _guards_by_block.get(block)) and guard not in _enclosing_guards.get():
+            raise TransactionManagementError(
+                "Cannot enter complete() or fence() while another coroutine of this job is in such a block, because "
+                "they share one database connection. Hold an asyncio.Lock around each block, or save the results in "
+                "one block after the coroutines have finished."
+            )
 
 
 class _QueryRefuser:

@@ -136,3 +136,24 @@ def test_next_block_raises_if_a_refused_query_has_cost_it_a_savepoint(context):
 
     with pytest.raises(TransactionManagementError, match="This block cannot commit"):
         body()
+
+
+@pytest.mark.parametrize("has_outer_block", [False, True])
+def test_block_cannot_begin_inside_the_block_of_a_sibling_coroutine(context, has_outer_block):
+    """The second block would be a savepoint, which seems to commit but can still roll back with the first."""
+
+    async def save():
+        async with context.fence():
+            await create_order("second")
+
+    @async_to_sync
+    async def body():
+        async with context.fence() if has_outer_block else nullcontext():
+            resume = start_waiting_coroutine(save)
+            async with context.fence():
+                with pytest.raises(TransactionManagementError, match="asyncio.Lock"):
+                    await resume()
+                await create_order("first")
+
+    body()
+    assert order_numbers() == {"first"}
