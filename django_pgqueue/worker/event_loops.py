@@ -61,6 +61,11 @@ def cancel_coroutine(job: ClaimedJob) -> bool:
     return runner is not None
 
 
+def get_running_async_tasks() -> list[str]:
+    """Return the paths of the tasks whose coroutines have started and not finished, in alphabetical order."""
+    return sorted({job.lease.task for job in _runners.copy() if job.has_started_function})
+
+
 class CoroutineRunner:
     """Runs the coroutines of one attempt from its slot's thread, and lets other threads cancel them.
 

@@ -28,7 +28,7 @@ from ..jobs.claimed_job import ClaimedJob, Phase
 from ..log import get_console_log_levels, log_extra, logger
 from ..signals import SIGNAL_DISPATCHER, send_signal, worker_started, worker_stopped, worker_stopping
 from ..tasks.registry import get_imported_project_modules
-from .event_loops import BLOCKED_AFTER_SECONDS, SharedEventLoop
+from .event_loops import BLOCKED_AFTER_SECONDS, SharedEventLoop, get_running_async_tasks
 from .executor import JobExecutor
 from .heartbeat import Heartbeat
 from .job_process import run_jobs_in_this_process, send_signals_around
@@ -384,9 +384,10 @@ class Worker:
             logger.error(
                 "The event loop has not responded for %g s after an async job was cancelled or timed out. "
                 "Stopping with exit code %s so that a supervisor can restart the worker. "
-                "In async tasks, run blocking calls with sync_to_async() or asyncio.to_thread().",
+                "Tasks on the loop: %s. Run their blocking calls with sync_to_async() or asyncio.to_thread().",
                 BLOCKED_AFTER_SECONDS,
                 EXIT_ERROR,
+                ", ".join(get_running_async_tasks()) or "unknown",
                 extra=log_extra("event_loop_blocked"),
             )
 

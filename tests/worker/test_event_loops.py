@@ -272,6 +272,7 @@ def test_worker_exits_if_loop_stays_blocked_after_a_timeout(harness: ProcessHarn
     unstarted = harness.enqueue("ahold", "never", max_attempts=1)
     assert worker.wait() == 1
     assert worker.output.count("The event loop has not responded") == 1
+    assert f"Tasks on the loop: {harness.job(blocker)['task']}, " in worker.output
     assert (harness.brief(blocker), harness.brief(running)) == (("failed", 1, 1), ("ready", 1, 0))
     assert (harness.brief(unstarted)[1:], harness.failures(unstarted)) == ((1, 0), [])
 

@@ -95,7 +95,7 @@ class Command(BasePgQueueCommand):
         if worker.startup_error:
             raise CommandError(worker.startup_error, returncode=exit_code)
         if exit_code:
-            raise CommandError("The worker crashed. See the log for details.", returncode=exit_code)
+            raise CommandError("The worker stopped after an error. See the log.", returncode=exit_code)
 
     def make_worker(self, options: dict[str, Any]) -> Worker:
         """Validate the options, configure logging, warn about likely misconfiguration and return the worker."""
