@@ -57,7 +57,7 @@ from .lease import Lease, LeaseKey, seconds_since_boot
 from .outcomes import AttemptOutcome
 from .progress import PROGRESS_INTERVAL_SECONDS, save_progress
 from .rejections import diagnose_failed_job_updates
-from .rollback_guard import RollbackGuard
+from .rollback_guard import RollbackGuard, raise_if_another_coroutine_is_in_block
 from .store import get_job_store, get_transaction_id, renew_lease_of_locked_job
 
 T = TypeVar("T")
@@ -527,6 +527,7 @@ class SyncOrAsyncTransaction(Generic[T]):
         "In an async task, enter context.fence() and context.complete() with `async with`, not `with`."
     )
     def __enter__(self) -> T:
+        raise_if_another_coroutine_is_in_block(connections[self._using])
         entered = self._manager.__enter__()
         self._is_open = True
         return entered

@@ -52,7 +52,6 @@ class RollbackGuard:
         """Run the transaction `block` on the job's thread, and start to refuse queries if it rolls back."""
         connection, has_committed = connections[self._using], False
         _raise_if_block_has_rolled_back()
-        _raise_if_another_coroutine_is_in_block(connection)
         _settle_refusals(connection)
         try:
             with block as entered:
@@ -86,13 +85,14 @@ def _raise_if_block_has_rolled_back() -> None:
         )
 
 
-def _raise_if_another_coroutine_is_in_block(connection: BaseDatabaseWrapper) -> None:
+def raise_if_another_coroutine_is_in_block(connection: BaseDatabaseWrapper) -> None:
+    """Raise TransactionManagementError if a fenced block is open, and the caller was not started inside it."""
     for block in get_atomic_blocks(connection):
         if (guard := _guards_by_block.get(block)) and guard not in _enclosing_guards.get():
             raise TransactionManagementError(
-                "Cannot enter complete() or fence() while another coroutine of this job is in such a block, because "
-                "they share one database connection. Hold an asyncio.Lock around each block, or save the results in "
-                "one block after the coroutines have finished."
+                "Cannot enter complete() or fence() while another coroutine is in such a block, because "
+                "they share one database connection. Hold an asyncio.Lock around each outermost block, or save the "
+                "results in one block after the coroutines have finished."
             )
 
 

@@ -139,8 +139,14 @@ def test_next_block_raises_if_a_refused_query_has_cost_it_a_savepoint(context):
 
 
 @pytest.mark.parametrize("has_outer_block", [False, True])
-def test_block_cannot_begin_inside_the_block_of_a_sibling_coroutine(context, has_outer_block):
+@pytest.mark.parametrize("is_async", [True, False])
+def test_block_cannot_begin_inside_the_block_of_a_sibling_coroutine(context, has_outer_block, is_async):
     """The second block would be a savepoint, which seems to commit but can still roll back with the first."""
+
+    @sync_to_async
+    def save_synchronously():
+        with context.fence():
+            pytest.fail("the block was entered")
 
     async def save():
         async with context.fence():
@@ -149,7 +155,7 @@ def test_block_cannot_begin_inside_the_block_of_a_sibling_coroutine(context, has
     @async_to_sync
     async def body():
         async with context.fence() if has_outer_block else nullcontext():
-            resume = start_waiting_coroutine(save)
+            resume = start_waiting_coroutine(save if is_async else save_synchronously)
             async with context.fence():
                 with pytest.raises(TransactionManagementError, match="asyncio.Lock"):
                     await resume()
