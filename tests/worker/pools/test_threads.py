@@ -241,8 +241,8 @@ def test_worker_with_too_many_stuck_threads_drains_and_exits_with_error(harness:
     worker = harness.worker(*LONG_LEASE_FLAGS, "--concurrency", "12")
     drained = enqueue(harness, "hold", "end")
     harness.wait_note("started", drained)
-    lost = [enqueue(harness, "block_forever", max_attempts=1) for _ in range(9)]
-    lost += [enqueue(harness, "ablock_forever", max_attempts=1) for _ in range(2)]
+    lost = [enqueue(harness, "block_forever", max_attempts=1) for _ in range(10)]
+    lost.append(enqueue(harness, "ablock_forever", max_attempts=1))
     for job in lost:
         harness.wait_state(job, "failed")
     harness.assert_remains_true(
