@@ -402,6 +402,16 @@ KEEPALIVE_OPTIONS = {
 }
 
 
+def close_connection_pools() -> None:
+    """Close Django's connection pools, which the project may have opened at startup. They reopen on demand."""
+    for alias in connections:
+        # This thread's own connection may be a copy with other settings, such as no pool.
+        wrapper = connections.create_connection(alias)
+        if hasattr(wrapper, "close_pool"):
+            with suppress(ImproperlyConfigured):  # Raised again when the database is used.
+                wrapper.close_pool()
+
+
 class _DatabaseOptionsOverride:
     """Add keepalive and pool options to all PostgreSQL databases while a worker is running in this process."""
 
@@ -416,14 +426,13 @@ class _DatabaseOptionsOverride:
             self._workers += 1
             if self._workers > 1:
                 return
+            close_connection_pools()
             for alias in connections:
                 if connections[alias].vendor == "postgresql":
                     shared = connections.settings[alias]  # Shared by the connections of all threads.
                     self._original_options[alias] = shared["OPTIONS"]
                     # This thread's own connection may be a copy with other settings, such as no pool.
                     wrapper: Any = connections.create_connection(alias)
-                    with suppress(ImproperlyConfigured):  # Raised again when the database is used.
-                        wrapper.close_pool()  # A pool may have been opened during Django's startup.
                     shared["OPTIONS"] = add_connection_pool_options(
                         {**KEEPALIVE_OPTIONS, **shared["OPTIONS"]}, slots=slots
                     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from importlib.util import find_spec
 from pathlib import Path
@@ -80,6 +81,20 @@ def add_worker_arguments(parser: CommandParser) -> None:
         help="Run jobs in threads or in child processes (default: threads).",
     )
     add(
+        "--preload",
+        action="store_true",
+        default=None,
+        help="Import the project once and fork the child processes, so that they share memory. Requires"
+        " --pool processes and Linux (default: only in Celery projects).",
+    )
+    add(
+        "--no-preload",
+        action="store_false",
+        dest="preload",
+        default=None,
+        help="Start each child process in a new interpreter, which imports the project again.",
+    )
+    add(
         "--prefetch",
         default=constants.PREFETCH.default,
         metavar="N",
@@ -142,8 +157,11 @@ def add_worker_arguments(parser: CommandParser) -> None:
     add("--no-reload", action="store_false", dest="reload", help="Disable --reload (the default).")
 
 
-def build_worker_settings(options: dict[str, Any]) -> WorkerSettings:
-    """Combine the command's options with the backend's options. Raise a usage error for an invalid value."""
+def build_worker_settings(options: dict[str, Any], *, owns_process: bool = True) -> WorkerSettings:
+    """Combine the command's options with the backend's options. Raise a usage error for an invalid value.
+
+    `owns_process` is False if the worker was started by `call_command()`.
+    """
     backend, backend_options, using = resolve_backend_option(options["backend"], options["database"])
     lease = backend_options.lease
     if options["lease"] is not None:
@@ -176,11 +194,11 @@ def build_worker_settings(options: dict[str, Any]) -> WorkerSettings:
         health_port=parse_host_and_port("--health-port", options["health_port"]),
         health_file=_parse_health_file(options["health_file"]),
         metrics_port=_parse_metrics_port(options["metrics_port"]),
-        **_parse_pool_settings(options),
+        **_parse_pool_settings(options, backend_options, owns_process=owns_process),
     )
 
 
-def _parse_pool_settings(options: dict[str, Any]) -> dict[str, Any]:
+def _parse_pool_settings(options: dict[str, Any], backend: Options, *, owns_process: bool) -> dict[str, Any]:
     """Return the `WorkerSettings` fields whose defaults an integration can change."""
     fields = {
         name: value for each in task_providers.values() for name, value in each.get_worker_defaults().items()
@@ -190,7 +208,12 @@ def _parse_pool_settings(options: dict[str, Any]) -> dict[str, Any]:
     pool = fields.get("pool", PoolKind.THREADS)
     if pool != PoolKind.PROCESSES:  # The default limits are meant for child processes.
         fields |= {"max_memory": None, "max_tasks_per_child": None}
+    if problem := _find_preload_problem(pool, backend, owns_process=owns_process):
+        if options["preload"]:
+            raise usage_error(f"--preload {problem}")
+        fields["preload"] = False
     parsers: dict[str, Callable[[Any], object]] = {
+        "preload": bool,
         "concurrency": lambda value: parse_integer("--concurrency", value, constants.CONCURRENCY),
         "shutdown_timeout": lambda value: parse_seconds(
             "--shutdown-timeout", value, constants.SHUTDOWN_TIMEOUT
@@ -201,6 +224,21 @@ def _parse_pool_settings(options: dict[str, Any]) -> dict[str, Any]:
     return fields | {
         name: parse(options[name]) for name, parse in parsers.items() if options[name] is not None
     }
+
+
+def _find_preload_problem(pool: PoolKind, backend: Options, *, owns_process: bool) -> str | None:
+    if pool != PoolKind.PROCESSES:
+        return f"requires --pool processes, but the pool is {pool}."
+    if sys.platform != "linux":
+        return f"requires Linux, but the platform is {sys.platform}. Remove the option."
+    if not owns_process:
+        return "cannot be used with call_command(). Start the worker from the command line, or remove the option."
+    if backend.child_initializer:
+        return (
+            f"cannot be used with CHILD_INITIALIZER ({backend.child_initializer!r}), because a forked child"
+            " does not set up Django again. Remove one of them."
+        )
+    return None
 
 
 def get_queues_missing_from_settings(settings: WorkerSettings) -> list[str]:

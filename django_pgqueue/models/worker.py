@@ -18,7 +18,7 @@ class Worker(models.Model):
     Attributes:
         running: The jobs that occupy a slot.
         prefetched: The claimed jobs that wait for a slot.
-        memory_mb: The resident memory of the worker and the children of its process pool.
+        memory_mb: The memory of the worker and the children of its process pool. Shared pages count once.
         child_memory_mb: The resident memory of the largest child, or None if the worker has no children.
         max_memory_mb: The worker's `--max-memory`, which a process pool applies to each child.
     """

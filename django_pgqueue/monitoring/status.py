@@ -269,7 +269,7 @@ class WorkerStatus:
         prefetched: The number of claimed jobs that wait for a slot.
         pool: `threads` or `processes`.
         version: The version of this package that the worker runs.
-        memory_mb: The resident memory of the worker and the children of its process pool.
+        memory_mb: The memory of the worker and the children of its process pool. Shared pages count once.
         child_memory_mb: The resident memory of the largest child, or None if the worker has no children.
         max_memory_mb: The worker's `--max-memory`, or None. A process pool applies it to each child.
     """

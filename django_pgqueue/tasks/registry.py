@@ -33,6 +33,9 @@ class TaskProvider(Protocol):
     def import_tasks(self) -> None:
         """Import the modules that declare the tasks. Each worker process calls this when it starts."""
 
+    def prepare_to_fork(self, worker_id: str) -> None:
+        """Set up what the children should inherit. With `--preload`, the worker calls this before it forks."""
+
     def find_task(self, name: str) -> Task:
         """Return the task with this name, or raise ImportError. The name is untrusted and must not be imported."""
 

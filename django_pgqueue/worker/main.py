@@ -15,20 +15,25 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import Any
 
 from django.db import connections
 
 from .. import __version__, models
-from ..db.routing import SELECTED_DATABASE
+from ..db.routing import SELECTED_DATABASE, use_database
 from ..db.sessions import configure_worker_connections
 from ..jobs.claimed_job import ClaimedJob, Phase
 from ..log import get_console_log_levels, log_extra, logger
 from ..signals import SIGNAL_DISPATCHER, send_signal, worker_started, worker_stopped, worker_stopping
-from ..tasks.registry import get_imported_project_modules
-from .event_loops import BLOCKED_AFTER_SECONDS, SharedEventLoop, get_running_async_tasks
+from ..tasks.registry import get_imported_project_modules, task_providers
+from .event_loops import (
+    BLOCKED_AFTER_SECONDS,
+    SharedEventLoop,
+    call_and_clear_leaked_loop,
+    get_running_async_tasks,
+)
 from .executor import JobExecutor
 from .heartbeat import Heartbeat
 from .job_process import run_jobs_in_this_process, send_signals_around
@@ -155,12 +160,11 @@ class Worker:
             slots=settings.concurrency if runs_jobs_here else 1,
         )
         job_process = run_jobs_in_this_process(self._event_loop, worker=settings.id, using=settings.using)
-        with (
-            ShutdownSignalHandler(owns_process=owns_process) as os_signals,
-            job_connections,
-            self._pool_leaks.watch_pools(),
-        ):
+        with ShutdownSignalHandler(owns_process=owns_process) as os_signals, ExitStack() as stack:
             on_started()
+            self._start_template()  # First, because each child configures its own connections.
+            stack.enter_context(job_connections)
+            stack.enter_context(self._pool_leaks.watch_pools())
             self._endpoints.start(self._run_and_stop_worker_on_error)
             with (
                 send_signals_around(worker_started, worker_stopped, settings.id, settings.using),
@@ -244,6 +248,23 @@ class Worker:
             guard=guard,
         )
         return children, create_reporter(send_in_child=children.send_signals_in_child)
+
+    def _start_template(self) -> None:
+        if self.settings.preload and isinstance(self._pool, ProcessPool):
+            with use_database(self.settings.using):
+                for provider in task_providers.values():
+                    call_and_clear_leaked_loop(provider.prepare_to_fork, self.settings.id)
+            self._pool.start_template(on_death=self._on_template_death)
+
+    def _on_template_death(self) -> None:
+        self._has_failed = True
+        self._loop.stop()
+        logger.error(
+            "The template process, which forks the children, has died or stopped responding. "
+            "Stopping with exit code %s so that a supervisor can restart the worker.",
+            EXIT_ERROR,
+            extra=log_extra("template_died"),
+        )
 
     def _start_threads(self, os_signals: ShutdownSignalHandler, *, use_watchdog: bool) -> threading.Event:
         """Start the worker's threads and its pool, and return an event that is set when the loop has finished."""
@@ -426,7 +447,7 @@ class Worker:
         # The registry also holds the jobs that have ended, until their outcomes are saved.
         phases = [job.phase for job in self._registry.get_jobs()]
         running = sum(phase not in (Phase.WAITING, Phase.ENDED) for phase in phases)
-        child_memory = self._pool.measure_child_memory_mb()
+        memory_mb, child_memory_mb = self._pool.measure_memory_mb()
         return {
             "id": self.settings.id,
             "host": socket.gethostname(),
@@ -439,8 +460,8 @@ class Worker:
             # If a slot moves to its next job while the phases are read, both of its jobs are counted.
             "running": min(running, self.settings.concurrency),
             "prefetched": phases.count(Phase.WAITING),
-            "memory_mb": get_process_memory_mb() + sum(child_memory),
-            "child_memory_mb": max(child_memory, default=None),
+            "memory_mb": memory_mb,
+            "child_memory_mb": child_memory_mb,
             "max_memory_mb": self.settings.max_memory,
             "draining": self._stopping.is_set(),
         }

@@ -58,6 +58,7 @@ class WorkerSettings:
     concurrency: int = constants.CONCURRENCY.default
     prefetch: int = constants.PREFETCH.default
     pool: PoolKind = PoolKind.THREADS
+    preload: bool = False  # Whether the process pool forks its children instead of spawning them.
     lease: timedelta = constants.LEASE.default
     interval: timedelta = constants.POLL_INTERVAL.default
     shutdown_timeout: timedelta | None = constants.SHUTDOWN_TIMEOUT.default  # None waits for every job.

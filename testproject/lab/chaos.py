@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import re
 import signal
+import sys
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import cycle
 from pathlib import Path
 
 import psycopg
@@ -87,13 +89,16 @@ class FaultInjector:
         self.peak_connections = 0
         self.closed_job_connections = 0  # After JOB_BLACKHOLE_SECONDS.
         self.connection_violations: list[str] = []
+        self._preload_flags = cycle(
+            ["--preload", "--no-preload"] if sys.platform == "linux" else ["--no-preload"]
+        )
         self.workers = [self._start_proxied_worker(letter, lab.proxy()) for letter in LETTERS]
 
     def _start_proxied_worker(self, letter: str, proxy: Proxy) -> ProxiedWorker:
         return ProxiedWorker(letter, proxy, self._start_worker(letter, proxy))
 
     def _start_worker(self, letter: str, proxy: Proxy) -> WorkerProcess:
-        """Start a worker; the last one runs its jobs in child processes."""
+        """Start a worker; the last one runs its jobs in child processes, which are forked and spawned in turn."""
         pool = "processes" if letter == LETTERS[-1] else "threads"
         return self._stage.worker(
             letter,
@@ -102,6 +107,7 @@ class FaultInjector:
             wait=False,
             quiet=True,
             pool=pool,
+            more=[next(self._preload_flags)] if pool == "processes" else [],
             env={"PGQUEUE_LAB_STARTS": "1"},
         )
 
@@ -289,11 +295,20 @@ class FaultInjector:
 def get_child_pids(pid: int) -> list[int]:
     """Return the PIDs of a worker's pool children, or an empty list if /proc is unavailable."""
     pids = []
+    for child in _get_subprocess_pids(pid):
+        with suppress(OSError):
+            if b"spawn_main" in Path(f"/proc/{child}/cmdline").read_bytes():
+                pids.append(child)
+            else:  # Of the worker's other processes, only the template has children.
+                pids += _get_subprocess_pids(child)
+    return pids
+
+
+def _get_subprocess_pids(pid: int) -> list[int]:
+    pids: list[int] = []
     for thread in Path(f"/proc/{pid}/task").glob("*/children"):  # Linux lists children per thread.
         with suppress(OSError):
-            for text in thread.read_text().split():
-                if b"spawn_main" in Path(f"/proc/{text}/cmdline").read_bytes():
-                    pids.append(int(text))
+            pids += map(int, thread.read_text().split())
     return pids
 
 

@@ -2,12 +2,13 @@
 
 import re
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from django.core.management import CommandError
+from django.core.management import CommandError, call_command
 from django.test import override_settings
 
 from django_pgqueue.management.commands.runworker import Command
@@ -185,3 +186,37 @@ def test_repeated_queue_options_accumulate() -> None:
     arguments = ["-Q", "emails,default", "-Q", "reports", "--exclude-queues", "a", "--exclude-queues", "b"]
     options = Command().create_parser("manage.py", "runworker").parse_args(arguments)
     assert (options.queue_name, options.exclude_queues) == ("emails,default,reports", "a,b")
+
+
+@pytest.mark.parametrize(
+    ("is_default", "flags", "expected"),
+    [(False, [], False), (False, ["--preload"], True), (True, [], True), (True, ["--no-preload"], False)],
+)
+def test_preload_flags_override_the_default(
+    monkeypatch: pytest.MonkeyPatch, is_default: bool, flags: list[str], expected: bool
+) -> None:
+    monkeypatch.setattr("django_pgqueue.management.worker_options.sys", SimpleNamespace(platform="linux"))
+    if is_default:
+        monkeypatch.setitem(
+            task_providers, "other", SimpleNamespace(get_worker_defaults={"preload": True}.copy)
+        )
+    assert parse_worker_flags("--pool=processes", *flags).preload is expected
+
+
+@pytest.mark.parametrize("obstacle", ["threads", "darwin", "CHILD_INITIALIZER", "call_command"])
+def test_preload_that_cannot_apply_is_an_error_only_if_explicit(
+    monkeypatch: pytest.MonkeyPatch, settings: Any, obstacle: str
+) -> None:
+    platform = "darwin" if obstacle == "darwin" else "linux"
+    monkeypatch.setattr("django_pgqueue.management.worker_options.sys", SimpleNamespace(platform=platform))
+    monkeypatch.setitem(task_providers, "other", SimpleNamespace(get_worker_defaults={"preload": True}.copy))
+    if obstacle == "CHILD_INITIALIZER":
+        settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {obstacle: "os.getpid"}}}
+    pool = "--pool=threads" if obstacle == "threads" else "--pool=processes"
+    options = vars(Command().create_parser("manage.py", "runworker").parse_args([pool]))
+
+    assert not build_worker_settings(options, owns_process=obstacle != "call_command").preload
+    run = partial(call_command, "runworker", "--batch") if obstacle == "call_command" else parse_worker_flags
+    with pytest.raises(CommandError, match=f"^--preload .*{obstacle}") as error:
+        run(pool, "--preload")
+    assert error.value.returncode == 2

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
@@ -31,6 +31,14 @@ DEFAULT_FLAGS = ("--lease", str(LEASE), "--interval", "0.1", "--shutdown-timeout
 TASKS = "tests.integration.processes.tasks"
 
 Row = dict[str, Any]
+
+
+def add_preload_flag(arguments: Sequence[str]) -> Sequence[str]:
+    """With PGQUEUE_TEST_PRELOAD set, add --preload to the arguments of a process pool that has not opted out."""
+    has_children = "processes" in arguments or "--pool=processes" in arguments
+    if os.environ.get("PGQUEUE_TEST_PRELOAD") and has_children and "--no-preload" not in arguments:
+        return [*arguments, "--preload"]
+    return arguments
 
 
 class ProcessHarness:
@@ -79,7 +87,7 @@ class ProcessHarness:
         name = name or f"w{len(self._children.all) + 1}"
         changes = {"PROCESS_SETTINGS": json.dumps(settings or {}), "PROCESS_FAULTS": faults, **(env or {})}
         worker = self._children.worker(
-            name, *DEFAULT_FLAGS, *flags, env={**self.environment, **changes}, manage=MANAGE
+            name, *DEFAULT_FLAGS, *add_preload_flag(flags), env={**self.environment, **changes}, manage=MANAGE
         )
         if wait:
             self.wait_until_registered(worker)

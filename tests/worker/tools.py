@@ -53,10 +53,12 @@ def start_process_worker(harness: ProcessHarness, *flags: str, **kwargs: object)
 def get_pool_children(worker: Worker) -> list[psutil.Process]:
     """Return the child processes that run jobs, excluding helpers such as the resource tracker."""
     found = []
-    for child in psutil.Process(worker.pid).children(recursive=True):
+    for child in psutil.Process(worker.pid).children():
         with suppress(psutil.NoSuchProcess):  # The child may exit in the meantime.
             if "spawn_main" in " ".join(child.cmdline()):
                 found.append(child)
+            else:  # Of the worker's other processes, only the template has children.
+                found += [each for each in child.children() if is_running(each.pid)]
     return found
 
 

@@ -1,7 +1,8 @@
 """Send Celery's worker and logging signals when the queue's worker processes start and stop.
 
-Celery's children are forked, and inherit whatever the receivers of `celeryd_init`, `worker_init` and the logging
-signals have set up. The queue's children are new interpreters, so every process sends those signals.
+Celery's children are forked, and inherit whatever the receivers of `celeryd_init`, `worker_init`, the logging signals
+and `celeryd_after_setup` have set up. With `--preload`, the queue's children do too, along with the cached result of
+`_set_up_process()`. Without it, they are new interpreters, so every process sends those signals.
 """
 
 from __future__ import annotations
@@ -46,10 +47,11 @@ def connect_receivers() -> None:
     signals.worker_process_stopped.connect(_on_process_stopped)
 
 
-def _on_worker_started(worker: str, **kwargs: Any) -> None:
+@cache
+def set_up_worker(worker: str) -> Node:
+    """Send Celery's startup signals in the worker's main process, and warn about options that have no effect."""
     configuration = internals.get_worker_configuration(get_app())
     node = _set_up_process(worker)
-    celery_signals.celeryd_after_setup.send(sender=node.hostname, instance=node, conf=node.app.conf)
     problems = list(find_unsupported_task_options(node.app))
     if internals.get_worker_configuration(node.app) != configuration:
         problems.append(
@@ -58,7 +60,11 @@ def _on_worker_started(worker: str, **kwargs: Any) -> None:
         )
     for problem in problems:
         logger.warning("%s", problem, extra=log_extra("celery_option_ignored"))
-    celery_signals.worker_ready.send(sender=node)
+    return node
+
+
+def _on_worker_started(worker: str, **kwargs: Any) -> None:
+    celery_signals.worker_ready.send(sender=set_up_worker(worker))
 
 
 def _on_worker_stopping(worker: str, **kwargs: Any) -> None:
@@ -91,6 +97,7 @@ def _set_up_process(worker_id: str) -> Node:
     celery_signals.celeryd_init.send(sender=node.hostname, instance=node, conf=node.app.conf, options={})
     celery_signals.worker_init.send(sender=node)
     _set_up_logging(node.app)
+    celery_signals.celeryd_after_setup.send(sender=node.hostname, instance=node, conf=node.app.conf)
     return node
 
 

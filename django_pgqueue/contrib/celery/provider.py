@@ -21,6 +21,7 @@ from ...serialization import decode_headers
 from ...tasks.base import PgTask
 from ...worker.options import PoolKind
 from .conf import MESSAGE_ARGUMENT, PREFIX, REPORT_END_TASK, get_app, get_backend, get_time_limits
+from .lifecycle import set_up_worker
 from .runner import load_app, report_end, run_message
 
 
@@ -95,6 +96,10 @@ class CeleryTaskProvider:
         """Import the modules that Celery's worker would import."""
         load_app()
 
+    def prepare_to_fork(self, worker_id: str) -> None:
+        """Send the signals that Celery's worker sends before it forks, and import the result backend."""
+        set_up_worker(worker_id).app.backend  # noqa: B018
+
     def find_task(self, name: str) -> CeleryJobTask:
         """Look up a name in Celery's registry. Raise ImportError if it is not there."""
         if name == REPORT_END_TASK:  # Its hooks and error callbacks receive the arguments of any task.
@@ -126,6 +131,7 @@ class CeleryTaskProvider:
         max_kilobytes, max_tasks = conf.worker_max_memory_per_child, conf.worker_max_tasks_per_child
         return {
             "pool": PoolKind.THREADS if conf.worker_pool == "threads" else PoolKind.PROCESSES,
+            "preload": True,
             "concurrency": min(concurrency, CONCURRENCY.maximum),
             "max_memory": ceil(int(max_kilobytes) / 1024) if max_kilobytes else None,
             "max_tasks_per_child": int(max_tasks) if max_tasks else None,

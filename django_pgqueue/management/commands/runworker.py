@@ -76,13 +76,13 @@ class Command(BasePgQueueCommand):
         if options["reload"]:
             build_worker_settings(options)  # Fail now, because reloading cannot fix an invalid option.
             sys.exit(WorkerReloader().run())
-        worker = self.make_worker(options)
+        owns_process = getattr(self, "_called_from_command_line", False)
+        worker = self.make_worker(options, owns_process=owns_process)
         schedules = [
             each
             for each in get_declared_schedules().values()
             if worker.settings.using in get_schedule_databases(each)
         ]
-        owns_process = getattr(self, "_called_from_command_line", False)
         if owns_process:
             gc.freeze()  # Exclude objects created at startup from future garbage collections.
         exit_code = worker.run(
@@ -97,11 +97,11 @@ class Command(BasePgQueueCommand):
         if exit_code:
             raise CommandError("The worker stopped after an error. See the log.", returncode=exit_code)
 
-    def make_worker(self, options: dict[str, Any]) -> Worker:
+    def make_worker(self, options: dict[str, Any], *, owns_process: bool) -> Worker:
         """Validate the options, configure logging, warn about likely misconfiguration and return the worker."""
         from ...worker.main import Worker
 
-        settings = build_worker_settings(options)
+        settings = build_worker_settings(options, owns_process=owns_process)
         if settings.batch and connections[settings.using].in_atomic_block:
             raise usage_error(
                 f"A worker cannot see the jobs in the open transaction on {settings.using!r}. In tests, use "
@@ -161,6 +161,8 @@ class Command(BasePgQueueCommand):
                 "every job" if should_log_every_job(verbosity) else "problems only; use -v 2 to log every job"
             ],
         }
+        if settings.preload:
+            sections["Pool"][0] += " (preloaded)"
         if settings.strict_order:
             sections["Queues"][0] += " (strict order)"
         if not are_schedules_enabled():

@@ -68,8 +68,11 @@ class Pool(Protocol):
     def get_longest_wait_seconds(self) -> float:
         """Return how many seconds the oldest unstarted job has been waiting for a slot."""
 
-    def measure_child_memory_mb(self) -> list[int]:
-        """Return the resident memory of each child process. The heartbeat calls this, so it takes no lock."""
+    def measure_memory_mb(self) -> tuple[int, int | None]:
+        """Return the memory of the whole worker, and the resident memory of its largest child, if it has one.
+
+        The heartbeat calls this, so it takes no lock.
+        """
 
     def get_stuck_tasks(self) -> list[str]:
         """Return the task path of each job that still occupies a thread long after it was terminated."""

@@ -122,11 +122,16 @@ def die_with_parent(parent: int) -> None:
             os._exit(1)  # The parent exited before the prctl() call.
 
 
-def _bootstrap_child(parent: int, sock: socket.socket, settings: ChildSettings) -> None:
+def detach_child(parent: int) -> None:
+    """Make this new child end with its parent, and make its subprocesses end with it."""
     die_with_parent(parent)
     # Start a session, not only a group. A terminal suspends a background group when a program such as ffmpeg uses it.
     os.setsid()
     _kill_process_group_on_exit()
+
+
+def _bootstrap_child(parent: int, sock: socket.socket, settings: ChildSettings) -> None:
+    detach_child(parent)
     # Restore the default start method for any processes that jobs start.
     multiprocessing.set_start_method(None, force=True)
     for path in settings.initializers:
@@ -149,6 +154,16 @@ def get_process_memory_mb(pid: int | None = None) -> int:
             return 0
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         return peak // _MEGABYTE if sys.platform == "darwin" else peak // 1024
+
+
+def get_proportional_memory_mb(pid: int | None) -> int:
+    """Return the proportional set size (PSS) of a process in MB, or 0 if the system does not report it.
+
+    PSS divides each shared page among the processes that use it, so the values of several processes can be added.
+    """
+    with suppress(OSError), open(f"/proc/{pid}/smaps_rollup", "rb") as lines:
+        return round(sum(int(line.split()[1]) for line in lines if line.startswith(b"Pss:")) / 1024)
+    return 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -33,6 +33,7 @@ from ..interrupts import (
     wait_until_thread_is_not_logging,
 )
 from .base import ThreadGuard, run_without_error_handling
+from .spawn import get_process_memory_mb
 
 # A job counts as stuck if it is still running this long after it was terminated.
 STUCK_AFTER_SECONDS = 5.0
@@ -173,9 +174,9 @@ class ThreadPool:
         except IndexError:
             return 0.0
 
-    def measure_child_memory_mb(self) -> list[int]:
-        """Return an empty list, because the pool has no child processes."""
-        return []
+    def measure_memory_mb(self) -> tuple[int, int | None]:
+        """Return this process's resident memory, and None because the pool has no children."""
+        return get_process_memory_mb(), None
 
     def get_stuck_tasks(self) -> list[str]:
         """Return the task path of each job that still occupies a thread long after it was terminated."""

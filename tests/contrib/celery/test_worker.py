@@ -1,11 +1,14 @@
 """`runworker` takes the place of Celery's worker: its settings, signals, logging and shutdown."""
 
 import re
+import sys
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
 import pytest
+
+from testproject.lab.processes import Process
 
 from .harness import Site
 
@@ -13,7 +16,13 @@ pytestmark = pytest.mark.slow
 
 NewSite = Callable[..., Site]
 
-SET_UP = ["celeryd_init", "worker_init", "after_setup_logger", "after_setup_task_logger"]
+SET_UP = [
+    "celeryd_init",
+    "worker_init",
+    "after_setup_logger",
+    "after_setup_task_logger",
+    "celeryd_after_setup",
+]
 PARSE_FLAGS = """
     from django_pgqueue.management.commands.runworker import Command
     from django_pgqueue.management.worker_options import build_worker_settings
@@ -53,7 +62,7 @@ def test_worker_sends_celerys_signals_and_waits_for_running_jobs(
     new_site: NewSite, key: str, pool: str
 ) -> None:
     site = new_site("CELERY_IMPORTS = ['mysite.ignored_options']")
-    worker = site.start_worker("-c1", f"--pool={pool}", wait=False)
+    worker = site.start_worker("-c1", f"--pool={pool}", "--no-preload", wait=False)
     site.run("wait.apply_async([key], task_id=key).id", key=key)
     job_pid = site.wait_for_note(key, "waiting")["pid"]
 
@@ -69,7 +78,7 @@ def test_worker_sends_celerys_signals_and_waits_for_running_jobs(
         for pid in (worker.pid, job_pid)
     }
     start, stop = (
-        [*SET_UP, "celeryd_after_setup", "worker_ready"],
+        [*SET_UP, "worker_ready"],
         ["worker_shutting_down", "worker_shutdown"],
     )
     if pool == "processes":
@@ -87,6 +96,45 @@ def test_worker_sends_celerys_signals_and_waits_for_running_jobs(
         "changed the worker's queues",
     ):
         assert worker.output.count(warning) == 1, worker.output
+
+
+@pytest.mark.compat
+@pytest.mark.skipif(sys.platform != "linux", reason="--preload requires Linux")
+def test_startup_signals_reach_the_same_processes_as_in_celerys_worker(new_site: NewSite) -> None:
+    settings = """
+        import logging
+
+        from celery import signals
+
+        from mysite.notes import note
+
+        @signals.celeryd_after_setup.connect
+        def add_handler(**kwargs):
+            handler = logging.Handler()
+            handler.emit = lambda record: note("log", "handled")
+            logging.getLogger("mysite.startup").addHandler(handler)
+
+        @signals.worker_process_init.connect
+        def log_start(**kwargs):
+            logging.getLogger("mysite.startup").error("Started")
+    """
+
+    def get_signals_by_process(site: Site, worker: Process) -> list[list[str]]:
+        child_pid = site.wait_for_note("log", "handled")["pid"]
+        site.wait_for_note("worker", "worker_process_init")
+        site.wait_for_note("worker", "worker_ready")
+        notes = site.notes("worker")
+        return [[note["what"] for note in notes if note["pid"] == pid] for pid in (worker.pid, child_pid)]
+
+    ours, theirs = new_site(settings), new_site(settings)
+    celery_worker = theirs.start(
+        "celery", "-A", "mysite", "worker", "-c1", settings="CELERY_BROKER_TRANSPORT = 'memory'"
+    )
+    assert (
+        get_signals_by_process(ours, ours.start_worker("-c1"))
+        == get_signals_by_process(theirs, celery_worker)
+        == [[*SET_UP, "worker_ready"], ["worker_process_init"]]
+    )
 
 
 @pytest.mark.nightly_variants

@@ -217,21 +217,20 @@ def break_pool_thread_after_sending_job() -> None:
 
 def fail_child_spawns() -> None:
     from django_pgqueue.worker.pools import processes
-    from django_pgqueue.worker.pools import spawn as pools_spawn
 
     from .notes import note, wait_for_gate
 
-    spawn = pools_spawn.spawn_child_process
+    spawn = processes.ProcessPool._start_child_process
 
-    def fail_until_gate_opens(settings: Any) -> Any:
+    def fail_until_gate_opens(pool: Any) -> Any:
         try:
             wait_for_gate("children", seconds=0)
         except TimeoutError:
             note("refused")
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN)) from None
-        return spawn(settings)
+        return spawn(pool)
 
-    replace_attribute(processes, "spawn_child_process", fail_until_gate_opens)
+    replace_attribute(processes.ProcessPool, "_start_child_process", fail_until_gate_opens)
 
 
 def query_backend_pid() -> int:

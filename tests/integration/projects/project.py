@@ -12,6 +12,8 @@ from typing import Any
 import psycopg
 from django.core.management import call_command
 
+from tests.support.harness import add_preload_flag
+
 TASKS = """
     from datetime import timedelta
 
@@ -67,7 +69,7 @@ class Project:
     def start(self, *arguments: str) -> subprocess.Popen[str]:
         """Start a `manage.py` command whose standard output and standard error go to one pipe."""
         return subprocess.Popen(
-            [sys.executable, "manage.py", *arguments],
+            [sys.executable, "manage.py", *add_preload_flag(arguments)],
             cwd=self.folder,
             env=self.environment,
             stdin=subprocess.DEVNULL,

@@ -377,14 +377,14 @@ def test_child_initializer_runs_before_the_settings_are_loaded(site: Project) ->
     replace_in_file(
         site, "manage.py", "    main()", "    import mysite.startup; mysite.startup.load_secrets(); main()"
     )
-    assert run_tasks(site, ["read_environment"], "--pool", "processes") == ["hello"]
+    assert run_tasks(site, ["read_environment"], "--pool", "processes", "--no-preload") == ["hello"]
 
 
 def test_misspelled_child_initializer_is_a_usage_error(site: Project) -> None:
     site.append(
         "mysite/settings.py", 'TASKS["default"]["OPTIONS"]["CHILD_INITIALIZER"] = "mysite.notes.nope"'
     )
-    with site.start("runworker", "--batch", "--pool", "processes") as worker:
+    with site.start("runworker", "--batch", "--pool", "processes", "--no-preload") as worker:
         output, _ = worker.communicate(timeout=60)
     assert worker.returncode == 2
     assert "CHILD_INITIALIZER 'mysite.notes.nope' cannot be imported" in output
@@ -395,7 +395,8 @@ def test_worker_is_not_ready_while_no_child_can_start(site: Project) -> None:
     site.append(
         "mysite/settings.py", 'TASKS["default"]["OPTIONS"]["CHILD_INITIALIZER"] = "mysite.startup.prepare"'
     )
-    with site.start("runworker", "--pool", "processes", "-c", "1", "--health-port", "127.0.0.1:0") as worker:
+    flags = ("--pool", "processes", "--no-preload", "-c", "1", "--health-port", "127.0.0.1:0")
+    with site.start("runworker", *flags) as worker:
         try:
             url = re.search(r"http://\S+/readyz", worker.stdout.readline())[0]
 
@@ -407,7 +408,8 @@ def test_worker_is_not_ready_while_no_child_can_start(site: Project) -> None:
                     with error:
                         return error.code, error.read().decode()
 
-            next(line for line in worker.stdout if "A child process ended with exit code 1" in line)
+            error = next(line for line in worker.stdout if "A child process ended with exit code 1" in line)
+            assert "--preload" in error and "CHILD_INITIALIZER" in error
             assert probe() == (503, "the worker has no thread or child process that can run jobs\n")
             (site.folder / "fixed").touch()
             until(lambda: probe()[0] == 200, "the worker is ready")

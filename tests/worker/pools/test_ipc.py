@@ -266,7 +266,11 @@ def test_jobs_that_crash_children_do_not_trigger_respawn_backoff(harness: Proces
     ("name", "fault", "message"),
     [
         ("RESPONSE_TIMEOUT_SECONDS", "", "has not responded for 1 s"),
-        ("STARTUP_TIMEOUT_SECONDS", "no-birth", "has not responded for 1 s"),
+        (
+            "STARTUP_TIMEOUT_SECONDS",
+            "no-birth",
+            "has not responded for 1 s. Killing it. The child had not finished",
+        ),
         ("NO_CHILD_TIMEOUT_SECONDS", "no-children", "no child process has started for 1 s"),
     ],
 )
@@ -274,7 +278,10 @@ def test_worker_stops_waiting_for_child_processes_that_hang_or_fail_to_start(
     harness: ProcessHarness, name: str, fault: str, message: str
 ) -> None:
     """With one-second timeouts, cover a suspended child, a child stuck at startup and failing spawns."""
-    worker = start_process_worker(harness, "--lease", "60", faults=f"{fault},shorten-{name}", wait=False)
+    flags = ["--no-preload"] if fault == "no-birth" else []  # That fault is in AppConfig.ready().
+    worker = start_process_worker(
+        harness, "--lease", "60", *flags, faults=f"{fault},shorten-{name}", wait=False
+    )
     if name == "RESPONSE_TIMEOUT_SECONDS":
         for job in [enqueue(harness, "hold", "both") for _ in range(2)]:
             harness.wait_note("started", job)  # so both have started

@@ -147,7 +147,9 @@ def test_children_that_crash_at_startup_respawn_with_backoff(harness: ProcessHar
     path = os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
     # Cap the backoff, which would otherwise exceed the wait for the job below.
     shortened = "shorten-MAX_RESPAWN_DELAY_SECONDS"
-    worker = start_process_worker(harness, "--lease", "60", env={"PYTHONPATH": path}, faults=shortened)
+    worker = start_process_worker(
+        harness, "--lease", "60", "--no-preload", env={"PYTHONPATH": path}, faults=shortened
+    )
     job = enqueue(harness, "add", 1, 2)
     harness.wait(lambda: log.exists() and len(log.read_text()) >= 4, "the children are respawned")
     start_time, before = time.monotonic(), len(log.read_text())

@@ -1,0 +1,242 @@
+"""Fork the process pool's children from a copy of the worker, so that they share the imported project (`--preload`).
+
+The worker cannot fork children itself, because they would inherit its connections and any lock that one of its threads
+holds. So it forks a copy of itself, the template, before it starts those threads. The template answers two requests:
+to fork a child, and to report a child's exit code. Linux kills the template when the worker dies, and the children
+when the template dies.
+
+The fork server of `multiprocessing` is similar, but it imports the project again, and its children skip the project's
+`atexit` handlers, in which Sentry and OpenTelemetry send their last events. Running those handlers takes three private
+names of the standard library: `weakref.finalize._registry`, `threading._shutdown` and `atexit._run_exitfuncs`.
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import json
+import multiprocessing
+import os
+import select
+import signal
+import socket
+import sys
+import threading
+import traceback
+import weakref
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import NoReturn
+
+from django.core.cache import caches
+
+from ...db.connections import close_all_connections
+from ...db.sessions import close_connection_pools
+from ..os_signals import SHUTDOWN_SIGNALS, get_handled_signals, ignore_signal
+from . import child
+from .spawn import ChildSettings, detach_child, die_with_parent
+
+REPLY_TIMEOUT_SECONDS = 30
+JOIN_POLL_SECONDS = 0.005
+MAX_MESSAGE_BYTES = 32
+
+
+class Template:
+    """The worker's handle on the template process. After `start()`, any thread may use it.
+
+    Args:
+        settings: The settings that each child receives.
+        on_death: Called once, on the thread that notices, if the template dies or stops responding.
+    """
+
+    def __init__(self, settings: ChildSettings, *, on_death: Callable[[], object]) -> None:
+        self.pid: int | None = None  # None unless the template is running.
+        self._settings = settings
+        self._on_death = on_death
+        self._lock = threading.RLock()
+
+    def start(self) -> None:
+        """Fork the template. Call this on the main thread, before the worker starts other threads."""
+        _prepare_to_fork()
+        self._socket, template_socket = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        worker_pid = os.getpid()
+        # A signal to the worker's process group must wait until the template ignores it.
+        previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, SHUTDOWN_SIGNALS)
+        self.pid = os.fork()
+        if self.pid == 0:
+            try:
+                self._socket.close()
+                _set_up_template(worker_pid)
+                _answer_requests(template_socket, self._settings)
+            except Exception:
+                traceback.print_exc()
+            finally:
+                os._exit(1)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
+        template_socket.close()
+
+    def stop(self) -> None:
+        """Kill the template, and with it any remaining children."""
+        with self._lock:
+            if self.pid is not None:
+                os.kill(self.pid, signal.SIGKILL)
+                os.waitpid(self.pid, 0)
+                self._socket.close()
+                self.pid = None
+
+    def fork_child(self) -> tuple[ForkedProcess, socket.socket]:
+        """Start a child, and return it and its socket. Raise OSError on failure."""
+        parent_socket, child_socket = socket.socketpair()
+        with parent_socket, child_socket:
+            pid = self._request(b"fork", [child_socket.fileno()])
+            assert pid is not None
+            if pid < 0:
+                raise OSError(-pid, os.strerror(-pid))
+            return ForkedProcess(pid, self), socket.socket(fileno=parent_socket.detach())
+
+    def reap_child(self, pid: int) -> int | None:
+        """Return a child's exit code, or None if the child is running or has already been reaped."""
+        try:
+            return self._request(b"%d" % pid)
+        except ConnectionError:
+            return -signal.SIGKILL
+
+    def _request(self, message: bytes, descriptors: Sequence[int] = ()) -> int | None:
+        """Send a request and return the reply. Raise ConnectionError if the template has died."""
+        with self._lock:
+            if self.pid is not None:
+                with suppress(ConnectionError):
+                    socket.send_fds(self._socket, [message], descriptors)
+                    if self._wait_for_reply() and (reply := self._socket.recv(MAX_MESSAGE_BYTES)):
+                        number: int | None = json.loads(reply)
+                        return number
+                self.stop()
+                self._on_death()
+        raise ConnectionError("the template process has died")
+
+    def _wait_for_reply(self) -> bool:
+        poll = select.poll()
+        poll.register(self._socket, select.POLLIN)
+        # With one long wait, the time during which a whole container is paused would count too.
+        return any(poll.poll(1000) for _ in range(REPLY_TIMEOUT_SECONDS))
+
+
+class ForkedProcess:
+    """A child of the template, with the part of `multiprocessing.Process` that the pool uses."""
+
+    def __init__(self, pid: int, template: Template) -> None:
+        self.pid = pid
+        self._template = template
+        self._exitcode: int | None = None
+
+    @property
+    def exitcode(self) -> int | None:
+        """The exit code, or None while the child is running."""
+        if self._exitcode is None and (code := self._template.reap_child(self.pid)) is not None:
+            self._exitcode = code
+        return self._exitcode
+
+    def kill(self) -> None:
+        """Kill the child and its process group, even if the child itself has already exited."""
+        with suppress(ProcessLookupError, PermissionError):  # The group is empty or does not exist yet.
+            if self._exitcode is None:
+                os.kill(self.pid, signal.SIGKILL)
+            os.killpg(self.pid, signal.SIGKILL)
+
+    def join(self) -> None:
+        """Wait for the child to exit."""
+        while self.exitcode is None:
+            threading.Event().wait(JOIN_POLL_SECONDS)
+
+
+def _prepare_to_fork() -> None:
+    """Close the connections and flush the output that children would otherwise inherit."""
+    close_all_connections()
+    close_connection_pools()
+    caches.close_all()
+    # Some cache backends, such as Django's for Redis, disconnect only when they are garbage collected.
+    for alias in caches:
+        with suppress(AttributeError):  # The cache has not been used.
+            del caches[alias]
+    gc.unfreeze()
+    gc.collect()
+    gc.freeze()  # Later collections would write to the shared objects, which copies their pages.
+    _flush_streams()
+
+
+def _flush_streams() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(Exception):  # The project may have closed or replaced the stream.
+            stream.flush()
+
+
+# The template process.
+
+
+def _set_up_template(worker_pid: int) -> None:
+    die_with_parent(worker_pid)
+    os.setsid()
+    for number in get_handled_signals():  # systemd signals every process of a service.
+        signal.signal(number, ignore_signal)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, SHUTDOWN_SIGNALS)
+    sys.stdin = open(os.devnull)  # noqa: SIM115
+    # Otherwise the first child to exit would delete, for example, a module's TemporaryDirectory.
+    for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
+        finalizer.atexit = False
+
+
+def _answer_requests(requests: socket.socket, settings: ChildSettings) -> None:
+    requests.settimeout(None)  # The project may have set a default timeout.
+    with suppress(ConnectionError):  # The worker has died.
+        while True:
+            message, descriptors, _, _ = socket.recv_fds(requests, MAX_MESSAGE_BYTES, 1)
+            if not message:
+                return
+            reply = _fork(descriptors[0], requests, settings) if message == b"fork" else _reap(int(message))
+            requests.send(json.dumps(reply).encode())
+
+
+def _fork(descriptor: int, requests: socket.socket, settings: ChildSettings) -> int:
+    """Fork a child that talks to the worker on `descriptor`. Return its PID, or a negated error number."""
+    template_pid = os.getpid()
+    with socket.socket(fileno=descriptor) as sock:
+        try:
+            pid = os.fork()
+        except OSError as error:
+            return -(error.errno or 1)
+        if pid == 0:
+            requests.close()
+            _run_child(template_pid, sock, settings)
+        return pid
+
+
+def _reap(pid: int) -> int | None:
+    with suppress(ChildProcessError):
+        has_exited, status = os.waitpid(pid, os.WNOHANG)
+        if has_exited:
+            return os.waitstatus_to_exitcode(status)
+    return None
+
+
+# A child process.
+
+
+def _run_child(template_pid: int, sock: socket.socket, settings: ChildSettings) -> NoReturn:
+    code = 1
+    try:
+        detach_child(template_pid)
+        multiprocessing.current_process().name = "pgqueue-child"
+        if numpy_random := sys.modules.get("numpy.random"):  # Python reseeds only its own generator.
+            numpy_random.seed()
+        child.main(sock, settings)
+        code = 0
+    except SystemExit as error:
+        code = error.code if isinstance(error.code, int) else 1
+    except Exception:
+        traceback.print_exc()
+    finally:
+        # Exit as Python does, but without returning into the worker's code and manage.py.
+        for step in (threading._shutdown, atexit._run_exitfuncs, _flush_streams):  # type: ignore[attr-defined]
+            with suppress(SystemExit):  # prepare_exit() interrupts the wait for threads.
+                step()
+        os._exit(code)
