@@ -9,6 +9,7 @@ from pathlib import Path
 from .bench import QUICK, BenchmarkRun, WorkloadSizes
 from .comparison import measure_comparison
 from .fleet import measure_fleet
+from .memory import measure_memory
 from .overhead import measure_overhead
 from .pruning import measure_pruning
 from .publish import PUBLISHED_RESULTS, update_pages
@@ -18,6 +19,7 @@ from .server import WORK, server_url
 BENCHMARKS = {
     "comparison": measure_comparison,
     "overhead": measure_overhead,
+    "memory": measure_memory,
     "rate-limits": measure_rate_limits,
     "pruning": measure_pruning,
     "fleet": measure_fleet,

@@ -41,6 +41,8 @@ class WorkloadSizes:
     fleets: tuple[int, ...] = (1, 4, 16, 64)
     fleet_seconds: int = 18
     snapshot_jobs: int = 100_000
+    memory_rounds: int = 5
+    jobs_per_child: int = 25
 
 
 QUICK = WorkloadSizes(
@@ -55,6 +57,8 @@ QUICK = WorkloadSizes(
     fleets=(2,),
     fleet_seconds=3,
     snapshot_jobs=2_000,
+    memory_rounds=1,
+    jobs_per_child=3,
 )
 
 

@@ -29,13 +29,21 @@ def install_library(name: str) -> Path:
     requirement = LIBRARIES[name].requirement
     if not requirement:
         return Path(sys.executable)
+    # Celery on this queue runs in the current environment, and both must use the same Celery.
+    return install_environment(name, [requirement], pinned=("celery", "kombu") if name == "celery" else ())
+
+
+def install_environment(name: str, requirements: Sequence[str], *, pinned: Sequence[str]) -> Path:
+    """Return the Python interpreter of a virtual environment, and create the environment if necessary.
+
+    Django, psycopg and the `pinned` packages get the versions that they have in the current environment.
+    """
     folder = WORK / "environments" / f"{name}-{sys.version_info.major}.{sys.version_info.minor}"
     python = folder / "bin" / "python"
     if not (folder / "installed").exists():
-        print(f"Installing {requirement}", flush=True)
-        packages = [requirement, f"django=={version('django')}", f"psycopg[binary]=={version('psycopg')}"]
-        if name == "celery":  # Celery on this queue runs in the current environment.
-            packages += [f"{package}=={version(package)}" for package in ("celery", "kombu")]
+        print(f"Installing {', '.join(requirements)}", flush=True)
+        pins = [f"{package}=={version(package)}" for package in ("django", "psycopg", *pinned)]
+        packages = [*requirements, "psycopg[binary]", *pins]
         subprocess.run([sys.executable, "-m", "venv", "--clear", folder], check=True)
         subprocess.run([python, "-m", "pip", "install", "--quiet", *packages], check=True)
         (folder / "installed").touch()

@@ -12,6 +12,7 @@ from statistics import median, quantiles
 
 from .chart import render_chart
 from .fleet import JOBS_PER_SECOND
+from .memory import WORKERS
 from .network import REMOTE_DELAY_SECONDS
 from .overhead import PGQUEUER_OPTIONS
 from .project import ROOT
@@ -129,6 +130,17 @@ def render_overhead(results: Results) -> str:
     return render_table(("Workload", "Rate", "Baseline", "Baseline's rate", "Ratio"), rows)
 
 
+def render_memory(results: Results) -> str:
+    if "memory/celery/pss" not in results.samples:
+        return "The published run did not include this case."
+    columns = {"pss": "Total PSS (MB)", "start": "CPU to start (s)", "replace": "CPU to replace a child (s)"}
+    rows = [
+        (title, *(format_range(results.samples[f"memory/{name}/{column}"]) for column in columns))
+        for name, (title, _, _) in WORKERS.items()
+    ]
+    return render_table(("Worker", *columns.values()), rows)
+
+
 def render_rate_limits(results: Results) -> str:
     rows = [
         (
@@ -213,6 +225,7 @@ SECTIONS = {
     "comparison": render_comparison,
     "remote": render_remote,
     "overhead": render_overhead,
+    "memory": render_memory,
     "rate-limits": render_rate_limits,
     "pruning": render_pruning,
     "fleet": render_fleet,

@@ -28,3 +28,14 @@ if _library.backend:
 
 CELERY_APP = "benchmarks.adapters.celery"
 PROCRASTINATE_AUTODISCOVER_MODULE_NAME = "adapters.procrastinate"
+
+IS_LARGE = "BENCHMARK_LARGE" in os.environ
+if IS_LARGE:
+    INSTALLED_APPS += [
+        *(f"wagtail.{app}" for app in ("admin", "documents", "images", "search", "snippets", "users")),
+        *("wagtail", "taggit"),
+        *(f"django.contrib.{app}" for app in ("auth", "contenttypes", "postgres", "staticfiles")),
+    ]
+    ROOT_URLCONF = "wagtail.admin.urls"
+    STATIC_URL = "/static/"
+    WAGTAILADMIN_BASE_URL = "http://localhost"

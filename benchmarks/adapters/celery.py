@@ -6,6 +6,7 @@ import django
 from celery import Celery
 from django.apps import apps
 from django.conf import settings
+from django.db import connections
 
 if not apps.apps_ready:  # `celery worker` imports this module before it sets up Django.
     django.setup()
@@ -22,6 +23,8 @@ else:
 if settings.IS_TUNED and USES_REDIS:
     # Without this option, Celery closes Django's connections after every task, regardless of CONN_MAX_AGE.
     app.conf["CELERY_DB_REUSE_MAX"] = 1_000_000
+if settings.IS_LARGE:
+    app.conf.imports = ["pandas", "boto3"]
 
 
 @app.task(name="insert_note")
@@ -32,6 +35,12 @@ def insert_note(text):
 @app.task(name="record_start")
 def record_start(enqueued_at):
     jobs.record_start(enqueued_at)
+
+
+@app.task(name="wait_for_lock")
+def wait_for_lock(number):
+    with connections["default"].cursor() as cursor:
+        cursor.execute("SELECT pg_advisory_xact_lock(%s)", [int(number)])
 
 
 def enqueue(task_name, argument):

@@ -6,6 +6,7 @@ import pytest
 
 from benchmarks.chart import render_chart
 from benchmarks.libraries import LIBRARIES
+from benchmarks.memory import WORKERS
 from benchmarks.publish import PAGES, PUBLISHED_RESULTS, SECTION_PATTERN, SECTIONS, format_range, render_files
 from benchmarks.results import Results
 
@@ -28,6 +29,12 @@ def test_library_is_published_only_if_it_was_measured() -> None:
     assert all("PgQueuer" in render(results) for render in renderers)
     results.samples = {name: values for name, values in results.samples.items() if "/pgqueuer/" not in name}
     assert not any("PgQueuer" in render(results) for render in renderers)
+
+
+def test_memory_table_has_a_row_for_each_worker() -> None:
+    columns = {"pss": [200.0, 300, 400], "start": [4.0], "replace": [0.25]}
+    samples = {f"memory/{name}/{column}": values for name in WORKERS for column, values in columns.items()}
+    assert SECTIONS["memory"](Results(samples=samples)).count("| 300 (200–400) | 4.00 | 0.25 |") == 3
 
 
 def test_ratios_are_calculated_within_each_round() -> None:
