@@ -8,7 +8,7 @@ from django.db import connection, transaction
 from django_pgqueue import consumer, serialization
 from django_pgqueue.constants import Verdict
 from django_pgqueue.exceptions import InvalidPayload
-from django_pgqueue.jobs import claim, outcomes
+from django_pgqueue.jobs import claim, finish, outcomes
 from django_pgqueue.models import Failure
 from django_pgqueue.operations import transitions
 from tests.support.tools import claim_one, expire_and_reclaim, new_job, row, save_outcome_batch
@@ -23,6 +23,10 @@ def test_job_stays_running_if_its_completion_is_rolled_back(lease):
         transaction.set_rollback(True)
     assert row(lease.job_id).state == "running"
     assert complete(lease) == Verdict.ACCEPTED
+
+
+def test_statement_that_saves_outcomes_fits_in_psycopgs_cache():
+    assert len(finish.SAVE_OUTCOMES.format(wait="SKIP LOCKED")) <= 4096
 
 
 def test_retry_delay_uses_database_clock(lease):
