@@ -121,7 +121,7 @@ class AttemptSnapshot(NamedTuple):
 
     phase: Phase
     started_at: float | None
-    options: AttemptOptions
+    options: AttemptOptions | None  # None if they have not changed.
     committed: CommittedResult | None
     progress: Progress | None
     has_started_function: bool
@@ -485,7 +485,7 @@ class ClaimedJob:
             self.transaction_id = snapshot.transaction_id  # The child learns of the end a moment late.
             if Phase.ENDED in (previous, snapshot.phase):
                 return
-            self._set_options(snapshot.options)
+            self._set_options(snapshot.options or self.options)
             self.started_at, self.committed = snapshot.started_at, snapshot.committed
             self.has_started_function = snapshot.has_started_function
             self.progress = snapshot.progress

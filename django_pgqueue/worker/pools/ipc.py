@@ -67,7 +67,11 @@ class SendSignals(NamedTuple):
 
 
 class JobUpdate(NamedTuple):
-    """From a child: the state of its job. The options omit the project's own functions and exception classes."""
+    """From a child: the state of its job.
+
+    The options omit the project's own functions and exception classes. They are None if the child's previous
+    update had the same options, even if that update was about another job.
+    """
 
     key: LeaseKey
     snapshot: AttemptSnapshot

@@ -7,6 +7,7 @@ import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,6 +17,7 @@ from django_pgqueue.jobs.claimed_job import AttemptOptions, AttemptSnapshot, Cla
 from django_pgqueue.jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from django_pgqueue.jobs.rejections import REJECTION_COUNTER
 from django_pgqueue.worker.pools import ipc, processes
+from django_pgqueue.worker.pools.child import ChildJobRunner
 from django_pgqueue.worker.pools.processes import ChildProcess, ProcessPool
 from django_pgqueue.worker.pools.spawn import ProcessRecycleLimits
 from tests.worker.factories import make_claimed_job, make_lease
@@ -109,6 +111,34 @@ def test_late_update_about_previous_job_is_ignored(make_pool: MakePool) -> None:
     child.start_job(second)
     child.send(ipc.JobUpdate(first.lease.key, second.get_snapshot()._replace(phase=Phase.COMMITTING)))
     assert second.phase is Phase.RUNNING
+
+
+def test_child_sends_options_only_when_they_change() -> None:
+    channel = Mock()
+    runner = ChildJobRunner(channel, Mock(), parse_backend_options("default", {}))
+    short, unlimited = AttemptOptions(timeout=1), AttemptOptions()
+    for options in (short, AttemptOptions(timeout=1), unlimited, short):
+        job = make_claimed_job(make_lease())
+        job.options = options
+        runner._send_update(job)
+    sent_options = [call.args[0].snapshot.options for call in channel.send.call_args_list]
+    assert sent_options == [short, None, unlimited, short]
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_update_without_options_has_those_of_the_previous_update(make_pool: MakePool, is_late: bool) -> None:
+    pool, (child,) = make_pool(1)
+    first, second = submit(pool, 2)
+    child.start_job(first)
+    snapshot = first.get_snapshot()._replace(options=AttemptOptions(timeout=7))
+    if is_late:
+        child.finish_job(first)
+    child.send(ipc.JobUpdate(first.lease.key, snapshot))
+    if not is_late:
+        child.finish_job(first)
+    child.receive()
+    child.send(ipc.JobUpdate(second.lease.key, snapshot._replace(options=None)))
+    assert second.options.timeout == 7
 
 
 def test_child_is_told_once_about_each_change_to_its_job(make_pool: MakePool) -> None:
