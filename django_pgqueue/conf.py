@@ -108,7 +108,7 @@ class Options:
     #: How long to keep done jobs, or `None` to keep them indefinitely. Also accepts a dictionary by queue
     #: name, with `"*"` for all other queues.
     keep_done: RetentionOption = constants.KEEP_DONE.default
-    #: Like `KEEP_DONE`, for failed jobs and for the events and rejections of all jobs.
+    #: Like `KEEP_DONE`, for failed jobs, for the events and rejections of all jobs, and for Celery's revocations.
     keep_failed: RetentionOption = constants.KEEP_FAILED.default
     #: Like `KEEP_DONE`, for cancelled jobs, including jobs that expired before starting.
     keep_cancelled: RetentionOption = constants.KEEP_CANCELLED.default

@@ -24,9 +24,8 @@ _CLOCK_CALL = re.compile(r'(lease_until"? [-=<>] \(?)?(?:statement|clock)_timest
 _INSERT_WITHOUT_DUE_TIME = re.compile(
     r"(INSERT INTO django_pgqueue_job \()(?![^)]*run_after)([^)]*\) VALUES \()"
 )
-# A migration must not store the mocked time as a column's default. Markers, which the ORM inserts, are compared with
-# `enqueued_at`, which is the real time.
-_NEEDS_REAL_TIME = re.compile(r'\s*(?:CREATE |ALTER |INSERT INTO "django_pgqueue_job")', re.IGNORECASE)
+# A migration must not store the mocked time as a column's default.
+_NEEDS_REAL_TIME = re.compile(r"\s*(?:CREATE|ALTER) ", re.IGNORECASE)
 
 
 def get_mocked_time() -> datetime.datetime | None:

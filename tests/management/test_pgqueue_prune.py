@@ -10,7 +10,7 @@ from django.core.management import call_command
 from django.db import connection
 from django.db.models.functions import Now
 
-from django_pgqueue.models import Event, Job
+from django_pgqueue.models import Event, Job, Revocation
 from tests.support.rows import DAY, get_remaining_job_ids, insert_finished_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -56,6 +56,27 @@ def test_dry_run_counts_by_state_and_queue_without_deleting():
         "Would delete 12 jobs, 1 event and 0 rejections.",
     ]
     assert (len(get_remaining_job_ids()), Event.objects.count()) == (14, 1)
+
+
+@pytest.mark.parametrize(
+    ("keep", "remaining", "ending"),
+    [
+        (14 * DAY, {"2", "4"}, "0 rejections and 1 revocation.\n"),
+        (timedelta(0), {"2"}, "0 rejections and 2 revocations.\n"),
+        (None, {"2", "4", "400"}, "and 0 rejections.\n"),
+    ],
+)
+def test_revocations_are_kept_as_long_as_failed_jobs_but_at_least_three_hours(
+    settings, keep, remaining, ending
+):
+    settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"KEEP_FAILED": keep}}}
+    for hours in (400, 4, 2):
+        Revocation.objects.create(key=str(hours), created_at=Now() - timedelta(hours=hours))
+    for dry_run in (True, False):
+        out = StringIO()
+        call_command("pgqueue", "prune", dry_run=dry_run, stdout=out)
+        assert out.getvalue().endswith(ending)
+    assert {revocation.key for revocation in Revocation.objects.all()} == remaining
 
 
 def test_prune_commits_when_autocommit_is_disabled():

@@ -33,6 +33,7 @@ TABLES = {
         "prerequisite",
         "queue",
         "rejection",
+        "revocation",
         "schedule",
         "schedulerun",
         "worker",

@@ -13,7 +13,7 @@ from django.db.models.functions import Now
 from django_pgqueue.conf import Options
 from django_pgqueue.maintenance.promote import JobPromoter
 from django_pgqueue.maintenance.prune import JobPruner
-from django_pgqueue.models import Event
+from django_pgqueue.models import Event, Revocation
 from django_pgqueue.monitoring.stats import StatsCollector, StatsFlusher
 from django_pgqueue.policies.schedules import Scheduler
 from django_pgqueue.worker import maintenance
@@ -32,12 +32,13 @@ def test_worker_prunes_old_rows_automatically(settings):
     insert_finished_jobs("done", 2 * DAY, 3)
     for age in (15, 13):  # The retention period is 14 days.
         Event.objects.create(job_id=age, generation=1, kind="snoozed", created_at=Now() - age * DAY)
+        Revocation.objects.create(key=str(age), created_at=Now() - age * DAY)
 
     worker = RunningWorker(WorkerSettings(using="default", options=Options(), concurrency=1, listen=False))
     running = DatabaseThread(worker.run)
     try:
         until(
-            lambda: not get_remaining_job_ids() and Event.objects.count() == 1,
+            lambda: not get_remaining_job_ids() and Event.objects.count() == Revocation.objects.count() == 1,
             "the worker has pruned",
             within=WAIT_TIMEOUT,
         )
@@ -45,6 +46,7 @@ def test_worker_prunes_old_rows_automatically(settings):
         worker.stop()
     assert running.result() == 0
     assert Event.objects.get().job_id == 13
+    assert Revocation.objects.get().key == "13"
 
 
 def test_locked_due_job_does_not_cause_maintenance_busy_loop(

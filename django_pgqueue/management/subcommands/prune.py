@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
 from typing import Any
 
 from django.core.management.base import CommandParser
@@ -14,11 +13,10 @@ from ...maintenance.prune import (
     HistoryRecordPruner,
     JobPruner,
     RetentionRule,
+    build_history_pruners,
     count_prunable_jobs,
     get_all_retention_rules,
-    get_history_retention_period,
 )
-from ...models import Event, Rejection
 from ..base import (
     BasePgQueueCommand,
     add_database_option,
@@ -27,9 +25,6 @@ from ..base import (
 )
 from ..worker_options import resolve_backend_option
 
-RecordModel = type[Event] | type[Rejection]
-RECORD_MODELS: tuple[RecordModel, ...] = (Event, Rejection)
-
 
 class Command(BasePgQueueCommand):
     """Delete finished jobs and history records that are older than their retention period.
@@ -37,7 +32,7 @@ class Command(BasePgQueueCommand):
     Workers do this automatically, so the command is only needed if workers rarely run.
     """
 
-    help = "Deletes finished jobs, events and rejections that are older than the KEEP_* options allow."
+    help = "Deletes finished jobs, events, rejections and revocations that are older than the KEEP_* options allow."
     examples = ("", "--dry-run")
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -64,38 +59,30 @@ class Command(BasePgQueueCommand):
                 return
             jobs = _run_pruner_until_done(JobPruner(using=using, rules=rules, wait=True))
             DeadWorkerPruner(using=using).run_once()
-            events, rejections = (
-                _run_pruner_until_done(
-                    HistoryRecordPruner(
-                        records=model, using=using, keep=get_history_retention_period(rules), wait=True
-                    )
-                )
-                for model in RECORD_MODELS
-            )
+            pruners = build_history_pruners(rules, using=using, wait=True)
+            records = [_run_pruner_until_done(pruner) for pruner in pruners]
         if options["verbosity"]:
-            self.stdout.write(f"Deleted {_format_deletion_totals(jobs, events, rejections)}.")
+            self.stdout.write(f"Deleted {_format_deletion_totals(jobs, *records)}.")
 
     def _print_dry_run_counts(self, rules: list[RetentionRule], using: str) -> None:
         counts = count_prunable_jobs(rules, using=using)
         for (state, queue), count in sorted(counts.items()):
             self.stdout.write(f"{count:>10} {state} in queue {queue}")
-        events, rejections = (
-            _count_records_past_retention(model, get_history_retention_period(rules), using)
-            for model in RECORD_MODELS
-        )
-        self.stdout.write(f"Would delete {_format_deletion_totals(counts.total(), events, rejections)}.")
+        records = map(_count_records_past_retention, build_history_pruners(rules, using=using))
+        self.stdout.write(f"Would delete {_format_deletion_totals(counts.total(), *records)}.")
 
 
-def _format_deletion_totals(jobs: int, events: int, rejections: int) -> str:
-    return f"{format_count(jobs, 'job')}, {format_count(events, 'event')} and {format_count(rejections, 'rejection')}"
+def _format_deletion_totals(jobs: int, events: int, rejections: int, revocations: int) -> str:
+    totals = [format_count(jobs, "job"), format_count(events, "event"), format_count(rejections, "rejection")]
+    if revocations:  # Only Celery projects have any.
+        totals.append(format_count(revocations, "revocation"))
+    return f"{', '.join(totals[:-1])} and {totals[-1]}"
 
 
-def _count_records_past_retention(model: RecordModel, retention: timedelta | None, using: str) -> int:
-    return (
-        0
-        if retention is None
-        else model.objects.using(using).filter(created_at__lt=Now() - retention).count()
-    )
+def _count_records_past_retention(pruner: HistoryRecordPruner) -> int:
+    if pruner.keep is None:
+        return 0
+    return pruner.records.objects.using(pruner.using).filter(created_at__lt=Now() - pruner.keep).count()
 
 
 def _run_pruner_until_done(pruner: JobPruner | HistoryRecordPruner) -> int:

@@ -23,7 +23,7 @@ from django.db import connection, connections
 from django_pgqueue import operations
 from django_pgqueue.conf import Options
 from django_pgqueue.constants import LEASE
-from django_pgqueue.contrib.celery.revocations import is_revoked
+from django_pgqueue.contrib.celery.revocations import is_revoked, record_revocations
 from django_pgqueue.jobs import claim, finish, outcomes, rejections, store
 from django_pgqueue.jobs.claim import ReclaimGracePeriod
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
@@ -583,15 +583,11 @@ def test_heartbeats_do_not_add_index_entries():
     assert hot >= updated * 0.8
 
 
-def test_revocation_check_stays_cheap_after_many_jobs_with_headers_are_enqueued(buffer_counts):
-    with connections[LARGE_DB].cursor() as cursor:
-        cursor.execute(
-            "INSERT INTO django_pgqueue_job (task, headers)"
-            " SELECT 'celery:add', jsonb_build_object('external_id', n::text) FROM generate_series(1, 10000) AS n"
-        )
+def test_revocation_check_stays_cheap_after_many_revocations(buffer_counts):
+    record_revocations([f"other-{number}" for number in range(10_000)], using=LARGE_DB)
     plan = get_plan(lambda: is_revoked(1, 0, ["7", "stamp=a"], using=LARGE_DB))
     buffer_counts["revocation check"] = plan.buffers
-    assert "pgqueue_job_headers" in plan.indexes
+    assert "pgqueue_revocation_key" in plan.indexes
     assert plan.buffers <= 10, plan
 
 

@@ -23,6 +23,7 @@ from django.utils import timezone
 from pytest_django.plugin import DjangoDbBlocker
 
 from django_pgqueue import chain, group, operations, task
+from django_pgqueue.contrib.celery.control import COMMANDS
 from django_pgqueue.db.readiness import find_database_problem
 from django_pgqueue.models import Job, Schedule, Worker
 from tests.support.harness import ProcessHarness
@@ -142,6 +143,10 @@ def enqueue_workflow() -> None:
     chain(add.s(1), group(add.s(2), add.s(3))).enqueue()
 
 
+def revoke_celery_task() -> None:
+    COMMANDS["revoke"](task_id="a")
+
+
 def enqueue_duplicate() -> None:
     key = uuid4().hex
     assert unique_task.enqueue(key).id == unique_task.enqueue(key).id
@@ -207,7 +212,15 @@ def drain() -> None:
 
 OPERATIONS: dict[str, list[Callable[[], None]]] = {
     "worker": [check_worker_startup],
-    "web": [enqueue, read_result, enqueue_many, enqueue_workflow, enqueue_duplicate, cancel],
+    "web": [
+        enqueue,
+        read_result,
+        enqueue_many,
+        enqueue_workflow,
+        enqueue_duplicate,
+        revoke_celery_task,
+        cancel,
+    ],
     "reader": [
         command("pgqueue", "health"),
         command("pgqueue", "status"),
