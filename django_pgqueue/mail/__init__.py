@@ -41,13 +41,13 @@ _email_task = task(
 @_email_task
 def send_email(message: dict[str, Any], using: str | None = None) -> None:
     """Deliver a message that the email backend has enqueued."""
-    deliver(message, using)
+    deliver(message, using, EMAIL_TASK)
 
 
 @_email_task
 def send_email_report(message: dict[str, Any], using: str | None = None) -> None:
     """Deliver a message about an email job, such as the report of its failure to ADMINS."""
-    deliver(message, using)
+    deliver(message, using, EMAIL_REPORT_TASK)
 
 
 class EmailBackend(BaseEmailBackend):
@@ -103,11 +103,10 @@ class EmailBackend(BaseEmailBackend):
             InvalidPayload: If a message is too large, or has an attribute that cannot be stored.
             ImproperlyConfigured: If the delivering backend or the queue is invalid.
         """
-        # Django's own backends read no extra attributes, but those of email services do.
-        requires_attributes = not conf.get_delivery_backend_class(self.using).__module__.startswith("django.")
+        backend_class = conf.get_delivery_backend_class(self.using)
         queue_name = conf.get_email_queue(self.queue_name)
         calls = [
-            (email_task, encode_message(message, requires_attributes=requires_attributes))
+            (email_task, encode_message(message, backend_class))
             for message in email_messages
             if message.recipients() and (email_task := _choose_task(message))
         ]

@@ -1,7 +1,8 @@
 """Pass a job's message to the delivering backend, and decide whether to retry an error. Email tasks call this.
 
 A server's reply or a backend's exception can quote the message. The job's failure is visible to operators, so
-it gets a description that is built only from parts that cannot contain the message.
+it gets a description that is built only from parts that cannot contain the message. Only the worker's log gets
+the text.
 """
 
 from __future__ import annotations
@@ -9,7 +10,6 @@ from __future__ import annotations
 import re
 import smtplib
 import ssl
-from contextlib import suppress
 from typing import Any
 
 import django
@@ -19,11 +19,14 @@ from django.core.mail.backends import smtp
 
 from ..conf import get_default_delivery_mailer, get_delivery_backend_class
 from ..exceptions import INTERRUPTIONS, DoNotRetry
-from ..serialization import get_class_path
-from .messages import decode_message
+from ..log import CURRENT_JOB, log_extra, logger
+from ..serialization import UNRENDERABLE, get_class_path
+from .messages import STANDARD_BACKENDS, decode_message
 
 # Django's default is to wait forever, and a job's timeout cannot interrupt a thread that waits on a socket.
 SMTP_TIMEOUT_SECONDS = 60
+_MAX_LOGGED_CHARS = 500
+_REFUSED_STATUSES = {"rejected", "invalid", "failed"}  # Anymail's other statuses mean acceptance.
 _ENHANCED_STATUS_CODE = re.compile(rb"[245]\.\d{1,3}\.\d{1,3}\b")  # RFC 3463
 # These errors occur before the server has seen the message, or have a fixed text.
 _ERRORS_WITH_SAFE_TEXT = (
@@ -42,25 +45,48 @@ class EmailNotSent(Exception):
 
 
 class EmailRejected(DoNotRetry):
-    """Recorded when the SMTP server reports a permanent error."""
+    """Recorded when a delivery fails and must not be retried automatically."""
 
 
-def deliver(stored: dict[str, Any], using: str | None) -> None:
+def deliver(stored: dict[str, Any], using: str | None, task_path: str) -> None:
     """Send a stored message through the mailer `using`, or raise EmailNotSent or EmailRejected."""
+    connection = message = sent_count = error = None
     try:
-        sent_count = _send(stored, using or get_default_delivery_mailer())
-    except INTERRUPTIONS:
-        raise
-    except Exception as error:
-        failure = _build_failure(error).with_traceback(error.__traceback__)
-    else:
-        if sent_count != 0:
+        connection = _create_connection(using or get_default_delivery_mailer())
+        message = decode_message(stored)
+        if isinstance(connection, STANDARD_BACKENDS):  # A service's API may refuse these headers.
+            message.extra_headers.update(stored["default_headers"])
+        connection.open()
+        sent_count = connection.send_messages([message])
+    except BaseException as caught:  # Anymail's post_send receivers can raise anything after the acceptance.
+        error = caught  # The failure is raised outside this clause, so that the error is not chained.
+        _log_error(task_path, get_class_path(error), error)
+    try:
+        if connection is not None:
+            connection.close()
+    except BaseException as caught:  # The outcome is already decided.
+        _log_error(task_path, get_class_path(caught), caught)
+
+    # Anymail can raise or return 0 for an accepted message, and return 1 for a refused one.
+    anymail_status: Any = getattr(message, "anymail_status", None)
+    if statuses := set(getattr(anymail_status, "status", None) or ()) - {None}:
+        if not statuses <= _REFUSED_STATUSES:
             return
-        failure = EmailNotSent("The delivering backend sent nothing. It may have suppressed an error.")
-    raise failure  # Outside the except clause, so that the original exception is not chained.
+        if error is None:
+            response = anymail_status.esp_response
+            _log_error(task_path, "a refusal", getattr(response, "text", response))
+        raise EmailRejected(f"The email service refused every recipient: {', '.join(sorted(statuses))}.")
+    if isinstance(error, Exception) and not isinstance(error, INTERRUPTIONS):
+        raise _build_failure(error).with_traceback(error.__traceback__)
+    if error is not None:
+        raise error
+    if sent_count == 0:
+        raise EmailRejected(
+            "The delivering backend sent nothing. It may have cancelled the message or suppressed an error."
+        )
 
 
-def _send(stored: dict[str, Any], using: str | None) -> int:
+def _create_connection(using: str | None) -> Any:
     backend_class = get_delivery_backend_class(using)
     if using is not None:
         connection = mail.mailers[using]  # type: ignore[attr-defined,unused-ignore]
@@ -68,13 +94,24 @@ def _send(stored: dict[str, Any], using: str | None) -> int:
         connection = backend_class(alias=None) if django.VERSION >= (6, 1) else backend_class()
     if isinstance(connection, smtp.EmailBackend) and connection.timeout is None:
         connection.timeout = SMTP_TIMEOUT_SECONDS
+    return connection
+
+
+def _log_error(task_path: str, label: str, reason: object) -> None:
     try:
-        connection.open()
-        sent_count: int = connection.send_messages([decode_message(stored)])
-        return sent_count
-    finally:
-        with suppress(OSError):  # An error in QUIT must not repeat a message that the server has accepted.
-            connection.close()
+        text = str(reason)[:_MAX_LOGGED_CHARS]
+    except Exception:
+        text = UNRENDERABLE
+    job = CURRENT_JOB.get()
+    # If a handler emails this record, the task's path in the subject ends the loop of reports.
+    logger.warning(
+        "Job %s (%s): the delivering backend reported %s: %s",
+        job and job.lease.job_id,
+        task_path,
+        label.removeprefix("builtins."),
+        text,
+        extra=log_extra("email_error", job and job.lease),
+    )
 
 
 def _build_failure(error: Exception) -> Exception:
@@ -88,7 +125,7 @@ def _build_failure(error: Exception) -> Exception:
     elif isinstance(status := getattr(error, "status_code", None), int):  # For example, from Anymail.
         detail = f"HTTP status {status}"
     else:
-        detail = "(its text is hidden, because it may quote the message)"
+        detail = "(its text is only in the worker's log, because it may quote the message)"
     # If every recipient was refused, nobody has the message, so a retry for some of them duplicates nothing.
     is_permanent = replies and all(500 <= code < 600 for code, _text in replies)
     name = get_class_path(error).removeprefix("builtins.")

@@ -7,10 +7,13 @@ outlive a deployment, so `decode_message()` must keep reading what earlier relea
 from __future__ import annotations
 
 import email.policy
+import json
 import re
 from base64 import b64decode, b64encode
-from datetime import datetime
-from email.message import Message
+from copy import deepcopy
+from datetime import date, datetime, time
+from email.header import Header, decode_header
+from email.message import Message, MIMEPart
 from email.mime.base import MIMEBase
 from email.utils import format_datetime
 from inspect import isfunction
@@ -19,12 +22,15 @@ from typing import Any
 import django
 from django.core.mail import EmailMessage, EmailMultiAlternatives
 from django.core.mail import message as django_message
-from django.core.mail.backends import smtp
+from django.core.mail.backends import console, locmem, smtp
+from django.utils import timezone
 from django.utils.functional import Promise
 
 from ..exceptions import InvalidPayload
-from ..serialization import get_class_path, normalize_json
+from ..serialization import SURROGATE, from_tagged_json, get_class_path, normalize_json, to_tagged_json
 
+# These send the message as Django renders it. The file backend is a subclass of the console backend.
+STANDARD_BACKENDS = (smtp.EmailBackend, console.EmailBackend, locmem.EmailBackend)
 _TEXT_FIELDS = ("subject", "body", "from_email")
 _ADDRESS_FIELDS = ("to", "cc", "bcc", "reply_to")
 _FIELDS = {*_TEXT_FIELDS, *_ADDRESS_FIELDS, "extra_headers", "alternatives", "attachments"}
@@ -36,13 +42,15 @@ _RENDERING_METHOD = re.compile(r"message|recipients|_[a-z]\w*")
 _UNSUITABLE_FOR_JSON = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff]")
 
 
-def encode_message(message: EmailMessage, *, requires_attributes: bool) -> dict[str, Any]:
-    """Return a message as JSON data, with a fixed Message-ID and Date.
+def encode_message(message: EmailMessage, backend_class: type) -> dict[str, Any]:
+    """Return a message as JSON data, with a Message-ID and Date for all attempts in `default_headers`.
 
     Raise ValueError if the SMTP backend would, and InvalidPayload if a part of the message cannot be stored. An
-    extra attribute that cannot be stored is left out, unless `requires_attributes` is true.
+    extra attribute that cannot be stored is left out if `backend_class` is Django's own, which reads none.
     """
     _check_rendering_methods(type(message))
+    is_standard = issubclass(backend_class, STANDARD_BACKENDS)
+    requires_attributes = not backend_class.__module__.startswith("django.")
     stored: dict[str, Any] = {
         "subject": None if message.subject is None else _encode(str(message.subject)),
         "body": _encode(message.body, "the body"),
@@ -57,9 +65,12 @@ def encode_message(message: EmailMessage, *, requires_attributes: bool) -> dict[
         "attachments": [_encode_attachment(item) for item in message.attachments],
         "attributes": _encode_attributes(message, are_required=requires_attributes),
     }
-    rendered = _validate_and_render(decode_message(stored))
+    rendered = _validate_and_render(decode_message(stored), force_ascii=is_standard)
+    for header, value in zip(stored["headers"], message.extra_headers.values(), strict=True):
+        if not is_standard and isinstance(value, int | float | list | tuple | None):
+            header[1] = normalize_json(value, "a header", extended_types=True)  # An API takes more than text.
     header_names = {name.lower() for name in message.extra_headers}
-    stored["headers"] += [
+    stored["default_headers"] = [
         [name, str(rendered[name])] for name in ("Date", "Message-ID") if name.lower() not in header_names
     ]
     return stored
@@ -74,20 +85,20 @@ def decode_message(stored: dict[str, Any]) -> EmailMultiAlternatives:
     message.attachments = [_decode_attachment(item) for item in stored["attachments"]]
     # The constructor would replace None, with which some backends use a template's sender, subject or body.
     vars(message).update(
-        stored["attributes"],
+        from_tagged_json(json.loads(stored["attributes"])),
         **{name: _decode(stored[name]) for name in _TEXT_FIELDS},
         **{name: [_decode(item) for item in stored[name]] for name in _ADDRESS_FIELDS},
     )
     return message
 
 
-def _validate_and_render(message: EmailMessage) -> Message:
+def _validate_and_render(message: EmailMessage, *, force_ascii: bool) -> Message:
     """Do what the SMTP backend does before it sends a message, so that the caller gets the same errors."""
     addresses = filter(None, [message.from_email, *message.recipients()])
     if django.VERSION >= (6, 0):
         backend: Any = smtp.EmailBackend(alias="validation", host="localhost")  # It never connects.
         for address in addresses:
-            backend.prep_address(address)
+            backend.prep_address(address, force_ascii=force_ascii)
     else:
         for address in addresses:
             django_message.sanitize_address(address, message.encoding or "utf-8")
@@ -107,7 +118,7 @@ def _check_rendering_methods(message_class: type[EmailMessage]) -> None:
             )
 
 
-def _encode_attributes(message: EmailMessage, *, are_required: bool) -> dict[str, Any]:
+def _encode_attributes(message: EmailMessage, *, are_required: bool) -> str:
     """Return the other data of a message and its class, such as `content_subtype` or Anymail's `tags`."""
     attributes = {
         name: value
@@ -116,6 +127,10 @@ def _encode_attributes(message: EmailMessage, *, are_required: bool) -> dict[str
         for name, value in vars(base).items()
         if not (name.startswith("_") or callable(value) or hasattr(value, "__get__"))
     } | vars(message)
+    # Anymail interprets this in the current time zone, which can be different in the worker.
+    if isinstance(send_at := attributes.get("send_at"), date):
+        send_at = send_at if isinstance(send_at, datetime) else datetime.combine(send_at, time.min)
+        attributes["send_at"] = timezone.make_aware(send_at) if timezone.is_naive(send_at) else send_at
     encoded = {}
     for name, value in attributes.items():
         is_unset = isinstance(value, type) and value.__name__ == "UNSET"  # Anymail's marker.
@@ -129,7 +144,7 @@ def _encode_attributes(message: EmailMessage, *, are_required: bool) -> dict[str
                     f"The email's attribute {name} cannot be stored in a job, and the delivering backend may need"
                     " it. Make it plain data, or delete it before you send the message."
                 ) from error
-    return encoded
+    return json.dumps(to_tagged_json(encoded), ensure_ascii=False)  # As text, the keys keep their order.
 
 
 def _encode_header(value: object) -> Any:
@@ -139,30 +154,68 @@ def _encode_header(value: object) -> Any:
 
 
 def _encode_attachment(attachment: Any) -> Any:
-    if isinstance(attachment, Message):  # It is usually in base64 already, so storing it as text is smaller.
-        return {"mime": _encode(attachment.as_bytes().decode(errors="surrogateescape"))}
+    if isinstance(attachment, Message):
+        return _encode_part(attachment)
     filename, content, mimetype = attachment
     if isinstance(content, EmailMessage):
-        content = content.message()
-    if isinstance(content, Message):
-        content = content.as_bytes()
-    return [_encode(value, "an attachment") for value in (filename, content, mimetype)]
+        rendered: Any = content.message()
+        content = rendered if django.VERSION >= (6, 0) else rendered.as_bytes(linesep="\r\n")
+    return [
+        _encode_part(value) if isinstance(value, Message) else _encode(value, "an attachment")
+        for value in (filename, content, mimetype)
+    ]
 
 
 def _decode_attachment(stored: Any) -> Any:
-    if isinstance(stored, list):
-        return django_message.EmailAttachment(*map(_decode, stored))
-    data = _decode(stored["mime"]).encode(errors="surrogateescape")
-    if django.VERSION >= (6, 0):
-        return email.message_from_bytes(data, policy=email.policy.default)
-    return email.message_from_bytes(data, _ParsedMIMEBase)
+    return (
+        django_message.EmailAttachment(*map(_decode, stored)) if isinstance(stored, list) else _decode(stored)
+    )
 
 
-class _ParsedMIMEBase(MIMEBase):
-    """A `MIMEBase`, as Django 5.2 requires, that starts without headers so that the parser can fill it."""
+def _encode_part(part: Any) -> dict[str, Any]:
+    """Return a MIME part as JSON data. Its content is usually in base64 already, so it is stored as text."""
+    if isinstance(part, MIMEPart):
+        data = part.as_bytes(policy=part.policy.clone(max_line_length=None))  # Folding can change a header.
+        return {"mime": _encode(data.decode(errors="surrogateescape"))}
+    # Rendering a part of Python's legacy API would change its non-ASCII headers and its line endings.
+    if part.is_multipart():
+        payload = [_encode_part(child) for child in part.get_payload()]
+    else:
+        unencoded = deepcopy(part)
+        unencoded.as_bytes()  # Raises for text without a charset, which get_payload() would garble.
+        del unencoded["Content-Transfer-Encoding"]  # So that get_payload() returns the bytes unchanged.
+        payload = _encode((unencoded.get_payload(decode=True) or b"").decode(errors="surrogateescape"))
+    return {
+        "headers": [[name, _encode_legacy_header(value)] for name, value in part.items()],
+        "payload": payload,
+        "preamble": _encode(part.preamble),
+        "epilogue": _encode(part.epilogue),
+    }
 
-    def __init__(self, policy: Any = email.policy.compat32) -> None:
-        Message.__init__(self, policy)
+
+def _encode_legacy_header(value: str | Header) -> Any:
+    if isinstance(value, Header):
+        match decode_header(value):
+            case [(bytes() as data, "unknown-8bit")]:  # A parsed header with non-ASCII bytes.
+                value = data.decode("ascii", "surrogateescape")
+    return _encode(str(value))
+
+
+def _decode_legacy_part(stored: dict[str, Any]) -> MIMEBase:
+    part = MIMEBase("application", "octet-stream")
+    del part["Content-Type"], part["MIME-Version"]
+    for name, stored_value in stored["headers"]:
+        value = _decode(stored_value)
+        # Early releases of Python 3.12 cannot render non-ASCII text unless it is a header object.
+        if django.VERSION >= (6, 0) and not value.isascii() and not SURROGATE.search(value):
+            value = email.policy.default.header_fetch_parse(name, value)
+        part[name] = value
+    if isinstance(payload := stored["payload"], list):
+        part.set_payload([_decode(child) for child in payload])
+    else:
+        part.set_payload(_decode(payload).encode(errors="surrogateescape"))
+    part.preamble, part.epilogue = _decode(stored["preamble"]), _decode(stored["epilogue"])
+    return part
 
 
 def _encode(value: object, label: str = "a header") -> Any:
@@ -182,6 +235,11 @@ def _encode(value: object, label: str = "a header") -> Any:
 def _decode(stored: Any) -> Any:
     if not isinstance(stored, dict):
         return stored
+    if "payload" in stored:
+        return _decode_legacy_part(stored)
+    if "mime" in stored:
+        data = _decode(stored["mime"]).encode(errors="surrogateescape")
+        return email.message_from_bytes(data, policy=email.policy.default)
     if "bytes" in stored:
         return b64decode(stored["bytes"])
     return b64decode(stored["text"]).decode(errors="surrogatepass")

@@ -4,6 +4,7 @@ import copy
 import warnings
 from datetime import UTC, datetime
 from email.message import MIMEPart
+from email.mime.application import MIMEApplication
 from email.mime.image import MIMEImage
 from typing import Any
 
@@ -22,12 +23,11 @@ from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.mail import EmailBackend
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
-from tests.mail.tools import HAS_MAILERS, LOCMEM, QUEUED, MailServer
+from tests.mail.tools import BINARY, HAS_MAILERS, LOCMEM, QUEUED, MailServer, build_mime_parts, send_directly
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db]
 TO = ["ada@example.com"]
 USING = "real" if HAS_MAILERS else None
-BINARY = bytes(range(256))
 
 
 def deliver(message: EmailMessage) -> Any:
@@ -85,15 +85,33 @@ def test_server_receives_the_same_message_as_without_the_queue(server: MailServe
     message.attach("text.eml", "Subject: Inner\n\nText\n", "message/rfc822")
     message.send()
     run_jobs(raise_errors=True)
-    direct = (
-        mail.mailers["real"]
-        if HAS_MAILERS
-        else mail.get_connection("django.core.mail.backends.smtp.EmailBackend")
-    )
-    direct.send_messages([message])
+    send_directly(message)
     queued, sent_directly = map(describe, server.envelopes, server.messages)
     assert queued == sent_directly
     assert "hidden@example.com" in queued[1]
+
+
+def test_mime_parts_arrive_as_without_the_queue(server: MailServer) -> None:
+    server.start()
+    message = EmailMessage("Hi", "Text", to=TO)
+    message.attachments = build_mime_parts()
+    message.send()
+    run_jobs(raise_errors=True)
+    send_directly(message)
+    queued, direct = ([part.as_bytes() for part in item.iter_parts()] for item in server.messages)
+    assert queued == direct
+
+
+@pytest.mark.skipif(django.VERSION < (6, 0), reason="Django 5.2 encodes the whole header")
+def test_non_ascii_filename_of_a_legacy_mime_part_arrives_intact(server: MailServer) -> None:
+    server.start()
+    part = MIMEApplication(BINARY, "pdf")
+    part["Content-Disposition"] = 'attachment; filename="Prüfung.pdf"'
+    message = EmailMessage("Hi", "Text", to=TO)
+    message.attachments = [part]
+    message.send()
+    run_jobs(raise_errors=True)
+    assert next(server.messages[0].iter_attachments()).get_filename() == "Prüfung.pdf"
 
 
 def test_message_id_and_date_are_added_without_changing_the_callers_message(queued: None) -> None:

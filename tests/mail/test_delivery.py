@@ -17,7 +17,7 @@ from django_pgqueue.mail import delivery, send_email
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.signals import job_failed
 from django_pgqueue.testing import run_jobs
-from tests.mail.tools import LOCMEM, MailServer
+from tests.mail.tools import LOCMEM, MailServer, get_email_error_records, get_log_without_email_errors
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db]
 TO = ["ada@example.com", "bob@example.com"]
@@ -37,7 +37,8 @@ def test_only_the_codes_of_a_reply_are_recorded(
     server.start()
     assert send_and_run() == state
     assert Failure.objects.get().message == f"smtplib.SMTPDataError: {reply}"
-    assert "hunter2" not in f"{Failure.objects.values().get()} {caplog.text}"
+    assert "hunter2" not in f"{Failure.objects.values().get()} {get_log_without_email_errors(caplog)}"
+    assert "Suspicious link" in get_email_error_records(caplog)[0].getMessage()
 
 
 @pytest.mark.parametrize(
@@ -61,7 +62,7 @@ def test_refused_recipients_are_retried_if_any_refusal_is_temporary(
         (socket.gaierror(-2, "Name or service not known"), "scheduled", "not known"),
         (RuntimeError("hunter2"), "scheduled", "RuntimeError"),
         (OSError("hunter2"), "scheduled", "OSError"),
-        ([0], "scheduled", "sent nothing"),
+        ([0], "failed", "sent nothing"),
     ],
 )
 def test_errors_are_classified(queued: None, monkeypatch: Any, outcome: Any, state: str, text: str) -> None:
@@ -71,12 +72,15 @@ def test_errors_are_classified(queued: None, monkeypatch: Any, outcome: Any, sta
     assert "hunter2" not in str(Failure.objects.values().get())
 
 
-def test_error_after_the_server_accepted_the_message_is_not_retried(
-    server: MailServer, monkeypatch: Any
+@pytest.mark.parametrize("error", [TimeoutError, RuntimeError, SystemExit])
+@pytest.mark.parametrize(("reply", "state"), [("250 OK", "done"), ("554 No", "failed")])
+def test_error_in_closing_the_connection_does_not_change_the_outcome(
+    server: MailServer, monkeypatch: Any, error: Any, reply: str, state: str
 ) -> None:
-    monkeypatch.setattr(smtplib.SMTP, "quit", lambda self: self.close() or Mock(side_effect=TimeoutError)())
+    monkeypatch.setattr(smtplib.SMTP, "quit", lambda self: self.close() or Mock(side_effect=error)())
+    server.data_replies = [reply]
     server.start()
-    assert send_and_run() == "done"
+    assert send_and_run() == state
 
 
 def test_silent_server_times_out(server: MailServer, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -125,5 +129,5 @@ def test_reports_of_a_failed_email_do_not_loop(
     first, *reports = Job.objects.order_by("id").values_list("task", "state")
     assert first == ("django_pgqueue.mail.send_email", "failed")
     assert set(reports) == {("django_pgqueue.mail.send_email_report", "failed")}
-    assert 2 <= len(reports) <= 3  # Django's own logger is the third source.
+    assert 3 <= len(reports) <= 4  # Django's own logger is the fourth source.
     assert not any(b"hunter2" in envelope.content for envelope in server.envelopes[1:])
