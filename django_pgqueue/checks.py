@@ -27,6 +27,7 @@ from . import constants
 from .conf import (
     Options,
     backend_aliases,
+    find_celery_transport_setting,
     get_backend_queues,
     get_delivery_backend_class,
     get_email_queue,
@@ -99,6 +100,7 @@ def check_queue_configuration(app_configs: Any = None, **kwargs: Any) -> list[Ch
         messages += _check_databases_option()
         messages += _check_foreign_keys_to_jobs()
         messages += _check_duplicate_runworker_command()
+        messages += _check_celery_app_is_installed()
     if is_installed and not any(message.is_serious() for message in messages):
         # Declaring a task requires a correctly configured backend.
         messages += _check_task_modules()
@@ -398,6 +400,16 @@ def _check_duplicate_runworker_command() -> Iterable[CheckMessage]:
                 id="django_pgqueue.W001",
                 obj=config.label,
             )
+
+
+def _check_celery_app_is_installed() -> Iterable[CheckMessage]:
+    app = f"{APP}.contrib.celery"
+    if not apps.is_installed(app) and (setting := find_celery_transport_setting()):
+        yield Warning(
+            f"{setting} sends Celery's tasks to {APP}, but they cannot be enqueued or run without {app}.",
+            hint=f"Add {app!r} to INSTALLED_APPS.",
+            id="django_pgqueue.W037",
+        )
 
 
 def _check_task_modules() -> Iterable[CheckMessage]:

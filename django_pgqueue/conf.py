@@ -499,6 +499,14 @@ def iter_queued_mailer_options() -> Iterator[Mapping[str, Any]]:
             yield params.get("OPTIONS", {})
 
 
+def find_celery_transport_setting() -> str | None:
+    """Return the name of a setting that makes this queue Celery's broker, in any of Celery's namespaces."""
+    suffixes = ("BROKER_TRANSPORT", "BROKER_URL", "BROKER_WRITE_URL")
+    prefixes = ("django_pgqueue.contrib.celery", "pgqueue")
+    names = (name for name in dir(settings) if name.endswith(suffixes))
+    return next((name for name in names if str(getattr(settings, name, "")).startswith(prefixes)), None)
+
+
 def is_debug() -> bool:
     """Return whether DEBUG is on."""
     return bool(settings.DEBUG)

@@ -112,3 +112,17 @@ def test_sending_without_the_app_raises_an_error(site: Site) -> None:
 def test_app_requires_the_queues_app(site: Site) -> None:
     command = site.start("django", "check", settings="INSTALLED_APPS.remove('django_pgqueue')")
     assert command.wait() == 1 and "requires 'django_pgqueue' in INSTALLED_APPS" in command.output
+
+
+@pytest.mark.parametrize("setting", ["", "del CELERY_BROKER_TRANSPORT; BROKER_URL = 'pgqueue://'"])
+def test_transport_without_the_app_is_reported(site: Site, setting: str) -> None:
+    output = site.manage(
+        "check", settings=f"INSTALLED_APPS.remove('django_pgqueue.contrib.celery'); {setting}"
+    )
+    assert "django_pgqueue.W037" in output
+
+
+def test_worker_warns_about_eager_tasks(site: Site) -> None:
+    flags = ("--batch", "--pool=threads", "-Q", "empty")
+    assert "task_always_eager" in site.manage("runworker", *flags, settings="CELERY_TASK_ALWAYS_EAGER = True")
+    assert "task_always_eager" not in site.workers[0].output
