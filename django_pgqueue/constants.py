@@ -35,8 +35,13 @@ MAX_GENERATION = MAX_ID - 1
 # Headers that the admin and `pgqueue jobs` interpret.
 EXTERNAL_ID_HEADER = "external_id"
 PARENT_JOB_HEADER = "parent_job"
+EXTERNAL_ATTEMPT_HEADER = "external_attempt"
 # The result of a job that an integration has completed after an error, because a new job makes the next attempt.
 RETRIED_AS_NEW_JOB = "RETRY"
+# What operators see in place of such a job's state.
+SHOWN_AS_RETRIED = "retried"
+# The sensitive keyword argument that holds a Celery job's message. Its other arguments are only a copy for display.
+CELERY_MESSAGE_ARGUMENT = "celery_message"
 
 
 def parse_row_id(value: object) -> int | None:

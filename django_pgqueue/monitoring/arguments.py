@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from django.db.models import QuerySet, TextField
 from django.db.models.functions import Cast
 
+from ..constants import CELERY_MESSAGE_ARGUMENT
 from ..models import Job
 from ..models.payloads import HideSensitiveArguments, build_payload_text_expression
 from ..redaction import REDACTED, hide_sensitive_arguments, redact_nested_calls, redact_secrets
@@ -51,6 +52,11 @@ class JobValueReader:
         value = parse_json_for_display(text)
         if '"sensitive"' in text:
             value = hide_sensitive_arguments(value)
+            if _as_dict(value).get("sensitive") == [
+                CELERY_MESSAGE_ARGUMENT
+            ]:  # The task has no such argument.
+                del value["sensitive"]
+                _as_dict(value.get("kwargs")).pop(CELERY_MESSAGE_ARGUMENT, None)
         return value if task is None else self._name_arguments(task, value)
 
     def has_parameter(self, task: str, name: str) -> bool:

@@ -44,6 +44,13 @@ IN_FAILED_TRANSACTION = "25P02"
 _setup_lock = threading.RLock()
 
 
+class TaskExpired(JobCancelled):
+    """Cancels a job whose message has reached its `expires` time."""
+
+    def __str__(self) -> str:
+        return "the task expired before it started"
+
+
 @cache
 def load_app() -> Any:
     """Return the project's Celery app, after importing its tasks."""
@@ -88,9 +95,8 @@ def run_message(context: JobContext, *args: Any, celery_message: str, **kwargs: 
             has_expired = request.expires is not None and request.expires < datetime.now(UTC)
             keys = [str(request.id), *list_stamps(internals.get_stamps(request))]
             if has_expired or is_revoked(lease.job_id, lease.enqueued, keys, using=context.database):
-                return _report_revocation(
-                    attempt, request, error=JobCancelled(lease.job_id), expired=has_expired
-                )
+                reason = TaskExpired if has_expired else JobCancelled
+                return _report_revocation(attempt, request, error=reason(lease.job_id), expired=has_expired)
             signals.task_received.send(sender=None, request=request)
             tracer(request)
             # This has an effect only if a hook on the task object has hidden FencedTask's.

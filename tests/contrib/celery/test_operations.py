@@ -61,6 +61,22 @@ def test_arguments_are_readable_and_secrets_are_hidden(site: Site, serializer: s
     assert site.wait_for_result(celery_id) == ("SUCCESS", ["Lovelace", "card-number", "open-sesame", None])
 
 
+def test_message_is_not_listed_as_an_argument(site: Site, key: str) -> None:
+    site.run("add.apply_async([1, 2], task_id=key).id", key=key)
+
+    assert ">a=1, b=2<" in get_page(site, f"{JOBS}?q={key}")
+    for text in describe_everywhere(site, key):
+        assert "celery_message" not in text
+
+
+def test_expired_task_is_described_as_expired(site: Site, key: str) -> None:
+    site.call("add.apply_async([1, 2], task_id=key, countdown=0.2, expires=0.1)", key=key)
+
+    pages = [get_page(site, f"{JOBS}{path}") for path in (f"?q={key}", f"{site.jobs(key)[0].id}/change/")]
+    for text in (*pages, site.run("pgqueue('jobs', 'explain', key)")):
+        assert "the task expired" in text and "was requested" not in text
+
+
 def test_argsrepr_and_kwargsrepr_hide_the_arguments(site: Site) -> None:
     celery_id = site.run(
         "describe.apply_async(['first-value'], {'b': 'second-value'}, argsrepr='()', kwargsrepr='{}').id"
