@@ -30,7 +30,7 @@ from ..constants import State, parse_row_id
 from ..db.routing import get_queue_database
 from ..models import Failure, Job
 from ..operations import transitions
-from ..operations.base import OperationResult
+from ..operations.base import OperationResult, limit_reasons
 from ..operations.jobs import DELETE_BATCH_SIZE, JOB_PROTECTED, delete_job_batch
 from ..operations.transitions import JobOperation, apply_operation_in_batches, atomic_with_lock_timeout
 from . import confirmation, display
@@ -362,7 +362,7 @@ def show_action_result_messages(
 ) -> None:
     """Show admin messages that say how many jobs an action changed or skipped, and why."""
     accepted = Counter(result.message for result in results.values() if result.accepted)
-    unchanged = Counter(result.message for result in results.values() if not result.accepted)
+    unchanged = limit_reasons(Counter(result.message for result in results.values() if not result.accepted))
     for reason, count in sorted(accepted.items()):
         text = ngettext(
             "%(action)s: %(count)s job changed: %(outcome)s.",

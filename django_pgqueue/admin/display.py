@@ -26,7 +26,7 @@ from django.utils.http import urlencode
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from ..constants import WAITING_STATES, State
+from ..constants import SHOWN_AS_RETRIED, WAITING_STATES, State
 from ..formatting import clamp_datetime_for_display, format_duration
 from ..jobs.progress import get_job_progress
 from ..monitoring import history
@@ -53,6 +53,12 @@ def render_badge(value: str, choices: Any, *, variant: str = "") -> str:
     label = choices(value).label if known else value
     variant = variant or (value if known else "unknown")
     return format_html('<span class="pgqueue-badge pgqueue-{}">{}</span>', variant, label)
+
+
+def _render_state_badge(shown_state: str) -> str:
+    if shown_state == SHOWN_AS_RETRIED:
+        return render_badge(_("retried"), State, variant="attention")
+    return render_badge(shown_state, State)
 
 
 def admin_url(page: str, *args: Any, **query: Any) -> str:
@@ -179,7 +185,7 @@ def task_name_and_module(job: Any) -> str:
 @admin.display(description=gettext_lazy("state"))
 def state(job: Any) -> str:
     """Show the job's state. For a running job, add its progress and any cancellation request."""
-    html = render_badge(job.state, State)
+    html = _render_state_badge(job.shown_state)
     if job.state != State.RUNNING:
         return html
     if reported := get_job_progress(job):
@@ -235,7 +241,9 @@ def duration(job: Any) -> str:
 
 @admin.display(description=gettext_lazy("attempts"))
 def attempts(job: Any) -> str:
-    """Show the number of attempts used and the maximum allowed."""
+    """Show the number of attempts used and the maximum allowed, or an integration's own attempt number."""
+    if isinstance(job.external_attempt, int):
+        return _("attempt %(number)s") % {"number": job.external_attempt}
     return _("%(attempts)s of %(max_attempts)s") % {
         "attempts": job.attempts,
         "max_attempts": job.max_attempts,
@@ -294,7 +302,7 @@ def render_job_history_message(part: JobHistoryMessageValue) -> str:
         return render_time_element(part, history.format_timestamp(part))
     if isinstance(part, ModelObjectReference):
         link = render_link(_get_object_url(part), part.key)
-        return format_html("{} {}", link, render_badge(part.state, State)) if part.state else link
+        return format_html("{} {}", link, _render_state_badge(part.state)) if part.state else link
     return conditional_escape(str(part))
 
 

@@ -10,6 +10,7 @@ from django.utils.translation import gettext as _
 from ..db.routing import get_queue_database
 from ..db.sql import fetch_all
 from ..models import Job
+from ..models.querysets import LIST_ANNOTATIONS
 from ..monitoring.status import MAX_COUNTED_JOBS
 from ..policies.limits import ACTIVE_JOB_KEY, BLOCKED_JOB_KEY
 from . import display
@@ -87,7 +88,7 @@ def build_recent_jobs_table(
     ((running, waiting, finished),) = fetch_all(statement, {"value": value, "running": max_running}, using)
     ids = [*running, *list(dict.fromkeys(waiting))[:MAX_WAITING_JOBS], *finished]
     jobs = Job.objects.using(using).defer("payload", "headers", "result", "worker_ids")
-    jobs_by_id = jobs.annotate(clock=Now()).in_bulk(ids)
+    jobs_by_id = jobs.annotate(clock=Now(), **LIST_ANNOTATIONS).in_bulk(ids)
     columns = (_render_job_link, display.state, display.task_name_and_module, display.age, display.attempts)
     return Table(
         title=_("Recent jobs"),

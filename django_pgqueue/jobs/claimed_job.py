@@ -317,7 +317,10 @@ class ClaimedJob:
         result, finished_at, failure, cause = self.committed
         if failure is not None:
             kind, error = failure
-            outcome = AttemptOutcome.failed(self.lease, error, None, kind, cause=cause)
+            if result is None:
+                outcome = AttemptOutcome.failed(self.lease, error, None, kind, cause=cause)
+            else:  # A new job makes the next attempt.
+                outcome = AttemptOutcome(self.lease, result=result, kind=kind, error=error, cause=cause)
             return outcome._replace(seconds=self.elapsed_seconds, finished_at=finished_at, is_logged=True)
         return AttemptOutcome(self.lease, self.elapsed_seconds, result, finished_at=finished_at)
 

@@ -30,7 +30,7 @@ from django.utils.asyncio import async_unsafe
 from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 
-from ..constants import EventKind, FailureKind, FencingMode, JobWriteKind, Verdict
+from ..constants import RETRIED_AS_NEW_JOB, EventKind, FailureKind, FencingMode, JobWriteKind, State, Verdict
 from ..db.connections import (
     force_close_connection,
     get_atomic_blocks,
@@ -185,7 +185,8 @@ class Completion:
         """Commit the block's writes, but fail the job permanently with `error`, or cancel it for JobCancelled.
 
         This is for integrations that report failures themselves. The worker does not log the failure, and does not
-        enqueue the job's `on_failure` callback.
+        enqueue the job's `on_failure` callback. If `result` is RETRIED_AS_NEW_JOB, only the attempt fails, and the job
+        is done.
 
         :meta private:
         """
@@ -251,6 +252,9 @@ def atomic_with_job_completion(
                 kind, failure = completion.failure
                 outcome = AttemptOutcome.failed(lease._replace(payload="{}"), failure, None, kind)
                 outcome = outcome._replace(log=claimed_job.format_log())
+                if completion.result == RETRIED_AS_NEW_JOB:
+                    text = encode_result(RETRIED_AS_NEW_JOB, extended_types=False)
+                    outcome = outcome._replace(action=JobWriteKind.COMPLETE, state=State.DONE, result=text)
             if claimed_job.unsaved_progress is not None:
                 outcome = outcome._replace(progress=claimed_job.unsaved_progress)
             accepted = store.complete_job(outcome, connection, transaction_id)

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 from django.utils import timezone
 
-from ..constants import FencingMode
-from ..serialization import decode_payload
+from ..constants import EXTERNAL_ATTEMPT_HEADER, FencingMode, parse_row_id
+from ..serialization import decode_headers, decode_payload
 
 # (job ID, generation, claim time in epoch microseconds), which every fenced write checks. The time is needed
 # because a database that loses a committed claim, in an asynchronous failover or a restore, reuses the ID and
@@ -113,6 +113,15 @@ class Lease(NamedTuple):
     def position(self) -> QueuePosition:
         """The sort key that determines the order in which jobs are claimed, as (-priority, job ID)."""
         return -self.priority, self.job_id
+
+    @property
+    def total_attempts(self) -> int:
+        """The attempt number, including the attempts that an integration has made in earlier jobs."""
+        if self.headers is None or EXTERNAL_ATTEMPT_HEADER not in self.headers:
+            return self.attempt
+        return (
+            self.attempt + (parse_row_id(decode_headers(self.headers).get(EXTERNAL_ATTEMPT_HEADER)) or 1) - 1
+        )
 
     @property
     def is_last_attempt(self) -> bool:

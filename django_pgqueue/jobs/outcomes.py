@@ -77,6 +77,11 @@ class AttemptOutcome(NamedTuple):
         return self.kind is not None and self.state in (State.READY, State.SCHEDULED)
 
     @property
+    def is_retried_as_new_job(self) -> bool:
+        """Whether the attempt failed, but the job is done because an integration has enqueued the next attempt."""
+        return self.kind is not None and self.state == State.DONE
+
+    @property
     def has_started(self) -> bool:
         """Whether the job's own code may have run in this attempt."""
         return not self.refunds_attempt or self.event not in (None, EventKind.UNKNOWN_TASK, EventKind.EXPIRED)

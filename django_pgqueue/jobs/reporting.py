@@ -75,6 +75,8 @@ def _needs_task_finished_signal(state: str | None) -> bool:
 
 def send_job_finished_signals(write_result: OutcomeSaveResult) -> None:
     """Send the `task_finished` and `job_failed` signals, as applicable, after a job's attempt has ended."""
+    if write_result.outcome.is_retried_as_new_job:
+        return
     lease = write_result.outcome.lease
     try:
         result, sender = _build_task_result(write_result), get_signal_sender(lease.backend)
@@ -190,6 +192,8 @@ def log_outcome(write_result: OutcomeSaveResult, *, retry_tracebacks: bool = Fal
     If `retry_tracebacks` is true, a failure that will be retried includes its traceback.
     """
     outcome, lease = write_result.outcome, write_result.outcome.lease
+    if outcome.is_retried_as_new_job:
+        return  # The integration logs its own retries.
     if write_result.state == State.DONE:
         jobs_logger.info(
             "Job %s (%s): done in %.3f s",

@@ -11,7 +11,7 @@ from datetime import timedelta
 from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.models import DurationField, FilteredRelation, JSONField, Q, Value
+from django.db.models import DurationField, FilteredRelation, Func, JSONField, Q, Value
 from django.db.models.functions import Cast
 from psycopg.rows import tuple_row
 
@@ -182,7 +182,7 @@ def complete_job(
     Return an empty result if the worker no longer owns the job, or if the transaction `transaction_id` has
     ended. The caller must then roll back.
     """
-    if outcome.state != State.DONE:
+    if outcome.state != State.DONE or outcome.is_retried_as_new_job:
         if get_transaction_id(connection) != transaction_id:
             return {}
         return save_outcomes([outcome], using=connection.alias, wait=True)
@@ -220,6 +220,15 @@ def reset_attempts(lease: Lease, max_attempts: int, *, using: str) -> None:
 def replace_headers(lease: Lease, headers: dict[str, Any], *, using: str) -> None:
     """Replace the headers that a claimed job's later attempts receive, if the worker still owns the job."""
     Job.objects.using(using).held_by_lease(lease).update(headers=headers)
+
+
+def refuse_retries(lease: Lease, reason: str, *, using: str) -> None:
+    """Keep operators from retrying a claimed job, if the worker still owns it. `reason` is a sentence."""
+    refusal = Value({"retry_refusal": reason}, JSONField())
+    payload = Func(
+        "payload", refusal, template="%(expressions)s", arg_joiner=" || ", output_field=JSONField()
+    )
+    Job.objects.using(using).held_by_lease(lease).update(payload=payload)
 
 
 def get_transaction_id(connection: BaseDatabaseWrapper) -> int:

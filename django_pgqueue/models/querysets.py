@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from django.db.models import (
     BigIntegerField,
+    Case,
     DateTimeField,
     F,
     Func,
@@ -16,10 +17,20 @@ from django.db.models import (
     Subquery,
     TextField,
     Value,
+    When,
 )
 from django.db.models.functions import Now
 
-from ..constants import EXTERNAL_ID_HEADER, MAX_GENERATION, UNFINISHED_STATES, JobWriteKind, State
+from ..constants import (
+    EXTERNAL_ATTEMPT_HEADER,
+    EXTERNAL_ID_HEADER,
+    MAX_GENERATION,
+    RETRIED_AS_NEW_JOB,
+    SHOWN_AS_RETRIED,
+    UNFINISHED_STATES,
+    JobWriteKind,
+    State,
+)
 from .schedule_run import keep_run_results
 
 if TYPE_CHECKING:
@@ -58,6 +69,18 @@ IS_PAUSED = Q(paused_at__isnull=False) & (Q(resume_at__isnull=True) | Q(resume_a
 RETRY_REFUSAL = Func(
     "payload", Value("retry_refusal"), function="jsonb_extract_path_text", output_field=TextField()
 )
+
+# The state that operators see. The header tells a retried job from a native task that has returned the same result.
+SHOWN_STATE = Case(
+    When(headers__has_key=EXTERNAL_ATTEMPT_HEADER, result=RETRIED_AS_NEW_JOB, then=Value(SHOWN_AS_RETRIED)),
+    default="state",
+    output_field=TextField(),
+)
+# The annotations with which a list shows a job's state and attempts.
+LIST_ANNOTATIONS: dict[str, Any] = {
+    "shown_state": SHOWN_STATE,
+    "external_attempt": F(f"headers__{EXTERNAL_ATTEMPT_HEADER}"),
+}
 
 
 class JobQuerySet(QuerySet["Job"]):

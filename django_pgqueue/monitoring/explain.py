@@ -29,7 +29,7 @@ from ..constants import (
 )
 from ..formatting import format_duration
 from ..models import Job, Prerequisite, Queue
-from ..models.querysets import IS_PAUSED
+from ..models.querysets import IS_PAUSED, SHOWN_STATE
 from .history import (
     MAX_SHOWN_RELATED_JOBS,
     Attempt,
@@ -69,6 +69,7 @@ class JobHistory:
     """A job's attempts and timeline, with a human-readable explanation.
 
     Attributes:
+        shown_state: The state, or "retried" if the job is done because a new job makes the next attempt.
         claims: The total number of claims, including any omitted from `attempts`.
         at: The database time when the job was read.
         waiting_since: When the job started waiting, or None if it is not waiting or the time is unknown.
@@ -88,6 +89,7 @@ class JobHistory:
     job_id: int
     task: str
     state: str
+    shown_state: str
     claims: int
     enqueued_at: datetime
     at: datetime
@@ -128,6 +130,7 @@ def get_job_history(job: Any, *, failures: bool, rejections: bool, events: bool,
         job_id=job.pk,
         task=job.task,
         state=job.state,
+        shown_state=job.shown_state,
         claims=job.generation,
         enqueued_at=job.enqueued_at,
         at=job.clock,
@@ -181,9 +184,10 @@ def _describe_job_state(records: JobHistoryRecords, using: str) -> Iterator[JobH
             yield from _describe_running_job(records)
         case State.DONE if job.finished_at and job.last_attempted_at:
             duration = format_duration(job.finished_at - job.last_attempted_at)
-            yield _build_history_message(
-                _("Done at {at}, {time} after it was claimed."), at=job.finished_at, time=duration
-            )
+            if job.shown_state == State.DONE:
+                yield _build_history_message(
+                    _("Done at {at}, {time} after it was claimed."), at=job.finished_at, time=duration
+                )
             if failure := get_attempt_failure(records, job.generation):
                 yield _build_history_message(
                     _("The attempt failed ({why}), and a new job was enqueued to retry it."),
@@ -763,7 +767,7 @@ def _fetch_parent_and_children(job: Any, using: str) -> tuple[RelatedJob | None,
 
 def _fetch_related_jobs(allow_failures: dict[int, bool], using: str) -> list[RelatedJob]:
     """Fetch the task and state of the jobs whose IDs are the keys of `allow_failures`, in ID order."""
-    jobs = Job.objects.using(using).filter(pk__in=allow_failures).values_list("pk", "task", "state")
+    jobs = Job.objects.using(using).filter(pk__in=allow_failures).values_list("pk", "task", SHOWN_STATE)
     details_by_id = {job_id: (task, state) for job_id, task, state in jobs}
     related_jobs = []
     for job_id in sorted(allow_failures):

@@ -32,6 +32,7 @@ from ..constants import (
     EXTERNAL_ID_HEADER,
     FINISHED_STATES,
     PARENT_JOB_HEADER,
+    SHOWN_AS_RETRIED,
     UNFINISHED_STATES,
     WAITING_STATES,
     EventKind,
@@ -43,7 +44,7 @@ from ..constants import (
 from ..formatting import clamp_datetime_for_display, format_duration
 from ..models import Event, Failure, Job, Prerequisite, Queue, Rejection
 from ..models.fields import TextArrayField
-from ..models.querysets import IS_PAUSED, RETRY_REFUSAL
+from ..models.querysets import IS_PAUSED, RETRY_REFUSAL, SHOWN_STATE
 
 # The number of rows read for each kind of record. Older rows are available in the admin's change lists.
 MAX_HISTORY_ROWS = 50
@@ -249,6 +250,7 @@ def fetch_job_with_history_fields(job_id: int, *, using: str, **extra_annotation
     return rows.annotate(
         **extra_annotations,
         clock=Now(),
+        shown_state=SHOWN_STATE,
         last_workers=LastArrayItems(F("worker_ids")),
         is_queue_paused=Exists(pauses),
         queue_concurrency=Queue.objects.filter(name=OuterRef("queue")).values("concurrency"),
@@ -420,7 +422,10 @@ def _get_attempt_outcome(
         is_expired = job.lease_until < job.clock
         return (AttemptStatus.LOST, job.lease_until) if is_expired else (AttemptStatus.RUNNING, None)
     if is_last and job.state == State.DONE:
-        return AttemptStatus.DONE, job.finished_at
+        return (
+            AttemptStatus.FAILED if job.shown_state == SHOWN_AS_RETRIED else AttemptStatus.DONE,
+            job.finished_at,
+        )
     if failure := get_attempt_failure(records, generation):
         if failure.kind == FailureKind.LEASE_EXPIRED:
             return AttemptStatus.LOST, failure.lease_expired_at or failure.created_at
@@ -601,6 +606,8 @@ def _build_job_finished_entry(job: Any) -> HistoryEntry:
     is_known_state = job.state in State.values
     label = State(job.state).label if is_known_state else job.state
     category = job.state if is_known_state else "plain"
+    if job.shown_state == SHOWN_AS_RETRIED:
+        label, category = _("retried"), "plain"
     return HistoryEntry(
         at=job.finished_at, category=category, title=_("Finished as %(state)s") % {"state": label}
     )

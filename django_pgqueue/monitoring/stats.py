@@ -91,10 +91,10 @@ class TaskStatsCounters:
     def record_outcome(self, outcome: AttemptOutcome, state: str | None) -> None:
         """Increment the counter that corresponds to an attempt's outcome and the job's new state."""
         name = COUNTER_BY_FINAL_STATE.get(state)
-        if name is None:
+        if name is None or outcome.is_retried_as_new_job:
             name = "released" if outcome.refunds_attempt else "retried"
-        elif outcome.lease.attempt > 1:
-            self.record_job_finished_after_retries(outcome.lease.attempt)
+        elif (attempts := outcome.lease.total_attempts) > 1:
+            self.record_job_finished_after_retries(attempts)
         setattr(self, name, getattr(self, name) + 1)
 
     @property
@@ -165,7 +165,8 @@ class StatsCollector:
                 count = self._counts.get((lease.queue, lease.task)) or self._get_or_create_task_counters(
                     lease
                 )
-                if state == DONE and lease.attempt == 1:  # The common case skips the checks below.
+                # The common case skips the checks below.
+                if state == DONE and outcome.kind is None and lease.total_attempts == 1:
                     count.done += 1
                 elif verdict is None or verdict.is_rejection:
                     count.rejected += 1

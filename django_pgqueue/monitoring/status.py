@@ -14,7 +14,14 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from .. import conf
-from ..constants import ALL_QUEUES, MAX_ID, FailureKind
+from ..constants import (
+    ALL_QUEUES,
+    EXTERNAL_ATTEMPT_HEADER,
+    EXTERNAL_ID_HEADER,
+    MAX_ID,
+    RETRIED_AS_NEW_JOB,
+    FailureKind,
+)
 from ..db.connections import atomic_without_jit
 from ..db.routing import get_queue_database
 from ..db.sql import fetch_all
@@ -479,11 +486,19 @@ def format_failure_cause(exception_class: str, kind: str) -> str:
 
 
 # Group recent failures by task, exception and kind. Reads up to %(most)s rows, scanning the primary key
-# backwards from %(before)s. Only a few jobs per group are looked up, to check whether any is not done.
-FAILURE_GROUPS = """
+# backwards from %(before)s. Only a few jobs per group are looked up, to check whether any is not done. If a job
+# was retried as a new job, its later attempts are found through pgqueue_job_headers. They are aggregated, because
+# EXISTS would let the planner scan the table in the hope of an early match.
+FAILURE_GROUPS = f"""
     SELECT recent.task, recent.exception_class, recent.kind, recent.count, recent.jobs, f.created_at, f.job_id,
            left(f.message, 200),
-           EXISTS (SELECT FROM django_pgqueue_job AS j WHERE j.id = ANY (recent.newest_jobs) AND j.state <> 'done'),
+           EXISTS (SELECT FROM django_pgqueue_job AS j WHERE j.id = ANY (recent.newest_jobs) AND CASE
+               WHEN j.headers ? '{EXTERNAL_ATTEMPT_HEADER}' AND j.result = '"{RETRIED_AS_NEW_JOB}"' THEN (
+                   SELECT bool_or(later.id > j.id AND later.task = j.task AND later.state <> 'done')
+                   FROM django_pgqueue_job AS later
+                   WHERE later.headers @> jsonb_build_object(
+                       '{EXTERNAL_ID_HEADER}', j.headers -> '{EXTERNAL_ID_HEADER}'))
+               ELSE j.state <> 'done' END),
            recent.all_rows
     FROM (
         SELECT task, exception_class, kind, count(*), count(DISTINCT job_id) AS jobs, max(id) AS newest,
@@ -512,7 +527,7 @@ def fetch_failure_groups(
     newest `max_failures` failures with an ID below `before` are read.
     """
     params: dict[str, Any] = {"over": period, "most": max_failures, "groups": max_groups, "before": before}
-    with connections[using].cursor() as cursor:
+    with atomic_without_jit(using), connections[using].cursor() as cursor:
         cursor.execute(FAILURE_GROUPS, params)
         rows = cursor.fetchall()
     names = FailureGroup.__dataclass_fields__

@@ -103,6 +103,14 @@ class BulkResult:
 
 # Removed from the reasons in BulkResult.skipped.
 REASON_PREFIX = "the job "
+MAX_REASONS = 10
+
+
+def limit_reasons(counts: Counter[str]) -> dict[str, int]:
+    """Return the most common reasons for skipping jobs, and add up the rest. Each job can have its own reason."""
+    common = dict(counts.most_common(MAX_REASONS))
+    rest = counts.total() - sum(common.values())
+    return common | ({gettext_noop("other reasons"): rest} if rest else {})
 
 
 def summarize_operation_results(results: Iterable[OperationResult]) -> BulkResult:
@@ -115,7 +123,7 @@ def summarize_operation_results(results: Iterable[OperationResult]) -> BulkResul
         else:
             skipped[result.message.removeprefix(REASON_PREFIX)] += 1
     return BulkResult(
-        changed=outcomes.total(), skipped=dict(skipped.most_common()), outcomes=dict(outcomes.most_common())
+        changed=outcomes.total(), skipped=limit_reasons(skipped), outcomes=dict(outcomes.most_common())
     )
 
 

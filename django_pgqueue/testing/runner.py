@@ -278,12 +278,12 @@ class Attempt:
             task=lease.task,
             args=args,
             kwargs=kwargs,
-            number=lease.attempt,
+            number=lease.total_attempts,
             outcome=outcome,
             value=decode_result(attempt_outcome.result) if attempt_outcome is not None else None,
             error=attempt_outcome.cause if attempt_outcome is not None else None,
             delay=(attempt_outcome.delay or timedelta(0))
-            if attempt_outcome is not None and runs_again
+            if attempt_outcome is not None and runs_again and not attempt_outcome.is_retried_as_new_job
             else None,
             note=attempt_outcome.note if attempt_outcome is not None and outcome == Outcome.RELEASED else "",
         )
@@ -386,6 +386,8 @@ def truncated_repr(value: Any) -> str:
 def _classify_outcome(write_result: OutcomeSaveResult | None) -> Outcome:
     if write_result is None or write_result.verdict is None or write_result.verdict.is_rejection:
         return Outcome.REJECTED
+    if write_result.outcome.is_retried_as_new_job:
+        return Outcome.RETRIED
     if write_result.state in (State.DONE, State.FAILED, State.CANCELLED):
         return Outcome(write_result.state)
     if write_result.outcome.kind is not None:

@@ -64,7 +64,9 @@ def test_changelist_runs_no_count_or_distinct_query(
 def test_job_list_does_not_load_large_columns(superuser_client: Client, make_job: MakeJob) -> None:
     make_job(payload={"args": ["large"], "kwargs": {}}, result={"large": True})
     for statement in capture_queries(superuser_client, JOBS):
-        assert not re.search(r'"(headers|result|traceback)"|"payload",', statement)
+        # The list reads one header, and compares the result only if a job has that header.
+        rest = re.sub(r""""headers" (\?|->) 'external_attempt'( AND \S+"result" =)?""", "", statement)
+        assert not re.search(r'"(headers|result|traceback)"|"payload",', rest)
 
 
 @pytest.mark.slow

@@ -23,11 +23,16 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celery import signals, states
-from celery.exceptions import Ignore, Reject
+from celery.exceptions import Ignore, Reject, Retry
 from django.db import DatabaseError, InterfaceError, OperationalError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from ...constants import EXTERNAL_ID_HEADER, PARENT_JOB_HEADER, RETRIED_AS_NEW_JOB, FailureKind
+from ...constants import (
+    EXTERNAL_ATTEMPT_HEADER,
+    EXTERNAL_ID_HEADER,
+    PARENT_JOB_HEADER,
+    RETRIED_AS_NEW_JOB,
+)
 from ...db.connections import copy_connection, use_connection, use_temporary_connection
 from ...db.session_state import SessionLost
 from ...db.sql import OWN_STATEMENT
@@ -40,10 +45,9 @@ from ...jobs.fence import (
     forbid_cross_database_writes,
     raise_if_ended_by_shutdown,
 )
-from ...jobs.store import replace_headers
+from ...jobs.store import refuse_retries, replace_headers
 from ...log import log_extra, logger
-from ...models import Failure, Job
-from ...serialization import format_exception_as_text
+from ...models import Job
 from ...worker.failures import log_exception_after_completion
 from ...worker.interrupts import prevent_interruption
 from . import internals
@@ -252,8 +256,11 @@ class Attempt:
             self._enqueue(request)
         if state == states.RETRY and self._job.is_cancel_requested:  # The retry is a new job.
             record_revocations([self.context.headers[EXTERNAL_ID_HEADER]], using=self.context.database)
-        if error is not None and state == states.RETRY:
-            self._record_retried_error(error)
+        # A task can also end normally after `retry(throw=False)`.
+        if state == states.RETRY or (self._held_requests and state != states.IGNORED):
+            self._refuse_retries_by_operators(state)
+        if state == states.RETRY:
+            self._record_retry(self._completion, error)
         elif error is not None:
             self._completion.record_handled_failure(error)
         self._completion.result = {states.SUCCESS: None, states.RETRY: RETRIED_AS_NEW_JOB}.get(state, state)
@@ -266,21 +273,26 @@ class Attempt:
             # The task's hooks must still run.
             log_exception_after_completion(callback_error, self._job.lease)
 
-    def _record_retried_error(self, error: BaseException) -> None:
-        lease, text = self._job.lease, format_exception_as_text(error)
-        Failure.objects.using(self.context.database).create(
-            job_id=lease.job_id,
-            generation=lease.generation,
-            claimed_at=lease.claimed_at,
-            kind=FailureKind.ERROR,
-            will_retry=True,
-            task=lease.task,
-            worker=lease.worker,
-            exception_class=text.exception_class,
-            message=text.message,
-            traceback=text.traceback,
-            log=self._job.format_log(),
-        )
+    def _refuse_retries_by_operators(self, state: str) -> None:
+        """If a new job makes the next attempt, keep this job from running the task and its next steps too."""
+        lease, using = self._job.lease, self.context.database
+        attempts = Job.objects.using(using).with_external_id(self.context.headers[EXTERNAL_ID_HEADER])
+        successors = attempts.filter(headers__contains={PARENT_JOB_HEADER: lease.job_id})
+        job_id = successors.values_list("pk", flat=True).first()
+        if job_id or state == states.RETRY:
+            place = f"job {job_id}" if job_id else "not in this database"  # It may be on another broker.
+            refuse_retries(
+                lease, f"Celery has already retried the task. Its next attempt is {place}.", using=using
+            )
+
+    def _record_retry(self, completion: Completion, error: BaseException | None) -> None:
+        if self.celery_task.name == internals.CHORD_POLLING_TASK:
+            return  # It retries in order to wait.
+        if EXTERNAL_ATTEMPT_HEADER not in self.context.headers:
+            headers = {**self.context.headers, EXTERNAL_ATTEMPT_HEADER: 1}
+            replace_headers(self._job.lease, headers, using=self.context.database)
+        completion.record_handled_failure(Retry("The task asked to be retried.") if error is None else error)
+        completion.cause = error  # `run_jobs()` raises only the task's own errors.
 
     def _open_transaction(self) -> None:
         if self._completion is None:

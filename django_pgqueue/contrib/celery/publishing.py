@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from django.db import InterfaceError, OperationalError, connections
 
-from ...constants import EXTERNAL_ID_HEADER, MAX_ARGUMENT_BYTES, PARENT_JOB_HEADER
+from ...constants import EXTERNAL_ATTEMPT_HEADER, EXTERNAL_ID_HEADER, MAX_ARGUMENT_BYTES, PARENT_JOB_HEADER
 from ...jobs.callbacks import encode_failure_callback
 from ...jobs.enqueue import EnqueueRequest, enqueue
 from ...serialization import encode_normalized_payload
@@ -82,6 +82,8 @@ def _build_enqueue_request(message: RawMessage, queue: str, lowest_priority_firs
 
 def _build_job_headers(app: Any, headers: Mapping[str, Any], body: MessageBody | None) -> dict[str, Any]:
     job_headers: dict[str, Any] = {EXTERNAL_ID_HEADER: str(headers["id"])}
+    if headers.get("retries") and headers["task"] != internals.CHORD_POLLING_TASK:
+        job_headers[EXTERNAL_ATTEMPT_HEADER] = int(headers["retries"]) + 1
     if any(headers.get("timelimit") or ()):
         job_headers["time_limits"] = list(headers["timelimit"])
     overridden_reprs = set() if body is None else set(find_overridden_reprs(app, headers, body))

@@ -20,6 +20,7 @@ from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...models import Job
 from ...models.payloads import HideSensitiveArguments
+from ...models.querysets import LIST_ANNOTATIONS
 from ...monitoring.arguments import JobValueReader
 from ...monitoring.explain import JobHistory, RelatedJob, get_job_history
 from ...monitoring.history import Attempt, HistoryEntry, fetch_job_with_history_fields, format_timestamp
@@ -285,11 +286,12 @@ class Command(BasePgQueueCommand):
         payloads: list[list[Any]] = [[]]
         for job in _fetch_job_values(jobs, TABLE_COLUMNS, payload=payload):
             is_cancelling = job["state"] == State.RUNNING and job["cancel_requested_at"]
+            number = job["external_attempt"]
             rows.append(
                 (
                     str(job["pk"]),
-                    "cancelling" if is_cancelling else job["state"],
-                    f"{job['attempts']}/{job['max_attempts']}",
+                    "cancelling" if is_cancelling else job["shown_state"],
+                    f"#{number}" if isinstance(number, int) else f"{job['attempts']}/{job['max_attempts']}",
                     _format_minute(job["enqueued_at"]),
                     _format_minute(job["run_after"]) if job["state"] == State.SCHEDULED else "",
                     escape_unprintable(job["queue"]),
@@ -313,12 +315,12 @@ class Command(BasePgQueueCommand):
 def _fetch_job_values(jobs: JobQuerySet, columns: tuple[str, ...], *, payload: bool) -> list[dict[str, Any]]:
     """Return the given columns of each job, and also its redacted payload and headers if `payload` is true."""
     if not payload:
-        return list(jobs.values(*columns))
+        return list(jobs.values(*columns, **LIST_ANNOTATIONS))
     texts = {
         "payload_text": Cast(HideSensitiveArguments("payload"), TextField()),
         "headers_text": Cast("headers", TextField()),
     }
-    rows, reader = list(jobs.values(*columns, **texts)), JobValueReader()
+    rows, reader = list(jobs.values(*columns, **LIST_ANNOTATIONS, **texts)), JobValueReader()
     for row in rows:
         row["payload"] = _read_redacted(reader, row.pop("payload_text"), task=row["task"])
         row["headers"] = _read_redacted(reader, row.pop("headers_text"))
@@ -355,7 +357,7 @@ def _build_no_jobs_selected_error(action: BulkJobAction) -> CommandError:
 
 def format_history(history: JobHistory, *, tracebacks: bool) -> Iterator[str]:
     """Yield the lines of a job's summary, followed by its timeline."""
-    yield f"Job {history.job_id}: {escape_unprintable(history.task)}, {history.state}"
+    yield f"Job {history.job_id}: {escape_unprintable(history.task)}, {history.shown_state}"
     for sentence in history.summary:
         yield escape_unprintable(str(capfirst(str(sentence))))
     if history.external_id is not None:

@@ -36,6 +36,12 @@ class CeleryJobTests(TestCase):
         with self.assertRaisesMessage(LookupError, "no such order"):
             run_jobs(raise_errors=True)
 
+    def test_retry_is_reported_with_its_error(self):
+        tasks.retry_automatically.delay()
+        first, second = run_jobs(until_idle=True)
+        self.assertEqual((first.outcome, second.outcome, second.number), ("retried", "done", 2))
+        self.assertIsInstance(first.error, KeyError)
+
     def test_retry_rolls_back_fenced_writes(self):
         tasks.write_transactional.delay("a", "retry")
         tasks.write_in_block.delay("b", "retry")

@@ -1,0 +1,35 @@
+"""Celery tasks and a native task that raise the same error until a row with their key exists."""
+
+from datetime import timedelta
+
+from celery import shared_task
+
+from django_pgqueue import Retry, task
+
+from .models import Row
+
+OPTIONS = {"autoretry_for": [KeyError], "default_retry_delay": 600, "ignore_result": True}
+
+
+def require_row(name):
+    if not Row.objects.filter(key=name).exists():
+        raise KeyError("try again")
+
+
+early = shared_task(name="early", **OPTIONS)(require_row)
+late = shared_task(name="late", acks_late=True, **OPTIONS)(require_row)
+
+
+@shared_task(name="bare", bind=True)
+def bare(self, name):
+    if not Row.objects.filter(key=name).exists():
+        raise self.retry(countdown=600)
+
+
+@task
+def native(name):
+    try:
+        require_row(name)
+    except KeyError as error:
+        raise Retry(after=timedelta(minutes=10)) from error
+    return "RETRY"  # A native task's result has no special meaning.
