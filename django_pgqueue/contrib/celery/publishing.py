@@ -13,6 +13,8 @@ from typing import Any, TypeVar
 from django.db import InterfaceError, OperationalError, connections
 
 from ...constants import EXTERNAL_ATTEMPT_HEADER, EXTERNAL_ID_HEADER, MAX_ARGUMENT_BYTES, PARENT_JOB_HEADER
+from ...db.connections import get_idle_pooled_connections
+from ...db.sessions import CURRENT_TRACKER
 from ...jobs.callbacks import encode_failure_callback
 from ...jobs.enqueue import EnqueueRequest, enqueue
 from ...serialization import encode_normalized_payload
@@ -125,6 +127,7 @@ def call_with_database(function: Callable[[], T], using: str) -> T:
         # Django forbids queries on an event loop. Block the loop, as Celery does with any broker.
         with ThreadPoolExecutor(1) as thread:
             return thread.submit(copy_context().run, _call_and_disconnect, function, using).result()
+    already_open = [each for each in connections.all(initialized_only=True) if each.connection is not None]
     try:
         return function()
     except (OperationalError, InterfaceError) as error:
@@ -132,6 +135,12 @@ def call_with_database(function: Callable[[], T], using: str) -> T:
             raise
         connections[using].close()  # In a process such as `celery beat`, nothing else would ever reconnect.
         raise ConnectionError(error) from error
+    finally:
+        # A broker needs no cleanup, so the caller may be a thread that never returns its connections to the pool.
+        if CURRENT_TRACKER.get() is None:  # A job's session is never replaced while the job runs.
+            for connection in get_idle_pooled_connections():
+                if connection not in already_open:
+                    connection.close()
 
 
 def _call_and_disconnect(function: Callable[[], T], using: str) -> T:

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, ClassVar
 
 import celery
@@ -26,6 +28,24 @@ CANNOT_CONSUME = (
     "Nothing can consume messages from django_pgqueue's transport. Run `manage.py runworker` instead of `celery"
     " worker`, and use the admin or `manage.py pgqueue status` instead of Flower or `celery events`."
 )
+
+
+@dataclass
+class DeclaredQueue:
+    """The reply to a queue's declaration, which counts the queue's due jobs when the number is first read."""
+
+    queue: str
+    consumer_count = 0
+
+    @cached_property
+    def message_count(self) -> int:
+        """The number of jobs that are waiting for a worker."""
+        from .control import count_due_jobs
+
+        return count_due_jobs(self.queue)
+
+    def __getitem__(self, index: int) -> Any:
+        return (self.queue, self.message_count, self.consumer_count)[index]
 
 
 class Channel(virtual.Channel):
@@ -104,11 +124,13 @@ class Channel(virtual.Channel):
         return True
 
     def queue_declare(self, queue: str | None = None, passive: bool = False, **kwargs: Any) -> Any:
-        """Declare a queue. A passive declaration, with which Celery reads a queue's length, counts its due jobs."""
-        from .control import count_due_jobs
-
+        """Declare a queue, and report the number of its due jobs."""
         declared = super().queue_declare(queue, passive, **kwargs)
-        return declared._replace(message_count=count_due_jobs(declared.queue)) if passive else declared
+        reply = DeclaredQueue(declared.queue)
+        # kombu's Queue passes `nowait`. It declares itself before a message is sent, which must not count a backlog.
+        if "nowait" in kwargs and not passive:
+            return reply
+        return declared._replace(message_count=reply.message_count)
 
     def queue_delete(self, queue: str, *args: Any, **kwargs: Any) -> None:
         """Discard a reply queue. A task queue keeps its jobs."""
