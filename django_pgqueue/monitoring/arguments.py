@@ -52,9 +52,8 @@ class JobValueReader:
         value = parse_json_for_display(text)
         if '"sensitive"' in text:
             value = hide_sensitive_arguments(value)
-            if _as_dict(value).get("sensitive") == [
-                CELERY_MESSAGE_ARGUMENT
-            ]:  # The task has no such argument.
+            # A Celery job's message is not an argument of its task.
+            if _as_dict(value).get("sensitive") == [CELERY_MESSAGE_ARGUMENT]:
                 del value["sensitive"]
                 _as_dict(value.get("kwargs")).pop(CELERY_MESSAGE_ARGUMENT, None)
         return value if task is None else self._name_arguments(task, value)

@@ -67,6 +67,8 @@ def test_job_list_does_not_load_large_columns(superuser_client: Client, make_job
         # The list reads one header, and compares the result only if a job has that header.
         rest = re.sub(r""""headers" (\?|->) 'external_attempt'( AND \S+"result" =)?""", "", statement)
         assert not re.search(r'"(headers|result|traceback)"|"payload",', rest)
+    (job,) = superuser_client.get(JOBS).context["cl"].result_list
+    assert job.get_deferred_fields() >= {"headers", "result", "payload"}
 
 
 @pytest.mark.slow
