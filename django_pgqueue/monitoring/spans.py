@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ..compat import Task
-from ..constants import State
+from ..constants import SHOWN_AS_RETRIED, State
 from ..db.errors import first_line_of_error
 from ..exceptions import (
     INTERRUPTIONS,
@@ -137,7 +137,7 @@ class TracingMiddleware(Middleware):
                 "pgqueue.task": lease.task,
                 "pgqueue.job.id": lease.job_id,
                 "pgqueue.generation": lease.generation,
-                "pgqueue.attempt": lease.attempt,
+                "pgqueue.attempt": lease.total_attempts,
             },
         }
 
@@ -195,7 +195,14 @@ def _record_attempt_on_span(attempt: RunningAttempt, span: Span, error: BaseExce
     """
     job = attempt.context.claimed_job
     state = str(State.DONE) if error is None else attempt.get_next_state(error)
-    if job.has_ended:
+    if job.committed is not None and job.committed.failure is not None:  # An integration handled the error.
+        outcome = job.build_committed_outcome()
+        span.set_attribute(
+            "pgqueue.state", SHOWN_AS_RETRIED if outcome.is_retried_as_new_job else str(outcome.state)
+        )
+        if outcome.state != State.CANCELLED:
+            _record_error_on_span(span, Retry if outcome.cause is None else type(outcome.cause))
+    elif job.has_ended:
         if job.has_failed_by_timeout:
             _record_error_on_span(span, JobTimeout)
     elif state is None or job.validity.is_lost:

@@ -86,6 +86,7 @@ class Attempt:
         self.stage = Stage.STARTING
         # Whether the body has started, or an error in `before_start()` has taken its place.
         self.has_started_task = False
+        self.retry: Retry | None = None  # Set when the task has sent its next attempt.
         self._job = context.claimed_job
         self._transaction = ExitStack()
         self._completion: Completion | None = None
@@ -243,6 +244,9 @@ class Attempt:
         """
         if self.stage is Stage.FINISHED:
             return
+        if self.retry is not None and state in (states.SUCCESS, states.RETRY):
+            # A task ends normally after `retry(throw=False)`, and need not pass the error that it is handling.
+            state, error = states.RETRY, self.retry.exc or self.retry.__context__
         if self._completion is not None or self._held_requests or state != states.SUCCESS:
             if self.stage is not Stage.CONTINUATION:
                 self.start_continuation()
@@ -256,9 +260,8 @@ class Attempt:
             self._enqueue(request)
         if state == states.RETRY and self._job.is_cancel_requested:  # The retry is a new job.
             record_revocations([self.context.headers[EXTERNAL_ID_HEADER]], using=self.context.database)
-        # A task can also end normally after `retry(throw=False)`.
-        if state == states.RETRY or (self._held_requests and state != states.IGNORED):
-            self._refuse_retries_by_operators(state)
+        if reason := self._get_retry_refusal(state):
+            refuse_retries(self._job.lease, reason, using=self.context.database)
         if state == states.RETRY:
             self._record_retry(self._completion, error)
         elif error is not None:
@@ -273,17 +276,22 @@ class Attempt:
             # The task's hooks must still run.
             log_exception_after_completion(callback_error, self._job.lease)
 
-    def _refuse_retries_by_operators(self, state: str) -> None:
-        """If a new job makes the next attempt, keep this job from running the task and its next steps too."""
-        lease, using = self._job.lease, self.context.database
-        attempts = Job.objects.using(using).with_external_id(self.context.headers[EXTERNAL_ID_HEADER])
-        successors = attempts.filter(headers__contains={PARENT_JOB_HEADER: lease.job_id})
-        job_id = successors.values_list("pk", flat=True).first()
-        if job_id or state == states.RETRY:
-            place = f"job {job_id}" if job_id else "not in this database"  # It may be on another broker.
-            refuse_retries(
-                lease, f"Celery has already retried the task. Its next attempt is {place}.", using=using
+    def _get_retry_refusal(self, state: str) -> str | None:
+        """Return why an operator's retry would run the task and its next steps twice, or None."""
+        if self.retry is None and state != states.RETRY:
+            is_replaced = self._held_requests and state == states.IGNORED
+            return (
+                "Celery has already replaced the task. Retry its replacement instead."
+                if is_replaced
+                else None
             )
+        attempts = Job.objects.using(self.context.database).with_external_id(
+            self.context.headers[EXTERNAL_ID_HEADER]
+        )
+        successors = attempts.filter(headers__contains={PARENT_JOB_HEADER: self._job.lease.job_id})
+        job_id = successors.values_list("pk", flat=True).first()
+        place = f"job {job_id}" if job_id else "not in this database"  # It may be on another broker.
+        return f"Celery has already retried the task. Its next attempt is {place}."
 
     def _record_retry(self, completion: Completion, error: BaseException | None) -> None:
         if self.celery_task.name == internals.CHORD_POLLING_TASK:
@@ -439,9 +447,18 @@ class FencedTask(TaskBase):
 
     def retry(self, *args: Any, **kwargs: Any) -> Any:
         """Keep the new message until the completion."""
-        attempt = _get_own_attempt(self)
-        with nullcontext() if attempt is None else attempt.hold_messages():
+        # In a direct call, retry() raises without sending a message.
+        if (attempt := _get_own_attempt(self)) is None or self.request.called_directly:
             return super().retry(*args, **kwargs)
+        with attempt.hold_messages():
+            try:
+                result = super().retry(*args, **kwargs)
+            except Retry as retry:
+                attempt.retry = retry
+                raise
+        if isinstance(result, Retry):
+            attempt.retry = result
+        return result
 
     def replace(self, *args: Any, **kwargs: Any) -> Any:
         """Keep the new messages until the completion."""

@@ -159,8 +159,8 @@ def _check_ignored_features(app: Any) -> Iterator[CheckMessage]:
         )
 
 
-def find_unsupported_task_options(app: Any) -> Iterator[str]:
-    """Describe the task options that do not work as intended. This finalizes the app, so it is not a system check."""
+def find_unsupported_options(app: Any) -> Iterator[str]:
+    """Describe the options that do not work as intended. This finalizes the app, so it is not a system check."""
     if app.conf.task_always_eager:
         yield (
             "Celery's task_always_eager is on, so delay() runs a task in the calling process and sends no job to this"

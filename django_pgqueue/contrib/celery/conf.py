@@ -10,7 +10,6 @@ from django.core.exceptions import ImproperlyConfigured
 
 from ...compat import DEFAULT_TASK_BACKEND_ALIAS, task_backends
 from ...conf import backend_aliases
-from ...constants import CELERY_MESSAGE_ARGUMENT
 from ...tasks.registry import discover_tasks
 from . import internals
 
@@ -24,7 +23,6 @@ URL_SCHEME = "pgqueue"
 PREFIX = "celery"
 # The job that tells Celery about a job that ended outside its tracer.
 REPORT_END_TASK = "pgqueue.report_end"
-MESSAGE_ARGUMENT = CELERY_MESSAGE_ARGUMENT
 
 
 def get_app_name() -> str | None:

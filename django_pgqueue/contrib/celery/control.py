@@ -14,13 +14,13 @@ from django.db.models import Q, QuerySet
 from kombu.exceptions import KombuError
 
 from ... import operations
-from ...constants import EXTERNAL_ID_HEADER, WAITING_STATES, State
+from ...constants import CELERY_MESSAGE_ARGUMENT, EXTERNAL_ID_HEADER, WAITING_STATES, State
 from ...db.routing import get_backend_databases
 from ...jobs.callbacks import skip_callbacks_on_cancellation
 from ...models import Job
 from ...monitoring.status import WorkerHealth, WorkerStatus
 from . import internals
-from .conf import MESSAGE_ARGUMENT, PREFIX, REPORT_END_TASK, get_app, get_backend
+from .conf import PREFIX, REPORT_END_TASK, get_app, get_backend
 from .lifecycle import build_node_name
 from .messages import RawMessage, decode_message, list_stamps, open_message
 from .publishing import call_with_database
@@ -91,7 +91,7 @@ def _get_jobs(using: str) -> QuerySet[Job]:
 
 
 def _get_message(job: Job) -> RawMessage:
-    return decode_message(job.payload["kwargs"][MESSAGE_ARGUMENT])
+    return decode_message(job.payload["kwargs"][CELERY_MESSAGE_ARGUMENT])
 
 
 # Queues.

@@ -21,7 +21,7 @@ from ... import signals
 from ...compat import TASKS_PACKAGE
 from ...log import JobLogFilter, get_console_log_levels, log_extra, logger
 from . import internals
-from .checks import find_unsupported_task_options
+from .checks import find_unsupported_options
 from .conf import PREFIX, get_app
 
 
@@ -52,7 +52,7 @@ def set_up_worker(worker: str) -> Node:
     """Send Celery's startup signals in the worker's main process, and warn about options that have no effect."""
     configuration = internals.get_worker_configuration(get_app())
     node = _set_up_process(worker)
-    problems = list(find_unsupported_task_options(node.app))
+    problems = list(find_unsupported_options(node.app))
     if internals.get_worker_configuration(node.app) != configuration:
         problems.append(
             "A receiver of Celery's startup signals has changed the worker's queues or pool settings, which has no"

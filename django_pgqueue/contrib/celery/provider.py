@@ -11,7 +11,7 @@ from typing import Any
 
 from celery.exceptions import SoftTimeLimitExceeded
 
-from ...constants import CONCURRENCY, TIMEOUT_GRACE
+from ...constants import CELERY_MESSAGE_ARGUMENT, CONCURRENCY, TIMEOUT_GRACE
 from ...exceptions import JobCrashed
 from ...jobs.context import JobContext
 from ...jobs.lease import Lease
@@ -20,7 +20,7 @@ from ...retry import DEFAULT_BACKOFF, Backoff
 from ...serialization import decode_headers
 from ...tasks.base import PgTask
 from ...worker.options import PoolKind
-from .conf import MESSAGE_ARGUMENT, PREFIX, REPORT_END_TASK, get_app, get_backend, get_time_limits
+from .conf import PREFIX, REPORT_END_TASK, get_app, get_backend, get_time_limits
 from .lifecycle import set_up_worker
 from .runner import load_app, report_end, run_message
 
@@ -67,8 +67,8 @@ class CeleryJobTask(PgTask[..., None]):
 
     def call(self, context: JobContext, /, *args: Any, **kwargs: Any) -> None:
         """Call the function without the readable copy of the arguments, one of which may be named `context`."""
-        if MESSAGE_ARGUMENT in kwargs:
-            args, kwargs = (), {MESSAGE_ARGUMENT: kwargs[MESSAGE_ARGUMENT]}
+        if CELERY_MESSAGE_ARGUMENT in kwargs:
+            args, kwargs = (), {CELERY_MESSAGE_ARGUMENT: kwargs[CELERY_MESSAGE_ARGUMENT]}
         self.func(context, *args, **kwargs)
 
     def get_execution_overrides(self, lease: Lease) -> dict[str, Any]:

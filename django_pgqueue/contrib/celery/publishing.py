@@ -12,7 +12,13 @@ from typing import Any, TypeVar
 
 from django.db import InterfaceError, OperationalError, connections
 
-from ...constants import EXTERNAL_ATTEMPT_HEADER, EXTERNAL_ID_HEADER, MAX_ARGUMENT_BYTES, PARENT_JOB_HEADER
+from ...constants import (
+    CELERY_MESSAGE_ARGUMENT,
+    EXTERNAL_ATTEMPT_HEADER,
+    EXTERNAL_ID_HEADER,
+    MAX_ARGUMENT_BYTES,
+    PARENT_JOB_HEADER,
+)
 from ...db.connections import get_idle_pooled_connections
 from ...db.sessions import CURRENT_TRACKER
 from ...jobs.callbacks import encode_failure_callback
@@ -21,7 +27,7 @@ from ...serialization import encode_normalized_payload
 from ...tasks.limits import get_default_rate_limit_burst
 from . import internals
 from .arguments import MessageBody, build_readable_arguments, find_overridden_reprs, get_outgoing_body
-from .conf import MESSAGE_ARGUMENT, REPORT_END_TASK, get_backend, get_max_attempts
+from .conf import REPORT_END_TASK, get_backend, get_max_attempts
 from .fencing import CURRENT_ATTEMPT
 from .messages import RawMessage, encode_message
 from .provider import CeleryJobTask
@@ -68,9 +74,9 @@ def _build_enqueue_request(message: RawMessage, queue: str, lowest_priority_firs
     args, kwargs = ([], {}) if body is None else build_readable_arguments(celery_task, body, overridden_reprs)
     payload = encode_normalized_payload(
         args,
-        {**kwargs, MESSAGE_ARGUMENT: encode_message(message)},
+        {**kwargs, CELERY_MESSAGE_ARGUMENT: encode_message(message)},
         max_bytes=MAX_ARGUMENT_BYTES.maximum,  # Celery's tasks were written for brokers that accept large messages.
-        sensitive=[MESSAGE_ARGUMENT],
+        sensitive=[CELERY_MESSAGE_ARGUMENT],
         retry_refusal=CHORD_RETRY_REFUSAL if _belongs_to_chord(headers, body) else None,
         on_failure={**encode_failure_callback(backend.build_request(callback, [""], {})), "on_cancel": True},
     )

@@ -23,7 +23,7 @@ from celery.exceptions import (
 from django.db import DatabaseError, InterfaceError
 from kombu.exceptions import KombuError
 
-from ...constants import FailureKind, State
+from ...constants import CELERY_MESSAGE_ARGUMENT, FailureKind, State
 from ...db.errors import first_line_of_error, get_sqlstate, is_transient_error
 from ...exceptions import JobCancelled, Retry, Snooze
 from ...jobs.context import JobContext
@@ -33,7 +33,7 @@ from ...models import Failure, Job
 from ...models.failure import OLDEST_FIRST
 from . import internals
 from .attempt import Attempt, FencedTask, abort_trace_after_database_error, send_task_failure
-from .conf import MESSAGE_ARGUMENT, PREFIX, get_app, get_max_attempts, get_time_limits
+from .conf import PREFIX, get_app, get_max_attempts, get_time_limits
 from .lifecycle import build_node_name
 from .messages import RawMessage, decode_message, list_stamps, open_message
 from .revocations import is_revoked
@@ -155,7 +155,7 @@ def report_end(context: JobContext, job_id: str) -> None:
     if (job := jobs.filter(pk=job_id).first()) is None:
         return  # An operator has retried or deleted the job.
     node_name = build_node_name(context.claimed_job.lease.worker)
-    app, message = _prepare_app(node_name), decode_message(job.payload["kwargs"][MESSAGE_ARGUMENT])
+    app, message = _prepare_app(node_name), decode_message(job.payload["kwargs"][CELERY_MESSAGE_ARGUMENT])
     name = message["headers"]["task"]
     celery_task = app.tasks.get(name) or app.Task()
     try:

@@ -14,7 +14,7 @@ from .test_operations import HELPERS, JOBS, get_page
 pytestmark = pytest.mark.slow
 
 NATIVE = "mysite.retrying.native"
-TASKS = {NATIVE, "celery:early", "celery:late", "celery:bare"}
+TASKS = {NATIVE, "celery:early", "celery:late", "celery:bare", "celery:unraised"}
 SETTINGS = "CELERY_IMPORTS = ['mysite.retrying']"
 CALLS = 25
 
@@ -44,15 +44,16 @@ def stop_and_count(site: Site) -> dict[str, tuple[int, ...]]:
     return {row.task: tuple(row[1:]) for row in rows}
 
 
-@pytest.mark.parametrize("pool", ["processes", "threads"])
+@pytest.mark.parametrize("pool", ["processes", pytest.param("threads", marks=pytest.mark.nightly)])
 def test_retry_counts_like_a_native_retry(new_site: Callable[..., Site], pool: str) -> None:
     site = new_site(SETTINGS)
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
     worker = site.start_worker(f"--pool={pool}", f"--metrics-port={port}", "--interval=0.1", "-v2")
     site.run(HELPERS)
-    site.run("from mysite.retrying import bare, early, late, native")
-    site.run(f"for send in [native.enqueue, early.delay, late.delay, bare.delay] * {CALLS}: send('a')")
+    site.run("from mysite.retrying import bare, early, late, native, unraised")
+    site.run("senders = [native.enqueue, early.delay, late.delay, bare.delay, unraised.delay]")
+    site.run(f"for send in senders * {CALLS}: send('a')")
 
     wait_until_idle(site)
     assert get_tasks_with_alert(site) == TASKS
@@ -75,6 +76,31 @@ def test_retry_counts_like_a_native_retry(new_site: Callable[..., Site], pool: s
         "dict(operations.retry_many(Job.objects.filter(task='celery:late', result='RETRY')).skipped)"
     )
     assert sum(refused.values()) == 2 * CALLS and len(refused) == 11
+
+
+def test_spans_name_the_errors_of_a_retry_and_a_failure(new_site: Callable[..., Site]) -> None:
+    site = new_site("CELERY_IMPORTS = ['mysite.retrying', 'mysite.tracing']")
+    site.start_worker("--interval=0.1")
+    site.run("app.send_task('in_handler', task_id='a').id")
+
+    first, _ = site.wait_for_jobs("a")
+    assert [failure.message for failure in site.failures(first.id)] == ["no answer"]
+    spans = [site.wait_for_note("span", f"attempt {number}") for number in (1, 2)]
+    assert [(span["status"], span["pgqueue.state"], span["error.type"]) for span in spans] == [
+        ("ERROR", "retried", "ConnectionError"),
+        ("ERROR", "failed", "celery.exceptions.MaxRetriesExceededError"),
+    ]
+
+
+def test_operator_cannot_retry_a_task_that_has_replaced_itself(new_site: Callable[..., Site]) -> None:
+    site = new_site(SETTINGS)
+    site.start_worker("--interval=0.1")
+    site.run("app.send_task('replaced', task_id='a').id")
+    wait_until_idle(site)
+    first, second = site.jobs("a")
+
+    assert "already replaced" in site.run("operations.retry(id).message", id=first.id)
+    assert site.jobs("a") == [first, second]
 
 
 def test_polling_for_a_chord_is_not_a_failure(new_site: Callable[..., Site]) -> None:

@@ -19,7 +19,7 @@ def is_message_revoked(*keys: str, hours_later: float = 0) -> bool:
 
 def test_revocation_creates_no_job():
     record_revocations(["a", "batch=7"], using="default")
-    assert not Job.objects.exists()
+    assert is_message_revoked("a") and not Job.objects.exists()
 
 
 def test_check_of_an_unrevoked_job_reads_only_the_revocations(django_assert_num_queries):

@@ -33,3 +33,24 @@ def native(name):
     except KeyError as error:
         raise Retry(after=timedelta(minutes=10)) from error
     return "RETRY"  # A native task's result has no special meaning.
+
+
+@shared_task(name="unraised", bind=True)
+def unraised(self, name):
+    try:
+        require_row(name)
+    except KeyError as error:
+        self.retry(exc=error, throw=False, countdown=600)
+
+
+@shared_task(name="in_handler", bind=True, max_retries=1)
+def in_handler(self):
+    try:
+        raise ConnectionError("no answer")
+    except ConnectionError:
+        raise self.retry(countdown=0)  # noqa: B904
+
+
+@shared_task(name="replaced", bind=True)
+def replaced(self):
+    return self.replace(early.si("a").set(countdown=600))
