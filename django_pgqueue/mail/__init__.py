@@ -99,7 +99,7 @@ class EmailBackend(BaseEmailBackend):
             The number of messages that were enqueued.
 
         Raises:
-            ValueError: If a header or an address is invalid.
+            ValueError: If a header or an address is invalid, and one of Django's backends delivers the message.
             InvalidPayload: If a message is too large, or has an attribute that cannot be stored.
             ImproperlyConfigured: If the delivering backend or the queue is invalid.
         """

@@ -27,6 +27,13 @@ from .messages import STANDARD_BACKENDS, decode_message
 SMTP_TIMEOUT_SECONDS = 60
 _MAX_LOGGED_CHARS = 500
 _REFUSED_STATUSES = {"rejected", "invalid", "failed"}  # Anymail's other statuses mean acceptance.
+# The backend cannot build a request from the message, so every attempt would raise the same error.
+_INVALID_MESSAGE_ERRORS = {
+    "anymail.exceptions.AnymailInvalidAddress",
+    "anymail.exceptions.AnymailSerializationError",
+    "anymail.exceptions.AnymailUnsupportedFeature",
+    "django.core.mail.message.BadHeaderError",
+}
 _ENHANCED_STATUS_CODE = re.compile(rb"[245]\.\d{1,3}\.\d{1,3}\b")  # RFC 3463
 # These errors occur before the server has seen the message, or have a fixed text.
 _ERRORS_WITH_SAFE_TEXT = (
@@ -70,11 +77,14 @@ def deliver(stored: dict[str, Any], using: str | None, task_path: str) -> None:
     # Anymail can raise or return 0 for an accepted message, and return 1 for a refused one.
     anymail_status: Any = getattr(message, "anymail_status", None)
     if statuses := set(getattr(anymail_status, "status", None) or ()) - {None}:
+        response = anymail_status.esp_response
+        if statuses & _REFUSED_STATUSES:
+            if error is None:
+                _log_error(task_path, "a refusal", getattr(response, "text", response))
+            if not getattr(response, "ok", True):
+                statuses.discard("unknown")  # Postmark refuses the whole request if one address is invalid.
         if not statuses <= _REFUSED_STATUSES:
             return
-        if error is None:
-            response = anymail_status.esp_response
-            _log_error(task_path, "a refusal", getattr(response, "text", response))
         raise EmailRejected(f"The email service refused every recipient: {', '.join(sorted(statuses))}.")
     if isinstance(error, Exception) and not isinstance(error, INTERRUPTIONS):
         raise _build_failure(error).with_traceback(error.__traceback__)
@@ -105,7 +115,7 @@ def _log_error(task_path: str, label: str, reason: object) -> None:
     job = CURRENT_JOB.get()
     # If a handler emails this record, the task's path in the subject ends the loop of reports.
     logger.warning(
-        "Job %s (%s): the delivering backend reported %s: %s",
+        "Job %s (%s): the delivery ended with %s: %s",
         job and job.lease.job_id,
         task_path,
         label.removeprefix("builtins."),
@@ -129,7 +139,9 @@ def _build_failure(error: Exception) -> Exception:
     # If every recipient was refused, nobody has the message, so a retry for some of them duplicates nothing.
     is_permanent = replies and all(500 <= code < 600 for code, _text in replies)
     name = get_class_path(error).removeprefix("builtins.")
-    return (EmailRejected if is_permanent else EmailNotSent)(f"{name}: {detail}")
+    return (EmailRejected if is_permanent or name in _INVALID_MESSAGE_ERRORS else EmailNotSent)(
+        f"{name}: {detail}"
+    )
 
 
 def _get_smtp_replies(error: Exception) -> list[tuple[int, bytes | str]]:

@@ -45,11 +45,12 @@ _UNSUITABLE_FOR_JSON = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff]")
 def encode_message(message: EmailMessage, backend_class: type) -> dict[str, Any]:
     """Return a message as JSON data, with a Message-ID and Date for all attempts in `default_headers`.
 
-    Raise ValueError if the SMTP backend would, and InvalidPayload if a part of the message cannot be stored. An
-    extra attribute that cannot be stored is left out if `backend_class` is Django's own, which reads none.
+    For one of the STANDARD_BACKENDS, raise ValueError if the SMTP backend would. Raise InvalidPayload if a part of
+    the message cannot be stored.
+
+    An extra attribute that cannot be stored is left out if `backend_class` is Django's own, which reads none.
     """
     _check_rendering_methods(type(message))
-    is_standard = issubclass(backend_class, STANDARD_BACKENDS)
     requires_attributes = not backend_class.__module__.startswith("django.")
     stored: dict[str, Any] = {
         "subject": None if message.subject is None else _encode(str(message.subject)),
@@ -65,13 +66,16 @@ def encode_message(message: EmailMessage, backend_class: type) -> dict[str, Any]
         "attachments": [_encode_attachment(item) for item in message.attachments],
         "attributes": _encode_attributes(message, are_required=requires_attributes),
     }
-    rendered = _validate_and_render(decode_message(stored), force_ascii=is_standard)
-    for header, value in zip(stored["headers"], message.extra_headers.values(), strict=True):
-        if not is_standard and isinstance(value, int | float | list | tuple | None):
-            header[1] = normalize_json(value, "a header", extended_types=True)  # An API takes more than text.
+    if issubclass(backend_class, STANDARD_BACKENDS):
+        _validate_and_render(decode_message(stored))
+    else:  # A service's API has its own rules, and takes headers that are not text.
+        for header, value in zip(stored["headers"], message.extra_headers.values(), strict=True):
+            if isinstance(value, int | float | list | tuple | None):
+                header[1] = normalize_json(value, "a header", extended_types=True)
+    defaults = EmailMessage(from_email="unused@example.com").message()
     header_names = {name.lower() for name in message.extra_headers}
     stored["default_headers"] = [
-        [name, str(rendered[name])] for name in ("Date", "Message-ID") if name.lower() not in header_names
+        [name, str(defaults[name])] for name in ("Date", "Message-ID") if name.lower() not in header_names
     ]
     return stored
 
@@ -92,20 +96,18 @@ def decode_message(stored: dict[str, Any]) -> EmailMultiAlternatives:
     return message
 
 
-def _validate_and_render(message: EmailMessage, *, force_ascii: bool) -> Message:
+def _validate_and_render(message: EmailMessage) -> None:
     """Do what the SMTP backend does before it sends a message, so that the caller gets the same errors."""
     addresses = filter(None, [message.from_email, *message.recipients()])
     if django.VERSION >= (6, 0):
         backend: Any = smtp.EmailBackend(alias="validation", host="localhost")  # It never connects.
         for address in addresses:
-            backend.prep_address(address, force_ascii=force_ascii)
+            backend.prep_address(address)
     else:
         for address in addresses:
             django_message.sanitize_address(address, message.encoding or "utf-8")
     message.body = message.body or ""
-    rendered: Message = message.message()
-    rendered.as_bytes()
-    return rendered
+    message.message().as_bytes()
 
 
 def _check_rendering_methods(message_class: type[EmailMessage]) -> None:

@@ -111,6 +111,8 @@ def build_fields(kind: str) -> dict[str, Any]:
     inner_bytes = b"Subject: Inner\nReceived: one\n two\n\nText\n"
     return {
         "plain": {},
+        "address list": {"to": [", ".join(TO)]},
+        "rendered subject": {"subject": "Hi\n"},
         "addresses": {"cc": ["Zoë <zoe@bücher.example>"], "bcc": ["b@example.com"], "reply_to": [TO[0]]},
         "non-ASCII mailbox": {"bcc": ["zoë@example.com"]},
         "html": {"content_subtype": "html", "subject": gettext_lazy("Yes")},
@@ -158,6 +160,8 @@ def build_fields(kind: str) -> dict[str, Any]:
     "kind",
     [
         "plain",
+        "address list",
+        "rendered subject",
         "addresses",
         "non-ASCII mailbox",
         "html",
@@ -174,7 +178,8 @@ def build_fields(kind: str) -> dict[str, Any]:
     ],
 )
 def test_request_is_the_same_as_without_the_queue(service: Service, name: str, kind: str) -> None:
-    if name == "amazon_ses" and kind in ("numeric header", "messages") and django.VERSION >= (6, 0):
+    needs_django_5 = kind in ("numeric header", "messages") and django.VERSION >= (6, 0)
+    if name == "amazon_ses" and (needs_django_5 or kind == "rendered subject"):
         pytest.skip("The backend cannot send this message without the queue either")
     service.use(name)
     message = AnymailMessage("Grüße", "Größe\n", "Jörg <shop@example.com>", TO)
@@ -243,6 +248,32 @@ def test_reason_for_a_refusal_without_an_exception_is_logged(service: Service, c
     assert send_and_run() == "failed"
     assert "hunter2" in get_email_error_records(caplog)[0].getMessage()
     assert "hunter2" not in str(Failure.objects.values().get())
+
+
+def test_job_fails_if_postmark_refuses_a_message_for_one_invalid_address(service: Service) -> None:
+    service.use("postmark")
+    service.status_code, service.reply = (
+        422,
+        {"ErrorCode": 300, "Message": f"Invalid 'To' address: '{TO[0]}'."},
+    )
+    assert send_and_run() == "failed"
+
+
+def test_refusal_of_some_recipients_is_logged(service: Service, caplog: Any) -> None:
+    service.reply_with_statuses("rejected", "sent")
+    assert send_and_run() == "done"
+    assert "rejected" in get_email_error_records(caplog)[0].getMessage()
+
+
+@pytest.mark.parametrize("fields", [{"tags": ["a", "b"]}, {"cc": ["nobody"]}, {"esp_extra": {"a": date.min}}])
+def test_message_that_anymail_cannot_build_fails_at_once(
+    service: Service, settings: Any, fields: Any
+) -> None:
+    settings.ANYMAIL["IGNORE_UNSUPPORTED_FEATURES"] = False
+    service.use("postmark")
+    AnymailMessage("Hi", "Text", None, TO, **fields).send()
+    assert [attempt.outcome for attempt in run_jobs()] == ["failed"]
+    assert service.requests == []
 
 
 @pytest.mark.parametrize("status_code", [200, 401, 503])
