@@ -235,7 +235,7 @@ def _run_child(template_pid: int, sock: socket.socket, settings: ChildSettings) 
     except Exception:
         traceback.print_exc()
     finally:
-        # Exit as Python does, but without returning into the worker's code and manage.py.
+        # Take the first steps of Python's exit, without returning into the worker's code and manage.py.
         for step in (threading._shutdown, atexit._run_exitfuncs, _flush_streams):  # type: ignore[attr-defined]
             with suppress(SystemExit):  # prepare_exit() interrupts the wait for threads.
                 step()

@@ -170,6 +170,38 @@ def test_children_inherit_settings_that_the_projects_own_command_has_loaded(proj
     assert run_in_two_children(project, "@task\ndef probe():\n    return 1\n")[0] == [1, 1]
 
 
+@pytest.mark.nightly
+def test_slow_start_of_the_worker_does_not_count_against_its_children(project: Project) -> None:
+    source = """
+        import time
+
+        from django_pgqueue.signals import worker_started
+        from django_pgqueue.worker.pools import processes
+
+        processes.NO_CHILD_TIMEOUT_SECONDS = 5
+        worker_started.connect(lambda **kwargs: time.sleep(5.1), weak=False)
+
+        @task
+        def probe():
+            return 1
+    """
+    assert run_in_two_children(project, source)[0] == [1, 1]
+
+
+def test_each_child_reseeds_numpy(project: Project) -> None:
+    source = """
+        import random, sys
+
+        generator = sys.modules["numpy.random"] = random.Random()  # It has the same seed() and random().
+
+        @task
+        def probe():
+            return generator.random()
+    """
+    (first, second), _ = run_in_two_children(project, source)
+    assert first != second
+
+
 def test_memory_total_counts_shared_pages_once(project: Project) -> None:
     project.manage("migrate", "django_pgqueue")
     project.append("mysite/tasks.py", "model = b'x' * (300 << 20)\n")
