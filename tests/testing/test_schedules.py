@@ -42,12 +42,12 @@ def morning_schedule(settings: Any) -> None:
     declare(settings, morning=Cron("0 6 * * *", tz="Europe/Berlin"))
 
 
-@pytest.mark.parametrize("kind", ["db", "transactional_db"])
+@pytest.mark.parametrize(
+    "transaction",
+    [pytest.param(each, marks=pytest.mark.django_db(transaction=each)) for each in (False, True)],
+)
 @pytest.mark.parametrize("use_tz", [True, False])
-def test_unsaved_schedule_fires_by_task_or_name(
-    request: pytest.FixtureRequest, settings: Any, kind: str, use_tz: bool
-) -> None:
-    request.getfixturevalue(kind)
+def test_unsaved_schedule_fires_by_task_or_name(settings: Any, transaction: bool, use_tz: bool) -> None:
     settings.USE_TZ = use_tz
     fire_schedule(report, scheduled_for=AT)
     fire_schedule("morning", scheduled_for=AT.replace(hour=6, tzinfo=None))
