@@ -27,7 +27,7 @@ from ...constants import CELERY_MESSAGE_ARGUMENT, FailureKind, State
 from ...db.errors import first_line_of_error, get_sqlstate, is_transient_error
 from ...exceptions import JobCancelled, Retry, Snooze
 from ...jobs.context import JobContext
-from ...jobs.store import reset_attempts
+from ...jobs.store import refuse_retries, reset_attempts
 from ...log import log_extra, logger
 from ...models import Failure, Job
 from ...models.failure import OLDEST_FIRST
@@ -94,6 +94,8 @@ def run_message(context: JobContext, *args: Any, celery_message: str, **kwargs: 
             _apply_current_max_attempts(context, celery_task)
             has_expired = request.expires is not None and request.expires < datetime.now(UTC)
             keys = [str(request.id), *list_stamps(internals.get_stamps(request))]
+            if has_expired:
+                refuse_retries(lease, "The task has expired. Send it again instead.", using=context.database)
             if has_expired or is_revoked(lease.job_id, lease.enqueued, keys, using=context.database):
                 reason = TaskExpired if has_expired else JobCancelled
                 return _report_revocation(attempt, request, error=reason(lease.job_id), expired=has_expired)

@@ -75,6 +75,7 @@ def test_expired_task_is_described_as_expired(site: Site, key: str) -> None:
     pages = [get_page(site, f"{JOBS}{path}") for path in (f"?q={key}", f"{site.jobs(key)[0].id}/change/")]
     for text in (*pages, site.run("pgqueue('jobs', 'explain', key)")):
         assert "the task expired" in text and "was requested" not in text
+    assert "has expired" in site.run("operations.retry(id).message", id=site.jobs(key)[0].id)
 
 
 def test_argsrepr_and_kwargsrepr_hide_the_arguments(site: Site) -> None:
