@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 import smtplib
 import ssl
+from traceback import walk_tb
 from typing import Any
 
 import django
@@ -32,7 +33,6 @@ _INVALID_MESSAGE_ERRORS = {
     "anymail.exceptions.AnymailInvalidAddress",
     "anymail.exceptions.AnymailSerializationError",
     "anymail.exceptions.AnymailUnsupportedFeature",
-    "django.core.mail.message.BadHeaderError",
 }
 _ENHANCED_STATUS_CODE = re.compile(rb"[245]\.\d{1,3}\.\d{1,3}\b")  # RFC 3463
 # These errors occur before the server has seen the message, or have a fixed text.
@@ -85,7 +85,7 @@ def deliver(stored: dict[str, Any], using: str | None, task_path: str) -> None:
                 statuses.discard("unknown")  # Postmark refuses the whole request if one address is invalid.
         if not statuses <= _REFUSED_STATUSES:
             return
-        raise EmailRejected(f"The email service refused every recipient: {', '.join(sorted(statuses))}.")
+        raise EmailRejected(f"The email service accepted no recipient: {', '.join(sorted(statuses))}.")
     if isinstance(error, Exception) and not isinstance(error, INTERRUPTIONS):
         raise _build_failure(error).with_traceback(error.__traceback__)
     if error is not None:
@@ -139,9 +139,16 @@ def _build_failure(error: Exception) -> Exception:
     # If every recipient was refused, nobody has the message, so a retry for some of them duplicates nothing.
     is_permanent = replies and all(500 <= code < 600 for code, _text in replies)
     name = get_class_path(error).removeprefix("builtins.")
-    return (EmailRejected if is_permanent or name in _INVALID_MESSAGE_ERRORS else EmailNotSent)(
+    return (EmailRejected if is_permanent or _is_message_invalid(error) else EmailNotSent)(
         f"{name}: {detail}"
     )
+
+
+def _is_message_invalid(error: Exception) -> bool:
+    # For a message that it cannot render, Django raises a plain ValueError, as a garbled reply could too.
+    functions = [frame.f_code for frame, _line in walk_tb(error.__traceback__)]
+    is_unrenderable = isinstance(error, ValueError) and mail.EmailMessage.message.__code__ in functions
+    return is_unrenderable or get_class_path(error) in _INVALID_MESSAGE_ERRORS
 
 
 def _get_smtp_replies(error: Exception) -> list[tuple[int, bytes | str]]:

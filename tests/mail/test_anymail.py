@@ -259,6 +259,13 @@ def test_job_fails_if_postmark_refuses_a_message_for_one_invalid_address(service
     assert send_and_run() == "failed"
 
 
+def test_message_that_django_cannot_render_fails_at_once(service: Service) -> None:
+    service.use("amazon_ses")
+    mail.send_mail("Hi\nBcc: eve@example.com", "Text", None, TO)
+    assert [attempt.outcome for attempt in run_jobs()] == ["failed"]
+    assert service.requests == []
+
+
 def test_refusal_of_some_recipients_is_logged(service: Service, caplog: Any) -> None:
     service.reply_with_statuses("rejected", "sent")
     assert send_and_run() == "done"
