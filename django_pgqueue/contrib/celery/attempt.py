@@ -279,7 +279,7 @@ class Attempt:
     def _get_retry_refusal(self, state: str) -> str | None:
         """Return why an operator's retry would run the task and its next steps twice, or None."""
         if self.retry is None and state != states.RETRY:
-            is_replaced = self._held_requests and state == states.IGNORED
+            is_replaced = self._held_requests and self.celery_task.name != internals.CHORD_POLLING_TASK
             return (
                 "Celery has already replaced the task. Retry its replacement instead."
                 if is_replaced

@@ -95,7 +95,9 @@ def run_message(context: JobContext, *args: Any, celery_message: str, **kwargs: 
             has_expired = request.expires is not None and request.expires < datetime.now(UTC)
             keys = [str(request.id), *list_stamps(internals.get_stamps(request))]
             if has_expired:
-                refuse_retries(lease, "The task has expired. Send it again instead.", using=context.database)
+                refuse_retries(
+                    lease, "The task has expired. Send it, or its chord, again.", using=context.database
+                )
             if has_expired or is_revoked(lease.job_id, lease.enqueued, keys, using=context.database):
                 reason = TaskExpired if has_expired else JobCancelled
                 return _report_revocation(attempt, request, error=reason(lease.job_id), expired=has_expired)

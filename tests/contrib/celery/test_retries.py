@@ -92,10 +92,14 @@ def test_spans_name_the_errors_of_a_retry_and_a_failure(new_site: Callable[..., 
     ]
 
 
-def test_operator_cannot_retry_a_task_that_has_replaced_itself(new_site: Callable[..., Site]) -> None:
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("catches", [False, True])
+def test_operator_cannot_retry_a_task_that_has_replaced_itself(
+    new_site: Callable[..., Site], catches: bool
+) -> None:
     site = new_site(SETTINGS)
     site.start_worker("--interval=0.1")
-    site.run("app.send_task('replaced', task_id='a').id")
+    site.run("app.send_task('replaced', [catches], task_id='a').id", catches=catches)
     wait_until_idle(site)
     first, second = site.jobs("a")
 

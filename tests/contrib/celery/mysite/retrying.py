@@ -1,5 +1,6 @@
 """Celery tasks and a native task that raise the same error until a row with their key exists."""
 
+from contextlib import suppress
 from datetime import timedelta
 
 from celery import shared_task
@@ -52,5 +53,6 @@ def in_handler(self):
 
 
 @shared_task(name="replaced", bind=True)
-def replaced(self):
-    return self.replace(early.si("a").set(countdown=600))
+def replaced(self, catches):
+    with suppress(Exception if catches else ()):
+        self.replace(early.si("a").set(countdown=600))
