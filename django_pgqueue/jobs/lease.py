@@ -116,7 +116,7 @@ class Lease(NamedTuple):
 
     @property
     def total_attempts(self) -> int:
-        """The attempt number, including the attempts that an integration has made in earlier jobs."""
+        """The attempt number, including earlier attempts that ran as separate jobs, as Celery's retries do."""
         if self.headers is None or EXTERNAL_ATTEMPT_HEADER not in self.headers:
             return self.attempt
         return (

@@ -170,7 +170,7 @@ def _flush_streams() -> None:
             stream.flush()
 
 
-# The template process.
+# The code below runs in the template process.
 
 
 def _set_up_template(worker_pid: int) -> None:
@@ -218,7 +218,7 @@ def _reap(pid: int) -> int | None:
     return None
 
 
-# A child process.
+# The code below runs in each forked child.
 
 
 def _run_child(template_pid: int, sock: socket.socket, settings: ChildSettings) -> NoReturn:
