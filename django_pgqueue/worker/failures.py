@@ -59,8 +59,8 @@ def build_outcome_for_exception(
     except BaseException:  # Even isinstance() can run the exception's code.
         return _build_failure(error, job, backend, FailureKind.ERROR)
     if outcome is not None and outcome.refunds_attempt and not job.has_started_function:
-        return outcome._replace(keeps_expiry=True)
-    return outcome
+        outcome = outcome._replace(keeps_expiry=True)
+    return outcome and outcome._replace(seconds=job.elapsed_seconds)
 
 
 def build_timeout_outcome(job: ClaimedJob, backend: Options) -> AttemptOutcome:

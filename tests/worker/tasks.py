@@ -454,3 +454,21 @@ def start_and_terminate() -> int | None:
 @task()
 def leave_a_thread() -> None:
     threading.Thread(target=threading.Event().wait, daemon=False).start()
+
+
+@task
+def poll(seconds: float) -> None:
+    time.sleep(seconds)
+    raise Snooze(timedelta(hours=1))
+
+
+@task
+async def apoll(seconds: float) -> None:
+    await asyncio.sleep(seconds)
+    raise Snooze(timedelta(hours=1))
+
+
+@task(takes_context=True)
+async def await_forever(context: JobContext) -> None:
+    record_start(context)
+    await asyncio.Event().wait()

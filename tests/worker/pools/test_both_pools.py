@@ -237,3 +237,22 @@ def test_job_can_start_and_terminate_subprocesses(harness: ProcessHarness, start
     assert harness.wait_state(pool, "done")["result"] == [2, 4, 6]
     worker.stop()
     assert worker.wait() == 0, worker.output
+
+
+@pytest.mark.slow
+def test_snoozed_and_released_attempts_record_their_duration(
+    harness: ProcessHarness, start: StartWorker
+) -> None:
+    harness.sql("TRUNCATE django_pgqueue_jobstats, django_pgqueue_statsflush")
+    worker = start(*LONG_LEASE_FLAGS, "--concurrency", "3", "--shutdown-timeout", "0.1")
+    for job in (enqueue(harness, "hold", "never"), enqueue(harness, "await_forever")):
+        harness.wait_note("started", job)
+    for task in ("poll", "apoll"):
+        harness.wait_state(enqueue(harness, task, 0.2), "scheduled")
+    worker.stop()
+    worker.wait()
+    rows = harness.sql(
+        "SELECT split_part(task, '.', -1) AS task FROM django_pgqueue_jobstats"
+        " WHERE released = 1 AND run_seconds >= 0.2"
+    )
+    assert {row["task"] for row in rows} == {"hold", "await_forever", "poll", "apoll"}

@@ -6,10 +6,13 @@ import asyncio
 import queue
 import threading
 from collections.abc import Callable
+from datetime import timedelta
 
 import pytest
 
-from django_pgqueue.exceptions import JobCancelled
+from django_pgqueue.exceptions import JobCancelled, Snooze
+from django_pgqueue.log import CURRENT_JOB
+from django_pgqueue.worker.planning import Prefetcher
 from django_pgqueue.worker.pools import threads
 from tests.support.harness import ProcessHarness
 from tests.worker.pools.harness import SECONDS, MakeHarness, anoop, fail_to_start_thread, make_harness, noop
@@ -295,3 +298,22 @@ def test_waker_exits_if_it_is_stopped_during_a_check() -> None:
     waker.start_monitoring_waiting_jobs()
     thread.join(10)
     assert not thread.is_alive()
+
+
+def test_slow_jobs_that_snooze_are_not_prefetched(make_harness: MakeHarness) -> None:
+    def poll() -> None:
+        job = CURRENT_JOB.get()
+        assert job is not None and job.started_at is not None
+        job.started_at -= 60
+        raise Snooze(timedelta(hours=1))
+
+    async def apoll() -> None:
+        poll()
+
+    harness = make_harness(1)
+    for body in (poll, apoll):
+        (job,) = harness.submit(body)
+        assert harness.wait_for_results(job) == ["snoozed"] and job.outcome is not None
+        estimator = Prefetcher(harness.pool, slots=1)
+        estimator.record_outcomes([job.outcome] * 20)
+        assert estimator.count == 0
