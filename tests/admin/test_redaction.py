@@ -32,6 +32,18 @@ def test_names_resembling_secrets_are_not_redacted() -> None:
     assert [name for name in NON_SECRET_NAMES.split() if is_secret(name)] == []
 
 
+@pytest.mark.parametrize("credentials", ["TOKEN", "TOKEN:", "TOKEN:x-oauth-basic", "ada@example.com:hunter2"])
+def test_token_in_place_of_a_user_name_is_redacted(credentials: str) -> None:
+    assert redact_secrets(f"https://{credentials}@host:80/a@b") == f"https://{REDACTED}@host:80/a@b"
+
+
+@pytest.mark.parametrize(
+    "url", ["https://host/@ada", "https://host?to=a@b", "https://host#a@b", "https://host a@b"]
+)
+def test_at_sign_after_the_host_is_not_redacted(url: str) -> None:
+    assert redact_secrets(url) == url
+
+
 def test_passwords_in_urls_are_redacted() -> None:
     redacted = redact_secrets(
         ["see postgres://shop:hunter2@db/shop and redis://:p@ss@cache:6379/0", "https://a:80/b@c"]
