@@ -138,6 +138,9 @@ class BackfillForm(forms.Form):
         except ValueError:
             text = _("Enter a valid date and time. If the clocks change at that time, enter it in UTC.")
             self.add_error("scheduled_for", text)
+        else:
+            if data["scheduled_for"] > datetime.now(UTC):
+                self.add_error("scheduled_for", _("Enter a time that is not in the future."))
 
 
 class ScheduleForm(ChangeTrackingModelForm):

@@ -235,7 +235,8 @@ def run_schedule(
 
     Raises:
         TypeError: If `scheduled_for` is not a datetime.
-        ValueError: If the schedule does not exist, or its task, its arguments or `scheduled_for` are invalid.
+        ValueError: If the schedule does not exist, its task or arguments are invalid, or `scheduled_for` is
+            invalid or in the future.
 
     Example:
         `operations.run_schedule("shop.tasks.send_report", by="alice")`
@@ -243,6 +244,10 @@ def run_schedule(
     using = get_queue_database(using)
     status = _fetch_schedule_status(_get_schedule(name, using))
     at = status.at if scheduled_for is None else convert_scheduled_time_to_utc(scheduled_for, status.zone)
+    if at > status.at:
+        raise ValueError(
+            f"The time of a backfill must not be in the future, got {at.astimezone(status.zone)}."
+        )
     with use_database(using):
         task, request = _build_enqueue_request(status.schedule, at)
     with transaction.atomic(using=using):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from django.core.management import CommandError, call_command
 from django.test import Client
 
 from django_pgqueue import operations
@@ -64,3 +65,15 @@ def test_deleting_schedule_with_runs_needs_only_schedule_permissions(make_staff_
     client = make_staff_client("view_schedule", "delete_schedule")
     assert client.post(url, {"post": "yes"}).status_code == 302
     assert not ScheduleRun.objects.exists()
+
+
+@pytest.mark.django_db(transaction=True)
+def test_backfill_refuses_a_future_time(superuser_client: Client) -> None:
+    url, at = get_schedule_url(create_schedule(), "backfill"), MARCH.replace(year=2200)
+    with pytest.raises(ValueError, match="must not be in the future"):
+        operations.run_schedule("nightly", scheduled_for=at)
+    with pytest.raises(CommandError, match="must not be in the future"):
+        call_command("pgqueue", "schedules", "run", "nightly", "--scheduled-for", at.isoformat())
+    page = superuser_client.post(url, {"post": "yes", "scheduled_for": at.isoformat(), "time_zone": "UTC"})
+    assert page.context["form"].errors == {"scheduled_for": ["Enter a time that is not in the future."]}
+    assert not Job.objects.exists()
