@@ -12,13 +12,14 @@ _MINUTE, _HOUR, _DAY = 60, 3600, 86400
 
 
 def format_duration(duration: timedelta) -> str:
-    """Return the length of `duration` in its two largest units: "30 ms", "0.4 s", "40 s", "3 min 20 s", "4 d 3 h"."""
+    """Return `duration` rounded to its two largest units: "30 ms", "0.4 s", "40 s", "3 min 20 s", "4 d 3 h"."""
     total_seconds = abs(duration.total_seconds())
     if 0 < total_seconds < 0.1:
         return _("%(milliseconds)s ms") % {"milliseconds": max(round(total_seconds * 1000), 1)}
-    if total_seconds < 10:
+    if round(total_seconds, 1) < 10:
         return _("%(seconds)s s") % {"seconds": number_format(round(total_seconds, 1), use_l10n=True)}
-    seconds = int(total_seconds)
+    unit = 1 if total_seconds < _HOUR else _MINUTE if total_seconds < _DAY else _HOUR
+    seconds = round(total_seconds / unit) * unit
     if seconds < _MINUTE:
         return _("%(seconds)s s") % {"seconds": seconds}
     if seconds < _HOUR:
@@ -32,6 +33,17 @@ def format_duration(duration: timedelta) -> str:
             "minutes": seconds % _HOUR // _MINUTE,
         }
     return _("%(days)s d %(hours)s h") % {"days": seconds // _DAY, "hours": seconds % _DAY // _HOUR}
+
+
+def format_estimate(duration: timedelta) -> str:
+    """Format a duration that was estimated from a histogram, such as "~0.4 s"."""
+    return f"~{format_duration(duration)}"
+
+
+def format_timings(mean: timedelta | None, *percentiles: timedelta | None) -> str:
+    """Format an exact mean and estimated percentiles as "0.3 s (~0.2 s, ~0.5 s)", or return "" without a mean."""
+    estimates = ", ".join(format_estimate(each) for each in percentiles if each is not None)
+    return "" if mean is None else f"{format_duration(mean)} ({estimates})"
 
 
 def format_percentage(fraction: float) -> str:

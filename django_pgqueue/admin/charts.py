@@ -174,11 +174,17 @@ def build_task_charts(
         index: totals[at] for index, start in enumerate(axis.starts) if (at := start.timestamp()) in totals
     }
     values = {
-        index: (p95.total_seconds(), p50.total_seconds())
+        index: (p95.total_seconds(), p50.total_seconds(), mean.total_seconds())
         for index, point in points.items()
-        if (p95 := point.p95) is not None and (p50 := point.p50) is not None
+        if (p95 := point.p95) is not None
+        and (p50 := point.p50) is not None
+        and (mean := point.mean) is not None
     }
-    series = [ChartSeries(name="p95", label=_("p95")), ChartSeries(name="p50", label=_("p50"))]
+    series = [
+        ChartSeries(name="p95", label=_("p95 (estimate)")),
+        ChartSeries(name="p50", label=_("p50 (estimate)")),
+        ChartSeries(name="mean", label=_("mean")),
+    ]
     durations = _build_duration_chart(
         series, values, axis, name="duration", title=_("Duration"), unit=_("of one attempt")
     )

@@ -24,7 +24,7 @@ from django.utils.translation import gettext_lazy
 
 from ..constants import ALL_QUEUES, LIMIT_CONCURRENCY, State
 from ..db.routing import get_queue_database
-from ..formatting import clamp_datetime_for_display, format_duration
+from ..formatting import clamp_datetime_for_display, format_duration, format_timings
 from ..models import Queue
 from ..models.querysets import IS_PAUSED
 from ..monitoring.health import QueueHealth, QueueOverview
@@ -103,12 +103,12 @@ def _build_statistics(queue: QueueOverview) -> list[tuple[str, str]]:
     details = [(_("Workers"), str(len(queue.served_by)))]
     if age is not None:
         details.append((_("Oldest wait"), format_duration(age)))
-    for label, p50, p95 in (
-        (_("Wait p50 / p95"), hour.wait_p50, hour.wait_p95),
-        (_("Run p50 / p95"), hour.run_p50, hour.run_p95),
+    for label, timings in (
+        (_("Mean wait"), format_timings(hour.wait_mean, hour.wait_p50, hour.wait_p95)),
+        (_("Mean run time"), format_timings(hour.run_mean, hour.run_p50, hour.run_p95)),
     ):
-        if p50 is not None and p95 is not None:
-            details.append((label, f"{format_duration(p50)} / {format_duration(p95)}"))
+        if timings:
+            details.append((f"{label} (p50, p95)", timings))
     return details
 
 

@@ -231,7 +231,7 @@ def _build_queue_status_gauges(queues: Sequence[QueueOverview]) -> Iterator[Metr
     )
     waits = GaugeMetricFamily(
         "pgqueue_recent_wait_seconds",
-        "Wait time of the jobs claimed in the last five minutes.",
+        "Estimated wait time of the jobs claimed in the last five minutes.",
         labels=("queue", "percentile"),
     )
     for queue in queues:

@@ -240,6 +240,11 @@ class Histogram:
         self.total += value
 
 
+def get_mean_duration(counts: Sequence[int], total_seconds: float) -> timedelta | None:
+    """Return the exact mean of the durations in a histogram, or None if it is empty."""
+    return timedelta(seconds=total_seconds / sum(counts)) if any(counts) else None
+
+
 def estimate_duration_quantile(
     counts: Sequence[int], fraction: float, maximum: float = 0.0
 ) -> timedelta | None:
@@ -422,7 +427,7 @@ def build_queue_totals_sql(buckets: int) -> str:
     )
     return f"""
         SELECT queue, {", ".join(f"sum({name})::bigint" for name in _COUNT_COLUMNS)},
-               max(wait_max), max(run_max), {", ".join(histograms)},
+               sum(wait_seconds), sum(run_seconds), max(wait_max), max(run_max), {", ".join(histograms)},
                max(minute) FILTER (WHERE claimed > 0)
         FROM django_pgqueue_jobstats
         WHERE minute > statement_timestamp() - %(over)s::interval GROUP BY queue
@@ -436,8 +441,8 @@ _QUEUE_TOTALS = build_queue_totals_sql(BUCKET_COUNT)
 class RecentQueueStats:
     """A queue's job counts and timings over a recent `period`, such as the last five minutes.
 
-    The counts have the same meaning as the fields of `JobStats`. The `_p50` and `_p95` fields are the median
-    and 95th percentile of the wait time and run time.
+    The counts have the same meaning as the fields of `JobStats`. The `_p50` and `_p95` fields estimate the median
+    and 95th percentile of the wait time and run time. The means are exact.
     """
 
     period: timedelta
@@ -449,8 +454,10 @@ class RecentQueueStats:
     retried: int = 0
     released: int = 0
     rejected: int = 0
+    wait_mean: timedelta | None = None
     wait_p50: timedelta | None = None
     wait_p95: timedelta | None = None
+    run_mean: timedelta | None = None
     run_p50: timedelta | None = None
     run_p95: timedelta | None = None
     claimed_at: datetime | None = None  # the minute of the last claim
@@ -481,6 +488,8 @@ def fetch_recent_stats(period: timedelta, *, using: str) -> dict[str, RecentQueu
         for (
             queue,
             *counters,
+            wait_seconds,
+            run_seconds,
             wait_max,
             run_max,
             wait_histogram,
@@ -498,8 +507,10 @@ def fetch_recent_stats(period: timedelta, *, using: str) -> dict[str, RecentQueu
                 retried=retried,
                 released=released,
                 rejected=rejected,
+                wait_mean=get_mean_duration(wait_histogram, wait_seconds),
                 wait_p50=estimate_duration_quantile(wait_histogram, 0.5, wait_max),
                 wait_p95=estimate_duration_quantile(wait_histogram, 0.95, wait_max),
+                run_mean=get_mean_duration(run_histogram, run_seconds),
                 run_p50=estimate_duration_quantile(run_histogram, 0.5, run_max),
                 run_p95=estimate_duration_quantile(run_histogram, 0.95, run_max),
                 claimed_at=claimed_at,

@@ -13,7 +13,7 @@ from django import template
 from django.http import HttpRequest
 from django.utils.html import format_html
 
-from ..formatting import format_duration, format_factor, format_percentage
+from ..formatting import format_duration, format_estimate, format_factor, format_percentage
 
 register = template.Library()
 
@@ -78,6 +78,12 @@ def queue_navigation(context: template.RequestContext) -> dict[str, Any]:
 def duration(value: Any) -> str:
     """Format a timedelta for display, or return an empty string for None."""
     return "" if value is None else format_duration(value)
+
+
+@register.filter
+def estimate(value: Any) -> str:
+    """Format an estimated duration, or return an empty string for None."""
+    return "" if value is None else format_estimate(value)
 
 
 @register.filter

@@ -20,7 +20,7 @@ MakeJob = Callable[..., Job]
 def test_age_column_depends_on_job_state(superuser_client: Client, make_job: MakeJob) -> None:
     now = timezone.now()
     waiting = make_job("ready", run_after=now - timedelta(minutes=5))
-    due = make_job("scheduled", run_after=now + timedelta(hours=2, seconds=30))
+    due = make_job("scheduled", run_after=now + timedelta(hours=2, seconds=29))
     running = make_job("running", last_attempted_at=now - timedelta(seconds=70))
     ended = make_job("done", finished_at=now - timedelta(days=2, hours=3))
     page = superuser_client.get(JOBS)

@@ -44,6 +44,36 @@ def test_page_names_slower_task_and_task_with_most_worker_time(superuser_client:
     assert "Other tasks 10 0%" in text
 
 
+def get_command_output(name: str) -> str:
+    call_command("pgqueue", name, stdout=(out := StringIO()))
+    return " ".join(out.getvalue().split())
+
+
+def test_percentiles_are_marked_as_estimates_beside_the_exact_mean(superuser_client: Client) -> None:
+    record_attempts(SLOW, [1], seconds=2, claimed=10)
+    for url in (TASKS, SLOW_PAGE, APP):
+        assert "2.0 s ~1.5 s ~1.9 s" in get_page_text(superuser_client.get(url))
+    assert "2.0 s ~1.5 s / ~1.9 s" in get_page_text(superuser_client.get(APP))
+    assert "p95 (estimate) 1.9 s p50 (estimate) 1.5 s mean 2.0 s" in get_page_text(
+        superuser_client.get(SLOW_PAGE)
+    )
+    assert "2.0 s (~1.5 s, ~1.9 s)" in get_page_text(superuser_client.get(f"{APP}queue/default/change/"))
+    assert "2.0 s ~1.5 s ~1.9 s" in get_command_output("tasks")
+
+
+def test_failing_task_stands_out_among_busier_healthy_tasks(superuser_client: Client) -> None:
+    record_attempts(SLOW, [1], seconds=0.01, count=100, done=58, retried=40, failed=2)
+    for number in range(6):
+        record_attempts(f"{BUSY}{number}", [1], seconds=5, count=100, done=99, retried=1)
+    for url in (TASKS, SLOW_PAGE):
+        text = get_page_text(superuser_client.get(url))
+        assert f"Failing {SLOW} : 42% of attempts failed" in text and "Most worker time" not in text
+    for url in (TASKS, APP):
+        html = superuser_client.get(url).content.decode()
+        assert 'pgqueue-critical">42%' in html and 'pgqueue-critical">1.0%' not in html
+    assert get_command_output("tasks").endswith(f"Failing: 42% of attempts: {SLOW}")
+
+
 def test_every_column_sorts_in_both_directions(superuser_client: Client) -> None:
     record_slow_deploy()
     assert list(COLUMNS) == list(SORT_KEYS)

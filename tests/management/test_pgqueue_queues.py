@@ -34,7 +34,8 @@ def test_queue_can_be_paused_resumed_and_limited() -> None:
     assert (
         len(
             re.findall(
-                r"paused: by anna, .*? ago, for another 1 h 59 min", " ".join(" ".join(output).split())
+                r"paused: by anna, .*? ago, for another (?:2 h 0|1 h 59) min",
+                " ".join(" ".join(output).split()),
             )
         )
         == 2

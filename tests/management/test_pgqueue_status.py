@@ -65,6 +65,8 @@ def incident() -> None:
         claimed=100,
         done=30,
         failed=70,
+        wait_seconds=0.03 * sum(histogram),
+        run_seconds=0.04 * sum(histogram),
         wait_histogram=histogram,
         run_histogram=histogram,
     )
@@ -103,7 +105,7 @@ def test_status_report_fits_terminal_width(
     assert get_cells(text, "INACTIVE", "QUEUES") == ["default"]
     if columns == 200:
         assert get_cells(text, "reports")[:8] == ["unserved", "3", "0", "0", "0", "0", "0", "41"]
-        receipts = "idle 0 0 0 0 0 1 6.0 70% 38 ms, 49 ms 38 ms, 49 ms alive-1"
+        receipts = "idle 0 0 0 0 0 1 6.0 70% 30 ms (~38 ms, ~49 ms) 40 ms (~38 ms, ~49 ms) alive-1"
         assert get_cells(text, "receipts") == receipts.split()
         assert get_cells(text, "news")[:5] == ["idle", "0", "0", "0", "1"]
 
@@ -135,7 +137,7 @@ def test_numbers_are_not_localized(incident: None) -> None:
     )
     with translation.override("de"):
         text = run_status()
-    assert "1.8 s, 2.4 s" in text and " 6.0 " in text  # German would use decimal commas.
+    assert "~1.8 s, ~2.4 s" in text and " 6.0 " in text  # German would use decimal commas.
 
 
 @override_settings(USE_TZ=False)

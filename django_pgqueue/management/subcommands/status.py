@@ -17,7 +17,7 @@ from django.utils import translation
 from django.utils.formats import number_format
 
 from ...constants import STATUS_TIMEOUT, WATCH_INTERVAL
-from ...formatting import format_duration
+from ...formatting import format_duration, format_timings
 from ...log import escape_unprintable
 from ...monitoring.health import OldestDatabaseSnapshot, QueueHealth, QueueOverview, Severity
 from ...monitoring.overview import Overview
@@ -231,7 +231,7 @@ def _build_queue_sections(overview: Overview) -> Iterator[StatusReportSection]:
         periods = "DONE/MIN: last 5 minutes; ERRORS (% of attempts), WAIT, RUN: last hour"
         header = (
             *("QUEUE", "STATE", "DUE", "RUNNING", "BLOCKED", "SCHEDULED", "EXPIRED", "FAILED"),
-            *("OLDEST", "DONE/MIN", "ERRORS", "WAIT P50, P95", "RUN P50, P95", "SERVED BY"),
+            *("OLDEST", "DONE/MIN", "ERRORS", "MEAN WAIT (P50, P95)", "MEAN RUN (P50, P95)", "SERVED BY"),
         )
         rows = _truncate_rows(
             [_build_queue_row(queue, overview.is_failed_count_partial) for queue in active], MAX_ROWS
@@ -266,8 +266,8 @@ def _build_queue_row(queue: QueueOverview, is_failed_count_partial: bool) -> tup
         "" if status.oldest_due_age is None else format_duration(status.oldest_due_age),
         number_format(queue.five_minutes.per_minute, 1, use_l10n=True),
         "" if hour.failure_rate is None else _format_percent(hour.failure_rate),
-        _format_durations(hour.wait_p50, hour.wait_p95),
-        _format_durations(hour.run_p50, hour.run_p95),
+        format_timings(hour.wait_mean, hour.wait_p50, hour.wait_p95),
+        format_timings(hour.run_mean, hour.run_p50, hour.run_p95),
         _format_truncated_name_list([escape_unprintable(name) for name in queue.served_by], 1) or "none",
     )
 
@@ -276,10 +276,6 @@ def _format_percent(fraction: float) -> str:
     number = round(fraction * 100, 1)
     places = 0 if number.is_integer() else 1
     return f"{number_format(number, places, use_l10n=True)}%"
-
-
-def _format_durations(*durations: timedelta | None) -> str:
-    return ", ".join(format_duration(duration) for duration in durations if duration is not None)
 
 
 def build_worker_section(
