@@ -48,14 +48,14 @@ MAX_COUNTED_FAILURES = 1_000
 class JobAction:
     """The definition of an admin action on jobs: its name, label and confirmation question.
 
-    `operation` is the change to apply to each job. It is None for actions that need user input, such as a new
-    queue name, because the action's form builds the operation from that input.
+    `operation` is the change to apply to each job. If the action needs user input, such as a new queue name,
+    its form builds the real operation, and this one only determines which jobs can change.
     """
 
     name: str
     label: Any
     question: Any
-    operation: JobOperation | None = None
+    operation: JobOperation
 
 
 RETRY = JobAction(
@@ -80,6 +80,7 @@ RESCHEDULE = JobAction(
     name="reschedule",
     label=gettext_lazy("Reschedule"),
     question=ngettext_lazy("When should %(count)s job run?", "When should %(count)s jobs run?", "count"),
+    operation=transitions.build_reschedule_operation(timedelta(0)),
 )
 MOVE = JobAction(
     name="move",
@@ -89,6 +90,7 @@ MOVE = JobAction(
         "Choose a new queue or priority for %(count)s jobs.",
         "count",
     ),
+    operation=transitions.build_move_operation(),
 )
 REVOKE_LEASE = JobAction(
     name="revoke_lease",
@@ -169,7 +171,6 @@ def perform_job_action(
 ) -> int:
     """Apply an action to the jobs, log and report the results, and return the number of jobs changed."""
     operation = operation or job_action.operation
-    assert operation is not None
     generation = parse_row_id(request.POST.get("seen_generation", ""))
     expected_generations = (
         confirmation.get_confirmed_job_generations(request)
@@ -209,6 +210,44 @@ def _run_action_on_selected_jobs(
     )
 
 
+def render_job_confirmation(
+    model_admin: Any,
+    request: HttpRequest,
+    job_action: JobAction,
+    ids: list[int],
+    *,
+    build_question: Callable[[int], str],
+    notes: Sequence[str] = (),
+    **options: Any,
+) -> HttpResponse | None:
+    """Render the confirmation page for the jobs that the action will change. Without any, say why and return None."""
+    skipped = transitions.predict_unchanged_jobs(job_action.operation, ids, get_queue_database())
+    ids = [job_id for job_id in ids if job_id not in skipped]
+    if not ids:
+        show_action_result_messages(request, job_action, skipped, 0)
+        return None
+    notes = [
+        confirmation.get_warning_for_retrying_successful_jobs(ids) if job_action is RETRY else "",
+        *notes,
+    ]
+    for reason, count in _count_reasons_for_skipping(skipped):
+        text = ngettext(
+            "%(count)s other job is left out: %(reason)s.",
+            "%(count)s other jobs are left out: %(reason)s.",
+            count,
+        )
+        notes.append(text % {"count": count, "reason": reason})
+    return confirmation.render_confirmation_page(
+        model_admin,
+        request,
+        ids,
+        question=build_question(len(ids)),
+        notes=notes,
+        include_generations=True,
+        **options,
+    )
+
+
 def _confirm_and_perform_job_action(
     job_admin: Any,
     request: HttpRequest,
@@ -222,19 +261,18 @@ def _confirm_and_perform_job_action(
 
     Return the page that asks the user, or None once the action has been performed.
     """
-    question = job_action.question % {"count": len(ids)}
     job_list = get_job_list(request) if action else None
     notes = job_list.get_selection_warnings() if job_list else []
     render_page = partial(
-        confirmation.render_confirmation_page,
+        render_job_confirmation,
         job_admin,
         request,
+        job_action,
         ids,
         title=job_action.label,
-        question=question,
+        build_question=lambda count: job_action.question % {"count": count},
         action=action,
         back_url=back_url,
-        include_generations=True,
         filters=_describe_selection(request) if action else (),
     )
     if form_class := confirmation.ACTION_FORMS.get(job_action.name):
@@ -251,7 +289,7 @@ def _confirm_and_perform_job_action(
         # If the results of a search fit on one page, the user selects them all without "Select all".
         is_search_result = job_list and job_list.query.strip() and len(ids) > 1
         if note or is_search_result or confirmation.is_select_all_requested(request):
-            return render_page(notes=[note, *notes])
+            return render_page(notes=notes)
     perform_job_action(request, job_action, ids)
     return None
 
@@ -357,12 +395,23 @@ def log_admin_action(request: HttpRequest, job_action: JobAction, job_ids: Seque
         )
 
 
+def _count_reasons_for_skipping(results: Mapping[int, OperationResult]) -> list[tuple[str, int]]:
+    reasons = Counter(
+        f"{_(result.message)}: " + _("job {job}").format(job=result.prerequisite)
+        if result.prerequisite
+        else result.message
+        for result in results.values()
+        if not result.accepted
+    )
+    # The reason for a refused retry is a whole sentence.
+    return [(_(reason).removesuffix("."), count) for reason, count in sorted(limit_reasons(reasons).items())]
+
+
 def show_action_result_messages(
     request: HttpRequest, job_action: JobAction, results: Mapping[int, OperationResult], unprocessed: int
 ) -> None:
     """Show admin messages that say how many jobs an action changed or skipped, and why."""
     accepted = Counter(result.message for result in results.values() if result.accepted)
-    unchanged = limit_reasons(Counter(result.message for result in results.values() if not result.accepted))
     for reason, count in sorted(accepted.items()):
         text = ngettext(
             "%(action)s: %(count)s job changed: %(outcome)s.",
@@ -370,14 +419,13 @@ def show_action_result_messages(
             count,
         )
         messages.success(request, text % {"action": job_action.label, "count": count, "outcome": _(reason)})
-    for reason, count in sorted(unchanged.items()):
+    for reason, count in _count_reasons_for_skipping(results):
         text = ngettext(
             "%(action)s: %(count)s job was not changed: %(reason)s.",
             "%(action)s: %(count)s jobs were not changed: %(reason)s.",
             count,
         )
-        clause = _(reason).removesuffix(".")  # The reason for a refused retry is a whole sentence.
-        messages.warning(request, text % {"action": job_action.label, "count": count, "reason": clause})
+        messages.warning(request, text % {"action": job_action.label, "count": count, "reason": reason})
     if unprocessed:
         text = ngettext(
             "%(action)s: %(count)s job was not processed within the time limit; run the action again.",

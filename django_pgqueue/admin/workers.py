@@ -106,13 +106,14 @@ def drain_workers(worker_admin: Any, request: HttpRequest, queryset: QuerySet[An
     """Ask the selected workers to shut down gracefully, confirming first if the user chose "Select all"."""
     ids = list(queryset.values_list("pk", flat=True))
     if confirmation.is_select_all_requested(request) and not confirmation.is_action_confirmed(request):
-        question = ngettext("Drain %(count)s worker?", "Drain %(count)s workers?", len(ids))
+        count = queryset.filter(drain_requested_at=None).count()
+        question = ngettext("Drain %(count)s worker?", "Drain %(count)s workers?", count)
         return confirmation.render_confirmation_page(
             worker_admin,
             request,
             ids,
             title=_("Drain"),
-            question=question % {"count": len(ids)},
+            question=question % {"count": count},
             action="drain_workers",
             back_url=request.get_full_path(),
         )

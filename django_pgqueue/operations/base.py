@@ -29,18 +29,21 @@ class OperationResult:
         message: What was done, or why the job was not changed.
         state: The job's current state. Empty if it is unknown or the job no longer exists.
         holder: The ID of the job that has the same unique key, if that prevented the operation.
+        prerequisite: The ID of the earlier workflow step that prevented a retry.
     """
 
     accepted: bool
     message: str
     state: str = ""
     holder: int | None = None
+    prerequisite: int | None = None
 
     def __bool__(self) -> bool:
         return self.accepted
 
     def __str__(self) -> str:
-        return self.message if self.holder is None else f"{self.message}: job {self.holder}"
+        other_id = self.holder or self.prerequisite
+        return self.message if other_id is None else f"{self.message}: job {other_id}"
 
 
 # Messages are in English, because programs compare them. They are marked for the admin, which translates them.
@@ -121,7 +124,7 @@ def summarize_operation_results(results: Iterable[OperationResult]) -> BulkResul
         if result.accepted:
             outcomes[result.message] += 1
         else:
-            skipped[result.message.removeprefix(REASON_PREFIX)] += 1
+            skipped[str(result) if result.prerequisite else result.message.removeprefix(REASON_PREFIX)] += 1
     return BulkResult(
         changed=outcomes.total(), skipped=limit_reasons(skipped), outcomes=dict(outcomes.most_common())
     )

@@ -93,7 +93,8 @@ def retry(job: JobReference, /, *, by: str = "", using: str | None = None) -> Op
     """Run a done, failed or cancelled job again, with its attempt count reset.
 
     Dependent jobs that were cancelled because of this job are retried too. The job is not changed if another
-    unfinished job has its unique key, or if the integration that enqueued the job refuses retries.
+    unfinished job has its unique key, if a prerequisite must be retried first or was deleted, or if the integration
+    that enqueued the job refuses retries.
 
     Args:
         job: A job ID, `TaskResult` or `Job` instance.

@@ -27,12 +27,13 @@ from ..constants import FINISHED_STATES, MAX_ACTOR, UNFINISHED_STATES, WAITING_S
 from ..db.errors import is_lock_timeout, process_batch_isolating_errors, retry_on_conflict
 from ..db.notify import notify_cancellation, notify_workers_after_commit
 from ..db.routing import get_queue_database
-from ..db.sql import HOLDS_UNIQUE_KEY, OWN_STATEMENT, ready_or_blocked_state_sql
+from ..db.sql import HOLDS_UNIQUE_KEY, OWN_STATEMENT, fetch_all, ready_or_blocked_state_sql
 from ..jobs.callbacks import DUE_CALLBACK, enqueue_failure_callbacks
 from ..policies.workflows import (
     AWAITS_PREREQUISITES,
     JOIN_DEPENDENTS,
     UNMET_PREREQUISITES,
+    find_failed_prerequisites,
     unblock_or_cancel_dependents_on_commit,
 )
 from ..serialization import sanitize_text
@@ -343,6 +344,25 @@ def apply_operation(
     unless `wait` is true. A job that is missing from the results was locked or changed concurrently, so the
     caller should repeat the operation for that job.
     """
+    refusals = _refuse_jobs_with_failed_prerequisites(operation, generations, using)
+    rest = {job_id: generation for job_id, generation in generations.items() if job_id not in refusals}
+    return refusals | _change_jobs(operation, rest, by=by, using=using, wait=wait)
+
+
+def _refuse_jobs_with_failed_prerequisites(
+    operation: JobOperation, ids: Iterable[int], using: str
+) -> dict[int, OperationResult]:
+    causes = find_failed_prerequisites(ids, using=using) if operation is RETRY_OPERATION else {}
+    failed, deleted = gettext_noop("retry its prerequisite first"), gettext_noop("a prerequisite was deleted")
+    return {
+        job_id: OperationResult(accepted=False, message=failed if state else deleted, prerequisite=need_id)
+        for job_id, (state, need_id) in causes.items()
+    }
+
+
+def _change_jobs(
+    operation: JobOperation, generations: Mapping[int, int], *, by: str, using: str, wait: bool
+) -> dict[int, OperationResult]:
     by = sanitize_text(by[:MAX_ACTOR], MAX_ACTOR)
     params = {**operation.params, "by": by, "placeholder_ids": []}
     keys: set[str] = set()  # Limit keys that may have gained capacity or a blocked job.
@@ -360,7 +380,7 @@ def apply_operation(
             results |= _execute_job_state_change(cursor, operation, remaining, params, keys, wait=wait)
         dependents = _get_cancelled_dependents(cursor, results) if operation is RETRY_OPERATION else {}
     if dependents:  # Wait for locks, because a skipped dependent would never be retried.
-        apply_operation(RETRY_OPERATION, dependents, by=by, using=using, wait=True)
+        _change_jobs(RETRY_OPERATION, dependents, by=by, using=using, wait=True)
     for state in {result.state for result in results.values() if result.accepted}:
         if state == State.RUNNING:
             notify_cancellation(using=using)
@@ -372,15 +392,38 @@ def apply_operation(
 
 
 # The details that explain why jobs were not changed, including whether the attempt is the last and which job
-# has the unique key. Uses the primary key and pgqueue_job_unique_key, without locks.
+# has the unique key. The second column is the key that a retry needs.
+# Uses the primary key and pgqueue_job_unique_key, without locks.
 UNCHANGED_JOBS = f"""
-    SELECT j.id, j.state, j.generation, j.attempts >= j.max_attempts AND j.cancel_requested_at IS NULL,
+    SELECT j.id, CASE WHEN j.unique_until_start IS NULL OR j.started_at IS NULL THEN j.task || ' ' || j.unique_key END,
+           j.state, j.generation, j.attempts >= j.max_attempts AND j.cancel_requested_at IS NULL,
            CASE WHEN j.unique_until_start IS NULL OR j.started_at IS NULL THEN
                (SELECT o.id FROM django_pgqueue_job AS o
                 WHERE o.task = j.task AND o.unique_key = j.unique_key AND o.id <> j.id AND {HOLDS_UNIQUE_KEY}) END,
            CASE WHEN %(is_retry)s THEN j.payload ->> 'retry_refusal' END
     FROM django_pgqueue_job AS j WHERE j.id = ANY (%(ids)s::bigint[])
 """
+
+
+def predict_unchanged_jobs(
+    operation: JobOperation, ids: Sequence[int], using: str
+) -> dict[int, OperationResult]:
+    """Return the results of the jobs that an operation would skip now, for a confirmation page or a dry run."""
+    results = _refuse_jobs_with_failed_prerequisites(operation, ids, using)
+    holders: dict[str, int] = {}
+    for start in range(0, len(ids), FETCH_SIZE):
+        params = {"ids": list(ids[start : start + FETCH_SIZE]), "is_retry": operation is RETRY_OPERATION}
+        for job_id, key, state, generation, is_last, holder, refusal in sorted(
+            fetch_all(UNCHANGED_JOBS, params, using)
+        ):
+            result = _explain_why_job_is_unchanged(
+                operation, generation, state, generation, is_last, holder or holders.get(key), refusal
+            )
+            if result is not None:
+                results[job_id] = result
+            elif key is not None:
+                holders[key] = job_id
+    return results
 
 
 def _execute_job_state_change(
@@ -412,7 +455,7 @@ def _execute_job_state_change(
     rest = [job_id for job_id in generations if job_id not in results]
     if rest:
         cursor.execute(UNCHANGED_JOBS, {"ids": rest, "is_retry": operation is RETRY_OPERATION})
-        rows = {row[0]: row[1:] for row in cursor.fetchall()}
+        rows = {row[0]: row[2:] for row in cursor.fetchall()}
         for job_id in rest:
             result = (
                 _explain_why_job_is_unchanged(operation, generations[job_id], *rows[job_id])

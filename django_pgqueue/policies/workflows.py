@@ -12,16 +12,18 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from graphlib import TopologicalSorter
 from typing import Any, NamedTuple
 
 from django.db import DatabaseError, connections, transaction
 
 from ..compat import InvalidTask
 from ..constants import State, Verdict
-from ..db.connections import atomic_with_short_lock_timeout
+from ..db.connections import atomic_with_short_lock_timeout, atomic_without_jit
 from ..db.errors import StepErrorHandler
 from ..db.notify import notify_workers_after_commit
 from ..db.routing import get_queue_database
+from ..db.sql import fetch_all
 from ..jobs import reporting
 from ..jobs.bulk import bulk_enqueue_requests, enqueue_jobs_with_different_options, enqueue_many
 from ..jobs.callbacks import DUE_CALLBACK, enqueue_failure_callbacks
@@ -301,6 +303,45 @@ def unblock_dependents(
 
 
 _UNSUCCESSFUL_STATES = "('failed', 'cancelled')"
+
+ANY_PREREQUISITE = "SELECT 1 FROM django_pgqueue_prerequisite WHERE job_id = ANY (%(ids)s::bigint[]) LIMIT 1"
+_JOIN_FAILED_PREREQUISITES = f"""CROSS JOIN LATERAL (
+    {UNMET_PREREQUISITES} AND (need.state IS NULL OR need.state IN {_UNSUCCESSFUL_STATES}) OFFSET 0) AS need"""
+# Follow the failed, cancelled and deleted prerequisites of finished jobs recursively. Uses primary keys, without locks.
+FAILED_PREREQUISITES = f"""
+    WITH RECURSIVE step (id) AS (
+        SELECT id FROM django_pgqueue_job
+        WHERE id = ANY (%(ids)s::bigint[]) AND (state IN ('done', 'failed', 'cancelled')) IS TRUE
+        UNION SELECT need.depends_on_id FROM step AS j {_JOIN_FAILED_PREREQUISITES}
+    )
+    SELECT j.id, need.depends_on_id, COALESCE(need.state, '') FROM step AS j {_JOIN_FAILED_PREREQUISITES}
+"""
+
+
+def find_failed_prerequisites(ids: Iterable[int], *, using: str) -> dict[int, tuple[str, int]]:
+    """Find the finished jobs among `ids` that could not run even if all of `ids` were retried.
+
+    Map each job's ID to the state and ID of the earliest step that prevents it. A deleted step has an empty state.
+    """
+    retried_ids = set(ids)
+    params = {"ids": list(retried_ids)}
+    if not fetch_all(ANY_PREREQUISITE, params, using):
+        return {}
+    needs: dict[int, dict[int, str]] = {}
+    with atomic_without_jit(using):
+        rows = fetch_all(FAILED_PREREQUISITES, params, using)
+    for job_id, need_id, state in rows:
+        needs.setdefault(job_id, {})[need_id] = state
+    causes: dict[int, tuple[str, int]] = {}
+    for job_id in TopologicalSorter(needs).static_order():
+        if candidates := [
+            causes.get(need_id, (state, need_id))
+            for need_id, state in needs.get(job_id, {}).items()
+            if need_id in causes or need_id not in retried_ids or not state
+        ]:
+            causes[job_id] = min(candidates)  # A deleted step sorts first, and no retry can replace it.
+    return {job_id: cause for job_id, cause in causes.items() if job_id in retried_ids}
+
 
 # Recursively cancel the dependents of failed, cancelled or deleted jobs, and record a Failure that names the
 # prerequisite. UNION deduplicates jobs that are reached by several paths. Locks in ID order, and leaves rows

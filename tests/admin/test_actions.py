@@ -259,7 +259,7 @@ def test_reschedule_prompts_for_time_and_applies_it(
     jobs = [make_job("ready"), make_job("scheduled"), make_job("running")]
     data = {"action": "reschedule_jobs", "_selected_action": [job.pk for job in jobs]}
     page = superuser_client.post(JOBS, data).content.decode()
-    assert "When should 3 jobs run?" in page
+    assert "When should 2 jobs run?" in page
     assert f'name="_selected_action" value="{jobs[0].pk}"' in page
     assert (
         "Enter a valid date/time"
@@ -324,7 +324,8 @@ def test_action_on_all_pages_requires_confirmation_showing_job_count(
     confirmation = superuser_client.post(
         JOBS, {"action": action, "select_across": "1", "_selected_action": jobs[0].pk}
     )
-    assert re.search(r"2 jobs\b.*\?", get_page_text(confirmation))
+    count = "1 job" if action in ("run_jobs_now", "revoke_leases") else "2 jobs"
+    assert re.search(rf"{count}\b.*\?", get_page_text(confirmation))
     assert set(Job.objects.values_list("state", flat=True)) == {"running", "scheduled"}
     assert superuser_client.post(JOBS, get_form_data(confirmation)).status_code == 302
     assert LogEntry.objects.exists() and Event.objects.exists()
@@ -335,7 +336,7 @@ def test_move_validates_queue_and_warns_if_it_has_no_worker(
 ) -> None:
     jobs = [make_job("ready"), make_job("running")]
     data = {"action": "move_jobs", "_selected_action": [job.pk for job in jobs]}
-    assert "Choose a new queue or priority for 2 jobs." in get_page_text(superuser_client.post(JOBS, data))
+    assert "Choose a new queue or priority for 1 job." in get_page_text(superuser_client.post(JOBS, data))
     assert "Specify a queue, a priority, or both." in get_page_text(
         superuser_client.post(JOBS, {**data, "queue": "", "priority": ""})
     )

@@ -196,16 +196,20 @@ def test_command_applies_its_limit_to_the_matching_jobs(make_job: MakeJob) -> No
     assert sorted(Job.objects.filter(state="cancelled").values_list("pk", flat=True)) == ids[1:3]
 
 
+STATE_BY_ACTION = {"retry_jobs": "failed", "run_jobs_now": "scheduled", "revoke_leases": "running"}
+
+
 @pytest.mark.parametrize("action", ACTIONS)
 def test_confirmation_shows_filter_counts_and_samples(
     superuser_client: Client, make_job: MakeJob, action: str
 ) -> None:
+    state = STATE_BY_ACTION.get(action, "ready")
     for number in (4, 4, 4, 4, 4, 4, 42):
-        make_job(task=export.module_path, payload=payload(number))
-    make_job(payload=payload(customer_id=4))
+        make_job(state, task=export.module_path, payload=payload(number))
+    make_job(state, payload=payload(customer_id=4))
     with CaptureQueriesContext(connection) as queries:
-        text = get_page_text(select_all(superuser_client, "?state=ready&q=customer_id=4", action))
-    assert "The argument or header customer_id is exactly 4 State: ready" in text
+        text = get_page_text(select_all(superuser_client, f"?state={state}&q=customer_id=4", action))
+    assert f"The argument or header customer_id is exactly 4 State: {state}" in text
     assert f"{export.module_path} 6 shop.tasks.send_receipt 1" in text
     assert text.count("customer_id=4") == 5
     assert len(queries) <= 20
@@ -271,7 +275,9 @@ def test_select_all_finds_the_matching_jobs_beyond_the_rows_that_a_list_reads(
 def test_confirmation_of_ticked_rows_says_that_the_search_is_incomplete(
     superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, action: str
 ) -> None:
-    ids: Any = [make_job(payload=payload(customer_id=4)).pk for _ in range(3)]
+    ids: Any = [
+        make_job(STATE_BY_ACTION.get(action, "ready"), payload=payload(customer_id=4)).pk for _ in range(3)
+    ]
     monkeypatch.setattr(JobAdmin, "search_time_limit", timedelta(0))
     page = select_all(
         superuser_client, "?q=customer_id=4", action, select_across="0", _selected_action=ids[1:]

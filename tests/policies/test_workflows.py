@@ -21,7 +21,7 @@ from django_pgqueue.models import Failure, Job, Prerequisite
 from django_pgqueue.policies import workflows
 from django_pgqueue.policies.workflows import unblock_dependents, unblock_or_cancel_dependents
 from testproject.lab.waiting import until
-from tests.support.tools import claim_one, expire, finalize_and_report, new_job, row, session
+from tests.support.tools import claim_one, expire, finalize_and_report, new_job, session
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -141,12 +141,14 @@ def test_retry_does_not_restore_manually_cancelled_dependent() -> None:
     assert third.id
 
 
-def test_retried_step_with_failed_prerequisite_is_cancelled_again() -> None:
-    _, second = chain(fail.s(), add.s(1)).enqueue()
+def test_restored_step_with_another_failed_prerequisite_is_cancelled_again() -> None:
+    _, second, _ = chain(group(fail.s(), fail.s()), collect.s()).enqueue()
     run_worker()
-    assert str(operations.retry(second)) == "blocked"
+    assert operations.retry(second)
+    assert states() == ["failed", "ready", "blocked"]
+    Job.objects.filter(pk=int(second.id)).update(state="done")
     assert run_workflow_scan() == 1
-    assert states() == ["failed", "cancelled"]
+    assert states() == ["failed", "done", "cancelled"]
 
 
 def test_batch_worker_cancels_dependents_of_failed_job_before_exiting(
@@ -322,9 +324,8 @@ def test_reading_result_of_deleted_prerequisite_raises() -> None:
     first, last = chain(add.s(1), collect.s()).enqueue()
     run_worker()
     operations.delete(first)
-    operations.retry(last)
-    assert row(int(last.id)).state == "blocked"  # The deleted prerequisite can never be done.
-    Job.objects.filter(pk=int(last.id)).update(state="ready", awaits_prerequisites=None, max_attempts=1)
+    assert str(operations.retry(last)) == f"a prerequisite was deleted: job {first.id}"
+    Job.objects.filter(pk=int(last.id)).update(state="ready", finished_at=None, attempts=0, max_attempts=1)
     run_worker()
     last.refresh()
     assert f"job {first.id}, because it was deleted" in last.errors[-1].traceback

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.core.management.base import CommandError, CommandParser
@@ -24,6 +24,8 @@ from ...models.querysets import LIST_ANNOTATIONS
 from ...monitoring.arguments import JobValueReader
 from ...monitoring.explain import JobHistory, RelatedJob, get_job_history
 from ...monitoring.history import Attempt, HistoryEntry, fetch_job_with_history_fields, format_timestamp
+from ...operations import transitions
+from ...operations.base import summarize_operation_results
 from ...redaction import REDACTED, redact_secrets
 from .. import filters
 from ..base import (
@@ -108,6 +110,15 @@ BULK_ACTIONS = {
         "Delete jobs with their failures, effects, events and rejections. Running jobs are skipped.",
         ("--state failed --older-than 3d", "--where tenant=42 --dry-run"),
     ),
+}
+# The operations that determine which jobs a dry run counts. Their arguments do not affect that.
+DRY_RUN_OPERATIONS = {
+    "cancel": transitions.build_cancel_operation(),
+    "retry": transitions.RETRY_OPERATION,
+    "run-now": transitions.RUN_NOW_OPERATION,
+    "reschedule": transitions.build_reschedule_operation(timedelta(0)),
+    "move": transitions.build_move_operation(),
+    "revoke-lease": transitions.REVOKE_LEASE_OPERATION,
 }
 
 
@@ -257,9 +268,7 @@ class Command(BasePgQueueCommand):
                 "repeat the side effects. To retry such jobs anyway, pass --state done."
             )
         if options["dry_run"]:
-            count = jobs[:limit].count()
-            self.stdout.write(f"Would apply {options['action']} to {format_count(count, 'job')}:")
-            self._print_table(jobs[: min(limit or DEFAULT_LIST_LIMIT, DEFAULT_LIST_LIMIT)], payload=False)
+            self._print_dry_run(options["action"], list(jobs.values_list("pk", flat=True)[:limit]), using)
             return
         enable_autocommit(using)
         result = action.operation(
@@ -279,6 +288,17 @@ class Command(BasePgQueueCommand):
             self.stdout.write(f"Skipped {format_count(missing, 'ID')}: not found, or excluded by a filter.")
         if result.skipped or succeeded or missing > 0:
             raise CommandError("Some jobs were not changed.", returncode=1)
+
+    def _print_dry_run(self, action: str, ids: list[int], using: str) -> None:
+        operation = DRY_RUN_OPERATIONS.get(action)
+        skipped = transitions.predict_unchanged_jobs(operation, ids, using) if operation else {}
+        ids = [job_id for job_id in ids if job_id not in skipped]
+        self.stdout.write(f"Would apply {action} to {format_count(len(ids), 'job')}:")
+        self._print_table(
+            Job.objects.using(using).filter(pk__in=ids[:DEFAULT_LIST_LIMIT]).order_by("pk"), payload=False
+        )
+        for reason, count in summarize_operation_results(skipped.values()).skipped.items():
+            self.stdout.write(escape_unprintable(f"Would skip {format_count(count, 'job')}: {reason}"))
 
     def _print_table(self, jobs: JobQuerySet, payload: bool) -> None:
         header = ("ID", "STATE", "ATTEMPTS", "ENQUEUED", "DUE", "QUEUE", "TASK")
