@@ -84,7 +84,7 @@ def build_job_page_context(job: Any, *, redact: Callable[[Any], Any]) -> dict[st
         "state_badge": display.state(job),
         "state_summary": history.state_summary,
         "attempt_summary": history.attempt_summary,
-        "retry_refusal": row.retry_refusal,
+        "retry_refusal": history.retry_refusal,
         "json_sections": {
             column: _build_json_section(row, column, title, redact)
             for column, title in titles.items()
@@ -101,6 +101,7 @@ def build_job_page_context(job: Any, *, redact: Callable[[Any], Any]) -> dict[st
         else [],
         "chart": build_timeline_chart(history),
         "timeline": history.entries,
+        "can_view_claim_times": all(map(display.current_user_can_view, ("failure", "rejection"))),
         "is_long": len(history.entries) > MAX_EXPANDED_ENTRIES,
         "record_links": [
             (label, admin_url(f"{name.removesuffix('s')}_changelist", job=job.pk))
@@ -139,7 +140,7 @@ def _get_history_link_labels() -> dict[str, str]:
     return {"failures": _("All failures"), "rejections": _("All rejections"), "events": _("All events")}
 
 
-def get_available_job_actions(job: Any, *, retry_refusal: str | None) -> list[actions.JobAction]:
+def get_available_job_actions(job: Any, *, retry_refusal: object) -> list[actions.JobAction]:
     """Return the admin actions, such as retry or cancel, that apply to the job's current state."""
     available = []
     if job.state in FINISHED_STATES and retry_refusal is None:

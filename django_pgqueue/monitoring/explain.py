@@ -30,6 +30,7 @@ from ..constants import (
 from ..formatting import format_duration
 from ..models import Job, Prerequisite, Queue
 from ..models.querysets import IS_PAUSED, SHOWN_STATE
+from ..policies.workflows import find_failed_prerequisites
 from .history import (
     MAX_SHOWN_RELATED_JOBS,
     Attempt,
@@ -74,6 +75,7 @@ class JobHistory:
         at: The database time when the job was read.
         waiting_since: When the job started waiting, or None if it is not waiting or the time is unknown.
         state_summary: The job's current state, and what the job is waiting for.
+        retry_refusal: Why this finished job cannot be retried, which `state_summary` also says.
         attempt_summary: Why the job was claimed more than once, or why it is waiting to run again.
         last_failure: The timeline entry of the most recent failure, unless a later attempt has succeeded.
         attempts: The most recent attempts, oldest first.
@@ -95,6 +97,7 @@ class JobHistory:
     at: datetime
     waiting_since: datetime | None
     state_summary: tuple[JobHistoryMessage, ...]
+    retry_refusal: JobHistoryMessage | None
     attempt_summary: tuple[JobHistoryMessage, ...]
     last_failure: HistoryEntry | None
     attempts: tuple[Attempt, ...]
@@ -126,6 +129,7 @@ def get_job_history(job: Any, *, failures: bool, rejections: bool, events: bool,
     has_recovered = job.state == State.DONE and get_attempt_failure(records, job.generation) is None
     external_id = job.known_headers[EXTERNAL_ID_HEADER]
     parent, children = _fetch_parent_and_children(job, using)
+    retry_refusal = _describe_retry_refusal(job, using)
     return JobHistory(
         job_id=job.pk,
         task=job.task,
@@ -137,7 +141,11 @@ def get_job_history(job: Any, *, failures: bool, rejections: bool, events: bool,
         waiting_since=get_job_wait_start_time(records, job.generation + 1)
         if job.state in WAITING_STATES
         else None,
-        state_summary=explain_current_job_state(records, prerequisites, using),
+        state_summary=(
+            *explain_current_job_state(records, prerequisites, using),
+            *filter(None, [retry_refusal]),
+        ),
+        retry_refusal=retry_refusal,
         attempt_summary=(
             *explain_repeated_claims(records, attempts),
             *explain_why_job_was_requeued(records, attempts),
@@ -170,9 +178,23 @@ def explain_current_job_state(
         sentences = list(_describe_job_state(records, using))
     if job.is_queue_paused and job.state in WAITING_STATES:
         sentences += _describe_queue_pauses(job, using)
-    if job.retry_refusal is not None:
-        sentences.append(_build_history_message(_("Retry is not available. {why}"), why=job.retry_refusal))
     return tuple(sentences)
+
+
+def _describe_retry_refusal(job: Any, using: str) -> JobHistoryMessage | None:
+    if job.retry_refusal is not None:
+        return _build_history_message(_("Retry is not available. {why}"), why=job.retry_refusal)
+    if not job.has_needs or job.state in UNFINISHED_STATES:
+        return None
+    if (failed := find_failed_prerequisites([job.pk], using=using).get(job.pk)) is None:
+        return None
+    state, job_id = failed
+    if not state:
+        return _build_history_message(
+            _("Retry is not available, because job {job} was deleted."), job=str(job_id)
+        )
+    reference = ModelObjectReference(model_name="job", key=str(job_id), state=state)
+    return _build_history_message(_("To run this job, first retry job {job}."), job=reference)
 
 
 def _describe_job_state(records: JobHistoryRecords, using: str) -> Iterator[JobHistoryMessage]:
@@ -535,12 +557,12 @@ def _describe_attempt_outcome(records: JobHistoryRecords, attempt: Attempt) -> J
     if failure is not None:
         parts = {"generation": generation, "at": failure.created_at, "why": get_failure_display_name(failure)}
         # A manual retry resets the attempt count.
-        is_automatic_retry = records.job.attempts > records.job.generation - attempt.generation
-        template = (
-            _("generation {generation} failed at {at} ({why}) and was retried automatically")
-            if is_automatic_retry
-            else _("generation {generation} failed at {at} ({why})")
-        )
+        if records.job.attempts <= records.job.generation - attempt.generation:
+            template = _("generation {generation} failed at {at} ({why})")
+        elif attempt.generation == records.job.generation:
+            template = _("generation {generation} failed at {at} ({why}) and will be retried automatically")
+        else:
+            template = _("generation {generation} failed at {at} ({why}) and was retried automatically")
         return JobHistoryMessage(template=template, parts=parts)
     if event is not None:
         return JobHistoryMessage(

@@ -113,7 +113,12 @@ class AttemptStatus(TextChoices):
     CANCELLED = "cancelled", gettext_lazy("cancelled")
     LOST = "lost", gettext_lazy("lease expired")
     RELEASED = "released", gettext_lazy("released")
+    SNOOZED = "snoozed", EventKind.SNOOZED.label
+    CONFLICT = "conflict", EventKind.CONFLICT.label
+    UNKNOWN_TASK = "unknown_task", EventKind.UNKNOWN_TASK.label
+    EXPIRED = "expired", EventKind.EXPIRED.label
     REVOKED = "revoked", gettext_lazy("lease revoked")
+    HIDDEN = "hidden", gettext_lazy("no permission to view")
     UNKNOWN = "unknown", gettext_lazy("not recorded")
 
 
@@ -434,20 +439,23 @@ def _get_attempt_outcome(
         ), failure.created_at
     if event := get_attempt_end_event(records, generation):
         return (
-            AttemptStatus.REVOKED if event.kind == EventKind.LEASE_REVOKED else AttemptStatus.RELEASED
+            AttemptStatus.REVOKED if event.kind == EventKind.LEASE_REVOKED else AttemptStatus(event.kind)
         ), event.created_at
     events = get_events_for_claim(records, generation)
     for event in events:
         if event.kind == EventKind.RETRIED:
             state = event.previous_state
             return (AttemptStatus(state) if state in FINISHED_STATES else AttemptStatus.UNKNOWN), None
+    if not records.can_view_events and job.state == State.CANCELLED:
+        return AttemptStatus.HIDDEN, None  # The attempt may have ended before the cancellation.
     cancelled_while_waiting = any(
         event.kind == EventKind.CANCEL_REQUESTED and event.previous_state in WAITING_STATES
         for event in events
     )
     if is_last and job.state in FINISHED_STATES and not cancelled_while_waiting:
         return AttemptStatus(job.state), job.finished_at
-    return AttemptStatus.UNKNOWN, None
+    can_view_outcomes = records.can_view_failures and records.can_view_events
+    return AttemptStatus.UNKNOWN if can_view_outcomes else AttemptStatus.HIDDEN, None
 
 
 def build_history_entries(

@@ -12,7 +12,7 @@ from django.test import Client
 from django.utils import timezone
 
 from django_pgqueue import consumer
-from django_pgqueue.models import Failure, Job, Rejection
+from django_pgqueue.models import Event, Failure, Job, Rejection
 from tests.admin.helpers import get_page_text
 from tests.support.tools import claim_one, expire_and_reclaim, new_job
 
@@ -76,3 +76,25 @@ def test_view_job_permission_alone_does_not_reveal_error_details(
     assert "secret" not in make_staff_client("view_job").get(url).content.decode()
     html = make_staff_client("view_job", "view_failure", "view_rejection").get(url).content.decode()
     assert all(f"secret-{number}" in html for number in (1, 2, 3))
+
+
+@pytest.mark.parametrize("kind", ["released", "snoozed", "conflict", "unknown_task", "expired"])
+def test_chart_names_the_event_that_ended_the_attempt(
+    superuser_client: Client, make_job: Callable[..., Job], kind: str
+) -> None:
+    job = make_job("scheduled", generation=1, worker_ids=["A"])
+    Event.objects.create(job_id=job.pk, generation=1, kind=kind, actor="A")
+    assert f"Generation 1: {kind.replace('_', ' ')}" in get_page_text(
+        superuser_client.get(f"{JOBS}{job.pk}/change/")
+    )
+
+
+@pytest.mark.parametrize("state", ["scheduled", "cancelled"])
+def test_hidden_failure_is_not_called_unrecorded(
+    make_staff_client: Callable[..., Client], make_job: Callable[..., Job], state: str
+) -> None:
+    job = make_job(state, generation=2, worker_ids=["A", "A"], last_attempted_at=timezone.now())
+    for generation in (1, 2):
+        Failure.objects.create(job=job, generation=generation, kind="error", claimed_at=job.enqueued_at)
+    text = get_page_text(make_staff_client("view_job").get(f"{JOBS}{job.pk}/change/"))
+    assert text.count(": no permission to view") == 2 and "not recorded" not in text

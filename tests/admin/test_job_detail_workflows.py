@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from io import StringIO
 from typing import Any
 
 import pytest
+from django.core.management import CommandError, call_command
 from django.test import Client
 
 from django_pgqueue import chain, consumer, group, operations, task
-from django_pgqueue.models import Job
+from django_pgqueue.models import Job, Prerequisite
 from django_pgqueue.monitoring import explain, workflows
 from tests.admin.helpers import capture_queries, get_page_text
 from tests.support.tools import claim_one
@@ -156,3 +158,33 @@ def test_large_workflow_is_truncated_with_a_notice(
     assert "0 of the first 2 done" in first
     assert "Later stages are not shown" in first and "Earlier stages" not in first
     assert "Earlier stages are not shown" in last and "Later stages" not in last
+
+
+def test_retry_of_a_later_step_names_the_job_to_retry(superuser_client: Client, run_action: Any) -> None:
+    first, middle, last = chain(report.s(), fetch.s(), fetch.s()).enqueue()
+    consumer.fail(claim_one(), ValueError())
+    reason = f"retry its prerequisite first: job {first.id}"
+    assert str(operations.retry(last)) == reason
+    assert operations.retry_many([middle, last]).skipped == {reason: 2}
+    assert run_action(superuser_client, "retry_jobs", Job.objects.get(pk=last.id)) == [
+        f"Retry: 1 job was not changed: {reason}."
+    ]
+    out = StringIO()
+    with pytest.raises(CommandError):
+        call_command("pgqueue", "jobs", "retry", last.id, stdout=out)
+    assert reason in out.getvalue()
+    page = superuser_client.get(get_job_url(last))
+    assert f"To run this job, first retry job {first.id}" in get_page_text(page)
+    assert b"/retry/" not in page.content
+    assert operations.retry_many([first, middle, last]).outcomes == {"ready": 1, "blocked": 2}
+
+
+def test_deleted_prerequisite_prevents_a_retry(superuser_client: Client) -> None:
+    first, _, last = chain(report.s(), fetch.s(), fetch.s()).enqueue()
+    operations.delete(first)
+    assert operations.retry_many(Job.objects.all()).skipped == {
+        f"a prerequisite was deleted: job {first.id}": 2
+    }
+    assert f"because job {first.id} was deleted" in get_page_text(superuser_client.get(get_job_url(last)))
+    Prerequisite.objects.update(allow_failure=True)
+    assert operations.retry(last).state == "ready"

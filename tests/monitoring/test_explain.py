@@ -133,5 +133,5 @@ def test_explanation_shows_last_outcome_and_manual_changes() -> None:
     consumer.fail(claim_one(), ValueError("no"), delay=timedelta(hours=1))
     assert get_history_summary(job_id) == [
         "Scheduled for T, in N s.",
-        "Waiting to run again: generation 1 failed at T (ValueError) and was retried automatically.",
+        "Waiting to run again: generation 1 failed at T (ValueError) and will be retried automatically.",
     ]
