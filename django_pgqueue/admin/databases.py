@@ -14,7 +14,7 @@ from django.contrib.admin import AdminSite
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.db import OperationalError, connections
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
-from django.template.response import SimpleTemplateResponse, TemplateResponse
+from django.template.response import TemplateResponse
 from django.urls import reverse
 from django.utils.http import urlencode
 from django.utils.translation import gettext as _
@@ -53,7 +53,7 @@ def add_database_to_url(url: str, alias: str | None) -> str:
 
 
 def with_selected_database(view: Callable[..., HttpResponse], site: AdminSite) -> Callable[..., HttpResponse]:
-    """Wrap an admin view so that the view and its template use the database that the URL names.
+    """Wrap an admin view so that it uses the database that the URL names. The view must render its template.
 
     If that database does not accept connections, respond with status 503 and links to each database.
     """
@@ -74,8 +74,7 @@ def with_selected_database(view: Callable[..., HttpResponse], site: AdminSite) -
         except OperationalError as error:
             return site.admin_view(_report_unavailable_database)(request, site, aliases, error)
         with use_database(alias):
-            response = view(request, *args, **kwargs)
-            return response.render() if isinstance(response, SimpleTemplateResponse) else response
+            return view(request, *args, **kwargs)
 
     return wrapper
 

@@ -1,0 +1,89 @@
+"""Run the admin's queries under a statement timeout, so that a large or locked table cannot tie up a web server.
+
+`ReadOnlyAdmin.urls` wraps every view. The timeout is local to a transaction, so it is safe behind a connection pooler.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from datetime import timedelta
+from functools import wraps
+from typing import Any
+
+from django.contrib.admin import AdminSite
+from django.db import OperationalError, connections, transaction
+from django.http import HttpRequest, HttpResponse
+from django.template.response import SimpleTemplateResponse, TemplateResponse
+from django.utils.translation import gettext as _
+from psycopg.errors import QueryCanceled
+from psycopg.pq import TransactionStatus
+
+from ..db.connections import atomic_with_statement_timeout
+from ..db.errors import get_sqlstate, is_lock_timeout
+from ..db.routing import get_queue_database
+from ..db.sql import OWN_STATEMENT
+
+STATEMENT_TIMEOUT = timedelta(seconds=10)
+# A page is useful without its counts, so it gives up on them sooner.
+COUNT_TIMEOUT = timedelta(seconds=2)
+
+
+def with_statement_timeout(view: Callable[..., HttpResponse], site: AdminSite) -> Callable[..., HttpResponse]:
+    """Wrap an admin view so that it shows an explanation if one of its queries, or its template's, times out."""
+
+    @wraps(view)
+    def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
+        if not site.has_permission(request):
+            return view(request, *args, **kwargs)
+        with _suppress_timeout(), _limit_statements(request):
+            response = view(request, *args, **kwargs)
+            return response.render() if isinstance(response, SimpleTemplateResponse) else response
+        return site.admin_view(_report_timeout)(request, site)
+
+    return wrapper
+
+
+@contextmanager
+def give_up_after(limit: timedelta) -> Iterator[None]:
+    """Skip the rest of the block if a statement takes longer than `limit`. The page's transaction stays usable."""
+    with _suppress_timeout(), atomic_with_statement_timeout(get_queue_database(), limit):
+        yield
+
+
+@contextmanager
+def _suppress_timeout() -> Iterator[None]:
+    try:
+        yield
+    except OperationalError as error:
+        if get_sqlstate(error) != QueryCanceled.sqlstate and not is_lock_timeout(error):
+            raise
+
+
+def _limit_statements(request: HttpRequest) -> AbstractContextManager[None]:
+    connection = connections[get_queue_database()]
+    if request.method == "POST" and not connection.in_atomic_block:
+        # An action commits each batch, so it must not run inside one transaction.
+        return connection.execute_wrapper(_set_timeout_in_new_transaction)
+    return atomic_with_statement_timeout(connection.alias, STATEMENT_TIMEOUT)
+
+
+# Like atomic_with_statement_timeout(), keep a stricter timeout and disable JIT.
+SET_TIMEOUT = f"""
+    SELECT set_config(name, LEAST(NULLIF(setting::int, 0), %s)::text, true), set_config('jit', 'off', true)
+    FROM pg_settings WHERE name = 'statement_timeout' {OWN_STATEMENT}"""
+
+
+def _set_timeout_in_new_transaction(execute: Any, sql: str, params: Any, many: bool, context: Any) -> Any:
+    connection = context["connection"]
+    if SET_TIMEOUT in str(sql) or connection.connection.info.transaction_status != TransactionStatus.IDLE:
+        return execute(sql, params, many, context)
+    with transaction.atomic(using=connection.alias, savepoint=False), connection.cursor() as cursor:
+        cursor.execute(SET_TIMEOUT, [STATEMENT_TIMEOUT // timedelta(milliseconds=1)])
+        return execute(sql, params, many, context)
+
+
+def _report_timeout(request: HttpRequest, site: AdminSite) -> HttpResponse:
+    # With a 5xx status, Django would email the admins, which may enqueue a job in the table that is locked.
+    context = {**site.each_context(request), "title": _("This page timed out")}
+    return TemplateResponse(request, "admin/django_pgqueue/timeout.html", context)
