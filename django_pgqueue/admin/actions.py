@@ -342,7 +342,7 @@ def get_selected_job_ids(request: HttpRequest, visible: QuerySet[Any]) -> list[i
         confirmed = get_confirmed_job_generations(request)
         return sorted(visible.filter(pk__in=confirmed).values_list("pk", flat=True))
     if confirmation.is_select_all_requested(request):
-        return sorted(get_job_list(request).paginator.object_list)
+        return sorted(get_job_list(request).all_ids)
     checked_ids = {parse_row_id(value.strip()) for value in request.POST.getlist(ACTION_CHECKBOX_NAME)} - {
         None
     }

@@ -17,7 +17,7 @@ from typing import Any
 from django.contrib import admin
 from django.contrib.admin.utils import quote, unquote
 from django.core.signals import request_finished
-from django.db.models import Model
+from django.db.models import Case, F, Model, When
 from django.http import Http404, HttpRequest, HttpResponse
 from django.urls import NoReverseMatch, URLPattern, reverse
 from django.utils import timezone
@@ -143,7 +143,7 @@ def row_id(row: Any) -> str:
     return str(row.pk)
 
 
-@admin.display(description=gettext_lazy("generation"))
+@admin.display(description=gettext_lazy("generation"), ordering="-generation")
 def generation(row: Any) -> str:
     """Show the generation, a counter that increases each time the job is claimed."""
     return str(row.generation)
@@ -229,7 +229,13 @@ def age(job: Any) -> str:
     return render_time_element(since, phrase % {"age": format_duration(job.clock - since)})
 
 
-@admin.display(description=gettext_lazy("duration"))
+# The value that duration() shows, for sorting.
+DURATION = Case(
+    When(state=State.RUNNING, then="clock"), When(state__in=(State.DONE, State.FAILED), then="finished_at")
+) - F("last_attempted_at")
+
+
+@admin.display(description=gettext_lazy("duration"), ordering=DURATION.desc(nulls_last=True))
 def duration(job: Any) -> str:
     """Show the time from the claim of a running or finished job's last attempt until its end, or until now."""
     end = job.clock if job.state == State.RUNNING else job.finished_at

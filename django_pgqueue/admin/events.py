@@ -13,7 +13,7 @@ from ..constants import EventKind
 from ..models import Event
 from . import display
 from .base import JobHistoryRecordAdmin
-from .filters import ChoiceFilter, CreationTimeFilter, JobIdFilter, PaginationCursorFilter
+from .filters import ChoiceFilter, CreationTimeFilter, JobIdFilter
 
 MAX_NOTE_CHARS = 200
 
@@ -66,7 +66,7 @@ class EventAdmin(JobHistoryRecordAdmin):
         event_actor,
         truncated_note,
     ]
-    list_filter = [CreationTimeFilter, EventKindFilter, JobIdFilter, PaginationCursorFilter]
+    list_filter = [CreationTimeFilter, EventKindFilter, JobIdFilter]
     search_lookup = "actor__startswith"
     search_help_text = _("Search by job ID or by the start of a user or worker name.")
     fieldsets = [

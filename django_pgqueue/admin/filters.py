@@ -19,6 +19,7 @@ from django.utils.translation import gettext_lazy as _
 from ..constants import PARENT_JOB_HEADER, WAITING_STATES, State, parse_row_id
 from ..db.routing import get_queue_database
 from ..jobs.claim import READY_QUEUES
+from ..models import Worker
 from ..monitoring.status import get_configured_queue_names
 
 BEFORE_PARAM = "before"
@@ -27,6 +28,9 @@ HOUR, DAY, WEEK = timedelta(hours=1), timedelta(days=1), timedelta(days=7)
 PERIODS = {"1h": (HOUR, _("1 hour")), "24h": (DAY, _("24 hours")), "7d": (WEEK, _("7 days"))}
 # The number of recent rows that RecentValuesFilter reads, and the number of choices it offers.
 SAMPLED_ROWS, MAX_CHOICES = 1_000, 100
+# Blocked jobs have two partial indexes, which PostgreSQL uses only if the query repeats their conditions.
+IS_BLOCKED_BY_LIMIT = Q(state=State.BLOCKED, awaits_prerequisites__isnull=True, limit_key__isnull=False)
+AWAITS_PREREQUISITES = Q(state=State.BLOCKED, awaits_prerequisites__isnull=False)
 
 
 class ChoiceFilter(admin.SimpleListFilter):
@@ -64,28 +68,33 @@ class ChoiceFilter(admin.SimpleListFilter):
 
 
 class RecentValuesFilter(ChoiceFilter):
-    """An admin list filter that offers a field's values from the newest rows as its choices.
+    """An admin list filter that offers a field's values in the newest rows and in the rows on the page.
 
-    This avoids a SELECT DISTINCT over the whole table. All filters of this type on a page share one query.
+    This avoids a SELECT DISTINCT over the whole table. The page says that the choices may be incomplete.
     """
 
+    def has_output(self) -> bool:
+        """Return True, because the page's rows can add choices."""
+        return True
+
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        """Return the filter's choices: the column's values in recent rows, plus the selected value."""
-        selected: set[Any] = {self.value()} if self.value() else set()
-        values = sorted(self.values(request, model_admin) - {""})[:MAX_CHOICES]
-        return [(value, value) for value in sorted({*values, *selected})]
+        """Return the recent values. They are kept on the request, because tabs and actions rebuild the filters."""
+        cache = vars(request).setdefault("pgqueue_filter_values", {})
+        if self.parameter_name not in cache:
+            cache[self.parameter_name] = sorted(filter(None, self.values(request, model_admin)))
+        return [(value, value) for value in cache[self.parameter_name][:MAX_CHOICES]]
 
     def values(self, request: HttpRequest, model_admin: Any) -> set[str]:
-        """Return the filtered field's distinct values in the newest rows, querying once per request."""
-        filter_classes = [cls for cls in model_admin.list_filter if isinstance(cls, type)]
-        columns = [str(cls.parameter_name) for cls in filter_classes if issubclass(cls, RecentValuesFilter)]
-        rows = getattr(request, "pgqueue_newest", None)
-        if rows is None:
-            newest = model_admin.model.objects.using(get_queue_database()).order_by("-pk")
-            rows = list(newest.values_list(*columns)[:SAMPLED_ROWS])
-            request.pgqueue_newest = rows  # type: ignore[attr-defined]
-        index = columns.index(str(self.parameter_name))
-        return {row[index] for row in rows}
+        """Return the filtered field's distinct values in the newest rows."""
+        newest = model_admin.get_queryset(request).order_by("-pk")
+        return set(newest.values_list(self.column or self.parameter_name, flat=True)[:SAMPLED_ROWS])
+
+    def choices(self, changelist: ChangeList) -> Iterator[Any]:
+        """Add the selected value and the values on the page to the choices."""
+        listed = {getattr(row, self.column or str(self.parameter_name)) for row in changelist.result_list}
+        values = filter(None, {*dict(self.lookup_choices), *listed, self.value()})
+        self.lookup_choices = [(value, value) for value in sorted(values)]
+        return super().choices(changelist)
 
 
 class TaskFilter(RecentValuesFilter):
@@ -173,20 +182,30 @@ class PaginationCursorFilter(IdFilter):
 
 
 class StateFilter(ChoiceFilter):
-    """Filter jobs by state, with an extra choice for running jobs whose lease has expired."""
+    """Filter jobs by state, with extra choices for unfinished jobs and for expired leases."""
 
     title = _("state")
     parameter_name = "state"
     expired = "expired"
+    unfinished = "unfinished"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        """Return the job states and the "lease expired" choice."""
-        return [*State.choices, (self.expired, _("running, lease expired"))]
+        """Return the job states and the extra choices."""
+        return [
+            *State.choices,
+            (self.unfinished, _("unfinished")),
+            (self.expired, _("running, lease expired")),
+        ]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the jobs in the chosen state."""
         if self.value() == self.expired:
             return queryset.expired()  # type: ignore[attr-defined, no-any-return]
+        if self.value() == State.BLOCKED:
+            return queryset.filter(IS_BLOCKED_BY_LIMIT | AWAITS_PREREQUISITES)
+        if self.value() == self.unfinished:
+            unblocked = Q(state=State.READY) | Q(state=State.SCHEDULED) | Q(state=State.RUNNING)
+            return queryset.filter(unblocked | IS_BLOCKED_BY_LIMIT | AWAITS_PREREQUISITES)
         return super().queryset(request, queryset)
 
 
@@ -225,21 +244,22 @@ class LimitKeyFilter(ChoiceFilter):
         return [(value, value)] if value else []
 
 
-class WorkerFilter(ChoiceFilter):
-    """Filter running jobs by worker. The filter is hidden unless the query string names a worker."""
+class WorkerFilter(RecentValuesFilter):
+    """Filter failures by worker."""
 
-    title = _("running on")
+    title = _("worker")
     parameter_name = "worker"
+
+
+class LastWorkerFilter(WorkerFilter):
+    """Filter jobs, in any state, by the worker that claimed them last."""
+
     column = "last_worker"
 
-    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        """Return the selected worker as the only choice."""
-        value = self.value()
-        return [(value, value)] if value else []
-
-    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the running jobs that were last claimed by the selected worker."""
-        return super().queryset(request, queryset.filter(state=State.RUNNING) if self.value() else queryset)
+    def values(self, request: HttpRequest, model_admin: Any) -> set[str]:
+        """Add the registered workers, because the newest jobs of a backlog have not been claimed yet."""
+        workers = Worker.objects.using(get_queue_database()).values_list("pk", flat=True)
+        return super().values(request, model_admin) | set(workers)
 
 
 class JobAgeFilter(ChoiceFilter):

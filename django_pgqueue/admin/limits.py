@@ -26,7 +26,7 @@ from ..operations.limits import save_limit_overrides
 from ..tasks.limits import get_default_rate_limit_burst
 from . import display
 from .base import ChangeTrackingModelForm
-from .changelist import MAX_LISTED_ROWS, BoundedChangeList
+from .changelist import BoundedChangeList
 from .filters import ChoiceFilter
 from .recent_jobs import LIMIT_JOBS, build_recent_jobs_table
 from .status_page import StatusPage, StatusPageAdmin, render_details
@@ -173,13 +173,14 @@ class LimitOverrideForm(ChangeTrackingModelForm):
 class LimitChangeList(BoundedChangeList):
     """The change list for limits, which starts with the limit that blocks the most jobs."""
 
-    def select_matching_ids(self) -> Any:
+    max_ranked_keys = 10_000
+
+    def select_matching_ids(self, limit: int) -> list[Any]:
         """Return the matching keys, ordered by their blocked jobs and then by key."""
-        keys = super().select_matching_ids()
-        ranked = rank_limit_keys_by_blocked_jobs(limit=MAX_LISTED_ROWS, using=keys.db)
-        first = list(keys[: MAX_LISTED_ROWS + 1])
-        matching = set(keys.filter(pk__in=ranked) if len(first) > MAX_LISTED_ROWS else first)
-        return list(dict.fromkeys([*(key for key in ranked if key in matching), *first]))
+        ranked = rank_limit_keys_by_blocked_jobs(limit=self.max_ranked_keys, using=self.queryset.db)
+        matching = set(self.queryset.filter(pk__in=ranked).values_list("pk", flat=True))
+        first = super().select_matching_ids(limit)
+        return list(dict.fromkeys([*(key for key in ranked if key in matching), *first]))[:limit]
 
 
 @admin.register(LimitState)

@@ -15,7 +15,7 @@ from ..formatting import format_duration
 from ..models import Rejection
 from . import display
 from .base import JobHistoryRecordAdmin
-from .filters import ChoiceFilter, CreationTimeFilter, JobIdFilter, PaginationCursorFilter
+from .filters import ChoiceFilter, CreationTimeFilter, JobIdFilter
 
 
 @admin.display(description=gettext_lazy("reason"))
@@ -108,7 +108,6 @@ class RejectionAdmin(JobHistoryRecordAdmin):
         RejectedWriteTypeFilter,
         RejectionReasonFilter,
         JobIdFilter,
-        PaginationCursorFilter,
     ]
     search_lookup = "worker__startswith"
     search_help_text = gettext_lazy("Search by job ID or by the start of a worker name.")

@@ -43,7 +43,7 @@ def claimed_job_counts(worker: Any) -> str:
     """Show the worker's running and prefetched jobs as a link, or a dash if the worker is dead."""
     if not (text := build_worker_status(worker).jobs_label):
         return display.EMPTY_VALUE
-    url = display.admin_url("job_changelist", worker=worker.pk)
+    url = display.admin_url("job_changelist", worker=worker.pk, state="running")
     return display.render_link(url, text, css_class="pgqueue-count")
 
 

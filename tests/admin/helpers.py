@@ -41,4 +41,11 @@ def capture_queries(client: Client, url: str) -> list[str]:
     """Request the URL and return the SQL queries that it runs."""
     with CaptureQueriesContext(connection) as captured:
         assert client.get(url).status_code == 200
-    return [query["sql"] for query in captured]
+    return get_data_queries(captured)
+
+
+def get_data_queries(captured: CaptureQueriesContext) -> list[str]:
+    """Return the captured SQL, without the statements that set and restore a timeout."""
+    return [
+        query["sql"] for query in captured if not re.search("SAVEPOINT|'statement_timeout'", query["sql"])
+    ]

@@ -196,7 +196,7 @@ def test_select_all_includes_the_jobs_that_a_long_list_leaves_out(
     run_action: RunAction,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("django_pgqueue.admin.changelist.MAX_LISTED_ROWS", 70)
+    monkeypatch.setattr("django_pgqueue.monitoring.counts.MAX_COUNT", 70)
     insert_jobs(100)
     job = Job.objects.latest("pk")
     assert run_action(

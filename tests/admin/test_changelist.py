@@ -6,8 +6,8 @@ from collections.abc import Callable
 import pytest
 from django.test import Client
 
-from django_pgqueue.admin import changelist
 from django_pgqueue.models import Event, Failure, Job, Rejection, Worker
+from django_pgqueue.monitoring import counts
 from tests.admin.helpers import capture_queries, get_page_text
 
 pytestmark = pytest.mark.compat
@@ -35,11 +35,11 @@ def create_rows(count: int, make_job: MakeJob) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", LISTS)
 def test_changelist_query_count_is_constant(name: str, superuser_client: Client, make_job: MakeJob) -> None:
-    create_rows(5, make_job)
+    create_rows(51, make_job)
     few = capture_queries(superuser_client, f"{BASE}{name}/")
     create_rows(60, make_job)
     many = capture_queries(superuser_client, f"{BASE}{name}/")
-    assert len(few) == len(many) <= 8
+    assert len(few) == len(many) <= (19 if name == "job" else 8)
 
 
 @pytest.mark.slow
@@ -53,12 +53,13 @@ def test_changelist_query_count_is_constant(name: str, superuser_client: Client,
         "job/?_facets=1",
     ],
 )
-def test_changelist_runs_no_count_or_distinct_query(
+def test_changelist_runs_no_uncapped_count_or_distinct_query(
     url: str, superuser_client: Client, make_job: MakeJob
 ) -> None:
     create_rows(60, make_job)
     for statement in capture_queries(superuser_client, BASE + url):
-        assert not re.match(r"\s*SELECT\s+(COUNT|DISTINCT)\b", statement, re.IGNORECASE), statement
+        if re.match(r"\s*SELECT\s+(COUNT|DISTINCT)\b", statement, re.IGNORECASE):
+            assert "LIMIT 100001" in statement
 
 
 def test_job_list_does_not_load_large_columns(superuser_client: Client, make_job: MakeJob) -> None:
@@ -73,11 +74,13 @@ def test_job_list_does_not_load_large_columns(superuser_client: Client, make_job
 
 @pytest.mark.slow
 @pytest.mark.parametrize("order", ["1", "-3.2", "5", "x"])
-def test_ordering_parameter_is_ignored(order: str, superuser_client: Client, make_job: MakeJob) -> None:
+def test_ordering_by_an_unsortable_column_is_ignored(
+    order: str, superuser_client: Client, make_job: MakeJob
+) -> None:
     create_rows(5, make_job)
-    statements = capture_queries(superuser_client, f"{JOBS}?o={order}")
-    ordered = [re.findall(r'ORDER BY "django_pgqueue_job"\.(\S+ \w+)', statement) for statement in statements]
-    assert {item for items in ordered for item in items} == {'"id" DESC'}
+    assert superuser_client.get(f"{JOBS}?o={order}").context["cl"].result_list == list(
+        Job.objects.order_by("-pk")
+    )
 
 
 @pytest.mark.slow
@@ -96,63 +99,31 @@ def test_search_matches_exact_id_or_partial_task_name(superuser_client: Client, 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("state", ["failed", "unfinished"])
 def test_following_pagination_links_lists_every_job(
-    superuser_client: Client, insert_jobs: Callable[..., None], monkeypatch: pytest.MonkeyPatch
+    superuser_client: Client, insert_jobs: Callable[..., None], state: str
 ) -> None:
-    monkeypatch.setattr(changelist, "MAX_LISTED_ROWS", 60)
-    insert_jobs(150)
-    listed_ids: list[int] = []
-    url: str | None = "?state=failed"
-    while url:
-        for page in ("", "&p=2"):
-            cl = superuser_client.get(JOBS + url + page).context["cl"]
-            if page and not cl.multi_page:
-                continue
-            listed_ids += [job.pk for job in cl.result_list]
-        url = cl.older_rows_url
-    assert listed_ids == sorted(Job.objects.values_list("pk", flat=True), reverse=True)
+    for each in ("failed", "failed") if state == "failed" else ("ready", "scheduled"):
+        insert_jobs(70, each)
+    pages = [superuser_client.get(JOBS, {"state": state, "p": page}).context["cl"] for page in (1, 2, 3)]
+    assert {cl.paginator.num_pages for cl in pages} == {3}
+    assert sorted(job.pk for cl in pages for job in cl.result_list) == sorted(
+        Job.objects.values_list("pk", flat=True)
+    )
 
 
-def test_truncated_changelist_shows_notice_above_rows(
-    superuser_client: Client, insert_jobs: Callable[..., None], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("name", LISTS)
+def test_total_is_exact_up_to_the_cap(
+    name: str, superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(changelist, "MAX_LISTED_ROWS", 60)
-    insert_jobs(61)
-    page = superuser_client.get(f"{JOBS}?state=failed")
-    text, markup = get_page_text(page), page.content.decode()
-    assert "60+ jobs: only the newest 60 are listed." in text
-    assert markup.index("60+ jobs: only the newest 60") < markup.index('id="result_list"')
-    assert text.count("60+ jobs") == 2  # The count is repeated in the paginator.
-    assert "60 results" not in text
-    Job.objects.order_by("pk")[0].delete()
-    text = get_page_text(superuser_client.get(f"{JOBS}?state=failed"))
-    assert "60 jobs" in text and "60+" not in text and "Older rows" not in text
-
-
-def test_unindexed_filter_scans_bounded_number_of_rows(
-    superuser_client: Client,
-    make_job: MakeJob,
-    insert_jobs: Callable[..., None],
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(changelist, "MAX_SCANNED_ROWS", 20)
-    old = make_job("failed", task="old.task")
-    waiting = make_job("ready", task="old.task")
-    insert_jobs(50, "done")
-    first = superuser_client.get(f"{JOBS}?state=failed")
-    assert "20 rows were searched." in get_page_text(first)
-    url, empty_pages = first.context["cl"].older_rows_url, 0
-    while not (listed := superuser_client.get(JOBS + url).context["cl"]).result_list:
-        url, empty_pages = listed.older_rows_url, empty_pages + 1
-    assert [job.pk for job in listed.result_list] == [old.pk]
-    assert empty_pages == 1
-    # The scan limit does not apply to indexed filters.
-    assert [job.pk for job in superuser_client.get(f"{JOBS}?state=ready").context["cl"].result_list] == [
-        waiting.pk
-    ]
-    assert [job.pk for job in superuser_client.get(f"{JOBS}?q=%23{old.pk}").context["cl"].result_list] == [
-        old.pk
-    ]
+    monkeypatch.setattr("django_pgqueue.admin.base.ReadOnlyAdmin.list_per_page", 2)
+    monkeypatch.setattr(counts, "MAX_COUNT", 6)
+    create_rows(6, make_job)
+    assert f" 6 {name}s" in get_page_text(superuser_client.get(f"{BASE}{name}/"))
+    create_rows(2, make_job)
+    text = get_page_text(superuser_client.get(f"{BASE}{name}/"))
+    assert f"1 2 3 6+ {name}s" in text
+    assert not re.search(rf"\b[67] ({name}s|results|selected)", text)
 
 
 @pytest.mark.slow

@@ -54,7 +54,6 @@ def test_events_are_filtered_by_kind_job_and_actor(superuser_client: Client) -> 
     assert get_listed_ids(superuser_client, job=5) == [second.pk, first.pk]
     assert get_listed_ids(superuser_client, q="5") == [second.pk, first.pk]
     assert get_listed_ids(superuser_client, q="anna") == [third.pk, first.pk]
-    assert get_listed_ids(superuser_client, before=third.pk, kind="run_now") == [second.pk]
     assert get_listed_ids(superuser_client, kind="nothing") == []
 
 

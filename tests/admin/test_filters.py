@@ -41,7 +41,9 @@ def test_queue_filter_offers_configured_and_recently_used_queues(
     page = get_page_text(superuser_client.get(JOBS))
     for name in ("default", "receipts", "reports", "ready-one", "recent"):
         assert f" {name} " in f"{page} "
-    assert "queue=long-ago" not in superuser_client.get(JOBS).content.decode()
+    assert "queue=long-ago" in superuser_client.get(f"{JOBS}?state=done").content.decode()
+    markup = superuser_client.get(f"{JOBS}?state=ready").content.decode()
+    assert "queue=long-ago" not in markup and "Only recent values are listed" in markup
     assert len(superuser_client.get(f"{JOBS}?queue=long-ago").context["cl"].result_list) == 1
 
 
@@ -82,16 +84,14 @@ def test_age_filter_matches_the_age_shown_in_the_job_list(
     assert len(listed(superuser_client, "age=what")) == 6
 
 
-def test_worker_filter_lists_running_jobs_oldest_first(superuser_client: Client, make_job: MakeJob) -> None:
+def test_worker_filter_lists_jobs_in_any_state(superuser_client: Client, make_job: MakeJob) -> None:
     """The filter matches only the worker that claimed the job most recently."""
     mine = [make_job("running", worker_ids=["b", "a"]), make_job("running", worker_ids=["a"])]
     make_job("running", worker_ids=["a", "b"])
-    make_job("done", worker_ids=["a"])
-    assert (
-        listed(superuser_client, "worker=a")
-        == listed(superuser_client, "worker=a&state=running")
-        == [job.pk for job in mine]
-    )
+    done = make_job("done", worker_ids=["a"])
+    assert listed(superuser_client, "worker=a") == [done.pk, mine[1].pk, mine[0].pk]
+    assert listed(superuser_client, "worker=a&state=running") == [job.pk for job in mine]
+    assert "?worker=b" in superuser_client.get(JOBS).content.decode()
     assert "The oldest jobs are listed first." in get_page_text(superuser_client.get(f"{JOBS}?state=running"))
 
 

@@ -14,7 +14,7 @@ from django.utils import timezone
 
 from django_pgqueue.admin import job_detail
 from django_pgqueue.models import Event, Failure, Job, Rejection
-from tests.admin.helpers import get_page_text
+from tests.admin.helpers import get_data_queries, get_page_text
 
 BASE = "/admin/django_pgqueue/"
 JOBS = f"{BASE}job/"
@@ -106,7 +106,7 @@ def test_long_job_history_is_truncated_with_link_to_the_rest(
     )
     with CaptureQueriesContext(connection) as captured:
         page = superuser_client.get(f"{JOBS}{job.pk}/change/")
-    assert len(captured) <= 8
+    assert len(get_data_queries(captured)) <= 8
     assert len(page.content) < 1_000_000
     assert "350 earlier attempts are not shown" in get_timeline_titles(page)
     assert "Claimed as generation 400" in get_timeline_titles(page)
@@ -128,7 +128,7 @@ def test_job_page_query_count_does_not_grow_with_job_history(
     def count(job: Job) -> int:
         with CaptureQueriesContext(connection) as captured:
             superuser_client.get(f"{JOBS}{job.pk}/change/")
-        return len(captured)
+        return len(get_data_queries(captured))
 
     assert count(plain) == count(busy) <= 8
 

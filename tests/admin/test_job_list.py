@@ -10,10 +10,11 @@ import pytest
 from django.db.models import BooleanField
 from django.db.models.expressions import RawSQL
 from django.test import Client
+from django.utils import timezone
 
-from django_pgqueue.admin import JobAdmin, changelist, job_list, search
+from django_pgqueue.admin import JobAdmin, search
 from django_pgqueue.models import Failure, Job
-from django_pgqueue.monitoring import arguments
+from django_pgqueue.monitoring import arguments, counts
 from django_pgqueue.redaction import REDACTED, redact_secrets
 from django_pgqueue.serialization import to_tagged_json
 from tests.admin.conftest import JOBS
@@ -140,7 +141,6 @@ def test_search_finds_all_matches_when_split_across_several_queries(
 ) -> None:
     monkeypatch.setattr(search, "MAX_ROWS_PER_STATEMENT", 3)
     monkeypatch.setattr(arguments, "BATCH_SIZE", 2)
-    monkeypatch.setattr(changelist, "MAX_SCANNED_ROWS", 2)
     ids = [make_job("failed", payload=payload("ada")).pk for _ in range(8)]
     assert find(superuser_client, "ada", state="failed") == ids[::-1]
 
@@ -154,6 +154,7 @@ def test_timed_out_search_offers_a_link_to_continue(
         page = superuser_client.get(JOBS, {"q": "ada"})
     assert page.context["cl"].result_list == [new]
     assert "The search is incomplete" in get_page_text(page)
+    assert "unknown number of jobs" in get_page_text(page)
     page = superuser_client.get(JOBS + page.context["cl"].older_rows_url)
     assert page.context["cl"].result_list == [old]
     assert 'name="before"' not in page.content.decode()  # The next search starts at the newest job.
@@ -176,24 +177,36 @@ def test_capped_job_counts_are_shown_with_a_plus_sign(
     make_job("running", queue="mail")
     for state in ("failed", "ready", "ready", "ready", "ready", "done"):
         make_job(state)
-    assert get_tab_counts(superuser_client) == {"running": "1", "failed": "1", "ready": "4", "done": "1"}
-    assert get_tab_counts(superuser_client, queue="mail", state="done") == {"running": "1"}
+    others = {"running": "1", "failed": "1", "done": "1"}
+    assert get_tab_counts(superuser_client) == {**others, "ready": "4", "unfinished": "5"}
+    for filters in ({"queue": "mail", "state": "done"}, {"worker": "box-1:1:a"}):
+        assert get_tab_counts(superuser_client, **filters) == {"running": "1", "unfinished": "1"}
     assert get_tab_counts(superuser_client, q="ada") == {}
-    monkeypatch.setattr(job_list, "MAX_COUNTED_NEWEST_JOBS", 2)
-    monkeypatch.setattr(job_list, "MAX_COUNTED_OLDER_JOBS", 2)
-    assert get_tab_counts(superuser_client) == {"running": "1", "ready": "3+", "done": "1+"}
+    monkeypatch.setattr(counts, "MAX_COUNT", 4)
+    assert get_tab_counts(superuser_client) == {**others, "ready": "4", "unfinished": "4+"}
 
 
-def test_old_failed_job_that_dashboard_counts_is_listed_and_counted_on_its_tab(
-    superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.nightly
+@pytest.mark.timeout(600)
+def test_old_jobs_are_listed_and_counted_in_a_large_table(
+    superuser_client: Client, make_job: MakeJob, insert_jobs: Callable[..., None]
 ) -> None:
-    monkeypatch.setattr(changelist, "MAX_SCANNED_ROWS", 2)
-    monkeypatch.setattr(job_list, "MAX_COUNTED_NEWEST_JOBS", 2)
-    old, _, _, new = (make_job(state) for state in ("failed", "done", "done", "failed"))
-    Failure.objects.create(job=old, generation=1, kind="error")
-    assert find(superuser_client, "", state="failed") == [new.pk, old.pk]
-    assert find(superuser_client, "", state="failed", queue="other") == []
-    assert get_tab_counts(superuser_client)["failed"] == "2+"
+    rare = [make_job("done", task="shop.rare").pk for _ in range(3)]
+    for count, state in ((4_850, "failed"), (30_000, "ready"), (200_000, "done")):
+        insert_jobs(count, state)
+    assert find(superuser_client, "", task="shop.rare") == rare[::-1]
+    for state, text in (("failed", "4,850"), ("ready", "30,000"), ("done", "100,000+")):
+        page = get_page_text(superuser_client.get(JOBS, {"state": state}))
+        assert f"{state.title()} {text} " in page and f" {text} jobs" in page
+
+
+def test_jobs_are_sorted_by_the_duration_that_is_shown(superuser_client: Client, make_job: MakeJob) -> None:
+    done, running, failed, cancelled = (
+        make_job(state, last_attempted_at=timezone.now() - timedelta(hours=hours)).pk
+        for state, hours in (("done", 2), ("running", 3), ("failed", 1), ("cancelled", 9))
+    )
+    for term in ("", "shop"):
+        assert find(superuser_client, term, o="6") == [running, done, failed, cancelled]
 
 
 @pytest.mark.parametrize("select_across", ["0", "1"])

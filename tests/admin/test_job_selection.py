@@ -17,11 +17,11 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import task
-from django_pgqueue.admin import JobAdmin, changelist, failures, job_list
+from django_pgqueue.admin import JobAdmin, failures, job_list
 from django_pgqueue.models import Failure, Job, Schedule
 from django_pgqueue.redaction import REDACTED
 from tests.admin.conftest import JOBS
-from tests.admin.helpers import get_form_data, get_page_text
+from tests.admin.helpers import get_data_queries, get_form_data, get_page_text
 from tests.admin.test_job_list import find, payload
 
 pytestmark = pytest.mark.django_db
@@ -212,7 +212,7 @@ def test_confirmation_shows_filter_counts_and_samples(
     assert f"The argument or header customer_id is exactly 4 State: {state}" in text
     assert f"{export.module_path} 6 shop.tasks.send_receipt 1" in text
     assert text.count("customer_id=4") == 5
-    assert len(queries) <= 20
+    assert len(get_data_queries(queries)) <= 20
 
 
 def test_failure_group_confirmation_says_if_it_covers_part_of_the_period(
@@ -236,7 +236,6 @@ def test_failure_group_confirmation_says_if_it_covers_part_of_the_period(
         ("?q=customer_id=4", (job_list, "MAX_SEARCH_MATCHES", 2)),
         ("?q=evt-1", (job_list, "MAX_SEARCH_MATCHES", 2)),
         ("?q=customer_id=4&before={newest}", None),
-        ("?queue=default", (JobAdmin, "search_time_limit", timedelta(0))),
         ("?state=ready&task=shop.tasks.send_receipt", (job_list, "MAX_SEARCH_MATCHES", 2)),
     ],
 )
@@ -245,8 +244,7 @@ def test_select_all_is_refused_if_the_list_is_incomplete(
 ) -> None:
     jobs = [make_job(payload=payload(customer_id=4), headers={"external_id": "evt-1"}) for _ in range(5)]
     query = query.format(newest=jobs[-1].pk)
-    monkeypatch.setattr(changelist, "MAX_SCANNED_ROWS", 2)
-    monkeypatch.setattr(changelist, "MAX_LISTED_ROWS", 2)
+    monkeypatch.setattr("django_pgqueue.monitoring.counts.MAX_COUNT", 2)
     if limit:
         monkeypatch.setattr(*limit)
     for action in ("cancel_jobs", "delete_selected"):
@@ -265,8 +263,7 @@ def test_select_all_finds_the_matching_jobs_beyond_the_rows_that_a_list_reads(
 ) -> None:
     flood = [make_job("blocked", limit_key="flood", finished_at=None).pk for _ in range(5)]
     make_job("blocked", limit_key="other", queue="other", finished_at=None)
-    monkeypatch.setattr(changelist, "MAX_SCANNED_ROWS", 2)
-    monkeypatch.setattr(changelist, "MAX_LISTED_ROWS", 2)
+    monkeypatch.setattr("django_pgqueue.monitoring.counts.MAX_COUNT", 2)
     superuser_client.post(JOBS + query, get_form_data(select_all(superuser_client, query)))
     assert sorted(Job.objects.filter(state="cancelled").values_list("pk", flat=True)) == flood
 
@@ -290,11 +287,9 @@ def test_confirmation_and_custom_actions_include_the_jobs_that_the_list_did_not_
 ) -> None:
     for key in ("flood", "flood", "flood", "other"):
         make_job("blocked", limit_key=key, finished_at=None)
-    monkeypatch.setattr(changelist, "MAX_LISTED_ROWS", 2)
+    monkeypatch.setattr("django_pgqueue.monitoring.counts.MAX_COUNT", 2)
     text = get_page_text(select_all(superuser_client, "?state=blocked"))
-    assert (
-        "2 of these jobs were not in the list" in text and "Jobs by limit Limit Jobs flood 3 other 1" in text
-    )
+    assert "Cancel 4 jobs?" in text and "Jobs by limit Limit Jobs flood 3 other 1" in text
     counts = []
 
     def count(model_admin: Any, request: Any, queryset: Any) -> None:

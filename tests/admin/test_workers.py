@@ -78,9 +78,9 @@ def test_worker_page_lists_its_running_jobs(
         r'href="([^"]+)">2 running</a>', superuser_client.get(f"{BASE}worker/").content.decode()
     )
     assert found is not None
-    assert [job.pk for job in superuser_client.get(found[1]).context["cl"].result_list] == [
-        job.pk for job in worker_jobs
-    ]
+    assert [
+        job.pk for job in superuser_client.get(found[1].replace("&amp;", "&")).context["cl"].result_list
+    ] == [job.pk for job in worker_jobs]
     assert (
         worker_jobs[0].task
         not in make_staff_client("view_worker").get(f"{BASE}worker/a_3A1/change/").content.decode()
